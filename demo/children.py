@@ -1,7 +1,7 @@
-"""How the demo's processes are started, watched and stopped.
+"""Starts, watches and stops the demo's processes.
 
-Each child has a session of its own, so that Ctrl-C on a terminal reaches the demo alone, which
-then stops its children in order: a child that got the signal twice would end without draining.
+Each child has its own session, so Ctrl-C reaches only the demo, which stops them in order. A child
+that got the signal twice would exit without draining.
 """
 
 from __future__ import annotations

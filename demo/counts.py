@@ -1,7 +1,7 @@
-"""What is known of a file, and how what is known of many adds up.
+"""A file's counts, and their sum over many files.
 
-Sums do not depend on an order, so a tree of tasks may add them in any shape. The checksum is a sum
-as well: a single wrong byte in any file, or a file that is left out, makes it another one.
+Sums are independent of order, so a task tree of any shape may add them. The checksum is a sum too:
+a wrong byte or a missing file changes it.
 """
 
 from __future__ import annotations

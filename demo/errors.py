@@ -1,4 +1,4 @@
-"""What ends the demo early: one error, whose message is all that its reader gets."""
+"""The errors that end the demo early."""
 
 
 class DemoError(Exception):

@@ -1,7 +1,6 @@
-"""Which files of a folder the demo counts, and what they come to when counted here.
+"""Selects the files that the demo counts, and counts them locally.
 
-The count here shares nothing with the handlers but the meaning of the words: it reads line by line
-and hashes in one go, so that a mistake of the one is not a mistake of the other.
+This count shares no code with the handlers, so that they cannot share a bug.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What the demo's worker can do: four handlers, and the process that offers them.
+"""The demo's worker process and its four handlers.
 
     count_file      a real file: digest, lines, words
     add_counts      what its parents put out, added up

@@ -1,7 +1,7 @@
-"""Workers in four languages beside each other, and the console to look at them: `demo --languages`.
+"""`demo --languages`: workers in four languages, and the console.
 
-Each language's worker is its SDK's own `hello_worker` example and has a pool of its own. Tasks come
-to all four once a second until somebody ends it.
+Each worker is its SDK's `hello_worker` example and has its own pool. All four get tasks once a
+second until the demo is stopped.
 """
 
 from __future__ import annotations
@@ -162,23 +162,25 @@ async def show(children: Children, folder: Path, rounds: int | None) -> int:
     Raises:
         DemoError: Something can't be built or does not start, or a task did not succeed.
     """
-    spoken = languages()
-    for language in spoken:
+    available = languages()
+    for language in available:
         begun = time.monotonic()
         print(f"building the worker in {language.name} …", end=" ", flush=True)
         await build(language)
         print(f"{time.monotonic() - begun:.0f} s", flush=True)
-    config = configuration([language.name for language in spoken], folder)
+    config = configuration([language.name for language in available], folder)
     console = f"127.0.0.1:{console_port()}"
     server = ("cronoq_server", "--config", str(config), "--http-addr", console)
     address = await children.start("server", (*server, "--grpc-addr", "127.0.0.1:0"), SERVING)
-    for language in spoken:
+    for language in available:
         await children.run(language.name, (*language.run, address, language.name))
     print(f"\nconsole: http://{console}/     server: {address}     Ctrl-C ends all\n", flush=True)
-    done = dict.fromkeys((language.name for language in spoken), 0)
+    done = dict.fromkeys((language.name for language in available), 0)
     async with cronoq.Client(address) as client:
-        while rounds is None or sum(done.values()) < rounds * sum(len(one.tasks) for one in spoken):
-            await asyncio.gather(*(_feed(client, language, done) for language in spoken))
+        while rounds is None or sum(done.values()) < rounds * sum(
+            len(one.tasks) for one in available
+        ):
+            await asyncio.gather(*(_feed(client, language, done) for language in available))
             counts = "   ".join(f"{name} {count}" for name, count in done.items())
             print(f"\rsucceeded: {counts}", end="", flush=True)
             if rounds is None:

@@ -1,4 +1,4 @@
-"""The program behind `./justw demo`: a server, a worker, real work, and a check of what came out.
+"""`./justw demo`: runs a server and a worker, submits real work, and checks the results.
 
     ./justw demo [--path DIR] [--store STORE]
     ./justw demo --languages [--rounds N]

@@ -1,7 +1,7 @@
-"""Which tasks the demo submits: one per file, and a tree of sums above them.
+"""The demo's tasks: one per file, and a tree of sums above them.
 
-A task may depend on 100 others, so many files need sums of sums. Sums name what they depend on by
-key: the whole tree can be written down before any task has an id.
+A task may depend on at most 100 others, so many files need sums of sums. Dependencies are named by
+key, so the whole tree is known before any task has an id.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""How a run shows how far it is: one line that changes on a terminal, lines now and then elsewhere.
-
-It also knows when nothing has ended for so long that something must be wrong.
-"""
+"""Shows progress, as one line on a terminal and as occasional lines elsewhere; detects stalls."""
 
 from __future__ import annotations
 

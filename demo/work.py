@@ -1,7 +1,6 @@
-"""What the demo does as a client: submits the plan, follows it, and checks what came out.
+"""The demo's client: submits the plan, follows it, and checks the results.
 
-Nothing is taken on trust: every task must have ended as planned, and the sum at the top of the
-tree must be the one that counting here gives.
+Every task must end as planned, and the top sum must match the local count.
 """
 
 from __future__ import annotations
@@ -167,9 +166,9 @@ class Run:
 
     async def _check_total(self, results: Sequence[cronoq.TaskResult]) -> Counts:
         """The sum at the top is what counting here gives."""
-        told = [self._client.decode(result, Counts) for result in results]
+        reported = [self._client.decode(result, Counts) for result in results]
         counted = await asyncio.to_thread(_count_all, self._files)
-        compare(self._files, counted, told[: len(counted)], told[-1])
+        compare(self._files, counted, reported[: len(counted)], reported[-1])
         return add_up(counted)
 
     async def _summarize(self) -> tuple[KindSummary, ...]:
@@ -194,14 +193,14 @@ def _count_all(files: Sequence[Path]) -> list[Counts]:
 
 
 def compare(
-    files: Sequence[Path], counted: Sequence[Counts], told: Sequence[Counts], top: Counts
+    files: Sequence[Path], counted: Sequence[Counts], reported: Sequence[Counts], top: Counts
 ) -> None:
     """Holds what the tasks put out against what was counted here.
 
     Args:
         files: The files.
         counted: What counting here gave for each.
-        told: What its task put out.
+        reported: What its task put out.
         top: What the sum over all put out.
 
     Raises:
@@ -209,7 +208,7 @@ def compare(
     """
     wrong = [
         f"{path}: counted {here}, told {there}"
-        for path, here, there in zip(files, counted, told, strict=True)
+        for path, here, there in zip(files, counted, reported, strict=True)
         if here != there
     ]
     if wrong:

@@ -1,67 +1,34 @@
-"""The benchmarks by name: `python -m tests.bench NAME …`, or `./justw bench NAME …`.
-
-    e2e         the whole system
-    chat        users who ask and follow the answers, with a real worker
-    console     what looking costs: browsers on the console, and `cronoq top`
-    engine      the engine alone
-    failover    how long nobody is answered when the leader ends
-    flat        whether a task costs the same however much there is
-    forwarding  what it costs to be asked through another shard's server
-    heartbeats  how late heartbeats are answered beside payloads at the size limit
-    http        single submits and batches over HTTP
-    idle        many workers and nothing to do
-    live        what logs and live output cost, and how soon a chunk is read
-    outbox      what an outbox costs a commit, and how fast its rows become tasks
-    peers       other job systems beside this one, on the same work
-    placement   what one start costs, by what tasks ask for
-    recovery    a new leader: from asking for the leadership until it serves
-    sdks        what the worker of each SDK manages
-    shards      what shards give, and what asking them all costs
-    steps       steps, wake-ups and a restart with many sleepers, beside DBOS
-    store       a store alone
-    page        no benchmark: writes the tables of docs/performance.md from saved results
-
-Only the one that is named is imported: one that needs a database is no matter to the others.
-"""
-
-from __future__ import annotations
+"""Runs a benchmark: `./justw bench NAME [--help]`. Only the named one is imported."""
 
 import importlib
 import sys
 
-BENCHES = (
-    "chat",
-    "console",
-    "e2e",
-    "engine",
-    "failover",
-    "flat",
-    "forwarding",
-    "heartbeats",
-    "http",
-    "idle",
-    "live",
-    "outbox",
-    "page",
-    "peers",
-    "placement",
-    "recovery",
-    "sdks",
-    "shards",
-    "steps",
-    "store",
-)
-
-
-def main() -> int:
-    """Runs the benchmark that the command line names."""
-    if len(sys.argv) < 2 or sys.argv[1] not in BENCHES:
-        names = ", ".join(BENCHES)
-        print(f"usage: ./justw bench NAME [--help | …], where NAME is one of {names}")
-        return 2
-    code: int = importlib.import_module(f"tests.bench.{sys.argv[1]}").main(sys.argv[2:])
-    return code
-
+BENCHES = {
+    "chat": "users who follow streamed answers",
+    "console": "the cost of the console and `cronoq top`",
+    "e2e": "the whole system",
+    "engine": "the engine alone",
+    "failover": "the outage when the leader ends",
+    "flat": "a task's cost as the backlog, workers and schedules grow",
+    "forwarding": "the cost of forwarding a call to another shard",
+    "heartbeats": "heartbeat latency beside large payloads",
+    "http": "single and batch submits over HTTP",
+    "idle": "the cost of idle workers",
+    "live": "the cost and latency of logs and live output",
+    "outbox": "an outbox's commit cost, latency and throughput",
+    "page": "rewrites the tables of docs/performance.md from saved results",
+    "peers": "other job systems on the same workload",
+    "placement": "the cost of choosing a task and a slot",
+    "recovery": "the time until a new leader serves",
+    "sdks": "each SDK's worker throughput",
+    "shards": "throughput and reads across shards",
+    "steps": "steps, wake-ups and a restart with many sleepers, beside DBOS",
+    "store": "a store alone",
+}
 
 if __name__ == "__main__":
-    sys.exit(main())
+    if len(sys.argv) < 2 or sys.argv[1] not in BENCHES:
+        print("usage: ./justw bench NAME [--help]")
+        print(*(f"  {name:<12}{purpose}" for name, purpose in BENCHES.items()), sep="\n")
+        sys.exit(2)
+    sys.exit(importlib.import_module(f"tests.bench.{sys.argv[1]}").main(sys.argv[2:]))

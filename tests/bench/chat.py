@@ -1,12 +1,11 @@
-"""A chat application with the Python SDK: what it costs, and how long its users wait.
+"""Measures the cost and latency of a chat application on the Python SDK.
 
-Each user submits a question, follows the answer to its end, compares it, and asks again. One worker
-writes the answers, 50 tokens a second each. Unlike in `live`, tasks start and end all the time.
+Each user submits a question, follows the answer, verifies it, and asks again. One worker writes the
+answers at 50 tokens a second each. Unlike in `live`, tasks start and end all the time.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import random
 import sys
@@ -18,7 +17,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 import cronoq
-from tests.bench.environment import describe, print_result, quantile, save
+from tests.bench.environment import command_line, describe, print_result, quantile, save
 from tests.bench.system import running
 from tests.bench.worker import WORKING
 from tests.processes import cpu_seconds, started
@@ -92,11 +91,9 @@ def _run(users: int, seconds: float) -> dict[str, Any]:
 
 def main(arguments: Sequence[str]) -> int:
     """Runs the benchmark and prints what it found."""
-    parser = argparse.ArgumentParser(prog="./justw bench chat", description=__doc__)
+    parser = command_line("chat", __doc__)
     parser.add_argument("--users", type=int, nargs="+", default=(100, 1000, 2000))
     parser.add_argument("--seconds", type=float, default=36.0, help="for each number of users")
-    parser.add_argument("--save", action="store_true", help="for the documentation")
-    parser.add_argument("--json", action="store_true", help="JSON, also on a terminal")
     options = parser.parse_args(arguments)
     result = describe("chat")
     rows = result["rows"] = [_run(users, options.seconds) for users in options.users]

@@ -1,10 +1,8 @@
-"""What looking costs: browsers on the console, and `cronoq top`, beside a server that works.
+"""Measures what the console and `cronoq top` cost a busy server.
 
-A thousand tasks a second flow through a server that holds a million. Each page's calls are timed;
-the target is 100 ms. Then, unless `--rounds` is 0, windows
-without a viewer and with one, with five, and with `top` take turns, so that what else the machine
-does falls on all of them alike. The first paint is that of a tab that was opened for it, with the
-list of all tasks in it.
+A thousand tasks a second flow through a server that holds a million. Each page's calls are timed
+against a target of 100 ms. Unless `--rounds` is 0, periods with no viewer, one, five and `top` then
+alternate, so that noise affects all alike. First paint is that of the task list in a new tab.
 """
 
 from __future__ import annotations
@@ -26,7 +24,7 @@ from cronoq.cli.root import Session
 from cronoq.cli.show import Output
 from cronoq.cli.top import Top
 from tests.bench.console_calls import RESOURCES, fill, time_pages
-from tests.bench.environment import describe, print_result, save
+from tests.bench.environment import command_line, describe, print_result, save
 from tests.bench.system import CONFIG
 from tests.bench.worker import WORKING
 from tests.console.conftest import SWITCHES
@@ -40,7 +38,7 @@ TABS: Final = 5
 PAGES: Final = ("", "tasks", "tasks?status=failed", "workers", "")
 """What the tabs look at, in turn."""
 
-PATIENCE_MS: Final = 120_000
+TIMEOUT_MS: Final = 120_000
 """A machine with much else to do is slow to draw."""
 
 ROWS: Final = "main tbody tr"
@@ -92,7 +90,7 @@ async def viewers(browser: Browser, load: Load, count: int) -> AsyncIterator[Non
     async with AsyncExitStack() as stack:
         for number in range(count):
             page = await browser.new_page()
-            page.set_default_timeout(PATIENCE_MS)
+            page.set_default_timeout(TIMEOUT_MS)
             stack.push_async_callback(page.close)
             await page.goto(f"http://{load.http}/#/{PAGES[number % len(PAGES)]}")
             await page.locator("main h1").first.wait_for()
@@ -112,7 +110,7 @@ async def first_paint(browser: Browser, load: Load) -> tuple[float, float]:
     """Seconds until a fresh tab on the list of tasks shows something, and until it shows tasks."""
     context = await browser.new_context()
     page: Page = await context.new_page()
-    page.set_default_timeout(PATIENCE_MS)
+    page.set_default_timeout(TIMEOUT_MS)
     begun = time.perf_counter()
     await page.goto(f"http://{load.http}/#/tasks")
     await page.locator(ROWS).first.wait_for()
@@ -174,15 +172,13 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
 
 def main(arguments: Sequence[str]) -> int:
     """Runs the benchmark and prints what it found."""
-    parser = argparse.ArgumentParser(prog="./justw bench console", description=__doc__)
+    parser = command_line("console", __doc__)
     parser.add_argument("--rate", type=int, default=1000, help="tasks a second that flow")
     parser.add_argument("--backlog", type=int, default=1_000_000, help="tasks held")
     parser.add_argument("--mostly-ended", action="store_true", help="90 %% instead of 10, keyed")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=20.0, help="of each window")
     parser.add_argument("--store", default="sqlite", help="memory, sqlite, postgres or a URL")
-    parser.add_argument("--save", action="store_true", help="for the documentation")
-    parser.add_argument("--json", action="store_true", help="JSON, also on a terminal")
     parser.add_argument("--flow", help=argparse.SUPPRESS)
     options = parser.parse_args(arguments)
     if options.flow:

@@ -1,4 +1,4 @@
-"""What the whole system does: a server, Python workers and a Python client, in processes.
+"""Measures the whole system: a server, Python workers and a Python client, as processes.
 
 Three parts, one after the other on the same server:
 
@@ -18,7 +18,6 @@ starts a database of its own, with default fsync.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import dataclasses
@@ -34,7 +33,7 @@ from typing import Any
 import cronoq
 from cronoq import TaskStatus
 from tests.bench import picture
-from tests.bench.environment import RESULTS, describe, print_result, quantile, save
+from tests.bench.environment import RESULTS, command_line, describe, print_result, quantile, save
 from tests.bench.system import CALLS, SEATS, System, running
 from tests.bench.worker import MARK_BYTES, mark, stamp
 from tests.processes import cpu_seconds, resident_mb
@@ -265,7 +264,7 @@ async def by_backlog(system: System, options: Options) -> list[dict[str, float]]
 
 def main(arguments: Sequence[str]) -> int:
     """Runs the benchmark and prints what it found."""
-    parser = argparse.ArgumentParser(prog="./justw bench e2e", description=__doc__)
+    parser = command_line("e2e", __doc__)
     parser.add_argument("--store", default="memory", choices=STORES)
     parser.add_argument("--tasks", type=int, default=100_000)
     parser.add_argument("--rounds", type=int, default=3, help="of that many tasks")
@@ -277,8 +276,6 @@ def main(arguments: Sequence[str]) -> int:
     parser.add_argument("--limited", action="store_true", help="beside fair share and limits")
     parser.add_argument("--sweep", action="store_true", help="by batch size, with a picture")
     parser.add_argument("--by-backlog", action="store_true", help="up to --pending, or a million")
-    parser.add_argument("--save", action="store_true", help="for the documentation")
-    parser.add_argument("--json", action="store_true", help="JSON, also on a terminal")
     given = parser.parse_args(arguments)
     if given.payload < MARK_BYTES:
         parser.error(f"--payload: at least {MARK_BYTES}")

@@ -1,16 +1,12 @@
-"""What the engine alone does: lives (submit, dispatch, complete) per second, by size of the step.
+"""Measures the engine alone: tasks submitted, dispatched and completed per second, by step size.
 
-Each step reports what the step before dispatched, submits as many new tasks, and releases, as the
-driver does; the backlog stays as long as it is. Only the step is timed: events are made by the
-server's edge. One process has a short backlog and one a long one, and they take turns, round by
-round, so that what else the machine does falls on both. Steps are timed twice: by the processor
-time that they take, which is the figure of the engine, and by the clock, which on a busy machine
-is that of its neighbours too.
+Each step completes what the previous one dispatched and submits as many tasks, so the backlog is
+constant. Only steps are timed, in CPU and wall time. Two processes, with a short and a long
+backlog, alternate so that noise affects both alike.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import multiprocessing
 import os
@@ -31,14 +27,14 @@ from cronoq_server.runtime import SystemChance, SystemClock, tame_gc
 from cronoq_server.stores import StoreSettings, open_store
 from cronoq_server.stores.base import TimeBase
 from tests.bench.engine_mix import STEP_SIZE, measure_mix
-from tests.bench.environment import describe, print_result, quantile, save
+from tests.bench.environment import command_line, describe, print_result, quantile, save
 from tests.processes import resident_bytes
 
 STEP_SIZES = (1, 10, 100, 1000)
 SHORT, LONG = 1_000, 1_000_000
 MIXED_MAX = 100_000
 """The longest backlog under which the realistic mix is measured."""
-LIVES_PER_ROUND = 20_000
+TASKS_PER_ROUND = 20_000
 ROUNDS = 5
 LOAD_STEP = 1_000
 PAYLOAD_BYTES = 200
@@ -115,7 +111,7 @@ class Bench:
         self._step([self._join(size)])
         self._step([self._complete(), self._submit(size)])
         took: list[Took] = []
-        for _ in range(LIVES_PER_ROUND // size):
+        for _ in range(TASKS_PER_ROUND // size):
             assert len(self._leases) == size, "the backlog has run dry"
             took.append(self._step([self._complete(), self._submit(size)]))
         self._step([self._complete(), WorkerLost(self._sessions, True)])
@@ -158,12 +154,12 @@ def measure(sizes: Sequence[int], backlogs: Sequence[int], rounds: int) -> dict[
         memory[pending] = pipes[pending].recv()
     rows = []
     for size in sizes:
-        played: dict[int, list[Round]] = {pending: [] for pending in backlogs}
+        timed: dict[int, list[Round]] = {pending: [] for pending in backlogs}
         for _ in range(rounds):
             for pending, pipe in pipes.items():
                 pipe.send(size)
-                played[pending].append(pipe.recv())
-        rows += [_row(pending, size, many) for pending, many in played.items()]
+                timed[pending].append(pipe.recv())
+        rows += [_row(pending, size, many) for pending, many in timed.items()]
     for pipe in pipes.values():
         pipe.send(0)
     result["rows"] = rows
@@ -198,12 +194,10 @@ def _ratios(rows: Sequence[dict[str, Any]], short: int, long: int) -> dict[str, 
 
 def main(arguments: Sequence[str]) -> int:
     """Runs the benchmark and prints what it found."""
-    parser = argparse.ArgumentParser(prog="./justw bench engine", description=__doc__)
+    parser = command_line("engine", __doc__)
     parser.add_argument("--steps", default=",".join(map(str, STEP_SIZES)), help="sizes of steps")
     parser.add_argument("--pending", default=f"{SHORT},{LONG}", help="lengths of the backlog")
     parser.add_argument("--rounds", type=int, default=ROUNDS)
-    parser.add_argument("--save", action="store_true", help="for the documentation")
-    parser.add_argument("--json", action="store_true", help="JSON, also on a terminal")
     options = parser.parse_args(arguments)
     sizes, backlogs = (
         [int(part) for part in text.split(",")] for text in (options.steps, options.pending)

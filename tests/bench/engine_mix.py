@@ -1,9 +1,7 @@
-"""The engine alone under a realistic mix: labels, tenants, limits and deadlines all at once.
+"""Measures the engine's CPU time under a mix of labels, tenants, limits and deadlines.
 
-Ten label sets on five kinds of worker, fifty tenants that share by weight, three semaphores that
-are always used up, a deadline on every tenth task. Each step reports what the one before has
-dispatched and submits as many new tasks, so that the backlog stays as long as it is. Steps are
-timed by processor time.
+There are ten label sets on five kinds of worker, fifty weighted tenants, three exhausted
+semaphores, and a deadline on every tenth task.
 """
 
 from __future__ import annotations
@@ -15,7 +13,7 @@ from typing import Any
 
 from cronoq_server.engine import SECOND, EngineSettings, PoolSettings, ResourceSettings, TaskSpec
 from cronoq_server.engine.events import WorkerJoined
-from tests.bench.lives import Lives
+from tests.bench.engine_runner import EngineRunner
 
 LABELS, PROFILES, TENANTS, SEMAPHORES, PERMITS = 10, 5, 50, 3, 20
 STEP_SIZE = 100
@@ -25,7 +23,7 @@ TICK = SECOND // 100
 """Time between two steps."""
 
 
-class MixedEngine(Lives):
+class MixedEngine(EngineRunner):
     """An engine with a mixed backlog and five workers that live through what it dispatches."""
 
     def __init__(self, pending: int) -> None:
@@ -45,15 +43,15 @@ class MixedEngine(Lives):
         return WorkerJoined(worker, "default", slots, f"w{worker}", labels, (), 4, "", token)
 
     def _spec(self) -> TaskSpec:
-        chance = self._random
-        limited = chance.random() < 0.3
+        rng = self._random
+        limited = rng.random() < 0.3
         return TaskSpec(
             "default",
             "bench",
-            labels=((f"l{chance.randrange(LABELS)}", ""),),
-            tenant=f"t{chance.randrange(TENANTS)}",
-            resources=((f"s{chance.randrange(SEMAPHORES)}", 1),) if limited else (),
-            deadline_in=chance.randrange(1, 600) * SECOND if chance.random() < 0.1 else None,
+            labels=((f"l{rng.randrange(LABELS)}", ""),),
+            tenant=f"t{rng.randrange(TENANTS)}",
+            resources=((f"s{rng.randrange(SEMAPHORES)}", 1),) if limited else (),
+            deadline_in=rng.randrange(1, 600) * SECOND if rng.random() < 0.1 else None,
         )
 
 

@@ -1,10 +1,8 @@
-"""What every result says of where it was measured, and how results are printed.
-
-A figure without the machine, the commit and the load beside it cannot be compared with another.
-"""
+"""Records the machine, commit and load with each result, and prints and saves results."""
 
 from __future__ import annotations
 
+import argparse
 import json
 import os
 import platform
@@ -12,15 +10,27 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import Any
 
-ROOT = Path(__file__).resolve().parents[2]
+from tests.processes import ROOT
+
 RESULTS = ROOT / "docs" / "performance"
 
 
+def command_line(name: str, description: str | None) -> argparse.ArgumentParser:
+    """Returns a benchmark's parser, with the options that all have."""
+    parser = argparse.ArgumentParser(
+        f"./justw bench {name}",
+        description=description,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("--json", action="store_true", help="print JSON, also on a terminal")
+    parser.add_argument("--save", action="store_true", help="save the result for the manual")
+    return parser
+
+
 def describe(name: str) -> dict[str, Any]:
-    """Returns the head of a result; the load is what others ask of the machine as it begins."""
+    """Returns a result's header. The load average is that before the run."""
     return {
         "bench": name,
         "at": datetime.now(UTC).isoformat(timespec="seconds"),
@@ -33,7 +43,7 @@ def describe(name: str) -> dict[str, Any]:
 
 def _commit() -> str:
     """The commit, marked if files differ from it; empty where there is no repository."""
-    # Results that were saved before this one change nothing of what is measured.
+    # Earlier saved results do not affect what is measured.
     changes = _git("status", "--porcelain", "--", ".", f":!{RESULTS.relative_to(ROOT)}")
     return _git("rev-parse", "--short", "HEAD") + ("-dirty" if changes else "")
 
@@ -44,13 +54,13 @@ def _git(*arguments: str) -> str:
 
 
 def save(result: dict[str, Any], name: str) -> None:
-    """Puts a result among those that the documentation shows."""
+    """Saves a result for the manual."""
     RESULTS.mkdir(parents=True, exist_ok=True)
     (RESULTS / f"{name}.json").write_text(json.dumps(result, indent=2) + "\n")
 
 
 def print_result(result: dict[str, Any], rows: Sequence[tuple[str, ...]], *, as_json: bool) -> None:
-    """Prints a result as JSON, or its rows as a table; JSON whenever nobody is looking."""
+    """Prints a result as JSON, or its rows as a table; always JSON in a pipe."""
     if as_json or not sys.stdout.isatty():
         print(json.dumps(result, indent=2))
         return

@@ -1,9 +1,8 @@
-"""How long nobody is answered when the leader is killed, and when it hands over.
+"""Measures the outage when the leader is killed, and when it hands over.
 
-A store is filled with tasks that wait and with tasks that have ended within the hour. Servers with
-the default settings share it, behind a balancer that knows nothing of roles, and one caller submits
-one task after the other through it. A kill counts from the signal, a handover from the moment at
-which the leader gives the leadership back; both until a submit that began later is acknowledged.
+The store holds waiting and recently finished tasks. Servers with default settings share it behind a
+balancer, through which one client submits sequentially. The outage runs from the kill signal, or
+the release of leadership, until a later submit is acknowledged.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import cronoq
-from tests.bench.environment import describe, print_result, save
+from tests.bench.environment import command_line, describe, print_result, save
 from tests.bench.recovery import fill
 from tests.e2e.place import PostgresPlace, SqlitePlace, Waits
 from tests.e2e.replicas import Group, ReplicaProcess, replicas
@@ -125,13 +124,11 @@ async def _postgres(directory: Path, options: argparse.Namespace) -> dict[str, A
 
 def main(arguments: Sequence[str]) -> int:
     """Runs from the command line; 1 if a median is above its bound."""
-    parser = argparse.ArgumentParser(prog="./justw bench failover", description=__doc__)
+    parser = command_line("failover", __doc__)
     parser.add_argument("--store", choices=("sqlite", "postgres", "all"), default="all")
     parser.add_argument("--pending", type=int, default=10_000, help="tasks that wait")
     parser.add_argument("--finished", type=int, default=1_000_000, help="tasks that have ended")
     parser.add_argument("--rounds", type=int, default=5, help="leaders ended in each way")
-    parser.add_argument("--json", action="store_true", help="print JSON")
-    parser.add_argument("--save", action="store_true", help="keep the result for the page")
     options = parser.parse_args(arguments)
     result = describe("failover") | {
         "pending": options.pending,

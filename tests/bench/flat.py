@@ -1,4 +1,4 @@
-"""Whether a task costs the same however much there is: what waits, who works, what recurs.
+"""Measures whether a task's cost stays flat as the backlog, workers and schedules grow.
 
 The engine alone, by the processor time of its steps. Each step reports what the one before
 dispatched and submits as many. One thing grows and all others stay:
@@ -13,7 +13,6 @@ thousand. `e2e --by-backlog` has the whole server's share for each task.
 
 from __future__ import annotations
 
-import argparse
 import statistics
 from collections.abc import Sequence
 from typing import Any
@@ -22,8 +21,8 @@ from cronoq_server.engine import SECOND, EngineSettings, PoolSettings, TaskSpec
 from cronoq_server.engine.events import PutSchedule, WorkerJoined
 from cronoq_server.engine.model import ScheduleSpec
 from cronoq_server.engine.schedules.cron import Calendar, parse
-from tests.bench.environment import describe, print_result, save
-from tests.bench.lives import Lives
+from tests.bench.engine_runner import EngineRunner
+from tests.bench.environment import command_line, describe, print_result, save
 
 SLOTS = 1_000
 WAITING = 10_000
@@ -41,7 +40,7 @@ LOAD = 1_000
 PAYLOAD = bytes(200)
 
 
-class Flat(Lives):
+class Flat(EngineRunner):
     """An engine under a steady flow of tasks that are all alike."""
 
     def __init__(self, waiting: int, workers: int, schedules: int) -> None:
@@ -74,11 +73,11 @@ def measure(what: str, counts: Sequence[int], rounds: int, steps: int) -> list[d
     for engine in engines.values():
         for _ in range(WARM_UP):
             engine.round(steps)
-    played: dict[int, list[float]] = {count: [] for count in counts}
+    timed: dict[int, list[float]] = {count: [] for count in counts}
     for _ in range(rounds):
         for count, engine in engines.items():
-            played[count].append(1e6 * engine.round(steps))
-    least = statistics.median(played[counts[0]])
+            timed[count].append(1e6 * engine.round(steps))
+    least = statistics.median(timed[counts[0]])
     return [
         {
             "grows": what,
@@ -86,18 +85,16 @@ def measure(what: str, counts: Sequence[int], rounds: int, steps: int) -> list[d
             "us_per_life": round(statistics.median(took), 2),
             "to_first": round(statistics.median(took) / least, 2),
         }
-        for count, took in played.items()
+        for count, took in timed.items()
     ]
 
 
 def main(arguments: Sequence[str]) -> int:
     """Runs the benchmark and prints what it found."""
-    parser = argparse.ArgumentParser(prog="./justw bench flat", description=__doc__)
+    parser = command_line("flat", __doc__)
     parser.add_argument("--rounds", type=int, default=ROUNDS)
     parser.add_argument("--steps", type=int, default=STEPS_PER_ROUND, help="per round")
     parser.add_argument("--waiting-max", type=int, default=max(WAITING_SIZES))
-    parser.add_argument("--save", action="store_true", help="for the documentation")
-    parser.add_argument("--json", action="store_true", help="JSON, also on a terminal")
     options = parser.parse_args(arguments)
     sizes = [size for size in WAITING_SIZES if size <= options.waiting_max]
     rows = measure("waiting", sizes, options.rounds, options.steps)

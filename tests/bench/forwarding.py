@@ -1,12 +1,11 @@
-"""What it costs to be asked through another shard's server: one call at a time, own and passed on.
+"""Measures the cost of forwarding a call to another shard.
 
-Two servers with a memory store and a pool each, for which nobody works. The same call is made to
-the server that owns the pool, and to the other one, which passes it on; the middles are compared.
+Two servers have a memory store and a pool each, without workers. The same call goes to the pool's
+owner and to the other server, one at a time, and the medians are compared.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import statistics
 import time
@@ -15,7 +14,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from cronoq import Client, CronoqError
-from tests.bench.environment import describe, print_result, quantile, save
+from tests.bench.environment import command_line, describe, print_result, quantile, save
 from tests.ports import free_ports
 from tests.processes import running_server
 
@@ -74,10 +73,8 @@ async def measure(ports: Sequence[int], calls: int) -> dict[str, Any]:
 
 def main(arguments: Sequence[str]) -> int:
     """Measures and prints."""
-    parser = argparse.ArgumentParser(prog="bench forwarding")
+    parser = command_line("forwarding", __doc__)
     parser.add_argument("--calls", type=int, default=1000)
-    parser.add_argument("--json", action="store_true", help="for programs")
-    parser.add_argument("--save", action="store_true", help="keep the result beside the docs")
     wanted = parser.parse_args(arguments)
     ports = free_ports(2)
     config = CONFIG.format(one=ports[0], two=ports[1])

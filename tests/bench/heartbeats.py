@@ -1,12 +1,11 @@
-"""How late the answer to a heartbeat is while many clients send payloads at the size limit.
+"""Measures heartbeat latency while many clients send payloads at the size limit.
 
-The clients are in processes of their own. The worker speaks the wire protocol and sends a numbered
-heartbeat every 50 ms; the receipt that names it ends its time.
+The clients are separate processes. The worker uses the wire protocol, and times a heartbeat every
+50 ms until its receipt.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import subprocess
@@ -20,8 +19,9 @@ from typing import Any
 import grpc
 
 from cronoq._proto import task_pb2, tasks_pb2, tasks_pb2_grpc, workers_pb2, workers_pb2_grpc
-from tests.bench.environment import ROOT, describe, print_result, save
+from tests.bench.environment import command_line, describe, print_result, save
 from tests.bench.system import running
+from tests.processes import ROOT
 
 CLIENTS = 50
 PROCESSES = 2
@@ -131,12 +131,10 @@ def _quantile(values: Sequence[float], share: float) -> float:
 
 def main(arguments: Sequence[str]) -> int:
     """Measures and prints; returns 1 if heartbeats are answered too late."""
-    parser = argparse.ArgumentParser(prog="bench heartbeats", description=__doc__)
+    parser = command_line("heartbeats", __doc__)
     parser.add_argument("--clients", type=int, default=CLIENTS)
     parser.add_argument("--seconds", type=float, default=20)
     parser.add_argument("--store", default="sqlite")
-    parser.add_argument("--save", action="store_true", help="keep the result for docs/")
-    parser.add_argument("--json", action="store_true", help="JSON, also on a terminal")
     parser.add_argument("--flood", metavar="ADDRESS", help="be one of the processes of clients")
     given = parser.parse_args(arguments)
     if given.flood is not None:

@@ -1,7 +1,6 @@
-"""What the gateway does: single submits and batches over kept connections, acknowledged durably.
+"""Measures durable submits over HTTP keep-alive connections, singly and in batches.
 
-The load is made by this process with plain sockets, so that the figures are the server's and not
-those of an HTTP library. Nobody works for the tasks: what is measured is admission.
+The load uses plain sockets, so that no HTTP library limits it. There are no workers.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from tests.bench.environment import describe, print_result, quantile, save
+from tests.bench.environment import command_line, describe, print_result, quantile, save
 from tests.bench.system import CONFIG
 from tests.processes import cpu_seconds, resident_mb, running_server
 
@@ -94,15 +93,13 @@ async def measure(options: argparse.Namespace, port: int, server: int) -> dict[s
 
 def main(arguments: Sequence[str]) -> int:
     """Runs the benchmark and prints what it found."""
-    parser = argparse.ArgumentParser(prog="./justw bench http", description=__doc__)
+    parser = command_line("http", __doc__)
     parser.add_argument("--store", default="memory", help="memory, sqlite, or as the server has it")
     parser.add_argument("--connections", type=int, default=32)
     parser.add_argument("--tasks", type=int, default=10_000, help="single submits of a round")
     parser.add_argument("--batch", type=int, default=100, help="tasks of a batch")
     parser.add_argument("--payload", type=int, default=200, help="characters")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--save", action="store_true", help="for the documentation")
-    parser.add_argument("--json", action="store_true", help="JSON, also on a terminal")
     options = parser.parse_args(arguments)
     names = ("store", "connections", "tasks", "batch", "payload", "rounds")
     result = {**describe("http"), **{name: getattr(options, name) for name in names}}

@@ -1,12 +1,10 @@
-"""What many connected workers cost a server while there is nothing to do.
+"""Measures what many idle workers cost a server.
 
-The workers speak the wire protocol and nothing more, each on a connection of its own: a thousand
-processes would measure themselves.
+The workers are bare wire-protocol connections from one process.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import tempfile
 import time
@@ -17,7 +15,7 @@ from typing import Any
 import grpc
 
 from cronoq._proto import workers_pb2, workers_pb2_grpc
-from tests.bench.environment import describe, print_result, save
+from tests.bench.environment import command_line, describe, print_result, save
 from tests.bench.system import System, running
 from tests.processes import cpu_seconds, resident_mb
 
@@ -82,11 +80,9 @@ async def measure(system: System, count: int, seconds: float) -> dict[str, float
 
 def main(arguments: Sequence[str]) -> int:
     """Runs the benchmark and prints what it found."""
-    parser = argparse.ArgumentParser(prog="./justw bench idle", description=__doc__)
+    parser = command_line("idle", __doc__)
     parser.add_argument("--workers", type=int, default=1000)
     parser.add_argument("--seconds", type=float, default=30.0, help="at least a lease or so")
-    parser.add_argument("--save", action="store_true", help="for the documentation")
-    parser.add_argument("--json", action="store_true", help="JSON, also on a terminal")
     options = parser.parse_args(arguments)
     result: dict[str, Any] = {
         **describe("idle"),

@@ -1,4 +1,4 @@
-"""What logs and live output cost a server, and how soon a reader has a chunk.
+"""Measures what logs and live output cost a server, and the latency of a chunk.
 
 The worker speaks the wire protocol at the SDKs' pace. Readers run in a process of their own: `sdk`
 is `follow` of one Python client, `sse` is one plain socket each. A chunk's delay includes the
@@ -13,7 +13,6 @@ Processor time is the server's minus the control's.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import multiprocessing
 import random
@@ -29,7 +28,7 @@ import grpc
 import cronoq
 from cronoq._proto import task_pb2, tasks_pb2, tasks_pb2_grpc, workers_pb2, workers_pb2_grpc
 from cronoq.feeds._writer import BLOCK_ROOM, MESSAGE_BYTES_MAX
-from tests.bench.environment import describe, print_result, save
+from tests.bench.environment import command_line, describe, print_result, save
 from tests.bench.system import CONFIG
 from tests.processes import Server, cpu_seconds, running_server
 
@@ -115,7 +114,7 @@ def chunk_delays(server: Server, load: Load, ids: Sequence[int], since: float) -
 def submit_times(servers: Sequence[Server], seconds: float) -> list[list[float]]:
     """How long single submits take at each server."""
     times: list[list[float]] = [[] for _ in servers]
-    request, chance = tasks_pb2.SubmitRequest(task={"pool": "quiet"}), random.Random(0)
+    request, rng = tasks_pb2.SubmitRequest(task={"pool": "quiet"}), random.Random(0)
     with ExitStack() as stack:
         channels = [stack.enter_context(grpc.insecure_channel(one.address)) for one in servers]
         stubs: list[Any] = [tasks_pb2_grpc.TasksStub(channel) for channel in channels]
@@ -123,8 +122,8 @@ def submit_times(servers: Sequence[Server], seconds: float) -> list[list[float]]
             stub.Submit(request)
         until = time.perf_counter() + seconds
         while time.perf_counter() < until:
-            for index in chance.sample(range(len(stubs)), len(stubs)):
-                time.sleep(chance.uniform(0, SUBMIT_PAUSE_MAX_S))
+            for index in rng.sample(range(len(stubs)), len(stubs)):
+                time.sleep(rng.uniform(0, SUBMIT_PAUSE_MAX_S))
                 begun = time.perf_counter()
                 stubs[index].Submit(request)
                 times[index].append(time.perf_counter() - begun)
@@ -228,7 +227,7 @@ def _start(stack: ExitStack, store: str | None) -> Server:
 
 def main(arguments: Sequence[str]) -> int:
     """Runs the benchmark and prints what it found."""
-    parser = argparse.ArgumentParser(prog="./justw bench live", description=__doc__)
+    parser = command_line("live", __doc__)
     parser.add_argument("--lines", type=int, default=10_000, help="a second, 100 per attempt")
     parser.add_argument("--streams", type=int, default=1000, help="of 50 tokens a second")
     parser.add_argument("--seconds", type=float, default=30.0, help="for each of five loads")
@@ -240,8 +239,6 @@ def main(arguments: Sequence[str]) -> int:
         default=(None, None),
         help="of the server and the control, as their --store; new SQLite files if not given",
     )
-    parser.add_argument("--save", action="store_true", help="for the documentation")
-    parser.add_argument("--json", action="store_true", help="JSON, also on a terminal")
     options = parser.parse_args(arguments)
     streams = options.streams
     loads = [

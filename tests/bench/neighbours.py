@@ -1,7 +1,7 @@
-"""Servers of many shards in one process: `python -m tests.bench.neighbours ENTRY PORT,PORT,…`.
+"""Runs many shards in one process: `python -m tests.bench.neighbours ENTRY PORT,PORT,…`.
 
-Each is a whole server with a memory store and a few tasks. It knows itself and the shard `entry`,
-which asks it; if all knew all, their probes of each other would be what is measured.
+Each is a full server with a memory store and a few tasks. It knows only itself and the shard
+`entry`, since probes among all of them would dominate the measurement.
 """
 
 from __future__ import annotations

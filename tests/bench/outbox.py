@@ -1,4 +1,4 @@
-"""What an outbox costs a commit, how soon a task starts after it, and how fast a backlog is taken.
+"""Measures an outbox: commit cost, latency from commit to start, and relay throughput.
 
 The application's PostgreSQL and the server's store both sync every commit.
 """
@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from cronoq import Client, outbox_text
-from tests.bench.environment import describe, print_result, quantile, save
+from tests.bench.environment import command_line, describe, print_result, quantile, save
 from tests.bench.system import CONFIG
 from tests.bench.worker import WORKING
 from tests.outbox.rig import SUBMIT, Shop
@@ -47,11 +47,11 @@ async def commits_per_s(shop: Shop, seconds: float, *, submits: bool) -> int:
 
 async def starts_ms(shop: Shop, client: Client, until: asyncio.Task[Any]) -> dict[str, float]:
     """From commit to the handler. Results are read afterwards, since asking wakes the relay."""
-    chance, committed = random.Random(1), {}
+    rng, committed = random.Random(1), {}
     while not until.done():
         key = await shop.submit("stamp")
         committed[key] = time.monotonic_ns()
-        await asyncio.sleep(chance.expovariate(PROBES_PER_S))
+        await asyncio.sleep(rng.expovariate(PROBES_PER_S))
     took = sorted([(await client.result(key) - at) / 1e6 for key, at in committed.items()])
     return {f"p{share}": round(quantile(took, share / 100), 1) for share in (50, 99)}
 
@@ -101,13 +101,11 @@ async def run(options: argparse.Namespace, cluster: Cluster, folder: Path) -> An
 
 def main(arguments: Sequence[str]) -> int:
     """Runs the benchmark and prints what it found."""
-    parser = argparse.ArgumentParser(prog="./justw bench outbox", description=__doc__)
+    parser = command_line("outbox", __doc__)
     parser.add_argument("--store", default="sqlite", choices=["sqlite", "postgres"])
     parser.add_argument("--rows", type=int, default=200_000, help="size of the backlog")
     parser.add_argument("--seconds", type=float, default=4, help="for each of the other parts")
     parser.add_argument("--snapshot", action="store_true", help="hold an old snapshot open")
-    parser.add_argument("--save", action="store_true", help="for the documentation")
-    parser.add_argument("--json", action="store_true", help="JSON, also on a terminal")
     options = parser.parse_args(arguments)
     names = ("store", "rows", "seconds", "snapshot")
     result = {**describe("outbox"), **{name: getattr(options, name) for name in names}}

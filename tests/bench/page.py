@@ -1,8 +1,4 @@
-"""Writes the tables of `docs/performance.md` from the results that lie beside it.
-
-A table stands between two marks; what is between them is written anew, the rest is left alone. So
-no figure on the page was ever typed.
-"""
+"""Regenerates the marked tables of `docs/performance.md` from the saved results."""
 
 from __future__ import annotations
 
@@ -12,8 +8,9 @@ from typing import Any
 
 from tests.bench import shards as sharding
 from tests.bench.e2e import BY_BACKLOG, LIMITED_POOL, SWEEP, saved
-from tests.bench.environment import RESULTS, ROOT
+from tests.bench.environment import RESULTS
 from tests.bench.peers import report as peers
+from tests.processes import ROOT
 
 PLAIN_FLOORS = {"memory": 20_000, "sqlite": 15_000, "postgres": 10_000}
 """What each store has to reach without limits, tasks/s."""

@@ -1,4 +1,4 @@
-"""Draws results. The library for it is no part of the tools: a picture is made seldom."""
+"""Draws charts. It needs matplotlib, which is not among the development dependencies."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What one start costs in placement, by how many tasks wait and what they ask for.
+"""Measures the cost of placing one task, by backlog size and task requirements.
 
 Each step ends up to 100 attempts, pushes as many tasks as the step before started, and starts what
 can start. The cost is processor time per start, with push, accounts and slots, in the best of
@@ -7,7 +7,6 @@ several rounds.
 
 from __future__ import annotations
 
-import argparse
 import gc
 import random
 import sys
@@ -19,7 +18,7 @@ from typing import Any
 from cronoq_server.engine.placement import Placement, PoolRules, WaitingTask
 from cronoq_server.engine.placement.gates import Demand
 from cronoq_server.engine.placement.resources import ResourceRules, Resources
-from tests.bench.environment import describe, print_result, save
+from tests.bench.environment import command_line, describe, print_result, save
 
 SECOND = 10**9
 STEP = 100
@@ -48,18 +47,16 @@ def _semaphores(count: int, permits: int) -> list[ResourceRules]:
 
 
 def _label_profiles(count: int, sets: int) -> list[tuple[tuple[str, ...], tuple[str, ...]]]:
-    chance = random.Random(1)
-    return [
-        (tuple(f"l{at}" for at in range(sets) if chance.random() < 0.5), ()) for _ in range(count)
-    ]
+    rng = random.Random(1)
+    return [(tuple(f"l{at}" for at in range(sets) if rng.random() < 0.5), ()) for _ in range(count)]
 
 
 def _one_of(prefix: str, count: int) -> Callable[[random.Random], tuple[str, ...]]:
-    return lambda chance: (f"{prefix}{chance.randrange(count)}",)
+    return lambda rng: (f"{prefix}{rng.randrange(count)}",)
 
 
 def _maybe_one(count: int, share: float) -> Callable[[random.Random], tuple[tuple[str, int], ...]]:
-    return lambda chance: ((f"s{chance.randrange(count)}", 1),) if chance.random() < share else ()
+    return lambda rng: ((f"s{rng.randrange(count)}", 1),) if rng.random() < share else ()
 
 
 MIXES: dict[str, Callable[[], Mix]] = {
@@ -98,19 +95,19 @@ MIXES: dict[str, Callable[[], Mix]] = {
     "unserved-labels": lambda: Mix(is_stuck=True),
     "one-semaphore": lambda: Mix(resources=_semaphores(1, 50), needs=_maybe_one(1, 0.99)),
     "large-first": lambda: Mix(
-        resources=_semaphores(1, 10), needs=lambda chance: (("s0", chance.randint(1, 10)),)
+        resources=_semaphores(1, 10), needs=lambda rng: (("s0", rng.randint(1, 10)),)
     ),
     "kinds": lambda: Mix(
         profiles=[((), ()), ((), tuple(f"k{at}" for at in range(50)))],
-        kind=lambda chance: f"k{chance.randrange(100_000)}",
+        kind=lambda rng: f"k{rng.randrange(100_000)}",
     ),
     "per-customer": lambda: Mix(
         resources=[ResourceRules("c", 1, per_value=True)],
-        needs=lambda chance: ((f"c:{int(chance.paretovariate(0.5)) % 20_000}", 1),),
+        needs=lambda rng: ((f"c:{int(rng.paretovariate(0.5)) % 20_000}", 1),),
     ),
     "pinned": lambda: Mix(
         profiles=[((f"h{at}",), ()) for at in range(200)],
-        labels=lambda chance: (f"h{chance.randrange(200)}",) if chance.random() < 0.5 else (),
+        labels=lambda rng: (f"h{rng.randrange(200)}",) if rng.random() < 0.5 else (),
     ),
 }
 
@@ -120,7 +117,7 @@ class Bench:
 
     def __init__(self, mix: Mix, waiting: int) -> None:
         self.mix = mix
-        self.chance = random.Random(2)
+        self.rng = random.Random(2)
         self.now = 1_700_000_000 * SECOND
         self.ids = 0
         self.placement = Placement([PoolRules("p", mix.fair)], Resources(mix.resources))
@@ -134,18 +131,18 @@ class Bench:
         self.push(waiting)
 
     def _asks(self) -> tuple[tuple[str, ...], str, tuple[tuple[str, int], ...], str, int]:
-        chance, mix = self.chance, self.mix
+        rng, mix = self.rng, self.mix
         return (
-            mix.labels(chance),
-            mix.kind(chance),
-            mix.needs(chance),
-            f"t{chance.randrange(mix.tenants)}",
-            chance.choice((2, 3, 3, 4)),
+            mix.labels(rng),
+            mix.kind(rng),
+            mix.needs(rng),
+            f"t{rng.randrange(mix.tenants)}",
+            rng.choice((2, 3, 3, 4)),
         )
 
     def push(self, count: int) -> None:
         """Pushes new tasks, 1000 a second."""
-        placement, mix, chance = self.placement, self.mix, self.chance
+        placement, mix, rng = self.placement, self.mix, self.rng
         for at in range(count):
             labels, kind, needs, tenant, priority = self.made[at % len(self.made)]
             if at % len(self.made) == 0:
@@ -157,8 +154,8 @@ class Bench:
             demand: Demand = placement.demand("p", labels, kind, needs, tenant)
             task = WaitingTask(self.ids, priority, self.now, demand)
             latest = None
-            if mix.deadlines and chance.random() < mix.deadlines:
-                latest = self.now + chance.randrange(2000 * SECOND)
+            if mix.deadlines and rng.random() < mix.deadlines:
+                latest = self.now + rng.randrange(2000 * SECOND)
             placement.push(task, self.now, latest, 30 * SECOND)
 
     def step(self, tasks: list[tuple[WaitingTask, int | None]]) -> int:
@@ -189,8 +186,8 @@ class Bench:
             self.ids += 1
             demand = self.placement.demand("p", labels, kind, needs, tenant)
             latest = None
-            if self.mix.deadlines and self.chance.random() < self.mix.deadlines:
-                latest = self.now + self.chance.randrange(2000 * SECOND)
+            if self.mix.deadlines and self.rng.random() < self.mix.deadlines:
+                latest = self.now + self.rng.randrange(2000 * SECOND)
             tasks.append((WaitingTask(self.ids, priority, self.now, demand), latest))
         return tasks
 
@@ -237,13 +234,11 @@ def measure(names: Sequence[str], sizes: Sequence[int], rounds: int, steps: int)
 
 def main(arguments: Sequence[str]) -> int:
     """Runs the benchmark and prints what it found."""
-    parser = argparse.ArgumentParser(prog="./justw bench placement", description=__doc__)
+    parser = command_line("placement", __doc__)
     parser.add_argument("--waiting", default="1000,10000,100000,1000000", help="lengths of lines")
     parser.add_argument("--mixes", default=",".join(MIXES), help="names of mixes")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--steps", type=int, default=30, help="steps in a round")
-    parser.add_argument("--json", action="store_true", help="JSON, also on a terminal")
-    parser.add_argument("--save", action="store_true", help="keep the result for the documentation")
     options = parser.parse_args(arguments)
     names = options.mixes.split(",")
     unknown = [name for name in names if name not in MIXES]

@@ -1,9 +1,8 @@
-"""What a new leader costs: time, processor time and memory until it can serve.
+"""Measures the wall time, CPU time and memory that a new leader needs before it serves.
 
-A store is filled with tasks that wait (200 bytes of payload and a key each) and, with `--ended`,
-with tasks that have ended within the hour. Then a process of its own leads, recovers and rebuilds
-the engine, as a server does; it is measured from asking for the leadership until calls would be
-taken. Processor time is that of this process; a database has its own.
+The store holds waiting tasks (a key and 200 bytes each) and, with `--ended`, recently finished
+ones. A separate process acquires leadership and recovers as a server does. The database's CPU time
+is not counted.
 """
 
 from __future__ import annotations
@@ -20,9 +19,10 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+from cronoq_server.runtime.rng import SystemChance
+
 from cronoq_server.engine.engine import Engine
 from cronoq_server.engine.model import EngineSettings, PoolSettings
-from cronoq_server.runtime.chance import SystemChance
 from cronoq_server.runtime.clock import SystemClock
 from cronoq_server.runtime.collector import tame_gc
 from cronoq_server.runtime.driver import Driver
@@ -30,9 +30,9 @@ from cronoq_server.stores import StoreSettings, open_store
 from cronoq_server.stores.base import TimeBase
 from cronoq_server.stores.postgres.session import PostgresSettings
 from cronoq_server.stores.sqlite.file import SqliteSettings
-from tests.bench.environment import ROOT, describe, print_result, save
+from tests.bench.environment import command_line, describe, print_result, save
 from tests.bench.store import BATCH, PAYLOAD, Bench
-from tests.processes import resident_bytes
+from tests.processes import ROOT, resident_bytes
 from tests.stores.pg import running_cluster
 
 FILL_BATCH = 2000
@@ -128,13 +128,11 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
 
 def main(arguments: Sequence[str]) -> int:
     """Runs from the command line."""
-    parser = argparse.ArgumentParser(prog="./justw bench recovery", description=__doc__)
+    parser = command_line("recovery", __doc__)
     parser.add_argument("--store", choices=("sqlite", "postgres"), default="sqlite")
     parser.add_argument("--pending", type=int, default=1_000_000, help="tasks that wait")
     parser.add_argument("--ended", type=int, default=0, help="tasks that have ended just now")
     parser.add_argument("--rounds", type=int, default=3, help="how often it is recovered")
-    parser.add_argument("--json", action="store_true", help="print JSON")
-    parser.add_argument("--save", action="store_true", help="keep the result for the documentation")
     options = parser.parse_args(arguments)
     result = measure(options)
     if options.save:

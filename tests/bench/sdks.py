@@ -1,4 +1,4 @@
-"""What each SDK's worker manages: one process of 64 slots, on a server with SQLite.
+"""Measures each SDK's worker: one process with 64 slots, on a server with SQLite.
 
     ./justw bench sdks [--tasks N] [--lang L] [--json]
 
@@ -118,7 +118,7 @@ def main(arguments: Sequence[str]) -> int:
     parser.add_argument("--tasks", type=int, default=TASKS)
     parser.add_argument("--lang", action="append", help="only this language; may come twice")
     parser.add_argument("--json", action="store_true")
-    said = parser.parse_args(arguments)
-    languages = [each for each in read_languages() if not said.lang or each.name in said.lang]
-    asyncio.run(run(languages, said.tasks, said.json))
+    output = parser.parse_args(arguments)
+    languages = [each for each in read_languages() if not output.lang or each.name in output.lang]
+    asyncio.run(run(languages, output.tasks, output.json))
     return 0 if languages else 2

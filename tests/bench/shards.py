@@ -1,4 +1,4 @@
-"""What shards give and what they cost: whether throughput adds up, and what asking them all takes.
+"""Measures whether throughput adds up across shards, and the cost of reading from all of them.
 
     throughput  tasks of two pools, of each half, run through: by one server that has both pools, by
                 two shards whose callers know their shard, and by two shards whose callers all go to
@@ -13,7 +13,6 @@ Only figures of one run are compared: all servers and callers share the machine.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import statistics
 import tempfile
@@ -27,7 +26,7 @@ from cronoq import Client, CronoqError
 from cronoq.errors import TaskUnknownError
 from tests.bench import picture
 from tests.bench.e2e import run_tasks
-from tests.bench.environment import RESULTS, describe, print_result, quantile, save
+from tests.bench.environment import RESULTS, command_line, describe, print_result, quantile, save
 from tests.bench.neighbours import READY, config_text, pool_of
 from tests.bench.worker import WORKING
 from tests.ports import free_ports
@@ -63,7 +62,7 @@ class Cluster:
             self.pids.append(pid)
             self.addresses.append(address)
 
-    def hire(self) -> None:
+    def start_workers(self) -> None:
         """Starts a worker for each of two pools."""
         for number in (1, 2):
             place = self.addresses[min(number, len(self.addresses)) - 1]
@@ -246,21 +245,19 @@ def draw(result: dict[str, Any]) -> None:
 
 def main(arguments: Sequence[str]) -> int:
     """Measures and prints."""
-    parser = argparse.ArgumentParser(prog="./justw bench shards", description=__doc__)
+    parser = command_line("shards", __doc__)
     parser.add_argument("--tasks", type=int, default=60_000)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--calls", type=int, default=200, help="reads of each kind")
     parser.add_argument("--shards-max", type=int, default=max(COUNTS))
-    parser.add_argument("--json", action="store_true", help="JSON, also on a terminal")
-    parser.add_argument("--save", action="store_true", help="for the documentation")
     given = parser.parse_args(arguments)
     result: dict[str, Any] = {**describe("shards"), "tasks": given.tasks, "rounds": given.rounds}
     result["throughput"] = {}
     for store in STORES:
         with tempfile.TemporaryDirectory(prefix="cronoq-bench-") as name, ExitStack() as stack:
             one, two = (Cluster(stack, Path(name), store, shards) for shards in (1, 2))
-            one.hire()
-            two.hire()
+            one.start_workers()
+            two.start_workers()
             found = asyncio.run(measure_throughput(one, two, given.tasks, given.rounds))
             result["throughput"][store] = found
     counts = [count for count in COUNTS if count <= given.shards_max]

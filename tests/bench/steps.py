@@ -10,7 +10,6 @@ memory while it waits; it gets fewer tasks and sleepers, which its row shows.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import json
 import subprocess
@@ -22,7 +21,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import cronoq
-from tests.bench.environment import describe, print_result, save
+from tests.bench.environment import command_line, describe, print_result, save
 from tests.bench.peers import installing
 from tests.bench.system import running
 from tests.bench.worker import WORKING
@@ -140,14 +139,12 @@ def _measure(system, options):
 
 def main(arguments: Sequence[str]) -> int:
     """Runs from the command line."""
-    parser = argparse.ArgumentParser(prog="./justw bench steps", description=__doc__)
+    parser = command_line("steps", __doc__)
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=SYSTEMS)
     parser.add_argument("--tasks", type=int, default=2000)
     parser.add_argument("--sleepers", type=int, default=100_000)
     parser.add_argument("--dbos-tasks", type=int, default=100)
     parser.add_argument("--dbos-sleepers", type=int, default=500)
-    parser.add_argument("--json", action="store_true", help="print JSON")
-    parser.add_argument("--save", action="store_true", help="keep the result for the documentation")
     options = parser.parse_args(arguments)
     result = describe("steps")
     rows = result["rows"] = [_measure(system, options) for system in options.systems]

@@ -1,12 +1,10 @@
-"""What a store does alone: lives (submit and dispatch, then end) per second, recovery, and churn.
+"""Measures a store alone: tasks submitted, dispatched and finished per second, and churn.
 
-Every batch submits so many tasks, dispatched at once, and ends those of the batch before, with
-their outputs. Only commits are timed. `--churn` goes on for so many lives with a retention of a few
-minutes, and shows whether throughput and size stay flat: the clock that instants are taken from is
-moved along, so many seconds for so many lives, and pruning follows it as in a server. Some tasks
-live for up to four retentions, and a trickle of one task a second follows the full load.
-`overdue_rows` counts the ends that are stored three prune intervals past their grace
-period, and should be 0.
+Each batch inserts dispatched tasks and finishes those of the previous batch. Only commits are
+timed. `--churn` runs with a retention of a few minutes on an accelerated clock, and shows whether
+throughput and size stay flat. Some tasks live for up to four retentions, and a trickle of one task
+a second follows the load. `overdue_rows` counts rows still stored three prune intervals past their
+grace period, and should be 0.
 """
 
 from __future__ import annotations
@@ -43,7 +41,7 @@ from cronoq_server.stores.base import Batch, Leadership, PruneProgress, Store, T
 from cronoq_server.stores.postgres.session import PostgresSettings
 from cronoq_server.stores.sqlite.file import SqliteSettings
 from tests.bench import picture
-from tests.bench.environment import RESULTS, describe, print_result, save
+from tests.bench.environment import RESULTS, command_line, describe, print_result, save
 from tests.processes import tree_cpu_seconds
 from tests.stores.pg import running_cluster
 
@@ -93,7 +91,7 @@ class Bench:
         self._pruned_before = 0
         self._long_share = 0.0
         self._long_lived: list[tuple[int, int]] = []  # a heap of when each ends, and its id
-        self._chance = random.Random(1)
+        self._rng = random.Random(1)
 
     async def write(self, tasks: int, *, end: bool = True) -> None:
         """Commits one batch: new tasks, and the ends of those before and of those that are due."""
@@ -118,10 +116,10 @@ class Bench:
         await self._commit(mutations)
 
     def _choose_long_lived(self, ids: range) -> set[int]:
-        count = int(len(ids) * self._long_share + self._chance.random())
-        chosen = self._chance.sample(ids, count)
+        count = int(len(ids) * self._long_share + self._rng.random())
+        chosen = self._rng.sample(ids, count)
         for task_id in chosen:
-            lifetime = self._chance.randrange(4 * self._pruning.keep)
+            lifetime = self._rng.randrange(4 * self._pruning.keep)
             heapq.heappush(self._long_lived, (self._clock + lifetime, task_id))
         return set(chosen)
 
@@ -323,7 +321,7 @@ def _line(result: dict[str, Any], what: str) -> picture.Line:
 
 def main(arguments: Sequence[str]) -> int:
     """Runs from the command line."""
-    parser = argparse.ArgumentParser(prog="./justw bench store", description=__doc__)
+    parser = command_line("store", __doc__)
     parser.add_argument("--store", choices=("memory", "sqlite", "postgres"), default="sqlite")
     parser.add_argument("--batches", default="100,500,2000", help="sizes of batches")
     parser.add_argument("--lives", type=int, default=100_000, help="lives per size")
@@ -337,8 +335,6 @@ def main(arguments: Sequence[str]) -> int:
     parser.add_argument(
         "--segment-rows", type=int, default=500_000, help="tasks in a segment (PostgreSQL)"
     )
-    parser.add_argument("--json", action="store_true", help="print JSON")
-    parser.add_argument("--save", action="store_true", help="keep the result for the documentation")
     options = parser.parse_args(arguments)
     result = asyncio.run(run(options))
     if options.save:

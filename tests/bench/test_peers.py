@@ -9,9 +9,9 @@ import sys
 from pathlib import Path
 
 from tests.bench.peers import report
+from tests.bench.peers.adapter_client import PeerFailed
 from tests.bench.peers.registry import BY_NAME, PEERS
 from tests.bench.peers.run import installed
-from tests.bench.peers.talking import PeerFailed
 
 ROOT = Path(__file__).resolve().parents[2]
 FIGURES = (

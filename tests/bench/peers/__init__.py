@@ -1,4 +1,4 @@
-"""Other job systems beside ours, on the same work: `./justw bench peers`."""
+"""Compares cronoq with other job systems on the same workload: `./justw bench peers`."""
 
 from tests.bench.peers.run import main
 

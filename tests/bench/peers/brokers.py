@@ -1,7 +1,6 @@
-"""What peers keep their jobs in: Redis and PostgreSQL that sync what they acknowledge, our server.
+"""The peers' brokers: Redis and PostgreSQL, both syncing every write, and cronoq servers.
 
-Everything listens on loopback, lives in a folder of its own and is ended by its process id. Redis
-starts anew for each turn; PostgreSQL stays, and each turn has a database of its own.
+All listen on loopback. Each turn gets a new Redis process, or a new PostgreSQL database.
 """
 
 from __future__ import annotations
@@ -17,8 +16,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from tests.bench.peers.adapter_client import PeerFailed, last_lines, start
 from tests.bench.peers.installing import CRATE_SERVER
-from tests.bench.peers.talking import PeerFailed, last_lines, start
 from tests.ports import free_port
 from tests.processes import running_server, stop_tree
 from tests.stores.pg import Cluster

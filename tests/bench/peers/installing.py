@@ -1,7 +1,6 @@
-"""Puts peers where the bench can run them: each language in a folder of its own in the cache.
+"""Installs the peers into the cache, outside the project's environment.
 
-Nothing of it gets into the environment of the project. What is there already is used again as long
-as the files that name the versions are the same.
+An installation is reused while its lock files are unchanged.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from tests.bench.peers.talking import PeerFailed
+from tests.bench.peers.adapter_client import PeerFailed
 
 HERE = Path(__file__).parent
 ADAPTERS = HERE / "adapters"
@@ -47,8 +46,8 @@ def _run(command: Sequence[object], folder: Path, **env: object) -> None:
         check=False,
     )
     if run.returncode:
-        said = (run.stdout + run.stderr).strip().splitlines()[-LAST_LINES:]
-        raise PeerFailed(f"`{' '.join(words[:3])} …` failed: {' '.join(said)}")
+        output = (run.stdout + run.stderr).strip().splitlines()[-LAST_LINES:]
+        raise PeerFailed(f"`{' '.join(words[:3])} …` failed: {' '.join(output)}")
 
 
 def _once(folder: Path, inputs: Sequence[Path], install: Callable[[], None]) -> None:

@@ -1,8 +1,7 @@
-"""One turn of one peer: started, measured in every way, ended.
+"""Starts, measures and stops one peer.
 
-Workers stand still while submission alone is measured; then they are let go, and the time until all
-has ended is the time to drain. How many jobs a part has follows from what the peer did before, so
-that a part takes about as long for a slow peer as for a quick one.
+Workers are paused while submission is measured, then resumed to measure draining. Job counts follow
+the peer's earlier rate, so that slow and fast peers take about as long.
 """
 
 from __future__ import annotations
@@ -15,11 +14,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from tests.bench.environment import ROOT, quantile
+from tests.bench.environment import quantile
 from tests.bench.peers import brokers
+from tests.bench.peers.adapter_client import Client, PeerFailed, last_lines, start
 from tests.bench.peers.registry import Peer, Setting
-from tests.bench.peers.talking import Client, PeerFailed, last_lines, start
-from tests.processes import signal_tree, stop_tree, tree_cpu_seconds, tree_memory_mb
+from tests.processes import ROOT, signal_tree, stop_tree, tree_cpu_seconds, tree_memory_mb
 from tests.stores.pg import Cluster
 
 PAUSE_S = 0.005
@@ -99,19 +98,19 @@ def running(peer: Peer, setting: Setting, cluster: Cluster | None) -> Iterator[R
             process = start(words, folder, env, folder / "worker.log")
             stack.callback(stop_tree, process)
             roots.append(process.pid)
-        stack.enter_context(_with_word_of(folder / "worker.log"))
+        stack.enter_context(_with_log_of(folder / "worker.log"))
         client.ask("idle", count=1, pause_s=0, seconds=0)
         yield Running(client, place.roots, tuple(roots), probes, versions)
 
 
 @contextlib.contextmanager
-def _with_word_of(log: Path) -> Iterator[None]:
+def _with_log_of(log: Path) -> Iterator[None]:
     """Adds to a failure what workers had to say last."""
     try:
         yield
     except PeerFailed as error:
-        said = last_lines(log)
-        raise PeerFailed(f"{error}; workers: {said}" if said else str(error)) from error
+        output = last_lines(log)
+        raise PeerFailed(f"{error}; workers: {output}" if output else str(error)) from error
 
 
 def _starts(probes: Path, since: int) -> list[float]:

@@ -1,7 +1,7 @@
-"""Who is measured: where each keeps its tasks, how its processes are started, and with what.
+"""The peers: their brokers, commands and settings.
 
-Every setting is one that the peer's documentation names. A full run tries all of them and
-goes on with the quickest; the first one is the usual one, for quick runs.
+All settings come from the peers' documentation. A full run tries each and keeps the fastest; a
+quick run uses the first.
 """
 
 from __future__ import annotations

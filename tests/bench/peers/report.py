@@ -1,4 +1,4 @@
-"""What is shown of a comparison: the tables of the documentation, and the picture."""
+"""Renders a comparison as the manual's tables and chart."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The same small jobs through other job systems and through ours, in turns on the same machine.
+"""Runs the same small jobs through cronoq and other job systems, alternating on one machine.
 
     ./justw bench peers                        all of them, five rounds, under 20 minutes
     ./justw bench peers --quick                two short rounds, each with its usual setting
@@ -24,9 +24,9 @@ from typing import Any
 
 from tests.bench.environment import describe, print_result, save
 from tests.bench.peers import brokers, report
+from tests.bench.peers.adapter_client import PeerFailed
 from tests.bench.peers.measuring import Sizes, attempt, running, turn
 from tests.bench.peers.registry import BY_NAME, PEERS, Peer, Setting
-from tests.bench.peers.talking import PeerFailed
 from tests.stores.pg import Cluster, running_cluster
 from tools.prerequisites import NotInstalled
 
@@ -74,7 +74,7 @@ class Entry:
         return {**head, **about, **medians, "rounds": self.rounds, "errors": self.errors}
 
 
-def say(text: str) -> None:
+def log(text: str) -> None:
     """Tells whoever waits how far it has come."""
     print(text, file=sys.stderr, flush=True)
 
@@ -85,12 +85,12 @@ def installed(peers: Sequence[Peer]) -> list[Entry]:
     for peer in peers:
         entry = Entry(peer)
         entries.append(entry)
-        say(f"{peer.title}: in place")
+        log(f"{peer.title}: in place")
         try:
             peer.install()
         except PeerFailed as error:
             entry.errors += [str(error)] * GIVE_UP
-            say(f"{peer.title}: {error}")
+            log(f"{peer.title}: {error}")
     return entries
 
 
@@ -103,10 +103,10 @@ def take_turn(entry: Entry, cluster: Cluster | None, sizes: Sizes) -> None:
             found = turn(system, sizes, known, mixed=bool(entry.peer.mix))
     except PeerFailed as error:
         entry.errors.append(str(error))
-        say(f"{entry.peer.title}: {error}")
+        log(f"{entry.peer.title}: {error}")
     else:
         entry.rounds.append(found)
-        say(f"{entry.peer.title}: {found['through_bulk_per_s']:,.0f} jobs/s end to end")
+        log(f"{entry.peer.title}: {found['through_bulk_per_s']:,.0f} jobs/s end to end")
 
 
 def choose(entry: Entry, cluster: Cluster | None, sizes: Sizes) -> None:
@@ -115,9 +115,9 @@ def choose(entry: Entry, cluster: Cluster | None, sizes: Sizes) -> None:
         try:
             entry.tried[setting.text] = round(attempt(entry.peer, setting, cluster, sizes))
         except PeerFailed as error:
-            say(f"{entry.peer.title}, {setting.text}: {error}")
+            log(f"{entry.peer.title}, {setting.text}: {error}")
         else:
-            say(f"{entry.peer.title}, {setting.text}: {entry.tried[setting.text]:,.0f} jobs/s")
+            log(f"{entry.peer.title}, {setting.text}: {entry.tried[setting.text]:,.0f} jobs/s")
 
 
 def _cluster(stack: contextlib.ExitStack, peers: Sequence[Peer]) -> Cluster | None:
@@ -171,13 +171,13 @@ def main(arguments: Sequence[str]) -> int:
         try:
             cluster = _cluster(stack, given.peers)
         except NotInstalled as error:
-            say(str(error))
+            log(str(error))
             return 1
         for entry in () if given.quick else entries:
             if not entry.errors:
                 choose(entry, cluster, sizes)
         for number in range(rounds):
-            say(f"round {number + 1} of {rounds}")
+            log(f"round {number + 1} of {rounds}")
             for entry in entries:
                 if len(entry.errors) < GIVE_UP:
                     take_turn(entry, cluster, sizes)

@@ -1,13 +1,10 @@
-"""Ours: a Python client with a Python worker; `submit_many` for many, results delivered.
-
-It is also how the server of the published crate is measured: that speaks the same protocol.
-"""
+"""The adapter for cronoq's Python SDK, also used for the published crate's server."""
 
 from __future__ import annotations
 
 import asyncio
 
-import speaking
+import adapter
 
 import cronoq
 
@@ -17,18 +14,18 @@ IN_FLIGHT = 3
 SHARE = 5_000
 
 
-class OverCronoq(speaking.Adapter):
+class OverCronoq(adapter.Adapter):
     """One client; every result comes back and is looked at."""
 
     def __init__(self) -> None:
-        self._client = cronoq.Client(speaking.URL)
+        self._client = cronoq.Client(adapter.URL)
 
     async def prepare(self) -> None:
-        self._plain = cronoq.TaskSpec("job", speaking.PLAIN.encode())
+        self._plain = cronoq.TaskSpec("job", adapter.PLAIN.encode())
         self._mix = [
             cronoq.TaskSpec(
                 "job",
-                speaking.PLAIN.encode(),
+                adapter.PLAIN.encode(),
                 priority=cronoq.Priority[name.upper()],
                 resources=LIMITS,
             )
@@ -48,10 +45,10 @@ class OverCronoq(speaking.Adapter):
         return handles
 
     async def single(self, count: int) -> None:
-        await speaking.by_tasks(lambda: self._client.submit(self._plain), count)
+        await adapter.by_tasks(lambda: self._client.submit(self._plain), count)
 
     async def probe(self) -> None:
-        await self._client.submit("job", speaking.probe().encode())
+        await self._client.submit("job", adapter.probe().encode())
 
     async def through(self, count: int, how: str, done: int) -> None:
         if how == "single":
@@ -63,7 +60,7 @@ class OverCronoq(speaking.Adapter):
             async with gate:
                 handles = await self._submit(size, how == "mixed")
                 for result in await self._client.wait_many(handles):
-                    if result.output != speaking.work(speaking.PLAIN).encode():
+                    if result.output != adapter.work(adapter.PLAIN).encode():
                         raise RuntimeError(f"a task came back as {result}")
 
         shares = (min(SHARE, count - first) for first in range(0, count, SHARE))
@@ -76,15 +73,15 @@ class OverCronoq(speaking.Adapter):
 
 async def job(payload: bytes) -> bytes:
     """The work."""
-    return speaking.work(payload.decode()).encode()
+    return adapter.work(payload.decode()).encode()
 
 
 def serve() -> None:
     """Works until it is told to stop."""
-    worker = cronoq.Worker(endpoint=speaking.URL, slots=speaking.SLOTS)
+    worker = cronoq.Worker(endpoint=adapter.URL, slots=adapter.SLOTS)
     worker.handler("job")(job)
     worker.run_forever()
 
 
 if __name__ == "__main__":
-    speaking.run(OverCronoq, worker=serve)
+    adapter.run(OverCronoq, worker=serve)

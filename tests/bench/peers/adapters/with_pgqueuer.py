@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import adapter
 import asyncpg
-import speaking
 from pgqueuer import PgQueuer
 from pgqueuer.db import AsyncpgDriver, AsyncpgPoolDriver
 from pgqueuer.models import Job
@@ -12,29 +12,29 @@ from pgqueuer.queries import Queries
 POOL = 32
 
 
-class OverPgQueuer(speaking.Adapter):
+class OverPgQueuer(adapter.Adapter):
     """One entrypoint; the mix has another one with a limit of concurrency, and priorities."""
 
     packages = ("pgqueuer", "asyncpg")
 
     async def prepare(self) -> None:
-        self._pool = await asyncpg.create_pool(speaking.URL, min_size=4, max_size=POOL)
+        self._pool = await asyncpg.create_pool(adapter.URL, min_size=4, max_size=POOL)
         self._queries = Queries(AsyncpgPoolDriver(self._pool))
         await self._queries.install()
 
     async def bulk(self, count: int, mixed: bool = False) -> None:
         name = "limited" if mixed else "job"
-        payload = speaking.PLAIN.encode()
-        for size in speaking.chunks(count):
+        payload = adapter.PLAIN.encode()
+        for size in adapter.chunks(count):
             places = [index % 4 if mixed else 0 for index in range(size)]
             await self._queries.enqueue([name] * size, [payload] * size, places)
 
     async def single(self, count: int) -> None:
-        payload = speaking.PLAIN.encode()
-        await speaking.by_tasks(lambda: self._queries.enqueue("job", payload), count)
+        payload = adapter.PLAIN.encode()
+        await adapter.by_tasks(lambda: self._queries.enqueue("job", payload), count)
 
     async def probe(self) -> None:
-        await self._queries.enqueue("job", speaking.probe().encode())
+        await self._queries.enqueue("job", adapter.probe().encode())
 
     async def left(self, _: int) -> int:
         return int(await self._pool.fetchval("SELECT count(*) FROM pgqueuer"))
@@ -42,16 +42,16 @@ class OverPgQueuer(speaking.Adapter):
 
 async def serve() -> None:
     """Works until it is ended."""
-    worker = PgQueuer(AsyncpgDriver(await asyncpg.connect(speaking.URL)))
+    worker = PgQueuer(AsyncpgDriver(await asyncpg.connect(adapter.URL)))
 
     async def work(job: Job) -> None:
         assert job.payload is not None
-        speaking.work(job.payload.decode())
+        adapter.work(job.payload.decode())
 
     worker.entrypoint("job")(work)
     worker.entrypoint("limited", concurrency_limit=100_000)(work)
-    await worker.run(batch_size=speaking.SLOTS)
+    await worker.run(batch_size=adapter.SLOTS)
 
 
 if __name__ == "__main__":
-    speaking.run(OverPgQueuer, worker=lambda: speaking.run_loop(serve()))
+    adapter.run(OverPgQueuer, worker=lambda: adapter.run_loop(serve()))

@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-import speaking
+import adapter
 from procrastinate import App, PsycopgConnector
 
 POOL = 32
 
-app = App(connector=PsycopgConnector(conninfo=speaking.URL, min_size=4, max_size=POOL))
+app = App(connector=PsycopgConnector(conninfo=adapter.URL, min_size=4, max_size=POOL))
 
 
 @app.task(name="job")
 async def job(payload: str) -> str:
     """The work."""
-    return speaking.work(payload)
+    return adapter.work(payload)
 
 
-class OverProcrastinate(speaking.Adapter):
+class OverProcrastinate(adapter.Adapter):
     """One task in the queue `default`; the mix has four priorities."""
 
     packages = ("procrastinate", "psycopg")
@@ -26,19 +26,19 @@ class OverProcrastinate(speaking.Adapter):
         await app.schema_manager.apply_schema_async()
 
     async def bulk(self, count: int, mixed: bool = False) -> None:
-        for size in speaking.chunks(count):
+        for size in adapter.chunks(count):
             if mixed:
                 for priority in range(4):
-                    part = [{"payload": speaking.PLAIN}] * (size // 4 + (priority < size % 4))
+                    part = [{"payload": adapter.PLAIN}] * (size // 4 + (priority < size % 4))
                     await job.configure(priority=priority).batch_defer_async(*part)
             else:
-                await job.batch_defer_async(*[{"payload": speaking.PLAIN}] * size)
+                await job.batch_defer_async(*[{"payload": adapter.PLAIN}] * size)
 
     async def single(self, count: int) -> None:
-        await speaking.by_tasks(lambda: job.defer_async(payload=speaking.PLAIN), count)
+        await adapter.by_tasks(lambda: job.defer_async(payload=adapter.PLAIN), count)
 
     async def probe(self) -> None:
-        await job.defer_async(payload=speaking.probe())
+        await job.defer_async(payload=adapter.probe())
 
     async def left(self, _: int) -> int:
         found = await app.connector.execute_query_one_async(
@@ -50,8 +50,8 @@ class OverProcrastinate(speaking.Adapter):
 async def serve() -> None:
     """Works until it is told to stop."""
     async with app.open_async():
-        await app.run_worker_async(concurrency=speaking.SLOTS)
+        await app.run_worker_async(concurrency=adapter.SLOTS)
 
 
 if __name__ == "__main__":
-    speaking.run(OverProcrastinate, worker=lambda: speaking.run_loop(serve()))
+    adapter.run(OverProcrastinate, worker=lambda: adapter.run_loop(serve()))

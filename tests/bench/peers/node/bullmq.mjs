@@ -1,7 +1,7 @@
 // BullMQ over Redis: addBulk for many; the mix has a limit of concurrency, one of rate, priorities.
 
 import { Queue, Worker } from "bullmq";
-import { PLAIN, SLOTS, URL, byCallers, chunks, probe, run, work } from "./speaking.mjs";
+import { PLAIN, SLOTS, URL, byCallers, chunks, probe, run, work } from "./adapter.mjs";
 
 const { hostname, port } = new globalThis.URL(URL);
 const connection = { host: hostname, port: Number(port), maxRetriesPerRequest: null };

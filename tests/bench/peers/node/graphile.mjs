@@ -2,7 +2,7 @@
 
 import { makeWorkerUtils, run as runWorker } from "graphile-worker";
 import pg from "pg";
-import { PLAIN, SLOTS, URL, byCallers, chunks, probe, run, work } from "./speaking.mjs";
+import { PLAIN, SLOTS, URL, byCallers, chunks, probe, run, work } from "./adapter.mjs";
 
 const POOL = 32;
 

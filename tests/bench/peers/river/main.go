@@ -1,6 +1,6 @@
 // River over PostgreSQL, as the bench talks to it: `river client`, `river worker`.
 //
-// It is the same conversation as that of speaking.py, which says more about it. Jobs go in by
+// The protocol is described in adapter.py. Jobs go in by
 // InsertManyFast, results are recorded with the job, the mix has River's four priorities.
 package main
 

@@ -1,7 +1,6 @@
-"""The engine alone, stepped through whole lives of tasks and timed by its processor time.
+"""Steps an engine at a constant backlog, and measures its CPU time.
 
-Each step reports what the one before has dispatched and submits as many new tasks, so that a
-backlog stays as long as it is.
+Each step completes what the previous one dispatched, and submits as many new tasks.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from cronoq_server.engine.model import Now
 from cronoq_server.runtime import SystemChance, tame_gc
 
 
-class Lives(ABC):
+class EngineRunner(ABC):
     """An engine under a steady flow.
 
     Args:
@@ -69,7 +68,7 @@ class Lives(ABC):
         ]
         return took
 
-    def _live(self) -> tuple[int, float]:
+    def _run_tasks(self) -> tuple[int, float]:
         """Reports what was dispatched and submits as much; the number of lives and the time."""
         happened: list[Event] = []
         lives = 0
@@ -82,5 +81,5 @@ class Lives(ABC):
 
     def round(self, steps: int) -> float:
         """Processor time of a life over so many steps, in seconds."""
-        played = [self._live() for _ in range(steps)]
-        return sum(took for _, took in played) / sum(lives for lives, _ in played)
+        timed = [self._run_tasks() for _ in range(steps)]
+        return sum(took for _, took in timed) / sum(lives for lives, _ in timed)

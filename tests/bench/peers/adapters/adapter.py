@@ -1,11 +1,11 @@
-"""What every Python adapter of a peer has in common: the work, and how the bench talks to it.
+"""The workload and the protocol that all Python adapters share.
 
-An adapter runs where its peer is installed, so this module needs nothing but Python. It is run as
-`python ADAPTER client`, which reads one JSON object a line and answers each with one, or as
-`python ADAPTER worker …` where the peer has no command of its own for that.
+An adapter runs in its peer's environment, so this module uses only the standard library. `python
+ADAPTER client` answers each JSON line with one; `python ADAPTER worker …` runs a worker if the peer
+has no command for that.
 
-A payload has 200 characters. Its first one says whether it is a probe; then the instant at which it
-was made follows, and the handler notes down how long the start of a probe took.
+A payload has 200 characters. The first marks a probe, which carries its creation time so that the
+handler can record its start latency.
 """
 
 from __future__ import annotations

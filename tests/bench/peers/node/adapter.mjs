@@ -1,5 +1,5 @@
 // What both JavaScript adapters have in common: the work, and how the bench talks to them.
-// It is the same conversation as that of speaking.py, which says more about it.
+// The protocol is described in adapter.py.
 
 import fs from "node:fs";
 import { createRequire } from "node:module";
@@ -47,7 +47,7 @@ async function byCallers(call, count) {
   await Promise.all(Array.from({ length: Math.min(CALLERS, count) }, run));
 }
 
-// An adapter has packages and prepare, bulk, single, probe, left: see Adapter in speaking.py.
+// An adapter has packages and prepare, bulk, single, probe, left: see Adapter in adapter.py.
 class Session {
   submitted = 0;
 

@@ -1,4 +1,4 @@
-"""How the bench talks to an adapter: a line of JSON each way, and a deadline on every answer."""
+"""The benchmark's client for an adapter: one JSON line each way, with a timeout."""
 
 from __future__ import annotations
 
