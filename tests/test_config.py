@@ -1,4 +1,4 @@
-"""What the configuration accepts, and how precisely it says what is wrong."""
+"""Configuration validation and its error messages."""
 
 from __future__ import annotations
 

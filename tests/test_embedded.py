@@ -1,4 +1,4 @@
-"""The scheduler in one's own process: functions as executors, the same promises, no server."""
+"""The embedded scheduler: the server's guarantees inside the application's process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A configuration that is read again: what holds at once, what waits, and what changes nothing."""
+"""Reloading the configuration: what applies at once, and what needs a restart."""
 
 from __future__ import annotations
 

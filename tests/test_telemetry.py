@@ -1,4 +1,4 @@
-"""How the server logs, and that logging never stands in its way."""
+"""The server's log format, and that logging never blocks it."""
 
 from __future__ import annotations
 

@@ -19,10 +19,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from cronoq_server.runtime.rng import SystemChance
-
 from cronoq_server.engine.engine import Engine
 from cronoq_server.engine.model import EngineSettings, PoolSettings
+from cronoq_server.runtime.chance import SystemChance
 from cronoq_server.runtime.clock import SystemClock
 from cronoq_server.runtime.collector import tame_gc
 from cronoq_server.runtime.driver import Driver

@@ -1,8 +1,8 @@
-"""Which requests a fuzzer makes: for every method of the contract, from whole to meaningless.
+"""Generates fuzzing requests for every gRPC method, from valid to meaningless.
 
-A message is filled at random from its descriptor, with a liking for values at the edges, and then
-mostly spoilt as bytes: flipped, cut, repeated, with other wire types, lengths that are not there,
-and groups within groups. The same chance makes the same requests.
+A message is filled at random from its descriptor, favouring edge values. Most are then corrupted as
+bytes: flipped, truncated, repeated, or given wrong wire types, lengths or deep nesting. The same
+seed gives the same requests.
 """
 
 from __future__ import annotations
@@ -31,13 +31,7 @@ ODD_REALS = (float("nan"), float("inf"), float("-inf"))
 
 
 class Method(NamedTuple):
-    """A method of the contract.
-
-    Attributes:
-        path: What it is called by.
-        input: What its requests are.
-        streams: Whether requests, and answers, are streams.
-    """
+    """A gRPC method: its path, its request type, and whether it streams."""
 
     path: str
     input: Descriptor
@@ -57,15 +51,10 @@ METHODS = tuple(
 
 
 class Requests:
-    """An endless row of requests."""
+    """An endless sequence of requests."""
 
     def __init__(self, chance: random.Random, *, spoils: bool = True) -> None:
-        """Begins a row.
-
-        Args:
-            chance: Makes them.
-            spoils: Whether most are spoilt; else all are messages as they should be.
-        """
+        """With `corrupts`, most requests are corrupted; otherwise all are valid."""
         self._chance = chance
         self._spoils = spoils
 

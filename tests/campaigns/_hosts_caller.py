@@ -1,10 +1,9 @@
-"""Clients on a host of their own: they submit, look, wait, cancel, and write down what they see.
+"""Clients on their own host that submit, get, wait and cancel, and record what they see.
 
-`python -m tests.campaigns._hosts_caller FOLDER SEED CALLERS PAUSE_S ADDRESS...` works until an
-empty line of input, waits for the end of all that was acknowledged, looks at each task once more,
-and ends. It says `acknowledged KEY` whenever a submit was. With `readers` in place of the seed it
-only looks at the tasks whose keys come as lines of input. Each call is made once: what becomes of
-one that failed is not known, unless the server says that it has done nothing.
+`python -m tests.campaigns._hosts_caller FOLDER SEED CALLERS PAUSE_S ADDRESS...` runs until an empty
+input line, waits for all acknowledged tasks, and reads each once more. It prints `acknowledged KEY`
+for each submit. With `readers` as the seed, it only reads the keys on its input. No call is
+retried, so a failed call's outcome is unknown unless the server says otherwise.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from tests.campaigns._hosts_record import KEEPALIVE, STATUSES, Record, now
 CALL_TIMEOUT_S = 2.5
 WAIT_S = 1.5
 RECENT = 24
-"""Among so many keys callers find each other."""
+"""How many recent keys the callers share."""
 POOL = "hosts"
 READERS = "readers"
 REST_S = 0.05
@@ -35,11 +34,11 @@ REST_S = 0.05
 
 
 class Unknown(Exception):
-    """A call failed, and nobody knows what it did."""
+    """A call failed with an unknown outcome."""
 
 
 class NotDone(Exception):
-    """A call failed, and the server says that it did nothing."""
+    """A call failed without being executed."""
 
 
 class Missing(Exception):
@@ -47,12 +46,7 @@ class Missing(Exception):
 
 
 class Keys:
-    """What all callers of a process know of.
-
-    Attributes:
-        recent: The last keys that were submitted.
-        acknowledged: All that somebody was told of.
-    """
+    """The recent and the acknowledged keys, shared by all callers of a process."""
 
     def __init__(self, prefix: str) -> None:
         self.recent: list[str] = []
@@ -61,7 +55,7 @@ class Keys:
         self._number = 0
 
     def new(self) -> str:
-        """A key that nobody has used."""
+        """An unused key."""
         self._number += 1
         key = f"{self._prefix}-{self._number}"
         self.recent.append(key)
@@ -69,18 +63,18 @@ class Keys:
         return key
 
     def acknowledge(self, key: str) -> None:
-        """Somebody was told that a task of this key is there."""
+        """Records and announces an acknowledged key."""
         self.acknowledged[key] = None
         print(f"acknowledged {key}", flush=True)
 
     def learn(self, key: str) -> None:
-        """Somebody else was told that a task of this key is there."""
+        """Records a key that another process had acknowledged."""
         self.recent.append(key)
         del self.recent[:-RECENT]
 
 
 class Caller:
-    """One client with a connection of its own to one host after the other."""
+    """One client, which connects to the hosts in turn."""
 
     def __init__(self, addresses: list[str], first: int, record: Record) -> None:
         self._addresses = addresses
@@ -103,13 +97,7 @@ class Caller:
             await self._channel.close()
 
     async def call(self, method: str, request: Any) -> Any:
-        """Makes one call, once.
-
-        Raises:
-            Unknown: Whatever it did, nobody told.
-            NotDone: It did nothing.
-            Missing: There is no such task.
-        """
+        """Makes a call once; a failure raises `Unknown`, `NotDone` or `Missing`."""
         try:
             return await getattr(self.stub, method)(request, timeout=CALL_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
@@ -140,7 +128,7 @@ class Caller:
             keys.acknowledge(key)
 
     async def get(self, key: str) -> str:
-        """Looks at a task; returns its status, empty if nobody could tell."""
+        """Returns a task's status, or an empty string if the call failed."""
         call = now()
         try:
             found = await self.call("Get", tasks_pb2.GetRequest(task=task_pb2.TaskRef(key=key)))
@@ -166,7 +154,7 @@ class Caller:
             self.record.note("wait", key, call, returned=now(), **seen)
 
     async def cancel(self, key: str) -> None:
-        """Calls a task off."""
+        """Cancels a task."""
         request = tasks_pb2.CancelRequest(task=task_pb2.TaskRef(key=key))
         call = now()
         try:
@@ -181,7 +169,7 @@ class Caller:
             self.record.note("cancel", key, call, returned=now(), cancelled=answer.cancelled)
 
     async def describe(self, key: str) -> bool:
-        """Writes down how attempts ended that did not succeed; whether that was told."""
+        """Records how unsuccessful attempts ended; returns whether the call succeeded."""
         call = now()
         request = tasks_pb2.GetRequest(task=task_pb2.TaskRef(key=key))
         try:
@@ -205,7 +193,7 @@ def _reason(error: grpc.aio.AioRpcError) -> ErrorReason | None:
 
 
 async def act(caller: Caller, keys: Keys, chance: random.Random) -> None:
-    """One operation, whichever."""
+    """Runs one random operation."""
     roll = chance.random()
     if roll < 0.3 or not keys.recent:
         await caller.submit(keys.new(), keys)
@@ -221,7 +209,7 @@ async def act(caller: Caller, keys: Keys, chance: random.Random) -> None:
 
 
 async def watch(caller: Caller) -> None:
-    """Writes down every change that is told, over one stream after the other."""
+    """Records every watch event, reopening the stream when it breaks."""
     while True:
         began = now()
         stream = caller.stub.Watch(tasks_pb2.WatchRequest(all_transitions=True))
@@ -243,7 +231,7 @@ async def look_until_ended(caller: Caller, keys: list[str]) -> None:
 
 
 async def run(folder: Path, seed: str, count: int, pause_s: float, addresses: list[str]) -> None:
-    """Works until a line of input comes, then sees to the end of all."""
+    """Runs until a line of input arrives, then waits for all tasks."""
     keys = Keys(f"t{seed}")
     finishing = asyncio.Event()
     callers = []
@@ -276,7 +264,7 @@ async def run(folder: Path, seed: str, count: int, pause_s: float, addresses: li
 
 
 async def read(folder: Path, count: int, pause_s: float, addresses: list[str]) -> None:
-    """Looks at the tasks that it is told of until an empty line of input comes."""
+    """Reads the tasks whose keys arrive on standard input, until an empty line."""
     keys = Keys("")
     reading: list[asyncio.Task[None]] = []
     callers = []
@@ -304,7 +292,7 @@ async def read(folder: Path, count: int, pause_s: float, addresses: list[str]) -
 
 
 def main(arguments: list[str]) -> int:
-    """Works and ends."""
+    """Runs the callers."""
     folder, seed, count, pause_s, *addresses = arguments
     if seed == READERS:
         asyncio.run(read(Path(folder), int(count), float(pause_s), addresses))

@@ -1,6 +1,6 @@
-"""The faults between hosts, and of their clocks: what each spoils until somebody heals it.
+"""Network and clock faults between hosts.
 
-A fault is a coroutine that does its worst and returns; it is told for how long it will last.
+Each is a coroutine that is given its duration and injects the fault. The runner heals it.
 """
 
 from __future__ import annotations
@@ -33,16 +33,10 @@ FLAP_S = 0.3
 
 
 class Scene(msgspec.Struct):
-    """What a fault can lay its hands on.
+    """What a fault can act on.
 
-    Attributes:
-        net: The hosts.
-        group: The servers.
-        homes: The host of each server, in the order of the group.
-        clocks: A file a server by which its clock is set, where that can be done.
-        workers: The processes that work.
-        chance: Decides what is left open.
-        undo: What has to be done at the end, beside healing the net.
+    `homes` has each server's host, and `clocks` the files that set their clocks. `undo` collects
+    the clean-up besides healing the network.
     """
 
     net: Network | Relays
@@ -54,7 +48,7 @@ class Scene(msgspec.Struct):
     undo: list[Callable[[], object]] = []
 
     def leader(self) -> int:
-        """Who leads, as far as is known, or anybody."""
+        """The known leader, or else any server."""
         servers = self.group.servers
         leading = [number for number, server in enumerate(servers) if server.leads]
         if not leading:
@@ -67,12 +61,12 @@ class Scene(msgspec.Struct):
         return self.homes[self.leader()]
 
     async def cut(self, ways: Iterable[tuple[str, str]], share: float = 1.0) -> None:
-        """Loses what goes these ways."""
+        """Drops packets in these directions."""
         for source, target in ways:
             await self.net.cut(source, target, share)
 
     async def spoil(self, ways: Iterable[tuple[str, str]], rule: Rule) -> None:
-        """Spoils what goes these ways."""
+        """Delays, duplicates or reorders packets in these directions."""
         await self.net.spoil(dict.fromkeys(ways, rule))
 
     def stop(self, send: Callable[[signal.Signals], object]) -> None:
@@ -81,20 +75,12 @@ class Scene(msgspec.Struct):
         self.undo.append(lambda: send(signal.SIGCONT))
 
     def front(self) -> list[tuple[str, str]]:
-        """Both ways between whoever calls or works and all servers."""
+        """Both directions between all servers and the clients and workers."""
         return [way for home in set(self.homes) for one in OUTSIDE for way in both(one, home)]
 
 
 class Fault(msgspec.Struct, frozen=True):
-    """One kind of fault.
-
-    Attributes:
-        name: How it is asked for.
-        strike: Does it; is given how many seconds it lasts.
-        stores: Those it can befall.
-        packets: Whether it needs packets to spoil.
-        clocks: Whether it needs clocks to set.
-    """
+    """One kind of fault, its stores, and whether it needs control of packets or clocks."""
 
     name: str
     strike: Callable[[Scene, float], Awaitable[None]]
@@ -104,31 +90,31 @@ class Fault(msgspec.Struct, frozen=True):
 
 
 def both(one: str, other: str) -> list[tuple[str, str]]:
-    """Both ways between two hosts."""
+    """Both directions between two hosts."""
     return [(one, other), (other, one)]
 
 
 async def leader_from_database(scene: Scene, _: float) -> None:
-    """Leader and database do not hear each other."""
+    """Partitions the leader from the database."""
     await scene.cut(both(scene.home, DATABASE))
 
 
 async def leader_from_callers(scene: Scene, _: float) -> None:
-    """The leader is there for the database alone."""
+    """Partitions the leader from all but the database."""
     home = scene.home
     await scene.cut(way for host in OUTSIDE for way in both(home, host))
 
 
 async def leader_alone(scene: Scene, _: float) -> None:
-    """Nobody hears the leader, and it hears nobody."""
+    """Isolates the leader."""
     home = scene.home
     await scene.cut(way for host in (DATABASE, *OUTSIDE) for way in both(home, host))
 
 
 async def leader_with_readers(scene: Scene, _: float) -> None:
-    """A leader without work is left alone with those who only look, until another one leads.
+    """Isolates an idle leader with the readers, until another one leads.
 
-    Nothing that it would write holds up what it says: only its doubts do.
+    It has nothing to commit, so only its leadership check can stop stale reads.
     """
     old = scene.group.servers[scene.leader()]
     home = scene.home
@@ -147,22 +133,22 @@ async def database_alone(scene: Scene, _: float) -> None:
 
 
 async def leader_mute(scene: Scene, _: float) -> None:
-    """The database does not hear the leader, who hears it."""
+    """Drops packets from the leader to the database."""
     await scene.cut([(scene.home, DATABASE)])
 
 
 async def leader_deaf(scene: Scene, _: float) -> None:
-    """The leader does not hear the database, which hears it: commits without an answer."""
+    """Drops packets from the database to the leader, so commits get no answer."""
     await scene.cut([(DATABASE, scene.home)])
 
 
 async def answers_lost(scene: Scene, _: float) -> None:
-    """What clients and workers say arrives, no answer comes back."""
+    """Drops the responses to clients and workers."""
     await scene.cut((home, host) for home in set(scene.homes) for host in OUTSIDE)
 
 
 async def database_flaps(scene: Scene, lasts_s: float) -> None:
-    """Leader and database lose each other again and again."""
+    """Partitions the leader from the database repeatedly."""
     home = scene.home
     for _ in range(max(1, int(lasts_s / FLAP_S / 2))):
         await scene.cut(both(home, DATABASE))
@@ -177,27 +163,27 @@ async def loss_to_database(scene: Scene, _: float) -> None:
 
 
 async def loss_to_callers(scene: Scene, _: float) -> None:
-    """A third of the packets between servers and everybody outside is lost."""
+    """Drops a third of the packets between servers and their clients and workers."""
     await scene.cut(scene.front(), LOSS)
 
 
 async def late_to_database(scene: Scene, _: float) -> None:
-    """Packets between leader and database are under way for long."""
+    """Delays packets between leader and database."""
     await scene.spoil(both(scene.home, DATABASE), LATE)
 
 
 async def late_to_callers(scene: Scene, _: float) -> None:
-    """Packets between servers and everybody outside are under way for long."""
+    """Delays packets between servers and their clients and workers."""
     await scene.spoil(scene.front(), LATE)
 
 
 async def disorder_to_database(scene: Scene, _: float) -> None:
-    """Packets between leader and database come twice, and overtake each other."""
+    """Duplicates and reorders packets between leader and database."""
     await scene.spoil(both(scene.home, DATABASE), DISORDER)
 
 
 async def disorder_to_callers(scene: Scene, _: float) -> None:
-    """Packets between servers and everybody outside come twice, and overtake each other."""
+    """Duplicates and reorders packets between servers and their clients and workers."""
     await scene.spoil(scene.front(), DISORDER)
 
 
@@ -220,7 +206,7 @@ def _set_clock(scene: Scene, number: int, ahead_s: float) -> None:
 
 
 async def leader_killed_alone(scene: Scene, _: float) -> None:
-    """The leader's host goes down: nobody is told that its connections are over."""
+    """The leader's host goes down without closing its connections."""
     number = scene.leader()
     await leader_alone(scene, 0)
     server = scene.group.servers[number]
@@ -235,12 +221,12 @@ async def server_starts(server: ReplicaProcess) -> None:
 
 
 async def leader_paused(scene: Scene, _: float) -> None:
-    """The leader stands still, and its host answers for it."""
+    """Pauses the leader's process; its host still acknowledges packets."""
     scene.stop(scene.group.servers[scene.leader()].send)
 
 
 async def worker_paused(scene: Scene, _: float) -> None:
-    """A worker stands still for longer than its leases, and then reports."""
+    """Pauses a worker for longer than its leases; it reports afterwards."""
     scene.stop(scene.chance.choice(scene.workers).send_signal)
 
 

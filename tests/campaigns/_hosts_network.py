@@ -1,9 +1,7 @@
 """Simulates several hosts on one machine, and injects network faults between them.
 
-Each host is a network namespace with a veth of its own on one bridge, without any way out. What
-is cut or lost is dropped by the firewall of the host that it is for, so that whoever sends hears
-nothing. What is delayed, doubled or overtaken is routed through `_hosts_wire` meanwhile, on every
-kernel, whether it has netem or not.
+Each host is a network namespace on an isolated bridge. The receiver's firewall drops packets
+silently. Delays, duplicates and reordering go through `_hosts_wire`, so netem is not needed.
 """
 
 from __future__ import annotations
@@ -32,16 +30,11 @@ _TUN_WITHOUT_HEADER = 0x0001 | 0x1000
 
 
 class NotPermitted(Exception):
-    """This machine, or this user, has no network namespaces; says what is missing."""
+    """Network namespaces are unavailable; the message says why."""
 
 
 class Network:
-    """Hosts with an address each, and what befalls packets between them.
-
-    Attributes:
-        addresses: By host.
-        knows_packets: Whether packets can be doubled and overtaken.
-    """
+    """Hosts with an address each, and faults between them."""
 
     knows_packets = True
 
@@ -60,11 +53,7 @@ class Network:
 
     @asynccontextmanager
     async def open(self) -> AsyncIterator[Network]:
-        """The hosts are there while the context is open.
-
-        Raises:
-            NotPermitted: There are no namespaces to be had.
-        """
+        """Creates the hosts for the duration of the block, or raises `NotPermitted`."""
         try:
             self._make()
             await self._lay_wire()
@@ -134,7 +123,7 @@ class Network:
                 os.close(fd)
 
     async def endpoint(self, _source: str, target: str, port: int) -> str:
-        """Where a port of a target is for a source."""
+        """Returns the address at which a source reaches a target's port."""
         return f"{self.addresses[target]}:{port}"
 
     async def cut(self, source: str, target: str, share: float = 1.0) -> None:
@@ -168,7 +157,7 @@ class Network:
         await self._wire.stdout.readline()
 
     async def heal(self) -> None:
-        """Everybody hears everybody again."""
+        """Removes all faults."""
         for host in self.addresses:
             await _arun(*self.wrapper(host), "iptables", "-w", "-F", "INPUT")
         for source, target in self._routed:
@@ -181,7 +170,7 @@ class Network:
 
 
 def has_netem() -> bool:
-    """Whether this kernel has the queue that spoils packets by itself."""
+    """Whether this kernel has netem."""
     name = f"cronoq{os.getpid()}-netem"
     with contextlib.suppress(NotPermitted, FileNotFoundError):
         _run("ip", "netns", "add", name)

@@ -1,6 +1,6 @@
 """Sets up hosts, applies load and faults, and detects when a fault is over.
 
-What is seen of it is written down by the processes under load; `hosts` has it judged.
+The load's processes record the history, and `hosts` checks it.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ retry = {{ max_attempts = 60, initial_backoff_s = 0.02, max_backoff_s = 0.2 }}
 
 
 class HostCluster(Cluster):
-    """A database server on a host of its own; whoever plays reaches it over its socket."""
+    """A database server on its own host; the runner reaches it over its socket."""
 
     def __init__(self, directory: Path, wrapper: tuple[str, ...]) -> None:
         super().__init__(directory, fsync=True)
@@ -74,7 +74,7 @@ class HostCluster(Cluster):
         return (*self._wrapper, *super()._as_user())
 
     def make(self) -> None:
-        """Makes the data directory; whoever is on this net is let in."""
+        """Creates the data directory, and trusts this network."""
         super().make()
         with (self._directory / "data" / "pg_hba.conf").open("a") as rules:
             rules.write("host all all samenet trust\n")
@@ -85,13 +85,7 @@ class HostCluster(Cluster):
 
 
 class Episode(msgspec.Struct, frozen=True):
-    """One fault, once.
-
-    Attributes:
-        fault: Which.
-        lasted_s: For how long.
-        recovered_s: After its end, until calls were acknowledged as before.
-    """
+    """One injected fault: how long it lasted, and how long the recovery took after that."""
 
     fault: str
     lasted_s: float
@@ -99,7 +93,7 @@ class Episode(msgspec.Struct, frozen=True):
 
 
 class Callers:
-    """The clients' process and how far it has come; another one is told what it may look at."""
+    """The clients' process and its progress; it passes keys on to the readers."""
 
     def __init__(self, process: Process, readers: Process) -> None:
         self._process = process
@@ -110,7 +104,7 @@ class Callers:
         self._reading = asyncio.create_task(self._read())
 
     async def close(self) -> None:
-        """Returns when the process has said its last, once it was ended."""
+        """Waits for the end of the process's output."""
         await self._reading
 
     async def _read(self) -> None:
@@ -135,7 +129,7 @@ class Callers:
         assert self._process.returncode is None, "the clients have ended"
 
     async def finish(self) -> None:
-        """Has it see to the end of all that was acknowledged."""
+        """Lets the clients wait for all acknowledged tasks."""
         assert self._process.stdin is not None
         self._process.stdin.write(b"\n")
         async with asyncio.timeout(PATIENCE_S), self._more:
@@ -148,7 +142,7 @@ class Callers:
 
 
 class Play:
-    """One part: a set of hosts, faults on them, and a judgement."""
+    """One part of the campaign: a set of hosts, faults on them, and the checks."""
 
     def __init__(self, store: str, folder: Path, seed: str, net: Network | Relays) -> None:
         self._store = store
@@ -161,11 +155,7 @@ class Play:
         self.episodes: list[Episode] = []
 
     async def run(self, count: int, names: list[str]) -> int:
-        """Strikes so many times; returns how many leaderships the database has noted.
-
-        Raises:
-            AssertionError: A promise was broken; has the servers' last words.
-        """
+        """Injects this many faults, and returns the number of terms in the audit log."""
         async with self._stack:
             place, audit = await self._lay_store()
             scene = await self._serve(place)
@@ -190,7 +180,7 @@ class Play:
         return terms
 
     def _kinds(self, scene: Scene, names: list[str]) -> list[Fault]:
-        """The faults that can be played here, in an order of chance."""
+        """The applicable faults, in random order."""
         kinds = [
             fault
             for fault in FAULTS
@@ -277,7 +267,7 @@ class Play:
         return process
 
     async def _strike(self, fault: Fault, scene: Scene, callers: Callers) -> None:
-        """Once, for a while; returns when all is as before."""
+        """Injects one fault, and returns after the recovery."""
         await asyncio.sleep(self._chance.uniform(*BETWEEN_S))
         lasts_s = self._chance.uniform(*LASTS_S)
         began = time.monotonic()
@@ -322,7 +312,7 @@ async def end(process: Process) -> None:
 
 @asynccontextmanager
 async def lay_hosts(*, relays: bool) -> AsyncIterator[Network | Relays]:
-    """Hosts of their own, or what stands in where there are none to be had."""
+    """Yields network namespaces, or relays if there are none."""
     names = (DATABASE, "server0", "server1", "server2", CLIENTS, WORKERS, READERS)
     if not relays:
         try:
@@ -337,7 +327,7 @@ async def lay_hosts(*, relays: bool) -> AsyncIterator[Network | Relays]:
 
 @contextmanager
 def public_folder() -> Iterator[Path]:
-    """A folder that everybody may enter: the database server may be run by somebody else."""
+    """A world-accessible folder, since the database may run as another user."""
     with tempfile.TemporaryDirectory(prefix="cronoq-hosts-") as name:
         folder = Path(name)
         folder.chmod(0o755)

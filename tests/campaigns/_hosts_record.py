@@ -1,7 +1,6 @@
-"""What a client or a worker writes down of its operations: one JSON object a line.
+"""A client's or worker's history of operations: one JSON object per line.
 
-Instants are nanoseconds of the machine's monotonic clock, the same one in all its namespaces, so
-that what different processes saw can be put in order.
+Instants are nanoseconds of the monotonic clock, which all namespaces share.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ STATUSES = {
 
 
 def output_of(key: str, attempt: int) -> bytes:
-    """What a worker's attempt comes to: it tells whose it was."""
+    """An attempt's output, which identifies it."""
     return f"{key}:{attempt}".encode()
 
 
@@ -44,14 +43,14 @@ class Record:
     def note(
         self, op: str, key: str, call: int, *, returned: int | None = None, **seen: Any
     ) -> None:
-        """Writes one down; without a return nobody knows what came of it."""
+        """Records an operation; without a return, its outcome is unknown."""
         said = {"who": self._who, "op": op, "key": key, "call": call, **seen}
         if returned is not None:
             said["return"] = returned
         self._file.write(json.dumps(said) + "\n")
 
     def close(self) -> None:
-        """Nothing follows."""
+        """Closes the file."""
         self._file.close()
 
 

@@ -22,14 +22,10 @@ PACKET_MAX = 65_536
 
 
 class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What befalls the packets of one direction.
+    """The faults of one direction.
 
-    Attributes:
-        loss: Share that is lost.
-        delay_ms: How late each comes.
-        duplicate: Share that comes twice.
-        reorder: Share that is held back by up to `held_ms` and so overtaken.
-        held_ms: See `reorder`.
+    `loss`, `duplicate` and `reorder` are shares of the packets. Each is `delay_ms` late, and a
+    reordered one is held for up to `held_ms` more.
     """
 
     loss: float = 0.0
@@ -60,11 +56,11 @@ class Wire:
         self._number = 0
 
     def rule(self, text: str) -> None:
-        """Takes other rules."""
+        """Replaces the rules."""
         self._rules = msgspec.convert(json.loads(text), dict[str, Rule])
 
     def take(self, source: str, packet: bytes, now: float) -> None:
-        """Decides when a packet comes to the host that it is for."""
+        """Schedules a packet's delivery."""
         if len(packet) < 20 or packet[0] >> 4 != 4:
             return
         target = socket.inet_ntoa(packet[16:20])

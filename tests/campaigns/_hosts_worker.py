@@ -1,9 +1,8 @@
-"""A worker on a host of its own that writes down every attempt, report and receipt.
+"""A worker on its own host that records every attempt, report and receipt.
 
-`python -m tests.campaigns._hosts_worker FILE SEED SLOTS ADDRESS...` works until its input ends. It
-speaks the protocol by itself, for no SDK tells of receipts, and none would do what this one does:
-an attempt that the server does not go on with goes on all the same, and reports, which must not
-count.
+`python -m tests.campaigns._hosts_worker FILE SEED SLOTS ADDRESS...` runs until its input ends. It
+uses the wire protocol, because SDKs hide receipts and would abort an attempt that lost its lease.
+This one finishes and reports it, which must not count.
 """
 
 from __future__ import annotations
@@ -33,17 +32,7 @@ REST_S = 0.1
 
 @dataclass
 class Held:
-    """An attempt that this worker was given.
-
-    Attributes:
-        lease: Of it.
-        key: Of its task.
-        attempt: Its number.
-        stream: The stream that brought it.
-        report: How it ended, once it has.
-        reported_at: When it ended.
-        is_told: Whether that was said to anybody.
-    """
+    """An attempt that this worker holds, and its report once it has ended."""
 
     lease: int
     key: str
@@ -56,14 +45,10 @@ class Held:
 
 @dataclass
 class Session:
-    """What outlives a stream.
+    """The state that outlives a stream.
 
-    Attributes:
-        token: For going on with it.
-        held: Attempts whose report has no receipt, by lease.
-        numbers: Leases by the number of the message that reported them.
-        number: Of the last such message.
-        last_lease: The highest lease read.
+    `held` has the attempts without a receipt, by lease; `numbers` has the reported leases, by
+    message number; `last_lease` is the highest lease read.
     """
 
     token: bytes = b""
@@ -127,7 +112,7 @@ class Worker:
             stream.cancel()
 
     async def _resume(self, registered: workers_pb2.Registered, stream: Any) -> None:
-        """Says once more what the server has not read, whether it goes on with that or not."""
+        """Resends the reports that the server has not read, even for leases that it dropped."""
         session = self._session
         session.token = registered.session_token
         self._ttl_s = registered.lease_ttl_s
@@ -185,7 +170,7 @@ class Worker:
             task.add_done_callback(self._attempts.discard)
 
     async def _report(self, held: Held, op: str, report: workers_pb2.Report) -> None:
-        """Says how an attempt ended, now if there is a stream and whenever there is another."""
+        """Reports an attempt now, or on the next stream."""
         held.report, held.reported_at = report, now()
         if op:
             self._record.note(op, held.key, held.reported_at, attempt=held.attempt)
@@ -196,7 +181,7 @@ class Worker:
                 await self._tell(self._session.number, held)
 
     async def _tell(self, number: int, held: Held) -> None:
-        """Sends a report, if there is anybody to hear it."""
+        """Sends a report if a stream is open."""
         if self._stream is not None:
             assert held.report is not None
             reports = workers_pb2.Reports(reports=[held.report], number=number)
@@ -244,7 +229,7 @@ async def run(path: Path, seed: str, slots: int, addresses: list[str]) -> None:
 
 
 def main(arguments: list[str]) -> int:
-    """Works and ends."""
+    """Runs the worker."""
     path, seed, slots, *addresses = arguments
     asyncio.run(run(Path(path), seed, int(slots), addresses))
     return 0

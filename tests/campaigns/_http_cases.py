@@ -1,7 +1,4 @@
-"""What is thrown at the gateway: calls that its own document allows or forbids, and broken bytes.
-
-Nothing here knows the routes: they come from `/openapi.json`, with what each may answer.
-"""
+"""Fuzzes the HTTP API with valid and invalid calls from `/openapi.json`, and with broken bytes."""
 
 from __future__ import annotations
 
@@ -53,12 +50,7 @@ PIECES: Final = (
 
 @dataclass
 class Findings:
-    """What came of it.
-
-    Attributes:
-        ends: How often calls ended in which way.
-        faults: What must not be.
-    """
+    """Counts of how calls ended, and the faults that were found."""
 
     ends: Counter[str] = field(default_factory=Counter)
     faults: list[str] = field(default_factory=list)
@@ -67,14 +59,7 @@ class Findings:
 def attack_routes(
     address: str, cases: int, seed: int, modes: Sequence[GenerationMode] = tuple(GenerationMode)
 ) -> Findings:
-    """Calls every route with what its document allows, and with what it forbids.
-
-    Args:
-        address: `host:port` of the gateway.
-        cases: How many calls, about.
-        seed: Other calls for each.
-        modes: Which of the two.
-    """
+    """Makes about `cases` calls across all routes, valid or invalid as `modes` selects."""
     url = f"http://{address}"
     document = requests.get(f"{url}/openapi.json", timeout=TIMEOUT_S).json()
     schema = schemathesis.openapi.from_dict(document)
@@ -125,14 +110,7 @@ def _fault(case: Any, answer: Any) -> str:
 
 
 def attack_bytes(address: str, cases: int, seed: int, *, breaks: bool = True) -> Findings:
-    """Sends requests that were broken on the way: each is answered or hung up on, in time.
-
-    Args:
-        address: `host:port` of the gateway.
-        cases: How many.
-        seed: Other requests for each.
-        breaks: Whether they are broken at all.
-    """
+    """Sends requests, corrupted if `breaks`; each must be answered or closed in time."""
     chance = random.Random(seed)
     host, _, port = address.rpartition(":")
     findings = Findings()

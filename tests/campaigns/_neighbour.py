@@ -1,7 +1,7 @@
-"""A client that does what clients do beside an attack, in a process of its own, and is timed.
+"""A well-behaved client that is timed during a fuzzing run.
 
-`python -m tests.campaigns._neighbour ADDRESS [CALLS]` submits and looks at tasks so many times, or
-until its input ends, and prints below which 99 of 100 stayed, in seconds.
+`python -m tests.campaigns._neighbour ADDRESS [CALLS]` submits and gets tasks that many times, or
+until its input ends, and prints its p99 in seconds.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ PAUSE_S = 0.005
 
 
 async def work(address: str, calls: int, ends: asyncio.Event) -> list[float]:
-    """Seconds that each round of two calls took, so many rounds or until it is told to end."""
+    """Returns the seconds of each round of two calls."""
     took_s: list[float] = []
     async with grpc.aio.insecure_channel(address) as channel:
         tasks: Any = tasks_pb2_grpc.TasksStub(channel)
@@ -38,7 +38,7 @@ async def work(address: str, calls: int, ends: asyncio.Event) -> list[float]:
 
 
 async def until_input_ends(address: str) -> list[float]:
-    """Works until nobody listens any more."""
+    """Runs until standard input is closed."""
     ends = asyncio.Event()
     working = asyncio.create_task(work(address, sys.maxsize, ends))
     await asyncio.to_thread(sys.stdin.read)

@@ -1,8 +1,4 @@
-"""Writes the tables of `docs/performance.md` from the results of the campaigns.
-
-A table stands between two marks; the rest of the page is left alone. Results and page come from
-the same commit, so that no figure was ever typed.
-"""
+"""Regenerates the campaigns' tables in `docs/performance.md` from the saved results."""
 
 from __future__ import annotations
 
@@ -19,7 +15,7 @@ PAGE = ROOT / "docs" / "performance.md"
 
 
 def write() -> None:
-    """Writes the page anew."""
+    """Rewrites the page."""
     PAGE.write_text(render(PAGE.read_text(encoding="utf-8")), encoding="utf-8")
     print(PAGE.relative_to(ROOT), flush=True)
 
@@ -55,7 +51,7 @@ def _grouped(number: float) -> str:
 
 
 def _commits(parts: Sequence[Result]) -> str:
-    """Where and when the parts were played."""
+    """The commits and loads of the parts."""
     commits = ", ".join(f"`{commit}`" for commit in dict.fromkeys(part["commit"] for part in parts))
     loads = [part["load_average"] for part in parts]
     days = sorted({part["at"][:10] for part in parts})

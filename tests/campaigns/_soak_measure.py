@@ -1,7 +1,4 @@
-"""What is measured of a long run: memory and open files of processes, how long tasks take.
-
-Nothing here knows servers or faults; series go in and figures come out.
-"""
+"""The statistics of a soak test: memory, open files and task latency."""
 
 from __future__ import annotations
 
@@ -31,7 +28,7 @@ SOON_S = 0.5
 
 
 class Sample(msgspec.Struct, frozen=True):
-    """One look at one process: when (seconds since the begin), memory, open files, which one."""
+    """One sample of a process's memory and open files, at seconds since the start."""
 
     at_s: float
     mib: float
@@ -77,7 +74,7 @@ class Growth(msgspec.Struct, frozen=True):
 
 
 def look(pid: int, at_s: float) -> Sample | None:
-    """Looks at a process; None if it is gone."""
+    """Samples a process; None if it has exited."""
     try:
         resident, files = resident_bytes(pid), psutil.Process(pid).num_fds()
     except psutil.NoSuchProcess:
@@ -113,16 +110,13 @@ def growth(samples: Sequence[Sample]) -> Growth:
 
 
 def began_within(tasks: Sequence[Took], since_s: float, until_s: float) -> Sequence[Took]:
-    """Those that began in this time, of tasks in the order of their begins."""
+    """The tasks that began in a period; they must be sorted by their start."""
     first = bisect_left(tasks, since_s, key=lambda task: task.at_s)
     return tasks[first : bisect_left(tasks, until_s, lo=first, key=lambda task: task.at_s)]
 
 
 def p99(tasks: Sequence[Took], since_s: float, until_s: float) -> float | None:
-    """Below which 99 of 100 tasks stayed that began in this time; None if none did.
-
-    Tasks are in the order of their begins.
-    """
+    """The p99 of the tasks that began in a period, or None; they must be sorted by their start."""
     took = sorted(task.took_s for task in began_within(tasks, since_s, until_s))
     return quantile(took, 0.99) if took else None
 

@@ -42,7 +42,7 @@ END_TIMEOUT_S = 120.0
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """How long, how fast, how often."""
+    """The duration, the task rate and the interval of cuts."""
 
     minutes: float
     rate: int
@@ -51,7 +51,7 @@ class Options:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """What one language's run came to; empty problems are a pass."""
+    """The result for one language; it passed if there are no problems."""
 
     tasks: int
     cuts: int
@@ -69,7 +69,7 @@ class Run:
         self._chance = random.Random(language)
 
     async def play(self) -> Verdict:
-        """Plays it and says what it came to."""
+        """Runs the scenario and returns its result."""
         with tempfile.TemporaryDirectory(prefix="cronoq-cuts-") as folder:
             cluster = Cluster(Path(folder), store="sqlite")
             await cluster.start()

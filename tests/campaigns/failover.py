@@ -30,12 +30,12 @@ from tests.stores.pg import Cluster, running_cluster
 
 STORES = ("sqlite", "postgres")
 PAUSE_S = 0.08
-"""Between two submits of one caller: the load goes on for long, and all of it is judged."""
+"""The pause between one caller's submits, which keeps a long run small enough to check."""
 WORKERS = 2
 RESULT = "faults"
 
 BROKEN = (AssertionError, TimeoutError, RuntimeError, OSError, cronoq.CronoqError)
-"""What a broken promise looks like."""
+"""The exceptions of a violated invariant."""
 
 COLUMNS = {
     "store": 9,
@@ -51,7 +51,7 @@ COLUMNS = {
 
 
 def main(arguments: list[str]) -> int:
-    """Plays what was asked for; 1 if a promise was broken, 2 if something could not be played."""
+    """Returns 1 if an invariant was violated, and 2 if a fault could not be injected."""
     options = read(arguments)
     rows: list[dict[str, Any]] = []
     broken = left_out = 0
@@ -129,7 +129,7 @@ def wanted(options: argparse.Namespace) -> Iterator[tuple[str, Fault]]:
 
 @contextlib.contextmanager
 def database(options: argparse.Namespace) -> Iterator[Cluster | None]:
-    """The database server, if one is needed; it waits for the disk, as any should."""
+    """The database server, with fsync, if one is needed."""
     if options.store == "sqlite":
         yield None
         return

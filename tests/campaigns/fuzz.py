@@ -1,14 +1,11 @@
-"""Throws requests of every kind at a server, and sees what becomes of it and of others beside it.
+"""Fuzzes a server process, and checks its health and the effect on other clients.
 
-`./justw campaign fuzz [--cases N] [--seed S] [--silent N] [--only PART]` starts a server process,
-and lets each part of the attack have its share of the cases while a well-behaved client goes on
-with its work. It fails if any call ends as INTERNAL or UNKNOWN, if the server's log has a traceback
-or an error, if its memory grows from one half to the other, or if the client is slowed down.
+`./justw campaign fuzz [--cases N] [--seed S] [--silent N] [--only PART]` fails if a call ends as
+INTERNAL or UNKNOWN, the log has an error, memory grows in the second half, or a well-behaved client
+is slowed down.
 
-Attack and client share the machine with the server, so that load alone slows the client down. What
-counts is what nonsense adds to that: before each part of the attack the same callers send as much
-as they can that makes sense, and the client's p99 beside the attack may be at most twice its p99
-beside that.
+Load alone slows that client, so each part first runs with valid requests as a control. The client's
+p99 may be at most twice as high during the fuzzing.
 """
 
 from __future__ import annotations
@@ -78,14 +75,7 @@ FORBIDDEN = (grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN)
 
 @dataclass
 class Server:
-    """A server under attack.
-
-    Attributes:
-        grpc: Where it serves gRPC.
-        http: Where it serves HTTP.
-        pid: Its process; 0 if it is this one.
-        log: Where its log goes.
-    """
+    """The server under test: its addresses, its pid (0 for this process) and its log."""
 
     grpc: str
     http: str
@@ -97,7 +87,7 @@ class Server:
         return resident_bytes(self.pid)
 
     def complaints(self) -> list[str]:
-        """Lines of its log that must not be there."""
+        """The errors in its log."""
         found = []
         for line in self.log.read_text(errors="replace").splitlines():
             if (
@@ -111,12 +101,7 @@ class Server:
 
 @dataclass
 class Report:
-    """What came of an attack.
-
-    Attributes:
-        ends: How often calls ended in which way.
-        faults: What must not be.
-    """
+    """Counts of how calls ended, and the faults that were found."""
 
     ends: Counter[str] = field(default_factory=Counter)
     faults: list[str] = field(default_factory=list)
@@ -134,15 +119,7 @@ class Report:
 async def attack_calls(
     address: str, cases: int, seed: int, report: Report, *, spoils: bool = True
 ) -> None:
-    """Calls methods with valid, nearly valid and meaningless messages, many at a time.
-
-    Args:
-        address: Where they are served.
-        cases: How many calls.
-        seed: Other calls for each.
-        report: Told how they end.
-        spoils: Whether messages are spoilt at all.
-    """
+    """Calls methods concurrently with valid messages and, if `corrupts`, with damaged ones."""
     requests = Requests(random.Random(seed), spoils=spoils)
     options = [("grpc.max_send_message_length", -1), ("grpc.use_local_subchannel_pool", 1)]
     async with grpc.aio.insecure_channel(address, options=options) as channel:
@@ -191,15 +168,7 @@ async def called(
 async def attack_connections(
     address: str, cases: int, seed: int, report: Report, *, spoils: bool = True
 ) -> None:
-    """Opens connections and says things that are no HTTP/2, or not all of it, or byte by byte.
-
-    Args:
-        address: Where they are served.
-        cases: How many connections.
-        seed: Other connections for each.
-        report: Told that they ended.
-        spoils: Whether anything but the beginning of HTTP/2 is said, and not all of that.
-    """
+    """Opens connections that send, if `corrupts`, invalid, partial or byte-wise HTTP/2."""
     chance = random.Random(seed)
     host, _, port = address.rpartition(":")
     preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
@@ -263,7 +232,7 @@ class Neighbour:
         return cls(await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe))
 
     async def p99_s(self) -> float:
-        """Ends it, and tells what 99 of 100 of its rounds stayed below."""
+        """Stops it, and returns its p99."""
         output, _ = await self._process.communicate(b"")
         return float(output)
 
@@ -302,15 +271,14 @@ async def _http(server: Server, cases: int, seed: int, report: Report, spoils: b
 
 
 PARTS: dict[str, Part] = {"calls": _calls, "connections": _connections, "http": _http}
-"""The parts of the attack; each gets the server, a number of cases, a seed, the report, and whether
-it is to make nonsense."""
+"""The parts; each gets the server, a case count, a seed, the report, and whether to corrupt."""
 
 CONTROL_SHARE = 8
-"""One in so many cases more are sent that make sense, for comparison."""
+"""The control has one valid case for this many fuzzed ones."""
 
 
 async def run(parts: Sequence[str], cases: int, seed: int, silent: int) -> Report:
-    """Attacks a server with parts of the attack, in two halves, and judges what came of it."""
+    """Runs the parts in two halves, and checks the outcome."""
     report = Report()
     async with server_process() as server:
         calm_s = await (await Neighbour.start(server.grpc, "200")).p99_s()
@@ -332,17 +300,14 @@ async def run(parts: Sequence[str], cases: int, seed: int, silent: int) -> Repor
 async def beside(
     server: Server, part: str, cases: int, seed: int, report: Report, spoils: bool
 ) -> float:
-    """What 99 of 100 rounds of a client took beside a part of the attack.
-
-    Or beside what that would be if it made sense.
-    """
+    """The client's p99 during a part, or during its control."""
     neighbour = await Neighbour.start(server.grpc)
     await PARTS[part](server, cases, seed, report, spoils)
     return await neighbour.p99_s()
 
 
 def judge_neighbour(report: Report, part: str, sense_s: float, nonsense_s: float) -> None:
-    """Adds what a client beside says against the server."""
+    """Records a fault if the client was slowed down."""
     print(
         f"p99 of a client beside {part}: {sense_s * 1e3:.1f} ms if they make sense, "
         f"{nonsense_s * 1e3:.1f} ms if they do not",
@@ -353,7 +318,7 @@ def judge_neighbour(report: Report, part: str, sense_s: float, nonsense_s: float
 
 
 def judge_memory(report: Report, memory: Sequence[int]) -> None:
-    """Adds what its memory says against the server."""
+    """Records a fault if the server's memory grew."""
     print(f"memory after each half: {[round(one / MIB) for one in memory]} MiB")
     if memory[1] > memory[0] + GROWTH_BYTES:
         report.faults.append("memory grows")

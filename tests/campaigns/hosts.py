@@ -1,10 +1,9 @@
 """A long campaign of network faults between hosts.
 
 `./justw campaign hosts [--store S] [--episodes N] [--parts N] [--seed S] [--only FAULT] [--save]`
-puts the database, each server, clients and workers on hosts of their own, network namespaces of
-this machine. Under load it strikes with one fault after the other. What clients and workers have
-seen is then held against a model of a task, the database's own notes against what a leader may
-write. It needs root for the namespaces and Go for the judge; without root, relays stand in.
+puts the database, servers, clients and workers into network namespaces, and injects faults under
+load. It checks their history against a model of a task, and the database's audit log. The checker
+needs Go; without root, relays replace the namespaces.
 """
 
 from __future__ import annotations
@@ -32,19 +31,15 @@ RESULT = "hosts"
 JUDGE = Path(__file__).parent / "history"
 
 BROKEN = (AssertionError, TimeoutError, RuntimeError)
-"""What a broken promise looks like."""
+"""The exceptions of a violated invariant."""
 
 
 class NoGo(Exception):
-    """The judge of histories cannot be built; says why."""
+    """The history checker cannot be built."""
 
 
 def build_judge(folder: Path) -> Path:
-    """Builds the program that judges histories.
-
-    Raises:
-        NoGo: There is no Go, or it does not build.
-    """
+    """Builds the history checker, or raises `NoGo`."""
     if shutil.which("go") is None:
         raise NoGo("the judge of histories is written in Go: install it (1.24 or newer)")
     program = folder / "history"
@@ -59,11 +54,7 @@ def build_judge(folder: Path) -> Path:
 async def play_part(
     store: str, seed: str, options: argparse.Namespace, program: Path
 ) -> dict[str, Any]:
-    """One part and its judgement.
-
-    Raises:
-        AssertionError: A promise was broken.
-    """
+    """Runs and checks one part."""
     with public_folder() as folder:
         async with lay_hosts(relays=options.relays) as net:
             play = Play(store, folder, seed, net)
@@ -89,11 +80,7 @@ async def play_part(
 
 
 def explain(program: Path, folder: Path) -> dict[str, Any]:
-    """Has the judge look at all that was written down.
-
-    Raises:
-        AssertionError: It finds no explanation; has what it found.
-    """
+    """Asserts that the recorded history is linearizable."""
     files = sorted(map(str, folder.glob("*.ndjson")))
     done = subprocess.run((str(program), *files), capture_output=True, text=True)
     assert done.returncode == 0, f"{done.stdout}{done.stderr}"
@@ -127,7 +114,7 @@ def read(arguments: list[str]) -> argparse.Namespace:
 
 
 def main(arguments: list[str]) -> int:
-    """Plays what was asked for; 1 if a promise was broken, 2 if nothing could be played."""
+    """Returns 1 if an invariant was violated, and 2 if the campaign could not run."""
     options = read(arguments)
     if options.table:
         _page.write()
@@ -151,7 +138,7 @@ def main(arguments: list[str]) -> int:
 
 
 def show_part(seed: str, options: argparse.Namespace, program: Path, head: dict[str, Any]) -> bool:
-    """Plays a part and tells what came of it; whether all promises held."""
+    """Runs a part, prints its result, and returns whether it passed."""
     began = time.monotonic()
     try:
         part = asyncio.run(play_part(options.store, seed, options, program))

@@ -1,8 +1,7 @@
-"""Leaves many workers idle for a quarter of an hour: none of them may lose its connection.
+"""Leaves many workers idle for a quarter of an hour; none may lose its connection.
 
-`./justw campaign keepalive [--minutes N] [--workers N]` starts a server with its defaults. Workers
-with the SDKs' defaults do nothing but ping and beat; beside them one pings every second, which the
-server takes for misuse: it is told so and comes back, and it alone.
+`./justw campaign keepalive [--minutes N] [--workers N]` uses the server's and the SDKs' defaults.
+One more worker pings every second, and only that one must be disconnected.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ HASTY_PING_MS = 1000
 
 
 def options(ping_ms: int) -> list[tuple[str, int]]:
-    """Of a connection of its own that pings so often, calls or none."""
+    """The options of a separate connection that pings at this interval, even when idle."""
     return [
         ("grpc.keepalive_time_ms", ping_ms),
         ("grpc.keepalive_timeout_ms", SDK_TIMEOUT_MS),
@@ -34,7 +33,7 @@ def options(ping_ms: int) -> list[tuple[str, int]]:
 
 
 async def idle(address: str, ping_ms: int, lost: list[str]) -> None:
-    """Registers, beats, and opens its stream again whenever it breaks; breaks are told."""
+    """Registers, sends heartbeats, and records and reopens each broken stream."""
     async with grpc.aio.insecure_channel(address, options=options(ping_ms)) as channel:
         stub: Any = workers_pb2_grpc.WorkersStub(channel)
         while True:
@@ -65,7 +64,7 @@ async def _read_all(stream: Any) -> None:
 
 
 async def run(workers: int, minutes: float) -> tuple[list[str], list[str]]:
-    """What idle workers with margin, and the one without, were told when they lost their stream."""
+    """Returns the stream errors of the ordinary workers, and of the one that pings too often."""
     calm: list[str] = []
     hasty: list[str] = []
     async with server_process() as server:

@@ -1,10 +1,9 @@
-"""Throws damaged input at everything that parses, guided by the branches that it reaches.
+"""Fuzzes every parser.
 
-`./justw campaign parsers [--minutes N] [--only NAME] [--seed S] [--plain]` takes one target after
-the other: those of the server and the Python SDK with atheris where that is installed (else, or
-with `--plain`, with damage at random), those of Go with its own fuzzer, those of TypeScript and
-Rust with properties over as many cases as the time allows. What breaks is written to `fuzz-found/`,
-and the exit code is 1. A finding is mended, and its input goes into the corpus that CI replays.
+`./justw campaign parsers [--minutes N] [--only NAME] [--seed S] [--plain]` uses atheris for Python
+if it is installed, and otherwise or with `--plain` random mutations. Go uses its own fuzzer, and
+TypeScript and Rust property tests. Failing inputs go to `fuzz-found/`, with exit code 1. After a
+fix, add the input to the corpus that CI replays.
 """
 
 from __future__ import annotations
@@ -122,7 +121,7 @@ OTHERS: Final[dict[str, tuple[str, tuple[str, ...]]]] = {
 """Targets of other languages: the folder and the command, in which `{seconds}` is the time."""
 
 ENDPOINTS: Final = 5000
-"""Endpoints that Python makes anew for each run of another language's, beside what that makes."""
+"""Endpoint vectors that Python generates for each run in another language."""
 
 
 def fuzz_other(name: str, seconds: int, seed: int) -> bool:

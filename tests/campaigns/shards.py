@@ -1,12 +1,10 @@
 """A long campaign of faults against three shards of real processes.
 
-    ./justw campaign shards [--store sqlite|postgres] [--minutes 3] [--seed 1] [--runs 3] [--save]
-
-Three shards of two replicas with TLS, a worker in each language behind one address, calls at a
-tenth of what the machine can take. Shards lose their leader or all replicas, become slow, lose
-sight of each other. What was acknowledged must be there in the end, what concerns only healthy
-shards must not fail, answers must name what they lack. How long calls at healthy shards take is
-judged here alone, for a busy machine proves nothing by it.
+`./justw campaign shards [--store sqlite|postgres] [--minutes 3] [--seed 1] [--runs 3] [--save]`
+runs a worker in each language, and calls at a tenth of the capacity. Shards lose their leader or
+all replicas, slow down, or are partitioned. Acknowledged tasks must survive, calls to healthy
+shards must succeed, and answers must name missing shards. Only this campaign checks latency, which
+means nothing on a busy test machine.
 """
 
 from __future__ import annotations
@@ -39,7 +37,7 @@ BROKEN = (AssertionError, TimeoutError, RuntimeError, OSError, cronoq.CronoqErro
 
 
 def main(arguments: list[str]) -> int:
-    """Plays what was asked for; 1 if a promise was broken or calls came late."""
+    """Returns 1 if an invariant was violated or calls were too slow."""
     options = read(arguments)
     head = describe(RESULT) | {"minutes": options.minutes, "seed": options.seed}
     commands = asyncio.run(builds(options.lang))
@@ -81,7 +79,7 @@ def read(arguments: list[str]) -> argparse.Namespace:
 
 
 async def builds(wanted: list[str] | None) -> Mapping[str, tuple[str, ...]]:
-    """Builds the workers and tells how that of each pool is started."""
+    """Builds the workers, and returns the command of each pool's."""
     commands = await build([one for one in read_languages() if not wanted or one.name in wanted])
     in_turn = list(commands.values())
     return {pool: in_turn[at % len(in_turn)] for at, pool in enumerate(POOLS)}
@@ -99,13 +97,13 @@ def play_one(
 
 
 def say(text: str) -> None:
-    """Tells how a run goes on."""
+    """Prints a line of progress."""
     print(f"  {text}", flush=True)
 
 
 @contextlib.contextmanager
 def database(store: str) -> Iterator[str | None]:
-    """The address of a database, if one is needed; it waits for the disk, as any should."""
+    """The URL of a database with fsync, if one is needed."""
     if store == "sqlite":
         yield None
         return
@@ -114,7 +112,7 @@ def database(store: str) -> Iterator[str | None]:
 
 
 def judge(rows: list[dict[str, Any]]) -> dict[str, Any]:
-    """Whether calls at healthy shards were as quick as they must be, in the middle run."""
+    """Whether calls to healthy shards were fast enough in the median run."""
     verdicts = {}
     for store in dict.fromkeys(row["store"] for row in rows):
         of = [row for row in rows if row["store"] == store]

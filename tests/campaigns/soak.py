@@ -1,10 +1,8 @@
 """A soak test: sustained load and faults, with checks on what must stay stable.
 
-`./justw campaign soak [--minutes N] [--seed S] [--rate R] [--every S] [--save NAME]` has three
-servers over one PostgreSQL, a worker of each language's SDK and callers that submit at a steady
-rate and wait for each end. Every so often a fault of chance strikes. Memory and open files of
-servers and workers have to stay flat, no task may be stuck, and the p99 has to be what it was soon
-after each fault.
+`./justw campaign soak [--minutes N] [--seed S] [--rate R] [--every S] [--save NAME]` runs three
+servers on PostgreSQL, a worker of each SDK and a steady load, with random faults. Memory and open
+files must stay flat, no task may be stuck, and the p99 must recover soon after each fault.
 """
 
 from __future__ import annotations
@@ -74,10 +72,7 @@ FURTHER = "\n[limits]\nkey_retention_s = 60\n"
 
 
 class Struck(msgspec.Struct, frozen=True):
-    """One fault: which, when it began and was over (seconds since the begin).
-
-    The machine's load average as it began says whether others had the time that a recovery needs.
-    """
+    """An injected fault, its start and end in seconds, and the load average at its start."""
 
     fault: str
     at_s: float
@@ -86,11 +81,7 @@ class Struck(msgspec.Struct, frozen=True):
 
 
 class Load:
-    """Callers at a steady rate, each of which waits for its task's end.
-
-    Attributes:
-        tasks: Those that have ended.
-    """
+    """Callers at a steady rate that wait for their tasks; `tasks` has the finished ones."""
 
     def __init__(self, address: str, rate: float, kinds: Sequence[str], began: float) -> None:
         self.tasks: list[Took] = []
@@ -158,7 +149,7 @@ class Load:
 
 
 async def strike(name: str, scene: Scene, balancer: Relay) -> str:
-    """Strikes with a fault; returns what it was, for one server is never ended."""
+    """Injects a fault and returns its name, which changes if it would end the kept server."""
     leader = await scene.group.leader()
     if name in ENDINGS and leader is scene.group.servers[KEPT]:
         name = "lock-session-ended"
@@ -188,7 +179,7 @@ NAMES = (*ENDINGS, *FAULTS, "connections-cut")
 
 
 class Run:
-    """One run, and all that was seen of it."""
+    """One run and its measurements."""
 
     def __init__(
         self, options: argparse.Namespace, commands: Mapping[str, tuple[str, ...]]
@@ -208,11 +199,7 @@ class Run:
         return time.monotonic() - self._began
 
     async def play(self, place: PostgresPlace, folder: Path) -> int:
-        """Plays it; returns how many leaderships there were.
-
-        Raises:
-            AssertionError: A promise was broken.
-        """
+        """Runs the soak test, and returns the number of terms."""
         async with self._stack:
             scene, balancer, load = await self._begin(place, folder)
             looking = asyncio.create_task(self._look(scene.group))
@@ -279,7 +266,7 @@ class Run:
         self._ended_s = self._at()
 
     async def _look(self, group: Group) -> None:
-        """Looks at all processes, again and again."""
+        """Samples all processes periodically."""
         while True:
             pids = {name: worker.pid for name, worker in self._workers.items()}
             pids |= {f"server{n}": server.pid for n, server in enumerate(group.servers)}
@@ -299,7 +286,7 @@ class Run:
             assert not worker.unread("gave_up", {}), f"the worker in {name} has given up"
 
     def growths(self) -> dict[str, Growth]:
-        """What the memory of those did that were there all the time."""
+        """The memory growth of the processes that ran throughout."""
         kept = (f"server{KEPT}", *self._workers)
         return {name: growth(self.samples[name]) for name in kept}
 
@@ -317,7 +304,7 @@ class Run:
 
 
 async def _live_tasks(leader: ReplicaProcess) -> int | None:
-    """How many tasks have not ended; None if it leads no more."""
+    """The number of live tasks; None if the server has lost the leadership."""
     async with grpc.aio.insecure_channel(f"127.0.0.1:{leader.port}") as channel:
         stub: Any = admin_pb2_grpc.AdminStub(channel)
         try:
@@ -328,7 +315,7 @@ async def _live_tasks(leader: ReplicaProcess) -> int | None:
 
 
 def judged(growths: dict[str, Growth], recoveries: list[dict[str, Any]]) -> list[str]:
-    """What did not stay as it was."""
+    """Describes whatever did not stay stable."""
     problems = []
     for name, seen in growths.items():
         if not seen.is_flat:
@@ -400,7 +387,7 @@ def read(arguments: Sequence[str]) -> argparse.Namespace:
 
 
 async def play(options: argparse.Namespace) -> tuple[Run, int]:
-    """Has a database and plays."""
+    """Runs the soak test on a new database."""
     wanted = options.lang
     languages = [each for each in read_languages() if not wanted or each.name in wanted]
     run = Run(options, await build(languages))
@@ -414,7 +401,7 @@ async def play(options: argparse.Namespace) -> tuple[Run, int]:
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Runs the campaign; 1 if a promise was broken or something did not stay as it was."""
+    """Returns 1 if an invariant was violated or something did not stay stable."""
     options = read(arguments)
     head = describe("soak")
     run, terms = asyncio.run(play(options))

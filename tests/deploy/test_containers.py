@@ -1,4 +1,4 @@
-"""What containers and services are started with: no root, nothing writable, time to stop."""
+"""Containers and services run without root, read-only, and with time to stop."""
 
 from __future__ import annotations
 

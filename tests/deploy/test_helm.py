@@ -1,7 +1,7 @@
-"""What the Helm chart makes of its values: what Kubernetes takes, and what the servers need.
+"""The Helm chart renders manifests that Kubernetes accepts and the servers can run with.
 
-Core kinds are held to the published schemas of Kubernetes. Those of the Prometheus operator and of
-KEDA are not in them: the fields that the chart uses are compared with a list made by hand.
+Core kinds are validated against Kubernetes' schemas. The Prometheus operator's and KEDA's fields
+are compared with a list in this file.
 """
 
 from __future__ import annotations

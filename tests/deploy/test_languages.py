@@ -1,4 +1,4 @@
-"""What a newcomer sees first: workers in four languages beside each other, by one command."""
+"""`demo --languages` runs workers in four languages."""
 
 from __future__ import annotations
 

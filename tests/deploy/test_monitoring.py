@@ -1,4 +1,4 @@
-"""Alerts and dashboard ask for what servers tell: names, labels, buckets."""
+"""Alerts and dashboards use only metric names, labels and buckets that servers export."""
 
 from __future__ import annotations
 

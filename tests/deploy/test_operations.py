@@ -1,4 +1,4 @@
-"""The commands of the operations guide do what it says, on servers that run."""
+"""The commands of the operations guide work on running servers."""
 
 from __future__ import annotations
 

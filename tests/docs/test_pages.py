@@ -1,4 +1,4 @@
-"""What the pages of the documentation tell their readers to do works, and prints what they show."""
+"""The manual's code blocks run, and print the output that it shows."""
 
 from __future__ import annotations
 

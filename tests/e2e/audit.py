@@ -1,7 +1,7 @@
-"""Who wrote when: every change of the leader row, noted by the database itself.
+"""An audit log of the leader row, written by the database itself.
 
-A trigger in the store under test copies epoch, holder and position whenever one of them is
-written. So a write under an epoch that was over shows, whatever the servers believe.
+A trigger copies epoch, holder and position at each write. This reveals a write under a stale epoch,
+whatever the servers believe.
 """
 
 from __future__ import annotations
@@ -43,13 +43,13 @@ READ = "SELECT epoch, holder, position FROM audit ORDER BY n"
 
 
 class Audit(Protocol):
-    """The notes of one store."""
+    """The audit log of one store."""
 
     async def begin(self) -> None:
-        """Notes from now on."""
+        """Installs the trigger."""
 
     async def rows(self) -> list[Row]:
-        """All notes, in the order of the writes."""
+        """Returns all entries, in write order."""
 
 
 class SqliteAudit:
@@ -94,11 +94,7 @@ class PostgresAudit:
 
 
 def judge(rows: list[Row]) -> int:
-    """Holds the notes against what a store owes; returns how many terms there were.
-
-    Raises:
-        AssertionError: Somebody wrote under an epoch that was over, or a batch is missing.
-    """
+    """Asserts that no write had a stale epoch and no batch is missing; returns the term count."""
     holders: dict[int, str] = {}
     for epoch, holder, _ in rows:
         assert holders.setdefault(epoch, holder) == holder, f"two holders wrote in epoch {epoch}"

@@ -1,7 +1,7 @@
-"""A disk so small that a test can fill it, and make room again; or a process that may not write.
+"""Simulates a full disk with a small tmpfs.
 
-Only root may mount a disk. Where that cannot be had, a process of one's own can be forbidden to
-write to files: its system calls fail likewise, if with another number.
+Only root may mount one. Otherwise a process can be forbidden to write files, which fails its system
+calls with a different error number.
 """
 
 from __future__ import annotations
@@ -20,15 +20,11 @@ _PIECES = (MIB, 64 * 1024, 4096)
 
 
 class NoSmallDisk(Exception):
-    """None can be made here; the text says why."""
+    """A small disk cannot be mounted here."""
 
 
 class SmallDisk:
-    """A file system of its own in memory.
-
-    Attributes:
-        path: Where it is mounted.
-    """
+    """A tmpfs, mounted at `path`."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -46,7 +42,7 @@ class SmallDisk:
                         raise
 
     def make_room(self) -> None:
-        """Takes away what filled it."""
+        """Frees the space again."""
         self._balloon.unlink(missing_ok=True)
 
 
@@ -63,11 +59,7 @@ def allow_writing(pid: int) -> None:
 
 @contextmanager
 def small_disk(mib: int) -> Iterator[SmallDisk]:
-    """A disk of so many MiB that every user can reach, mounted while the block lasts.
-
-    Raises:
-        NoSmallDisk: This process may not mount one.
-    """
+    """Mounts a world-accessible disk of this many MiB, or raises `NoSmallDisk`."""
     if os.geteuid() != 0:
         raise NoSmallDisk("a small disk can only be mounted by root")
     with tempfile.TemporaryDirectory(prefix="cronoq-disk-") as path:

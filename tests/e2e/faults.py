@@ -1,7 +1,6 @@
-"""The faults that a play can strike with, and how each is over.
+"""Faults of servers and stores.
 
-A fault is a coroutine that does its worst and undoes it; who leads afterwards is the servers'
-business. When it returns, all that is left to do is theirs.
+Each is a coroutine that injects the fault and removes it. Recovery is left to the servers.
 """
 
 from __future__ import annotations
@@ -21,14 +20,14 @@ Place = SqlitePlace | PostgresPlace
 
 
 class GoesOn(Protocol):
-    """A load under which a fault strikes."""
+    """The load under which a fault is injected."""
 
     async def goes_on(self, count: int) -> None:
-        """Returns when so many more calls have succeeded."""
+        """Returns after this many more calls have succeeded."""
 
 
 class Scene(msgspec.Struct, frozen=True):
-    """What a fault can lay its hands on."""
+    """What a fault can act on."""
 
     place: Place
     group: Group
@@ -37,22 +36,16 @@ class Scene(msgspec.Struct, frozen=True):
 
     @property
     def database(self) -> PostgresPlace:
-        """The place, of a fault that is PostgreSQL's alone."""
+        """The backend, for faults that apply only to PostgreSQL."""
         assert isinstance(self.place, PostgresPlace)
         return self.place
 
 
 class Fault(msgspec.Struct, frozen=True):
-    """One kind of fault.
+    """One kind of fault, and the stores to which it applies.
 
-    Attributes:
-        name: How it is asked for.
-        stores: The stores that it can befall.
-        strike: Does it.
-        small_disk: MiB of the disk that it needs, or 0.
-        lossy: Whether commits go through a relay.
-        times: How often it strikes in the full form.
-        submits: How many have to be acknowledged in the full form, at least.
+    It may need a `small_disk` (MiB) or a `lossy` relay for commits. A full campaign injects it
+    `times` times, with at least `submits` acknowledged submits.
     """
 
     name: str
@@ -85,7 +78,7 @@ async def stop_leader(scene: Scene) -> None:
 
 
 async def end_leader(scene: Scene) -> None:
-    """Leaders are killed and stopped in turn."""
+    """Kills and stops leaders alternately."""
     leader = await scene.group.leader()
     terms = sum(server.terms for server in scene.group.servers)
     await (stop_leader if terms % 2 else kill_leader)(scene)
@@ -93,7 +86,7 @@ async def end_leader(scene: Scene) -> None:
 
 
 async def pause_leader(scene: Scene) -> None:
-    """SIGSTOP of the leader until another one leads; then it goes on, and has to notice."""
+    """SIGSTOP of the leader until another one leads; resumed, it must step down."""
     while True:
         leader = await scene.group.leader()
         lost = leader.times("leadership_lost")
@@ -131,7 +124,7 @@ async def end_commit_sessions(scene: Scene) -> None:
 
 
 async def restart_database(scene: Scene) -> None:
-    """Stopped in order and started again."""
+    """A clean restart of the database."""
     await asyncio.to_thread(scene.database.cluster.stop, signal.SIGINT)
     await asyncio.to_thread(scene.database.cluster.start)
 
@@ -143,12 +136,12 @@ async def kill_database(scene: Scene) -> None:
 
 
 async def pause_database(scene: Scene) -> None:
-    """SIGSTOP of all its processes, for less than anybody's patience."""
+    """SIGSTOP of the database, for less than any timeout."""
     await _paused(scene, scene.waits.short)
 
 
 async def pause_database_long(scene: Scene) -> None:
-    """SIGSTOP of all its processes, for longer than sessions and commits are waited for."""
+    """SIGSTOP of the database, for longer than the session and commit timeouts."""
     await _paused(scene, scene.waits.long)
 
 
@@ -162,7 +155,7 @@ async def _paused(scene: Scene, seconds: float) -> None:
 
 
 async def turn_read_only(scene: Scene) -> None:
-    """New transactions may not write, until they may again."""
+    """Makes the database read-only for a while."""
     leader = await scene.group.leader()
     late = leader.times("store_late")
     database = scene.database
@@ -177,7 +170,7 @@ async def turn_read_only(scene: Scene) -> None:
 
 
 async def fill_disk(scene: Scene) -> None:
-    """No room for another row, until there is."""
+    """Fills the disk for a while."""
     leader = await scene.group.leader()
     late = leader.times("store_late")
     disk = scene.place.disk

@@ -1,8 +1,6 @@
-"""A client that remembers every acknowledgement, workers that write down every attempt, a judge.
+"""A client and workers that record every acknowledgement and attempt, and check them at the end.
 
-A watch is open all the while, and has to see the end of every task; a schedule fires every second.
-The load goes on while a test does its worst; afterwards what was promised is held against what
-is there.
+A watch stays open and must see every task end, and a schedule fires every second.
 """
 
 from __future__ import annotations
@@ -23,17 +21,15 @@ from tests.processes import ROOT
 ATTEMPTS_MAX = 6
 SLOTS = 25
 DEADLINE_S = 300.0
-"""Calls are tried again for longer than any fault lasts: not one may fail."""
+"""Calls are retried for longer than any fault lasts, so none may fail."""
 SCHEDULE = "every-second"
 OCCURRENCES = cronoq.TaskFilter(schedule=SCHEDULE)
 
 
 class Load:
-    """Submits and works until it is told to finish, then judges.
+    """Submits and runs tasks until `check` is called.
 
-    Attributes:
-        acknowledged: Keys by id, in the order of the acknowledgements.
-        seen: How tasks have ended, by id, as the watch told.
+    `acknowledged` has the keys by id, in order; `seen` has the statuses that the watch reported.
     """
 
     def __init__(
@@ -45,15 +41,7 @@ class Load:
         workers: int = 1,
         pause: float = 0.03,
     ) -> None:
-        """Nothing is sent yet.
-
-        Args:
-            address: Of the balancer.
-            directory: Where workers write down what they begin.
-            submitters: Callers that submit one task after the other.
-            workers: Processes that work.
-            pause: Between an acknowledgement and the next submit of one caller, seconds.
-        """
+        """Each submitter waits `pause` seconds between calls. Workers log into `directory`."""
         self.acknowledged: dict[int, str] = {}
         self.seen: dict[int, cronoq.TaskStatus] = {}
         self._acknowledged_at: list[float] = []
@@ -137,7 +125,7 @@ class Load:
         return handle
 
     async def goes_on(self, count: int) -> None:
-        """Returns when so many more submits have been acknowledged."""
+        """Returns after this many more submits have been acknowledged."""
         wanted = len(self.acknowledged) + count
         async with self._more:
             await self._more.wait_for(
@@ -153,7 +141,7 @@ class Load:
         return max(b - a for a, b in pairwise([since, *later, time.monotonic()]))
 
     async def settle(self) -> None:
-        """Waits for the end of all that was acknowledged by now, and judges it."""
+        """Waits for all acknowledged tasks to end, and checks them."""
         ids = list(self.acknowledged)[self._settled :]
         results = {result.id: result for result in await self.client.wait_many(ids)}
         self._settled += len(ids)
@@ -164,11 +152,7 @@ class Load:
             assert self.client.decode(result) == number
 
     async def judge(self) -> int:
-        """Finishes, and holds what is there against what was acknowledged.
-
-        Returns:
-            How many occurrences the schedule has had.
-        """
+        """Stops, compares the store with the acknowledgements, and returns the occurrence count."""
         self._finishing = True
         await asyncio.gather(*self._tasks)
         while not [info async for info in self.client.list(OCCURRENCES)]:

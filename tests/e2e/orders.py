@@ -34,7 +34,7 @@ class Plan:
 
 
 async def play(directory: Path, store: str, plan: Plan) -> Counter[str]:
-    """Runs all orders to their end, checks them, and returns what happened."""
+    """Runs all orders to their end, checks them, and returns counts of what happened."""
     counts, log, chance = Counter(), directory / "steps.log", random.Random(plan.seed)
     async with AsyncExitStack() as stack:
         servers = [ReplicaProcess(directory, name, store, "lease_ttl_s = 2\n") for name in "ab"]

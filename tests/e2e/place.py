@@ -1,7 +1,4 @@
-"""Where a play takes place: the store under test, how servers are told of it, how it is hurt.
-
-A place is made before the servers and outlives them.
-"""
+"""The store under test: its configuration, and the means to disturb it."""
 
 from __future__ import annotations
 
@@ -25,13 +22,10 @@ from tests.stores.pg import Cluster
 
 
 class Waits(msgspec.Struct, frozen=True):
-    """How patient servers are, and how long faults last; everything in seconds.
+    """Server timeouts, named as in the configuration, and fault durations; all in seconds.
 
-    Attributes:
-        lock_poll: See the configuration; so the next five.
-        short: A pause that nobody should mind.
-        long: A pause that outlasts every patience.
-        hold: How long a store stays unusable.
+    A `short` pause is below every timeout, and a `long` one above. A store stays unusable for
+    `hold`.
     """
 
     lock_poll: float = 0.5
@@ -59,13 +53,7 @@ SHORT = Waits(
 
 
 class SqlitePlace:
-    """A file, on a small disk if it has to run full.
-
-    Attributes:
-        kind: Of the store.
-        replicas: How many servers share it.
-        disk: The small disk, if that was asked for.
-    """
+    """A SQLite file, optionally on a small disk, that `replicas` servers share."""
 
     kind = "sqlite"
     replicas = 2
@@ -77,7 +65,7 @@ class SqlitePlace:
 
     @property
     def store(self) -> str:
-        """What the configuration says of it."""
+        """The lines of `[store]`."""
         waits = self._waits
         return (
             f'kind = "sqlite"\npath = "{self._path}"\nlock_poll_s = {waits.lock_poll}\n'
@@ -87,13 +75,13 @@ class SqlitePlace:
 
     @property
     def audit(self) -> Audit:
-        """Who wrote when."""
+        """Its audit log."""
         return SqliteAudit(self._path)
 
 
 @contextmanager
 def sqlite_place(directory: Path, waits: Waits, small: int = 0) -> Iterator[SqlitePlace]:
-    """A place on a disk, or on one of so many MiB if that can be had."""
+    """Yields a SQLite backend, on a disk of `small` MiB if one can be mounted."""
     with ExitStack() as stack:
         disk = None
         if small:
@@ -103,15 +91,7 @@ def sqlite_place(directory: Path, waits: Waits, small: int = 0) -> Iterator[Sqli
 
 
 class PostgresPlace:
-    """A schema of a database server of one's own.
-
-    Attributes:
-        kind: Of the store.
-        replicas: How many servers share it.
-        cluster: The database server.
-        disk: A small disk that has the tables, if that was asked for.
-        relay: What commits go through, and may lose their answers.
-    """
+    """A schema that `replicas` servers share, optionally on a small disk or behind a relay."""
 
     kind = "postgres"
     replicas = 3
@@ -132,7 +112,7 @@ class PostgresPlace:
 
     @property
     def store(self) -> str:
-        """What the configuration says of it."""
+        """The lines of `[store]`."""
         waits, direct = self._waits, self.cluster.tcp_url
         url = direct
         if self.relay is not None:
@@ -146,11 +126,11 @@ class PostgresPlace:
 
     @property
     def audit(self) -> Audit:
-        """Who wrote when."""
+        """Its audit log."""
         return PostgresAudit(self.cluster.tcp_url, self._schema)
 
     async def execute(self, statement: str) -> int:
-        """What an administrator does; returns the number of rows."""
+        """Runs a statement as administrator, and returns the number of rows."""
         options = {"default_transaction_read_only": "off"}
         db = await asyncpg.connect(self.cluster.tcp_url, server_settings=options)
         try:
@@ -159,7 +139,7 @@ class PostgresPlace:
             await db.close()
 
     async def end_sessions(self, suffix: str) -> int:
-        """Ends the sessions with this end of a name; returns how many there were."""
+        """Terminates the sessions whose names have this suffix, and returns their number."""
         name = session_name(self._schema, None) + suffix
         return await self.execute(
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity "
@@ -179,7 +159,7 @@ class PostgresPlace:
         signal_tree(number, self.cluster.process.pid)
 
     async def kill(self) -> None:
-        """Ends the database server and all its sessions without a chance to do anything."""
+        """Kills the database server and all its sessions."""
         self.send(signal.SIGKILL)
         await asyncio.to_thread(self.cluster.stop, signal.SIGKILL)
 
@@ -188,7 +168,7 @@ class PostgresPlace:
 async def postgres_place(
     cluster: Cluster, schema: str, waits: Waits, *, small: int = 0, lossy: bool
 ) -> AsyncIterator[PostgresPlace]:
-    """A schema, on a disk of so many MiB or with a lossy relay before it if asked for."""
+    """Yields a PostgreSQL backend, optionally on a disk of `small` MiB or behind a relay."""
     with ExitStack() as stack:
         disk = stack.enter_context(small_disk(small)) if small else None
         relay = Relay([cluster.port]) if lossy else None
@@ -207,7 +187,7 @@ async def postgres_place(
 
 
 async def _move_tables(place: PostgresPlace, disk: SmallDisk) -> None:
-    """New tables are made on the small disk; the log is not, for without it nothing goes on."""
+    """Puts new tables on the small disk. The WAL stays, since a full WAL stops the database."""
     tables = disk.path / "tables"
     tables.mkdir()
     if place.cluster.user is not None:

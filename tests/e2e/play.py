@@ -1,8 +1,6 @@
-"""One fault, again and again at random moments under load, with a judgement after each.
+"""Injects one fault repeatedly at random moments under load, and checks after each time.
 
-After each strike every task that was acknowledged has ended once and well, and nobody has written
-under an epoch that was over. At the end everything that is there is held against everything that
-was promised: see `tests.e2e.load` and `tests.e2e.audit`.
+Every acknowledged task must have succeeded once, with no write under a stale epoch.
 """
 
 from __future__ import annotations
@@ -24,20 +22,14 @@ from tests.e2e.replicas import replicas
 from tests.stores.pg import Cluster
 
 CONNECTS_MAX = 12
-"""Connections that one client or worker may make within any second, whatever happens."""
+"""The most connections that one client or worker may open within a second."""
 
 
 class Plot(msgspec.Struct, frozen=True):
-    """How a fault is played.
+    """How a fault is injected.
 
-    Attributes:
-        times: How often it strikes.
-        submits: How many have to be acknowledged, at least.
-        between: Acknowledged submits between two strikes, at most.
-        waits: How patient everybody is.
-        pause: Of each caller between two submits, seconds.
-        patience: For how long a strike and all that follows may last, seconds.
-        workers: Processes that work.
+    It happens `times` times, with at most `between` submits in between and at least `submits` in
+    all. Callers `pause` between submits. One fault and its recovery may take `patience` seconds.
     """
 
     times: int
@@ -50,17 +42,10 @@ class Plot(msgspec.Struct, frozen=True):
 
 
 class Report(msgspec.Struct, frozen=True):
-    """What came of it.
+    """The outcome of a scenario.
 
-    Attributes:
-        fault: Which one.
-        store: Where.
-        strikes: How often.
-        tasks: Submits that were acknowledged, each of which ended once and well.
-        occurrences: Of the schedule, none missing and none twice.
-        terms: Leaderships, by the notes of the store.
-        connects: Connections in the busiest second, by the callers' client and all workers.
-        silences: After each strike the longest time without an acknowledgement, seconds.
+    `connects` counts the connections in the busiest second, and `silences` has the longest time
+    without an acknowledgement after each fault, in seconds.
     """
 
     fault: str
@@ -73,7 +58,7 @@ class Report(msgspec.Struct, frozen=True):
     silences: list[float]
 
     def summary(self) -> dict[str, Any]:
-        """What is kept of it."""
+        """The figures that a campaign saves."""
         ordered = sorted(self.silences)
         kept = {name: getattr(self, name) for name in self.__struct_fields__ if name != "silences"}
         return kept | {
@@ -91,20 +76,9 @@ async def play(
     *,
     cluster: Cluster | None = None,
 ) -> Report:
-    """Plays a fault on a store.
+    """Runs a scenario on `sqlite` or, with a cluster, `postgres`, in an empty directory.
 
-    Args:
-        fault: Which.
-        store: `sqlite` or `postgres`.
-        directory: An empty one.
-        plot: How often, how patient.
-        chance: Decides the moments.
-        cluster: The database server, for PostgreSQL.
-
-    Raises:
-        AssertionError: A promise was broken.
-        NoSmallDisk: It needs a disk that cannot be had.
-        TimeoutError: Something took longer than it may.
+    It raises AssertionError for a violated invariant, and `NoSmallDisk` if it needs one.
     """
     async with AsyncExitStack() as stack:
         place: Place
@@ -148,7 +122,7 @@ async def play(
 async def _strike(
     fault: Fault, scene: Scene, load: Load, plot: Plot, chance: random.Random
 ) -> float:
-    """Once, at a random moment; returns for how long nobody was answered."""
+    """Injects the fault once, and returns the length of the outage."""
     async with asyncio.timeout(plot.patience):
         await load.goes_on(chance.randrange(plot.between))
         struck = time.monotonic()

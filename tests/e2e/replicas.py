@@ -1,6 +1,6 @@
-"""Real server processes that share a store, and a balancer before them that knows nothing of roles.
+"""Server processes that share a store, behind a balancer that is unaware of roles.
 
-What a process does is read from its log, line by line, so that nobody has to guess when it is done.
+A process's state is read from its log, so tests need not poll.
 """
 
 from __future__ import annotations
@@ -38,35 +38,25 @@ retry = {{ max_attempts = 6, initial_backoff_s = 0.05, max_backoff_s = 0.5 }}
 
 
 NO_LEADER = frozenset({"leadership_lost", "store_rejected", "server_stopping", ""})
-"""What a process says when it leads no more; the empty word is its end."""
+"""The log actions that end a leadership; the empty one is the process's exit."""
 
 
 LAST_WORDS = 30
-"""Lines."""
+"""How many lines `log_tail` returns."""
 
 
 class ReplicaProcess:
-    """A server on a port of its own that can be killed and started again.
+    """A server on fixed ports that can be killed and restarted.
 
-    Attributes:
-        port: Where it serves gRPC.
-        http_port: Where it tells its health.
-        leads: Whether it leads, as far as it has said.
-        terms: How often it has led.
-        wrapper: A command that runs it.
+    `leads` and `terms` follow its log. `wrapper` is a command prefix.
     """
 
     def __init__(
         self, directory: Path, name: str, store: str, further: str = "", host: str = "127.0.0.1"
     ) -> None:
-        """Writes the configuration of a server; nothing runs before `start`.
+        """Writes the configuration: `store` is the lines of `[store]`, `further` more tables.
 
-        Args:
-            directory: Where its configuration is put.
-            name: Of that file.
-            store: The lines of `[store]`.
-            further: Tables that stand behind the rest.
-            host: The address that it serves at; beyond loopback nobody has to say who they are.
+        A server beyond loopback runs without authentication.
         """
         self.port = free_port()
         self.http_port = free_port()
@@ -127,27 +117,23 @@ class ReplicaProcess:
         return datetime.fromisoformat(self.last_said(action)["at"]).timestamp()
 
     def last_said(self, action: str) -> dict[str, Any]:
-        """The last line that it has logged of an action."""
+        """The last log record with an action."""
         return self._last_said[action]
 
     async def says(self, *actions: str) -> None:
-        """Returns when the process has logged one of these since its start.
-
-        Raises:
-            RuntimeError: It ended before; has its log.
-        """
+        """Waits until it has logged one of these actions, or raises RuntimeError if it exits."""
         async with self._more:
             await self._more.wait_for(lambda: any(self._said[a] for a in (*actions, "")))
         if not any(self._said[action] for action in actions):
             raise RuntimeError("".join(self._lines))
 
     async def until(self, holds: Callable[[ReplicaProcess], bool]) -> None:
-        """Returns when something holds of it; looks again whenever it says something."""
+        """Waits for a condition, which is evaluated after each log line."""
         async with self._more:
             await self._more.wait_for(lambda: holds(self))
 
     def last_words(self) -> str:
-        """The end of all that it has logged."""
+        """The end of its log."""
         return f"port {self.port}:\n{''.join(self._lines[-LAST_WORDS:])}"
 
     @property
@@ -157,7 +143,7 @@ class ReplicaProcess:
 
     @property
     def pid(self) -> int:
-        """Of the process."""
+        """Its process id."""
         assert self._process is not None
         return self._process.pid
 
@@ -167,7 +153,7 @@ class ReplicaProcess:
         self._process.send_signal(number)
 
     async def end(self, number: signal.Signals) -> int:
-        """Ends it with a signal and returns its exit code, once all that it said is read."""
+        """Ends it with a signal, reads its log to the end, and returns the exit code."""
         assert self._process is not None
         assert self._reader is not None
         self.send(number)
@@ -191,17 +177,13 @@ class ReplicaProcess:
         await self._process.wait()
 
     async def kill(self) -> None:
-        """Ends it without a chance to do anything, whatever state it is in."""
+        """Kills it if it is running."""
         if self._process is not None and self._process.returncode is None:
             await self.end(signal.SIGKILL)
 
 
 class Group:
-    """Replicas over one store.
-
-    Attributes:
-        servers: All of them.
-    """
+    """The replicas of one store."""
 
     def __init__(self, servers: list[ReplicaProcess]) -> None:
         self.servers = servers
@@ -219,7 +201,7 @@ class Group:
 async def first_that(
     servers: Sequence[ReplicaProcess], holds: Callable[[ReplicaProcess], bool]
 ) -> ReplicaProcess:
-    """The first of these of which something holds; waits for it."""
+    """Waits for the first server that satisfies a condition."""
     waits = {asyncio.create_task(server.until(holds)): server for server in servers}
     try:
         done, _ = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)

@@ -1,7 +1,4 @@
-"""Server processes on one SQLite file whose lease would outlast every test: who takes over when.
-
-What is promised while leaders meet their ends is in `test_faults`.
-"""
+"""Takeover between server processes on one SQLite file, without waiting for the lease to expire."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""A thousand schedules; a leader is paused, overtaken, and goes on while the next one recovers.
+"""A leader with a thousand schedules is paused, replaced, and resumed during the recovery.
 
-Nobody works: the occurrences wait, and every one of them can be counted.
+There are no workers, so every occurrence can be counted.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Secrets of a configuration are in nothing that a server prints or answers.
+"""A server never prints or returns the secrets of its configuration.
 
-Each kind of secret is a word that occurs nowhere else. Servers are started rightly and wrongly,
-told to say all they can, called with and without credentials and told to read a broken
-configuration again; then everything that came out is searched for the words.
+Each secret is a unique word. Servers log at debug level, start with valid and invalid
+configurations, are called with and without credentials, and reload a broken file. All their output
+is searched for the words.
 """
 
 from __future__ import annotations

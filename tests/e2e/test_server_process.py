@@ -1,4 +1,4 @@
-"""The server as a process: how it starts, what its exit codes say, how signals end it."""
+"""The server as a process: start-up, exit codes and signals."""
 
 from __future__ import annotations
 

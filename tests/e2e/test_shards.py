@@ -1,4 +1,4 @@
-"""Three shards under load lose leaders, replicas, sight of each other, and keep every promise."""
+"""Three shards under load keep their invariants through lost leaders, outages and partitions."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
-"""What was acknowledged is on the disk: the system calls of server and database say so.
+"""Acknowledged submits are synced to disk.
 
-A killed process loses nothing that the operating system has, synced or not. So strace looks on:
-between a submit and its acknowledgement the journal must have been synced.
+A kill loses nothing in the page cache, so strace must show a sync before the acknowledgement.
 """
 
 from __future__ import annotations

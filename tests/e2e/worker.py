@@ -1,7 +1,6 @@
-"""A worker process that writes down every attempt: `python -m tests.e2e.worker ADDRESS FILE SLOTS`.
+"""A worker that logs every attempt: `python -m tests.e2e.worker ADDRESS FILE SLOTS`.
 
-What it has begun is in the file before the handler goes on, so that nothing can be begun twice
-unseen, whichever process ends how.
+An attempt is logged before its handler continues, so a duplicate shows even after a kill.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ WORKING = "working for "
 STUMBLES = 7
 """Every seventh task fails at its first attempt."""
 WORKS_S = 0.02
-"""How long a handler takes: whoever is killed has attempts that run."""
+"""How long a handler takes, so that a killed process has running attempts."""
 
 
 def announce(where: str) -> None:

@@ -1,9 +1,7 @@
 """A brute-force oracle for due times; shares no code with the implementation.
 
-It walks real time in steps of a minute (or a second), writes down what the wall clock reads at
-each, and then looks at the whole list: which readings match, which wall times were never read,
-which were read twice. Fields are matched by asking of each possible value whether an item of the
-text allows it.
+It walks real time by minutes or seconds and records the wall clock, to find the readings that
+match, are skipped or repeat. Fields are matched by testing every possible value.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What must be true of an engine's tables after every step, counted anew from the tasks alone."""
+"""The invariants of an engine's tables, recomputed from the tasks after every step."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""A store as a model: what was committed, and nothing else.
+"""A model of the store, without clock or IO.
 
-It applies the batches that a driver would commit, checks what every store may rely on, and gives
-back at any time what a new leader would recover. It has no clock, no IO and no opinion.
+It applies a driver's batches, checks what stores may rely on, and returns what a new leader would
+recover.
 """
 
 from __future__ import annotations

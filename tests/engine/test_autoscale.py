@@ -1,4 +1,4 @@
-"""How many slots a pool wants: the signal alone, and what the engine says of it."""
+"""The autoscaling signal, alone and through the engine."""
 
 from __future__ import annotations
 

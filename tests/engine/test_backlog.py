@@ -1,4 +1,4 @@
-"""A backlog of one kind whose workers were away, under load, and what becomes of it."""
+"""A backlog of one kind drains under load once its workers return."""
 
 from __future__ import annotations
 

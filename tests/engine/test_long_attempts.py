@@ -1,4 +1,4 @@
-"""Attempts that run for long, or hang: what the autoscaler and the start estimate make of them."""
+"""The effect of long or hanging attempts on autoscaling and start estimates."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What readers see when workers, connections and servers go away."""
+"""Feeds when workers, connections and servers fail."""
 
 import asyncio
 import sys

@@ -1,4 +1,4 @@
-"""When a worker is told that it may send more."""
+"""Flow control of workers that write to feeds."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""How long a leader believes in itself, and what ends its belief."""
+"""When a leader considers its leadership valid, and what ends it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One replica's life: who leads, what ends it, what is left to the next one."""
+"""A replica acquires, loses and hands over the leadership."""
 
 from __future__ import annotations
 

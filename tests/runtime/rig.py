@@ -1,7 +1,6 @@
-"""A driver on a manual clock over a store that fails on purpose, for tests to start and look into.
+"""A driver on a manual clock, over a store with injected faults.
 
-`Rig` runs the real engine or a `ScriptedEngine`, which does what a test tells it and remembers
-what it was told.
+`Rig` runs the real engine, or a `ScriptedEngine` that follows a script and records its events.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a server's process is set up with: a tame collector, and chance."""
+"""A server process's garbage collector settings and random source."""
 
 from __future__ import annotations
 

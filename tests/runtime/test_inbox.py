@@ -1,4 +1,4 @@
-"""The inbox: bounded, in order, and honest about what was executed."""
+"""The inbox is bounded and ordered, and reports whether a call was executed."""
 
 from __future__ import annotations
 

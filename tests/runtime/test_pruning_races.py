@@ -1,4 +1,4 @@
-"""Pruning spares what live tasks need, and what it removes is not brought back."""
+"""Pruning keeps what live tasks need, and what it removes does not come back."""
 
 from __future__ import annotations
 

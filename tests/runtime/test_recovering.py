@@ -1,4 +1,4 @@
-"""What ended lately is read while the leader serves, and never hides what happened since."""
+"""Recently finished tasks load while the leader serves, and never overwrite newer state."""
 
 from __future__ import annotations
 

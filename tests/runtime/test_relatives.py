@@ -1,4 +1,4 @@
-"""What engine and store tell together: a task's parents and children, and work without a pool."""
+"""Answers that combine engine and store: parents, children, and tasks without a pool."""
 
 from __future__ import annotations
 

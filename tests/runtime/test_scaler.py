@@ -1,4 +1,4 @@
-"""Webhooks are told the newest wish, one request at a time, whatever they answer."""
+"""Webhooks get the latest desired size, one request at a time, whatever they answer."""
 
 from __future__ import annotations
 

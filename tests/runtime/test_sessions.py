@@ -1,4 +1,4 @@
-"""Sessions: what is queued for a worker, and what becomes of it when the worker is gone."""
+"""Sessions: a worker's outgoing queue, also after the worker has gone."""
 
 from __future__ import annotations
 

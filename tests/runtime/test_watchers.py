@@ -1,4 +1,4 @@
-"""Watchers: what is published, from where a watch resumes, and what becomes of a slow one."""
+"""Watchers: publishing, resuming, and slow readers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Driver, store and the real engine together: what tasks, workers and callers live through."""
+"""The driver, a store and the real engine together."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The simulator from the command line: `python -m tests.sim --seeds N`, or `./justw sim …`.
+"""The simulator's command line: `./justw sim --seeds N`.
 
-Prints what was broken, and at the end one line: `N seeds, V violations, H simulated hours`.
+It prints each violation, and ends with `N seeds, V violations, H simulated hours`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """The accounting invariants: what an engine's tables must hold after each step.
 
-Everything is counted anew from the tasks themselves. What costs no more than the running tasks is
-looked at after every step, what costs as much as all live tasks after some of them.
+All are recomputed from the tasks. Checks that scan every live task run after some steps only.
 """
 
 from __future__ import annotations

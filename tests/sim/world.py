@@ -1,8 +1,7 @@
 """A world: replicas on machines around one database, and their faults.
 
-The real engine under the real driver; only time, the database, workers and callers are made up.
-One seed decides everything: what happens is what the seed's one source of randomness says, drawn in
-the order in which the world asks.
+The engine and driver are real; time, the database, workers and callers are simulated. One seeded
+random source decides everything.
 """
 
 from __future__ import annotations

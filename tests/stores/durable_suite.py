@@ -1,6 +1,6 @@
-"""What SQL stores promise beyond the exported suite: gaps, unreadable rows, ids of both halves.
+"""Guarantees of the SQL stores beyond the exported suite: gaps, unreadable rows and large ids.
 
-Bound like the exported suite, to places that can also spoil what lies in the database.
+It is bound like the exported suite, to places that can also corrupt stored rows.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""A throw-away PostgreSQL for tests: made, started and stopped by whoever needs it.
+"""A temporary PostgreSQL server for tests.
 
-It listens on a socket in a directory of its own and on one free loopback port, lets everybody in,
-and does not wait for the disk unless asked to. PostgreSQL refuses to run as root: then it runs as
-another user, who owns the directory.
+It listens on a private socket and a loopback port, trusts all users, and skips fsync by default.
+PostgreSQL refuses to run as root, so under root it runs as another user.
 """
 
 from __future__ import annotations

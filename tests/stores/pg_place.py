@@ -1,4 +1,4 @@
-"""A place for the store suites on a PostgreSQL server: one schema, and what befalls it."""
+"""Binds the store suites to one schema of a PostgreSQL server."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A PostgreSQL server that is silent, or gone, at a bad moment: what is told, and what goes on."""
+"""A PostgreSQL server that stops answering or disappears at a bad moment."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""What PostgreSQL reads for a look-up is about what it returns, however much there is.
+"""A PostgreSQL look-up reads about as many rows as it returns.
 
-The planner knows little of tables that grow this fast; these tests look at what its plans did.
+The planner's statistics lag behind fast-growing tables, so these tests inspect executed plans.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The lock session and the others: what ends a term, what an outage is, and what goes on."""
+"""PostgreSQL sessions: which failures end a term, and which are outages."""
 
 from __future__ import annotations
 

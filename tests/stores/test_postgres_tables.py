@@ -1,4 +1,4 @@
-"""Tables come by steps, and go by segments; what still lives in them stays."""
+"""Tables are created by migrations and dropped by segment, keeping their live rows."""
 
 from __future__ import annotations
 

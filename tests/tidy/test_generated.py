@@ -1,7 +1,6 @@
-"""Generated code is marked as such, identical in its copies, and checked.
+"""Generated code is marked as such, and identical in its copies.
 
-Whether it is what the contract says is for `just gen-check` to find out, with the generators; the
-tests here hold that check to what it promises, and need no generator.
+`just gen-check` compares it with the protos; these tests cover that check without a generator.
 """
 
 import subprocess

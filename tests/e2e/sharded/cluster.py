@@ -1,7 +1,6 @@
-"""Three shards of two replicas each as real processes: TLS, tokens, an address for each shard.
+"""Three shards of two server processes each, with TLS and tokens.
 
-All servers read the same settings, as in any deployment; the addresses that they name of each other
-are gateways, see `tests.e2e.sharded.gateway`.
+All servers have the same configuration, and reach each other through one relay per shard.
 """
 
 from __future__ import annotations
@@ -51,14 +50,7 @@ ca = "{ca}"
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """All servers and their addresses.
-
-    Attributes:
-        groups: The replicas of each shard.
-        gateways: Where each shard is reached.
-        front: One address in front of all replicas of all shards.
-        certificates: What servers show, and who signed it.
-    """
+    """The servers by shard, a relay for each shard, and `front`, a relay for all of them."""
 
     groups: Mapping[str, Group]
     gateways: Mapping[str, Relay]
@@ -82,7 +74,7 @@ class Cluster:
 
 
 def store_lines(directory: Path, database: str | None, further: str = "") -> str:
-    """What the configuration says of the store: files in a directory, or schemas of a database."""
+    """The lines of `[store]`: SQLite files in a directory, or schemas of a database."""
     text = SQLITE.format(directory=directory) if database is None else POSTGRES.format(url=database)
     return text + further
 
@@ -91,13 +83,7 @@ def store_lines(directory: Path, database: str | None, further: str = "") -> str
 async def sharded(
     directory: Path, store: str, *, peer_timeout: float = 2.0
 ) -> AsyncIterator[Cluster]:
-    """Starts all servers; the first replica of each shard leads.
-
-    Args:
-        directory: For configurations and certificates.
-        store: The lines of `[store]`, with the shard left open.
-        peer_timeout: After how long a peer that is silent is missing, seconds.
-    """
+    """Starts all servers; the first replica of each shard leads. `peer_timeout` is in seconds."""
     certificates = make_certificates(directory)
     groups: dict[str, Group] = {name: Group([]) for name in SHARDS}
     ports: dict[str, list[int]] = {name: [] for name in SHARDS}
@@ -144,7 +130,7 @@ def is_from_other_shard(groups: Mapping[str, Group], own: str, *ports: int) -> b
 
 
 def settings(gateways: Mapping[str, Relay], certificates: Certificates) -> str:
-    """What all servers are told besides their store and ports."""
+    """The configuration that all servers share."""
     text = "".join(POOL.format(name=pool) for pool in POOLS if pool != "default")
     for name, (number, pools) in SHARDS.items():
         at = gateways[name].address

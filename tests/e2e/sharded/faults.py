@@ -1,4 +1,4 @@
-"""What can befall a shard among others, and how it is over."""
+"""Shard faults and recovery."""
 
 from __future__ import annotations
 
@@ -15,15 +15,10 @@ from tests.e2e.sharded.views import Views
 
 @dataclass(frozen=True, slots=True)
 class Scene:
-    """What a fault can lay its hands on.
+    """What a fault can act on, and its durations in seconds.
 
-    Attributes:
-        cluster: The servers.
-        record: Where troubles are noted.
-        views: What servers say of each other.
-        outage_s: For how long a shard loses all its replicas.
-        hold_s: For how long ways between shards are slow or gone, once all have noticed.
-        delay_s: How slow a slow shard is.
+    A shard has no replicas for `outage_s`. Links stay slow (by `delay_s`) or cut for `hold_s` after
+    all servers have noticed.
     """
 
     cluster: Cluster
@@ -65,7 +60,7 @@ async def lose_replicas(scene: Scene, shard: str) -> None:
 
 
 async def slow_down(scene: Scene, shard: str) -> None:
-    """Whatever other shards' servers send to this one arrives seconds later."""
+    """Delays what other shards' servers send to this one."""
     gateway = scene.cluster.gateways[shard]
     excuses = lambda entry, subject: subject == shard != entry  # noqa: E731
     with scene.record.trouble("slow", excuses) as trouble:
@@ -80,7 +75,7 @@ async def slow_down(scene: Scene, shard: str) -> None:
 
 
 async def part(scene: Scene, _: str) -> None:
-    """No shard's servers get through to another's; clients and workers do."""
+    """Partitions the shards from each other, but not from clients and workers."""
     gateways = scene.cluster.gateways.values()
     with scene.record.trouble("parted", lambda entry, subject: entry != subject) as trouble:
         for gateway in gateways:

@@ -1,8 +1,7 @@
-"""Calls to the servers of all shards at a steady pace, about the tasks of all shards.
+"""A steady load of calls to all shards, directly and through the common address.
 
-Some go in at a shard's own address, some at the one in front of all. Tasks are submitted with keys
-and without, looked up by id and by key, cancelled by id. What was acknowledged is remembered and
-held against what is there in the end.
+It submits tasks with and without keys, gets them by id and key, and cancels them. At the end, the
+acknowledgements are compared with the stores.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from tests.e2e.sharded.record import FRONT, MARKER, SPANS, Call, Record
 T = TypeVar("T")
 
 FAR_S = 3600.0
-"""When tasks would run that are cancelled before."""
+"""The delay of tasks that are to be cancelled."""
 KINDS = {"quick": 0.85, "stumbles": 0.1, "held": 0.05}
 NEVER = "never"
 """The kind of the tasks that are cancelled before they run."""
@@ -32,14 +31,7 @@ NEVER = "never"
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """What was submitted; tasks are told apart by their numbers.
-
-    Attributes:
-        number: Its payload, and a tag.
-        kind: What its handler does.
-        pool: Where.
-        key: Empty for one that was given none.
-    """
+    """A submitted task. Its unique number is also its payload and a tag."""
 
     number: int
     kind: str
@@ -48,7 +40,7 @@ class Task:
 
     @property
     def shard(self) -> str:
-        """Whose it is."""
+        """The shard that owns it."""
         return POOLS[self.pool]
 
     def spec(self) -> cronoq.TaskSpec:
@@ -61,28 +53,16 @@ class Task:
 
 
 class Load:
-    """Calls until it is told to stop.
+    """Makes calls until it is stopped.
 
-    Attributes:
-        record: What was called and what came of it.
-        acknowledged: What was acknowledged, by id.
-        cancelled: Ids whose cancellation was acknowledged.
-        unsure: Numbers of tasks whose submission has failed, in whatever way.
-        broken: Promises that an answer has broken.
+    `acknowledged` and `cancelled` are by id. `unsure` has the numbers of tasks whose submit failed,
+    and `broken` the violated invariants.
     """
 
     def __init__(
         self, cluster: Cluster, seed: int, *, deadline: float, front_deadline: float
     ) -> None:
-        """Calls nothing yet.
-
-        Args:
-            cluster: Whom to call.
-            seed: Decides about what.
-            deadline: Of calls at a shard's own address, seconds.
-            front_deadline: At the address of all, where a shard that is gone has to be left for
-                another one meanwhile.
-        """
+        """`front_deadline` applies at the common address, where a call may have to fail over."""
         self.record = Record()
         self.acknowledged: dict[int, Task] = {}
         self.cancelled: set[int] = set()
@@ -113,7 +93,7 @@ class Load:
         await self._stack.aclose()
 
     async def run(self, per_s: float) -> None:
-        """Calls so often, whatever becomes of the calls before; ends once `stop` was called."""
+        """Starts calls at this rate, without waiting for earlier ones, until `stop` is called."""
         clock = time.monotonic
         begun, made = clock(), 0
         while not self._stopping.is_set():
@@ -128,7 +108,7 @@ class Load:
         self._stopping.set()
 
     async def capacity(self, callers: int, seconds: float) -> float:
-        """How many submissions a second are acknowledged if so many callers wait for each."""
+        """Measures the submits per second of this many sequential callers."""
         ends_at = time.monotonic() + seconds
         before = len(self.acknowledged)
         entries = [entry for entry in self._clients if entry != FRONT]
@@ -191,7 +171,7 @@ class Load:
         await self._look("get", entry, task_id, task, call)
 
     async def _find(self, entry: str, task_id: int) -> None:
-        """By its key: every shard is asked, and the one that has it answers."""
+        """Gets a task by key, which asks every shard."""
         task = self.acknowledged[task_id]
         call = self._clients[entry].get(task.key)
         await self._look(SPANS, entry, task_id, task, call)
@@ -237,11 +217,7 @@ class Load:
     # What is there in the end
 
     async def judge(self) -> None:
-        """Waits until all that was acknowledged has ended, and compares.
-
-        Raises:
-            AssertionError: Something is not as it was promised.
-        """
+        """Waits until all acknowledged tasks have ended, and checks them."""
         assert not self.broken, "\n".join(self.broken[:10])
         client = self._clients[FRONT]
         ran = [i for i, task in self.acknowledged.items() if task.kind != NEVER]

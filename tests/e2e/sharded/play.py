@@ -1,4 +1,4 @@
-"""Troubles one after another under load, and what is to be said of it in the end."""
+"""Injects shard faults one after another under load, and checks the outcome."""
 
 from __future__ import annotations
 
@@ -20,31 +20,19 @@ from tests.e2e.sharded.views import Views
 from tests.e2e.sharded.workers import workers
 
 CALLERS = 64
-"""Who measures the capacity."""
+"""How many callers measure the capacity."""
 CAPACITY_S = 5.0
 SHARE = 0.1
-"""Of the capacity that the load takes."""
+"""The load, as a share of the capacity."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plot:
-    """How it is played.
+    """The faults to inject, for `seconds` or for `rounds` of all; times are in seconds.
 
-    Attributes:
-        seconds: How long troubles strike; the last one is played to its end.
-        quiet_s: How long there is none at first.
-        between_s: Between two.
-        per_s: Calls a second; None = a tenth of what is measured.
-        rounds: So many rounds of all troubles instead of a time.
-        faults: Which troubles.
-        outage_s: See `Scene`.
-        hold_s: See `Scene`.
-        delay_s: See `Scene`.
-        peer_timeout_s: See `sharded`; a slow peer must be slower than that, or about as slow.
-        patience_s: For how long one trouble and all that follows may last.
-        deadline_s: See `Load`.
-        front_deadline_s: See `Load`.
-        on_time: See `Views.judge`.
+    `per_s` is the call rate, by default a tenth of the capacity. One fault and its recovery may
+    take `patience_s`. `delay_s` should be at least about `peer_timeout_s`. For the other fields,
+    see `FaultContext`, `Load` and `Views.check`.
     """
 
     seconds: float = 160.0
@@ -65,15 +53,7 @@ class Plot:
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """What came of it.
-
-    Attributes:
-        record: Calls and troubles.
-        acknowledged: How many submissions.
-        views: How many answers over all shards.
-        capacity: Submissions a second that were acknowledged at most; 0 if nobody measured.
-        per_s: Calls a second that were made.
-    """
+    """The outcome of a scenario; `capacity` is 0 unless it was measured."""
 
     record: Record
     acknowledged: int
@@ -82,7 +62,7 @@ class Report:
     per_s: float
 
     def summary(self) -> dict[str, Any]:
-        """What is kept of it."""
+        """The figures that a campaign saves."""
         record = self.record
         troubles = [one for one in record.troubles if one.undone < NEVER_YET]
         latencies = record.latencies()
@@ -125,20 +105,7 @@ async def play(
     *,
     say: Callable[[str], object] = str,
 ) -> Report:
-    """Plays it.
-
-    Args:
-        directory: An empty one.
-        store: The lines of `[store]`, with the shard left open.
-        commands: How each pool's worker is started.
-        plot: For how long, how patient.
-        seed: Decides what happens when.
-        say: Is told how it goes on.
-
-    Raises:
-        AssertionError: A promise was broken.
-        TimeoutError: Something took longer than it may.
-    """
+    """Runs a scenario in an empty directory; `commands` start each pool's worker."""
     chance = random.Random(seed)
     async with AsyncExitStack() as stack:
         cluster = await stack.enter_async_context(

@@ -1,6 +1,6 @@
-"""What was called when, what stood in the way meanwhile, and which calls nothing should have hurt.
+"""Records calls and disruptions, to find calls that failed without an excuse.
 
-A trouble says for which calls it is an excuse, by where a call goes in and whose task it is about.
+A disruption excuses calls by their entry shard and the shard of their task.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from dataclasses import dataclass, field
 
 NEVER_YET = float("inf")
 FRONT = ""
-"""Where a call goes in that may reach the server of any shard."""
+"""The entry of a call through the common address."""
 
 SPANS = "find"
-"""The kind of call that every shard is asked for, although it is about one task."""
+"""The kind of call that asks every shard about one task."""
 READS = frozenset({SPANS, "list", "snapshot"})
-"""Calls that span shards: while one of them is missing unseen, they wait for it."""
+"""Calls that span shards, and so wait for one whose outage is not yet noticed."""
 
 MARKER = "marker"
 """The kind of the tasks, one in each shard, by which an answer shows that it has a shard."""
@@ -28,16 +28,7 @@ Excuse = Callable[[str, str], bool]
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """One call by the clock of this process, seconds.
-
-    Attributes:
-        what: Its kind.
-        entry: The shard whose server is called, or `FRONT`.
-        subject: The shard that it is about.
-        began: When it was made.
-        ended: When its answer was there.
-        error: What it failed with; empty if it did not.
-    """
+    """A call to the shard `entry` (or `FRONT`) about the shard `subject`; `error` may be empty."""
 
     what: str
     entry: str
@@ -54,16 +45,10 @@ class Call:
 
 @dataclass(slots=True)
 class Trouble:
-    """Something that is wrong for a while.
+    """A fault's timeline, and which calls it excuses by entry and subject.
 
-    Attributes:
-        kind: What.
-        excuses: Whether a call that goes in at one shard and is about another one may fail.
-        began: When it struck.
-        told: When every server that should had noticed it; infinite if nobody waited for that.
-        undone: When what it did was being undone.
-        ended: When all was well again, as all servers see it; infinite until then.
-        is_leaky: Whether an answer may come through in time after all.
+    It `began`, was `noticed` by all servers, was `undone`, and `ended` for all servers; instants
+    that have not come are infinite. If it `is_leaky`, some answers may still arrive in time.
     """
 
     kind: str
@@ -80,12 +65,7 @@ class Trouble:
 
 
 class Record:
-    """All calls and all troubles of a play.
-
-    Attributes:
-        calls: In the order of their ends.
-        troubles: In the order of their beginnings.
-    """
+    """All calls of a scenario in order of completion, and all disruptions in order of start."""
 
     def __init__(self) -> None:
         self.calls: list[Call] = []
@@ -93,7 +73,7 @@ class Record:
 
     @contextmanager
     def trouble(self, kind: str, excuses: Excuse) -> Iterator[Trouble]:
-        """A trouble that lasts as long as the block."""
+        """Records a disruption that lasts as long as the block."""
         trouble = Trouble(kind, excuses)
         self.troubles.append(trouble)
         try:
@@ -102,11 +82,11 @@ class Record:
             trouble.ended = time.monotonic()
 
     def during(self, began: float, ended: float) -> list[Trouble]:
-        """The troubles that were there at any time within a period."""
+        """The disruptions that overlap a period."""
         return [one for one in self.troubles if one.overlaps(began, ended)]
 
     def unexcused(self) -> list[Call]:
-        """The calls that have failed although no trouble concerned them."""
+        """The calls that failed although no disruption excuses them."""
         return [
             call
             for call in self.calls
@@ -117,10 +97,7 @@ class Record:
         ]
 
     def latencies(self) -> dict[str, list[float]]:
-        """Milliseconds, ascending, of calls at a named shard that nothing concerned.
-
-        They stand under the kind of trouble that others had meanwhile, or under `none`.
-        """
+        """Sorted latencies (ms) of unaffected direct calls, by concurrent disruption or `none`."""
         found: dict[str, list[float]] = {}
         for call in self.calls:
             if call.entry == FRONT or call.error or call.what in READS:
@@ -133,7 +110,7 @@ class Record:
         return {kind: sorted(values) for kind, values in found.items()}
 
     def errors(self) -> Counter[str]:
-        """How often calls have failed with what."""
+        """Counts the failed calls by error."""
         return Counter(call.error for call in self.calls if call.error)
 
 

@@ -1,9 +1,8 @@
-"""What each shard's server says of all shards, again and again, and whether it is the truth.
+"""Polls each shard's view of all shards, and checks it.
 
-Each shard has one task that nobody runs. An answer over all shards has that task, or names the
-shard as missing: never neither, and both only while the shard is being lost. While a trouble that
-every server has noticed lasts, answers name exactly those that it hides from them; while there is
-none, nobody.
+Each shard has one marker task. A cluster-wide answer contains it or names the shard as missing;
+both only while the shard is going down. Once all servers have noticed a disruption, answers name
+exactly the shards that it hides.
 """
 
 from __future__ import annotations
@@ -25,23 +24,14 @@ FAR_S = 3600.0
 
 
 Said = tuple[Iterable[str], list[str]]
-"""The shards that an answer names as missing, and pools that it has something of."""
+"""The shards that an answer names as missing, and the pools that it covers."""
 
 Ask = Callable[[cronoq.Client], Coroutine[None, None, Said]]
 
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """One answer.
-
-    Attributes:
-        what: Which call.
-        entry: The shard whose server has answered.
-        began: When it was asked.
-        ended: When it answered.
-        named: The shards that it names as missing.
-        present: The shards whose part it has.
-    """
+    """An answer of the shard `entry`, with the shards `named` as missing and those `present`."""
 
     what: str
     entry: str
@@ -52,19 +42,9 @@ class View:
 
 
 class Views:
-    """Asks until it is closed.
-
-    Attributes:
-        seen: All answers, in the order in which they came.
-    """
+    """Polls until it is closed, and collects the answers in `seen`."""
 
     def __init__(self, cluster: Cluster, record: Record) -> None:
-        """Asks nothing yet.
-
-        Args:
-            cluster: Whom to ask.
-            record: Where calls are noted, and troubles found.
-        """
         self.seen: list[View] = []
         self._latest: dict[tuple[str, str], View] = {}
         self._record = record
@@ -125,10 +105,7 @@ class Views:
         self.seen.clear()
 
     async def agree(self, trouble: Trouble | None = None) -> None:
-        """Returns when every server that answers names what a trouble hides from it; None: nobody.
-
-        Answers count that were asked for after this call.
-        """
+        """Waits until new answers of all servers name just the shards that a disruption hides."""
         since = time.monotonic()
 
         def agrees(entry: str, what: str) -> bool:
@@ -146,14 +123,9 @@ class Views:
             )
 
     def judge(self, *, on_time: bool) -> None:
-        """Holds every answer against what was there.
+        """Asserts that each answer has or names every shard, and names none wrongly.
 
-        Args:
-            on_time: Whether servers have the time to answer each other's probes, so that nobody
-                is taken for missing who is only late.
-
-        Raises:
-            AssertionError: An answer lacks a shard without naming it, or names one wrongly.
+        Without `on_time`, a server that answers probes late may be named as missing.
         """
         for view in self.seen:
             there = self._record.during(view.began, view.ended)
@@ -172,7 +144,7 @@ class Views:
 
 
 def hidden(trouble: Trouble | None, entry: str) -> frozenset[str]:
-    """The shards that a trouble hides from the servers of one."""
+    """The shards that a disruption hides from one shard's servers."""
     if trouble is None:
         return frozenset()
     return frozenset(shard for shard in SHARDS if trouble.excuses(entry, shard))

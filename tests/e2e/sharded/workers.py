@@ -1,4 +1,4 @@
-"""A worker for each pool, in whatever language, all of them given the address of all shards."""
+"""One worker per pool, in any language, all connected to the common address."""
 
 from __future__ import annotations
 
@@ -30,21 +30,13 @@ HANDLERS = {
 
 
 class Workers:
-    """All of them.
-
-    Attributes:
-        by_pool: The program that works for each pool.
-    """
+    """The workers' programs, by pool."""
 
     def __init__(self, by_pool: Mapping[str, Participant]) -> None:
         self.by_pool = by_pool
 
     def judge(self) -> None:
-        """Holds what handlers have begun against the promise that no attempt is begun twice.
-
-        Raises:
-            AssertionError: One was.
-        """
+        """Asserts that no attempt was started twice."""
         begun = Counter(
             (fact["task_id"], fact["attempt"])
             for worker in self.by_pool.values()
@@ -59,13 +51,7 @@ class Workers:
 async def workers(
     cluster: Cluster, commands: Mapping[str, Sequence[str]], chance: random.Random
 ) -> AsyncIterator[Workers]:
-    """Starts a worker for each pool and returns when each has found its shard.
-
-    Args:
-        cluster: For whom they work.
-        commands: How each pool's is started.
-        chance: Decides how long tasks are held.
-    """
+    """Starts a worker for each pool, and returns when each has found its shard."""
     by_pool = {
         pool: Participant(command, ROOT, environment()) for pool, command in commands.items()
     }

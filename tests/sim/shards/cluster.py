@@ -1,8 +1,7 @@
 """A simulated cluster: one world per shard, with the services of real servers.
 
-What is made up is time, the databases, the wire, workers and callers. Everything between a call's
-bytes and the engine is the server's own: credentials, routing, passing on, spreading, merging,
-probes of peers.
+Time, databases, network, workers and callers are simulated. Authentication, routing, forwarding,
+merging and probes are the server's own code.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Bugs in routing between shards, each of which the checks must catch.
-
-The first ones are wrong in what is passed on, the next in what is put together from several
-shards, the last in who is sent where.
-"""
+"""Bugs in forwarding, merging and redirects between shards, which the checks must catch."""
 
 from __future__ import annotations
 
