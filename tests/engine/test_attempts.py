@@ -825,7 +825,7 @@ def test_old_workers_slot_is_free_at_once() -> None:
 def test_timed_out_handler_keeps_its_slot() -> None:
     """EN-48: however an attempt is ended from outside, its handler may run on."""
     world, session, task = running(timeout=SECOND)
-    world.advance(10 * SECOND)
+    world.advance(30 * SECOND)
     assert world.status(task) == Status.READY
     assert world.snapshot().pools[0].stuck == 1
     world.beat(session)

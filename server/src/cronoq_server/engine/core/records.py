@@ -143,7 +143,8 @@ class HeldPermits(Node, gc=False, eq=False, kw_only=True):
     """Permits of a handler that may outlive its attempt; a node of its pool's lease deadlines.
 
     `session` and `lease` are 0 where the handler's worker is unknown. `guardian` is the task whose
-    compensation waits for the handler, or 0.
+    compensation waits for the handler, or 0. `retry` is its own task while the next attempt waits
+    for it, with the mono instants at which its backoff ends and at which it starts regardless.
     """
 
     pool: str
@@ -151,6 +152,7 @@ class HeldPermits(Node, gc=False, eq=False, kw_only=True):
     lease: int
     needs: Needs
     guardian: int = 0
+    retry: tuple[Task, Instant, Instant] | None = None
 
 
 class Finished(msgspec.Struct, gc=False, eq=False):
@@ -186,6 +188,8 @@ class Session:
         connected: Whether its stream stands; without one it has no capacity.
         reports_seen: Number of the last Reports read.
         beat_seen: Number of the last heartbeat read.
+        suspect: The last task that it was given of those that may kill their worker.
+        turned_away: Other such tasks that wait for that one to end.
     """
 
     __slots__ = (
@@ -207,7 +211,9 @@ class Session:
         "reports_seen",
         "sdk",
         "stuck",
+        "suspect",
         "token",
+        "turned_away",
         "unrecorded",
         "unresponsive",
     )
@@ -245,6 +251,8 @@ class Session:
         self.last_lease = 0
         self.unresponsive = False
         self.heard_at: Instant | None = None
+        self.suspect: Task | None = None
+        self.turned_away: deque[Task] = deque()
 
     @property
     def is_recovered(self) -> bool:

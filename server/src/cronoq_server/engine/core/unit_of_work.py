@@ -182,6 +182,12 @@ class UnitOfWork:
         if change < 0:
             self.room_made = True
 
+    def requeue(self, task: Task) -> None:
+        """Puts a ready task back at its old place, except for the workers that it excludes."""
+        mono, deadline = self.now.mono, task.deadline_at
+        latest = None if deadline is None else deadline - task.expected + mono - self.now.wall
+        self.state.placement.push_back(task, mono, latest, task.expected, task.excluded(mono))
+
     def publish(self, task: Task) -> None:
         """Emits the task's current status to watchers."""
         spec = task.spec

@@ -20,6 +20,7 @@ from cronoq_server.engine.model import Now, Status
 from cronoq_server.engine.schedules.starts import hold, start_missed, watch_start
 from cronoq_server.engine.steps.waits import expire_waits
 from cronoq_server.engine.tasks.ending import finish
+from cronoq_server.engine.workers.isolation import extend_exclusions
 
 STEP_TIMERS_MAX = 2000
 """Timers of each clock that one step handles; the rest wait for the next."""
@@ -160,6 +161,7 @@ def wake(unit: UnitOfWork) -> bool:
             message = f"no task with key {missing!r} was submitted in time"
             finish(unit, owner, Cause.PARENT_IMPOSSIBLE, message)
         elif owner.status == Status.READY:
+            extend_exclusions(unit, owner)
             state.placement.forgive(owner, owner.excluded(now.mono))
     return state.timers.wall.next() > now.wall
 

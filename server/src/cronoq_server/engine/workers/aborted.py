@@ -2,26 +2,31 @@
 
 Both are released when the worker reports on the lease, stops naming it in heartbeats, or closes its
 session. Permits are also released after a lease TTL without a heartbeat, so that a dead worker
-cannot hold them forever. A compensation waits for the handler as long as its permits do.
+cannot hold them forever. A compensation waits for the handler as long as its permits do. The task's
+own retry waits only until the lease would have expired, since a handler may hang for ever.
 """
 
 from __future__ import annotations
 
-from cronoq_server.engine.core.records import HeldPermits, Session, Task
+from cronoq_server.engine.core.records import Attempt, HeldPermits, Session, Task, TimerKind
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
+from cronoq_server.engine.model import Instant, Status
 from cronoq_server.engine.placement.resources import Needs
 from cronoq_server.engine.steps.guardians import await_handler, awaited_handler_ended, guardian_of
 
 
-def hold_permits(unit: UnitOfWork, task: Task) -> HeldPermits | None:
-    """Takes a task's permits on behalf of its handler; None if nothing waits for that to end."""
+def hold_permits(unit: UnitOfWork, task: Task, *, always: bool = False) -> HeldPermits | None:
+    """Takes a task's permits on behalf of its handler.
+
+    Returns None if nothing waits for the handler to end, unless `always` is set.
+    """
     state = unit.state
     guardian = guardian_of(unit, task) if state.steps.journals else None
     needs: Needs = ()
     if not all(account.is_bucket for account, _ in task.demand.needs):
         needs = state.capacity.resources.needs(task.spec.resources)
         state.capacity.resources.occupy(needs)
-    elif guardian is None:
+    elif guardian is None and not always:
         return None
     held = HeldPermits(pool=task.spec.pool, session=task.session, lease=task.lease, needs=needs)
     if guardian is not None:
@@ -29,6 +34,21 @@ def hold_permits(unit: UnitOfWork, task: Task) -> HeldPermits | None:
         await_handler(unit, guardian)
     state.capacity.pools[held.pool].leases.renew(held, unit.lease_now)
     return held
+
+
+def delay_retry(unit: UnitOfWork, held: HeldPermits, attempt: Attempt) -> None:
+    """Puts off a task's next attempt until its handler ends or its lease would have expired."""
+    task, latest = attempt.task, attempt.at + unit.state.workers.stalled
+    if latest > task.since:
+        held.retry = (task, task.since, latest)
+        _move_retry(unit, task, latest)
+
+
+def _move_retry(unit: UnitOfWork, task: Task, at: Instant) -> None:
+    task.since, task.retry_at = at, unit.now.wall + at - unit.now.mono
+    unit.state.timers.mono.disarmed()
+    unit.state.timers.mono.arm(at, TimerKind.BACKOFF, task)
+    unit.changed[task.id] = task
 
 
 def renew_permits(unit: UnitOfWork, session: Session, lease: int) -> None:
@@ -66,3 +86,7 @@ def _release(unit: UnitOfWork, held: HeldPermits) -> None:
     state.capacity.resources.unneed(held.needs)
     if held.guardian:
         awaited_handler_ended(unit, held.guardian)
+    if held.retry is not None:
+        task, due, latest = held.retry
+        if task.status == Status.RETRYING and task.since == latest:
+            _move_retry(unit, task, max(due, unit.now.mono))

@@ -43,7 +43,9 @@ from cronoq_server.engine.model import SECOND, Duration, Outcome, PastAttempt, S
 from cronoq_server.engine.placement import score
 from cronoq_server.engine.steps.budget import last_attempt, renew_after_steps
 from cronoq_server.engine.tasks.ending import finish
+from cronoq_server.engine.workers import isolation
 from cronoq_server.engine.workers.aborted import (
+    delay_retry,
     handler_ended,
     hold_permits,
     permits_expired,
@@ -66,17 +68,27 @@ _GIVEN_BACK = Cause.GIVEN_BACK
 def dispatch(unit: UnitOfWork) -> None:
     """Starts what may start now."""
     state = unit.state
-    for session in unit.touched.values():
-        if session.connected:
-            state.placement.slots(session.number, session.free)
-        elif not session.leases and not any(session.stuck.values()):
-            state.workers.remove(session)
-    unit.touched.clear()
-    if not (state.workers.may_dispatch and unit.may_dispatch):
-        return
-    started = cast("list[tuple[Task, int]]", state.placement.run(unit.now.mono))
-    if not started:
-        return
+    while True:
+        for session in unit.touched.values():
+            if session.suspect is not None:
+                isolation.admit_next(unit, session)
+            if session.connected:
+                state.placement.slots(session.number, session.free)
+            elif not session.leases and not any(session.stuck.values()):
+                state.workers.remove(session)
+        unit.touched.clear()
+        if not (state.workers.may_dispatch and unit.may_dispatch):
+            return
+        placed = cast("list[tuple[Task, int]]", state.placement.run(unit.now.mono))
+        if placed and (started := isolation.admit(unit, placed)):
+            _start(unit, started)
+        if not unit.touched:  # else a task was turned away, and its slot is free again
+            return
+
+
+def _start(unit: UnitOfWork, started: list[tuple[Task, int]]) -> None:
+    """Gives each placed task a lease of its session."""
+    state = unit.state
     by_pool: defaultdict[str, list[Task]] = defaultdict(list)
     sessions, wall, mono = state.workers.sessions, unit.now.wall, unit.now.mono
     pools, changed = state.capacity.pools, unit.changed
@@ -245,12 +257,7 @@ def give_back(unit: UnitOfWork, session: Session, attempt: Attempt) -> None:
     task.same_attempt = True
     unit.transition(task, _GIVEN_BACK)
     unit.changed[task.id] = task  # or the next leader would take the attempt for running
-    deadline = task.deadline_at
-    latest = None
-    if deadline is not None:
-        latest = deadline - task.expected + unit.now.mono - unit.now.wall
-    mono = unit.now.mono
-    unit.state.placement.push_back(task, mono, latest, task.expected, task.excluded(mono))
+    unit.requeue(task)
 
 
 def end_attempt(unit: UnitOfWork, session: Session, attempt: Attempt) -> None:
@@ -300,7 +307,7 @@ def end_from_outside(
             session.stuck[lease] = None
             session.unresponsive = True
         else:
-            session.stuck[lease] = hold_permits(unit, task)
+            session.stuck[lease] = hold_permits(unit, task, always=outcome == Outcome.TIMED_OUT)
     if cause is None:
         fail_retryable(unit, session, attempt, outcome, message)
     else:
@@ -311,6 +318,9 @@ def end_from_outside(
         unit.abort(session, lease, message)
         if task.status == Status.RETRYING and not session.unresponsive:
             _prefer_other_workers(unit, session, task)
+    held = session.stuck.get(lease)
+    if held is not None and task.status == Status.RETRYING:
+        delay_retry(unit, held, attempt)
 
 
 def _prefer_other_workers(unit: UnitOfWork, session: Session, task: Task) -> None:

@@ -20,6 +20,7 @@ from cronoq_server.engine.placement.worker_index import EXTENDED_LABEL, JOURNAL_
 from cronoq_server.engine.steps.journal import EXTENDED_PROTOCOL, JOURNAL_PROTOCOL
 from cronoq_server.engine.workers.aborted import handler_ended, renew_permits
 from cronoq_server.engine.workers.attempts import fail_retryable, give_back
+from cronoq_server.engine.workers.isolation import is_suspect
 
 REPORT_GRACE = 2 * SECOND
 """Time to deliver a result for an attempt whose timeout passed while no leader could take it."""
@@ -118,6 +119,8 @@ def _resume(unit: UnitOfWork, session: Session, event: WorkerJoined) -> tuple[in
         del old.leases[lease]
         session.leases[lease] = attempt
         attempt.task.session = session.number
+        if is_suspect(attempt.task):
+            session.suspect = attempt.task
         if attempt.released:
             state.capacity.pools[session.pool].leases.renew(attempt, unit.lease_now)
         if old.is_recovered:
