@@ -13,6 +13,7 @@ from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.model import Instant, Status
 from cronoq_server.engine.placement.resources import Needs
 from cronoq_server.engine.steps.guardians import await_handler, awaited_handler_ended, guardian_of
+from cronoq_server.engine.tasks.readiness import became_ready
 
 
 def hold_permits(unit: UnitOfWork, task: Task, *, always: bool = False) -> HeldPermits | None:
@@ -45,10 +46,14 @@ def delay_retry(unit: UnitOfWork, held: HeldPermits, attempt: Attempt) -> None:
 
 
 def _move_retry(unit: UnitOfWork, task: Task, at: Instant) -> None:
-    task.since, task.retry_at = at, unit.now.wall + at - unit.now.mono
     unit.state.timers.mono.disarmed()
-    unit.state.timers.mono.arm(at, TimerKind.BACKOFF, task)
     unit.changed[task.id] = task
+    if at <= unit.now.mono:
+        task.retry_at = None
+        became_ready(unit, task, unit.now.mono)
+    else:
+        task.since, task.retry_at = at, unit.now.wall + at - unit.now.mono
+        unit.state.timers.mono.arm(at, TimerKind.BACKOFF, task)
 
 
 def renew_permits(unit: UnitOfWork, session: Session, lease: int) -> None:
@@ -89,4 +94,4 @@ def _release(unit: UnitOfWork, held: HeldPermits) -> None:
     if held.retry is not None:
         task, due, latest = held.retry
         if task.status == Status.RETRYING and task.since == latest:
-            _move_retry(unit, task, max(due, unit.now.mono))
+            _move_retry(unit, task, due)
