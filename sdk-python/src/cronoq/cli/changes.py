@@ -117,6 +117,9 @@ def _show_redrive(output: Output, task: str, done: RedriveOutcome | bool, *, dry
     is_done = done if isinstance(done, bool) else done.redriven
     if output.as_json:
         details = {} if isinstance(done, bool) else msgspec.structs.asdict(done)
+        # Released scripts compare the whole answer for a task without steps.
+        if not dry_run and not any(value for name, value in details.items() if name != "redriven"):
+            details = {}
         output.value({"changed": is_done and not dry_run, **details})
         return is_done
     verb = "could not be" if not is_done else "would be" if dry_run else "is"
