@@ -82,7 +82,7 @@ from .views import (
     TaskInfo,
     TaskResult,
 )
-from .worker import Worker
+from .worker import Interrupted, Worker
 from .worker._log_handler import LogHandler
 
 __all__ = [
@@ -130,6 +130,7 @@ __all__ = [
     "Gap",
     "GaveUpError",
     "Interceptor",
+    "Interrupted",
     "JsonCodec",
     "Keepalive",
     "MissPolicy",

@@ -558,6 +558,10 @@ class GaveUpError(CronoqError):
     """The worker met an answer that no retry can change."""
 
 
+class ChildStartError(CronoqError):
+    """The first child processes of a worker cannot import its handlers."""
+
+
 class ClosedError(CronoqError):
     """The client or worker is closed."""
 

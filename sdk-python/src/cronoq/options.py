@@ -24,7 +24,8 @@ MESSAGE_ROOM = 64 * 1024
 """Bytes of a message that are kept free around one payload or output."""
 
 
-def _check_count(name: str, value: object) -> None:
+def check_count(name: str, value: object) -> None:
+    """Raises ValueError unless a value is a positive 32-bit integer."""
     if not isinstance(value, numbers.Integral) or not 1 <= int(value) < 1 << 32:
         raise ValueError(f"{name}: at least 1, an integer below 2**32; got {value!r}")
 
@@ -121,7 +122,7 @@ class ConnectOptions:
         if not isinstance(self.tls, TlsOptions | None):
             raise ValueError("tls: expected TlsOptions; TlsOptions() trusts the system's roots")
         checked_seconds("connect_timeout", self.connect_timeout, minimum=0)
-        _check_count("max_message_bytes", self.max_message_bytes)
+        check_count("max_message_bytes", self.max_message_bytes)
 
 
 @dataclass(slots=True)
@@ -169,7 +170,7 @@ class ClientOptions(ConnectOptions):
         ConnectOptions.__post_init__(self)
         checked_seconds("deadline", self.deadline, minimum=0)
         checked_seconds("max_wait", self.max_wait, minimum=0)
-        _check_count("max_tasks_per_batch", self.max_tasks_per_batch)
+        check_count("max_tasks_per_batch", self.max_tasks_per_batch)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -196,7 +197,7 @@ class WorkerOptions(ConnectOptions):
 
     def __post_init__(self) -> None:
         ConnectOptions.__post_init__(self)
-        _check_count("slots", self.slots)
+        check_count("slots", self.slots)
         _check_text("pool", self.pool or "")
         _check_text("name", self.name)
         for text in (*self.labels, *self.labels.values()):

@@ -11,7 +11,6 @@ and decoded by their type hints on the worker. A task function can still be call
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
@@ -26,10 +25,11 @@ from cronoq.client import Client, TaskOptions
 from cronoq.errors import CronoqError
 from cronoq.options import Seconds, TlsOptions
 from cronoq.spec import RetryPolicy, ScheduleSpec, TaskSpec
-from cronoq.transport._connection import post
 from cronoq.transport._convert import enum_values
-from cronoq.worker import Worker
-from cronoq.worker._shutdown import run_with_signals
+from cronoq.worker import RunOptions, Worker, WorkerGroup
+from cronoq.worker._options import RunArguments
+from cronoq.worker.processes._loading import loader_of, stop_if_importing
+from cronoq.worker.processes._options import ChildHooks
 
 from ._blocking import BlockingApp
 from ._handles import AppHandle
@@ -40,6 +40,7 @@ __all__ = ["App", "AppHandle", "BlockingApp", "Cron", "TaskFunction"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
+F = TypeVar("F", bound=Callable[[], object])
 Ts = TypeVarTuple("Ts")
 DEFAULT_ENDPOINT = "127.0.0.1:7070"
 
@@ -104,9 +105,8 @@ class App:
         self._client: Client | None = None
         self._blocking: BlockingApp | None = None
         self._users = 0
-        self._workers: list[Worker] = []
-        self._is_stopping = False
-        self._putting: asyncio.Future[int] | None = None
+        self._child_hooks = ChildHooks()
+        self._group: WorkerGroup | None = None
 
     def __repr__(self) -> str:
         return f"App({self.endpoint!r}, {len(self._tasks)} task functions)"
@@ -335,7 +335,24 @@ class App:
         worker = Worker(**whole)
         for kind, task in self._tasks.items():
             worker.handler(kind)(task.handler())
+        for hook in self._child_hooks.on_start:
+            worker.on_child_start(hook)
+        for hook in self._child_hooks.on_stop:
+            worker.on_child_stop(hook)
         return worker
+
+    def on_child_start(self, hook: F) -> F:
+        """Registers a function, sync or async, that each child calls before its first task.
+
+        Without processes, `run`, `run_forever` and `cronoq worker` call it once.
+        """
+        self._child_hooks.on_start.append(hook)
+        return hook
+
+    def on_child_stop(self, hook: F) -> F:
+        """Registers a function that a child calls before it exits; see `on_child_start`."""
+        self._child_hooks.on_stop.append(hook)
+        return hook
 
     def pools(self) -> list[str]:
         """Returns the pools that the task functions name."""
@@ -390,31 +407,9 @@ class App:
             CronoqError: The schedules cannot be saved.
             GaveUpError: The server returned a non-retryable error.
         """
-        self._is_stopping = False
+        self._group = WorkerGroup.of(self, RunOptions(pools=dict.fromkeys(pools)))
         async with self:
-            workers = [self.worker(pool) for pool in pools or self.pools()]
-            if not await self._put_unless_stopped():
-                return
-            self._workers = workers
-            runs = [asyncio.ensure_future(worker.run()) for worker in workers]
-            try:
-                await asyncio.gather(*runs)
-            finally:
-                for each in runs:
-                    each.cancel()
-                await asyncio.gather(*runs, return_exceptions=True)
-                self._workers = []
-
-    async def _put_unless_stopped(self) -> bool:
-        """Puts the schedules; False if `stop` was called, which must not wait for a server."""
-        self._putting = asyncio.ensure_future(self.put_schedules())
-        try:
-            await asyncio.gather(self._putting, return_exceptions=True)
-            if not self._is_stopping:
-                self._putting.result()
-            return not self._is_stopping
-        finally:
-            self._putting = None
+            await self._group.run()
 
     async def stop(self, *, drain_timeout: Seconds | None = None) -> None:
         """Ends `run`: workers stop taking tasks, finish the running ones, and report.
@@ -422,24 +417,27 @@ class App:
         Args:
             drain_timeout: Time for running calls, seconds, instead of the option's.
         """
-        self._is_stopping = True
-        if (putting := self._putting) is not None:
-            post(putting.get_loop(), putting.cancel)  # It may be another thread's.
-        await asyncio.gather(*(w.stop(drain_timeout=drain_timeout) for w in self._workers))
+        if self._group is not None:
+            await self._group.stop(drain_timeout=drain_timeout)
 
-    def run_forever(self, *pools: str) -> None:
+    def run_forever(self, *pools: str, **options: Unpack[RunArguments]) -> None:
         """Runs workers until SIGTERM or SIGINT, then drains; a second signal ends the drain.
 
         Args:
             pools: Which pools to work for; those that the task functions name when empty.
+            options: `processes` for each pool, `health_addr` and the others of `RunOptions`.
+                Children import the app again, so it must be a global variable of a module.
 
         Raises:
             GaveUpError: The server returned a non-retryable error.
+            ChildStartError: The first child processes cannot import the task functions.
+            ValueError: An option is out of its range.
         """
-        asyncio.run(run_with_signals(lambda: self.run(*pools), self._stop_at_signal))
-
-    async def _stop_at_signal(self, may_drain: bool) -> None:
-        await self.stop(drain_timeout=None if may_drain else 0.0)
+        stop_if_importing(self)
+        checked = RunOptions(pools=dict.fromkeys(pools), **options)
+        load = loader_of(self) if checked.has_processes else None
+        self._group = WorkerGroup.of(self, checked, load=load)
+        self._group.run_forever(around=self)
 
 
 @contextlib.asynccontextmanager

@@ -83,7 +83,8 @@ async def run_bulk(
         try:
             page = await caller.call(method, request, idempotent=request.dry_run, ends_at=ends_at())
         except CronoqError as error:
-            if is_search(request.filter) and not changed and "action: has no value 0" in str(error):
+            is_action_missing = error.details.get("field") == "action"
+            if is_search(request.filter) and is_action_missing and not changed:
                 raise UnsupportedError(_CANNOT_SEARCH) from error
             if changed:
                 error.executed = None

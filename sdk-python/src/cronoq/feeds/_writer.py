@@ -146,9 +146,14 @@ class BufferedFeeds:
         self._sender.add(self._live, entries.SerializeToString())
 
     def is_full(self) -> bool:
-        # Once a wait has run out, further chunks do not wait until the server takes some.
+        return self.room() <= 0
+
+    def room(self) -> int:
+        """The bytes of chunks that may be written before the writer should wait."""
         live = self._live
-        return live.size >= live.limit and not live.is_dropping and self._sender.is_enabled
+        # Once a wait has run out, further chunks do not wait until the server takes some.
+        is_waiting = not live.is_dropping and self._sender.is_enabled
+        return live.limit - live.size if is_waiting else live.limit
 
     def hurry(self) -> None:
         self._sender.hurry((self._log, self._live), close=False)

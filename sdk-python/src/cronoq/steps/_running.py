@@ -15,8 +15,8 @@ class RunningAttempt(LeaseState, eq=False):
 
     journal: Journal | None = None
 
-    def tell(self, stop: Stop, reason: str = "") -> None:
-        """Tells the handler to stop."""
+    def interrupt(self, stop: Stop, reason: str = "") -> None:
+        """Asks the handler to stop."""
         self.stop_reason = reason
         self.stop = stop
         if self.stop_signal is not None:

@@ -75,7 +75,7 @@ class SimulatedTask(LocalHost):
             self.lease.journal_bytes += len(record.compensation.payload)
             self.add("step", entry, rows=COMPENSATION_ROWS)
         if self.refusal:
-            run.tell(Stop.ABORTED, self.refusal)
+            run.interrupt(Stop.ABORTED, self.refusal)
             return
         if record.compensation is not None:
             self.compensations[record.name] = self.decoded(record.compensation)

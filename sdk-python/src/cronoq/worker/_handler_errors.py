@@ -59,7 +59,9 @@ def _outcome(error: BaseException, attempt: Attempt, run: RunningAttempt) -> Out
     if isinstance(meaning, Reject):
         return Nacked(str(meaning.reason))
     if isinstance(meaning, Permanent) or (run.stop is None and attempt.is_last):
-        logger.error("task %d failed", run.task_id, exc_info=error)
+        # An integration sets it if its framework has logged the failure already.
+        if not getattr(meaning, "is_logged", False):
+            logger.error("task %d failed", run.task_id, exc_info=error)
     elif run.stop is None and (not isinstance(error, Retryable) or error.__cause__ is not None):
         # A bare `Retryable` has nothing to add to the task's message.
         logger.warning("handler of task %d failed", run.task_id, exc_info=error)

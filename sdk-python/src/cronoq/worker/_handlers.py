@@ -12,6 +12,7 @@ import concurrent.futures
 import contextlib
 import inspect
 import logging
+import operator
 import typing
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -113,8 +114,10 @@ class Handler:
         await _work_ended(attempt, run)
         return self._returned(value, attempt, run)
 
-    def run_blocking(self, attempt: Attempt, run: RunningAttempt) -> Outcome:
-        """Runs a sync handler to its end, on the calling thread."""
+    def run_blocking(
+        self, attempt: Attempt, run: RunningAttempt, call: AnyHandler = operator.call
+    ) -> Outcome:
+        """Runs a sync handler to its end, on the calling thread; `call` calls the function."""
         arguments = self._readable(attempt, run)
         if isinstance(arguments, Failed):
             return _explained(arguments, run)
@@ -123,9 +126,9 @@ class Handler:
         try:
             if self._interceptors:
                 with _around(self._interceptors, attempt):
-                    value = self._function(*arguments)
+                    value = call(self._function, *arguments)
             else:
-                value = self._function(*arguments)
+                value = call(self._function, *arguments)
         # Whatever a handler raises is its attempt's end, never the thread's.
         except BaseException as error:  # noqa: BLE001
             _work_ended_blocking(run)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import itertools
+import logging
 from collections.abc import Iterator, Sequence
 from typing import Any, assert_never
 
 from cronoq._proto import workers_pb2
+from cronoq.steps._running import RunningAttempt
 from cronoq.transport._reported import (
     MESSAGE_BYTES_MAX,
     Cancelled,
@@ -19,6 +21,8 @@ from cronoq.transport._reported import (
     Suspension,
     clean_message,
 )
+
+logger = logging.getLogger("cronoq.worker")
 
 REPORTS_PER_MESSAGE = 500
 REPORT_ROOM = 64  # Bytes around one report in its message.
@@ -162,3 +166,13 @@ def as_single(report: workers_pb2.Report) -> workers_pb2.WorkerMessage:
         case _:
             pass
     return message
+
+
+def within_limit(run: RunningAttempt, outcome: Outcome, limit: int) -> Outcome:
+    """WP-18: an output that no report can carry fails its task."""
+    if type(outcome) is not Completed or len(outcome.output) <= limit:
+        return outcome
+    text = f"output too large ({len(outcome.output)} > {limit})"
+    logger.error("task %d failed: %s", run.task_id, text)
+    failure = Failed(text, permanent=True)
+    return failure if run.journal is None else run.journal.explain(failure)

@@ -2,7 +2,8 @@
 
 One object per start: everything that belongs to one event loop. Leases come in batches from the
 connection; async handlers run as tasks, sync ones in threads; what ends in one turn of the loop
-is reported together. A handler cannot be killed, so its slot is taken until it has really ended.
+is reported together. With processes, a `ChildPool` runs them instead. Either way a slot is taken
+until its handler has really ended.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from cronoq.attempt import Attempt
 from cronoq.errors import ClosedError, CronoqError, GaveUpError
 from cronoq.feeds._writer import AttemptFeeds, BufferedFeeds
 from cronoq.options import WorkerOptions, seconds
-from cronoq.steps._journal import Journal, JournalLimits
+from cronoq.steps._journal import Entry, Journal, JournalLimits
 from cronoq.steps._lease import Stop
 from cronoq.steps._running import RunningAttempt
 from cronoq.steps._threads import HandlerThreads
@@ -40,6 +41,7 @@ from ._handlers import Handler, Handlers
 from ._journal_fetcher import Fetched, JournalFetcher
 from ._reconnect import ReconnectPolicy, ReconnectSettings
 from ._session import PROTOCOL_VERSION, REPORT_HOLD_MAX_S, Reported, Session
+from .processes._pool import ChildPool, PoolSettings
 
 logger = logging.getLogger("cronoq.worker")
 
@@ -49,6 +51,8 @@ Hooks = dict[str, Callable[..., object] | None]
 UNKNOWN_MAX = 1024
 # What a cancelled handler gets to clean up in before its attempt is reported anyway, seconds.
 STOP_GRACE_S = 1.0
+# How long a stop waits for killed children, which may hang in the kernel, seconds.
+KILL_S = 5.0
 # Tasks that one line of the log names, so that it stays readable and no sink cuts it.
 NAMED_MAX = 50
 # How long a stop waits for the server to store the last log lines, seconds.
@@ -72,7 +76,13 @@ def _task_starter(loop: asyncio.AbstractEventLoop) -> Callable[..., asyncio.Task
 class WorkerRun:
     """One start of a worker, up to its stop: everything that belongs to one event loop."""
 
-    def __init__(self, options: WorkerOptions, handlers: Handlers, hooks: Hooks) -> None:
+    def __init__(
+        self,
+        options: WorkerOptions,
+        handlers: Handlers,
+        hooks: Hooks,
+        processes: PoolSettings | None,
+    ) -> None:
         self._options = options
         self._handlers = handlers
         self._hooks = hooks
@@ -99,6 +109,20 @@ class WorkerRun:
         self._stopped: concurrent.futures.Future[None] = concurrent.futures.Future()
         self._stopped.set_running_or_notify_cancel()  # So that no waiter can cancel it.
         self._pid = os.getpid()
+        self._is_connecting = False
+        self._children: ChildPool | None = None
+        if processes is not None:
+            self._children = ChildPool(self, processes, handlers.declared_kinds())
+
+    @property
+    def is_ready(self) -> bool:
+        children = self._children
+        is_broken = children is not None and children.is_failing and not children.usable
+        return self.session.is_serving and not is_broken
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._tasks
 
     @property
     def is_here(self) -> bool:
@@ -132,7 +156,24 @@ class WorkerRun:
         self._connection = WorkerConnection(
             self.session, policy, Dialer(options), options.token, self
         )
-        self._connection.start()
+        if self._children is None:
+            self._connect()
+        else:
+            self._children.fill()
+
+    def _connect(self) -> None:
+        self._is_connecting = True
+        self.connection.start()
+
+    def children_changed(self) -> None:
+        """Asks for as many slots as there are usable children; connects once they have started."""
+        children = self._children
+        assert children is not None
+        self.failure = self.failure or children.failure
+        self.session.set_slots(children.usable)
+        if children.has_started and not self._is_connecting and self._stopping is None:
+            self._connect()
+        self._change_event.set()
 
     @property
     def connection(self) -> WorkerConnection:
@@ -194,8 +235,12 @@ class WorkerRun:
     def max_output_bytes(self) -> int:
         return self.session.max_output_bytes
 
+    @property
+    def has_feeds(self) -> bool:
+        return self.session.feeds.is_enabled
+
     def record(self, run: RunningAttempt, record: StepRecord) -> None:
-        self._report(run, record)
+        self.report(run, record)
 
     def open_feeds(self, run: RunningAttempt) -> AttemptFeeds | None:
         sender = self.session.feeds
@@ -228,7 +273,7 @@ class WorkerRun:
     def _take(self, runs: list[RunningAttempt]) -> None:
         if self._stopping is not None:  # WP-41: they came while the stop was being made.
             for run in runs:
-                self._report(run, Nacked("worker is stopping"))
+                self.report(run, Nacked("worker is stopping"))
             return
         self._backlog.extend(runs)
         self._start_waiting()
@@ -239,22 +284,28 @@ class WorkerRun:
         while backlog and len(tasks) < slots:
             run = backlog.popleft()
             if run.stop is not None:
-                self._report(run, Nacked("stopped before it began"))
+                self.report(run, Nacked("stopped before it began"))
             elif not run.journal_rows:
                 self._start(run)
             elif entries := run.message.entries:
-                run.journal = Journal(run, self, entries)
-                self._start(run)
+                self._start(run, entries)
             else:
                 tasks[run] = None
                 to_fetch.append(run)
         if to_fetch:
             self._fetcher.fetch(to_fetch)
 
-    def _start(self, run: RunningAttempt) -> None:
+    def _start(self, run: RunningAttempt, entries: Sequence[Entry] | None = None) -> None:
         handler = self._handlers.find(run.kind)
         if handler is None:
-            self._report(run, self._unknown_kind(run))
+            self.report(run, self._unknown_kind(run))
+            return
+        if entries is not None:
+            # A child has its own journal; this one only tells the session that there is one.
+            run.journal = Journal(run, self, entries if self._children is None else ())
+        if self._children is not None:
+            self._tasks[run] = None
+            self._children.run(run, entries)
             return
         attempt = Attempt(run, self)
         if handler.is_async:
@@ -266,13 +317,12 @@ class WorkerRun:
     def _start_fetched(self, fetched: list[Fetched]) -> None:
         for run, entries in fetched:
             if run.stop is not None:
-                self._report(run, Nacked("stopped before it began"))
+                self.report(run, Nacked("stopped before it began"))
             elif isinstance(entries, CronoqError):
                 logger.warning("task %d: journal not available: %s", run.task_id, entries)
-                self._report(run, Nacked(f"journal not available: {entries}"))
+                self.report(run, Nacked(f"journal not available: {entries}"))
             else:
-                run.journal = Journal(run, self, entries)
-                self._start(run)
+                self._start(run, entries)
 
     def _release_steps(self, records: list[StepRecord]) -> None:
         for record in records:
@@ -297,12 +347,12 @@ class WorkerRun:
             else:
                 outcome = run.stop.failure
         finally:
-            self._report(run, outcome)
+            self.report(run, outcome)
 
     def _run_blocking(self, handler: Handler, attempt: Attempt, run: RunningAttempt) -> None:
-        self._report(run, handler.run_blocking(attempt, run))
+        self.report(run, handler.run_blocking(attempt, run))
 
-    def _report(self, run: RunningAttempt, outcome: Outcome | StepRecord) -> None:
+    def report(self, run: RunningAttempt, outcome: Outcome | StepRecord) -> None:
         """Queues a report for the next turn of the loop; callable from any thread."""
         self._ended.append((run, outcome))
         if not self._is_flushing:
@@ -339,12 +389,14 @@ class WorkerRun:
         for run in runs:
             if run in self._backlog:
                 self._backlog.remove(run)
-                self._report(run, Nacked("stopped before it began"))
+                self.report(run, Nacked("stopped before it began"))
             # A handler that polls may have obeyed already; the hook is still called for it.
             task = self._tasks.get(run)
             if task is not None:
                 # Not at once: a task cancelled before its first step would never say that it ended.
                 self._loop.call_soon(task.cancel)
+            if self._children is not None:
+                self._children.stop_run(run)
             reason = run.stop_reason or (run.stop.value if run.stop is not None else "")
             logger.info("task %d: handler told to stop: %s", run.task_id, reason)
             self._hook("on_abort", Attempt(run, self), reason)
@@ -387,12 +439,29 @@ class WorkerRun:
         return self._stopping
 
     async def _stop(self) -> None:
+        if self._is_connecting:
+            await self._drain()
+        if (children := self._children) is not None:
+            children.dismiss_all()
+            self._drain_ends_at = max(self._drain_ends_at, self._loop.time() + STOP_GRACE_S)
+            await self._until_drained(lambda: children.is_empty)
+            children.kill_all()
+            await self._until(lambda: children.is_empty, self._loop.time() + KILL_S)
+            children.close()
+        self._threads.close()
+        self._fetcher.close()
+        self.is_stopped = True
+        self._change_event.set()
+
+    async def _drain(self) -> None:
         self.session.drain()
+        if self._children is not None:
+            self._children.drain()
         if self.failure is not None:
             # No server takes what handlers come to, so nothing is worth waiting for.
             self._drain_ends_at = self._loop.time()
         while self._backlog:
-            self._report(self._backlog.popleft(), Nacked("worker is stopping"))
+            self.report(self._backlog.popleft(), Nacked("worker is stopping"))
         await self._until_drained(lambda: not self._tasks and not self._ended)
         if self._tasks:
             await self._cancel_rest()
@@ -407,10 +476,6 @@ class WorkerRun:
         feeds_end_at = min(self._drain_ends_at, self._loop.time() + FEEDS_GRACE_S)
         await self._until(lambda: self.session.feeds.is_settled, feeds_end_at)
         await self._close_connection()
-        self._threads.close()
-        self._fetcher.close()
-        self.is_stopped = True
-        self._change_event.set()
 
     async def _until_drained(self, is_true: Callable[[], bool]) -> None:
         """Waits for a fact, at most until the drain's end, which a second stop may draw nearer."""
@@ -436,6 +501,9 @@ class WorkerRun:
         self._cancel(stopped)
         self._drain_ends_at = self._loop.time() + STOP_GRACE_S
         await self._until_drained(lambda: not self._tasks and not self._ended)
+        if self._children is not None:
+            self._children.dismiss_all()
+            await self._until(lambda: not self._tasks, self._loop.time() + KILL_S)
         rest = self.session.open_runs()
         if rest:
             warn_of("handlers of tasks %s do not end", [run.task_id for run in rest])

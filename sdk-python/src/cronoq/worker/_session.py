@@ -24,7 +24,6 @@ from cronoq.steps._lease import PROGRESS_BYTES_MAX, Stop
 from cronoq.steps._running import RunningAttempt, from_columns
 from cronoq.transport._reported import (
     Cancelled,
-    Completed,
     Failed,
     Nacked,
     Outcome,
@@ -39,7 +38,7 @@ from ._cuts import (
     Stalls,
     undelivered_message,
 )
-from ._reports import REPORTS_PER_MESSAGE, Report, as_single, pack, size_of, split
+from ._reports import REPORTS_PER_MESSAGE, Report, as_single, pack, size_of, split, within_limit
 
 logger = logging.getLogger("cronoq.worker")
 
@@ -100,6 +99,7 @@ class Session:
         self._confirmed_at = 0.0
         self._opened_at = 0.0
         self._is_draining = False
+        self._slots = register.slots
         self.granted = 0
         self.journal_limits = JournalLimits()
         self.is_registered = False
@@ -171,6 +171,8 @@ class Session:
             self._send_again(answer.reports_seen)
             if self._is_draining:
                 self._put_slots(0)
+            elif self._slots != self._register.slots:
+                self._put_slots(self._slots)
             return lost
 
     def _lose_unadopted(self, adopted: set[int]) -> list[RunningAttempt]:
@@ -184,7 +186,7 @@ class Session:
         lost = [run for lease, run in self._runs.items() if lease not in adopted]
         running = [run for run in lost if run.stop is None]
         for run in lost:
-            run.tell(Stop.LOST)
+            run.interrupt(Stop.LOST)
             # A restarted server may reuse its id.
             del self._runs[run.lease]
             if run.feeds is not None:
@@ -223,7 +225,7 @@ class Session:
         message = undelivered_message(size_of(outcome))
         logger.error("task %d failed: %s", task_id, message)
         if (run := self._runs.pop(lease, None)) is not None:
-            run.tell(Stop.LOST, message)
+            run.interrupt(Stop.LOST, message)
             if run.feeds is not None:
                 run.feeds.close()
             lost.append(run)
@@ -307,7 +309,7 @@ class Session:
             run = self._runs.get(abort.lease)
             if run is None or run.stop is Stop.ABORTED:
                 continue  # WP-15
-            run.tell(Stop.ABORTED, abort.reason)
+            run.interrupt(Stop.ABORTED, abort.reason)
             received.stopped.append(run)
 
     def _confirm(self, receipt: workers_pb2.Receipt, received: Received) -> None:
@@ -374,9 +376,9 @@ class Session:
             lease = run.lease
             if runs.get(lease) is not run:
                 if type(outcome) is StepRecord and run.stop is None:
-                    run.tell(Stop.LOST)  # A step that began after its attempt gets no receipt.
+                    run.interrupt(Stop.LOST)  # A step that began after its attempt gets no receipt.
                 continue  # Lost, or reported already by a stop that could not wait for it.
-            if type(outcome) is StepRecord:
+            if isinstance(outcome, StepRecord):
                 if run.stop is not aborted:
                     reports.append((lease, run.task_id, outcome))
                     if run.feeds is not None:
@@ -388,13 +390,7 @@ class Session:
                 run.feeds.close()
             if run.stop is aborted:
                 outcome = Cancelled()  # WP-16: whatever it came to, the task is cancelled.
-            elif type(outcome) is Completed and len(outcome.output) > limit:  # WP-18
-                text = f"output too large ({len(outcome.output)} > {limit})"
-                logger.error("task %d failed: %s", run.task_id, text)
-                outcome = Failed(text, permanent=True)
-                if run.journal is not None:
-                    outcome = run.journal.explain(outcome)
-            reports.append((lease, run.task_id, outcome))
+            reports.append((lease, run.task_id, within_limit(run, outcome, limit)))
         self.feeds.flush()
         for part in split(reports, self._room):
             self._put_reports(part)
@@ -449,7 +445,7 @@ class Session:
                 if run.stop is None and self._expires_at(run) <= now
             ]
             for run in expired:
-                run.tell(Stop.EXPIRED)
+                run.interrupt(Stop.EXPIRED)
             due = self._beat_at + self._interval()
             if self.has_progress:
                 due = min(due, self._beat_at + PROGRESS_EVERY_S)
@@ -513,6 +509,13 @@ class Session:
             self.is_serving = False
             self._put_slots(0)
 
+    def set_slots(self, slots: int) -> None:
+        """Changes how many attempts the server may send at once."""
+        with self._lock:
+            if slots != self._slots and not self._is_draining:
+                self._slots = slots
+                self._put_slots(slots)
+
     def _put_slots(self, slots: int) -> None:
         if self._write is not None:
             message = workers_pb2.WorkerMessage()
@@ -524,7 +527,7 @@ class Session:
         with self._lock:
             stopped = [run for run in self._runs.values() if run.stop is None]
             for run in stopped:
-                run.tell(reason)
+                run.interrupt(reason)
             return stopped
 
     def open_runs(self) -> list[RunningAttempt]:

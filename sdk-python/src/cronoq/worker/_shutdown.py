@@ -18,7 +18,7 @@ Serve = Callable[[], Coroutine[Any, Any, None]]
 Stop = Callable[[bool], Coroutine[Any, Any, None]]
 
 
-class _ForkGuard(threading.local):
+class ForkGuard(threading.local):
     """Gives forked children the default signal handling back.
 
     A child inherits the loop's handlers and its wake-up socket. It would ignore SIGTERM, and pass
@@ -39,7 +39,7 @@ class _ForkGuard(threading.local):
 
     def in_child(self) -> None:
         if self._mask is not None:
-            _ForkGuard.is_active = False
+            ForkGuard.is_active = False
             signal.set_wakeup_fd(-1)
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -47,7 +47,7 @@ class _ForkGuard(threading.local):
 
 
 if hasattr(os, "register_at_fork"):
-    _guard = _ForkGuard()
+    _guard = ForkGuard()
     os.register_at_fork(
         before=_guard.before, after_in_parent=_guard.unblock, after_in_child=_guard.in_child
     )
@@ -72,8 +72,8 @@ async def run_with_signals(run: Serve, stop: Stop) -> None:
         # Only the main thread gets signals; elsewhere the program calls stop() itself.
         is_main = threading.current_thread() is threading.main_thread()
         if is_main:
-            _ForkGuard.is_active = True
-            restore.callback(setattr, _ForkGuard, "is_active", False)
+            ForkGuard.is_active = True
+            restore.callback(setattr, ForkGuard, "is_active", False)
         for number in _SIGNALS if is_main else ():
             if (previous := signal.getsignal(number)) is not None:
                 restore.callback(signal.signal, number, previous)

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
+import copy
+import dataclasses
 import logging
 import os
+import pickle
 import socket
 from collections.abc import Callable, Mapping, Sequence
 from types import TracebackType
-from typing import Self, TypeVar, overload
+from typing import Any, Self, TypeVar, Unpack, overload
 
 from cronoq._codec.payload import Codec
 from cronoq.attempt import Attempt, Interceptor
@@ -17,9 +19,13 @@ from cronoq.options import Backoff, Keepalive, Seconds, TlsOptions, WorkerOption
 from cronoq.transport._convert import enum_values
 from cronoq.transport._endpoint import parse_configured
 
+from ._group import WorkerGroup
 from ._handlers import AnyHandler, Handler, Handlers
+from ._options import RunArguments, RunOptions
 from ._run import Hooks, WorkerRun
-from ._shutdown import run_with_signals
+from .processes._loading import loader_of, stop_if_importing
+from .processes._options import ChildHooks, ChildOptions
+from .processes._pool import PoolSettings
 
 logger = logging.getLogger("cronoq.worker")
 
@@ -113,6 +119,8 @@ class Worker:
             "on_redirect": on_redirect,
         }
         self._handlers = Handlers()
+        self._child_hooks = ChildHooks()
+        self._processes: PoolSettings | None = None
         self._worker_run: WorkerRun | None = None
 
     def __repr__(self) -> str:
@@ -160,13 +168,60 @@ class Worker:
             logger.warning("handler %r gets no tasks until the worker is started again", function)
         return Handler(function, self.options.codec, self._interceptors)
 
+    # --- child processes ------------------------------------------------------------------------
+
+    def on_child_start(self, hook: F) -> F:
+        """Registers a function, sync or async, that each child calls before its first task.
+
+        Without processes, `run_forever` and `cronoq worker` call it once.
+        """
+        self._child_hooks.on_start.append(hook)
+        return hook
+
+    def on_child_stop(self, hook: F) -> F:
+        """Registers a function that a child calls before it exits; see `on_child_start`."""
+        self._child_hooks.on_stop.append(hook)
+        return hook
+
+    def on_child_death(self, hook: F) -> F:
+        """Registers a function of an `Attempt` and a `ChildDeath`.
+
+        If a child dies or is killed during an attempt, another child calls it before the attempt's
+        end is reported.
+        """
+        self._child_hooks.on_death.append(hook)
+        return hook
+
+    def _use_processes(self, count: int, load: Callable[[], Any], options: ChildOptions) -> None:
+        """Makes handlers run in `count` children, in which `load` returns the same worker."""
+        if os.name != "posix":
+            raise ValueError("processes: not supported on Windows; run several workers instead")
+        self.options = dataclasses.replace(self.options, slots=count)
+        self._processes = PoolSettings(count, pickle.dumps(load), options, self._child_hooks)
+
+    def _with_options(self, **options: Any) -> Worker:
+        """Returns a worker that has the same handlers and hooks, and is not started."""
+        other = copy.copy(self)
+        other._worker_run = None
+        other._set_options(**options)
+        return other
+
+    def _set_options(self, **options: Any) -> None:
+        self.options = dataclasses.replace(self.options, **options)
+        self._endpoint = parse_configured(self.options.endpoint, tls=self.options.tls is not None)
+
     # --- life -----------------------------------------------------------------------------------
 
     @property
     def is_ready(self) -> bool:
         """True while this worker receives work: connected, accepted, neither side stopping."""
         worker_run = self._here()
-        return worker_run is not None and worker_run.session.is_serving
+        return worker_run is not None and worker_run.is_ready
+
+    @property
+    def _is_idle(self) -> bool:
+        worker_run = self._here()
+        return worker_run is None or worker_run.is_idle
 
     def start(self) -> None:
         """Starts the worker on the running loop; returns at once, connects in the background.
@@ -179,7 +234,7 @@ class Worker:
             raise ValueError("the worker has no handler")
         if self._here() is not None:
             raise ClosedError("the worker was started already")
-        self._worker_run = WorkerRun(self.options, self._handlers, self._hooks)
+        self._worker_run = WorkerRun(self.options, self._handlers, self._hooks, self._processes)
         self._worker_run.start(self._endpoint)
 
     async def wait_ready(self) -> None:
@@ -218,18 +273,29 @@ class Worker:
         finally:
             await self.stop()
 
-    def run_forever(self) -> None:
+    def run_forever(self, **options: Unpack[RunArguments]) -> None:
         """Runs until SIGTERM or SIGINT, then drains; a second signal ends the drain.
 
         Outside the main thread it gets no signals: end it with `asyncio.run(worker.stop())`.
 
+        Args:
+            options: `processes`, `health_addr` and the others of `RunOptions`. Children import
+                the worker again, so it must be a global variable of a module.
+
         Raises:
             GaveUpError: The server returned a non-retryable error.
+            ChildStartError: The first child processes cannot import the handlers.
+            ValueError: An option is out of its range.
         """
-        asyncio.run(run_with_signals(self.run, self._stop_at_signal))
-
-    async def _stop_at_signal(self, may_drain: bool) -> None:
-        await self.stop(drain_timeout=None if may_drain else 0.0)
+        stop_if_importing(self)
+        checked = RunOptions(**options)
+        before = self.options, self._processes
+        if checked.processes:
+            self._use_processes(checked.processes, loader_of(self), checked)
+        try:
+            WorkerGroup([self], checked).run_forever()
+        finally:
+            self.options, self._processes = before
 
     async def __aenter__(self) -> Self:
         self.start()

@@ -369,6 +369,6 @@ class Executor:
 def _stop(job: _Job, stop: sdk.Stop, reason: str = "") -> None:
     """Cancels an async handler; a thread can only be asked to stop."""
     if job.run.stop is None:
-        job.run.tell(stop, reason)
+        job.run.interrupt(stop, reason)
         if job.task is not None and job.is_cancellable:
             job.task.cancel()

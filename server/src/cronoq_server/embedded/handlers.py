@@ -22,7 +22,7 @@ class EmbeddedAttempt(cronoq.Attempt):
 
     def cancel(self) -> None:
         """Makes the task end as cancelled when the handler returns."""
-        self._run.tell(Stop.ABORTED)
+        self._run.interrupt(Stop.ABORTED)
 
 
 class Handlers:

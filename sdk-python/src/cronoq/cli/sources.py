@@ -1,0 +1,88 @@
+"""Loads what `cronoq worker` runs, in the parent and again in each child process."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+from cronoq import App, TlsOptions, Worker
+from cronoq.worker import WorkerSource, import_object
+
+from .connection import ENDPOINT, Misconfigured, Target
+
+LOG_FORMAT = "%(asctime)s %(levelname)s [%(process)d] %(name)s: %(message)s"
+
+
+class _WorkerCopies:
+    """Serves any pool with the handlers of one `Worker`."""
+
+    def __init__(self, worker: Worker) -> None:
+        self._worker = worker
+
+    def pools(self) -> list[str]:
+        return [self._worker.options.pool]
+
+    def worker(self, pool: str, **options: Any) -> Worker:
+        return self._worker._with_options(pool=pool, **options)
+
+    async def put_schedules(self) -> int:
+        return 0
+
+
+def source_of(found: object) -> WorkerSource:
+    """Returns the source of workers for what the user has named."""
+    if isinstance(found, App):
+        return found
+    if isinstance(found, Worker):
+        return _WorkerCopies(found)
+    raise Misconfigured(f"expected an App or a Worker, got {type(found).__name__}")
+
+
+def load_source(name: str, target: Target, flags: dict[str, str], log_level: str) -> WorkerSource:
+    """Imports `module:attribute`, and fills in the connection options that its code leaves out.
+
+    Args:
+        name: What to import.
+        target: What the command line, the environment and the profile say.
+        flags: What the command line alone says, by the fields of `Target`.
+        log_level: For programs that do not configure logging.
+
+    Raises:
+        Misconfigured: There is no such object, or it contradicts the command line.
+    """
+    module, _, attribute = name.partition(":")
+    if not all(part.isidentifier() for part in f"{module}.{attribute}".split(".")):
+        raise Misconfigured(f"expected module:name, such as shop.tasks:app; got {name!r}")
+    try:
+        found = import_object(name)
+    except (ModuleNotFoundError, AttributeError) as error:
+        # An error inside the module keeps its traceback.
+        if isinstance(error, AttributeError):
+            is_name_wrong = error.name == attribute and getattr(error.obj, "__name__", "") == module
+        else:
+            is_name_wrong = f"{module}.".startswith(f"{error.name}.")
+        if is_name_wrong:
+            raise Misconfigured(f"cannot import {name}: {error}") from error
+        raise
+    if isinstance(found, App):
+        _, token, tls = _access(found.endpoint, target, flags)
+        found._token, found._tls = found._token or token, found._tls or tls
+    elif isinstance(found, Worker):
+        own = found.options
+        wanted = target.endpoint if own.endpoint == ENDPOINT else own.endpoint
+        endpoint, token, tls = _access(wanted, target, flags)
+        found._set_options(endpoint=endpoint, token=own.token or token, tls=own.tls or tls)
+    source = source_of(found)
+    logging.basicConfig(level=log_level, format=LOG_FORMAT)
+    return source
+
+
+def _access(
+    endpoint: str, target: Target, flags: dict[str, str]
+) -> tuple[str, str | None, TlsOptions | None]:
+    if endpoint != target.endpoint:
+        if "endpoint" in flags:
+            raise Misconfigured(f"--endpoint has no effect: the code connects to {endpoint}")
+        target = Target(**flags)  # A profile's credentials are for its own server.
+    files = {"ca": target.ca, "cert": target.cert, "key": target.key}
+    return endpoint, target.token, TlsOptions(**files) if any(files.values()) else None

@@ -1,0 +1,145 @@
+"""The command `worker`: runs an app's or a worker's handlers, in this process or in children."""
+
+from __future__ import annotations
+
+import functools
+import logging
+import os
+import subprocess
+import sys
+import time
+import traceback
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from cronoq.errors import ChildStartError
+from cronoq.worker import RunOptions, WorkerGroup, parse_pools
+
+from .connection import Misconfigured
+from .dev import LOOK_EVERY_S, Children, stamps
+from .root import FAILED, app, session
+from .sources import load_source
+
+logger = logging.getLogger("cronoq.worker")
+
+# Set for the process that `--reload` restarts.
+_RELOADED = "CRONOQ_RELOADED"
+_FLAGS = {
+    "endpoint": "endpoint",
+    "token": "token",
+    "tls_ca": "ca",
+    "tls_cert": "cert",
+    "tls_key": "key",
+}
+
+
+@app.command()
+def worker(
+    context: typer.Context,
+    name: Annotated[str, typer.Argument(help="module:name of an App or a Worker.")],
+    pool: Annotated[
+        list[str] | None,
+        typer.Option(help="NAME or NAME=PROCESSES; may be repeated. Default: those of the code."),
+    ] = None,
+    processes: Annotated[
+        int | None, typer.Option(help="Run handlers in this many child processes for each pool.")
+    ] = None,
+    slots: Annotated[
+        int | None, typer.Option(help="Attempts at once for each pool, without processes.")
+    ] = None,
+    max_tasks_per_child: Annotated[
+        int | None, typer.Option(help="Replace a child after this many attempts.")
+    ] = None,
+    max_memory_per_child: Annotated[
+        str | None, typer.Option(help="Replace a child above this resident memory, such as 500MB.")
+    ] = None,
+    kill_grace: Annotated[
+        float, typer.Option(help="Seconds between asking a handler to stop and killing its child.")
+    ] = 5.0,
+    drain_timeout: Annotated[
+        float | None, typer.Option(help="Seconds that running attempts get at a stop.")
+    ] = None,
+    until_empty: Annotated[
+        bool, typer.Option("--until-empty", help="Exit when no task is ready, running or retrying.")
+    ] = False,
+    health_addr: Annotated[
+        str | None, typer.Option(help="host:port at which to answer /healthz and /readyz.")
+    ] = None,
+    reload: Annotated[
+        bool, typer.Option("--reload", help="Restart when a Python file below here changes.")
+    ] = False,
+    log_level: Annotated[str, typer.Option(help="Unless the code configures logging.")] = "info",
+) -> None:
+    """Run the handlers of an App or a Worker until SIGTERM or SIGINT, then drain.
+
+    The endpoint and credentials of this command apply where the code sets none.
+    """
+    if log_level.upper() not in logging.getLevelNamesMapping():
+        raise Misconfigured(f"--log-level: expected debug, info, warning or error: {log_level!r}")
+    try:
+        options = RunOptions(
+            pools=parse_pools(pool or ()),
+            processes=processes,
+            slots=slots,
+            max_tasks_per_child=max_tasks_per_child,
+            max_memory_per_child=max_memory_per_child,
+            kill_grace=kill_grace,
+            drain_timeout=drain_timeout,
+            until_empty=until_empty,
+            health_addr=health_addr,
+        )
+    except ValueError as error:
+        raise Misconfigured(str(error)) from error
+    if reload and os.environ.pop(_RELOADED, None) is None:
+        _restart_on_changes(context)
+        return
+    group = _load(context, name, options, log_level.upper())
+    for each in group.workers:
+        logger.info(
+            "serving pool %r with %d slots", each.options.pool or "default", each.options.slots
+        )
+    try:
+        group.run_forever()
+    except ChildStartError as error:
+        print(f"cronoq: {error}", file=sys.stderr)  # The usual output escapes line breaks.
+        raise typer.Exit(FAILED) from error
+
+
+def _load(context: typer.Context, name: str, options: RunOptions, log_level: str) -> WorkerGroup:
+    target, given = session(context).target, context.find_root().params
+    flags = {field: given[flag] for flag, field in _FLAGS.items() if given[flag]}
+    os.environ["CRONOQ_ENDPOINT"] = target.endpoint
+    sys.path.insert(0, os.getcwd())
+    load = functools.partial(load_source, name, target, flags, log_level)
+    try:
+        source = load()
+    except Misconfigured:
+        raise
+    except Exception as error:
+        traceback.print_exc()
+        raise typer.Exit(FAILED) from error
+    try:
+        if (with_defaults := getattr(source, "run_options", None)) is not None:
+            options = with_defaults(options)
+        return WorkerGroup.of(source, options, load=load)
+    except (ValueError, TypeError) as error:
+        raise Misconfigured(str(error)) from error
+
+
+def _restart_on_changes(context: typer.Context) -> None:
+    """Runs this command in a subprocess, and again after each change of code."""
+    children = Children()
+    command = [sys.executable, "-m", "cronoq.cli", *sys.argv[1:]]
+    while not children.signals:
+        seen = stamps(Path.cwd())
+        process = subprocess.Popen(command, env={**os.environ, _RELOADED: "1"}, process_group=0)
+        try:
+            while stamps(Path.cwd()) == seen:
+                if children.signals or process.poll() == 0:
+                    return
+                time.sleep(LOOK_EVERY_S)
+        finally:
+            children.stop(process)
+        session(context).output.say("code has changed: restarting the worker")

@@ -1,0 +1,247 @@
+"""`WorkerGroup`: the workers of one program, which start and stop together."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import functools
+import inspect
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from typing import Any, Protocol, Self
+
+from cronoq.client import Client
+from cronoq.errors import DeadlineError, UnavailableError
+from cronoq.options import ConnectOptions, Seconds, WorkerOptions
+from cronoq.spec import TaskFilter, TaskStatus
+from cronoq.transport._connection import post
+
+from ._handlers import Handlers
+from ._health import serve_health
+from ._options import RunOptions
+from ._shutdown import run_with_signals
+from .processes._options import ChildHooks, ChildOptions
+
+logger = logging.getLogger("cronoq.worker")
+
+EMPTY_POLL_S = 0.25
+_UNFINISHED = (TaskStatus.READY, TaskStatus.RUNNING, TaskStatus.RETRYING)
+
+
+class Member(Protocol):
+    """What a group needs of a `Worker`."""
+
+    options: WorkerOptions
+    _handlers: Handlers
+    _child_hooks: ChildHooks
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether it receives work."""
+
+    @property
+    def _is_idle(self) -> bool: ...
+
+    def _use_processes(
+        self, count: int, load: Callable[[], Any], options: ChildOptions
+    ) -> None: ...
+
+    async def run(self) -> None:
+        """Runs until it is stopped."""
+
+    async def stop(self, *, drain_timeout: Seconds | None = None) -> None:
+        """Drains."""
+
+
+class WorkerSource(Protocol):
+    """Makes the workers of a program, as an `App` does."""
+
+    def pools(self) -> list[str]:
+        """Returns the pools to serve if the user names none."""
+
+    def worker(self, pool: str, **options: Any) -> Member:
+        """Returns a new `Worker` for a pool, with these of its options changed."""
+
+    async def put_schedules(self) -> int:
+        """Saves the program's schedules."""
+
+
+def _load_worker(load: Callable[[], WorkerSource], pool: str) -> Member:
+    return load().worker(pool)
+
+
+class WorkerGroup:
+    """Runs several workers, with the hooks, probes and signal handling of a whole program.
+
+    Attributes:
+        workers: One for each pool.
+    """
+
+    def __init__(
+        self,
+        workers: Sequence[Member],
+        options: RunOptions | None = None,
+        prepare: Callable[[], Awaitable[object]] | None = None,
+    ) -> None:
+        """Makes a group; `prepare` is awaited before the workers start."""
+        self.workers = workers
+        self._options = options or RunOptions()
+        self._prepare = prepare
+        self._preparing: asyncio.Future[object] | None = None
+        self._is_stopping = False
+
+    @classmethod
+    def of(
+        cls,
+        source: WorkerSource,
+        options: RunOptions,
+        *,
+        load: Callable[[], WorkerSource] | None = None,
+    ) -> Self:
+        """Makes a worker for each pool.
+
+        Args:
+            source: Makes the workers.
+            options: How to run them.
+            load: A picklable function that returns the same source in a child process.
+
+        Raises:
+            ValueError: An option is out of its range, or processes lack `load`.
+        """
+        changed = {"slots": options.slots, "drain_timeout": options.drain_timeout}
+        changed = {name: value for name, value in changed.items() if value is not None}
+        workers: list[Member] = []
+        # Without a pool, the source gets to say what it lacks.
+        for pool, count in (options.pools or dict.fromkeys(source.pools() or [""])).items():
+            workers.append(worker := source.worker(pool, **changed))
+            if options.has_processes:
+                if load is None:
+                    raise ValueError("processes: load is required")
+                load_worker = functools.partial(_load_worker, load, pool)
+                worker._use_processes(count or options.processes or 1, load_worker, options)
+        return cls(workers, options, source.put_schedules)
+
+    @property
+    def is_ready(self) -> bool:
+        """True while every worker receives work."""
+        return all(worker.is_ready for worker in self.workers)
+
+    def run_forever(
+        self, around: contextlib.AbstractAsyncContextManager[Any] | None = None
+    ) -> None:
+        """Runs until SIGTERM or SIGINT, then drains; a second signal ends the drain.
+
+        Args:
+            around: Entered on the event loop before the run, and left after it.
+        """
+
+        async def run() -> None:
+            async with around or contextlib.nullcontext():
+                await self.run()
+
+        async def stop(may_drain: bool) -> None:
+            await self.stop(drain_timeout=None if may_drain else 0.0)
+
+        asyncio.run(run_with_signals(run, stop))
+
+    async def run(self) -> None:
+        """Runs until `stop` is called or the task is cancelled; drains in both cases.
+
+        Raises:
+            GaveUpError: The server returned a non-retryable error.
+            ChildStartError: The first child processes cannot import the handlers.
+            CronoqError: The schedules cannot be saved, or `until_empty` may not list tasks.
+            OSError: `health_addr` cannot be listened on.
+        """
+        async with contextlib.AsyncExitStack() as stack:
+            if (address := self._options.health_addr) is not None:
+                stack.enter_context(serve_health(address, lambda: self.is_ready))
+            await self._prepare_unless_stopped()
+            if not self._options.has_processes and not self._is_stopping:
+                await stack.enter_async_context(self._hooks_in_process())
+            if not self._is_stopping:
+                await self._run_workers()
+
+    async def stop(self, *, drain_timeout: Seconds | None = None) -> None:
+        """Ends `run`: the workers take no more tasks, finish the running ones, and report."""
+        self._is_stopping = True
+        if (preparing := self._preparing) is not None:
+            post(preparing.get_loop(), preparing.cancel)  # It may be another thread's.
+        await asyncio.gather(*(one.stop(drain_timeout=drain_timeout) for one in self.workers))
+
+    async def _prepare_unless_stopped(self) -> None:
+        """A stop must not wait for a server."""
+        if self._prepare is not None and not self._is_stopping:
+            self._preparing = asyncio.ensure_future(self._prepare())
+            try:
+                await asyncio.gather(self._preparing, return_exceptions=True)
+                if not self._is_stopping:
+                    self._preparing.result()
+            finally:
+                self._preparing = None
+
+    @contextlib.asynccontextmanager
+    async def _hooks_in_process(self) -> AsyncIterator[None]:
+        """Runs each hook once, although the workers of several pools share it."""
+        hooks = [worker._child_hooks for worker in self.workers]
+        for hook in dict.fromkeys(hook for each in hooks for hook in each.on_start):
+            if inspect.isawaitable(result := hook()):
+                await result
+        try:
+            yield
+        finally:
+            for hook in reversed(dict.fromkeys(hook for each in hooks for hook in each.on_stop)):
+                try:
+                    if inspect.isawaitable(result := hook()):
+                        await result
+                except Exception:
+                    logger.exception("hook %r failed", hook)
+
+    async def _run_workers(self) -> None:
+        runs = [asyncio.ensure_future(worker.run()) for worker in self.workers]
+        waits: list[asyncio.Future[Any]] = [asyncio.gather(*runs)]
+        if self._options.until_empty:
+            waits.append(asyncio.ensure_future(self._until_empty()))
+        try:
+            done, _ = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+            done.pop().result()
+        finally:
+            for each in (*runs, *waits[1:]):
+                each.cancel()
+            await asyncio.gather(*runs, *waits, return_exceptions=True)
+
+    async def _until_empty(self) -> None:
+        options = self.workers[0].options
+        names = [field.name for field in dataclasses.fields(ConnectOptions)]
+        async with Client(**{name: getattr(options, name) for name in names}) as client:
+            # Twice, since a listing is no snapshot: a task may become ready behind its cursor.
+            empty_checks = 0
+            while empty_checks < 2:
+                await asyncio.sleep(EMPTY_POLL_S)
+                empty_checks = empty_checks + 1 if await self._is_empty(client) else 0
+
+    async def _is_empty(self, client: Client) -> bool:
+        for worker in self.workers:
+            if not worker.is_ready or not worker._is_idle:
+                return False
+            try:
+                if await _has_tasks(client, worker):
+                    return False
+            except (UnavailableError, DeadlineError):
+                return False
+        return True
+
+
+async def _has_tasks(client: Client, worker: Member) -> bool:
+    """Whether the server has, or may have, an unfinished task for a worker."""
+    if not (pool := worker.options.pool):
+        pools = await client.pools()
+        pool = pools[0].name if len(pools) == 1 else "default"
+    kinds = worker._handlers.declared_kinds()
+    # Kinds are compared here: an app may have more than a filter takes.
+    pages = client.list(TaskFilter(pools=[pool], statuses=_UNFINISHED), page_size=100)
+    async for task in pages:
+        if not kinds or task.kind in kinds:
+            return True
+    return bool(pages.unavailable_shards)

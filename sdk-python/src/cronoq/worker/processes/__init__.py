@@ -1,0 +1,1 @@
+"""Runs handlers in child processes: `_pool` is the parent's side, `_child` the other."""

@@ -1,0 +1,175 @@
+"""Starts, talks to and kills one child process, on the parent's event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import logging
+import os
+import signal
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from cronoq.transport._connection import post
+
+from ._messages import READ_BYTES, STOP_SIGNALS, Decoder, ToChild, ToParent, encode
+
+logger = logging.getLogger("cronoq.worker")
+
+_CHILD_PROGRAM = (
+    "import json, os, sys; sys.path[:] = json.loads(os.environ.pop('CRONOQ_CHILD_PATH')); "
+    "from cronoq.worker.processes._child import main; main()"
+)
+
+
+def _spawn(arguments: list[str], **options: Any) -> subprocess.Popen[bytes]:
+    """Starts Python in a process group of its own, with SIGTERM and SIGINT blocked.
+
+    A supervisor may send them to every process, also to one that has no handlers yet.
+    """
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+    try:
+        return subprocess.Popen([sys.executable, *arguments], process_group=0, **options)
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+class Reaper:
+    """The process that runs `_reaper.py`."""
+
+    def __init__(self) -> None:
+        program = str(Path(__file__).with_name("_reaper.py"))
+        self._process = _spawn(["-I", "-S", program], stdin=subprocess.PIPE, bufsize=0)
+
+    def write(self, group: int) -> None:
+        """Adds a process group, or removes it if the id is negated."""
+        assert self._process.stdin is not None
+        with contextlib.suppress(BrokenPipeError):
+            self._process.stdin.write(b"%d\n" % group)
+
+    def close(self) -> None:
+        """Kills the groups that are left, and exits."""
+        self._process.communicate()
+
+
+class ChildProcess:
+    """A child and its socket. `on_exit` gets the return code, after the last message."""
+
+    def __init__(
+        self,
+        reaper: Reaper,
+        on_message: Callable[[ToParent], None],
+        on_exit: Callable[[int], None],
+    ) -> None:
+        """Starts the process; raises OSError if it cannot."""
+        self._loop = asyncio.get_running_loop()
+        self._reaper = reaper
+        self._on_message = on_message
+        self._on_exit = on_exit
+        self._decoder = Decoder()
+        self._unsent = bytearray()
+        self._has_exited = False
+        self._socket, theirs = socket.socketpair()
+        flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]
+        try:
+            with theirs:
+                self._process = _spawn(
+                    [*flags, "-c", _CHILD_PROGRAM, str(theirs.fileno())],
+                    stdin=subprocess.DEVNULL,
+                    pass_fds=[theirs.fileno()],
+                    env={**os.environ, "CRONOQ_CHILD_PATH": json.dumps([*map(str, sys.path)])},
+                )
+        except OSError:
+            self._socket.close()
+            raise
+        self.pid = self._process.pid
+        reaper.write(self.pid)
+        self._socket.setblocking(False)
+        self._loop.add_reader(self._socket, self._read)
+        # The end of the socket proves nothing: a subprocess may have inherited it.
+        threading.Thread(target=self._wait, name="cronoq-child", daemon=True).start()
+
+    def send(self, message: ToChild) -> None:
+        """Sends a message without blocking; does nothing once the child is gone."""
+        if not self._has_exited:
+            is_waiting = bool(self._unsent)
+            self._unsent += encode(message)
+            if not is_waiting and not self._write():
+                self._loop.add_writer(self._socket, self._write_rest)
+
+    def _write(self) -> bool:
+        try:
+            del self._unsent[: self._socket.send(self._unsent)]
+        except BlockingIOError:
+            pass
+        except OSError:
+            self._unsent.clear()
+        return not self._unsent
+
+    def _write_rest(self) -> None:
+        if self._write():
+            self._loop.remove_writer(self._socket)
+
+    def _read(self) -> bool:
+        try:
+            data = self._socket.recv(READ_BYTES)
+        except BlockingIOError:
+            return False
+        except OSError:
+            data = b""
+        if not data:
+            self._loop.remove_reader(self._socket)
+            return False
+        try:
+            for message in self._decoder.feed(data):
+                self._on_message(message)
+        # A handler may have written to the socket; whatever went wrong, its attempt must end.
+        except Exception:
+            logger.exception("child %d sent an invalid message", self.pid)
+            self._loop.remove_reader(self._socket)
+            self.kill()
+            return False
+        return True
+
+    def signal(self, number: int) -> None:
+        """Sends a signal to the child alone."""
+        self._process.send_signal(number)
+
+    def kill(self) -> None:
+        """Kills the child's process group."""
+        if not self._has_exited:
+            self._process.kill()  # It may have left the group.
+            with contextlib.suppress(OSError):
+                os.killpg(self.pid, signal.SIGKILL)
+
+    def _wait(self) -> None:
+        post(self._loop, self._exited, self._process.wait())
+
+    def _exited(self, code: int) -> None:
+        self.kill()
+        self._has_exited = True
+        self._reaper.write(-self.pid)
+        while self._read():
+            pass
+        self._loop.remove_reader(self._socket)
+        self._loop.remove_writer(self._socket)
+        self._socket.close()
+        self._on_exit(code)
+
+
+def describe_exit(code: int) -> str:
+    """Completes the sentence "The process …" for a return code."""
+    if code >= 0:
+        return f"exited with code {code}"
+    if -code == signal.SIGKILL:
+        return "was killed by SIGKILL, possibly out of memory"
+    try:
+        return f"was killed by {signal.Signals(-code).name}"
+    except ValueError:
+        return f"was killed by signal {-code}"

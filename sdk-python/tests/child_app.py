@@ -1,0 +1,176 @@
+"""An app for test_children.py, whose tasks misbehave in every way."""
+
+# ruff: noqa: ASYNC240, D103
+
+import asyncio
+import contextlib
+import ctypes
+import logging
+import multiprocessing
+import os
+import re
+import resource
+import signal
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+
+from cronoq import App, Attempt, Interrupted, LogHandler, Permanent, Worker
+from cronoq.worker import ChildDeath, is_child, set_time_limits
+
+FOREVER_S = 3600
+resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+logging.basicConfig(level=logging.INFO, format="%(levelname)s %(process)d %(message)s")
+logging.getLogger().addHandler(LogHandler())
+if is_child() and Path("break-import").exists():
+    raise ImportError("the model is missing")
+
+seen: list[str] = []
+leaked: list[bytes] = []
+
+
+@contextlib.contextmanager
+def intercept(attempt: Attempt):
+    seen.append(attempt.kind)
+    yield
+
+
+app = App(interceptors=[intercept])
+task = app.task(retries=0)
+
+
+@app.on_child_start
+async def connect():
+    if Path("break-hook").exists():
+        raise ConnectionError("the database is down")
+    seen.append("started")
+
+
+@app.on_child_stop
+def disconnect():
+    Path(f"stopped-{os.getpid()}").touch()
+
+
+@task
+def pid() -> int:
+    assert "started" in seen
+    assert seen[-1] == "pid"
+    return os.getpid()
+
+
+@task
+def is_on_main_thread() -> bool:
+    return threading.current_thread() is threading.main_thread()
+
+
+@task
+def wait_for_file(name: str, attempt: Attempt) -> int:
+    attempt.emit_blocking([os.getpid()])
+    while not Path(name).exists():
+        time.sleep(0.01)
+    return os.getpid()
+
+
+@task
+def hang(how: str, attempt: Attempt):
+    helper = subprocess.Popen(["sleep", str(FOREVER_S)])
+    try:
+        attempt.emit_blocking([os.getpid(), helper.pid])
+        if how == "python":
+            time.sleep(FOREVER_S)
+        elif how == "regex":
+            re.match("(a+)+b", "a" * 100)
+        else:
+            # Locking a mutex twice never returns; PyDLL keeps the GIL meanwhile.
+            libc = ctypes.PyDLL(None) if how == "gil" else ctypes.CDLL(None)
+            mutex = ctypes.create_string_buffer(256)
+            libc.pthread_mutex_init(mutex, None)
+            libc.pthread_mutex_lock(mutex)
+            Path(f"hanging-{os.getpid()}").touch()
+            libc.pthread_mutex_lock(mutex)
+    except Interrupted:
+        Path(f"interrupted-{os.getpid()}").touch()
+        raise
+
+
+@task
+async def hang_async(attempt: Attempt):
+    try:
+        await attempt.emit([os.getpid()])
+        await asyncio.sleep(FOREVER_S)
+    except asyncio.CancelledError:
+        os.mkdir(f"interrupted-{os.getpid()}")
+        raise
+
+
+@task
+def die(how: str, attempt: Attempt):
+    attempt.emit_blocking([os.getpid(), subprocess.Popen(["sleep", str(FOREVER_S)]).pid])
+    if how == "segfault":
+        ctypes.string_at(0)
+    elif how == "kill":
+        os.kill(os.getpid(), signal.SIGKILL)
+    os._exit(7)
+
+
+@task
+def leak(megabytes: int) -> int:
+    leaked.append(b"x" * megabytes * 1_000_000)
+    return os.getpid()
+
+
+@task
+def fail():
+    raise ValueError("no such order")
+
+
+@task
+def use_processes() -> list[int | None]:
+    forked = multiprocessing.get_context("fork").Process(target=time.sleep, args=(FOREVER_S,))
+    forked.start()
+    forked.terminate()
+    forked.join()
+    started = subprocess.Popen([sys.executable, "-S", "-c", "import time; time.sleep(3600)"])
+    started.terminate()
+    return [forked.exitcode, started.wait(), app.blocking.submit(pid).result()]
+
+
+@task
+def echo(text: str) -> str:
+    return text
+
+
+@task
+async def workflow(attempt: Attempt) -> list[object]:
+    first = await attempt.step("first", time.time_ns)
+    attempt.progress("half", fraction=0.5)
+    logging.getLogger("shop").info("waiting")
+    again = await attempt.subtask("echo", echo.call(str(first)))
+    return [again == str(first), await attempt.output(attempt.parents[0])]
+
+
+@task
+def stream(count: int, attempt: Attempt):
+    for index in range(count):
+        attempt.emit_blocking([index, "x" * 50_000])
+
+
+limited = Worker()
+
+
+@limited.handler
+def limit(is_stubborn: bool, attempt: Attempt) -> str:
+    try:
+        limits = {"hard": 0.1} if is_stubborn else {"soft": 0.1, "soft_error": LookupError}
+        assert set_time_limits(attempt, **limits)
+        time.sleep(FOREVER_S)
+    except LookupError:
+        return "soft"
+    raise Permanent("not reached")
+
+
+@limited.on_child_death
+def note_death(attempt: Attempt, death: ChildDeath):
+    attempt.log(f"{death.cause} {death.is_final} {attempt.payload.decode()}")

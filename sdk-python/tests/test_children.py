@@ -1,0 +1,346 @@
+"""`cronoq worker` and `run_forever` with real child processes, against a real server."""
+
+# ruff: noqa: D102, D103
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import socket
+import subprocess
+import sys
+import textwrap
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import httpx
+import psutil
+import pytest
+
+from cronoq import Dep, RetryPolicy, TaskStatus, Worker, blocking
+from cronoq.cli.app import run
+from cronoq.worker import parse_size
+
+pytest_plugins = ["pytest_cronoq"]
+
+PATIENCE_S = 100
+ONCE = RetryPolicy(max_attempts=1)
+
+
+@pytest.fixture(scope="session")
+def cronoq_server_args(tmp_path_factory):
+    config = tmp_path_factory.mktemp("config") / "cronoq.toml"
+    config.write_text('[[pools]]\nname = "default"\n[[pools]]\nname = "mail"\n', encoding="utf-8")
+    return ["--config", str(config)]
+
+
+def until(is_true: Callable[[], object]) -> None:
+    deadline = time.monotonic() + PATIENCE_S
+    while not is_true():
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+
+
+def is_gone(pid: int) -> bool:
+    try:
+        return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+
+class Site:
+    """A client, and the workers that a test starts in its folder."""
+
+    def __init__(self, client: blocking.Client, folder: Path) -> None:
+        self.client = client
+        self.folder = folder
+        self.processes: list[subprocess.Popen[bytes]] = []
+
+    def python(self, *arguments: str) -> subprocess.Popen[bytes]:
+        with (self.folder / "output").open("ab") as output:
+            process = subprocess.Popen(
+                [sys.executable, *arguments],
+                cwd=self.folder,
+                env={**os.environ, "PYTHONPATH": str(Path(__file__).parent)},
+                stdout=output,
+                stderr=output,
+                process_group=0,
+            )
+        self.processes.append(process)
+        return process
+
+    def worker(self, options: str, name: str = "child_app:app") -> subprocess.Popen[bytes]:
+        return self.python("-m", "cronoq.cli", "worker", name, *options.split())
+
+    @property
+    def output(self) -> str:
+        return (self.folder / "output").read_text()
+
+    def has(self, name: str) -> bool:
+        return (self.folder / name).exists()
+
+    def submit(self, kind: str, arguments: object = None, **options) -> blocking.TaskHandle:
+        payload = {} if arguments is None else arguments
+        return self.client.submit(kind, payload, **{"retry": ONCE, **options})
+
+    def call(self, kind: str, arguments: object = None, **options):
+        return self.submit(kind, arguments, **options).result(timeout=PATIENCE_S)
+
+    def pids_of(self, task: blocking.TaskHandle) -> list[int]:
+        """Waits until a task has emitted its processes."""
+        return next(self.client.follow(task)).value
+
+
+@pytest.fixture
+def site(cronoq_server, tmp_path) -> Iterator[Site]:
+    with blocking.Client(cronoq_server.endpoint) as client:
+        made = Site(client, tmp_path)
+        yield made
+    for process in made.processes:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            for child in psutil.Process(process.pid).children(recursive=True):
+                child.kill()
+        process.kill()
+        process.wait()
+    print(made.output)  # noqa: T201 - shown if the test fails
+
+
+def test_a_hanging_handler_is_asked_to_stop_and_then_killed_with_its_subprocesses(site):
+    site.worker("--processes 3 --kill-grace 0.2")
+    neighbour = site.submit("wait_for_file", {"name": "go"})
+    neighbour_pid = site.pids_of(neighbour)[0]
+    tasks = [site.submit("hang", {"how": how}) for how in ("c", "gil")]
+    pids = [site.pids_of(task) for task in tasks]
+    until(lambda: all(site.has(f"hanging-{child}") for child, _ in pids))
+    for task in tasks:
+        task.cancel()
+
+    until(lambda: all(is_gone(pid) for pair in pids for pid in pair))
+    assert site.call("pid") not in [child for child, _ in pids]
+    assert "did not stop in time and was killed" in site.output
+    (site.folder / "go").touch()
+    assert neighbour.result(timeout=PATIENCE_S) == neighbour_pid
+
+
+def test_a_handler_that_can_be_interrupted_is_not_killed_and_its_child_is_replaced(site):
+    site.worker("--processes 1 --kill-grace 3600")
+    for kind, arguments in [("hang", {"how": "regex"}), ("hang_async", {})]:
+        task = site.submit(kind, arguments)
+        pids = site.pids_of(task)
+        task.cancel()
+        assert site.call("pid") != pids[0]
+        assert site.has(f"interrupted-{pids[0]}")
+        assert site.has(f"stopped-{pids[0]}")
+        until(lambda pids=pids: all(map(is_gone, pids)))
+
+
+def test_a_timeout_stops_a_plain_function(site, cronoq_server):
+    site.worker("--processes 1")
+    task = site.submit("hang", {"how": "python"}, timeout=5)
+    pids = site.pids_of(task)
+    cronoq_server.advance_blocking(6)
+    assert task.wait(timeout=PATIENCE_S).status is not TaskStatus.SUCCEEDED
+    until(lambda: all(map(is_gone, pids)))
+    assert site.has(f"interrupted-{pids[0]}")
+
+
+def test_a_dying_child_costs_one_attempt_of_its_own_task_and_names_the_cause(site):
+    site.worker("--processes 2")
+    neighbour = site.submit("wait_for_file", {"name": "go"})
+    site.pids_of(neighbour)
+    for how, cause in [
+        ("segfault", "was killed by SIGSEGV"),
+        ("kill", "was killed by SIGKILL, possibly out of memory"),
+        ("exit", "exited with code 7"),
+    ]:
+        task = site.submit("die", {"how": how})
+        assert task.wait(timeout=PATIENCE_S).message.endswith(cause)
+        until(lambda task=task: all(map(is_gone, site.pids_of(task))))
+    (site.folder / "go").touch()
+    neighbour.result(timeout=PATIENCE_S)
+
+
+def test_children_are_recycled_by_count_and_by_memory(site):
+    site.worker("--processes 1 --max-tasks-per-child 3 --max-memory-per-child 200MB")
+    tasks = [site.submit("leak", {"megabytes": size}) for size in (0, 0, 0, 200, 0)]
+    pids = [task.result(timeout=PATIENCE_S) for task in tasks]
+    assert pids[0] == pids[1] == pids[2]
+    assert len(set(pids)) == 3
+    assert site.has(f"stopped-{pids[0]}")
+
+
+def test_a_new_child_above_the_memory_limit_causes_a_warning(site):
+    site.worker("--processes 1 --max-memory-per-child 10MB")
+    assert site.call("pid") == site.call("pid")
+    assert site.output.count("above max_memory_per_child") == 1
+
+
+def test_no_process_outlives_a_killed_parent(site):
+    parent = site.worker("--processes 2")
+    child, _ = site.pids_of(site.submit("hang", {"how": "gil"}))
+    until(lambda: site.has(f"hanging-{child}"))
+    descendants = [one.pid for one in psutil.Process(parent.pid).children(recursive=True)]
+    assert len(descendants) >= 3
+    parent.kill()
+    until(lambda: all(map(is_gone, descendants)))
+
+
+def test_signals_to_every_process_drain(site):
+    parent = site.worker("--processes 2")
+    task = site.submit("wait_for_file", {"name": "go"})
+    (child,) = site.pids_of(task)
+    descendants = psutil.Process(parent.pid).children(recursive=True)
+    for process in descendants:
+        process.send_signal(signal.SIGINT)
+        process.terminate()
+    parent.terminate()
+    until(lambda: site.client.workers()[0].slots == 0)
+    (site.folder / "go").touch()
+    assert task.result(timeout=PATIENCE_S) == child
+    assert parent.wait(PATIENCE_S) == 0
+    assert len(list(site.folder.glob("stopped-*"))) == 2
+    assert all(is_gone(process.pid) for process in descendants)
+
+
+def test_the_end_of_a_drain_kills_a_child_and_uses_no_attempt(site):
+    parent = site.worker("--processes 1 --drain-timeout 0 --kill-grace 3600")
+    task = site.submit("hang", {"how": "gil"})
+    pids = site.pids_of(task)
+    until(lambda: site.has(f"hanging-{pids[0]}"))
+    os.killpg(parent.pid, signal.SIGINT)
+    assert parent.wait(PATIENCE_S) == 0
+    until(lambda: all(map(is_gone, pids)))
+    until(lambda: site.client.get(task).max_attempts == 2)
+
+
+def test_everything_that_a_handler_can_do_works_in_a_child(site):
+    parent = site.worker("--pool default=2 --pool mail=1")
+    assert site.call("is_on_main_thread", pool="mail")
+    assert sorted((one.pool, one.slots) for one in site.client.workers())[-1] == ("mail", 1)
+    assert site.call("use_processes")[:2] == [-signal.SIGTERM, -signal.SIGTERM]
+
+    large = site.submit("echo", {"text": "x" * 900_000})
+    flow = site.submit("workflow", deps=[Dep(large.id)])
+    assert flow.result(timeout=PATIENCE_S) == [True, "x" * 900_000]
+    assert [line.text for line in site.client.logs(flow, follow=True)] == ["waiting"]
+
+    chunks = site.client.follow(site.submit("stream", {"count": 12}))
+    assert [chunk.value[0] for chunk in chunks] == list(range(12))
+
+    failed = site.submit("fail")
+    assert failed.wait(timeout=PATIENCE_S).message.endswith("ValueError: no such order")
+    (error,) = [line for line in site.output.splitlines() if line.startswith("ERROR")]
+    assert error.endswith(f"task {failed.id} failed")
+    assert int(error.split()[1]) != parent.pid
+
+
+def test_time_limits_and_the_hook_after_a_kill(site):
+    site.worker("--processes 1", "child_app:limited")
+    assert site.call("limit", False) == "soft"
+    task = site.submit("limit", True, retry=RetryPolicy(max_attempts=3))
+    result = task.wait(timeout=PATIENCE_S)
+    assert (result.status, result.message) == (TaskStatus.FAILED, "time limit of 0.1 s exceeded")
+    assert [line.text for line in site.client.logs(task, follow=True)] == ["time_limit True true"]
+
+
+def test_an_import_error_in_the_first_children_ends_the_command(site):
+    (site.folder / "break-import").touch()
+    assert site.worker("--processes 1").wait(PATIENCE_S) == 1
+    assert 'raise ImportError("the model is missing")' in site.output
+
+
+def test_a_worker_takes_no_tasks_while_no_child_can_start(site):
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        address = f"127.0.0.1:{free.getsockname()[1]}"
+    site.worker(f"--processes 1 --max-tasks-per-child 1 --health-addr {address}")
+    first = site.submit("wait_for_file", {"name": "go"})
+    site.pids_of(first)
+    with httpx.Client(base_url=f"http://{address}", trust_env=False, timeout=PATIENCE_S) as http:
+        assert http.get("/readyz").status_code == 200
+        second = site.submit("pid")
+        (site.folder / "break-hook").touch()
+        (site.folder / "go").touch()
+        until(lambda: "the database is down" in site.output)
+        assert [http.get(path).status_code for path in ("/readyz", "/healthz")] == [503, 200]
+    assert not site.client.detail(second).attempts
+    (site.folder / "break-hook").unlink()
+    second.result(timeout=PATIENCE_S)
+
+
+def test_without_processes_handlers_and_hooks_run_in_the_worker_until_the_pool_is_empty(site):
+    tasks = [site.submit("pid") for _ in range(5)]
+    site.submit("pid", delay=3600)
+    site.submit("of_another_app")
+    worker = site.worker("--slots 2 --until-empty")
+    assert worker.wait(PATIENCE_S) == 0
+    assert {task.result(timeout=PATIENCE_S) for task in tasks} == {worker.pid}
+    assert site.has(f"stopped-{worker.pid}")
+
+
+SCRIPT = """
+    import os
+    from cronoq import App
+
+    app = App()
+
+    @app.task
+    def version() -> list[int]:
+        return [{version}, os.getppid()]
+
+    {run}
+"""
+
+
+@pytest.mark.parametrize("guard", ["", "if __name__ == '__main__': "], ids=["bare", "guarded"])
+def test_run_forever_takes_processes_in_a_script(site, guard):
+    script = SCRIPT.format(version=1, run=f"{guard}app.run_forever(processes=1)")
+    (site.folder / "script.py").write_text(textwrap.dedent(script))
+    parent = site.python("script.py")
+    assert site.call("version") == [1, parent.pid]
+
+
+def test_reload_restarts_the_worker(site):
+    script = site.folder / "script.py"
+    script.write_text(textwrap.dedent(SCRIPT.format(version=1, run="")))
+    supervisor = site.worker("--reload", "script:app")
+    assert site.call("version")[0] == 1
+    script.write_text(textwrap.dedent(SCRIPT.format(version=22, run="")))
+    until(lambda: "restarting" in site.output)
+    assert site.call("version")[0] == 22
+    supervisor.terminate()
+    assert supervisor.wait(PATIENCE_S) == 0
+
+
+def test_run_forever_refuses_processes_for_a_worker_that_cannot_be_imported():
+    with pytest.raises(ValueError, match="global variable"):
+        Worker().run_forever(processes=2)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("a:b --processes 0", "processes: expected 1 to 1024"),
+        ("a:b --pool mail=0", "processes: expected 1 to 1024"),
+        ("a:b --pool mail=x", "NAME=PROCESSES"),
+        ("a:b --pool mail=2 --slots 2", "exclude each other"),
+        ("a:b --max-tasks-per-child 5", "need processes"),
+        ("a:b --processes 1 --max-memory-per-child lots", "500MB"),
+        ("a:b --health-addr 8080", "host:port"),
+        ("tasks.py", "module:name"),
+        ("no_such_module:app", "No module named"),
+        ("json:app", "has no attribute"),
+        ("json:loads", "expected an App or a Worker"),
+    ],
+)
+def test_the_command_refuses_wrong_arguments(arguments, message, capsys, monkeypatch):
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    monkeypatch.setenv("CRONOQ_ENDPOINT", "127.0.0.1:1")
+    assert run(["worker", *arguments.split()]) == 2
+    assert message in capsys.readouterr().err
+
+
+def test_sizes_are_decimal_or_binary():
+    sizes = [parse_size(size) for size in (7, "500MB", "1.5 gb", "2KiB")]
+    assert sizes == [7, 500_000_000, 1_500_000_000, 2048]
