@@ -147,7 +147,7 @@ async def workflow(attempt: Attempt) -> list[object]:
     first = await attempt.step("first", time.time_ns)
     attempt.progress("half", fraction=0.5)
     logging.getLogger("shop").info("waiting")
-    again = await attempt.subtask("echo", echo.call(str(first)))
+    again = await attempt.subtask(echo.call(str(first)))
     return [again == str(first), await attempt.output(attempt.parents[0])]
 
 

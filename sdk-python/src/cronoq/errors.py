@@ -34,6 +34,7 @@
     ├── OutputUnavailableError         the output is no longer kept
     ├── PayloadError                   bytes and values do not match
     ├── GaveUpError                    a worker met an answer that no retry can change
+    ├── ChildStartError                child processes cannot import the handlers
     └── ClosedError                    the client or worker was closed
 
 Every reason of the wire has exactly one class. The docstring of a class is its default message.
@@ -47,6 +48,7 @@ from typing import ClassVar
 
 __all__ = [
     "BatchTooLargeError",
+    "ChildStartError",
     "ClosedError",
     "ConflictError",
     "CronInvalidError",

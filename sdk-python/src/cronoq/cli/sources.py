@@ -72,7 +72,10 @@ def load_source(name: str, target: Target, flags: dict[str, str], log_level: str
         wanted = target.endpoint if own.endpoint == ENDPOINT else own.endpoint
         endpoint, token, tls = _access(wanted, target, flags)
         found._set_options(endpoint=endpoint, token=own.token or token, tls=own.tls or tls)
-    source = source_of(found)
+    try:
+        source = source_of(found)
+    except ValueError as error:
+        raise Misconfigured(str(error)) from error
     logging.basicConfig(level=log_level, format=LOG_FORMAT)
     return source
 

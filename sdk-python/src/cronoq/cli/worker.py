@@ -14,7 +14,7 @@ from typing import Annotated
 
 import typer
 
-from cronoq.errors import ChildStartError
+from cronoq.errors import ChildStartError, CronoqError
 from cronoq.worker import RunOptions, WorkerGroup, parse_pools
 
 from .connection import Misconfigured
@@ -115,7 +115,7 @@ def _load(context: typer.Context, name: str, options: RunOptions, log_level: str
     load = functools.partial(load_source, name, target, flags, log_level)
     try:
         source = load()
-    except Misconfigured:
+    except (Misconfigured, CronoqError):
         raise
     except Exception as error:
         traceback.print_exc()
@@ -132,7 +132,7 @@ def _restart_on_changes(context: typer.Context) -> None:
     """Runs this command in a subprocess, and again after each change of code."""
     children = Children()
     command = [sys.executable, "-m", "cronoq.cli", *sys.argv[1:]]
-    while not children.signals:
+    while True:
         seen = stamps(Path.cwd())
         process = subprocess.Popen(command, env={**os.environ, _RELOADED: "1"}, process_group=0)
         try:
