@@ -308,8 +308,8 @@ def test_an_interval_becomes_a_cron_expression(seconds: int, cron: str) -> None:
     assert app.schedules()[0].cron == cron
 
 
-@pytest.mark.parametrize("schedule", [timedelta(minutes=7), timedelta(0), timedelta(days=2), 60])
+@pytest.mark.parametrize("schedule", [timedelta(seconds=0.5), timedelta(0), 60])
 def test_another_schedule_is_refused_where_it_is_declared(schedule) -> None:
     """The message says what to give instead."""
-    with pytest.raises((ValueError, TypeError), match="cron expression"):
+    with pytest.raises((ValueError, TypeError), match=r"cron expression|at least a second"):
         App().task(kind="tick", schedule=schedule)(lambda: None)

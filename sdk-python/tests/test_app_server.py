@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import signal
 import sys
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -242,3 +243,17 @@ async def test_running_ends_when_it_is_stopped(cronoq_server: TestServer) -> Non
         assert await handle.result() == 25
     await app.stop()
     await running
+
+
+async def test_intervals_bounds_and_both_days_are_saved_once(cronoq_server: TestServer) -> None:
+    """What the server returns equals the declaration, so a second put changes nothing."""
+    app, end = App(), datetime(2200, 1, 1, tzinfo=UTC)
+    app.task(kind="often", schedule=timedelta(minutes=90))(lambda: None)
+    sunday = Cron(cron="0 3 1-7 * SUN", both_days=True, jitter=60, end_at=end)
+    app.task(kind="monthly", schedule=sunday)(lambda: None)
+    async with app.running(endpoint=cronoq_server.endpoint):
+        assert (await app.put_schedules(), await app.put_schedules()) == (2, 0)
+        often, monthly = [await app.client.schedule(name) for name in ("often", "monthly")]
+    assert (often.schedule.every_s, often.spec.cron) == (5400, "")
+    assert (monthly.spec.jitter, monthly.spec.end_at) == (60, end)
+    assert (monthly.schedule.next_at.weekday(), monthly.schedule.next_at.day <= 7) == (6, True)

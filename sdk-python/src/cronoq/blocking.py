@@ -558,6 +558,7 @@ class Client:
             CronInvalidError: The expression is malformed.
             CronNeverFiresError: It has no occurrences.
             ZoneUnknownError: The time zone is not known.
+            UnsupportedError: The server is too old for intervals, bounds, jitter or `both_days`.
         """
         return self._thread.run(self._client.put_schedule(spec, call_deadline=call_deadline))
 

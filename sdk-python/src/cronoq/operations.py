@@ -156,7 +156,13 @@ class WorkerInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ScheduleInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """A schedule and when it is due next; a `quarantined` one is damaged and never fires."""
+    """A schedule and when it is due next.
+
+    Attributes:
+        quarantined: Whether it is damaged and never fires.
+        every_s: Its interval; 0 if it has a cron expression.
+        warnings: Notes on an expression that probably does not do what was meant.
+    """
 
     name: str
     cron: str
@@ -173,6 +179,8 @@ class ScheduleInfo(msgspec.Struct, frozen=True, kw_only=True):
     skipped_at: datetime | None = None
     skip_reason: str = ""
     quarantined: bool = False
+    every_s: float = 0.0
+    warnings: Sequence[str] = ()
 
 
 class ScheduleDetail(msgspec.Struct, frozen=True, kw_only=True):

@@ -294,10 +294,15 @@ class ScheduleSpec(msgspec.Struct, frozen=True, kw_only=True):
         fold: Local times that come twice; None is `FIRST`.
         catch_up: Occurrences that were missed; None is `LATEST`.
         paused: Whether it is paused.
+        every: Interval between occurrences instead of `cron`, at least a second.
+        start_at: No occurrence is before this instant; with `every`, the first is at it.
+        end_at: No occurrence is after this instant.
+        jitter: Each occurrence is delayed by up to this time, less than the interval.
+        both_days: Whether a day must match both day fields of `cron`, instead of either.
     """
 
     name: str
-    cron: str
+    cron: str = ""
     template: TaskSpec
     tz: str = "UTC"
     overlap: Overlap | None = None
@@ -305,6 +310,11 @@ class ScheduleSpec(msgspec.Struct, frozen=True, kw_only=True):
     fold: Fold | None = None
     catch_up: CatchUp | None = None
     paused: bool = False
+    every: Seconds | None = None
+    start_at: datetime | None = None
+    end_at: datetime | None = None
+    jitter: Seconds | None = None
+    both_days: bool = False
 
 
 def new_key() -> str:

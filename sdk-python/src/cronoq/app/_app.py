@@ -146,8 +146,7 @@ class App:
             function: Async or not; a parameter annotated `Attempt` is filled by the worker.
             kind: The task kind; the function's name when empty.
             retries: Attempts after the first one; the pool's when None.
-            schedule: A cron expression, a `Cron` for more options, or an interval that divides a
-                minute, an hour or a day.
+            schedule: A cron expression, a `Cron` for more options, or an interval.
             options: Default options for its tasks, see `TaskSpec`.
 
         Raises:

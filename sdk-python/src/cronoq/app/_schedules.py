@@ -6,9 +6,13 @@ state on every save. An operator's pause is preserved.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import asyncio
+import hashlib
+import logging
+import re
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any
 
 import msgspec
@@ -16,10 +20,15 @@ import msgspec
 from cronoq._codec.payload import Codec
 from cronoq._proto import task_pb2
 from cronoq.client import Client
-from cronoq.errors import ScheduleUnknownError
+from cronoq.errors import DeadlineError, ScheduleUnknownError, UnavailableError
+from cronoq.operations import ScheduleInfo
+from cronoq.options import Seconds, seconds
 from cronoq.spec import CatchUp, Fold, Gap, Overlap, Priority, ScheduleSpec, TaskSpec
 from cronoq.transport._convert import fill_spec, read_spec
 
+logger = logging.getLogger("cronoq.worker")
+
+_NAME_MAX = 64
 # The largest unit first, so that 60 minutes are an hour.
 _INTERVALS = (
     (86400, 1, "0 0 * * *"),
@@ -43,9 +52,14 @@ class Cron:
         gap: Local times that do not exist.
         fold: Local times that come twice.
         catch_up: Occurrences that were missed.
+        every: Interval between occurrences instead of `cron`, at least a second.
+        start_at: No occurrence is before this instant; with `every`, the first is at it.
+        end_at: No occurrence is after this instant.
+        jitter: Each occurrence is delayed by up to this time, less than the interval.
+        both_days: Whether a day must match both day fields of `cron`, instead of either.
     """
 
-    cron: str
+    cron: str = ""
     tz: str = "UTC"
     args: tuple[Any, ...] = ()
     kwargs: Mapping[str, Any] = field(default_factory=dict)
@@ -54,13 +68,24 @@ class Cron:
     gap: Gap = Gap.RUN_AFTER
     fold: Fold = Fold.FIRST
     catch_up: CatchUp = CatchUp.LATEST
+    every: Seconds | None = None
+    start_at: datetime | None = None
+    end_at: datetime | None = None
+    jitter: Seconds | None = None
+    both_days: bool = False
 
-    def spec(self, template: TaskSpec) -> ScheduleSpec:
+    def __post_init__(self) -> None:
+        if bool(self.cron) == (self.every is not None):
+            raise ValueError("schedule: give either a cron expression or `every`")
+        if self.every is not None and not seconds(self.every) >= 1:
+            raise ValueError(f"schedule: the interval must be at least a second, got {self.every}")
+
+    def spec(self, template: TaskSpec, *, name: str = "") -> ScheduleSpec:
         """Returns the whole schedule, with nothing left to defaults."""
         if template.priority is None:
             template = msgspec.structs.replace(template, priority=Priority.NORMAL)
         return ScheduleSpec(
-            name=self.name or template.kind,
+            name=name or self.name or template.kind,
             cron=self.cron,
             template=template,
             tz=self.tz,
@@ -68,6 +93,11 @@ class Cron:
             gap=self.gap,
             fold=self.fold,
             catch_up=self.catch_up,
+            every=self.every,
+            start_at=self.start_at,
+            end_at=self.end_at,
+            jitter=self.jitter,
+            both_days=self.both_days,
         )
 
 
@@ -76,7 +106,7 @@ def as_cron(schedule: object, kind: str) -> Cron:
 
     Raises:
         TypeError: It is no expression, `Cron` or interval.
-        ValueError: No cron expression has that interval.
+        ValueError: The interval is below a second.
     """
     if isinstance(schedule, Cron):
         return schedule
@@ -87,14 +117,43 @@ def as_cron(schedule: object, kind: str) -> Cron:
             f"task {kind!r}: schedule: expected a cron expression, a Cron or a timedelta, "
             f"got {schedule!r}"
         )
+    # These stay aligned to the clock, and work with every server.
     for unit_s, units_per_cycle, pattern in _INTERVALS:
         count, rest = divmod(schedule, timedelta(seconds=unit_s))
         if count > 0 and not rest and units_per_cycle % count == 0:
             return Cron(cron=pattern.format(count))
-    raise ValueError(
-        f"task {kind!r}: schedule: the interval {schedule} does not divide a minute, an hour or a "
-        "day into whole seconds, minutes or hours; give a cron expression"
-    )
+    return Cron(every=schedule)
+
+
+def schedule_name(wanted: str) -> str:
+    """Makes a valid name of any string; a hash keeps changed ones apart."""
+    name = re.sub(r"[^A-Za-z0-9_.:-]+", "-", wanted)
+    if name == wanted and len(name) <= _NAME_MAX:
+        return name
+    return f"{name[: _NAME_MAX - 9].rstrip('-')}-{hashlib.sha256(wanted.encode()).hexdigest()[:8]}"
+
+
+async def sync_schedules(
+    client: Client, specs: Sequence[ScheduleSpec], is_own: Callable[[ScheduleInfo], bool]
+) -> int:
+    """Saves these schedules and removes the program's others; returns how many were saved."""
+    saved = sum([await put_if_new(client, spec) for spec in specs])
+    declared = {spec.name for spec in specs}
+    for info in await client.schedules():
+        if is_own(info) and info.name not in declared:
+            await client.remove_schedule(info.name, pool=info.pool)
+            logger.info("removed the schedule %r, which is no longer declared", info.name)
+    return saved
+
+
+async def until_available(prepare: Callable[[], Awaitable[int]]) -> int:
+    """Repeats a worker's preparation while no server answers, as the worker itself would."""
+    while True:
+        try:
+            return await prepare()
+        except (UnavailableError, DeadlineError) as error:
+            logger.warning("waiting for the server: %s", error)
+            await asyncio.sleep(1)
 
 
 async def put_if_new(client: Client, spec: ScheduleSpec) -> bool:
@@ -118,8 +177,21 @@ async def put_if_new(client: Client, spec: ScheduleSpec) -> bool:
 
 
 def _says_the_same(wanted: ScheduleSpec, there: ScheduleSpec, codec: Codec) -> bool:
-    for name in ("cron", "tz", "overlap", "gap", "fold", "catch_up"):
+    for name in (
+        "cron",
+        "tz",
+        "overlap",
+        "gap",
+        "fold",
+        "catch_up",
+        "start_at",
+        "end_at",
+        "both_days",
+    ):
         if getattr(wanted, name) != getattr(there, name):
+            return False
+    for name in ("every", "jitter"):
+        if abs(seconds(getattr(wanted, name) or 0) - seconds(getattr(there, name) or 0)) >= 0.001:
             return False
     message = task_pb2.TaskSpec()
     fill_spec(message, wanted.template, codec)

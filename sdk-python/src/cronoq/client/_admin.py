@@ -8,14 +8,17 @@ from typing import Any, TypeVar
 import msgspec
 
 from cronoq._proto import admin_pb2, task_pb2, tasks_pb2
+from cronoq.errors import InvalidFieldError
 from cronoq.insight import FailureGroup, ServerInfo
 from cronoq.operations import OutboxInfo, PoolSnapshot, RefusedRow, ScheduleInfo, WorkerGroup
+from cronoq.options import seconds
 from cronoq.spec import CatchUp, Fold, Gap, Overlap, ScheduleSpec
 from cronoq.transport._connection import Method
-from cronoq.transport._convert import instant_of, one_or_many, read_spec
+from cronoq.transport._convert import instant_of, one_or_many, read_spec, unix_ns
 
 SNAPSHOT = Method("Admin", "Snapshot", admin_pb2.SnapshotResponse)
 ADD_RECURRING = Method("Admin", "AddRecurring", task_pb2.Empty)
+PUT_RECURRING = Method("Admin", "PutRecurring", admin_pb2.PutRecurringResponse)
 REMOVE_RECURRING = Method("Admin", "RemoveRecurring", admin_pb2.RemoveRecurringResponse)
 LIST_WORKERS = Method("Admin", "ListWorkers", admin_pb2.ListWorkersResponse)
 LIST_RECURRING = Method("Admin", "ListRecurring", admin_pb2.ListRecurringResponse)
@@ -88,6 +91,8 @@ def read_schedule(message: admin_pb2.RecurringInfo) -> ScheduleInfo:
         skipped_at=instant_of(message.skipped_unix_ns) if message.skipped_unix_ns else None,
         skip_reason=message.skip_reason,
         quarantined=message.quarantined,
+        every_s=message.every_s,
+        warnings=tuple(message.warnings),
     )
 
 
@@ -102,7 +107,32 @@ def read_schedule_spec(message: admin_pb2.RecurringRequest) -> ScheduleSpec:
         fold=Fold(message.fold) if message.fold else None,
         catch_up=CatchUp(message.catch_up) if message.catch_up else None,
         paused=message.paused,
+        every=message.every_s or None,
+        start_at=instant_of(message.start_unix_ns) if message.HasField("start_unix_ns") else None,
+        end_at=instant_of(message.end_unix_ns) if message.HasField("end_unix_ns") else None,
+        jitter=message.jitter_s or None,
+        both_days=message.both_days,
     )
+
+
+def fill_timing(message: admin_pb2.RecurringRequest, spec: ScheduleSpec) -> None:
+    """Sets the fields that only `PutRecurring` takes."""
+    try:
+        message.every_s = seconds(spec.every or 0)
+        message.jitter_s = seconds(spec.jitter or 0)
+        message.both_days = spec.both_days
+        if spec.start_at is not None:
+            message.start_unix_ns = unix_ns(spec.start_at)
+        if spec.end_at is not None:
+            message.end_unix_ns = unix_ns(spec.end_at)
+    except (TypeError, ValueError) as error:
+        raise InvalidFieldError(f"schedule {spec.name!r}: {error}", executed=False) from error
+
+
+def put_method(spec: ScheduleSpec) -> Method[Any]:
+    """Every server has `AddRecurring`, but older ones would ignore the newer fields."""
+    is_newer = spec.every or spec.start_at or spec.end_at or spec.jitter or spec.both_days
+    return PUT_RECURRING if is_newer else ADD_RECURRING
 
 
 def add_group(total: tasks_pb2.FailureGroup, part: tasks_pb2.FailureGroup) -> None:

@@ -874,16 +874,18 @@ class Client:
             CronInvalidError: The expression is malformed.
             CronNeverFiresError: It has no occurrences.
             ZoneUnknownError: The time zone is not known.
+            UnsupportedError: The server is too old for intervals, bounds, jitter or `both_days`.
         """
         request = self._schedule_request(spec)
         ends_at = self._ends_at(call_deadline)
-        await self._caller.call(_admin.ADD_RECURRING, request, idempotent=True, ends_at=ends_at)
+        await self._caller.call(_admin.put_method(spec), request, idempotent=True, ends_at=ends_at)
 
     def _schedule_request(self, spec: ScheduleSpec) -> admin_pb2.RecurringRequest:
         request = admin_pb2.RecurringRequest(
             name=spec.name, cron=spec.cron, tz=spec.tz, paused=spec.paused
         )
         fill_spec(request.template, spec.template, self._caller.options.codec)
+        _admin.fill_timing(request, spec)
         for field in ("overlap", "gap", "fold", "catch_up"):
             value = getattr(spec, field)
             if value is not None:
