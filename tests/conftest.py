@@ -31,7 +31,7 @@ def pytest_collection_finish():
         from cronoq_server.runtime.collector import THRESHOLDS
 
         gc.set_threshold(*THRESHOLDS)
-        app.tame_gc = app.free_spared = lambda: gc.collect(1)
+        app.tune_gc = app.unfreeze_gc = lambda: gc.collect(1)
 
 
 @pytest.fixture
@@ -39,8 +39,8 @@ def production_gc(monkeypatch):
     """In-process servers freeze and unfreeze objects as a server process does."""
     from cronoq_server import app, runtime
 
-    monkeypatch.setattr(app, "tame_gc", runtime.tame_gc)
-    monkeypatch.setattr(app, "free_spared", runtime.free_spared)
+    monkeypatch.setattr(app, "tune_gc", runtime.tune_gc)
+    monkeypatch.setattr(app, "unfreeze_gc", runtime.unfreeze_gc)
     yield
     gc.collect()
     gc.freeze()

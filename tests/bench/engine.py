@@ -23,7 +23,7 @@ from cronoq_server.config import Config
 from cronoq_server.engine import Completed, Engine, Lease, Step, Submit, SubmitMode, TaskSpec
 from cronoq_server.engine.effects import Dispatch
 from cronoq_server.engine.events import AttemptsReported, Event, Released, WorkerJoined, WorkerLost
-from cronoq_server.runtime import SystemChance, SystemClock, tame_gc
+from cronoq_server.runtime import SystemClock, SystemRandom, tune_gc
 from cronoq_server.stores import StoreSettings, open_store
 from cronoq_server.stores.base import TimeBase
 from tests.bench.engine_mix import STEP_SIZE, measure_mix
@@ -68,12 +68,12 @@ class Bench:
         leadership = asyncio.run(leading)
         assert leadership is not None
         settings = engine_settings(Config(), leadership, store)
-        self._engine = Engine(settings, SystemChance())
+        self._engine = Engine(settings, SystemRandom())
         self._engine.restore((), self._clock.now())
         self._calls = self._sessions = self._reports = 0
         self._leases: list[Lease] = []
         self._step_number = 0
-        tame_gc()
+        tune_gc()
         before = resident_bytes()
         for _ in range(pending // LOAD_STEP):
             self._step([self._submit(LOAD_STEP)])

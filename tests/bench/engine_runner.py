@@ -22,7 +22,7 @@ from cronoq_server.engine import (
 from cronoq_server.engine.effects import Dispatch
 from cronoq_server.engine.events import AttemptsReported, Event, Released
 from cronoq_server.engine.model import Now
-from cronoq_server.runtime import SystemChance, tame_gc
+from cronoq_server.runtime import SystemRandom, tune_gc
 
 
 class EngineRunner(ABC):
@@ -35,14 +35,14 @@ class EngineRunner(ABC):
     """
 
     def __init__(self, settings: EngineSettings, workers: int, tick: Duration) -> None:
-        self._engine = Engine(settings, SystemChance())
+        self._engine = Engine(settings, SystemRandom())
         self._tick = tick
         self._now = Now(1_700_000_000 * SECOND, SECOND)
         self._engine.restore((), self._now)
         self._calls = self._steps = 0
         self._reports = [0] * workers
         self._done: list[tuple[int, list[Any]]] = []
-        tame_gc()
+        tune_gc()
 
     @abstractmethod
     def _spec(self) -> TaskSpec:

@@ -21,10 +21,10 @@ from typing import Any
 
 from cronoq_server.engine.engine import Engine
 from cronoq_server.engine.model import EngineSettings, PoolSettings
-from cronoq_server.runtime.chance import SystemChance
 from cronoq_server.runtime.clock import SystemClock
-from cronoq_server.runtime.collector import tame_gc
+from cronoq_server.runtime.collector import tune_gc
 from cronoq_server.runtime.driver import Driver
+from cronoq_server.runtime.randomness import SystemRandom
 from cronoq_server.stores import StoreSettings, open_store
 from cronoq_server.stores.base import TimeBase
 from cronoq_server.stores.postgres.session import PostgresSettings
@@ -61,7 +61,7 @@ async def fill(kind: str, place: str, pending: int, ended: int) -> None:
 
 async def recover(kind: str, place: str) -> dict[str, Any]:
     """Leads, and recovers as a server does."""
-    tame_gc()
+    tune_gc()
     store, clock = open_store(_settings(kind, place)), SystemClock()
     before = resident_bytes()
     began, processor = time.perf_counter(), time.process_time()
@@ -74,11 +74,11 @@ async def recover(kind: str, place: str) -> dict[str, Any]:
         high_water=leadership.high_water,
         store_remembers=store.capabilities.remembers,
     )
-    driver = Driver(Engine(settings, SystemChance()), store, leadership, clock)
+    driver = Driver(Engine(settings, SystemRandom()), store, leadership, clock)
     live = await driver.recover()
     took, used = time.perf_counter() - began, time.process_time() - processor
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
-    tame_gc()
+    tune_gc()
     after = resident_bytes()
     result = {
         "live": live,

@@ -43,7 +43,7 @@ STEPS = 12
 
 
 class Lowest:
-    """Chance that always draws zero."""
+    """A random source that always draws zero."""
 
     def below(self, _bound: int) -> int:
         """Zero."""

@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from cronoq_server.engine import effects, events
-from cronoq_server.engine.core.policies import Chance
+from cronoq_server.engine.core.policies import Random
 from cronoq_server.engine.engine import Engine, Step
 from cronoq_server.engine.insight.views import merge_page, stored_view
 from cronoq_server.engine.model import (
@@ -119,7 +119,7 @@ class World:
     def __init__(
         self,
         *pools: PoolSettings,
-        rng: Chance | None = None,
+        rng: Random | None = None,
         checks: bool = True,
         **settings: Any,
     ) -> None:

@@ -540,7 +540,7 @@ def test_bulk_cancel_meets_children_that_went_with_their_parents() -> None:
     parent = world.add(spec())
     child = world.add(spec(dependencies=after(parent)))
     answer = world.ask(_bulk(world, BulkAction.CANCEL))
-    assert answer == effects.Bulked(2, 2, 0)
+    assert answer == effects.BulkResult(2, 2, 0)
     assert world.status(parent) == Status.CANCELLED
     assert world.status(child) == Status.SKIPPED
     world.report(session, CancelledByWorker(max(world.leases)))
@@ -561,7 +561,9 @@ def test_bulk_retry_puts_back_what_it_may(dry_run: bool) -> None:
     event = _bulk(world, BulkAction.RETRY, dry_run=dry_run, filter=TaskFilter(kinds=("work",)))
     answer = world.ask(event)
     # A dry run checks each task alone, and the child needs its parent to be redriven first.
-    assert answer == (effects.Bulked(2, 0, 0, refused=1) if dry_run else effects.Bulked(2, 2, 0))
+    assert answer == (
+        effects.BulkResult(2, 0, 0, refused=1) if dry_run else effects.BulkResult(2, 2, 0)
+    )
     if dry_run:
         assert world.status(failed) == Status.FAILED
         return
@@ -570,7 +572,7 @@ def test_bulk_retry_puts_back_what_it_may(dry_run: bool) -> None:
     assert world.status(done) == Status.SUCCEEDED
     assert world.status(other) == Status.CANCELLED
     page = _bulk(world, BulkAction.RETRY, 1)
-    assert world.ask(page) == effects.Bulked(0, 0, done)
+    assert world.ask(page) == effects.BulkResult(0, 0, done)
 
 
 def test_bulk_retry_counts_only_what_it_changed() -> None:
@@ -581,6 +583,6 @@ def test_bulk_retry_counts_only_what_it_changed() -> None:
     world.cancel(child)
     world.complete(world.join())
     failing = world.add(spec(dependencies=after(parent, on=EdgeCondition.ON_FAILURE)))
-    assert world.ask(_bulk(world, BulkAction.RETRY)) == effects.Bulked(2, 1, 0, refused=1)
+    assert world.ask(_bulk(world, BulkAction.RETRY)) == effects.BulkResult(2, 1, 0, refused=1)
     assert world.status(child) == Status.RUNNING
     assert world.status(failing) == Status.SKIPPED

@@ -258,7 +258,7 @@ def test_bulk_redrive_skips_subtasks_and_counts_them():
     bulk = events.Bulk(world.call(), TaskFilter(), BulkAction.RETRY, 10, found=found)
 
     answer = world.ask(replace(bulk, histories=world.ledger.histories()))
-    assert answer == effects.Bulked(1, 1, 0, skipped_subtasks=1)
+    assert answer == effects.BulkResult(1, 1, 0, skipped_subtasks=1)
     assert world.status(child) == Status.FAILED
 
 

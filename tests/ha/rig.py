@@ -16,19 +16,12 @@ from cronoq_server.stores.base import Leadership
 from cronoq_server.stores.memory import MemoryDisk, MemoryStore
 from cronoq_server.testing.builders import engine_settings, submit
 from cronoq_server.testing.faults import FaultyStore, ManualClock, settle
+from tests.runtime.rig import FixedRandom
 
 T = TypeVar("T")
 
 TERM = TermSettings(poll=SECOND // 2, keepalive=SECOND, trust=5 * SECOND)
 QUIET = PruneSettings(interval=10_000 * SECOND)
-
-
-class HalfChance:
-    """Chance that always says the middle."""
-
-    def below(self, bound: int) -> int:
-        """Half of the bound."""
-        return bound // 2
 
 
 class Node:
@@ -108,7 +101,7 @@ def _engine(leadership: Leadership) -> Engine:
     settings = engine_settings(
         epoch=leadership.epoch, high_water=leadership.high_water, store_remembers=True
     )
-    return Engine(settings, HalfChance())
+    return Engine(settings, FixedRandom())
 
 
 async def eventually(clock: ManualClock, work: Awaitable[T]) -> T:

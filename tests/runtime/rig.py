@@ -25,8 +25,8 @@ from cronoq_server.testing.faults import Fault, FaultyStore, ManualClock, settle
 T = TypeVar("T")
 
 
-class NoChance:
-    """Chance that always says the middle."""
+class FixedRandom:
+    """A random source that always draws the middle."""
 
     def below(self, bound: int) -> int:
         """Half of the bound."""
@@ -182,7 +182,7 @@ class Rig:
 
 def real_engine(epoch: int, high_water: int, **given: Any) -> Engine:
     """The engine as it is."""
-    return Engine(engine_settings(epoch=epoch, high_water=high_water, **given), NoChance())
+    return Engine(engine_settings(epoch=epoch, high_water=high_water, **given), FixedRandom())
 
 
 @asynccontextmanager
@@ -237,7 +237,7 @@ def seconds(count: float) -> int:
 
 
 __all__ = [
-    "NoChance",
+    "FixedRandom",
     "Rig",
     "ScriptedEngine",
     "done",

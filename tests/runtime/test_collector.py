@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from cronoq_server.runtime import SystemChance, free_spared, tame_gc
+from cronoq_server.runtime import SystemRandom, tune_gc, unfreeze_gc
 from cronoq_server.runtime.collector import THRESHOLDS
 
 
@@ -24,7 +24,7 @@ def _own_collector() -> Iterator[None]:
 @pytest.mark.usefixtures("_own_collector")
 def test_what_is_there_is_spared_and_collections_are_rarer() -> None:
     """A recovered million of tasks is not walked over again and again."""
-    tame_gc()
+    tune_gc()
     assert gc.get_freeze_count() > 0
     assert gc.get_threshold() == THRESHOLDS
     assert gc.isenabled()
@@ -42,18 +42,18 @@ def test_what_was_spared_is_freed_once_nobody_holds_it() -> None:
     """Else every leadership of a process would leave its tasks behind."""
     holder = Holder()
     seen = weakref.ref(holder)
-    tame_gc()
+    tune_gc()
     del holder
     gc.collect()
     assert seen() is not None  # which is why it has to be said that it may go
-    free_spared()
+    unfreeze_gc()
     assert seen() is None
     assert gc.get_freeze_count() == 0
 
 
 def test_chance_stays_within_its_bound() -> None:
     """And is not always the same."""
-    chance = SystemChance()
+    chance = SystemRandom()
     drawn = {chance.below(10) for _ in range(1000)}
     assert drawn == set(range(10))
     assert chance.below(1) == 0

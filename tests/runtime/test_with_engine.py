@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from cronoq_server.engine.effects import (
     Admitted,
-    Bulked,
+    BulkResult,
     CancelAttempt,
     Dispatch,
     Done,
@@ -424,7 +424,7 @@ class TestPutBack:
                     scope=frozenset({"default"}),
                 )
                 answer = await done(rig.ask(query))
-                assert isinstance(answer, Bulked)
+                assert isinstance(answer, BulkResult)
                 answers.append((answer.matched, answer.changed))
                 after = answer.next_after
                 if not after:
@@ -461,7 +461,7 @@ class TestForgottenParents:
             else:
                 only = TaskFilter(keys=("c",))
                 bulk = functools.partial(Bulk, filter=only, action=BulkAction.RETRY, limit=9)
-                assert await done(rig.ask(bulk)) == Bulked(1, 0, 0, refused=1)
+                assert await done(rig.ask(bulk)) == BulkResult(1, 0, 0, refused=1)
             assert rig.disk.live_ids() == []
 
     async def test_output_of_one_that_succeeded_can_be_read_again(self) -> None:
@@ -520,7 +520,7 @@ class TestForgottenParents:
             session.reported(1, [Failed(lease.lease, "no", permanent=True)])
             await settle()
             bulk = functools.partial(Bulk, filter=TaskFilter(), action=BulkAction.RETRY, limit=9)
-            assert await done(rig.ask(bulk)) == Bulked(2, 2, 0)
+            assert await done(rig.ask(bulk)) == BulkResult(2, 2, 0)
             assert (await view(rig, child)).status == Status.BLOCKED
             assert (await run_one(session, 2)).task_id == parent
             assert (await run_one(session, 3)).task_id == child

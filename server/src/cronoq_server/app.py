@@ -57,10 +57,10 @@ from cronoq_server.runtime import (
     Clock,
     Driver,
     Scalers,
-    SystemChance,
     SystemClock,
-    free_spared,
-    tame_gc,
+    SystemRandom,
+    tune_gc,
+    unfreeze_gc,
 )
 from cronoq_server.runtime.manual_clock import ManualClock
 from cronoq_server.runtime.refusals import Refused
@@ -356,7 +356,7 @@ class Server:
     @asynccontextmanager
     async def leading(self, driver: Driver) -> AsyncIterator[None]:
         """See `Stage.leading`."""
-        tame_gc()
+        tune_gc()
         async with AsyncExitStack() as stack:
             if self._tracing is not None:
                 self._follow_dispatches(driver, self._tracing)
@@ -392,12 +392,12 @@ class Server:
         self._http.stand_by()
         self.api.submit_streams.end_all()
         await self._listener.stand_by()
-        free_spared()
+        unfreeze_gc()
 
     def _engine(self, leadership: Leadership) -> Engine:
         self._leadership = leadership
         settings = engine_settings(localized(self._config), leadership, self._store)
-        return Engine(settings, SystemChance())
+        return Engine(settings, SystemRandom())
 
     def _tell_engine(self) -> None:
         """Passes the current configuration to the engine; later engines start with it."""

@@ -74,8 +74,8 @@ from cronoq_server.runtime import (
     Clock,
     Driver,
     Refused,
-    SystemChance,
     SystemClock,
+    SystemRandom,
     WatchFilter,
 )
 from cronoq_server.runtime.clock import after, within
@@ -287,7 +287,7 @@ class Scheduler:
             self._replica.stop()
 
     def _engine(self, leadership: Leadership) -> Engine:
-        return Engine(engine_settings(self._config, leadership, self._store), SystemChance())
+        return Engine(engine_settings(self._config, leadership, self._store), SystemRandom())
 
     # --- tasks -----------------------------------------------------------------------------------
 

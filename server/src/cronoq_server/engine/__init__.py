@@ -5,7 +5,7 @@ Rules for every module in this package:
 1. `Engine.step` never raises for bad input: a refusal is a value with an `ErrorReason`. It raises
    only on a broken invariant, and then its leader stops.
 2. Events in, mutations and effects out. Time passes only through `now`; `mono` never goes back.
-   Randomness comes only from the injected `Chance`, as integers.
+   Randomness comes only from the injected `Random`, as integers.
 3. All state sits in `state`; every change of a status passes `UnitOfWork.transition` and with it
    the table in `lifecycle`.
 4. Order is total: ties break by instant, then id. No iteration over a set, no `hash()`, no `id()`,
@@ -16,12 +16,12 @@ Rules for every module in this package:
 """
 
 from cronoq_server.engine.core.lifecycle import InvariantError
-from cronoq_server.engine.core.policies import Chance
+from cronoq_server.engine.core.policies import Random
 from cronoq_server.engine.core.timers import NEVER
 from cronoq_server.engine.effects import (
     Admitted,
     Backfilled,
-    Bulked,
+    BulkResult,
     CancelAttempt,
     Dispatch,
     Done,
@@ -149,13 +149,13 @@ __all__ = [
     "Backfilled",
     "Bulk",
     "BulkAction",
-    "Bulked",
+    "BulkResult",
     "Calendar",
     "Cancel",
     "CancelAttempt",
     "CancelledByWorker",
     "CatchUp",
-    "Chance",
+    "Random",
     "Completed",
     "Delete",
     "Dependency",
@@ -260,3 +260,7 @@ __all__ = [
     "signature",
     "timetable",
 ]
+
+# The names under which these were released.
+Bulked = BulkResult
+Chance = Random

@@ -133,7 +133,7 @@ class Page(msgspec.Struct, frozen=True, gc=False):
     next_after: int
 
 
-class Bulked(msgspec.Struct, frozen=True, gc=False):
+class BulkResult(msgspec.Struct, frozen=True, gc=False):
     """Answer to a bulk action: one page's counts, and where the next one begins (0 = done).
 
     A redrive also counts the subtasks that it skipped and the matched tasks that it refused.
@@ -403,7 +403,7 @@ Answer: TypeAlias = (
     | Result
     | FromStore
     | PartPage
-    | Bulked
+    | BulkResult
     | ScheduleView
     | tuple[ScheduleView, ...]
     | Triggered

@@ -17,7 +17,7 @@ import msgspec
 
 from cronoq_server.engine import events
 from cronoq_server.engine.capacity import changes
-from cronoq_server.engine.core.policies import Chance
+from cronoq_server.engine.core.policies import Random
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.timers import NEVER
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
@@ -69,14 +69,14 @@ class Step(msgspec.Struct, frozen=True):
 class Engine:
     """The pure state machine of one leadership."""
 
-    def __init__(self, settings: EngineSettings, chance: Chance) -> None:
+    def __init__(self, settings: EngineSettings, rng: Random) -> None:
         """An engine without any tasks; `restore` comes first, then any number of steps.
 
         Args:
             settings: Its rules.
-            chance: Its only source of randomness.
+            rng: Its only source of randomness.
         """
-        self._state = State(settings, chance)
+        self._state = State(settings, rng)
         self._number = 0
         self._offset: int | None = None
         self._handlers: dict[type, Callable[[UnitOfWork, Any], None]] = {

@@ -3,12 +3,12 @@
 All waiting, timeouts, retries and connection state live here; scheduling decisions do not.
 """
 
-from cronoq_server.runtime.chance import SystemChance
 from cronoq_server.runtime.clock import Alarm, Clock, SteadyWall, SystemClock, after, within
-from cronoq_server.runtime.collector import free_spared, tame_gc
+from cronoq_server.runtime.collector import tune_gc, unfreeze_gc
 from cronoq_server.runtime.driver import Driver, DriverSettings, Ending
 from cronoq_server.runtime.inbox import Inbox, ResultStream
 from cronoq_server.runtime.pruner import Pruner, PruneSettings
+from cronoq_server.runtime.randomness import SystemRandom
 from cronoq_server.runtime.refusals import NOT_LEADER, STOPPING, Refused
 from cronoq_server.runtime.scaler import Scalers, Webhook
 from cronoq_server.runtime.sessions import Outbound, Session, Sessions, ShutdownNotice
@@ -33,7 +33,7 @@ __all__ = [
     "Sessions",
     "ShutdownNotice",
     "SteadyWall",
-    "SystemChance",
+    "SystemRandom",
     "SystemClock",
     "WatchBatch",
     "WatchFilter",
@@ -41,7 +41,7 @@ __all__ = [
     "Watchers",
     "Webhook",
     "after",
-    "free_spared",
-    "tame_gc",
+    "unfreeze_gc",
+    "tune_gc",
     "within",
 ]

@@ -12,10 +12,10 @@ import gc
 THRESHOLDS = (10_000, 20, 50)
 
 
-def tame_gc() -> None:
+def tune_gc() -> None:
     """Collects once, freezes the surviving objects, and makes collections rarer.
 
-    Called by a server after each recovery; `free_spared` unfreezes them when that leadership is
+    Called by a server after each recovery; `unfreeze_gc` unfreezes them when that leadership is
     over. A library that others embed leaves the collector to its host.
     """
     gc.collect()
@@ -23,7 +23,7 @@ def tame_gc() -> None:
     gc.set_threshold(*THRESHOLDS)
 
 
-def free_spared() -> None:
+def unfreeze_gc() -> None:
     """Unfreezes and collects; does nothing if nothing is frozen.
 
     An engine and its driver form a cycle, so only the collector can free them. Frozen, they and all

@@ -171,7 +171,7 @@ class Driver:
         self._lost: Fenced | None = None
         self._recovered = False
         self._closing = False
-        self._hopeless = False
+        self._stop_timed_out = False
         self._progress = asyncio.Event()
         self._ended = asyncio.Event()
 
@@ -314,7 +314,7 @@ class Driver:
         self._wakeup.set()
         latest = max(deadline.mono, self.clock.now().mono + LAST_COMMIT)
         if not await within(self.clock, Now(NEVER, latest), self._ended.wait()):
-            self._hopeless = True
+            self._stop_timed_out = True
             self._wakeup.set()
             await self._ended.wait()
 
@@ -337,7 +337,7 @@ class Driver:
         waiting = (
             len(self.inbox) or len(self._lookups) or self._unreleased_steps or len(self._open_batch)
         )
-        return self._hopeless or not (waiting or self._writer.busy)
+        return self._stop_timed_out or not (waiting or self._writer.busy)
 
     async def _rest(self) -> None:
         """Waits for something to do."""

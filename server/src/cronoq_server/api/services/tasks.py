@@ -22,7 +22,7 @@ from cronoq_server.engine import (
     Admitted,
     Bulk,
     BulkAction,
-    Bulked,
+    BulkResult,
     Cancel,
     Delete,
     Done,
@@ -295,7 +295,7 @@ class TaskCalls:
         who, wanted = self._own_filter(request.filter)
         size, after, dry_run = self._engine.page_size(request.limit), request.after, request.dry_run
         done = await self._engine.ask(
-            Bulked,
+            BulkResult,
             lambda call: Bulk(
                 call, wanted, action, size, after, dry_run, who.pools, rewind=rewind, force=force
             ),

@@ -1,7 +1,7 @@
 """Pure arithmetic of decisions: backoff, budgets, expected durations.
 
 Everything saturates: any attempt number and any multiplier gives a duration within its bound.
-Randomness comes in through `Chance`, as integers, so that the same seed gives the same run.
+Randomness comes in through `Random`, as integers, so that the same seed gives the same run.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _MEAN_WEIGHT = 8
 """A new duration counts an eighth in the learned mean."""
 
 
-class Chance(Protocol):
+class Random(Protocol):
     """The engine's only source of randomness."""
 
     def below(self, bound: int) -> int:
@@ -39,7 +39,7 @@ def effective_retry(task: RetryPolicy | None, pool: RetryPolicy) -> RetryPolicy:
     )
 
 
-def backoff(policy: RetryPolicy, attempt: int, chance: Chance) -> Duration:
+def backoff(policy: RetryPolicy, attempt: int, rng: Random) -> Duration:
     """How long to wait after `attempt` (from 1) has failed.
 
     With jitter the wait is uniform from zero to the exponential value, both included.
@@ -52,7 +52,7 @@ def backoff(policy: RetryPolicy, attempt: int, chance: Chance) -> Duration:
         except OverflowError:
             wait = float(bound)
     length = bound if wait >= bound else int(wait)
-    return chance.below(length + 1) if policy.jitter else length
+    return rng.below(length + 1) if policy.jitter else length
 
 
 def remaining(instant: int, now: int, longest: Duration) -> Duration:

@@ -14,7 +14,7 @@ from typing import Final
 
 from cronoq_server.engine import ids
 from cronoq_server.engine.capacity.table import Capacity
-from cronoq_server.engine.core.policies import Chance
+from cronoq_server.engine.core.policies import Random
 from cronoq_server.engine.core.records import Finished, Task, TimerKind
 from cronoq_server.engine.core.timers import TimerHeap, Timers
 from cronoq_server.engine.core.totals import Totals
@@ -58,9 +58,9 @@ class _Sheddable:
 class State:
     """All tables of one leadership."""
 
-    def __init__(self, settings: EngineSettings, chance: Chance) -> None:
+    def __init__(self, settings: EngineSettings, rng: Random) -> None:
         self._settings = settings
-        self.chance: Final = chance
+        self.rng: Final = rng
         self.ids: Final = ids.IdSource(settings.shard, settings.epoch, settings.high_water)
         self.tasks: Final = Tasks()
         self.graph: Final = Graph()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
-from cronoq_server.engine.effects import Bulked
+from cronoq_server.engine.effects import BulkResult
 from cronoq_server.engine.events import Bulk
 from cronoq_server.engine.filters import passes
 from cronoq_server.engine.insight.queries import within
@@ -26,7 +26,7 @@ def bulk(unit: UnitOfWork, event: Bulk) -> None:
         unit.reply(event.call, _redrive_page(unit, event))
 
 
-def _cancel_page(unit: UnitOfWork, event: Bulk) -> Bulked:
+def _cancel_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
     wanted = within(event.filter, event.scope)
     found, following = scan(unit.state, wanted, event.after, event.limit, newest_first=False)
     if not event.force:
@@ -37,10 +37,10 @@ def _cancel_page(unit: UnitOfWork, event: Bulk) -> Bulked:
             # An earlier one's end may have skipped this one.
             if task.status < FIRST_TERMINAL:
                 cancel_task(unit, task, force=event.force)
-    return Bulked(len(found), 0 if event.dry_run else len(found), following)
+    return BulkResult(len(found), 0 if event.dry_run else len(found), following)
 
 
-def _delete_page(unit: UnitOfWork, event: Bulk) -> Bulked:
+def _delete_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
     state, wanted = unit.state, within(event.filter, event.scope)
     matched = changed = 0
     for stored in event.found or ():
@@ -60,10 +60,10 @@ def _delete_page(unit: UnitOfWork, event: Bulk) -> Bulked:
         state.tasks.note_deleted(task_id)
         unit.others.append(TaskDeleted(task_id))
         changed += 1
-    return Bulked(matched, changed, event.found_next)
+    return BulkResult(matched, changed, event.found_next)
 
 
-def _redrive_page(unit: UnitOfWork, event: Bulk) -> Bulked:
+def _redrive_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
     """Subtasks are skipped, since their starters may have handled the failure."""
     state, wanted = unit.state, within(event.filter, event.scope)
     matching = [
@@ -81,4 +81,4 @@ def _redrive_page(unit: UnitOfWork, event: Bulk) -> Bulked:
         answer = put_back(unit, stored, event.parents, event.histories, event.rewind, event.dry_run)
         refused += isinstance(answer, Refusal)
     changed = 0 if event.dry_run else len(roots) - refused
-    return Bulked(len(roots), changed, event.found_next, len(matching) - len(roots), refused)
+    return BulkResult(len(roots), changed, event.found_next, len(matching) - len(roots), refused)

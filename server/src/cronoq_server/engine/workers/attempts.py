@@ -237,7 +237,7 @@ def retry_or_dead_letter(
     if retry_after is None:
         policy = effective_retry(task.spec.retry, state.capacity.pools[task.spec.pool].retry)
         number = task.attempt - task.attempts_max + policy.max_attempts
-        wait = backoff(policy, number, state.chance)
+        wait = backoff(policy, number, state.rng)
     else:
         wait = min(retry_after, RETRY_AFTER_MAX)
     state.unbook(task)

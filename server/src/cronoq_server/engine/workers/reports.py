@@ -144,7 +144,7 @@ def _refund(unit: UnitOfWork, task: Task) -> None:
 
 def _step_backoff(unit: UnitOfWork, task: Task, retry: StepRetry) -> Duration:
     of_task = effective_retry(task.spec.retry, unit.state.capacity.pools[task.spec.pool].retry)
-    return backoff(effective_retry(retry.policy, of_task), retry.tries, unit.state.chance)
+    return backoff(effective_retry(retry.policy, of_task), retry.tries, unit.state.rng)
 
 
 def _nacked(unit: UnitOfWork, session: Session, attempt: Attempt, report: Nacked) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 
-class SystemChance:
+class SystemRandom:
     """Unseeded randomness."""
 
     __slots__ = ("_source",)
