@@ -73,7 +73,7 @@ class _Noting(Engine):
     """Notes how many ended tasks it had when it was restored."""
 
     def __init__(self, like: Engine, counts: list[int]) -> None:
-        super().__init__(like._state.settings, like._state.chance)
+        super().__init__(like._state.settings, like._state.rng)
         self._counts = counts
 
     def restore(self, recovered: Iterable[RecoveredChunk], now: Now) -> Step:
