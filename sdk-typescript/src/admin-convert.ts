@@ -46,6 +46,7 @@ export function writeSchedule(spec: ScheduleSpec, codec: Codec): wire.RecurringR
     }
   }
   return {
+    ...wire.RecurringRequest.create(),
     name: spec.name,
     cron: spec.cron,
     tz: spec.tz ?? "UTC",

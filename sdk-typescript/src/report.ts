@@ -50,7 +50,9 @@ export function reportOf(lease: bigint, outcome: Outcome | Recorded): Report {
         report: { $case: "nack", value: { lease, reason: cleanMessage(outcome.reason) } },
       };
     case "cancelled":
-      return { report: { $case: "cancelled", value: { lease } } };
+      return {
+        report: { $case: "cancelled", value: { lease, reason: cleanMessage(outcome.reason) } },
+      };
   }
 }
 

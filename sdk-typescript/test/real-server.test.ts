@@ -7,6 +7,7 @@ import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { after, before, describe, it } from "node:test";
 
 import {
+  Cancel,
   Client,
   DependencyUnknownError,
   type StatusEvent,
@@ -117,6 +118,15 @@ describe("a real server", { skip: SKIP_SERVER }, () => {
       gate.tell(undefined);
       await server.settle({ handlers: true, timeoutMs: 60_000 });
       assert.equal((await client.get(task)).status, "succeeded");
+    });
+  });
+
+  it("keeps the reason for which a handler cancels its task", async () => {
+    const worker = new Worker({ endpoint: server.endpoint });
+    worker.handler("unwanted", () => Promise.reject(new Cancel("sold out")));
+    await withWorker(worker, async () => {
+      const { message, status } = await soon((await client.submit("unwanted")).wait());
+      assert.deepEqual([status, message], ["cancelled", "sold out"]);
     });
   });
 

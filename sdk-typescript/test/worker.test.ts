@@ -74,7 +74,12 @@ async function running(
   const stream = await server.stream();
   stream.accept();
   await soon(worker.waitReady());
-  await play(stream);
+  try {
+    await play(stream);
+  } catch (error) {
+    await worker.stop({ drainTimeoutMs: 0 }); // It would keep the test process alive.
+    throw error;
+  }
   await stopped(worker, stream);
   return stream;
 }
@@ -529,7 +534,7 @@ describe("aborts", () => {
       const attempt = await gate.entered.take();
       stream.abort(1n, "client asked");
       const [report] = await stream.reports(1);
-      assert.deepEqual(report?.report, { $case: "cancelled", value: { lease: 1n } });
+      assert.deepEqual(report?.report, { $case: "cancelled", value: { lease: 1n, reason: "" } });
       assert.deepEqual([attempt.isCancelled, attempt.cancelReason], [true, "client asked"]);
       assert.equal((attempt.signal.reason as Error).name, "AbortError");
     });
