@@ -6,6 +6,7 @@ not do.
 
 from __future__ import annotations
 
+from cronoq_server.engine.dependencies.resolution import edge_holds
 from cronoq_server.engine.events import PutSchedule
 from cronoq_server.engine.model import (
     FIRST_TERMINAL,
@@ -20,7 +21,6 @@ from cronoq_server.engine.model import (
     TaskSpec,
 )
 from cronoq_server.engine.schedules.cron import Calendar, parse
-from cronoq_server.engine.tasks.ending import edge_holds
 from tests.engine.harness import World
 
 ENDS = tuple(status for status in Status if status >= FIRST_TERMINAL)
