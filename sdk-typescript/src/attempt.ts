@@ -15,6 +15,7 @@ import { TooLargeError } from "./errors.js";
 import { CHUNK_BYTES_MAX } from "./feed-writer.js";
 import { Priority as WirePriority } from "./gen/cronoq/v1/task.js";
 import type { Host } from "./host.js";
+import { usedJournal } from "./journal.js";
 import { decodeWith, encodeOutput, type Parser } from "./payload.js";
 import type { RunningAttempt } from "./running-attempt.js";
 import { LogLevel, Priority, type TaskStatus } from "./spec.js";
@@ -160,7 +161,7 @@ export class Attempt extends JournalCalls {
   }
 
   get #stepSignal(): AbortSignal | undefined {
-    return this.#run.journal?.delivery.enclosing?.signal;
+    return usedJournal(this.#run)?.delivery.enclosing?.signal;
   }
 
   /** True once `signal` is aborted. In a thread a stop shows at once, even in a busy loop. */

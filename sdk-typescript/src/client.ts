@@ -28,7 +28,7 @@ import {
   type WatchOptions,
 } from "./call-options.js";
 import { Caller } from "./calls.js";
-import { SubmitCoalescer, TaskGroup } from "./coalesce.js";
+import { type Member, SubmitCoalescer, TaskGroup } from "./coalesce.js";
 import { columnsOf, rowOf, TaskSplitter } from "./columns.js";
 import {
   checkedId,
@@ -74,7 +74,7 @@ import {
   type TaskSpec,
   TaskStatus,
 } from "./spec.js";
-import type { Admitted, Member } from "./submit-member.js";
+import type { Admitted } from "./submit-member.js";
 import { TaskHandle } from "./task-handle.js";
 import { Connection } from "./transport.js";
 import type {

@@ -30,7 +30,7 @@ import { type SubmitOutcome, TasksService } from "./gen/cronoq/v1/tasks.js";
 import { MESSAGE_ROOM } from "./options.js";
 import type { TaskSpec } from "./spec.js";
 import { statusError } from "./status.js";
-import { Member } from "./submit-member.js";
+import { PendingSubmit } from "./submit-member.js";
 
 export const IN_FLIGHT_MAX = 2;
 /** Full requests gain nothing from waiting, and more of them keep a server busy during its commits. */
@@ -45,6 +45,9 @@ const FILL_AHEAD = 2;
 const PARK_MIN_MS = 150;
 // Pools beyond which those are forgotten for which nothing is under way.
 const BATCHERS_KEPT = 64;
+
+/** A task in a request of its pool. */
+export type Member = PendingSubmit<PoolBatcher>;
 
 function unsent(): DeadlineError {
   const text = "submit: the deadline passed before the task was sent";
@@ -155,7 +158,7 @@ export class PoolBatcher {
     if (task.size > this.#taskSizeMax) {
       throw new TooLargeError(`task too large (${task.size} > ${this.#taskSizeMax} bytes)`);
     }
-    const member = new Member(this, task, (spec.key ?? "") !== "", endsAt);
+    const member = new PendingSubmit<PoolBatcher>(this, task, (spec.key ?? "") !== "", endsAt);
     if (this.#waiting.size === 0) {
       this.#lastError = undefined; // It belongs to submits that have ended.
     }

@@ -8,6 +8,7 @@
 import type { Attempt, Interceptor } from "./attempt.js";
 import { capturing } from "./capture.js";
 import { endOf, kindOfEnd, messageOfEnd, type Retryable } from "./ends.js";
+import { usedJournal } from "./journal.js";
 import type { Logger } from "./logger.js";
 import {
   type Completed,
@@ -80,11 +81,12 @@ export class Handler {
     try {
       try {
         value = await capturing(attempt, () => this.#call(0, value, attempt, run));
-        run.journal?.checkAwaited("the handler returned", true);
+        usedJournal(run)?.checkAwaited("the handler returned", true);
         hasReturned = true;
       } finally {
-        if (run.journal !== undefined) {
-          await run.journal.close(hasReturned); // Its verdict replaces the handler's own end.
+        const journal = usedJournal(run);
+        if (journal !== undefined) {
+          await journal.close(hasReturned); // Its verdict replaces the handler's own end.
         }
       }
     } catch (thrown) {
@@ -113,7 +115,7 @@ export class Handler {
       try {
         return await this.#call(depth + 1, payload, attempt, run);
       } finally {
-        run.journal?.throwVerdict();
+        usedJournal(run)?.throwVerdict();
       }
     });
   }
@@ -132,8 +134,9 @@ export class Handler {
       // WP-24: the task may be another worker's by now; only success counts.
       return failed(run.stop);
     }
-    if (run.journal?.outcome !== undefined) {
-      return run.journal.outcome;
+    const unwound = usedJournal(run)?.outcome;
+    if (unwound !== undefined) {
+      return unwound;
     }
     const end = endOf(thrown);
     if (end !== undefined) {
@@ -167,7 +170,9 @@ function detailsOf({ permanent }: Failed, run: RunningAttempt): FailureDetails |
     return run.threadFailure.details;
   }
   return (
-    run.journal?.failures.details(permanent) ?? { isLast: run.message.lastAttempt !== undefined }
+    usedJournal(run)?.failures.details(permanent) ?? {
+      isLast: run.message.lastAttempt !== undefined,
+    }
   );
 }
 

@@ -28,7 +28,12 @@ const USE_SUBTASKS = "to run branches that wait, give each its own subtask";
 
 /** Returns an attempt's journal, made on first use. */
 export function journalOf(run: RunningAttempt, host: Host): Journal {
-  return (run.journal ??= new Journal(run, host));
+  return (run.journal ??= new Journal(run, host)) as Journal;
+}
+
+/** Returns an attempt's journal if its handler has used it. */
+export function usedJournal(run: RunningAttempt): Journal | undefined {
+  return run.journal as Journal | undefined;
 }
 
 /** The journal of one running attempt. */

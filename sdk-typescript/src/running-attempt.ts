@@ -2,7 +2,6 @@
 
 import { EntryKind, type JournalEntry } from "./gen/cronoq/v1/task.js";
 import type { Lease } from "./gen/cronoq/v1/workers.js";
-import type { Journal } from "./journal.js";
 import { isReplayable } from "./journal-entries.js";
 import type { Failed } from "./outcome.js";
 import type { Encoded } from "./payload.js";
@@ -39,7 +38,8 @@ export class RunningAttempt {
   entries: readonly JournalEntry[] = [];
   /** The handler's input: the task's payload, or that of its last restart. */
   input: Encoded;
-  journal: Journal | undefined;
+  /** The state of its journal calls; read it with `usedJournal`. */
+  journal: object | undefined;
   /** Wraps the function of each step that runs; tracing sets it. */
   aroundStep: ((name: string, next: () => Promise<unknown>) => Promise<unknown>) | undefined;
   /** Returns the function to call instead of a step's own; the test driver sets it. */

@@ -1,6 +1,5 @@
 /** One task on its way to the server, and whether it may have arrived. */
 
-import type { PoolBatcher } from "./coalesce.js";
 import type { SplitTask } from "./columns.js";
 import type { CronoqError } from "./errors.js";
 
@@ -15,7 +14,7 @@ export interface Admitted {
 }
 
 /** One caller's place in a request. */
-export class Member {
+export class PendingSubmit<Batcher> {
   readonly promise: Promise<Admitted>;
   isDone = false;
   /** Why the server did not take the task, until it is sent again. */
@@ -28,7 +27,7 @@ export class Member {
   #reject!: (error: unknown) => void;
 
   constructor(
-    readonly batcher: PoolBatcher,
+    readonly batcher: Batcher,
     public task: SplitTask,
     readonly isKeyed: boolean,
     readonly endsAt: number,

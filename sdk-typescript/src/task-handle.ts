@@ -1,17 +1,23 @@
 /** What a submit returns. */
 
 import type { CancelOptions, ResultOptions, WaitOptions } from "./call-options.js";
-import type { Client } from "./client.js";
 import type { HasId } from "./spec.js";
 import type { TaskResult } from "./views.js";
 
+/** The calls of a client that a handle makes. */
+interface TaskCalls {
+  result<T>(id: bigint, options: ResultOptions<T>): Promise<T>;
+  wait(id: bigint, options: WaitOptions): Promise<TaskResult>;
+  cancel(id: bigint, options: CancelOptions): Promise<boolean>;
+}
+
 /** A submitted task. */
 export class TaskHandle implements HasId {
-  readonly #client: Client;
+  readonly #client: TaskCalls;
 
   /** Made by `Client.submit` and its like. */
   constructor(
-    client: Client,
+    client: TaskCalls,
     readonly id: bigint,
     /** Its key, empty if it has none. */
     readonly key: string,

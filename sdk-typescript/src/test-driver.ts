@@ -6,6 +6,7 @@ import { type FakeAttempt, FakeHost, leaseOf } from "./fake-host.js";
 import { checkFields, type Shape } from "./fields.js";
 import type { StepRecord } from "./gen/cronoq/v1/workers.js";
 import type { HandlerFunction } from "./handlers.js";
+import { usedJournal } from "./journal.js";
 import { MESSAGE_ROOM } from "./options.js";
 import type { Completed, Failed, Outcome } from "./outcome.js";
 import { decodeResult, decodeWith, type Encoded, type Parser } from "./payload.js";
@@ -306,7 +307,7 @@ class Driver<T> extends FakeHost<T> {
   }
 
   #write(run: RunningAttempt, write: () => unknown): void {
-    if (this.#isCutShort && run.journal?.delivery.enclosing === undefined) {
+    if (this.#isCutShort && usedJournal(run)?.delivery.enclosing === undefined) {
       this.#tentative.push(write);
     } else if (!run.isEnded) {
       write();
