@@ -1,7 +1,7 @@
 /** What a handler throws to end its attempt, and what journal calls throw at it. */
 
 import type { TaskStatus } from "./spec.js";
-import { describeCauses, isError, textOf, wrappedBy } from "./thrown.js";
+import { describeCauses, isError, textOf, wrappedBy } from "./util/thrown.js";
 
 // Found on what is thrown, so that it does not matter which build of this package made it.
 const END = Symbol.for("cronoq.end");

@@ -9,8 +9,13 @@
  *     cronoq/opentelemetry                traces
  */
 
-export { AdminCalls } from "./admin.js";
-export { Attempt, type Interceptor, type OutputOptions, type ParentResult } from "./attempt.js";
+export { AdminCalls } from "./client/admin.js";
+export {
+  Attempt,
+  type Interceptor,
+  type OutputOptions,
+  type ParentResult,
+} from "./worker/attempt.js";
 export type {
   BackfillOptions,
   BulkOptions,
@@ -26,10 +31,10 @@ export type {
   SendSignalOptions,
   WaitOptions,
   WatchOptions,
-} from "./call-options.js";
-export { captureConsole, logStream } from "./capture.js";
-export { Client } from "./client.js";
-export { EndpointError } from "./endpoint.js";
+} from "./client/call-options.js";
+export { captureConsole, logStream } from "./feeds/capture.js";
+export { Client } from "./client/client.js";
+export { EndpointError } from "./transport/endpoint.js";
 export {
   Cancel,
   type End,
@@ -43,9 +48,9 @@ export {
   Suspended,
 } from "./ends.js";
 export * from "./errors.js";
-export type { Chunk, FeedPosition, FollowOptions, LogLine, LogsOptions } from "./feed-reader.js";
-export type { HandlerFunction } from "./handlers.js";
-export type { Wait, Winner } from "./journal-waits.js";
+export type { Chunk, FeedPosition, FollowOptions, LogLine, LogsOptions } from "./feeds/reader.js";
+export type { HandlerFunction } from "./worker/handlers.js";
+export type { Wait, Winner } from "./steps/waits.js";
 export type { Logger } from "./logger.js";
 export type {
   Backfill,
@@ -58,7 +63,7 @@ export type {
   Totals,
   WorkerGroup,
   WorkerInfo,
-} from "./operations.js";
+} from "./client/operations.js";
 export type {
   Backoff,
   ClientOptions,
@@ -69,8 +74,8 @@ export type {
   TlsOptions,
   WorkerOptions,
 } from "./options.js";
-export { type OutboxOptions, outboxText } from "./outbox.js";
-export { TaskPages } from "./pages.js";
+export { type OutboxOptions, outboxText } from "./client/outbox.js";
+export { TaskPages } from "./client/pages.js";
 export {
   BYTES,
   type Codec,
@@ -82,7 +87,7 @@ export {
   TransformingCodec,
   type ZlibOptions,
   ZlibTransform,
-} from "./payload.js";
+} from "./payloads/codecs.js";
 export {
   BulkAction,
   CatchUp,
@@ -115,8 +120,8 @@ export type {
   ReceiveOptions,
   StepOptions,
   SubtaskOptions,
-} from "./steps.js";
-export { TaskHandle } from "./task-handle.js";
+} from "./steps/calls.js";
+export { TaskHandle } from "./client/task-handle.js";
 export { VERSION } from "./version.js";
 export type {
   AttemptRecord,
@@ -132,4 +137,4 @@ export type {
   TaskInfo,
   TaskResult,
 } from "./views.js";
-export { type SignalOptions, type StopOptions, Worker } from "./worker.js";
+export { type SignalOptions, type StopOptions, Worker } from "./worker/worker.js";

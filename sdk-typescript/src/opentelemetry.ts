@@ -17,11 +17,11 @@ import {
   type Tracer,
 } from "@opentelemetry/api";
 
-import { AROUND_STEP, type Attempt, type Interceptor } from "./attempt.js";
 import { Suspended } from "./ends.js";
 import { CronoqError } from "./errors.js";
 import type { OnSubmit, Submission } from "./options.js";
 import { VERSION } from "./version.js";
+import { AROUND_STEP, type Attempt, type Interceptor } from "./worker/attempt.js";
 
 /** Where spans go. */
 export interface TracingOptions {

@@ -7,12 +7,12 @@
 
 import { hostname } from "node:os";
 
-import type { Attempt, Interceptor } from "./attempt.js";
-import { type Endpoint, parseConfigured } from "./endpoint.js";
-import { checkFields, type Shape } from "./fields.js";
 import { CONSOLE, guardedLogger, type Logger } from "./logger.js";
-import { type Codec, JsonCodec } from "./payload.js";
+import { type Codec, JsonCodec } from "./payloads/codecs.js";
 import type { TaskSpec } from "./spec.js";
+import { type Endpoint, parseConfigured } from "./transport/endpoint.js";
+import { checkFields, type Shape } from "./util/fields.js";
+import type { Attempt, Interceptor } from "./worker/attempt.js";
 
 export const KEEPALIVE_MIN_MS = 10_000;
 /** Bytes of a message that are kept free around one payload or output. */

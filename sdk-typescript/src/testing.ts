@@ -3,13 +3,8 @@
 import { type ChildProcess, spawn } from "node:child_process";
 import { createInterface } from "node:readline";
 
-import { clamped } from "./clock.js";
-import { numberOf } from "./convert.js";
-import { parseConfigured } from "./endpoint.js";
 import { StepFailedError, SubtaskFailedError } from "./ends.js";
 import { WaitTimeoutError } from "./errors.js";
-import { type FakeAttempt, FakeHost, leaseOf, Written } from "./fake-host.js";
-import { checkFields, type Shape } from "./fields.js";
 import {
   EntryKind,
   EntryState,
@@ -17,16 +12,21 @@ import {
   TaskStatus as WireStatus,
 } from "./gen/cronoq/v1/task.js";
 import { TestingService } from "./gen/cronoq/v1/testing.js";
-import type { HandlerFunction } from "./handlers.js";
 import { clientSettings } from "./options.js";
-import type { Outcome } from "./outcome.js";
-import { type Codec, decodeWith, encodeWith, type Parser } from "./payload.js";
-import { RunningAttempt } from "./running-attempt.js";
-import { TEST_CLOCKS, TestClock } from "./test-clock.js";
-import { type Channel, Dialer } from "./transport.js";
+import { type Codec, decodeWith, encodeWith, type Parser } from "./payloads/codecs.js";
+import { TEST_CLOCKS, TestClock } from "./testing/clock.js";
+import { type FakeAttempt, FakeHost, leaseOf, Written } from "./testing/fake-host.js";
+import { type Channel, Dialer } from "./transport/channel.js";
+import { numberOf } from "./transport/convert.js";
+import { parseConfigured } from "./transport/endpoint.js";
+import { clamped } from "./util/clock.js";
+import { checkFields, type Shape } from "./util/fields.js";
+import type { HandlerFunction } from "./worker/handlers.js";
+import type { Outcome } from "./worker/outcome.js";
+import { RunningAttempt } from "./worker/running-attempt.js";
 
-export type { FakeAttempt } from "./fake-host.js";
-export { runTask, type StartedTask, type TaskRun, type TaskScript } from "./test-driver.js";
+export type { FakeAttempt } from "./testing/fake-host.js";
+export { runTask, type StartedTask, type TaskRun, type TaskScript } from "./testing/driver.js";
 
 const ADVANCE_TIMEOUT_MS = 60_000;
 const SETTLE_MS = 10_000;

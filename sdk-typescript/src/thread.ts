@@ -11,17 +11,18 @@ import { AsyncResource } from "node:async_hooks";
 import { availableParallelism } from "node:os";
 import { parentPort, Worker as Thread } from "node:worker_threads";
 
-import { Attempt, insideOf } from "./attempt.js";
-import { capture, captureConsole } from "./capture.js";
-import { clamped, monotonicMs } from "./clock.js";
 import { Cancel, Permanent, Reject, Retryable } from "./ends.js";
-import { checkFields, type Shape } from "./fields.js";
+import { capture, captureConsole } from "./feeds/capture.js";
 import type { Lease } from "./gen/cronoq/v1/workers.js";
-import { EncodedOutput, Handler, type HandlerFunction, RUNS_ELSEWHERE } from "./handlers.js";
-import { journalOf } from "./journal.js";
 import { CONSOLE, type Logger } from "./logger.js";
-import { type Codec, JsonCodec, type Parser } from "./payload.js";
-import { RunningAttempt, Stop } from "./running-attempt.js";
+import { type Codec, JsonCodec, type Parser } from "./payloads/codecs.js";
+import { journalOf } from "./steps/journal.js";
+import { clamped, monotonicMs } from "./util/clock.js";
+import { checkFields, type Shape } from "./util/fields.js";
+import { describeCauses, textOf, traceOf } from "./util/thrown.js";
+import { Attempt, insideOf } from "./worker/attempt.js";
+import { EncodedOutput, Handler, type HandlerFunction, RUNS_ELSEWHERE } from "./worker/handlers.js";
+import { RunningAttempt, Stop } from "./worker/running-attempt.js";
 import {
   type FromThread,
   HostRelay,
@@ -29,8 +30,7 @@ import {
   type ThreadEnd,
   ThreadHost,
   type ToThread,
-} from "./thread-host.js";
-import { describeCauses, textOf, traceOf } from "./thrown.js";
+} from "./worker/thread-host.js";
 
 const STOPPED = 1;
 

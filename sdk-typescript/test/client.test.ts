@@ -5,7 +5,7 @@ import { afterEach, beforeEach, describe, it } from "node:test";
 
 import { status as Code } from "@grpc/grpc-js";
 
-import { BackoffSeries } from "../src/calls.js";
+import { BackoffSeries } from "../src/client/calls.js";
 import {
   type ListRecurringResponse,
   type PageRequest,

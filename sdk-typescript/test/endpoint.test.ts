@@ -4,7 +4,12 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { describe, it } from "node:test";
 
-import { type Endpoint, EndpointError, parseConfigured, parseRedirect } from "../src/endpoint.js";
+import {
+  type Endpoint,
+  EndpointError,
+  parseConfigured,
+  parseRedirect,
+} from "../src/transport/endpoint.js";
 
 interface Vector {
   readonly text: string;

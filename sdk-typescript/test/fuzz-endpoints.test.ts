@@ -5,7 +5,12 @@ import { describe, it } from "node:test";
 
 import fc from "fast-check";
 
-import { type Endpoint, EndpointError, parseConfigured, parseRedirect } from "../src/endpoint.js";
+import {
+  type Endpoint,
+  EndpointError,
+  parseConfigured,
+  parseRedirect,
+} from "../src/transport/endpoint.js";
 import { damagedOf, holds, textsOf, vectorsOf } from "./fuzz.js";
 
 const WELL_FORMED =

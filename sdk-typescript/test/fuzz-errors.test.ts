@@ -8,7 +8,7 @@ import fc from "fast-check";
 
 import * as errors from "../src/errors.js";
 import { Status } from "../src/gen/google/rpc/status.js";
-import { readErrorInfo, statusError } from "../src/status.js";
+import { readErrorInfo, statusError } from "../src/transport/status.js";
 import { damagedOf, holds, vectorsOf } from "./fuzz.js";
 
 interface Vector {

@@ -16,7 +16,7 @@ import {
   MsgpackCodec,
   TransformingCodec,
   ZlibTransform,
-} from "../src/payload.js";
+} from "../src/payloads/codecs.js";
 import { damagedOf, holds, vectorsOf } from "./fuzz.js";
 
 interface Vector {

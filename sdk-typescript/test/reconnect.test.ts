@@ -4,9 +4,7 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { describe, it } from "node:test";
 
-import { PROGRESS_BYTES_MAX } from "../src/attempt.js";
-import { IN_FLIGHT_MAX } from "../src/coalesce.js";
-import { EndpointError, parseConfigured } from "../src/endpoint.js";
+import { IN_FLIGHT_MAX } from "../src/client/coalesce.js";
 import {
   CLIENT_DEFAULTS,
   clientSettings,
@@ -16,6 +14,8 @@ import {
   WORKER_DEFAULTS,
   workerSettings,
 } from "../src/options.js";
+import { EndpointError, parseConfigured } from "../src/transport/endpoint.js";
+import { PROGRESS_BYTES_MAX } from "../src/worker/attempt.js";
 import {
   type Decision,
   FATAL_CODES,
@@ -24,7 +24,7 @@ import {
   REDIRECTS_MAX,
   TRIES_MAX,
   TRIES_WINDOW_BACKOFFS,
-} from "../src/reconnect.js";
+} from "../src/worker/reconnect.js";
 import {
   BEATS_PER_TTL,
   LEASE_TTL_MS,
@@ -32,7 +32,7 @@ import {
   PROTOCOL_VERSION,
   RECEIPTS_SINCE,
   REPORTS_PER_MESSAGE,
-} from "../src/session.js";
+} from "../src/worker/session.js";
 
 const CONFORMANCE = new URL("../../../conformance/", import.meta.url);
 

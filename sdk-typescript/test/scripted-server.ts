@@ -23,6 +23,7 @@ import {
 } from "@grpc/grpc-js";
 
 import { AdminService } from "../src/gen/cronoq/v1/admin.js";
+import { TaskResult, TaskStatus } from "../src/gen/cronoq/v1/task.js";
 import {
   type SubmitManyRequest,
   type SubmitManyResponse,
@@ -37,7 +38,6 @@ import {
   type WorkerMessage,
   WorkersService,
 } from "../src/gen/cronoq/v1/workers.js";
-import { TaskResult, TaskStatus } from "../src/gen/cronoq/v1/task.js";
 import { Status } from "../src/gen/google/rpc/status.js";
 import { type Backoff, DeadlineError } from "../src/index.js";
 

@@ -11,9 +11,9 @@ import {
   StepRecord,
   WorkerMessage,
 } from "../src/gen/cronoq/v1/workers.js";
-import { cleanMessage, failed, MESSAGE_BYTES_MAX, type Outcome } from "../src/outcome.js";
-import { type RunningAttempt, Stop } from "../src/running-attempt.js";
-import { Session } from "../src/session.js";
+import { cleanMessage, failed, MESSAGE_BYTES_MAX, type Outcome } from "../src/worker/outcome.js";
+import { type RunningAttempt, Stop } from "../src/worker/running-attempt.js";
+import { Session } from "../src/worker/session.js";
 import { makeLease } from "./scripted-server.js";
 
 const LIMIT = 4 * 1024 * 1024;

@@ -7,7 +7,7 @@ import { setImmediate as nextTurn } from "node:timers/promises";
 import type { Span, SpanOptions, Tracer } from "@opentelemetry/api";
 import { z } from "zod";
 
-import { FeedWriter } from "../src/feed-writer.js";
+import { FeedWriter } from "../src/feeds/writer.js";
 import {
   type Attempt,
   captureConsole,
@@ -17,9 +17,9 @@ import {
   SubtaskFailedError,
 } from "../src/index.js";
 import { tracing } from "../src/opentelemetry.js";
-import { RunningAttempt } from "../src/running-attempt.js";
 import { type FakeAttempt, type HandlerOutcome, runHandler } from "../src/testing.js";
 import { threadHandler } from "../src/thread.js";
+import { RunningAttempt } from "../src/worker/running-attempt.js";
 import { makeLease } from "./scripted-server.js";
 
 const inThread = threadHandler(new URL("./thread-handler.js", import.meta.url), { threads: 1 });

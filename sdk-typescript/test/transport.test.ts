@@ -21,8 +21,8 @@ import {
   Worker,
 } from "../src/index.js";
 import { clientSettings } from "../src/options.js";
-import { callError, readErrorInfo, statusError } from "../src/status.js";
-import { Connection } from "../src/transport.js";
+import { Connection } from "../src/transport/channel.js";
+import { callError, readErrorInfo, statusError } from "../src/transport/status.js";
 import {
   CERTS,
   Fact,

@@ -1,0 +1,255 @@
+/** The client's calls for operators: the `Admin` service. */
+
+import { ClosedError } from "../errors.js";
+import { AdminService, PageRequest, type RecurringRequest } from "../gen/cronoq/v1/admin.js";
+import type { Instant, ScheduleSpec } from "../spec.js";
+import type { Method } from "../transport/channel.js";
+import { instantOf, maybeInstant, unixNs } from "../transport/convert.js";
+import { monotonicMs } from "../util/clock.js";
+import { type AnyShape, checkFields } from "../util/fields.js";
+import {
+  readPool,
+  readResource,
+  readSchedule,
+  readScheduleDetail,
+  readSnapshot,
+  readWorker,
+  writeSchedule,
+} from "./admin-convert.js";
+import {
+  BACKFILL_OPTIONS,
+  type BackfillOptions,
+  CALL_OPTIONS,
+  type CallOptions,
+  PREVIEW_OPTIONS,
+  type PreviewOptions,
+  RESOURCE_SIZE,
+  type ResourceSize,
+  SCHEDULE_OPTIONS,
+  type ScheduleCallOptions,
+} from "./call-options.js";
+import { type CallPlan, Caller } from "./calls.js";
+import type {
+  Backfill,
+  Gathered,
+  PoolSnapshot,
+  ResourceInfo,
+  ScheduleDetail,
+  ScheduleInfo,
+  Snapshot,
+  WorkerInfo,
+} from "./operations.js";
+import { gathered } from "./operations.js";
+
+const PREVIEW_COUNT = 10;
+const BY_NAME = { shape: SCHEDULE_OPTIONS };
+
+/** The part of a client that operators use. */
+export class AdminCalls {
+  /** @internal */
+  protected readonly caller: Caller;
+  /** @internal */
+  protected isClosed = false;
+
+  protected constructor(caller: Caller) {
+    this.caller = caller;
+  }
+
+  /** @internal */
+  protected endsAt(callDeadlineMs: number | undefined): number {
+    if (this.isClosed) {
+      throw new ClosedError("the client is closed");
+    }
+    return monotonicMs() + (callDeadlineMs ?? this.caller.settings.deadlineMs);
+  }
+
+  /** @internal */
+  protected call<Request, Response>(
+    method: Method<Request, Response>,
+    request: Request,
+    options: CallOptions,
+    { idempotent = true, shape = CALL_OPTIONS }: { idempotent?: boolean; shape?: AnyShape } = {},
+  ): Promise<Response> {
+    checkFields(options, shape);
+    const plan: CallPlan = {
+      idempotent,
+      endsAt: this.endsAt(options.callDeadlineMs),
+      signal: options.signal,
+    };
+    return this.caller.call(method, request, plan);
+  }
+
+  /** Returns pools, totals and resources at one moment. */
+  async snapshot(options: CallOptions = {}): Promise<Snapshot> {
+    return readSnapshot(await this.call(AdminService.snapshot, {}, options));
+  }
+
+  /** Returns the connected workers. */
+  async workers(options: CallOptions = {}): Promise<Gathered<WorkerInfo>> {
+    const { listWorkers, listWorkersPage } = AdminService;
+    return await this.#gather(listWorkers, listWorkersPage, options, (page) =>
+      page.workers.map(readWorker),
+    );
+  }
+
+  /** Fetches a whole listing. Older servers know only the first call, and name no next page. */
+  async #gather<Page extends { nextAfter: string; unavailableShards: string[] }, T>(
+    start: Method<object, Page>,
+    next: Method<PageRequest, Page>,
+    options: CallOptions,
+    read: (page: Page) => T[],
+  ): Promise<Gathered<T>> {
+    let page = await this.call(start, {}, options);
+    const pages = [page];
+    while (page.nextAfter !== "") {
+      page = await this.call(next, { ...PageRequest.create(), after: page.nextAfter }, options);
+      pages.push(page);
+    }
+    const unavailable = new Set(pages.flatMap((each) => each.unavailableShards));
+    return gathered(pages.flatMap(read), [...unavailable]);
+  }
+
+  // --- schedules --------------------------------------------------------------------------------
+
+  /**
+   * Creates a schedule, or replaces the one of its name.
+   *
+   * @throws {CronInvalidError} The expression is malformed.
+   * @throws {CronNeverFiresError} It has no occurrences.
+   * @throws {ZoneUnknownError} The time zone is not known.
+   */
+  async putSchedule(spec: ScheduleSpec, options: CallOptions = {}): Promise<void> {
+    await this.call(AdminService.addRecurring, this.#scheduleRequest(spec), options);
+  }
+
+  #scheduleRequest(spec: ScheduleSpec): RecurringRequest {
+    return writeSchedule(spec, this.caller.settings.codec);
+  }
+
+  /** Removes a schedule; its tasks stay. True if it existed. */
+  async removeSchedule(name: string, options: ScheduleCallOptions = {}): Promise<boolean> {
+    const request = { name, pool: options.pool };
+    return (await this.call(AdminService.removeRecurring, request, options, BY_NAME)).removed;
+  }
+
+  /** Returns all schedules. */
+  async schedules(options: CallOptions = {}): Promise<Gathered<ScheduleInfo>> {
+    const { listRecurring, listRecurringPage } = AdminService;
+    return await this.#gather(listRecurring, listRecurringPage, options, (page) =>
+      page.schedules.map(readSchedule),
+    );
+  }
+
+  /**
+   * Returns all that is known about one schedule.
+   *
+   * @throws {ScheduleUnknownError} There is none of that name.
+   */
+  async schedule(name: string, options: ScheduleCallOptions = {}): Promise<ScheduleDetail> {
+    const request = { name, pool: options.pool };
+    return readScheduleDetail(
+      await this.call(AdminService.getRecurring, request, options, BY_NAME),
+    );
+  }
+
+  /** Pauses a schedule; idempotent. */
+  async pauseSchedule(name: string, options: ScheduleCallOptions = {}): Promise<void> {
+    const request = { name, paused: true, pool: options.pool };
+    await this.call(AdminService.pauseRecurring, request, options, BY_NAME);
+  }
+
+  /** Resumes a paused schedule. */
+  async resumeSchedule(name: string, options: ScheduleCallOptions = {}): Promise<void> {
+    const request = { name, paused: false, pool: options.pool };
+    await this.call(AdminService.pauseRecurring, request, options, BY_NAME);
+  }
+
+  /** Makes an occurrence now and returns its task's id. Not retried if its outcome is unknown. */
+  async triggerSchedule(name: string, options: ScheduleCallOptions = {}): Promise<bigint> {
+    const request = { name, pool: options.pool };
+    return (
+      await this.call(AdminService.triggerRecurring, request, options, {
+        idempotent: false,
+        shape: SCHEDULE_OPTIONS,
+      })
+    ).taskId;
+  }
+
+  /**
+   * Makes the occurrences of a past range that have no task. Not retried if its outcome is unknown.
+   */
+  async backfillSchedule(
+    name: string,
+    start: Instant,
+    end: Instant,
+    options: BackfillOptions = {},
+  ): Promise<Backfill> {
+    const dryRun = options.dryRun ?? false;
+    const request = {
+      name,
+      fromUnixNs: unixNs(start, "start"),
+      toUnixNs: unixNs(end, "end"),
+      pool: options.pool,
+      dryRun,
+    };
+    const answer = await this.call(AdminService.backfillRecurring, request, options, {
+      idempotent: dryRun,
+      shape: BACKFILL_OPTIONS,
+    });
+    return { created: Number(answer.created), nextAt: maybeInstant(answer.nextUnixNs) };
+  }
+
+  /** Returns the next instants of a schedule, given its name or a spec. */
+  async previewSchedule(
+    schedule: string | ScheduleSpec,
+    options: PreviewOptions = {},
+  ): Promise<Date[]> {
+    const asked =
+      typeof schedule === "string"
+        ? { $case: "name" as const, value: schedule }
+        : { $case: "spec" as const, value: this.#scheduleRequest(schedule) };
+    const count = options.count ?? PREVIEW_COUNT;
+    const request = { schedule: asked, count, pool: options.pool };
+    const answer = await this.call(AdminService.previewRecurring, request, options, {
+      shape: PREVIEW_OPTIONS,
+    });
+    return answer.atUnixNs.map(instantOf);
+  }
+
+  // --- pools and resources ----------------------------------------------------------------------
+
+  /** Returns the pools at one moment. */
+  async pools(options: CallOptions = {}): Promise<Gathered<PoolSnapshot>> {
+    const answer = await this.call(AdminService.listPools, {}, options);
+    return gathered(answer.pools.map(readPool), answer.unavailableShards);
+  }
+
+  /** Starts no more attempts in a pool; running ones continue. */
+  async pausePool(pool: string, options: CallOptions = {}): Promise<void> {
+    await this.call(AdminService.pausePool, { pool }, options);
+  }
+
+  /** Starts attempts in a pool again. */
+  async resumePool(pool: string, options: CallOptions = {}): Promise<void> {
+    await this.call(AdminService.resumePool, { pool }, options);
+  }
+
+  /** Returns the resources at one moment, with at most their 1000 busiest values per shard. */
+  async resources(options: CallOptions = {}): Promise<Gathered<ResourceInfo>> {
+    const answer = await this.call(AdminService.listResources, {}, options);
+    const resources = gathered(answer.resources.map(readResource), answer.unavailableShards);
+    return Object.assign(resources, { omitted: Number(answer.valuesOmitted) });
+  }
+
+  /** Changes the size of a resource, or of one `name:value`, until its configured size changes. */
+  async setResource(
+    name: string,
+    size: ResourceSize,
+    options: CallOptions = {},
+  ): Promise<ResourceInfo> {
+    checkFields(size, RESOURCE_SIZE);
+    const { burst, permits, rate } = size;
+    const request = { name, permits, rate, burst, restore: size.restore ?? false };
+    return readResource(await this.call(AdminService.setResource, request, options));
+  }
+}

@@ -1,0 +1,629 @@
+/**
+ * The client and its calls.
+ *
+ * Every call has a deadline (60 s by default) that includes its retries; waits have none unless
+ * given.
+ */
+
+import {
+  ClosedError,
+  CronoqError,
+  InvalidFieldError,
+  OutputUnavailableError,
+  TaskFailedError,
+} from "../errors.js";
+import {
+  type Chunk,
+  type FollowOptions,
+  type LogLine,
+  type LogsOptions,
+  readChunks,
+  readLogs,
+} from "../feeds/reader.js";
+import { BulkAction as WireAction, TasksService } from "../gen/cronoq/v1/tasks.js";
+import { type ClientOptions, clientSettings, type Submission } from "../options.js";
+import { decodeWith, encodeWith, type Parser } from "../payloads/codecs.js";
+import {
+  type BulkAction,
+  type ListFilter,
+  newKey,
+  type Target,
+  type TaskFilter,
+  type TaskOptions,
+  type TaskSpec,
+  TaskStatus,
+} from "../spec.js";
+import { Connection } from "../transport/channel.js";
+import { columnsOf, rowOf, TaskSplitter } from "../transport/columns.js";
+import {
+  checkedId,
+  isSearch,
+  numberOf,
+  readDetail,
+  readInfo,
+  readRedrive,
+  taskIdOf,
+  writeFilter,
+  writeListFilter,
+  writeRedrive,
+  writeRef,
+  writeSpec,
+} from "../transport/convert.js";
+import { addAbortCallback, removeAbortCallback } from "../util/abort.js";
+import { checkFields } from "../util/fields.js";
+import type {
+  BulkOutcome,
+  CancelOutcome,
+  RedriveOutcome,
+  StatusEvent,
+  TaskDetail,
+  TaskInfo,
+  TaskResult,
+} from "../views.js";
+import { AdminCalls } from "./admin.js";
+import {
+  BULK_OPTIONS,
+  type BulkOptions,
+  CALL_OPTIONS,
+  type CallOptions,
+  CANCEL_OPTIONS,
+  type CancelOptions,
+  LIST_OPTIONS,
+  type ListOptions,
+  REDRIVE_MANY_OPTIONS,
+  REDRIVE_OPTIONS,
+  type RedriveManyOptions,
+  type RedriveOptions,
+  type ResultOptions,
+  type SendSignalOptions,
+  SIGNAL_OPTIONS,
+  type WaitOptions,
+  WATCH_OPTIONS,
+  type WatchOptions,
+} from "./call-options.js";
+import { Caller } from "./calls.js";
+import { type Member, SubmitCoalescer, TaskGroup } from "./coalesce.js";
+import { inPages, TaskPages } from "./pages.js";
+import type { Admitted } from "./pending-submit.js";
+import { TaskHandle } from "./task-handle.js";
+import { bounded, SharedWaits } from "./waits.js";
+import { watchEvents } from "./watch.js";
+
+// For the part of a wait that is a call, since waits have no deadline of their own.
+const FOREVER_MS = 365 * 86_400_000;
+const OUTBOX_POLL_MS = 100;
+const NOTHING = new Uint8Array(0);
+
+/**
+ * A client of one cronoq server (or of the balancer in front of several).
+ *
+ * `close()` it at the end, or use `await using`. All methods reject with subclasses of
+ * `CronoqError`, or with the reason of an aborted signal.
+ */
+export class Client extends AdminCalls implements AsyncDisposable {
+  readonly #submits: SubmitCoalescer;
+  readonly #waits: SharedWaits;
+
+  /**
+   * Makes a client; nothing is sent before its first call.
+   *
+   * @throws {EndpointError} The endpoint cannot be read.
+   * @throws {RangeError} An option is out of its range.
+   */
+  constructor(options: ClientOptions = {}) {
+    const settings = clientSettings(options);
+    super(new Caller(settings, new Connection(settings)));
+    this.#submits = new SubmitCoalescer(this.caller);
+    this.#waits = new SharedWaits(this.caller);
+  }
+
+  /** Ends every call that is in flight and closes the connection; may be called again. */
+  close(): void {
+    this.isClosed = true;
+    const reason = new ClosedError("the client is closed");
+    this.#submits.close(reason);
+    this.#waits.close(reason);
+    this.caller.close(reason);
+  }
+
+  async [Symbol.asyncDispose](): Promise<void> {
+    this.close();
+    await Promise.resolve();
+  }
+
+  // --- submitting -------------------------------------------------------------------------------
+
+  /**
+   * Submits one task; concurrent submits share requests.
+   *
+   * @param task Kind of the task, or a whole spec (then without payload and its options).
+   * @param payload Value for the handler.
+   * @returns The handle, once the task is acknowledged durably.
+   * @throws {UnavailableError} No server answered; without a key the outcome may be unknown.
+   * @throws {QueueFullError} There was no room before the deadline.
+   * @throws {InvalidRequestError} The task is refused.
+   */
+  submit(task: TaskSpec, options?: CallOptions): Promise<TaskHandle>;
+  submit(kind: string, payload?: unknown, options?: TaskOptions & CallOptions): Promise<TaskHandle>;
+  async submit(
+    task: string | TaskSpec,
+    second?: unknown,
+    third: TaskOptions & CallOptions = {},
+  ): Promise<TaskHandle> {
+    const isKind = typeof task === "string";
+    const { callDeadlineMs, signal, ...taskOptions } = third;
+    const options = isKind ? { callDeadlineMs, signal } : ((second ?? {}) as CallOptions);
+    const spec = isKind ? { ...taskOptions, kind: task, payload: second } : task;
+    checkFields(options, CALL_OPTIONS);
+    if (this.caller.settings.onSubmit === undefined) {
+      return await this.#submit(this.#traced(spec), options);
+    }
+    return await this.#watched("submit", [spec], async (submission) => {
+      const handle = await this.#submit(this.#traced(spec, submission), options);
+      submission.taskIds = [handle.id];
+      return handle;
+    });
+  }
+
+  async #submit(spec: TaskSpec, options: CallOptions): Promise<TaskHandle> {
+    const { signal } = options;
+    signal?.throwIfAborted();
+    const member = this.#submits.enqueue(spec, this.endsAt(options.callDeadlineMs));
+    const admitted = await this.#settled(member, signal);
+    return new TaskHandle(this, admitted.id, spec.key ?? "", admitted.duplicate);
+  }
+
+  /** Tells the program's hook, if there is one, when a submission begins and how it ends. */
+  async #watched<T>(
+    operation: Submission["operation"],
+    tasks: readonly TaskSpec[],
+    submit: (submission: Submission) => Promise<T>,
+  ): Promise<T> {
+    const submission: Submission = { operation, tasks, taskIds: [] };
+    const ended = this.caller.settings.onSubmit?.(submission);
+    let outcome: T;
+    try {
+      outcome = await submit(submission);
+    } catch (error) {
+      ended?.(error);
+      throw error;
+    }
+    ended?.();
+    return outcome;
+  }
+
+  async #settled(member: Member, signal: AbortSignal | undefined): Promise<Admitted> {
+    if (signal === undefined) {
+      return await member.promise;
+    }
+    const onAbort = (): void => {
+      this.#submits.forget(member, signal.reason);
+    };
+    addAbortCallback(signal, onAbort);
+    try {
+      return await member.promise;
+    } finally {
+      removeAbortCallback(signal, onAbort);
+    }
+  }
+
+  #traced(spec: TaskSpec | null, submission?: Submission): TaskSpec {
+    if (typeof spec !== "object" || spec === null) {
+      throw new InvalidFieldError("task: must be an object");
+    }
+    if (spec.traceContext !== undefined) {
+      return spec;
+    }
+    const traceContext = submission?.traceContext ?? this.caller.settings.traceContext?.();
+    return traceContext === undefined ? spec : { ...spec, traceContext };
+  }
+
+  /**
+   * Submits many tasks, independently: some may be refused while others are admitted.
+   *
+   * @returns Per task, in order, its handle or the error that refused it.
+   */
+  async submitMany(
+    tasks: Iterable<TaskSpec>,
+    options: CallOptions = {},
+  ): Promise<(TaskHandle | CronoqError)[]> {
+    checkFields(options, CALL_OPTIONS);
+    const taken: TaskSpec[] = [];
+    return await this.#watched("submit_many", taken, async (submission) => {
+      const told = await this.#submitEach(tasks, taken, submission, options);
+      submission.taskIds = told.map((one) => (one instanceof CronoqError ? 0n : one.id));
+      return told;
+    });
+  }
+
+  async #submitEach(
+    tasks: Iterable<TaskSpec>,
+    taken: TaskSpec[],
+    submission: Submission,
+    options: CallOptions,
+  ): Promise<(TaskHandle | CronoqError)[]> {
+    const isWatched = this.caller.settings.onSubmit !== undefined;
+    const endsAt = this.endsAt(options.callDeadlineMs);
+    const { signal } = options;
+    const places: { readonly key: string; readonly place: Member | CronoqError }[] = [];
+    const group = new TaskGroup();
+    let late: CronoqError | undefined;
+    const onAbort = (): void => {
+      for (const { place } of places) {
+        if (!(place instanceof CronoqError)) {
+          this.#submits.forget(place, signal?.reason);
+        }
+      }
+    };
+    addAbortCallback(signal, onAbort);
+    try {
+      for (const task of tasks) {
+        signal?.throwIfAborted();
+        if (isWatched) {
+          taken.push(task);
+        }
+        const place = late ?? this.#prepared(task, submission, endsAt);
+        places.push({ key: place instanceof CronoqError ? "" : (task.key ?? ""), place });
+        const hasFlushed = !(place instanceof CronoqError) && group.add(place);
+        if (hasFlushed && this.#submits.hasBacklog) {
+          late = await this.#submits.room(endsAt, signal);
+        }
+      }
+      group.flush();
+      return await Promise.all(places.map(({ key, place }) => this.#handle(key, place)));
+    } finally {
+      group.flush(); // What an iterator yielded before it threw.
+      removeAbortCallback(signal, onAbort);
+    }
+  }
+
+  #prepared(task: TaskSpec, submission: Submission, endsAt: number): Member | CronoqError {
+    try {
+      return this.#submits.prepare(this.#traced(task, submission), endsAt);
+    } catch (error) {
+      if (error instanceof CronoqError) {
+        return error;
+      }
+      throw error;
+    }
+  }
+
+  async #handle(key: string, place: Member | CronoqError): Promise<TaskHandle | CronoqError> {
+    if (place instanceof CronoqError) {
+      return place;
+    }
+    try {
+      const { duplicate, id } = await place.promise;
+      return new TaskHandle(this, id, key, duplicate);
+    } catch (error) {
+      if (error instanceof CronoqError) {
+        return error;
+      }
+      throw error;
+    }
+  }
+
+  /**
+   * Submits tasks atomically: all are admitted, or none and the error names the index. They may
+   * depend on each other's keys in any order.
+   */
+  async submitBatch(tasks: readonly TaskSpec[], options: CallOptions = {}): Promise<TaskHandle[]> {
+    return await this.#watched("submit_batch", tasks, async (submission) => {
+      const handles = await this.#submitBatch(tasks, submission, options);
+      submission.taskIds = handles.map((handle) => handle.id);
+      return handles;
+    });
+  }
+
+  async #submitBatch(
+    tasks: readonly TaskSpec[],
+    submission: Submission,
+    options: CallOptions,
+  ): Promise<TaskHandle[]> {
+    const { codec } = this.caller.settings;
+    const splitter = new TaskSplitter();
+    const split = tasks.map((task) =>
+      splitter.split(writeSpec(this.#traced(task, submission), codec)),
+    );
+    checkFields(options, CALL_OPTIONS);
+    const plan = {
+      // With a key on each, a repetition finds the tasks of the first try.
+      idempotent: split.every((task) => task.key !== ""),
+      endsAt: this.endsAt(options.callDeadlineMs),
+      signal: options.signal,
+    };
+    const { submitBatch, submitColumns } = TasksService;
+    const admitted = await this.caller.submitEitherWay<Admitted[]>(
+      split.length,
+      async () => {
+        const response = await this.caller.call(submitColumns, columnsOf(split, true), plan);
+        const duplicates = new Set(response.duplicates);
+        return response.ids.map((id, index) => ({ id, duplicate: duplicates.has(index) }));
+      },
+      async () => (await this.caller.call(submitBatch, { tasks: split.map(rowOf) }, plan)).tasks,
+    );
+    return admitted.map(
+      ({ duplicate, id }, index) => new TaskHandle(this, id, tasks[index]?.key ?? "", duplicate),
+    );
+  }
+
+  // --- looking ----------------------------------------------------------------------------------
+
+  /** Returns a task's current state, by id or key. */
+  async get(target: Target, options: CallOptions = {}): Promise<TaskInfo> {
+    return readInfo(await this.call(TasksService.get, { task: writeRef(target) }, options));
+  }
+
+  /**
+   * Returns all that is known about a task: spec, payload, attempts, parents, children.
+   *
+   * @throws {UnsupportedError} The server is too old for it.
+   */
+  async detail(target: Target, options: CallOptions = {}): Promise<TaskDetail> {
+    const request = { task: writeRef(target) };
+    return readDetail(await this.call(TasksService.describe, request, options));
+  }
+
+  /** Lists tasks in id order; iterate over it with `for await`. */
+  list(wanted: ListFilter = {}, options: ListOptions = {}): TaskPages {
+    checkFields(options, LIST_OPTIONS);
+    this.endsAt(undefined); // Throws when the client is closed.
+    const request = {
+      ...writeListFilter(wanted),
+      after: checkedId(options.after ?? 0n, "after"),
+      limit: options.pageSize ?? 0,
+      newestFirst: options.newestFirst ?? false,
+    };
+    return new TaskPages(this.caller, request, this.caller.settings.deadlineMs, options.signal);
+  }
+
+  /**
+   * Watches status changes; reconnects and resumes by itself, forever. Iterate over it with `for
+   * await`.
+   *
+   * Terminal events are delivered at least once; other transitions may be missed across a
+   * reconnection. With an older server that has no cursors, the watch restarts instead of resuming.
+   *
+   * @throws {CursorUnknownError} The server cannot resume from that cursor.
+   */
+  watch(options: WatchOptions = {}): AsyncGenerator<StatusEvent, void, undefined> {
+    checkFields(options, WATCH_OPTIONS);
+    this.endsAt(undefined); // Throws when the client is closed.
+    const request = {
+      pools: [...(options.pools ?? [])],
+      ids: (options.ids ?? []).map((id) => taskIdOf(id, "ids")),
+      keys: [...(options.keys ?? [])],
+      allTransitions: options.allTransitions ?? false,
+      afterCursor: options.afterCursor ?? NOTHING,
+      bookmarks: true,
+    };
+    return watchEvents(this.caller, request, options.signal);
+  }
+
+  /**
+   * Reads the chunks that a task's handler emits, through retries and reconnects, until the task
+   * has ended. Iterate over it with `for await`.
+   *
+   * @throws {UnsupportedError} The server is too old, or has feeds disabled.
+   */
+  follow<T = unknown>(
+    target: Target,
+    options: FollowOptions<T> = {},
+  ): AsyncGenerator<Chunk<T>, void, undefined> {
+    return readChunks(this.caller, target, options);
+  }
+
+  /** Reads the log lines of a task's attempts. Iterates and throws as `follow` does. */
+  logs(target: Target, options: LogsOptions = {}): AsyncGenerator<LogLine, void, undefined> {
+    return readLogs(this.caller, target, options);
+  }
+
+  // --- waiting ----------------------------------------------------------------------------------
+
+  /**
+   * Waits until a task has ended with any status; concurrent waits share streams.
+   *
+   * @throws {WaitTimeoutError} The task had not ended by then.
+   * @throws {TaskUnknownError} There is no such task.
+   */
+  async wait(target: Target, options: WaitOptions = {}): Promise<TaskResult> {
+    this.endsAt(undefined); // Throws when the client is closed.
+    const task = typeof target === "string" ? target : taskIdOf(target, "task");
+    return await bounded(`task ${task} has not ended`, options, async (signal) => {
+      // Shared streams answer by id.
+      const id = typeof task === "string" ? await this.#idOfKey(task, signal) : task;
+      return await this.#waitForId(id, signal);
+    });
+  }
+
+  /** A task has no id while its row waits in an outbox. */
+  async #idOfKey(key: string, signal: AbortSignal | undefined): Promise<bigint> {
+    for (;;) {
+      const { id } = await this.get(key, { callDeadlineMs: FOREVER_MS, signal });
+      if (id !== 0n) {
+        return id;
+      }
+      await this.caller.pause(OUTBOX_POLL_MS, signal);
+    }
+  }
+
+  async #waitForId(id: bigint, signal: AbortSignal | undefined): Promise<TaskResult> {
+    signal?.throwIfAborted(); // It may have been while the key was looked up.
+    const waiter = this.#waits.begin(id);
+    const onAbort = (): void => {
+      this.#waits.forget(id, waiter);
+      waiter.reject(signal?.reason);
+    };
+    addAbortCallback(signal, onAbort);
+    try {
+      return await waiter.promise;
+    } finally {
+      removeAbortCallback(signal, onAbort);
+    }
+  }
+
+  /**
+   * Waits until all of the tasks have ended and returns their results in order.
+   *
+   * @throws {WaitTimeoutError} Some had not ended by then.
+   * @throws {TaskUnknownError} One of them does not exist.
+   */
+  async waitMany(
+    targets: Iterable<Exclude<Target, string>>,
+    options: WaitOptions = {},
+  ): Promise<TaskResult[]> {
+    this.endsAt(undefined); // Throws when the client is closed.
+    const ids = [...targets].map((target) => taskIdOf(target, "tasks"));
+    return await bounded("some tasks have not ended", options, async (signal) => {
+      const waiters = ids.map((id) => [id, this.#waits.begin(id)] as const);
+      const forgetAll = (): void => {
+        for (const [id, waiter] of waiters) {
+          this.#waits.forget(id, waiter);
+          waiter.reject(signal?.reason ?? new ClosedError("another wait failed"));
+        }
+      };
+      addAbortCallback(signal, forgetAll);
+      try {
+        return await Promise.all(waiters.map(([, waiter]) => waiter.promise));
+      } finally {
+        removeAbortCallback(signal, forgetAll);
+        forgetAll();
+      }
+    });
+  }
+
+  /**
+   * Waits for a task to succeed and returns its output.
+   *
+   * @throws {TaskFailedError} The task ended otherwise.
+   * @throws {OutputUnavailableError} It succeeded, but the output is no longer kept.
+   * @throws {PayloadError} The output is not what is wanted.
+   * @throws {WaitTimeoutError} The task had not ended by then.
+   */
+  async result<T = unknown>(target: Target, options: ResultOptions<T> = {}): Promise<T> {
+    return this.decode(await this.wait(target, options), options.as);
+  }
+
+  /** Returns the output in a result, as `result` does. */
+  decode<T = unknown>(result: TaskResult, as?: Parser<T>): T {
+    if (result.status !== TaskStatus.SUCCEEDED) {
+      throw new TaskFailedError(result.id, result.status, result.message);
+    }
+    if (result.output === undefined && !result.outputAvailable) {
+      throw new OutputUnavailableError(`the output of task ${result.id} is no longer kept`);
+    }
+    const { codec } = this.caller.settings;
+    return decodeWith(codec, result.output ?? NOTHING, result.contentType, as) as T;
+  }
+
+  // --- changing ---------------------------------------------------------------------------------
+
+  /**
+   * Sends a signal for a task's `attempt.receive`, and resolves once it is durable.
+   *
+   * @returns False if the task had a signal with this `id` already.
+   * @throws {TaskEndedError} The task has ended.
+   * @throws {MailboxFullError} It has too many unread signals.
+   */
+  async signal(
+    target: Target,
+    name: string,
+    payload?: unknown,
+    options: SendSignalOptions = {},
+  ): Promise<boolean> {
+    checkFields({ name }, { name: "string" });
+    const encoded =
+      payload === undefined ? undefined : encodeWith(this.caller.settings.codec, payload);
+    const id = options.id ?? "";
+    const request = {
+      task: writeRef(target),
+      name,
+      payload: encoded?.payload ?? NOTHING,
+      contentType: options.contentType ?? encoded?.contentType ?? "",
+      id: id === "" ? newKey() : id, // With an id the call is safe to retry.
+    };
+    const response = await this.call(TasksService.signal, request, options, {
+      shape: SIGNAL_OPTIONS,
+    });
+    return id === "" || !response.duplicate;
+  }
+
+  /** Cancels a task; true if it is cancelled, or will be after its compensations. */
+  async cancel(target: Target, options: CancelOptions = {}): Promise<boolean> {
+    return (await this.requestCancel(target, options)).cancelled;
+  }
+
+  /** Cancels a task, and says whether its compensations are still pending. */
+  async requestCancel(target: Target, options: CancelOptions = {}): Promise<CancelOutcome> {
+    const request = { task: writeRef(target), force: options.force ?? false };
+    return await this.call(TasksService.cancel, request, options, { shape: CANCEL_OPTIONS });
+  }
+
+  /**
+   * Requeues a task that ended without success, with fresh attempts: a `redrive` without options.
+   * Not retried if its outcome is unknown.
+   *
+   * @throws {KeyInUseError} Another live task has its key.
+   * @throws {DependencyImpossibleError} A dependency cannot be met any more.
+   * @throws {NotTerminalError} The task has not ended.
+   */
+  async retry(target: Target, options: CallOptions = {}): Promise<boolean> {
+    const request = { task: writeRef(target) };
+    return (await this.call(TasksService.retry, request, options, { idempotent: false })).retried;
+  }
+
+  /**
+   * Requeues a task that ended without success, and says what its journal forgets: the failures
+   * that its handler has not acted on, and whatever `from` or `fromStart` names.
+   *
+   * @throws {NotRedrivableError} Its compensation has begun, or a subtask is gone.
+   * @throws {UnsupportedError} The server is older than 0.4.
+   */
+  async redrive(target: Target, options: RedriveOptions = {}): Promise<RedriveOutcome> {
+    const request = { task: writeRef(target), ...writeRedrive(options) };
+    const how = { idempotent: request.dryRun, shape: REDRIVE_OPTIONS };
+    return readRedrive(await this.call(TasksService.redrive, request, options, how));
+  }
+
+  /** Redrives all tasks that match, except subtasks; the deadline applies to each request. */
+  async redriveMany(wanted: TaskFilter, options: RedriveManyOptions = {}): Promise<BulkOutcome> {
+    const request = { filter: writeFilter(wanted), ...writeRedrive(options) };
+    const how = { idempotent: request.dryRun, shape: REDRIVE_MANY_OPTIONS };
+    return await inPages(options, (page) =>
+      this.call(TasksService.redriveMany, { ...request, ...page }, options, how),
+    );
+  }
+
+  /**
+   * Deletes a finished task; true if it existed.
+   *
+   * @throws {NotTerminalError} The task has not finished.
+   */
+  async delete(target: Target, options: CallOptions = {}): Promise<boolean> {
+    const request = { task: writeRef(target) };
+    return (await this.call(TasksService.delete, request, options)).deleted;
+  }
+
+  /** Cancels, retries or deletes all tasks that match; the deadline applies to each request. */
+  async bulk(
+    action: BulkAction,
+    wanted: TaskFilter,
+    options: BulkOptions = {},
+  ): Promise<BulkOutcome> {
+    const dryRun = options.dryRun ?? false;
+    const filter = writeFilter(wanted);
+    const number = numberOf(WireAction, action, "action");
+    const request = {
+      filter,
+      // An older server would ignore the search and change too much. Without `action` it refuses.
+      action: isSearch(filter) ? WireAction.UNSPECIFIED : number,
+      searchAction: isSearch(filter) ? number : WireAction.UNSPECIFIED,
+      force: options.force ?? false,
+      dryRun,
+    };
+    const how = { idempotent: dryRun, shape: BULK_OPTIONS };
+    return await inPages(options, (page) =>
+      this.call(TasksService.bulk, { ...request, ...page }, options, how),
+    );
+  }
+}

@@ -1,0 +1,557 @@
+/**
+ * Coalesces concurrent submits into batched requests.
+ *
+ * A submit goes out at the next turn of the event loop, together with all that arrived by then for
+ * its pool. Two requests of a pool may be in flight, more if they are full; what arrives meanwhile
+ * forms the next ones, each bounded by count and by half a message. Every caller keeps its own
+ * deadline, cancellation and outcome.
+ *
+ * Rules a change must keep: tasks of different pools share no request and do not wait for each other,
+ * since they may be of different shards, one of which is slow or gone; a caller that gave up before its request went out is not submitted; a
+ * lost request is sent again only for tasks with a key, unless nothing was executed; a task for a
+ * full pool is sent again alone, as a call that parks.
+ */
+
+import {
+  BatchTooLargeError,
+  type CronoqError,
+  DeadlineError,
+  QueueFullError,
+  TooLargeError,
+  UnavailableError,
+  UnsupportedError,
+} from "../errors.js";
+import { type SubmitOutcome, TasksService } from "../gen/cronoq/v1/tasks.js";
+import { MESSAGE_ROOM } from "../options.js";
+import type { TaskSpec } from "../spec.js";
+import { columnsOf, outcomesOf, rowOf, TaskSplitter } from "../transport/columns.js";
+import { writeSpec } from "../transport/convert.js";
+import { statusError } from "../transport/status.js";
+import { addAbortCallback, removeAbortCallback } from "../util/abort.js";
+import { clamped, monotonicMs } from "../util/clock.js";
+import { BackoffSeries, type Caller, cronoqErrorOf, mayRepeat } from "./calls.js";
+import { PendingSubmit } from "./pending-submit.js";
+
+export const IN_FLIGHT_MAX = 2;
+/** Full requests gain nothing from waiting, and more of them keep a server busy during its commits. */
+const FULL_IN_FLIGHT_MAX = 5;
+// Calls that park for a full pool occupy the server each; the rest wait here in order.
+const PARKED_MAX = 64;
+// While more bytes than this wait for full pools, a list takes no further tasks.
+const PARKED_BYTES_MAX = 32 * 1024 * 1024;
+/** How many requests a list fills ahead of those in flight. */
+const FILL_AHEAD = 2;
+// With less time left the answer may come too late, and a known refusal would become unknown.
+const PARK_MIN_MS = 150;
+// Pools beyond which those are forgotten for which nothing is under way.
+const BATCHERS_KEPT = 64;
+
+/** A task in a request of its pool. */
+export type Member = PendingSubmit<PoolBatcher>;
+
+function unsent(): DeadlineError {
+  const text = "submit: the deadline passed before the task was sent";
+  return new DeadlineError(text, { executed: false });
+}
+
+/** The error of a task that is not sent again; a transport's text does not say what to do. */
+function withAdvice(error: CronoqError): CronoqError {
+  if (!(error instanceof UnavailableError)) {
+    return error;
+  }
+  const { message, reason, details, cause } = error;
+  const text = `${message}; the task may exist: only a submit with a key is safe to repeat`;
+  return new (error.constructor as typeof UnavailableError)(text, { reason, details, cause });
+}
+
+/** A request that is being filled. */
+class Batch {
+  members: Member[] = [];
+  size = 0;
+}
+
+/**
+ * Up to one request's worth of a call's tasks. Queued one by one, they could be split over two
+ * concurrent requests and be admitted out of order.
+ */
+export class TaskGroup {
+  readonly #byPool = new Map<PoolBatcher, Member[]>();
+  #count = 0;
+  #size = 0;
+
+  /** Adds a task; true if the group was flushed first because the task did not fit. */
+  add(member: Member): boolean {
+    const isFull = !member.batcher.fitsRequest(this.#count + 1, this.#size + member.size);
+    if (isFull) {
+      this.flush();
+    }
+    const members = this.#byPool.get(member.batcher);
+    if (members === undefined) {
+      this.#byPool.set(member.batcher, [member]);
+    } else {
+      members.push(member);
+    }
+    this.#count += 1;
+    this.#size += member.size;
+    return isFull;
+  }
+
+  /** Queues the tasks and empties the group. */
+  flush(): void {
+    for (const [batcher, members] of this.#byPool) {
+      batcher.enqueue(members);
+    }
+    this.#byPool.clear();
+    this.#count = 0;
+    this.#size = 0;
+  }
+}
+
+/** Joins the submits of one client to one pool into requests. */
+export class PoolBatcher {
+  readonly #caller: Caller;
+  readonly #countMax: number;
+  readonly #sizeMax: number;
+  readonly #taskSizeMax: number;
+  readonly #splitter = new TaskSplitter();
+  readonly #queue: Batch[] = [];
+  #open: Batch | undefined;
+  #isScheduled = false;
+  #inFlight = 0;
+  readonly #parked: Member[] = [];
+  #parkedCount = 0;
+  #parkedBytes = 0;
+  #knowsMany = true;
+  #lastError: CronoqError | undefined;
+  readonly #waiting = new Set<Member>();
+  #expiry: NodeJS.Timeout | undefined;
+  #expiresAt = Infinity;
+  readonly #onRoom: () => void;
+
+  constructor(caller: Caller, onRoom: () => void) {
+    this.#onRoom = onRoom;
+    const { maxMessageBytes, maxTasksPerBatch } = caller.settings;
+    this.#caller = caller;
+    this.#countMax = maxTasksPerBatch;
+    this.#sizeMax = maxMessageBytes / 2;
+    this.#taskSizeMax = maxMessageBytes - MESSAGE_ROOM;
+  }
+
+  /** Requests that wait to be sent. */
+  get queued(): number {
+    return this.#queue.length;
+  }
+
+  /** Bytes of the tasks that wait for a call of their own. */
+  get parkedBytes(): number {
+    return this.#parkedBytes;
+  }
+
+  /** Whether nothing is in flight. */
+  get isIdle(): boolean {
+    return this.#waiting.size === 0 && this.#queue.length === 0 && this.#inFlight === 0;
+  }
+
+  /** Encodes a task and starts its deadline. */
+  prepare(spec: TaskSpec, endsAt: number): Member {
+    const task = this.#splitter.split(writeSpec(spec, this.#caller.settings.codec));
+    if (task.size > this.#taskSizeMax) {
+      throw new TooLargeError(`task too large (${task.size} > ${this.#taskSizeMax} bytes)`);
+    }
+    const member = new PendingSubmit<PoolBatcher>(this, task, (spec.key ?? "") !== "", endsAt);
+    if (this.#waiting.size === 0) {
+      this.#lastError = undefined; // It belongs to submits that have ended.
+    }
+    this.#expect(member);
+    return member;
+  }
+
+  /** Puts tasks into one request: the open one if they all fit, or else a new one. */
+  enqueue(members: readonly Member[]): void {
+    const size = members.reduce((sum, member) => sum + member.size, 0);
+    const batch = this.#batchFor(members.length, size);
+    for (const member of members) {
+      batch.members.push(member);
+    }
+    batch.size += size;
+    this.#schedule();
+  }
+
+  fitsRequest(count: number, size: number): boolean {
+    return count <= this.#countMax && size <= this.#sizeMax;
+  }
+
+  #batchFor(count: number, size: number): Batch {
+    const open = this.#open;
+    if (open !== undefined && this.fitsRequest(open.members.length + count, open.size + size)) {
+      return open;
+    }
+    const batch = new Batch();
+    this.#open = batch;
+    this.#queue.push(batch);
+    return batch;
+  }
+
+  // --- deadlines: one timer for all callers -----------------------------------------------------
+
+  #expect(member: Member): void {
+    this.#waiting.add(member);
+    if (member.endsAt < this.#expiresAt) {
+      this.#armExpiry(member.endsAt);
+    }
+  }
+
+  #armExpiry(at: number): void {
+    clearTimeout(this.#expiry);
+    this.#expiresAt = at;
+    this.#expiry = setTimeout(
+      () => {
+        this.#expire();
+      },
+      clamped(Math.ceil(at - monotonicMs())),
+    );
+    this.#expiry.unref(); // The calls under way keep the program alive.
+  }
+
+  #expire(): void {
+    const now = monotonicMs();
+    let next = Infinity;
+    for (const member of this.#waiting) {
+      if (member.isDone) {
+        this.#waiting.delete(member);
+      } else if (member.endsAt <= now) {
+        this.#waiting.delete(member);
+        member.fail(member.refusal ?? this.#expired(member));
+      } else {
+        next = Math.min(next, member.endsAt);
+      }
+    }
+    this.#expiresAt = Infinity;
+    if (next < Infinity) {
+      this.#armExpiry(next);
+    }
+  }
+
+  #expired({ mayExist }: Member): CronoqError {
+    const lastError = this.#lastError;
+    const executed = mayExist ? undefined : false;
+    if (lastError === undefined) {
+      return mayExist
+        ? new DeadlineError("submit: the deadline passed, outcome unknown")
+        : unsent();
+    }
+    const text = `submit: no server answered before the deadline: ${lastError.message}`;
+    return new UnavailableError(text, { reason: lastError.reason, cause: lastError, executed });
+  }
+
+  /** Ends one caller's wait. */
+  forget(member: Member, reason: unknown): void {
+    this.#waiting.delete(member);
+    member.fail(reason);
+  }
+
+  // --- requests ---------------------------------------------------------------------------------
+
+  get #hasRoomInFlight(): boolean {
+    const isFull = (this.#queue[0]?.members.length ?? 0) >= this.#countMax;
+    return this.#inFlight < (isFull ? FULL_IN_FLIGHT_MAX : IN_FLIGHT_MAX);
+  }
+
+  #schedule(): void {
+    if (!this.#isScheduled && this.#hasRoomInFlight) {
+      this.#isScheduled = true;
+      setImmediate(() => {
+        this.#pump();
+      });
+    }
+  }
+
+  #pump(): void {
+    this.#isScheduled = false;
+    while (this.#hasRoomInFlight) {
+      const batch = this.#queue.shift();
+      if (batch === undefined) {
+        break;
+      }
+      if (batch === this.#open) {
+        this.#open = undefined;
+      }
+      batch.members = batch.members.filter((member) => !member.isDone);
+      if (batch.members.length > 0) {
+        this.#inFlight += 1;
+        void this.#send(batch);
+      }
+    }
+    this.#onRoom();
+  }
+
+  async #send(batch: Batch): Promise<void> {
+    try {
+      const backoff = new BackoffSeries(this.#caller.settings);
+      while (batch.members.length > 0) {
+        if (!this.#knowsMany) {
+          batch.members.forEach((member) => {
+            this.#park(member);
+          });
+          return;
+        }
+        const needsPause = await this.#try(batch);
+        if (needsPause && batch.members.length > 0) {
+          await this.#caller.pause(backoff.nextDelay(this.#lastError));
+        }
+      }
+    } catch (error) {
+      // A defect: those who wait must hear of it rather than wait for ever.
+      batch.members.forEach((member) => {
+        member.fail(error);
+      });
+    } finally {
+      this.#inFlight -= 1;
+      this.#schedule();
+    }
+  }
+
+  /** Sends once and leaves in the batch what has to be sent again; false if that is at once. */
+  async #try(batch: Batch): Promise<boolean> {
+    const now = monotonicMs();
+    for (const member of batch.members) {
+      if (member.endsAt <= now) {
+        this.forget(member, this.#expired(member));
+      }
+    }
+    batch.members = batch.members.filter((member) => !member.isDone);
+    if (batch.members.length === 0) {
+      return false;
+    }
+    const last = batch.members.reduce((end, { endsAt }) => Math.max(end, endsAt), now);
+    for (const member of batch.members) {
+      member.mayExist = true;
+    }
+    let outcomes: SubmitOutcome[];
+    try {
+      outcomes = await this.#submitMany(batch, last);
+    } catch (thrown) {
+      const error = cronoqErrorOf(thrown);
+      if (error instanceof UnsupportedError) {
+        this.#knowsMany = false;
+        return false;
+      }
+      if (error instanceof DeadlineError) {
+        // What stood in the way, if anything did, says more than that the time is up.
+        for (const member of batch.members.splice(0)) {
+          this.forget(member, this.#expired(member));
+        }
+        return true;
+      }
+      const isTooLarge = error instanceof TooLargeError || error instanceof BatchTooLargeError;
+      if (isTooLarge && batch.members.length > 1) {
+        // The server's limits are lower than this client's; each task may still fit alone.
+        for (const member of batch.members.splice(0)) {
+          this.#park(member);
+        }
+        return false;
+      }
+      this.#lastError = error instanceof UnavailableError ? error : undefined;
+      const final = withAdvice(error);
+      batch.members = batch.members.filter((member) => this.#keeps(member, error, final));
+      return true;
+    }
+    this.#lastError = undefined;
+    this.#settle(batch, outcomes);
+    return true;
+  }
+
+  #submitMany(batch: Batch, endsAt: number): Promise<SubmitOutcome[]> {
+    const { connection } = this.#caller;
+    const tasks = batch.members.map((member) => member.task);
+    const bounds = { timeoutMs: endsAt - monotonicMs() };
+    const { submitColumns, submitMany } = TasksService;
+    return this.#caller.submitEitherWay(
+      tasks.length,
+      async () =>
+        outcomesOf(await connection.unary(submitColumns, columnsOf(tasks, false), bounds)),
+      async () =>
+        (await connection.unary(submitMany, { tasks: tasks.map(rowOf) }, bounds)).outcomes,
+    );
+  }
+
+  /** Whether a member's task is sent again; it fails otherwise. */
+  #keeps(member: Member, error: CronoqError, final = error): boolean {
+    const isRepeated = mayRepeat(error, member.isKeyed);
+    if (isRepeated) {
+      member.mayExist = member.isKeyed; // Without a key, only the unexecuted is repeated.
+    } else {
+      this.forget(member, final);
+    }
+    return isRepeated;
+  }
+
+  #settle(batch: Batch, outcomes: readonly SubmitOutcome[]): void {
+    const again: Member[] = [];
+    batch.members.forEach((member, index) => {
+      const outcome = outcomes[index]?.outcome;
+      if (outcome?.$case === "response") {
+        this.#waiting.delete(member);
+        member.settle({ id: outcome.value.id, duplicate: outcome.value.duplicate });
+        return;
+      }
+      const error = statusError(outcome?.value, `tasks[${index}].`);
+      if (error instanceof QueueFullError) {
+        member.refusal = error;
+        this.#park(member);
+      } else if (this.#keeps(member, error)) {
+        again.push(member);
+      }
+    });
+    batch.members = again;
+  }
+
+  // --- tasks for full pools, and servers that know no batches -----------------------------------
+
+  #park(member: Member): void {
+    this.#parked.push(member);
+    this.#parkedBytes += member.size;
+    if (this.#parkedCount < PARKED_MAX) {
+      this.#parkedCount += 1;
+      void this.#submitParked();
+    }
+  }
+
+  /** Sends parked tasks one after the other until none is left. */
+  async #submitParked(): Promise<void> {
+    let member = this.#parked.shift();
+    while (member !== undefined) {
+      this.#parkedBytes -= member.size;
+      this.#onRoom();
+      if (!member.isDone) {
+        await this.#submitOne(member);
+      }
+      member = this.#parked.shift();
+    }
+    this.#parkedCount -= 1;
+  }
+
+  async #submitOne(member: Member): Promise<void> {
+    if (member.refusal !== undefined && member.endsAt - monotonicMs() < PARK_MIN_MS) {
+      this.forget(member, member.refusal);
+      return;
+    }
+    member.refusal = undefined;
+    member.mayExist = true;
+    try {
+      const request = { task: rowOf(member.task), wait: false };
+      const response = await this.#caller.call(TasksService.submit, request, {
+        idempotent: member.isKeyed,
+        endsAt: member.endsAt,
+        // A caller that gives up takes its parked call with it.
+        signal: member.signal,
+      });
+      this.#waiting.delete(member);
+      member.settle({ id: response.id, duplicate: response.duplicate });
+    } catch (error) {
+      this.forget(member, error);
+    }
+  }
+
+  /** Ends all that is in flight. */
+  close(reason: unknown): void {
+    clearTimeout(this.#expiry);
+    for (const member of this.#waiting) {
+      this.forget(member, reason);
+    }
+  }
+}
+
+/** Joins the submits of one client into requests, those to each pool by themselves. */
+export class SubmitCoalescer {
+  readonly #caller: Caller;
+  readonly #batchers = new Map<string, PoolBatcher>();
+  #roomWaiters: (() => void)[] = [];
+
+  constructor(caller: Caller) {
+    this.#caller = caller;
+  }
+
+  /** Whether so much waits to be sent that a list should take no further tasks. */
+  get hasBacklog(): boolean {
+    let [queued, parkedBytes] = [0, 0];
+    for (const batcher of this.#batchers.values()) {
+      queued += batcher.queued;
+      parkedBytes += batcher.parkedBytes;
+    }
+    return queued > FILL_AHEAD || parkedBytes > PARKED_BYTES_MAX;
+  }
+
+  /** Waits out the backlog. If the deadline comes first, returns the error for further tasks. */
+  async room(endsAt: number, signal: AbortSignal | undefined): Promise<CronoqError | undefined> {
+    let wake = (): void => undefined;
+    const onEnd = (): void => {
+      wake();
+    };
+    addAbortCallback(signal, onEnd);
+    try {
+      for (let left = endsAt - monotonicMs(); left > 0; left = endsAt - monotonicMs()) {
+        if (!this.hasBacklog || signal?.aborted === true) {
+          return undefined;
+        }
+        const timer = setTimeout(onEnd, clamped(Math.ceil(left)));
+        await new Promise<void>((resolve) => this.#roomWaiters.push((wake = resolve)));
+        clearTimeout(timer);
+      }
+      return unsent();
+    } finally {
+      removeAbortCallback(signal, onEnd);
+    }
+  }
+
+  /**
+   * Puts a task into the next request.
+   *
+   * @throws {InvalidFieldError} The spec does not fit the wire.
+   * @throws {PayloadError} The payload cannot be encoded.
+   * @throws {TooLargeError} The task is larger than a message may be.
+   */
+  enqueue(spec: TaskSpec, endsAt: number): Member {
+    const member = this.prepare(spec, endsAt);
+    member.batcher.enqueue([member]);
+    return member;
+  }
+
+  /** Like `enqueue`, but leaves the queueing to a `TaskGroup`. */
+  prepare(spec: TaskSpec, endsAt: number): Member {
+    return this.#batcherOf(spec.pool ?? "").prepare(spec, endsAt);
+  }
+
+  #batcherOf(pool: string): PoolBatcher {
+    const found = this.#batchers.get(pool);
+    if (found !== undefined) {
+      return found;
+    }
+    if (this.#batchers.size >= BATCHERS_KEPT) {
+      for (const [name, batcher] of this.#batchers) {
+        if (batcher.isIdle) {
+          this.#batchers.delete(name);
+        }
+      }
+    }
+    const batcher = new PoolBatcher(this.#caller, () => {
+      for (const wake of this.#roomWaiters.splice(0)) {
+        wake();
+      }
+    });
+    this.#batchers.set(pool, batcher);
+    return batcher;
+  }
+
+  /** Ends one caller's wait. */
+  forget(member: Member, reason: unknown): void {
+    member.batcher.forget(member, reason);
+  }
+
+  /** Ends all that is in flight. */
+  close(reason: unknown): void {
+    for (const batcher of this.#batchers.values()) {
+      batcher.close(reason);
+    }
+  }
+}

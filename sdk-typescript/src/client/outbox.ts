@@ -1,0 +1,79 @@
+/** Turns a task into the text that `cronoq_outbox.submit` takes: the task JSON of the HTTP API. */
+
+import { InvalidFieldError } from "../errors.js";
+import { EdgeCond, MissPolicy, Priority, type RetryPolicy } from "../gen/cronoq/v1/task.js";
+import { type Codec, JsonCodec } from "../payloads/codecs.js";
+import type { TaskSpec } from "../spec.js";
+import { writeSpec } from "../transport/convert.js";
+import { checkFields } from "../util/fields.js";
+
+/** Options of `outboxText`. */
+export interface OutboxOptions {
+  /** Encodes the payload; JSON if not given. */
+  readonly codec?: Codec | undefined;
+}
+
+/**
+ * Returns the argument for `SELECT cronoq_outbox.submit($1)`; does no IO.
+ *
+ * Run that statement in your own PostgreSQL transaction. It returns the task's key, and the task
+ * exists if and only if the transaction commits.
+ *
+ * @throws {InvalidFieldError} A value has the wrong type, or would abort the transaction.
+ * @throws {PayloadError} The payload cannot be encoded.
+ */
+export function outboxText(spec: TaskSpec, options: OutboxOptions = {}): string {
+  checkFields(options, { codec: "any" });
+  const { payload, ...task } = writeSpec(spec, options.codec ?? new JsonCodec());
+  const fields = {
+    ...task,
+    payloadBase64: Buffer.from(payload).toString("base64"),
+    priority: enumName(Priority, task.priority, Priority.NORMAL),
+    onMiss: enumName(MissPolicy, task.onMiss, MissPolicy.RUN_LATE),
+    retry: task.retry && retryFields(task.retry),
+    deps: task.deps.map(({ cond, target }) => ({
+      [target?.ref?.$case ?? "id"]: target?.ref?.value,
+      cond: enumName(EdgeCond, cond, EdgeCond.ON_SUCCESS),
+    })),
+  };
+  return JSON.stringify(jsonOf(fields, "task"));
+}
+
+function enumName(
+  names: Record<number, string>,
+  value: number,
+  byDefault: number,
+): string | undefined {
+  return value === 0 || value === byDefault ? undefined : names[value]?.toLowerCase();
+}
+
+function retryFields({ inheritJitter, jitter, ...numbers }: RetryPolicy): object {
+  const given = Object.entries(numbers).filter(([, value]) => value !== 0);
+  return { ...Object.fromEntries(given), jitter: inheritJitter ? undefined : jitter };
+}
+
+/** Field names become snake case and empty fields are left out; the user's maps stay as they are. */
+function jsonOf(value: unknown, field: string): unknown {
+  if (typeof value === "string" && (value.includes("\0") || !value.isWellFormed())) {
+    throw new InvalidFieldError(`${field}: must not contain NUL or a lone surrogate`);
+  }
+  if (typeof value === "number" && !Number.isFinite(value)) {
+    throw new InvalidFieldError(`${field}: must be a finite number`);
+  }
+  if (typeof value !== "object" || value === null) {
+    return typeof value === "bigint" ? String(value) : value;
+  }
+  if (Array.isArray(value)) {
+    return value.length === 0 ? undefined : value.map((item) => jsonOf(item, field));
+  }
+  if (value instanceof Map) {
+    return value.size === 0
+      ? undefined
+      : Object.fromEntries(jsonOf([...value], field) as [string, unknown][]);
+  }
+  return Object.fromEntries(
+    Object.entries(value)
+      .filter(([, item]) => item !== "")
+      .map(([name, item]) => [name.replace(/[A-Z]/g, "_$&").toLowerCase(), jsonOf(item, name)]),
+  );
+}

@@ -1,0 +1,77 @@
+/** Pagination of listings and bulk calls. */
+
+import { UnsupportedError } from "../errors.js";
+import { type BulkResponse, type ListTasksRequest, TasksService } from "../gen/cronoq/v1/tasks.js";
+import { checkedId, isSearch, readInfo } from "../transport/convert.js";
+import { monotonicMs } from "../util/clock.js";
+import type { BulkOutcome, TaskInfo } from "../views.js";
+import type { BulkOptions } from "./call-options.js";
+import type { Caller } from "./calls.js";
+
+/** Tasks of a listing, fetched page by page while they are read with `for await`. */
+export class TaskPages implements AsyncIterable<TaskInfo> {
+  readonly #caller: Caller;
+  readonly #request: ListTasksRequest;
+  readonly #deadlineMs: number;
+  readonly #signal: AbortSignal | undefined;
+  /** Shards that the pages read so far lack. */
+  readonly unavailableShards = new Set<string>();
+
+  /** Made by `Client.list`. */
+  constructor(
+    caller: Caller,
+    request: ListTasksRequest,
+    deadlineMs: number,
+    signal: AbortSignal | undefined,
+  ) {
+    this.#caller = caller;
+    this.#request = request;
+    this.#deadlineMs = deadlineMs;
+    this.#signal = signal;
+  }
+
+  async *[Symbol.asyncIterator](): AsyncGenerator<TaskInfo, void, undefined> {
+    let { after } = this.#request;
+    do {
+      const page = await this.#caller.call(
+        TasksService.listTasks,
+        { ...this.#request, after },
+        { idempotent: true, endsAt: monotonicMs() + this.#deadlineMs, signal: this.#signal },
+      );
+      if (!page.searched && isSearch(this.#request)) {
+        throw new UnsupportedError(
+          "this server cannot filter by text, end time, signature or resource",
+        );
+      }
+      page.unavailableShards.forEach((shard) => this.unavailableShards.add(shard));
+      for (const message of page.tasks) {
+        // Servers before 0.4 ignore this condition.
+        if (this.#request.starter === 0n || this.#request.starter === message.starter) {
+          yield readInfo(message);
+        }
+      }
+      // Pages may be short or empty; only 0 is the end.
+      after = page.nextAfter;
+    } while (after !== 0n);
+  }
+}
+
+/** Makes a bulk call for every page, or for one if there is a `limit`, and adds up the answers. */
+export async function inPages(
+  options: Pick<BulkOptions, "limit" | "after">,
+  call: (page: { limit: number; after: bigint }) => Promise<BulkResponse>,
+): Promise<BulkOutcome> {
+  const limit = options.limit ?? 0;
+  let after = checkedId(options.after ?? 0n, "after");
+  const counts = { matched: 0, changed: 0, skippedSubtasks: 0, refused: 0 };
+  const unavailable = new Set<string>();
+  do {
+    const answer = await call({ limit, after });
+    for (const name of ["matched", "changed", "skippedSubtasks", "refused"] as const) {
+      counts[name] += Number(answer[name]);
+    }
+    answer.unavailableShards.forEach((shard) => unavailable.add(shard));
+    after = answer.nextAfter;
+  } while (limit === 0 && after !== 0n);
+  return { ...counts, nextAfter: after, unavailableShards: [...unavailable] };
+}

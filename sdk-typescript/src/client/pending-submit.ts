@@ -1,0 +1,69 @@
+/** One task on its way to the server, and whether it may have arrived. */
+
+import type { CronoqError } from "../errors.js";
+import type { SplitTask } from "../transport/columns.js";
+
+// What a field of a message takes beside its bytes.
+const FIELD_ROOM = 6;
+const NO_BYTES = new Uint8Array();
+
+/** Id of a task, and whether it was there already. */
+export interface Admitted {
+  readonly id: bigint;
+  readonly duplicate: boolean;
+}
+
+/** One caller's place in a request. */
+export class PendingSubmit<Batcher> {
+  readonly promise: Promise<Admitted>;
+  isDone = false;
+  /** Why the server did not take the task, until it is sent again. */
+  refusal: CronoqError | undefined;
+  /** A request with the task is unanswered, or was lost. */
+  mayExist = false;
+  // Made for calls of their own only: most tasks share one.
+  #ending: AbortController | undefined;
+  #resolve!: (admitted: Admitted) => void;
+  #reject!: (error: unknown) => void;
+
+  constructor(
+    readonly batcher: Batcher,
+    public task: SplitTask,
+    readonly isKeyed: boolean,
+    readonly endsAt: number,
+  ) {
+    this.promise = new Promise((resolve, reject) => {
+      this.#resolve = resolve;
+      this.#reject = reject;
+    });
+    // Whoever waits hears of it; who has gone does not want to.
+    this.promise.catch(() => undefined);
+  }
+
+  /** Bytes in a request. */
+  get size(): number {
+    return this.task.size + FIELD_ROOM;
+  }
+
+  settle(admitted: Admitted): void {
+    if (!this.isDone) {
+      this.isDone = true;
+      this.task = { ...this.task, payload: NO_BYTES }; // Members stay until their list is through.
+      this.#resolve(admitted);
+    }
+  }
+
+  fail(error: unknown): void {
+    if (!this.isDone) {
+      this.isDone = true;
+      this.#reject(error);
+      this.#ending?.abort(error);
+    }
+  }
+
+  /** Aborted when the caller has given up. */
+  get signal(): AbortSignal {
+    this.#ending ??= new AbortController();
+    return this.#ending.signal;
+  }
+}

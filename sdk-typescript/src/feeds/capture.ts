@@ -1,0 +1,142 @@
+/** Copies what a handler writes to the console or a logging library into its attempt's log. */
+
+import { AsyncLocalStorage } from "node:async_hooks";
+import { Writable } from "node:stream";
+import { format, stripVTControlCharacters } from "node:util";
+
+import type { LogLevel } from "../spec.js";
+import { shared } from "../util/shared.js";
+import { type Attempt, insideOf } from "../worker/attempt.js";
+
+const CONSOLE_LEVELS = [
+  ["debug", "debug"],
+  ["log", "info"],
+  ["info", "info"],
+  ["warn", "warning"],
+  ["error", "error"],
+] as const;
+// pino's numbers, and the names that it and winston use. Anything else is info.
+const JSON_LEVELS: readonly [LogLevel, readonly unknown[]][] = [
+  ["debug", [10, 20, "trace", "debug", "verbose", "silly"]],
+  ["warning", [40, "warn", "warning"]],
+  ["error", [50, 60, "error", "fatal"]],
+];
+
+interface Capture {
+  /** Weak, because a socket that a handler opens keeps its async context. */
+  current?: AsyncLocalStorage<WeakRef<Attempt>>;
+  restoreConsole?: (() => void) | undefined;
+}
+
+/** Empty until something is captured: async context slows down every promise in Node 20. */
+export const capture = shared<Capture>("capture", () => ({}));
+
+/** Calls a handler so that what it writes is captured for its attempt. */
+export function capturing(attempt: Attempt, handler: () => unknown): unknown {
+  // Awaited inside, since a wait that the handler returns begins only then.
+  return capture.current === undefined
+    ? handler()
+    : capture.current.run(new WeakRef(attempt), async () => await handler());
+}
+
+/**
+ * Copies what `console.log`, `debug`, `info`, `warn` and `error` print inside an attempt to its log.
+ * The console still prints it, and what a wrapper of these methods redacts or drops is not stored.
+ *
+ * @returns A function that undoes it.
+ */
+export function captureConsole(): () => void {
+  const current = (capture.current ??= new AsyncLocalStorage<WeakRef<Attempt>>());
+  if (capture.restoreConsole === undefined) {
+    const originals: Record<(typeof CONSOLE_LEVELS)[number][0], (...args: unknown[]) => void> = {
+      ...console,
+    };
+    for (const [method, level] of CONSOLE_LEVELS) {
+      console[method] = (...args: unknown[]) => {
+        const print = (): void => {
+          originals[method].apply(console, args);
+        };
+        const attempt = current.getStore()?.deref();
+        if (attempt === undefined || isPrinting) {
+          print();
+          return;
+        }
+        // Test runners replace the console with one that prints elsewhere.
+        const text =
+          printedBy(print) ?? (insideOf(attempt).run.isTest ? format(...args) : undefined);
+        if (text !== undefined) {
+          attempt.log(text, level);
+        }
+      };
+    }
+    capture.restoreConsole = () => {
+      capture.restoreConsole = undefined;
+      for (const [method] of CONSOLE_LEVELS) {
+        console[method] = originals[method];
+      }
+    };
+  }
+  return capture.restoreConsole;
+}
+
+let isPrinting = false;
+
+/** Returns what `print` writes to standard output and standard error, without colours. */
+function printedBy(print: () => void): string | undefined {
+  const parts: string[] = [];
+  const restores = [process.stdout, process.stderr].map((stream) => {
+    const own = Object.getOwnPropertyDescriptor(stream, "write");
+    const write = stream.write.bind(stream) as (...args: unknown[]) => boolean;
+    stream.write = (chunk: string | Uint8Array, ...rest: unknown[]) => {
+      parts.push(typeof chunk === "string" ? chunk : Buffer.from(chunk).toString());
+      return write(chunk, ...rest);
+    };
+    return () =>
+      own === undefined
+        ? Reflect.deleteProperty(stream, "write")
+        : Reflect.defineProperty(stream, "write", own);
+  });
+  isPrinting = true;
+  try {
+    print();
+  } finally {
+    isPrinting = false;
+    restores.forEach((restore) => restore());
+  }
+  return parts.length === 0
+    ? undefined
+    : stripVTControlCharacters(parts.join("")).replace(/\n$/, "");
+}
+
+/**
+ * Returns a destination for a logger such as pino. Each write inside an attempt becomes one line of
+ * its log, at the `level` that a JSON line names.
+ *
+ * @param destination Gets every write too, such as `process.stdout`. Without it, warnings and errors
+ *   go to standard error; pass `null` if the logger has another destination.
+ */
+export function logStream(destination?: { write(text: string): unknown } | null): Writable {
+  const current = (capture.current ??= new AsyncLocalStorage<WeakRef<Attempt>>());
+  return new Writable({
+    decodeStrings: false,
+    write(chunk: string | Buffer, _encoding, done) {
+      const text = chunk.toString();
+      const level = levelOf(text);
+      if (destination === undefined && (level === "warning" || level === "error")) {
+        process.stderr.write(text);
+      }
+      destination?.write(text);
+      current.getStore()?.deref()?.log(text.trimEnd(), level);
+      done(); // At once: a buffered write would lose its async context.
+    },
+  });
+}
+
+function levelOf(line: string): LogLevel {
+  try {
+    const { level } = (line.startsWith("{") ? JSON.parse(line) : {}) as { level?: unknown };
+    return JSON_LEVELS.find(([, names]) => names.includes(level))?.[0] ?? "info";
+  } catch {
+    return "info";
+  }
+}

@@ -1,0 +1,362 @@
+/**
+ * Codecs and transforms for payloads and outputs.
+ *
+ * A codec names the content type of what it makes and reads content types it knows. Bytes stay
+ * bytes (`application/octet-stream`), everything else goes through the codec of the client or
+ * worker. Transforms (compression, encryption) wrap the bytes and add `;transform=NAME` to the
+ * content type, so that the reader undoes what the writer did. Bytes that do not match their
+ * content type are a PayloadError; a worker fails such an attempt permanently, since no retry can
+ * change the bytes.
+ */
+
+import { isUtf8 } from "node:buffer";
+import { types } from "node:util";
+import { deflateSync, inflateSync } from "node:zlib";
+
+import { PayloadError } from "../errors.js";
+import { shared } from "../util/shared.js";
+import { textOf } from "../util/thrown.js";
+import { isTextUtf8 } from "./msgpack-utf8.js";
+import { readJson, readMsgpack, writeJson, writeMsgpack } from "./values.js";
+
+export const BYTES_TYPE = "application/octet-stream";
+export const JSON_TYPE = "application/json";
+export const MSGPACK_TYPE = "application/msgpack";
+const ASCII = /^[\x00-\x7f]*$/;
+const TRANSFORM_MARK = ";transform=";
+
+/** Bytes with their content type. */
+export interface Encoded {
+  readonly payload: Uint8Array;
+  readonly contentType: string;
+}
+
+/** Stands for `undefined` in a journal. */
+export const NO_PAYLOAD: Encoded = { payload: new Uint8Array(0), contentType: "" };
+
+/** Validates a value: a zod schema, or anything else that has `parse`. */
+export interface Parser<T> {
+  /** Returns the validated value, or throws. */
+  parse(value: unknown): T;
+}
+
+/** Requests the raw bytes, regardless of content type. */
+export const BYTES: Parser<Uint8Array> = shared("bytes", () => ({
+  parse(value: unknown): Uint8Array {
+    if (value instanceof Uint8Array) {
+      return value;
+    }
+    throw new PayloadError("payload is not bytes");
+  },
+}));
+
+/** Turns values into bytes and back. */
+export interface Codec {
+  /** Returns the bytes and their content type; throws PayloadError if there are none. */
+  encode(value: unknown): Encoded;
+  /**
+   * Decodes a payload and validates it with `wanted`, or throws PayloadError. Without `wanted` the
+   * value is not validated; `BYTES` returns the raw payload. An empty content type means the
+   * codec's own.
+   */
+  decode(payload: Uint8Array, contentType: string, wanted?: Parser<unknown>): unknown;
+}
+
+/** Wraps bytes on their way out and unwraps them on their way in: compression, encryption. */
+export interface Transform {
+  /** What the content type calls it; the reader finds its transform by this name. */
+  readonly name: string;
+  /** Returns the wrapped bytes, or undefined to leave this payload alone. */
+  wrap(payload: Uint8Array): Uint8Array | undefined;
+  /** Returns the original bytes; throws PayloadError when they cannot be had. */
+  unwrap(payload: Uint8Array): Uint8Array;
+}
+
+/** JSON for values, bytes as they are. `undefined` becomes `null`. */
+export class JsonCodec implements Codec {
+  encode(value: unknown): Encoded {
+    const raw = bytesOf(value);
+    if (raw !== undefined) {
+      return raw;
+    }
+    return { payload: Buffer.from(writeJson(value ?? null)), contentType: JSON_TYPE };
+  }
+
+  decode(payload: Uint8Array, contentType: string, wanted?: Parser<unknown>): unknown {
+    return decodeAs(payload, contentType, wanted, JSON_TYPE);
+  }
+}
+
+/** MessagePack for values, bytes as they are. */
+export class MsgpackCodec implements Codec {
+  encode(value: unknown): Encoded {
+    const raw = bytesOf(value);
+    if (raw !== undefined) {
+      return raw;
+    }
+    return { payload: writeMsgpack(value ?? null), contentType: MSGPACK_TYPE };
+  }
+
+  decode(payload: Uint8Array, contentType: string, wanted?: Parser<unknown>): unknown {
+    return decodeAs(payload, contentType, wanted, MSGPACK_TYPE);
+  }
+}
+
+/** A codec whose bytes go through transforms: the first in the list is the innermost. */
+export class TransformingCodec implements Codec {
+  readonly #inner: Codec;
+  readonly #transforms: readonly Transform[];
+
+  constructor(inner: Codec, transforms: readonly Transform[]) {
+    this.#inner = inner;
+    this.#transforms = [...transforms];
+  }
+
+  encode(value: unknown): Encoded {
+    let { payload, contentType } = this.#inner.encode(value);
+    for (const transform of this.#transforms) {
+      const wrapped = transform.wrap(payload);
+      if (wrapped !== undefined) {
+        payload = wrapped;
+        contentType += TRANSFORM_MARK + transform.name;
+      }
+    }
+    return { payload, contentType };
+  }
+
+  decode(payload: Uint8Array, contentType: string, wanted?: Parser<unknown>): unknown {
+    const [plainType = "", ...names] = contentType.split(TRANSFORM_MARK);
+    let plain = payload;
+    for (const name of names.reverse()) {
+      const transform = this.#transforms.find((known) => known.name === name);
+      if (transform === undefined) {
+        throw notConfigured(name);
+      }
+      plain = transform.unwrap(plain);
+    }
+    return this.#inner.decode(plain, plainType, wanted);
+  }
+}
+
+/** Bounds of a `ZlibTransform`. */
+export interface ZlibOptions {
+  /** Shorter payloads stay as they are; 1024 if not given. */
+  readonly minBytes?: number | undefined;
+  /** What a payload may unpack to; more is refused. 64 MiB if not given. */
+  readonly maxBytes?: number | undefined;
+}
+
+/** Compresses payloads that are long enough to gain from it. */
+export class ZlibTransform implements Transform {
+  readonly name = "zlib";
+  readonly #minBytes: number;
+  readonly #maxBytes: number;
+
+  constructor(options: ZlibOptions = {}) {
+    this.#minBytes = options.minBytes ?? 1024;
+    this.#maxBytes = options.maxBytes ?? 64 * 1024 * 1024;
+  }
+
+  wrap(payload: Uint8Array): Uint8Array | undefined {
+    if (payload.length < this.#minBytes) {
+      return undefined;
+    }
+    const packed = deflateSync(payload);
+    return packed.length < payload.length ? packed : undefined;
+  }
+
+  unwrap(payload: Uint8Array): Uint8Array {
+    try {
+      return inflateSync(payload, { maxOutputLength: this.#maxBytes });
+    } catch (error) {
+      if ((error as NodeJS.ErrnoException).code === "ERR_BUFFER_TOO_LARGE") {
+        const text = `payload unpacks to more than ${this.#maxBytes} bytes`;
+        throw new PayloadError(text, { cause: error });
+      }
+      throw new PayloadError(`payload is not zlib: ${textOf(error)}`, { cause: error });
+    }
+  }
+}
+
+/** Encodes with a codec of the user's: whatever it throws is a PayloadError. */
+export function encodeWith(codec: Codec, value: unknown): Encoded {
+  try {
+    const encoded = codec.encode(value);
+    if (!types.isUint8Array(encoded.payload) || typeof encoded.contentType !== "string") {
+      throw new PayloadError("the codec gave no bytes, or no content type");
+    }
+    return encoded;
+  } catch (error) {
+    if (error instanceof PayloadError) {
+      throw error;
+    }
+    throw new PayloadError(`cannot encode the value: ${textOf(error)}`, { cause: error });
+  }
+}
+
+/** Encodes a value that a worker sends: an output, a step's result or a chunk. */
+export function encodeOutput(codec: Codec, value: unknown): Encoded {
+  const encoded = encodeWith(codec, value);
+  const { contentType, payload } = encoded;
+  if (!ASCII.test(contentType)) {
+    // One bad report would take the whole message with it.
+    throw new PayloadError("its content type is not ASCII");
+  }
+  // It is sent later, maybe twice; by then the handler may have reused its buffer.
+  const isBorrowed = payload === value || payload.buffer === value;
+  return isBorrowed ? { payload: Buffer.from(payload), contentType } : encoded;
+}
+
+/** Decodes with a codec of the user's: whatever it throws is a PayloadError. */
+export function decodeWith(
+  codec: Codec,
+  payload: Uint8Array,
+  contentType: string,
+  wanted: Parser<unknown> | undefined,
+): unknown {
+  try {
+    return codec.decode(payload, contentType, wanted);
+  } catch (error) {
+    if (error instanceof PayloadError) {
+      throw error;
+    }
+    throw new PayloadError(`cannot decode the payload: ${textOf(error)}`, { cause: error });
+  }
+}
+
+/** Decodes a journal entry. A task that returned `undefined` sent `null`, so `wanted` may take either. */
+export function decodeResult(
+  codec: Codec,
+  content: Uint8Array,
+  contentType: string,
+  wanted: Parser<unknown> | undefined,
+): unknown {
+  if (content.length === 0 && contentType === "") {
+    return decodeAs(content, contentType, wanted, JSON_TYPE); // No codec wrote this.
+  }
+  try {
+    return decodeWith(codec, content, contentType, wanted);
+  } catch (error) {
+    if (wanted === undefined || decodeWith(codec, content, contentType, undefined) !== null) {
+      throw error;
+    }
+    try {
+      return wanted.parse(undefined);
+    } catch {
+      throw error;
+    }
+  }
+}
+
+function notConfigured(transform: string): PayloadError {
+  return new PayloadError(`payload needs transform '${transform}', which is not configured`);
+}
+
+function bytesOf(value: unknown): Encoded | undefined {
+  if (value instanceof Uint8Array) {
+    return { payload: value, contentType: BYTES_TYPE };
+  }
+  if (value instanceof ArrayBuffer) {
+    return { payload: new Uint8Array(value), contentType: BYTES_TYPE };
+  }
+  return undefined;
+}
+
+function decodeAs(
+  payload: Uint8Array,
+  contentType: string,
+  wanted: Parser<unknown> | undefined,
+  ownType: string,
+): unknown {
+  const [, transform] = contentType.split(TRANSFORM_MARK);
+  if (transform !== undefined) {
+    throw notConfigured(transform);
+  }
+  if (wanted === BYTES) {
+    return payload;
+  }
+  const value = valueOf(payload, contentType, ownType);
+  if (wanted === undefined) {
+    return value;
+  }
+  try {
+    return wanted.parse(value);
+  } catch (error) {
+    throw new PayloadError(`payload does not match its schema: ${issuesOf(error)}`, {
+      cause: error,
+    });
+  }
+}
+
+/** Failures are grouped by their first line, which in zod's own message is only "[". */
+function issuesOf(error: unknown): string {
+  const { issues } = Object(error) as { issues?: unknown };
+  if (!Array.isArray(issues) || issues.length === 0 || !issues.every(isIssue)) {
+    return textOf(error);
+  }
+  return issues
+    .map(({ message, path }) => (path.length > 0 ? `${path.join(".")}: ${message}` : message))
+    .join("; ");
+}
+
+function isIssue(issue: unknown): issue is { message: string; path: (string | number)[] } {
+  const { message, path } = Object(issue) as { message?: unknown; path?: unknown };
+  return (
+    typeof message === "string" &&
+    Array.isArray(path) &&
+    path.every((key) => typeof key === "string" || typeof key === "number")
+  );
+}
+
+function valueOf(payload: Uint8Array, contentType: string, ownType: string): unknown {
+  if (payload.length === 0 && contentType === "") {
+    return undefined; // A task without payload.
+  }
+  const [media = ""] = (contentType === "" ? ownType : contentType).split(";", 1);
+  switch (plainMedia(media)) {
+    case BYTES_TYPE:
+      return payload;
+    case JSON_TYPE:
+      return read(payload, JSON_TYPE, parseJson);
+    case MSGPACK_TYPE:
+      return read(payload, MSGPACK_TYPE, parseMsgpack);
+    default:
+      throw new PayloadError(`unknown content type '${contentType}'`);
+  }
+}
+
+/** Cuts off spaces and tabs and folds ASCII alone, as all SDKs do: a Kelvin sign is no k. */
+function plainMedia(media: string): string {
+  return media
+    .replace(/^[ \t]+|[ \t]+$/g, "")
+    .replace(/[A-Z]+/g, (letters) => letters.toLowerCase());
+}
+
+function read(
+  payload: Uint8Array,
+  media: string,
+  parse: (payload: Uint8Array) => unknown,
+): unknown {
+  try {
+    return parse(payload);
+  } catch (error) {
+    throw new PayloadError(`payload is no ${media}: ${textOf(error)}`, { cause: error });
+  }
+}
+
+function parseMsgpack(payload: Uint8Array): unknown {
+  const value = readMsgpack(payload);
+  if (!isTextUtf8(payload)) {
+    throw new TypeError("its text is not UTF-8");
+  }
+  return value;
+}
+
+function parseJson(payload: Uint8Array): unknown {
+  if (!isUtf8(payload)) {
+    throw new TypeError("it is not UTF-8");
+  }
+  return readJson(
+    Buffer.from(payload.buffer, payload.byteOffset, payload.byteLength).toString("utf8"),
+  );
+}

@@ -1,0 +1,236 @@
+/**
+ * Writes and reads JavaScript values as JSON and MessagePack without losing data: what a format
+ * cannot hold is refused. conformance/vectors/values.json lists the cases that all SDKs share.
+ */
+
+import { randomUUID } from "node:crypto";
+import { types } from "node:util";
+
+import { decode as unpack, encode as pack, ExtData } from "@msgpack/msgpack";
+
+import { PayloadError } from "../errors.js";
+
+// Node 20's JSON has no hook for the text of a number, so long integers pass it as marked strings.
+const MARK = randomUUID();
+const MARKED = new RegExp(`"${MARK}(-?\\d+)"`, "g");
+const LONG_DIGITS = /(?<![\d.])\d{16}/;
+const LONG_INTEGER = /^-?\d{16,}$/;
+const ESCAPE_QUOTE_OR_NUMBER = /\\.|"|-?\d[\d.eE+-]*/g;
+// From here on JSON.stringify writes an exponent, and readers take the number for a float.
+const EXPONENT_FROM = 1e21;
+// The MessagePack library's limit; also where the search of a circular value ends.
+const DEPTH_MAX = 100;
+const MSGPACK_UINT64 = 0xcf;
+const MSGPACK_INT64 = 0xd3;
+
+type Fields = Record<string, unknown>;
+
+/** Returns a value as JSON text; throws if data would be lost. */
+export function writeJson(value: unknown): string {
+  if (isPlainJson(value, 0)) {
+    return JSON.stringify(value);
+  }
+  const text = JSON.stringify(value, jsonReplacer) as string | undefined;
+  if (text === undefined) {
+    throw refusal(`a ${typeof value}`, "");
+  }
+  return text.replace(MARKED, "$1");
+}
+
+/** True for values that need no replacer, which makes JSON.stringify several times slower. */
+function isPlainJson(value: unknown, depth: number): boolean {
+  if (typeof value === "number") {
+    return Math.abs(value) <= Number.MAX_SAFE_INTEGER;
+  }
+  if (typeof value !== "object" || value === null) {
+    return typeof value === "string" || typeof value === "boolean" || value === null;
+  }
+  const isArray = Array.isArray(value);
+  if (depth > DEPTH_MAX || !(isArray || isPlainObject(value))) {
+    return false;
+  }
+  for (const item of isArray ? value : Object.values(value)) {
+    if (!isPlainJson(item, depth + 1)) {
+      return false;
+    }
+  }
+  return true;
+}
+
+function jsonReplacer(this: Fields, key: string, value: unknown): unknown {
+  if (typeof value === "bigint") {
+    return `${MARK}${value}`;
+  }
+  if (typeof value === "number") {
+    if (!Number.isFinite(value)) {
+      throw refusal(`${value} as JSON`, key);
+    }
+    // JSON.stringify would pad the shortest digits with zeros, which is another integer.
+    const size = Math.abs(value);
+    const isPadded = size > Number.MAX_SAFE_INTEGER && size < EXPONENT_FROM;
+    return isPadded ? `${MARK}${BigInt(value)}` : value;
+  }
+  if (value === null) {
+    checkDate(this[key], key); // Its toJSON has run already.
+    return null;
+  }
+  if (types.isTypedArray(value)) {
+    return [...value];
+  }
+  return typeof value === "object" ? enumerable(value, key, ["string", "number", "bigint"]) : value;
+}
+
+/** Returns the value in JSON text; integers that a number cannot hold exactly become bigint. */
+export function readJson(text: string): unknown {
+  const value: unknown = JSON.parse(text);
+  if (!LONG_DIGITS.test(text)) {
+    return value;
+  }
+  let isInString = false;
+  const marked = text.replace(ESCAPE_QUOTE_OR_NUMBER, (token) => {
+    isInString = isInString !== (token === '"');
+    return !isInString && LONG_INTEGER.test(token) ? `"${MARK}${token}"` : token;
+  });
+  if (marked.length === text.length) {
+    return value;
+  }
+  return JSON.parse(marked, (_key, item: unknown) =>
+    typeof item === "string" && item.startsWith(MARK)
+      ? narrowed(BigInt(item.slice(MARK.length)))
+      : item,
+  );
+}
+
+/** Returns a value as MessagePack; throws if data would be lost. */
+export function writeMsgpack(value: unknown): Uint8Array {
+  return pack(packable(value, "", 0), { useBigInt64: true });
+}
+
+function packable(value: unknown, key: string | number, depth: number): unknown {
+  if (typeof value === "number") {
+    // The library writes a whole number beyond 32 bits as a float unless it is a bigint.
+    const isWide = (value >= 2 ** 32 || value < -(2 ** 31)) && Number.isInteger(value);
+    return isWide && fits64Bits(value) ? BigInt(value) : value;
+  }
+  if (typeof value === "bigint" && !fits64Bits(value)) {
+    throw refusal(`${value}, an integer beyond 64 bits,`, key);
+  }
+  if (typeof value === "string" && !value.isWellFormed()) {
+    throw refusal("a string with a lone surrogate", key);
+  }
+  return typeof value === "object" && value !== null ? packableObject(value, key, depth) : value;
+}
+
+function packableObject(value: object, key: string | number, depth: number): unknown {
+  if (depth > DEPTH_MAX) {
+    throw refusal(`a value that is circular or over ${DEPTH_MAX} levels deep`, key);
+  }
+  if (!isPlainObject(value) && !Array.isArray(value)) {
+    checkDate(value, key);
+    if (types.isDate(value) || ArrayBuffer.isView(value) || value instanceof ExtData) {
+      return value;
+    }
+    const { toJSON } = value as Fields;
+    if (typeof toJSON === "function" && Object.keys(value).length === 0) {
+      return packable(toJSON.call(value), key, depth + 1); // Such as a URL.
+    }
+  }
+  const source = enumerable(value, key, ["string"]);
+  if (Array.isArray(source)) {
+    return source.map((item, index) => packable(item, index, depth + 1));
+  }
+  const copy: Fields = {};
+  for (const name of Object.keys(source)) {
+    if (name === "__proto__" || !name.isWellFormed()) {
+      throw refusal(`the key ${JSON.stringify(name)}`, key); // It could not be read back.
+    }
+    copy[name] = packable((source as Fields)[name], name, depth + 1);
+  }
+  return copy;
+}
+
+/** Returns the value in MessagePack; integers that a number cannot hold exactly become bigint. */
+export function readMsgpack(payload: Uint8Array): unknown {
+  const value = unpack(payload, { useBigInt64: true, mapKeyConverter });
+  const mayHaveBigints = payload.includes(MSGPACK_UINT64) || payload.includes(MSGPACK_INT64);
+  return mayHaveBigints ? narrowed(value) : value;
+}
+
+function mapKeyConverter(key: unknown): string {
+  if (typeof key !== "string" && typeof key !== "number" && typeof key !== "bigint") {
+    throw new TypeError("a map has a key that is neither a string nor a number");
+  }
+  return String(key);
+}
+
+/** Turns each bigint that a number holds exactly into that number, in place. */
+function narrowed(value: unknown): unknown {
+  if (typeof value === "bigint") {
+    const number = Number(value);
+    return Number.isFinite(number) && BigInt(number) === value ? number : value;
+  }
+  if (Array.isArray(value)) {
+    value.forEach((item, index) => (value[index] = narrowed(item)));
+  } else if (typeof value === "object" && value !== null && isPlainObject(value)) {
+    for (const [name, item] of Object.entries(value)) {
+      (value as Fields)[name] = narrowed(item);
+    }
+  }
+  return value;
+}
+
+/** Returns an array or object with the data of a built-in that both writers would see as `{}`. */
+function enumerable(value: object, key: string | number, keyTypes: readonly string[]): object {
+  if (Array.isArray(value) || isPlainObject(value)) {
+    return value;
+  }
+  if (types.isSet(value)) {
+    return [...value];
+  }
+  if (types.isMap(value)) {
+    return objectOfMap(value, key, keyTypes);
+  }
+  if (types.isNativeError(value)) {
+    return Object.assign({ name: value.name, message: value.message }, value);
+  }
+  const tag = Object.prototype.toString.call(value).slice("[object ".length, -1);
+  if (tag !== "Object" && Object.keys(value).length === 0 && !types.isBoxedPrimitive(value)) {
+    throw refusal(`a value of type ${tag}`, key);
+  }
+  return value;
+}
+
+function objectOfMap(
+  map: ReadonlyMap<unknown, unknown>,
+  key: string | number,
+  keyTypes: readonly string[],
+): object {
+  for (const name of map.keys()) {
+    if (!keyTypes.includes(typeof name)) {
+      throw refusal(`a Map with a key of type ${typeof name}`, key);
+    }
+  }
+  const object = Object.fromEntries(map as ReadonlyMap<string, unknown>);
+  if (Object.keys(object).length < map.size) {
+    throw refusal("a Map whose keys are equal as strings", key);
+  }
+  return object;
+}
+
+function checkDate(value: unknown, key: string | number): void {
+  if (types.isDate(value) && Number.isNaN(value.getTime())) {
+    throw refusal("an invalid Date", key);
+  }
+}
+
+function isPlainObject(value: object): boolean {
+  return Object.getPrototypeOf(value) === Object.prototype;
+}
+
+function fits64Bits(integer: number | bigint): boolean {
+  return integer >= -(2 ** 63) && integer < 2 ** 64;
+}
+
+function refusal(what: string, key: string | number): PayloadError {
+  return new PayloadError(`cannot encode ${what}${key === "" ? "" : ` at '${key}'`}`);
+}

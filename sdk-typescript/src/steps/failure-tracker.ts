@@ -1,0 +1,126 @@
+/** Tracks an attempt's failed steps and waits, for its report and for `Attempt.isLast`. */
+
+import { setImmediate as nextTurn } from "node:timers/promises";
+
+import type { Permanent } from "../ends.js";
+import type { LastAttempt, StepRetry } from "../gen/cronoq/v1/workers.js";
+import type { FailureDetails } from "../worker/outcome.js";
+import { isUnhandled } from "./unhandled.js";
+
+// What the names in one report may take, so that it fits into the smallest message.
+const NAME_BYTES_MAX = 128 * 1024;
+
+interface Failure {
+  readonly position: number;
+  /** The step that failed; undefined for a wait. */
+  readonly step: string | undefined;
+  call?: { readonly isAwaited: boolean };
+}
+
+/** The failures of one attempt (WP-80 to WP-84). */
+export class FailureTracker {
+  readonly #lastAttempt: LastAttempt | undefined;
+  readonly #failures = new Map<unknown, Failure>();
+  readonly #withheld = new Set<string>();
+  /** Names that were delivered since the last call began. */
+  #steps: string[] = [];
+  #waits: string[] = [];
+  #calls = 0;
+  #failedStep: string | undefined;
+  #stepRetry: StepRetry | undefined;
+  /** Whether a step's outcome or a compensation has become durable in this attempt. */
+  hasProgressed = false;
+  undecodableSignal = "";
+
+  constructor(lastAttempt: LastAttempt | undefined) {
+    this.#lastAttempt = lastAttempt;
+  }
+
+  /** How many failures of steps the handler has not received yet. */
+  get withheld(): number {
+    return this.#withheld.size;
+  }
+
+  /** A journal call begins, so the handler has acted on the failures that it received. */
+  callBegan(): void {
+    this.#calls += 1;
+    this.#steps = [];
+    this.#waits = [];
+  }
+
+  /** A step has a recorded failure, which is withheld until it is `delivered`. */
+  stepFailed(name: string, error: Permanent, position: number): void {
+    this.#withheld.add(name);
+    this.#failures.set(error, { position, step: name });
+  }
+
+  /** A wait has failed or timed out. */
+  waitFailed(name: string, error: Permanent, position: number): void {
+    this.#waits.push(name);
+    this.#failures.set(error, { position, step: undefined });
+  }
+
+  /** A step threw an error that ends the attempt; `retry` is set if its own policy retries it. */
+  stepThrew(name: string, retry?: StepRetry): void {
+    this.#stepRetry = this.#failedStep === undefined ? retry : retry && this.#stepRetry;
+    this.#failedStep ??= name;
+  }
+
+  /** The handler receives an error; returns the position of its entry, if it has one. */
+  delivered(error: unknown, call: { readonly isAwaited: boolean }): number | undefined {
+    const failure = this.#failures.get(error);
+    if (failure !== undefined) {
+      failure.call ??= call;
+      if (failure.step !== undefined && this.#withheld.delete(failure.step)) {
+        this.#steps.push(failure.step);
+      }
+    }
+    return failure?.position;
+  }
+
+  /** Returns a delivered failure that nobody has awaited. */
+  async ignored(): Promise<unknown> {
+    if (this.#failures.size > 0) {
+      await nextTurn(); // Node reports unhandled rejections first.
+    }
+    for (const [error, { call }] of this.#failures) {
+      if (call !== undefined && (!call.isAwaited || isUnhandled(error as Permanent))) {
+        return error;
+      }
+    }
+    return undefined;
+  }
+
+  /** Whether a retryable failure would end the task, if it came from this step or from no step. */
+  isLast(step?: string): boolean {
+    const last = this.#lastAttempt;
+    if (last === undefined) {
+      return false;
+    }
+    return !(last.renewable && this.hasProgressed && this.#place(step) !== last.place);
+  }
+
+  #place(step?: string): string {
+    const name = this.#failedStep ?? step;
+    if (name !== undefined) {
+      return `step:${name}`;
+    }
+    return this.#calls === 0 ? "" : `call:${this.#calls}`;
+  }
+
+  /** Returns what the report of a failure says about the journal. */
+  details(isPermanent: boolean): FailureDetails {
+    if (!isPermanent) {
+      const stepRetry = this.#stepRetry;
+      return { place: this.#place(), stepRetry, isLast: stepRetry === undefined && this.isLast() };
+    }
+    let room = NAME_BYTES_MAX;
+    const fits = (name: string): boolean => (room -= Buffer.byteLength(name) + 4) >= 0;
+    return {
+      unhandledSteps: [...this.#steps, ...this.#withheld].filter(fits),
+      unhandledWaits: this.#waits.filter(fits),
+      undecodableSignal: this.undecodableSignal,
+      isLast: true,
+    };
+  }
+}

@@ -1,0 +1,356 @@
+/**
+ * The state that the journal calls of one attempt share.
+ *
+ * The first step error, misuse, stop, suspension or restart becomes the attempt's verdict. Every
+ * later call throws it again, and it replaces whatever the handler returns (WP-53 to WP-55).
+ */
+
+import { setImmediate as nextTurn } from "node:timers/promises";
+
+import { Permanent, Suspended } from "../ends.js";
+import { UnsupportedError } from "../errors.js";
+import type { JournalEntry } from "../gen/cronoq/v1/task.js";
+import { type JournalWait, type StepRecord, Suspend } from "../gen/cronoq/v1/workers.js";
+import { type Codec, decodeResult, NO_PAYLOAD, type Parser } from "../payloads/codecs.js";
+import { addAbortCallback, removeAbortCallback } from "../util/abort.js";
+import { textOf } from "../util/thrown.js";
+import { type Host, JOURNALS_SINCE } from "../worker/host.js";
+import type { Restarted, Suspension } from "../worker/outcome.js";
+import { type RunningAttempt, StopError } from "../worker/running-attempt.js";
+import { Delivery, type DeliveryListener, type Positioned } from "./delivery.js";
+import { JournalEntries, labelOf, type Namespace } from "./entries.js";
+import { FailureTracker } from "./failure-tracker.js";
+
+const NAME = /^[^\p{Cc}\p{Cs}]{1,256}$/u;
+const NO_WAITS: Suspension = { type: "suspended", waits: [], first: "", size: 0 };
+const WITHHELD_WARNING_MS = 30_000;
+const USE_SUBTASKS = "to run branches that wait, give each its own subtask";
+
+/** Returns an attempt's journal, made on first use. */
+export function journalOf(run: RunningAttempt, host: Host): Journal {
+  return (run.journal ??= new Journal(run, host)) as Journal;
+}
+
+/** Returns an attempt's journal if its handler has used it. */
+export function usedJournal(run: RunningAttempt): Journal | undefined {
+  return run.journal as Journal | undefined;
+}
+
+/** The journal of one running attempt. */
+export class Journal implements DeliveryListener {
+  readonly delivery = new Delivery(this);
+  readonly failures: FailureTracker;
+  readonly entries: JournalEntries;
+  readonly #used = new Set<string>();
+  /** Waits that were made and not awaited yet. */
+  readonly #unawaited = new Set<JournalWait>();
+  #records = 0;
+  #recordedBytes = 0;
+  #receipts = 0;
+  #isClosed: boolean;
+  #open: Suspension | undefined;
+  #verdict: { readonly thrown: unknown; readonly outcome?: Suspension | Restarted } | undefined;
+
+  constructor(
+    readonly run: RunningAttempt,
+    readonly host: Host,
+  ) {
+    this.entries = new JournalEntries(run.entries);
+    this.failures = new FailureTracker(run.message.lastAttempt);
+    this.#isClosed = run.isEnded;
+  }
+
+  /** The attempt's outcome, if its verdict is a suspension or a restart. */
+  get outcome(): Suspension | Restarted | undefined {
+    return this.#verdict?.outcome;
+  }
+
+  /** How many of this attempt's records are durable. */
+  get receipts(): number {
+    return this.#receipts;
+  }
+
+  /** See `Attempt.journalFill`. */
+  get fill(): number {
+    const { journal, journalBytes } = this.run.message;
+    const { maxJournalBytes, maxJournalRows } = this.host.limits;
+    const bytes = Number(journalBytes) + this.#recordedBytes;
+    return Math.min(
+      1,
+      Math.max((journal + this.#records) / maxJournalRows, bytes / maxJournalBytes),
+    );
+  }
+
+  onValue(position: number): void {
+    this.run.isReplaying &&= position < this.entries.count - 1; // WP-64
+  }
+
+  onError(error: unknown, call: { readonly isAwaited: boolean }): void {
+    this.onValue(this.failures.delivered(error, call) ?? -1);
+  }
+
+  /** A step that indirectly awaits the error would never end, so an abort releases it. */
+  onWithheld(): () => void {
+    const { signal, taskId } = this.run;
+    const release = (): void => {
+      this.delivery.release();
+    };
+    const timer = setTimeout(() => {
+      this.host.logger.warn(
+        `task ${taskId}: an error is waiting for step '${this.delivery.running?.name ?? ""}' to end; ` +
+          "if that step awaits another step's result, await the result before the step instead",
+      );
+    }, WITHHELD_WARNING_MS).unref();
+    addAbortCallback(signal, release);
+    if (signal.aborted) {
+      release();
+    }
+    return () => {
+      clearTimeout(timer);
+      removeAbortCallback(signal, release);
+    };
+  }
+
+  // --- verdicts ---------------------------------------------------------------------------------
+
+  /** Whether this error is the verdict. */
+  isVerdict(thrown: unknown): boolean {
+    return this.#verdict !== undefined && this.#verdict.thrown === thrown;
+  }
+
+  /** Throws the verdict, if there is one. */
+  throwVerdict(): void {
+    if (this.#verdict !== undefined) {
+      throw this.#verdict.thrown;
+    }
+  }
+
+  /** Makes an error the verdict, unless there is one; returns the verdict. */
+  decide(thrown: unknown): unknown {
+    // A restart would erase the unfinished step that threw this.
+    if (this.#verdict === undefined || this.outcome?.type === "restarted") {
+      this.#verdict = { thrown };
+    }
+    return this.#verdict.thrown;
+  }
+
+  /** Fails the task permanently, unless there is a verdict already. */
+  fail(message: string): never {
+    throw this.decide(new Permanent(message));
+  }
+
+  /** Returns what `make` returns; its error fails the task. */
+  orFail<T>(what: string, make: () => T): T {
+    try {
+      return make();
+    } catch (error) {
+      this.fail(`${what}: ${textOf(error)}`);
+    }
+  }
+
+  /** Unwinds the handler for a suspension or a restart, unless there is a verdict already. */
+  unwind(outcome: Suspension | Restarted): never {
+    this.#verdict ??= { thrown: new Suspended(), outcome };
+    throw this.#verdict.thrown;
+  }
+
+  /** A verdict too: a handler that catches it must not succeed with steps left out. */
+  throwIfStopped(): void {
+    if (this.run.isStopped()) {
+      throw this.decide(new StopError(this.run.stopText));
+    }
+  }
+
+  /** WP-57: a stopping worker leaves the next step to another. */
+  suspendIfStopping(): void {
+    if (Atomics.load(this.host.limits.stopping, 0) !== 0) {
+      this.unwind(NO_WAITS);
+    }
+  }
+
+  // --- beginning a call -------------------------------------------------------------------------
+
+  /** Fails the task unless a server accepts this name. */
+  checkName(what: string, name: unknown): void {
+    if (typeof name !== "string" || !NAME.test(name)) {
+      const label = labelOf(what, textOf(name).slice(0, 300));
+      this.fail(`${label}: a name has 1 to 256 characters and no control characters`);
+    }
+  }
+
+  /** Fails the task unless this many bytes fit into a report. */
+  checkSize(what: string, size: number): void {
+    const limit = this.host.limits.maxOutputBytes;
+    if (size > limit) {
+      this.fail(`${what} too large (${size} > ${limit})`);
+    }
+  }
+
+  /** The checks that every call begins with. `since` is the protocol version that it needs. */
+  begin(label: string, since = JOURNALS_SINCE): void {
+    this.throwVerdict();
+    this.throwIfStopped();
+    if (this.#isClosed) {
+      throw new StopError("the attempt has ended");
+    }
+    this.failures.callBegan();
+    const { version } = this.host.limits;
+    if (version < since) {
+      const reason =
+        version < JOURNALS_SINCE ? "or its store keeps no journals" : "is older than 0.4";
+      const text = `${label}: unsupported: this server ${reason}`;
+      this.decide(new Permanent(text));
+      throw new UnsupportedError(text);
+    }
+    const outer = this.delivery.enclosing;
+    if (outer !== undefined) {
+      this.fail(`${label} is inside step '${outer.name}': steps do not nest`);
+    }
+    const open = this.#open?.waits[0];
+    if (open !== undefined) {
+      const advice = `one wait at a time, or attempt.all() or attempt.first(); ${USE_SUBTASKS}`;
+      this.fail(`${label} began beside wait '${open.name}': ${advice}`);
+    }
+  }
+
+  /** Begins a call with a name; returns its recorded outcome. */
+  claim(namespace: Namespace, name: string, since?: number): Positioned<JournalEntry> | undefined {
+    this.checkName(namespace, name);
+    const label = labelOf(namespace, name);
+    this.begin(label, since);
+    if (this.#used.has(label)) {
+      this.fail(`${label}: the name is used twice; in a loop, add the index to it`);
+    }
+    this.#used.add(label);
+    const found = this.entries.find(namespace, name);
+    this.run.isReplaying &&= found !== undefined;
+    return found;
+  }
+
+  /** Decodes the content of an entry, or fails the task. */
+  decode(
+    entry: Pick<JournalEntry, "name" | "content" | "contentType">,
+    as: Parser<unknown> | undefined,
+    codec: Codec = this.host.codec,
+  ): unknown {
+    return this.orFail(`the result of '${entry.name}' is not decodable`, () =>
+      decodeResult(codec, entry.content, entry.contentType, as),
+    );
+  }
+
+  /** Decodes the signal that a receive took, or fails the task so that a redrive drops it. */
+  decodeSignal(entry: JournalEntry, as: Parser<unknown> | undefined): unknown {
+    try {
+      return decodeResult(this.host.codec, entry.content, entry.contentType, as);
+    } catch (error) {
+      if (this.#verdict === undefined) {
+        this.failures.undecodableSignal = entry.first || entry.name;
+      }
+      // WP-54: servers of version 5 recognize this wording.
+      this.fail(`the signal for '${entry.name}' is not decodable: ${textOf(error)}`);
+    }
+  }
+
+  // --- recording --------------------------------------------------------------------------------
+
+  /** The position of the next record's entry. */
+  get nextPosition(): number {
+    return this.entries.count + this.#records;
+  }
+
+  /**
+   * Sends a record and returns its position once it is durable.
+   *
+   * @param receiptsBefore The value of `receipts` when its step began (WP-81).
+   */
+  async record(fields: Partial<StepRecord>, receiptsBefore: number): Promise<number> {
+    const position = this.nextPosition;
+    const record: StepRecord = {
+      lease: this.run.lease,
+      name: fields.name ?? "",
+      output: fields.output ?? NO_PAYLOAD.payload,
+      contentType: fields.contentType ?? "",
+      failure: fields.failure,
+      errorType: fields.errorType ?? "",
+      tries: fields.tries ?? 0,
+      willRetry: fields.willRetry ?? false,
+      durationS: fields.durationS,
+      overlaps: this.#records - receiptsBefore,
+      withheld: this.failures.withheld,
+      compensation: fields.compensation,
+    };
+    this.#records += 1;
+    this.#recordedBytes +=
+      (record.compensation?.payload ?? record.output).length + (record.failure?.length ?? 0);
+    await this.run.untilStopped(this.host.record(this.run, record));
+    this.throwIfStopped(); // WP-52: after a stop, a receipt does not mean that it was taken.
+    this.#receipts += 1;
+    this.failures.hasProgressed ||= !record.willRetry;
+    return position;
+  }
+
+  // --- waiting ----------------------------------------------------------------------------------
+
+  /** Notes a new wait. One that is never awaited would silently be skipped. */
+  expect(wait: JournalWait): void {
+    this.#unawaited.add(wait);
+  }
+
+  /** Notes that a wait is awaited. */
+  awaited(wait: JournalWait): void {
+    this.#unawaited.delete(wait);
+  }
+
+  /** A step has failed, so the handler has a reason to leave the `all` of its subtasks out. */
+  excuseSubtasks(): void {
+    for (const wait of this.#unawaited) {
+      if (wait.what?.$case === "subtask") {
+        this.#unawaited.delete(wait);
+      }
+    }
+  }
+
+  /** Fails the task if a wait was never awaited. Subtasks may be collected until the end. */
+  checkAwaited(event: string, isEnd = false): void {
+    for (const { name, what } of this.#unawaited) {
+      if (isEnd || what?.$case !== "subtask") {
+        this.fail(`wait '${name}' was never awaited before ${event}: await it where it is made`);
+      }
+    }
+  }
+
+  /** Suspends the attempt until all of the waits are over, or one of them if `first` has a name. */
+  async suspend(waits: JournalWait[], first = ""): Promise<never> {
+    const label = labelOf("wait", first || (waits[0]?.name ?? ""));
+    const step = this.delivery.running;
+    if (step !== undefined) {
+      this.fail(`${label} began while step '${step.name}' is running; ${USE_SUBTASKS}`);
+    }
+    const size = Suspend.encode({ lease: 0n, waits, first }).finish().length;
+    this.checkSize("waits", size);
+    this.#open = { type: "suspended", waits, first, size };
+    // Calls in the same Promise.all or race get to fail, instead of silently running in sequence.
+    await nextTurn();
+    this.checkAwaited(label);
+    this.unwind(this.#open);
+  }
+
+  /**
+   * Waits for steps that outlive the handler, so that no retry overlaps them. Throws the verdict,
+   * or a failure that nobody awaited if the task would otherwise succeed or restart.
+   */
+  async close(hasReturned: boolean): Promise<void> {
+    this.#isClosed = true;
+    await this.delivery.idle();
+    if (this.#open !== undefined) {
+      this.unwind(this.#open);
+    }
+    if (this.#verdict === undefined ? hasReturned : this.outcome?.type === "restarted") {
+      const ignored = await this.failures.ignored();
+      if (ignored !== undefined) {
+        this.decide(ignored);
+      }
+    }
+    this.throwVerdict();
+  }
+}

@@ -1,0 +1,249 @@
+/** Runs and replays the calls that record something: steps and compensations. */
+
+import { endOf, kindOfEnd, messageOfEnd, Retryable, StepFailedError } from "../ends.js";
+import {
+  EntryKind,
+  EntryState,
+  type JournalEntry,
+  type RetryPolicy,
+  TaskSpec,
+} from "../gen/cronoq/v1/task.js";
+import type { StepRecord } from "../gen/cronoq/v1/workers.js";
+import {
+  type Codec,
+  type Encoded,
+  encodeOutput,
+  NO_PAYLOAD,
+  type Parser,
+} from "../payloads/codecs.js";
+import { addAbortCallback, removeAbortCallback } from "../util/abort.js";
+import { clamped, monotonicMs } from "../util/clock.js";
+import { describe, traceOf, typeNameOf } from "../util/thrown.js";
+import { WORKFLOWS_SINCE } from "../worker/host.js";
+import { cleanMessage } from "../worker/outcome.js";
+import type { Positioned, RunningStep } from "./delivery.js";
+import type { Journal } from "./journal.js";
+
+const FNV_OFFSET = 0xcbf29ce484222325n;
+const FNV_PRIME = 0x100000001b3n;
+
+/** A step with validated options. */
+export interface Step {
+  readonly name: string;
+  readonly work: (signal?: AbortSignal) => unknown;
+  readonly codec: Codec;
+  readonly as?: Parser<unknown> | undefined;
+  readonly policy?: RetryPolicy | undefined;
+  readonly timeoutMs?: number | undefined;
+}
+
+/** Returns a step's recorded result, or runs it. Not async, to save promises; it may also throw. */
+export function step(journal: Journal, wanted: Step): Promise<Positioned> {
+  const { as, codec, name, policy, work } = wanted;
+  const found = claim(journal, name, EntryKind.STEP, policy && WORKFLOWS_SINCE);
+  if (typeof work !== "function") {
+    journal.fail(`step '${name}': pass a function, not its result`);
+  }
+  if (found === undefined) {
+    journal.suspendIfStopping();
+    return new StepTry(journal, wanted).run();
+  }
+  const { position, value: entry } = found;
+  if (entry.state === EntryState.FAILED) {
+    throw stepFailed(journal, new StepFailedError(entry.message, name, entry.errorType), position);
+  }
+  return Promise.resolve({ value: journal.decode(entry, as, codec), position });
+}
+
+/** WP-86: registers a compensation, unless the journal has it. */
+export async function compensate(
+  journal: Journal,
+  name: string,
+  compensation: TaskSpec,
+): Promise<Positioned<undefined>> {
+  let position = claim(journal, name, EntryKind.COMPENSATION, WORKFLOWS_SINCE)?.position;
+  if (position === undefined) {
+    journal.suspendIfStopping();
+    journal.checkSize(`compensation '${name}'`, TaskSpec.encode(compensation).finish().length);
+    const running = { name };
+    journal.delivery.began(running);
+    try {
+      position = await journal.record({ name, compensation }, journal.receipts);
+    } finally {
+      journal.delivery.ended(running);
+    }
+  }
+  return { value: undefined, position };
+}
+
+/** WP-88: returns the key that identifies a step to outside systems. */
+export function idempotencyKey({ entries, run }: Journal, name: string): string {
+  let hash = FNV_OFFSET;
+  for (const byte of Buffer.from(name)) {
+    hash = BigInt.asUintN(64, (hash ^ BigInt(byte)) * FNV_PRIME);
+  }
+  const { generation } = entries.step(name) ?? run.message;
+  return `${run.taskId}-${generation}-${hash.toString(16).padStart(16, "0")}`;
+}
+
+function claim(
+  journal: Journal,
+  name: string,
+  kind: EntryKind,
+  since: number | undefined,
+): Positioned<JournalEntry> | undefined {
+  const found = journal.claim("step", name, since);
+  journal.checkAwaited(`step '${name}'`);
+  if (found !== undefined && found.value.kind !== kind) {
+    journal.fail(`step '${name}' is recorded as another kind; give it a new name`);
+  }
+  return found;
+}
+
+function stepFailed(journal: Journal, error: StepFailedError, position: number): StepFailedError {
+  journal.excuseSubtasks();
+  journal.failures.stepFailed(error.step, error, position);
+  return error;
+}
+
+/** One call of a step's function, and the record of its outcome (WP-84). */
+class StepTry {
+  readonly #journal: Journal;
+  readonly #step: Step;
+  readonly #running: RunningStep;
+  /** Number of this try; 0 without a policy. */
+  readonly #tries: number;
+  readonly #receiptsBefore: number;
+  readonly #beganAt = monotonicMs();
+  readonly #controller: AbortController | undefined;
+  #timeout: DOMException | undefined;
+
+  constructor(journal: Journal, wanted: Step) {
+    const { name, policy, timeoutMs } = wanted;
+    this.#journal = journal;
+    this.#step = wanted;
+    this.#tries = policy === undefined ? 0 : (journal.entries.step(name)?.tries ?? 0) + 1;
+    this.#receiptsBefore = journal.receipts;
+    this.#controller = timeoutMs === undefined ? undefined : new AbortController();
+    const isLastTry = policy && this.#tries >= policy.maxAttempts;
+    this.#running = { name, isLastTry, signal: this.#controller?.signal };
+  }
+
+  async run(): Promise<Positioned> {
+    const { delivery } = this.#journal;
+    delivery.began(this.#running);
+    const disarm = this.#armTimeout();
+    try {
+      let value: unknown;
+      try {
+        value = await this.#call();
+      } catch (thrown) {
+        disarm?.();
+        throw await this.#failed(thrown);
+      }
+      disarm?.();
+      const [decoded, { contentType, payload }] = this.#encode(value);
+      return { value: decoded, position: await this.#record({ output: payload, contentType }) };
+    } finally {
+      delivery.ended(this.#running);
+    }
+  }
+
+  #call(): unknown {
+    const { delivery, run } = this.#journal;
+    const { name } = this.#step;
+    const work = run.replaceStep?.(name) ?? this.#step.work;
+    // Only a step with a timeout gets an argument: other functions may have optional parameters.
+    const args: [AbortSignal?] = this.#controller === undefined ? [] : [this.#controller.signal];
+    // Awaited inside, since a thenable that the function returns may begin only then.
+    const call = (): Promise<unknown> =>
+      delivery.enter(this.#running, async () => await work(...args));
+    return run.aroundStep === undefined ? call() : run.aroundStep(name, call);
+  }
+
+  #armTimeout(): (() => void) | undefined {
+    const controller = this.#controller;
+    const { name, timeoutMs } = this.#step;
+    if (controller === undefined || timeoutMs === undefined) {
+      return undefined;
+    }
+    const { signal } = this.#journal.run;
+    const onStop = (): void => {
+      controller.abort(signal.reason);
+    };
+    const timer = setTimeout(() => {
+      const text = `step '${name}' timed out after ${timeoutMs} ms`;
+      controller.abort((this.#timeout = new DOMException(text, "TimeoutError")));
+    }, clamped(timeoutMs));
+    addAbortCallback(signal, onStop);
+    return () => {
+      clearTimeout(timer);
+      removeAbortCallback(signal, onStop);
+    };
+  }
+
+  /** Returns a result as a replay would see it, and its encoding. */
+  #encode(value: unknown): [unknown, Encoded] {
+    const journal = this.#journal;
+    const { as, codec, name } = this.#step;
+    const { contentType, payload } = journal.orFail(`step '${name}': result not encodable`, () =>
+      value === undefined ? NO_PAYLOAD : encodeOutput(codec, value),
+    );
+    journal.checkSize(`step '${name}': result`, payload.length);
+    return [
+      journal.decode({ name, content: payload, contentType }, as, codec),
+      { contentType, payload },
+    ];
+  }
+
+  /** Records what there is to record; returns the error for the handler. */
+  async #failed(raw: unknown): Promise<unknown> {
+    const journal = this.#journal;
+    const { name, policy } = this.#step;
+    const end = endOf(raw);
+    const kind = end === undefined ? "retryable" : kindOfEnd(end);
+    if (journal.isVerdict(end ?? raw)) {
+      return raw; // A misuse, or another step's error, is not this step's outcome.
+    }
+    const thrown = kind === "retryable" ? this.#namingTimeout(raw) : raw;
+    const isTry = kind === "retryable" && policy !== undefined && !journal.run.isStopped();
+    if (kind !== "permanent" && !isTry) {
+      journal.failures.stepThrew(name);
+      return journal.decide(thrown);
+    }
+    journal.throwIfStopped();
+    const text = endOf(thrown) === undefined ? describe(thrown) : messageOfEnd(thrown);
+    const failure = cleanMessage(text) || "failed";
+    // An older server does not store it, and a replay must throw the same error.
+    const isStored = journal.host.limits.version >= WORKFLOWS_SINCE;
+    const errorType = isStored ? typeNameOf(thrown === raw ? (end ?? raw) : this.#timeout) : "";
+    if (isTry && this.#running.isLastTry === false) {
+      journal.failures.stepThrew(name, { policy, tries: this.#tries });
+      const verdict = journal.decide(thrown);
+      await this.#record({ failure, errorType, willRetry: true });
+      return verdict;
+    }
+    const position = journal.nextPosition;
+    const durable = this.#record({ failure, errorType });
+    const error = new StepFailedError(failure, name, errorType);
+    error.stack = `${describe(error)}\nin step '${name}': ${traceOf(raw)}`;
+    stepFailed(journal, error, position);
+    await durable;
+    return error;
+  }
+
+  /** Libraries throw errors of their own for an aborted signal, which do not say why. */
+  #namingTimeout(thrown: unknown): unknown {
+    const timeout = this.#timeout;
+    return timeout === undefined
+      ? thrown
+      : new Retryable(timeout.message, thrown === timeout ? {} : { cause: thrown });
+  }
+
+  #record(fields: Partial<StepRecord>): Promise<number> {
+    fields.name = this.#step.name;
+    fields.tries = this.#tries;
+    fields.durationS = (monotonicMs() - this.#beganAt) / 1000;
+    return this.#journal.record(fields, this.#receiptsBefore);
+  }
+}

@@ -1,0 +1,316 @@
+/** Runs a handler through all the attempts of its task, without a server. */
+
+import { setImmediate as nextTurn } from "node:timers/promises";
+
+import type { StepRecord } from "../gen/cronoq/v1/workers.js";
+import { MESSAGE_ROOM } from "../options.js";
+import { decodeResult, decodeWith, type Encoded, type Parser } from "../payloads/codecs.js";
+import type { LogLevel, TaskStatus } from "../spec.js";
+import { usedJournal } from "../steps/journal.js";
+import { checkFields, type Shape } from "../util/fields.js";
+import type { HandlerFunction } from "../worker/handlers.js";
+import type { Completed, Failed, Outcome } from "../worker/outcome.js";
+import { RunningAttempt, Stop } from "../worker/running-attempt.js";
+import { type FakeAttempt, FakeHost, leaseOf } from "./fake-host.js";
+import { Refusal, type Script, type StartedTask, TestJournal } from "./journal.js";
+
+export type { StartedTask };
+
+const OUTPUT_BYTES_MAX = 4 * 1024 * 1024 - MESSAGE_ROOM;
+const MAX_ATTEMPTS = 3;
+const MAX_RESTARTS = 100;
+
+/** The task that `runTask` runs, and what happens around it. */
+export interface TaskScript<T = unknown>
+  extends Script, Omit<FakeAttempt<T>, "steps" | "waits" | "number" | "isLast"> {
+  /** The task's attempts; 3 if not given. */
+  readonly maxAttempts?: number | undefined;
+  /** The run ends as `ready` at this restart; 100 if not given. */
+  readonly maxRestarts?: number | undefined;
+  /** Whether the handler is replayed after every step; true. That is slow for thousands of steps. */
+  readonly replay?: boolean | undefined;
+}
+
+const SCRIPT: Shape<TaskScript> = {
+  steps: "object",
+  signals: "object",
+  subtasks: "object",
+  maxAttempts: "count",
+  maxRestarts: "count",
+  replay: "boolean",
+  as: "parser",
+  taskId: "any",
+  kind: "string",
+  key: "string",
+  pool: "string",
+  priority: "string",
+  tags: "pairs",
+  deadline: "any",
+  timeoutMs: "number",
+  traceContext: "pairs",
+  lastProgress: "object",
+  outputs: "any",
+  parentStatuses: "any",
+  onProgress: "function",
+  signal: "signal",
+  codec: "any",
+  interceptors: "array",
+};
+
+/** How a task ended under `runTask`. */
+export interface TaskRun {
+  /**
+   * A terminal status; or `blocked` at a wait that the script never ends; or `ready` after
+   * `maxRestarts` or a `Reject`.
+   */
+  readonly status: TaskStatus;
+  /** Why it did not succeed. */
+  readonly message: string;
+  /** Names of the waits at which it is `blocked`. */
+  readonly waitingFor: readonly string[];
+  /** The steps' results by name, in their recorded order; a `StepFailedError` for a failure. */
+  readonly steps: Readonly<Record<string, unknown>>;
+  /** The subtasks that it submitted. */
+  readonly subtasks: readonly StartedTask[];
+  /** The compensations that would run, in that order; if it is still live, after a cancel. */
+  readonly compensations: readonly StartedTask[];
+  /** The payloads of its restarts. */
+  readonly restarts: readonly unknown[];
+  /** The time that its sleeps and timeouts would have taken. */
+  readonly elapsedMs: number;
+  readonly logs: readonly { readonly level: LogLevel; readonly text: string }[];
+  /** What it emitted, decoded. */
+  readonly chunks: readonly unknown[];
+  /**
+   * Returns what a client would get as result.
+   *
+   * @throws {Error} The task did not succeed.
+   */
+  value<T = unknown>(as?: Parser<T>): T;
+}
+
+/**
+ * Runs a handler until its task ends. Sleeps and backoffs pass at once, signals and subtasks come
+ * from the script, and the server's default limits apply. The handler is replayed after every step,
+ * which exposes code that depends on running only once.
+ *
+ * @throws {Error} A name in the script was never used.
+ */
+export async function runTask<T = unknown>(
+  handler: HandlerFunction<T>,
+  payload?: unknown,
+  script: TaskScript<T> = {},
+): Promise<TaskRun> {
+  checkFields(script, SCRIPT, RangeError);
+  const driver = new Driver(script);
+  const run = await driver.drive(handler, payload);
+  const { unused } = driver.journal;
+  if (unused.length > 0) {
+    throw new Error(`scripted but never used: ${unused.join(", ")}; ${summaryOf(run)}`);
+  }
+  return run;
+}
+
+function summaryOf({ message, status }: Pick<TaskRun, "status" | "message">): string {
+  return `the task's status is ${status}${message === "" ? "" : `: ${message}`}`;
+}
+
+interface End {
+  readonly status: TaskStatus;
+  readonly message: string;
+  readonly waitingFor?: string[];
+  readonly completed?: Completed;
+}
+
+/** Plays worker and server for one task. */
+class Driver<T> extends FakeHost<T> {
+  readonly journal: TestJournal;
+  readonly #script: TaskScript<T>;
+  readonly #maxAttempts: number;
+  readonly #restarts: unknown[] = [];
+  #refusal: Refusal | undefined;
+  /** Whether the attempt is followed by a replay, unless it fails. */
+  #isCutShort = false;
+  /** What it wrote outside steps since then, which that replay writes again. */
+  #tentative: (() => unknown)[] = [];
+  #failures = 0;
+  #lastPlace = "";
+  #hasProgressed = false;
+
+  constructor(script: TaskScript<T>) {
+    super(script, OUTPUT_BYTES_MAX);
+    this.#script = script;
+    this.#maxAttempts = script.maxAttempts ?? MAX_ATTEMPTS;
+    this.journal = new TestJournal(script, this.codec);
+  }
+
+  async drive(handler: HandlerFunction<T>, payload: unknown): Promise<TaskRun> {
+    const lease = leaseOf(payload, this.#script, this.codec);
+    let end: End | undefined;
+    try {
+      for (let attempt = 1; end === undefined; attempt += 1) {
+        end =
+          this.#script.signal?.aborted === true
+            ? { status: "cancelled", message: "" }
+            : await this.#next(await this.#attempt(handler, { ...lease, attempt }));
+        await nextTurn(); // Lets a test's own timeout end a handler that never does.
+      }
+    } catch (error) {
+      if (!(error instanceof Refusal)) {
+        throw error;
+      }
+      end = { status: "failed", message: error.message };
+    }
+    return this.#resultOf(end);
+  }
+
+  /** Returns the attempt's outcome; undefined if its replay is to decide. */
+  async #attempt(
+    handler: HandlerFunction<T>,
+    lease: RunningAttempt["message"],
+  ): Promise<Outcome | undefined> {
+    const { bytes, entries, generation, rows } = this.journal;
+    const renewable = this.#maxAttempts > 1;
+    const isLast = this.#failures + 1 >= this.#maxAttempts && !(renewable && this.#hasProgressed);
+    const lastAttempt = isLast ? { renewable, place: this.#lastPlace } : undefined;
+    const stored = {
+      entries: [...entries],
+      generation,
+      journal: rows,
+      journalBytes: BigInt(bytes),
+    };
+    const run = new RunningAttempt({ ...lease, ...stored, lastAttempt }, 0, Infinity);
+    run.replaceStep = (name) => this.journal.scripted("steps", name);
+    this.#isCutShort = false;
+    this.#tentative = [];
+    Atomics.store(this.limits.stopping, 0, 0);
+    const outcome = await this.run(handler, run);
+    run.end();
+    if (this.#refusal !== undefined) {
+      throw this.#refusal;
+    }
+    return this.#counted(outcome, run);
+  }
+
+  #counted(outcome: Outcome, run: RunningAttempt): Outcome | undefined {
+    const isReplayed = ["completed", "suspended", "restarted"].includes(outcome.type);
+    if (run.isStopped() || (this.#isCutShort && isReplayed)) {
+      return undefined;
+    }
+    this.#tentative.forEach((write) => write());
+    return outcome;
+  }
+
+  /** Does what the server would; returns how the run ends, if it does. */
+  async #next(outcome: Outcome | undefined): Promise<End | undefined> {
+    switch (outcome?.type) {
+      case undefined:
+        return undefined;
+      case "completed":
+        return outcome.output.length > OUTPUT_BYTES_MAX
+          ? {
+              status: "failed",
+              message: `output too large (${outcome.output.length} > ${OUTPUT_BYTES_MAX})`,
+            }
+          : { status: "succeeded", message: "", completed: outcome };
+      case "cancelled":
+        return { status: "cancelled", message: outcome.reason };
+      case "nacked":
+        return { status: "ready", message: outcome.reason };
+      case "failed":
+        return this.#failed(outcome);
+      case "suspended": {
+        this.#renew();
+        const waitingFor = await this.journal.wait(outcome);
+        const message = `waits for ${waitingFor.join(", ")}`;
+        return waitingFor.length > 0 ? { status: "blocked", message, waitingFor } : undefined;
+      }
+      case "restarted": {
+        this.#renew();
+        this.journal.restart(outcome);
+        const count = this.#restarts.push(
+          decodeResult(this.codec, outcome.payload, outcome.contentType, undefined),
+        );
+        const isEnough = count >= (this.#script.maxRestarts ?? MAX_RESTARTS);
+        return isEnough ? { status: "ready", message: `restarted ${count} times` } : undefined;
+      }
+    }
+  }
+
+  #renew(): void {
+    this.#failures = 0;
+    this.#lastPlace = "";
+  }
+
+  #failed({ details, message, permanent }: Failed): End | undefined {
+    if (permanent) {
+      return { status: "failed", message };
+    }
+    if (details?.stepRetry !== undefined) {
+      return undefined;
+    }
+    const place = details?.place ?? "";
+    this.#failures = this.#hasProgressed && place !== this.#lastPlace ? 1 : this.#failures + 1;
+    this.#lastPlace = place;
+    this.#hasProgressed = false;
+    return this.#failures >= this.#maxAttempts ? { status: "dead_lettered", message } : undefined;
+  }
+
+  #resultOf({ completed, message, status, waitingFor = [] }: End): TaskRun {
+    const { compensations, elapsedMs, subtasks } = this.journal;
+    return {
+      status,
+      message,
+      waitingFor,
+      steps: Object.fromEntries(this.written.steps),
+      subtasks,
+      compensations: completed === undefined ? compensations.toReversed() : [],
+      restarts: this.#restarts,
+      elapsedMs,
+      logs: this.written.logs,
+      chunks: this.written.chunks,
+      value: <V>(as?: Parser<V>): V => {
+        if (completed === undefined) {
+          throw new Error(summaryOf({ message, status }));
+        }
+        return decodeWith(this.codec, completed.output, completed.contentType, as) as V;
+      },
+    };
+  }
+
+  override record(run: RunningAttempt, record: StepRecord): Promise<void> {
+    try {
+      this.journal.record(record);
+    } catch (error) {
+      this.#refusal ??= error as Refusal;
+      run.tell(Stop.ABORTED, this.#refusal.message);
+      return Promise.resolve();
+    }
+    this.#hasProgressed ||= !record.willRetry;
+    if (this.#script.replay ?? true) {
+      // As at a deploy: running steps finish, and the next one suspends the attempt.
+      this.#isCutShort = true;
+      Atomics.store(this.limits.stopping, 0, 1);
+    }
+    return super.record(run, record);
+  }
+
+  override log(run: RunningAttempt, text: string, level: LogLevel): void {
+    this.#write(run, () => {
+      super.log(run, text, level);
+    });
+  }
+
+  override emit(run: RunningAttempt, chunk: Encoded): Promise<void> {
+    this.#write(run, () => super.emit(run, chunk));
+    return Promise.resolve();
+  }
+
+  #write(run: RunningAttempt, write: () => unknown): void {
+    if (this.#isCutShort && usedJournal(run)?.delivery.enclosing === undefined) {
+      this.#tentative.push(write);
+    } else if (!run.isEnded) {
+      write();
+    }
+  }
+}

@@ -1,0 +1,488 @@
+/**
+ * Opens gRPC connections and maps their failures to errors.
+ *
+ * Rules a change must keep: a token travels in the metadata of calls only (grpc-js refuses call
+ * credentials on plain connections); a channel has connections of its own, so a fresh channel is a
+ * fresh connection (RR-08); certificate files are read again when they have changed (RR-20).
+ */
+
+import { readFileSync, statSync } from "node:fs";
+import { setImmediate as nextTurn } from "node:timers/promises";
+
+import {
+  type ChannelCredentials,
+  Client,
+  type ClientDuplexStream,
+  type ClientReadableStream,
+  connectivityState,
+  credentials,
+  Metadata,
+  status as Code,
+  type StatusObject,
+} from "@grpc/grpc-js";
+
+import {
+  ClosedError,
+  type CronoqError,
+  NotLeaderError,
+  StoppingError,
+  UnavailableError,
+} from "../errors.js";
+import type { ConnectSettings, TlsOptions } from "../options.js";
+import { addAbortCallback, removeAbortCallback } from "../util/abort.js";
+import { clamped, monotonicMs } from "../util/clock.js";
+import type { Endpoint } from "./endpoint.js";
+import { NO_ANSWER_MS, OutageLog } from "./outage.js";
+import { defaultRoots } from "./roots.js";
+import { callError, codeOf, isConnectFailure, type StatusLike } from "./status.js";
+
+const UNLIMITED = -1;
+// Room for answers on their way; the default of 64 KiB would make every large one wait.
+const FLOW_CONTROL_WINDOW = 1024 * 1024;
+// A connection is this old before a client leaves it because nobody leads there: so it makes at
+// most ten in a second while nobody leads anywhere.
+const LEAVE_AFTER_MS = 100;
+// Below the server's default of 120 s: a call cannot cross a close that this side makes.
+const IDLE_TIMEOUT_MS = 60_000;
+// After this long without a call, the server's close may be lying unread in the socket.
+const QUIET_MS = 500;
+// Longer times than this overflow a timer.
+const TIMER_MAX_MS = 2 ** 31 - 1;
+
+/** One method of a service, as generated code describes it. */
+export interface Method<Request, Response> {
+  readonly path: string;
+  readonly requestSerialize: (value: Request) => Buffer;
+  readonly responseDeserialize: (value: Buffer) => Response;
+}
+
+/** Bounds of one call. */
+export interface CallBounds {
+  /** Longest time, ms; none if not given. */
+  readonly timeoutMs?: number | undefined;
+  /** Ends the call; its reason is what the call throws then. */
+  readonly signal?: AbortSignal | undefined;
+}
+
+/** Messages of one stream; may be ended from outside while somebody reads. */
+export interface ServerStream<Response> extends AsyncIterable<Response> {
+  cancel(): void;
+}
+
+/** Makes channels to any endpoint with one set of options. */
+export class Dialer {
+  readonly #settings: ConnectSettings;
+  #tls: { readonly version: string; readonly secrets: ChannelCredentials } | undefined;
+
+  constructor(settings: ConnectSettings) {
+    this.#settings = settings;
+  }
+
+  /**
+   * Returns a new channel whose calls carry `token`; nothing is sent before its first call.
+   *
+   * @throws {Error} A certificate file cannot be read.
+   */
+  dial(endpoint: Endpoint, token: string | undefined): Channel {
+    const { backoff, keepalive } = this.#settings;
+    const secrets = endpoint.isEncrypted ? this.#credentials() : credentials.createInsecure();
+    const client = new Client(endpoint.target, secrets, {
+      "grpc.client_idle_timeout_ms": IDLE_TIMEOUT_MS,
+      // A proxy would reach its own loopback, not ours.
+      "grpc.enable_http_proxy": endpoint.isLoopback ? 0 : 1,
+      "grpc.enable_retries": 0,
+      "grpc.initial_reconnect_backoff_ms": Math.max(1, Math.round(backoff.initialMs)),
+      "grpc.keepalive_permit_without_calls": 1,
+      "grpc.keepalive_time_ms": Math.round(keepalive.intervalMs),
+      "grpc.keepalive_timeout_ms": Math.max(1, Math.round(keepalive.timeoutMs)),
+      // The server bounds what it sends; a limit here would turn its larger one into a break.
+      "grpc.max_receive_message_length": UNLIMITED,
+      "grpc.max_reconnect_backoff_ms": Math.max(1, Math.round(backoff.maximumMs)),
+      "grpc.max_send_message_length": UNLIMITED,
+      "grpc.service_config_disable_resolution": 1,
+      "grpc.use_local_subchannel_pool": 1,
+      "grpc-node.flow_control_window": FLOW_CONTROL_WINDOW,
+    });
+    return new Channel(client, token);
+  }
+
+  #credentials(): ChannelCredentials {
+    const { tls = {} } = this.#settings;
+    const version = this.certificatesVersion();
+    // The system's roots are hundreds: too slow to parse at each reconnect.
+    if (tls.ca !== undefined || this.#tls?.version !== version) {
+      this.#tls = { version, secrets: readTls(tls) };
+    }
+    return this.#tls.secrets;
+  }
+
+  /** Changes when a certificate file does. */
+  certificatesVersion(): string {
+    const { ca, cert, key } = this.#settings.tls ?? {};
+    return [ca, cert, key].map((path) => (path === undefined ? "" : modifiedAt(path))).join(" ");
+  }
+}
+
+function modifiedAt(path: string): string {
+  // Being replaced just now is no error: the next look sees the new file.
+  const found = statSync(path, { bigint: true, throwIfNoEntry: false });
+  return found === undefined ? "" : found.mtimeNs.toString();
+}
+
+function readTls(tls: TlsOptions): ChannelCredentials {
+  const [ca, key, cert] = [tls.ca, tls.key, tls.cert].map((path) =>
+    path === undefined ? null : readFileSync(path),
+  );
+  return credentials.createSsl(ca ?? defaultRoots(), key, cert);
+}
+
+/** Calls over one connection. */
+export class Channel {
+  readonly #client: Client;
+  readonly #token: string | undefined;
+  readonly #open = new Set<{ cancel(): void }>();
+  #closedBy: CronoqError | undefined;
+  readonly madeAt = monotonicMs();
+  /** Called when a server answers that it does not lead, or will not for long. */
+  onNotLeader: (channel: Channel) => void = () => undefined;
+  /** Called with each message that arrives. */
+  onAnswer: () => void = () => undefined;
+  /** Called when a call fails. */
+  onFailure: (error: CronoqError, status: StatusLike) => void = () => undefined;
+
+  constructor(client: Client, token: string | undefined) {
+    this.#client = client;
+    this.#token = token;
+  }
+
+  /** True while there is a connection that calls can use. */
+  get isConnected(): boolean {
+    return this.#client.getChannel().getConnectivityState(false) === connectivityState.READY;
+  }
+
+  /** True while no call is in flight. */
+  get isIdle(): boolean {
+    return this.#open.size === 0;
+  }
+
+  #failed(status: StatusLike, initial: Metadata | undefined): CronoqError {
+    if (this.#closedBy !== undefined) {
+      return this.#closedBy;
+    }
+    const error = callError(status, initial);
+    this.onFailure(error, status);
+    if (error instanceof NotLeaderError || error instanceof StoppingError) {
+      this.onNotLeader(this);
+    }
+    return error;
+  }
+
+  /**
+   * Makes one call and returns its answer.
+   *
+   * @throws {CronoqError} The call failed; the class says how.
+   */
+  unary<Request, Response>(
+    method: Method<Request, Response>,
+    request: Request,
+    bounds: CallBounds = {},
+  ): Promise<Response> {
+    const { signal } = bounds;
+    return new Promise((resolve, reject) => {
+      signal?.throwIfAborted();
+      let initial: Metadata | undefined;
+      const call = this.#client.makeUnaryRequest(
+        method.path,
+        method.requestSerialize,
+        method.responseDeserialize,
+        request,
+        this.#metadata(),
+        callOptions(bounds),
+        (error, answer) => {
+          this.#open.delete(call);
+          removeAbortCallback(signal, onAbort);
+          if (error !== null || answer === undefined) {
+            reject(this.#failed(error ?? { code: Code.INTERNAL, details: "no answer" }, initial));
+          } else {
+            this.onAnswer();
+            resolve(answer);
+          }
+        },
+      );
+      this.#open.add(call);
+      call.on("metadata", (received: Metadata) => {
+        initial = received;
+      });
+      const onAbort = (): void => {
+        reject(signal?.reason as Error);
+        call.cancel();
+      };
+      addAbortCallback(signal, onAbort);
+    });
+  }
+
+  /** Opens a stream of answers. */
+  stream<Request, Response>(
+    method: Method<Request, Response>,
+    request: Request,
+    bounds: CallBounds = {},
+  ): ServerStream<Response> {
+    const call = this.#client.makeServerStreamRequest(
+      method.path,
+      method.requestSerialize,
+      method.responseDeserialize,
+      request,
+      this.#metadata(),
+      callOptions(bounds),
+    );
+    return {
+      cancel: () => {
+        call.cancel();
+      },
+      [Symbol.asyncIterator]: () => this.#read(call, bounds.signal),
+    };
+  }
+
+  async *#read<Response>(
+    call: ClientReadableStream<Response>,
+    signal: AbortSignal | undefined,
+  ): AsyncGenerator<Response, void, undefined> {
+    let initial: Metadata | undefined;
+    call.on("metadata", (received: Metadata) => {
+      initial = received;
+    });
+    const onAbort = (): void => {
+      call.cancel();
+    };
+    addAbortCallback(signal, onAbort);
+    this.#open.add(call);
+    try {
+      signal?.throwIfAborted();
+      for await (const message of call as AsyncIterable<Response>) {
+        this.onAnswer();
+        yield message;
+      }
+    } catch (error) {
+      signal?.throwIfAborted();
+      throw isStatus(error) ? this.#failed(error, initial) : error;
+    } finally {
+      this.#open.delete(call);
+      removeAbortCallback(signal, onAbort);
+      call.cancel();
+    }
+  }
+
+  /** Opens a stream in both directions. */
+  exchange<Request, Response>(
+    method: Method<Request, Response>,
+  ): ClientDuplexStream<Request, Response> {
+    return this.#client.makeBidiStreamRequest(
+      method.path,
+      method.requestSerialize,
+      method.responseDeserialize,
+      this.#metadata(),
+      {},
+    );
+  }
+
+  /**
+   * Ends the connection: at once with a reason, which all calls in flight throw then; else calls
+   * that wait for it fail, and it ends with the last one that it carries.
+   */
+  close(reason?: CronoqError): void {
+    this.#client.close();
+    if (reason !== undefined) {
+      this.#closedBy = reason;
+      for (const call of [...this.#open]) {
+        call.cancel();
+      }
+    }
+  }
+
+  // Made for each call, since grpc-js adds to what it is given.
+  #metadata(): Metadata {
+    const metadata = new Metadata();
+    if (this.#token !== undefined) {
+      metadata.set("authorization", `Bearer ${this.#token}`);
+    }
+    return metadata;
+  }
+}
+
+function callOptions(bounds: CallBounds): { deadline?: number } {
+  const { timeoutMs } = bounds;
+  return timeoutMs === undefined || timeoutMs > TIMER_MAX_MS
+    ? {}
+    : { deadline: Date.now() + Math.max(0, timeoutMs) };
+}
+
+function isStatus(error: unknown): error is Pick<StatusObject, "code" | "details"> {
+  return error instanceof Error && "code" in error && "details" in error;
+}
+
+/** A client's channel to one server, recreated after a certificate change or a connect timeout. */
+export class Connection {
+  readonly #settings: ConnectSettings;
+  readonly #dialer: Dialer;
+  #channel: Channel | undefined;
+  #certificates = "";
+  #connecting: NodeJS.Timeout | undefined;
+  /** Whose connecting that timer bounds. */
+  #bounded: Channel | undefined;
+  readonly #retired: Channel[] = [];
+  #isClosed = false;
+  readonly #endpoint: string;
+  readonly #outage: OutageLog;
+  #probe: NodeJS.Timeout | undefined;
+  #calledAt = 0;
+
+  constructor(settings: ConnectSettings) {
+    this.#settings = settings;
+    this.#dialer = new Dialer(settings);
+    this.#endpoint = settings.endpoint.toString();
+    this.#outage = new OutageLog(settings.logger);
+  }
+
+  /** Makes one call, but not on a connection that the server closed while the loop was blocked. */
+  async unary<Request, Response>(
+    method: Method<Request, Response>,
+    request: Request,
+    bounds: CallBounds,
+  ): Promise<Response> {
+    if (this.#channel !== undefined && monotonicMs() - this.#calledAt > QUIET_MS) {
+      // Sockets are read between two turns.
+      await nextTurn();
+      await nextTurn();
+    }
+    this.#calledAt = monotonicMs();
+    return await this.channel().unary(method, request, bounds);
+  }
+
+  /**
+   * Returns the channel to use for a call that begins now.
+   *
+   * @throws {UnavailableError} A certificate file cannot be read.
+   * @throws {ClosedError} The client was closed.
+   */
+  channel(): Channel {
+    if (this.#isClosed) {
+      throw new ClosedError("the client is closed");
+    }
+    const version = this.#settings.endpoint.isEncrypted ? this.#dialer.certificatesVersion() : "";
+    if (this.#channel !== undefined && version !== this.#certificates) {
+      this.#retire(this.#channel);
+      this.#channel = undefined;
+    }
+    if (this.#channel === undefined) {
+      this.#channel = this.#dial();
+      this.#channel.onNotLeader = (channel) => {
+        this.#leave(channel);
+      };
+      this.#channel.onAnswer = () => this.#outage.reached(this.#endpoint);
+      this.#channel.onFailure = (error, status) => {
+        this.#noteFailure(error, status);
+      };
+      this.#certificates = version;
+    }
+    this.#boundConnecting(this.#channel);
+    this.#armProbe(this.#channel);
+    return this.#channel;
+  }
+
+  #noteFailure(error: CronoqError, status: StatusLike): void {
+    const isFromLeader = error.reason !== undefined && error.executed !== false;
+    if (isFromLeader) {
+      this.#outage.reached(this.#endpoint);
+    } else if (isUnavailable(error) && codeOf(status) !== "CANCELLED") {
+      clearTimeout(this.#probe);
+      this.#probe = undefined;
+      if (isConnectFailure(status)) {
+        this.#outage.unreachable(this.#endpoint, error.message);
+      } else {
+        this.#outage.failed(this.#endpoint, error.message);
+      }
+    }
+  }
+
+  /** A call that neither fails nor is answered is a long wait, or a connection that hangs. */
+  #armProbe(channel: Channel): void {
+    if (this.#probe !== undefined || (channel.isConnected && !this.#outage.isFailing)) {
+      return;
+    }
+    this.#probe = setTimeout(() => {
+      this.#probe = undefined;
+      if (channel.isConnected) {
+        this.#outage.reached(this.#endpoint);
+      } else if (!channel.isIdle) {
+        this.#outage.unreachable(this.#endpoint, "no answer");
+      }
+    }, NO_ANSWER_MS).unref();
+  }
+
+  #dial(): Channel {
+    const { endpoint, token } = this.#settings;
+    try {
+      return this.#dialer.dial(endpoint, token);
+    } catch (error) {
+      this.#outage.unreachable(this.#endpoint, (error as Error).message);
+      const text = `cannot connect to ${endpoint.toString()}: ${(error as Error).message}`;
+      throw new UnavailableError(text, { executed: false, cause: error });
+    }
+  }
+
+  /** Makes the next call reconnect: another server behind the same address may be the leader. */
+  #leave(channel: Channel): void {
+    if (channel !== this.#channel || monotonicMs() - channel.madeAt < LEAVE_AFTER_MS) {
+      return;
+    }
+    this.#retire(channel);
+    this.#channel = undefined;
+  }
+
+  /** Calls in flight go on there; it is closed when none is left, or with the connection. */
+  #retire(channel: Channel): void {
+    for (const retired of this.#retired.splice(0)) {
+      if (retired.isIdle) {
+        retired.close();
+      } else {
+        this.#retired.push(retired);
+      }
+    }
+    this.#retired.push(channel);
+  }
+
+  /** grpc-js waits for a connection as long as the system does; calls here wait no longer than set. */
+  #boundConnecting(channel: Channel): void {
+    if (channel.isConnected || this.#bounded === channel) {
+      return;
+    }
+    clearTimeout(this.#connecting);
+    this.#bounded = channel;
+    this.#connecting = setTimeout(() => {
+      this.#bounded = undefined;
+      if (this.#channel === channel && !channel.isConnected) {
+        this.#channel = undefined;
+        channel.close();
+        this.#retire(channel);
+      }
+    }, clamped(this.#settings.connectTimeoutMs));
+    this.#connecting.unref();
+  }
+
+  /** Ends all connections and all calls, which throw the reason then. */
+  close(reason: CronoqError): void {
+    this.#isClosed = true;
+    clearTimeout(this.#probe);
+    clearTimeout(this.#connecting);
+    for (const channel of this.#retired.splice(0)) {
+      channel.close(reason);
+    }
+    this.#channel?.close(reason);
+    this.#channel = undefined;
+  }
+}
+
+/** True when the same call may succeed at another time or server. */
+export function isUnavailable(error: CronoqError): boolean {
+  return error instanceof UnavailableError;
+}

@@ -1,0 +1,87 @@
+/**
+ * Checks the names and types in an options object. The compiler does not for plain JavaScript or
+ * for objects built elsewhere, and a misspelt option would silently take its default.
+ */
+
+import { InvalidFieldError } from "../errors.js";
+
+const isString = (value: unknown): boolean => typeof value === "string" && value.isWellFormed();
+// Not an array or a Map, whose entries would be lost.
+const isObject = (value: unknown): value is object =>
+  typeof value === "object" && value !== null && !(Symbol.iterator in value);
+
+const TYPES = {
+  any: ["anything", () => true],
+  array: ["an array", Array.isArray],
+  boolean: ["true or false", (value) => typeof value === "boolean"],
+  bytes: ["a Uint8Array", (value) => ArrayBuffer.isView(value)],
+  count: [
+    "a whole number of 32 bits",
+    (value) => typeof value === "number" && value >>> 0 === value,
+  ],
+  function: ["a function", (value) => typeof value === "function"],
+  number: ["a number", (value) => typeof value === "number" && !Number.isNaN(value)],
+  object: ["a plain object", isObject],
+  pairs: [
+    "a plain object of strings",
+    (value) => isObject(value) && Object.entries(value).every((pair) => pair.every(isString)),
+  ],
+  parser: [
+    "a schema, or anything else that has parse()",
+    (value) => typeof (value as { parse?: unknown }).parse === "function",
+  ],
+  signal: ["an AbortSignal", (value) => isObject(value) && "throwIfAborted" in value],
+  string: ["a well-formed string", isString],
+  strings: ["an array of strings", (value) => Array.isArray(value) && value.every(isString)],
+} as const satisfies Record<string, readonly [string, (value: unknown) => boolean]>;
+
+/** The type of each field of `T`, or the fields of a nested object. The compiler keeps it complete. */
+export type Shape<T> = { readonly [Name in keyof T]-?: AnyShape[string] };
+
+/** The shape of any object. */
+export interface AnyShape {
+  readonly [name: string]: keyof typeof TYPES | AnyShape;
+}
+
+/** Throws unless `given` has only fields of the shape, each of its type, null or undefined. */
+export function checkFields(
+  given: unknown,
+  shape: AnyShape,
+  Refusal: new (message: string) => Error = InvalidFieldError,
+): void {
+  const problem = isObject(given)
+    ? problemOf(given, shape)
+    : `expected an object with fields of: ${Object.keys(shape).join(", ")}`;
+  if (problem !== undefined) {
+    throw new Refusal(problem);
+  }
+}
+
+/** Never quotes a value: it may be a token. */
+function problemOf(given: object, shape: AnyShape): string | undefined {
+  for (const name of Object.keys(given)) {
+    const value = (given as Record<string, unknown>)[name];
+    if (value === undefined || value === null) {
+      continue;
+    }
+    const type = Object.hasOwn(shape, name) ? shape[name] : undefined;
+    if (type === undefined) {
+      return `${name}: unknown option; ${hint(name, Object.keys(shape))}`;
+    }
+    const [wanted, fits] = TYPES[typeof type === "string" ? type : "object"];
+    if (!fits(value)) {
+      return `${name}: must be ${wanted}`;
+    }
+    const nested = typeof type === "string" ? undefined : problemOf(value, type);
+    if (nested !== undefined) {
+      return `${name}.${nested}`;
+    }
+  }
+  return undefined;
+}
+
+function hint(name: string, known: readonly string[]): string {
+  const stem = name.replaceAll("_", "").toLowerCase();
+  const close = known.filter((each) => each.toLowerCase().startsWith(stem));
+  return close.length > 0 ? `did you mean ${close.join(" or ")}?` : `known: ${known.join(", ")}`;
+}

@@ -1,0 +1,221 @@
+/**
+ * Calls a handler, and maps its result or error to an outcome (WP-13, WP-14, WP-17).
+ *
+ * A handler is called with the payload, decoded and validated by a parser if there is one, and with
+ * the attempt. Whatever it throws is its attempt's end, never the worker's.
+ */
+
+import { endOf, kindOfEnd, messageOfEnd, type Retryable } from "../ends.js";
+import { capturing } from "../feeds/capture.js";
+import type { Logger } from "../logger.js";
+import { type Codec, decodeWith, encodeOutput, type Parser } from "../payloads/codecs.js";
+import { usedJournal } from "../steps/journal.js";
+import { describe, textOf } from "../util/thrown.js";
+import type { Attempt, Interceptor } from "./attempt.js";
+import {
+  type Completed,
+  type Failed,
+  failed,
+  type FailureDetails,
+  failedPermanently,
+  nacked,
+  type Outcome,
+} from "./outcome.js";
+import { type RunningAttempt, Stop, StopError } from "./running-attempt.js";
+
+const ENCODED = Symbol.for("cronoq.encodedOutput");
+
+/** What a user writes: returns a value, or a promise of one, or throws. */
+export type HandlerFunction<T = unknown> = (payload: T, attempt: Attempt) => unknown;
+
+/** What a handler returns that has encoded its output itself: one that runs elsewhere. */
+export class EncodedOutput {
+  readonly [ENCODED] = true;
+
+  constructor(readonly outcome: Completed) {}
+}
+
+function isEncoded(value: unknown): value is EncodedOutput {
+  return typeof value === "object" && value !== null && ENCODED in value;
+}
+
+/** On a function: it takes no payload, since it decodes the attempt's own elsewhere. */
+export const RUNS_ELSEWHERE = Symbol.for("cronoq.elsewhere");
+
+/** A function of the user, and how to call it. */
+export class Handler {
+  readonly #wanted: Parser<unknown> | undefined;
+  readonly #function: HandlerFunction<never>;
+  readonly #codec: Codec;
+  readonly #interceptors: readonly Interceptor[];
+  readonly #logger: Logger;
+
+  constructor(
+    wanted: Parser<unknown> | undefined,
+    handler: HandlerFunction<never>,
+    codec: Codec,
+    interceptors: readonly Interceptor[],
+    logger: Logger,
+  ) {
+    this.#wanted = wanted;
+    this.#function = handler;
+    this.#codec = codec;
+    this.#interceptors = interceptors;
+    this.#logger = logger;
+  }
+
+  /** Runs the handler to its end; never rejects. */
+  async run(attempt: Attempt, run: RunningAttempt): Promise<Outcome> {
+    const outcome = await this.#run(attempt, run);
+    return outcome.type === "failed" ? { ...outcome, details: detailsOf(outcome, run) } : outcome;
+  }
+
+  async #run(attempt: Attempt, run: RunningAttempt): Promise<Outcome> {
+    let value: unknown;
+    try {
+      value = RUNS_ELSEWHERE in this.#function ? undefined : this.#payloadOf(run);
+    } catch (error) {
+      return failedPermanently(textOf(error)); // WP-14
+    }
+    let hasReturned = false;
+    try {
+      try {
+        value = await capturing(attempt, () => this.#call(0, value, attempt, run));
+        usedJournal(run)?.checkAwaited("the handler returned", true);
+        hasReturned = true;
+      } finally {
+        const journal = usedJournal(run);
+        if (journal !== undefined) {
+          await journal.close(hasReturned); // Its verdict replaces the handler's own end.
+        }
+      }
+    } catch (thrown) {
+      run.thrown = thrown;
+      try {
+        return this.#outcomeOf(thrown, run);
+      } catch {
+        return failed(describe(thrown)); // One of its getters threw.
+      }
+    }
+    return isEncoded(value) ? value.outcome : this.#completed(value);
+  }
+
+  #payloadOf(run: RunningAttempt): unknown {
+    const { contentType, payload } = run.input;
+    return decodeWith(this.#codec, payload, contentType, this.#wanted);
+  }
+
+  #call(depth: number, payload: unknown, attempt: Attempt, run: RunningAttempt): unknown {
+    const interceptor = this.#interceptors[depth];
+    if (interceptor === undefined) {
+      return this.#function(payload as never, attempt);
+    }
+    // Its own promise: what the handler throws at once must reach the interceptor's await.
+    return interceptor(attempt, async () => {
+      try {
+        return await this.#call(depth + 1, payload, attempt, run);
+      } finally {
+        usedJournal(run)?.throwVerdict();
+      }
+    });
+  }
+
+  #completed(value: unknown): Outcome {
+    try {
+      const { contentType, payload } = encodeOutput(this.#codec, value);
+      return { type: "completed", output: payload, contentType };
+    } catch (error) {
+      return failedPermanently(`output not encodable: ${textOf(error)}`);
+    }
+  }
+
+  #outcomeOf(thrown: unknown, run: RunningAttempt): Outcome {
+    if (run.stop === Stop.EXPIRED) {
+      // WP-24: the task may be another worker's by now; only success counts.
+      return failed(run.stop);
+    }
+    const unwound = usedJournal(run)?.outcome;
+    if (unwound !== undefined) {
+      return unwound;
+    }
+    const end = endOf(thrown);
+    if (end !== undefined) {
+      const text = messageOfEnd(thrown);
+      switch (kindOfEnd(end)) {
+        case "retryable": {
+          const { retryAfterMs } = end as Retryable;
+          return failed(text, Number.isFinite(retryAfterMs) ? retryAfterMs : undefined);
+        }
+        case "permanent":
+          return failedPermanently(text);
+        case "reject":
+          return nacked(text);
+        case "cancel":
+          this.#logger.info(`task ${run.taskId} cancels itself: ${text}`);
+          return { type: "cancelled", reason: text };
+      }
+    }
+    if (run.isStopped()) {
+      return failed(isAbort(thrown) ? (run.stop ?? run.stopText) : describe(thrown));
+    }
+    return failed(describe(thrown));
+  }
+}
+
+function detailsOf({ permanent }: Failed, run: RunningAttempt): FailureDetails | undefined {
+  if (run.isStopped() && !permanent) {
+    return undefined;
+  }
+  if (run.threadFailure?.permanent === permanent) {
+    return run.threadFailure.details;
+  }
+  return (
+    usedJournal(run)?.failures.details(permanent) ?? {
+      isLast: run.message.lastAttempt !== undefined,
+    }
+  );
+}
+
+/** What functions throw that listen to a signal. */
+function isAbort(thrown: unknown): boolean {
+  return thrown instanceof StopError || (thrown instanceof Error && thrown.name === "AbortError");
+}
+
+/** The handlers of a worker, by kind. */
+export class Handlers {
+  readonly #byKind = new Map<string, Handler>();
+  #default: Handler | undefined;
+
+  get isEmpty(): boolean {
+    return this.#byKind.size === 0 && this.#default === undefined;
+  }
+
+  /** Takes the handler of a kind; throws if there is one. */
+  add(kind: string, handler: Handler): void {
+    if (typeof kind !== "string" || !kind.isWellFormed()) {
+      throw new TypeError("kind: must be a well-formed string");
+    }
+    if (this.#byKind.has(kind)) {
+      throw new RangeError(`kind '${kind}' has a handler already`);
+    }
+    this.#byKind.set(kind, handler);
+  }
+
+  /** Takes the handler of all other kinds; throws if there is one. */
+  addDefault(handler: Handler): void {
+    if (this.#default !== undefined) {
+      throw new RangeError("there is a default handler already");
+    }
+    this.#default = handler;
+  }
+
+  /** Returns who handles a kind, if anyone. */
+  find(kind: string): Handler | undefined {
+    return this.#byKind.get(kind) ?? this.#default;
+  }
+
+  /** Returns the kinds that the server may send; none means any (WP-01). */
+  declaredKinds(): string[] {
+    return this.#default === undefined ? [...this.#byKind.keys()].sort() : [];
+  }
+}

@@ -1,0 +1,103 @@
+/** The attempt outcomes that a worker can report. */
+
+import type { Fail, JournalWait, StepRecord } from "../gen/cronoq/v1/workers.js";
+import type { Encoded } from "../payloads/codecs.js";
+
+export const MESSAGE_BYTES_MAX = 32 * 1024;
+const CUT_MARK = " … (cut)";
+const PLAIN = /^[\x01-\x7f]*$/;
+
+/** The handler returned a value. */
+export interface Completed {
+  readonly type: "completed";
+  readonly output: Uint8Array;
+  readonly contentType: string;
+}
+
+/** The attempt failed; `permanent` means that it is not retried. */
+export interface Failed {
+  readonly type: "failed";
+  readonly message: string;
+  readonly permanent: boolean;
+  readonly retryAfterMs?: number | undefined;
+  /** The worker's own stop ended it: it uses none of the task's attempts. */
+  readonly interrupted?: boolean;
+  readonly details?: FailureDetails | undefined;
+}
+
+/** What the journal adds to a failure (WP-80 to WP-84). */
+export interface FailureDetails extends Partial<
+  Pick<Fail, "unhandledSteps" | "unhandledWaits" | "undecodableSignal" | "place" | "stepRetry">
+> {
+  /** Whether the failure ends the task. */
+  readonly isLast: boolean;
+}
+
+/** The attempt was returned without being run. */
+export interface Nacked {
+  readonly type: "nacked";
+  readonly reason: string;
+}
+
+/** The handler cancelled its task, or ended after the server cancelled it. */
+export interface Cancelled {
+  readonly type: "cancelled";
+  readonly reason: string;
+}
+
+/** The attempt ends to wait; without waits, the task continues at once elsewhere. */
+export interface Suspension {
+  readonly type: "suspended";
+  readonly waits: JournalWait[];
+  /** Name of the `first` that the waits belong to; empty to wait for all. */
+  readonly first: string;
+  /** Bytes of the waits when encoded. */
+  readonly size: number;
+}
+
+/** The attempt ends, and the task continues with this payload and an empty journal. */
+export interface Restarted extends Encoded {
+  readonly type: "restarted";
+}
+
+/** A step has finished. It is reported like an outcome, but the attempt goes on. */
+export interface Recorded {
+  readonly type: "recorded";
+  readonly record: StepRecord;
+  readonly onDurable: () => void;
+}
+
+/** How an attempt ended. */
+export type Outcome = Completed | Failed | Nacked | Cancelled | Suspension | Restarted;
+
+/** Returns a failure that another attempt may follow. */
+export function failed(message: string, retryAfterMs?: number): Failed {
+  return { type: "failed", message, permanent: false, retryAfterMs };
+}
+
+/** Returns a failure that ends the task. */
+export function failedPermanently(message: string): Failed {
+  return { type: "failed", message, permanent: true };
+}
+
+/** Returns the outcome of an attempt that was not run. */
+export function nacked(reason: string): Nacked {
+  return { type: "nacked", reason };
+}
+
+/** Returns text that every store can hold: no NUL, no lone surrogates, of bounded length (WP-19). */
+export function cleanMessage(text: string): string {
+  if (text.length <= MESSAGE_BYTES_MAX && PLAIN.test(text)) {
+    return text;
+  }
+  const whole = text.replaceAll("\0", "\ufffd").toWellFormed();
+  const raw = Buffer.from(whole);
+  if (raw.length <= MESSAGE_BYTES_MAX) {
+    return whole;
+  }
+  let end = MESSAGE_BYTES_MAX - Buffer.byteLength(CUT_MARK);
+  while (((raw[end] ?? 0) & 0xc0) === 0x80) {
+    end -= 1; // Not into the middle of a character.
+  }
+  return raw.toString("utf8", 0, end) + CUT_MARK;
+}

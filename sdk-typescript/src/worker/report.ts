@@ -1,0 +1,94 @@
+/** Encodes outcomes as reports, and bounds their size. */
+
+import { type Report, StepRecord, type WorkerMessage } from "../gen/cronoq/v1/workers.js";
+import { cleanMessage, type Outcome, type Recorded } from "./outcome.js";
+
+const REPORT_ROOM = 64; // Bytes around one report in its message.
+const BYTES_PER_CHARACTER = 4; // More than UTF-8 needs for what is one character of a string.
+const NO_DETAILS = {
+  unhandledSteps: [],
+  unhandledWaits: [],
+  undecodableSignal: "",
+  place: "",
+  stepRetry: undefined,
+};
+
+/** Returns an outcome as a report. */
+export function reportOf(lease: bigint, outcome: Outcome | Recorded): Report {
+  switch (outcome.type) {
+    case "recorded":
+      return { report: { $case: "record", value: outcome.record } };
+    case "suspended":
+      return {
+        report: { $case: "suspend", value: { lease, waits: outcome.waits, first: outcome.first } },
+      };
+    case "restarted": {
+      const { contentType, payload } = outcome;
+      return { report: { $case: "restart", value: { lease, payload, contentType } } };
+    }
+    case "completed": {
+      const { contentType, output } = outcome;
+      return { report: { $case: "complete", value: { lease, output, contentType } } };
+    }
+    case "failed": {
+      const { interrupted = false, permanent, retryAfterMs } = outcome;
+      const message = cleanMessage(outcome.message);
+      const retryAfterS = retryAfterMs === undefined ? undefined : retryAfterMs / 1000;
+      const value = {
+        ...NO_DETAILS,
+        ...outcome.details,
+        lease,
+        message,
+        permanent,
+        retryAfterS,
+        interrupted,
+      };
+      return { report: { $case: "fail", value } };
+    }
+    case "nacked":
+      return {
+        report: { $case: "nack", value: { lease, reason: cleanMessage(outcome.reason) } },
+      };
+    case "cancelled":
+      return {
+        report: { $case: "cancelled", value: { lease, reason: cleanMessage(outcome.reason) } },
+      };
+  }
+}
+
+/** Returns how many bytes an outcome takes in a message, at most. */
+export function roomOf(outcome: Outcome | Recorded): number {
+  switch (outcome.type) {
+    case "recorded": {
+      const { compensation, contentType, errorType, failure = "", name, output } = outcome.record;
+      if (compensation !== undefined) {
+        return StepRecord.encode(outcome.record).finish().length + REPORT_ROOM;
+      }
+      const characters = name.length + failure.length + contentType.length + errorType.length;
+      return output.length + BYTES_PER_CHARACTER * characters + 2 * REPORT_ROOM;
+    }
+    case "suspended":
+      return outcome.size + REPORT_ROOM;
+    case "completed":
+      return outcome.output.length + outcome.contentType.length + REPORT_ROOM;
+    case "restarted":
+      return outcome.payload.length + outcome.contentType.length + REPORT_ROOM;
+    case "failed": {
+      const details = outcome.details === undefined ? "" : JSON.stringify(outcome.details);
+      return BYTES_PER_CHARACTER * (outcome.message.length + details.length) + REPORT_ROOM;
+    }
+    case "nacked":
+    case "cancelled":
+      return BYTES_PER_CHARACTER * outcome.reason.length + REPORT_ROOM;
+  }
+}
+
+/** Returns a report as the message that servers before version 4 know. */
+export function singleOf({ report }: Report): WorkerMessage {
+  const isNewer =
+    report?.$case === "record" ||
+    report?.$case === "suspend" ||
+    report?.$case === "completes" ||
+    report?.$case === "restart";
+  return { message: isNewer ? undefined : report };
+}

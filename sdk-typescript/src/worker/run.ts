@@ -1,0 +1,462 @@
+/**
+ * One run of a worker: executes leases, reports their outcomes, and drains on stop.
+ *
+ * One object per start. What ends in one turn of the event loop is reported together. A handler
+ * cannot be killed, so its slot is taken until it has really ended.
+ */
+
+import { AsyncResource } from "node:async_hooks";
+
+import { ClosedError, type CronoqError, GaveUpError } from "../errors.js";
+import { capture } from "../feeds/capture.js";
+import type { Output, StepRecord } from "../gen/cronoq/v1/workers.js";
+import type { WorkerSettings } from "../options.js";
+import type { Encoded } from "../payloads/codecs.js";
+import type { LogLevel } from "../spec.js";
+import { Dialer } from "../transport/channel.js";
+import type { Endpoint } from "../transport/endpoint.js";
+import { addAbortCallback, removeAbortCallback } from "../util/abort.js";
+import { clamped, monotonicMs } from "../util/clock.js";
+import { textOf, traceOf } from "../util/thrown.js";
+import { VERSION } from "../version.js";
+import { Attempt } from "./attempt.js";
+import { WorkerConnection, type Listener } from "./connection.js";
+import type { Handler, Handlers } from "./handlers.js";
+import type { Host, JournalLimits } from "./host.js";
+import { type Failed, failed, failedPermanently, nacked, type Outcome } from "./outcome.js";
+import { ReconnectPolicy } from "./reconnect.js";
+import { type RunningAttempt, Stop } from "./running-attempt.js";
+import { type Ended, PROTOCOL_VERSION, Session, type Stepped } from "./session.js";
+
+// Tasks whose kind had no handler here, remembered so that the second time is the last.
+const UNKNOWN_MAX = 1024;
+// What a cancelled handler gets to clean up in before its attempt is reported anyway.
+const STOP_GRACE_MS = 1_000;
+// How long the server gets to end a stream that this side has half-closed.
+const END_MS = 2_000;
+// Handlers that compute are started for so long before heartbeats get their turn.
+const TURN_MS = 20;
+
+/** One start of a worker, up to its stop. */
+export class WorkerRun implements Listener, Host {
+  readonly #settings: WorkerSettings;
+  readonly #handlers: Handlers;
+  readonly #connection: WorkerConnection;
+  readonly session: Session;
+  readonly codec: WorkerSettings["codec"];
+  readonly logger: WorkerSettings["logger"];
+  readonly #backlog: RunningAttempt[] = [];
+  readonly #running = new Set<RunningAttempt>();
+  #ended: Ended[] = [];
+  readonly #steps: Stepped[] = [];
+  readonly #stoppingCell = new Int32Array(new SharedArrayBuffer(4));
+  // What a handler schedules here must not inherit its async context, with its log and its span.
+  readonly #scope = new AsyncResource("cronoq.worker");
+  /** Of the present registration, once an attempt has asked. */
+  #limits: JournalLimits | undefined;
+  #isFlushing = false;
+  #isStarting = false;
+  readonly #unknown = new Set<bigint>();
+  #waiters = new Set<() => void>();
+  #stopping: Promise<void> | undefined;
+  #drainEndsAt = 0;
+  failure: CronoqError | undefined;
+  isStopped = false;
+
+  constructor(settings: WorkerSettings, handlers: Handlers) {
+    this.#settings = settings;
+    this.#handlers = handlers;
+    this.codec = settings.codec;
+    this.logger = settings.logger;
+    const register = {
+      pool: settings.pool,
+      slots: settings.slots,
+      workerName: settings.name,
+      protocolVersion: PROTOCOL_VERSION,
+      labels: new Map(Object.entries(settings.labels)),
+      resume: undefined,
+      sdk: `typescript/${VERSION}`,
+      kinds: handlers.declaredKinds(),
+      columns: true,
+    };
+    this.session = new Session(register, settings.maxMessageBytes);
+    this.session.onUndelivered = (taskId, message) => {
+      this.logger.error(`task ${taskId} failed: ${message}`);
+    };
+    this.#connection = new WorkerConnection(
+      this.session,
+      new ReconnectPolicy(policySettings(settings, settings.endpoint), Math.random),
+      new Dialer(settings),
+      settings.token,
+      settings.connectTimeoutMs,
+      this,
+      settings.logger,
+    );
+  }
+
+  /** Starts connecting; returns at once. */
+  start(): void {
+    void this.#connection.run();
+  }
+
+  // --- what the connection says -----------------------------------------------------------------
+
+  begin(runs: readonly RunningAttempt[]): void {
+    this.#backlog.push(...runs);
+    this.#startWaiting();
+  }
+
+  stopAttempts(runs: readonly RunningAttempt[]): void {
+    for (const run of runs) {
+      const place = this.#backlog.indexOf(run);
+      if (place >= 0) {
+        this.#backlog.splice(place, 1);
+        this.#end(run, nacked("stopped before it began"));
+      } else if (!this.#running.has(run)) {
+        continue; // It has just ended.
+      }
+      this.logger.info(`task ${run.taskId}: handler told to stop: ${run.stopText}`);
+      this.#hook("onAbort", () =>
+        this.#settings.hooks.onAbort?.(new Attempt(run, this), run.stopText),
+      );
+    }
+  }
+
+  connected(endpoint: string): void {
+    this.#limits = undefined;
+    this.#hook("onConnect", () => this.#settings.hooks.onConnect?.(endpoint));
+    this.changed();
+  }
+
+  disconnected(endpoint: string, reason: string): void {
+    this.logger.info(`disconnected from ${endpoint}: ${reason}`);
+    this.#hook("onDisconnect", () => this.#settings.hooks.onDisconnect?.(endpoint, reason));
+    this.changed();
+  }
+
+  redirected(endpoint: string, refused: string): void {
+    if (refused === "") {
+      this.logger.info(`redirected to ${endpoint}`);
+    } else {
+      this.logger.warn(`redirect not followed: ${refused}`);
+    }
+    this.#hook("onRedirect", () => this.#settings.hooks.onRedirect?.(endpoint, refused));
+  }
+
+  gaveUp(code: string, message: string): void {
+    this.logger.error(`giving up: ${code}: ${message}`);
+    this.failure = new GaveUpError(`${code}: ${message}`, { details: { code } });
+    this.changed();
+  }
+
+  changed(): void {
+    const waiters = this.#waiters;
+    this.#waiters = new Set();
+    for (const wake of waiters) {
+      wake();
+    }
+  }
+
+  /** A hook is the user's; its fault must not end the worker. */
+  #hook(name: string, call: () => unknown): void {
+    // One promise for both: a hook that throws, and an async one that rejects.
+    new Promise((resolve) => {
+      resolve(call());
+    }).catch((error: unknown) => {
+      this.logger.error(`hook ${name} failed: ${textOf(error)}`);
+    });
+  }
+
+  // --- what attempts want -----------------------------------------------------------------------
+
+  noteProgress(): void {
+    this.#scope.runInAsyncScope(() => {
+      this.#connection.noteProgress();
+    });
+  }
+
+  get limits(): JournalLimits {
+    return (this.#limits ??= { ...this.session.limits, stopping: this.#stoppingCell });
+  }
+
+  record(run: RunningAttempt, record: StepRecord): Promise<void> {
+    return new Promise((onDurable) => {
+      this.#steps.push([run, { type: "recorded", record, onDurable }]);
+      this.#flushSoon();
+    });
+  }
+
+  log(run: RunningAttempt, text: string, level: LogLevel): void {
+    this.session.feeds.log(run, text, level);
+  }
+
+  emit(run: RunningAttempt, chunk: Encoded): Promise<void> {
+    return this.session.feeds.emit(run, chunk);
+  }
+
+  fetchOutput(lease: bigint, taskId: bigint): Promise<Output> {
+    return this.#connection.fetchOutput(lease, taskId);
+  }
+
+  // --- running ----------------------------------------------------------------------------------
+
+  /** WP-11: starts what waits while there are slots, some at a time: handlers may compute. */
+  #startWaiting(): void {
+    if (this.#isStarting || this.#backlog.length === 0) {
+      return;
+    }
+    const turnEnds = monotonicMs() + TURN_MS;
+    while (this.#running.size < this.#settings.slots) {
+      const run = this.#backlog.shift();
+      if (run === undefined) {
+        return;
+      }
+      this.#start(run);
+      if (monotonicMs() >= turnEnds) {
+        this.#isStarting = true;
+        setImmediate(() => {
+          this.#isStarting = false;
+          this.#startWaiting();
+        });
+        return;
+      }
+    }
+  }
+
+  #start(run: RunningAttempt): void {
+    const handler = this.#handlers.find(run.message.kind);
+    if (handler === undefined) {
+      this.#end(run, this.#unknownKind(run));
+      return;
+    }
+    this.#running.add(run);
+    const running =
+      run.message.journal > 0 && run.entries.length === 0
+        ? this.#resume(handler, run)
+        : handler.run(new Attempt(run, this), run);
+    void running.then((outcome) => {
+      this.#end(run, outcome);
+    });
+  }
+
+  /** WP-50: fetches a journal that was too large to come with its lease. */
+  async #resume(handler: Handler, run: RunningAttempt): Promise<Outcome> {
+    try {
+      run.load(await this.#connection.fetchJournal(run));
+      run.signal.throwIfAborted();
+    } catch (error) {
+      const reason = `cannot fetch the journal: ${textOf(error)}`;
+      if (!run.isStopped()) {
+        this.logger.warn(`task ${run.taskId}: ${reason}`);
+      }
+      return nacked(reason);
+    }
+    return await handler.run(new Attempt(run, this), run);
+  }
+
+  /** WP-13: given back the first time, since another worker may know it; permanent the second. */
+  #unknownKind(run: RunningAttempt): Outcome {
+    const text = `no handler for kind '${run.message.kind}'`;
+    if (this.#unknown.has(run.taskId)) {
+      return failedPermanently(text);
+    }
+    this.#unknown.add(run.taskId);
+    if (this.#unknown.size > UNKNOWN_MAX) {
+      const [oldest = 0n] = this.#unknown;
+      this.#unknown.delete(oldest);
+    }
+    return nacked(text);
+  }
+
+  #end(run: RunningAttempt, ended: Outcome): void {
+    const { feeds } = this.session;
+    const outcome = this.session.sendable(run, ended);
+    if (outcome.type === "failed") {
+      this.#logFailure(run, outcome);
+    }
+    if (ended.type === "failed" && (capture.current !== undefined || feeds.hasLogged(run))) {
+      feeds.log(run, traceOf(run.thrown ?? ended.message), "error"); // WP-61
+    }
+    run.end();
+    this.#ended.push([run, ended]);
+    this.#flushSoon();
+  }
+
+  /** A failure that ends the task is an error, where error trackers look. */
+  #logFailure(run: RunningAttempt, { details, message, permanent }: Failed): void {
+    const task = `task ${run.taskId} (${run.message.kind})`;
+    const trace = traceOf(run.thrown ?? message);
+    if (permanent || details?.isLast === true) {
+      this.logger.error(`${task} failed: ${trace}`);
+    } else if (!run.isStopped()) {
+      this.logger.warn(`attempt ${run.message.attempt} of ${task} failed: ${trace}`);
+    }
+  }
+
+  #flushSoon(): void {
+    if (!this.#isFlushing) {
+      this.#isFlushing = true;
+      setImmediate(() => {
+        this.#scope.runInAsyncScope(() => {
+          this.#flush();
+        });
+      });
+    }
+  }
+
+  /** WP-20: reports all that ended since the last turn. */
+  #flush(): void {
+    this.#isFlushing = false;
+    const ended = this.#ended;
+    this.#ended = [];
+    for (const [run] of ended) {
+      this.#running.delete(run);
+    }
+    this.session.report(ended, monotonicMs(), this.#steps.splice(0));
+    this.#startWaiting();
+    if (this.#stopping !== undefined) {
+      this.changed();
+    }
+  }
+
+  // --- stopping ---------------------------------------------------------------------------------
+
+  /** Waits until a condition holds; throws if the worker ends first. */
+  async until(isTrue: () => boolean, signal?: AbortSignal): Promise<void> {
+    while (!isTrue()) {
+      signal?.throwIfAborted();
+      if (this.failure !== undefined) {
+        throw this.failure;
+      }
+      if (this.isStopped) {
+        throw new ClosedError("the worker was stopped");
+      }
+      await this.#change(undefined, signal);
+    }
+  }
+
+  /** WP-40: stops once; the shortest timeout wins. */
+  stop(drainTimeoutMs: number): Promise<void> {
+    const endsAt = monotonicMs() + drainTimeoutMs;
+    if (this.#stopping === undefined) {
+      this.#drainEndsAt = endsAt;
+      this.#stopping = this.#stop();
+    } else if (endsAt < this.#drainEndsAt) {
+      this.#drainEndsAt = endsAt;
+      this.changed();
+    }
+    return this.#stopping;
+  }
+
+  async #stop(): Promise<void> {
+    this.session.drain();
+    Atomics.store(this.#stoppingCell, 0, 1);
+    if (this.failure !== undefined) {
+      // No server takes what handlers come to, so nothing is worth waiting for.
+      this.#drainEndsAt = monotonicMs();
+    }
+    for (const run of this.#backlog.splice(0)) {
+      this.#end(run, nacked("worker is stopping")); // WP-41
+    }
+    await this.#untilDrained(() => this.#hasNothingToRun());
+    if (this.#running.size > 0) {
+      await this.#stopRest();
+    }
+    this.#drainEndsAt = Math.max(this.#drainEndsAt, monotonicMs() + STOP_GRACE_MS);
+    this.#connection.close();
+    // Leases may be on their way already; they go back unused only after SetSlots(0).
+    await this.#briefly(() => !this.#connection.isRegistering);
+    await this.#untilDrained(() => this.session.isSettled || this.#connection.isOver); // WP-43
+    await this.#briefly(() => this.session.feeds.isSettled);
+    await this.#closeConnection();
+    this.isStopped = true;
+    this.changed();
+  }
+
+  #hasNothingToRun(): boolean {
+    return this.#running.size === 0 && this.#ended.length === 0;
+  }
+
+  /** Waits for a fact, at most until the drain's end, which a second stop may draw nearer. */
+  async #untilDrained(isTrue: () => boolean): Promise<void> {
+    while (!isTrue() && monotonicMs() < this.#drainEndsAt) {
+      await this.#change(this.#drainEndsAt);
+    }
+  }
+
+  /** Waits until something has changed, or until an instant. */
+  #change(until?: number, signal?: AbortSignal): Promise<void> {
+    return new Promise((resolve) => {
+      const wake = (): void => {
+        clearTimeout(timer);
+        removeAbortCallback(signal, wake);
+        this.#waiters.delete(wake);
+        resolve();
+      };
+      const timer =
+        until === undefined
+          ? undefined
+          : setTimeout(wake, clamped(Math.ceil(until - monotonicMs())));
+      addAbortCallback(signal, wake);
+      this.#waiters.add(wake);
+    });
+  }
+
+  /** WP-42: at the drain timeout, stops handlers and reports those that do not end. */
+  async #stopRest(): Promise<void> {
+    this.stopAttempts(this.session.stopAttempts(Stop.STOPPED));
+    this.#drainEndsAt = monotonicMs() + STOP_GRACE_MS;
+    await this.#untilDrained(() => this.#hasNothingToRun());
+    const rest = this.session.openAttempts();
+    if (rest.length > 0) {
+      const tasks = rest.map((run) => run.taskId).join(", ");
+      this.logger.warn(
+        `handlers of tasks ${tasks} do not end: they ignore attempt.signal. The tasks were given ` +
+          "back, but the handlers may keep this process alive; pass the signal to what they " +
+          "await, or call process.exit() once the worker has stopped",
+      );
+      const outcome = failed(Stop.STOPPED);
+      this.session.report(
+        rest.map((run) => [run, outcome]),
+        monotonicMs(),
+      );
+    }
+  }
+
+  /** WP-44. */
+  async #closeConnection(): Promise<void> {
+    const unconfirmed = this.session.unconfirmedTasks();
+    if (unconfirmed.length > 0) {
+      const tasks = unconfirmed.join(", ");
+      this.logger.warn(`stopped before the server confirmed tasks ${tasks}`);
+    }
+    this.#connection.halfClose();
+    await this.#briefly(() => this.#connection.isEnded);
+    if (!this.#connection.isEnded) {
+      this.#connection.abandon();
+      await this.#briefly(() => this.#connection.isEnded);
+    }
+  }
+
+  /** Waits for something that takes the server one round trip. */
+  async #briefly(isTrue: () => boolean): Promise<void> {
+    const endsAt = monotonicMs() + END_MS;
+    while (!isTrue() && monotonicMs() < endsAt) {
+      await this.#change(endsAt);
+    }
+  }
+}
+
+function policySettings(
+  settings: WorkerSettings,
+  endpoint: Endpoint,
+): ConstructorParameters<typeof ReconnectPolicy>[0] {
+  return {
+    endpoint,
+    hasToken: settings.token !== undefined,
+    insecureRedirectHttp: settings.insecureRedirectHttp,
+    backoffInitialMs: settings.backoff.initialMs,
+    backoffMaxMs: settings.backoff.maximumMs,
+    sessionResetMs: settings.sessionResetMs,
+  };
+}

@@ -1,0 +1,149 @@
+/** The state of one lease in this process: its message, its progress, its stop. */
+
+import { EntryKind, type JournalEntry } from "../gen/cronoq/v1/task.js";
+import type { Lease } from "../gen/cronoq/v1/workers.js";
+import type { Encoded } from "../payloads/codecs.js";
+import { isReplayable } from "../steps/entries.js";
+import type { Progress } from "../views.js";
+import type { Failed } from "./outcome.js";
+
+/** Why a handler was told to stop, as a report says it. */
+export const Stop = {
+  ABORTED: "aborted by the server",
+  EXPIRED: "lease expired: the server confirmed no heartbeat in time",
+  LOST: "lease lost: the server no longer holds it for this worker",
+  STOPPED: "worker stopped",
+} as const;
+/** One of the reasons. */
+export type Stop = (typeof Stop)[keyof typeof Stop];
+
+/** Why a handler's signal is aborted. */
+export class StopError extends Error {
+  constructor(reason: string) {
+    super(reason);
+    this.name = "AbortError";
+  }
+}
+
+/** One lease in this process, from its arrival until its report is written. */
+export class RunningAttempt {
+  readonly message: Lease;
+  readonly lease: bigint;
+  readonly taskId: bigint;
+  readonly arrivedAt: number;
+  readonly ttlMs: number;
+  progress: Progress | undefined;
+  progressIsNew = false;
+  /** What the task's journal held when the attempt began. */
+  entries: readonly JournalEntry[] = [];
+  /** The handler's input: the task's payload, or that of its last restart. */
+  input: Encoded;
+  /** The state of its journal calls; read it with `usedJournal`. */
+  journal: object | undefined;
+  /** Wraps the function of each step that runs; tracing sets it. */
+  aroundStep: ((name: string, next: () => Promise<unknown>) => Promise<unknown>) | undefined;
+  /** Returns the function to call instead of a step's own; the test driver sets it. */
+  replaceStep: ((name: string) => (() => unknown) | undefined) | undefined;
+  /** What the journal of a handler in a thread says about its failure. */
+  threadFailure: Failed | undefined;
+  /** What ended the handler, for the last line of its log. */
+  thrown: unknown;
+  /** True while the handler repeats what an earlier attempt did; log lines and chunks are dropped. */
+  isReplaying = false;
+  /** Set by test helpers, whose logs are not stored. */
+  isTest = false;
+  /** Once true, log lines and chunks are dropped. */
+  isEnded = false;
+  #stop: Stop | undefined;
+  #stopReason = "";
+  // Made when somebody looks: most handlers never do.
+  #controller: AbortController | undefined;
+  #wakers: Set<() => void> | undefined;
+
+  /** `ttlMs` is the session's, for leases that name none. */
+  constructor(message: Lease, arrivedAt: number, ttlMs: number) {
+    this.message = message;
+    this.input = message;
+    this.lease = message.lease;
+    this.taskId = message.taskId;
+    this.arrivedAt = arrivedAt;
+    this.ttlMs = message.leaseTtlS === undefined ? ttlMs : message.leaseTtlS * 1000;
+    if (message.entries.length > 0) {
+      this.load(message.entries);
+    }
+  }
+
+  /** Takes the task's journal, before the handler starts. */
+  load(entries: readonly JournalEntry[]): void {
+    this.entries = entries;
+    this.isReplaying = entries.some(isReplayable);
+    const restart = entries.find(({ kind }) => kind === EntryKind.RESTART);
+    if (restart !== undefined) {
+      this.input = { payload: restart.content, contentType: restart.contentType }; // WP-87
+    }
+  }
+
+  /** Why the handler was told to stop, if it was. */
+  get stop(): Stop | undefined {
+    return this.#stop;
+  }
+
+  /** The same in words, the server's own where it gave some. */
+  get stopText(): string {
+    return this.#stopReason === "" ? (this.#stop ?? "") : this.#stopReason;
+  }
+
+  /** Aborted when the handler should stop. */
+  get signal(): AbortSignal {
+    if (this.#controller === undefined) {
+      this.#controller = new AbortController();
+      if (this.#stop !== undefined) {
+        this.#controller.abort(new StopError(this.stopText));
+      }
+    }
+    return this.#controller.signal;
+  }
+
+  /** True once the handler should stop. */
+  isStopped(): boolean {
+    return this.#stop !== undefined;
+  }
+
+  /** Tells the handler to stop. */
+  tell(stop: Stop, reason = ""): void {
+    this.#stop = stop;
+    this.#stopReason = reason;
+    this.#controller?.abort(new StopError(this.stopText));
+    this.#wakers?.forEach((wake) => {
+      wake();
+    });
+  }
+
+  /** Settles with the promise, or resolves earlier at a stop. Cheaper than a listener on `signal`. */
+  untilStopped(promise: Promise<void>): Promise<void> {
+    const wakers = (this.#wakers ??= new Set());
+    return new Promise((resolve, reject) => {
+      wakers.add(resolve);
+      promise.then(() => {
+        wakers.delete(resolve);
+        resolve();
+      }, reject);
+      if (this.#stop !== undefined) {
+        resolve();
+      }
+    });
+  }
+
+  /** The handler has ended: lets go of its errors, whose stacks refer to its variables. */
+  end(): void {
+    this.isEnded = true;
+    this.entries = [];
+    this.journal = this.thrown = undefined;
+  }
+
+  /** Records the handler's progress. */
+  setProgress(progress: Progress): void {
+    this.progress = progress;
+    this.progressIsNew = true;
+  }
+}
