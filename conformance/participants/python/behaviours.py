@@ -16,7 +16,7 @@ from typing import Any
 from scripts import Script
 from values import JsonObject, sized, to_value, told
 
-from cronoq import Attempt, Cancel, Permanent, Reject, Retryable, Suspended
+from cronoq import Attempt, Cancel, Interrupted, Permanent, Reject, Retryable, Suspended, Worker
 
 Emit = Callable[..., None]
 Ending = concurrent.futures.Future[JsonObject]
@@ -53,13 +53,36 @@ class Gates:
             self._early.setdefault(task_id, collections.deque()).append(behaviour)
 
 
+class Shared:
+    """What the handlers of all attempts share with the participant."""
+
+    def __init__(self, emit: Emit) -> None:
+        self.emit = emit
+        self.gates = Gates()
+        self._runs: dict[tuple[int, str], Iterator[int]] = collections.defaultdict(itertools.count)
+
+    def wait(self, task_id: int) -> Ending:
+        """Returns the future of the behaviour with which a blocked attempt continues."""
+        return self.gates.wait(task_id)
+
+    def count_run(self, task_id: int, counter: str) -> int:
+        """Returns how often a task has reached a counter before."""
+        return next(self._runs[task_id, counter])
+
+
 class Behaviours:
     """Makes handlers that do what a behaviour says."""
 
-    def __init__(self, emit: Emit) -> None:
-        self._emit = emit
-        self.gates = Gates()
-        self._runs: dict[tuple[int, str], Iterator[int]] = collections.defaultdict(itertools.count)
+    def __init__(self, shared: Shared) -> None:
+        self._shared = shared
+        self._emit = shared.emit
+
+    def register(self, worker: Worker, command: JsonObject) -> None:
+        """Gives a worker the handlers of a `start_worker` command."""
+        for kind, behaviour in command.get("handlers", {}).items():
+            worker.handler(kind)(self.handler(behaviour))
+        if "default_handler" in command:
+            worker.default_handler(self.handler(command["default_handler"]))
 
     def handler(self, behaviour: JsonObject) -> Callable[..., Any]:
         """Returns a handler: a function for a thread if the behaviour needs one, else async."""
@@ -88,13 +111,13 @@ class Behaviours:
     async def _act(self, behaviour: JsonObject, payload: Any, attempt: Attempt) -> Any:
         match behaviour["act"]:
             case "block":
-                gate = asyncio.wrap_future(self.gates.wait(attempt.task_id))
+                gate = asyncio.wrap_future(self._shared.wait(attempt.task_id))
                 while behaviour.get("ignore_stop") and not gate.done():
                     with contextlib.suppress(asyncio.CancelledError):
                         await asyncio.shield(gate)
                 return await self._act(await gate, payload, attempt)
             case "by_run":
-                count = next(self._runs[attempt.task_id, behaviour["counter"]])
+                count = self._shared.count_run(attempt.task_id, behaviour["counter"])
                 runs = behaviour["runs"]
                 return await self._act(runs[min(count, len(runs) - 1)], payload, attempt)
             case "payload":
@@ -120,9 +143,11 @@ class Behaviours:
     def _act_blocking(self, behaviour: JsonObject, payload: Any, attempt: Attempt) -> Any:
         match behaviour["act"]:
             case "block":
-                # A thread cannot be stopped from outside: this one looks at nothing else.
-                ending = self.gates.wait(attempt.task_id).result()
-                return self._act_blocking(ending, payload, attempt)
+                gate = self._shared.wait(attempt.task_id)
+                while not gate.done():
+                    with contextlib.suppress(Interrupted):
+                        gate.result()
+                return self._act_blocking(gate.result(), payload, attempt)
             case "parent_outputs":
                 return [attempt.output_blocking(parent) for parent in attempt.parents]
             case "parent_statuses":

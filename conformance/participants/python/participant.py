@@ -18,7 +18,8 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parent))
 
-from behaviours import Behaviours
+import children
+from behaviours import Behaviours, Shared
 from client_calls import ClientCalls
 from values import JsonObject, to_options, told_error
 
@@ -34,7 +35,7 @@ class Participant:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._behaviours = Behaviours(self.emit)
+        self._shared = Shared(self.emit)
         self._clients = ClientCalls(self.emit)
         self._worker: cronoq.Worker | None = None
         self._tasks: set[asyncio.Task[None]] = set()
@@ -80,7 +81,7 @@ class Participant:
             case "is_ready":
                 return {"ready": self._worker is not None and self._worker.is_ready}
             case "finish_attempt":
-                self._behaviours.gates.open(int(fields["task_id"]), fields["behaviour"])
+                self._shared.gates.open(int(fields["task_id"]), fields["behaviour"])
             case "exit":
                 os._exit(0)
             case _ if name in self._clients.commands:
@@ -103,10 +104,9 @@ class Participant:
                 "told_to_stop", task_id=str(attempt.task_id), attempt=attempt.number, reason=reason
             ),
         )
-        for kind, behaviour in fields.get("handlers", {}).items():
-            worker.handler(kind)(self._behaviours.handler(behaviour))
-        if "default_handler" in fields:
-            worker.default_handler(self._behaviours.handler(fields["default_handler"]))
+        Behaviours(self._shared).register(worker, fields)
+        if "--processes" in sys.argv:
+            children.use_processes(worker, self._shared, fields)
         self._worker = worker
         if fields.get("until_signal"):
             self.main_jobs.put(worker)

@@ -18,7 +18,7 @@ from ._codec.payload import (
 )
 from ._version import __version__
 from .app import App, AppHandle, BlockingApp, Cron, TaskFunction
-from .attempt import Attempt, Cancel, Interceptor, Permanent, Reject, Retryable
+from .attempt import Attempt, Cancel, Interceptor, Permanent, Reject, Retryable, current_attempt
 from .client import Client, TaskHandle, TaskOptions
 from .client._outbox import outbox_text
 from .client._pages import TaskPages
@@ -171,5 +171,6 @@ __all__ = [
     "WorkerOptions",
     "ZlibTransform",
     "__version__",
+    "current_attempt",
     "new_key",
 ]

@@ -29,7 +29,16 @@ from .steps._running_steps import RunningStep
 from .transport._convert import instant_of, read_progress, read_status
 from .views import ParentResult, Progress
 
-__all__ = ["Attempt", "Cancel", "Host", "Interceptor", "Permanent", "Reject", "Retryable"]
+__all__ = [
+    "Attempt",
+    "Cancel",
+    "Host",
+    "Interceptor",
+    "Permanent",
+    "Reject",
+    "Retryable",
+    "current_attempt",
+]
 
 
 class Host(JournalHost, Protocol):
@@ -311,3 +320,11 @@ CURRENT: contextvars.ContextVar[Attempt | None] = contextvars.ContextVar(
 if hasattr(os, "register_at_fork"):
     # A forked child has no connection, and may have inherited a held lock.
     os.register_at_fork(after_in_child=lambda: CURRENT.set(None))
+
+
+def current_attempt() -> Attempt | None:
+    """Returns the attempt whose handler the caller is in, if any.
+
+    It follows the context into asyncio tasks and `asyncio.to_thread`, as `LogHandler` does.
+    """
+    return CURRENT.get()

@@ -51,7 +51,7 @@ class Cancel(Exception):
     reason: str = ""
 
     def __init__(self, reason: str = "", *args: object) -> None:
-        """Ends the task as cancelled; the `reason` is logged."""
+        """Ends the task as cancelled; the `reason` becomes its message."""
         super().__init__(reason, *args)
         self.reason = reason
 

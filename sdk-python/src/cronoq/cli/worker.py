@@ -61,6 +61,7 @@ def worker(
     drain_timeout: Annotated[
         float | None, typer.Option(help="Seconds that running attempts get at a stop.")
     ] = None,
+    max_tasks: Annotated[int | None, typer.Option(help="Exit after this many attempts.")] = None,
     until_empty: Annotated[
         bool, typer.Option("--until-empty", help="Exit when no task is ready, running or retrying.")
     ] = False,
@@ -87,6 +88,7 @@ def worker(
             max_memory_per_child=max_memory_per_child,
             kill_grace=kill_grace,
             drain_timeout=drain_timeout,
+            max_tasks=max_tasks,
             until_empty=until_empty,
             health_addr=health_addr,
         )

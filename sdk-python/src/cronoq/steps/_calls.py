@@ -201,12 +201,23 @@ class JournalCalls:
             step.as_type = kwargs.pop("as_type")
         return StepExecution(self._journal, step, functools.partial(function, *args, **kwargs))
 
-    def idempotency_key(self, name: str) -> str:
+    @property
+    def step_name(self) -> str | None:
+        """The name of the step whose function the caller is in; None outside a step."""
+        step = None if self._run.journal is None else self._run.journal.running.current
+        return None if step is None else step.name
+
+    def idempotency_key(self, name: str | None = None) -> str:
         """Returns the key of the step `name` for outside systems: at most 48 ASCII characters.
 
         It is the same in every attempt, and after a plain redrive. A restart, or a redrive from an
         entry, changes it for the steps that then have no record.
+
+        Raises:
+            ValueError: There is no `name`, and the caller is in no step whose name it could take.
         """
+        if name is None and (name := self.step_name) is None:
+            raise ValueError("idempotency_key: outside a step, name is required")
         entry = self._journal.steps.get(name)
         generation = self._run.message.generation if entry is None else entry.generation
         digest = _FNV_OFFSET

@@ -13,7 +13,7 @@ from typing import Any, Protocol, Self
 
 from cronoq.client import Client
 from cronoq.errors import DeadlineError, UnavailableError
-from cronoq.options import ConnectOptions, Seconds, WorkerOptions
+from cronoq.options import FOREVER_S, ConnectOptions, Seconds, WorkerOptions
 from cronoq.spec import TaskFilter, TaskStatus
 from cronoq.transport._connection import post
 
@@ -35,6 +35,7 @@ class Member(Protocol):
     options: WorkerOptions
     _handlers: Handlers
     _child_hooks: ChildHooks
+    _admit: Callable[[], bool] | None
 
     @property
     def is_ready(self) -> bool:
@@ -90,6 +91,8 @@ class WorkerGroup:
         self._prepare = prepare
         self._preparing: asyncio.Future[object] | None = None
         self._is_stopping = False
+        self._admitted = 0
+        self._last_stop: asyncio.Task[None] | None = None
 
     @classmethod
     def of(
@@ -198,7 +201,18 @@ class WorkerGroup:
                 except Exception:
                     logger.exception("hook %r failed", hook)
 
+    def _admit(self) -> bool:
+        """Counts an attempt toward `max_tasks`."""
+        if self._last_stop is not None:
+            return False
+        self._admitted += 1
+        if self._admitted == self._options.max_tasks:
+            self._last_stop = asyncio.create_task(self.stop(drain_timeout=FOREVER_S))
+        return True
+
     async def _run_workers(self) -> None:
+        for worker in self.workers:
+            worker._admit = self._admit if self._options.max_tasks else None
         runs = [asyncio.ensure_future(worker.run()) for worker in self.workers]
         waits: list[asyncio.Future[Any]] = [asyncio.gather(*runs)]
         if self._options.until_empty:

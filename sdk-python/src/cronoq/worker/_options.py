@@ -21,6 +21,7 @@ class RunArguments(TypedDict, total=False):
     max_tasks_per_child: int | None
     max_memory_per_child: int | str | None
     kill_grace: Seconds
+    max_tasks: int | None
     until_empty: bool
     health_addr: str | None
 
@@ -36,6 +37,7 @@ class RunOptions(ChildOptions):
             handlers run in this process.
         slots: Attempts at once for each pool, without processes.
         drain_timeout: Time that running attempts get at a stop, instead of the workers' option.
+        max_tasks: Stop after this many attempts in all pools together, and let them finish.
         until_empty: Stop when no task of these pools and kinds is ready, running or retrying.
         health_addr: `host:port` at which to answer `/healthz` and `/readyz`.
     """
@@ -44,6 +46,7 @@ class RunOptions(ChildOptions):
     processes: int | None = None
     slots: int | None = None
     drain_timeout: Seconds | None = None
+    max_tasks: int | None = None
     until_empty: bool = False
     health_addr: str | None = None
 
@@ -58,6 +61,8 @@ class RunOptions(ChildOptions):
                 raise ValueError("slots and processes exclude each other: a child is one slot")
         if (self.max_tasks_per_child or self.max_memory_per_child) and not self.has_processes:
             raise ValueError("max_tasks_per_child and max_memory_per_child need processes")
+        if self.max_tasks is not None:
+            check_count("max_tasks", self.max_tasks)
         if self.drain_timeout is not None:
             checked_seconds("drain_timeout", self.drain_timeout, minimum=0)
         if self.health_addr is not None:

@@ -104,6 +104,7 @@ def fill_report(report: workers_pb2.Report, lease: int, outcome: Outcome | StepR
             report.nack.reason = clean_message(outcome.reason)
         case Cancelled():
             report.cancelled.lease = lease
+            report.cancelled.reason = clean_message(outcome.reason)
         case Suspension():
             report.suspend.lease = lease
             report.suspend.waits.extend(outcome.waits)

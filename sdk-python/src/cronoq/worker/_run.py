@@ -110,6 +110,8 @@ class WorkerRun:
         self._stopped.set_running_or_notify_cancel()  # So that no waiter can cancel it.
         self._pid = os.getpid()
         self._is_connecting = False
+        # Asked before each attempt; one that it refuses is returned to the server.
+        self.admit: Callable[[], bool] | None = None
         self._children: ChildPool | None = None
         if processes is not None:
             self._children = ChildPool(self, processes, handlers.declared_kinds())
@@ -299,6 +301,9 @@ class WorkerRun:
         handler = self._handlers.find(run.kind)
         if handler is None:
             self.report(run, self._unknown_kind(run))
+            return
+        if self.admit is not None and not self.admit():
+            self.report(run, Nacked("worker is stopping"))
             return
         if entries is not None:
             # A child has its own journal; this one only tells the session that there is one.

@@ -120,6 +120,7 @@ class Worker:
         }
         self._handlers = Handlers()
         self._child_hooks = ChildHooks()
+        self._admit: Callable[[], bool] | None = None
         self._processes: PoolSettings | None = None
         self._worker_run: WorkerRun | None = None
 
@@ -235,6 +236,7 @@ class Worker:
         if self._here() is not None:
             raise ClosedError("the worker was started already")
         self._worker_run = WorkerRun(self.options, self._handlers, self._hooks, self._processes)
+        self._worker_run.admit = self._admit
         self._worker_run.start(self._endpoint)
 
     async def wait_ready(self) -> None:
@@ -296,6 +298,7 @@ class Worker:
             WorkerGroup([self], checked).run_forever()
         finally:
             self.options, self._processes = before
+            self._admit = None
 
     async def __aenter__(self) -> Self:
         self.start()
