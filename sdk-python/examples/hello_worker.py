@@ -43,7 +43,7 @@ def bill(attempt: Attempt, order: Order) -> dict[str, int | str]:
 
 @worker.handler("count")
 def count(attempt: Attempt, steps: int) -> int:
-    """A long handler tells how far it is and stops when it is told to."""
+    """A long handler reports its progress and stops when asked."""
     for step in range(steps):
         if attempt.is_cancelled:
             break

@@ -17,7 +17,7 @@ import threading
 import time
 from pathlib import Path
 
-from cronoq import App, Attempt, Interrupted, LogHandler, Permanent, Worker
+from cronoq import App, Attempt, Cancel, Interrupted, LogHandler, Permanent, Worker
 from cronoq.worker import ChildDeath, is_child, set_time_limits
 
 FOREVER_S = 3600
@@ -124,6 +124,11 @@ def leak(megabytes: int) -> int:
 @task
 def fail():
     raise ValueError("no such order")
+
+
+@task
+def give_up():
+    raise Cancel("not needed")
 
 
 @task

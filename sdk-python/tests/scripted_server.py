@@ -1,6 +1,6 @@
 """Plays a cronoq server from a script: each test decides every answer, and when it is given.
 
-Knows no rules of its own: what a test does not script is answered with UNIMPLEMENTED, as an old
+Has no rules of its own: what a test does not script is answered with UNIMPLEMENTED, as an old
 server would.
 """
 

@@ -23,7 +23,7 @@ EXHAUSTED = grpc.StatusCode.RESOURCE_EXHAUSTED
 
 
 class Admission:
-    """Answers SubmitMany and Submit by giving out ids, or as told for a kind."""
+    """Answers SubmitMany and Submit by giving out ids, or as scripted for a kind."""
 
     def __init__(self, server: ScriptedServer) -> None:
         self.next_id = 1
@@ -105,7 +105,7 @@ class Results:
             self.changed.notify_all()
 
     async def wait(self, request: tasks_pb2.WaitManyRequest) -> AsyncIterator[Any]:
-        """Streams results until all are told."""
+        """Streams results until all are sent."""
         self.asked.release()
         if self.failures:
             raise self.failures.pop(0)

@@ -1,4 +1,4 @@
-"""Holds the operators' calls to what they send and tell."""
+"""The operator calls: their requests and results."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def _answer(server: ScriptedServer, method: str, answer: Any) -> None:
     server.on_admin(method, give)
 
 
-async def test_a_snapshot_tells_everything(server: ScriptedServer, client: Client) -> None:
+async def test_a_snapshot_has_every_field(server: ScriptedServer, client: Client) -> None:
     """Pools with their groups, totals, resources, and what is missing."""
     group = admin_pb2.WorkerGroup(labels={"gpu": "1"}, capacity=4, busy=1)
     pool = admin_pb2.PoolSnapshot(
@@ -80,14 +80,17 @@ async def test_a_snapshot_tells_everything(server: ScriptedServer, client: Clien
         resources=[admin_pb2.Resource(name="api", kind="semaphore", permits=3)],
     )
     _answer(server, "Snapshot", answer)
-    told = await client.snapshot()
-    assert (told.live_tasks, told.totals.submitted) == (9, 2**40)
-    assert (told.pools[0].capacity, list(told.pools[0].pending_by_class)) == (8, [1, 2, 3, 4])
-    assert told.pools[0].groups[0].labels == {"gpu": "1"}
-    assert (told.resources[0].name, told.resources[0].permits) == ("api", 3)
-    assert list(told.unavailable_shards) == ["gpu"]
+    reported = await client.snapshot()
+    assert (reported.live_tasks, reported.totals.submitted) == (9, 2**40)
+    assert (reported.pools[0].capacity, list(reported.pools[0].pending_by_class)) == (
+        8,
+        [1, 2, 3, 4],
+    )
+    assert reported.pools[0].groups[0].labels == {"gpu": "1"}
+    assert (reported.resources[0].name, reported.resources[0].permits) == ("api", 3)
+    assert list(reported.unavailable_shards) == ["gpu"]
     _answer(server, "ListPools", admin_pb2.ListPoolsResponse(pools=[pool]))
-    assert list(await client.pools()) == list(told.pools)
+    assert list(await client.pools()) == list(reported.pools)
 
 
 async def test_workers_are_listed_with_missing_shards(
@@ -99,15 +102,19 @@ async def test_workers_are_listed_with_missing_shards(
     )
     answer = admin_pb2.ListWorkersResponse(workers=[worker], unavailable_shards=["gpu"])
     _answer(server, "ListWorkers", answer)
-    told = await client.workers()
-    assert told.unavailable_shards == ("gpu",)
-    assert (told[0].id, told[0].connected_at, told[0].labels) == (7, INSTANT, {"a": "b"})
+    reported = await client.workers()
+    assert reported.unavailable_shards == ("gpu",)
+    assert (reported[0].id, reported[0].connected_at, reported[0].labels) == (
+        7,
+        INSTANT,
+        {"a": "b"},
+    )
 
 
 async def test_a_schedule_travels_whole_in_both_directions(
     server: ScriptedServer, client: Client
 ) -> None:
-    """Field by field; what it tells can be put again."""
+    """Field by field; what it returns can be saved again."""
     info = admin_pb2.RecurringInfo(
         name="s", cron="@hourly", tz="UTC", pool="p", next_unix_ns=NS, last_task_id=5
     )
@@ -117,17 +124,19 @@ async def test_a_schedule_travels_whole_in_both_directions(
     _answer(server, "ListRecurring", admin_pb2.ListRecurringResponse(schedules=[info]))
     await client.put_schedule(SPEC)
     assert server.requests("AddRecurring") == [REQUEST]
-    told = await client.schedule("s", pool="p")
-    assert (told.skipped, told.chain_broken, told.spec.catch_up) == (3, True, CatchUp.ALL)
-    assert (told.spec.template.kind, told.spec.template.payload) == ("kind", b"1")
-    assert (told.schedule.next_at, told.schedule.overlap) == (INSTANT, Overlap.SKIP)
-    assert list(await client.schedules()) == [told.schedule]
+    reported = await client.schedule("s", pool="p")
+    assert (reported.skipped, reported.chain_broken, reported.spec.catch_up) == (
+        3,
+        True,
+        CatchUp.ALL,
+    )
+    assert (reported.spec.template.kind, reported.spec.template.payload) == ("kind", b"1")
+    assert (reported.schedule.next_at, reported.schedule.overlap) == (INSTANT, Overlap.SKIP)
+    assert list(await client.schedules()) == [reported.schedule]
     assert server.requests("GetRecurring") == [admin_pb2.GetRecurringRequest(name="s", pool="p")]
 
 
-async def test_what_a_schedule_does_not_say_is_not_on_the_wire(
-    server: ScriptedServer, client: Client
-) -> None:
+async def test_unset_schedule_fields_are_not_sent(server: ScriptedServer, client: Client) -> None:
     """The server's defaults stay the server's."""
     _answer(server, "AddRecurring", task_pb2.Empty())
     await client.put_schedule(ScheduleSpec(name="s", cron="@daily", template=TaskSpec("k")))
@@ -147,8 +156,8 @@ async def test_schedules_are_run_by_hand(server: ScriptedServer, client: Client)
     await client.resume_schedule("s")
     assert [r.paused for r in server.requests("PauseRecurring")] == [True, False]
     assert await client.trigger_schedule("s") == 8
-    told = await client.backfill_schedule("s", INSTANT, INSTANT, dry_run=True)
-    assert (told.created, told.next_at) == (2, INSTANT)
+    reported = await client.backfill_schedule("s", INSTANT, INSTANT, dry_run=True)
+    assert (reported.created, reported.next_at) == (2, INSTANT)
     assert list(await client.preview_schedule("s", count=1)) == [INSTANT]
     assert list(await client.preview_schedule(SPEC)) == [INSTANT]
     by_name, by_spec = server.requests("PreviewRecurring")
@@ -159,7 +168,7 @@ async def test_schedules_are_run_by_hand(server: ScriptedServer, client: Client)
 
 
 async def test_pools_and_resources_are_changed(server: ScriptedServer, client: Client) -> None:
-    """Only what is said is sent."""
+    """Only the given fields are sent."""
     _answer(server, "PausePool", task_pb2.Empty())
     _answer(server, "ResumePool", task_pb2.Empty())
     resource = admin_pb2.Resource(name="api", kind="token_bucket", rate=0.5, overridden=True)

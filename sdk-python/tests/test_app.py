@@ -1,4 +1,4 @@
-"""Holds functions that are tasks to what their authors expect: called, bound, sent, run, typed."""
+"""Task functions: direct calls, argument binding, submission, execution and types."""
 
 from __future__ import annotations
 
@@ -186,9 +186,9 @@ def test_arguments_are_not_checked_where_that_is_not_wanted() -> None:
     [
         ([1, 2], "task 'add': no object of arguments: .*array"),
         ({"right": 1}, "task 'add': argument 'left' is missing"),
-        ({"left": 1, "up": 2}, "task 'add': there is no argument 'up'"),
+        ({"left": 1, "up": 2}, "task 'add': unknown argument 'up'"),
         ({"left": "1"}, "task 'add': argument 'left': .*int"),
-        (b"raw", "arguments are no object but application/octet-stream"),
+        (b"raw", "arguments must be an object, got application/octet-stream"),
     ],
 )
 async def test_arguments_of_strangers_that_do_not_fit_fail_for_good(
@@ -226,9 +226,9 @@ def test_mistakes_at_the_decorator_are_refused_there() -> None:
         strict.task(kind="a", retries=1, retry=RetryPolicy())(once.function)
     with pytest.raises(ValueError, match="retries is -1"):
         strict.task(kind="b", retries=-1)(once.function)
-    with pytest.raises(TypeError, match="no function with a name"):
+    with pytest.raises(TypeError, match="not a named function"):
         strict.task(3)  # type: ignore[call-overload]
-    with pytest.raises(TypeError, match="a method has nobody"):
+    with pytest.raises(TypeError, match="a method cannot be"):
 
         class _Holder:
             @strict.task
@@ -242,7 +242,7 @@ async def test_what_is_no_task_function_cannot_be_submitted() -> None:
     def plain() -> None:
         """No decorator."""
 
-    with pytest.raises(TypeError, match="plain is no task function: decorate it"):
+    with pytest.raises(TypeError, match="plain is not a task function: decorate it"):
         await app.submit(plain)  # type: ignore[call-overload]
 
 

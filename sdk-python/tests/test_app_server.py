@@ -1,4 +1,4 @@
-"""Holds apps to their promises against a real server: submit, run, schedule, live in a web app."""
+"""Apps against a real server: submitting, running, scheduling, and use in a web application."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ async def test_calls_run_in_their_pools_and_return_what_functions_return(
     assert cronoq_server.endpoint == app.endpoint
 
 
-async def test_a_call_that_fails_is_tried_again_and_then_tells_why(
+async def test_a_failing_call_is_retried_and_then_reports_its_error(
     cronoq_server: TestServer,
 ) -> None:
     """With as many attempts as the decorator says."""

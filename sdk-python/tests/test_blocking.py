@@ -1,4 +1,4 @@
-"""Holds the blocking client to the async one, and to being usable without a loop."""
+"""The blocking client matches the async one, and works without an event loop."""
 
 from __future__ import annotations
 

@@ -229,6 +229,7 @@ def test_everything_that_a_handler_can_do_works_in_a_child(site):
     chunks = site.client.follow(site.submit("stream", {"count": 12}))
     assert [chunk.value[0] for chunk in chunks] == list(range(12))
 
+    assert site.submit("give_up").wait(timeout=PATIENCE_S).message == "not needed"
     failed = site.submit("fail")
     assert failed.wait(timeout=PATIENCE_S).message.endswith("ValueError: no such order")
     (error,) = [line for line in site.output.splitlines() if line.startswith("ERROR")]
@@ -344,3 +345,10 @@ def test_the_command_refuses_wrong_arguments(arguments, message, capsys, monkeyp
 def test_sizes_are_decimal_or_binary():
     sizes = [parse_size(size) for size in (7, "500MB", "1.5 gb", "2KiB")]
     assert sizes == [7, 500_000_000, 1_500_000_000, 2048]
+
+
+def test_max_tasks_ends_the_worker_after_so_many_attempts(site):
+    tasks = [site.submit("pid") for _ in range(5)]
+    assert site.worker("--processes 2 --max-tasks 3").wait(PATIENCE_S) == 0
+    statuses = sorted(site.client.get(task).status for task in tasks)
+    assert statuses == [TaskStatus.READY] * 2 + [TaskStatus.SUCCEEDED] * 3

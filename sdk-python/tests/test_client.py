@@ -88,15 +88,15 @@ async def test_a_task_is_described(server: ScriptedServer, client: Client) -> No
     assert (task.created_at, task.started_at) == (datetime(1970, 1, 1, 0, 0, 1, tzinfo=UTC), None)
     assert task.progress is not None
     assert (task.progress.fraction, list(task.waiting_for)) == (0.25, ["resource api"])
-    told = await client.detail(task.id)
-    assert (told.task, told.spec.timeout, told.spec.delay) == (task, 3, None)
-    assert (told.attempts[0].worker, told.attempts[0].ended_at) == ("w", None)
-    assert (told.parents[0].target, told.parents[0].cond) == ("p", EdgeCond.ON_COMPLETE)
-    assert list(told.children) == [9]
+    reported = await client.detail(task.id)
+    assert (reported.task, reported.spec.timeout, reported.spec.delay) == (task, 3, None)
+    assert (reported.attempts[0].worker, reported.attempts[0].ended_at) == ("w", None)
+    assert (reported.parents[0].target, reported.parents[0].cond) == ("p", EdgeCond.ON_COMPLETE)
+    assert list(reported.children) == [9]
     assert [request.task.key for request in server.requests("Get")] == ["k"]
 
 
-async def test_cancel_retry_and_delete_tell_what_they_did(
+async def test_cancel_retry_and_delete_return_their_effect(
     server: ScriptedServer, client: Client
 ) -> None:
     """By id or key."""
@@ -119,7 +119,7 @@ async def test_cancel_retry_and_delete_tell_what_they_did(
 
 
 async def test_bulk_sends_its_filter(server: ScriptedServer, client: Client) -> None:
-    """And tells how to go on."""
+    """The error says how to continue."""
 
     async def bulk(_request: Any) -> tasks_pb2.BulkResponse:
         return tasks_pb2.BulkResponse(
@@ -338,7 +338,7 @@ async def test_a_watch_that_cannot_go_on_says_so(
 async def test_an_old_server_is_watched_event_by_event(
     server: ScriptedServer, client: Client
 ) -> None:
-    """It knows no WatchBatches."""
+    """It does not implement WatchBatches."""
 
     async def watch(_request: Any) -> AsyncIterator[Any]:
         for number in (1, 2):

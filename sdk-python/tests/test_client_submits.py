@@ -120,7 +120,7 @@ async def test_pools_do_not_wait_for_each_other(
 async def test_pools_with_nothing_under_way_are_forgotten(
     client: Client, admission: Admission
 ) -> None:
-    """Whoever makes up names of pools fills no memory."""
+    """Many distinct pool names do not fill memory."""
     for number in range(3 * BATCHERS_KEPT):
         await client.submit("echo", pool=f"pool-{number}")
     assert admission.next_id == 3 * BATCHERS_KEPT + 1
@@ -309,7 +309,7 @@ async def test_a_submit_that_never_reached_a_server_says_why(server: ScriptedSer
 async def test_submits_without_an_answer_run_out_of_time(
     client: Client, admission: Admission
 ) -> None:
-    """Each is told so: a time that is up is nothing that stands in the way of the next."""
+    """Each gets the error, and an expired deadline does not block the next."""
     admission.before = asyncio.Event().wait
     for kind in ("first", "second", "third"):
         with pytest.raises(DeadlineError):
@@ -352,7 +352,7 @@ async def test_a_refusal_of_the_whole_request_reaches_every_caller(
 
 
 async def test_an_old_server_gets_single_submits(server: ScriptedServer, client: Client) -> None:
-    """It knows no SubmitMany."""
+    """It does not implement SubmitMany."""
     admission = Admission(server)
     del server.answers["/cronoq.v1.Tasks/SubmitMany"]
     handles = await asyncio.gather(*(client.submit("echo", n) for n in range(5)))
@@ -392,9 +392,7 @@ async def test_many_tasks_share_one_deadline(client: Client, admission: Admissio
 
 @pytest.mark.regression("R23")
 @pytest.mark.usefixtures("admission")
-async def test_everything_said_about_a_task_is_on_the_wire(
-    server: ScriptedServer, client: Client
-) -> None:
+async def test_every_task_option_is_sent(server: ScriptedServer, client: Client) -> None:
     """Field by field."""
     instant = datetime(2030, 1, 2, 3, 4, 5, 678901, tzinfo=UTC)
     await client.submit(
@@ -484,7 +482,7 @@ async def test_a_client_may_be_used_from_several_loops(client: Client) -> None:
 
 
 @pytest.mark.usefixtures("admission")
-async def test_what_is_not_said_is_not_on_the_wire(server: ScriptedServer, client: Client) -> None:
+async def test_unset_task_options_are_not_sent(server: ScriptedServer, client: Client) -> None:
     """No payload is not an empty JSON value, and absent is not zero."""
     await client.submit("kind")
     await client.submit("kind", None)

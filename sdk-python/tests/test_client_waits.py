@@ -136,7 +136,7 @@ async def test_many_results_come_in_order(client: Client, results: Results) -> N
 async def test_an_old_server_is_waited_for_task_by_task(
     server: ScriptedServer, client: Client
 ) -> None:
-    """It knows no WaitMany, and its slices time out."""
+    """It does not implement WaitMany, and its slices time out."""
     calls: list[int] = []
 
     async def wait(request: tasks_pb2.WaitRequest) -> task_pb2.TaskResult:

@@ -1,4 +1,4 @@
-"""Holds a closed client to its promise: every call under way ends, nothing connects again."""
+"""A closed client ends every call in flight, and does not reconnect."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ async def test_a_call_that_waits_to_be_made_again_ends_with_the_client(
 async def test_blocking_calls_of_other_threads_end_with_their_client(
     server: ScriptedServer,
 ) -> None:
-    """Their loop ends, and whoever waits for it must hear of that."""
+    """Their loop ends, and waiting callers get an error."""
     silence = Silence(server)
     # A call that waits to be made again knows of no end but that of the loop.
     client = blocking.Client(server.endpoint, backoff=Backoff(initial=60, maximum=60))

@@ -1,4 +1,4 @@
-"""Holds the error tree to the reasons of the wire."""
+"""The exception hierarchy matches the error reasons of the protocol."""
 
 from __future__ import annotations
 
@@ -62,8 +62,8 @@ def test_the_docstring_is_the_default_message() -> None:
 
 def test_only_some_reasons_say_that_nothing_was_executed() -> None:
     """Only then is a repetition safe for any call."""
-    told = {r for r in ErrorReason if error_for("UNAVAILABLE", "", reason=r).executed is False}
-    assert told == {ErrorReason.NOT_LEADER, ErrorReason.STOPPING}
+    reported = {r for r in ErrorReason if error_for("UNAVAILABLE", "", reason=r).executed is False}
+    assert reported == {ErrorReason.NOT_LEADER, ErrorReason.STOPPING}
 
 
 def test_reasons_are_read_from_status_details() -> None:
@@ -74,7 +74,7 @@ def test_reasons_are_read_from_status_details() -> None:
 
 
 def test_details_that_cannot_be_read_are_passed_over() -> None:
-    """The status code still tells the class."""
+    """The status code still determines the class."""
     assert read_error_info(b"\xff\xff") == (None, {})
     status = make_status(grpc.StatusCode.UNAVAILABLE, "no", "of_a_later_version")
     error = status_error(status)

@@ -85,16 +85,16 @@ def test_the_guides_programs_print_what_they_show(project: Path) -> None:
 def test_the_guides_tests_pass(project: Path) -> None:
     """With a server of their own."""
     plugins = ("-p", "pytest_cronoq", "-p", "no:asyncio", "-p", "no:cacheprovider")
-    said = _run(project, "-m", "pytest", "-q", *plugins)
-    assert "2 passed" in said
+    printed = _run(project, "-m", "pytest", "-q", *plugins)
+    assert "2 passed" in printed
 
 
 def test_programs_of_the_readme_run(cronoq_server: TestServer, tmp_path: Path) -> None:
     """All that are complete, word for word."""
     blocks = BLOCK.findall(README.read_text(encoding="utf-8"))
     programs = [block for block in blocks if "asyncio.run(main())" in block]
-    said = [
+    printed = [
         run_program(program, sys.executable, cronoq_server.endpoint, tmp_path)
         for program in programs
     ]
-    assert said == ["hello world\n", "hello WORLD\n"]
+    assert printed == ["hello world\n", "hello WORLD\n"]

@@ -1,4 +1,4 @@
-"""Holds handlers to how they are called: by their type hints, with typed payloads."""
+"""Handlers are called according to their type hints, with typed payloads."""
 
 from __future__ import annotations
 
@@ -162,7 +162,7 @@ async def test_a_task_without_payload_is_none_where_that_is_allowed() -> None:
         (ValueError("odd"), ("ValueError: odd", False, None)),
     ],
 )
-async def test_the_test_helper_tells_failures(error: Exception, fields: Any) -> None:
+async def test_the_test_helper_reports_failures(error: Exception, fields: Any) -> None:
     """As the server would hear of them."""
 
     async def handler() -> None:
@@ -175,7 +175,7 @@ async def test_the_test_helper_tells_failures(error: Exception, fields: Any) -> 
 
 
 def test_the_test_helper_runs_sync_handlers() -> None:
-    """On the calling thread, with what it is told about the attempt."""
+    """On the calling thread, with the given attempt fields."""
     progress: list[Any] = []
 
     def handler(attempt: Attempt, point: Point) -> list[Any]:
@@ -186,10 +186,10 @@ def test_the_test_helper_runs_sync_handlers() -> None:
         handler, Point(5), key="k", tags={"a": "b"}, outputs={9: 41}, on_progress=progress.append
     )
     assert outcome.value() == ["k", {"a": "b"}, 41, 5]
-    assert [(said.data, said.fraction) for said in progress] == [(b"half", 0.5)]
+    assert [(latest.data, latest.fraction) for latest in progress] == [(b"half", 0.5)]
 
 
-def test_the_test_helper_tells_cancels_and_rejects() -> None:
+def test_the_test_helper_reports_cancels_and_rejects() -> None:
     """They are no failures."""
 
     def cancel() -> None:
@@ -278,7 +278,7 @@ def test_short_payloads_are_not_compressed() -> None:
     ("payload", "options", "message"),
     [
         (b"not zlib", {}, "is not zlib"),
-        (b"x\x9c\xcb\xc8", {}, "cut off"),
+        (b"x\x9c\xcb\xc8", {}, "truncated"),
         (_zlib(min_bytes=1).encode("x" * 5000)[0], {"max_bytes": 1000}, "more than 1000 bytes"),
     ],
 )

@@ -81,7 +81,7 @@ async def test_submissions_carry_the_present_trace(
 async def test_a_submission_is_a_span_that_its_task_carries(
     server: ScriptedServer, tracer: trace.Tracer, spans: InMemorySpanExporter
 ) -> None:
-    """The span of a producer, child of what runs; a refusal is told, and what was refused."""
+    """The span of a producer, child of what runs; a refusal is recorded with its count."""
     server.on("SubmitMany", answer_submits)
     async with Client(server.endpoint, on_submit=submitting(tracer)) as client:
         with tracer.start_as_current_span("caller") as caller:
@@ -131,7 +131,7 @@ async def test_tasks_submitted_together_share_a_span(
 async def test_attempts_are_traces_linked_to_their_submitter(
     server: ScriptedServer, tracer: trace.Tracer, spans: InMemorySpanExporter
 ) -> None:
-    """An attempt is a root span with a link, current while the handler runs; failures are told."""
+    """An attempt is a linked root span, current while the handler runs; failures are recorded."""
     inside: list[trace.SpanContext] = []
     worker = Worker(endpoint=server.endpoint, slots=2, interceptors=[tracing(tracer)])
 

@@ -1,4 +1,4 @@
-"""Holds whole programs to what they promise about forks and signals."""
+"""Forks and signals in whole programs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Holds the reconnect policy to the vectors that all languages share, and to its rules."""
+"""The reconnect policy, against its rules and the vectors that all languages share."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ from cronoq.worker import _reconnect, _reports, _session
 from cronoq.worker._reconnect import (
     Connect,
     Decision,
+    Delay,
     Elapsed,
     Ended,
     Event,
@@ -35,7 +36,6 @@ from cronoq.worker._reconnect import (
     Registered,
     Started,
     Stay,
-    Wait,
 )
 
 CONFORMANCE = Path(__file__).parents[2] / "conformance"
@@ -80,7 +80,7 @@ def _described(decision: Decision) -> dict[str, Any]:
                 "may_send_token": may_send_token,
                 "refused": bool(refused),
             }
-        case Wait(until, refused):
+        case Delay(until, refused):
             ms = pytest.approx(until * 1000, abs=0.001)
             return {"type": "wait", "until_ms": ms, "refused": bool(refused)}
         case GiveUp(code):
@@ -107,7 +107,7 @@ def test_delays_cover_the_whole_bound() -> None:
         policy = _policy_of(vector)
         policy.decide(Started(), 100.0)
         decision = policy.decide(Ended("UNAVAILABLE"), 100.0)
-        delays.append(decision.until - 100.0 if isinstance(decision, Wait) else 0.0)
+        delays.append(decision.until - 100.0 if isinstance(decision, Delay) else 0.0)
     assert pytest.approx([0.1 * fraction for fraction in fractions]) == delays
 
 
@@ -124,7 +124,7 @@ def test_many_workers_come_back_soon_and_in_no_storm(outage: float) -> None:
         now, tries = 1.0, [0.0]
         decision = policy.decide(Ended("UNAVAILABLE"), now)
         while True:
-            if isinstance(decision, Wait):
+            if isinstance(decision, Delay):
                 now = decision.until
                 decision = policy.decide(Elapsed(), now)
             assert isinstance(decision, Connect)

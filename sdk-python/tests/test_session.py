@@ -1,4 +1,4 @@
-"""Holds one worker's session to docs/internals/worker-protocol.md, without any connection."""
+"""A worker's session against docs/internals/worker-protocol.md, without a connection."""
 
 from __future__ import annotations
 
@@ -245,7 +245,7 @@ def test_a_first_registration_resumes_nothing() -> None:
 
 
 def test_leases_that_are_not_adopted_are_lost_and_not_reported(peer: Peer) -> None:
-    """Their handlers are told to stop; nobody waits for what they come to (WP-32)."""
+    """Their handlers are asked to stop; their outcomes are dropped (WP-32)."""
     kept, lost = peer.lease(make_lease(1), make_lease(2))
     peer.session.broken()
     assert [lost] == peer.connect(2.0, adopted=[1])
@@ -280,7 +280,7 @@ def test_a_result_of_the_gap_is_sent_after_it_once(peer: Peer) -> None:
 
 
 def test_a_server_that_counts_anew_is_believed(peer: Peer) -> None:
-    """After a restart it may give out lease ids again; old ones tell nothing then (WP-34)."""
+    """After a restart it may give out lease ids again; old ones mean nothing then (WP-34)."""
     first, second, third = peer.lease(make_lease(1), make_lease(2), make_lease(3))
     peer.session.report([_done(first)], 1.0)
     peer.receipt(reports=1)
@@ -343,7 +343,7 @@ def test_progress_goes_out_before_the_report_of_its_attempt(peer: Peer) -> None:
     assert (beat.progress[0].progress.data, beat.progress[0].progress.fraction) == (b"999", 0.999)
 
 
-def test_a_word_of_progress_is_not_lost_to_the_beat_that_carries_the_one_before(
+def test_progress_written_during_a_heartbeat_is_not_lost(
     peer: Peer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A handler's thread says it while the beat is being made (WP-25)."""
@@ -354,14 +354,14 @@ def test_a_word_of_progress_is_not_lost_to_the_beat_that_carries_the_one_before(
 
         @property
         def progress(self) -> tuple[bytes, float | None]:
-            before = self.said
+            before = self.latest
             if not Racing.is_raced:
                 Racing.is_raced = True
                 self.say(b"2")
             return before
 
         def say(self, word: bytes) -> None:
-            self.said = (word, None)
+            self.latest = (word, None)
             self.progress_is_new = peer.session.has_progress = True
 
     racing = Racing()
@@ -406,13 +406,13 @@ def test_progress_goes_out_as_far_as_it_fits(peer: Peer) -> None:
     assert peer.kinds()[: len(beats)] == ["heartbeats"] * len(beats)
     assert max(m.ByteSize() for m in peer.written) <= MESSAGE_BYTES
     assert all(len(beat.leases) == 6000 for beat in beats)
-    told = [progress.lease for beat in beats for progress in beat.progress]
-    assert sorted(told) == list(range(1, 6001))
+    reported = [progress.lease for beat in beats for progress in beat.progress]
+    assert sorted(reported) == list(range(1, 6001))
     peer.session.tick(2.0)
     assert not peer.written[-1].heartbeats.progress
 
 
-def test_what_ends_is_told_before_what_others_say(peer: Peer) -> None:
+def test_the_progress_of_ending_attempts_is_sent_first(peer: Peer) -> None:
     """However much that is, a report does not wait for it (WP-25)."""
     runs = peer.lease(*(make_lease(n) for n in range(1, 6001)))
     _speak(peer, runs, 1024)
@@ -433,8 +433,8 @@ def test_progress_of_a_lease_that_is_lost_holds_up_no_report(peer: Peer) -> None
 
 
 @pytest.mark.parametrize("is_old", [True, False], ids=["old server", "no stream"])
-def test_progress_that_nobody_hears_holds_up_no_report(is_old: bool) -> None:
-    """A server of version 3 is told none; without a stream there is no heartbeat."""
+def test_unsendable_progress_does_not_delay_a_report(is_old: bool) -> None:
+    """A server of version 3 gets none; without a stream there is no heartbeat."""
     peer = Peer()
     peer.connect(protocol_version=3 if is_old else 4)
     run = peer.send(lease=make_lease(1)).begun[0]

@@ -80,7 +80,7 @@ async def test_a_timeout_around_a_fallback_reaches_it(through):
 
 
 async def test_the_handlers_own_error_follows_a_cancelled_step():
-    """Here that of a sibling that is no step."""
+    """Here that of a sibling that is not a step."""
 
     async def handler(task: Attempt):
         async with asyncio.TaskGroup() as group:
@@ -174,7 +174,7 @@ async def test_an_ended_attempt_frees_the_handlers_variables_at_once(ending, mon
 
 
 async def test_a_steps_timeout_reaches_a_thread_and_its_late_value_is_recorded():
-    """The handler itself is not told to stop."""
+    """The handler itself is not asked to stop."""
 
     async def handler(task: Attempt):
         late = await task.step(Step("a", timeout=0.01), asyncio.to_thread, task.wait_cancelled)

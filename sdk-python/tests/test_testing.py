@@ -35,13 +35,13 @@ async def test_what_is_due_later_runs_when_time_is_moved() -> None:
 
 
 async def test_a_server_that_does_not_start_says_why() -> None:
-    """The error has what the program said."""
+    """The error has the program's output."""
     with pytest.raises(RuntimeError, match="unrecognized arguments"):
         async with start_test_server(command=COMMAND, args=["--no-such-option"]):
             pass
 
 
-def test_a_program_that_is_nowhere_is_said_to_be_missing(
+def test_a_missing_server_program_is_reported(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """With a word on how to get it; CRONOQ_SERVER comes before every search."""
@@ -66,7 +66,7 @@ def test_that_needs_none():
 
 @pytest.mark.parametrize("is_there", [True, False])
 def test_tests_get_a_server_from_a_fixture(is_there: bool, tmp_path: Path) -> None:
-    """In any project, with no other plugin; where there is no server, they are told so."""
+    """In any project, with no other plugin; where there is no server, the error says so."""
     (tmp_path / "test_it.py").write_text(TESTS, encoding="utf-8")
     command = [
         sys.executable,

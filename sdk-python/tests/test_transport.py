@@ -1,4 +1,4 @@
-"""Holds connections to TLS, to certificates that change, and to time limits."""
+"""Connections: TLS, certificate rotation and time limits."""
 
 from __future__ import annotations
 
@@ -225,7 +225,7 @@ async def test_a_redirect_from_https_to_http_is_not_followed(
     secure: ScriptedServer, server: ScriptedServer
 ) -> None:
     """Not even with the option that allows tokens over http."""
-    told: list[tuple[str, str]] = []
+    reported: list[tuple[str, str]] = []
     metadata = (("cronoq-shard-endpoint", server.url),)
     code = grpc.StatusCode.FAILED_PRECONDITION
     secure.refuse_streams(Refusal(code, "elsewhere", metadata=metadata))
@@ -233,10 +233,10 @@ async def test_a_redirect_from_https_to_http_is_not_followed(
         secure.url,
         tls=TLS,
         insecure_redirect_http=True,
-        on_redirect=lambda *redirect: told.append(redirect),
+        on_redirect=lambda *redirect: reported.append(redirect),
     )
     await _accept_and_end(secure, worker)
-    assert told == [(server.url, f"redirect from https to {server.url}")]
+    assert reported == [(server.url, f"redirect from https to {server.url}")]
 
 
 async def test_certificate_files_are_read_again_when_they_change(
@@ -267,7 +267,7 @@ async def test_a_missing_certificate_file_is_named(tmp_path: Path) -> None:
 @pytest.mark.parametrize("token", ["line\n", "two words", "nul\0", "\u00fcn\u00ef"])
 @pytest.mark.parametrize("made", [Client, Worker])
 def test_a_token_that_no_metadata_holds_is_a_mistake(made: Any, token: str) -> None:
-    """Told at once, without the token: no call that carries it would ever be made."""
+    """Refused at once, without the token: no call that carries it would ever be made."""
     with pytest.raises(ValueError, match=r"^token: printable ASCII without spaces$"):
         made(token=token)
 
@@ -301,7 +301,7 @@ def test_a_certificate_without_its_key_is_a_mistake(given: dict[str, str]) -> No
 
 
 @pytest.mark.regression("R8")
-async def test_a_server_that_accepts_and_says_nothing_is_given_up(server: ScriptedServer) -> None:
+async def test_a_server_that_accepts_and_stays_silent_times_out(server: ScriptedServer) -> None:
     """Within the time for one connection; the worker goes back to its own endpoint."""
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"http://127.0.0.1:{silent.getsockname()[1]}"

@@ -1,4 +1,4 @@
-"""Holds a running worker to its promises, against a server played from a script."""
+"""A running worker, against a scripted server."""
 
 from __future__ import annotations
 
@@ -229,8 +229,8 @@ async def test_an_unknown_kind_is_given_back_once_then_fails(server: ScriptedSer
 @pytest.mark.parametrize(
     ("payload", "content_type", "message"),
     [
-        (b"{", "application/json", "payload is no int"),
-        (b'"text"', "application/json", "payload is no int"),
+        (b"{", "application/json", "payload is not a valid int"),
+        (b'"text"', "application/json", "payload is not a valid int"),
         (b"1", "application/x-pickle", "unknown content type 'application/x-pickle'"),
         (b"1", "application/octet-stream", "payload is bytes, but int is wanted"),
         (b"1", "application/json;transform=zlib", "needs transform 'zlib'"),
@@ -297,7 +297,7 @@ async def test_large_payloads_pass_in_one_step(server: ScriptedServer) -> None:
         assert outputs == [b"0"] + [b"3900000"] * 8
 
 
-async def test_the_attempt_tells_what_the_lease_said(server: ScriptedServer) -> None:
+async def test_the_attempt_exposes_the_fields_of_its_lease(server: ScriptedServer) -> None:
     """Everything a handler may need to know."""
     worker = _worker(server)
     seen: list[Attempt] = []
@@ -437,8 +437,8 @@ async def test_an_abort_cancels_the_handler_and_is_reported_when_it_has_ended(
     server: ScriptedServer,
 ) -> None:
     """The hook hears the reason."""
-    told: list[tuple[int, str]] = []
-    worker = _worker(server, on_abort=lambda a, reason: told.append((a.task_id, reason)))
+    reported: list[tuple[int, str]] = []
+    worker = _worker(server, on_abort=lambda a, reason: reported.append((a.task_id, reason)))
     gate = Gate()
     worker.handler("echo")(gate)
     async with _running(worker, server) as stream:
@@ -449,7 +449,7 @@ async def test_an_abort_cancels_the_handler_and_is_reported_when_it_has_ended(
         assert report.cancelled.lease == 1
         assert gate.cancelled == [attempt.task_id]
         assert attempt.cancel_reason == "timeout"
-    assert told == [(1001, "timeout")]
+    assert reported == [(1001, "timeout")]
 
 
 @pytest.mark.regression("R31")
@@ -542,11 +542,11 @@ async def test_what_users_code_does_wrong_harms_its_own_attempt_only(
     async with _running(worker, server) as stream:
         leases = [make_lease(n, f'"{word}"'.encode()) for n, word in enumerate(words, 1)]
         await stream.lease(*leases)
-        told = {}
+        reported = {}
         for report in await stream.reports(len(words)):
             lease = report.fail.lease or report.complete.lease
-            told[words[lease - 1]] = report.fail.message or report.complete.output
-    assert told == {
+            reported[words[lease - 1]] = report.fail.message or report.complete.output
+    assert reported == {
         "no text": "_BadText",
         "number": "5",
         "interrupt": "SystemExit",
@@ -602,7 +602,7 @@ async def test_users_code_that_fails_around_a_handler_keeps_no_slot(
     server: ScriptedServer,
     payload: bytes,
     error: Exception | None,
-    told: tuple[bool, str],
+    reported: tuple[bool, str],
     is_async: bool,
 ) -> None:
     """Codecs, interceptors and the classes of exceptions: their attempt ends, the next one runs."""
@@ -620,7 +620,7 @@ async def test_users_code_that_fails_around_a_handler_keeps_no_slot(
     async with _running(worker, server) as stream:
         await stream.lease(make_lease(1, payload), make_lease(2, b'"good"'))
         bad, good = await stream.reports(2)
-    assert (bad.fail.permanent, bad.fail.message) == told
+    assert (bad.fail.permanent, bad.fail.message) == reported
     assert good.complete.output == b'"good"'
 
 
@@ -675,22 +675,22 @@ async def test_a_sync_handler_can_wait_for_its_abort(server: ScriptedServer) -> 
     """A thread cannot be interrupted, but it can look."""
     worker = _worker(server)
     begun = threading.Event()
-    told: list[Any] = []
+    reported: list[Any] = []
 
     @worker.handler("echo")
     def patient(attempt: Attempt) -> None:
-        told.append(attempt.wait_cancelled(0))
+        reported.append(attempt.wait_cancelled(0))
         begun.set()
-        told.append(attempt.wait_cancelled(PATIENCE_S))
-        told.append(attempt.wait_cancelled())
-        told.append(attempt.cancel_reason)
+        reported.append(attempt.wait_cancelled(PATIENCE_S))
+        reported.append(attempt.wait_cancelled())
+        reported.append(attempt.cancel_reason)
 
     async with _running(worker, server) as stream:
         await stream.lease(make_lease(1))
         assert await asyncio.to_thread(begun.wait, PATIENCE_S)
         await stream.send(abort=workers_pb2.Abort(lease=1, reason="timeout"))
         await stream.reports(1)
-    assert told == [False, True, True, "timeout"]
+    assert reported == [False, True, True, "timeout"]
 
 
 async def test_an_abort_for_an_unknown_lease_changes_nothing(server: ScriptedServer) -> None:
@@ -1017,9 +1017,9 @@ async def test_handlers_are_cancelled_when_no_server_takes_their_results(
 async def test_leases_run_out_when_no_server_is_left_to_hear_of_them(
     server: ScriptedServer, is_async: bool
 ) -> None:
-    """The handler is told to stop, whoever runs the worker (WP-24)."""
+    """The handler is asked to stop, whoever runs the worker (WP-24)."""
     before = threading.enumerate()
-    begun, told = asyncio.Event(), asyncio.Event()
+    begun, reported = asyncio.Event(), asyncio.Event()
     loop = asyncio.get_running_loop()
 
     async def wait(_attempt: Attempt) -> None:
@@ -1027,12 +1027,12 @@ async def test_leases_run_out_when_no_server_is_left_to_hear_of_them(
         try:
             await asyncio.Event().wait()
         finally:
-            told.set()
+            reported.set()
 
     def block(attempt: Attempt) -> None:
         loop.call_soon_threadsafe(begun.set)
         if attempt.wait_cancelled(PATIENCE_S):
-            loop.call_soon_threadsafe(told.set)
+            loop.call_soon_threadsafe(reported.set)
 
     worker = _worker(server)
     worker.handler("echo")(wait if is_async else block)
@@ -1046,12 +1046,12 @@ async def test_leases_run_out_when_no_server_is_left_to_hear_of_them(
     with pytest.raises(GaveUpError):
         await worker._current().until(lambda: False)
     resume_clock()
-    await _wait_for(told)
+    await _wait_for(reported)
     await worker.stop()
     await _threads_ended(before)
 
 
-async def test_a_stop_ends_the_time_of_leases_that_no_server_hears_of(
+async def test_unconfirmed_leases_expire_during_a_stop(
     server: ScriptedServer,
 ) -> None:
     """No thread waits for a lease that was given up."""
@@ -1086,14 +1086,14 @@ async def test_a_worker_follows_a_redirect_with_its_token(
     server: ScriptedServer, other: ScriptedServer
 ) -> None:
     """To loopback the token goes along."""
-    told: list[tuple[str, str]] = []
+    reported: list[tuple[str, str]] = []
     token = "a-token-of-some-length"
-    worker = _worker(server, token=token, on_redirect=lambda *a: told.append(a))
+    worker = _worker(server, token=token, on_redirect=lambda *a: reported.append(a))
     worker.handler("echo")(_same)
     server.refuse_streams(_redirect(other.url))
     async with _running(worker, other) as stream:
         assert stream.metadata["authorization"] == f"Bearer {token}"
-    assert told == [(other.url, "")]
+    assert reported == [(other.url, "")]
 
 
 @pytest.mark.regression("R15")
@@ -1101,14 +1101,14 @@ async def test_a_redirect_loop_leads_back_to_the_configured_endpoint(
     server: ScriptedServer, other: ScriptedServer
 ) -> None:
     """Three hops are followed, the fourth is reported and not followed; the worker lives."""
-    told: list[bool] = []
-    worker = _worker(server, on_redirect=lambda _, refused: told.append(bool(refused)))
+    reported: list[bool] = []
+    worker = _worker(server, on_redirect=lambda _, refused: reported.append(bool(refused)))
     worker.handler("echo")(_same)
     server.refuse_streams(_redirect(other.url), _redirect(other.url))
     other.refuse_streams(_redirect(server.url), _redirect(server.url))
     async with _running(worker, server):
         pass
-    assert told == [False, False, False, True]
+    assert reported == [False, False, False, True]
 
 
 async def test_a_redirect_target_that_is_down_leads_back(
@@ -1125,14 +1125,14 @@ async def test_a_redirect_target_that_is_down_leads_back(
 
 async def test_a_redirect_that_may_not_be_followed_is_reported(server: ScriptedServer) -> None:
     """A token does not go over plain http to another host."""
-    told: list[tuple[str, str]] = []
+    reported: list[tuple[str, str]] = []
     token = "a-token-of-some-length"
-    worker = _worker(server, token=token, on_redirect=lambda *a: told.append(a))
+    worker = _worker(server, token=token, on_redirect=lambda *a: reported.append(a))
     worker.handler("echo")(_same)
     server.refuse_streams(_redirect("http://192.0.2.1:7070"))
     async with _running(worker, server):
         pass
-    assert told == [("http://192.0.2.1:7070", "token over http to http://192.0.2.1:7070")]
+    assert reported == [("http://192.0.2.1:7070", "token over http to http://192.0.2.1:7070")]
 
 
 # --- stopping -------------------------------------------------------------------------------------
@@ -1272,7 +1272,7 @@ async def test_stopping_twice_is_stopping_once(server: ScriptedServer) -> None:
     await ending
 
 
-async def test_who_waits_for_a_worker_that_is_stopped_hears_of_it(server: ScriptedServer) -> None:
+async def test_waiting_for_a_stopped_worker_raises(server: ScriptedServer) -> None:
     """It will not become ready any more."""
     await server.stop()
     worker = _worker(server)

@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from scripts import Script
-from values import JsonObject, sized, to_value, told
+from values import JsonObject, sized, to_json, to_value
 
 from cronoq import Attempt, Cancel, Interrupted, Permanent, Reject, Retryable, Suspended, Worker
 
@@ -133,7 +133,7 @@ class Behaviours:
             case "parent_outputs":
                 return [await attempt.output(parent) for parent in attempt.parents]
             case "parent_statuses":
-                return [told((await attempt.parent_result(p)).status) for p in attempt.parents]
+                return [to_json((await attempt.parent_result(p)).status) for p in attempt.parents]
             case _:
                 following = follow(behaviour, attempt)
                 if following is not None:
@@ -151,7 +151,7 @@ class Behaviours:
             case "parent_outputs":
                 return [attempt.output_blocking(parent) for parent in attempt.parents]
             case "parent_statuses":
-                return [told(attempt.parent_result_blocking(p).status) for p in attempt.parents]
+                return [to_json(attempt.parent_result_blocking(p).status) for p in attempt.parents]
             case _:
                 following = follow(behaviour, attempt)
                 if following is not None:
@@ -166,15 +166,15 @@ class Behaviours:
             kind=attempt.kind,
             key=attempt.key,
             pool=attempt.pool,
-            priority=told(attempt.priority),
+            priority=to_json(attempt.priority),
             **sized("payload", attempt.payload),
             content_type=attempt.content_type,
             tags=dict(attempt.tags),
-            deadline=told(attempt.deadline),
+            deadline=to_json(attempt.deadline),
             timeout=attempt.timeout_s,
             trace_context=dict(attempt.trace_context),
             parents=[str(parent) for parent in attempt.parents],
-            last_progress=told(attempt.last_progress),
+            last_progress=to_json(attempt.last_progress),
         )
 
     def _ended(self, attempt: Attempt) -> None:

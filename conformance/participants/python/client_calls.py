@@ -8,15 +8,15 @@ from typing import Any
 
 from values import (
     JsonObject,
+    error_to_json,
     sized,
     to_filter,
+    to_json,
     to_options,
     to_schedule,
     to_spec,
     to_target,
     to_value,
-    told,
-    told_error,
 )
 
 import cronoq
@@ -51,41 +51,41 @@ class ClientCalls:
 
     async def _do_submit(self, fields: JsonObject) -> JsonObject:
         handle = await self.client.submit(to_spec(fields["task"]), **deadline(fields))
-        return told_handle(handle)
+        return handle_to_json(handle)
 
     async def _do_submit_together(self, fields: JsonObject) -> JsonObject:
         tasks = fields.get("tasks") or list(copies(fields["task"], fields["count"]))
         calls = [self.client.submit(to_spec(task), **deadline(fields)) for task in tasks]
         outcomes = await asyncio.gather(*calls, return_exceptions=True)
-        return {"outcomes": [told_outcome(outcome) for outcome in outcomes]}
+        return {"outcomes": [outcome_to_json(outcome) for outcome in outcomes]}
 
     async def _do_submit_many(self, fields: JsonObject) -> JsonObject:
         tasks = [to_spec(task) for task in fields["tasks"]]
         outcomes = await self.client.submit_many(tasks, **deadline(fields))
-        return {"outcomes": [told_outcome(outcome) for outcome in outcomes]}
+        return {"outcomes": [outcome_to_json(outcome) for outcome in outcomes]}
 
     async def _do_submit_batch(self, fields: JsonObject) -> JsonObject:
         tasks = [to_spec(task) for task in fields["tasks"]]
         outcomes = await self.client.submit_batch(tasks, **deadline(fields))
-        return {"outcomes": [told_outcome(outcome) for outcome in outcomes]}
+        return {"outcomes": [outcome_to_json(outcome) for outcome in outcomes]}
 
     async def _do_get(self, fields: JsonObject) -> JsonObject:
         found = await self.client.get(to_target(fields["target"]), **deadline(fields))
-        return {"task": told(found)}
+        return {"task": to_json(found)}
 
     async def _do_detail(self, fields: JsonObject) -> JsonObject:
         found = await self.client.detail(to_target(fields["target"]), **deadline(fields))
         children = [str(child) for child in found.children]
-        return {**told(found), "children": children}
+        return {**to_json(found), "children": children}
 
     async def _do_wait(self, fields: JsonObject) -> JsonObject:
         target = to_target(fields["target"])
-        return {"result": told(await self.client.wait(target, timeout=fields.get("timeout")))}
+        return {"result": to_json(await self.client.wait(target, timeout=fields.get("timeout")))}
 
     async def _do_wait_many(self, fields: JsonObject) -> JsonObject:
         targets = [int(target) for target in fields["targets"]]
         found = await self.client.wait_many(targets, timeout=fields.get("timeout"))
-        return {"results": told(found)}
+        return {"results": to_json(found)}
 
     async def _do_result(self, fields: JsonObject) -> JsonObject:
         target = to_target(fields["target"])
@@ -116,12 +116,12 @@ class ClientCalls:
 
     async def _do_follow(self, fields: JsonObject) -> JsonObject:
         chunks = self.client.follow(to_target(fields["target"]), after=fields.get("after", ""))
-        return {"chunks": [told(one) async for one in chunks]}
+        return {"chunks": [to_json(one) async for one in chunks]}
 
     async def _do_logs(self, fields: JsonObject) -> JsonObject:
         target, after = to_target(fields["target"]), fields.get("after", "")
         lines = self.client.logs(target, after=after, follow=fields.get("follow", False))
-        return {"lines": [told(one) async for one in lines]}
+        return {"lines": [to_json(one) async for one in lines]}
 
     async def _do_bulk(self, fields: JsonObject) -> JsonObject:
         outcome = await self.client.bulk(
@@ -131,23 +131,25 @@ class ClientCalls:
             dry_run=fields.get("dry_run", False),
             force=fields.get("force", False),
         )
-        return {**told(outcome), "next_after": str(outcome.next_after)}
+        return {**to_json(outcome), "next_after": str(outcome.next_after)}
 
     async def _do_cancel_with(self, fields: JsonObject) -> JsonObject:
         target, force = to_target(fields["target"]), fields.get("force", False)
-        return {**told(await self.client.request_cancel(target, force=force, **deadline(fields)))}
+        return {
+            **to_json(await self.client.request_cancel(target, force=force, **deadline(fields)))
+        }
 
     async def _do_redrive(self, fields: JsonObject) -> JsonObject:
         outcome = await self.client.redrive(to_target(fields.pop("target")), **fields)
         return {
-            **told(outcome),
+            **to_json(outcome),
             "redriven_subtasks": list(map(str, outcome.redriven_subtasks)),
             "cancelled_subtasks": list(map(str, outcome.cancelled_subtasks)),
         }
 
     async def _do_redrive_many(self, fields: JsonObject) -> JsonObject:
         outcome = await self.client.redrive_many(to_filter(fields.pop("filter")), **fields)
-        return {**told(outcome), "next_after": str(outcome.next_after)}
+        return {**to_json(outcome), "next_after": str(outcome.next_after)}
 
     async def _do_list(self, fields: JsonObject) -> JsonObject:
         pages = self.client.list(
@@ -156,7 +158,7 @@ class ClientCalls:
             newest_first=fields.get("newest_first", False),
             starter=int(fields.get("starter", 0)),
         )
-        tasks = [told(task) async for task in pages]
+        tasks = [to_json(task) async for task in pages]
         return {"tasks": tasks, "unavailable_shards": sorted(pages.unavailable_shards)}
 
     async def _do_watch(self, fields: JsonObject) -> None:
@@ -174,7 +176,7 @@ class ClientCalls:
             all_transitions=fields.get("all_transitions", False),
         )
         async for event in events:
-            self._emit("event", **told(event))
+            self._emit("event", **to_json(event))
 
     async def _do_stop_watch(self, _: JsonObject) -> None:
         if self._watch is not None:
@@ -184,7 +186,7 @@ class ClientCalls:
         await self.client.put_schedule(to_schedule(fields["schedule"]))
 
     async def _do_get_schedule(self, fields: JsonObject) -> JsonObject:
-        return {"schedule": told((await self.client.schedule(fields["name"])).schedule)}
+        return {"schedule": to_json((await self.client.schedule(fields["name"])).schedule)}
 
     async def _do_remove_schedule(self, fields: JsonObject) -> JsonObject:
         return {"changed": await self.client.remove_schedule(fields["name"])}
@@ -202,11 +204,15 @@ def copies(task: JsonObject, count: int) -> list[JsonObject]:
     return [{**task, "key": f"{task['key']}-{number}"} for number in range(1, count + 1)]
 
 
-def told_handle(handle: cronoq.TaskHandle) -> JsonObject:
+def handle_to_json(handle: cronoq.TaskHandle) -> JsonObject:
     """Returns what a submission came to."""
     return {"task_id": str(handle.id), "duplicate": handle.duplicate}
 
 
-def told_outcome(outcome: cronoq.TaskHandle | BaseException) -> JsonObject:
+def outcome_to_json(outcome: cronoq.TaskHandle | BaseException) -> JsonObject:
     """Returns what a submission came to, or why it was refused."""
-    return told_handle(outcome) if isinstance(outcome, cronoq.TaskHandle) else told_error(outcome)
+    return (
+        handle_to_json(outcome)
+        if isinstance(outcome, cronoq.TaskHandle)
+        else error_to_json(outcome)
+    )

@@ -1,6 +1,6 @@
 """The Python participant: runs a worker and a client on command, and reports facts.
 
-Knows no scenario. The protocol is in conformance/PROTOCOL.md. The loop lives on a thread of its
+Contains no scenarios. The protocol is in conformance/PROTOCOL.md. The loop lives on a thread of its
 own, since the SDK's helper for signals needs the main one.
 """
 
@@ -21,7 +21,7 @@ sys.path.insert(0, str(Path(__file__).parent))
 import children
 from behaviours import Behaviours, Shared
 from client_calls import ClientCalls
-from values import JsonObject, to_options, told_error
+from values import JsonObject, error_to_json, to_options
 
 import cronoq
 
@@ -67,7 +67,7 @@ class Participant:
         try:
             self.emit("done", id=number, **(await self._do(name, command) or {}))
         except (cronoq.CronoqError, ValueError, TypeError) as error:
-            self.emit("failed", id=number, **told_error(error))
+            self.emit("failed", id=number, **error_to_json(error))
         except Unknown:
             self.emit("failed", id=number, type="protocol", family="protocol", message=name)
 

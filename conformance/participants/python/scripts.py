@@ -8,7 +8,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from values import JsonObject, snake, to_spec, to_value, told
+from values import JsonObject, snake, to_json, to_spec, to_value
 
 from cronoq import (
     NO_PAYLOAD,
@@ -32,7 +32,7 @@ def error_result(error: BaseException) -> JsonObject:
     is_named = isinstance(error, (*ENTRY_ERRORS, UnsupportedError))
     result = {"error": snake(type(error).__name__) if is_named else "other", "message": str(error)}
     if isinstance(error, SubtaskFailedError):
-        result["status"] = told(error.status)
+        result["status"] = to_json(error.status)
     if isinstance(error, StepFailedError):
         result["error_type"] = error.error_type
     return result

@@ -37,10 +37,10 @@ def sized(name: str, raw: bytes | None) -> JsonObject:
     """Returns bytes with their size, and without themselves when they are many."""
     if raw is None:
         return {}
-    told: JsonObject = {f"{name}_size": len(raw)}
+    described: JsonObject = {f"{name}_size": len(raw)}
     if len(raw) <= BYTES_SHOWN_MAX:
-        told[f"{name}_b64"] = to_b64(raw)
-    return told
+        described[f"{name}_b64"] = to_b64(raw)
+    return described
 
 
 def to_target(value: JsonObject) -> int | str:
@@ -66,19 +66,19 @@ def to_instant(text: str) -> datetime:
 
 def to_spec(fields: JsonObject) -> cronoq.TaskSpec:
     """Reads a task."""
-    said: JsonObject = {}
+    arguments: JsonObject = {}
     for name, value in fields.items():
         if name in ENUMS:
-            said[name] = ENUMS[name][value.upper()]
+            arguments[name] = ENUMS[name][value.upper()]
         elif name in INSTANTS:
-            said[name] = to_instant(value)
+            arguments[name] = to_instant(value)
         elif name == "retry":
-            said[name] = cronoq.RetryPolicy(**value)
+            arguments[name] = cronoq.RetryPolicy(**value)
         elif name == "deps":
-            said[name] = [to_dep(dep) for dep in value]
+            arguments[name] = [to_dep(dep) for dep in value]
         elif not name.startswith("payload"):
-            said[name] = value
-    return cronoq.TaskSpec(payload=to_value(fields, "payload", cronoq.NO_PAYLOAD), **said)
+            arguments[name] = value
+    return cronoq.TaskSpec(payload=to_value(fields, "payload", cronoq.NO_PAYLOAD), **arguments)
 
 
 def to_dep(fields: JsonObject) -> Any:
@@ -91,22 +91,22 @@ def to_dep(fields: JsonObject) -> Any:
 
 def to_filter(fields: JsonObject) -> cronoq.TaskFilter:
     """Reads a filter."""
-    said = dict(fields)
-    if "statuses" in said:
-        said["statuses"] = [cronoq.TaskStatus[word.upper()] for word in said["statuses"]]
-    return cronoq.TaskFilter(**said)
+    arguments = dict(fields)
+    if "statuses" in arguments:
+        arguments["statuses"] = [cronoq.TaskStatus[word.upper()] for word in arguments["statuses"]]
+    return cronoq.TaskFilter(**arguments)
 
 
 def to_schedule(fields: JsonObject) -> cronoq.ScheduleSpec:
     """Reads a schedule."""
-    said: JsonObject = {
+    arguments: JsonObject = {
         name: ENUMS[name][value.upper()] if name in ENUMS else value
         for name, value in fields.items()
     }
-    return cronoq.ScheduleSpec(**{**said, "template": to_spec(said["template"])})
+    return cronoq.ScheduleSpec(**{**arguments, "template": to_spec(arguments["template"])})
 
 
-def told(value: Any) -> Any:
+def to_json(value: Any) -> Any:
     """Returns a value of the SDK as JSON holds it: enums by name, instants and ids as digits."""
     if isinstance(value, IntEnum):
         return value.name.lower()
@@ -116,15 +116,15 @@ def told(value: Any) -> Any:
         fraction = {} if value.fraction is None else {"fraction": value.fraction}
         return {"data_b64": to_b64(value.data), **fraction}
     if isinstance(value, cronoq.Dep):
-        return {**target_of(value.target), "cond": told(value.cond)}
+        return {**target_of(value.target), "cond": to_json(value.cond)}
     if isinstance(value, bytes):
         return to_b64(value)
     if hasattr(value, "__struct_fields__"):
-        return told_struct(value)
+        return struct_to_json(value)
     if isinstance(value, Mapping):
-        return {name: told(each) for name, each in value.items()}
+        return {name: to_json(each) for name, each in value.items()}
     if isinstance(value, list | tuple | set | frozenset):
-        return [told(each) for each in value]
+        return [to_json(each) for each in value]
     return value
 
 
@@ -133,7 +133,7 @@ def target_of(target: int | str) -> JsonObject:
     return {"key": target} if isinstance(target, str) else {"id": str(target)}
 
 
-def told_struct(value: Any) -> JsonObject:
+def struct_to_json(value: Any) -> JsonObject:
     """Returns the fields of a value that are there."""
     found: JsonObject = {}
     for name in value.__struct_fields__:
@@ -151,11 +151,11 @@ def told_struct(value: Any) -> JsonObject:
         elif name == "target":
             found |= target_of(field)
         else:
-            found[name] = told(field)
+            found[name] = to_json(field)
     return found
 
 
-def told_error(error: BaseException) -> JsonObject:
+def error_to_json(error: BaseException) -> JsonObject:
     """Returns the type, family and text of an error, read from its type."""
     if not isinstance(error, errors.CronoqError):
         return {"type": "option", "family": "option", "message": str(error)}
@@ -180,7 +180,7 @@ def snake(name: str) -> str:
 
 def to_options(fields: JsonObject) -> JsonObject:
     """Reads options: those of a backoff, of keepalive and of TLS are groups in the SDK."""
-    said = dict(fields)
+    arguments = dict(fields)
     groups: JsonObject = {}
     for group, names, kind in (
         ("backoff", {"backoff_initial": "initial", "backoff_max": "maximum"}, cronoq.Backoff),
@@ -191,7 +191,7 @@ def to_options(fields: JsonObject) -> JsonObject:
         ),
         ("tls", {"tls_ca": "ca", "tls_cert": "cert", "tls_key": "key"}, cronoq.TlsOptions),
     ):
-        given = {theirs: said.pop(ours) for ours, theirs in names.items() if ours in said}
+        given = {theirs: arguments.pop(ours) for ours, theirs in names.items() if ours in arguments}
         if given:
             groups[group] = kind(**given)
-    return said | groups
+    return arguments | groups

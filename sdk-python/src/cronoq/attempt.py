@@ -208,7 +208,9 @@ class Attempt(JournalCalls):
             TypeError: The data is a float, which belongs in `fraction`.
         """
         if isinstance(data, float):
-            raise TypeError(f"progress: data is bytes or text; did you mean fraction={data}?")
+            raise TypeError(
+                f"progress: data must be bytes or a string; did you mean fraction={data}?"
+            )
         if isinstance(data, int):
             data = str(data)
         raw = data.encode() if isinstance(data, str) else bytes(data)

@@ -32,7 +32,7 @@ def check_count(name: str, value: object) -> None:
 
 def _check_text(name: str, value: object) -> None:
     if not isinstance(value, str) or any("\ud800" <= letter <= "\udfff" for letter in value):
-        raise ValueError(f"{name}: expected Unicode text, got {value!r}")
+        raise ValueError(f"{name}: expected a valid Unicode string, got {value!r}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

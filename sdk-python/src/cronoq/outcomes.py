@@ -31,7 +31,7 @@ class Retryable(Exception):
         self.retry_after = retry_after
         self.retry_after_s = None if retry_after is None else seconds(retry_after)
         if self.retry_after_s is not None and not 0 <= self.retry_after_s < math.inf:
-            raise ValueError(f"retry_after: {retry_after!r} is no time to wait")
+            raise ValueError(f"retry_after: {retry_after!r} is not a valid delay")
 
 
 class Permanent(Exception):

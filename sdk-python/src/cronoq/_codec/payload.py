@@ -169,7 +169,7 @@ class ZlibTransform:
         if len(plain) > self._max_bytes:
             raise PayloadError(f"payload unpacks to more than {self._max_bytes} bytes")
         if not unpacker.eof:
-            raise PayloadError("payload is cut off: its zlib stream has no end")
+            raise PayloadError("payload is truncated: its zlib stream is incomplete")
         return plain
 
 
@@ -207,7 +207,7 @@ def _decode(payload: bytes, content_type: str, wanted: Any, own_type: str) -> An
     try:
         return reader(media, wanted)(payload)
     except DECODE_ERRORS as error:
-        raise PayloadError(f"payload is no {_name(wanted)} in {media}: {error}") from error
+        raise PayloadError(f"payload is not a valid {_name(wanted)} in {media}: {error}") from error
 
 
 def _nothing(wanted: Any) -> Any:

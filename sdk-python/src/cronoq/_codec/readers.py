@@ -68,7 +68,9 @@ def require_readable(wanted: Any) -> None:
         elif not is_union(part):
             cls = typing.get_origin(part) or part
             if isinstance(cls, type) and not _is_record(cls) and _is_opaque(cls):
-                raise TypeError(f"{cls.__name__} is no dataclass, Struct, model or built-in type")
+                raise TypeError(
+                    f"{cls.__name__} is not a dataclass, Struct, model or built-in type"
+                )
         elif not any(len(_dataclasses_of(one)) > 1 for one in _parts(part)):
             _decoder(_JSON, part)
 

@@ -157,7 +157,7 @@ class App:
         def register(function: Any) -> TaskFunction[..., Any]:
             name = enum_values(kind) or getattr(function, "__name__", "")
             if not callable(function) or not name:
-                raise TypeError(f"app.task: {function!r} is no function with a name")
+                raise TypeError(f"app.task: {function!r} is not a named function")
             if name in self._tasks:
                 raise ValueError(f"app.task: kind {name!r} has a function already; give it a kind")
             cron = None if schedule is None else as_cron(schedule, name)
@@ -323,7 +323,7 @@ class App:
             options: Options of `Worker` that differ from the app's.
 
         Raises:
-            ValueError: There is no task function, or an option is out of its range.
+            ValueError: There is not a task function, or an option is out of its range.
             TypeError: A type hint of a function cannot be resolved.
         """
         if not self._tasks:

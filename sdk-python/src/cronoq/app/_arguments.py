@@ -48,7 +48,7 @@ class Arguments:
         self._kind = kind
         whole = inspect.signature(function)
         if "self" in whole.parameters:
-            raise TypeError(f"task {kind!r}: a method has nobody to be called on; use a function")
+            raise TypeError(f"task {kind!r}: a method cannot be a task; use a function")
         self._whole = whole
 
     @functools.cached_property
@@ -122,13 +122,13 @@ class Arguments:
         """Returns the arguments in a payload by name, each as its hint has it.
 
         Raises:
-            PayloadError: It is no object of such arguments; names the one that does not fit.
+            PayloadError: It is not an object of such arguments; names the one that does not fit.
         """
         if not payload and not content_type:
             return {}
         media = plain_type(content_type) or JSON_TYPE
         if media not in (JSON_TYPE, MSGPACK_TYPE):
-            raise PayloadError(f"task {self._kind!r}: arguments are no object but {media}")
+            raise PayloadError(f"task {self._kind!r}: arguments must be an object, got {media}")
         try:
             parts = codec.decode(payload, content_type, dict[str, msgspec.Raw])
         except PayloadError as error:
@@ -137,7 +137,7 @@ class Arguments:
         values = {}
         for name, part in parts.items():
             if name not in types_:
-                raise PayloadError(f"task {self._kind!r}: there is no argument {name!r}")
+                raise PayloadError(f"task {self._kind!r}: unknown argument {name!r}")
             try:
                 values[name] = reader(media, types_[name])(bytes(part))
             except DECODE_ERRORS as error:

@@ -105,7 +105,7 @@ def as_cron(schedule: object, kind: str) -> Cron:
     """Converts the `schedule` option of a task function.
 
     Raises:
-        TypeError: It is no expression, `Cron` or interval.
+        TypeError: It is not an expression, `Cron` or interval.
         ValueError: The interval is below a second.
     """
     if isinstance(schedule, Cron):

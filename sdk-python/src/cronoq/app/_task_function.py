@@ -202,7 +202,7 @@ def task_function(task: Any) -> TaskFunction[..., Any]:
     if isinstance(task, TaskFunction):
         return task
     name = getattr(task, "__name__", repr(task))
-    raise TypeError(f"submit: {name} is no task function: decorate it with @app.task")
+    raise TypeError(f"submit: {name} is not a task function: decorate it with @app.task")
 
 
 def _spec(

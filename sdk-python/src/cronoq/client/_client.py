@@ -347,7 +347,7 @@ class Client:
 
     def _traced(self, spec: TaskSpec, submission: Submission | None = None) -> TaskSpec:
         """The spec with the present trace context, if it names none and the program wants it."""
-        # What is no spec is refused when it is encoded.
+        # Anything but a spec is refused when it is encoded.
         if getattr(spec, "trace_context", ()) is not None:
             return spec
         if submission is not None and submission.trace_context is not None:
@@ -589,7 +589,7 @@ class Client:
             # With an id of our own, a call whose answer was lost can be repeated.
             request = tasks_pb2.SignalRequest(name=name, id=id or new_key())
         except (TypeError, ValueError) as error:
-            raise InvalidFieldError("signal: name and id must be Unicode text") from error
+            raise InvalidFieldError("signal: name and id must be valid Unicode strings") from error
         fill_ref(request.task, target)
         if payload is not NO_PAYLOAD:
             request.payload, encoded_as = self._caller.options.codec.encode(payload)

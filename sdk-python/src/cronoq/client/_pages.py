@@ -37,7 +37,7 @@ class TaskPages:
         """Reads the first page alone.
 
         It may be short or empty although there are more tasks further on: a server looks at a
-        bounded number of tasks for one page. Whoever asks again and again should ask for no more.
+        bounded number of tasks for one page. Use it for polling.
         """
         return [read_info(message) for message in (await self._page(self._request)).tasks]
 

@@ -358,7 +358,7 @@ class Journal:
     # --- the attempt's end ----------------------------------------------------------------------
 
     def interrupt(self) -> None:
-        """The attempt was told to stop."""
+        """The attempt was asked to stop."""
         self.running.interrupt()
 
     def close(self) -> None:

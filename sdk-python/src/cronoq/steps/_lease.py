@@ -21,7 +21,7 @@ FIRST_USE = threading.RLock()
 
 
 class Stop(enum.Enum):
-    """Why a handler was told to stop."""
+    """Why a handler was asked to stop."""
 
     ABORTED = "aborted by the server"
     EXPIRED = "lease expired: the server confirmed no heartbeat in time"
@@ -70,7 +70,7 @@ class LeaseState(msgspec.Struct, eq=False):
             )
 
     def wait_stop(self, timeout: float | None) -> bool:
-        """Waits until the handler is told to stop; for handlers that run in threads."""
+        """Waits until the handler is asked to stop; for handlers that run in threads."""
         if self.stop_signal is None:
             # Created by the first waiter. A later stop sets it; an earlier one is checked below.
             self.stop_signal = threading.Event()

@@ -93,7 +93,7 @@ class RunningSteps:
                 self._on_idle.pop()()
 
     def interrupt(self) -> None:
-        """The attempt was told to stop: no receipt is waited for."""
+        """The attempt was asked to stop: no receipt is waited for."""
         for step in self.by_name.copy().values():
             step.cancel()
             if (wake := step.wake) is not None:

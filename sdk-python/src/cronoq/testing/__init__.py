@@ -126,23 +126,23 @@ def _prepare(
     return prepared, Attempt(run, host), run
 
 
-def _told(outcome: Outcome, host: LocalHost) -> HandlerOutcome:
-    told = functools.partial(
+def _handler_outcome(outcome: Outcome, host: LocalHost) -> HandlerOutcome:
+    make = functools.partial(
         HandlerOutcome, host.codec, journal=host.journal, log=host.lines, chunks=host.chunks
     )
     match outcome:
         case Completed(output, content_type):
-            return told(output=output, content_type=content_type)
+            return make(output=output, content_type=content_type)
         case Failed(message, permanent, retry_after_s):
-            return told(failure=message, is_permanent=permanent, retry_after_s=retry_after_s)
+            return make(failure=message, is_permanent=permanent, retry_after_s=retry_after_s)
         case Nacked(reason):
-            return told(rejection=reason)
+            return make(rejection=reason)
         case Cancelled():
-            return told(is_cancelled=True)
+            return make(is_cancelled=True)
         case Suspension(waits, first):
-            return told(waits={wait.name: _open_wait(wait) for wait in waits}, first=first)
+            return make(waits={wait.name: _open_wait(wait) for wait in waits}, first=first)
         case Restarted(payload, content_type):
-            return told(restart=TaskSpec(payload=payload, content_type=content_type))
+            return make(restart=TaskSpec(payload=payload, content_type=content_type))
 
 
 def _open_wait(wait: workers_pb2.JournalWait) -> OpenWait:
@@ -182,8 +182,8 @@ async def run_handler(
     )
     prepared, attempt, run = _prepare(handler, payload, host, fields)
     if not prepared.is_async:
-        return _told(await asyncio.to_thread(prepared.run_blocking, attempt, run), host)
-    return _told(await prepared.run_async(attempt, run), host)
+        return _handler_outcome(await asyncio.to_thread(prepared.run_blocking, attempt, run), host)
+    return _handler_outcome(await prepared.run_async(attempt, run), host)
 
 
 def run_handler_blocking(
@@ -201,7 +201,7 @@ def run_handler_blocking(
         codec or default_codec(handler, payload), outputs or {}, on_progress, journal or {}
     )
     prepared, attempt, run = _prepare(handler, payload, host, fields)
-    return _told(prepared.run_blocking(attempt, run), host)
+    return _handler_outcome(prepared.run_blocking(attempt, run), host)
 
 
 _SERVING = "serving gRPC on "
@@ -219,7 +219,7 @@ class TestServer:
         endpoint: Where it listens, for clients and workers.
     """
 
-    __test__ = False  # pytest: this is no test.
+    __test__ = False  # pytest: this is not a test.
 
     def __init__(self, endpoint: str) -> None:
         self.endpoint = endpoint
@@ -294,7 +294,7 @@ def find_server() -> str:
     found = shutil.which("cronoq-server", path=path)
     if found is None:
         raise FileNotFoundError(
-            "there is no program cronoq-server: in a clone of cronoq, run pip install ./server, "
+            "cronoq-server was not found: in a clone of cronoq, run pip install ./server, "
             "or name one in CRONOQ_SERVER"
         )
     return found
@@ -322,10 +322,10 @@ async def start_test_server(
     process = await asyncio.create_subprocess_exec(
         program, *fixed, *args, stdin=DEVNULL, stdout=PIPE, stderr=PIPE, env=environment
     )
-    said: list[str] = []
-    reading = asyncio.ensure_future(_read_all(process.stderr, said))
+    stderr_lines: list[str] = []
+    reading = asyncio.ensure_future(_read_all(process.stderr, stderr_lines))
     try:
-        server = TestServer(await _serving_endpoint(process, reading, said))
+        server = TestServer(await _serving_endpoint(process, reading, stderr_lines))
         try:
             yield server
         finally:
@@ -339,21 +339,21 @@ async def start_test_server(
 
 
 async def _serving_endpoint(
-    process: Process, reading: asyncio.Future[None], said: list[str]
+    process: Process, reading: asyncio.Future[None], stderr_lines: list[str]
 ) -> str:
     assert process.stdout is not None
     async for line in process.stdout:
         text = line.decode(errors="replace").strip()
         if text.startswith(_SERVING):
             return text.removeprefix(_SERVING)
-        said.append(text)
+        stderr_lines.append(text)
     await reading
-    raise RuntimeError("the server ended before it served:\n" + "\n".join(said))
+    raise RuntimeError("the server ended before it served:\n" + "\n".join(stderr_lines))
 
 
-async def _read_all(source: asyncio.StreamReader | None, said: list[str]) -> None:
+async def _read_all(source: asyncio.StreamReader | None, stderr_lines: list[str]) -> None:
     """Reads to the end, so that the server is not held up; keeps the beginning."""
     assert source is not None
     async for line in source:
-        if len(said) < 100:
-            said.append(line.decode(errors="replace").rstrip())
+        if len(stderr_lines) < 100:
+            stderr_lines.append(line.decode(errors="replace").rstrip())

@@ -467,7 +467,7 @@ class ServerStream(Generic[Response]):
         post(self._loop, self._wakeup.set)
 
     def _nudge(self) -> None:
-        # One wake-up per batch: whoever finds the flag down raises it.
+        # One wake-up per batch: the first to find the flag clear sets it.
         if not self._awake:
             self._awake = True
             post(self._loop, self._wakeup.set)

@@ -53,7 +53,9 @@ _MICROSECOND = timedelta(microseconds=1)
 STATUSES = {int(status): status for status in TaskStatus}
 # For fields where protobuf's own message does not help.
 _EXPECTED = {
-    **dict.fromkeys(("kind", "content_type", "pool", "key", "tenant"), "expected Unicode text"),
+    **dict.fromkeys(
+        ("kind", "content_type", "pool", "key", "tenant"), "expected a valid Unicode string"
+    ),
     **dict.fromkeys(("tags", "labels", "trace_context"), "expected a mapping of text to text"),
     "resources": "expected a mapping of names to positive integers",
     "priority": "expected a Priority",
@@ -72,7 +74,7 @@ def unix_ns(instant: datetime) -> int:
         raise InvalidFieldError("instants need a time zone, such as datetime.now(UTC)")
     found = (instant - _EPOCH) // _MICROSECOND * 1000
     if not -(1 << 63) <= found < 1 << 63:
-        raise InvalidFieldError(f"the year {instant.year} is beyond what can be said")
+        raise InvalidFieldError(f"the year {instant.year} is out of range")
     return found
 
 

@@ -77,7 +77,7 @@ def parse_redirect(text: str) -> Endpoint:
     """Reads an endpoint that a server named (RR-13).
 
     Raises:
-        EndpointError: It is no http(s) URL of host and port, or has more to it than those.
+        EndpointError: It is not an http(s) URL of host and port, or has more to it than those.
     """
     return _parse(text, _SCHEME_PORTS)
 

@@ -33,6 +33,7 @@ from ._reconnect import (
     FATAL_CODES,
     Connect,
     Decision,
+    Delay,
     Elapsed,
     Ended,
     Event,
@@ -42,7 +43,6 @@ from ._reconnect import (
     Registered,
     Started,
     Stay,
-    Wait,
 )
 from ._session import Session
 
@@ -159,7 +159,7 @@ class WorkerConnection:
                     self.is_registering = True
                     event = self._attempt(endpoint, may_send_token)
                     self.is_registering = False
-                case Wait(until):
+                case Delay(until):
                     event = self._await(until)
                 case GiveUp(code, message):
                     self._listener.gave_up(code, message)
@@ -174,7 +174,7 @@ class WorkerConnection:
     def _next(self, event: Event) -> Decision:
         decision = self._policy.decide(event, self._clock())
         if isinstance(event, Redirected):
-            refused = decision.refused if isinstance(decision, Connect | Wait) else ""
+            refused = decision.refused if isinstance(decision, Connect | Delay) else ""
             self._listener.redirected(event.endpoint, refused)
         return decision
 

@@ -229,7 +229,7 @@ class WorkerGroup:
         options = self.workers[0].options
         names = [field.name for field in dataclasses.fields(ConnectOptions)]
         async with Client(**{name: getattr(options, name) for name in names}) as client:
-            # Twice, since a listing is no snapshot: a task may become ready behind its cursor.
+            # Twice, since a listing is not a snapshot: a task may become ready behind its cursor.
             empty_checks = 0
             while empty_checks < 2:
                 await asyncio.sleep(EMPTY_POLL_S)

@@ -74,7 +74,7 @@ def _outcome(error: BaseException, attempt: Attempt, run: RunningAttempt) -> Out
 
 
 def _stopped(run: RunningAttempt) -> Outcome:
-    """What a cancelled handler's attempt comes to."""
+    """The outcome of a cancelled handler."""
     match run.stop:
         case None:
             return Failed("CancelledError")

@@ -8,7 +8,6 @@ import socketserver
 import threading
 from collections.abc import Callable, Iterator
 from http import HTTPStatus
-from http.server import BaseHTTPRequestHandler
 
 PROBE_TIMEOUT_S = 5.0
 
@@ -24,6 +23,8 @@ def parse_address(address: str) -> tuple[str, int]:
 @contextlib.contextmanager
 def serve_health(address: str, is_ready: Callable[[], bool]) -> Iterator[None]:
     """Serves `/healthz` and `/readyz`; raises OSError if it cannot listen."""
+    from http.server import BaseHTTPRequestHandler  # Slow to import, and seldom needed.
+
     host, port = parse_address(address)
 
     class Probe(BaseHTTPRequestHandler):

@@ -73,7 +73,7 @@ class Connect:
 
 
 @dataclass(frozen=True, slots=True)
-class Wait:
+class Delay:
     """Do nothing until then, and say Elapsed."""
 
     until: float
@@ -93,7 +93,7 @@ class Stay:
     """Go on with the stream as it is."""
 
 
-Decision = Connect | Wait | GiveUp | Stay
+Decision = Connect | Delay | GiveUp | Stay
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -111,9 +111,9 @@ class ReconnectSettings:
 class ReconnectPolicy:
     """One worker's policy; feed it every event in order and do what it says."""
 
-    def __init__(self, settings: ReconnectSettings, chance: Callable[[], float]) -> None:
+    def __init__(self, settings: ReconnectSettings, random: Callable[[], float]) -> None:
         self._settings = settings
-        self._chance = chance
+        self._random = random
         self._at = settings.endpoint  # where the current or last stream is
         self._next = settings.endpoint  # where Elapsed leads
         self._hops = 0
@@ -188,7 +188,7 @@ class ReconnectPolicy:
         return self._wait(self._at, now, self._delay())  # RR-17
 
     def _delay(self) -> float:
-        delay = self._chance() * self.backoff_bound
+        delay = self._random() * self.backoff_bound
         self._failures += 1
         return delay
 
@@ -200,7 +200,7 @@ class ReconnectPolicy:
         if until <= now:
             return self._connect(target, now, refused)
         self._next = target
-        return Wait(until, refused)
+        return Delay(until, refused)
 
     def _connect(self, target: Endpoint, now: float, refused: str = "") -> Connect:
         self._at = self._next = target

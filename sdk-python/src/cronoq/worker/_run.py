@@ -403,7 +403,7 @@ class WorkerRun:
             if self._children is not None:
                 self._children.stop_run(run)
             reason = run.stop_reason or (run.stop.value if run.stop is not None else "")
-            logger.info("task %d: handler told to stop: %s", run.task_id, reason)
+            logger.info("task %d: handler asked to stop: %s", run.task_id, reason)
             self._hook("on_abort", Attempt(run, self), reason)
 
     # --- stopping -------------------------------------------------------------------------------
@@ -427,7 +427,7 @@ class WorkerRun:
     async def stop(self, drain_timeout: float) -> None:
         """Stops the worker, from its own event loop or any other."""
         if asyncio.get_running_loop() is self._loop:
-            # Whoever waits may be cancelled; the stop itself goes on.
+            # The caller may be cancelled; the stop itself goes on.
             await asyncio.shield(self._begin_stop(drain_timeout))
         elif post(self._loop, self._begin_stop, drain_timeout):
             await asyncio.wrap_future(self._stopped)
@@ -463,7 +463,7 @@ class WorkerRun:
         if self._children is not None:
             self._children.drain()
         if self.failure is not None:
-            # No server takes what handlers come to, so nothing is worth waiting for.
+            # No server will take their outcomes, so nothing is worth waiting for.
             self._drain_ends_at = self._loop.time()
         while self._backlog:
             self.report(self._backlog.popleft(), Nacked("worker is stopping"))

@@ -337,8 +337,8 @@ class Session:
         """
         with self._lock:
             # WP-25: the last progress goes out before the report, in as many beats as it takes.
-            while self._may_tell and (news := self._news_of(ended)):
-                self._beat(now, news)
+            while self._can_send_batches and (with_progress := self._with_new_progress(ended)):
+                self._beat(now, with_progress)
             self._held += ended
             self._flush_unless_ahead()
             return bool(self._held)
@@ -350,7 +350,9 @@ class Session:
 
     def _flush_unless_ahead(self) -> None:
         """WP-27: a server that is behind gets fewer, larger messages."""
-        is_ahead = len(self._sent) >= REPORT_WINDOW and self._may_tell and not self._is_draining
+        is_ahead = (
+            len(self._sent) >= REPORT_WINDOW and self._can_send_batches and not self._is_draining
+        )
         if not is_ahead or len(self._held) >= REPORTS_PER_MESSAGE:
             self._flush()
 
@@ -360,10 +362,10 @@ class Session:
             self._report(held)
 
     @property
-    def _may_tell(self) -> bool:
+    def _can_send_batches(self) -> bool:
         return self._write is not None and self._version >= RECEIPTS_SINCE
 
-    def _news_of(self, ended: Sequence[Reported]) -> list[RunningAttempt]:
+    def _with_new_progress(self, ended: Sequence[Reported]) -> list[RunningAttempt]:
         """The ending attempts that have unsent progress."""
         runs = self._runs
         return [run for run, _ in ended if run.progress_is_new and runs.get(run.lease) is run]
@@ -405,7 +407,7 @@ class Session:
             if self._write is not None:
                 for report in pack(0, reports, columns=False).reports.reports:
                     self._write(as_single(report))
-            return  # Forgotten once written: an old server knows no resume.
+            return  # Forgotten once written: an old server cannot resume.
         self._report_number += 1
         self._sent[self._report_number] = reports
         if self._write is not None:
@@ -426,7 +428,7 @@ class Session:
             return max(min(due, self._next_expiry()), now)
 
     def next_expiry(self) -> float:
-        """When the first lease runs out whose handler was not told to stop; infinite if none."""
+        """When the first lease runs out whose handler was not asked to stop; infinite if none."""
         with self._lock:
             return self._next_expiry()
 
@@ -523,7 +525,7 @@ class Session:
             self._write(message)
 
     def stop_runs(self, reason: Stop) -> list[RunningAttempt]:
-        """Marks every run that was not told to stop yet, and returns them."""
+        """Marks every run that was not asked to stop yet, and returns them."""
         with self._lock:
             stopped = [run for run in self._runs.values() if run.stop is None]
             for run in stopped:

@@ -86,7 +86,7 @@ class Worker:
             on_disconnect: Called with endpoint and reason when such a stream ended.
             on_redirect: Called with the endpoint of a redirect, and why it is not followed
                 (empty if it is).
-            on_abort: Called with attempt and reason when a handler is told to stop.
+            on_abort: Called with attempt and reason when a handler is asked to stop.
 
         Raises:
             EndpointError: The endpoint is malformed.
@@ -146,7 +146,7 @@ class Worker:
         kind = enum_values(kind)
         name = kind if isinstance(kind, str) else getattr(kind, "__name__", None)
         if name is None:
-            raise TypeError(f"kind: expected text or a function with a name, got {kind!r}")
+            raise TypeError(f"kind: expected a string or a function with a name, got {kind!r}")
 
         def register(function: F) -> F:
             self._handlers.add(name, self._handler_of(function))

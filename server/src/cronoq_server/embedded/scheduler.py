@@ -433,7 +433,7 @@ class Scheduler:
             # With an id, a forwarded call whose answer was lost can be repeated.
             request = tasks_pb2.SignalRequest(name=name, id=id or uuid.uuid4().hex)
         except (TypeError, ValueError) as error:
-            raise InvalidArgument("signal: name and id must be Unicode text") from error
+            raise InvalidArgument("signal: name and id must be valid Unicode strings") from error
         encoded = message_of(payload, {}, self._codec)
         request.payload, request.content_type = encoded.payload, encoded.content_type
         with refusals():
