@@ -15,7 +15,17 @@ from tools.quickstart import ROOT
 
 VENV = ROOT / "build/lowest"
 PACKAGES = ("-e", "./server", "-e", "./sdk-python[cli,otel,pydantic]")
-TEST_TOOLS = ("gevent", "hypothesis", "numpy", "pytest", "pytest-asyncio", "pyyaml", "schemathesis")
+TEST_TOOLS = (
+    "gevent",
+    "grimp",
+    "hypothesis",
+    "numpy",
+    "psutil",
+    "pytest",
+    "pytest-asyncio",
+    "pyyaml",
+    "schemathesis",
+)
 DEFAULT_TESTS = (
     "tests/api",
     "tests/cli",

@@ -8,7 +8,16 @@ from datetime import timedelta
 
 import pytest
 
-from cronoq import App, Attempt, Permanent, Step, StepFailedError, SubtaskFailedError, TaskStatus
+from cronoq import (
+    App,
+    Attempt,
+    Permanent,
+    Step,
+    StepFailedError,
+    SubtaskFailedError,
+    TaskStatus,
+    current_attempt,
+)
 from cronoq.testing import run_task, run_task_blocking
 
 app = App()
@@ -183,3 +192,20 @@ async def test_the_servers_limits_apply(limit):
     run = await run_task(handler)
     assert run.status is TaskStatus.FAILED
     assert limit in run.message
+
+
+async def test_a_step_finds_its_attempt_name_and_key():
+    """Outside a step there is no name to default to."""
+
+    def inside() -> list[str]:
+        attempt = current_attempt()
+        return [attempt.step_name, attempt.idempotency_key()]
+
+    async def handler(attempt: Attempt) -> None:
+        assert await attempt.step("pay", inside) == ["pay", attempt.idempotency_key("pay")]
+        assert attempt.step_name is None
+        with pytest.raises(ValueError, match="outside a step"):
+            attempt.idempotency_key()
+
+    assert current_attempt() is None
+    assert (await run_task(handler)).status is TaskStatus.SUCCEEDED
