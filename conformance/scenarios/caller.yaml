@@ -2,6 +2,7 @@
 
 - name: bad-task-fails-alone
   title: A task with a wrong value fails alone, and its neighbours get their own results
+  levels: [core, client]
   cluster: {}
   steps:
     - worker: {slots: 4}
@@ -37,6 +38,7 @@
 
 - name: bad-wait-fails-alone
   title: A wait for id 0 is refused before it joins a shared stream
+  levels: [client]
   steps:
     - client: {}
     - send: wait
@@ -57,6 +59,7 @@
 
 - name: batch-too-large
   title: A batch over the server's message limit fails as too large, not as "try later"
+  levels: [client]
   cluster: {}
   steps:
     - client: {}
@@ -66,6 +69,7 @@
 
 - name: bulk-goes-on
   title: A bulk call without a limit goes on until no task is left
+  levels: [client]
   steps:
     - client: {}
     - send: bulk
@@ -83,6 +87,7 @@
 
 - name: full-until-the-deadline
   title: A submit whose pool stays full until its deadline fails as queue_full
+  levels: [client]
   cluster: {}
   steps:
     - client: {}
@@ -97,6 +102,7 @@
 
 - name: jitter-unsaid
   title: A retry policy leaves jitter to the pool unless it names it
+  levels: [client]
   steps:
     - client: {}
     - for_each:
@@ -114,6 +120,7 @@
 
 - name: parents-statuses
   title: A join sees which of its parents failed
+  levels: [core, client]
   cluster: {}
   steps:
     - worker: {slots: 2}
@@ -136,6 +143,7 @@
 
 - name: stop-interrupts
   title: An attempt that a stop ends is reported as interrupted; a handler's own failure is not
+  levels: [core]
   rules: [WP-42]
   steps:
     - worker: {slots: 3, drain_timeout: 600}
@@ -162,6 +170,7 @@
 
 - name: stop-while-registering
   title: A worker that is stopped while it registers still gives up its slots and ends in order
+  levels: [core]
   rules: [WP-40, WP-44]
   steps:
     - worker: {}
@@ -178,6 +187,7 @@
 
 - name: aborted-stays-in-heartbeats
   title: An aborted handler is named in heartbeats until it has ended
+  levels: [core]
   rules: [WP-16, WP-23]
   steps:
     - worker: {}
@@ -203,6 +213,7 @@
 
 - name: worker-without-a-server
   title: A worker that cannot connect logs it once, and again when it has connected
+  levels: [resume]
   steps:
     - stop_peer: a
     - worker: {}
@@ -218,6 +229,7 @@
 
 - name: client-without-a-server
   title: A client that cannot connect logs it once, and again when it has connected
+  levels: [client]
   cases:
     - case: submit
       fields: {task: {kind: work}}

@@ -2,6 +2,7 @@
 
 - name: coalescing
   title: Submits that are begun together go out together, at most two requests at a time unless they are full
+  levels: [client, performance]
   steps:
     - client: {}
     - send: submit_together
@@ -19,6 +20,7 @@
 
 - name: full-requests
   title: Five full requests are in flight at once, since waiting would not make them larger
+  levels: [client, performance]
   steps:
     - client: {max_tasks_per_batch: 2}
     - numbered_tasks: tasks
@@ -41,6 +43,7 @@
 
 - name: pools-apart
   title: Submits to a pool whose shard does not answer hold up nobody else's
+  levels: [client, performance]
   steps:
     - client: {}
     - for_each: [{n: 1}, {n: 2}]
@@ -71,6 +74,7 @@
 
 - name: requests-are-bounded
   title: A request has at most max_tasks_per_batch tasks and half of the largest message
+  levels: [client]
   cases:
     - case: by-count
       options: {max_tasks_per_batch: 10}
@@ -93,6 +97,7 @@
 
 - name: order
   title: Tasks of a list keep their order in each request, and outcomes keep that of the list
+  levels: [client]
   steps:
     - client: {max_tasks_per_batch: 100}
     - numbered_tasks: tasks
@@ -108,6 +113,7 @@
 
 - name: lost-request
   title: A lost request is sent again for tasks with a key; the others fail, outcome unknown
+  levels: [client]
   steps:
     - client: {}
     - send: submit_many
@@ -130,6 +136,7 @@
 
 - name: refused-unexecuted
   title: What a server refused without executing it is sent again, keys or not
+  levels: [client]
   cases: [{case: not-leader, reason: not_leader}, {case: stopping, reason: stopping}]
   steps:
     - client: {}
@@ -148,6 +155,7 @@
 
 - name: connection-refused
   title: A call that found no server at all is made again, keys or not
+  levels: [client]
   steps:
     - stop_peer: a
     - client: {}
@@ -165,6 +173,7 @@
 
 - name: full-queue
   title: A task that finds its queue full is sent again as a call that may wait
+  levels: [client]
   steps:
     - client: {}
     - send: submit_many
@@ -181,6 +190,7 @@
 
 - name: full-then-unanswered
   title: A task that was sent again after a full queue may exist, so its deadline is no queue_full
+  levels: [client]
   steps:
     - client: {}
     - send: submit
@@ -195,6 +205,7 @@
 
 - name: refused-then-unanswered
   title: A standby's refusal says nothing of a later try that is not answered
+  levels: [client]
   cases:
     - {case: single, do: submit, method: SubmitMany, with: {task: {kind: work}, call_deadline: 5}}
     - {case: batch, do: submit_batch, method: SubmitBatch, with: {tasks: [{kind: work}], call_deadline: 5}}
@@ -213,6 +224,7 @@
 
 - name: unsent-at-the-deadline
   title: At the deadline of a list, the tasks that were never sent say so
+  levels: [client]
   steps:
     - client: {max_tasks_per_batch: 1}
     - numbered_tasks: tasks
@@ -238,6 +250,7 @@
 
 - name: outcome-per-task
   title: Each task of a list has its own outcome, refused ones with their reason
+  levels: [client]
   steps:
     - client: {}
     - send: submit_many
@@ -257,6 +270,7 @@
 
 - name: batch
   title: A batch is one request, and a refusal names the member
+  levels: [client]
   steps:
     - client: {}
     - send: submit_batch
@@ -282,6 +296,7 @@
 
 - name: idempotent-retry
   title: A call that changes nothing when repeated is repeated on UNAVAILABLE until it is answered
+  levels: [client]
   cases:
     - case: get
       command: get
@@ -317,6 +332,7 @@
 
 - name: not-repeated
   title: A call that may have taken effect is not repeated, unless nothing was executed
+  levels: [client]
   steps:
     - client: {}
     - send: retry
@@ -344,6 +360,7 @@
 
 - name: only-standbys
   title: A call that meets only standbys is made again until its deadline, at a rate that is bounded
+  levels: [client]
   rules: [RR-24, RR-25]
   timed: true
   proxies: {way: {to: [a]}}
@@ -369,6 +386,7 @@
 
 - name: deadline
   title: A call that is not answered ends at its deadline
+  levels: [client]
   timed: true
   steps:
     - client: {}
@@ -382,6 +400,7 @@
 
 - name: deadline-without-a-server
   title: A call that finds no server until its deadline says so
+  levels: [client]
   steps:
     - client: {}
     - stop_peer: a
@@ -391,6 +410,7 @@
 
 - name: waits-share-a-stream
   title: Waits that begin together share one stream
+  levels: [client, performance]
   steps:
     - client: {}
     - send: wait_many
@@ -419,6 +439,7 @@
 
 - name: wait-goes-on
   title: A wait has no deadline of its own and goes on over broken streams and ended slices
+  levels: [client]
   steps:
     - client: {max_wait: 0.4, deadline: 0.5}
     - send: wait
@@ -445,6 +466,7 @@
 
 - name: wait-times-out
   title: A wait with a time of its own ends then
+  levels: [client]
   timed: true
   steps:
     - client: {}
@@ -458,6 +480,7 @@
 
 - name: wait-for-an-unknown-task
   title: One unknown task among several waits fails its own wait only
+  levels: [client]
   steps:
     - client: {}
     - send: wait
@@ -475,6 +498,7 @@
 
 - name: results
   title: A result is the decoded output, or the error that fits how the task ended
+  levels: [client]
   cases:
     - case: value
       result: {status: succeeded, output: '{"a":[1,2.5,null]}', content_type: application/json}
@@ -517,6 +541,7 @@
 
 - name: watch-resumes
   title: A watch goes on from the cursor of the last event when its stream breaks
+  levels: [client]
   steps:
     - client: {}
     - send: watch
@@ -556,6 +581,7 @@
 
 - name: watch-bookmark
   title: A bookmark moves the place to go on from, without an event
+  levels: [client]
   steps:
     - client: {}
     - send: watch
@@ -578,6 +604,7 @@
 
 - name: watch-too-slow
   title: A watch that was dropped for being slow goes on from its cursor
+  levels: [client]
   steps:
     - client: {}
     - send: watch
@@ -597,6 +624,7 @@
 
 - name: watch-cursor-unknown
   title: A watch that cannot go on without a gap ends with an error
+  levels: [client]
   steps:
     - client: {}
     - send: watch
@@ -609,6 +637,7 @@
 
 - name: list
   title: A listing reads page after page, empty ones too, and names the shards that it lacks
+  levels: [client]
   steps:
     - client: {}
     - send: list
@@ -656,6 +685,7 @@
 
 - name: bulk
   title: A bulk call sends filter, action and limit, and tells what it did
+  levels: [client]
   steps:
     - client: {}
     - send: bulk
@@ -670,6 +700,7 @@
 
 - name: schedules
   title: A schedule is sent with all its options, read and removed
+  levels: [client]
   steps:
     - client: {}
     - send: put_schedule
@@ -721,6 +752,7 @@
 
 - name: errors-by-reason
   title: Every reason has a type of its own, below that of its family
+  levels: [client]
   steps:
     - client: {}
     - for_each:
@@ -782,6 +814,7 @@
 
 - name: errors-of-unavailable
   title: The reasons of UNAVAILABLE have their types, too
+  levels: [client]
   steps:
     - client: {}
     - for_each: [{reason: store_unavailable}, {reason: shard_unavailable}]
@@ -797,6 +830,7 @@
 
 - name: errors-by-code
   title: An error without a reason is of the family of its code
+  levels: [client]
   steps:
     - client: {}
     - for_each:
@@ -825,6 +859,7 @@
 
 - name: error-of-a-newer-server
   title: A reason that this version does not know is an error of the family of its code
+  levels: [client]
   steps:
     - client: {}
     - send: get
@@ -838,6 +873,7 @@
 
 - name: every-option
   title: Each option of a task travels in its own field, and what is not said is not sent
+  levels: [client]
   regressions: [R23]
   cases:
     - {case: nothing, task: {}, sent: {kind: "", payload: {absent: true}, content_type: {absent: true}}}
@@ -944,6 +980,7 @@
 
 - name: ids-of-64-bits
   title: An id of 64 bits is the same in both directions
+  levels: [client]
   steps:
     - client: {}
     - send: get
@@ -958,6 +995,7 @@
 
 - name: closed
   title: A closed client makes no calls
+  levels: [client]
   steps:
     - client: {}
     - ask: close_client
@@ -970,6 +1008,7 @@
 
 - name: token
   title: The token goes with every call
+  levels: [client]
   steps:
     - client: {token: secret}
     - send: submit

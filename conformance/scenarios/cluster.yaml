@@ -2,6 +2,7 @@
 
 - name: work
   title: On a real server each end of an attempt comes to what it should
+  levels: [core, client]
   cluster: {}
   steps:
     - worker: {slots: 4}
@@ -58,6 +59,7 @@
 
 - name: timeout-and-cancel
   title: A timeout and a client's cancellation stop the handler, and come to what they should
+  levels: [core, client]
   rules: [WP-15, WP-16]
   timed: true
   cluster: {}
@@ -91,6 +93,7 @@
 
 - name: broken-connection
   title: Over a proxy that cuts the connection no attempt is lost and none runs twice
+  levels: [resume, client]
   rules: [WP-30, WP-31, WP-33]
   regressions: [R9]
   cluster: {}
@@ -121,6 +124,7 @@
 
 - name: failover
   title: Waits, watches and workers go on over a failover, behind a balancer that knows no roles
+  levels: [resume, client]
   rules: [RR-04, RR-07]
   regressions: [R1, R14]
   cluster: {replicas: 2, store: sqlite}
@@ -166,6 +170,7 @@
 
 - name: standby-closes-connections
   title: Callers see nothing of a standby that closes their connections
+  levels: [client]
   regressions: [R14]
   cluster: {replicas: 2, store: sqlite}
   proxies: {way: {to: [r0, r1]}}
@@ -191,6 +196,7 @@
 
 - name: leader-stops
   title: A leader that stops in order lets running attempts report, and the next one goes on
+  levels: [resume, client]
   rules: [WP-45]
   cluster: {replicas: 2, store: sqlite}
   proxies: {way: {to: [r0, r1]}}
@@ -219,6 +225,7 @@
 
 - name: attempt-outlives-the-leader
   title: A worker takes its running attempt to the new leader, and it is the task's only one
+  levels: [resume, client]
   rules: [WP-30, WP-31]
   cluster: {replicas: 2, store: sqlite}
   proxies: {way: {to: [r0, r1]}}
@@ -255,6 +262,7 @@
 
 - name: stop-uses-no-attempt
   title: A task with one attempt outlasts the stop of its worker
+  levels: [core, client]
   rules: [WP-42]
   cluster: {}
   steps:
@@ -273,6 +281,7 @@
 
 - name: full-pool
   title: A pool that refuses when it is full says so with its own error
+  levels: [client]
   cluster: {}
   steps:
     - client: {}

@@ -3,6 +3,7 @@
 
 - name: leases-and-reports
   title: Leases come in columns, and successes are sent again one by one to a server without them
+  levels: [performance]
   rules: [WP-70, WP-71]
   steps:
     - worker: {slots: 8}
@@ -45,6 +46,7 @@
 
 - name: submits-and-results
   title: Like tasks share a spec, and each keeps its own outcome and result
+  levels: [client, performance]
   peers: {a: {columns: true}}
   steps:
     - client: {}

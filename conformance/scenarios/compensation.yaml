@@ -3,6 +3,7 @@
 
 - name: reverse-order
   title: However a task fails, its compensations run last first, and it ends with its own status
+  levels: [client, steps]
   rules: [WP-86]
   cluster: {}
   steps:
@@ -25,6 +26,7 @@
 
 - name: success-discards
   title: Success discards the registrations, even if the task's starter fails later
+  levels: [client, steps]
   rules: [WP-86]
   cluster: {}
   steps:
@@ -40,6 +42,7 @@
 
 - name: cancel-while-running
   title: A cancel answers at once; compensation waits for the handler, and the task keeps its key
+  levels: [client, steps]
   rules: [WP-86]
   cluster: {}
   steps:
@@ -75,6 +78,7 @@
 
 - name: cancel-while-asleep
   title: A cancel compensates subtasks before their starter; force and tasks without any end at once
+  levels: [client, steps]
   rules: [WP-86]
   cluster: {}
   steps:
@@ -121,6 +125,7 @@
 
 - name: failed-compensation
   title: A compensation that fails stops no other, is named in the message, and can be redriven by id
+  levels: [client, steps]
   rules: [WP-86]
   cluster: {}
   steps:
@@ -147,6 +152,7 @@
 
 - name: redrive-after-compensation
   title: A compensated task is redriven only from its first registration or earlier
+  levels: [client, steps]
   rules: [WP-86]
   cluster: {}
   steps:
@@ -175,6 +181,7 @@
 
 - name: killed-worker
   title: Compensation runs although the handler never returns
+  levels: [client, steps]
   rules: [WP-86]
   timed: true
   cluster: {lease_ttl: 3}

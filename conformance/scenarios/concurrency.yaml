@@ -2,6 +2,7 @@
 
 - name: failure-beside-a-step
   title: A step's failure, new or replayed, reaches the handler once its sibling is recorded
+  levels: [steps]
   rules: [WP-53]
   steps:
     - script_worker: &v6 {protocol_version: 6}
@@ -31,6 +32,7 @@
 
 - name: retryable-beside-a-step
   title: A retryable error lets its sibling finish, and the attempt fails with that error
+  levels: [steps]
   rules: [WP-53]
   steps:
     - script_worker: *v6
@@ -52,6 +54,7 @@
 
 - name: stop-beside-a-step
   title: A worker's stop cancels no running sibling, and ends the attempt as suspended
+  levels: [steps]
   rules: [WP-53, WP-57]
   steps:
     - script_worker: *v6
@@ -88,6 +91,7 @@
 
 - name: own-timeout
   title: The handler's own timeout reaches a step, and fails the attempt even if it is caught
+  levels: [steps]
   rules: [WP-53]
   languages: [python, go, rust]
   because: A promise cannot be cancelled from outside.
@@ -101,6 +105,7 @@
 
 - name: wait-beside-a-step
   title: A wait beside a running step fails the task, with a message that recommends subtasks
+  levels: [steps]
   rules: [WP-54]
   steps:
     - script_worker: *v6
@@ -115,6 +120,7 @@
 
 - name: wrapped-errors
   title: Outcomes keep their meaning inside exception groups, joined and wrapped errors
+  levels: [steps]
   rules: [WP-53, WP-55]
   steps:
     - script_worker: *v6
@@ -139,6 +145,7 @@
 
 - name: promises
   title: Promise.race replays with its recorded winner, and a failed step that nobody awaited fails the task
+  levels: [steps]
   rules: [WP-53]
   languages: [typescript]
   because: Only promises run without being awaited.
@@ -159,6 +166,7 @@
 
 - name: real-server
   title: After a failure beside a step, the fallback runs once and a redrive repeats neither sibling
+  levels: [client, steps]
   rules: [WP-53, WP-80, WP-81]
   cluster: {}
   steps:

@@ -2,6 +2,7 @@
 
 - name: waits
   title: A stopping worker takes nothing new, waits for what runs, has it confirmed, and ends in order
+  levels: [core]
   rules: [WP-03, WP-40, WP-41, WP-42, WP-44]
   steps:
     - worker: {slots: 2, drain_timeout: 15}
@@ -33,6 +34,7 @@
 
 - name: waits-for-the-receipt
   title: The stream is not ended before the last report has its receipt
+  levels: [core]
   rules: [WP-43, WP-44]
   steps:
     - worker: {drain_timeout: 15}
@@ -61,6 +63,7 @@
 
 - name: waiting-lease-is-given-back
   title: A lease that waits for a slot when the worker stops is given back
+  levels: [core]
   rules: [WP-41]
   steps:
     - worker: {drain_timeout: 15}
@@ -86,6 +89,7 @@
 
 - name: times-out
   title: What still runs after the drain timeout is told to stop and fails as "worker stopped"
+  levels: [core]
   rules: [WP-42]
   steps:
     - worker: {drain_timeout: 0.3}
@@ -109,6 +113,7 @@
 
 - name: does-not-wait-for-the-deaf
   title: A handler that ignores the end of the drain is reported after a short grace
+  levels: [core]
   rules: [WP-42]
   steps:
     - worker: {drain_timeout: 0.2}
@@ -133,6 +138,7 @@
 
 - name: twice-is-once
   title: Stopping twice is stopping once, and the shorter time counts
+  levels: [core]
   rules: [WP-40]
   steps:
     - worker: {drain_timeout: 600}
@@ -162,6 +168,7 @@
 
 - name: sigterm
   title: On SIGTERM the worker drains, reports, and the process ends with code 0
+  levels: [core]
   rules: [WP-40, WP-42, WP-44]
   steps:
     - worker: {drain_timeout: 15}
@@ -186,6 +193,7 @@
 
 - name: second-sigterm
   title: A second SIGTERM ends the drain
+  levels: [core]
   rules: [WP-40, WP-42]
   steps:
     - worker: {drain_timeout: 600}
@@ -208,6 +216,7 @@
 
 - name: heartbeats-go-on
   title: Heartbeats go on during a drain, until the last report
+  levels: [core]
   rules: [WP-43]
   regressions: [R10]
   steps:
@@ -237,6 +246,7 @@
 
 - name: reopens-to-deliver
   title: A stream that breaks during a drain is opened again, told SetSlots(0) again, and delivers
+  levels: [resume]
   rules: [RR-23, WP-40, WP-43]
   regressions: [R9]
   steps:
@@ -268,6 +278,7 @@
 
 - name: reopens-for-a-receipt
   title: A report without receipt is delivered again over a new stream during a drain
+  levels: [resume]
   rules: [RR-23, WP-33, WP-43]
   steps:
     - worker: {drain_timeout: 15}
@@ -295,6 +306,7 @@
 
 - name: owes-nothing
   title: A stopping worker that owes nothing does not connect again
+  levels: [resume]
   rules: [RR-23]
   steps:
     - worker: {backoff_initial: 600, backoff_max: 600, drain_timeout: 15}
@@ -310,6 +322,7 @@
 
 - name: unconfirmed-are-logged
   title: What has no receipt by the end of the drain is logged by task id
+  levels: [core]
   rules: [WP-44]
   regressions: [R9]
   steps:
@@ -330,6 +343,7 @@
 
 - name: while-not-connected
   title: A worker that is stopped before it ever connected ends at once
+  levels: [resume]
   rules: [RR-23]
   steps:
     - stop_peer: a

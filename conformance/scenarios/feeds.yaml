@@ -2,6 +2,7 @@
 
 - name: entries
   title: Lines and chunks are numbered, cleaned and bounded, and precede the report
+  levels: [steps, feeds]
   rules: [WP-60, WP-61]
   steps:
     - script_worker: {feeds: true}
@@ -39,6 +40,7 @@
 
 - name: entries-precede-their-step
   title: What a step wrote goes out before its record, even while earlier entries are unread
+  levels: [steps, feeds]
   rules: [WP-60]
   steps:
     - script_worker: {feeds: true}
@@ -67,6 +69,7 @@
 
 - name: flow-control
   title: Emit waits for a server that reads; the log drops its oldest lines rather than wait for one that does not
+  levels: [feeds]
   rules: [WP-62]
   steps:
     - script_worker: {feeds: true}
@@ -84,6 +87,7 @@
 
 - name: ends-do-not-starve
   title: The unread last lines of other attempts do not hold up a running attempt's chunks
+  levels: [feeds]
   rules: [WP-62]
   steps:
     - script_worker: {feeds: true}
@@ -113,6 +117,7 @@
 
 - name: sent-again
   title: After a reconnect, unconfirmed lines and a running attempt's chunks are sent again
+  levels: [resume, feeds]
   rules: [WP-63]
   steps:
     - script_worker: {feeds: true}
@@ -143,6 +148,7 @@
 
 - name: follow-resumes
   title: A reader continues from its position after a break, and tells gaps and restarts
+  levels: [client, feeds]
   steps:
     - client: {}
     - send: follow
@@ -174,6 +180,7 @@
 
 - name: real-server
   title: What a failed and a successful attempt wrote is read back in order
+  levels: [client, feeds]
   cluster: {}
   steps:
     - client: {}
@@ -205,6 +212,7 @@
 
 - name: follow-polls
   title: One of eight followers polls for further chunks and the end, and reads again when a poll is declined or fails
+  levels: [client, feeds]
   steps:
     - client: {}
     - for_each: [{id: "1"}, {id: "2"}, {id: "3"}, {id: "4"}, {id: "5"}, {id: "6"}, {id: "7"}]

@@ -2,6 +2,7 @@
 
 - name: submit-here-run-there-read-anywhere
   title: A task submitted here is stored alike, runs in every language, and is read alike in all
+  levels: [core, client]
   regressions: [R23]
   cluster: {pools: [run-python, run-go, run-typescript, run-rust]}
   seconds: 120
@@ -93,6 +94,7 @@
 
 - name: old-worker
   title: Tasks submitted here run in a worker of version 3, which hears single messages only
+  levels: [client]
   regressions: [R23]
   cluster: {}
   steps:

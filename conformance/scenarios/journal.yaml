@@ -2,6 +2,7 @@
 
 - name: unhandled-failures
   title: A permanent failure lists the failed entries after which nothing began, recorded or not
+  levels: [steps]
   rules: [WP-80, WP-54]
   steps:
     - script_worker: &v6 {protocol_version: 6, max_journal_rows: 100, max_journal_bytes: 10000}
@@ -45,6 +46,7 @@
 
 - name: order-of-records
   title: A record says which earlier records its step overlapped, and which failures were withheld
+  levels: [steps]
   rules: [WP-81]
   steps:
     - script_worker: *v6
@@ -71,6 +73,7 @@
 
 - name: place-and-last-attempt
   title: A retryable failure names its place, and the handler knows whether one would end the task
+  levels: [steps]
   rules: [WP-82, WP-83]
   steps:
     - script_worker: *v6
@@ -102,6 +105,7 @@
 
 - name: step-retries
   title: A failed try counts against the step, and the last one is recorded as its failure
+  levels: [steps]
   rules: [WP-84]
   steps:
     - script_worker: *v6
@@ -133,6 +137,7 @@
 
 - name: step-timeout
   title: A step's timeout asks its function to stop, and a late value is recorded
+  levels: [steps]
   rules: [WP-84]
   steps:
     - script_worker: *v6
@@ -154,6 +159,7 @@
 
 - name: first
   title: The waits of a first are sent together, and its winner is found by name
+  levels: [steps]
   rules: [WP-85]
   steps:
     - script_worker: *v6
@@ -190,6 +196,7 @@
 
 - name: compensate-and-restart
   title: A compensation is registered once, and a restart replaces the payload
+  levels: [steps]
   rules: [WP-86, WP-87]
   steps:
     - script_worker: *v6
@@ -238,6 +245,7 @@
 
 - name: idempotency-key
   title: A step's key has the task id, the generation of its entry or of the lease, and its name's hash
+  levels: [steps]
   rules: [WP-88]
   steps:
     - script_worker: *v6
@@ -252,6 +260,7 @@
 
 - name: changed
   title: New code is skipped exactly if the later entry exists, and the answer is recorded
+  levels: [steps]
   rules: [WP-89]
   steps:
     - script_worker: {}
@@ -273,6 +282,7 @@
 
 - name: replayed-feeds
   title: Lines and chunks are dropped until the newest entry or the first unrecorded call
+  levels: [steps, feeds]
   rules: [WP-64]
   steps:
     - script_worker: {protocol_version: 6, feeds: true}
@@ -309,6 +319,9 @@
 
 - name: server-of-version-5
   title: On a server of version 5, the calls of version 6 fail the task as unsupported
+  levels: [steps]
+  languages: [python, go, typescript, rust]
+  because: Only the released SDKs have to support older servers
   rules: [WP-54]
   steps:
     - script_worker: {protocol_version: 5}
@@ -325,6 +338,9 @@
 
 - name: client-of-an-older-server
   title: A redrive never falls back to Retry, and a listing by starter drops other tasks
+  levels: [client, steps]
+  languages: [python, go, typescript, rust]
+  because: Only the released SDKs have to support older servers
   steps:
     - client: {}
     - for_each:

@@ -2,6 +2,7 @@
 
 - name: gone-and-back
   title: However long a server was gone, its return is noticed within the longest backoff
+  levels: [resume]
   rules: [RR-03, RR-17]
   proxies: {way: {to: [a]}}
   steps:
@@ -26,6 +27,7 @@
 
 - name: port-closed-and-open-again
   title: A server that was stopped and started again on its port is found
+  levels: [resume]
   rules: [RR-03, RR-17]
   steps:
     - worker: {}
@@ -41,6 +43,7 @@
 
 - name: started-before-the-server
   title: A worker that finds no server at first goes on asking
+  levels: [resume]
   rules: [RR-03, RR-08]
   proxies: {way: {to: [a]}}
   steps:
@@ -57,6 +60,7 @@
 
 - name: connection-of-its-own
   title: Every try makes a connection of its own
+  levels: [resume]
   rules: [RR-08]
   proxies: {way: {to: [a]}}
   steps:
@@ -71,6 +75,7 @@
 
 - name: standby-then-leader
   title: A standby's not_leader starts the backoff anew, so the leader is found soon
+  levels: [resume]
   rules: [RR-04, RR-05, RR-19]
   regressions: [R14]
   steps:
@@ -85,6 +90,7 @@
 
 - name: goaway
   title: GOAWAY lets the present stream go on; the next one finds the server again
+  levels: [resume]
   rules: [RR-17, WP-30]
   regressions: [R14]
   steps:
@@ -106,6 +112,7 @@
 
 - name: reset-within-a-message
   title: A report that breaks off in the middle arrives whole, under its number, after the resume
+  levels: [resume]
   rules: [RR-17, WP-21, WP-22, WP-30, WP-33]
   proxies: {way: {to: [a]}}
   steps:
@@ -128,6 +135,7 @@
 
 - name: half-open
   title: A connection whose packets are dropped is noticed by keepalive
+  levels: [resume]
   rules: [RR-21]
   regressions: [R8]
   cases: [{case: both-ways, dropped: stall}, {case: from-the-server, dropped: half}]
@@ -154,6 +162,7 @@
 
 - name: keepalive-below-ten
   title: Keepalive below 10 s is refused where a worker or client is made
+  levels: [resume, client]
   rules: [RR-21]
   regressions: [R13]
   steps:
@@ -164,6 +173,7 @@
 
 - name: leader-steps-down
   title: After not_leader a registered worker comes back without delay
+  levels: [resume]
   rules: [RR-04, RR-07]
   steps:
     - worker: {backoff_initial: 600, backoff_max: 600}
@@ -180,6 +190,7 @@
 
 - name: leader-announces-that-it-steps-down
   title: After a Shutdown with not_leader a registered worker comes back without delay
+  levels: [resume]
   rules: [RR-07, WP-45]
   steps:
     - worker: {backoff_initial: 600, backoff_max: 600}
@@ -195,6 +206,7 @@
 
 - name: delays
   title: Delays are full jitter under a doubling bound, and no second holds more than four tries
+  levels: [resume]
   rules: [RR-03, RR-05]
   regressions: [R16]
   seconds: 120
@@ -207,6 +219,7 @@
 
 - name: long-session-resets-the-backoff
   title: A session of session_reset or longer starts the backoff anew
+  levels: [resume]
   rules: [RR-04]
   seconds: 40
   steps:
@@ -228,6 +241,7 @@
 
 - name: fatal-codes
   title: A code that no retry can change ends the worker, before registration
+  levels: [core]
   rules: [RR-06]
   cases:
     - {case: UNAUTHENTICATED, code: UNAUTHENTICATED}
@@ -248,6 +262,7 @@
 
 - name: token-rejected-later
   title: A worker whose token is rejected at a reconnection ends
+  levels: [resume]
   rules: [RR-06]
   steps:
     - worker: {token: secret}
@@ -264,6 +279,7 @@
 
 - name: fatal-code-on-the-stream
   title: A code that no retry can change ends a worker that is registered, too
+  levels: [core]
   rules: [RR-06]
   cases:
     - {case: PERMISSION_DENIED, code: PERMISSION_DENIED}
@@ -281,6 +297,7 @@
 
 - name: other-ends
   title: Every other end of a stream is a reason to connect again, and the worker is not ready meanwhile
+  levels: [resume]
   rules: [RR-06, RR-17, WP-03]
   regressions: [R7]
   cases:
@@ -311,6 +328,7 @@
 
 - name: resume-adopts-all
   title: Adopted leases run on as if nothing had happened
+  levels: [resume]
   rules: [RR-22, WP-30, WP-31]
   steps:
     - worker: {slots: 3}
@@ -346,6 +364,7 @@
 
 - name: resume-adopts-some
   title: What the server does not adopt is told to stop, and nothing is reported for it
+  levels: [resume]
   rules: [WP-31, WP-32]
   steps:
     - worker: {slots: 3}
@@ -374,6 +393,7 @@
 
 - name: resume-adopts-none
   title: When nothing is adopted every handler is told to stop, and the worker takes new work
+  levels: [resume]
   rules: [WP-32, WP-34]
   steps:
     - worker: {slots: 2}
@@ -405,6 +425,7 @@
 
 - name: finished-during-the-gap
   title: What ended while there was no stream is reported once, after the resume
+  levels: [resume]
   rules: [RR-22, WP-22, WP-30, WP-33]
   steps:
     - worker: {}
@@ -436,6 +457,7 @@
 
 - name: report-into-a-breaking-stream
   title: A report without receipt is sent again under its number, unless the server has seen it
+  levels: [resume]
   rules: [WP-21, WP-22, WP-30, WP-33]
   regressions: [R9]
   steps:
@@ -473,6 +495,7 @@
 
 - name: server-began-anew
   title: A server that has forgotten what it had confirmed gets no old reports, and its ids count anew
+  levels: [resume]
   rules: [WP-34]
   steps:
     - worker: {slots: 2}
@@ -501,6 +524,7 @@
 
 - name: lease-runs-out-in-the-gap
   title: A handler goes on without a stream for one lease TTL, then it is told to stop
+  levels: [resume]
   rules: [RR-22, WP-24]
   proxies: {way: {to: [a]}}
   steps:
@@ -526,6 +550,7 @@
 
 - name: lease-runs-out-without-receipts
   title: Heartbeats that the server does not confirm keep no lease
+  levels: [core]
   rules: [WP-24]
   steps:
     - worker: {}
@@ -548,6 +573,7 @@
 
 - name: duplicate-lease
   title: A lease that came before is ignored, while it runs and after it was reported
+  levels: [core]
   rules: [WP-10, WP-12]
   steps:
     - worker: {slots: 3}
@@ -574,6 +600,7 @@
 
 - name: abort-for-unknown-lease
   title: An abort for a lease that is not running is ignored
+  levels: [core]
   rules: [WP-15]
   steps:
     - worker: {}
@@ -595,6 +622,7 @@
 
 - name: heartbeat-numbers-rise
   title: The numbers of heartbeats rise over all streams of a session
+  levels: [resume]
   rules: [WP-23]
   steps:
     - worker: {}
@@ -618,6 +646,7 @@
 
 - name: proxy-limits-the-stream
   title: A large report that is cut on every stream fails its task, and the worker warns of a proxy
+  levels: [performance]
   rules: [WP-35, WP-36]
   steps:
     - worker: {}

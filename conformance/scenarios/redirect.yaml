@@ -3,6 +3,7 @@
 
 - name: to-the-owning-shard
   title: A redirect is followed at once, on a connection of its own
+  levels: [resume]
   rules: [RR-02, RR-08, RR-09, RR-20, WP-01]
   variants: [plain, tls, mtls]
   peers: [a, b]
@@ -27,6 +28,7 @@
 
 - name: chain-of-three
   title: Three redirects in a row are followed
+  levels: [resume]
   rules: [RR-09, RR-10]
   regressions: [R15]
   peers: [a, b, c, d]
@@ -51,6 +53,7 @@
 
 - name: fourth-not-followed
   title: The fourth redirect in a row leads back to the configured endpoint, and counting starts anew
+  levels: [resume]
   rules: [RR-10, RR-16]
   regressions: [R15]
   peers: [a, b, c, d, e]
@@ -87,6 +90,7 @@
 
 - name: back-with-backoff
   title: A redirect that is not followed leads back with backoff, not at once
+  levels: [resume]
   rules: [RR-16]
   regressions: [R15]
   peers: [a]
@@ -104,6 +108,7 @@
 
 - name: loop-of-two
   title: Two servers that name each other do not hold a worker in a loop
+  levels: [resume]
   rules: [RR-10, RR-16]
   regressions: [R15]
   peers: [a, b]
@@ -129,6 +134,7 @@
 
 - name: self-redirect
   title: A redirect to the endpoint one is on opens a new connection, and counts
+  levels: [resume]
   rules: [RR-10, RR-12, RR-16]
   steps:
     - worker: {}
@@ -147,6 +153,7 @@
 
 - name: registration-resets-the-count
   title: After a registration three redirects are followed again
+  levels: [resume]
   rules: [RR-11]
   peers: [a, b, c, d]
   steps:
@@ -177,6 +184,7 @@
 
 - name: other-answer-resets-the-count
   title: After an answer that is no redirect three redirects are followed again
+  levels: [resume]
   rules: [RR-11, RR-19]
   peers: [a, b, c]
   steps:
@@ -206,6 +214,7 @@
 
 - name: metadata
   title: The endpoint is found in the initial and in the trailing metadata
+  levels: [resume]
   rules: [RR-09]
   cases: [{case: initial, place: initial}, {case: trailing, place: trailing}]
   peers: [a, b]
@@ -222,6 +231,7 @@
 
 - name: without-endpoint
   title: FAILED_PRECONDITION without an endpoint ends the worker
+  levels: [core]
   rules: [RR-06]
   steps:
     - worker: {}
@@ -234,6 +244,7 @@
 
 - name: https-to-http
   title: From https no redirect to http is followed, whatever the options say
+  levels: [resume]
   rules: [RR-14, RR-16]
   variants: [tls]
   cases: [{case: by-default, allowed: false}, {case: even-if-allowed, allowed: true}]
@@ -255,6 +266,7 @@
 
 - name: token-over-http
   title: A worker with a token follows no redirect to http on another machine, but for loopback
+  levels: [resume]
   rules: [RR-15, RR-16]
   peers:
     a: {}
@@ -281,6 +293,7 @@
 
 - name: token-over-http-allowed
   title: With insecure_redirect_http the token goes to plain http on another machine
+  levels: [resume]
   rules: [RR-15]
   peers: [a, b]
   steps:
@@ -295,6 +308,7 @@
 
 - name: no-token-over-http
   title: Without a token a redirect to http on another machine is followed
+  levels: [resume]
   rules: [RR-15]
   peers: [a, b]
   steps:
@@ -309,6 +323,7 @@
 
 - name: refused-endpoints
   title: An endpoint that is no plain http(s) URL is not followed, and does not end the worker
+  levels: [resume]
   rules: [RR-13, RR-16]
   peers: [a, b]
   cases:
@@ -340,6 +355,7 @@
 
 - name: ipv6
   title: An IPv6 address in brackets is an endpoint
+  levels: [resume]
   rules: [RR-13, RR-15]
   peers:
     a: {}
@@ -356,6 +372,7 @@
 
 - name: trailing-slash
   title: A trailing slash is no path
+  levels: [resume]
   rules: [RR-13]
   peers: [a, b]
   steps:
@@ -369,6 +386,7 @@
 
 - name: missing-port
   title: A redirect without a port means the scheme's; nobody there, so back to the configured endpoint
+  levels: [resume]
   rules: [RR-13, RR-19]
   steps:
     - worker: {}
@@ -383,6 +401,7 @@
 
 - name: target-down
   title: When nobody listens at the target, the configured endpoint is next
+  levels: [resume]
   rules: [RR-08, RR-19]
   peers: [a, b]
   steps:
@@ -399,6 +418,7 @@
 
 - name: target-black-hole
   title: A target that accepts and never answers is given up after the connect timeout
+  levels: [resume]
   rules: [RR-08, RR-19]
   timed: true
   peers: [a, b]
@@ -418,6 +438,7 @@
 
 - name: target-is-tried-once-more
   title: A session at a redirected endpoint is resumed there; if that fails, the configured one is next
+  levels: [resume]
   rules: [RR-17, RR-18, WP-30]
   peers: [a, b]
   steps:
@@ -443,6 +464,7 @@
 
 - name: target-goes-down
   title: When a redirected endpoint is gone, the configured one is asked again
+  levels: [resume]
   rules: [RR-18]
   peers: [a, b]
   steps:
@@ -462,6 +484,7 @@
 
 - name: on-reconnect
   title: A redirect is followed on a reconnection as at the first time
+  levels: [resume]
   rules: [RR-09, RR-17]
   peers: [a, b]
   steps:

@@ -3,6 +3,7 @@
 
 - name: handled-failure-stays
   title: A failure that led to a fallback is kept, and a dry run changes nothing
+  levels: [client, steps]
   rules: [WP-80]
   cluster: {}
   steps:
@@ -38,6 +39,7 @@
 
 - name: handled-timeout-stays
   title: An approval that timed out and was skipped does not take a later approval's signal
+  levels: [client, steps]
   rules: [WP-80]
   cluster: {}
   steps:
@@ -63,6 +65,7 @@
 
 - name: undone-work
   title: After an undo, a plain redrive repeats the failure and says so; from an entry, it starts there
+  levels: [client, steps]
   rules: [WP-80, WP-88]
   cluster: {}
   steps:
@@ -101,6 +104,7 @@
 
 - name: key-outlasts-a-plain-redrive
   title: A step has the same idempotency key after a retry and a plain redrive
+  levels: [client, steps]
   rules: [WP-88]
   cluster: {}
   steps:
@@ -120,6 +124,7 @@
 
 - name: subtask-is-kept
   title: A failed subtask goes on under its own id and journal, whichever task is redriven first
+  levels: [client, steps]
   rules: [WP-80]
   cluster: {}
   steps:
@@ -153,6 +158,7 @@
 
 - name: whole-tree
   title: A starter's redrive reopens its whole tree, or is refused if a subtask is gone
+  levels: [client, steps]
   rules: [WP-80]
   cluster: {}
   steps:
@@ -186,6 +192,7 @@
 
 - name: signals-are-kept
   title: Unread signals and their ids outlast a redrive; only an undecodable one is dropped
+  levels: [client, steps]
   rules: [WP-54]
   cluster: {}
   steps:
@@ -233,6 +240,7 @@
 
 - name: suspension-that-never-woke
   title: A timeout that the handler never received is forgotten
+  levels: [client, steps]
   cluster: {}
   steps:
     - workflows: {}
@@ -253,6 +261,7 @@
 
 - name: from-the-start
   title: A redrive from the start cancels the live subtasks and forgets the signal ids that it drops
+  levels: [client, steps]
   cluster: {}
   steps:
     - workflows: {}
@@ -287,6 +296,7 @@
 
 - name: in-bulk
   title: A bulk redrive skips and counts subtasks, and can start from an entry
+  levels: [client, steps]
   cluster: {}
   steps:
     - workflows: {}

@@ -4,6 +4,7 @@
 
 - name: to-the-owning-shard
   title: A worker whose pool is another shard's is sent there and goes at once
+  levels: [resume, client]
   rules: [RR-02, RR-08, RR-09, RR-20]
   variants: [plain, tls, mtls]
   cluster: {shards: {left: [], right: [llm]}}
@@ -24,6 +25,7 @@
 
 - name: one-address
   title: One address for all shards and replicas is enough, also when a shard's leader is killed
+  levels: [resume, client]
   rules: [RR-04, RR-09, RR-18]
   variants: [tls]
   cluster: {shards: {left: [], right: [llm]}, replicas: 2, store: sqlite}
@@ -65,6 +67,7 @@
 
 - name: owner-down
   title: A worker whose shard is down goes back to the configured endpoint until it is there
+  levels: [resume]
   rules: [RR-08, RR-16, RR-19]
   cluster: {shards: {left: [], right: [llm]}}
   seconds: 90
@@ -81,6 +84,7 @@
 
 - name: way-broken
   title: A session at the owning shard is resumed there, and its attempt goes on
+  levels: [resume, client]
   rules: [RR-06, RR-17, WP-30]
   cluster: {shards: {left: [], right: [llm]}}
   steps:
@@ -114,6 +118,7 @@
 
 - name: any-server
   title: Any server answers for all shards, tells whose an id is, and names a shard that is missing
+  levels: [client]
   cluster: {shards: {left: [], right: [llm]}}
   seconds: 90
   steps:
@@ -155,6 +160,7 @@
 
 - name: refusal
   title: Who comes with a certificate is told the shard and its endpoint
+  levels: [client]
   variants: [mtls]
   cluster: {shards: {left: [], right: [llm]}}
   steps:
@@ -175,6 +181,7 @@
 
 - name: disagreement
   title: Shards that send a worker to each other do not hold it in a loop
+  levels: [resume]
   rules: [RR-10, RR-16]
   cluster: {shards: {left: [], right: [llm]}, disagree: true}
   steps:
@@ -194,6 +201,7 @@
 
 - name: https-to-http
   title: A shard that is told to be at plain http is not followed from https
+  levels: [resume]
   rules: [RR-14, RR-16]
   variants: [tls]
   cluster: {shards: {left: [], right: [llm]}, told: {right: "http://127.0.0.1:{port}"}}
@@ -207,6 +215,7 @@
 
 - name: token-over-http
   title: A token goes to another machine over plain http only if that is allowed
+  levels: [resume]
   rules: [RR-15, RR-16]
   cluster: {shards: {left: [], right: [llm]}, told: {right: "http://0.0.0.0:{port}"}}
   steps:

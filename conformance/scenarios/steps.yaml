@@ -2,6 +2,7 @@
 
 - name: record-and-replay
   title: A step goes on at its receipt, and a recorded one gives the same value without running
+  levels: [steps]
   rules: [WP-50, WP-51]
   steps:
     - script_worker: {lease_ttl_s: 3}
@@ -40,6 +41,7 @@
 
 - name: failed-steps
   title: Permanent is recorded and raised in every attempt; any other error fails the attempt, caught or not
+  levels: [steps]
   rules: [WP-53]
   steps:
     - script_worker: {}
@@ -80,6 +82,7 @@
 
 - name: misuse
   title: A name used twice, a nested step, a wait beside a step and a bad result fail the task, caught or not
+  levels: [steps]
   rules: [WP-54]
   steps:
     - script_worker: {max_message_bytes: 262144}
@@ -115,6 +118,7 @@
 
 - name: waits
   title: An open wait suspends the attempt whatever the handler does; one that is over returns at once
+  levels: [steps]
   rules: [WP-55, WP-56]
   steps:
     - script_worker: {}
@@ -163,6 +167,7 @@
 
 - name: receipt-interrupted
   title: A record outlasts a cut stream; after an abort or a lost lease its receipt starts nothing
+  levels: [resume, steps]
   rules: [WP-52, WP-33]
   steps:
     - script_worker: {}
@@ -210,6 +215,9 @@
 
 - name: older-server
   title: On a server without journals or feeds, steps fail as unsupported and feeds are dropped
+  levels: [steps, feeds]
+  languages: [python, go, typescript, rust]
+  because: Only the released SDKs have to support older servers
   rules: [WP-54, WP-60]
   steps:
     - script_worker: {protocol_version: 4}
@@ -225,6 +233,7 @@
 
 - name: stop-between-steps
   title: A stopping worker records the running step and suspends before the next
+  levels: [steps]
   rules: [WP-57]
   steps:
     - script_worker: {}
@@ -246,6 +255,7 @@
 
 - name: signal-sent-again
   title: A signal whose answer is lost is sent again with the same id
+  levels: [client, steps]
   steps:
     - client: {}
     - for_each:
@@ -276,6 +286,7 @@
 
 - name: real-server
   title: Signals before, during and after an attempt all arrive, and a killed worker's durable steps do not run again
+  levels: [client, steps]
   rules: [WP-50, WP-55]
   cluster: {lease_ttl: 4}
   steps:

@@ -2,6 +2,7 @@
 
 - name: worker
   title: A worker connects over TLS, and over mTLS with its certificate
+  levels: [core]
   rules: [RR-01, RR-20]
   variants: [tls, mtls]
   steps:
@@ -14,6 +15,7 @@
 
 - name: client
   title: A client calls over TLS, and over mTLS with its certificate
+  levels: [client]
   variants: [tls, mtls]
   steps:
     - client: {token: secret}
@@ -30,6 +32,7 @@
 
 - name: explicit-https
   title: An https endpoint is one without further words
+  levels: [core]
   rules: [RR-01]
   variants: [tls]
   steps:
@@ -40,6 +43,7 @@
 
 - name: http-with-tls-settings
   title: Plain http together with TLS settings is refused when a worker or client is made
+  levels: [core, client]
   rules: [RR-01]
   variants: [tls]
   steps:
@@ -52,6 +56,7 @@
 
 - name: foreign-authority
   title: A server whose certificate is of another authority is not spoken to, and is tried again
+  levels: [resume]
   rules: [RR-08, RR-20]
   variants: [tls]
   peers:
@@ -68,6 +73,7 @@
 
 - name: without-certificate
   title: A server that asks for a certificate does not speak with a worker that has none
+  levels: [resume]
   rules: [RR-20]
   variants: [mtls]
   proxies: {way: {to: [a]}}
@@ -81,6 +87,7 @@
 
 - name: redirect-to-foreign-authority
   title: A redirect changes nothing about whom a worker trusts
+  levels: [resume]
   rules: [RR-19, RR-20]
   variants: [tls]
   peers:
@@ -101,6 +108,7 @@
 
 - name: http-to-https
   title: From http a redirect to https is followed, with the worker's own TLS settings
+  levels: [resume]
   rules: [RR-14, RR-20]
   variants: [plain]
   peers:
@@ -122,6 +130,7 @@
 
 - name: reconnect
   title: A broken TLS session is resumed over TLS
+  levels: [resume]
   rules: [RR-17, RR-20]
   variants: [tls, mtls]
   steps:

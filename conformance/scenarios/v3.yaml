@@ -2,6 +2,9 @@
 
 - name: worker-speaks-in-single-messages
   title: To an old server reports and heartbeats go one by one
+  levels: [performance]
+  languages: [python, go, typescript, rust]
+  because: Only the released SDKs have to support older servers
   rules: [WP-20, WP-23]
   peers: {a: {old: true}}
   steps:
@@ -34,6 +37,9 @@
 
 - name: written-heartbeat-keeps-the-lease
   title: An old server sends no receipts, so a heartbeat that was written keeps the lease
+  levels: [core]
+  languages: [python, go, typescript, rust]
+  because: Only the released SDKs have to support older servers
   rules: [WP-24]
   peers: {a: {old: true}}
   steps:
@@ -51,6 +57,9 @@
 
 - name: no-resume
   title: When the stream of an old server breaks, handlers are told to stop and nothing is sent again
+  levels: [resume]
+  languages: [python, go, typescript, rust]
+  because: Only the released SDKs have to support older servers
   rules: [WP-22, WP-32, WP-33]
   peers: {a: {old: true}}
   steps:
@@ -78,6 +87,9 @@
 
 - name: kind-without-handler
   title: An old server sends any kind; one without a handler is given back, then fails
+  levels: [core]
+  languages: [python, go, typescript, rust]
+  because: Only the released SDKs have to support older servers
   rules: [WP-13]
   peers: {a: {old: true}}
   steps:
@@ -96,6 +108,9 @@
 
 - name: abort
   title: An old server's single abort stops the handler
+  levels: [core]
+  languages: [python, go, typescript, rust]
+  because: Only the released SDKs have to support older servers
   rules: [WP-15, WP-16]
   peers: {a: {old: true}}
   steps:
@@ -114,6 +129,9 @@
 
 - name: drain
   title: A drain from an old server ends once the last report is written
+  levels: [core]
+  languages: [python, go, typescript, rust]
+  because: Only the released SDKs have to support older servers
   rules: [WP-40, WP-43, WP-44]
   peers: {a: {old: true}}
   steps:
@@ -142,6 +160,9 @@
 
 - name: client-submits
   title: On an old server submits fall back to single calls, and batches stay batches
+  levels: [client]
+  languages: [python, go, typescript, rust]
+  because: Only the released SDKs have to support older servers
   peers: {a: {old: true}}
   steps:
     - client: {}
@@ -163,6 +184,9 @@
 
 - name: client-waits
   title: On an old server waits fall back to single calls
+  levels: [client]
+  languages: [python, go, typescript, rust]
+  because: Only the released SDKs have to support older servers
   peers: {a: {old: true}}
   steps:
     - client: {}
@@ -178,6 +202,9 @@
 
 - name: client-watches
   title: On an old server a watch falls back to single events and is opened anew after a break
+  levels: [client]
+  languages: [python, go, typescript, rust]
+  because: Only the released SDKs have to support older servers
   peers: {a: {old: true}}
   steps:
     - client: {}
@@ -204,6 +231,9 @@
 
 - name: unsupported
   title: A call that an old server does not know fails as unsupported
+  levels: [client]
+  languages: [python, go, typescript, rust]
+  because: Only the released SDKs have to support older servers
   peers: {a: {old: true}}
   steps:
     - client: {}
@@ -218,6 +248,9 @@
 
 - name: list
   title: A listing of an old server is read page by page
+  levels: [client]
+  languages: [python, go, typescript, rust]
+  because: Only the released SDKs have to support older servers
   peers: {a: {old: true}}
   steps:
     - client: {}

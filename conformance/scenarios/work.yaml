@@ -2,6 +2,7 @@
 
 - name: registers
   title: The registration tells pool, slots, name, labels, version, SDK and the kinds with a handler
+  levels: [core]
   rules: [WP-01]
   steps:
     - worker: {pool: images, slots: 7, name: the-name, labels: {zone: eu, gpu: "yes"}}
@@ -19,6 +20,7 @@
 
 - name: registers-for-any-kind
   title: A worker with a default handler names no kinds, which means any
+  levels: [core]
   rules: [WP-01]
   steps:
     - worker: {}
@@ -38,6 +40,7 @@
 
 - name: nothing-before-registered
   title: Nothing is sent before the server's Registered
+  levels: [core]
   rules: [WP-01, WP-03]
   steps:
     - worker: {}
@@ -52,6 +55,7 @@
 
 - name: ends-of-an-attempt
   title: Each way in which a handler can end is reported as what it is
+  levels: [core]
   rules: [WP-10, WP-17]
   cases:
     - case: complete
@@ -105,6 +109,7 @@
 
 - name: output-size
   title: An output may be as large as the largest message less 64 KiB, and one byte more fails for good
+  levels: [core]
   rules: [WP-02, WP-18]
   regressions: [R19]
   steps:
@@ -134,6 +139,7 @@
 
 - name: output-not-encodable
   title: An output that cannot be encoded fails for good
+  levels: [core]
   rules: [WP-18]
   steps:
     - worker: {}
@@ -147,6 +153,7 @@
 
 - name: messages
   title: Messages for people are UTF-8 without NUL, and not too long
+  levels: [core]
   rules: [WP-19]
   cases:
     - {case: unicode, text: "zażółć gęślą jaźń, 寿司, 🎉", told: "zażółć gęślą jaźń, 寿司, 🎉"}
@@ -180,6 +187,7 @@
 
 - name: long-message
   title: A message of a megabyte is cut at 32 KiB, and marked as cut
+  levels: [core]
   rules: [WP-19]
   steps:
     - long_text: text
@@ -196,6 +204,7 @@
 
 - name: payloads
   title: A payload comes to the handler as it was sent
+  levels: [core]
   cases:
     - {case: nothing, lease: {payload: "", content_type: ""}, output: "null"}
     - case: zero-bytes
@@ -227,6 +236,7 @@
 
 - name: poison-payloads
   title: A payload that cannot be decoded fails its attempt for good, and the worker lives on
+  levels: [core]
   rules: [WP-14]
   cases:
     - {case: unknown-content-type, payload: x, content_type: application/x-unknown}
@@ -251,6 +261,7 @@
 
 - name: large-payloads
   title: Payloads of 3.9 MiB arrive, also 64 of them at once
+  levels: [performance]
   seconds: 60
   steps:
     - worker: {slots: 64}
@@ -269,6 +280,7 @@
 
 - name: attempt
   title: A handler is told everything that the lease says
+  levels: [core]
   steps:
     - worker: {}
     - stream: a
@@ -306,6 +318,7 @@
 
 - name: abort
   title: An aborted handler is told to stop; when it has ended, Cancelled is reported
+  levels: [core]
   rules: [WP-15, WP-16]
   cases:
     - {case: cancelled-by-a-client, reason: cancelled}
@@ -330,6 +343,7 @@
 
 - name: abort-of-a-deaf-handler
   title: A handler that does not stop keeps its slot; then Cancelled is reported, whatever it came to
+  levels: [core]
   rules: [WP-11, WP-16, WP-23]
   steps:
     - worker: {}
@@ -358,6 +372,7 @@
 
 - name: slots-never-exceeded
   title: However many leases come, no more handlers run than there are slots
+  levels: [core]
   rules: [WP-11]
   steps:
     - worker: {slots: 3}
@@ -381,6 +396,7 @@
 
 - name: granted-fewer-slots
   title: A worker that is granted fewer slots than it asked for works with those
+  levels: [core]
   rules: [WP-02]
   steps:
     - worker: {slots: 8}
@@ -400,6 +416,7 @@
 
 - name: kind-without-handler
   title: A kind without a handler is given back; the second time the task fails for good
+  levels: [core]
   rules: [WP-13]
   steps:
     - worker: {}
@@ -421,6 +438,7 @@
 
 - name: reports-together
   title: Reports go out together, at most 500 in a message, numbered from 1 by one
+  levels: [performance]
   rules: [WP-20, WP-21]
   steps:
     - worker: {slots: 1200}
@@ -436,6 +454,7 @@
 
 - name: reports-gather-for-a-slow-server
   title: While four Reports messages lack a receipt, further ends share one message, which is not held for long
+  levels: [performance]
   rules: [WP-27]
   steps:
     - worker: {slots: 8}
@@ -465,6 +484,7 @@
 
 - name: reports-within-the-largest-message
   title: No Reports message is larger than the largest message
+  levels: [performance]
   rules: [WP-20]
   steps:
     - worker: {slots: 40}
@@ -481,6 +501,7 @@
 
 - name: heartbeats
   title: Every third of the TTL one message names all leases; when nothing runs one says so, then none
+  levels: [core]
   rules: [WP-02, WP-23]
   steps:
     - worker: {slots: 2}
@@ -515,6 +536,7 @@
 
 - name: lease-with-a-ttl-of-its-own
   title: A lease that names a TTL of its own is named as often as that needs
+  levels: [core]
   rules: [WP-23, WP-24]
   steps:
     - worker: {}
@@ -532,6 +554,7 @@
 
 - name: heartbeats-while-computing
   title: Heartbeats go on while a handler computes for three times its TTL
+  levels: [core]
   rules: [WP-23, WP-26]
   regressions: [R11]
   steps:
@@ -549,6 +572,7 @@
 
 - name: heartbeats-while-the-loop-is-blocked
   title: Heartbeats go on while a handler blocks the event loop
+  levels: [core]
   rules: [WP-26]
   languages: [python, go, rust]
   because: Node has one thread for handlers and connection; its guide says so and offers threads
@@ -567,6 +591,7 @@
 
 - name: permanent-after-the-lease-ran-out
   title: What a handler comes to after its lease ran out is retryable, unless it succeeds
+  levels: [core]
   rules: [WP-24]
   timed: true
   cases:
@@ -592,6 +617,7 @@
 
 - name: progress
   title: The last word of progress goes out with a heartbeat before the report
+  levels: [core]
   rules: [WP-25]
   steps:
     - worker: {}
@@ -615,6 +641,7 @@
 
 - name: progress-while-running
   title: Progress goes out within a second, long before the next heartbeat
+  levels: [core]
   rules: [WP-25]
   steps:
     - worker: {}
@@ -638,6 +665,7 @@
 
 - name: parents-outputs
   title: A handler reads the outputs of its parents
+  levels: [core]
   steps:
     - worker: {token: secret}
       handlers: {work: {act: parent_outputs}}
@@ -659,6 +687,7 @@
 
 - name: shutdown-notice
   title: After a Shutdown running handlers go on and report, and the worker is not ready
+  levels: [resume]
   rules: [WP-03, WP-45]
   steps:
     - worker: {}

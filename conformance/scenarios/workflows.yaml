@@ -3,6 +3,7 @@
 
 - name: progress-renews-the-budget
   title: A recorded step renews the attempt budget, unless the task fails at the same place again
+  levels: [client, steps]
   rules: [WP-82, WP-83]
   cluster: {}
   steps:
@@ -43,6 +44,7 @@
 
 - name: step-retries
   title: A step's tries use none of the task's attempts, hold no slot, and are reset by a redrive
+  levels: [client, steps]
   rules: [WP-84]
   cluster: {}
   steps:
@@ -73,6 +75,7 @@
 
 - name: first
   title: A first has one winner; a losing subtask is cancelled, and a losing receive takes no signal
+  levels: [client, steps]
   rules: [WP-85]
   cluster: {}
   steps:
@@ -117,6 +120,7 @@
 
 - name: first-is-redriven-whole
   title: A redrive keeps a first that the handler acted on, and forgets a failed one with its losers
+  levels: [client, steps]
   rules: [WP-85, WP-80]
   cluster: {}
   steps:
@@ -146,6 +150,7 @@
 
 - name: all-settled
   title: all_settled gives every outcome, and subtasks are listed by their starter
+  levels: [client, steps]
   rules: [WP-85]
   cluster: {}
   steps:
@@ -169,6 +174,7 @@
 
 - name: restart
   title: A restart keeps id, key and unread signals, and drops the journal and its compensations
+  levels: [client, steps]
   rules: [WP-87, WP-88]
   cluster: {}
   steps:
@@ -216,6 +222,7 @@
 
 - name: new-code
   title: A task that has passed a point skips code added before it, and writes no line twice
+  levels: [client, steps, feeds]
   rules: [WP-89, WP-64]
   cluster: {}
   steps:

@@ -12,7 +12,7 @@ from cronoq_conformance.languages import read_languages
 from cronoq_conformance.mutants import read_mutants
 from cronoq_conformance.report import read_known, stale
 from cronoq_conformance.run import VERBS
-from cronoq_conformance.scenario import Scenario, read_scenarios
+from cronoq_conformance.scenario import LEVELS, Scenario, read_scenarios
 
 ROOT = Path(__file__).resolve().parents[2]
 CONFORMANCE = ROOT / "conformance"
@@ -48,6 +48,17 @@ def test_scenarios_prove_rules_that_exist(scenarios: list[Scenario]) -> None:
     rules = set(written_rules())
     unknown = {s.full_name: set(s.rules) - rules for s in scenarios if set(s.rules) - rules}
     assert not unknown
+
+
+def test_scenarios_need_the_levels_of_their_rules(scenarios: list[Scenario]) -> None:
+    """Each rule has a level, and no scenario tests a rule of a level that it does not declare."""
+    text = (ROOT / "docs/internals/worker-protocol.md").read_text(encoding="utf-8")
+    levels = dict(re.findall(RULE.pattern + r" (\w+) \|", text, re.MULTILINE))
+    assert set(levels) == set(written_rules())
+    assert set(levels.values()) == set(LEVELS)
+    for scenario in scenarios:
+        needed = {levels[rule] for rule in scenario.rules} - {"core"}
+        assert needed <= scenario.levels, scenario.full_name
 
 
 def test_lists_of_known_failures_are_not_stale(scenarios: list[Scenario]) -> None:

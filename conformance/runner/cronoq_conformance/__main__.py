@@ -1,7 +1,8 @@
 """The command line of the conformance suite.
 
     ./justw conformance [run] [--lang L] [--match PATTERN] [--json] [--junit FILE] [--jobs N]
-    ./justw conformance list [--match PATTERN]
+    ./justw conformance --run 'COMMAND' [--level LEVEL]
+    ./justw conformance list [--match PATTERN] [--level LEVEL]
     ./justw conformance explain RULE
     ./justw conformance --mutants
 
@@ -21,7 +22,7 @@ from pathlib import Path
 # Handshakes that scenarios let fail are no news; read when gRPC is loaded.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 
-from .languages import CONFORMANCE, ROOT, BuildError, Language, read_languages
+from .languages import CONFORMANCE, ROOT, BuildError, Language, external, read_languages
 from .mutants import main as run_mutants
 from .report import (
     Outcome,
@@ -29,13 +30,14 @@ from .report import (
     complaint,
     page,
     read_known,
+    skipped,
     stale,
     table,
     with_table,
     write_junit,
 )
 from .run import VERBS, play_all
-from .scenario import Scenario, read_scenarios
+from .scenario import LEVELS, Scenario, read_scenarios
 
 JOBS = 12
 PAGE = ROOT / "conformance" / "RESULTS.md"
@@ -48,6 +50,15 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("command", nargs="?", default="run", choices=("run", "list", "explain"))
     parser.add_argument("rule", nargs="?", help="for explain: a rule's id, such as RR-07")
     parser.add_argument("--lang", action="append", help="only this language; may come twice")
+    parser.add_argument(
+        "--run", metavar="COMMAND", type=participant, help="test the participant that this starts"
+    )
+    parser.add_argument(
+        "--level",
+        action="extend",
+        type=level_list,
+        help=f"only these levels, separated by commas: {', '.join(LEVELS)}",
+    )
     parser.add_argument("--match", default="*", help="only scenarios like this: group/name*")
     parser.add_argument("--json", action="store_true", help="print JSON")
     parser.add_argument("--junit", "--junitxml", metavar="FILE", help="write a JUnit report")
@@ -59,7 +70,29 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "--mutants", action="store_true", help="hold the suite against SDKs that are wrong"
     )
-    return parser.parse_args(arguments)
+    options = parser.parse_args(arguments)
+    if options.run and (options.lang or options.mutants):
+        parser.error("--run cannot be combined with --lang or --mutants")
+    if options.write_page and (options.run or options.level):
+        parser.error("--write-page cannot be combined with --run or --level")
+    options.level = options.level or LEVELS
+    return options
+
+
+def participant(command: str) -> Language:
+    """Parses the value of `--run`."""
+    try:
+        return external(command)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from error
+
+
+def level_list(value: str) -> list[str]:
+    """Parses the value of `--level`."""
+    levels = value.split(",")
+    if not set(levels) <= set(LEVELS):
+        raise argparse.ArgumentTypeError(f"{value!r}: choose from {', '.join(LEVELS)}")
+    return levels
 
 
 def selected(scenarios: Sequence[Scenario], pattern: str) -> list[Scenario]:
@@ -94,8 +127,9 @@ def run(options: argparse.Namespace, scenarios: list[Scenario], languages: list[
     known = read_known(CONFORMANCE / "known_failing", names)
     chosen = selected(scenarios, options.match)
     quiet = options.quiet or options.json
+    progress = (lambda _: None) if quiet else announce
     outcomes = asyncio.run(
-        play_all(chosen, languages, known, options.jobs, (lambda _: None) if quiet else announce)
+        play_all(chosen, languages, known, options.jobs, progress, levels=options.level)
     )
     bad = [outcome for outcome in outcomes if not outcome.is_good]
     complaints = [complaint(outcome) for outcome in bad] + stale(known, scenarios)
@@ -110,10 +144,11 @@ def run(options: argparse.Namespace, scenarios: list[Scenario], languages: list[
     else:
         for text in complaints:
             print(text, end="\n\n")
-        print(table(outcomes, names))
+        print(table(outcomes, names), *skipped(outcomes, names), sep="\n")
     failed = len(complaints)
-    print(f"{len(outcomes) - len(bad)} passed, {failed} failed", flush=True)
-    return 0 if outcomes and not failed else 1
+    ran = sum(not outcome.missing_levels for outcome in outcomes)
+    print(f"{ran - len(bad)} passed, {failed} failed", flush=True)
+    return 0 if ran and not failed else 1
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -124,9 +159,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return explain(scenarios, options.rule)
     if options.command == "list":
         for scenario in selected(scenarios, options.match):
-            print(f"{scenario.full_name}: {scenario.title} ({', '.join(scenario.rules)})")
+            if scenario.levels <= set(options.level):
+                marks = [level for level in LEVELS if level in scenario.levels] + [*scenario.rules]
+                print(f"{scenario.full_name}: {scenario.title} ({', '.join(marks)})")
         return 0
-    languages = read_languages()
+    languages = [options.run] if options.run else read_languages(examples=True)
     unknown = set(options.lang or ()) - {language.name for language in languages}
     if unknown:
         print(f"no such language: {', '.join(sorted(unknown))}", file=sys.stderr)

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import shlex
+import sys
 import tomllib
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -13,17 +16,46 @@ CONFORMANCE = ROOT / "conformance"
 
 
 class BuildError(Exception):
-    """A participant cannot be built."""
+    """A participant cannot be built or started."""
 
 
 @dataclass(frozen=True, slots=True)
 class Language:
-    """One language's participant."""
+    """One language's participant.
+
+    Attributes:
+        directory: Its working directory.
+        environment: Overrides of the runner's environment.
+    """
 
     name: str
     run: tuple[str, ...]
     builds: tuple[tuple[str, ...], ...] = ()
     preload: str = ""
+    directory: Path = ROOT
+    environment: Mapping[str, str] = field(default_factory=dict)
+
+
+def external(command: str) -> Language:
+    """Returns a participant outside the repository, started as the user's shell would start it.
+
+    Raises:
+        ValueError: The command is empty or has an unclosed quote.
+    """
+    words = tuple(shlex.split(command))
+    if not words:
+        raise ValueError("the command is empty")
+    # ./justw puts its own Python first, where the SDK would shadow generated stubs.
+    own = Path(sys.prefix) / "bin"
+    path = [entry for entry in os.get_exec_path() if Path(entry) != own]
+    modules = os.environ.get("PYTHONPATH", "").split(os.pathsep)
+    runner = CONFORMANCE / "runner"
+    environment = {
+        "PATH": os.pathsep.join(path),
+        "PYTHONPATH": os.pathsep.join(m for m in modules if Path(m).resolve() != runner),
+    }
+    directory = Path(os.environ.get("CRONOQ_CALLER_DIR", ".")).resolve()  # Set by ./justw.
+    return Language("external", words, directory=directory, environment=environment)
 
 
 def cache_directory() -> Path:
@@ -33,8 +65,9 @@ def cache_directory() -> Path:
     return path
 
 
-def read_languages(path: Path = CONFORMANCE / "participants" / "languages.toml") -> list[Language]:
-    """Reads what languages there are, in the order of the file."""
+def read_languages(*, examples: bool = False) -> list[Language]:
+    """Returns the participants of the SDKs, and optionally those of examples, in file order."""
+    path = CONFORMANCE / "participants" / "languages.toml"
     cache = str(cache_directory())
 
     def filled(command: Sequence[str]) -> tuple[str, ...]:
@@ -42,6 +75,8 @@ def read_languages(path: Path = CONFORMANCE / "participants" / "languages.toml")
 
     found = []
     for name, said in tomllib.loads(path.read_text(encoding="utf-8")).items():
+        if said.get("example") and not examples:
+            continue
         build = said.get("build", [])
         builds = [build] if build and isinstance(build[0], str) else build
         run, preload = filled(said["run"]), said.get("preload", "")

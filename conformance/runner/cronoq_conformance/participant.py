@@ -59,8 +59,8 @@ class Participant:
         self.facts: list[Fact] = []
         self.log: list[str] = []
 
-    async def start(self) -> None:
-        """Starts the program and returns when it has said hello."""
+    async def start(self) -> Fact:
+        """Starts the program and returns its `hello`."""
         self._process = await self._spawn(
             *self._command,
             cwd=self._root,
@@ -74,7 +74,7 @@ class Participant:
             asyncio.create_task(self._read_facts()),
             asyncio.create_task(self._read_log()),
         ]
-        await self.fact("hello", {})
+        return await self.fact("hello", {})
 
     async def _read_facts(self) -> None:
         assert self._process is not None
@@ -82,8 +82,8 @@ class Participant:
         try:
             async for line in self._process.stdout:
                 await self._take(json.loads(line))
-        except (ValueError, KeyError) as error:
-            self.log.append(f"(no fact: {error})")
+        except (ValueError, KeyError, TypeError) as error:
+            self.log.append(f"(stdout must carry only JSON facts, one per line: {error!r})")
         finally:
             async with self._more:
                 self._is_ended = True
@@ -186,6 +186,8 @@ class Participant:
         if process.returncode is None:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(process.pid, signal.SIGKILL)
+        if process.stdin is not None:
+            process.stdin.close()  # Ends a participant that a wrapper script started.
         await process.wait()
         await asyncio.gather(*self._readers, return_exceptions=True)
         for answer in self._answers.values():

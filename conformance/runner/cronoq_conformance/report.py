@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from .scenario import Scenario
+from .scenario import LEVELS, Scenario
 
 TABLE_BEGIN = "<!-- conformance: from the last run of ./justw conformance --write-page -->"
 TABLE_END = "<!-- end of conformance -->"
@@ -33,6 +33,7 @@ class Outcome:
     Attributes:
         failure: What was not as expected; empty if all was.
         is_known: Whether a list says that it fails.
+        missing_levels: The levels for lack of which it was skipped; empty if it ran.
     """
 
     scenario: Scenario
@@ -40,6 +41,7 @@ class Outcome:
     failure: str
     seconds: float
     is_known: bool = False
+    missing_levels: frozenset[str] = frozenset()
 
     @property
     def is_good(self) -> bool:
@@ -105,9 +107,22 @@ def _cell(outcomes: Sequence[Outcome], group: str | None, language: str) -> str:
         outcome
         for outcome in outcomes
         if outcome.language == language and group in (None, outcome.scenario.group)
+        if not outcome.missing_levels
     ]
     good = sum(outcome.is_good for outcome in here)
     return f"{good}/{len(here)}" if here else "-"
+
+
+def skipped(outcomes: Sequence[Outcome], languages: Sequence[str]) -> list[str]:
+    """Returns a line for each language that skipped scenarios, with the levels that they need."""
+    lines = []
+    for language in languages:
+        missing = [o.missing_levels for o in outcomes if o.language == language]
+        counts = {level: sum(level in each for each in missing) for level in LEVELS}
+        needs = ", ".join(f"{count} need {level}" for level, count in counts.items() if count)
+        if needs:
+            lines.append(f"{language}: {sum(map(bool, missing))} skipped ({needs})")
+    return lines
 
 
 def complaint(outcome: Outcome) -> str:
@@ -127,7 +142,9 @@ def as_json(outcomes: Sequence[Outcome]) -> str:
                 "title": outcome.scenario.title,
                 "rules": outcome.scenario.rules,
                 "language": outcome.language,
-                "passed": not outcome.failure,
+                "levels": sorted(outcome.scenario.levels),
+                "passed": not outcome.failure and not outcome.missing_levels,
+                "skipped": bool(outcome.missing_levels),
                 "known_failing": outcome.is_known,
                 "failure": outcome.failure,
                 "seconds": round(outcome.seconds, 3),
@@ -149,7 +166,10 @@ def write_junit(outcomes: Sequence[Outcome], path: Path) -> None:
             name=outcome.scenario.name,
             time=f"{outcome.seconds:.3f}",
         )
-        if not outcome.is_good:
+        if outcome.missing_levels:
+            needs = ", ".join(sorted(outcome.missing_levels))
+            ElementTree.SubElement(case, "skipped", message=f"needs the levels: {needs}")
+        elif not outcome.is_good:
             # XML holds no control characters, and a failure may show some.
             text = "".join(c if c in "\n\t" or c >= " " else "\ufffd" for c in complaint(outcome))
             cause = text.splitlines()[:2][-1].strip()  # the line below the title
@@ -207,6 +227,6 @@ def _page_rows(outcomes: Sequence[Outcome], languages: Sequence[str]) -> list[st
 
 
 def _mark(outcome: Outcome | None) -> str:
-    if outcome is None:
+    if outcome is None or outcome.missing_levels:
         return "–"
     return "no" if outcome.failure else "yes"

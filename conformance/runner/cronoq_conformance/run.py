@@ -15,9 +15,10 @@ import grpc
 from . import steps_participant, steps_peers, steps_scripts, steps_server, steps_workflows
 from .certificates import make_certificates
 from .fork_server import ForkServer
-from .languages import ROOT, Language, build
+from .languages import ROOT, BuildError, Language, build
+from .participant import ParticipantError
 from .report import Known, Outcome
-from .scenario import Scenario
+from .scenario import LEVELS, Scenario
 from .stage import SERVER, Failure, Setting, Stage, Step
 
 # for_each is the stage's own.
@@ -29,11 +30,12 @@ VERBS: Mapping[str, Step] = {
     **steps_workflows.STEPS,
 }
 
-# What a scenario that is written wrongly, or a server that does not start, comes to.
+HELLO_TIMEOUT_S = 60.0
 CLUSTERS_AT_ONCE = 3
 # A right SDK can fail a scenario about time beside other load; a wrong one fails it each time.
 REPLAYS_MAX = 2
 REPLAYED_MAX = 12  # More than these are no accidents.
+# Raised by a malformed scenario, or a server that does not start.
 FAULTS = (LookupError, RuntimeError, TypeError, ValueError, OSError, grpc.RpcError)
 
 
@@ -50,6 +52,30 @@ async def play_one(scenario: Scenario, language: str, setting: Setting) -> Outco
     return Outcome(scenario, language, failure, monotonic() - begun)
 
 
+async def declared_levels(language: str, setting: Setting) -> frozenset[str]:
+    """Starts a participant once and returns the levels in its `hello`; all, if it names none.
+
+    Raises:
+        BuildError: It does not start, sends no `hello`, or declares an unknown level.
+    """
+    participant = setting.new_participant(language)
+    problem = ""
+    try:
+        async with asyncio.timeout(HELLO_TIMEOUT_S):
+            levels = (await participant.start()).get("levels", list(LEVELS))
+        if not isinstance(levels, list) or not levels or any(n not in LEVELS for n in levels):
+            problem = f"hello must list levels from {', '.join(LEVELS)}, not {levels!r}"
+    except TimeoutError:
+        problem = f"no hello on stdout within {HELLO_TIMEOUT_S:.0f} s; is stdout flushed?"
+    except (OSError, ParticipantError) as error:
+        problem = f"cannot start the participant: {error}"
+    finally:
+        await participant.close()
+    if problem:
+        raise BuildError("\n  ".join([f"{language}: {problem}", *participant.log[-20:]]))
+    return frozenset(levels)
+
+
 async def play_all(
     scenarios: Sequence[Scenario],
     languages: Sequence[Language],
@@ -58,6 +84,7 @@ async def play_all(
     announce: Callable[[Outcome], None],
     *,
     replays: bool = True,
+    levels: Sequence[str] = LEVELS,
 ) -> list[Outcome]:
     """Plays every scenario for every language that it is for.
 
@@ -68,8 +95,9 @@ async def play_all(
         jobs: How many are played at once.
         announce: Told of each outcome as it comes.
         replays: Whether scenarios about time that failed are played again, each alone.
+        levels: Scenarios that need another level, or an undeclared one, are skipped.
     """
-    commands = await build(languages)
+    await build(languages)
     preloads = {language.name: language.preload for language in languages if language.preload}
     if any(scenario.cluster is not None for scenario in scenarios):
         preloads[SERVER] = "cronoq_server.app"
@@ -79,7 +107,10 @@ async def play_all(
             name: stack.enter_context(contextlib.closing(ForkServer(module, ROOT, environment())))
             for name, module in preloads.items()
         }
-        setting = Setting(ROOT, commands, make_certificates(Path(folder)), environment(), forks)
+        by_name = {language.name: language for language in languages}
+        setting = Setting(by_name, make_certificates(Path(folder)), environment(), forks)
+        for name in by_name:
+            setting.levels[name] = await declared_levels(name, setting)
         # Those that wait longest begin first, so that none of them is the last.
         pairs = [
             (scenario, language.name)
@@ -90,6 +121,9 @@ async def play_all(
         gate, servers = asyncio.Semaphore(jobs), asyncio.Semaphore(CLUSTERS_AT_ONCE)
 
         async def one(scenario: Scenario, language: str) -> Outcome:
+            missing = scenario.levels - setting.levels[language].intersection(levels)
+            if missing:
+                return Outcome(scenario, language, "", 0.0, missing_levels=missing)
             servers_first = servers if scenario.cluster is not None else contextlib.nullcontext()
             async with servers_first, gate:
                 outcome = await play_one(scenario, language, setting)

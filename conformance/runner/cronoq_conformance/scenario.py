@@ -1,10 +1,10 @@
 """Loads and validates scenarios from YAML files.
 
-A file holds a list. Each entry has a `name`, a `title` that says what must be so, the `rules` that
-it proves and its `steps`; it may have `variants` (plain, tls, mtls), `cases` (variables, with a
-name in `case`: the scenario is played once for each), a topology (`peers`, `proxies`, `cluster`),
-`languages` (all when absent) with the reason in `because`, `seconds`, its patience per step, and
-`timed`, if something must happen within a short lease or deadline.
+A file holds a list. Each entry has a `name`, a `title` that says what must be so, the `levels` that
+it needs, the `rules` that it proves and its `steps`. It may have `variants` (plain, tls, mtls),
+`cases` (variables, with a name in `case`: the scenario is played once for each), a topology
+(`peers`, `proxies`, `cluster`), `languages` (all when absent) with the reason in `because`,
+`seconds`, its timeout per step, and `timed`, if something must happen within a short lease.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ import yaml
 
 TOPOLOGY = frozenset({"peers", "proxies", "cluster"})
 KEYS = TOPOLOGY | {"name", "title", "rules", "regressions", "steps", "variants", "cases", "seconds"}
-KEYS |= {"languages", "because", "timed"}
+KEYS |= {"languages", "because", "timed", "levels"}
+LEVELS = ("core", "resume", "client", "steps", "feeds", "performance")
 VARIANTS = ("plain", "tls", "mtls")
 # Steps that judge when something comes: what else the machine does can make them fail.
 TIMED = frozenset({"beat", "delays", "elapsed", "heard", "no_fact", "pause", "still_open"})
@@ -38,6 +39,7 @@ class Scenario:
         group: The file that it stands in.
         name: Its name, with case and variant.
         title: What must be so.
+        levels: The conformance levels that a participant needs for it.
         rules: Ids of the rules that it proves.
         steps: What is played.
         variables: Those of its case.
@@ -48,6 +50,7 @@ class Scenario:
     group: str
     name: str
     title: str
+    levels: frozenset[str]
     rules: tuple[str, ...]
     steps: tuple[Mapping[str, Any], ...]
     variant: str = "plain"
@@ -99,6 +102,8 @@ def _check(file: str, entry: Mapping[str, Any], verbs: frozenset[str]) -> None:
         raise ScenarioError(f"{file}: {name}: unknown or missing keys: {sorted(unknown)}")
     if bool(entry.get("languages")) != bool(entry.get("because")):
         raise ScenarioError(f"{file}: {name}: languages and because go together")
+    if not entry.get("levels") or not set(entry["levels"]) <= set(LEVELS):
+        raise ScenarioError(f"{file}: {name}: levels must list some of {', '.join(LEVELS)}")
     _check_steps(f"{file}: {name}", entry["steps"], verbs)
 
 
@@ -134,6 +139,7 @@ def _expand(group: str, entry: Mapping[str, Any]) -> Iterator[Scenario]:
                 group=group,
                 name=entry["name"] + suffix,
                 title=entry["title"],
+                levels=frozenset(entry["levels"]),
                 rules=tuple(entry.get("rules", ())),
                 steps=tuple(entry["steps"]),
                 variant=variant,

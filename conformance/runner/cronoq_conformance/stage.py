@@ -20,6 +20,7 @@ from .certificates import Certificates
 from .cluster import Cluster, ShardedCluster
 from .fork_server import ForkServer, Spawn
 from .judge import shown
+from .languages import Language
 from .participant import Participant, ParticipantError
 from .proxy import Proxy
 from .scenario import Scenario
@@ -42,18 +43,24 @@ class Setting:
     """What all scenarios of a run share.
 
     Attributes:
-        root: The repository.
-        commands: How each language's participant is started.
+        languages: The participants, by name.
+        levels: The levels that each participant declares.
         certificates: For TLS.
         environment: Besides this process's own, for participants.
         fork_servers: Faster ways to start a process, by language or `SERVER`.
     """
 
-    root: Path
-    commands: Mapping[str, tuple[str, ...]]
+    languages: Mapping[str, Language]
     certificates: Certificates
     environment: Mapping[str, str] = field(default_factory=dict)
     fork_servers: Mapping[str, ForkServer] = field(default_factory=dict)
+    levels: dict[str, frozenset[str]] = field(default_factory=dict)
+
+    def new_participant(self, name: str) -> Participant:
+        """Returns a language's participant, not yet started."""
+        language = self.languages[name]
+        environment = {**self.environment, **language.environment}
+        return Participant(language.run, language.directory, environment, self.spawner(name))
 
     def spawner(self, name: str) -> Spawn:
         """Returns the function that starts a language's participant, or `SERVER`."""
@@ -183,9 +190,7 @@ class Stage:
         """Returns a participant, started when it is first asked for."""
         found = self.participants.get(name)
         if found is None:
-            command = self.setting.commands[language or self.language]
-            spawn = self.setting.spawner(language or self.language)
-            found = Participant(command, self.setting.root, self.setting.environment, spawn)
+            found = self.setting.new_participant(language or self.language)
             self.participants[name] = found
             await found.start()
         return found

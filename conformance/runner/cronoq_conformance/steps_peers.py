@@ -89,7 +89,9 @@ class Crossing:
 
     async def start(self) -> None:
         """Starts a worker with a pool of its own and a client in every language."""
-        for language in self._stage.setting.commands:
+        for language, levels in self._stage.setting.levels.items():
+            if not self._stage.scenario.levels <= levels:
+                continue
             participant = await self._stage.participant(f"it-{language}", language)
             self.by_language[language] = participant
             said = {"endpoint": self._endpoint, "pool": f"run-{language}", "slots": 4}
