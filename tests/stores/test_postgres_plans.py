@@ -89,28 +89,28 @@ Look = Callable[[Any, Segments], Awaitable[Any]]
 
 FAILED = TaskFilter(statuses=(Status.FAILED,))
 LOOKS: dict[str, Look] = {
-    "by id": lambda db, at: reads.named(db, at, FinishedQuery(ids=tuple(NAMES)), 0),
+    "by id": lambda db, at: reads.named(db, at, FinishedQuery(ids=tuple(NAMES))),
     "by key": lambda db, at: reads.named(
-        db, at, FinishedQuery(keys=tuple(f"key-{n}" for n in NAMES)), 0
+        db, at, FinishedQuery(keys=tuple(f"key-{n}" for n in NAMES))
     ),
     "outputs": lambda db, at: reads.outputs(db, at, list(NAMES)),
-    "whole tasks": lambda db, at: reads.tasks(db, at, list(NAMES), 0),
-    "live tasks": lambda db, at: reads.live(db, at, list(range(1, 21)), 0),
+    "whole tasks": lambda db, at: reads.tasks(db, at, list(NAMES)),
+    "live tasks": lambda db, at: reads.live(db, at, list(range(1, 21))),
     "a page": lambda db, at: reads.page(
-        db, at, FinishedQuery(filter=TaskFilter(), after=1000, limit=20), 0
+        db, at, FinishedQuery(filter=TaskFilter(), after=1000, limit=20)
     ),
     "the newest": lambda db, at: reads.page(
-        db, at, FinishedQuery(filter=TaskFilter(), newest_first=True, limit=20), 0
+        db, at, FinishedQuery(filter=TaskFilter(), newest_first=True, limit=20)
     ),
     "a page by key": lambda db, at: reads.page(
-        db, at, FinishedQuery(filter=TaskFilter(keys=("key-100", "key-2000")), limit=20), 0
+        db, at, FinishedQuery(filter=TaskFilter(keys=("key-100", "key-2000")), limit=20)
     ),
     "ends": lambda db, at: reads.page(
-        db, at, FinishedQuery(filter=TaskFilter(), ended_after=2, limit=20), 0
+        db, at, FinishedQuery(filter=TaskFilter(), ended_after=2, limit=20)
     ),
-    "failures": lambda db, at: reads.page(db, at, FinishedQuery(filter=FAILED), 0),
+    "failures": lambda db, at: reads.page(db, at, FinishedQuery(filter=FAILED)),
     "the latest failures": lambda db, at: reads.page(
-        db, at, FinishedQuery(filter=FAILED, ended_until=LATEST), 0
+        db, at, FinishedQuery(filter=FAILED, ended_until=LATEST)
     ),
     "the oldest ends": lambda db, _: db.fetch(OLDEST, 3, 700, 20),
     "hidden ends": lambda db, _: db.fetch(HIDDEN, 3, 700, 9, 2500, 20),
@@ -172,11 +172,11 @@ async def test_a_key_is_looked_for_where_it_may_be(place: PostgresPlace) -> None
     segments = store._segments
     assert segments is not None
     async with explaining(place) as explained:
-        assert (await reads.named(explained, segments, FinishedQuery(keys=NEW_KEYS), 0)).tasks == []
+        assert (await reads.named(explained, segments, FinishedQuery(keys=NEW_KEYS))).tasks == []
         assert explained.looks_by_key < 2 * len(NEW_KEYS)
         explained.looks_by_key = 0
         named = FinishedQuery(keys=("key-700",))
-        assert ids((await reads.named(explained, segments, named, 0)).tasks) == [700]
+        assert ids((await reads.named(explained, segments, named)).tasks) == [700]
         assert explained.looks_by_key < len(segments)
 
 

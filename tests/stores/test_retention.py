@@ -290,7 +290,7 @@ async def test_a_lookup_finds_an_end_that_has_just_moved(pg):
         stale = (await reads.ledger(db)).segments
         await pg.prune(23, limit=500)
         assert await segments(pg.place) == [0, 2]
-        (found,) = await reads.tasks(db, stale, [1], 0)
+        (found,) = await reads.tasks(db, stale, [1])
         assert found.spec.payload == b"<payload:1>"
         assert list(await reads.outputs(db, stale, [1])) == [1]
     finally:

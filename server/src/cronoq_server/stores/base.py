@@ -10,8 +10,7 @@ what was written.
    is already there has happened: it returns without writing again.
 3. Errors are three types: `Unavailable` (the same call may be tried again), `Fenced` (this
    leadership is over), `Rejected` (this batch can never be stored).
-4. Every instant written has `time_base.unix_nanos_at_zero` added, and every one read has it taken
-   off.
+4. Instants are Unix time in nanoseconds; see `TimeBase`.
 5. Texts that a store cannot hold never reach it: admission cleans or refuses them.
 6. A `commit` that is cancelled ends only when its attempt can have no effect any more, or its
    connection is closed: the same batch may be committed again right after.
@@ -107,6 +106,11 @@ class TimeBase(msgspec.Struct, frozen=True):
     """What engine time 0 is, in Unix nanoseconds; the runtime always passes 0."""
 
     unix_nanos_at_zero: int = 0
+
+    def require_unix(self) -> None:
+        """Raises `Unusable` for another base. A store that calls this converts no instants."""
+        if self.unix_nanos_at_zero:
+            raise Unusable("this store supports only Unix time: pass TimeBase()")
 
 
 class Capabilities(msgspec.Struct, frozen=True):

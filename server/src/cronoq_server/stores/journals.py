@@ -9,7 +9,6 @@ import msgspec
 from cronoq_server.engine.mutations import JournalAppended, JournalEntry
 from cronoq_server.stores.base import Unreadable
 from cronoq_server.stores.codec import signed
-from cronoq_server.stores.timebase import shift_entry
 from cronoq_server.stores.validate_rows import is_valid_entry
 
 ROWS_AT_ONCE = 256
@@ -19,7 +18,7 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(JournalEntry).decode
 
 
-def journal_rows(appended: Sequence[JournalAppended], base: int) -> list[tuple[int, int, bytes]]:
+def journal_rows(appended: Sequence[JournalAppended]) -> list[tuple[int, int, bytes]]:
     """Signed id, number and entry of each row, in the order of the primary key."""
     starts = {each.task_id: index for index, each in enumerate(appended) if each.row == 1}
     last = {
@@ -27,7 +26,7 @@ def journal_rows(appended: Sequence[JournalAppended], base: int) -> list[tuple[i
         for index, each in enumerate(appended)
         if index >= starts.get(each.task_id, 0)  # a row 1 also replaces the rows of its own batch
     }
-    return [(*key, _encode(shift_entry(last[key], base))) for key in sorted(last)]
+    return [(*key, _encode(last[key])) for key in sorted(last)]
 
 
 def begun(appended: Sequence[JournalAppended]) -> list[int]:
@@ -36,7 +35,7 @@ def begun(appended: Sequence[JournalAppended]) -> list[int]:
 
 
 def read_journal(
-    task_id: int, rows: Iterable[tuple[int, bytes]], base: int, first: int = 1
+    task_id: int, rows: Iterable[tuple[int, bytes]], first: int = 1
 ) -> list[JournalEntry]:
     """The entries of the rows from `first` on; raises `Unreadable` at a gap or a damaged one."""
     entries: list[JournalEntry] = []
@@ -47,5 +46,5 @@ def read_journal(
             entry = None
         if number != expected or entry is None or not is_valid_entry(entry):
             raise Unreadable(f"row {expected} of the journal of task {task_id} cannot be read")
-        entries.append(shift_entry(entry, -base))
+        entries.append(entry)
     return entries

@@ -6,7 +6,7 @@ behave like replicas that share a database. Nothing here waits: a commit is done
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Sequence
 
 from cronoq_server.engine.model import Instant
 from cronoq_server.engine.mutations import (
@@ -28,19 +28,15 @@ from cronoq_server.stores.base import (
 )
 from cronoq_server.stores.memory_disk import MemoryDisk as MemoryDisk
 
-CHUNK = 1000
-"""Tasks recovered at once."""
-
 
 class MemoryLeadership:
     """One term on a memory disk."""
 
-    def __init__(self, disk: MemoryDisk, holder: str, base: int) -> None:
+    def __init__(self, disk: MemoryDisk, holder: str) -> None:
         self.epoch = disk.epoch
         self.position = disk.position
         self.high_water = disk.high_water
         self.holder = holder
-        self.base = base
         self._disk = disk
 
     async def check(self) -> None:
@@ -71,7 +67,6 @@ class MemoryStore:
         """
         self._disk = disk
         self._remembers = remembers
-        self._base = 0
         self._closed = False
         self._term: MemoryLeadership | None = None
 
@@ -87,17 +82,19 @@ class MemoryStore:
         )
 
     async def acquire_leadership(
-        self, holder: str, now: Instant, time_base: TimeBase
+        self,
+        holder: str,
+        now: Instant,  # noqa: ARG002
+        time_base: TimeBase,
     ) -> Leadership | None:
         """See `Store.acquire_leadership`."""
+        time_base.require_unix()
         disk = self._open_disk()
         if disk.holder is not None and not disk.lapsed:
             return None
         disk.holder, disk.lapsed = holder, False
         disk.epoch += 1
-        self._base = time_base.unix_nanos_at_zero
-        disk.since = now + self._base
-        self._term = MemoryLeadership(disk, holder, self._base)
+        self._term = MemoryLeadership(disk, holder)
         return self._term
 
     async def commit(self, leadership: Leadership, batch: Batch) -> None:
@@ -109,7 +106,7 @@ class MemoryStore:
             return
         if batch.position != disk.position + 1:
             raise Rejected(f"batch {batch.position} does not follow {disk.position}", "Batch")
-        disk.write(batch, term.base)
+        disk.write(batch)
 
     def has_more_to_prune(self) -> bool:
         """See `PruneProgress.has_more_to_prune`."""
@@ -122,16 +119,8 @@ class MemoryStore:
         disk = self._open_disk()
         term = _term(leadership)
         term.assert_holds()
-        base = term.base
-        yield disk.settings(base)
-        for ids in _chunks(disk.live_ids()):
-            yield RecoveredChunk(live=tuple(disk.tasks(ids, base)))
-            term.assert_holds()
-        for ids in _chunks(disk.parent_ids()):
-            yield RecoveredChunk(parents=tuple(disk.tasks(ids, base)))
-            term.assert_holds()
-        for ids in _chunks(disk.ended_since(horizon + base)):
-            yield RecoveredChunk(finished=tuple(disk.tasks(ids, base)))
+        for chunk in disk.recover(horizon):
+            yield chunk
             term.assert_holds()
 
     async def release_leadership(self, leadership: Leadership) -> None:
@@ -148,20 +137,15 @@ class MemoryStore:
 
     async def find_finished(self, query: FinishedQuery) -> FinishedPage:
         """See `Store.find_finished`."""
-        disk = self._open_disk()
-        if query.ids or query.keys:
-            return FinishedPage(disk.named(query.ids, query.keys, self._base))
-        if query.is_by_end:
-            return disk.page_by_end(query, self._base)
-        return disk.page_by_id(query, self._base)
+        return self._open_disk().find_finished(query)
 
     async def load_journal(self, task_id: int) -> list[JournalEntry]:
         """See `JournalStore.load_journal`."""
-        return self._open_disk().journal(task_id, self._base)
+        return self._open_disk().journal(task_id)
 
     async def load_tasks(self, ids: Sequence[int]) -> list[StoredTask]:
         """See `Store.load_tasks`."""
-        return self._open_disk().tasks(dict.fromkeys(ids), self._base)
+        return self._open_disk().tasks(dict.fromkeys(ids))
 
     async def close(self) -> None:
         """See `Store.close`; a term that was not released lapses, as a broken lock would."""
@@ -179,8 +163,3 @@ class MemoryStore:
 def _term(leadership: Leadership) -> MemoryLeadership:
     assert isinstance(leadership, MemoryLeadership), leadership
     return leadership
-
-
-def _chunks(ids: list[int]) -> Iterator[list[int]]:
-    for start in range(0, len(ids), CHUNK):
-        yield ids[start : start + CHUNK]

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from itertools import islice, takewhile
 from typing import assert_never
 
@@ -44,16 +44,12 @@ from cronoq_server.stores.base import (
     Forgotten,
     Rejected,
 )
-from cronoq_server.stores.timebase import (
-    shift_change,
-    shift_entry,
-    shift_inserted,
-    shift_schedule,
-    shift_task,
-)
 
 PAYLOADS_MAX = 256 * 1024 * 1024
 """Bytes of payloads and journals of finished tasks that are kept."""
+
+CHUNK = 1000
+"""Tasks recovered at once."""
 
 _TRIM_MIN = 4096
 
@@ -61,10 +57,11 @@ _TRIM_MIN = 4096
 class MemoryDisk:
     """What several stores in one process share.
 
+    `_base` is ignored: released custom stores pass their time base there, which is always 0.
+
     Attributes:
         epoch: Number of the last term.
         holder: Who leads, or None.
-        since: Wall instant, in the store's time, at which the last term began.
         lapsed: Whether the holder is believed gone, so that another may take over.
         position: Number of the last batch.
         high_water: The highest id in any batch.
@@ -80,7 +77,6 @@ class MemoryDisk:
     ) -> None:
         self.epoch = 0
         self.holder: str | None = None
-        self.since: Instant = 0
         self.lapsed = False
         self.position = 0
         self.high_water = 0
@@ -111,17 +107,13 @@ class MemoryDisk:
 
     # --- writing ---------------------------------------------------------------------------------
 
-    def write(self, batch: Batch, base: int) -> None:
+    def write(self, batch: Batch, _base: int = 0) -> None:
         """Writes a whole batch.
 
         Raises:
             Rejected: A task of it already exists, or one that it changes is not.
         """
-        inserted: Sequence[TaskInserted] = batch.inserted
-        changed = batch.changed
-        if base:
-            inserted = [shift_inserted(row, base) for row in inserted]
-            changed = {i: shift_change(row, base) for i, row in changed.items()}
+        inserted, changed = batch.inserted, batch.changed
         rows = {row.task_id: row for row in inserted}
         self._check_rows(rows, changed)
         self._rows.update(rows)
@@ -134,25 +126,25 @@ class MemoryDisk:
             journal = self._journals.setdefault(appended.task_id, {})
             if appended.row == 1:
                 journal.clear()
-            journal[appended.row] = shift_entry(appended.entry, base)
+            journal[appended.row] = appended.entry
         self._write_ends(changed, batch.position)
         if batch.outputs:
             self._write_outputs(batch.outputs)
         for mutation in batch.others:
-            self._write_other(mutation, base)
+            self._write_other(mutation)
         self._retain()
         self.position = batch.position
         self.high_water = max(self.high_water, batch.high_water)
 
-    def _write_other(self, mutation: Mutation, base: int) -> None:
+    def _write_other(self, mutation: Mutation) -> None:
         match mutation:
             case TasksPruned(before, limit, keep):
-                self._prune(before + base, limit, set(keep))
+                self._prune(before, limit, set(keep))
             case TaskDeleted(task_id):
                 if task_id in self._ends:
                     self._forget([task_id])
             case ScheduleSaved(schedule):
-                self._schedules[schedule.spec.name] = shift_schedule(schedule, base)
+                self._schedules[schedule.spec.name] = schedule
             case ScheduleRemoved(name):
                 self._schedules.pop(name, None)
             case PoolPaused(pool, paused):
@@ -320,36 +312,55 @@ class MemoryDisk:
 
     # --- reading ---------------------------------------------------------------------------------
 
-    def task(self, task_id: int, base: int) -> StoredTask | None:
-        """One task as it is stored, in engine time."""
+    def task(self, task_id: int) -> StoredTask | None:
+        """One task as it is stored."""
         row = self._rows.get(task_id)
         if row is None:
             return None
         change, position = self._changes.get(task_id), self._ends.get(task_id, 0)
-        stored = StoredTask(task_id, row.created_at, row.spec, change, position)
-        return shift_task(stored, -base) if base else stored
+        return StoredTask(task_id, row.created_at, row.spec, change, position)
 
-    def tasks(self, ids: Iterable[int], base: int) -> list[StoredTask]:
+    def tasks(self, ids: Iterable[int], _base: int = 0) -> list[StoredTask]:
         """Those of these tasks that are there."""
-        return [task for i in ids if (task := self.task(i, base)) is not None]
+        return [task for i in ids if (task := self.task(i)) is not None]
 
     def output(self, task_id: int) -> Output | None:
         """A finished task's output, if it is still kept."""
         stored = self._outputs.get(task_id)
         return None if stored is None else Output(stored.output, stored.content_type)
 
-    def journal(self, task_id: int, base: int) -> list[JournalEntry]:
+    def journal(self, task_id: int) -> list[JournalEntry]:
         """The rows of a task's journal."""
-        return [shift_entry(entry, -base) for entry in self._journals.get(task_id, {}).values()]
+        return list(self._journals.get(task_id, {}).values())
 
-    def settings(self, base: int) -> RecoveredChunk:
+    def settings(self, _base: int = 0) -> RecoveredChunk:
         """Schedules, paused pools and resized resources, by name."""
         schedules = sorted(self._schedules.items())
         return RecoveredChunk(
-            schedules=tuple(shift_schedule(schedule, -base) for _, schedule in schedules),
+            schedules=tuple(schedule for _, schedule in schedules),
             paused_pools=tuple(sorted(pool for pool, paused in self._paused.items() if paused)),
             resized=tuple(resized for _, resized in sorted(self._resized.items())),
         )
+
+    def recover(self, horizon: Instant) -> Iterator[RecoveredChunk]:
+        """Yields what `Store.recover` does."""
+        yield self.settings()
+        for tasks in self._chunks(self.live_ids()):
+            yield RecoveredChunk(live=tasks)
+        for tasks in self._chunks(self.parent_ids()):
+            yield RecoveredChunk(parents=tasks)
+        for tasks in self._chunks(self.ended_since(horizon)):
+            yield RecoveredChunk(finished=tasks)
+
+    def _chunks(self, ids: list[int]) -> Iterator[tuple[StoredTask, ...]]:
+        for start in range(0, len(ids), CHUNK):
+            yield tuple(self.tasks(ids[start : start + CHUNK]))
+
+    def find_finished(self, query: FinishedQuery) -> FinishedPage:
+        """Returns what `Store.find_finished` does."""
+        if query.ids or query.keys:
+            return FinishedPage(self.named(query.ids, query.keys))
+        return self.page_by_end(query) if query.is_by_end else self.page_by_id(query)
 
     def live_ids(self) -> list[int]:
         """Tasks that have not ended, in order."""
@@ -366,7 +377,7 @@ class MemoryDisk:
         return sorted(found)
 
     def ended_since(self, horizon: Instant) -> list[int]:
-        """Tasks that ended at or after an instant (of the store's time), newest first."""
+        """Tasks that ended at or after an instant, newest first."""
         ends, changes = self._ends, self._changes
         return [
             task_id
@@ -374,13 +385,13 @@ class MemoryDisk:
             if ends.get(task_id) == position and changes[task_id].at >= horizon
         ]
 
-    def named(self, ids: Iterable[int], keys: Iterable[str], base: int) -> list[StoredTask]:
+    def named(self, ids: Iterable[int], keys: Iterable[str], _base: int = 0) -> list[StoredTask]:
         """Finished tasks by id and key."""
         found = dict.fromkeys(i for i in ids if i in self._ends)
         found.update((self._keys[key], None) for key in keys if key in self._keys)
-        return self.tasks(found, base)
+        return self.tasks(found)
 
-    def page_by_id(self, query: FinishedQuery, base: int) -> FinishedPage:
+    def page_by_id(self, query: FinishedQuery, _base: int = 0) -> FinishedPage:
         """A page in id order."""
         ids, after = self._ids, query.after
         if query.newest_first:
@@ -388,10 +399,10 @@ class MemoryDisk:
             walk: Iterable[int] = range(start - 1, self._ids_first - 1, -1)
         else:
             walk = range(max(self._ids_first, bisect_right(ids, after)), len(ids))
-        page = self._page(((0, ids[i]) for i in walk if ids[i] in self._ends), query, base)
+        page = self._page(((0, ids[i]) for i in walk if ids[i] in self._ends), query)
         return FinishedPage(page.tasks, page.next_after)
 
-    def page_by_end(self, query: FinishedQuery, base: int) -> FinishedPage:
+    def page_by_end(self, query: FinishedQuery, _base: int = 0) -> FinishedPage:
         """A page in order of completion.
 
         Raises:
@@ -408,11 +419,9 @@ class MemoryDisk:
                 raise Forgotten
             indexes = range(max(first, bisect_right(order, (position, query.after))), len(order))
         walk = (order[i] for i in indexes)
-        return self._page((e for e in walk if ends.get(e[1]) == e[0]), query, base)
+        return self._page((e for e in walk if ends.get(e[1]) == e[0]), query)
 
-    def _page(
-        self, entries: Iterable[tuple[int, int]], query: FinishedQuery, base: int
-    ) -> FinishedPage:
+    def _page(self, entries: Iterable[tuple[int, int]], query: FinishedQuery) -> FinishedPage:
         wanted = query.filter or TaskFilter()
         tasks: list[StoredTask] = []
         last = (0, 0)
@@ -421,6 +430,6 @@ class MemoryDisk:
                 return FinishedPage(tasks, last[1], last[0])
             last = (position, task_id)
             spec, end = self._rows[task_id].spec, self._changes[task_id]
-            if passes(spec, end.status, wanted, end.message, end.at - base):
-                tasks += self.tasks([task_id], base)
+            if passes(spec, end.status, wanted, end.message, end.at):
+                tasks += self.tasks([task_id])
         return FinishedPage(tasks)

@@ -270,14 +270,14 @@ def _is_past(query: FinishedQuery, page: FinishedPage) -> bool:
 
 
 async def fill(
-    query: FinishedQuery, base: int, read: Callable[[FinishedQuery], Awaitable[FinishedPage]]
+    query: FinishedQuery, read: Callable[[FinishedQuery], Awaitable[FinishedPage]]
 ) -> FinishedPage:
     """Reads windows until the page is full, nothing is left, or its time is used up."""
     wanted = query.filter or TaskFilter()
     if "\0" in wanted.text:
         return FinishedPage([])  # PostgreSQL refuses it, and no stored text has it
     since, before = (
-        None if at is None else max(_LOWEST, min(at + base, _HIGHEST))
+        None if at is None else max(_LOWEST, min(at, _HIGHEST))
         for at in (wanted.ended_since, wanted.ended_before)
     )
     query = replace(query, filter=replace(wanted, ended_since=since, ended_before=before))

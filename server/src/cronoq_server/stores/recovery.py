@@ -12,7 +12,6 @@ from cronoq_server.engine.model import SECOND, Instant
 from cronoq_server.engine.mutations import RecoveredChunk, StoredTask
 from cronoq_server.stores.base import FinishedQuery
 from cronoq_server.stores.codec import decode_resized, read_schedule
-from cronoq_server.stores.timebase import shift_schedule
 
 log = logging.getLogger(__name__)
 
@@ -33,7 +32,6 @@ def read_settings(
     schedules: Iterable[tuple[str, bytes]],
     paused: Iterable[tuple[str]],
     resized: Iterable[tuple[str, bytes]],
-    base: int,
 ) -> RecoveredChunk:
     """Decodes the rows of schedules, paused pools and resized resources, and logs damaged ones."""
     read = [read_schedule(name, blob) for name, blob in schedules]
@@ -44,7 +42,7 @@ def read_settings(
         message = "resources whose stored size cannot be read have the configured one: %s"
         log.error(message, names, extra=QUARANTINED)
     return RecoveredChunk(
-        schedules=tuple(shift_schedule(each, -base) if base else each for each in read),
+        schedules=tuple(read),
         paused_pools=tuple(pool for (pool,) in paused),
         resized=tuple(size for size in sizes.values() if size is not None),
     )

@@ -2,7 +2,7 @@
 
 A damaged row may still decode: an unknown status, a negative wait, policy number 77. The engine
 relies on admission's checks, so such rows are quarantined like undecodable ones. The bounds are
-those of admission or wider, so anything ever admitted is valid in any time base.
+those of admission or wider, so anything ever admitted is valid.
 """
 
 from __future__ import annotations

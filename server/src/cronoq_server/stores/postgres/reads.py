@@ -44,7 +44,6 @@ from cronoq_server.stores.postgres.ledger import (
 )
 from cronoq_server.stores.postgres.session import ID_RANGES, Connection, id_ranges, transaction
 from cronoq_server.stores.recovery import QUARANTINED, read_settings
-from cronoq_server.stores.timebase import shift_task
 
 log = logging.getLogger(__name__)
 
@@ -107,9 +106,8 @@ def places(segments: Segments, ids: Iterable[int]) -> tuple[list[int], list[int]
     return [segments.of(i) for i in possible], [signed(i) for i in possible]
 
 
-def _ended(rows: Sequence[Any], base: int) -> list[StoredTask]:
-    tasks = [read_ended(EndedColumns(*row)) for row in rows]
-    return [shift_task(task, -base) for task in tasks] if base else tasks
+def _ended(rows: Sequence[Any]) -> list[StoredTask]:
+    return [read_ended(EndedColumns(*row)) for row in rows]
 
 
 # --- by name -------------------------------------------------------------------------------------
@@ -125,7 +123,7 @@ async def outputs(db: Connection, segments: Segments, ids: Sequence[int]) -> dic
     return {unsigned(number): Output(content, kind or "") for number, content, kind in rows}
 
 
-async def journal(db: Connection, task_id: int, base: int) -> list[JournalEntry]:
+async def journal(db: Connection, task_id: int) -> list[JournalEntry]:
     """The rows of a task's journal."""
     select = "SELECT number, entry FROM cronoq_journals WHERE id = $1 ORDER BY number"
     rows = await db.fetch(select, signed(task_id))
@@ -133,18 +131,16 @@ async def journal(db: Connection, task_id: int, base: int) -> list[JournalEntry]
     for start in range(0, len(rows), ROWS_AT_ONCE):
         if start:
             await asyncio.sleep(0)
-        entries += read_journal(task_id, rows[start : start + ROWS_AT_ONCE], base, start + 1)
+        entries += read_journal(task_id, rows[start : start + ROWS_AT_ONCE], start + 1)
     return entries
 
 
-async def named(
-    db: Connection, segments: Segments, query: FinishedQuery, base: int
-) -> FinishedPage:
+async def named(db: Connection, segments: Segments, query: FinishedQuery) -> FinishedPage:
     """Finished tasks by id and by key, each once."""
     found: dict[int, StoredTask] = {}
     if query.ids:
         rows = await db.fetch(f"SELECT {SLIM} FROM {_BY_ID}", *places(segments, query.ids))
-        found = {task.task_id: task for task in _ended(rows, base)}
+        found = {task.task_id: task for task in _ended(rows)}
     if query.keys:
         await read_filters(db, segments)
         rows = await db.fetch(
@@ -152,7 +148,7 @@ async def named(
             f"{_TASK} WHERE {_SPARED} ORDER BY e.position, e.id",
             *segments.that_may_hold(query.keys),
         )
-        newest = {task.spec.key: task for task in _ended(rows, base)}
+        newest = {task.spec.key: task for task in _ended(rows)}
         found |= {task.task_id: task for task in newest.values()}
     return FinishedPage(list(found.values()))
 
@@ -170,13 +166,11 @@ async def read_filters(db: Connection, segments: Segments) -> None:
         segments.filters |= {s: KeyFilter(bits) for s, bits in stored if KeyFilter.is_valid(bits)}
 
 
-async def tasks(
-    db: Connection, segments: Segments, ids: Sequence[int], base: int
-) -> list[StoredTask]:
+async def tasks(db: Connection, segments: Segments, ids: Sequence[int]) -> list[StoredTask]:
     """Tasks with their payloads, whether they are live or have ended."""
     where = places(segments, dict.fromkeys(ids))
     rows = await db.fetch(f"SELECT {WHOLE}, e.segment FROM {_BY_ID}", *where)
-    found = _ended([row[:-1] for row in rows], base)
+    found = _ended([row[:-1] for row in rows])
     members: dict[int, list[int]] = {}
     for row in rows:
         if row["priority"] is not None:
@@ -193,7 +187,7 @@ async def tasks(
     )
     ended = {task.task_id for task in found}
     others = [unsigned(number) for (number,) in rows if unsigned(number) not in ended]
-    return found + (await live(db, segments, others, base))[0]
+    return found + (await live(db, segments, others))[0]
 
 
 async def stored(db: Connection, segments: Segments, ids: Iterable[int]) -> list[int]:
@@ -272,18 +266,17 @@ async def _rebuilt_block(db: Connection, block: int) -> bytes:
     return block_bytes(sum(1 << number - low for number in stored - {n for (n,) in ended}))
 
 
-async def settings(db: Connection, base: int) -> RecoveredChunk:
+async def settings(db: Connection) -> RecoveredChunk:
     """Schedules, paused pools and resized resources."""
     return read_settings(
         await db.fetch("SELECT name, schedule FROM cronoq_schedules ORDER BY name"),
         await db.fetch("SELECT pool FROM cronoq_paused_pools ORDER BY pool"),
         await db.fetch("SELECT name, resized FROM cronoq_resized ORDER BY name"),
-        base,
     )
 
 
 async def live(
-    db: Connection, segments: Segments, ids: Sequence[int], base: int
+    db: Connection, segments: Segments, ids: Sequence[int]
 ) -> tuple[list[StoredTask], list[int]]:
     """These live tasks in order of their ids; and ids of those that cannot be read.
 
@@ -313,11 +306,11 @@ async def live(
     numbers = signed_list(ids)
     read = [found[number] for number in numbers if number in found]
     broken = [unsigned(n) for n in numbers if n not in found] if len(read) < len(numbers) else []
-    return [shift_task(task, -base) for task in read] if base else read, broken
+    return read, broken
 
 
 async def ends_before(
-    db: Connection, place: tuple[int, int], base: int
+    db: Connection, place: tuple[int, int]
 ) -> tuple[list[StoredTask], tuple[int, int] | None]:
     """Ends before a (position, signed id), newest first; and where the rest begins."""
     rows = await db.fetch(
@@ -328,7 +321,7 @@ async def ends_before(
         *place,
         CHUNK,
     )
-    found = _ended(rows, base)
+    found = _ended(rows)
     if len(found) < CHUNK:
         return found, None
     return found, (found[-1].position, signed(found[-1].task_id))
@@ -379,7 +372,7 @@ class _Statement(Statement):
         return [f"(+e.position, e.id) > ({', '.join(map(self.bind, self._mark))})"]
 
 
-async def page(db: Connection, segments: Segments, query: FinishedQuery, base: int) -> FinishedPage:
+async def page(db: Connection, segments: Segments, query: FinishedQuery) -> FinishedPage:
     """A page from one window.
 
     Raises:
@@ -398,5 +391,5 @@ async def page(db: Connection, segments: Segments, query: FinishedQuery, base: i
         if step.is_probe:
             step = steps.send(await db.fetchrow(step.sql, *step.values))
         else:
-            step = steps.send(_ended(await db.fetch(step.sql, *step.values), base))
+            step = steps.send(_ended(await db.fetch(step.sql, *step.values)))
     return step

@@ -38,7 +38,6 @@ from cronoq_server.stores.postgres.keys import KeyFilter
 from cronoq_server.stores.postgres.ledger import Ledger, block_bytes
 from cronoq_server.stores.postgres.partitions import begin_segment
 from cronoq_server.stores.postgres.session import Connection, id_array
-from cronoq_server.stores.timebase import shift_change, shift_inserted, shift_schedule
 
 SEGMENTS_WANTED = 64
 """Segments grow so that there are no more than about so many: pages and unknown keys visit each."""
@@ -70,13 +69,9 @@ class Plan:
         top: The highest id afterwards.
     """
 
-    def __init__(self, batch: Batch, base: int, ledger: Ledger, segment_rows: int) -> None:
+    def __init__(self, batch: Batch, ledger: Ledger, segment_rows: int) -> None:
         self._batch = batch
-        inserted: Sequence[TaskInserted] = batch.inserted
-        changed = batch.changed
-        if base:
-            inserted = [shift_inserted(row, base) for row in inserted]
-            changed = {i: shift_change(row, base) for i, row in changed.items()}
+        inserted, changed = batch.inserted, batch.changed
         self._ledger = ledger
         grown = len(ledger.segments) * segment_rows // SEGMENTS_WANTED
         self.segment_rows = max(segment_rows, grown)
@@ -245,12 +240,10 @@ async def write_blocks(connection: Connection, altered: dict[int, int]) -> None:
         await connection.execute("DELETE FROM cronoq_blocks WHERE block = ANY($1)", empty)
 
 
-async def write_journals(
-    connection: Connection, appended: list[JournalAppended], base: int
-) -> None:
+async def write_journals(connection: Connection, appended: list[JournalAppended]) -> None:
     """Appends rows to journals."""
     await drop_journals(connection, begun(appended))
-    ids, numbers, entries = zip(*journal_rows(appended, base), strict=True)
+    ids, numbers, entries = zip(*journal_rows(appended), strict=True)
     await connection.execute(
         "INSERT INTO cronoq_journals (id, number, entry) "
         "SELECT * FROM unnest($1::text::bigint[], $2::text::bigint[], $3::bytea[]) "
@@ -272,11 +265,11 @@ async def drop_journals(connection: Connection, numbers: list[int]) -> None:
 Setting = ScheduleSaved | ScheduleRemoved | PoolPaused | ResourceResized
 
 
-async def write_setting(connection: Connection, mutation: Setting, base: int) -> None:
+async def write_setting(connection: Connection, mutation: Setting) -> None:
     """Writes what was set at run time."""
     match mutation:
         case ScheduleSaved(schedule):
-            blob = encode_schedule(shift_schedule(schedule, base) if base else schedule)
+            blob = encode_schedule(schedule)
             await connection.execute(
                 "INSERT INTO cronoq_schedules (name, schedule) VALUES ($1, $2) ON CONFLICT (name) "
                 "DO UPDATE SET schedule = EXCLUDED.schedule, quarantined = NULL",

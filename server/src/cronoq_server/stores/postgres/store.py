@@ -23,8 +23,6 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, TypeVar
 
-from msgspec.structs import replace
-
 from cronoq_server.engine.model import SECOND, Instant
 from cronoq_server.engine.mutations import (
     JournalEntry,
@@ -158,7 +156,6 @@ class PostgresStore:
         self._has_worked = False
         self._has_more_to_prune = False
         self._preflight_due: Instant = 0
-        self._base = 0
 
     @property
     def capabilities(self) -> Capabilities:
@@ -191,8 +188,9 @@ class PostgresStore:
         self, holder: str, now: Instant, time_base: TimeBase
     ) -> Leadership | None:
         """See `Store.acquire_leadership`."""
+        time_base.require_unix()
         try:
-            term = await self._acquire(holder, now, time_base)
+            term = await self._acquire(holder, now)
         except StoreError as error:
             self._preflight_due = 0
             if self._has_worked and isinstance(error, Misconfigured):
@@ -201,7 +199,7 @@ class PostgresStore:
         self._has_worked = True
         return term
 
-    async def _acquire(self, holder: str, now: Instant, time_base: TimeBase) -> Leadership | None:
+    async def _acquire(self, holder: str, now: Instant) -> Leadership | None:
         settings, session = self._settings, self._session
         if self._term is not None and await self._still_leads(self._term):
             return None  # this very handle leads, and asking for the lock would grant it again
@@ -217,13 +215,11 @@ class PostgresStore:
                 except Unusable as error:  # ends a running standby only when its turn comes
                     raise Misconfigured(str(error)) from error
             return None
-        base = time_base.unix_nanos_at_zero
         try:
-            term = await self._begin(holder, now + base)
+            term = await self._begin(holder, now)
         except BaseException:
             session.close()
             raise
-        self._base = base
         self._term = term
         self._segments = term.ledger.segments
         self._cache.clear()
@@ -363,7 +359,7 @@ class PostgresStore:
         if term.ledger.position < batch.position - 1:
             await self._reload(term)
         ledger = term.ledger
-        plan = Plan(batch, self._base, ledger, self._settings.segment_rows)
+        plan = Plan(batch, ledger, self._settings.segment_rows)
         if small_batch.fits(plan):
             if await small_batch.write(db, term.epoch, term.holder, batch.position, plan):
                 _advance(ledger, batch.position, plan)
@@ -430,16 +426,16 @@ class PostgresStore:
 
     async def _write_others(self, db: Connection, batch: Batch, pruning: Pruning) -> None:
         if batch.journal:
-            await write_journals(db, batch.journal, self._base)
+            await write_journals(db, batch.journal)
         deleted: list[int] = []
         steps: list[TasksPruned] = []
         for mutation in batch.others:
             if isinstance(mutation, TasksPruned):
-                steps.append(replace(mutation, before=mutation.before + self._base))
+                steps.append(mutation)
             elif isinstance(mutation, TaskDeleted):
                 deleted.append(mutation.task_id)
             elif isinstance(mutation, Setting):
-                await write_setting(db, mutation, self._base)
+                await write_setting(db, mutation)
             else:
                 raise AssertionError(f"a batch keeps {mutation!r} elsewhere")
         await pruning.delete(deleted)
@@ -458,9 +454,9 @@ class PostgresStore:
         self, leadership: Leadership, horizon: Instant
     ) -> AsyncIterator[RecoveredChunk]:
         """See `Store.recover`."""
-        term, base = _term(leadership), self._base
+        term = _term(leadership)
         segments = term.ledger.segments
-        yield await self._read(term, partial(reads.settings, base=base))
+        yield await self._read(term, reads.settings)
         parents = Parents()
         async for live, unreadable in self._live(term):
             await self._quarantine(term, unreadable)
@@ -468,13 +464,11 @@ class PostgresStore:
             yield RecoveredChunk(live=tuple(live))
         self._reader.shrink()
         for query in parents.queries():
-            page = await self._read(
-                term, partial(reads.named, segments=segments, query=query, base=base)
-            )
+            page = await self._read(term, partial(reads.named, segments=segments, query=query))
             yield RecoveredChunk(parents=tuple(page.tasks))
 
         async def ends(place: tuple[int, int]) -> tuple[tuple[StoredTask, ...], Any]:
-            ended, rest = await self._read(term, partial(reads.ends_before, place=place, base=base))
+            ended, rest = await self._read(term, partial(reads.ends_before, place=place))
             finished, goes_on = ended_within(ended, horizon)
             return finished, rest if goes_on else None
 
@@ -483,14 +477,12 @@ class PostgresStore:
 
     def _live(self, term: PostgresLeadership) -> AsyncIterator[tuple[list[StoredTask], list[int]]]:
         """Yields chunks of live tasks in order, each with the ids that cannot be decoded."""
-        segments, base = term.ledger.segments, self._base
+        segments = term.ledger.segments
         ids = list(term.ledger.blocks.ids())
 
         async def some(start: int) -> tuple[list[StoredTask], list[int]]:
             part = ids[start : start + reads.CHUNK]
-            return await self._read(
-                term, partial(reads.live, segments=segments, ids=part, base=base)
-            )
+            return await self._read(term, partial(reads.live, segments=segments, ids=part))
 
         return read_overlapped(some, range(0, len(ids), reads.CHUNK), reads.CHUNKS_AT_ONCE)
 
@@ -532,17 +524,16 @@ class PostgresStore:
     async def find_finished(self, query: FinishedQuery) -> FinishedPage:
         """See `Store.find_finished`."""
         if query.ids or query.keys:
-            return await self._look_up(partial(reads.named, query=query, base=self._base))
-        page = partial(reads.page, base=self._base)
-        return await fill(query, self._base, lambda rest: self._look_up(partial(page, query=rest)))
+            return await self._look_up(partial(reads.named, query=query))
+        return await fill(query, lambda rest: self._look_up(partial(reads.page, query=rest)))
 
     async def load_journal(self, task_id: int) -> list[JournalEntry]:
         """See `JournalStore.load_journal`."""
-        return await self._reader.run(lambda db: reads.journal(db, task_id, self._base))
+        return await self._reader.run(lambda db: reads.journal(db, task_id))
 
     async def load_tasks(self, ids: Sequence[int]) -> list[StoredTask]:
         """See `Store.load_tasks`."""
-        return await self._look_up(partial(reads.tasks, ids=ids, base=self._base))
+        return await self._look_up(partial(reads.tasks, ids=ids))
 
     async def _look_up(self, work: Callable[..., Awaitable[T]]) -> T:
         """Runs a read that needs the ledger's row locations."""

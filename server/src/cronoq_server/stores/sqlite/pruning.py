@@ -46,7 +46,7 @@ class Pruning:
         self.unchecked = unchecked
         self._db = db
 
-    def run(self, mutations: list[Mutation], base: int) -> None:
+    def run(self, mutations: list[Mutation]) -> None:
         """Carries out the deletions and prunings among these mutations."""
         if deleted := [m.task_id for m in mutations if isinstance(m, TaskDeleted)]:
             select = f"SELECT json_group_array(id) FROM cronoq_ends WHERE id IN {IDS}"
@@ -54,9 +54,9 @@ class Pruning:
             self._delete(msgspec.json.decode(text))
         for step in mutations:
             if isinstance(step, TasksPruned):
-                self._prune(step.before + base, step.limit, step.keep)
+                self._prune(step.before, step.limit, step.keep)
                 if self.unchecked and not self.is_behind:
-                    self._check_old_groups(step.before + base, step.limit)
+                    self._check_old_groups(step.before, step.limit)
 
     def _prune(self, before: Instant, limit: int, keep: tuple[int, ...]) -> None:
         # Never reads all ends: those that stay are few, and at the front.

@@ -40,7 +40,6 @@ from cronoq_server.stores.journals import ROWS_AT_ONCE, read_journal
 from cronoq_server.stores.pages import FAILURE, Statement, Window
 from cronoq_server.stores.recovery import read_settings
 from cronoq_server.stores.sqlite.sql import IDS, SALVAGED, groups, id_list, task_of
-from cronoq_server.stores.timebase import shift_task
 
 CHUNK = 1000
 """Tasks read at once."""
@@ -79,9 +78,7 @@ class _Slim(msgspec.Struct, array_like=True, gc=False):
 _slim = msgspec.json.Decoder(list[_Slim]).decode
 
 
-def _ended(
-    db: sqlite3.Connection, select: str, values: Sequence[Any], base: int
-) -> list[StoredTask]:
+def _ended(db: sqlite3.Connection, select: str, values: Sequence[Any]) -> list[StoredTask]:
     """Ended tasks without payloads, in the order of the select if that has a limit."""
     (text,) = db.execute(f"{_AS_JSON} FROM ({select})", values).fetchone()
     try:
@@ -96,7 +93,7 @@ def _ended(
         ]
     except msgspec.DecodeError:  # somebody put a text where a number belongs
         columns = [_typed(EndedColumns(*row)) for row in db.execute(select, values)]
-    return _tasks(columns, base)
+    return _tasks(columns)
 
 
 def _typed(row: EndedColumns) -> EndedColumns:
@@ -118,9 +115,8 @@ def _blob(value: object) -> bytes:
     return value if isinstance(value, bytes) else str(value).encode()
 
 
-def _tasks(columns: Sequence[EndedColumns], base: int) -> list[StoredTask]:
-    tasks = [read_ended(each) for each in columns]
-    return [shift_task(task, -base) for task in tasks] if base else tasks
+def _tasks(columns: Sequence[EndedColumns]) -> list[StoredTask]:
+    return [read_ended(each) for each in columns]
 
 
 # --- by name -------------------------------------------------------------------------------------
@@ -136,7 +132,7 @@ def outputs(db: sqlite3.Connection, ids: Sequence[int]) -> dict[int, Output]:
     return {unsigned(number): Output(content, kind or "") for number, content, kind in rows}
 
 
-def journal(db: sqlite3.Connection, task_id: int, base: int) -> list[JournalEntry]:
+def journal(db: sqlite3.Connection, task_id: int) -> list[JournalEntry]:
     """The rows of a task's journal."""
     parts = db.execute(
         "SELECT json_group_array(json_array(CAST(number AS INTEGER), hex(entry))) "
@@ -146,46 +142,46 @@ def journal(db: sqlite3.Connection, task_id: int, base: int) -> list[JournalEntr
     rows = [
         (n, bytes.fromhex(entry)) for (text,) in parts for n, entry in msgspec.json.decode(text)
     ]
-    return read_journal(task_id, sorted(rows), base)
+    return read_journal(task_id, sorted(rows))
 
 
-def named(db: sqlite3.Connection, query: FinishedQuery, base: int) -> FinishedPage:
+def named(db: sqlite3.Connection, query: FinishedQuery) -> FinishedPage:
     """Finished tasks by id and by key, each once."""
     found: dict[int, StoredTask] = {}
     if query.ids:
         wanted = (id_list(signed_list(query.ids)),)
-        ended = _ended(db, f"SELECT {SLIM} FROM {_BY_ID}", wanted, base)
+        ended = _ended(db, f"SELECT {SLIM} FROM {_BY_ID}", wanted)
         found = {task.task_id: task for task in ended}
     if query.keys:
         newest: dict[str, StoredTask] = {}
-        for task in by_keys(db, query.keys, base):
+        for task in by_keys(db, query.keys):
             newest[task.spec.key] = task
         found |= {task.task_id: task for task in newest.values()}
     return FinishedPage(list(found.values()))
 
 
-def by_keys(db: sqlite3.Connection, keys: Sequence[str], base: int) -> list[StoredTask]:
+def by_keys(db: sqlite3.Connection, keys: Sequence[str]) -> list[StoredTask]:
     """Finished tasks with these keys, the last ended ones last."""
     select = (
         f"SELECT {SLIM} FROM cronoq_tasks t CROSS JOIN cronoq_ends e ON e.id = t.id "
         f"WHERE t.key IN {IDS}"
     )
-    found = _ended(db, select, (msgspec.json.encode(keys).decode(),), base)
+    found = _ended(db, select, (msgspec.json.encode(keys).decode(),))
     return sorted(found, key=lambda task: (task.position, signed(task.task_id)))
 
 
-def tasks(db: sqlite3.Connection, ids: Sequence[int], base: int) -> list[StoredTask]:
+def tasks(db: sqlite3.Connection, ids: Sequence[int]) -> list[StoredTask]:
     """Tasks with their payloads, whether they are live or have ended."""
     numbers = id_list(signed_list(ids))
     select = f"SELECT {WHOLE} FROM {_BY_ID}"
     ended = [_typed(EndedColumns(*row)) for row in db.execute(select, (numbers,))]
-    found = _tasks(ended, base)
+    found = _tasks(ended)
     if members := [row.id for row in ended if row.priority is not None]:
         found = with_payloads(found, members, groups(db, members))
     if len(found) == len(ids):
         return found
     rows = db.execute(f"{LIVE} WHERE l.id IN {IDS}", (numbers,)).fetchall()
-    return found + _live_tasks(db, rows, base)[0]
+    return found + _live_tasks(db, rows)[0]
 
 
 # --- recovery ------------------------------------------------------------------------------------
@@ -198,9 +194,7 @@ LIVE = (
 """Reads what lives and nothing else; members of groups come without a spec."""
 
 
-def _live_tasks(
-    db: sqlite3.Connection, rows: list[Any], base: int
-) -> tuple[list[StoredTask], list[int]]:
+def _live_tasks(db: sqlite3.Connection, rows: list[Any]) -> tuple[list[StoredTask], list[int]]:
     """Tasks from rows of `LIVE`, and the ids of those that cannot be read."""
     changes = {row[0]: row[5] for row in rows if row[3] is None}
     members = read_live_members(groups(db, changes), changes) if changes else {}
@@ -211,22 +205,21 @@ def _live_tasks(
         if task is None:
             broken.append(unsigned(row[0]))
         else:
-            found.append(shift_task(task, -base) if base else task)
+            found.append(task)
     return found, broken
 
 
-def settings(db: sqlite3.Connection, base: int) -> RecoveredChunk:
+def settings(db: sqlite3.Connection) -> RecoveredChunk:
     """Schedules, paused pools and resized resources."""
     return read_settings(
         db.execute("SELECT name, CAST(schedule AS BLOB) FROM cronoq_schedules ORDER BY name"),
         db.execute("SELECT pool FROM cronoq_paused_pools ORDER BY pool"),
         db.execute("SELECT name, CAST(resized AS BLOB) FROM cronoq_resized ORDER BY name"),
-        base,
     )
 
 
 def live(
-    db: sqlite3.Connection, low: int, high: int, base: int
+    db: sqlite3.Connection, low: int, high: int
 ) -> tuple[list[StoredTask], list[int], int | None]:
     """Live tasks with (signed) ids in a span, in order.
 
@@ -242,11 +235,11 @@ def live(
             if row[4] and (size := size + len(row[4])) >= CHUNK_BYTES:
                 break
     goes_on = (len(rows) == CHUNK or size >= CHUNK_BYTES) and rows[-1][0] < high
-    return *_live_tasks(db, rows, base), rows[-1][0] + 1 if goes_on else None
+    return *_live_tasks(db, rows), rows[-1][0] + 1 if goes_on else None
 
 
 def ends_before(
-    db: sqlite3.Connection, place: tuple[int, int], base: int
+    db: sqlite3.Connection, place: tuple[int, int]
 ) -> tuple[list[StoredTask], tuple[int, int] | None]:
     """Ends before a (position, signed id), newest first; and where the rest begins."""
     position, number = place
@@ -254,7 +247,7 @@ def ends_before(
         f"{_ENDED} WHERE e.position <= ? AND (e.position < ? OR e.id < ?) "
         "ORDER BY e.position DESC, e.id DESC LIMIT ?"
     )
-    found = _ended(db, select, (position, position, number, CHUNK), base)
+    found = _ended(db, select, (position, position, number, CHUNK))
     if len(found) < CHUNK:
         return found, None
     return found, (found[-1].position, signed(found[-1].task_id))
@@ -300,7 +293,7 @@ class _Statement(Statement):
         return "CROSS JOIN cronoq_ends e ON e.id BETWEEN coalesce(t.first_id, t.id) AND t.id"
 
 
-def page(db: sqlite3.Connection, query: FinishedQuery, base: int) -> FinishedPage:
+def page(db: sqlite3.Connection, query: FinishedQuery) -> FinishedPage:
     """A page from one window.
 
     Raises:
@@ -316,5 +309,5 @@ def page(db: sqlite3.Connection, query: FinishedQuery, base: int) -> FinishedPag
         if step.is_probe:
             step = steps.send(db.execute(step.sql, step.values).fetchone())
         else:
-            step = steps.send(_ended(db, step.sql, step.values, base))
+            step = steps.send(_ended(db, step.sql, step.values))
     return step

@@ -47,7 +47,6 @@ from cronoq_server.stores.codec import (
 from cronoq_server.stores.groups import GROUP_COLUMNS, SPEC_COLUMNS, duplicate, new_ids, split
 from cronoq_server.stores.journals import begun, journal_rows
 from cronoq_server.stores.sqlite.sql import IDS, id_list, task_of
-from cronoq_server.stores.timebase import shift_change, shift_inserted, shift_schedule
 
 ROWS_MAX = 1024
 """Rows written by one statement."""
@@ -76,18 +75,14 @@ _INTO_LIKE_ENDS = (
 )
 
 
-def write_batch(db: sqlite3.Connection, batch: Batch, base: int, top: int) -> None:
+def write_batch(db: sqlite3.Connection, batch: Batch, top: int) -> None:
     """Writes a batch, except for deletions, in the open transaction; no stored id is above `top`.
 
     Raises:
         Rejected: A task of it is there already, or one that it changes is not.
         sqlite3.IntegrityError: A row of it is there already.
     """
-    inserted: Sequence[TaskInserted] = batch.inserted
-    changed = batch.changed
-    if base:
-        inserted = [shift_inserted(row, base) for row in inserted]
-        changed = {i: shift_change(row, base) for i, row in changed.items()}
+    inserted, changed = batch.inserted, batch.changed
     new = new_ids(inserted)
     if new and min(new) <= top and (known := _stored(db, map(signed, new))):
         raise duplicate(unsigned(min(known)))
@@ -102,9 +97,9 @@ def write_batch(db: sqlite3.Connection, batch: Batch, base: int, top: int) -> No
     if batch.journal:
         if first := begun(batch.journal):
             db.execute(_DROP_JOURNALS, (id_list(first),))
-        _insert(db, _INTO_JOURNALS, journal_rows(batch.journal, base))
+        _insert(db, _INTO_JOURNALS, journal_rows(batch.journal))
     for mutation in batch.others:
-        _write_other(db, mutation, base)
+        _write_other(db, mutation)
 
 
 def _write_specs(db: sqlite3.Connection, inserted: Sequence[TaskInserted]) -> None:
@@ -257,13 +252,13 @@ def _size(count: int) -> int:
 # What happens seldom.
 
 
-def _write_other(db: sqlite3.Connection, mutation: Mutation, base: int) -> None:
+def _write_other(db: sqlite3.Connection, mutation: Mutation) -> None:
     """Writes what is no task's change."""
     match mutation:
         case TasksPruned() | TaskDeleted():
             pass  # see `pruning`
         case ScheduleSaved(schedule):
-            blob = encode_schedule(shift_schedule(schedule, base) if base else schedule)
+            blob = encode_schedule(schedule)
             db.execute(
                 "INSERT OR REPLACE INTO cronoq_schedules (name, schedule) VALUES (?, ?)",
                 (schedule.spec.name, blob),

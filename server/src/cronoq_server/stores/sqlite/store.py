@@ -129,7 +129,6 @@ class SqliteStore:
         self._observer = LeaseObserver(settings.lease_ttl, settings.lock_poll)
         self._cache = OutputCache(cache_bytes)
         self._has_more_to_prune = False
-        self._base = 0
 
     @property
     def capabilities(self) -> Capabilities:
@@ -144,16 +143,15 @@ class SqliteStore:
         self, holder: str, now: Instant, time_base: TimeBase
     ) -> Leadership | None:
         """See `Store.acquire_leadership`."""
-        base = time_base.unix_nanos_at_zero
+        time_base.require_unix()
         try:
-            term = await self._writer.run(lambda db: self._acquire(db, holder, now + base))
+            term = await self._writer.run(lambda db: self._acquire(db, holder, now))
         except Misconfigured as error:
             if self._has_worked:
                 raise Unavailable(str(error)) from error
             raise
         self._has_worked = True
         if term is not None:
-            self._base = base
             self._cache.clear()
             self._observer.forget()
         return term
@@ -271,9 +269,9 @@ class SqliteStore:
                 if not self._claim(db, term, batch.position, top):
                     term.top = top
                     return None
-                write_batch(db, batch, self._base, term.top)
+                write_batch(db, batch, term.top)
                 pruning = Pruning(db, term.unchecked)
-                pruning.run(batch.others, self._base)
+                pruning.run(batch.others)
         except sqlite3.IntegrityError as error:
             raise Rejected(f"a constraint of the file forbids it: {error}", "Batch") from error
         except (sqlite3.DataError, OverflowError, UnicodeError) as error:
@@ -324,30 +322,29 @@ class SqliteStore:
         self, leadership: Leadership, horizon: Instant
     ) -> AsyncIterator[RecoveredChunk]:
         """See `Store.recover`."""
-        term, base = _term(leadership), self._base
-        yield await self._read(term, lambda db: reads.settings(db, base))
+        term = _term(leadership)
+        yield await self._read(term, reads.settings)
         parents = Parents()
         async for live in self._live(term):
             parents.note(live)
             yield RecoveredChunk(live=tuple(live))
         for query in parents.queries():
-            page = await self._read(term, partial(reads.named, query=query, base=base))
+            page = await self._read(term, partial(reads.named, query=query))
             yield RecoveredChunk(parents=tuple(page.tasks))
         rest: tuple[int, int] | None = ((1 << 63) - 1, (1 << 63) - 1)
         while rest is not None:
-            ended, rest = await self._read(term, partial(reads.ends_before, place=rest, base=base))
+            ended, rest = await self._read(term, partial(reads.ends_before, place=rest))
             finished, goes_on = ended_within(ended, horizon)
             yield RecoveredChunk(finished=finished)
             if not goes_on:
                 return
 
     async def _live(self, term: SqliteLeadership) -> AsyncIterator[list[StoredTask]]:
-        base = self._base
         for span in id_spans(0, newest_first=False):
             low: int | None = span[0]
             while low is not None:
                 tasks, broken, low = await self._read(
-                    term, partial(reads.live, low=low, high=span[1], base=base)
+                    term, partial(reads.live, low=low, high=span[1])
                 )
                 await self._quarantine(term, broken)
                 yield tasks
@@ -402,11 +399,11 @@ class SqliteStore:
         """See `Store.find_finished`."""
         if query.ids or query.keys:
             return await self._look_up(reads.named, query)
-        return await fill(query, self._base, partial(self._look_up, reads.page))
+        return await fill(query, partial(self._look_up, reads.page))
 
     async def load_journal(self, task_id: int) -> list[JournalEntry]:
         """See `JournalStore.load_journal`."""
-        return await self._reader.run(lambda db: reads.journal(db, task_id, self._base))
+        return await self._reader.run(lambda db: reads.journal(db, task_id))
 
     async def load_tasks(self, ids: Sequence[int]) -> list[StoredTask]:
         """See `Store.load_tasks`."""
@@ -417,7 +414,7 @@ class SqliteStore:
 
         def look(db: sqlite3.Connection) -> T:
             with transaction(db, "DEFERRED"):
-                return read(db, wanted, self._base)
+                return read(db, wanted)
 
         return await self._reader.run(look)
 

@@ -47,8 +47,8 @@ class TestJournals:
     """`Capabilities.journals`."""
 
     async def test_a_journal_and_its_state_come_back(self, place: Place) -> None:
-        """In order, to the next leader, with instants in its time base."""
-        store, term = await opened(place, base=5)
+        """In order, to the next leader."""
+        store, term = await opened(place)
         if not store.capabilities.journals:
             return
         task_id, wait = (1 << 63) + 1, OpenWait("é", EPOCH_START + 9, "approved", 7)
@@ -61,9 +61,8 @@ class TestJournals:
         await store.release_leadership(term)
         (task,) = (await recovered(store, await lead(store))).live
         assert task.change is not None
-        later = EPOCH_START + 14
-        assert task.change.journal == replace(state, waits=(replace(wait, limit_at=later),))
-        assert (await _journal(store, task_id))[1] == replace(WAIT, at=WAIT.at + 5, limit_at=later)
+        assert task.change.journal == state
+        assert await _journal(store, task_id) == [STEP, WAIT]
 
     async def test_journal_rows_are_part_of_their_batch(self, place: Place) -> None:
         """A rejected batch adds none, a repeated one adds them once, and row 1 starts over."""
@@ -111,7 +110,7 @@ class TestSearches:
 
     async def test_the_latest_ends_come_first(self, place: Place) -> None:
         """Also within a span of time, whose end is excluded."""
-        store, term = await opened(place, base=1000)
+        store, term = await opened(place)
         if not store.capabilities.searches:
             return
         await store.commit(term, batch(1, *(inserted(n) for n in range(1, 7))))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-from typing import Any
 
 import pytest
 
@@ -18,7 +17,6 @@ from cronoq_server.engine.model import (
 )
 from cronoq_server.engine.mutations import (
     ScheduleSaved,
-    StatusChanged,
     StoredSchedule,
     StoredTask,
     TaskInserted,
@@ -158,13 +156,11 @@ class TestText:
 
 
 class TestTimeBase:
-    """Instants are stored as Unix time, whatever the engine counts from."""
-
-    BASE = 1_000_000_007_000_000_000
+    """Instants are Unix time, which is the only base that the runtime passes."""
 
     async def test_instants_come_back_as_they_were_written(self, place: Place) -> None:
-        """With any base, for tasks, changes, horizons and pruning."""
-        store, leadership = await opened(place, base=self.BASE)
+        """For tasks, changes, horizons and pruning."""
+        store, leadership = await opened(place)
         past = PastAttempt(1, "w", 3, 4, "failed", "")
         schedule = StoredSchedule(ScheduleSpec("s", "@hourly", task()), 1, False, 2, 3)
         end = changed(2, Status.FAILED, at=9, started_at=8, history=(past,))
@@ -184,38 +180,3 @@ class TestTimeBase:
         assert ids((await recovered(store, leadership)).finished) == [2]
         await store.commit(leadership, batch(3, TasksPruned(10, 10)))
         assert (await recovered(store, leadership)).finished == ()
-
-    async def test_another_base_reads_the_same_instants(self, place: Place) -> None:
-        """Two terms that count from different zeros mean the same moment."""
-        store, first = await opened(place, base=self.BASE)
-        await store.commit(first, batch(1, *_instants(0)))
-        await store.release_leadership(first)
-        other, second = await opened(place)
-        found = await recovered(other, second)
-        moved = _instants(self.BASE)
-        task_row, waits, row, end, schedule = moved
-        assert isinstance(task_row, TaskInserted)
-        assert isinstance(row, TaskInserted)
-        assert isinstance(schedule, ScheduleSaved)
-        assert found.live == (StoredTask(1, task_row.created_at, task_row.spec, waits),)
-        assert found.finished == (StoredTask(2, row.created_at, row.spec, end, 1),)
-        assert found.schedules == (schedule.schedule,)
-
-
-def _instants(zero: int) -> tuple[TaskInserted, StatusChanged, TaskInserted, StatusChanged, Any]:
-    """Rows with every instant that there is, each a different one, counted from `zero`."""
-
-    def at(number: int) -> int:
-        return zero + number
-
-    spec = TaskSpec("default", "default", deadline_at=at(50), start_at=at(40), not_before=at(30))
-    past = PastAttempt(1, "w", at(3), at(4), "failed", "")
-    return (
-        TaskInserted(1, at(10), spec),
-        changed(1, Status.RETRYING, at=at(5), started_at=at(6), retry_at=at(7), history=(past,)),
-        inserted(2, at=at(11)),
-        changed(2, at=at(12), started_at=at(8)),
-        ScheduleSaved(
-            StoredSchedule(ScheduleSpec("s", "@hourly", task()), at(1), False, at(2), at(9))
-        ),
-    )
