@@ -12,9 +12,13 @@ from cronoq_server.stores.base import (
     Forgotten,
     Leadership,
     Store,
+    TimeBase,
     Unavailable,
+    Unusable,
 )
 from cronoq_server.stores.memory import MemoryDisk, MemoryStore
+from cronoq_server.stores.postgres.session import PostgresSettings
+from cronoq_server.stores.sqlite.file import SqliteSettings
 from cronoq_server.testing.builders import batch, changed, inserted, output
 from cronoq_server.testing.store_suite import *  # noqa: F403 (a store's tests are the suite)
 from cronoq_server.testing.store_suite import Place, acquire, all_pages, lead, recovered
@@ -168,3 +172,16 @@ def test_settings_name_the_store() -> None:
     assert isinstance(open_store(StoreSettings()), MemoryStore)
     with pytest.raises(ValueError, match="papyrus"):
         open_store(StoreSettings(kind="papyrus"))
+
+
+@pytest.mark.parametrize("kind", ["memory", "sqlite", "postgres"])
+async def test_another_time_base_is_refused(kind, tmp_path):
+    """The built-in stores convert no instants, and say so before they open anything."""
+    sqlite, postgres = (
+        SqliteSettings(str(tmp_path / "q.db")),
+        PostgresSettings(f"postgresql:///q?host={tmp_path}"),
+    )
+    store = open_store(StoreSettings(kind, sqlite=sqlite, postgres=postgres))
+    with pytest.raises(Unusable, match="Unix time"):
+        await store.acquire_leadership("a", 0, TimeBase(5))
+    await store.close()
