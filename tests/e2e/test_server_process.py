@@ -166,7 +166,7 @@ async def test_unusable_store_ends_the_start(tmp_path: Path) -> None:
         await start("--grpc-addr", "127.0.0.1:0", "--store", f"sqlite:{path}")
     )
     assert code == 1
-    assert f"the store can't be used: {path.parent}: there is no such directory" in errors
+    assert f"the store can't be used: {path.parent}: no such directory" in errors
 
 
 async def test_version_is_told() -> None:

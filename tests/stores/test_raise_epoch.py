@@ -205,7 +205,7 @@ async def test_another_shards_store_is_not_raised(kept: Kept) -> None:
 
 async def test_a_store_that_is_not_there_is_not_made(kept: Kept) -> None:
     """A wrong address is an error, not an empty queue."""
-    with pytest.raises(Unusable, match="no store of cronoq that was ever led"):
+    with pytest.raises(Unusable, match="no initialized cronoq store"):
         await raise_store(kept.settings)
 
 

@@ -17,13 +17,13 @@ from cronoq_server.stores.sqlite.file import SqliteSettings
 
 
 class StoreSettings(msgspec.Struct, frozen=True):
-    """What `open_store` has to know.
+    """The settings of `open_store`.
 
     Attributes:
         kind: `memory`, `sqlite` or `postgres`.
         finished_max: Finished tasks that the memory store keeps.
-        cache_bytes: Outputs that are kept in memory, in bytes: by the memory store all there are,
-            by others the newest.
+        cache_bytes: Outputs that are kept in memory, in bytes: all of them in the memory store,
+            the newest in the others.
         sqlite: Where a SQLite store is and how it behaves.
         postgres: Where a PostgreSQL store is and how it behaves.
     """
@@ -36,10 +36,10 @@ class StoreSettings(msgspec.Struct, frozen=True):
 
 
 def open_store(settings: StoreSettings) -> Store:
-    """Makes the store that the settings name; nothing is opened before it is used.
+    """Creates the configured store; nothing is opened before it is used.
 
     Raises:
-        ValueError: There is no store of this kind, or its own settings are missing.
+        ValueError: The kind is unknown, or its own settings are missing.
     """
     match settings:
         case StoreSettings(kind="memory"):
@@ -58,7 +58,7 @@ def open_store(settings: StoreSettings) -> Store:
             raise ValueError("a postgres store needs its url")
         case _:
             known = "memory, sqlite, postgres"
-            raise ValueError(f"there is no store of kind {settings.kind!r}; there are: {known}")
+            raise ValueError(f"unknown store kind {settings.kind!r}; expected one of: {known}")
 
 
 def _epoch_of_this_process() -> int:

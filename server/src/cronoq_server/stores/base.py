@@ -11,8 +11,8 @@ what was written.
 3. Errors are three types: `Unavailable` (the same call may be tried again), `Fenced` (this
    leadership is over), `Rejected` (this batch can never be stored).
 4. Instants are Unix time in nanoseconds; see `TimeBase`.
-5. Texts that a store cannot hold never reach it: admission cleans or refuses them.
-6. A `commit` that is cancelled ends only when its attempt can have no effect any more, or its
+5. Strings that a store cannot hold never reach it: admission cleans or rejects them.
+6. A `commit` that is cancelled ends only when its attempt can have no further effect, or its
    connection is closed: the same batch may be committed again right after.
 
 Stores know the engine's values and mutations; they know nothing of how it decides.
@@ -88,7 +88,7 @@ class Unreadable(StoreError):
 
 
 class Unusable(StoreError):
-    """This store cannot be used as configured; the text says what to change.
+    """This store cannot be used as configured; the message says what to change.
 
     A newer schema, another shard's data, a network file system, a connection pooler in between:
     trying again does not help.
@@ -121,7 +121,7 @@ class Capabilities(msgspec.Struct, frozen=True):
         spans_hosts: Whether replicas on several hosts can share it.
         remembers: Whether it knows finished tasks that the engine has forgotten.
         journals: Whether it is a `JournalStore`; steps and signals need one.
-        searches: Whether pages heed `FinishedQuery.ended_until`, and a filter's `text`,
+        searches: Whether pages honor `FinishedQuery.ended_until`, and a filter's `text`,
             `ended_since` and `ended_before`.
     """
 
@@ -152,7 +152,7 @@ class Leadership(Protocol):
 
         Raises:
             Fenced: It does not.
-            Unavailable: The store could not be asked.
+            Unavailable: The store could not be reached.
         """
 
 
@@ -219,7 +219,7 @@ class Batch:
 
 
 class FinishedQuery(msgspec.Struct, frozen=True):
-    """Which finished tasks are looked for: by ids and keys, or a page by filter.
+    """A query for finished tasks: by ids and keys, or a page by filter.
 
     A page is in id order, or, with `ended_after`, in order of (position, id): first the rest of
     that position, then what ended later. With `ended_until` that order is reversed.
@@ -234,7 +234,7 @@ class FinishedQuery(msgspec.Struct, frozen=True):
         ended_after: Position from which on a page in order of completion begins, after the id
             `after`.
         ended_until: The same for a page with the latest ends first; `LATEST` for the first page.
-        stop_at: A hint for a page in id order: it may end once it has looked at this id; 0 = none.
+        stop_at: A hint for a page in id order: it may end once it has examined this id; 0 = none.
     """
 
     ids: tuple[int, ...] = ()
@@ -267,11 +267,11 @@ LATEST = (1 << 63) - 1
 
 
 class FinishedPage(msgspec.Struct, frozen=True):
-    """What a look-up found, without payloads.
+    """The result of a lookup, without payloads.
 
     Attributes:
         tasks: In the order asked for; for ids and keys, in any order and each task once.
-        next_after: Cursor of the next page, behind the last task looked at; 0 = nothing is left.
+        next_after: Cursor of the next page, after the last task examined; 0 = nothing is left.
         next_position: Together with it, the position, when the order is that of ends.
     """
 
@@ -281,7 +281,7 @@ class FinishedPage(msgspec.Struct, frozen=True):
 
 
 LOOKED_AT_MAX = 10_000
-"""A page may be short, or empty, once it has looked at this many finished tasks."""
+"""A page may be short, or empty, once it has examined this many finished tasks."""
 
 
 class Store(Protocol):
@@ -297,7 +297,7 @@ class Store(Protocol):
         """Tries to begin a new term; waits for nothing.
 
         Args:
-            holder: New forevery acquisition.
+            holder: A name that is unique to this acquisition.
             now: Wall instant, in engine time.
             time_base: What engine time 0 is.
 
@@ -323,7 +323,7 @@ class Store(Protocol):
 
         Args:
             leadership: The term that recovers.
-            horizon: Finished tasks that ended at or after this wall instant come too.
+            horizon: Finished tasks that ended at or after this wall instant are included.
 
         Raises:
             Unavailable: The store can't be reached.
@@ -347,7 +347,7 @@ class Store(Protocol):
         """Finished tasks by ids and keys, or a page of them.
 
         Raises:
-            Forgotten: Some ends after `ended_after` are no longer there.
+            Forgotten: Some ends after `ended_after` were pruned.
             Unavailable: The store can't be reached.
         """
 
@@ -381,7 +381,7 @@ class JournalStore(Store, Protocol):
 
 @runtime_checkable
 class PruneProgress(Protocol):
-    """A store that tells the pruner when to stop; otherwise it has to guess from a page."""
+    """A store that reports pruning progress; otherwise the pruner estimates it from a page."""
 
     def has_more_to_prune(self) -> bool:
         """Whether the last `TasksPruned` left work that another one would do at once."""

@@ -3,7 +3,7 @@
 Rules a change must keep:
 
 1. A spec is one msgpack blob of its named fields, without payload and key, which have columns: a
-   field that is added later has a default, one that is unknown is ignored. What a look-up
+   field that is added later has a default, one that is unknown is ignored. What a lookup
    filters by has a column too.
 2. A change is a msgpack array; new fields go to its end.
 3. Ids are signed in SQL, two's complement, and unsigned in values. Their order is that of the
@@ -128,7 +128,7 @@ def id_spans(after: int, *, newest_first: bool) -> list[tuple[int, int]]:
     """Spans of signed ids (both ends included) after a cursor, in the order of unsigned ids.
 
     Args:
-        after: Unsigned id behind which to begin; 0 = at the start.
+        after: Unsigned id after which to begin; 0 = at the start.
         newest_first: Whether the order is from high to low.
     """
     halves = [(0, _SIGN - 1), (_SIGN, _WRAP - 1)]
@@ -325,7 +325,7 @@ def read_live(
 
 
 class EndedColumns(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """What a look-up reads of a task that has ended; numbers as SQL holds them.
+    """What a lookup reads of a task that has ended; numbers as SQL holds them.
 
     `key`, `pool`, `kind` and `tenant` stand in for the spec where that cannot be read. Only a
     member of a group has a `priority`; its payload is read separately.

@@ -85,7 +85,7 @@ def _end_of_group(inserted: Sequence[TaskInserted], start: int) -> int:
 
 
 def new_ids(inserted: Sequence[TaskInserted]) -> set[int]:
-    """The ids of new tasks; raises `Rejected` if one is there twice."""
+    """The ids of new tasks; raises `Rejected` for a duplicate."""
     ids = {row.task_id for row in inserted}
     if len(ids) < len(inserted):
         raise Rejected("a batch inserts a task twice", "TaskInserted", column="task_id")
@@ -94,7 +94,7 @@ def new_ids(inserted: Sequence[TaskInserted]) -> set[int]:
 
 def duplicate(task_id: int) -> Rejected:
     """The error for a new task that is stored already; no primary key covers members."""
-    return Rejected(f"task {task_id} is there already", "TaskInserted", task_id, "task_id")
+    return Rejected(f"task {task_id} already exists", "TaskInserted", task_id, "task_id")
 
 
 def spans(numbers: Iterable[int]) -> list[tuple[int, int]]:

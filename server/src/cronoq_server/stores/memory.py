@@ -62,7 +62,7 @@ class MemoryStore:
 
         Args:
             disk: The place; several handles may share it.
-            remembers: Whether look-ups before submits are worth it. They are not for a server:
+            remembers: Whether lookups before submits are worth it. They are not for a server:
                 the engine remembers as many finished tasks as this store keeps.
         """
         self._disk = disk

@@ -49,7 +49,7 @@ PAYLOADS_MAX = 256 * 1024 * 1024
 """Bytes of payloads and journals of finished tasks that are kept."""
 
 CHUNK = 1000
-"""Tasks recovered at once."""
+"""Tasks per recovery chunk."""
 
 _TRIM_MIN = 4096
 
@@ -111,7 +111,7 @@ class MemoryDisk:
         """Writes a whole batch.
 
         Raises:
-            Rejected: A task of it already exists, or one that it changes is not.
+            Rejected: It inserts an existing task, or changes a missing one.
         """
         inserted, changed = batch.inserted, batch.changed
         rows = {row.task_id: row for row in inserted}
@@ -160,10 +160,12 @@ class MemoryDisk:
         known = self._rows
         if not known.keys().isdisjoint(rows):
             clash = next(i for i in rows if i in known)
-            raise Rejected(f"task {clash} is there already", "TaskInserted", clash, "task_id")
+            raise Rejected(f"task {clash} already exists", "TaskInserted", clash, "task_id")
         for task_id in changed:
             if task_id not in known and task_id not in rows:
-                raise Rejected(f"task {task_id} is not there", "StatusChanged", task_id, "task_id")
+                raise Rejected(
+                    f"task {task_id} does not exist", "StatusChanged", task_id, "task_id"
+                )
 
     def _write_ends(self, changed: dict[int, StatusChanged], position: int) -> None:
         rows, ends, keys, order = self._rows, self._ends, self._keys, self._order
@@ -241,17 +243,17 @@ class MemoryDisk:
             victims = list(islice(self._oldest(), excess)) if excess > 0 else []
             if not victims:
                 return
-            self._let_go(victims)
+            self._evict(victims)
 
     def _prune(self, before: Instant, limit: int, keep: set[int]) -> None:
         changes = self._changes
         old = takewhile(lambda end: changes[end[1]].at < before, self._oldest())
         expired = list(islice((end for end in old if end[1] not in keep), limit))
         self.has_more_to_prune = len(expired) == limit
-        self._let_go(expired)
+        self._evict(expired)
 
     def _oldest(self) -> Iterator[tuple[int, int]]:
-        """Finished tasks that nobody needs, in order of their ends."""
+        """Finished tasks that no live task depends on, in order of their ends."""
         ends, order, needed = self._ends, self._order, self._needed
         for index in range(self._order_first, len(order)):
             position, task_id = order[index]
@@ -265,7 +267,7 @@ class MemoryDisk:
         key = self._rows[task_id].spec.key
         return task_id in self._needed or (key in self._needed and self._keys.get(key) == task_id)
 
-    def _let_go(self, victims: list[tuple[int, int]]) -> None:
+    def _evict(self, victims: list[tuple[int, int]]) -> None:
         """Evicts the oldest finished tasks; readers from before that position get `Forgotten`."""
         if victims:
             self.forgotten = max(self.forgotten, victims[-1][0])
@@ -321,7 +323,7 @@ class MemoryDisk:
         return StoredTask(task_id, row.created_at, row.spec, change, position)
 
     def tasks(self, ids: Iterable[int], _base: int = 0) -> list[StoredTask]:
-        """Those of these tasks that are there."""
+        """Returns the tasks with these ids, skipping unknown ones."""
         return [task for i in ids if (task := self.task(i)) is not None]
 
     def output(self, task_id: int) -> Output | None:

@@ -14,11 +14,11 @@ CACHE_BYTES = 64 * 1024 * 1024
 """Default size of the cache, in bytes."""
 
 _OVERHEAD = 200
-"""Rough number of bytes that an entry takes beside its content."""
+"""Rough number of bytes that an entry takes in addition to its content."""
 
 
 class OutputCache:
-    """The newest outputs by task id, up to so many bytes."""
+    """The newest outputs by task id, up to a limit in bytes."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
@@ -38,7 +38,7 @@ class OutputCache:
             self._bytes -= len(kept.popitem(last=False)[1].output) + _OVERHEAD
 
     def split(self, ids: Sequence[int]) -> tuple[dict[int, Output], list[int]]:
-        """The outputs that are here, and the ids to ask the store about."""
+        """Returns the cached outputs and the missing ids."""
         kept = self._kept
         found = {i: Output(kept[i].output, kept[i].content_type) for i in ids if i in kept}
         return found, [i for i in ids if i not in found]

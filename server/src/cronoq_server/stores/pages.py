@@ -1,7 +1,7 @@
 """Pages of finished tasks, for both SQL dialects.
 
 A filter is applied to one bounded window of the history at a time, each in a transaction of its
-own, so that other look-ups get their turn. A window is read in one of two ways:
+own, so that other lookups get their turn. A window is read in one of two ways:
 
 - along the ends, or the index of failures, looking up each one's spec;
 - where nearly all ids have ended, along the specs, looking up the ends of those that match. That is
@@ -64,8 +64,8 @@ class Statement(ABC):
         self.values: list[Any] = []
         self.is_probe = False
 
-    def saying(self, sql: str, *, is_probe: bool = False) -> Self:
-        """Completes it."""
+    def with_sql(self, sql: str, *, is_probe: bool = False) -> Self:
+        """Sets the SQL text and returns the statement."""
         self.sql, self.is_probe = sql, is_probe
         return self
 
@@ -99,7 +99,7 @@ class Statement(ABC):
 
 
 class Window:
-    """The statements for one window behind a query's cursor; the store runs them."""
+    """The statements for one window after a query's cursor; the store runs them."""
 
     def __init__(self, query: FinishedQuery, statement: Callable[[], Statement]) -> None:
         self._query = query
@@ -145,7 +145,7 @@ class Window:
         yield FinishedPage(found)
 
     def _ranges(self) -> list[tuple[Key, Key]]:
-        """First and last keys of what lies behind the cursor, in the page's order."""
+        """First and last keys of the rows after the cursor, in the page's order."""
         query = self._query
         after = signed(query.after)
         if query.ended_until is not None:
@@ -163,7 +163,7 @@ class Window:
         return self._may_read_specs and abs(stop[0] - start[0]) <= SAMPLE * _IDS_PER_END_MAX
 
     def _is_too_old(self, at: int) -> bool:
-        """Whether nothing can match behind an end of this instant."""
+        """Whether nothing can match beyond an end at this instant."""
         since = self._wanted.ended_since
         is_latest_first = self._query.ended_until is not None
         return is_latest_first and since is not None and at < since - OUT_OF_ORDER
@@ -173,7 +173,7 @@ class Window:
         s = self._statement()
         source, where = self._source(s, start, end, self._only_failures)
         size = SAMPLE if self._filters_specs else LOOKED_AT_MAX
-        return s.saying(
+        return s.with_sql(
             f"SELECT e.at, {self._key()} FROM {source} WHERE {' AND '.join(where)} "
             f"ORDER BY {self._order()} LIMIT 1 OFFSET {size - 1}",
             is_probe=True,
@@ -200,7 +200,7 @@ class Window:
         return self._select(s, f"cronoq_tasks t {s.ends_of_task()}", where, self._order("t.id"))
 
     def _select(self, s: Statement, source: str, where: list[str], order: str) -> Statement:
-        return s.saying(
+        return s.with_sql(
             f"SELECT {SLIM} FROM {source} WHERE {' AND '.join(where)} "
             f"ORDER BY {order} LIMIT {s.bind(self._query.limit + 1)}"
         )
@@ -257,7 +257,7 @@ def _conditions(s: Statement, wanted: TaskFilter, *, in_messages: bool) -> list[
 
 
 def _cut(tasks: list[StoredTask], query: FinishedQuery) -> FinishedPage:
-    """A full page, which goes on behind its last task."""
+    """A full page, whose cursor is its last task."""
     last = tasks[query.limit - 1]
     return FinishedPage(tasks[: query.limit], last.task_id, last.position if query.is_by_end else 0)
 

@@ -15,7 +15,7 @@ A leader row that was deleted is rebuilt from the other tables, then raised the 
 
 Rules a change must keep:
 
-1. Nothing is raised while somebody may lead, nor in a store that is not there or belongs to
+1. Nothing is raised while a server may lead, nor in a store that is missing or belongs to
    another shard.
 2. All three in one transaction; to raise twice does no harm.
 """
@@ -51,7 +51,7 @@ IDS: Final = 1 << 36
 """Ids that may have been issued since: at 10 000 tasks a second, those of 79 days."""
 
 _LED: Final = "a leader holds this store, or did moments ago: stop all its servers, then try again"
-_ABSENT: Final = "there is no store of cronoq that was ever led: restore the back-up first"
+_ABSENT: Final = "no initialized cronoq store was found: restore the backup first"
 _READ: Final = "SELECT epoch, position, high_water FROM cronoq_leader"
 _HIGHEST_IDS: Final = (  # ids are stored signed
     "SELECT max(id) FROM cronoq_tasks UNION ALL SELECT max(id) FROM cronoq_tasks WHERE id < 0"
@@ -87,15 +87,15 @@ def raised(marks: Marks, shard: int | None, above: int = 0) -> Marks:
 
 
 async def raise_store(settings: StoreSettings, above: int = 0) -> tuple[Marks, Marks]:
-    """Raises the marks of a store that nobody leads, and returns those before and after.
+    """Raises the marks of a store without a leader, and returns those before and after.
 
     Args:
-        settings: Where it lies.
+        settings: The store's location.
         above: An epoch that was certainly reached since the backup, or 0.
 
     Raises:
-        Unavailable: Somebody leads, or the store can't be reached.
-        Unusable: It is no store that can be raised; the text says why.
+        Unavailable: A server leads, or the store can't be reached.
+        Unusable: The store cannot be raised; the message says why.
     """
     if settings.sqlite is not None:
         return await _raise_file(settings.sqlite, above)

@@ -21,7 +21,7 @@ T = TypeVar("T")
 P = TypeVar("P")
 
 _NAMES = 1000
-"""Parents looked up at once."""
+"""Parents per lookup."""
 
 OUT_OF_ORDER = 3600 * SECOND
 """How far the instants of ends may be out of the order of their positions: clocks of hosts differ,
@@ -65,7 +65,7 @@ class Parents:
                     self._keys.add(edge.target)
 
     def queries(self) -> Iterator[FinishedQuery]:
-        """Look-ups that find those of them that have ended."""
+        """Returns the queries that find the finished ones."""
         ids, keys = sorted(self._ids), sorted(self._keys)
         for start in range(0, len(ids), _NAMES):
             yield FinishedQuery(ids=tuple(ids[start : start + _NAMES]))
@@ -101,7 +101,7 @@ async def read_ahead(
             if reading is not None:
                 await asyncio.sleep(
                     0
-                )  # whoever takes this piece may not let others run for a while
+                )  # the consumer of this chunk may block the event loop for a while
             yield found
     finally:
         if reading is not None:

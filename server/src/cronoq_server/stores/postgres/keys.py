@@ -65,7 +65,7 @@ def that_may_hold(
     """Pairs of a segment and a key that it may hold, as parallel lists.
 
     Args:
-        keys: What is looked for.
+        keys: The keys to find.
         segments: Each with its filter; None = it may hold anything.
     """
     places: list[int] = []

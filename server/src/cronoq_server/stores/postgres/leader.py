@@ -62,7 +62,7 @@ class LockSession:
 
     @property
     def is_held(self) -> bool:
-        """Whether the connection is still there, as far as this process knows."""
+        """Whether the connection is still open, as far as this process knows."""
         return self._connection is not None and not self._connection.is_closed()
 
     async def take(self) -> bool:
@@ -116,7 +116,7 @@ class LockSession:
                 await self._ask(self._confirm)
 
     async def check(self) -> None:
-        """Makes sure, every `keepalive`, that the session still lives.
+        """Checks every `keepalive` that the session is alive.
 
         Raises:
             Fenced: It does not.
@@ -150,7 +150,7 @@ class LockSession:
         connection = self._connection
         async with self._lock:
             if connection is None or connection.is_closed():
-                raise ConnectionResetError("the connection was closed while others asked")
+                raise ConnectionResetError("the connection was closed during another query")
             try:
                 async with asyncio.timeout(self._settings.session_timeout / SECOND):
                     with reporting_loss(connection):
@@ -275,7 +275,7 @@ async def _end_sessions(connection: Connection, schema: str, epoch: int) -> None
         try:
             await connection.execute("SELECT pg_terminate_backend($1, $2)", pid, _ENDING_TIMEOUT_MS)
         except FAULTS as error:
-            # It belongs to another role. It can write no more either, only linger.
+            # It belongs to another role. It may stay connected, but it can no longer write.
             log.warning(
                 "a session of epoch %s could not be ended: %s",
                 number,

@@ -125,7 +125,7 @@ class Segments:
         self.paused_until: dict[int, Instant] = {}
 
     def __len__(self) -> int:
-        """How many there are, that of the stragglers not counted."""
+        """The number of segments, excluding the stragglers' segment."""
         return len(self._firsts)
 
     @property

@@ -18,7 +18,7 @@ _PRIMARY_KEYS = {
 
 
 async def begin_segment(db: Connection, segment: int, first_id: int) -> None:
-    """Makes the tables of a segment; attached afterwards, which no reader has to wait for."""
+    """Creates a segment's tables, then attaches them, so that no reader waits."""
     statements = ["SET LOCAL client_min_messages = warning"]
     for parent, primary in _PRIMARY_KEYS.items():
         statements += [

@@ -60,7 +60,7 @@ class Pruning:
 
     Attributes:
         gone: Ids that are no longer found.
-        is_behind: Whether another step would have work at once.
+        is_behind: Whether another step would find work immediately.
     """
 
     def __init__(self, db: Connection, ledger: Ledger, plan: Plan) -> None:
@@ -99,7 +99,7 @@ class Pruning:
         step = steps[-1]
         # A segment that was filled in half the grace period is hidden whole before it runs out.
         self._ledger.segment_span = step.grace // 2
-        # Looking costs as much as advancing the mark, so a run of steps does it only now and then.
+        # Checking costs as much as advancing the mark, so a run of steps does it only now and then.
         if self.is_behind and reached < self._ledger.idle_at + step.grace // 4:
             return
         if await self._remove_hidden(step, reached):

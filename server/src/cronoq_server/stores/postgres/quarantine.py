@@ -26,7 +26,7 @@ async def quarantine_tasks(
         rows = []
         for task_id in ids:
             change = quarantined(task_id, now)
-            # It belongs to the next batch: nobody can have read beyond that yet.
+            # It belongs to the next batch: no reader can have passed that yet.
             where = (ledger.segments.of(task_id), signed(task_id), ledger.position + 1)
             rows.append((*where, now, int(change.status), encode_change(change)))
         await db.executemany(

@@ -1,7 +1,7 @@
 """The read queries of the PostgreSQL store.
 
 Pruned tasks may still have rows, so every query of finished tasks checks the pruning mark. A single
-statement sees one state of the database, so most look-ups need no transaction.
+statement sees one state of the database, so most lookups need no transaction.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ from cronoq_server.stores.recovery import QUARANTINED, read_settings
 log = logging.getLogger(__name__)
 
 CHUNK = 1000
-"""Tasks read at once."""
+"""Tasks per read."""
 
 CHUNKS_AT_ONCE = 3
 """A chunk takes four round trips, during which recovery works on the others."""
@@ -83,11 +83,11 @@ _TASK = """JOIN LATERAL (
 _TASK_OF_END = _TASK.replace("w.", "e.")
 _ENDS = "SELECT e.segment, e.id, e.position, e.at, e.status, e.change"
 _KEPT = "(e.position, e.id) > (l.pruned_position, l.pruned_id)"
-_SPARED = f"({_KEPT} OR e.segment = {STRAGGLERS})"
+_EXEMPT = f"({_KEPT} OR e.segment = {STRAGGLERS})"
 """By name a straggler is found whatever the mark says; pages leave it out."""
 _IDS = "unnest($1::integer[], $2::bigint[]) AS w (segment, id)"
 _NAMED = f"{_IDS} {_END_OR_MOVED} CROSS JOIN cronoq_leader l"
-_BY_ID = f"{_NAMED} LEFT {_TASK_OF_END} WHERE {_SPARED}"
+_BY_ID = f"{_NAMED} LEFT {_TASK_OF_END} WHERE {_EXEMPT}"
 """An end whose spec row is missing is found too: its children must learn how it ended."""
 
 _KEYED = """(
@@ -117,7 +117,7 @@ async def outputs(db: Connection, segments: Segments, ids: Sequence[int]) -> dic
     """Outputs of these tasks."""
     rows = await db.fetch(
         f"SELECT e.id, e.output, e.content_type FROM {_NAMED} "
-        f"WHERE e.output IS NOT NULL AND {_SPARED}",
+        f"WHERE e.output IS NOT NULL AND {_EXEMPT}",
         *places(segments, ids),
     )
     return {unsigned(number): Output(content, kind or "") for number, content, kind in rows}
@@ -145,7 +145,7 @@ async def named(db: Connection, segments: Segments, query: FinishedQuery) -> Fin
         await read_filters(db, segments)
         rows = await db.fetch(
             f"SELECT {SLIM} FROM {_KEYED.format('$1', '$2')} {_END} CROSS JOIN cronoq_leader l "
-            f"{_TASK} WHERE {_SPARED} ORDER BY e.position, e.id",
+            f"{_TASK} WHERE {_EXEMPT} ORDER BY e.position, e.id",
             *segments.that_may_hold(query.keys),
         )
         newest = {task.spec.key: task for task in _ended(rows)}
@@ -179,7 +179,7 @@ async def tasks(db: Connection, segments: Segments, ids: Sequence[int]) -> list[
         found = with_payloads(found, some, await groups(db, segment, some))
     if len(found) == len(where[1]):
         return found
-    # Of the others those live that have no end at all, not even one behind the mark.
+    # The others are live if they have no end at all, not even one behind the mark.
     rows = await db.fetch(
         f"SELECT w.id FROM {_IDS} WHERE NOT EXISTS "
         "(SELECT FROM cronoq_ends e WHERE e.segment = w.segment AND e.id = w.id)",
@@ -280,7 +280,7 @@ async def live(
 ) -> tuple[list[StoredTask], list[int]]:
     """These live tasks in order of their ids; and ids of those that cannot be read.
 
-    Each segment is asked for its own: a million rows are too many to look for each one's table.
+    Each segment is queried separately: routing a million rows to their tables is too slow.
     """
     found: dict[int, StoredTask] = {}
     for segment, some in segments.by_segment(ids).items():

@@ -40,7 +40,7 @@ from cronoq_server.stores.postgres.partitions import begin_segment
 from cronoq_server.stores.postgres.session import Connection, id_array
 
 SEGMENTS_WANTED = 64
-"""Segments grow so that there are no more than about so many: pages and unknown keys visit each."""
+"""Segments grow so that there are about this many at most: pages and unknown keys visit each."""
 
 _EARLY_ROWS_DIVISOR = 50
 """A segment that is closed for its age has at least this fraction of the usual tasks. Fewer are
@@ -213,7 +213,7 @@ class Plan:
             missing -= {unsigned(number) for (number,) in rows}
         if missing:
             task_id = min(missing)
-            raise Rejected(f"task {task_id} is not there", "StatusChanged", task_id, "task_id")
+            raise Rejected(f"task {task_id} does not exist", "StatusChanged", task_id, "task_id")
 
 
 async def _keep_filter(connection: Connection, ledger: Ledger) -> None:

@@ -74,7 +74,7 @@ class PostgresSettings(msgspec.Struct, frozen=True):
         commit_timeout: How long one statement may take.
         shard: The shard whose data this is, or None.
         connections_max: Most connections: one for the lock, one for commits, the others for
-            look-ups; at least 3.
+            lookups; at least 3.
         segment_rows: Tasks after which a new segment begins; grows with what is retained.
     """
 
@@ -144,7 +144,7 @@ def id_ranges(numbers: list[int]) -> tuple[str, str]:
 
 
 def literal(text: str) -> str:
-    """A text as an SQL literal (of a server with standard strings)."""
+    """Quotes a string as an SQL literal, assuming standard_conforming_strings."""
     return "'" + text.replace("'", "''") + "'"
 
 

@@ -9,7 +9,7 @@ Rules a change must keep:
    reloaded.
 4. Only rare operations work row by row.
 
-Sessions and errors, the lock, rows, pruning, look-ups: `session`, `leader`, `rows`,
+Sessions and errors, the lock, rows, pruning, lookups: `session`, `leader`, `rows`,
 `pruning`, `quarantine`, `reads`.
 """
 
@@ -136,7 +136,7 @@ class PostgresStore:
     """A handle on a schema."""
 
     def __init__(self, settings: PostgresSettings, *, cache_bytes: int = CACHE_BYTES) -> None:
-        """Makes a handle; it connects when that is first needed.
+        """Creates a handle, which connects on first use.
 
         Args:
             settings: Where the database is and how it is used.
@@ -202,7 +202,7 @@ class PostgresStore:
     async def _acquire(self, holder: str, now: Instant) -> Leadership | None:
         settings, session = self._settings, self._session
         if self._term is not None and await self._still_leads(self._term):
-            return None  # this very handle leads, and asking for the lock would grant it again
+            return None  # this handle already leads, and requesting the lock would grant it again
         is_due = time.monotonic_ns() >= self._preflight_due
         if is_due:
             await self._preflight()
@@ -512,7 +512,7 @@ class PostgresStore:
             )
             ledger.blocks.apply(altered)
 
-    # --- look-ups --------------------------------------------------------------------------------
+    # --- lookups ---------------------------------------------------------------------------------
 
     async def load_outputs(self, ids: Sequence[int]) -> dict[int, Output]:
         """See `Store.load_outputs`."""

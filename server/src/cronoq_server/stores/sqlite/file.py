@@ -58,7 +58,7 @@ class SqliteSettings(msgspec.Struct, frozen=True):
         busy_timeout: How long a lock of another process is waited for.
         lease_ttl: How long a lease lasts.
         lease_renew: How old a lease gets before it is renewed.
-        lock_poll: How often a standby looks.
+        lock_poll: How often a standby polls.
         shard: The shard whose data this is, or None.
     """
 
@@ -72,7 +72,7 @@ class SqliteSettings(msgspec.Struct, frozen=True):
 
 
 def connect(settings: SqliteSettings) -> sqlite3.Connection:
-    """Opens the file for writing, and makes it and its tables if need be.
+    """Opens the file for writing, and creates it and its tables if necessary.
 
     Raises:
         Unusable: It must not be used as it is.
@@ -158,7 +158,7 @@ def _prepare_file(path: Path) -> None:
         _create(real)
         _check_access(real)
     except (FileNotFoundError, NotADirectoryError) as error:
-        raise Unusable(f"{real.parent}: there is no such directory") from error
+        raise Unusable(f"{real.parent}: no such directory") from error
     except OSError as error:  # too many open files or a full disk may pass
         kind = Unusable if error.errno in _PERMANENT_OS_ERRORS else Unavailable
         raise kind(f"{path}: {error.strerror}") from error
@@ -171,7 +171,7 @@ def _create(path: Path) -> None:
     if wal.exists() and not path.exists():
         # A new database would discard the log, and share locks with a server of the old one.
         raise Unusable(
-            f"{path} is missing but its write-ahead log is there: move the file back, or, to "
+            f"{path} is missing but its write-ahead log exists: move the file back, or, to "
             f"start empty, stop its servers and delete {wal.name} and {shm.name}"
         )
     with suppress(FileExistsError):
@@ -197,13 +197,13 @@ def _refuse_network(path: Path) -> None:
     kind = file_system_of(path.parent)
     if kind in NETWORK_FILE_SYSTEMS:
         raise Unusable(
-            f"{path} lies on a network file system ({kind}), where SQLite's journal does not work: "
+            f"{path} is on a network file system ({kind}), where SQLite's journal does not work: "
             "use a local disk, or PostgreSQL"
         )
 
 
 def file_system_of(directory: Path, mounts: Path = Path("/proc/self/mountinfo")) -> str:
-    """The type of the file system that a directory lies on; empty when that cannot be told."""
+    """Returns the type of a directory's file system, or an empty string if unknown."""
     try:
         lines = mounts.read_text(encoding="utf-8", errors="replace").splitlines()
     except OSError:

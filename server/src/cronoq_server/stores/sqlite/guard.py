@@ -1,6 +1,6 @@
 """Notices when the files that a store has open are no longer the ones at its path.
 
-SQLite goes on writing to a file that was deleted or moved, and reports success.
+SQLite keeps writing to a file that was deleted or moved, and reports success.
 """
 
 from __future__ import annotations

@@ -50,7 +50,7 @@ class SystemLeaseClock:
 
 
 class Process(msgspec.Struct, frozen=True):
-    """A process, named so that another one on the same host can tell whether it still runs.
+    """A process, named so that another one on the same host can check whether it still runs.
 
     Attributes:
         boot: Id of the running boot.
@@ -66,7 +66,7 @@ class Process(msgspec.Struct, frozen=True):
 
 
 class LeaseRow(msgspec.Struct, frozen=True):
-    """What the leader row says about the lease."""
+    """The lease in the leader row."""
 
     epoch: int
     holder: str | None
@@ -155,7 +155,7 @@ def is_gone(holder: Process | None) -> bool:
     except ProcessLookupError:
         return True
     except PermissionError:
-        pass  # it lives, and belongs to somebody else
+        pass  # it is alive, and belongs to another user
     started = _started(holder.pid)
     return started is not None and (started != holder.started or _has_ended(holder.pid))
 
@@ -173,7 +173,7 @@ class LeaseObserver:
 
         Args:
             ttl: The least length assumed for a lease that records none, nanoseconds.
-            poll: How often the row is looked at, nanoseconds.
+            poll: How often the row is polled, nanoseconds.
         """
         self._ttl = ttl
         self._poll = poll

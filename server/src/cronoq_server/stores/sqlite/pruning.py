@@ -34,7 +34,7 @@ class Pruning:
 
     Attributes:
         gone: Ids of the deleted tasks.
-        is_behind: Whether another step would have work at once.
+        is_behind: Whether another step would find work immediately.
         unchecked: The signed ids of rows from earlier terms that were not checked yet. Servers
             before 0.4 left the payloads of pruned members in their groups.
     """

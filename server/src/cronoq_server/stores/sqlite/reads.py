@@ -42,7 +42,7 @@ from cronoq_server.stores.recovery import read_settings
 from cronoq_server.stores.sqlite.sql import IDS, SALVAGED, groups, id_list, task_of
 
 CHUNK = 1000
-"""Tasks read at once."""
+"""Tasks per read."""
 
 CHUNK_BYTES = 16 * 1024 * 1024
 """Bytes of payloads after which a chunk of tasks is full."""
@@ -91,7 +91,7 @@ def _ended(db: sqlite3.Connection, select: str, values: Sequence[Any]) -> list[S
             )
             for row in _slim(text)
         ]
-    except msgspec.DecodeError:  # somebody put a text where a number belongs
+    except msgspec.DecodeError:  # a numeric column holds a string
         columns = [_typed(EndedColumns(*row)) for row in db.execute(select, values)]
     return _tasks(columns)
 
@@ -191,7 +191,7 @@ LIVE = (
     "CAST(l.change AS BLOB) FROM cronoq_live l LEFT JOIN cronoq_tasks t ON t.id = l.id "
     "AND t.first_id IS NULL AND t.priorities IS NULL AND typeof(t.created_at) = 'integer'"
 )
-"""Reads what lives and nothing else; members of groups come without a spec."""
+"""Reads only live tasks; members of groups come without a spec."""
 
 
 def _live_tasks(db: sqlite3.Connection, rows: list[Any]) -> tuple[list[StoredTask], list[int]]:

@@ -52,7 +52,7 @@ ROWS_MAX = 1024
 """Rows written by one statement."""
 
 _RUN_MIN = 64
-"""So many like ends are worth a statement of their own, which binds what they share once."""
+"""This many similar ends get their own statement, which binds shared values once."""
 
 # Columns are named: a newer build may add some while this one leads. OR FAIL spares SQLite a
 # statement journal; any error rolls the whole transaction back anyway.
@@ -79,8 +79,8 @@ def write_batch(db: sqlite3.Connection, batch: Batch, top: int) -> None:
     """Writes a batch, except for deletions, in the open transaction; no stored id is above `top`.
 
     Raises:
-        Rejected: A task of it is there already, or one that it changes is not.
-        sqlite3.IntegrityError: A row of it is there already.
+        Rejected: It inserts an existing task, or changes a missing one.
+        sqlite3.IntegrityError: One of its rows already exists.
     """
     inserted, changed = batch.inserted, batch.changed
     new = new_ids(inserted)
@@ -200,7 +200,7 @@ def _stored(db: sqlite3.Connection, numbers: Iterable[int]) -> set[int]:
 def _unknown(db: sqlite3.Connection, ids: list[int]) -> Rejected:
     known = _stored(db, ids)
     task_id = unsigned(next((i for i in ids if i not in known), ids[0]))
-    return Rejected(f"task {task_id} is not there", "StatusChanged", task_id, "task_id")
+    return Rejected(f"task {task_id} does not exist", "StatusChanged", task_id, "task_id")
 
 
 def _insert(db: sqlite3.Connection, into: str, rows: Sequence[tuple[Any, ...]]) -> None:
@@ -227,7 +227,7 @@ def _insert_values(
 ) -> None:
     """Inserts rows of `width` values each; `shared` are the parameters of `into` itself.
 
-    Statements come in few sizes, so that they stay prepared. Rows of empty texts pad a statement
+    Statements come in few sizes, so that they stay prepared. Rows of empty strings pad a statement
     to its size, and are skipped.
     """
     for start in range(0, len(values), ROWS_MAX * width):
@@ -253,7 +253,7 @@ def _size(count: int) -> int:
 
 
 def _write_other(db: sqlite3.Connection, mutation: Mutation) -> None:
-    """Writes what is no task's change."""
+    """Writes a mutation that is not a task change."""
     match mutation:
         case TasksPruned() | TaskDeleted():
             pass  # see `pruning`

@@ -7,7 +7,7 @@ Rules a change must keep:
 2. The first statement of every writing transaction is one UPDATE of the leader row that matches
    epoch and holder, and for a commit the position before: it takes the write lock, renews the
    lease, and finds out about a successor.
-3. A lease that ran out and that nobody took goes on under the same epoch.
+3. A lease that expired and was not taken continues under the same epoch.
 4. Nothing is committed to a file that is no longer at its path.
 
 What may take a lease, how rows look, how a file is opened: `lease`, `rows`, `pruning`,
@@ -113,10 +113,10 @@ class SqliteStore:
         clock: LeaseClock | None = None,
         cache_bytes: int = CACHE_BYTES,
     ) -> None:
-        """Makes a handle; the file is opened when it is first needed.
+        """Creates a handle, which opens the file on first use.
 
         Args:
-            settings: Where the file lies and how it behaves.
+            settings: The file's location and options.
             clock: What leases are measured by; the machine's clocks by default.
             cache_bytes: Outputs kept in memory beside the file, in bytes.
         """
@@ -168,7 +168,7 @@ class SqliteStore:
             return None
         with transaction(db):
             if read_lease(db) != seen:
-                return None  # between the look and the lock somebody else was faster
+                return None  # another process took the lease between the read and the lock
             _check_compatible(db, settings.shard)
             db.execute(
                 "INSERT OR IGNORE INTO cronoq_identity (one, shard) VALUES (1, ?)",
@@ -223,7 +223,7 @@ class SqliteStore:
             yield
 
     def _fence(self, db: sqlite3.Connection, term: SqliteLeadership) -> None:
-        """First statement of a transaction that is no commit.
+        """First statement of a transaction other than a commit.
 
         Raises:
             Fenced: The term is over.
@@ -252,7 +252,7 @@ class SqliteStore:
         """See `Store.commit`."""
         term = _term(leadership)
         gone = await self._writer.run(lambda db: self._commit(db, term, batch))
-        if gone is None:  # it was there already, and what it took away is not told again
+        if gone is None:  # a repeated commit does not report its removals again
             self._cache.clear()
             return
         self._cache.put(batch.outputs.values())
@@ -377,7 +377,7 @@ class SqliteStore:
                         "INSERT OR REPLACE INTO cronoq_ends "
                         "(id, position, at, status, change, content_type, output) "
                         "SELECT id, ?, ?, ?, ?, ?, change FROM cronoq_live WHERE id = ?",
-                        # It belongs to the next batch: nobody can have read beyond that yet.
+                        # It belongs to the next batch: no reader can have passed that yet.
                         (position + 1, at, change.status, blob, SALVAGED, signed(task_id)),
                     )
                 db.execute(
@@ -386,7 +386,7 @@ class SqliteStore:
 
         await self._writer.run(end)
 
-    # --- look-ups --------------------------------------------------------------------------------
+    # --- lookups ---------------------------------------------------------------------------------
 
     async def load_outputs(self, ids: Sequence[int]) -> dict[int, Output]:
         """See `Store.load_outputs`."""
@@ -439,7 +439,7 @@ def _term(leadership: Leadership) -> SqliteLeadership:
 
 
 def read_lease(db: sqlite3.Connection) -> LeaseRow:
-    """What the leader row says about the lease."""
+    """The lease in the leader row."""
     found = db.execute("SELECT epoch, holder, expires_at, renewals, process FROM cronoq_leader")
     epoch, holder, expires_at, renewals, process = leader_row.required(found.fetchone())
     return LeaseRow(epoch, holder, expires_at, renewals, *decode_holder(process))
