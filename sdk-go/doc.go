@@ -1,11 +1,18 @@
 // Package cronoq is the Go SDK of cronoq, a durable task queue: a [Client] that submits tasks and
 // reads their results, and a [Worker] that runs them.
 //
+//	var greet = cronoq.NewKind[string, string]("greet")
+//
 //	worker, err := cronoq.NewWorker(cronoq.WorkerOptions{Slots: 4})
-//	cronoq.Handle(worker, "greet", func(ctx context.Context, name string) (string, error) {
+//	greet.Handle(worker, func(ctx context.Context, name string) (string, error) {
 //		return "hello " + name, nil
 //	})
 //	err = worker.RunForever()
+//
+// A [Kind] ties a task's name to its payload and result types, for handlers and clients alike:
+//
+//	task, err := greet.Submit(ctx, client, "world")
+//	greeting, err := task.Result(ctx)
 //
 // Work may run twice, never zero times. Toward outside systems use TaskID and Number of the [Attempt]
 // as a fencing token: of two attempts the one with the higher number is the newer.

@@ -28,7 +28,9 @@ func typed[In, Out any](function func(context.Context, In) (Out, error)) handler
 	}
 }
 
-// Handle makes a function the handler of a kind. The payload is decoded into an In (struct{} takes
+// Handle makes a function the handler of a kind; [Kind.Handle] also checks its types.
+//
+// The payload is decoded into an In (struct{} takes
 // and ignores any payload), what it returns is encoded; its context ends when it should stop and
 // carries the [Attempt]. An error ends the attempt: [Permanent], [Cancel] and [Reject] as they say,
 // anything else, panics included, as retryable.
@@ -154,15 +156,20 @@ func called(found handler, attempt *Attempt, interceptors []Interceptor) outcome
 
 // encodeOutput encodes a handler's output, a step's result or a chunk.
 func encodeOutput(codec Codec, value any) ([]byte, string, error) {
-	if _, isNothing := value.(struct{}); isNothing {
-		value = nil
-	}
-	output, contentType, err := encodeOwned(codec, value)
+	output, contentType, err := encodeOwned(codec, nilIfEmpty(value))
 	if err == nil && strings.ContainsFunc(contentType, func(letter rune) bool { return letter > 126 }) {
 		// One bad report would take the whole message with it.
 		err = errors.New("its content type is no ASCII")
 	}
 	return output, contentType, err
+}
+
+// nilIfEmpty maps struct{}, the type of an absent payload or output, to nil.
+func nilIfEmpty(value any) any {
+	if _, isEmpty := value.(struct{}); isEmpty {
+		return nil
+	}
+	return value
 }
 
 // afterStop is what a failure comes to when the handler had been told to stop (WP-24, WP-42).

@@ -58,7 +58,7 @@ func (e *PermanentError) Unwrap() error { return e.Err }
 
 // CancelError cancels the task of the handler that returns it. Made by Cancel.
 type CancelError struct {
-	// Reason is logged.
+	// Reason becomes the task's message.
 	Reason string
 }
 
@@ -223,7 +223,8 @@ func writeReport(lease uint64, how outcome) *pb.Report {
 		nack := &pb.Nack{Lease: lease, Reason: cleanMessage(how.reason)}
 		return &pb.Report{Report: &pb.Report_Nack{Nack: nack}}
 	case cancelled:
-		return &pb.Report{Report: &pb.Report_Cancelled{Cancelled: &pb.Cancelled{Lease: lease}}}
+		cancel := &pb.Cancelled{Lease: lease, Reason: cleanMessage(how.reason)}
+		return &pb.Report{Report: &pb.Report_Cancelled{Cancelled: cancel}}
 	}
 	panic(fmt.Sprintf("cronoq: unknown outcome %T", how))
 }

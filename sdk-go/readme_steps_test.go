@@ -14,6 +14,8 @@ import (
 )
 
 // docs: steps
+var Ship = cronoq.NewKind[string, string]("ship")
+
 func order(ctx context.Context, item string) (string, error) {
 	receipt, err := cronoq.Step(ctx, "charge", func(context.Context) (string, error) {
 		return "paid " + item, nil // Never runs again once it is recorded.
@@ -27,8 +29,7 @@ func order(ctx context.Context, item string) (string, error) {
 	} else if err != nil {
 		return "", err
 	}
-	ship := cronoq.TaskSpec{Kind: "ship", Payload: receipt + " to " + address}
-	return cronoq.Subtask[string](ctx, ship).Get()
+	return Ship.Subtask(ctx, receipt+" to "+address).Get()
 }
 
 // docs: end
@@ -45,7 +46,7 @@ func TestReadme_StepsAndFeedsOnAServer(t *testing.T) {
 	ctx := cronoq.Within(t)
 	worker, _ := cronoq.NewWorker(cronoq.WorkerOptions{Endpoint: endpoint})
 	cronoq.Handle(worker, "order", order)
-	cronoq.Handle(worker, "ship", func(_ context.Context, label string) (string, error) { return label, nil })
+	Ship.Handle(worker, func(_ context.Context, label string) (string, error) { return label, nil })
 	// docs: emit
 	logger := slog.New(cronoq.LogHandler(slog.NewTextHandler(output, nil)))
 	cronoq.Handle(worker, "spell", func(ctx context.Context, word string) (string, error) {

@@ -23,9 +23,14 @@ func charge(_ context.Context, key string) (string, error) {
 }
 
 // docs: book
+var (
+	Book    = cronoq.NewKind[string, string]("book")
+	Release = cronoq.NewKind[string, struct{}]("release")
+)
+
 func book(ctx context.Context, trip string) (string, error) {
 	// Registered before the effect; runs only if this task does not succeed.
-	if err := cronoq.Compensate(ctx, "release", cronoq.TaskSpec{Kind: "release", Payload: trip}); err != nil {
+	if err := Release.Compensate(ctx, "release", trip); err != nil {
 		return "", err
 	}
 	seat, err := cronoq.Step(ctx, "reserve", reserve)
@@ -53,7 +58,7 @@ func book(ctx context.Context, trip string) (string, error) {
 func TestReadme_ATaskIsRunInProcess(t *testing.T) {
 	ctx := t.Context()
 	// docs: run
-	run, err := cronoqtest.RunTask(ctx, book, "Oslo", cronoqtest.Script{
+	run, err := cronoqtest.RunKind(ctx, Book, book, "Oslo", cronoqtest.Script{
 		Signals: map[string][]any{"approval": {cronoqtest.After(time.Hour, "yes")}},
 		Steps:   map[string]any{"pay": cronoq.Permanent("card declined")},
 	})
@@ -67,15 +72,18 @@ func TestReadme_AFailedTaskIsCompensatedAndRedriven(t *testing.T) {
 	ctx := cronoq.Within(t)
 	var releases atomic.Int32
 	worker, _ := cronoq.NewWorker(cronoq.WorkerOptions{Endpoint: endpoint})
-	cronoq.Handle(worker, "book", book)
-	cronoq.Handle(worker, "release", func(context.Context, string) (int32, error) { return releases.Add(1), nil })
+	Book.Handle(worker, book)
+	Release.Handle(worker, func(context.Context, string) (struct{}, error) {
+		releases.Add(1)
+		return struct{}{}, nil
+	})
 	_ = worker.Start()
 	defer worker.Stop(ctx)
 	client, _ := cronoq.NewClient(cronoq.ClientOptions{Endpoint: endpoint})
 	defer client.Close()
 
 	isDeclined.Store(true)
-	task, err := client.Submit(ctx, cronoq.TaskSpec{Kind: "book", Payload: "Oslo"})
+	task, err := Book.Submit(ctx, client, "Oslo")
 	check(t, err, nil, "<nil>")
 	_, _ = client.Signal(ctx, task.Ref(), "approval", "yes")
 	ended, err := task.Wait(ctx)
@@ -92,6 +100,6 @@ func TestReadme_AFailedTaskIsCompensatedAndRedriven(t *testing.T) {
 	done, err := client.Redrive(ctx, task.Ref(), cronoq.RedriveOptions{FromStart: true})
 	check(t, err, done.Redriven, "true")
 	_, _ = client.Signal(ctx, task.Ref(), "approval", "yes")
-	seat, err := cronoq.Result[string](ctx, task)
+	seat, err := task.Result(ctx)
 	check(t, err, []any{seat, releases.Load()}, "[seat 7 1]")
 }

@@ -113,12 +113,19 @@ func (w *Wait[T]) Named(name string) *Wait[T] {
 	return w
 }
 
-// Timeout limits a [Receive]; then its result is [ErrReceiveTimeout].
+// Timeout limits a [Receive], whose result is then [ErrReceiveTimeout]. On a [Subtask] it sets
+// [TaskSpec.Timeout], which limits each attempt; to limit the whole wait, use [First] with a [Sleep].
 func (w *Wait[T]) Timeout(limit time.Duration) *Wait[T] {
-	if kindOfWait(w.message) != EntryReceive {
-		w.invalid = invalidField("timeout", "only a receive has one")
+	switch kindOfWait(w.message) {
+	case EntryReceive:
+		w.message.LimitS = new(limit.Seconds())
+	case EntrySubtask:
+		if spec := w.message.GetSubtask(); spec != nil { // Nil if the spec was invalid.
+			spec.TimeoutS = new(limit.Seconds())
+		}
+	default:
+		w.invalid = invalidField("timeout", "a sleep has none")
 	}
-	w.message.LimitS = new(limit.Seconds())
 	return w
 }
 

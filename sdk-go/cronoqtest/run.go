@@ -160,7 +160,7 @@ func (d *driver) apply(ctx context.Context, report *pb.Report) error {
 	case *pb.Report_Complete:
 		d.Status, d.Output = cronoq.Succeeded, d.value(report.Complete.Output, report.Complete.ContentType)
 	case *pb.Report_Cancelled:
-		d.end(cronoq.Cancelled, "")
+		d.end(cronoq.Cancelled, report.Cancelled.Reason)
 	case *pb.Report_Nack:
 		return fmt.Errorf("cronoqtest: the handler rejected its task: %s", report.Nack.Reason)
 	case *pb.Report_Fail:

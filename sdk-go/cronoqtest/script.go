@@ -85,7 +85,7 @@ type Run[Out any] struct {
 	Status cronoq.TaskStatus
 	// Output is that of a task that succeeded, as a client would decode it.
 	Output Out
-	// Message says why it failed.
+	// Message says why it failed or cancelled itself.
 	Message string
 	// Steps names the steps whose function ran, in order and once for each try.
 	Steps []string

@@ -20,6 +20,8 @@ type order struct {
 	Cents    int    `json:"cents"`
 }
 
+var invoiceKind = cronoq.NewKind[order, string]("invoice")
+
 func invoice(_ context.Context, asked order) (string, error) {
 	return fmt.Sprintf("%s owes %.2f", asked.Customer, float64(asked.Cents)/100), nil
 }
@@ -27,6 +29,10 @@ func invoice(_ context.Context, asked order) (string, error) {
 // docs: end
 
 // docs: retry
+
+var flakyKind = cronoq.NewKind[struct{}, int]("flaky", cronoq.TaskOptions{
+	Retry: &cronoq.RetryPolicy{MaxAttempts: 5},
+})
 
 func flaky(ctx context.Context, _ struct{}) (int, error) {
 	number := cronoq.AttemptFrom(ctx).Number()
@@ -39,6 +45,9 @@ func flaky(ctx context.Context, _ struct{}) (int, error) {
 // docs: end
 
 // docs: deps
+
+var squareKind = cronoq.NewKind[int, int]("square")
+var sumKind = cronoq.NewKind[struct{}, int]("sum")
 
 func square(_ context.Context, number int) (int, error) { return number * number, nil }
 
@@ -66,10 +75,10 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	cronoq.Handle(worker, "invoice", invoice)
-	cronoq.Handle(worker, "flaky", flaky)
-	cronoq.Handle(worker, "square", square)
-	cronoq.Handle(worker, "sum", sum)
+	invoiceKind.Handle(worker, invoice)
+	flakyKind.Handle(worker, flaky)
+	squareKind.Handle(worker, square)
+	sumKind.Handle(worker, sum)
 	if err := worker.Start(); err != nil { // or worker.RunForever(), until SIGTERM or Ctrl-C
 		log.Fatal(err)
 	}
@@ -94,11 +103,11 @@ func main() {
 
 func typed(ctx context.Context, client *cronoq.Client) error {
 	// docs: payload
-	task, err := client.Submit(ctx, cronoq.TaskSpec{Kind: "invoice", Payload: order{"Ada", 1250}})
+	task, err := invoiceKind.Submit(ctx, client, order{"Ada", 1250})
 	if err != nil {
 		return err
 	}
-	text, err := cronoq.Result[string](ctx, task)
+	text, err := task.Result(ctx)
 	fmt.Println(text) // Ada owes 12.50
 	// docs: end
 	return err
@@ -106,13 +115,11 @@ func typed(ctx context.Context, client *cronoq.Client) error {
 
 func tried(ctx context.Context, client *cronoq.Client) error {
 	// docs: retry
-	task, err := client.Submit(ctx, cronoq.TaskSpec{
-		Kind: "flaky", Retry: &cronoq.RetryPolicy{MaxAttempts: 5},
-	})
+	task, err := flakyKind.Submit(ctx, client, struct{}{})
 	if err != nil {
 		return err
 	}
-	number, err := cronoq.Result[int](ctx, task)
+	number, err := task.Result(ctx)
 	fmt.Println("succeeded in attempt", number) // 3
 	// docs: end
 	return err
@@ -120,12 +127,13 @@ func tried(ctx context.Context, client *cronoq.Client) error {
 
 func keyed(ctx context.Context, client *cronoq.Client) error {
 	// docs: key
-	mail := cronoq.TaskSpec{Kind: "mail", Payload: "hi", Key: "mail-42", Delay: new(time.Hour)}
-	first, err := client.Submit(ctx, mail)
+	mail := cronoq.NewKind[string, struct{}]("mail")
+	once := cronoq.TaskOptions{Key: "mail-42", Delay: new(time.Hour)}
+	first, err := mail.Submit(ctx, client, "hi", once)
 	if err != nil {
 		return err
 	}
-	again, err := client.Submit(ctx, mail)
+	again, err := mail.Submit(ctx, client, "hi", once)
 	if err != nil {
 		return err
 	}
@@ -137,18 +145,18 @@ func keyed(ctx context.Context, client *cronoq.Client) error {
 
 func joined(ctx context.Context, client *cronoq.Client) error {
 	// docs: deps
-	last := cronoq.TaskSpec{Kind: "sum", Key: "sum-1-4"}
+	last := sumKind.Spec(struct{}{}, cronoq.TaskOptions{Key: "sum-1-4"})
 	var specs []cronoq.TaskSpec
 	for number := 1; number <= 4; number++ {
 		key := fmt.Sprintf("square-%d", number)
-		specs = append(specs, cronoq.TaskSpec{Kind: "square", Payload: number, Key: key})
+		specs = append(specs, squareKind.Spec(number, cronoq.TaskOptions{Key: key}))
 		last.Deps = append(last.Deps, cronoq.Dep{Target: cronoq.ByKey(key)})
 	}
 	handles, err := client.SubmitBatch(ctx, append(specs, last))
 	if err != nil {
 		return err
 	}
-	total, err := cronoq.Result[int](ctx, handles[len(handles)-1])
+	total, err := sumKind.Result(ctx, client, handles[len(handles)-1].Ref())
 	fmt.Println(total) // 30
 	// docs: end
 	return err

@@ -10,19 +10,8 @@ import (
 	"time"
 
 	"github.com/cronoq/cronoq/sdk-go"
+	"github.com/cronoq/cronoq/sdk-go/examples/tasks"
 )
-
-// order is what a client submits for bill: any JSON object with these fields will do.
-type order struct {
-	Customer string `json:"customer"`
-	Cents    int    `json:"cents"`
-}
-
-type receipt struct {
-	Customer string `json:"customer"`
-	Cents    int    `json:"cents"`
-	Attempt  int    `json:"attempt"`
-}
 
 func main() {
 	options := cronoq.WorkerOptions{Slots: 8}
@@ -36,11 +25,11 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	cronoq.Handle(worker, "greet", greet)
-	cronoq.Handle(worker, "bill", bill)
-	cronoq.Handle(worker, "count", count)
-	cronoq.Handle(worker, "total", total)
-	cronoq.Handle(worker, "square", square)
+	tasks.Greet.Handle(worker, greet)
+	tasks.Bill.Handle(worker, bill)
+	tasks.Count.Handle(worker, count)
+	tasks.Total.Handle(worker, total)
+	tasks.Square.Handle(worker, square)
 	if err := worker.RunForever(); err != nil {
 		log.Fatal(err)
 	}
@@ -49,18 +38,18 @@ func main() {
 func greet(_ context.Context, name string) (string, error) { return "hello " + name, nil }
 
 // bill fails in two ways; task id and number are a fencing token for outside systems.
-func bill(ctx context.Context, asked order) (receipt, error) {
+func bill(ctx context.Context, order tasks.Order) (tasks.Receipt, error) {
 	attempt := cronoq.AttemptFrom(ctx)
-	if asked.Cents < 0 {
-		return receipt{}, cronoq.Permanent("%s cannot owe %d cents", asked.Customer, asked.Cents)
+	if order.Cents < 0 {
+		return tasks.Receipt{}, cronoq.Permanent("%s cannot owe %d cents", order.Customer, order.Cents)
 	}
 	if attempt.Number() == 1 {
-		return receipt{}, cronoq.RetryAfter(200*time.Millisecond, "the bank asks to come back")
+		return tasks.Receipt{}, cronoq.RetryAfter(200*time.Millisecond, "the bank asks to come back")
 	}
-	return receipt{asked.Customer, asked.Cents, attempt.Number()}, nil
+	return tasks.Receipt{Customer: order.Customer, Cents: order.Cents, Attempt: attempt.Number()}, nil
 }
 
-// count is long: it tells how far it is and stops when it is told to.
+// count runs for a while: it reports progress and stops when it is cancelled.
 func count(ctx context.Context, steps int) (int, error) {
 	attempt := cronoq.AttemptFrom(ctx)
 	ticker := time.NewTicker(100 * time.Millisecond)

@@ -11,6 +11,7 @@ import (
 	"os"
 
 	"github.com/cronoq/cronoq/sdk-go"
+	"github.com/cronoq/cronoq/sdk-go/examples/tasks"
 )
 
 func main() {
@@ -31,18 +32,18 @@ func run(ctx context.Context, options cronoq.ClientOptions) error {
 	}
 	defer client.Close()
 	name := cronoq.NewKey()
-	total := cronoq.TaskSpec{Kind: "total", Key: name + "/total", Priority: cronoq.High}
+	total := tasks.Total.Spec(struct{}{}, cronoq.TaskOptions{Key: name + "/total"})
 	var specs []cronoq.TaskSpec
 	for number := range 10 {
 		key := fmt.Sprintf("%s/%d", name, number)
-		specs = append(specs, cronoq.TaskSpec{Kind: "square", Payload: number, Key: key})
+		specs = append(specs, tasks.Square.Spec(number, cronoq.TaskOptions{Key: key}))
 		total.Deps = append(total.Deps, cronoq.Dep{Target: cronoq.ByKey(key)})
 	}
 	handles, err := client.SubmitBatch(ctx, append(specs, total))
 	if err != nil {
 		return err
 	}
-	sum, err := cronoq.Result[int](ctx, handles[len(handles)-1])
+	sum, err := tasks.Total.Result(ctx, client, handles[len(handles)-1].Ref())
 	if err != nil {
 		return err
 	}

@@ -11,6 +11,7 @@ import (
 	"os"
 
 	"github.com/cronoq/cronoq/sdk-go"
+	"github.com/cronoq/cronoq/sdk-go/examples/tasks"
 )
 
 func main() {
@@ -33,25 +34,21 @@ func main() {
 
 // one submits with a key: submitting again after a lost answer returns the same task.
 func one(ctx context.Context, client *cronoq.Client) error {
-	handle, err := client.Submit(ctx, cronoq.TaskSpec{
-		Kind: "greet", Payload: "world", Key: cronoq.NewKey(),
-	})
+	handle, err := tasks.Greet.Submit(ctx, client, "world", cronoq.TaskOptions{Key: cronoq.NewKey()})
 	if err != nil {
 		return err
 	}
-	greeting, err := cronoq.Result[string](ctx, handle)
+	greeting, err := handle.Result(ctx)
 	fmt.Println(greeting)
 	return err
 }
 
 func failing(ctx context.Context, client *cronoq.Client) error {
-	refused, err := client.Submit(ctx, cronoq.TaskSpec{
-		Kind: "bill", Payload: map[string]any{"customer": "bob", "cents": -1},
-	})
+	refused, err := tasks.Bill.Submit(ctx, client, tasks.Order{Customer: "bob", Cents: -1})
 	if err != nil {
 		return err
 	}
-	err = refused.Result(ctx, nil)
+	_, err = refused.Result(ctx)
 	var failed *cronoq.TaskFailedError
 	if errors.As(err, &failed) {
 		fmt.Println(failed)
@@ -63,7 +60,7 @@ func failing(ctx context.Context, client *cronoq.Client) error {
 func many(ctx context.Context, client *cronoq.Client) error {
 	specs := make([]cronoq.TaskSpec, 1000)
 	for number := range specs {
-		specs[number] = cronoq.TaskSpec{Kind: "square", Payload: number}
+		specs[number] = tasks.Square.Spec(number)
 	}
 	var ids []uint64
 	for _, outcome := range client.SubmitMany(ctx, specs) {
@@ -90,7 +87,7 @@ func many(ctx context.Context, client *cronoq.Client) error {
 
 // stopped watches a task and cancels it when it runs.
 func stopped(ctx context.Context, client *cronoq.Client) error {
-	counting, err := client.Submit(ctx, cronoq.TaskSpec{Kind: "count", Payload: 100})
+	counting, err := tasks.Count.Submit(ctx, client, 100)
 	if err != nil {
 		return err
 	}
