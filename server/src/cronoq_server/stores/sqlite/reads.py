@@ -93,7 +93,7 @@ def _ended(db: sqlite3.Connection, select: str, values: Sequence[Any]) -> list[S
         ]
     except msgspec.DecodeError:  # a numeric column holds a string
         columns = [_typed(EndedColumns(*row)) for row in db.execute(select, values)]
-    return _tasks(columns)
+    return [read_ended(each) for each in columns]
 
 
 def _typed(row: EndedColumns) -> EndedColumns:
@@ -113,10 +113,6 @@ def _typed(row: EndedColumns) -> EndedColumns:
 
 def _blob(value: object) -> bytes:
     return value if isinstance(value, bytes) else str(value).encode()
-
-
-def _tasks(columns: Sequence[EndedColumns]) -> list[StoredTask]:
-    return [read_ended(each) for each in columns]
 
 
 # --- by name -------------------------------------------------------------------------------------
@@ -175,7 +171,7 @@ def tasks(db: sqlite3.Connection, ids: Sequence[int]) -> list[StoredTask]:
     numbers = id_list(signed_list(ids))
     select = f"SELECT {WHOLE} FROM {_BY_ID}"
     ended = [_typed(EndedColumns(*row)) for row in db.execute(select, (numbers,))]
-    found = _tasks(ended)
+    found = [read_ended(each) for each in ended]
     if members := [row.id for row in ended if row.priority is not None]:
         found = with_payloads(found, members, groups(db, members))
     if len(found) == len(ids):

@@ -409,7 +409,7 @@ class SqliteStore:
         """See `Store.load_tasks`."""
         return await self._look_up(reads.tasks, ids)
 
-    async def _look_up(self, read: Callable[[sqlite3.Connection, Q, int], T], wanted: Q) -> T:
+    async def _look_up(self, read: Callable[[sqlite3.Connection, Q], T], wanted: Q) -> T:
         """Reads from one snapshot."""
 
         def look(db: sqlite3.Connection) -> T:
