@@ -136,7 +136,7 @@ func (c *Client) BackfillSchedule(
 	ctx context.Context, target ScheduleRef, start, end time.Time, dryRun bool,
 ) (Backfill, error) {
 	if start.IsZero() || end.IsZero() {
-		return Backfill{}, failure(ErrInvalidField, "backfill: a range has a start and an end")
+		return Backfill{}, failure(ErrInvalidField, "backfill: the range needs a start and an end")
 	}
 	if err := checkInstants("backfill", start, end); err != nil {
 		return Backfill{}, err

@@ -6,7 +6,7 @@ import (
 	"hash/fnv"
 )
 
-// What an attempt can tell from its lease and its journal.
+// What an attempt knows from its lease and its journal.
 
 // The server's default limits, for servers that do not state theirs.
 const (

@@ -16,7 +16,7 @@ import (
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
 )
 
-// Which calls are made again, when, and for how long. A call is repeated only when nobody could serve
+// Which calls are made again, when, and for how long. A call is repeated only when no server could serve
 // it: always when nothing was executed, else only if repeating it changes nothing. Delays grow with
 // full jitter; the deadline covers all tries together.
 
@@ -24,7 +24,7 @@ import (
 const lastTry = 10 * time.Millisecond
 
 // notLeaderFailures: as if so many calls had failed in a row, at most, when the answer was that
-// somebody else leads or will. Where nothing was executed nothing is overloaded, and the leader is one
+// another server leads or will. Where nothing was executed nothing is overloaded, and the leader is one
 // connection away.
 const notLeaderFailures = 1
 
@@ -88,7 +88,7 @@ func (c *caller) spawn(work func()) {
 	}
 }
 
-// close ends all calls and what goes on in the background.
+// close ends all calls and background work.
 func (c *caller) close() error {
 	c.mu.Lock()
 	isFirst := !c.isClosed()

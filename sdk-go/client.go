@@ -107,7 +107,7 @@ func (c *Client) submit(
 	return c.handle(&task, encoded.member)
 }
 
-// watched tells the program's hook, if there is one, that a submission begins; the caller calls what
+// watched notifies the program's hook, if there is one, that a submission begins; the caller calls what
 // it returns at its end.
 func (c *Client) watched(
 	ctx context.Context, operation string, tasks []TaskSpec,
@@ -173,7 +173,7 @@ func (c *Client) SubmitMany(ctx context.Context, tasks []TaskSpec) []Submitted {
 		}
 		if !c.caller.fitsRequest(group.count+1, group.size+encoded.size) {
 			c.submits.flush(&group)
-			// Requests leave in order, so the oldest open task tells when there is room.
+			// Requests leave in order, so the oldest open task shows when there is room.
 			for ; firstOpen < index && c.submits.hasBacklog(); firstOpen++ {
 				if members[firstOpen] != nil {
 					c.submits.admitted(members[firstOpen])
@@ -399,7 +399,7 @@ type CancelOutcome struct {
 	Compensating bool
 }
 
-// CancelWith is [Client.Cancel] that can skip compensations, and tells whether some are pending.
+// CancelWith is [Client.Cancel] that can skip compensations, and reports whether some are pending.
 func (c *Client) CancelWith(ctx context.Context, target TaskRef, options CancelOptions) (CancelOutcome, error) {
 	request := &pb.CancelRequest{Task: writeRef(target), Force: options.Force}
 	answer, err := call(ctx, c.caller, "cancel", c.caller.tasks.Cancel, request, true)

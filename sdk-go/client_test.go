@@ -490,9 +490,9 @@ func TestErrors_KnowEveryReasonOfTheWire(t *testing.T) {
 	}
 }
 
-// TestClient_TellsSubmissionsAsTheyBeginAndEnd gives tasks the trace context that the hook sets, and
+// TestClient_ReportsSubmissionsAsTheyBeginAndEnd gives tasks the trace context that the hook sets, and
 // tells it how each submission ended.
-func TestClient_TellsSubmissionsAsTheyBeginAndEnd(t *testing.T) {
+func TestClient_ReportsSubmissionsAsTheyBeginAndEnd(t *testing.T) {
 	sent := make(chan string, 10)
 	tasks := &scriptedTasks{submitMany: func(
 		_ context.Context, asked *pb.SubmitManyRequest,
@@ -502,11 +502,11 @@ func TestClient_TellsSubmissionsAsTheyBeginAndEnd(t *testing.T) {
 		}
 		return admitAll(asked), nil
 	}}
-	var told []string
+	var seen []string
 	hook := func(_ context.Context, submission *Submission) func(error) {
 		submission.TraceContext = map[string]string{"traceparent": "span"}
 		return func(err error) {
-			told = append(told, fmt.Sprintf("%s %v %t", submission.Operation, submission.TaskIDs, err != nil))
+			seen = append(seen, fmt.Sprintf("%s %v %t", submission.Operation, submission.TaskIDs, err != nil))
 		}
 	}
 	client := newTestClient(t, tasks, ClientOptions{OnSubmit: hook})
@@ -522,8 +522,8 @@ func TestClient_TellsSubmissionsAsTheyBeginAndEnd(t *testing.T) {
 		t.Errorf("tasks carried %q", got)
 	}
 	expected := []string{"submit [4] false", "submit_many [1 2] false", "submit_batch [] true"}
-	if !slices.Equal(told, expected) {
-		t.Errorf("the program was told %q", told)
+	if !slices.Equal(seen, expected) {
+		t.Errorf("the hook saw %q", seen)
 	}
 }
 

@@ -287,7 +287,7 @@ func (c *poolBatcher) maySend() bool {
 }
 
 func (c *poolBatcher) pump() {
-	// Whoever is about to submit gets a chance to come along.
+	// Yield, so that concurrent submits can join this request.
 	runtime.Gosched()
 	c.mu.Lock()
 	defer c.mu.Unlock()

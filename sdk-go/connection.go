@@ -17,7 +17,7 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// A client's way to its server: one connection, and another one after an answer that somebody else
+// A client's way to its server: one connection, and another one after an answer that another server
 // leads. Behind a balancer the next connection may reach the leader; the same one never does.
 
 // leaveAfter: a connection that is younger is kept, which bounds how often a client connects.
@@ -92,7 +92,7 @@ func (c *connection) leave(on *dialled, err error, trailer metadata.MD) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	on.open--
-	if err != nil && time.Since(on.madeAt) >= leaveAfter && saysOther(err, trailer) {
+	if err != nil && time.Since(on.madeAt) >= leaveAfter && indicatesOtherLeader(err, trailer) {
 		on.isLeft = true
 	}
 	if on.isLeft && on.open == 0 { // Calls under way go on where they are.
@@ -133,8 +133,8 @@ func wasNeverSent(err error, server peer.Peer, trailer metadata.MD) bool {
 	return server.Addr == nil || strings.HasPrefix(status.Convert(err).Message(), dialFailed)
 }
 
-// saysOther tells whether an answer means that another server leads, or will.
-func saysOther(err error, trailer metadata.MD) bool {
+// indicatesOtherLeader reports whether an answer means that another server leads, or will.
+func indicatesOtherLeader(err error, trailer metadata.MD) bool {
 	said := callError(err, trailer)
 	return errors.Is(said, ErrNotLeader) || errors.Is(said, ErrStopping)
 }

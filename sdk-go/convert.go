@@ -9,7 +9,7 @@ import (
 )
 
 // How the SDK's values stand on the wire, in both directions. Filling a message sets only what the
-// caller said.
+// caller set.
 
 func secondsOf(duration time.Duration) float64 { return duration.Seconds() }
 
@@ -50,11 +50,11 @@ var (
 	lastInstant  = time.Unix(0, math.MaxInt64)
 )
 
-// checkInstants fails when one of them, unless nothing was said, is none that the wire can hold.
+// checkInstants rejects non-zero instants that the wire cannot represent.
 func checkInstants(of string, instants ...time.Time) error {
 	for _, at := range instants {
 		if !at.IsZero() && (at.Before(firstInstant) || at.After(lastInstant)) {
-			return failure(ErrInvalidField, "%s: the year %d is beyond what can be said", of, at.Year())
+			return failure(ErrInvalidField, "%s: the year %d is out of range", of, at.Year())
 		}
 	}
 	return nil

@@ -129,7 +129,7 @@ func (w *workerRun) isIdle() bool {
 	return len(w.active) == 0
 }
 
-// cancelRest is WP-42: handlers are told to stop, and what does not end is reported without them.
+// cancelRest is WP-42: handlers are asked to stop, and what does not end is reported without them.
 func (w *workerRun) cancelRest() {
 	w.stopAttempts(w.session.stopAttempts(stopStopped))
 	w.setDrainEnd(func(instant) instant { return monotonic() + stopGrace })
@@ -144,7 +144,7 @@ func (w *workerRun) cancelRest() {
 		ends[index] = endedAttempt{each, interrupted}
 		tasks[index] = each.message.GetTaskId()
 	}
-	w.options.Logger.Warn("cronoq: handlers do not end", "tasks", tasks)
+	w.options.Logger.Warn("cronoq: handlers did not stop", "tasks", tasks)
 	w.session.report(ends, monotonic())
 }
 

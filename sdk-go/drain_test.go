@@ -80,7 +80,7 @@ func TestWorker_CancelsHandlersWhenItGivesUp(t *testing.T) {
 			t.Error("the handler's context has not ended")
 		}
 	case <-within(t).Done():
-		t.Error("the handler was not told to stop")
+		t.Error("the handler was not asked to stop")
 	}
 }
 
@@ -90,7 +90,7 @@ func TestOnAbort_IsCalledForAHandlerThatHasAlreadyObeyed(t *testing.T) {
 		Logger: quiet, OnAbort: func(_ *Attempt, reason string) { reasons = append(reasons, reason) },
 	}}
 	ended := newRunningAttempt(lease(1, "gate", ""), 0, 0)
-	ended.tell(stopAborted, "cancelled")
+	ended.requestStop(stopAborted, "cancelled")
 	worker.stopAttempts([]*runningAttempt{ended})
 	worker.hooks.close()
 	worker.callHooks()

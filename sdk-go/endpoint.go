@@ -73,7 +73,7 @@ func parseEndpoint(text string, ports map[string]int) (endpoint, error) {
 		return endpoint{}, fmt.Errorf("endpoint %q is neither http nor https", text)
 	}
 	if strings.Contains(rest, "@") {
-		return endpoint{}, fmt.Errorf("endpoint carries user information")
+		return endpoint{}, fmt.Errorf("endpoint must not contain user information")
 	}
 	host, digits, isPlace := splitPort(strings.TrimSuffix(rest, "/"))
 	if !isPlace {

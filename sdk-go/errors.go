@@ -32,7 +32,7 @@ import (
 //	  ErrNotTerminal ErrTaskEnded ErrNotRedrivable ErrDataDamaged
 //	ErrExhausted             a limit is reached, try later
 //	  ErrQueueFull ErrShedNone ErrTooManyRequests ErrTooManyStreams ErrRateLimited ErrMailboxFull
-//	ErrUnavailable           nobody can serve it now
+//	ErrUnavailable           no server is available
 //	  ErrNotLeader ErrStopping ErrStoreUnavailable ErrShardUnavailable
 //	ErrDeadline              the caller's time is up; wraps context.DeadlineExceeded
 //	  ErrWaitTimeout
@@ -49,7 +49,7 @@ import (
 //
 // The sentinels that stand for a reason of the wire, and their parents.
 var (
-	ErrInvalidRequest          = top("the request can never succeed as it is")
+	ErrInvalidRequest          = top("invalid request")
 	ErrInvalidField            = under(ErrInvalidRequest, ReasonInvalidField)
 	ErrFieldConflict           = under(ErrInvalidRequest, ReasonFieldConflict)
 	ErrTooLarge                = under(ErrInvalidRequest, ReasonTooLarge)
@@ -66,20 +66,20 @@ var (
 	ErrZoneUnknown             = under(ErrInvalidRequest, ReasonZoneUnknown)
 
 	ErrUnauthenticated  = under(nil, ReasonUnauthenticated)
-	ErrPermissionDenied = top("the credential does not allow this")
+	ErrPermissionDenied = top("permission denied")
 	ErrRoleNotAllowed   = under(ErrPermissionDenied, ReasonRoleNotAllowed)
 	ErrPoolNotAllowed   = under(ErrPermissionDenied, ReasonPoolNotAllowed)
 	ErrLabelNotAllowed  = under(ErrPermissionDenied, ReasonLabelNotAllowed)
 	ErrTenantNotAllowed = under(ErrPermissionDenied, ReasonTenantNotAllowed)
 
-	ErrNotFound          = top("there is no such thing")
+	ErrNotFound          = top("not found")
 	ErrTaskUnknown       = under(ErrNotFound, ReasonTaskUnknown)
 	ErrPoolUnknown       = under(ErrNotFound, ReasonPoolUnknown)
 	ErrDependencyUnknown = under(ErrNotFound, ReasonDependencyUnknown)
 	ErrScheduleUnknown   = under(ErrNotFound, ReasonScheduleUnknown)
 	ErrResourceNotFound  = under(ErrNotFound, ReasonResourceNotFound)
 
-	ErrConflict             = top("the present state does not allow this")
+	ErrConflict             = top("conflict with the current state")
 	ErrReservationConflict  = under(ErrConflict, ReasonReservationConflict)
 	ErrWrongShard           = under(ErrConflict, ReasonWrongShard)
 	ErrKeyAmbiguous         = under(ErrConflict, ReasonKeyAmbiguous)
@@ -90,7 +90,7 @@ var (
 	ErrNotRedrivable        = under(ErrConflict, ReasonNotRedrivable)
 	ErrDataDamaged          = under(ErrConflict, ReasonDataDamaged)
 
-	ErrExhausted       = top("a limit is reached; the same call may pass later")
+	ErrExhausted       = top("limit reached; the call may succeed later")
 	ErrQueueFull       = under(ErrExhausted, ReasonQueueFull)
 	ErrShedNone        = under(ErrExhausted, ReasonShedNone)
 	ErrTooManyRequests = under(ErrExhausted, ReasonTooManyRequests)
@@ -107,7 +107,7 @@ var (
 	ErrDeadline    error = &sentinel{text: "the time is up", parent: context.DeadlineExceeded}
 	ErrWaitTimeout       = under(ErrDeadline, ReasonWaitTimeout)
 
-	ErrWatchLost     = top("the watch cannot go on without a gap")
+	ErrWatchLost     = top("the watch cannot resume without a gap")
 	ErrWatchTooSlow  = under(ErrWatchLost, ReasonWatchTooSlow)
 	ErrCursorUnknown = under(ErrWatchLost, ReasonCursorUnknown)
 
@@ -117,8 +117,8 @@ var (
 
 	ErrTaskFailed        = top("the task ended without success")
 	ErrOutputUnavailable = top("the output is no longer kept")
-	ErrPayload           = top("the bytes and the wanted value do not match")
-	ErrGaveUp            = top("the worker met an answer that no retry can change")
+	ErrPayload           = top("invalid payload")
+	ErrGaveUp            = top("the worker gave up after a fatal error")
 	ErrClosed            = top("the client or worker is closed")
 )
 

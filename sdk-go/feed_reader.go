@@ -64,7 +64,7 @@ type LogOptions struct {
 	Last int
 }
 
-// Follow yields a task's live output until the task has ended, however it did. It goes on through
+// Follow yields a task's live output until the task has ended, however it did. It continues through
 // retries, waits and failovers. After an error, which is the last pair, it ends.
 func Follow[T any](
 	ctx context.Context, client *Client, task TaskRef, options ...FollowOptions,

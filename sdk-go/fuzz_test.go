@@ -48,8 +48,8 @@ func readVectors[V any](t testing.TB, name string) []V {
 var wellFormed = regexp.MustCompile(`^([A-Za-z]+)://(?:\[([0-9a-fA-F:.]+)\]|` +
 	`([A-Za-z0-9_-]+(?:\.[A-Za-z0-9_-]+)*\.*))(?::([0-9]*))?/?$`)
 
-// ruledEndpoint says what a text means by the rule; empty where it is to be refused.
-func ruledEndpoint(text string, ports map[string]string) (told string, isLoopback bool) {
+// ruledEndpoint returns what a string means by the rule; empty where it is to be refused.
+func ruledEndpoint(text string, ports map[string]string) (want string, isLoopback bool) {
 	found := wellFormed.FindStringSubmatch(text)
 	if found == nil || ports[strings.ToLower(found[1])] == "" {
 		return "", false
@@ -135,9 +135,9 @@ func FuzzEndpoint(f *testing.F) {
 	redirects := map[string]string{"http": "80", "https": "443"}
 	configured := map[string]string{"http": "7070", "https": "7070"}
 	f.Fuzz(func(t *testing.T, text string) {
-		told, isLoopback := ruledEndpoint(text, redirects)
+		want, isLoopback := ruledEndpoint(text, redirects)
 		got, err := parseRedirect(text)
-		expectRuled(t, "redirect "+strconv.Quote(text), told, got, err)
+		expectRuled(t, "redirect "+strconv.Quote(text), want, got, err)
 		if err == nil {
 			if got.isLoopback() != isLoopback {
 				t.Fatalf("%q: loopback is %v", text, got.isLoopback())
@@ -152,20 +152,20 @@ func FuzzEndpoint(f *testing.F) {
 			if !strings.Contains(text, "://") {
 				whole = map[bool]string{false: "http://", true: "https://"}[hasTLS] + text
 			}
-			told, _ = ruledEndpoint(whole, configured)
-			if hasTLS && !strings.HasPrefix(told, "https") {
-				told = ""
+			want, _ = ruledEndpoint(whole, configured)
+			if hasTLS && !strings.HasPrefix(want, "https") {
+				want = ""
 			}
 			got, err = parseConfigured(text, hasTLS)
-			expectRuled(t, "configured "+strconv.Quote(text), told, got, err)
+			expectRuled(t, "configured "+strconv.Quote(text), want, got, err)
 		}
 	})
 }
 
-func expectRuled(t *testing.T, place, told string, got endpoint, err error) {
+func expectRuled(t *testing.T, place, want string, got endpoint, err error) {
 	t.Helper()
-	if (err == nil) != (told != "") || err == nil && got.String() != told {
-		t.Fatalf("%s is read as %s, %v; expected %q", place, got, err, told)
+	if (err == nil) != (want != "") || err == nil && got.String() != want {
+		t.Fatalf("%s is read as %s, %v; expected %q", place, got, err, want)
 	}
 }
 
@@ -282,7 +282,7 @@ func expectPacked(t *testing.T, payload []byte) {
 		t.Fatalf("%q comes back as %q, %v", payload, plain, err)
 	}
 	if _, err := zip.Unwrap(packed[:len(packed)-1]); err == nil {
-		t.Fatalf("%q is taken although it is cut off", packed)
+		t.Fatalf("%q is taken although unexpected end of data", packed)
 	}
 }
 
@@ -326,7 +326,7 @@ func TestError_IsReadAsAllSDKsDo(t *testing.T) {
 		if !errors.Is(got, families[vector.Family]) || got.NotExecuted == vector.Executed {
 			t.Errorf("%v: got %v (not executed: %v)", vector, got.kind, got.NotExecuted)
 		}
-		// A reason that this version does not know is told as the word that it is.
+		// A reason that this version does not know is passed on unchanged.
 		if _, isKnown := byReason[got.Reason]; isKnown != (vector.Reason != nil) || isKnown && got.Reason != *vector.Reason {
 			t.Errorf("%v: got reason %q", vector, got.Reason)
 		}

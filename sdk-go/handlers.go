@@ -35,7 +35,7 @@ func typed[In, Out any](function func(context.Context, In) (Out, error)) handler
 // carries the [Attempt]. An error ends the attempt: [Permanent], [Cancel] and [Reject] as they say,
 // anything else, panics included, as retryable.
 //
-// It panics when the kind has a handler already or the worker was started, as either is a mistake in
+// It panics when the kind already has a handler or the worker was started, as either is a mistake in
 // the program.
 func Handle[In, Out any](
 	worker *Worker, kind string, function func(context.Context, In) (Out, error),
@@ -59,7 +59,7 @@ type handlerSet struct {
 
 func (h *handlerSet) add(kind string, made handler) {
 	if _, isTaken := h.byKind[kind]; isTaken {
-		panic(fmt.Sprintf("cronoq: kind %q has a handler already", kind))
+		panic(fmt.Sprintf("cronoq: kind %q already has a handler", kind))
 	}
 	h.check()
 	h.byKind[kind] = made
@@ -67,7 +67,7 @@ func (h *handlerSet) add(kind string, made handler) {
 
 func (h *handlerSet) addDefault(made handler) {
 	if h.fallback != nil {
-		panic("cronoq: there is a default handler already")
+		panic("cronoq: a default handler is already registered")
 	}
 	h.check()
 	h.fallback = made
@@ -75,13 +75,13 @@ func (h *handlerSet) addDefault(made handler) {
 
 func (h *handlerSet) check() {
 	if h.isFixed {
-		panic("cronoq: the worker was started already")
+		panic("cronoq: the worker has already started")
 	}
 }
 
 func (h *handlerSet) isEmpty() bool { return len(h.byKind) == 0 && h.fallback == nil }
 
-// find returns who handles a kind, nil if nobody does.
+// find returns the handler of a kind, or nil.
 func (h *handlerSet) find(kind string) handler {
 	if found, isKnown := h.byKind[kind]; isKnown {
 		return found
@@ -104,7 +104,7 @@ func (h *handlerSet) kinds() []string {
 
 // execute runs a handler to its end, whatever that is, and determines its outcome (WP-17). A
 // handler may end the goroutine, so the outcome goes to a callback.
-func execute(found handler, attempt *Attempt, interceptors []Interceptor, tell func(outcome)) {
+func execute(found handler, attempt *Attempt, interceptors []Interceptor, report func(outcome)) {
 	var how outcome = failed{message: "the handler ended its goroutine"}
 	hasReturned := false
 	defer func() {
@@ -119,7 +119,7 @@ func execute(found handler, attempt *Attempt, interceptors []Interceptor, tell f
 			how = j.close(how)
 		}
 		attempt.logFailure(how)
-		tell(how)
+		report(how)
 	}()
 	how = called(found, attempt, interceptors)
 	hasReturned = true
@@ -159,7 +159,7 @@ func encodeOutput(codec Codec, value any) ([]byte, string, error) {
 	output, contentType, err := encodeOwned(codec, nilIfEmpty(value))
 	if err == nil && strings.ContainsFunc(contentType, func(letter rune) bool { return letter > 126 }) {
 		// One bad report would take the whole message with it.
-		err = errors.New("its content type is no ASCII")
+		err = errors.New("its content type is not ASCII")
 	}
 	return output, contentType, err
 }
@@ -172,7 +172,7 @@ func nilIfEmpty(value any) any {
 	return value
 }
 
-// afterStop is what a failure comes to when the handler had been told to stop (WP-24, WP-42).
+// afterStop returns the outcome of a failure after the handler was asked to stop (WP-24, WP-42).
 func afterStop(of *runningAttempt, how outcome, err error) outcome {
 	// Many libraries report a cancelled context by an error of their own.
 	fail, isFailed := how.(failed)

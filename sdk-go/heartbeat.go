@@ -37,7 +37,7 @@ func (s *session) tick(now instant) []*runningAttempt {
 	var expired []*runningAttempt
 	for _, each := range s.runs {
 		if each.stop() == "" && s.expiresAt(each) <= now {
-			each.tell(stopExpired, "")
+			each.requestStop(stopExpired, "")
 			expired = append(expired, each)
 		}
 	}

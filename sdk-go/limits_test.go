@@ -151,7 +151,7 @@ func TestATokenThatNoMetadataHolds_IsAMistake(t *testing.T) {
 		_, clientErr := NewClient(ClientOptions{Token: token})
 		_, workerErr := NewWorker(WorkerOptions{Token: token})
 		for _, err := range []error{clientErr, workerErr} {
-			if err == nil || err.Error() != "cronoq: token: printable ASCII without spaces" {
+			if err == nil || err.Error() != "cronoq: token: must be printable ASCII without spaces" {
 				t.Errorf("%q: %v", token, err)
 			}
 		}

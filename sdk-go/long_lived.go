@@ -8,7 +8,7 @@ import "context"
 // and key. Unread signals are kept, and compensations are dropped. A nil payload is none.
 //
 // It waits for running steps and then ends the attempt as a wait does (see [ErrSuspended]), so write
-// `return zero, cronoq.Restart(ctx, next)`. [Attempt.JournalFill] tells when it is time.
+// `return zero, cronoq.Restart(ctx, next)`. [Attempt.JournalFill] shows when it is time.
 func Restart(ctx context.Context, payload any) error {
 	j, err := journalFrom(ctx)
 	if err != nil {

@@ -14,11 +14,11 @@ import (
 const msgpackDepthMax = 10_000
 
 var (
-	errMsgpackCutOff = errors.New("it is cut off")
-	errMsgpackMore   = errors.New("there is more behind the value")
-	errMsgpackHead   = errors.New("it has a byte that begins no value")
-	errMsgpackText   = errors.New("its text is not UTF-8")
-	errMsgpackDeep   = errors.New("it is nested too deep")
+	errMsgpackCutOff   = errors.New("unexpected end of data")
+	errMsgpackTrailing = errors.New("trailing data")
+	errMsgpackHead     = errors.New("invalid type byte")
+	errMsgpackText     = errors.New("a string is not valid UTF-8")
+	errMsgpackDeep     = errors.New("nested too deeply")
 )
 
 // checkMsgpack returns nil when payload is one whole value.
@@ -66,7 +66,7 @@ func checkMsgpack(payload []byte) error {
 			continue
 		}
 		if len(payload) > 0 {
-			return errMsgpackMore
+			return errMsgpackTrailing
 		}
 		return nil
 	}

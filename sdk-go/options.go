@@ -157,7 +157,7 @@ type WorkerOptions struct {
 	// OnRedirect is called with the endpoint of a redirect, and why it is not followed (empty if it
 	// is).
 	OnRedirect func(endpoint, refused string) `json:"-"`
-	// OnAbort is called with attempt and reason when a handler is told to stop.
+	// OnAbort is called with attempt and reason when a handler is asked to stop.
 	OnAbort func(attempt *Attempt, reason string) `json:"-"`
 	// Logger receives the worker's log; slog.Default() when nil.
 	Logger *slog.Logger `json:"-"`
@@ -215,9 +215,9 @@ func durationOr(value, fallback time.Duration) time.Duration {
 func inRange(option string, value int, lowest, highest int64) *Error {
 	switch {
 	case int64(value) < lowest:
-		return invalidField(option, "at least %d, not %d", lowest, value)
+		return invalidField(option, "must be at least %d, not %d", lowest, value)
 	case int64(value) > highest:
-		return invalidField(option, "at most %d, not %d", highest, value)
+		return invalidField(option, "must be at most %d, not %d", highest, value)
 	}
 	return nil
 }
@@ -293,7 +293,7 @@ func (o WorkerOptions) filled() (WorkerOptions, connectOptions, error) {
 	return o, connection, err
 }
 
-// isUnsendable tells what metadata cannot carry: no call with such a token would ever be made.
+// isUnsendable reports whether gRPC metadata cannot carry a character of a token.
 func isUnsendable(letter rune) bool { return letter <= ' ' || letter > '~' }
 
 func (o connectOptions) filled(configured string) (connectOptions, error) {
@@ -304,17 +304,17 @@ func (o connectOptions) filled(configured string) (connectOptions, error) {
 	o.keepalive.Timeout = durationOr(o.keepalive.Timeout, defaultKeepaliveWait)
 	switch {
 	case strings.ContainsFunc(o.token, isUnsendable):
-		return o, errors.New("cronoq: token: printable ASCII without spaces")
+		return o, errors.New("cronoq: token: must be printable ASCII without spaces")
 	case o.backoff.Initial < 0 || o.backoff.Maximum < o.backoff.Initial:
-		return o, errors.New("cronoq: backoff: 0 < initial <= maximum does not hold")
+		return o, errors.New("cronoq: backoff: must satisfy 0 < initial <= maximum")
 	case o.connectTimeout < 0:
-		return o, errors.New("cronoq: connect timeout is not positive")
+		return o, errors.New("cronoq: connect timeout must be positive")
 	case o.keepalive.Interval < keepaliveMin:
 		return o, fmt.Errorf("cronoq: keepalive: interval is below %s", keepaliveMin)
 	case o.keepalive.Timeout < 0:
-		return o, errors.New("cronoq: keepalive: timeout is not positive")
+		return o, errors.New("cronoq: keepalive: timeout must be positive")
 	case o.tls != nil && (o.tls.Cert == "") != (o.tls.Key == ""):
-		return o, errors.New("cronoq: tls: cert and key go together")
+		return o, errors.New("cronoq: tls: cert and key must be set together")
 	}
 	parsed, err := parseConfigured(or(configured, defaultEndpoint), o.tls != nil)
 	if err != nil {

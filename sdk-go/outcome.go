@@ -143,7 +143,7 @@ type restarted struct {
 	contentType string
 }
 
-// recorded: the attempt finished a step and goes on.
+// recorded: the attempt finished a step and continues.
 type recorded struct {
 	step    *pb.StepRecord
 	durable chan struct{} // Closed at the receipt.

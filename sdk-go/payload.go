@@ -256,7 +256,7 @@ func decoded(err error, into any, media string) error {
 	if err == nil {
 		return nil
 	}
-	made := failure(ErrPayload, "payload is no %T in %s: %s", elem(into), media, err)
+	made := failure(ErrPayload, "payload is not a valid %T in %s: %s", elem(into), media, err)
 	made.cause = err
 	return made
 }

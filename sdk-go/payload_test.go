@@ -113,7 +113,7 @@ func TestTryHandler_RunsAHandlerAsAWorkerWould(t *testing.T) {
 		return name + attempt.Tags()["tag"], attempt.Progress([]byte("half"), new(0.5))
 	}, "hello ", FakeAttempt{
 		Tags: map[string]string{"tag": "world"}, Outputs: map[uint64]any{7: 42},
-		OnProgress: func(told Progress) { heard = told }, Interceptors: []Interceptor{wrap("a"), wrap("b")},
+		OnProgress: func(seen Progress) { heard = seen }, Interceptors: []Interceptor{wrap("a"), wrap("b")},
 	})
 	var text string
 	if err != nil || outcome.Decode(&text) != nil || text != "hello world" {

@@ -57,7 +57,7 @@ func (q *queue[T]) take() ([]T, bool) {
 			return items, true
 		}
 		if isClosed {
-			q.notify() // For whoever takes again.
+			q.notify() // For the next taker.
 			return nil, false
 		}
 		<-q.signal

@@ -33,9 +33,9 @@ func startServer(t *testing.T) string {
 	path := or(os.Getenv("CRONOQ_SERVER"), "../.venv/bin/cronoq-server")
 	if _, err := os.Stat(path); err != nil {
 		if os.Getenv("CI") == "true" {
-			t.Fatalf("there is no server to test against: %v; see CRONOQ_SERVER", err)
+			t.Fatalf("no server to test against: %v; see CRONOQ_SERVER", err)
 		}
-		t.Skipf("there is no server to test against: %v; see CRONOQ_SERVER", err)
+		t.Skipf("no server to test against: %v; see CRONOQ_SERVER", err)
 	}
 	command := exec.Command(path, "--grpc-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0")
 	output, err := command.StderrPipe()

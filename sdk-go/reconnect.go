@@ -19,7 +19,7 @@ const (
 	triesWindowBackoffs = 10 // RR-05: the span, in initial backoffs
 )
 
-// isFatal tells the codes that end a worker (RR-06).
+// isFatal reports whether a code ends the worker (RR-06).
 func isFatal(code codes.Code) bool {
 	switch code {
 	case codes.Unauthenticated, codes.PermissionDenied, codes.NotFound, codes.InvalidArgument,
@@ -103,7 +103,7 @@ type reconnectSettings struct {
 // reconnectPolicy is one worker's policy; it is fed every event in order.
 type reconnectPolicy struct {
 	settings reconnectSettings
-	chance   func() float64
+	random   func() float64
 
 	at           endpoint // where the current or last stream is
 	next         endpoint // where elapsed leads
@@ -114,9 +114,9 @@ type reconnectPolicy struct {
 	tries        []instant
 }
 
-func newReconnectPolicy(settings reconnectSettings, chance func() float64) *reconnectPolicy {
+func newReconnectPolicy(settings reconnectSettings, random func() float64) *reconnectPolicy {
 	return &reconnectPolicy{
-		settings: settings, chance: chance, at: settings.endpoint, next: settings.endpoint,
+		settings: settings, random: random, at: settings.endpoint, next: settings.endpoint,
 	}
 }
 
@@ -203,7 +203,7 @@ func (p *reconnectPolicy) ended(what ended, now instant) decision {
 func (p *reconnectPolicy) delay() time.Duration {
 	bound := backoffBound(p.settings.backoffInitial, p.settings.backoffMax, p.failures)
 	p.failures++
-	return time.Duration(p.chance() * float64(bound))
+	return time.Duration(p.random() * float64(bound))
 }
 
 func (p *reconnectPolicy) wait(target endpoint, now instant, delay time.Duration, refused string) decision {

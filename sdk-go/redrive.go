@@ -42,7 +42,7 @@ type RedriveOutcome struct {
 	RepeatsFailure bool
 }
 
-// Redrive requeues a task that ended without success, with fresh attempts, and tells what its journal
+// Redrive requeues a task that ended without success, with fresh attempts, and reports what its journal
 // forgets. It fails as [Client.Retry] does, and with ErrUnsupported on servers before 0.4. Once
 // compensations have run, it fails with ErrNotRedrivable unless it forgets all their registrations.
 func (c *Client) Redrive(ctx context.Context, target TaskRef, options RedriveOptions) (RedriveOutcome, error) {

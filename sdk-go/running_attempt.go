@@ -8,7 +8,7 @@ import (
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
 )
 
-// stopCause is why a handler was told to stop: the cause of its context's end.
+// stopCause is why a handler was asked to stop: the cause of its context's end.
 type stopCause struct {
 	kind   stopKind
 	reason string
@@ -58,10 +58,12 @@ func newRunningAttempt(message *pb.Lease, now instant, ttl time.Duration) *runni
 	return &runningAttempt{message: message, arrivedAt: now, ttl: ttl, ctx: ctx, cancel: cancel}
 }
 
-// tell tells the handler to stop; the first reason counts.
-func (r *runningAttempt) tell(kind stopKind, reason string) { r.cancel(&stopCause{kind, reason}) }
+// requestStop cancels the handler's context; the first reason counts.
+func (r *runningAttempt) requestStop(kind stopKind, reason string) {
+	r.cancel(&stopCause{kind, reason})
+}
 
-// stop is why the handler was told to stop; empty if it was not.
+// stop is why the handler was asked to stop; empty if it was not.
 func (r *runningAttempt) stop() stopKind {
 	if cause, isTold := context.Cause(r.ctx).(*stopCause); isTold {
 		return cause.kind

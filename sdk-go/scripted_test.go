@@ -130,7 +130,7 @@ func (s *scriptedServer) register(t *testing.T, answer *pb.Registered) (*scripte
 	stream := s.next(t)
 	asked := stream.next().GetRegister()
 	if asked == nil {
-		t.Fatal("the first message is no Register")
+		t.Fatal("the first message is not a Register")
 	}
 	if answer.ProtocolVersion == 0 {
 		answer.ProtocolVersion = protocolVersion

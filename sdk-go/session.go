@@ -192,7 +192,7 @@ func (s *session) loseUnadopted(adopted []uint64) []*runningAttempt {
 		if each.stop() == "" {
 			running = append(running, each)
 		}
-		each.tell(stopLost, "")
+		each.requestStop(stopLost, "")
 		// A restarted server may reuse its id.
 		delete(s.runs, lease)
 	}
@@ -211,7 +211,7 @@ func (s *session) beginAnew() {
 	s.lastLease = 0
 }
 
-// sendAgain is WP-33: everything the server has not read; it tells stale reports by itself.
+// sendAgain is WP-33: everything the server has not read; it detects stale reports.
 func (s *session) sendAgain(seen uint64) {
 	if s.version < receiptsSince {
 		s.sent = nil
@@ -293,7 +293,7 @@ func (s *session) abort(aborts []*pb.Abort) []*runningAttempt {
 			continue // WP-15
 		}
 		aborted.isAborted = true
-		aborted.tell(stopAborted, abort.GetReason())
+		aborted.requestStop(stopAborted, abort.GetReason())
 		stopped = append(stopped, aborted)
 	}
 	return stopped
@@ -414,7 +414,7 @@ func (s *session) room() int { return max(reportSizeMin, s.maxMessageBytes) - me
 
 func (s *session) sendable(end endedAttempt) outcome {
 	if end.run.isAborted {
-		return cancelled{} // WP-16: whatever it came to, the task is cancelled.
+		return cancelled{} // WP-16: whatever the outcome, the task is cancelled.
 	}
 	return limitOutput(end.how, s.maxMessageBytes-messageRoom)
 }
@@ -484,14 +484,14 @@ func (s *session) putNoSlots() {
 	}
 }
 
-// stopAttempts tells every run to stop that was not told yet, and returns them.
+// stopAttempts cancels the attempts that are not cancelled yet, and returns them.
 func (s *session) stopAttempts(kind stopKind) []*runningAttempt {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	var stopped []*runningAttempt
 	for _, each := range s.runs {
 		if each.stop() == "" {
-			each.tell(kind, "")
+			each.requestStop(kind, "")
 			stopped = append(stopped, each)
 		}
 	}
@@ -551,7 +551,7 @@ func (s *session) isReady() bool {
 	return s.isServing
 }
 
-// sawNotLeader tells whether the server said that it leads no more.
+// sawNotLeader reports whether the server reported that it lost leadership.
 func (s *session) sawNotLeader() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()

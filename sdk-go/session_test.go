@@ -193,23 +193,23 @@ func TestSession_SendsProgressAsFarAsItFits(t *testing.T) {
 		t.Errorf("the rest is due at %s", due)
 	}
 	made.report(ends, progressInterval)
-	told := 0
+	seen := 0
 	for _, message := range to.take() {
 		if size := proto.Size(message); size > limit {
 			t.Errorf("a message of %d bytes", size)
 		}
-		if reports := message.GetReports(); reports != nil && told < count {
-			t.Fatalf("a report after %d of %d words of progress", told, count)
+		if reports := message.GetReports(); reports != nil && seen < count {
+			t.Fatalf("a report after %d of %d progress updates", seen, count)
 		}
-		told += len(message.GetHeartbeats().GetProgress())
+		seen += len(message.GetHeartbeats().GetProgress())
 	}
-	if told != count {
-		t.Errorf("%d words of progress", told)
+	if seen != count {
+		t.Errorf("%d progress updates", seen)
 	}
 }
 
-// TestSession_RestsAfterTheLastWord hears of progress when nothing runs that it could be told of.
-func TestSession_RestsAfterTheLastWord(t *testing.T) {
+// TestSession_IdlesAfterTheLastProgress hears of progress while no attempt runs.
+func TestSession_IdlesAfterTheLastProgress(t *testing.T) {
 	made, to := openSession(&pb.Registered{LeaseTtlS: new(30.0)})
 	run := made.receive(leaseOf(1), 0).begun[0]
 	made.report([]endedAttempt{{run, completed{}}}, 0)

@@ -112,7 +112,7 @@ func (s *session) giveUpReports(unread []*sentReports, size int) (undelivered []
 			continue
 		}
 		if run := s.runs[row.lease]; run != nil && row.durable != nil {
-			run.tell(stopLost, "a step's result could not be delivered")
+			run.requestStop(stopLost, "a step's result could not be delivered")
 			delete(s.runs, row.lease)
 			s.remember(row.lease)
 			stopped = append(stopped, run)

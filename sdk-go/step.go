@@ -12,7 +12,7 @@ import (
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
 )
 
-// ErrSuspended means that the attempt has ended and its task goes on in a later one. Only goroutines
+// ErrSuspended means that the attempt has ended and its task continues in a later one. Only goroutines
 // that a handler started see it: the handler's own goroutine exits instead, running its deferred calls.
 var ErrSuspended = top("the attempt is suspended")
 

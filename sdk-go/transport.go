@@ -79,7 +79,7 @@ func (c fileCredentials) ClientHandshake(
 
 // ServerHandshake is what a client never does.
 func (c fileCredentials) ServerHandshake(net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	return nil, nil, fmt.Errorf("these credentials are a client's")
+	return nil, nil, fmt.Errorf("these credentials are for clients only")
 }
 
 // Info says that this is TLS.
@@ -90,7 +90,7 @@ func (c fileCredentials) Clone() credentials.TransportCredentials { return c }
 
 // OverrideServerName is part of the interface and refused: names come from endpoints.
 func (c fileCredentials) OverrideServerName(string) error {
-	return fmt.Errorf("the server name is the endpoint's")
+	return fmt.Errorf("the server name cannot be overridden")
 }
 
 func readTLS(files *TLSOptions) (*tls.Config, error) {
@@ -105,7 +105,7 @@ func readTLS(files *TLSOptions) (*tls.Config, error) {
 		}
 		config.RootCAs = x509.NewCertPool()
 		if !config.RootCAs.AppendCertsFromPEM(trusted) {
-			return nil, fmt.Errorf("tls: %s holds no certificate", files.CA)
+			return nil, fmt.Errorf("tls: %s contains no certificate", files.CA)
 		}
 	}
 	if files.Cert != "" {

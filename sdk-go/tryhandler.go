@@ -108,7 +108,7 @@ func (o HandlerOutcome) Decode(into any) error {
 }
 
 // TryHandler runs a handler as a worker would, without a server, for unit tests. The payload is
-// what a client would submit, nil for none. The end of the context tells the handler to stop. To run a
+// what a client would submit, nil for none. The end of the context asks the handler to stop. To run a
 // task through all its attempts, use cronoqtest.RunTask.
 func TryHandler[In, Out any](
 	ctx context.Context, function func(context.Context, In) (Out, error), payload any,
@@ -131,7 +131,7 @@ func TryHandler[In, Out any](
 	if err != nil {
 		return HandlerOutcome{}, err
 	}
-	result := told(executeAlone(ctx, typed(function), attempt, fake.Interceptors), codec)
+	result := handlerOutcome(executeAlone(ctx, typed(function), attempt, fake.Interceptors), codec)
 	host.mu.Lock()
 	defer host.mu.Unlock()
 	result.Lines, result.Chunks, result.Compensations = host.lines, host.chunks, host.compensations
@@ -144,7 +144,7 @@ func TryHandler[In, Out any](
 // executeAlone runs an attempt without a worker. The end of the context aborts it.
 func executeAlone(ctx context.Context, found handler, attempt *Attempt, interceptors []Interceptor) outcome {
 	defer attempt.run.cancel(nil)
-	defer context.AfterFunc(ctx, func() { attempt.run.tell(stopAborted, "") })()
+	defer context.AfterFunc(ctx, func() { attempt.run.requestStop(stopAborted, "") })()
 	end := make(chan outcome, 1)
 	go execute(found, attempt, interceptors, func(how outcome) { end <- how })
 	return <-end
@@ -180,7 +180,7 @@ func writeProgress(progress *Progress) *pb.Progress {
 	return &pb.Progress{Data: progress.Data, Fraction: progress.Fraction}
 }
 
-func told(how outcome, codec Codec) HandlerOutcome {
+func handlerOutcome(how outcome, codec Codec) HandlerOutcome {
 	switch how := how.(type) {
 	case completed:
 		return HandlerOutcome{
@@ -229,7 +229,7 @@ func (h *fakeHost) fetchOutput(_ context.Context, _, taskID uint64) (*pb.Output,
 		return &pb.Output{Status: pb.TaskStatus(status)}, nil
 	}
 	if !isThere {
-		return nil, failure(ErrTaskUnknown, "task %d is no parent of this one", taskID)
+		return nil, failure(ErrTaskUnknown, "task %d is not a parent of this task", taskID)
 	}
 	output, contentType, err := h.encoding.Encode(value)
 	if err != nil {
@@ -240,5 +240,5 @@ func (h *fakeHost) fetchOutput(_ context.Context, _, taskID uint64) (*pb.Output,
 	}, nil
 }
 
-// panicked is silent: the outcome tells what was thrown.
+// panicked is silent: the outcome has the panic's value.
 func (h *fakeHost) panicked(*Attempt, any, []byte) {}

@@ -6,7 +6,7 @@ import (
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
 )
 
-// What a caller is told: tasks, results, events, as plain values. A zero instant means that it is not
+// What a caller receives: tasks, results, events, as plain values. A zero instant means that it is not
 // there (yet).
 
 // Progress is what a running handler said last.
@@ -79,7 +79,7 @@ type AttemptRecord struct {
 type ParentRecord struct {
 	Target TaskRef
 	Cond   EdgeCond
-	// Status is zero when the parent is not known any more.
+	// Status is zero when the parent is no longer known.
 	Status TaskStatus
 }
 

@@ -86,7 +86,7 @@ func (w *sharedWaits) begin(target uint64) *waiter {
 	return made
 }
 
-// forget ends one wait that nobody waits for any more.
+// forget ends one wait that its caller abandoned.
 func (w *sharedWaits) forget(target uint64, gone *waiter) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -114,7 +114,7 @@ func (w *sharedWaits) result(ctx context.Context, target uint64, waiting *waiter
 }
 
 func (w *sharedWaits) openFresh() {
-	runtime.Gosched() // Whoever is about to wait gets a chance to come along.
+	runtime.Gosched() // Yield, so that concurrent waits can join this stream.
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	switch {
@@ -212,7 +212,7 @@ func (w *sharedWaits) release(stream *waitStream) {
 	defer w.mu.Unlock()
 	delete(w.streams, stream)
 	if w.gathering != nil && w.gathering.Stop() {
-		// A stream is free: nothing to gather for any more.
+		// A stream is free: stop gathering.
 		w.gathering = nil
 		if !w.caller.isClosed() {
 			w.caller.spawn(w.openFresh)
@@ -283,7 +283,7 @@ func (w *sharedWaits) deliver(stream *waitStream, results []*pb.TaskResult) {
 	}
 }
 
-// settle tells everyone who waits for a task; the lock is held.
+// settle completes all waits for a task; the lock is held.
 func (w *sharedWaits) settle(target uint64, result TaskResult, err error) {
 	waiters := w.waiting[target]
 	for index, waiting := range waiters {

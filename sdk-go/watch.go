@@ -44,12 +44,12 @@ func (c *Client) Watch(ctx context.Context, options WatchOptions) iter.Seq2[Stat
 	}
 }
 
-// watchReader goes on with one watch across breaks, from the cursor of the last event or bookmark.
+// watchReader continues one watch across breaks, from the cursor of the last event or bookmark.
 type watchReader struct {
 	caller    *caller
 	request   *pb.WatchRequest
 	yield     func(StatusEvent, error) bool
-	isStopped bool // The reader wants no more.
+	isStopped bool // The reader has stopped.
 }
 
 func (w *watchReader) run(ctx context.Context) error {
@@ -100,7 +100,7 @@ func (w *watchReader) readBatches(ctx context.Context, series *delays) error {
 						event.Cursor = message.GetCursor()
 					}
 				}
-				if !w.tell(event, series) {
+				if !w.emit(event, series) {
 					return false
 				}
 			}
@@ -111,10 +111,10 @@ func (w *watchReader) readBatches(ctx context.Context, series *delays) error {
 
 func (w *watchReader) readSingles(ctx context.Context, series *delays) error {
 	return readStream(ctx, w.caller.tasks.Watch, w.request,
-		func(event *pb.StatusEvent) bool { return w.tell(event, series) })
+		func(event *pb.StatusEvent) bool { return w.emit(event, series) })
 }
 
-// readStream reads a stream until it ends, breaks or nobody takes its messages.
+// readStream reads a stream until it ends, breaks or its consumer stops.
 func readStream[Message any](
 	ctx context.Context,
 	open func(context.Context, *pb.WatchRequest, ...grpc.CallOption) (
@@ -141,7 +141,7 @@ func readStream[Message any](
 	}
 }
 
-func (w *watchReader) tell(message *pb.StatusEvent, series *delays) bool {
+func (w *watchReader) emit(message *pb.StatusEvent, series *delays) bool {
 	series.reset()
 	event := readEvent(message)
 	if !w.yield(event, nil) {

@@ -56,7 +56,7 @@ func (w *Worker) Start() error {
 		return errors.New("cronoq: the worker has no handler")
 	}
 	if w.present != nil {
-		return failure(ErrClosed, "the worker was started already")
+		return failure(ErrClosed, "the worker has already started")
 	}
 	for _, kind := range w.handlers.kinds() {
 		if err := validateText("kind", kind); err != nil {
@@ -85,8 +85,8 @@ func (w *Worker) WaitReady(ctx context.Context) error {
 	return or[error](present.failure, failure(ErrClosed, "the worker was stopped"))
 }
 
-// Stop takes no more work, lets handlers finish, reports and disconnects; it returns when that is
-// done. Handlers get DrainTimeout, or until the context ends if that is sooner; then they are told to
+// Stop stops taking work, lets handlers finish, reports and disconnects; it returns when that is
+// done. Handlers get DrainTimeout, or until the context ends if that is sooner; then they are asked to
 // stop. It may be called again, and by several at once: the shortest time counts.
 func (w *Worker) Stop(ctx context.Context) { w.Drain(ctx) }
 

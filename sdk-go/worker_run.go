@@ -24,7 +24,7 @@ const (
 	// unknownMax bounds the tasks whose kind had no handler here, remembered so that the second time
 	// is the last.
 	unknownMax = 1024
-	// stopGrace is what a handler that was told to stop gets before its attempt is reported anyway.
+	// stopGrace is what a handler that was asked to stop gets before its attempt is reported anyway.
 	stopGrace = time.Second
 	// gatherTurns bounds how often a report that could be made gives way to handlers that end.
 	gatherTurns = 16
@@ -110,7 +110,7 @@ func (w *workerRun) stopAttempts(runs []*runningAttempt) {
 		// Also if it has ended by now: its context was cancelled first, and a handler may obey at once.
 		attempt := &Attempt{run: each, host: w}
 		reason := attempt.CancelReason()
-		w.options.Logger.Info("cronoq: handler told to stop",
+		w.options.Logger.Info("cronoq: stopping a handler",
 			"task", attempt.TaskID(), "reason", reason)
 		if w.options.OnAbort != nil {
 			w.hooks.put(func() { w.options.OnAbort(attempt, reason) })
@@ -156,7 +156,7 @@ func (w *workerRun) gaveUp(code codes.Code, message string) {
 	w.changed()
 }
 
-// changed wakes whoever waits for a fact.
+// changed wakes the goroutines that wait for a state change.
 func (w *workerRun) changed() {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -143,7 +143,7 @@ func TestWorker_ReportsHowHandlersEnd(t *testing.T) {
 			return string(report.GetComplete().GetOutput()) == `"hello"` &&
 				report.GetComplete().GetContentType() == jsonType
 		}},
-		{"echo", `5`, fails("cronoq: payload is no string", true)},
+		{"echo", `5`, fails("cronoq: payload is not a valid string", true)},
 		{"echo", `null`, fails("cronoq: payload is null", true)},
 		{"panic", "", fails("panic: at the disco", false)},
 		{"exit", "", fails("the handler ended its goroutine", false)},
@@ -180,13 +180,13 @@ func TestWorker_ReportsHowHandlersEnd(t *testing.T) {
 // Covers R15.
 func TestWorker_FollowsRedirectsWithItsToken(t *testing.T) {
 	first, second := newScriptedServer(t), newScriptedServer(t)
-	told := make(chan [2]string, 10)
+	seen := make(chan [2]string, 10)
 	startWorker(t, WorkerOptions{
 		Endpoint: first.endpoint, Token: "secret",
-		OnRedirect: func(endpoint, refused string) { told <- [2]string{endpoint, refused} },
+		OnRedirect: func(endpoint, refused string) { seen <- [2]string{endpoint, refused} },
 	}, nil)
 	first.next(t).redirect("http://"+second.endpoint, false)
-	if got := <-told; got != [2]string{"http://" + second.endpoint, ""} {
+	if got := <-seen; got != [2]string{"http://" + second.endpoint, ""} {
 		t.Errorf("got %q", got)
 	}
 	stream := second.next(t)
@@ -194,7 +194,7 @@ func TestWorker_FollowsRedirectsWithItsToken(t *testing.T) {
 		t.Errorf("no token came along: %v", got)
 	}
 	stream.redirect("http://203.0.113.1:7070", true)
-	if got := <-told; !strings.Contains(got[1], "token over http") {
+	if got := <-seen; !strings.Contains(got[1], "token over http") {
 		t.Errorf("got %q", got)
 	}
 	first.register(t, &pb.Registered{Slots: 1})
@@ -254,8 +254,8 @@ func TestWorker_StopsWhatIsNotAdopted(t *testing.T) {
 	}
 }
 
-// TestWorker_TellsHandlersToStop aborts one attempt, and one that is not there.
-func TestWorker_TellsHandlersToStop(t *testing.T) {
+// TestWorker_StopsHandlers aborts one attempt, and one that is not there.
+func TestWorker_StopsHandlers(t *testing.T) {
 	server := newScriptedServer(t)
 	gate := newGate()
 	startWorker(t, WorkerOptions{Endpoint: server.endpoint}, gate)

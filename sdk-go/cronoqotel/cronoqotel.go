@@ -133,9 +133,9 @@ func linksOf(submission *cronoq.Submission) []trace.Link {
 
 // typeOf is the reason that the server gave, if it gave one.
 func typeOf(err error) string {
-	var told *cronoq.Error
-	if errors.As(err, &told) && told.Reason != "" {
-		return string(told.Reason)
+	var refusal *cronoq.Error
+	if errors.As(err, &refusal) && refusal.Reason != "" {
+		return string(refusal.Reason)
 	}
 	return fmt.Sprintf("%T", err)
 }

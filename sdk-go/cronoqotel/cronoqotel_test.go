@@ -75,7 +75,7 @@ func span(
 	ended(err)
 	made := recorder.Ended()[0]
 	if made.Parent().SpanID() != caller.SpanContext().SpanID() {
-		t.Errorf("the span is no child of the caller's")
+		t.Errorf("the span is not a child of the caller's")
 	}
 	if made.SpanKind() != trace.SpanKindProducer {
 		t.Errorf("the span is a %s", made.SpanKind())
@@ -89,14 +89,14 @@ func span(
 
 // attributes are those of a span, as texts.
 func attributes(of sdktrace.ReadOnlySpan) map[string]string {
-	told := map[string]string{}
+	seen := map[string]string{}
 	for _, pair := range of.Attributes() {
-		told[string(pair.Key)] = pair.Value.Emit()
+		seen[string(pair.Key)] = pair.Value.Emit()
 	}
-	return told
+	return seen
 }
 
-// TestSubmitting_MakesASpanOfASubmission names pool and task, and tells how it failed.
+// TestSubmitting_MakesASpanOfASubmission names pool and task, and records how it failed.
 func TestSubmitting_MakesASpanOfASubmission(t *testing.T) {
 	one := &cronoq.Submission{Operation: "submit", Tasks: []cronoq.TaskSpec{{Kind: "a", Pool: "batch"}}}
 	good := span(t, one, []uint64{7}, nil)
@@ -105,12 +105,12 @@ func TestSubmitting_MakesASpanOfASubmission(t *testing.T) {
 		"messaging.system": "cronoq", "messaging.destination.name": "batch",
 		"messaging.message.id": "7",
 	}
-	if told := attributes(good); good.Name() != "submit batch" || !maps.Equal(told, expected) {
-		t.Errorf("%s: %v", good.Name(), told)
+	if seen := attributes(good); good.Name() != "submit batch" || !maps.Equal(seen, expected) {
+		t.Errorf("%s: %v", good.Name(), seen)
 	}
 	bad := span(t, one, nil, &cronoq.Error{Reason: cronoq.ReasonQueueFull, Message: "full"})
-	if told := attributes(bad); bad.Status().Code != codes.Error || told["error.type"] != "queue_full" {
-		t.Errorf("%v: %v", bad.Status(), told)
+	if seen := attributes(bad); bad.Status().Code != codes.Error || seen["error.type"] != "queue_full" {
+		t.Errorf("%v: %v", bad.Status(), seen)
 	}
 }
 
@@ -121,10 +121,10 @@ func TestSubmitting_SharesASpanAmongTasksSubmittedTogether(t *testing.T) {
 		{Kind: "a", Pool: "batch"}, {Kind: "b", TraceContext: own},
 	}}
 	made := span(t, many, []uint64{7, 0}, nil)
-	told := attributes(made)
-	if made.Name() != "submit_many" || told["messaging.batch.message_count"] != "2" ||
-		told["cronoq.refused_count"] != "1" {
-		t.Errorf("%s: %v", made.Name(), told)
+	seen := attributes(made)
+	if made.Name() != "submit_many" || seen["messaging.batch.message_count"] != "2" ||
+		seen["cronoq.refused_count"] != "1" {
+		t.Errorf("%s: %v", made.Name(), seen)
 	}
 	links := made.Links()
 	if len(links) != 1 || links[0].SpanContext.SpanID().String() != "b7ad6b7169203331" {

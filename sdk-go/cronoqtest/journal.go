@@ -48,7 +48,7 @@ func (d *driver) grow(rows, bytes int) bool {
 	return d.Status == 0
 }
 
-// record adds a step or a compensation, and reports whether the task goes on.
+// record adds a step or a compensation, and reports whether the task continues.
 func (d *driver) record(record *pb.StepRecord) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -28,7 +28,7 @@ const (
 // The handler is replayed after each of its first 1000 steps, as it may be on a worker, to expose code
 // that relies on a step's side effects. The server's default limits apply to the journal.
 //
-// A task that fails is no error; see [Run.Status]. The error reports a fault of the test or of replay: a
+// A task that fails is not an error; see [Run.Status]. The error reports a fault of the test or of replay: a
 // scripted name that was never used, a wait that the script cannot end, or a recorded step that the
 // last replay did not reach. The run is valid even then.
 func RunTask[In, Out any](
@@ -153,7 +153,7 @@ func (d *driver) runAttempt(ctx context.Context, input Value) (*pb.Report, []str
 // apply takes the report that ended an attempt.
 func (d *driver) apply(ctx context.Context, report *pb.Report) error {
 	if suspend := report.GetSuspend(); suspend != nil && len(suspend.Waits) == 0 {
-		return nil // The driver's own replay is no new attempt.
+		return nil // The driver's own replay is not a new attempt.
 	}
 	d.attempt++
 	switch report := report.Report.(type) {

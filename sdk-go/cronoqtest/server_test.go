@@ -21,9 +21,9 @@ func start(t *testing.T) *Server {
 	}
 	if _, err := os.Stat(path); err != nil {
 		if os.Getenv("CI") == "true" {
-			t.Fatalf("there is no server to test against: %v; see CRONOQ_SERVER", err)
+			t.Fatalf("no server to test against: %v; see CRONOQ_SERVER", err)
 		}
-		t.Skipf("there is no server to test against: %v; see CRONOQ_SERVER", err)
+		t.Skipf("no server to test against: %v; see CRONOQ_SERVER", err)
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()

@@ -81,16 +81,16 @@ func (p *participant) handler(does behaviour) func(context.Context, any) (any, e
 			return p.act(ctx, does, attempt, payload)
 		}
 		p.emit("attempt_started", withSized(object{
-			"task_id": toldID(attempt.TaskID()), "attempt": attempt.Number(),
+			"task_id": encodeID(attempt.TaskID()), "attempt": attempt.Number(),
 			"kind": attempt.Kind(), "key": attempt.Key(), "pool": attempt.Pool(),
 			"priority": attempt.Priority().String(), "content_type": attempt.ContentType(),
-			"tags": attempt.Tags(), "deadline": toldInstant(attempt.Deadline()),
-			"timeout": toldSeconds(attempt.Timeout()), "trace_context": attempt.TraceContext(),
-			"parents":       toldIDs(attempt.Parents()),
-			"last_progress": toldProgress(attempt.LastProgress()),
+			"tags": attempt.Tags(), "deadline": encodeInstant(attempt.Deadline()),
+			"timeout": encodeSeconds(attempt.Timeout()), "trace_context": attempt.TraceContext(),
+			"parents":       encodeIDs(attempt.Parents()),
+			"last_progress": encodeProgress(attempt.LastProgress()),
 		}, "payload", attempt.Payload()))
 		defer p.emit("attempt_ended", object{
-			"task_id": toldID(attempt.TaskID()), "attempt": attempt.Number(),
+			"task_id": encodeID(attempt.TaskID()), "attempt": attempt.Number(),
 		})
 		return p.act(ctx, does, attempt, payload)
 	}
@@ -124,14 +124,14 @@ func (p *participant) act(
 	case "unencodable":
 		return func() {}, nil
 	case "block":
-		told := ctx.Done()
+		stopped := ctx.Done()
 		if does.IgnoreStop {
-			told = nil
+			stopped = nil
 		}
 		select {
 		case next := <-p.gates.of(attempt.TaskID()):
 			return p.act(ctx, next, attempt, payload)
-		case <-told:
+		case <-stopped:
 			return nil, ctx.Err()
 		}
 	case "busy":

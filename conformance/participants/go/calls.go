@@ -55,15 +55,15 @@ var commands = map[string]command{
 	"cancel_with": cancelWith, "redrive": redrive, "redrive_many": redriveMany,
 }
 
-func toldHandle(handle *cronoq.TaskHandle) object {
-	return object{"task_id": toldID(handle.ID), "duplicate": handle.Duplicate}
+func encodeHandle(handle *cronoq.TaskHandle) object {
+	return object{"task_id": encodeID(handle.ID), "duplicate": handle.Duplicate}
 }
 
-func toldOutcome(handle *cronoq.TaskHandle, err error) object {
+func encodeOutcome(handle *cronoq.TaskHandle, err error) object {
 	if err != nil {
-		return toldError(err)
+		return encodeError(err)
 	}
-	return toldHandle(handle)
+	return encodeHandle(handle)
 }
 
 func submit(ctx context.Context, client *cronoq.Client, from request) (object, error) {
@@ -71,7 +71,7 @@ func submit(ctx context.Context, client *cronoq.Client, from request) (object, e
 	if err != nil {
 		return nil, err
 	}
-	return toldHandle(handle), nil
+	return encodeHandle(handle), nil
 }
 
 func submitTogether(ctx context.Context, client *cronoq.Client, from request) (object, error) {
@@ -86,7 +86,7 @@ func submitTogether(ctx context.Context, client *cronoq.Client, from request) (o
 	outcomes := make([]object, len(tasks))
 	var all sync.WaitGroup
 	for index, each := range tasks {
-		all.Go(func() { outcomes[index] = toldOutcome(client.Submit(ctx, each.spec())) })
+		all.Go(func() { outcomes[index] = encodeOutcome(client.Submit(ctx, each.spec())) })
 	}
 	all.Wait()
 	return object{"outcomes": outcomes}, nil
@@ -95,7 +95,7 @@ func submitTogether(ctx context.Context, client *cronoq.Client, from request) (o
 func submitMany(ctx context.Context, client *cronoq.Client, from request) (object, error) {
 	var outcomes []object
 	for _, each := range client.SubmitMany(ctx, specs(from.Tasks)) {
-		outcomes = append(outcomes, toldOutcome(each.Handle, each.Err))
+		outcomes = append(outcomes, encodeOutcome(each.Handle, each.Err))
 	}
 	return object{"outcomes": outcomes}, nil
 }
@@ -104,14 +104,14 @@ func submitBatch(ctx context.Context, client *cronoq.Client, from request) (obje
 	handles, err := client.SubmitBatch(ctx, specs(from.Tasks))
 	var outcomes []object
 	for _, each := range handles {
-		outcomes = append(outcomes, toldHandle(each))
+		outcomes = append(outcomes, encodeHandle(each))
 	}
 	return object{"outcomes": outcomes}, err
 }
 
 func get(ctx context.Context, client *cronoq.Client, from request) (object, error) {
 	info, err := client.Get(ctx, from.Target.ref())
-	return object{"task": toldInfo(info)}, err
+	return object{"task": encodeInfo(info)}, err
 }
 
 func detail(ctx context.Context, client *cronoq.Client, from request) (object, error) {
@@ -121,30 +121,30 @@ func detail(ctx context.Context, client *cronoq.Client, from request) (object, e
 	}
 	var attempts, parents []object
 	for _, each := range found.Attempts {
-		told := toldStruct(each)
-		told["started_at"], told["ended_at"] = toldInstant(each.StartedAt), toldInstant(each.EndedAt)
-		attempts = append(attempts, told)
+		encoded := encodeStruct(each)
+		encoded["started_at"], encoded["ended_at"] = encodeInstant(each.StartedAt), encodeInstant(each.EndedAt)
+		attempts = append(attempts, encoded)
 	}
 	for _, each := range found.Parents {
-		told := with(toldTarget(each.Target), "cond", wordOf(conditions, each.Cond))
-		parents = append(parents, with(told, "status", each.Status.String()))
+		encoded := with(encodeTarget(each.Target), "cond", wordOf(conditions, each.Cond))
+		parents = append(parents, with(encoded, "status", each.Status.String()))
 	}
 	return object{
-		"task": toldInfo(found.Task), "spec": toldSpec(found.Spec), "attempts": attempts,
-		"parents": parents, "children": toldIDs(found.Children), "entries": toldEntries(found.Entries),
+		"task": encodeInfo(found.Task), "spec": encodeSpec(found.Spec), "attempts": attempts,
+		"parents": parents, "children": encodeIDs(found.Children), "entries": encodeEntries(found.Entries),
 	}, nil
 }
 
 func wait(ctx context.Context, client *cronoq.Client, from request) (object, error) {
 	found, err := client.Wait(ctx, from.Target.ref())
-	return object{"result": toldResult(found)}, err
+	return object{"result": encodeResult(found)}, err
 }
 
 func waitMany(ctx context.Context, client *cronoq.Client, from request) (object, error) {
 	found, err := client.WaitMany(ctx, ids(from.Targets)...)
 	var results []object
 	for _, each := range found {
-		results = append(results, toldResult(each))
+		results = append(results, encodeResult(each))
 	}
 	return object{"results": results}, err
 }
@@ -202,35 +202,35 @@ func logs(ctx context.Context, client *cronoq.Client, from request) (object, err
 
 func bulk(ctx context.Context, client *cronoq.Client, from request) (object, error) {
 	options := cronoq.BulkOptions{Limit: from.Limit, DryRun: from.DryRun, Force: from.Force}
-	return toldBulk(client.Bulk(ctx, actions[from.Action], from.Filter.wanted(), options))
+	return encodeBulk(client.Bulk(ctx, actions[from.Action], from.Filter.wanted(), options))
 }
 
-func toldBulk(done cronoq.BulkOutcome, err error) (object, error) {
+func encodeBulk(done cronoq.BulkOutcome, err error) (object, error) {
 	return object{
-		"matched": done.Matched, "changed": done.Changed, "next_after": toldID(done.NextAfter),
+		"matched": done.Matched, "changed": done.Changed, "next_after": encodeID(done.NextAfter),
 		"skipped_subtasks": done.SkippedSubtasks, "refused": done.Refused,
 	}, err
 }
 
 func cancelWith(ctx context.Context, client *cronoq.Client, from request) (object, error) {
 	done, err := client.CancelWith(ctx, from.Target.ref(), cronoq.CancelOptions{Force: from.Force})
-	return toldStruct(done), err
+	return encodeStruct(done), err
 }
 
 func redrive(ctx context.Context, client *cronoq.Client, from request) (object, error) {
 	options := cronoq.RedriveOptions{From: from.FromEntry, FromStart: from.FromStart, DryRun: from.DryRun}
 	done, err := client.Redrive(ctx, from.Target.ref(), options)
-	told := with(toldStruct(done), "forgotten", toldEntries(done.Forgotten))
-	told["redriven_subtasks"] = toldIDs(done.RedrivenSubtasks)
-	told["cancelled_subtasks"] = toldIDs(done.CancelledSubtasks)
-	return told, err
+	encoded := with(encodeStruct(done), "forgotten", encodeEntries(done.Forgotten))
+	encoded["redriven_subtasks"] = encodeIDs(done.RedrivenSubtasks)
+	encoded["cancelled_subtasks"] = encodeIDs(done.CancelledSubtasks)
+	return encoded, err
 }
 
 func redriveMany(ctx context.Context, client *cronoq.Client, from request) (object, error) {
 	options := cronoq.RedriveManyOptions{
 		From: from.FromEntry, FromStart: from.FromStart, DryRun: from.DryRun, Limit: from.Limit,
 	}
-	return toldBulk(client.RedriveMany(ctx, from.Filter.wanted(), options))
+	return encodeBulk(client.RedriveMany(ctx, from.Filter.wanted(), options))
 }
 
 func list(ctx context.Context, client *cronoq.Client, from request) (object, error) {
@@ -241,7 +241,7 @@ func list(ctx context.Context, client *cronoq.Client, from request) (object, err
 		if err != nil {
 			return nil, err
 		}
-		tasks = append(tasks, toldInfo(each))
+		tasks = append(tasks, encodeInfo(each))
 	}
 	return object{"tasks": tasks, "unavailable_shards": pages.UnavailableShards()}, nil
 }
@@ -259,10 +259,10 @@ func (p *participant) watch(ctx context.Context, client *cronoq.Client, from req
 			return err
 		}
 		p.emit("event", object{
-			"task_id": toldID(event.ID), "pool": event.Pool, "key": event.Key,
+			"task_id": encodeID(event.ID), "pool": event.Pool, "key": event.Key,
 			"status": event.Status.String(), "attempt": event.Attempt,
-			"at": toldInstant(event.At), "message": event.Message, "cursor_b64": event.Cursor,
-			"progress": toldProgress(event.Progress),
+			"at": encodeInstant(event.At), "message": event.Message, "cursor_b64": event.Cursor,
+			"progress": encodeProgress(event.Progress),
 		})
 	}
 	return nil
@@ -274,14 +274,14 @@ func putSchedule(ctx context.Context, client *cronoq.Client, from request) (obje
 
 func getSchedule(ctx context.Context, client *cronoq.Client, from request) (object, error) {
 	found, err := client.Schedule(ctx, cronoq.ScheduleRef{Name: from.Name})
-	told := toldStruct(found.Schedule)
-	told["overlap"] = wordOf(overlaps, found.Schedule.Overlap)
-	told["gap"] = wordOf(gaps, found.Schedule.Gap)
-	told["fold"] = wordOf(folds, found.Schedule.Fold)
-	told["catch_up"] = wordOf(catchUps, found.Schedule.CatchUp)
-	told["next_at"] = toldInstant(found.Schedule.NextAt)
-	told["tz"], told["last_task_id"] = found.Schedule.TZ, toldID(found.Schedule.LastTaskID)
-	return object{"schedule": told}, err
+	encoded := encodeStruct(found.Schedule)
+	encoded["overlap"] = wordOf(overlaps, found.Schedule.Overlap)
+	encoded["gap"] = wordOf(gaps, found.Schedule.Gap)
+	encoded["fold"] = wordOf(folds, found.Schedule.Fold)
+	encoded["catch_up"] = wordOf(catchUps, found.Schedule.CatchUp)
+	encoded["next_at"] = encodeInstant(found.Schedule.NextAt)
+	encoded["tz"], encoded["last_task_id"] = found.Schedule.TZ, encodeID(found.Schedule.LastTaskID)
+	return object{"schedule": encoded}, err
 }
 
 func removeSchedule(ctx context.Context, client *cronoq.Client, from request) (object, error) {

@@ -1,4 +1,4 @@
-// The Go participant runs a worker and a client of the Go SDK as commands say, and tells facts. It
+// The Go participant runs a worker and a client of the Go SDK as commanded, and reports events. It
 // decides nothing and knows no scenario; the protocol is in conformance/PROTOCOL.md.
 package main
 
@@ -77,7 +77,7 @@ func (p *participant) emit(fact string, fields object) {
 }
 
 func (p *participant) answer(head line, raw []byte) {
-	told, err := p.do(head.Do, raw)
+	encoded, err := p.do(head.Do, raw)
 	if errors.Is(err, errors.ErrUnsupported) {
 		p.emit("failed", object{
 			"id": head.ID, "type": "protocol", "family": "protocol", "message": head.Do,
@@ -85,13 +85,13 @@ func (p *participant) answer(head line, raw []byte) {
 		return
 	}
 	if err != nil {
-		p.emit("failed", with(toldError(err), "id", head.ID))
+		p.emit("failed", with(encodeError(err), "id", head.ID))
 		return
 	}
-	if told == nil {
-		told = object{}
+	if encoded == nil {
+		encoded = object{}
 	}
-	p.emit("done", with(told, "id", head.ID))
+	p.emit("done", with(encoded, "id", head.ID))
 }
 
 func (p *participant) do(name string, raw []byte) (object, error) {
@@ -148,7 +148,7 @@ func (p *participant) startWorker(from workerCommand) error {
 	}
 	made.OnAbort = func(attempt *cronoq.Attempt, reason string) {
 		p.emit("told_to_stop", object{
-			"task_id": toldID(attempt.TaskID()), "attempt": attempt.Number(), "reason": reason,
+			"task_id": encodeID(attempt.TaskID()), "attempt": attempt.Number(), "reason": reason,
 		})
 	}
 	worker, err := cronoq.NewWorker(made)

@@ -79,7 +79,7 @@ func (s script) catching(ctx context.Context, call scriptCall) (any, error) {
 	}
 	if err == nil && call.Tell != "" {
 		s.emit("returned", object{
-			"task_id": toldID(s.attempt.TaskID()), "attempt": s.attempt.Number(),
+			"task_id": encodeID(s.attempt.TaskID()), "attempt": s.attempt.Number(),
 			"label": call.Tell, "result": result,
 		})
 	}
@@ -92,20 +92,20 @@ func isRecordedFailure(err error) bool {
 }
 
 func caught(err error) object {
-	told := object{"error": "other", "message": err.Error()}
+	encoded := object{"error": "other", "message": err.Error()}
 	var step *cronoq.StepFailedError
 	var subtask *cronoq.SubtaskFailedError
 	switch {
 	case errors.As(err, &step):
-		told["error"], told["error_type"] = "step_failed", step.ErrorType
+		encoded["error"], encoded["error_type"] = "step_failed", step.ErrorType
 	case errors.Is(err, cronoq.ErrReceiveTimeout):
-		told["error"] = "receive_timeout"
+		encoded["error"] = "receive_timeout"
 	case errors.As(err, &subtask):
-		told["error"], told["status"] = "subtask_failed", subtask.Status.String()
+		encoded["error"], encoded["status"] = "subtask_failed", subtask.Status.String()
 	case errors.Is(err, cronoq.ErrUnsupported):
-		told["error"] = "unsupported"
+		encoded["error"] = "unsupported"
 	}
-	return told
+	return encoded
 }
 
 func (s script) step(ctx context.Context, call scriptCall, does behaviour) (any, error) {
@@ -115,7 +115,7 @@ func (s script) step(ctx context.Context, call scriptCall, does behaviour) (any,
 	}
 	result, err := cronoq.StepWith(ctx, call.Name, options, func(ctx context.Context) (any, error) {
 		s.emit("step_ran", object{
-			"task_id": toldID(s.attempt.TaskID()), "attempt": s.attempt.Number(), "name": call.Name,
+			"task_id": encodeID(s.attempt.TaskID()), "attempt": s.attempt.Number(), "name": call.Name,
 			"idempotency_key": s.attempt.IdempotencyKey(call.Name),
 		})
 		s.entered()

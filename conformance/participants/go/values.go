@@ -25,7 +25,7 @@ type value struct {
 	count *int
 }
 
-// get returns what the SDK is given; nil if nothing was said.
+// get returns what the SDK is given; nil if it is absent.
 func (v value) get() any {
 	switch {
 	case v.json != nil:
@@ -306,81 +306,81 @@ func withSized(into object, name string, raw []byte) object {
 	return into
 }
 
-func toldInstant(at time.Time) any {
+func encodeInstant(at time.Time) any {
 	if at.IsZero() {
 		return nil
 	}
 	return strconv.FormatInt(at.UnixNano(), 10)
 }
 
-func toldSeconds(duration *time.Duration) any {
+func encodeSeconds(duration *time.Duration) any {
 	if duration == nil {
 		return nil
 	}
 	return duration.Seconds()
 }
 
-func toldProgress(progress *cronoq.Progress) any {
+func encodeProgress(progress *cronoq.Progress) any {
 	if progress == nil {
 		return nil
 	}
 	return object{"data_b64": progress.Data, "fraction": progress.Fraction}
 }
 
-func toldIDs(ids []uint64) []string {
-	told := make([]string, len(ids))
+func encodeIDs(ids []uint64) []string {
+	encoded := make([]string, len(ids))
 	for index, each := range ids {
-		told[index] = toldID(each)
+		encoded[index] = encodeID(each)
 	}
-	return told
+	return encoded
 }
 
-func toldID(id uint64) string { return strconv.FormatUint(id, 10) }
+func encodeID(id uint64) string { return strconv.FormatUint(id, 10) }
 
-func toldInfo(info cronoq.TaskInfo) object {
+func encodeInfo(info cronoq.TaskInfo) object {
 	return object{
-		"task_id": toldID(info.ID), "status": info.Status.String(), "pool": info.Pool,
+		"task_id": encodeID(info.ID), "status": info.Status.String(), "pool": info.Pool,
 		"kind": info.Kind, "key": info.Key, "attempt": info.Attempt,
 		"max_attempts": info.MaxAttempts, "message": info.Message,
 		"output_available": info.OutputAvailable, "tenant": info.Tenant,
 		"priority": info.Priority.String(), "tags": info.Tags, "labels": info.Labels,
 		"waiting_for": info.WaitingFor, "schedule": info.Schedule,
-		"created_at": toldInstant(info.CreatedAt), "started_at": toldInstant(info.StartedAt),
-		"finished_at": toldInstant(info.FinishedAt), "next_run_at": toldInstant(info.NextRunAt),
-		"progress": toldProgress(info.Progress), "starter": toldID(info.Starter),
+		"created_at": encodeInstant(info.CreatedAt), "started_at": encodeInstant(info.StartedAt),
+		"finished_at": encodeInstant(info.FinishedAt), "next_run_at": encodeInstant(info.NextRunAt),
+		"progress": encodeProgress(info.Progress), "starter": encodeID(info.Starter),
 		"compensating": info.Compensating,
 	}
 }
 
-func toldEntries(entries []cronoq.JournalEntry) []object {
-	told := make([]object, len(entries))
+func encodeEntries(entries []cronoq.JournalEntry) []object {
+	encoded := make([]object, len(entries))
 	for index, each := range entries {
-		told[index] = object{
+		encoded[index] = object{
 			"name": each.Name, "kind": each.Kind.String(), "state": each.State.String(),
-			"task_id": toldID(each.TaskID), "first": each.First, "tries": each.Tries,
+			"task_id": encodeID(each.TaskID), "first": each.First, "tries": each.Tries,
 			"error_type": each.ErrorType,
 		}
 	}
-	return told
+	return encoded
 }
 
-func toldSpec(spec cronoq.TaskSpec) object {
-	told := object{
+func encodeSpec(spec cronoq.TaskSpec) object {
+	encoded := object{
 		"kind": spec.Kind, "content_type": spec.ContentType, "pool": spec.Pool, "key": spec.Key,
-		"deadline_in": toldSeconds(spec.DeadlineIn), "deadline_at": toldInstant(spec.DeadlineAt),
-		"start_in": toldSeconds(spec.StartIn), "start_at": toldInstant(spec.StartAt),
-		"tolerance": toldSeconds(spec.Tolerance), "on_miss": wordOf(misses, spec.OnMiss),
-		"duration_hint": toldSeconds(spec.DurationHint), "timeout": toldSeconds(spec.Timeout),
+		"deadline_in": encodeSeconds(spec.DeadlineIn), "deadline_at": encodeInstant(spec.DeadlineAt),
+		"start_in": encodeSeconds(spec.StartIn), "start_at": encodeInstant(spec.StartAt),
+		"tolerance": encodeSeconds(spec.Tolerance), "on_miss": wordOf(misses, spec.OnMiss),
+		"duration_hint": encodeSeconds(spec.DurationHint), "timeout": encodeSeconds(spec.Timeout),
 		"resources": spec.Resources, "tags": spec.Tags, "labels": spec.Labels,
 		"tenant": spec.Tenant, "trace_context": spec.TraceContext,
-		"delay": toldSeconds(spec.Delay), "not_before": toldInstant(spec.NotBefore),
-		"expires_in": toldSeconds(spec.ExpiresIn),
+		"delay": encodeSeconds(spec.Delay), "not_before": encodeInstant(spec.NotBefore),
+		"expires_in": encodeSeconds(spec.ExpiresIn),
 	}
 	if spec.Priority != 0 {
-		told["priority"] = spec.Priority.String()
+		encoded["priority"] = spec.Priority.String()
 	}
 	if policy := spec.Retry; policy != nil {
-		told["retry"] = object{
+		encoded["retry"] = object{
 			"max_attempts": policy.MaxAttempts, "initial_backoff": policy.InitialBackoff.Seconds(),
 			"multiplier": policy.Multiplier, "max_backoff": policy.MaxBackoff.Seconds(),
 			"jitter": policy.Jitter,
@@ -388,18 +388,18 @@ func toldSpec(spec cronoq.TaskSpec) object {
 	}
 	var deps []object
 	for _, each := range spec.Deps {
-		deps = append(deps, with(toldTarget(each.Target), "cond", wordOf(conditions, each.Cond)))
+		deps = append(deps, with(encodeTarget(each.Target), "cond", wordOf(conditions, each.Cond)))
 	}
-	told["deps"] = deps
+	encoded["deps"] = deps
 	raw, _ := spec.Payload.([]byte)
-	return withSized(told, "payload", raw)
+	return withSized(encoded, "payload", raw)
 }
 
-func toldTarget(ref cronoq.TaskRef) object {
+func encodeTarget(ref cronoq.TaskRef) object {
 	if ref.Key != "" {
 		return object{"key": ref.Key}
 	}
-	return object{"id": toldID(ref.ID)}
+	return object{"id": encodeID(ref.ID)}
 }
 
 func with(into object, name string, field any) object {
@@ -407,16 +407,16 @@ func with(into object, name string, field any) object {
 	return into
 }
 
-func toldResult(result cronoq.TaskResult) object {
-	told := object{
-		"task_id": toldID(result.ID), "status": result.Status.String(),
+func encodeResult(result cronoq.TaskResult) object {
+	encoded := object{
+		"task_id": encodeID(result.ID), "status": result.Status.String(),
 		"content_type": result.ContentType, "message": result.Message,
 		"output_available": result.OutputAvailable,
 	}
 	if result.Output == nil {
-		return told
+		return encoded
 	}
-	return withSized(told, "output", result.Output)
+	return withSized(encoded, "output", result.Output)
 }
 
 // families are the errors that others belong to; an error is of the first that errors.Is finds.
@@ -481,7 +481,7 @@ func nameIn(table map[string]error, err error) string {
 	return ""
 }
 
-func toldError(err error) object {
+func encodeError(err error) object {
 	family := nameIn(families, err)
 	if family == "" {
 		return object{"type": "option", "family": "option", "message": err.Error()}
@@ -490,25 +490,25 @@ func toldError(err error) object {
 	if kind == "" {
 		kind = family
 	}
-	told := object{"type": kind, "family": family, "message": err.Error()}
+	encoded := object{"type": kind, "family": family, "message": err.Error()}
 	if of := new(cronoq.Error); errors.As(err, &of) {
-		told["message"], told["details"] = of.Message, of.Details
-		told["not_executed"] = of.NotExecuted
+		encoded["message"], encoded["details"] = of.Message, of.Details
+		encoded["not_executed"] = of.NotExecuted
 	}
 	if of := new(cronoq.TaskFailedError); errors.As(err, &of) {
-		told["message"], told["status"] = of.Message, of.Status.String()
+		encoded["message"], encoded["status"] = of.Message, of.Status.String()
 	}
-	return told
+	return encoded
 }
 
-// toldStruct returns the fields of a flat struct under the protocol's names.
-func toldStruct(from any) object {
-	told := object{}
+// encodeStruct returns the fields of a flat struct under the protocol's names.
+func encodeStruct(from any) object {
+	encoded := object{}
 	fields := reflect.ValueOf(from)
 	for index := range fields.NumField() {
-		told[snake(fields.Type().Field(index).Name)] = fields.Field(index).Interface()
+		encoded[snake(fields.Type().Field(index).Name)] = fields.Field(index).Interface()
 	}
-	return told
+	return encoded
 }
 
 func snake(name string) string {
