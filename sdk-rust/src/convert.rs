@@ -179,6 +179,7 @@ pub(crate) fn write_schedule(
         fold: spec.fold.map_or(0, Fold::number),
         catch_up: spec.catch_up.map_or(0, CatchUp::number),
         paused: spec.paused,
+        ..Default::default()
     })
 }
 
@@ -454,6 +455,8 @@ pub(crate) fn read_schedule(message: proto::RecurringInfo) -> ScheduleInfo {
         skipped_at: maybe_instant(message.skipped_unix_ns),
         skip_reason: message.skip_reason,
         quarantined: message.quarantined,
+        every: (message.every_s > 0.0).then(|| duration_of(message.every_s)),
+        warnings: message.warnings,
     }
 }
 

@@ -57,7 +57,7 @@ impl HandlerError {
         Self(Ending::Permanent(message.into()))
     }
 
-    /// The handler cancels its task; the reason is logged.
+    /// The handler cancels its task; the reason becomes the task's message.
     pub fn cancel(reason: impl Into<String>) -> Self {
         Self(Ending::Cancel(reason.into()))
     }

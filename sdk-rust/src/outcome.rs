@@ -89,7 +89,10 @@ impl Outcome {
             Self::Nacked { reason } => {
                 Report::Nack(proto::Nack { lease, reason: clean_message(&reason).into_owned() })
             }
-            Self::Cancelled { .. } => Report::Cancelled(proto::Cancelled { lease }),
+            Self::Cancelled { reason } => Report::Cancelled(proto::Cancelled {
+                lease,
+                reason: clean_message(&reason).into_owned(),
+            }),
             Self::Suspended(open) => Report::Suspend(proto::Suspend { lease, ..open }),
             Self::Restarted(Encoded { payload, content_type }) => {
                 Report::Restart(proto::Restart { lease, payload: payload.into(), content_type })

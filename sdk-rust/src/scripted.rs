@@ -421,6 +421,7 @@ play! {
     proto::admin_server::Admin {}
     snapshot(Empty) -> proto::SnapshotResponse;
     add_recurring(RecurringRequest) -> proto::Empty;
+    put_recurring(RecurringRequest) -> proto::PutRecurringResponse;
     remove_recurring(RemoveRecurringRequest) -> proto::RemoveRecurringResponse;
     list_workers(Empty) -> proto::ListWorkersResponse;
     list_recurring(Empty) -> proto::ListRecurringResponse;

@@ -229,7 +229,10 @@ fn aborted_leases_end_as_cancelled() {
     assert_eq!(beats_in(bench.take()).remove(0).leases, [1]);
     bench.session.report(vec![(run, completed(1))], at(11));
     let report = reports_in(bench.take()).remove(0).1.remove(0);
-    assert_eq!(report.report, Some(Report::Cancelled(proto::Cancelled { lease: 1 })));
+    assert_eq!(
+        report.report,
+        Some(Report::Cancelled(proto::Cancelled { lease: 1, reason: String::new() }))
+    );
 }
 
 /// A resume names every lease without receipt; the adopted go on, the others stop, reports above

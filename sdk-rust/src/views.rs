@@ -522,6 +522,10 @@ pub struct ScheduleInfo {
     pub skip_reason: String,
     /// Whether its stored row cannot be read. It does not fire until it is put again.
     pub quarantined: bool,
+    /// Time between occurrences, if it has an interval instead of a cron expression.
+    pub every: Option<Duration>,
+    /// Notes on an expression that probably does not do what was meant.
+    pub warnings: Vec<String>,
 }
 
 /// All that is known about a schedule. The payload in its template is bytes.
