@@ -20,18 +20,18 @@ class FaultKind(NamedTuple):
 FAULT_KINDS = (
     FaultKind(
         "R1",
-        "a leader believes in a leadership that the database has ended",
+        "a leader misses that the database has ended its leadership",
         "it stops at its next check or commit, and nothing is written under its epoch any more",
     ),
     FaultKind(
         "R2",
-        "a lock that was taken without anybody hearing of it is never given back",
+        "a lock whose acknowledgement was lost is never released",
         "its connection is closed; the lock is taken once per connection",
     ),
     FaultKind(
         "R3",
         "a database becomes read-only and its connections stay",
-        "the store is unavailable, every attempt connects anew, and works again when it can",
+        "the store is unavailable, reconnects for each attempt, and recovers",
     ),
     FaultKind(
         "R4",
@@ -50,7 +50,7 @@ FAULT_KINDS = (
     ),
     FaultKind(
         "R7",
-        "the lease stream ends, the rest of the connection lives: a worker that gets nothing",
+        "the lease stream ends, but its connection stays, so the worker gets nothing",
         "the stream is opened again; without one a session has no capacity",
     ),
     FaultKind(
@@ -61,7 +61,7 @@ FAULT_KINDS = (
     FaultKind(
         "R9",
         "a process ends before its last report is out",
-        "it waits for the receipt within its drain time, else says what is unconfirmed",
+        "it waits for the receipt within its drain time, or logs what is unconfirmed",
     ),
     FaultKind(
         "R10",
@@ -81,16 +81,16 @@ FAULT_KINDS = (
     FaultKind(
         "R13",
         "keepalive without margin: the server ends the connection for too many pings",
-        "an interval that could do so is refused; who pings without margin loses that connection",
+        "such an interval is refused; a client that pings too often loses only that connection",
     ),
     FaultKind(
         "R14",
-        "callers behind one address of several servers fail, or storm them, at every failover",
+        "callers behind one address of several servers fail, or flood them, at every failover",
         "calls with keys and watches go on, each client makes a few connections a second at most",
     ),
     FaultKind(
         "R15",
-        "servers that redirect in circles catch a worker for ever",
+        "servers that redirect in circles trap a worker",
         "three hops, then back to the configured endpoint with backoff",
     ),
     FaultKind(
@@ -106,17 +106,17 @@ FAULT_KINDS = (
     FaultKind(
         "R18",
         "a payload that can't be decoded kills the worker, or is tried for ever",
-        "that attempt fails for good with the reason, and the worker lives on",
+        "that attempt fails permanently with the reason, and the worker continues",
     ),
     FaultKind(
         "R19",
         "a result over the limit is computed again and again",
-        "it fails for good before it is sent, or where it arrives",
+        "it fails permanently before it is sent, or where it arrives",
     ),
     FaultKind(
         "R20",
         "permits leak on one of the ways in which an attempt can end",
-        "what is held is what runs, at every step",
+        "held permits match running attempts, at every step",
     ),
     FaultKind(
         "R21",
@@ -150,23 +150,23 @@ FAULT_KINDS = (
     ),
     FaultKind(
         "R27",
-        "a connection pooler hands the session that holds the lock to somebody else",
+        "a connection pooler hands the session that holds the lock to another client",
         "such a route is refused, with the name of the setting that gives a direct one",
     ),
     FaultKind(
         "R28",
-        "what is written for somebody who does not read piles up",
+        "output piles up for a client that does not read",
         "lines are dropped and counted, watches end with a reason, connections are cut off",
     ),
     FaultKind(
         "R29",
-        "a kind that nobody serves during a deploy is dropped",
-        "it waits, visibly, and runs when somebody serves it",
+        "a kind that no worker serves during a deploy is dropped",
+        "it waits, visibly, and runs when one does",
     ),
     FaultKind(
         "R30",
-        "a task put back has lost its settings",
-        "the same spec with a fresh budget, as often as it is put back",
+        "a redriven task has lost its settings",
+        "the same spec with a fresh budget, at every redrive",
     ),
     FaultKind(
         "R31",
@@ -185,7 +185,7 @@ FAULT_KINDS = (
     ),
     FaultKind(
         "R34",
-        "connections that never say anything pile up",
+        "silent connections pile up",
         "they are closed",
     ),
     FaultKind(
@@ -195,7 +195,7 @@ FAULT_KINDS = (
     ),
     FaultKind(
         "R36",
-        "a background loop dies and the leader serves on, half dead",
+        "a background loop dies and the leader keeps serving",
         "there is one loop, and an error in it ends the leadership",
     ),
 )

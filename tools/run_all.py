@@ -190,7 +190,7 @@ def run_bounded(command: Sequence[str], timeout_s: float) -> tuple[int, str, flo
 
 
 def run_part(part: Part, reports: Path) -> Outcome:
-    """Run one part to its end and judge it."""
+    """Run one part and return its outcome."""
     begun = time.monotonic()
     report = reports / f"{part.name}.xml"
     if not part.counts_tests:

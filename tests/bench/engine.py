@@ -52,7 +52,7 @@ class Took(NamedTuple):
 class Round(msgspec.Struct):
     """One timed round, by processor time unless it says otherwise."""
 
-    lives_per_s: float
+    tasks_per_s: float
     p99_step_ms: float
     worst_step_ms: float
     worst_step_clock_ms: float
@@ -117,7 +117,7 @@ class Bench:
         self._step([self._complete(), WorkerLost(self._sessions, True)])
         processor = sorted(each.processor for each in took)
         return Round(
-            lives_per_s=len(took) * size / sum(processor),
+            tasks_per_s=len(took) * size / sum(processor),
             p99_step_ms=quantile(processor, 0.99) * 1e3,
             worst_step_ms=processor[-1] * 1e3,
             worst_step_clock_ms=max(each.clock for each in took) * 1e3,
@@ -134,7 +134,7 @@ def _leases(step: Step) -> list[Lease]:
 
 
 def _serve(pending: int, pipe: Connection) -> None:
-    """A process with one engine: says what a task costs, then plays a round per size it is sent."""
+    """A process with one engine: reports a task's memory, then runs a round per size it is sent."""
     bench = Bench(pending)
     pipe.send(bench.bytes_per_task)
     while size := pipe.recv():
@@ -170,13 +170,13 @@ def measure(sizes: Sequence[int], backlogs: Sequence[int], rounds: int) -> dict[
 
 
 def _row(pending: int, size: int, rounds: Sequence[Round]) -> dict[str, Any]:
-    rate = statistics.median(each.lives_per_s for each in rounds)
+    rate = statistics.median(each.tasks_per_s for each in rounds)
     return {
         "pending": pending,
         "step": size,
-        "lives_per_s": round(rate),
-        "best_lives_per_s": round(max(each.lives_per_s for each in rounds)),
-        "us_per_life": round(1e6 / rate, 2),
+        "tasks_per_s": round(rate),
+        "best_tasks_per_s": round(max(each.tasks_per_s for each in rounds)),
+        "us_per_task": round(1e6 / rate, 2),
         "p99_step_ms": round(statistics.median(each.p99_step_ms for each in rounds), 3),
         "worst_step_ms": round(max(each.worst_step_ms for each in rounds), 3),
         "worst_step_clock_ms": round(max(each.worst_step_clock_ms for each in rounds), 3),
@@ -184,7 +184,7 @@ def _row(pending: int, size: int, rounds: Sequence[Round]) -> dict[str, Any]:
 
 
 def _ratios(rows: Sequence[dict[str, Any]], short: int, long: int) -> dict[str, float]:
-    rates = {(row["pending"], row["step"]): row["lives_per_s"] for row in rows}
+    rates = {(row["pending"], row["step"]): row["tasks_per_s"] for row in rows}
     return {
         str(step): round(rates[long, step] / rate, 2)
         for (pending, step), rate in rates.items()

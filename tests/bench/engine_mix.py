@@ -67,9 +67,9 @@ def measure_mix(backlogs: Sequence[int], rounds: int) -> list[dict[str, Any]]:
         rows.append(
             {
                 "pending": pending,
-                "lives_per_s": round(rate),
-                "best_lives_per_s": round(max(rates)),
-                "us_per_life": round(1e6 / rate, 2),
+                "tasks_per_s": round(rate),
+                "best_tasks_per_s": round(max(rates)),
+                "us_per_task": round(1e6 / rate, 2),
             }
         )
     return rows

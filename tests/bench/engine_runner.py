@@ -69,17 +69,17 @@ class EngineRunner(ABC):
         return took
 
     def _run_tasks(self) -> tuple[int, float]:
-        """Reports what was dispatched and submits as much; the number of lives and the time."""
+        """Reports what was dispatched and submits as much; the number of tasks and the time."""
         happened: list[Event] = []
-        lives = 0
+        tasks = 0
         for worker, reports in self._done:
             self._reports[worker] += 1
-            lives += len(reports)
+            tasks += len(reports)
             happened.append(AttemptsReported(worker, reports, self._reports[worker]))
-        happened.append(self._submit(max(1, lives)))
-        return lives, self._step(happened)
+        happened.append(self._submit(max(1, tasks)))
+        return tasks, self._step(happened)
 
     def round(self, steps: int) -> float:
-        """Processor time of a life over so many steps, in seconds."""
+        """Processor time of a task over so many steps, in seconds."""
         timed = [self._run_tasks() for _ in range(steps)]
-        return sum(took for _, took in timed) / sum(lives for lives, _ in timed)
+        return sum(took for _, took in timed) / sum(tasks for tasks, _ in timed)

@@ -22,7 +22,7 @@ from typing import Any
 import cronoq
 from tests.bench.environment import command_line, describe, print_result, save
 from tests.bench.recovery import fill
-from tests.e2e.place import PostgresPlace, SqlitePlace, Waits
+from tests.e2e.backend import PostgresBackend, SqliteBackend, Waits
 from tests.e2e.replicas import Group, ReplicaProcess, replicas
 from tests.stores.pg import running_cluster
 
@@ -75,23 +75,23 @@ async def _end(leader: ReplicaProcess, group: Group, caller: Caller, how: str) -
         since = killed_at
     else:
         await leader.end(signal.SIGTERM)
-        since = leader.said_at("leadership_released")
+        since = leader.logged_at("leadership_released")
     answered_at = await caller.first_after(since)
     following = await group.another(leader)
-    ready_at = following.said_at("server_ready")
+    ready_at = following.logged_at("server_ready")
     await leader.start()
     return {
-        "recovery_s": following.last_said("recovery_finished")["took_ms"] / 1000,
+        "recovery_s": following.last_logged("recovery_finished")["took_ms"] / 1000,
         "ready_s": round(ready_at - since, 3),
         "submit_s": round(answered_at - since, 3),
     }
 
 
 async def _measure(
-    directory: Path, place: SqlitePlace | PostgresPlace, rounds: int
+    directory: Path, backend: SqliteBackend | PostgresBackend, rounds: int
 ) -> dict[str, Any]:
     result: dict[str, Any] = {}
-    started = replicas(directory, place.store, place.replicas)
+    started = replicas(directory, backend.store, backend.replicas)
     async with started as (balancer, group), _calling(balancer.address) as caller:
         for how in FLOORS_S:
             rows = []
@@ -99,7 +99,7 @@ async def _measure(
                 leader = await group.leader()
                 await caller.first_after(time.time())
                 rows.append(await _end(leader, group, caller, how))
-                print(place.kind, how, rows[-1], file=sys.stderr, flush=True)
+                print(backend.kind, how, rows[-1], file=sys.stderr, flush=True)
             result[how] = {
                 "rounds": rows,
                 "submit_median_s": statistics.median(row["submit_s"] for row in rows),
@@ -110,16 +110,16 @@ async def _measure(
 
 
 async def _sqlite(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
-    place = SqlitePlace(directory, Waits(), None)
+    backend = SqliteBackend(directory, Waits(), None)
     await fill("sqlite", str(directory / "q.db"), options.pending, options.finished)
-    return await _measure(directory, place, options.rounds)
+    return await _measure(directory, backend, options.rounds)
 
 
 async def _postgres(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
     with running_cluster(fsync=True) as cluster:
-        place = PostgresPlace(cluster, "public", Waits(), None, None)
+        backend = PostgresBackend(cluster, "public", Waits(), None, None)
         await fill("postgres", cluster.tcp_url, options.pending, options.finished)
-        return await _measure(directory, place, options.rounds)
+        return await _measure(directory, backend, options.rounds)
 
 
 def main(arguments: Sequence[str]) -> int:

@@ -82,7 +82,7 @@ def measure(what: str, counts: Sequence[int], rounds: int, steps: int) -> list[d
         {
             "grows": what,
             "count": count,
-            "us_per_life": round(statistics.median(took), 2),
+            "us_per_task": round(statistics.median(took), 2),
             "to_first": round(statistics.median(took) / least, 2),
         }
         for count, took in timed.items()

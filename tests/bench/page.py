@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from tests.bench import shards as sharding
@@ -152,7 +152,7 @@ def _flat() -> str:
     result = _load("flat")
     rows: list[tuple[object, ...]] = [("what grows", "to", "µs for a task", "to the first")]
     rows += [
-        (row["grows"], _grouped(row["count"]), row["us_per_life"], row["to_first"])
+        (row["grows"], _grouped(row["count"]), row["us_per_task"], row["to_first"])
         for row in result["rows"]
     ]
     return f"{_table(rows)}\n\n{_origin(result)}"
@@ -192,17 +192,17 @@ def _churn() -> str:
         ("mb", "tables and indexes, MB"),
         ("index_mb", "of which indexes, MB"),
         ("dead_rows", "dead rows"),
-        ("own_us_per_life", "processor time of a life in the server, µs"),
-        ("server_us_per_life", "in the database, µs"),
-        ("lives_per_s", "lives/s"),
+        ("own_us_per_task", "processor time of a task in the server, µs"),
+        ("server_us_per_task", "in the database, µs"),
+        ("tasks_per_s", "tasks/s"),
         ("load", "load of the machine"),
     ):
         cells = [result["churn"][at].get(what) for result in results for at in (9, -1)]
         rows.append((name, *(_cell(cell) for cell in cells)))
-    lives = "; ".join(
-        f"{NAMES[result['store']]} {_grouped(result['churned'])} lives" for result in results
+    tasks = "; ".join(
+        f"{NAMES[result['store']]} {_grouped(result['churned'])} tasks" for result in results
     )
-    return f"{_table(rows)}\n\n{lives}.\n\n{_origins(results)}"
+    return f"{_table(rows)}\n\n{tasks}.\n\n{_origins(results)}"
 
 
 def _cell(figure: float | None) -> str:
@@ -224,10 +224,10 @@ def _engine() -> str:
     rows: list[tuple[object, ...]] = [
         (
             "tasks in a step",
-            f"lives/s, {_grouped(short)} pending",
-            f"lives/s, {_grouped(long)} pending",
+            f"tasks/s, {_grouped(short)} pending",
+            f"tasks/s, {_grouped(long)} pending",
             "ratio",
-            "µs per life",
+            "µs per task",
             "slowest step, ms",
         )
     ]
@@ -236,15 +236,15 @@ def _engine() -> str:
         rows.append(
             (
                 step,
-                _grouped(by_place[short, step]["lives_per_s"]),
-                _grouped(row["lives_per_s"]),
+                _grouped(by_place[short, step]["tasks_per_s"]),
+                _grouped(row["tasks_per_s"]),
                 f"{result['long_to_short'][str(step)]:.2f}",
-                f"{row['us_per_life']:.1f}",
+                f"{row['us_per_task']:.1f}",
                 f"{row['worst_step_ms']:.1f}",
             )
         )
     mixed = " and ".join(
-        f"{_grouped(row['lives_per_s'])} with {_grouped(row['pending'])} pending"
+        f"{_grouped(row['tasks_per_s'])} with {_grouped(row['pending'])} pending"
         for row in result["realistic"]
     )
     memory = result["bytes_per_pending_task_beyond_payload"]
@@ -402,7 +402,7 @@ def _faults() -> str:
             (
                 name,
                 NAMES[row["store"]],
-                row["strikes"],
+                row["injections"],
                 tasks,
                 row["occurrences"],
                 row["terms"],
@@ -410,8 +410,8 @@ def _faults() -> str:
             )
         )
     tasks = _grouped(sum(row["tasks"] for row in result["rows"]))
-    strikes = sum(row["strikes"] for row in result["rows"])
-    note = f"{strikes} strikes, {tasks} acknowledged tasks: none lost, none ended or begun twice."
+    strikes = sum(row["injections"] for row in result["rows"])
+    note = f"{strikes} faults, {tasks} acknowledged tasks: none lost, none ended or begun twice."
     return f"{_table(rows)}\n\n{note}\n\n{_origin(result)}"
 
 
@@ -420,21 +420,21 @@ def _shards() -> str:
     rows: list[tuple[object, ...]] = [
         (
             "store",
-            "troubles",
+            "faults",
             "tasks acknowledged",
             "answers over all shards",
             "undisturbed, ms: p50 / p99",
-            "others in trouble, ms: p50 / p99",
+            "others disrupted, ms: p50 / p99",
         )
     ]
     notes = []
     for store, of in result["stores"].items():
         for row in of["rows"]:
-            quiet, others = row["undisturbed_ms"], row["others_in_trouble_ms"]
+            quiet, others = row["undisturbed_ms"], row["others_disrupted_ms"]
             rows.append(
                 (
                     NAMES[store],
-                    sum(row["troubles"].values()),
+                    sum(row["disruptions"].values()),
                     _grouped(row["acknowledged"]),
                     _grouped(row["answers_over_all"]),
                     f"{quiet['p50']:.0f} / {quiet['p99']:.0f}",
@@ -444,7 +444,7 @@ def _shards() -> str:
         verdict = of["verdict"]
         notes.append(
             f"{NAMES[store]}, {verdict['runs']} runs of {of['minutes']:g} minutes: the middle p99 "
-            f"is {verdict['others_in_trouble_p99_ms']:.0f} ms, at most "
+            f"is {verdict['others_disrupted_p99_ms']:.0f} ms, at most "
             f"{verdict['at_most_ms']:.0f} ms. "
             + _origin(of | {name: result[name] for name in ("python", "cpu_count")})
         )
@@ -558,9 +558,9 @@ TABLES = {
 }
 
 
-def render(page: str) -> str:
-    """Returns a page with its tables written anew."""
-    for name, table in TABLES.items():
+def render(page: str, tables: Mapping[str, Callable[[], str]] = TABLES) -> str:
+    """Returns a page with regenerated tables."""
+    for name, table in tables.items():
         mark, end = f"<!-- results: {name} -->", "<!-- end of results -->"
         before, found, rest = page.partition(mark)
         _, ended, after = rest.partition(end)

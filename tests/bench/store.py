@@ -145,22 +145,22 @@ class Bench:
         if self._step is not None and not self.store.has_more_to_prune():
             self._pruned_before, self._step = self._step.before, None
 
-    async def lives(self, count: int, size: int) -> dict[str, Any]:
-        """So many lives in batches of this size."""
+    async def throughput(self, count: int, size: int) -> dict[str, Any]:
+        """Runs this many tasks in batches of this size."""
         self.commit_s, processor = 0.0, time.process_time()
         for _ in range(count // size):
             await self.write(size)
         used = time.process_time() - processor
         return {
             "batch": size,
-            "lives_per_s": round(count // size * size / self.commit_s),
-            "processor_us_per_life": round(used / count * 1e6, 1),
+            "tasks_per_s": round(count // size * size / self.commit_s),
+            "processor_us_per_task": round(used / count * 1e6, 1),
         }
 
     async def churn(
         self, count: int, minutes: float, long_share: float, most_s: float
     ) -> list[dict[str, Any]]:
-        """So many lives, or as many as fit; a report for every twentieth of them."""
+        """Runs this many tasks, or as many as fit; a report for every twentieth of them."""
         keep = round(minutes * MINUTE)
         self._pruning = PruneSettings(keep, keep // PRUNES_PER_RETENTION)
         self._long_share = long_share
@@ -172,13 +172,13 @@ class Bench:
             server, own = self._server_s(), time.process_time()
             for _ in range(batches):
                 await self._advance(BATCH, BATCH * SECOND // VIRTUAL_RATE)
-            lives = batches * BATCH
+            tasks = batches * BATCH
             reports.append(
                 {
-                    "lives_per_s": round(lives / self.commit_s),
+                    "tasks_per_s": round(tasks / self.commit_s),
                     "slowest_commit_ms": round(self.slowest_s * 1e3),
-                    "own_us_per_life": round((time.process_time() - own) / lives * 1e6, 1),
-                    "server_us_per_life": round((self._server_s() - server) / lives * 1e6, 1),
+                    "own_us_per_task": round((time.process_time() - own) / tasks * 1e6, 1),
+                    "server_us_per_task": round((self._server_s() - server) / tasks * 1e6, 1),
                     "load": round(os.getloadavg()[0], 1),
                 }
                 | await self.size()
@@ -287,7 +287,7 @@ async def run(options: argparse.Namespace) -> dict[str, Any]:
     sizes = [int(size) for size in options.batches.split(",")]
     async with opened(options.store, options.segment_rows) as bench:
         result["keys"] = bench.keys = not options.no_keys
-        result["lives"] = [await bench.lives(options.lives, size) for size in sizes]
+        result["batches"] = [await bench.throughput(options.tasks, size) for size in sizes]
         result |= await bench.size()
         if options.churn:
             share = options.long_lived
@@ -299,12 +299,12 @@ async def run(options: argparse.Namespace) -> dict[str, Any]:
 
 
 def draw_churn() -> None:
-    """Draws what was saved of every store: size and processor time over the lives."""
+    """Draws what was saved of every store: size and processor time over the tasks."""
     paths = [RESULTS / f"churn-{store}.json" for store in ("sqlite", "postgres")]
     results = [json.loads(path.read_text()) for path in paths if path.exists()]
     parts = [
-        picture.Axes("million lives", text, False, [_line(result, what) for result in results])
-        for what, text in (("mb", "tables and indexes, MB"), ("us", "processor time of a life, µs"))
+        picture.Axes("million tasks", text, False, [_line(result, what) for result in results])
+        for what, text in (("mb", "tables and indexes, MB"), ("us", "processor time of a task, µs"))
     ]
     picture.draw("Churn at a retention of minutes", parts, RESULTS / "churn.png")
 
@@ -313,7 +313,7 @@ def _line(result: dict[str, Any], what: str) -> picture.Line:
     reports = result["churn"]
     each = result["churned"] / len(reports) / 1e6
     values = [
-        row["mb"] if what == "mb" else row["own_us_per_life"] + row["server_us_per_life"]
+        row["mb"] if what == "mb" else row["own_us_per_task"] + row["server_us_per_task"]
         for row in reports
     ]
     return picture.Line(result["store"], [each * n for n in range(1, len(reports) + 1)], values)
@@ -324,9 +324,9 @@ def main(arguments: Sequence[str]) -> int:
     parser = command_line("store", __doc__)
     parser.add_argument("--store", choices=("memory", "sqlite", "postgres"), default="sqlite")
     parser.add_argument("--batches", default="100,500,2000", help="sizes of batches")
-    parser.add_argument("--lives", type=int, default=100_000, help="lives per size")
+    parser.add_argument("--tasks", type=int, default=100_000, help="tasks per size")
     parser.add_argument("--no-keys", action="store_true", help="tasks that share rows")
-    parser.add_argument("--churn", type=int, default=0, help="lives with pruning")
+    parser.add_argument("--churn", type=int, default=0, help="tasks with pruning")
     parser.add_argument("--minutes", type=float, default=5, help="retention in churn")
     parser.add_argument(
         "--long-lived", type=float, default=0.01, help="share of tasks in churn that live long"
@@ -340,7 +340,7 @@ def main(arguments: Sequence[str]) -> int:
     if options.save:
         save(result, f"churn-{options.store}")
         draw_churn()
-    measured = result["lives"]
+    measured = result["batches"]
     rows: list[tuple[str, ...]] = [tuple(measured[0])]
     rows += [tuple(str(value) for value in row.values()) for row in measured]
     print_result(result, rows, as_json=options.json or bool(options.churn))

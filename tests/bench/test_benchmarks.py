@@ -31,8 +31,8 @@ def result_of(arguments):
         ("chat --users 10 --seconds 0.6", "tokens_per_s"),
         ("e2e --tasks 500 --rounds 1 --idle-tasks 3", "tasks_per_s start_latency_p99_ms rss_mb"),
         ("e2e --limited --tasks 500 --rounds 1", "tasks_per_s limited_tasks_per_s"),
-        ("engine --pending 1000,5000 --steps 100 --rounds 1", "lives_per_s p99_step_ms"),
-        ("flat --steps 4 --rounds 1 --waiting-max 1000", "us_per_life"),
+        ("engine --pending 1000,5000 --steps 100 --rounds 1", "tasks_per_s p99_step_ms"),
+        ("flat --steps 4 --rounds 1 --waiting-max 1000", "us_per_task"),
         (
             "http --tasks 100 --rounds 1 --connections 4 --batch 10",
             "single_requests_per_s batch_tasks_per_s",
@@ -62,9 +62,9 @@ def test_live_measures_latency_only_where_there_are_readers():
 def test_churn_leaves_no_overdue_rows(store):
     """Long-lived tasks do not keep finished ones from being pruned."""
     result = result_of(
-        f"store --store {store} --batches 100,500 --lives 1000 --churn 20000 --minutes 0.05"
+        f"store --store {store} --batches 100,500 --tasks 1000 --churn 20000 --minutes 0.05"
     )
-    assert [row["batch"] for row in result["lives"]] == [100, 500]
+    assert [row["batch"] for row in result["batches"]] == [100, 500]
     assert result["churned"] == 20_000
     if store == "sqlite":
         assert {row["overdue_rows"] for row in (*result["churn"], *result["trickle"])} == {0}

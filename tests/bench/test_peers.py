@@ -54,7 +54,7 @@ def test_a_peer_that_cannot_be_installed_is_listed_with_its_error() -> None:
 
 
 def test_every_peer_has_settings_to_choose_from_and_says_how_it_is_run() -> None:
-    """What a reader needs to judge a comparison."""
+    """What a reader needs to assess a comparison."""
     for peer in PEERS:
         assert 2 <= len({setting.text for setting in peer.settings}) <= 3
         assert peer.bulk

@@ -70,8 +70,8 @@ def vector(text: str) -> dict[str, Any]:
 
 def texts(count: int, seed: int) -> list[str]:
     """Endpoints, half of them put together from parts, half of them damaged ones."""
-    chance = random.Random(seed)
-    found = {"".join(chance.choices(PARTS, k=chance.randint(1, 5))) for _ in range(count // 2)}
+    rng = random.Random(seed)
+    found = {"".join(rng.choices(PARTS, k=rng.randint(1, 5))) for _ in range(count // 2)}
     for content in damaged(read_corpus(CORPUS / "endpoints.jsonl"), seed):
         if len(found) >= count:
             return sorted(found)

@@ -53,40 +53,40 @@ METHODS = tuple(
 class Requests:
     """An endless sequence of requests."""
 
-    def __init__(self, chance: random.Random, *, spoils: bool = True) -> None:
+    def __init__(self, rng: random.Random, *, corrupts: bool = True) -> None:
         """With `corrupts`, most requests are corrupted; otherwise all are valid."""
-        self._chance = chance
-        self._spoils = spoils
+        self._rng = rng
+        self._corrupts = corrupts
 
     def next(self) -> tuple[Method, Sequence[bytes]]:
         """The next method, and the messages that it is called with."""
-        chance = self._chance
-        method = chance.choice(METHODS)
-        count = chance.randrange(1, 6) if method.streams[0] else 1
+        rng = self._rng
+        method = rng.choice(METHODS)
+        count = rng.randrange(1, 6) if method.streams[0] else 1
         contents = []
         for at in range(count):
             message = self._message(method.input, DEPTH)
-            if method.streams[0] and at == 0 and chance.random() < 0.8:
+            if method.streams[0] and at == 0 and rng.random() < 0.8:
                 message = self._register()
             content = message.SerializeToString()
-            is_spoilt = self._spoils and chance.random() < 0.6
-            contents.append(self._spoilt(content) if is_spoilt else content)
+            is_spoilt = self._corrupts and rng.random() < 0.6
+            contents.append(self._corrupted(content) if is_spoilt else content)
         return method, contents
 
     def _register(self) -> Message:
-        register = workers_pb2.Register(protocol_version=self._chance.randrange(6), slots=2)
+        register = workers_pb2.Register(protocol_version=self._rng.randrange(6), slots=2)
         return workers_pb2.WorkerMessage(register=register)
 
     def _message(self, descriptor: Descriptor, depth: int) -> Message:
         message: Any = message_factory.GetMessageClass(descriptor)()
         for entry in descriptor.fields:
-            if self._chance.random() < 0.4:
+            if self._rng.random() < 0.4:
                 self._fill(message, entry, depth)
         return message  # type: ignore[no-any-return]
 
     def _fill(self, message: Any, entry: FieldDescriptor, depth: int) -> None:
-        chance = self._chance
-        count = chance.choice((0, 1, 2, 2, 40)) if entry.is_repeated else 1
+        rng = self._rng
+        count = rng.choice((0, 1, 2, 2, 40)) if entry.is_repeated else 1
         if entry.message_type is not None and entry.message_type.GetOptions().map_entry:
             value = entry.message_type.fields_by_name["value"]
             for _ in range(count):
@@ -105,91 +105,89 @@ class Requests:
             setattr(message, entry.name, self._value(entry))
 
     def _word(self) -> str:
-        return self._chance.choice(WORDS)
+        return self._rng.choice(WORDS)
 
     def _value(self, entry: FieldDescriptor) -> Any:
-        chance = self._chance
+        rng = self._rng
         kinds = FieldDescriptor
         if entry.cpp_type == kinds.CPPTYPE_STRING:
             if entry.type == kinds.TYPE_BYTES:
-                return chance.randbytes(chance.choice((0, 1, 16, 1000)))
+                return rng.randbytes(rng.choice((0, 1, 16, 1000)))
             return self._word()
         if entry.cpp_type == kinds.CPPTYPE_BOOL:
-            return chance.random() < 0.5
+            return rng.random() < 0.5
         if entry.cpp_type == kinds.CPPTYPE_ENUM:
-            return chance.choice((0, 1, 2, 3, 13, 2**31 - 1, -1))
+            return rng.choice((0, 1, 2, 3, 13, 2**31 - 1, -1))
         if entry.cpp_type in (kinds.CPPTYPE_DOUBLE, kinds.CPPTYPE_FLOAT):
-            return chance.choice(REALS if chance.random() < 0.8 else ODD_REALS)
+            return rng.choice(REALS if rng.random() < 0.8 else ODD_REALS)
         if entry.cpp_type in (kinds.CPPTYPE_UINT64, kinds.CPPTYPE_INT64):
-            number = chance.choice(LONG)
+            number = rng.choice(LONG)
             return -number if entry.cpp_type == kinds.CPPTYPE_INT64 and number % 3 else number
-        return min(chance.choice(INTEGERS), 2**31 - 1)
+        return min(rng.choice(INTEGERS), 2**31 - 1)
 
-    def _spoilt(self, content: bytes) -> bytes:
-        for _ in range(self._chance.randrange(1, 4)):
-            content = self._chance.choice(SPOILERS)(self._chance, content)
+    def _corrupted(self, content: bytes) -> bytes:
+        for _ in range(self._rng.randrange(1, 4)):
+            content = self._rng.choice(CORRUPTIONS)(self._rng, content)
         return content
 
 
-def _flip(chance: random.Random, content: bytes) -> bytes:
+def _flip(rng: random.Random, content: bytes) -> bytes:
     if not content:
         return b"\x08"
     spoilt = bytearray(content)
-    for _ in range(chance.randrange(1, 9)):
-        spoilt[chance.randrange(len(spoilt))] = chance.randrange(256)
+    for _ in range(rng.randrange(1, 9)):
+        spoilt[rng.randrange(len(spoilt))] = rng.randrange(256)
     return bytes(spoilt)
 
 
-def _cut(chance: random.Random, content: bytes) -> bytes:
-    return content[: chance.randrange(len(content) + 1)]
+def _cut(rng: random.Random, content: bytes) -> bytes:
+    return content[: rng.randrange(len(content) + 1)]
 
 
-def _repeat(chance: random.Random, content: bytes) -> bytes:
-    return content * chance.randrange(2, 20) if len(content) < 10_000 else content
+def _repeat(rng: random.Random, content: bytes) -> bytes:
+    return content * rng.randrange(2, 20) if len(content) < 10_000 else content
 
 
-def _other_wire_type(chance: random.Random, content: bytes) -> bytes:
-    number = chance.randrange(1, 30)
-    kind = chance.randrange(8)
-    return content + _varint(number << 3 | kind) + chance.randbytes(chance.randrange(12))
+def _other_wire_type(rng: random.Random, content: bytes) -> bytes:
+    number = rng.randrange(1, 30)
+    kind = rng.randrange(8)
+    return content + _varint(number << 3 | kind) + rng.randbytes(rng.randrange(12))
 
 
-def _length_that_is_not_there(chance: random.Random, content: bytes) -> bytes:
-    length = chance.choice((2**7, 2**20, 2**31 - 1, 2**31, 2**32, 2**63, 2**64 - 1))
-    return content + _varint(chance.randrange(1, 30) << 3 | 2) + _varint(length)
+def _length_that_is_not_there(rng: random.Random, content: bytes) -> bytes:
+    length = rng.choice((2**7, 2**20, 2**31 - 1, 2**31, 2**32, 2**63, 2**64 - 1))
+    return content + _varint(rng.randrange(1, 30) << 3 | 2) + _varint(length)
 
 
-def _nested(chance: random.Random, content: bytes) -> bytes:
-    depth = chance.choice((10, 101, 10_000, 100_000))
-    if chance.random() < 0.5:
-        return content + bytes((chance.randrange(1, 16) << 3 | 3,)) * depth
+def _nested(rng: random.Random, content: bytes) -> bytes:
+    depth = rng.choice((10, 101, 10_000, 100_000))
+    if rng.random() < 0.5:
+        return content + bytes((rng.randrange(1, 16) << 3 | 3,)) * depth
     inner = b""
     for _ in range(min(depth, 2000)):
         inner = bytes((0x0A,)) + _varint(len(inner)) + inner
     return inner
 
 
-def _endless_varint(chance: random.Random, content: bytes) -> bytes:
-    return (
-        content + bytes((chance.randrange(1, 16) << 3,)) + b"\xff" * chance.choice((9, 10, 11, 99))
-    )
+def _endless_varint(rng: random.Random, content: bytes) -> bytes:
+    return content + bytes((rng.randrange(1, 16) << 3,)) + b"\xff" * rng.choice((9, 10, 11, 99))
 
 
-def _many_numbers(chance: random.Random, content: bytes) -> bytes:
-    packed = struct.pack("<Q", chance.getrandbits(64)) * chance.choice((1, 1000, 20_000))
-    return content + _varint(chance.randrange(1, 30) << 3 | 2) + _varint(len(packed)) + packed
+def _many_numbers(rng: random.Random, content: bytes) -> bytes:
+    packed = struct.pack("<Q", rng.getrandbits(64)) * rng.choice((1, 1000, 20_000))
+    return content + _varint(rng.randrange(1, 30) << 3 | 2) + _varint(len(packed)) + packed
 
 
-def _large(chance: random.Random, content: bytes) -> bytes:
-    filler = b"x" * chance.choice((70_000, 1_000_000, 1_100_000, 4_000_000))
-    return content + _varint(chance.randrange(1, 30) << 3 | 2) + _varint(len(filler)) + filler
+def _large(rng: random.Random, content: bytes) -> bytes:
+    filler = b"x" * rng.choice((70_000, 1_000_000, 1_100_000, 4_000_000))
+    return content + _varint(rng.randrange(1, 30) << 3 | 2) + _varint(len(filler)) + filler
 
 
-def _noise(chance: random.Random, _content: bytes) -> bytes:
-    return chance.randbytes(chance.choice((0, 1, 5, 50, 5000)))
+def _noise(rng: random.Random, _content: bytes) -> bytes:
+    return rng.randbytes(rng.choice((0, 1, 5, 50, 5000)))
 
 
-SPOILERS = (
+CORRUPTIONS = (
     *(_flip, _flip, _flip, _cut, _cut, _repeat, _other_wire_type, _other_wire_type),
     *(_length_that_is_not_there, _nested, _endless_varint, _many_numbers, _large, _noise),
 )

@@ -192,13 +192,13 @@ def _reason(error: grpc.aio.AioRpcError) -> ErrorReason | None:
     return None
 
 
-async def act(caller: Caller, keys: Keys, chance: random.Random) -> None:
+async def act(caller: Caller, keys: Keys, rng: random.Random) -> None:
     """Runs one random operation."""
-    roll = chance.random()
+    roll = rng.random()
     if roll < 0.3 or not keys.recent:
         await caller.submit(keys.new(), keys)
         return
-    key = chance.choice(keys.recent)
+    key = rng.choice(keys.recent)
     doings: list[tuple[float, Callable[[str], Awaitable[object]]]] = [
         (0.36, lambda key: caller.submit(key, keys)),
         (0.78, caller.get),
@@ -241,10 +241,10 @@ async def run(folder: Path, seed: str, count: int, pause_s: float, addresses: li
         await callers[-1].connect()
 
     async def work(number: int) -> None:
-        chance = random.Random(f"{seed} {number}")
+        rng = random.Random(f"{seed} {number}")
         while not finishing.is_set():
-            await act(callers[number], keys, chance)
-            await asyncio.sleep(chance.uniform(0, 2 * pause_s))
+            await act(callers[number], keys, rng)
+            await asyncio.sleep(rng.uniform(0, 2 * pause_s))
 
     watching = asyncio.create_task(watch(callers[count]))
     working = asyncio.gather(*(work(number) for number in range(count)))

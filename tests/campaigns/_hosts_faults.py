@@ -32,7 +32,7 @@ DISORDER = Rule(duplicate=0.25, reorder=0.25)
 FLAP_S = 0.3
 
 
-class Scene(msgspec.Struct):
+class FaultContext(msgspec.Struct):
     """What a fault can act on.
 
     `homes` has each server's host, and `clocks` the files that set their clocks. `undo` collects
@@ -44,7 +44,7 @@ class Scene(msgspec.Struct):
     homes: list[str]
     clocks: list[Path]
     workers: list[Process]
-    chance: random.Random
+    rng: random.Random
     undo: list[Callable[[], object]] = []
 
     def leader(self) -> int:
@@ -52,8 +52,8 @@ class Scene(msgspec.Struct):
         servers = self.group.servers
         leading = [number for number, server in enumerate(servers) if server.leads]
         if not leading:
-            return self.chance.randrange(len(servers))
-        return max(leading, key=lambda n: int(servers[n].last_said(LEADS)["epoch"]))
+            return self.rng.randrange(len(servers))
+        return max(leading, key=lambda n: int(servers[n].last_logged(LEADS)["epoch"]))
 
     @property
     def home(self) -> str:
@@ -65,9 +65,9 @@ class Scene(msgspec.Struct):
         for source, target in ways:
             await self.net.cut(source, target, share)
 
-    async def spoil(self, ways: Iterable[tuple[str, str]], rule: Rule) -> None:
+    async def degrade(self, ways: Iterable[tuple[str, str]], rule: Rule) -> None:
         """Delays, duplicates or reorders packets in these directions."""
-        await self.net.spoil(dict.fromkeys(ways, rule))
+        await self.net.degrade(dict.fromkeys(ways, rule))
 
     def stop(self, send: Callable[[signal.Signals], object]) -> None:
         """Stops a process until the end of the fault."""
@@ -83,7 +83,7 @@ class Fault(msgspec.Struct, frozen=True):
     """One kind of fault, its stores, and whether it needs control of packets or clocks."""
 
     name: str
-    strike: Callable[[Scene, float], Awaitable[None]]
+    inject: Callable[[FaultContext, float], Awaitable[None]]
     stores: tuple[str, ...] = ("postgres",)
     packets: bool = False
     clocks: bool = False
@@ -94,122 +94,122 @@ def both(one: str, other: str) -> list[tuple[str, str]]:
     return [(one, other), (other, one)]
 
 
-async def leader_from_database(scene: Scene, _: float) -> None:
+async def leader_from_database(context: FaultContext, _: float) -> None:
     """Partitions the leader from the database."""
-    await scene.cut(both(scene.home, DATABASE))
+    await context.cut(both(context.home, DATABASE))
 
 
-async def leader_from_callers(scene: Scene, _: float) -> None:
+async def leader_from_callers(context: FaultContext, _: float) -> None:
     """Partitions the leader from all but the database."""
-    home = scene.home
-    await scene.cut(way for host in OUTSIDE for way in both(home, host))
+    home = context.home
+    await context.cut(way for host in OUTSIDE for way in both(home, host))
 
 
-async def leader_alone(scene: Scene, _: float) -> None:
+async def leader_alone(context: FaultContext, _: float) -> None:
     """Isolates the leader."""
-    home = scene.home
-    await scene.cut(way for host in (DATABASE, *OUTSIDE) for way in both(home, host))
+    home = context.home
+    await context.cut(way for host in (DATABASE, *OUTSIDE) for way in both(home, host))
 
 
-async def leader_with_readers(scene: Scene, _: float) -> None:
+async def leader_with_readers(context: FaultContext, _: float) -> None:
     """Isolates an idle leader with the readers, until another one leads.
 
     It has nothing to commit, so only its leadership check can stop stale reads.
     """
-    old = scene.group.servers[scene.leader()]
-    home = scene.home
-    await scene.cut(both(home, CLIENTS))
+    old = context.group.servers[context.leader()]
+    home = context.home
+    await context.cut(both(home, CLIENTS))
     await asyncio.sleep(CALM_S)
-    await scene.cut([*both(home, WORKERS), *both(home, DATABASE)])
+    await context.cut([*both(home, WORKERS), *both(home, DATABASE)])
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(TAKEOVER_S):
-            await scene.group.another(old)
+            await context.group.another(old)
     await asyncio.sleep(STALE_S)
 
 
-async def database_alone(scene: Scene, _: float) -> None:
+async def database_alone(context: FaultContext, _: float) -> None:
     """No server reaches the database."""
-    await scene.cut(way for home in scene.homes for way in both(home, DATABASE))
+    await context.cut(way for home in context.homes for way in both(home, DATABASE))
 
 
-async def leader_mute(scene: Scene, _: float) -> None:
+async def leader_mute(context: FaultContext, _: float) -> None:
     """Drops packets from the leader to the database."""
-    await scene.cut([(scene.home, DATABASE)])
+    await context.cut([(context.home, DATABASE)])
 
 
-async def leader_deaf(scene: Scene, _: float) -> None:
+async def leader_deaf(context: FaultContext, _: float) -> None:
     """Drops packets from the database to the leader, so commits get no answer."""
-    await scene.cut([(DATABASE, scene.home)])
+    await context.cut([(DATABASE, context.home)])
 
 
-async def answers_lost(scene: Scene, _: float) -> None:
+async def answers_lost(context: FaultContext, _: float) -> None:
     """Drops the responses to clients and workers."""
-    await scene.cut((home, host) for home in set(scene.homes) for host in OUTSIDE)
+    await context.cut((home, host) for home in set(context.homes) for host in OUTSIDE)
 
 
-async def database_flaps(scene: Scene, lasts_s: float) -> None:
+async def database_flaps(context: FaultContext, lasts_s: float) -> None:
     """Partitions the leader from the database repeatedly."""
-    home = scene.home
+    home = context.home
     for _ in range(max(1, int(lasts_s / FLAP_S / 2))):
-        await scene.cut(both(home, DATABASE))
+        await context.cut(both(home, DATABASE))
         await asyncio.sleep(FLAP_S)
-        await scene.net.heal()
+        await context.net.heal()
         await asyncio.sleep(FLAP_S)
 
 
-async def loss_to_database(scene: Scene, _: float) -> None:
+async def loss_to_database(context: FaultContext, _: float) -> None:
     """A third of the packets between leader and database is lost."""
-    await scene.cut(both(scene.home, DATABASE), LOSS)
+    await context.cut(both(context.home, DATABASE), LOSS)
 
 
-async def loss_to_callers(scene: Scene, _: float) -> None:
+async def loss_to_callers(context: FaultContext, _: float) -> None:
     """Drops a third of the packets between servers and their clients and workers."""
-    await scene.cut(scene.front(), LOSS)
+    await context.cut(context.front(), LOSS)
 
 
-async def late_to_database(scene: Scene, _: float) -> None:
+async def late_to_database(context: FaultContext, _: float) -> None:
     """Delays packets between leader and database."""
-    await scene.spoil(both(scene.home, DATABASE), LATE)
+    await context.degrade(both(context.home, DATABASE), LATE)
 
 
-async def late_to_callers(scene: Scene, _: float) -> None:
+async def late_to_callers(context: FaultContext, _: float) -> None:
     """Delays packets between servers and their clients and workers."""
-    await scene.spoil(scene.front(), LATE)
+    await context.degrade(context.front(), LATE)
 
 
-async def disorder_to_database(scene: Scene, _: float) -> None:
+async def disorder_to_database(context: FaultContext, _: float) -> None:
     """Duplicates and reorders packets between leader and database."""
-    await scene.spoil(both(scene.home, DATABASE), DISORDER)
+    await context.degrade(both(context.home, DATABASE), DISORDER)
 
 
-async def disorder_to_callers(scene: Scene, _: float) -> None:
+async def disorder_to_callers(context: FaultContext, _: float) -> None:
     """Duplicates and reorders packets between servers and their clients and workers."""
-    await scene.spoil(scene.front(), DISORDER)
+    await context.degrade(context.front(), DISORDER)
 
 
-async def clock_jumps(scene: Scene, _: float) -> None:
+async def clock_jumps(context: FaultContext, _: float) -> None:
     """The leader's wall clock is set ahead or back, and put right at the end."""
-    _set_clock(scene, scene.leader(), scene.chance.choice((-1, 1)) * scene.chance.uniform(1, 20))
+    _set_clock(context, context.leader(), context.rng.choice((-1, 1)) * context.rng.uniform(1, 20))
 
 
-async def clocks_apart(scene: Scene, _: float) -> None:
+async def clocks_apart(context: FaultContext, _: float) -> None:
     """Every server has a clock of its own, and the leader is cut off: another one takes over."""
-    for number in range(len(scene.clocks)):
-        _set_clock(scene, number, scene.chance.uniform(-10, 10))
-    await leader_alone(scene, 0)
+    for number in range(len(context.clocks)):
+        _set_clock(context, number, context.rng.uniform(-10, 10))
+    await leader_alone(context, 0)
 
 
-def _set_clock(scene: Scene, number: int, ahead_s: float) -> None:
-    clock = scene.clocks[number]
+def _set_clock(context: FaultContext, number: int, ahead_s: float) -> None:
+    clock = context.clocks[number]
     clock.write_text(f"{ahead_s:+.3f}\n", encoding="ascii")
-    scene.undo.append(lambda: clock.write_text("+0\n", encoding="ascii"))
+    context.undo.append(lambda: clock.write_text("+0\n", encoding="ascii"))
 
 
-async def leader_killed_alone(scene: Scene, _: float) -> None:
+async def leader_killed_alone(context: FaultContext, _: float) -> None:
     """The leader's host goes down without closing its connections."""
-    number = scene.leader()
-    await leader_alone(scene, 0)
-    server = scene.group.servers[number]
+    number = context.leader()
+    await leader_alone(context, 0)
+    server = context.group.servers[number]
     await server.kill()
     await server_starts(server)
 
@@ -220,14 +220,14 @@ async def server_starts(server: ReplicaProcess) -> None:
     starting.add_done_callback(lambda done: done.exception())
 
 
-async def leader_paused(scene: Scene, _: float) -> None:
+async def leader_paused(context: FaultContext, _: float) -> None:
     """Pauses the leader's process; its host still acknowledges packets."""
-    scene.stop(scene.group.servers[scene.leader()].send)
+    context.stop(context.group.servers[context.leader()].send)
 
 
-async def worker_paused(scene: Scene, _: float) -> None:
+async def worker_paused(context: FaultContext, _: float) -> None:
     """Pauses a worker for longer than its leases; it reports afterwards."""
-    scene.stop(scene.chance.choice(scene.workers).send_signal)
+    context.stop(context.rng.choice(context.workers).send_signal)
 
 
 BOTH = ("postgres", "sqlite")

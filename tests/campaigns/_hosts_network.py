@@ -56,7 +56,7 @@ class Network:
         """Creates the hosts for the duration of the block, or raises `NotPermitted`."""
         try:
             self._make()
-            await self._lay_wire()
+            await self._create_wire()
             yield self
         finally:
             if self._wire is not None:
@@ -89,7 +89,7 @@ class Network:
         for name in (*self.addresses, "lan"):
             subprocess.run(("ip", "netns", "del", self._name(name)), capture_output=True)
 
-    async def _lay_wire(self) -> None:
+    async def _create_wire(self) -> None:
         """One TUN device a host; their other ends are with one process."""
         ends: list[str] = []
         files: list[int] = []
@@ -134,9 +134,9 @@ class Network:
             *("-s", self.addresses[source], *(some if share < 1 else ()), "-j", "DROP"),
         )
 
-    async def spoil(self, rules: dict[tuple[str, str], Rule]) -> None:
+    async def degrade(self, rules: dict[tuple[str, str], Rule]) -> None:
         """Leads these directions over the wire, with these rules, until `heal`."""
-        await self._tell(rules)
+        await self._send(rules)
         for source, target in rules:
             await _arun(
                 *("ip", "-n", self._name(source), "route", "replace"),
@@ -145,7 +145,7 @@ class Network:
             )
             self._routed.add((source, target))
 
-    async def _tell(self, rules: dict[tuple[str, str], Rule]) -> None:
+    async def _send(self, rules: dict[tuple[str, str], Rule]) -> None:
         assert self._wire is not None
         assert self._wire.stdin is not None
         assert self._wire.stdout is not None
@@ -166,7 +166,7 @@ class Network:
                 *(f"{self.addresses[target]}/32", "dev", "wire"),
             )
         self._routed.clear()
-        await self._tell({})
+        await self._send({})
 
 
 def has_netem() -> bool:

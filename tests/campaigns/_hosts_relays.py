@@ -53,8 +53,8 @@ class Relays(AsyncExitStack):
         else:
             self._links[source, target].loss = share
 
-    async def spoil(self, rules: dict[tuple[str, str], Rule]) -> None:
-        """See `Network.spoil`."""
+    async def degrade(self, rules: dict[tuple[str, str], Rule]) -> None:
+        """See `Network.degrade`."""
         for direction, rule in rules.items():
             self._links[direction].delay = rule.delay_ms / 1000
 

@@ -34,23 +34,23 @@ class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     reorder: float = 0.0
     held_ms: float = 40.0
 
-    def delays_s(self, chance: random.Random) -> list[float]:
+    def delays_s(self, rng: random.Random) -> list[float]:
         """For how long each copy of a packet is under way; none: it is lost."""
-        if chance.random() < self.loss:
+        if rng.random() < self.loss:
             return []
-        copies = 2 if chance.random() < self.duplicate else 1
-        return [(self.delay_ms + self._held_ms(chance)) / 1000 for _ in range(copies)]
+        copies = 2 if rng.random() < self.duplicate else 1
+        return [(self.delay_ms + self._held_ms(rng)) / 1000 for _ in range(copies)]
 
-    def _held_ms(self, chance: random.Random) -> float:
-        return chance.uniform(0, self.held_ms) if chance.random() < self.reorder else 0.0
+    def _held_ms(self, rng: random.Random) -> float:
+        return rng.uniform(0, self.held_ms) if rng.random() < self.reorder else 0.0
 
 
 class Wire:
     """Passes packets on when they are due."""
 
-    def __init__(self, devices: dict[str, int], chance: random.Random) -> None:
+    def __init__(self, devices: dict[str, int], rng: random.Random) -> None:
         self._devices = devices
-        self._chance = chance
+        self._rng = rng
         self._rules: dict[str, Rule] = {}
         self._due: list[tuple[float, int, int, bytes]] = []
         self._number = 0
@@ -67,7 +67,7 @@ class Wire:
         if target not in self._devices:
             return
         rule = self._rules.get(f"{source}>{target}", Rule())
-        for delay_s in rule.delays_s(self._chance):
+        for delay_s in rule.delays_s(self._rng):
             self._number += 1
             heapq.heappush(self._due, (now + delay_s, self._number, self._devices[target], packet))
 

@@ -40,7 +40,7 @@ class Held:
     stream: int
     report: workers_pb2.Report | None = None
     reported_at: int = 0
-    is_told: bool = False
+    is_sent: bool = False
 
 
 @dataclass
@@ -61,9 +61,9 @@ class Session:
 class Worker:
     """Takes leases over one stream after the other."""
 
-    def __init__(self, record: Record, chance: random.Random, slots: int) -> None:
+    def __init__(self, record: Record, rng: random.Random, slots: int) -> None:
         self._record = record
-        self._chance = chance
+        self._rng = rng
         self._slots = slots
         self._session = Session()
         self._stream: Any = None
@@ -123,7 +123,7 @@ class Worker:
             for number, lease in sorted(session.numbers.items()):
                 held = session.held.get(lease)
                 if number > registered.reports_seen and held is not None:
-                    await self._tell(number, held)
+                    await self._send(number, held)
 
     async def _read(self, stream: Any) -> None:
         while (message := await stream.read()) is not grpc.aio.EOF:
@@ -148,11 +148,11 @@ class Worker:
         task.add_done_callback(self._attempts.discard)
 
     async def _run(self, held: Held) -> None:
-        is_long = self._chance.randrange(LONG_ONE_IN) == 0
-        await asyncio.sleep(self._chance.uniform(*(LONG_S if is_long else WORKS_S)))
+        is_long = self._rng.randrange(LONG_ONE_IN) == 0
+        await asyncio.sleep(self._rng.uniform(*(LONG_S if is_long else WORKS_S)))
         if held.report is not None:
             return  # it was called off
-        if self._chance.randrange(FAILS_ONE_IN) == 0:
+        if self._rng.randrange(FAILS_ONE_IN) == 0:
             failed = workers_pb2.Fail(lease=held.lease, message="on purpose")
             await self._report(held, "fail", workers_pb2.Report(fail=failed))
         else:
@@ -178,15 +178,15 @@ class Worker:
             self._session.number += 1
             self._session.numbers[self._session.number] = held.lease
             with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
-                await self._tell(self._session.number, held)
+                await self._send(self._session.number, held)
 
-    async def _tell(self, number: int, held: Held) -> None:
+    async def _send(self, number: int, held: Held) -> None:
         """Sends a report if a stream is open."""
         if self._stream is not None:
             assert held.report is not None
             reports = workers_pb2.Reports(reports=[held.report], number=number)
             await self._stream.write(workers_pb2.WorkerMessage(reports=reports))
-            held.is_told = True
+            held.is_sent = True
 
     def _receipt(self, upto: int) -> None:
         session = self._session
@@ -207,7 +207,7 @@ class Worker:
                 self._beats += 1
                 held = self._session.held.values()
                 beat = workers_pb2.Heartbeats(
-                    leases=[each.lease for each in held if not each.is_told],
+                    leases=[each.lease for each in held if not each.is_sent],
                     number=self._beats,
                     last_lease=self._session.last_lease,
                 )

@@ -111,11 +111,11 @@ def _fault(case: Any, answer: Any) -> str:
 
 def attack_bytes(address: str, cases: int, seed: int, *, breaks: bool = True) -> Findings:
     """Sends requests, corrupted if `breaks`; each must be answered or closed in time."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     host, _, port = address.rpartition(":")
     findings = Findings()
     for _ in range(cases):
-        content = broken(chance) if breaks else chance.choice(SEEDS)
+        content = broken(rng) if breaks else rng.choice(SEEDS)
         try:
             end = _send(host, int(port), content)
         except TimeoutError:
@@ -127,20 +127,20 @@ def attack_bytes(address: str, cases: int, seed: int, *, breaks: bool = True) ->
     return findings
 
 
-def broken(chance: random.Random) -> bytes:
+def broken(rng: random.Random) -> bytes:
     """A request with some damage."""
-    content = bytearray(chance.choice(SEEDS))
-    for _ in range(chance.randint(1, 4)):
-        at = chance.randrange(len(content) + 1)
-        match chance.randrange(4):
+    content = bytearray(rng.choice(SEEDS))
+    for _ in range(rng.randint(1, 4)):
+        at = rng.randrange(len(content) + 1)
+        match rng.randrange(4):
             case 0:
-                content[at:at] = chance.choice(PIECES)
+                content[at:at] = rng.choice(PIECES)
             case 1:
-                del content[at : at + chance.randint(1, 20)]
+                del content[at : at + rng.randint(1, 20)]
             case 2:
-                content[at : at + 1] = bytes([chance.randrange(256)])
+                content[at : at + 1] = bytes([rng.randrange(256)])
             case _:
-                content += chance.choice(SEEDS)
+                content += rng.choice(SEEDS)
     return bytes(content)
 
 

@@ -84,7 +84,7 @@ class Ledger:
 
 
 def violations(events: Sequence[Event], is_complete: Mapping[int, bool]) -> list[str]:
-    """Every broken promise, given for each order whether its task succeeded."""
+    """Every violated invariant, given for each order whether its task succeeded."""
     return [*_repeated_steps(events), *_wrong_balances(events, is_complete)]
 
 

@@ -43,7 +43,7 @@ class Shop:
 
     def __init__(self, ledger: Ledger, seed: int, ends_at: int, ends_by: signal.Signals) -> None:
         self._ledger = ledger
-        self._chance = random.Random(seed)
+        self._rng = random.Random(seed)
         self._effects = itertools.count(1)
         self._ends_at = ends_at
         self._ends_by = ends_by
@@ -103,7 +103,7 @@ class Shop:
 
         async def perform() -> None:
             await asyncio.sleep(0)  # lets a sibling begin
-            if not self._ledger.request(event, is_down=self._chance.random() < down_rate):
+            if not self._ledger.request(event, is_down=self._rng.random() < down_rate):
                 raise self._error()
             if next(self._effects) == self._ends_at:
                 os.kill(os.getpid(), self._ends_by)
@@ -112,13 +112,11 @@ class Shop:
         self._ledger.add(event._replace(what="recorded"))
 
     def _fail_at_random(self) -> None:
-        if self._chance.random() < DOWN_RATE:
+        if self._rng.random() < DOWN_RATE:
             raise self._error()
 
     def _error(self) -> Exception:
-        return (
-            Permanent("refused") if self._chance.random() < PERMANENT_SHARE else Retryable("down")
-        )
+        return Permanent("refused") if self._rng.random() < PERMANENT_SHARE else Retryable("down")
 
 
 def main(address: str, path: str, seed: str, ends_at: str, ends_by: str) -> None:

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import json
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from tests.bench.environment import RESULTS, ROOT, quantile
-from tests.bench.page import NAMES, Result
+from tests.bench.environment import ROOT, quantile
+from tests.bench.page import NAMES, PAGE, Result, _grouped, _load, _table
+from tests.bench.page import render as render_tables
 from tests.campaigns._hosts_faults import FAULTS
-
-PAGE = ROOT / "docs" / "performance.md"
 
 
 def write() -> None:
@@ -21,33 +19,8 @@ def write() -> None:
 
 
 def render(page: str) -> str:
-    """Returns the page with its tables written anew.
-
-    Raises:
-        ValueError: It has no place for one.
-    """
-    for name, table in TABLES.items():
-        mark, end = f"<!-- results: {name} -->", "<!-- end of results -->"
-        before, found, rest = page.partition(mark)
-        _, ended, after = rest.partition(end)
-        if not found or not ended:
-            raise ValueError(f"{PAGE.name} has no place for the results of {name}")
-        page = f"{before}{mark}\n\n{table()}\n\n{end}{after}"
-    return page
-
-
-def _load(name: str) -> Result:
-    result: Result = json.loads((RESULTS / f"{name}.json").read_text(encoding="utf-8"))
-    return result
-
-
-def _table(rows: Sequence[Sequence[object]]) -> str:
-    lines = [f"| {' | '.join(map(str, row))} |" for row in rows]
-    return "\n".join([lines[0], "| --- " * len(rows[0]) + "|", *lines[1:]])
-
-
-def _grouped(number: float) -> str:
-    return f"{number:,.0f}".replace(",", " ")
+    """Returns the page with the campaigns' tables regenerated."""
+    return render_tables(page, TABLES)
 
 
 def _commits(parts: Sequence[Result]) -> str:
@@ -110,15 +83,15 @@ def _soak(name: str) -> str:
         figures = (seen["mib"], seen["mib_per_hour"], seen["grown_mib"], seen["noise_mib"])
         rows.append((process, *figures, files))
     after: dict[str, list[float | None]] = {}
-    for struck in result["struck"]:
-        after.setdefault(struck["fault"], []).append(struck["recovered_s"])
+    for injected in result["injected"]:
+        after.setdefault(injected["fault"], []).append(injected["recovered_s"])
     faults: list[tuple[object, ...]] = [
         ("fault", "times", "p99 as before after, s: median / longest")
     ]
     faults += [(name.replace("-", " "), len(each), _times(each)) for name, each in after.items()]
     told = (
         f"{result['minutes']:g} minutes at {result['rate']:g} tasks/s, seed {result['seed']}: "
-        f"{_grouped(result['tasks'])} tasks, {len(result['struck'])} faults, {result['terms']} "
+        f"{_grouped(result['tasks'])} tasks, {len(result['injected'])} faults, {result['terms']} "
         f"leaderships; none stuck, the longest took {result['longest_s']:.1f} s. "
         f"{_problems(result['problems'])}"
     )

@@ -54,30 +54,30 @@ def _by_length(content: bytes) -> tuple[int, bytes]:
 
 def damaged(inputs: list[bytes], seed: int) -> Iterator[bytes]:
     """Inputs without end: kept ones with some damage, or put together from two."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     while True:
-        content = bytearray(chance.choice(inputs))
-        for _ in range(chance.choice((1, 1, 1, 2, 3, 8))):
-            _damage(content, chance, inputs)
+        content = bytearray(rng.choice(inputs))
+        for _ in range(rng.choice((1, 1, 1, 2, 3, 8))):
+            _damage(content, rng, inputs)
         yield bytes(content[:LONGEST])
 
 
-def _damage(content: bytearray, chance: random.Random, inputs: list[bytes]) -> None:
-    at = chance.randrange(len(content) + 1)
-    match chance.randrange(7):
+def _damage(content: bytearray, rng: random.Random, inputs: list[bytes]) -> None:
+    at = rng.randrange(len(content) + 1)
+    match rng.randrange(7):
         case 0:
-            content[at : at + 1] = bytes((chance.randrange(256),))
+            content[at : at + 1] = bytes((rng.randrange(256),))
         case 1:
-            del content[at : at + chance.choice((1, 1, 2, 8, 64))]
+            del content[at : at + rng.choice((1, 1, 2, 8, 64))]
         case 2:
-            content[at:at] = chance.choice(PIECES)
+            content[at:at] = rng.choice(PIECES)
         case 3:
-            content[at : at + chance.randrange(4)] = chance.choice(PIECES)
+            content[at : at + rng.randrange(4)] = rng.choice(PIECES)
         case 4:
-            content[at:at] = content[at : at + chance.randrange(1, 20)] * chance.choice((1, 2, 50))
+            content[at:at] = content[at : at + rng.randrange(1, 20)] * rng.choice((1, 2, 50))
         case 5:
-            other = chance.choice(inputs)
-            content[at:] = other[chance.randrange(len(other) + 1) :]
+            other = rng.choice(inputs)
+            content[at:] = other[rng.randrange(len(other) + 1) :]
         case _:
             if at < len(content):
-                content[at] ^= 1 << chance.randrange(8)
+                content[at] ^= 1 << rng.randrange(8)

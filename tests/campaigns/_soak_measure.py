@@ -89,7 +89,7 @@ def growth(samples: Sequence[Sample]) -> Growth:
         ValueError: There are fewer than ten, or they are of several processes.
     """
     if len({sample.pid for sample in samples}) > 1:
-        raise ValueError("a process that was started anew hides what the one before had taken")
+        raise ValueError("the process was restarted, which hides its earlier memory use")
     warm = samples[int(len(samples) * WARM_UP) :]
     if len(warm) < 10:
         raise ValueError(f"{len(warm)} samples are too few for a slope")
@@ -122,17 +122,17 @@ def p99(tasks: Sequence[Took], since_s: float, until_s: float) -> float | None:
 
 
 def recovered_s(
-    tasks: Sequence[Took], struck_s: float, over_s: float, until_s: float
+    tasks: Sequence[Took], injected_s: float, over_s: float, until_s: float
 ) -> float | None:
     """How long after the end of a fault tasks took as long as before it; None: they never did.
 
     Args:
         tasks: All of them, in the order of their begins.
-        struck_s: When the fault began.
+        injected_s: When the fault began.
         over_s: When it was over.
         until_s: When the next one began.
     """
-    before = p99(tasks, struck_s - CALM_S, struck_s)
+    before = p99(tasks, injected_s - CALM_S, injected_s)
     bound = max(SOON_S, SLOWER * (before or 0.0))
     at = over_s
     while at + WINDOW_S <= until_s:

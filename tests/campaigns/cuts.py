@@ -66,9 +66,9 @@ class Run:
         self._worker = Participant(command, ROOT, environment())
         self._submitted: set[int] = set()
         self._starts: Counter[int] = Counter()
-        self._chance = random.Random(language)
+        self._rng = random.Random(language)
 
-    async def play(self) -> Verdict:
+    async def run_scenario(self) -> Verdict:
         """Runs the scenario and returns its result."""
         with tempfile.TemporaryDirectory(prefix="cronoq-cuts-") as folder:
             cluster = Cluster(Path(folder), store="sqlite")
@@ -76,13 +76,13 @@ class Run:
             proxy = Proxy([("127.0.0.1", cluster.replicas[0].port)])
             await proxy.start()
             try:
-                return await self._play(cluster, proxy)
+                return await self._run_scenario(cluster, proxy)
             finally:
                 await self._worker.close()
                 await proxy.stop()
                 await cluster.stop()
 
-    async def _play(self, cluster: Cluster, proxy: Proxy) -> Verdict:
+    async def _run_scenario(self, cluster: Cluster, proxy: Proxy) -> Verdict:
         await self._worker.start()
         await self._worker.send(
             "start_worker",
@@ -97,7 +97,7 @@ class Run:
             cutting = asyncio.create_task(self._cut(proxy))
             await self._submit(tasks_pb2_grpc.TasksStub(channel))
             cutting.cancel()
-            problems = await self._judge(admin_pb2_grpc.AdminStub(channel))
+            problems = await self._check(admin_pb2_grpc.AdminStub(channel))
         return Verdict(len(self._submitted), len(proxy.accepted_at) - 1, tuple(problems))
 
     async def _submit(self, stub: Any) -> None:
@@ -110,7 +110,7 @@ class Run:
             if due > 0:
                 request = tasks_pb2.SubmitManyRequest()
                 for _ in range(due):
-                    is_held = self._chance.randrange(HELD_ONE_IN) == 0
+                    is_held = self._rng.randrange(HELD_ONE_IN) == 0
                     request.tasks.add(kind="held" if is_held else "quick")
                 answer = await stub.SubmitMany(request)
                 self._submitted.update(outcome.response.id for outcome in answer.outcomes)
@@ -122,7 +122,7 @@ class Run:
             return
         self._starts[int(fact["task_id"])] += 1
         if fact["kind"] == "held":
-            delay = self._chance.uniform(0.1, HELD_S)
+            delay = self._rng.uniform(0.1, HELD_S)
             asyncio.get_running_loop().call_later(delay, self._finish, fact)
 
     def _finish(self, fact: Fact) -> None:
@@ -136,7 +136,7 @@ class Run:
             await asyncio.sleep(self._options.every_s)
             proxy.cut()
 
-    async def _judge(self, stub: Any) -> list[str]:
+    async def _check(self, stub: Any) -> list[str]:
         """Waits until all have ended and counts what happened on both sides."""
         totals = await self._settled(stub)
         expected = len(self._submitted)
@@ -167,7 +167,7 @@ async def _run(languages: Sequence[Language], options: Options) -> int:
     commands = await build(languages)
     failed = 0
     for language, command in commands.items():
-        verdict = await Run(language, command, options).play()
+        verdict = await Run(language, command, options).run_scenario()
         failed += bool(verdict.problems)
         what = "; ".join(verdict.problems) or "each ran once, none was lost"
         print(f"{language}: {verdict.tasks} tasks, {verdict.cuts} cuts: {what}", flush=True)

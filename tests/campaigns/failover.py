@@ -22,10 +22,10 @@ import asyncpg
 
 import cronoq
 from tests.bench.environment import RESULTS, describe, save
+from tests.e2e.backend import SHORT, Waits
 from tests.e2e.disk import NoSmallDisk
 from tests.e2e.faults import FAULTS, Fault
-from tests.e2e.place import SHORT, Waits
-from tests.e2e.play import Plot, Report, play
+from tests.e2e.runner import Report, Scenario, run_scenario
 from tests.stores.pg import Cluster, running_cluster
 
 STORES = ("sqlite", "postgres")
@@ -40,7 +40,7 @@ BROKEN = (AssertionError, TimeoutError, RuntimeError, OSError, cronoq.CronoqErro
 COLUMNS = {
     "store": 9,
     "fault": 23,
-    "strikes": 8,
+    "injections": 8,
     "tasks": 8,
     "occurrences": 12,
     "terms": 6,
@@ -61,7 +61,7 @@ def main(arguments: list[str]) -> int:
         for store, fault in wanted(options):
             began = time.monotonic()
             try:
-                report = play_one(fault, store, options, cluster)
+                report = run_one(fault, store, options, cluster)
             except NoSmallDisk as reason:
                 left_out += 1
                 print(f"left out: {fault.name} on {store}: {reason}", flush=True)
@@ -101,9 +101,9 @@ def keep(head: dict[str, Any], rows: list[dict[str, Any]]) -> None:
 
 def verdict(rows: list[dict[str, Any]], broken: int, left_out: int) -> str:
     """The last line."""
-    strikes, tasks = (sum(row[name] for row in rows) for name in ("strikes", "tasks"))
-    held = f"{strikes} strikes, {tasks} tasks acknowledged and all accounted for"
-    failed = f"{broken} faults broke a promise, {left_out} left out"
+    injections, tasks = (sum(row[name] for row in rows) for name in ("injections", "tasks"))
+    held = f"{injections} injected faults, {tasks} tasks acknowledged and all accounted for"
+    failed = f"{broken} faults violated an invariant, {left_out} left out"
     return f"{'BROKEN' if broken else 'ok'}: {held}; {failed}"
 
 
@@ -112,7 +112,9 @@ def read(arguments: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="./justw campaign failover", description=__doc__)
     parser.add_argument("--store", choices=(*STORES, "all"), default="all")
     parser.add_argument("--only", choices=[fault.name for fault in FAULTS], action="append")
-    parser.add_argument("--kills", type=int, help="strikes of each fault (50 of leader-killed, 10)")
+    parser.add_argument(
+        "--kills", type=int, help="injections of each fault (50 of leader-killed, 10)"
+    )
     parser.add_argument("--seed", type=int, default=1, help="decides the moments")
     parser.add_argument("--short", action="store_true", help="impatient servers, as in the tests")
     parser.add_argument("--save", action="store_true", help="keep the figures for the page")
@@ -137,16 +139,20 @@ def database(options: argparse.Namespace) -> Iterator[Cluster | None]:
         yield cluster
 
 
-def play_one(
+def run_one(
     fault: Fault, store: str, options: argparse.Namespace, cluster: Cluster | None
 ) -> Report:
     """One fault on one store, in a directory of its own."""
     waits = SHORT if options.short else Waits()
     times = options.kills or fault.times
-    patience = 60 if options.short else 300
+    timeout = 60 if options.short else 300
     submits = 0 if options.short else fault.submits
-    plot = Plot(times, submits, waits=waits, pause=PAUSE_S, patience=patience, workers=WORKERS)
-    chance = random.Random(f"{options.seed} {store} {fault.name}")
+    scenario = Scenario(
+        times, submits, waits=waits, pause=PAUSE_S, timeout=timeout, workers=WORKERS
+    )
+    rng = random.Random(f"{options.seed} {store} {fault.name}")
     with tempfile.TemporaryDirectory(prefix="cronoq-failover-") as directory:
         Path(directory).chmod(0o755)  # the database server may be run by somebody else
-        return asyncio.run(play(fault, store, Path(directory), plot, chance, cluster=cluster))
+        return asyncio.run(
+            run_scenario(fault, store, Path(directory), scenario, rng, cluster=cluster)
+        )

@@ -58,7 +58,7 @@ name = "gpu"
 permits = 2
 """
 MIB = 1024 * 1024
-PATIENCE_S = 5.0
+TIMEOUT_S = 5.0
 """How long an answer may take: a busy server is late, one that hangs does not answer."""
 
 GROWTH_BYTES = 64 * MIB
@@ -86,7 +86,7 @@ class Server:
         """Bytes that it has in memory."""
         return resident_bytes(self.pid)
 
-    def complaints(self) -> list[str]:
+    def logged_errors(self) -> list[str]:
         """The errors in its log."""
         found = []
         for line in self.log.read_text(errors="replace").splitlines():
@@ -117,10 +117,10 @@ class Report:
 
 
 async def attack_calls(
-    address: str, cases: int, seed: int, report: Report, *, spoils: bool = True
+    address: str, cases: int, seed: int, report: Report, *, corrupts: bool = True
 ) -> None:
     """Calls methods concurrently with valid messages and, if `corrupts`, with damaged ones."""
-    requests = Requests(random.Random(seed), spoils=spoils)
+    requests = Requests(random.Random(seed), corrupts=corrupts)
     options = [("grpc.max_send_message_length", -1), ("grpc.use_local_subchannel_pool", 1)]
     async with grpc.aio.insecure_channel(address, options=options) as channel:
         left = iter(range(cases))
@@ -145,7 +145,7 @@ async def called(
     }[method.streams]
     make: Any = kind(method.path, request_serializer=None, response_deserializer=None)
     given = contents[0] if not method.streams[0] else None
-    call = make(given, timeout=PATIENCE_S) if given is not None else make(timeout=PATIENCE_S)
+    call = make(given, timeout=TIMEOUT_S) if given is not None else make(timeout=TIMEOUT_S)
     try:
         if method.streams[0]:
             for content in contents:
@@ -166,10 +166,10 @@ async def called(
 
 
 async def attack_connections(
-    address: str, cases: int, seed: int, report: Report, *, spoils: bool = True
+    address: str, cases: int, seed: int, report: Report, *, corrupts: bool = True
 ) -> None:
     """Opens connections that send, if `corrupts`, invalid, partial or byte-wise HTTP/2."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     host, _, port = address.rpartition(":")
     preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
     left = iter(range(cases))
@@ -179,17 +179,17 @@ async def attack_connections(
             with contextlib.suppress(OSError):
                 reader, writer = await asyncio.open_connection(host, int(port))
                 rubbish, step = preface, len(preface)
-                if spoils:
-                    rubbish = preface[: chance.randrange(len(preface) + 1)]
-                    rubbish += chance.randbytes(chance.choice((0, 1, 9, 40, 400)))
-                    step = chance.choice((1, 7, len(rubbish) or 1))
+                if corrupts:
+                    rubbish = preface[: rng.randrange(len(preface) + 1)]
+                    rubbish += rng.randbytes(rng.choice((0, 1, 9, 40, 400)))
+                    step = rng.choice((1, 7, len(rubbish) or 1))
                 try:
                     for at in range(0, len(rubbish), step):
                         writer.write(rubbish[at : at + step])
                         await writer.drain()
-                    if chance.random() < 0.5:
+                    if rng.random() < 0.5:
                         writer.write_eof()
-                        await asyncio.wait_for(reader.read(), PATIENCE_S * 4)
+                        await asyncio.wait_for(reader.read(), TIMEOUT_S * 4)
                 finally:
                     writer.close()
                     with contextlib.suppress(OSError):
@@ -251,20 +251,22 @@ async def server_process() -> AsyncIterator[Server]:
 Part = Callable[[Server, int, int, Report, bool], Awaitable[None]]
 
 
-async def _calls(server: Server, cases: int, seed: int, report: Report, spoils: bool) -> None:
-    await attack_calls(server.grpc, cases, seed, report, spoils=spoils)
+async def _calls(server: Server, cases: int, seed: int, report: Report, corrupts: bool) -> None:
+    await attack_calls(server.grpc, cases, seed, report, corrupts=corrupts)
 
 
-async def _connections(server: Server, cases: int, seed: int, report: Report, spoils: bool) -> None:
-    await attack_connections(server.grpc, cases // 20, seed, report, spoils=spoils)
+async def _connections(
+    server: Server, cases: int, seed: int, report: Report, corrupts: bool
+) -> None:
+    await attack_connections(server.grpc, cases // 20, seed, report, corrupts=corrupts)
 
 
-async def _http(server: Server, cases: int, seed: int, report: Report, spoils: bool) -> None:
-    modes = tuple(GenerationMode) if spoils else (GenerationMode.POSITIVE,)
+async def _http(server: Server, cases: int, seed: int, report: Report, corrupts: bool) -> None:
+    modes = tuple(GenerationMode) if corrupts else (GenerationMode.POSITIVE,)
     some = cases // 2
     for found in (
         await asyncio.to_thread(attack_routes, server.http, some, seed, modes),
-        await asyncio.to_thread(attack_bytes, server.http, some, seed, breaks=spoils),
+        await asyncio.to_thread(attack_bytes, server.http, some, seed, breaks=corrupts),
     ):
         report.ends += Counter({f"HTTP {end}": count for end, count in found.ends.items()})
         report.faults += [f"HTTP {fault}" for fault in found.faults]
@@ -290,23 +292,23 @@ async def run(parts: Sequence[str], cases: int, seed: int, silent: int) -> Repor
                     some = cases // len(parts) // 2
                     seen = await beside(server, part, some // CONTROL_SHARE, seed, Report(), False)
                     slowed = await beside(server, part, some, seed * 2 + half, report, True)
-                    judge_neighbour(report, part, seen, slowed)
+                    check_neighbour(report, part, seen, slowed)
                 memory.append(server.memory())
-        judge_memory(report, memory)
-        report.faults += server.complaints()
+        check_memory(report, memory)
+        report.faults += server.logged_errors()
     return report
 
 
 async def beside(
-    server: Server, part: str, cases: int, seed: int, report: Report, spoils: bool
+    server: Server, part: str, cases: int, seed: int, report: Report, corrupts: bool
 ) -> float:
     """The client's p99 during a part, or during its control."""
     neighbour = await Neighbour.start(server.grpc)
-    await PARTS[part](server, cases, seed, report, spoils)
+    await PARTS[part](server, cases, seed, report, corrupts)
     return await neighbour.p99_s()
 
 
-def judge_neighbour(report: Report, part: str, sense_s: float, nonsense_s: float) -> None:
+def check_neighbour(report: Report, part: str, sense_s: float, nonsense_s: float) -> None:
     """Records a fault if the client was slowed down."""
     print(
         f"p99 of a client beside {part}: {sense_s * 1e3:.1f} ms if they make sense, "
@@ -317,7 +319,7 @@ def judge_neighbour(report: Report, part: str, sense_s: float, nonsense_s: float
         report.faults.append(f"the client beside {part} was slowed down")
 
 
-def judge_memory(report: Report, memory: Sequence[int]) -> None:
+def check_memory(report: Report, memory: Sequence[int]) -> None:
     """Records a fault if the server's memory grew."""
     print(f"memory after each half: {[round(one / MIB) for one in memory]} MiB")
     if memory[1] > memory[0] + GROWTH_BYTES:

@@ -25,10 +25,10 @@ from tests.bench.environment import RESULTS, describe, save
 from tests.campaigns import _page
 from tests.campaigns._hosts_faults import FAULTS
 from tests.campaigns._hosts_network import has_netem
-from tests.campaigns._hosts_play import STORES, Play, lay_hosts, public_folder
+from tests.campaigns._hosts_runner import STORES, Runner, create_hosts, public_folder
 
 RESULT = "hosts"
-JUDGE = Path(__file__).parent / "history"
+CHECKER = Path(__file__).parent / "history"
 
 BROKEN = (AssertionError, TimeoutError, RuntimeError)
 """The exceptions of a violated invariant."""
@@ -38,28 +38,28 @@ class NoGo(Exception):
     """The history checker cannot be built."""
 
 
-def build_judge(folder: Path) -> Path:
+def build_checker(folder: Path) -> Path:
     """Builds the history checker, or raises `NoGo`."""
     if shutil.which("go") is None:
-        raise NoGo("the judge of histories is written in Go: install it (1.24 or newer)")
+        raise NoGo("the history checker is written in Go: install it (1.24 or newer)")
     program = folder / "history"
     done = subprocess.run(
-        ("go", "build", "-o", str(program), "."), cwd=JUDGE, capture_output=True, text=True
+        ("go", "build", "-o", str(program), "."), cwd=CHECKER, capture_output=True, text=True
     )
     if done.returncode:
         raise NoGo(done.stderr)
     return program
 
 
-async def play_part(
+async def run_part(
     store: str, seed: str, options: argparse.Namespace, program: Path
 ) -> dict[str, Any]:
     """Runs and checks one part."""
     with public_folder() as folder:
-        async with lay_hosts(relays=options.relays) as net:
-            play = Play(store, folder, seed, net)
+        async with create_hosts(relays=options.relays) as net:
+            run_scenario = Runner(store, folder, seed, net)
             try:
-                terms = await play.run(options.episodes, options.only or [])
+                terms = await run_scenario.run(options.episodes, options.only or [])
                 verdict = await asyncio.to_thread(explain, program, folder)
             except BROKEN:
                 if options.keep:
@@ -71,7 +71,7 @@ async def play_part(
                     )
                 raise
             kind = "namespaces" if net.knows_packets else "relays"
-    episodes = msgspec.to_builtins(play.episodes)
+    episodes = msgspec.to_builtins(run_scenario.episodes)
     return (
         {"store": store, "seed": seed, "hosts": kind, "terms": terms}
         | verdict
@@ -107,7 +107,7 @@ def read(arguments: list[str]) -> argparse.Namespace:
     )
     parser.add_argument("--only", choices=[fault.name for fault in FAULTS], action="append")
     parser.add_argument("--relays", action="store_true", help="do without namespaces")
-    parser.add_argument("--keep", type=Path, help="where to put what a broken promise was seen by")
+    parser.add_argument("--keep", type=Path, help="where to save the histories of a failed run")
     parser.add_argument("--save", action="store_true", help="keep the figures for the page")
     parser.add_argument("--table", action="store_true", help="only write the tables of the page")
     return parser.parse_args(arguments)
@@ -121,7 +121,7 @@ def main(arguments: list[str]) -> int:
         return 0
     with tempfile.TemporaryDirectory() as name:
         try:
-            program = build_judge(Path(name))
+            program = build_checker(Path(name))
         except NoGo as reason:
             print(reason, file=sys.stderr)
             return 2
@@ -141,7 +141,7 @@ def show_part(seed: str, options: argparse.Namespace, program: Path, head: dict[
     """Runs a part, prints its result, and returns whether it passed."""
     began = time.monotonic()
     try:
-        part = asyncio.run(play_part(options.store, seed, options, program))
+        part = asyncio.run(run_part(options.store, seed, options, program))
     except BROKEN as error:
         notes = "\n".join(getattr(error, "__notes__", ()))
         print(f"BROKEN: seed {seed}: {type(error).__name__} {error}\n{notes}", flush=True)

@@ -13,13 +13,13 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from tests.campaigns._orders_ledger import violations
-from tests.campaigns._orders_play import Plan, play
-from tests.e2e.place import SHORT, PostgresPlace, SqlitePlace
+from tests.campaigns._orders_runner import Plan, run_scenario
+from tests.e2e.backend import SHORT, PostgresBackend, SqliteBackend
 from tests.stores.pg import running_cluster
 
 
 def main(arguments: list[str]) -> int:
-    """Plays once; 1 if a promise was broken."""
+    """Returns 1 if an invariant was violated."""
     parser = argparse.ArgumentParser(prog="campaign orders", description=__doc__)
     parser.add_argument("--store", choices=("sqlite", "postgres"), default="sqlite")
     parser.add_argument("--timeout-s", type=float, default=900)
@@ -29,11 +29,11 @@ def main(arguments: list[str]) -> int:
     store, timeout_s = options.pop("store"), options.pop("timeout_s")
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        settings = SqlitePlace(directory, SHORT, None).store
+        settings = SqliteBackend(directory, SHORT, None).store
         if store == "postgres":
             cluster = stack.enter_context(running_cluster())
-            settings = PostgresPlace(cluster, "orders", SHORT, None, None).store
-        outcome = asyncio.run(play(directory, settings, Plan(**options), timeout_s))
+            settings = PostgresBackend(cluster, "orders", SHORT, None, None).store
+        outcome = asyncio.run(run_scenario(directory, settings, Plan(**options), timeout_s))
     broken = violations(outcome.events, outcome.is_complete)
     print(", ".join(f"{count} {what}" for what, count in sorted(outcome.counts.items())))
     print(*broken, f"{'BROKEN' if broken else 'ok'}: {len(broken)} violations", sep="\n")

@@ -127,14 +127,14 @@ ENDPOINTS: Final = 5000
 def fuzz_other(name: str, seconds: int, seed: int) -> bool:
     """Runs the fuzzer of another language; returns whether all was well."""
     folder, command = OTHERS[name]
-    spoken = [part.replace("{seconds}", str(seconds)) for part in command]
+    words = [part.replace("{seconds}", str(seconds)) for part in command]
     environment = {**os.environ, "CRONOQ_FUZZ_S": str(seconds), "CRONOQ_FUZZ_SEED": str(seed)}
     if name.endswith("-endpoints"):
         FOUND.mkdir(exist_ok=True)
         shared = FOUND / f"endpoints-{seed}.json"
         endpoint_vectors.write(shared, endpoint_vectors.texts(ENDPOINTS, seed))
         environment["CRONOQ_ENDPOINT_VECTORS"] = str(shared)
-    return subprocess.run(spoken, cwd=ROOT / folder, env=environment, check=False).returncode == 0
+    return subprocess.run(words, cwd=ROOT / folder, env=environment, check=False).returncode == 0
 
 
 def main(arguments: Sequence[str]) -> int:

@@ -25,7 +25,7 @@ from cronoq_conformance.languages import build, read_languages
 import cronoq
 from tests.bench.environment import RESULTS, describe, save
 from tests.e2e.sharded.cluster import POOLS, store_lines
-from tests.e2e.sharded.play import Plot, play
+from tests.e2e.sharded.runner import Scenario, run_scenario
 from tests.stores.pg import running_cluster
 
 STORES = ("sqlite", "postgres")
@@ -49,7 +49,7 @@ def main(arguments: list[str]) -> int:
             seed = options.seed + run
             print(f"{store}, seed {seed}", flush=True)
             try:
-                row = play_one(store, seed, options, commands)
+                row = run_one(store, seed, options, commands)
             except BROKEN:
                 is_broken = True
                 print(f"BROKEN\n{traceback.format_exc()}", flush=True)
@@ -58,7 +58,7 @@ def main(arguments: list[str]) -> int:
                 print(json.dumps(row, indent=2), flush=True)
                 if options.save:
                     keep(head, rows)
-    verdicts = judge(rows)
+    verdicts = check(rows)
     print(json.dumps(verdicts, indent=2))
     late = [store for store, verdict in verdicts.items() if not verdict["is_held"]]
     print(f"{'BROKEN' if is_broken else 'ok'}: {len(rows)} runs; late: {', '.join(late) or 'no'}")
@@ -70,7 +70,7 @@ def read(arguments: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="./justw campaign shards", description=__doc__)
     parser.add_argument("--store", choices=(*STORES, "all"), default="all")
     parser.add_argument("--minutes", type=float, default=3.0, help="of each run")
-    parser.add_argument("--runs", type=int, default=3, help="on each store; medians are judged")
+    parser.add_argument("--runs", type=int, default=3, help="on each store; medians are compared")
     parser.add_argument("--seed", type=int, default=1, help="decides what happens when")
     parser.add_argument("--lang", action="append", help="of workers; all if not given")
     parser.add_argument("--save", action="store_true", help="keep the figures for the page")
@@ -85,18 +85,18 @@ async def builds(wanted: list[str] | None) -> Mapping[str, tuple[str, ...]]:
     return {pool: in_turn[at % len(in_turn)] for at, pool in enumerate(POOLS)}
 
 
-def play_one(
+def run_one(
     store: str, seed: int, options: argparse.Namespace, commands: Mapping[str, tuple[str, ...]]
 ) -> dict[str, Any]:
     """One run in a directory of its own."""
-    plot = Plot(seconds=max(0.0, 60 * options.minutes - QUIET_S), quiet_s=QUIET_S)
+    scenario = Scenario(seconds=max(0.0, 60 * options.minutes - QUIET_S), quiet_s=QUIET_S)
     with tempfile.TemporaryDirectory(prefix="cronoq-shards-") as name, database(store) as url:
         lines = store_lines(Path(name), url)
-        report = asyncio.run(play(Path(name), lines, commands, plot, seed, say=say))
+        report = asyncio.run(run_scenario(Path(name), lines, commands, scenario, seed, log=log))
     return report.summary()
 
 
-def say(text: str) -> None:
+def log(text: str) -> None:
     """Prints a line of progress."""
     print(f"  {text}", flush=True)
 
@@ -111,18 +111,18 @@ def database(store: str) -> Iterator[str | None]:
         yield cluster.tcp_url
 
 
-def judge(rows: list[dict[str, Any]]) -> dict[str, Any]:
+def check(rows: list[dict[str, Any]]) -> dict[str, Any]:
     """Whether calls to healthy shards were fast enough in the median run."""
     verdicts = {}
     for store in dict.fromkeys(row["store"] for row in rows):
         of = [row for row in rows if row["store"] == store]
         quiet = statistics.median(row["undisturbed_ms"]["p99"] for row in of)
-        others = statistics.median(row["others_in_trouble_ms"]["p99"] for row in of)
+        others = statistics.median(row["others_disrupted_ms"]["p99"] for row in of)
         most = max(LATE_MS, LATE_RATIO * quiet)
         verdicts[store] = {
             "runs": len(of),
             "undisturbed_p99_ms": quiet,
-            "others_in_trouble_p99_ms": others,
+            "others_disrupted_p99_ms": others,
             "at_most_ms": round(most, 1),
             "is_held": others <= most,
         }
@@ -142,7 +142,7 @@ def keep(head: dict[str, Any], rows: list[dict[str, Any]]) -> None:
     path = RESULTS / f"{RESULT}.json"
     stores = json.loads(path.read_text())["stores"] if path.exists() else {}
     of = {name: head[name] for name in ("at", "commit", "load_average", "minutes")}
-    for store, verdict in judge(rows).items():
+    for store, verdict in check(rows).items():
         stores[store] = of | {
             "verdict": verdict,
             "rows": [row for row in rows if row["store"] == store],

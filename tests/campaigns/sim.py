@@ -10,12 +10,12 @@ PART = 1000
 
 
 def main(arguments: list[str]) -> int:
-    """Plays the seeds in parts; 1 if any part found a violation."""
+    """Simulates the seeds in parts; 1 if any part found a violation."""
     parser = argparse.ArgumentParser(prog="campaign sim")
     parser.add_argument("--seed", type=int, default=1, help="the first seed")
     parser.add_argument("--seeds", type=int, default=10_000, help="how many")
     parser.add_argument("--processes", type=int, default=2)
-    parser.add_argument("--shards", type=int, default=0, help="play worlds of so many shards")
+    parser.add_argument("--shards", type=int, default=0, help="simulate worlds of this many shards")
     parser.add_argument("--journals", action="store_true", help="worlds with steps and waits")
     wanted = parser.parse_args(arguments)
     code = 0

@@ -9,8 +9,8 @@ import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
-from tests.e2e.orders import Plan, play
-from tests.e2e.place import SHORT, PostgresPlace, SqlitePlace
+from tests.e2e.backend import SHORT, PostgresBackend, SqliteBackend
+from tests.e2e.orders import Plan, run_scenario
 from tests.stores.pg import running_cluster
 
 LONG = Plan(orders=1000, deaths=8, kills=15, kill_every_s=2.0, sleep_s=30.0)
@@ -18,7 +18,7 @@ TIMEOUT_S = 1800
 
 
 def main(arguments: list[str]) -> int:
-    """Plays once; a broken promise is an assertion that fails."""
+    """Runs once; a violated invariant fails an assertion."""
     parser = argparse.ArgumentParser(prog="campaign sleepers", description=__doc__)
     parser.add_argument("--store", choices=("sqlite", "postgres"), default="sqlite")
     for name, value in dataclasses.asdict(LONG).items():
@@ -26,11 +26,11 @@ def main(arguments: list[str]) -> int:
     options = vars(parser.parse_args(arguments))
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        place = SqlitePlace(directory, SHORT, None)
+        backend = SqliteBackend(directory, SHORT, None)
         if options.pop("store") == "postgres":
             cluster = stack.enter_context(running_cluster())
-            place = PostgresPlace(cluster, "orders", SHORT, None, None)
-        playing = play(directory, place.store, Plan(**options))
+            backend = PostgresBackend(cluster, "orders", SHORT, None, None)
+        playing = run_scenario(directory, backend.store, Plan(**options))
         counts = asyncio.run(asyncio.wait_for(playing, TIMEOUT_S))
     print(", ".join(f"{count} {what}" for what, count in counts.items()))
     return 0

@@ -42,9 +42,10 @@ from tests.campaigns._soak_measure import (
     p99,
     recovered_s,
 )
-from tests.e2e.audit import judge
+from tests.e2e.audit import check
+from tests.e2e.backend import SHORT, PostgresBackend, Waits, postgres_backend
 from tests.e2e.faults import (
-    Scene,
+    FaultContext,
     end_commit_sessions,
     end_lock_session,
     kill_database,
@@ -52,7 +53,6 @@ from tests.e2e.faults import (
     pause_leader,
     restart_database,
 )
-from tests.e2e.place import SHORT, PostgresPlace, Waits, postgres_place
 from tests.e2e.replicas import Group, ReplicaProcess
 from tests.relay import Relay
 from tests.stores.pg import running_cluster
@@ -71,7 +71,7 @@ KEEPS = "retention_s = 60\nkeep_finished_s = 120\nprune_interval_s = 10\n"
 FURTHER = "\n[limits]\nkey_retention_s = 60\n"
 
 
-class Struck(msgspec.Struct, frozen=True):
+class Injected(msgspec.Struct, frozen=True):
     """An injected fault, its start and end in seconds, and the load average at its start."""
 
     fault: str
@@ -126,7 +126,7 @@ class Load:
                 self._more.notify_all()
             await asyncio.sleep(max(0.0, self._pause_s - took_s))
 
-    async def goes_on(self, count: int) -> None:
+    async def advance(self, count: int) -> None:
         """Returns when so many more tasks have ended."""
         wanted = len(self.tasks) + count
         async with asyncio.timeout(DEADLINE_S), self._more:
@@ -148,20 +148,20 @@ class Load:
             await asyncio.gather(*self._calling)
 
 
-async def strike(name: str, scene: Scene, balancer: Relay) -> str:
+async def inject(name: str, context: FaultContext, balancer: Relay) -> str:
     """Injects a fault and returns its name, which changes if it would end the kept server."""
-    leader = await scene.group.leader()
-    if name in ENDINGS and leader is scene.group.servers[KEPT]:
+    leader = await context.group.leader()
+    if name in ENDINGS and leader is context.group.servers[KEPT]:
         name = "lock-session-ended"
     if name == "connections-cut":
         balancer.cut()
     elif name in ENDINGS:
         # This one, whoever leads by now: two may believe that they do.
         await leader.end(ENDINGS[name])
-        await scene.group.another(leader)
+        await context.group.another(leader)
         await leader.start()
     else:
-        await FAULTS[name](scene)
+        await FAULTS[name](context)
     return name
 
 
@@ -186,32 +186,32 @@ class Run:
     ) -> None:
         self._options = options
         self._commands = commands
-        self._chance = random.Random(options.seed)
+        self._rng = random.Random(options.seed)
         self._began = time.monotonic()
         self._ended_s = options.minutes * 60
         self._stack = AsyncExitStack()
         self._workers: dict[str, Participant] = {}
         self.samples: dict[str, list[Sample]] = {}
-        self.struck: list[Struck] = []
+        self.injected: list[Injected] = []
         self.tasks: list[Took] = []
 
     def _at(self) -> float:
         return time.monotonic() - self._began
 
-    async def play(self, place: PostgresPlace, folder: Path) -> int:
+    async def run_scenario(self, backend: PostgresBackend, folder: Path) -> int:
         """Runs the soak test, and returns the number of terms."""
         async with self._stack:
-            scene, balancer, load = await self._begin(place, folder)
-            looking = asyncio.create_task(self._look(scene.group))
+            context, balancer, load = await self._begin(backend, folder)
+            looking = asyncio.create_task(self._look(context.group))
             try:
-                await load.goes_on(1)
-                await self._strike_again_and_again(scene, balancer, load)
+                await load.advance(1)
+                await self._inject_repeatedly(context, balancer, load)
                 await load.finish()
-                await self._nothing_is_left(scene.group)
-                terms = judge(await place.audit.rows())
+                await self._nothing_is_left(context.group)
+                terms = check(await backend.audit.rows())
             except (AssertionError, TimeoutError) as error:
-                for server in scene.group.servers:
-                    error.add_note(server.last_words())
+                for server in context.group.servers:
+                    error.add_note(server.log_tail())
                 for name, worker in self._workers.items():
                     error.add_note("\n".join([f"{name}:", *worker.log[-20:]]))
                 raise
@@ -221,16 +221,18 @@ class Run:
             self.tasks = sorted(load.tasks, key=lambda task: task.at_s)
         return terms
 
-    async def _begin(self, place: PostgresPlace, folder: Path) -> tuple[Scene, Relay, Load]:
+    async def _begin(
+        self, backend: PostgresBackend, folder: Path
+    ) -> tuple[FaultContext, Relay, Load]:
         servers = []
         for number in range(SERVERS):
-            server = ReplicaProcess(folder, f"server-{number}", place.store + KEEPS, FURTHER)
+            server = ReplicaProcess(folder, f"server-{number}", backend.store + KEEPS, FURTHER)
             self._stack.push_async_callback(server.kill)
             await server.start()
             servers.append(server)
         balancer = Relay([server.port for server in servers])
         await self._stack.enter_async_context(balancer)
-        await place.audit.begin()
+        await backend.audit.begin()
         for name, command in self._commands.items():
             self._workers[name] = worker = Participant(command, ROOT, environment())
             self._stack.push_async_callback(worker.close)
@@ -243,21 +245,21 @@ class Run:
         load = Load(balancer.address, self._options.rate, list(self._workers), self._began)
         await self._stack.enter_async_context(load.open())
         waits = SHORT if self._options.short else Waits()
-        return Scene(place, Group(servers), load, waits), balancer, load
+        return FaultContext(backend, Group(servers), load, waits), balancer, load
 
-    async def _strike_again_and_again(self, scene: Scene, balancer: Relay, load: Load) -> None:
+    async def _inject_repeatedly(self, context: FaultContext, balancer: Relay, load: Load) -> None:
         until_s = self._options.minutes * 60
         next_s, rested_s = self._options.every, 0.0
         rest_s = 0 if self._options.short else REST_S
         while next_s < until_s - rest_s:
             await asyncio.sleep(max(0.0, next_s - self._at()))
             load.look_for_errors()
-            name = self._chance.choice(NAMES)
-            struck_s, busy = self._at(), round(os.getloadavg()[0], 1)
+            name = self._rng.choice(NAMES)
+            injected_s, busy = self._at(), round(os.getloadavg()[0], 1)
             async with asyncio.timeout(DEADLINE_S):
-                name = await strike(name, scene, balancer)
+                name = await inject(name, context, balancer)
             over_s = self._at()
-            self.struck.append(Struck(name, round(struck_s, 1), round(over_s, 1), busy))
+            self.injected.append(Injected(name, round(injected_s, 1), round(over_s, 1), busy))
             # A machine that is slow to undo a fault needs time before the next one, to recover.
             rested_s = over_s + rest_s
             next_s = max(next_s + self._options.every, rested_s)
@@ -292,14 +294,14 @@ class Run:
 
     def recoveries(self) -> list[dict[str, Any]]:
         """Each fault, and how soon after it tasks took as long as before."""
-        ends = [*(each.at_s for each in self.struck[1:]), self._ended_s]
+        ends = [*(each.at_s for each in self.injected[1:]), self._ended_s]
         return [
             msgspec.to_builtins(each)
             | {
                 "next_s": round(until_s - each.over_s, 1),
                 "recovered_s": recovered_s(self.tasks, each.at_s, each.over_s, until_s),
             }
-            for each, until_s in zip(self.struck, ends, strict=True)
+            for each, until_s in zip(self.injected, ends, strict=True)
         ]
 
 
@@ -314,7 +316,7 @@ async def _live_tasks(leader: ReplicaProcess) -> int | None:
     return int(snapshot.live_tasks)
 
 
-def judged(growths: dict[str, Growth], recoveries: list[dict[str, Any]]) -> list[str]:
+def problems_of(growths: dict[str, Growth], recoveries: list[dict[str, Any]]) -> list[str]:
     """Describes whatever did not stay stable."""
     problems = []
     for name, seen in growths.items():
@@ -380,13 +382,13 @@ def read(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--every", type=float, default=20.0, help="seconds between faults")
     parser.add_argument("--lang", action="append", help="only this language; may come twice")
     parser.add_argument(
-        "--short", action="store_true", help="impatient servers, and no judgement of time or memory"
+        "--short", action="store_true", help="short timeouts, and no checks of time or memory"
     )
     parser.add_argument("--save", metavar="NAME", help="keep figures and picture under this name")
     return parser.parse_args(arguments)
 
 
-async def play(options: argparse.Namespace) -> tuple[Run, int]:
+async def run_scenario(options: argparse.Namespace) -> tuple[Run, int]:
     """Runs the soak test on a new database."""
     wanted = options.lang
     languages = [each for each in read_languages() if not wanted or each.name in wanted]
@@ -395,8 +397,8 @@ async def play(options: argparse.Namespace) -> tuple[Run, int]:
         folder = Path(name)
         with running_cluster(fsync=True) as cluster:
             waits = SHORT if options.short else Waits()
-            async with postgres_place(cluster, "soak", waits, lossy=False) as place:
-                terms = await run.play(place, folder)
+            async with postgres_backend(cluster, "soak", waits, lossy=False) as backend:
+                terms = await run.run_scenario(backend, folder)
     return run, terms
 
 
@@ -404,10 +406,10 @@ def main(arguments: Sequence[str]) -> int:
     """Returns 1 if an invariant was violated or something did not stay stable."""
     options = read(arguments)
     head = describe("soak")
-    run, terms = asyncio.run(play(options))
+    run, terms = asyncio.run(run_scenario(options))
     recoveries = run.recoveries()
     growths = {} if options.short else run.growths()
-    problems = [] if options.short else judged(growths, recoveries)
+    problems = [] if options.short else problems_of(growths, recoveries)
     told = {
         "minutes": options.minutes,
         "seed": options.seed,
@@ -424,7 +426,7 @@ def main(arguments: Sequence[str]) -> int:
         series = {name: msgspec.to_builtins(sparse(seen)) for name, seen in run.samples.items()}
         minutely = per_minute(run.tasks, options.minutes)
         save(
-            head | told | {"struck": recoveries, "per_minute": minutely, "samples": series},
+            head | told | {"injected": recoveries, "per_minute": minutely, "samples": series},
             options.save,
         )
         picture(run, options.minutes, options.save)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.campaigns import _page, hosts
-from tests.campaigns._hosts_play import STORES
+from tests.campaigns._hosts_runner import STORES
 from tests.campaigns._hosts_wire import Rule, Wire
 
 HERE, THERE = "10.0.0.1", "10.0.0.2"
@@ -61,7 +61,7 @@ def test_a_wire_lets_packets_overtake_each_other(ends: tuple[int, int]) -> None:
 
 
 def test_what_is_no_rule_is_refused() -> None:
-    """A rule with a field that there is not would spoil nothing, unseen."""
+    """A misspelled field would silently inject nothing."""
     assert Rule().delays_s(random.Random(1)) == [0]
     with pytest.raises(ValueError, match="losss"):
         Wire({}, random.Random(1)).rule('{"a>b": {"losss": 1}}')
@@ -70,14 +70,14 @@ def test_what_is_no_rule_is_refused() -> None:
 def test_without_go_it_says_so(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Without a judge nothing is played, and nobody has to guess why."""
+    """The history checker needs it."""
     monkeypatch.setenv("PATH", "")
     assert hosts.main(["--relays"]) == 2
     assert "Go: install it" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("store", STORES)
-def test_a_fault_between_hosts_breaks_no_promise(
+def test_a_fault_between_hosts_violates_no_invariant(
     store: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The leader is cut off from all who call, and what they saw can be explained."""

@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from tests.campaigns._orders_ledger import violations
-from tests.campaigns._orders_play import Outcome, Plan, play
-from tests.e2e.place import SHORT, SqlitePlace
+from tests.campaigns._orders_runner import Outcome, Plan, run_scenario
+from tests.e2e.backend import SHORT, SqliteBackend
 
 
 @pytest.fixture(scope="module")
@@ -16,7 +16,9 @@ def outcome(tmp_path_factory: pytest.TempPathFactory) -> Outcome:
     """One run for all tests."""
     directory = tmp_path_factory.mktemp("orders")
     plan = Plan(orders=40, plain_orders=20, deaths=2, kills=1)
-    return asyncio.run(play(directory, SqlitePlace(directory, SHORT, None).store, plan, 240))
+    return asyncio.run(
+        run_scenario(directory, SqliteBackend(directory, SHORT, None).store, plan, 240)
+    )
 
 
 def test_every_order_ends_complete_or_compensated(outcome):

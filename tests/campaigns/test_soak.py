@@ -47,7 +47,7 @@ def test_a_slope_needs_samples() -> None:
 
 def test_memory_of_two_processes_is_no_slope() -> None:
     """What the first had taken is gone with it, and would look like a flat line."""
-    with pytest.raises(ValueError, match="started anew"):
+    with pytest.raises(ValueError, match="restarted"):
         growth([*samples(40), Sample(1801, 90, 20, pid=2)])
 
 
@@ -75,9 +75,9 @@ def test_recovery_is_told_from_the_end_of_the_fault() -> None:
 def test_what_did_not_stay_as_it_was_is_named() -> None:
     """A verdict says who has grown and after which fault tasks stayed slow."""
     growths = {"server0": growth(samples(40, files=40)), "go": growth(samples(0))}
-    struck = {"fault": "leader-killed", "at_s": 20.0, "next_s": 14.0, "load_average": 3.0}
-    recoveries = [struck | {"recovered_s": after} for after in (None, 12.5, 1.5)]
-    grown, files, never, late = soak.judged(growths, recoveries)
+    injected = {"fault": "leader-killed", "at_s": 20.0, "next_s": 14.0, "load_average": 3.0}
+    recoveries = [injected | {"recovered_s": after} for after in (None, 12.5, 1.5)]
+    grown, files, never, late = soak.problems_of(growths, recoveries)
     assert grown.startswith("server0 has grown by")
     assert files.startswith("server0 has")
     assert never.endswith(": not recovered within 14.0 s, load average 3.0")

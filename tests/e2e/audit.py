@@ -93,14 +93,14 @@ class PostgresAudit:
         return rows
 
 
-def judge(rows: list[Row]) -> int:
+def check(rows: list[Row]) -> int:
     """Asserts that no write had a stale epoch and no batch is missing; returns the term count."""
     holders: dict[int, str] = {}
     for epoch, holder, _ in rows:
         assert holders.setdefault(epoch, holder) == holder, f"two holders wrote in epoch {epoch}"
     for before, after in pairwise(rows):
         begins = after[0] == before[0] + 1 and after[2] == before[2]
-        goes_on = after[0] == before[0] and after[2] == before[2] + 1
+        advance = after[0] == before[0] and after[2] == before[2] + 1
         # A repeated commit rewrites the row unchanged, to wait for a synchronous standby.
-        assert begins or goes_on or after == before, f"{after} was written after {before}"
+        assert begins or advance or after == before, f"{after} was written after {before}"
     return len(holders)

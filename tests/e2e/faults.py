@@ -12,33 +12,33 @@ from typing import Protocol
 
 import msgspec
 
+from tests.e2e.backend import PostgresBackend, SqliteBackend, Waits
 from tests.e2e.disk import allow_writing, forbid_writing
-from tests.e2e.place import PostgresPlace, SqlitePlace, Waits
 from tests.e2e.replicas import Group, ReplicaProcess
 
-Place = SqlitePlace | PostgresPlace
+Backend = SqliteBackend | PostgresBackend
 
 
-class GoesOn(Protocol):
+class Progress(Protocol):
     """The load under which a fault is injected."""
 
-    async def goes_on(self, count: int) -> None:
+    async def advance(self, count: int) -> None:
         """Returns after this many more calls have succeeded."""
 
 
-class Scene(msgspec.Struct, frozen=True):
+class FaultContext(msgspec.Struct, frozen=True):
     """What a fault can act on."""
 
-    place: Place
+    backend: Backend
     group: Group
-    load: GoesOn
+    load: Progress
     waits: Waits
 
     @property
-    def database(self) -> PostgresPlace:
+    def database(self) -> PostgresBackend:
         """The backend, for faults that apply only to PostgreSQL."""
-        assert isinstance(self.place, PostgresPlace)
-        return self.place
+        assert isinstance(self.backend, PostgresBackend)
+        return self.backend
 
 
 class Fault(msgspec.Struct, frozen=True):
@@ -50,7 +50,7 @@ class Fault(msgspec.Struct, frozen=True):
 
     name: str
     stores: tuple[str, ...]
-    strike: Callable[[Scene], Awaitable[None]]
+    inject: Callable[[FaultContext], Awaitable[None]]
     small_disk: int = 0
     lossy: bool = False
     times: int = 10
@@ -61,120 +61,120 @@ BOTH = ("sqlite", "postgres")
 POSTGRES = ("postgres",)
 
 
-async def kill_leader(scene: Scene) -> None:
+async def kill_leader(context: FaultContext) -> None:
     """SIGKILL of the leader; started again once another one leads."""
-    leader = await scene.group.leader()
+    leader = await context.group.leader()
     await leader.kill()
-    await scene.group.another(leader)
+    await context.group.another(leader)
     await leader.start()
 
 
-async def stop_leader(scene: Scene) -> None:
+async def stop_leader(context: FaultContext) -> None:
     """SIGTERM of the leader, which hands over."""
-    leader = await scene.group.leader()
+    leader = await context.group.leader()
     assert await leader.end(signal.SIGTERM) == 0
-    await scene.group.another(leader)
+    await context.group.another(leader)
     await leader.start()
 
 
-async def end_leader(scene: Scene) -> None:
+async def end_leader(context: FaultContext) -> None:
     """Kills and stops leaders alternately."""
-    leader = await scene.group.leader()
-    terms = sum(server.terms for server in scene.group.servers)
-    await (stop_leader if terms % 2 else kill_leader)(scene)
+    leader = await context.group.leader()
+    terms = sum(server.terms for server in context.group.servers)
+    await (stop_leader if terms % 2 else kill_leader)(context)
     assert not leader.leads
 
 
-async def pause_leader(scene: Scene) -> None:
+async def pause_leader(context: FaultContext) -> None:
     """SIGSTOP of the leader until another one leads; resumed, it must step down."""
     while True:
-        leader = await scene.group.leader()
+        leader = await context.group.leader()
         lost = leader.times("leadership_lost")
         leader.send(signal.SIGSTOP)
         try:
-            await overtaken(scene, leader)
+            await overtaken(context, leader)
             break
         except TimeoutError:  # paused in the middle of a write it keeps the file locked
             leader.send(signal.SIGCONT)
-            await scene.load.goes_on(1)
+            await context.load.advance(1)
     leader.send(signal.SIGCONT)
     await leader.until(lambda server: server.times("leadership_lost") > lost)
 
 
-async def overtaken(scene: Scene, leader: ReplicaProcess) -> None:
+async def overtaken(context: FaultContext, leader: ReplicaProcess) -> None:
     """Returns when another one leads in place of a paused leader."""
-    if isinstance(scene.place, PostgresPlace):
+    if isinstance(context.backend, PostgresBackend):
         # Its host answers keepalives for it: only the loss of its session takes its lock.
-        assert await scene.place.end_lock_session() == 1
-    async with asyncio.timeout(3 * scene.waits.lease_ttl + 5):
-        await scene.group.another(leader)
+        assert await context.backend.end_lock_session() == 1
+    async with asyncio.timeout(3 * context.waits.lease_ttl + 5):
+        await context.group.another(leader)
 
 
-async def end_lock_session(scene: Scene) -> None:
+async def end_lock_session(context: FaultContext) -> None:
     """The session that holds the lock is ended; the leader has to stop."""
-    leader = await scene.group.leader()
+    leader = await context.group.leader()
     lost = leader.times("leadership_lost")
-    assert await scene.database.end_lock_session() == 1
+    assert await context.database.end_lock_session() == 1
     await leader.until(lambda server: server.times("leadership_lost") > lost)
 
 
-async def end_commit_sessions(scene: Scene) -> None:
+async def end_commit_sessions(context: FaultContext) -> None:
     """The sessions that commit and read are ended; the leader goes on over new ones."""
-    assert await scene.database.end_sessions(" epoch %") > 0
+    assert await context.database.end_sessions(" epoch %") > 0
 
 
-async def restart_database(scene: Scene) -> None:
+async def restart_database(context: FaultContext) -> None:
     """A clean restart of the database."""
-    await asyncio.to_thread(scene.database.cluster.stop, signal.SIGINT)
-    await asyncio.to_thread(scene.database.cluster.start)
+    await asyncio.to_thread(context.database.cluster.stop, signal.SIGINT)
+    await asyncio.to_thread(context.database.cluster.start)
 
 
-async def kill_database(scene: Scene) -> None:
+async def kill_database(context: FaultContext) -> None:
     """SIGKILL of all its processes, and a start with recovery."""
-    await scene.database.kill()
-    await asyncio.to_thread(scene.database.cluster.start)
+    await context.database.kill()
+    await asyncio.to_thread(context.database.cluster.start)
 
 
-async def pause_database(scene: Scene) -> None:
+async def pause_database(context: FaultContext) -> None:
     """SIGSTOP of the database, for less than any timeout."""
-    await _paused(scene, scene.waits.short)
+    await _paused(context, context.waits.short)
 
 
-async def pause_database_long(scene: Scene) -> None:
+async def pause_database_long(context: FaultContext) -> None:
     """SIGSTOP of the database, for longer than the session and commit timeouts."""
-    await _paused(scene, scene.waits.long)
+    await _paused(context, context.waits.long)
 
 
-async def _paused(scene: Scene, seconds: float) -> None:
-    scene.database.send(signal.SIGSTOP)
+async def _paused(context: FaultContext, seconds: float) -> None:
+    context.database.send(signal.SIGSTOP)
     try:
         await asyncio.sleep(seconds)
     finally:
         # Whatever was started before the first process stopped is a child of it as well.
-        scene.database.send(signal.SIGCONT)
+        context.database.send(signal.SIGCONT)
 
 
-async def turn_read_only(scene: Scene) -> None:
+async def turn_read_only(context: FaultContext) -> None:
     """Makes the database read-only for a while."""
-    leader = await scene.group.leader()
+    leader = await context.group.leader()
     late = leader.times("store_late")
-    database = scene.database
+    database = context.database
     await database.execute("ALTER SYSTEM SET default_transaction_read_only = on")
     await database.execute("SELECT pg_reload_conf()")
     try:
         await leader.until(lambda server: server.times("store_late") > late)
-        await asyncio.sleep(scene.waits.hold)
+        await asyncio.sleep(context.waits.hold)
     finally:
         await database.execute("ALTER SYSTEM RESET default_transaction_read_only")
         await database.execute("SELECT pg_reload_conf()")
 
 
-async def fill_disk(scene: Scene) -> None:
+async def fill_disk(context: FaultContext) -> None:
     """Fills the disk for a while."""
-    leader = await scene.group.leader()
+    leader = await context.group.leader()
     late = leader.times("store_late")
-    disk = scene.place.disk
-    pids = [server.pid for server in scene.group.servers]
+    disk = context.backend.disk
+    pids = [server.pid for server in context.group.servers]
     try:
         if disk is not None:
             await asyncio.to_thread(disk.fill)
@@ -182,7 +182,7 @@ async def fill_disk(scene: Scene) -> None:
             for pid in pids:
                 forbid_writing(pid)
         await leader.until(lambda server: server.times("store_late") > late)
-        await asyncio.sleep(scene.waits.hold)
+        await asyncio.sleep(context.waits.hold)
     finally:
         if disk is not None:
             await asyncio.to_thread(disk.make_room)
@@ -198,9 +198,9 @@ COMMITTED = (
 """How PostgreSQL confirms a transaction, and a small batch: with one row without columns."""
 
 
-async def lose_commit(scene: Scene) -> None:
+async def lose_commit(context: FaultContext) -> None:
     """A transaction is committed and its answer lost."""
-    relay = scene.database.relay
+    relay = context.database.relay
     assert relay is not None
     lost = asyncio.Event()
 

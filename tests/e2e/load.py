@@ -124,7 +124,7 @@ class Load:
             self._more.notify_all()
         return handle
 
-    async def goes_on(self, count: int) -> None:
+    async def advance(self, count: int) -> None:
         """Returns after this many more submits have been acknowledged."""
         wanted = len(self.acknowledged) + count
         async with self._more:
@@ -151,12 +151,12 @@ class Load:
             number = int(self.acknowledged[task_id].removeprefix("task-"))
             assert self.client.decode(result) == number
 
-    async def judge(self) -> int:
+    async def check(self) -> int:
         """Stops, compares the store with the acknowledgements, and returns the occurrence count."""
         self._finishing = True
         await asyncio.gather(*self._tasks)
         while not [info async for info in self.client.list(OCCURRENCES)]:
-            pass  # a short play may have been over within the schedule's first second
+            pass  # a short run may have been over within the schedule's first second
         await self.client.pause_schedule(SCHEDULE)
         await self.settle()
         occurrences = [info async for info in self.client.list(OCCURRENCES)]
@@ -164,18 +164,18 @@ class Load:
         everything = [info async for info in self.client.list()]
         ticks = [info for info in everything if info.kind == "tick"]
         assert Counter(info.key for info in ticks) == Counter(info.key for info in occurrences)
-        self._judge_schedule(ticks)
+        self._check_schedule(ticks)
         works = [info for info in everything if info.kind == "work"]
         # Every submit was tried again until it was acknowledged: nothing else may be there.
         assert sorted(info.id for info in works) == sorted(self.acknowledged)
         assert {info.id: info.key for info in works} == self.acknowledged
         assert {info.status for info in everything} == {cronoq.TaskStatus.SUCCEEDED}
-        self._judge_attempts({info.id: info.attempt for info in everything})
-        await self._judge_watch()
+        self._check_attempts({info.id: info.attempt for info in everything})
+        await self._check_watch()
         assert [worker.returncode for worker in self._workers] == [None] * len(self._workers)
         return len(ticks)
 
-    def _judge_schedule(self, ticks: list[cronoq.TaskInfo]) -> None:
+    def _check_schedule(self, ticks: list[cronoq.TaskInfo]) -> None:
         """Each second from the first to the last has its task, and only one."""
         prefix = f"{SCHEDULE}@"
         starts = sorted(
@@ -188,7 +188,7 @@ class Load:
         for earlier, later in pairwise(starts):
             assert later - earlier == timedelta(seconds=1), f"after {earlier} came {later}"
 
-    def _judge_attempts(self, counted: dict[int, int]) -> None:
+    def _check_attempts(self, counted: dict[int, int]) -> None:
         begun = Counter(
             tuple(map(int, line.split()))
             for book in self._books
@@ -200,7 +200,7 @@ class Load:
         for task_id, number in begun:
             assert 1 <= number <= counted[task_id]
 
-    async def _judge_watch(self) -> None:
+    async def _check_watch(self) -> None:
         watched = set(self.acknowledged) - self._unwatched
         async with self._more:
             await self._more.wait_for(lambda: self.seen.keys() >= watched or self._watching.done())

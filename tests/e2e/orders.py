@@ -33,9 +33,9 @@ class Plan:
     seed: int = 1
 
 
-async def play(directory: Path, store: str, plan: Plan) -> Counter[str]:
+async def run_scenario(directory: Path, store: str, plan: Plan) -> Counter[str]:
     """Runs all orders to their end, checks them, and returns counts of what happened."""
-    counts, log, chance = Counter(), directory / "steps.log", random.Random(plan.seed)
+    counts, log, rng = Counter(), directory / "steps.log", random.Random(plan.seed)
     async with AsyncExitStack() as stack:
         servers = [ReplicaProcess(directory, name, store, "lease_ttl_s = 2\n") for name in "ab"]
         for server in servers:
@@ -45,16 +45,14 @@ async def play(directory: Path, store: str, plan: Plan) -> Counter[str]:
         client = await stack.enter_async_context(
             cronoq.Client(balancer.address, deadline=CALL_DEADLINE_S)
         )
-        sleeps = [chance.uniform(0, plan.sleep_s) for _ in range(plan.orders)]
+        sleeps = [rng.uniform(0, plan.sleep_s) for _ in range(plan.orders)]
         orders = await client.submit_many(
             [cronoq.TaskSpec("order", s, retry=PATIENT) for s in sleeps]
         )
         workers = await stack.enter_async_context(asyncio.TaskGroup())
         died = asyncio.Event()
         for _ in range(2):
-            lives = [
-                chance.randint(20, 20 + plan.orders // plan.deaths) for _ in range(plan.deaths)
-            ]
+            lives = [rng.randint(20, 20 + plan.orders // plan.deaths) for _ in range(plan.deaths)]
             work = _keep_working(balancer.address, log, [*lives, 0], counts, died)
             stack.callback(workers.create_task(work).cancel)
         await died.wait()

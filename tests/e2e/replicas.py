@@ -41,7 +41,7 @@ NO_LEADER = frozenset({"leadership_lost", "store_rejected", "server_stopping", "
 """The log actions that end a leadership; the empty one is the process's exit."""
 
 
-LAST_WORDS = 30
+LOG_TAIL_LINES = 30
 """How many lines `log_tail` returns."""
 
 
@@ -69,14 +69,14 @@ class ReplicaProcess:
         self.wrapper: tuple[str, ...] = ()
         self._process: Process | None = None
         self._reader: asyncio.Task[None] | None = None
-        self._said: Counter[str] = Counter()
-        self._last_said: dict[str, dict[str, Any]] = {}
+        self._logged: Counter[str] = Counter()
+        self._last_logged: dict[str, dict[str, Any]] = {}
         self._more = asyncio.Condition()
         self._lines: list[str] = []
 
     async def start(self) -> None:
         """Starts it and returns when it leads or stands by."""
-        self._said.clear()
+        self._logged.clear()
         self._process = await spawn_server(
             *("--config", self._config, *self._open),
             wrapper=self.wrapper,
@@ -84,7 +84,7 @@ class ReplicaProcess:
             start_new_session=bool(self.wrapper),  # else it ends with whoever started it
         )
         self._reader = asyncio.create_task(self._read(self._process))
-        await self.says("server_ready", "stands_by")
+        await self.wait_for_log("server_ready", "stands_by")
 
     async def _read(self, process: Process) -> None:
         assert process.stderr is not None
@@ -94,7 +94,7 @@ class ReplicaProcess:
                 said = json.loads(line)
                 is_standby = said["message"].endswith("as standby")
                 action = "stands_by" if is_standby else said.get("action", "other")
-                self._last_said[action] = said
+                self._last_logged[action] = said
                 await self._note(action)
         await self._note("")
 
@@ -105,26 +105,26 @@ class ReplicaProcess:
                 self.terms += 1
             elif action in NO_LEADER:
                 self.leads = False
-            self._said[action] += 1
+            self._logged[action] += 1
             self._more.notify_all()
 
     def times(self, action: str) -> int:
         """How often the process has logged an action since its start."""
-        return self._said[action]
+        return self._logged[action]
 
-    def said_at(self, action: str) -> float:
+    def logged_at(self, action: str) -> float:
         """When it last logged an action, as Unix time in seconds."""
-        return datetime.fromisoformat(self.last_said(action)["at"]).timestamp()
+        return datetime.fromisoformat(self.last_logged(action)["at"]).timestamp()
 
-    def last_said(self, action: str) -> dict[str, Any]:
+    def last_logged(self, action: str) -> dict[str, Any]:
         """The last log record with an action."""
-        return self._last_said[action]
+        return self._last_logged[action]
 
-    async def says(self, *actions: str) -> None:
+    async def wait_for_log(self, *actions: str) -> None:
         """Waits until it has logged one of these actions, or raises RuntimeError if it exits."""
         async with self._more:
-            await self._more.wait_for(lambda: any(self._said[a] for a in (*actions, "")))
-        if not any(self._said[action] for action in actions):
+            await self._more.wait_for(lambda: any(self._logged[a] for a in (*actions, "")))
+        if not any(self._logged[action] for action in actions):
             raise RuntimeError("".join(self._lines))
 
     async def until(self, holds: Callable[[ReplicaProcess], bool]) -> None:
@@ -132,9 +132,9 @@ class ReplicaProcess:
         async with self._more:
             await self._more.wait_for(lambda: holds(self))
 
-    def last_words(self) -> str:
+    def log_tail(self) -> str:
         """The end of its log."""
-        return f"port {self.port}:\n{''.join(self._lines[-LAST_WORDS:])}"
+        return f"port {self.port}:\n{''.join(self._lines[-LOG_TAIL_LINES:])}"
 
     @property
     def is_up(self) -> bool:

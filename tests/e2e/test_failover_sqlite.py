@@ -24,15 +24,15 @@ async def test_killed_or_stopped_leader_is_replaced_at_once(tmp_path: Path) -> N
     ):
         for number in (signal.SIGKILL, signal.SIGTERM):
             leader = await group.leader()
-            await load.goes_on(200)
+            await load.advance(200)
             highest = max(load.acknowledged)
             assert await leader.end(number) == (0 if number is signal.SIGTERM else -number)
             await group.another(leader)
-            await load.goes_on(200)
+            await load.advance(200)
             assert max(load.acknowledged) >> 48 > highest >> 48
             await leader.start()
             assert leader.times("server_ready") == 0
-        await load.judge()
+        await load.check()
 
 
 async def test_end_of_everything_loses_nothing(tmp_path: Path) -> None:
@@ -43,12 +43,12 @@ async def test_end_of_everything_loses_nothing(tmp_path: Path) -> None:
         replicas(tmp_path, store) as (balancer, group),
         Load(balancer.address, tmp_path) as load,
     ):
-        await load.goes_on(200)
+        await load.advance(200)
         await asyncio.gather(*(server.kill() for server in group.servers))
         await group.servers[1].start()
         assert group.servers[1].leads
-        await load.goes_on(200)
-        await load.judge()
+        await load.advance(200)
+        await load.check()
 
 
 async def test_probes_tell_the_roles(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Every fault that a play knows, briefly: impatient servers, a strike or two each.
+"""A short run of every fault, with short timeouts.
 
 The long form is `./justw campaign failover`.
 """
@@ -11,14 +11,14 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.backend import SHORT
 from tests.e2e.disk import NoSmallDisk
 from tests.e2e.faults import FAULTS, Fault
-from tests.e2e.place import SHORT
-from tests.e2e.play import Plot, play
+from tests.e2e.runner import Scenario, run_scenario
 from tests.stores.pg import Cluster, running_cluster
 
-ONCE = Plot(1, waits=SHORT, between=100)
-IN_TURN = Plot(3, submits=1000, waits=SHORT, between=100)
+ONCE = Scenario(1, waits=SHORT, between=100)
+IN_TURN = Scenario(3, submits=1000, waits=SHORT, between=100)
 
 CASES = [
     pytest.param(store, fault, id=f"{fault.name}-{store}")
@@ -30,7 +30,7 @@ CASES = [
 
 @pytest.fixture(scope="module")
 def database() -> Iterator[Cluster]:
-    """A database server that all plays of this file take turns with."""
+    """A database server that this file's tests share."""
     with running_cluster() as cluster:
         yield cluster
 
@@ -40,11 +40,13 @@ def database() -> Iterator[Cluster]:
 async def test_nothing_that_was_acknowledged_is_lost_or_done_twice(
     store: str, fault: Fault, tmp_path: Path, database: Cluster
 ) -> None:
-    """Whatever happens under load: every promise is kept, and the load goes on."""
-    plot = IN_TURN if fault.submits else ONCE
+    """The invariants hold under each fault, and the load continues."""
+    scenario = IN_TURN if fault.submits else ONCE
     try:
-        report = await play(fault, store, tmp_path, plot, random.Random(1), cluster=database)
+        report = await run_scenario(
+            fault, store, tmp_path, scenario, random.Random(1), cluster=database
+        )
     except NoSmallDisk as reason:
         pytest.skip(str(reason))
-    assert len(report.silences) == plot.times
-    assert report.tasks >= plot.submits
+    assert len(report.silences) == scenario.times
+    assert report.tasks >= scenario.submits

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import asyncio
 
-from tests.e2e.orders import Plan, play
-from tests.e2e.place import SHORT, sqlite_place
+from tests.e2e.backend import SHORT, sqlite_backend
+from tests.e2e.orders import Plan, run_scenario
 
 
 async def test_every_order_ends_and_no_step_runs_after_its_record(tmp_path):
     """Workers die inside steps and return with new code, and the leader is killed."""
-    with sqlite_place(tmp_path, SHORT) as place:
+    with sqlite_backend(tmp_path, SHORT) as backend:
         async with asyncio.timeout(180):
-            counts = await play(tmp_path, place.store, Plan())
+            counts = await run_scenario(tmp_path, backend.store, Plan())
 
     assert counts["orders"] == 200
     assert counts["runs cut off before their record"] >= counts["workers died"] >= 1

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 import cronoq
-from tests.e2e.audit import SqliteAudit, judge
-from tests.e2e.place import SHORT, SqlitePlace
+from tests.e2e.audit import SqliteAudit, check
+from tests.e2e.backend import SHORT, SqliteBackend
 from tests.e2e.replicas import Group, replicas
 
 SCHEDULES = 1000
@@ -66,17 +66,17 @@ async def overtake(group: Group, audit: SqliteAudit) -> None:
             continue
         finally:
             leader.send(signal.SIGCONT)
-    await leader.says("leadership_lost")
+    await leader.wait_for_log("leadership_lost")
     await group.another(leader)
 
 
 @pytest.mark.regression("R5", "R24")
 async def test_no_schedule_is_late_or_doubled_by_two_leaders_at_once(tmp_path: Path) -> None:
     """Each fires once for each of its instants, and none is more than a period behind."""
-    place = SqlitePlace(tmp_path, SHORT, None)
+    backend = SqliteBackend(tmp_path, SHORT, None)
     async with (
         asyncio.timeout(120),
-        replicas(tmp_path, place.store) as (balancer, group),
+        replicas(tmp_path, backend.store) as (balancer, group),
         cronoq.Client(balancer.address, deadline=60.0) as client,
     ):
         audit = SqliteAudit(tmp_path / "q.db")
@@ -89,7 +89,7 @@ async def test_no_schedule_is_late_or_doubled_by_two_leaders_at_once(tmp_path: P
         async for task in client.list():
             name, at = occurrence(task.key)
             fired[name].append(at)
-        assert judge(await audit.rows()) == 2
+        assert check(await audit.rows()) == 2
     assert len(fired) == SCHEDULES
     for instants in fired.values():
         steps = {later - earlier for earlier, later in pairwise(sorted(instants))}

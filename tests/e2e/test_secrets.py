@@ -55,37 +55,37 @@ SERVER = '[server]\ngrpc_addr = "127.0.0.1:0"\nhttp_addr = "127.0.0.1:0"\nlog_le
 POOL = f'[[pools]]\nname = "default"\n[pools.scaler]\nwebhook = "http://127.0.0.1:9/{WEBHOOK}"\n'
 
 
-class Ear:
+class OutputLog:
     """All that was said, and what must not be in it."""
 
     def __init__(self) -> None:
-        self.heard: list[str] = []
+        self.texts: list[str] = []
         self.secrets = [TOKEN, VARIABLE, DIGESTED, DIGEST, PASSWORD, WEBHOOK, GUESS, PAYLOAD]
 
-    def hear(self, *said: object) -> None:
+    def add(self, *said: object) -> None:
         """Takes note of something, as text and as it would be logged."""
-        self.heard += [str(one) for one in said] + [repr(one) for one in said]
+        self.texts += [str(one) for one in said] + [repr(one) for one in said]
 
     def keep_secret(self, key: Path) -> None:
         """Adds the lines of a private key."""
         self.secrets += [line for line in key.read_text().splitlines() if "---" not in line]
 
-    def judge(self) -> None:
+    def check(self) -> None:
         """Fails if any secret was said, in plain or in base64."""
-        text = "\n".join(self.heard)
+        text = "\n".join(self.texts)
         for secret in self.secrets:
             assert secret not in text
             assert base64.b64encode(secret.encode()).decode().rstrip("=")[:-1] not in text
 
 
 @pytest.fixture
-def ear(monkeypatch: pytest.MonkeyPatch) -> Ear:
+def captured(monkeypatch: pytest.MonkeyPatch) -> OutputLog:
     """One that listens, in a world with secrets in its environment."""
     monkeypatch.setenv("CANARY_TOKEN", VARIABLE)
-    return Ear()
+    return OutputLog()
 
 
-async def told(call: Awaitable[Any]) -> Any:
+async def outcome(call: Awaitable[Any]) -> Any:
     """What a call returns or fails with."""
     try:
         return await call
@@ -93,7 +93,7 @@ async def told(call: Awaitable[Any]) -> Any:
         return error.code(), error.details(), error.debug_error_string(), error.trailing_metadata()
 
 
-async def talk(channel: grpc.aio.Channel, ear: Ear) -> None:
+async def call_everything(channel: grpc.aio.Channel, captured: OutputLog) -> None:
     """Calls with every credential, right and wrong, well and badly."""
     tasks: Any = tasks_pb2_grpc.TasksStub(channel)
     admin: Any = admin_pb2_grpc.AdminStub(channel)
@@ -101,25 +101,27 @@ async def talk(channel: grpc.aio.Channel, ear: Ear) -> None:
     spec = task_pb2.TaskSpec(payload=PAYLOAD.encode(), key="k", kind="x")
     for token in (TOKEN, VARIABLE, DIGESTED, GUESS):
         metadata = (("authorization", f"Bearer {token}"),)
-        ear.hear(
-            await told(tasks.Submit(tasks_pb2.SubmitRequest(task=spec), metadata=metadata)),
-            await told(tasks.ListTasks(tasks_pb2.ListTasksRequest(), metadata=metadata)),
-            await told(tasks.Get(tasks_pb2.GetRequest(), metadata=metadata)),
-            await told(tasks.Delete(tasks_pb2.DeleteRequest(task={"key": "k"}), metadata=metadata)),  # type: ignore[arg-type]
-            await told(admin.Snapshot(task_pb2.Empty(), metadata=metadata)),
-            await told(admin.ListWorkers(task_pb2.Empty(), metadata=metadata)),
+        captured.add(
+            await outcome(tasks.Submit(tasks_pb2.SubmitRequest(task=spec), metadata=metadata)),
+            await outcome(tasks.ListTasks(tasks_pb2.ListTasksRequest(), metadata=metadata)),
+            await outcome(tasks.Get(tasks_pb2.GetRequest(), metadata=metadata)),
+            await outcome(
+                tasks.Delete(tasks_pb2.DeleteRequest(task={"key": "k"}), metadata=metadata)
+            ),  # type: ignore[arg-type]
+            await outcome(admin.Snapshot(task_pb2.Empty(), metadata=metadata)),
+            await outcome(admin.ListWorkers(task_pb2.Empty(), metadata=metadata)),
         )
         worker = workers.Work(metadata=metadata)
         register = workers_pb2.Register(slots=1, protocol_version=4, pool="nowhere")
-        await told(worker.write(workers_pb2.WorkerMessage(register=register)))
-        ear.hear(await told(worker.read()))
+        await outcome(worker.write(workers_pb2.WorkerMessage(register=register)))
+        captured.add(await outcome(worker.read()))
 
 
-async def test_running_server_tells_no_secret(ear: Ear, tmp_path: Path) -> None:
+async def test_running_server_tells_no_secret(captured: OutputLog, tmp_path: Path) -> None:
     """Not in its log at the lowest level, not in any answer, not when it reads a mistake again."""
     place = Place(tmp_path / "tls")
     place.issue("server", ["127.0.0.1"], for_server=True)
-    ear.keep_secret(place.folder / "server-key.pem")
+    captured.keep_secret(place.folder / "server-key.pem")
     path = tmp_path / "cronoq.toml"
     right = SERVER + place.tls(client_ca=False) + CREDENTIALS + POOL
     path.write_text(right)
@@ -130,21 +132,21 @@ async def test_running_server_tells_no_secret(ear: Ear, tmp_path: Path) -> None:
     address = first.removeprefix("serving gRPC on ").strip()
     credentials = place.credentials()
     async with grpc.aio.secure_channel(address, credentials) as channel:
-        await talk(channel, ear)
+        await call_everything(channel, captured)
         assert process.stderr is not None
         for text in (right.replace('"admin"', '"nobody"'), f"{right}\n= {TOKEN}", right):
             path.write_text(text)
             process.send_signal(signal.SIGHUP)
             while b"settings_reloaded" not in line_of(line := await process.stderr.readline()):
-                ear.hear(line.decode())
+                captured.add(line.decode())
                 if b"reload_refused" in line:
                     break
-        await talk(channel, ear)
+        await call_everything(channel, captured)
     process.terminate()
     output, errors = await process.communicate()
     assert process.returncode == 0
-    ear.hear(output.decode(), errors.decode())
-    ear.judge()
+    captured.add(output.decode(), errors.decode())
+    captured.check()
 
 
 def line_of(line: bytes) -> bytes:
@@ -154,7 +156,7 @@ def line_of(line: bytes) -> bytes:
 
 
 async def test_database_that_is_out_of_reach_is_told_without_its_password(
-    ear: Ear, tmp_path: Path
+    captured: OutputLog, tmp_path: Path
 ) -> None:
     """The log says that the store can't be reached, for what reason, and no more."""
     path = tmp_path / "cronoq.toml"
@@ -163,12 +165,12 @@ async def test_database_that_is_out_of_reach_is_told_without_its_password(
     process = await spawn_server("--config", path)
     assert process.stderr is not None
     for _ in range(3):
-        ear.hear((await process.stderr.readline()).decode())
+        captured.add((await process.stderr.readline()).decode())
     process.kill()
     output, errors = await process.communicate()
-    ear.hear(output.decode(), errors.decode())
-    assert any("127.0.0.1" in said or "store" in said for said in ear.heard)
-    ear.judge()
+    captured.add(output.decode(), errors.decode())
+    assert any("127.0.0.1" in said or "store" in said for said in captured.texts)
+    captured.check()
 
 
 @pytest.mark.parametrize(
@@ -189,39 +191,39 @@ async def test_database_that_is_out_of_reach_is_told_without_its_password(
     ],
 )
 def test_mistakes_are_told_without_the_secret_beside_them(
-    ear: Ear, mistake: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    captured: OutputLog, mistake: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """By `--check`, by the exception, and by its traceback."""
     path = tmp_path / "cronoq.toml"
     path.write_text(mistake)
     assert cli.main(["--check", "--config", str(path)]) == cli.WRONG_CONFIG
-    ear.hear(*capsys.readouterr())
+    captured.add(*capsys.readouterr())
     try:
         config.load(path)
     except config.ConfigError as error:
-        ear.hear(error, *error.problems, "".join(traceback.format_exception(error)))
-        ear.hear(error.__context__, error.__cause__)
-    assert "cronoq.toml" in ear.heard[1]
-    ear.judge()
+        captured.add(error, *error.problems, "".join(traceback.format_exception(error)))
+        captured.add(error.__context__, error.__cause__)
+    assert "cronoq.toml" in captured.texts[1]
+    captured.check()
 
 
 def test_values_show_no_secret(
-    ear: Ear, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    captured: OutputLog, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Neither the configuration, nor what is made of it, nor `cronoq-server config`."""
     place = Place(tmp_path / "tls")
     place.issue("server", ["127.0.0.1"], for_server=True)
-    ear.keep_secret(place.folder / "server-key.pem")
+    captured.keep_secret(place.folder / "server-key.pem")
     store = f'[store]\nkind = "postgres"\nurl = "postgres://a:{PASSWORD}@b/c"\n'
     path = tmp_path / "cronoq.toml"
     path.write_text(SERVER + place.tls(client_ca=True) + CREDENTIALS + store + POOL)
     read = config.load(path)
     known = Authenticator(read.auth)
-    ear.hear(read, read.auth, *read.auth.tokens, read.store, known, vars(known).keys())
+    captured.add(read, read.auth, *read.auth.tokens, read.store, known, vars(known).keys())
     for token in (TOKEN, VARIABLE, DIGESTED):
-        ear.hear(known.identify(f"Bearer {token}"))
+        captured.add(known.identify(f"Bearer {token}"))
     assert cli.main(["config", "--config", str(path)]) == cli.OK
     shown = capsys.readouterr().out
     assert shown.count("set, not shown") == 4
-    ear.hear(shown)
-    ear.judge()
+    captured.add(shown)
+    captured.check()

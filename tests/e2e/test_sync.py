@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import cronoq
-from tests.e2e.place import PostgresPlace, Waits
+from tests.e2e.backend import PostgresBackend, Waits
 from tests.e2e.replicas import ReplicaProcess
 from tests.stores.pg import running_cluster
 from tools.prerequisites import locate
@@ -78,9 +78,9 @@ async def test_postgresql_syncs_before_it_acknowledges(tmp_path: Path, fsync: bo
     """Each of them, unless the database itself was told not to."""
     trace = Trace(tmp_path, "/pg_wal/")
     with running_cluster(fsync=fsync) as cluster:
-        place = PostgresPlace(cluster, "public", Waits(), None, None)
-        with looking_on(place.processes(), trace):
-            async with serving(tmp_path, place.store) as client:
+        backend = PostgresBackend(cluster, "public", Waits(), None, None)
+        with looking_on(backend.processes(), trace):
+            async with serving(tmp_path, backend.store) as client:
                 assert await synced_submits(client, trace) == (SUBMITS if fsync else 0)
 
 

@@ -37,7 +37,7 @@ def refused(components: Mapping[str, Sequence[Component]]) -> list[str]:
 
 
 def page(components: Mapping[str, Sequence[Component]], python: str) -> str:
-    """Return the page, without a final choice of what is in it left to chance."""
+    """Return the page, in a deterministic order."""
     parts = [HEAD.format(python=python)]
     for package, those in components.items():
         rows = [f"| {one.name} | {one.version} | {one.licence} |" for one in those]

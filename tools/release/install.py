@@ -66,7 +66,7 @@ def check(place: Path, repo: Path, dist: Path, names: Sequence[str], *, isolated
         repo: A git repository with the sources.
         dist: The built files.
         names: Keys of `SECTIONS`.
-        isolated: Whether Python dependencies are installed anew, instead of borrowed from here.
+        isolated: Whether Python dependencies are installed afresh, instead of borrowed from here.
     """
     env = {"REPO": repo.as_uri(), "DIST": str(dist)}
     sdks = {"go": _go, "npm": _npm, "crate": _crate}

@@ -10,8 +10,8 @@ import (
 	"time"
 )
 
-// patience bounds the search over all tasks of one history.
-const patience = 5 * time.Minute
+// timeout bounds the search over all tasks of one history.
+const timeout = 5 * time.Minute
 
 func main() {
 	if len(os.Args) < 2 {
@@ -27,7 +27,7 @@ func main() {
 		}
 		operations = append(operations, read...)
 	}
-	found := judge(operations, patience)
+	found := checkHistory(operations, timeout)
 	text, err := json.MarshalIndent(found, "", "  ")
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)

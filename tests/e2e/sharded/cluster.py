@@ -67,10 +67,10 @@ class Cluster:
         tls = cronoq.TlsOptions(ca=self.ca)
         return cronoq.Client(address, token=TOKENS[role], tls=tls, deadline=deadline)
 
-    def last_words(self) -> str:
+    def log_tail(self) -> str:
         """The end of what each server has logged."""
         servers = ((name, one) for name, group in self.groups.items() for one in group.servers)
-        return "\n".join(f"{name}, {one.last_words()}" for name, one in servers)
+        return "\n".join(f"{name}, {one.log_tail()}" for name, one in servers)
 
 
 def store_lines(directory: Path, database: str | None, further: str = "") -> str:

@@ -14,7 +14,7 @@ from tests.e2e.sharded.views import Views
 
 
 @dataclass(frozen=True, slots=True)
-class Scene:
+class FaultContext:
     """What a fault can act on, and its durations in seconds.
 
     A shard has no replicas for `outage_s`. Links stay slow (by `delay_s`) or cut for `hold_s` after
@@ -29,64 +29,66 @@ class Scene:
     delay_s: float = 2.0
 
 
-Fault = Callable[[Scene, str], Awaitable[None]]
+Fault = Callable[[FaultContext, str], Awaitable[None]]
 
 
-async def kill_leader(scene: Scene, shard: str) -> None:
+async def kill_leader(context: FaultContext, shard: str) -> None:
     """SIGKILL of a shard's leader, which is started again once another one leads."""
-    group = scene.cluster.groups[shard]
-    with scene.record.trouble("leader killed", lambda entry, subject: shard in (entry, subject)):
+    group = context.cluster.groups[shard]
+    with context.record.disruption(
+        "leader killed", lambda entry, subject: shard in (entry, subject)
+    ):
         leader = await group.leader()
         await leader.end(signal.SIGKILL)
         await group.another(leader)
         await leader.start()
-        await scene.views.agree()
+        await context.views.agree()
 
 
-async def lose_replicas(scene: Scene, shard: str) -> None:
+async def lose_replicas(context: FaultContext, shard: str) -> None:
     """SIGKILL of all replicas of a shard, which are started again after a while."""
-    group = scene.cluster.groups[shard]
+    group = context.cluster.groups[shard]
     excuses = lambda entry, subject: shard in (entry, subject)  # noqa: E731
-    with scene.record.trouble("all replicas lost", excuses) as trouble:
+    with context.record.disruption("all replicas lost", excuses) as disruption:
         for server in group.servers:
             await server.kill()
-        await scene.views.agree(trouble)
-        trouble.told = time.monotonic()
-        await asyncio.sleep(max(0.0, trouble.began + scene.outage_s - time.monotonic()))
-        trouble.undone = time.monotonic()
+        await context.views.agree(disruption)
+        disruption.noticed = time.monotonic()
+        await asyncio.sleep(max(0.0, disruption.began + context.outage_s - time.monotonic()))
+        disruption.undone = time.monotonic()
         for server in group.servers:
             await server.start()
-        await scene.views.agree()
+        await context.views.agree()
 
 
-async def slow_down(scene: Scene, shard: str) -> None:
+async def slow_down(context: FaultContext, shard: str) -> None:
     """Delays what other shards' servers send to this one."""
-    gateway = scene.cluster.gateways[shard]
+    gateway = context.cluster.gateways[shard]
     excuses = lambda entry, subject: subject == shard != entry  # noqa: E731
-    with scene.record.trouble("slow", excuses) as trouble:
-        trouble.is_leaky = True
-        gateway.requests.delay = scene.delay_s
-        await scene.views.agree(trouble)
-        trouble.told = time.monotonic()
-        await asyncio.sleep(scene.hold_s)
-        trouble.undone = time.monotonic()
+    with context.record.disruption("slow", excuses) as disruption:
+        disruption.is_leaky = True
+        gateway.requests.delay = context.delay_s
+        await context.views.agree(disruption)
+        disruption.noticed = time.monotonic()
+        await asyncio.sleep(context.hold_s)
+        disruption.undone = time.monotonic()
         gateway.requests.delay = 0.0
-        await scene.views.agree()
+        await context.views.agree()
 
 
-async def part(scene: Scene, _: str) -> None:
+async def partition(context: FaultContext, _: str) -> None:
     """Partitions the shards from each other, but not from clients and workers."""
-    gateways = scene.cluster.gateways.values()
-    with scene.record.trouble("parted", lambda entry, subject: entry != subject) as trouble:
+    gateways = context.cluster.gateways.values()
+    with context.record.disruption("parted", lambda entry, subject: entry != subject) as disruption:
         for gateway in gateways:
             gateway.requests.pause()
-        await scene.views.agree(trouble)
-        trouble.told = time.monotonic()
-        await asyncio.sleep(scene.hold_s)
-        trouble.undone = time.monotonic()
+        await context.views.agree(disruption)
+        disruption.noticed = time.monotonic()
+        await asyncio.sleep(context.hold_s)
+        disruption.undone = time.monotonic()
         for gateway in gateways:
             gateway.requests.resume()
-        await scene.views.agree()
+        await context.views.agree()
 
 
-FAULTS: tuple[Fault, ...] = (kill_leader, lose_replicas, slow_down, part)
+FAULTS: tuple[Fault, ...] = (kill_leader, lose_replicas, slow_down, partition)

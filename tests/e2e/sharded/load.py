@@ -73,7 +73,7 @@ class Load:
             for name, gateway in cluster.gateways.items()
         }
         self._clients[FRONT] = cluster.client(cluster.front.address, deadline=front_deadline)
-        self._chance = random.Random(seed)
+        self._rng = random.Random(seed)
         self._number = 0
         self._ids: list[int] = []
         self._keyed: list[int] = []
@@ -123,7 +123,7 @@ class Load:
     # One call
 
     def _make(self) -> None:
-        entry = self._chance.choice([*self._clients, *self._clients][:-1])  # seldom at the front
+        entry = self._rng.choice([*self._clients, *self._clients][:-1])  # seldom at the front
         task = asyncio.create_task(self._any(entry))
         self._under_way.add(task)
         task.add_done_callback(self._done)
@@ -134,21 +134,21 @@ class Load:
             self.broken.append(f"{type(error).__name__}: {error}")
 
     async def _any(self, entry: str) -> None:
-        which = self._chance.random()
+        which = self._rng.random()
         if which < 0.6 or not self._keyed:
-            (kind,) = self._chance.choices(list(KINDS), list(KINDS.values()))
+            (kind,) = self._rng.choices(list(KINDS), list(KINDS.values()))
             # What has no key is not tried again, so that it may not meet a server that is killed.
             await self._submit(entry, self._new(kind, keyed=which < 0.45 or entry == FRONT))
         elif which < 0.8:
-            await self._get(entry, self._chance.choice(self._ids))
+            await self._get(entry, self._rng.choice(self._ids))
         elif which < 0.9:
-            await self._find(entry, self._chance.choice(self._keyed))
+            await self._find(entry, self._rng.choice(self._keyed))
         else:
             await self._submit_and_cancel(entry)
 
     def _new(self, kind: str, *, keyed: bool) -> Task:
         self._number += 1
-        pool = self._chance.choice(list(POOLS))
+        pool = self._rng.choice(list(POOLS))
         return Task(self._number, kind, pool, f"key-{self._number}" if keyed else "")
 
     async def _submit(self, entry: str, task: Task) -> int | None:
@@ -216,7 +216,7 @@ class Load:
 
     # What is there in the end
 
-    async def judge(self) -> None:
+    async def check(self) -> None:
         """Waits until all acknowledged tasks have ended, and checks them."""
         assert not self.broken, "\n".join(self.broken[:10])
         client = self._clients[FRONT]

@@ -44,7 +44,7 @@ class Call:
 
 
 @dataclass(slots=True)
-class Trouble:
+class Disruption:
     """A fault's timeline, and which calls it excuses by entry and subject.
 
     It `began`, was `noticed` by all servers, was `undone`, and `ended` for all servers; instants
@@ -54,7 +54,7 @@ class Trouble:
     kind: str
     excuses: Excuse
     began: float = field(default_factory=time.monotonic)
-    told: float = NEVER_YET
+    noticed: float = NEVER_YET
     undone: float = NEVER_YET
     ended: float = NEVER_YET
     is_leaky: bool = False
@@ -69,21 +69,21 @@ class Record:
 
     def __init__(self) -> None:
         self.calls: list[Call] = []
-        self.troubles: list[Trouble] = []
+        self.disruptions: list[Disruption] = []
 
     @contextmanager
-    def trouble(self, kind: str, excuses: Excuse) -> Iterator[Trouble]:
+    def disruption(self, kind: str, excuses: Excuse) -> Iterator[Disruption]:
         """Records a disruption that lasts as long as the block."""
-        trouble = Trouble(kind, excuses)
-        self.troubles.append(trouble)
+        disruption = Disruption(kind, excuses)
+        self.disruptions.append(disruption)
         try:
-            yield trouble
+            yield disruption
         finally:
-            trouble.ended = time.monotonic()
+            disruption.ended = time.monotonic()
 
-    def during(self, began: float, ended: float) -> list[Trouble]:
+    def during(self, began: float, ended: float) -> list[Disruption]:
         """The disruptions that overlap a period."""
-        return [one for one in self.troubles if one.overlaps(began, ended)]
+        return [one for one in self.disruptions if one.overlaps(began, ended)]
 
     def unexcused(self) -> list[Call]:
         """The calls that failed although no disruption excuses them."""

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 import cronoq
 from tests.e2e.sharded.cluster import POOLS, SHARDS, Cluster
-from tests.e2e.sharded.record import MARKER, Call, Record, Trouble
+from tests.e2e.sharded.record import MARKER, Call, Disruption, Record
 
 DEADLINE_S = 60.0
 PAUSE_S = 0.3
@@ -23,10 +23,10 @@ MARKERS = cronoq.TaskFilter(kinds=[MARKER])
 FAR_S = 3600.0
 
 
-Said = tuple[Iterable[str], list[str]]
+Coverage = tuple[Iterable[str], list[str]]
 """The shards that an answer names as missing, and the pools that it covers."""
 
-Ask = Callable[[cronoq.Client], Coroutine[None, None, Said]]
+Ask = Callable[[cronoq.Client], Coroutine[None, None, Coverage]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,12 +91,12 @@ class Views:
                     self._more.notify_all()
             await asyncio.sleep(PAUSE_S)
 
-    async def _list(self, client: cronoq.Client) -> Said:
+    async def _list(self, client: cronoq.Client) -> Coverage:
         pages = client.list(MARKERS)
         found = [info.pool async for info in pages]
         return pages.unavailable_shards, found
 
-    async def _snapshot(self, client: cronoq.Client) -> Said:
+    async def _snapshot(self, client: cronoq.Client) -> Coverage:
         found = await client.snapshot()
         return found.unavailable_shards, [pool.name for pool in found.pools]
 
@@ -104,47 +104,49 @@ class Views:
         """Forgets what was seen so far."""
         self.seen.clear()
 
-    async def agree(self, trouble: Trouble | None = None) -> None:
+    async def agree(self, disruption: Disruption | None = None) -> None:
         """Waits until new answers of all servers name just the shards that a disruption hides."""
         since = time.monotonic()
 
         def agrees(entry: str, what: str) -> bool:
             view = self._latest.get((what, entry))
-            return view is not None and view.began >= since and view.named == hidden(trouble, entry)
+            return (
+                view is not None and view.began >= since and view.named == hidden(disruption, entry)
+            )
 
         async with self._more:
             await self._more.wait_for(
                 lambda: all(
                     agrees(entry, what)
                     for entry in SHARDS
-                    if trouble is None or not trouble.excuses(entry, entry)
+                    if disruption is None or not disruption.excuses(entry, entry)
                     for what in ("list", "snapshot")
                 )
             )
 
-    def judge(self, *, on_time: bool) -> None:
+    def check(self, *, on_time: bool) -> None:
         """Asserts that each answer has or names every shard, and names none wrongly.
 
         Without `on_time`, a server that answers probes late may be named as missing.
         """
         for view in self.seen:
             there = self._record.during(view.began, view.ended)
-            told = f"{view} while {[one.kind for one in there] or 'all was well'}"
-            assert view.named | view.present == SHARDS.keys(), f"lacks a shard unsaid: {told}"
+            summary = f"{view} while {[one.kind for one in there] or 'all was well'}"
+            assert view.named | view.present == SHARDS.keys(), f"lacks a shard unsaid: {summary}"
             # A snapshot asks twice, for pools and for resources: a shard may be lost in between.
             is_half = view.what == "snapshot" and there
-            assert is_half or not view.named & view.present, f"names one that it has: {told}"
+            assert is_half or not view.named & view.present, f"names one that it has: {summary}"
             if not on_time:
                 continue
             may = {shard for one in there for shard in hidden(one, view.entry)}
-            assert view.named <= may, f"names a shard that nothing hides: {told}"
+            assert view.named <= may, f"names a shard that nothing hides: {summary}"
             for one in there:
-                if one.told <= view.began and view.ended <= one.undone and not one.is_leaky:
-                    assert view.named == hidden(one, view.entry), f"names the wrong ones: {told}"
+                if one.noticed <= view.began and view.ended <= one.undone and not one.is_leaky:
+                    assert view.named == hidden(one, view.entry), f"names the wrong ones: {summary}"
 
 
-def hidden(trouble: Trouble | None, entry: str) -> frozenset[str]:
+def hidden(disruption: Disruption | None, entry: str) -> frozenset[str]:
     """The shards that a disruption hides from one shard's servers."""
-    if trouble is None:
+    if disruption is None:
         return frozenset()
-    return frozenset(shard for shard in SHARDS if trouble.excuses(entry, shard))
+    return frozenset(shard for shard in SHARDS if disruption.excuses(entry, shard))

@@ -35,7 +35,7 @@ class Workers:
     def __init__(self, by_pool: Mapping[str, Participant]) -> None:
         self.by_pool = by_pool
 
-    def judge(self) -> None:
+    def check(self) -> None:
         """Asserts that no attempt was started twice."""
         begun = Counter(
             (fact["task_id"], fact["attempt"])
@@ -49,7 +49,7 @@ class Workers:
 
 @asynccontextmanager
 async def workers(
-    cluster: Cluster, commands: Mapping[str, Sequence[str]], chance: random.Random
+    cluster: Cluster, commands: Mapping[str, Sequence[str]], rng: random.Random
 ) -> AsyncIterator[Workers]:
     """Starts a worker for each pool, and returns when each has found its shard."""
     by_pool = {
@@ -61,7 +61,7 @@ async def workers(
         async with asyncio.TaskGroup() as starting:
             for pool, worker in by_pool.items():
                 starting.create_task(_start(cluster, pool, worker))
-        holding = [asyncio.create_task(_let_go(worker, chance)) for worker in by_pool.values()]
+        holding = [asyncio.create_task(_let_go(worker, rng)) for worker in by_pool.values()]
         try:
             yield Workers(by_pool)
         finally:
@@ -85,10 +85,10 @@ async def _start(cluster: Cluster, pool: str, worker: Participant) -> None:
     await worker.fact("connected", {})
 
 
-async def _let_go(worker: Participant, chance: random.Random) -> None:
+async def _let_go(worker: Participant, rng: random.Random) -> None:
     """Lets each held attempt end some time after it has begun."""
     loop = asyncio.get_running_loop()
     while True:
         fact = await worker.fact("attempt_started", {"kind": "held"})
         ending = {"task_id": fact["task_id"], "behaviour": {"act": "echo"}}
-        loop.call_later(chance.uniform(*HELD_S), worker.send, "finish_attempt", ending)
+        loop.call_later(rng.uniform(*HELD_S), worker.send, "finish_attempt", ending)

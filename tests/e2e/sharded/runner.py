@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.e2e.sharded.cluster import SHARDS, sharded
-from tests.e2e.sharded.faults import FAULTS, Fault, Scene
+from tests.e2e.sharded.faults import FAULTS, Fault, FaultContext
 from tests.e2e.sharded.load import Load
 from tests.e2e.sharded.record import NEVER_YET, Record, quantile
 from tests.e2e.sharded.views import Views
@@ -27,11 +27,11 @@ SHARE = 0.1
 
 
 @dataclass(frozen=True, slots=True)
-class Plot:
+class Scenario:
     """The faults to inject, for `seconds` or for `rounds` of all; times are in seconds.
 
     `per_s` is the call rate, by default a tenth of the capacity. One fault and its recovery may
-    take `patience_s`. `delay_s` should be at least about `peer_timeout_s`. For the other fields,
+    take `timeout_s`. `delay_s` should be at least about `peer_timeout_s`. For the other fields,
     see `FaultContext`, `Load` and `Views.check`.
     """
 
@@ -45,7 +45,7 @@ class Plot:
     hold_s: float = 8.0
     delay_s: float = 2.0
     peer_timeout_s: float = 2.0
-    patience_s: float = 120.0
+    timeout_s: float = 120.0
     deadline_s: float = 5.0
     front_deadline_s: float = 20.0
     on_time: bool = True
@@ -64,7 +64,7 @@ class Report:
     def summary(self) -> dict[str, Any]:
         """The figures that a campaign saves."""
         record = self.record
-        troubles = [one for one in record.troubles if one.undone < NEVER_YET]
+        disruptions = [one for one in record.disruptions if one.undone < NEVER_YET]
         latencies = record.latencies()
         quiet = latencies.pop("none", [])
         others = sorted(value for values in latencies.values() for value in values)
@@ -74,13 +74,13 @@ class Report:
             "calls": len(record.calls),
             "acknowledged": self.acknowledged,
             "answers_over_all": self.views,
-            "troubles": dict(Counter(one.kind for one in record.troubles)),
+            "disruptions": dict(Counter(one.kind for one in record.disruptions)),
             "excused_failures": sum(record.errors().values()),
-            "told_after_s": _seconds(one.told - one.began for one in troubles),
-            "well_again_after_s": _seconds(one.ended - one.undone for one in troubles),
+            "told_after_s": _seconds(one.noticed - one.began for one in disruptions),
+            "well_again_after_s": _seconds(one.ended - one.undone for one in disruptions),
             "undisturbed_ms": _figures(quiet),
-            "others_in_trouble_ms": _figures(others),
-            "by_trouble_ms": {kind: _figures(values) for kind, values in latencies.items()},
+            "others_disrupted_ms": _figures(others),
+            "by_disruption_ms": {kind: _figures(values) for kind, values in latencies.items()},
         }
 
 
@@ -96,58 +96,60 @@ def _figures(ordered: Sequence[float]) -> dict[str, float]:
     return {"calls": len(ordered)} | found
 
 
-async def play(
+async def run_scenario(
     directory: Path,
     store: str,
     commands: Mapping[str, Sequence[str]],
-    plot: Plot,
+    scenario: Scenario,
     seed: int,
     *,
-    say: Callable[[str], object] = str,
+    log: Callable[[str], object] = str,
 ) -> Report:
     """Runs a scenario in an empty directory; `commands` start each pool's worker."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     async with AsyncExitStack() as stack:
         cluster = await stack.enter_async_context(
-            sharded(directory, store, peer_timeout=plot.peer_timeout_s)
+            sharded(directory, store, peer_timeout=scenario.peer_timeout_s)
         )
         try:
-            say("all servers run")
-            async with asyncio.timeout(plot.patience_s):
-                working = await stack.enter_async_context(workers(cluster, commands, chance))
-            say("all workers have found their shards")
+            log("all servers run")
+            async with asyncio.timeout(scenario.timeout_s):
+                working = await stack.enter_async_context(workers(cluster, commands, rng))
+            log("all workers have found their shards")
             load = await stack.enter_async_context(
                 Load(
                     cluster,
                     seed,
-                    deadline=plot.deadline_s,
-                    front_deadline=plot.front_deadline_s,
+                    deadline=scenario.deadline_s,
+                    front_deadline=scenario.front_deadline_s,
                 )
             )
             views = await stack.enter_async_context(Views(cluster, load.record))
-            async with asyncio.timeout(plot.patience_s):
+            async with asyncio.timeout(scenario.timeout_s):
                 await views.agree()
             views.forget()  # servers have still looked for each other
-            capacity = 0.0 if plot.per_s else await load.capacity(CALLERS, CAPACITY_S)
+            capacity = 0.0 if scenario.per_s else await load.capacity(CALLERS, CAPACITY_S)
             load.record.calls.clear()  # as busy as can be
-            per_s = plot.per_s or SHARE * capacity
-            say(f"{capacity:.0f} submissions a second at most, {per_s:.0f} calls a second from now")
+            per_s = scenario.per_s or SHARE * capacity
+            log(f"{capacity:.0f} submissions a second at most, {per_s:.0f} calls a second from now")
             running = asyncio.create_task(load.run(per_s))
             stack.push_async_callback(_end, running)
-            scene = Scene(cluster, load.record, views, plot.outage_s, plot.hold_s, plot.delay_s)
-            await _strike(scene, plot, chance, say)
+            context = FaultContext(
+                cluster, load.record, views, scenario.outage_s, scenario.hold_s, scenario.delay_s
+            )
+            await _inject(context, scenario, rng, log)
             load.stop()
-            async with asyncio.timeout(plot.patience_s):
+            async with asyncio.timeout(scenario.timeout_s):
                 await running
-                await load.judge()
-            working.judge()
-            views.judge(on_time=plot.on_time)
+                await load.check()
+            working.check()
+            views.check(on_time=scenario.on_time)
             unexcused = load.record.unexcused()
             assert not unexcused, f"{len(unexcused)} calls failed that nothing concerned: " + str(
                 unexcused[:5]
             )
         except (AssertionError, TimeoutError, RuntimeError) as error:
-            error.add_note(cluster.last_words())
+            error.add_note(cluster.log_tail())
             raise
         return Report(load.record, len(load.acknowledged), len(views.seen), capacity, per_s)
 
@@ -157,19 +159,23 @@ async def _end(task: asyncio.Task[None]) -> None:
     await asyncio.gather(task, return_exceptions=True)
 
 
-async def _strike(
-    scene: Scene, plot: Plot, chance: random.Random, say: Callable[[str], object]
+async def _inject(
+    context: FaultContext, scenario: Scenario, rng: random.Random, log: Callable[[str], object]
 ) -> None:
-    await asyncio.sleep(plot.quiet_s)
-    ends_at = time.monotonic() + plot.seconds
-    played = 0
+    await asyncio.sleep(scenario.quiet_s)
+    ends_at = time.monotonic() + scenario.seconds
+    finished = 0
     order: list[Fault] = []
-    while played < plot.rounds * len(plot.faults) if plot.rounds else time.monotonic() < ends_at:
-        order = order or chance.sample(plot.faults, len(plot.faults))
-        fault, shard = order.pop(), chance.choice(list(SHARDS))
+    while (
+        finished < scenario.rounds * len(scenario.faults)
+        if scenario.rounds
+        else time.monotonic() < ends_at
+    ):
+        order = order or rng.sample(scenario.faults, len(scenario.faults))
+        fault, shard = order.pop(), rng.choice(list(SHARDS))
         began = time.monotonic()
-        async with asyncio.timeout(plot.patience_s):
-            await fault(scene, shard)
-        say(f"{scene.record.troubles[-1].kind}: {shard}, {time.monotonic() - began:.1f} s")
-        played += 1
-        await asyncio.sleep(plot.between_s)
+        async with asyncio.timeout(scenario.timeout_s):
+            await fault(context, shard)
+        log(f"{context.record.disruptions[-1].kind}: {shard}, {time.monotonic() - began:.1f} s")
+        finished += 1
+        await asyncio.sleep(scenario.between_s)

@@ -14,10 +14,10 @@ from typing import Any
 
 import msgspec
 
-from tests.e2e.audit import judge
-from tests.e2e.faults import Fault, Place, Scene
+from tests.e2e.audit import check
+from tests.e2e.backend import Waits, postgres_backend, sqlite_backend
+from tests.e2e.faults import Backend, Fault, FaultContext
 from tests.e2e.load import Load
-from tests.e2e.place import Waits, postgres_place, sqlite_place
 from tests.e2e.replicas import replicas
 from tests.stores.pg import Cluster
 
@@ -25,11 +25,11 @@ CONNECTS_MAX = 12
 """The most connections that one client or worker may open within a second."""
 
 
-class Plot(msgspec.Struct, frozen=True):
+class Scenario(msgspec.Struct, frozen=True):
     """How a fault is injected.
 
     It happens `times` times, with at most `between` submits in between and at least `submits` in
-    all. Callers `pause` between submits. One fault and its recovery may take `patience` seconds.
+    all. Callers `pause` between submits. One fault and its recovery may take `timeout` seconds.
     """
 
     times: int
@@ -37,7 +37,7 @@ class Plot(msgspec.Struct, frozen=True):
     between: int = 200
     waits: Waits = Waits()
     pause: float = 0.03
-    patience: float = 120.0
+    timeout: float = 120.0
     workers: int = 1
 
 
@@ -50,7 +50,7 @@ class Report(msgspec.Struct, frozen=True):
 
     fault: str
     store: str
-    strikes: int
+    injections: int
     tasks: int
     occurrences: int
     terms: int
@@ -67,12 +67,12 @@ class Report(msgspec.Struct, frozen=True):
         }
 
 
-async def play(
+async def run_scenario(
     fault: Fault,
     store: str,
     directory: Path,
-    plot: Plot,
-    chance: random.Random,
+    scenario: Scenario,
+    rng: random.Random,
     *,
     cluster: Cluster | None = None,
 ) -> Report:
@@ -81,54 +81,60 @@ async def play(
     It raises AssertionError for a violated invariant, and `NoSmallDisk` if it needs one.
     """
     async with AsyncExitStack() as stack:
-        place: Place
+        backend: Backend
         if store == "sqlite":
-            place = stack.enter_context(sqlite_place(directory, plot.waits, fault.small_disk))
+            backend = stack.enter_context(
+                sqlite_backend(directory, scenario.waits, fault.small_disk)
+            )
         else:
             assert cluster is not None
             schema = fault.name.replace("-", "_")
-            place = await stack.enter_async_context(
-                postgres_place(
+            backend = await stack.enter_async_context(
+                postgres_backend(
                     cluster,
                     schema,
-                    plot.waits,
+                    scenario.waits,
                     small=fault.small_disk,
                     lossy=fault.lossy,
                 )
             )
-        started = replicas(directory, place.store, place.replicas)
+        started = replicas(directory, backend.store, backend.replicas)
         balancer, group = await stack.enter_async_context(started)
-        await place.audit.begin()
-        load = Load(balancer.address, directory, pause=plot.pause, workers=plot.workers)
+        await backend.audit.begin()
+        load = Load(balancer.address, directory, pause=scenario.pause, workers=scenario.workers)
         await stack.enter_async_context(load)
-        scene = Scene(place, group, load, plot.waits)
+        context = FaultContext(backend, group, load, scenario.waits)
         try:
-            silences = [await _strike(fault, scene, load, plot, chance) for _ in range(plot.times)]
-            async with asyncio.timeout(plot.patience):
-                await load.goes_on(max(0, plot.submits - len(load.acknowledged)))
-                occurrences = await load.judge()
-            terms = judge(await place.audit.rows())
+            silences = [
+                await _inject(fault, context, load, scenario, rng) for _ in range(scenario.times)
+            ]
+            async with asyncio.timeout(scenario.timeout):
+                await load.advance(max(0, scenario.submits - len(load.acknowledged)))
+                occurrences = await load.check()
+            terms = check(await backend.audit.rows())
             assert all(server.is_up for server in group.servers), "a server has ended by itself"
-            assert balancer.busiest_second() <= CONNECTS_MAX * (1 + plot.workers)
+            assert balancer.busiest_second() <= CONNECTS_MAX * (1 + scenario.workers)
         except (AssertionError, TimeoutError) as error:
             for server in group.servers:
-                error.add_note(server.last_words())
+                error.add_note(server.log_tail())
             raise
         connects = balancer.busiest_second()
         tasks = len(load.acknowledged)
-        return Report(fault.name, store, plot.times, tasks, occurrences, terms, connects, silences)
+        return Report(
+            fault.name, store, scenario.times, tasks, occurrences, terms, connects, silences
+        )
 
 
-async def _strike(
-    fault: Fault, scene: Scene, load: Load, plot: Plot, chance: random.Random
+async def _inject(
+    fault: Fault, context: FaultContext, load: Load, scenario: Scenario, rng: random.Random
 ) -> float:
     """Injects the fault once, and returns the length of the outage."""
-    async with asyncio.timeout(plot.patience):
-        await load.goes_on(chance.randrange(plot.between))
-        struck = time.monotonic()
-        await fault.strike(scene)
-        await load.goes_on(50)
-        silence = load.longest_silence(struck)
+    async with asyncio.timeout(scenario.timeout):
+        await load.advance(rng.randrange(scenario.between))
+        injected = time.monotonic()
+        await fault.inject(context)
+        await load.advance(50)
+        silence = load.longest_silence(injected)
         await load.settle()
-        judge(await scene.place.audit.rows())
+        check(await context.backend.audit.rows())
     return silence

@@ -33,7 +33,7 @@ func (v verdict) holds() bool {
 	return len(v.Lost)+len(v.Forgotten)+len(v.Stale)+len(v.Ids)+len(v.Inexplicable) == 0 && !v.Undecided
 }
 
-func judge(operations []operation, patience time.Duration) verdict {
+func checkHistory(operations []operation, timeout time.Duration) verdict {
 	found := verdict{
 		Operations:   len(operations),
 		Lost:         lost(operations),
@@ -51,7 +51,7 @@ func judge(operations []operation, patience time.Duration) verdict {
 		}
 	}
 	found.Tasks, found.Acknowledged = len(keys), len(acknowledged)
-	until := time.Now().Add(patience)
+	until := time.Now().Add(timeout)
 	for _, part := range byKey(history(operations)) {
 		left := time.Until(until)
 		if left <= 0 {

@@ -63,7 +63,7 @@ class Outcome(NamedTuple):
     counts: Counter[str]
 
 
-async def play(directory: Path, store: str, plan: Plan, timeout_s: float) -> Outcome:
+async def run_scenario(directory: Path, store: str, plan: Plan, timeout_s: float) -> Outcome:
     """Runs every order to its end."""
     async with AsyncExitStack() as stack:
         servers = [ReplicaProcess(directory, name, store, "lease_ttl_s = 5\n") for name in "ab"]
@@ -95,7 +95,7 @@ class Run:
         self._plan = plan
         self._client = client
         self._ledger = ledger
-        self._chance = random.Random(plan.seed)
+        self._rng = random.Random(plan.seed)
         self._counts: Counter[str] = Counter()
         self._ids: list[int] = []
         self._compensates: list[bool] = []
@@ -104,7 +104,7 @@ class Run:
     async def submit(self) -> None:
         """Submits the orders with their signals, before any worker runs."""
         kinds = [True] * self._plan.orders + [False] * self._plan.plain_orders
-        self._chance.shuffle(kinds)
+        self._rng.shuffle(kinds)
         self._compensates = kinds
         retry = RetryPolicy(max_attempts=2, initial_backoff=0.01)
         specs = [TaskSpec("order", Order(*order), retry=retry) for order in enumerate(kinds)]
@@ -139,7 +139,7 @@ class Run:
             if result.status == TaskStatus.SUCCEEDED:
                 assert sorted(self._client.decode(result)) == sorted(NOTES), result
                 return True
-            if self._compensates[number] and self._chance.random() < GIVE_UP_RATE:
+            if self._compensates[number] and self._rng.random() < GIVE_UP_RATE:
                 return False
             try:
                 await self._redrive(task_id, "plain redrives")
@@ -177,8 +177,8 @@ class Run:
             applied = [event for event in events if event.what == "applied"]
             self._effects_seen += len(applied)
             for event in applied:
-                if self._chance.random() < CANCEL_RATE:
-                    task_id = self._chance.choice((event.task_id, self._ids[event.number]))
+                if self._rng.random() < CANCEL_RATE:
+                    task_id = self._rng.choice((event.task_id, self._ids[event.number]))
                     was_cancelled = await self._client.cancel(task_id)
                     self._counts["cancellations"] += was_cancelled
             await asyncio.sleep(POLL_S)
@@ -197,7 +197,7 @@ class Run:
     async def keep_working(self, address: str, ledger: Path) -> None:
         """Runs one worker after another."""
         for effects, ends_by in self._lives():
-            arguments = (address, ledger, self._chance.getrandbits(32), effects, ends_by.name)
+            arguments = (address, ledger, self._rng.getrandbits(32), effects, ends_by.name)
             process = await asyncio.create_subprocess_exec(
                 sys.executable, "-m", _orders_worker.__name__, *map(str, arguments), cwd=ROOT
             )
@@ -215,7 +215,5 @@ class Run:
         signals: Iterator[signal.Signals]
         signals = itertools.cycle((signal.SIGKILL, signal.SIGTERM, signal.SIGKILL))
         longest = max(1, self._plan.effects // WORKERS // max(1, self._plan.deaths))
-        lives = [
-            (self._chance.randint(1, longest), next(signals)) for _ in range(self._plan.deaths)
-        ]
+        lives = [(self._rng.randint(1, longest), next(signals)) for _ in range(self._plan.deaths)]
         return [*lives, (0, signal.SIGKILL)]

@@ -22,9 +22,9 @@ func broken(found verdict) string {
 	return strings.Join(names, " ")
 }
 
-// Every history in testdata begins with a line that says what a judge has to find in it; one that
+// Every history in testdata begins with a line that says what the checker has to find in it; one that
 // says "nothing" is explained.
-func TestHistoriesAreJudgedAsTheySay(t *testing.T) {
+func TestHistoriesGetTheirExpectedVerdict(t *testing.T) {
 	paths, err := filepath.Glob("testdata/*.ndjson")
 	if err != nil || len(paths) < 20 {
 		t.Fatalf("%d histories: %v", len(paths), err)
@@ -45,7 +45,7 @@ func TestHistoriesAreJudgedAsTheySay(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			found := judge(operations, time.Minute)
+			found := checkHistory(operations, time.Minute)
 			got := broken(found)
 			if wanted == "nothing" {
 				wanted = ""

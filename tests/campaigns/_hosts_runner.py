@@ -19,10 +19,18 @@ from pathlib import Path
 import msgspec
 
 from tests.campaigns._hosts_caller import POOL
-from tests.campaigns._hosts_faults import CLIENTS, DATABASE, FAULTS, READERS, WORKERS, Fault, Scene
+from tests.campaigns._hosts_faults import (
+    CLIENTS,
+    DATABASE,
+    FAULTS,
+    READERS,
+    WORKERS,
+    Fault,
+    FaultContext,
+)
 from tests.campaigns._hosts_network import Network, NotPermitted
 from tests.campaigns._hosts_relays import Relays
-from tests.e2e.audit import Audit, PostgresAudit, SqliteAudit, judge
+from tests.e2e.audit import Audit, PostgresAudit, SqliteAudit, check
 from tests.e2e.replicas import Group, ReplicaProcess
 from tests.processes import ROOT
 from tests.stores.pg import Cluster
@@ -38,9 +46,9 @@ PAUSE_S = 0.03
 LEASE_TTL_S = 2
 LASTS_S = (1.5, 4.5)
 BETWEEN_S = (0.3, 1.2)
-GOES_ON = 10
+ADVANCE = 10
 """Submits that have to be acknowledged after a fault before it counts as over."""
-PATIENCE_S = 90.0
+TIMEOUT_S = 90.0
 CLOCKS = Path("/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1")
 HAS_CLOCKS = CLOCKS.exists()
 
@@ -121,10 +129,10 @@ class Callers:
         async with self._more:
             self._more.notify_all()
 
-    async def goes_on(self, count: int) -> None:
+    async def advance(self, count: int) -> None:
         """Returns when so many more submits have been acknowledged."""
         wanted = self._acknowledged + count
-        async with asyncio.timeout(PATIENCE_S), self._more:
+        async with asyncio.timeout(TIMEOUT_S), self._more:
             await self._more.wait_for(lambda: self._acknowledged >= wanted or self._reading.done())
         assert self._process.returncode is None, "the clients have ended"
 
@@ -132,7 +140,7 @@ class Callers:
         """Lets the clients wait for all acknowledged tasks."""
         assert self._process.stdin is not None
         self._process.stdin.write(b"\n")
-        async with asyncio.timeout(PATIENCE_S), self._more:
+        async with asyncio.timeout(TIMEOUT_S), self._more:
             await self._more.wait_for(lambda: self._finished or self._reading.done())
         assert self._finished, "the clients have ended before they were done"
         assert self._readers.returncode is None, "the readers have ended"
@@ -141,7 +149,7 @@ class Callers:
         await self._readers.wait()
 
 
-class Play:
+class Runner:
     """One part of the campaign: a set of hosts, faults on them, and the checks."""
 
     def __init__(self, store: str, folder: Path, seed: str, net: Network | Relays) -> None:
@@ -149,7 +157,7 @@ class Play:
         self._folder = folder
         self._seed = seed
         self._net = net
-        self._chance = random.Random(seed)
+        self._rng = random.Random(seed)
         self._stack = AsyncExitStack()
         self._workers: list[Process] = []
         self.episodes: list[Episode] = []
@@ -157,42 +165,42 @@ class Play:
     async def run(self, count: int, names: list[str]) -> int:
         """Injects this many faults, and returns the number of terms in the audit log."""
         async with self._stack:
-            place, audit = await self._lay_store()
-            scene = await self._serve(place)
+            place, audit = await self._create_store()
+            context = await self._serve(place)
             await audit.begin()
-            callers = await self._begin_load(scene)
-            kinds = self._kinds(scene, names)
+            callers = await self._begin_load(context)
+            kinds = self._kinds(context, names)
             try:
-                await callers.goes_on(GOES_ON)
+                await callers.advance(ADVANCE)
                 for number in range(count):
-                    await self._strike(kinds[number % len(kinds)], scene, callers)
+                    await self._inject(kinds[number % len(kinds)], context, callers)
                 await callers.finish()
                 for worker in self._workers:
                     assert worker.returncode is None, "a worker has ended"
-                terms = judge(await audit.rows())
-                assert all(server.is_up for server in scene.group.servers), "a server has ended"
+                terms = check(await audit.rows())
+                assert all(server.is_up for server in context.group.servers), "a server has ended"
             except (AssertionError, TimeoutError, RuntimeError) as error:
-                for server in scene.group.servers:
-                    error.add_note(server.last_words())
+                for server in context.group.servers:
+                    error.add_note(server.log_tail())
                 raise
             finally:
-                await self._heal(scene)
+                await self._heal(context)
         return terms
 
-    def _kinds(self, scene: Scene, names: list[str]) -> list[Fault]:
+    def _kinds(self, context: FaultContext, names: list[str]) -> list[Fault]:
         """The applicable faults, in random order."""
         kinds = [
             fault
             for fault in FAULTS
             if self._store in fault.stores
             and (not names or fault.name in names)
-            and (scene.clocks or not fault.clocks)
+            and (context.clocks or not fault.clocks)
             and (self._net.knows_packets or not fault.packets)
         ]
-        self._chance.shuffle(kinds)
+        self._rng.shuffle(kinds)
         return kinds
 
-    async def _lay_store(self) -> tuple[str, Audit]:
+    async def _create_store(self) -> tuple[str, Audit]:
         if self._store == "sqlite":
             path = self._folder / "q.db"
             return str(path), SqliteAudit(path)
@@ -204,7 +212,7 @@ class Play:
         await asyncio.to_thread(cluster.start)
         return str(cluster.port), PostgresAudit(cluster.url, SCHEMA)
 
-    async def _serve(self, place: str) -> Scene:
+    async def _serve(self, place: str) -> FaultContext:
         servers, homes, clocks = [], [], []
         for number in range(SERVERS[self._store]):
             home = f"server{number}" if self._store == "postgres" else "server0"
@@ -228,10 +236,10 @@ class Play:
             servers.append(server)
             homes.append(home)
         group = Group(servers)
-        return Scene(self._net, group, homes, clocks, self._workers, self._chance, [])
+        return FaultContext(self._net, group, homes, clocks, self._workers, self._rng, [])
 
-    async def _begin_load(self, scene: Scene) -> Callers:
-        ends = list(zip(scene.homes, scene.group.servers, strict=True))
+    async def _begin_load(self, context: FaultContext) -> Callers:
+        ends = list(zip(context.homes, context.group.servers, strict=True))
         for number in range(WORKER_COUNT):
             addresses = [
                 await self._net.endpoint(WORKERS, home, server.port) for home, server in ends
@@ -266,27 +274,27 @@ class Play:
         self._stack.push_async_callback(end, process)
         return process
 
-    async def _strike(self, fault: Fault, scene: Scene, callers: Callers) -> None:
+    async def _inject(self, fault: Fault, context: FaultContext, callers: Callers) -> None:
         """Injects one fault, and returns after the recovery."""
-        await asyncio.sleep(self._chance.uniform(*BETWEEN_S))
-        lasts_s = self._chance.uniform(*LASTS_S)
+        await asyncio.sleep(self._rng.uniform(*BETWEEN_S))
+        lasts_s = self._rng.uniform(*LASTS_S)
         began = time.monotonic()
-        await fault.strike(scene, lasts_s)
+        await fault.inject(context, lasts_s)
         await asyncio.sleep(max(0.0, began + lasts_s - time.monotonic()))
-        await self._heal(scene)
+        await self._heal(context)
         healed = time.monotonic()
         lasted_s = healed - began
-        await callers.goes_on(GOES_ON)
+        await callers.advance(ADVANCE)
         recovered_s = time.monotonic() - healed
         self.episodes.append(Episode(fault.name, round(lasted_s, 2), round(recovered_s, 2)))
         print(f"  {fault.name}: {lasted_s:.1f} s, goes on after {recovered_s:.1f} s", flush=True)
 
-    async def _heal(self, scene: Scene) -> None:
+    async def _heal(self, context: FaultContext) -> None:
         await self._net.heal()
-        for undo in scene.undo:
+        for undo in context.undo:
             with contextlib.suppress(ProcessLookupError):
                 undo()
-        scene.undo.clear()
+        context.undo.clear()
 
 
 def with_clock(path: Path) -> tuple[str, ...]:
@@ -311,7 +319,7 @@ async def end(process: Process) -> None:
 
 
 @asynccontextmanager
-async def lay_hosts(*, relays: bool) -> AsyncIterator[Network | Relays]:
+async def create_hosts(*, relays: bool) -> AsyncIterator[Network | Relays]:
     """Yields network namespaces, or relays if there are none."""
     names = (DATABASE, "server0", "server1", "server2", CLIENTS, WORKERS, READERS)
     if not relays:

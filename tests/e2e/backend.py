@@ -52,7 +52,7 @@ SHORT = Waits(
 )
 
 
-class SqlitePlace:
+class SqliteBackend:
     """A SQLite file, optionally on a small disk, that `replicas` servers share."""
 
     kind = "sqlite"
@@ -80,17 +80,17 @@ class SqlitePlace:
 
 
 @contextmanager
-def sqlite_place(directory: Path, waits: Waits, small: int = 0) -> Iterator[SqlitePlace]:
+def sqlite_backend(directory: Path, waits: Waits, small: int = 0) -> Iterator[SqliteBackend]:
     """Yields a SQLite backend, on a disk of `small` MiB if one can be mounted."""
     with ExitStack() as stack:
         disk = None
         if small:
             with contextlib.suppress(NoSmallDisk):
                 disk = stack.enter_context(small_disk(small))
-        yield SqlitePlace(directory, waits, disk)
+        yield SqliteBackend(directory, waits, disk)
 
 
-class PostgresPlace:
+class PostgresBackend:
     """A schema that `replicas` servers share, optionally on a small disk or behind a relay."""
 
     kind = "postgres"
@@ -165,33 +165,33 @@ class PostgresPlace:
 
 
 @asynccontextmanager
-async def postgres_place(
+async def postgres_backend(
     cluster: Cluster, schema: str, waits: Waits, *, small: int = 0, lossy: bool
-) -> AsyncIterator[PostgresPlace]:
+) -> AsyncIterator[PostgresBackend]:
     """Yields a PostgreSQL backend, optionally on a disk of `small` MiB or behind a relay."""
     with ExitStack() as stack:
         disk = stack.enter_context(small_disk(small)) if small else None
         relay = Relay([cluster.port]) if lossy else None
-        place = PostgresPlace(cluster, schema, waits, disk, relay)
+        backend = PostgresBackend(cluster, schema, waits, disk, relay)
         if disk is not None:
-            await _move_tables(place, disk)
+            await _move_tables(backend, disk)
         try:
             async with relay or contextlib.nullcontext():
-                yield place
+                yield backend
         finally:
-            await place.execute(f"DROP SCHEMA IF EXISTS {quoted(schema)} CASCADE")
+            await backend.execute(f"DROP SCHEMA IF EXISTS {quoted(schema)} CASCADE")
             if disk is not None:
-                await place.execute("ALTER SYSTEM RESET default_tablespace")
-                await place.execute("SELECT pg_reload_conf()")
-                await place.execute("DROP TABLESPACE small")
+                await backend.execute("ALTER SYSTEM RESET default_tablespace")
+                await backend.execute("SELECT pg_reload_conf()")
+                await backend.execute("DROP TABLESPACE small")
 
 
-async def _move_tables(place: PostgresPlace, disk: SmallDisk) -> None:
+async def _move_tables(backend: PostgresBackend, disk: SmallDisk) -> None:
     """Puts new tables on the small disk. The WAL stays, since a full WAL stops the database."""
     tables = disk.path / "tables"
     tables.mkdir()
-    if place.cluster.user is not None:
-        shutil.chown(tables, place.cluster.user)
-    await place.execute(f"CREATE TABLESPACE small LOCATION '{tables}'")
-    await place.execute("ALTER SYSTEM SET default_tablespace = 'small'")
-    await place.execute("SELECT pg_reload_conf()")
+    if backend.cluster.user is not None:
+        shutil.chown(tables, backend.cluster.user)
+    await backend.execute(f"CREATE TABLESPACE small LOCATION '{tables}'")
+    await backend.execute("ALTER SYSTEM SET default_tablespace = 'small'")
+    await backend.execute("SELECT pg_reload_conf()")
