@@ -25,7 +25,7 @@ LOG_TAIL_LINES = 12
 
 @dataclass(frozen=True, slots=True)
 class Child:
-    """One process, and the file that has what it said."""
+    """A process and its log file."""
 
     name: str
     process: asyncio.subprocess.Process
@@ -33,7 +33,7 @@ class Child:
     ended: asyncio.Task[int]
 
     def failure(self, what: str) -> DemoError:
-        """Returns an error that says what happened, with the end of the log."""
+        """Returns an error that includes the end of the log."""
         path = Path(self.log.name)
         lines = path.read_text(encoding="utf-8", errors="replace").splitlines()
         return DemoError("\n".join([f"the {self.name} {what}", *lines[-LOG_TAIL_LINES:]]))
@@ -43,34 +43,21 @@ class Children:
     """All processes of one run."""
 
     def __init__(self, logs: Path) -> None:
-        """No process yet.
-
-        Args:
-            logs: An existing folder for what they say.
-        """
+        """`logs` is an existing folder for the children's logs."""
         self._logs = logs
         self._children: list[Child] = []
         self._has_ended = asyncio.Event()
 
     async def start(self, name: str, module: Sequence[str], announcement: str) -> str:
-        """Starts `python -m MODULE` and waits until it says that it is ready.
+        """Starts `python -m MODULE`, and returns what follows `announcement` in its first line.
 
-        Args:
-            name: What messages call it.
-            module: The module and its arguments.
-            announcement: How the line on its standard output begins that says so.
-
-        Returns:
-            The rest of that line.
-
-        Raises:
-            DemoError: It said something else, or nothing in time.
+        It raises DemoError if that line is different or late.
         """
         child = await self._start(name, (sys.executable, "-m", *module), subprocess.PIPE)
         return await _await_announcement(child, announcement)
 
     async def run(self, name: str, command: Sequence[str]) -> None:
-        """Starts a program that says nothing when it is ready."""
+        """Starts a program without waiting for it to be ready."""
         await self._start(name, command, None)
 
     async def _start(self, name: str, command: Sequence[str], output: int | None) -> Child:
@@ -90,7 +77,7 @@ class Children:
         return child
 
     async def first_end(self) -> NoReturn:
-        """Waits until a child ends that nobody stopped, and raises that as ProcessEnded."""
+        """Waits until a child exits unexpectedly, and raises ProcessEnded."""
         await self._has_ended.wait()
         child = next(child for child in self._children if child.ended.done())
         raise ProcessEnded(str(child.failure(f"ended with exit code {child.ended.result()}")))
@@ -121,5 +108,5 @@ async def _await_announcement(child: Child, announcement: str) -> str:
     except TimeoutError as error:
         raise child.failure(f"is not ready after {START_TIMEOUT_S:g} s") from error
     if not line.startswith(announcement):
-        raise child.failure(f"did not start: it said {line!r}" if line else "did not start")
+        raise child.failure(f"did not start: it printed {line!r}" if line else "did not start")
     return line.removeprefix(announcement)

@@ -54,5 +54,5 @@ def add_up(many: Iterable[Counts]) -> Counts:
 
 
 def is_text(start: bytes) -> bool:
-    """Whether a file that begins like this is taken for text: texts have no NUL."""
+    """Whether a file that starts with these bytes counts as text, that is, has no NUL."""
     return b"\0" not in start

@@ -2,8 +2,8 @@
 
 
 class DemoError(Exception):
-    """Something is not as it should be; the message says what."""
+    """The demo failed; the message says why."""
 
 
 class ProcessEnded(DemoError):
-    """A process ended that nobody stopped."""
+    """A process exited unexpectedly."""

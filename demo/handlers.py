@@ -21,7 +21,7 @@ from demo.counts import TEXT_LOOK_BYTES, Counts, add_up, is_text
 
 SLOTS = 16
 WORKING = "working for "
-"""How the process says that it is connected."""
+"""The line that the worker prints once it is connected."""
 FAILURES = 2
 DRAIN_S = 2.0
 """What running handlers get when the demo is interrupted; its tasks are not needed any more."""
@@ -67,7 +67,7 @@ async def add_counts(attempt: cronoq.Attempt) -> Counts:
 
 
 async def succeed_third(attempt: cronoq.Attempt) -> int:
-    """Fails twice and says so, then returns the number of the attempt that made it."""
+    """Fails twice, then returns the number of the attempt."""
     if attempt.number <= FAILURES:
         raise cronoq.Retryable(f"attempt {attempt.number} fails on purpose")
     return attempt.number
@@ -75,7 +75,7 @@ async def succeed_third(attempt: cronoq.Attempt) -> int:
 
 async def run_on(attempt: cronoq.Attempt) -> None:
     """Waits for what never comes; a cancelled task cancels its handler too."""
-    attempt.progress("running until somebody cancels me")
+    attempt.progress("running until cancelled")
     await asyncio.Event().wait()
 
 

@@ -106,11 +106,7 @@ def _has_packages(folder: Path) -> bool:
 
 
 async def build(language: Language) -> None:
-    """Builds one language's worker.
-
-    Raises:
-        DemoError: Its tools are missing, or a command failed; has what that said.
-    """
+    """Builds one language's worker, or raises DemoError with the build's output."""
     if shutil.which(language.needs) is None:
         raise DemoError(f"{language.name}: there is no {language.needs} on this machine")
     for folder, command in language.builds:
@@ -128,7 +124,7 @@ async def build(language: Language) -> None:
 
 
 def console_port() -> int:
-    """The usual port if nobody has it, else any."""
+    """The default port if it is free, otherwise any."""
     for port in (CONSOLE_PORT, 0):
         with socket.socket() as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

@@ -3,12 +3,10 @@
     ./justw demo [--path DIR] [--store STORE]
     ./justw demo --languages [--rounds N]
 
-With --languages it is another one: a worker in each of four languages, tasks for all of them, and
-the console to look at, until Ctrl-C. With a store that lasts, a run that was cut short goes on when
-the same command is given again.
+With --languages it runs a worker in each of four languages and the console, until Ctrl-C. With a
+durable store, repeating the command resumes an interrupted run.
 
-Exit codes: 0 all is as it should be, 1 something is not (the message says what), 2 the command
-line is wrong, 128 + N the signal N ended it. In every case whatever it started is stopped.
+Exit codes: 0 success, 1 failure, 2 usage error, 128 + N signal N. Its processes are always stopped.
 """
 
 from __future__ import annotations
@@ -61,7 +59,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except (DemoError, cronoq.CronoqError, OSError) as error:
         print(f"demo: {error}", file=sys.stderr)
         if isinstance(error, ProcessEnded) and options.store != MEMORY:
-            print("demo: the tasks are safe; run it again to go on", file=sys.stderr)
+            print("demo: the tasks are safe; run it again to resume", file=sys.stderr)
         return 1
     print(f"demo: ok {tasks} tasks")
     return 0
@@ -125,7 +123,7 @@ async def _work(children: Children, folder: Path, store: str) -> int:
         plan = await plan_for(client, folder, files)
         run = Run(client, files, plan)
         if plan.is_continued:
-            print(f"going on with run {plan.name}, which was cut short")
+            print(f"resuming run {plan.name}, which was interrupted")
         print(f"{len(files)} files under {folder}: {run.task_count} tasks for {address}")
         progress = Progress(run.task_count, sys.stdout)
         try:

@@ -63,7 +63,7 @@ class Plan:
 
     @property
     def task_count(self) -> int:
-        """How many tasks these are."""
+        """The number of tasks."""
         return len(self.files) + sum(map(len, self.levels)) + 2
 
     def _task(
@@ -111,7 +111,7 @@ class Plan:
 
 
 def folder_tag(folder: Path, files: Sequence[Path]) -> dict[str, str]:
-    """A tag that stands for these files, as long as none of them changes."""
+    """A tag that identifies these files in their current state."""
     digest = hashlib.sha256(os.fsencode(folder))
     for path in files:
         stat = path.stat()
@@ -120,7 +120,7 @@ def folder_tag(folder: Path, files: Sequence[Path]) -> dict[str, str]:
 
 
 def short_name(name: str) -> str:
-    """Returns a name that fits into a key: a long one is cut, and told apart by its digest."""
+    """Returns a name that fits into a key; a long one is truncated and gets a digest."""
     if len(name.encode()) <= NAME_MAX:
         return name
     digest = hashlib.sha256(name.encode()).hexdigest()[:32]

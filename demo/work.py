@@ -27,12 +27,12 @@ LOOK_INTERVAL_S = 0.02
 SHOWN_MAX = 5
 UNFINISHED = tuple(status for status in TaskStatus if status < TaskStatus.SUCCEEDED)
 LEADER_LOST = "leader_lost"
-"""How an attempt ended whose server died."""
+"""The outcome of an attempt whose server died."""
 
 
 @dataclass(frozen=True, slots=True)
 class KindSummary:
-    """What became of all tasks of one kind."""
+    """The outcomes of all tasks of one kind."""
 
     kind: str
     tasks: int
@@ -42,7 +42,7 @@ class KindSummary:
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """What a run came to; `seconds` from the first submission to the last end."""
+    """A run's result; `seconds` is from the first submit to the last end."""
 
     kinds: tuple[KindSummary, ...]
     total: Counts
@@ -50,7 +50,7 @@ class Summary:
 
     @property
     def tasks(self) -> int:
-        """How many tasks there were."""
+        """The number of tasks."""
         return sum(kind.tasks for kind in self.kinds)
 
 

@@ -69,12 +69,7 @@ def build(place: Path) -> None:
 
 
 def run(arguments: Sequence[str], *, check: bool = True) -> subprocess.CompletedProcess[str]:
-    """Run Helm away from the settings of whoever is logged in.
-
-    Raises:
-        HelmMissing: There is none.
-        subprocess.CalledProcessError: It failed, and ``check`` is set; its error has the output.
-    """
+    """Run Helm without the user's own settings; raise `HelmMissing` if there is none."""
     program = helm()
     home = str(cache() / "home")
     environment = {**os.environ, "HELM_CACHE_HOME": home, "HELM_CONFIG_HOME": home}

@@ -40,7 +40,7 @@ def table(head: list[str], rows: list[list[str]]) -> list[str]:
 
 
 def dependencies() -> list[str]:
-    """What each end of a parent means to a child, by the edge's condition."""
+    """The effect of each end of a parent on its child, by the edge's condition."""
     head = ["parent ended", *(f"`{condition.name.lower()}`" for condition in EdgeCondition)]
     rows = [
         [
@@ -53,7 +53,7 @@ def dependencies() -> list[str]:
 
 
 def misses() -> list[str]:
-    """What becomes of a fixed start that nobody served in time, and then when a worker comes."""
+    """The outcome of a missed fixed start, before and after a worker arrives."""
     rows = []
     for policy in MissPolicy:
         world = World()
@@ -71,7 +71,7 @@ def misses() -> list[str]:
 
 
 def overlaps() -> list[str]:
-    """What the next occurrence does, by how the one before stands when it is due."""
+    """The next occurrence's fate, by the state of the previous one when it is due."""
     stands = ["alive", "succeeded", "failed", "cancelled"]
     rows = [
         [f"`{overlap.name.lower()}`", *(_next_occurrence(overlap, stand) for stand in stands)]

@@ -17,7 +17,7 @@ from pathlib import Path
 
 @dataclass(frozen=True, slots=True)
 class Program:
-    """A program, and the Debian package or else the command that provides it."""
+    """A program or its aliases, and the Debian packages or the command that provide it."""
 
     name: str
     package: str = ""
@@ -31,6 +31,12 @@ PROGRAMS = (
     Program("psql", "postgresql-client"),
     Program("pgbouncer", "pgbouncer"),
     Program("chromium", "chromium", aliases=("chromium-browser", "google-chrome")),
+    Program("redis-server", "redis-server", aliases=("valkey-server",)),
+    Program("mvn", "maven"),
+    Program("javac", "default-jdk-headless"),
+    Program(
+        "grpc_csharp_plugin", "protobuf-compiler-grpc libprotobuf-dev", aliases=("micromamba",)
+    ),
     Program("strace", "strace"),
     Program("curl", "curl"),
     Program("git", "git"),
@@ -77,7 +83,7 @@ def describe(missing: list[Program]) -> str:
 def provide(programs: Iterable[Program]) -> list[Program]:
     """Installs missing packages if it can, and returns the programs that are still missing."""
     missing = [program for program in programs if not find(program)]
-    packages = [program.package for program in missing if program.package]
+    packages = [package for program in missing for package in program.package.split()]
     if packages and os.geteuid() == 0 and shutil.which("apt-get"):
         print(f"installing {' '.join(packages)}", flush=True)
         apt = ["apt-get", "-qq", "-o", "DPkg::Lock::Timeout=300", "-o", "Acquire::Retries=3"]

@@ -260,7 +260,7 @@ def covered(
 
 
 def metrics() -> str:
-    """Return the page on what Prometheus is told."""
+    """Return the reference page of the metrics."""
     rows = []
     for family in FAMILIES:
         name = f"cronoq_{family.name}" + ("_total" if family.kind == "counter" else "")
@@ -385,7 +385,7 @@ PAGES: dict[str, Callable[[], str]] = {
 
 
 def stale_pages() -> list[str]:
-    """Return the generated pages that are not what the code says now."""
+    """Return the generated pages that are out of date."""
     return [
         name
         for name, render in PAGES.items()

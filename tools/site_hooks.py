@@ -69,7 +69,7 @@ def on_page_markdown(markdown: str, page: Any, config: Any, **_: Any) -> str:
 
 
 def lead_out(text: str, page: str, source: str) -> str:
-    """Return a text whose links out of ``docs/`` lead to the repository."""
+    """Return the text with its links out of ``docs/`` pointing to the repository."""
 
     def led(link: re.Match[str]) -> str:
         path = posixpath.normpath(posixpath.join("docs", posixpath.dirname(page), link[1]))

@@ -36,7 +36,7 @@ FLOWING: Final = "flowing to "
 PORTION: Final = 20
 TABS: Final = 5
 PAGES: Final = ("", "tasks", "tasks?status=failed", "workers", "")
-"""What the tabs look at, in turn."""
+"""The pages that the tabs show."""
 
 TIMEOUT_MS: Final = 120_000
 """A machine with much else to do is slow to draw."""
@@ -45,7 +45,7 @@ ROWS: Final = "main tbody tr"
 
 
 async def flow(address: str, rate: int) -> None:
-    """Submits so many tasks a second until it is ended, a portion at a time."""
+    """Submits tasks at this rate, in small batches, until it is stopped."""
     async with Client(address) as client:
         await client.submit(TaskSpec("mark", b"x" * 200))
         print(f"{FLOWING}{address}", flush=True)
@@ -86,7 +86,7 @@ class Load:
 
 @asynccontextmanager
 async def viewers(browser: Browser, load: Load, count: int) -> AsyncIterator[None]:
-    """So many tabs, each on a page of its own."""
+    """Opens this many tabs, each on a different page."""
     async with AsyncExitStack() as stack:
         for number in range(count):
             page = await browser.new_page()

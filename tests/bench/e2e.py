@@ -60,7 +60,7 @@ TENANTS = 20
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Options:
-    """What to measure with."""
+    """The benchmark's parameters."""
 
     store: str
     tasks: int
@@ -75,7 +75,7 @@ class Options:
 def _specs(
     first: int, count: int, payload_bytes: int, pool: str = "default"
 ) -> list[cronoq.TaskSpec]:
-    """Tasks that can be told apart by the first bytes of their payload."""
+    """Tasks whose payloads start with unique bytes."""
     rest = os.urandom(payload_bytes - MARK_BYTES)
     limited = pool == LIMITED_POOL
     return [
@@ -108,7 +108,7 @@ async def _share(
 async def run_tasks(
     client: cronoq.Client, count: int, payload_bytes: int, pool: str = "default"
 ) -> float:
-    """Runs so many tasks through and returns the seconds that it took."""
+    """Runs this many tasks to their end, and returns the seconds taken."""
     gate = asyncio.Semaphore(SHARES_AT_ONCE)
 
     async def share(first: int) -> None:
@@ -123,7 +123,7 @@ async def run_tasks(
 
 
 async def fill_up(system: System, start: int, end: int, payload_bytes: int) -> None:
-    """Hands in tasks that stay, since nobody works for their pool."""
+    """Submits a backlog to a pool without workers."""
     async with cronoq.Client(system.address) as client:
         for first in range(start, end, SHARE_TASKS):
             count = min(SHARE_TASKS, end - first)

@@ -43,14 +43,14 @@ PAYLOAD_OBJECT_BYTES = PAYLOAD_BYTES + 33
 
 
 class Took(NamedTuple):
-    """What a step took, in seconds."""
+    """A step's duration, in seconds."""
 
     processor: float
     clock: float
 
 
 class Round(msgspec.Struct):
-    """One timed round, by processor time unless it says otherwise."""
+    """One timed round; in CPU time unless a name says otherwise."""
 
     tasks_per_s: float
     p99_step_ms: float

@@ -80,6 +80,6 @@ class EngineRunner(ABC):
         return tasks, self._step(happened)
 
     def round(self, steps: int) -> float:
-        """Processor time of a task over so many steps, in seconds."""
+        """Returns the CPU seconds per task over this many steps."""
         timed = [self._run_tasks() for _ in range(steps)]
         return sum(took for _, took in timed) / sum(tasks for tasks, _ in timed)

@@ -46,7 +46,7 @@ async def _client(address: str, payload: bytes, sent: list[int]) -> None:
 
 
 async def _flood(address: str, clients: int) -> None:
-    """Sends from so many clients until the input ends, and prints how many tasks went through."""
+    """Sends from this many clients until the input ends, and prints the task count."""
     payload, sent = bytes(PAYLOAD_BYTES), list[int]()
     working = [asyncio.create_task(_client(address, payload, sent)) for _ in range(clients)]
     ended = asyncio.create_task(asyncio.to_thread(sys.stdin.read))

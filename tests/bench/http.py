@@ -21,7 +21,7 @@ WARM_UP = 200
 
 
 class Load:
-    """So many connections that ask one thing over and over."""
+    """Connections that repeat one request."""
 
     def __init__(self, port: int, path: str, body: dict[str, Any]) -> None:
         content = json.dumps(body).encode()
@@ -35,7 +35,7 @@ class Load:
         self.took: list[float] = []
 
     async def run(self, connections: int, requests: int) -> float:
-        """Sends so many requests over all connections and returns the seconds that it took."""
+        """Sends this many requests over all connections, and returns the seconds taken."""
         self._left = requests
         self.took.clear()
         begun = time.perf_counter()

@@ -52,7 +52,7 @@ async def _read_all(stream: Any) -> None:
 
 
 async def measure(system: System, count: int, seconds: float) -> dict[str, float]:
-    """Connects so many workers, lets them be, and returns what the server spends on them."""
+    """Connects this many idle workers, and returns their cost to the server."""
     registered = asyncio.Semaphore(0)
     before = resident_mb(system.server)
     begun = time.perf_counter()

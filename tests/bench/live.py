@@ -41,7 +41,7 @@ WRITTEN_AT = re.compile(rb'"at_unix_ns":"(\d+)"')
 
 
 class Load(NamedTuple):
-    """So many attempts, each writing so many entries a second; some have a reader."""
+    """Attempts that write entries at a fixed rate; some have a reader."""
 
     name: str
     feed: Any

@@ -13,7 +13,7 @@ from tests.bench.peers import report as peers
 from tests.processes import ROOT
 
 PLAIN_FLOORS = {"memory": 20_000, "sqlite": 15_000, "postgres": 10_000}
-"""What each store has to reach without limits, tasks/s."""
+"""Each store's target without limits, in tasks/s."""
 
 NAMES = {"memory": "memory", "sqlite": "SQLite", "postgres": "PostgreSQL"}
 PAGE = ROOT / "docs" / "performance.md"

@@ -18,7 +18,7 @@ class Line(NamedTuple):
 
 
 class Axes(NamedTuple):
-    """What one part of a picture is about; places are on a logarithmic scale if told so."""
+    """One panel of a chart, optionally with a logarithmic x axis."""
 
     places: str
     values: str
@@ -27,7 +27,7 @@ class Axes(NamedTuple):
 
 
 def draw(title: str, parts: Sequence[Axes], path: Path) -> None:
-    """Draws parts side by side; without the library it says so and leaves the picture alone."""
+    """Draws panels side by side. Without matplotlib, it prints a note and keeps the old chart."""
     pyplot = _pyplot()
     if pyplot is None:
         return

@@ -26,7 +26,7 @@ STEP = 100
 
 @dataclass
 class Mix:
-    """What tasks ask for, and who is there to run them."""
+    """The tasks' requirements and the workers' properties."""
 
     fair: bool = False
     resources: list[ResourceRules] = field(default_factory=list)

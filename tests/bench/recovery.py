@@ -45,7 +45,7 @@ def _settings(kind: str, place: str) -> StoreSettings:
 
 
 async def fill(kind: str, place: str, pending: int, ended: int) -> None:
-    """Writes so many tasks that have ended, then so many that wait."""
+    """Writes the finished tasks, then the waiting ones."""
     store = open_store(_settings(kind, place))
     leadership = await store.acquire_leadership("fill", time.time_ns(), TimeBase())
     assert leadership is not None

@@ -38,7 +38,7 @@ POLL_S = 0.02
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Result:
-    """What one SDK managed."""
+    """One SDK's result."""
 
     language: str
     tasks_per_s: float
@@ -47,7 +47,7 @@ class Result:
 
 
 async def submit(stub: Any, count: int) -> None:
-    """Submits so many tasks that do nothing."""
+    """Submits this many empty tasks."""
     for first in range(0, count, PER_REQUEST):
         request = tasks_pb2.SubmitManyRequest()
         for _ in range(min(PER_REQUEST, count - first)):
@@ -56,7 +56,7 @@ async def submit(stub: Any, count: int) -> None:
 
 
 async def all_succeeded(stub: Any, count: int) -> None:
-    """Returns when so many tasks have succeeded."""
+    """Returns when this many tasks have succeeded."""
     while True:
         if (await stub.Snapshot(task_pb2.Empty())).totals.succeeded >= count:
             return

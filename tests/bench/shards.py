@@ -129,7 +129,7 @@ async def list_newest(client: Client) -> None:
 
 
 async def look_up(client: Client) -> None:
-    """A key that no shard knows, so that every one has to say so."""
+    """Looks up an unknown key, which every shard must answer."""
     try:
         await client.get("nobody")
     except TaskUnknownError:
@@ -180,7 +180,7 @@ async def measure_reads(
 
 
 def reads_of(count: int, calls: int) -> list[dict[str, Any]]:
-    """Starts so many shards and measures the second part."""
+    """Starts this many shards, and measures reads."""
     entry, *ports = free_ports(count)
     with ExitStack() as stack:
         others = []

@@ -50,7 +50,7 @@ OUTPUT = b"done" * 5
 BATCH = 500
 REPORTS = 20
 VIRTUAL_RATE = 2000
-"""Lives per second of the clock that is moved along in churn."""
+"""Tasks per second of the accelerated clock in churn."""
 
 MINUTE = 60 * SECOND
 PRUNES_PER_RETENTION = 20
@@ -222,7 +222,7 @@ class Bench:
         return 0.0 if self._server is None else tree_cpu_seconds(self._server)
 
     async def size(self) -> dict[str, Any]:
-        """How large everything is, and how many dead rows there are."""
+        """The store's size and its dead rows."""
         if self.place.startswith("postgresql:"):
             return await _postgres_size(self.place)
         if not self.place:

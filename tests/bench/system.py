@@ -40,7 +40,7 @@ kind = "token_bucket"
 rate = 1_000_000
 burst = 1_000_000
 """
-"""A pool whose tenants share, a semaphore and a bucket of tokens: limits that bind nobody."""
+"""A fair-share pool, a semaphore and a token bucket, all too large to limit anything."""
 
 
 @dataclass(frozen=True, slots=True)

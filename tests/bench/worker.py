@@ -17,7 +17,7 @@ WORKING = "working for "
 
 
 async def mark(payload: bytes) -> bytes:
-    """Puts out what tells this task from the others."""
+    """Returns the payload's unique prefix."""
     return payload[:MARK_BYTES]
 
 

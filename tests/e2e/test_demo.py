@@ -128,7 +128,7 @@ def test_a_run_that_was_cut_short_goes_on_with_nothing_lost_and_nothing_twice(
         os.kill(children(demo)["cronoq_server"], signal.SIGKILL)
         _, said = demo.communicate()
     assert demo.returncode == 1
-    assert said.endswith("demo: the tasks are safe; run it again to go on\n")
+    assert said.endswith("demo: the tasks are safe; run it again to resume\n")
     with closing(sqlite3.connect(file)) as db:
         (unfinished,) = db.execute("SELECT count(*) FROM cronoq_live").fetchone()
     assert unfinished
@@ -136,7 +136,7 @@ def test_a_run_that_was_cut_short_goes_on_with_nothing_lost_and_nothing_twice(
     again = run_demo(folder, *store)
 
     assert again.returncode == 0, again.stderr
-    assert again.stdout.startswith("going on with run ")
+    assert again.stdout.startswith("resuming run ")
     # One per file, four sums and their sum, and the two that are watched; as often as submitted.
     assert again.stdout.endswith("demo: ok 310 tasks\n")
     with closing(sqlite3.connect(file)) as db:

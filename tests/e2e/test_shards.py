@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
+import pytest
 from cronoq_conformance.languages import read_languages
 
 from tests.e2e.sharded.cluster import POOLS, store_lines
@@ -29,6 +31,7 @@ SHORT = Scenario(
 """Each fault once. Long timeouts keep a busy machine from looking like a partition."""
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc to identify connections")
 async def test_disrupted_shards_lose_nothing_and_hurt_no_others(tmp_path: Path) -> None:
     """Nothing acknowledged is lost, calls at healthy shards don't fail, answers name what lacks."""
     (python,) = [one.run for one in read_languages() if one.name == "python"]

@@ -15,6 +15,7 @@ import pytest
 import cronoq
 from tests.e2e.backend import PostgresBackend, Waits
 from tests.e2e.replicas import ReplicaProcess
+from tests.processes import tree
 from tests.stores.pg import running_cluster
 from tools.prerequisites import locate
 
@@ -79,7 +80,7 @@ async def test_postgresql_syncs_before_it_acknowledges(tmp_path: Path, fsync: bo
     trace = Trace(tmp_path, "/pg_wal/")
     with running_cluster(fsync=fsync) as cluster:
         backend = PostgresBackend(cluster, "public", Waits(), None, None)
-        with looking_on(backend.processes(), trace):
+        with looking_on([process.pid for process in tree(cluster.process.pid)], trace):
             async with serving(tmp_path, backend.store) as client:
                 assert await synced_submits(client, trace) == (SUBMITS if fsync else 0)
 

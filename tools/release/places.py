@@ -13,7 +13,7 @@ from tools.quickstart import ROOT
 
 
 class Failed(Exception):
-    """A package does not do what it has to; says which and how."""
+    """A package failed a check."""
 
 
 def need(program: str) -> str:

@@ -21,7 +21,7 @@ class PeerFailed(Exception):
 
 
 def last_lines(path: Path) -> str:
-    """The end of what a process had to say."""
+    """The end of a process's log."""
     lines = path.read_text(errors="replace").splitlines() if path.exists() else []
     return "\n".join(lines[-LAST_LINES:])
 
@@ -29,7 +29,7 @@ def last_lines(path: Path) -> str:
 def start(
     command: Sequence[str], folder: Path, env: Mapping[str, str], log: Path, *, talks: bool = False
 ) -> subprocess.Popen[str]:
-    """Starts a process of a peer; what it says goes to a file, but for answers of a client."""
+    """Starts a peer's process. Its output goes to a log, except for a client's answers."""
     pipe = subprocess.PIPE if talks else None
     with log.open("ab") as sink:
         return subprocess.Popen(

@@ -85,7 +85,7 @@ def redis_program() -> str:
     """
     found = shutil.which("redis-server") or shutil.which("valkey-server")
     if found is None:
-        raise PeerFailed("no redis-server: install it, for example with apt-get")
+        raise PeerFailed("no redis-server: run ./justw setup")
     return found
 
 
@@ -159,7 +159,7 @@ SERVERS = {"ours": our_server, "crate": crate_server}
 
 
 def versions() -> dict[str, str]:
-    """What the brokers say of themselves."""
+    """The brokers' versions."""
     redis_server = shutil.which("redis-server") or shutil.which("valkey-server")
     found = {}
     for name, program in (("redis", redis_server), ("postgresql", shutil.which("psql"))):

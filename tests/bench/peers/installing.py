@@ -31,7 +31,7 @@ LAST_LINES = 5
 
 
 def _run(command: Sequence[object], folder: Path, **env: object) -> None:
-    """Runs a step of an installation; what went wrong is what its last lines say."""
+    """Runs an installation step; a failure includes its last lines of output."""
     words = [str(word) for word in command]
     if shutil.which(words[0]) is None:
         raise PeerFailed(f"{words[0]} is not installed")

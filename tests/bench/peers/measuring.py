@@ -105,7 +105,7 @@ def running(peer: Peer, setting: Setting, cluster: Cluster | None) -> Iterator[R
 
 @contextlib.contextmanager
 def _with_log_of(log: Path) -> Iterator[None]:
-    """Adds to a failure what workers had to say last."""
+    """Adds the end of the workers' logs to a failure."""
     try:
         yield
     except PeerFailed as error:
@@ -114,7 +114,7 @@ def _with_log_of(log: Path) -> Iterator[None]:
 
 
 def _starts(probes: Path, since: int) -> list[float]:
-    """Milliseconds that starts took which were noted down later than so many bytes."""
+    """The start latencies, in ms, that were recorded after this byte offset."""
     return sorted(int(line) / 1e6 for line in probes.read_bytes()[since:].split())
 
 
@@ -140,7 +140,7 @@ def _submitted(peer: Running, count: int, how: str) -> tuple[float, float]:
 
 
 def _latencies(peer: Running, sizes: Sizes, rate: float) -> dict[str, float]:
-    """How long starts take on an idle system and at half of what it manages."""
+    """Start latencies on an idle system and at half load."""
     since = peer.probes.stat().st_size
     peer.client.ask("idle", count=sizes.idle, pause_s=PAUSE_S, seconds=2 * sizes.seconds)
     idle = _quantiles("start_idle", _starts(peer.probes, since))

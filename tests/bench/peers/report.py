@@ -49,7 +49,7 @@ def rows(result: Result) -> list[tuple[str, ...]]:
 
 
 def _factor(peer: Result, result: Result) -> str:
-    """How much quicker ours is end to end: on PostgreSQL beside PostgreSQL, else with SQLite."""
+    """Cronoq's end-to-end speed-up: on PostgreSQL for PostgreSQL peers, otherwise on SQLite."""
     store = "postgres" if "postgres" in peer["broker"] else "sqlite"
     ours = [each for each in measured(result) if each["name"] == f"cronoq-{store}"]
     if not ours or peer["broker"].startswith("ours:"):
@@ -58,7 +58,7 @@ def _factor(peer: Result, result: Result) -> str:
 
 
 def settings(result: Result) -> list[tuple[str, str]]:
-    """What each setting of workers did end to end, with a head."""
+    """The end-to-end rate of each worker setting, with a header row."""
     tried = ((peer["title"], peer["settings"]) for peer in measured(result))
     return [
         ("peer", "workers: end to end, tasks/s"),
@@ -75,7 +75,7 @@ def _latency(peer: Result, name: str) -> str:
 
 
 def how(result: Result) -> list[tuple[str, ...]]:
-    """How each peer was run, with a head."""
+    """Each peer's configuration, with a header row."""
     head = (
         "peer",
         "versions",

@@ -37,7 +37,7 @@ GIVE_UP = 2
 
 @dataclasses.dataclass(slots=True)
 class Entry:
-    """What has been found about a peer so far."""
+    """A peer's results so far."""
 
     peer: Peer
     versions: dict[str, str] = dataclasses.field(default_factory=dict)
@@ -75,7 +75,7 @@ class Entry:
 
 
 def log(text: str) -> None:
-    """Tells whoever waits how far it has come."""
+    """Prints a line of progress."""
     print(text, file=sys.stderr, flush=True)
 
 

@@ -6,13 +6,15 @@ All servers have the same configuration, and reach each other through one relay 
 from __future__ import annotations
 
 import asyncio
+import glob
+import os
+import re
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-import psutil
 from cronoq_conformance.certificates import Certificates, make_certificates
 
 import cronoq
@@ -120,12 +122,17 @@ def is_from_other_shard(groups: Mapping[str, Group], own: str, *ports: int) -> b
 
     Clients, workers and servers share one address per shard, and only servers suffer its faults.
     """
+    # psutil parses the machine's whole socket table per process, which stalls the event loop.
+    table = Path("/proc/net/tcp6").read_text() + Path("/proc/net/tcp").read_text()
+    row = re.search(r":{:04X} \w+:{:04X}(?: +\S+){{6}} +([1-9]\d*) ".format(*ports), table)
+    if row is None:
+        return False
     others = (s for name, group in groups.items() if name != own for s in group.servers if s.is_up)
     for server in others:
-        with suppress(psutil.NoSuchProcess):
-            sockets = psutil.Process(server.pid).net_connections("tcp")
-            if any(one.raddr and (one.laddr.port, one.raddr.port) == ports for one in sockets):
-                return True
+        for descriptor in glob.glob(f"/proc/{server.pid}/fd/*"):
+            with suppress(OSError):  # closed meanwhile
+                if os.readlink(descriptor) == f"socket:[{row[1]}]":
+                    return True
     return False
 
 

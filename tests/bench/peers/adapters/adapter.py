@@ -24,7 +24,7 @@ from typing import Any
 URL = os.environ.get("PEER_URL", "")
 PROBES = os.environ.get("PEER_PROBES", "")
 SLOTS = int(os.environ.get("PEER_SLOTS", "1"))
-"""What the setting that is measured says of concurrency inside a worker process."""
+"""The concurrency inside one worker process."""
 CALLERS = int(os.environ.get("PEER_CALLERS", "64"))
 CHUNK = 1000
 """Jobs in one call of a bulk interface."""
@@ -41,7 +41,7 @@ _notes: dict[int, int] = {}
 
 
 def probe() -> str:
-    """A payload that says when it was made."""
+    """A payload that carries its creation time."""
     return f"P{time.monotonic_ns():019d}{PAD}"
 
 
@@ -69,7 +69,7 @@ def noted() -> int:
 
 
 def chunks(count: int) -> Iterator[int]:
-    """The sizes of bulk calls that make up so many jobs."""
+    """The sizes of the bulk calls for this many jobs."""
     for first in range(0, count, CHUNK):
         yield min(CHUNK, count - first)
 
@@ -147,7 +147,7 @@ class Adapter:
         await self.settle(done + count)
 
     async def settle(self, target: int) -> None:
-        """Returns when so many jobs have ended since `prepare`, which is all that there are."""
+        """Returns when all `count` jobs since `prepare` have ended."""
         until, last = time.monotonic() + STUCK_S, target + 1
         while (left := await self.left(target)) > 0:
             if left < last:
@@ -158,7 +158,7 @@ class Adapter:
 
 
 class Session:
-    """What the bench asks, answered one after the other."""
+    """Answers the benchmark's requests in order."""
 
     def __init__(self, adapter: Adapter) -> None:
         self._adapter = adapter
@@ -231,7 +231,7 @@ class Session:
 
 
 def run(adapter: Callable[[], Adapter], *, worker: Callable[[], object] | None = None) -> None:
-    """What an adapter's file does when it is run."""
+    """The entry point of an adapter."""
     if sys.argv[1] == "worker":
         assert worker is not None
         worker()

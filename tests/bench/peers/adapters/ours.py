@@ -77,7 +77,7 @@ async def job(payload: bytes) -> bytes:
 
 
 def serve() -> None:
-    """Works until it is told to stop."""
+    """Runs a worker until it is stopped."""
     worker = cronoq.Worker(endpoint=adapter.URL, slots=adapter.SLOTS)
     worker.handler("job")(job)
     worker.run_forever()

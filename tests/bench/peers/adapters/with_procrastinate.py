@@ -48,7 +48,7 @@ class OverProcrastinate(adapter.Adapter):
 
 
 async def serve() -> None:
-    """Works until it is told to stop."""
+    """Runs a worker until it is stopped."""
     async with app.open_async():
         await app.run_worker_async(concurrency=adapter.SLOTS)
 
