@@ -109,7 +109,7 @@ def described() -> dict[str, Any]:
         raise AssertionError("a document is drawn without asking anybody")
 
     api = build_api(LimitsConfig(), ["default"], nobody)
-    return document("", all_routes(api.backend, api.reader))
+    return document("", all_routes(api.backend))
 
 
 def _operations(told: dict[str, Any], group: str) -> Iterator[tuple[str, str, dict[str, Any]]]:

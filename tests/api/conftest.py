@@ -126,11 +126,15 @@ class Edge:
 
 @asynccontextmanager
 async def serving(
-    text: str = "", store: Store | None = None, clock: Clock | None = None, grace_s: float = 0.1
+    text: str = "",
+    store: Store | None = None,
+    clock: Clock | None = None,
+    grace_s: float = 0.1,
+    tracing: Any = None,
 ) -> AsyncIterator[Edge]:
     """A server with this configuration on top of a free port."""
     whole = ANY_PORT.replace("grace_s = 0.1", f"grace_s = {grace_s}") + text
-    server = Server(configuration.parse(whole), store=store, clock=clock)
+    server = Server(configuration.parse(whole), store=store, clock=clock, tracing=tracing)
     ready = asyncio.Event()
     running = asyncio.create_task(server.run(lambda _: ready.set()))
     waiting = asyncio.create_task(ready.wait())

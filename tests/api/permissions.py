@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from typing import NamedTuple, Protocol
 
+from cronoq_server.api import calls
 from cronoq_server.api.access.auth import PERMISSIONS, SHARED, Operation, Role
-from cronoq_server.api.grpc.servicer import OPERATIONS
 
 MINE, OTHER, NOWHERE = "mine", "other", "nowhere"
 TARGETS = (MINE, OTHER, NOWHERE)
@@ -96,6 +96,9 @@ class Transport(Protocol):
     async def call(self, method: str, token: str | None, target: Target) -> str:
         """Makes a call about a target and returns its reason, or OK."""
         ...
+
+
+OPERATIONS = {name: rpc.operation for name, rpc in calls.BY_NAME.items()}
 
 
 def methods() -> tuple[str, ...]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cronoq_server._proto import task_pb2, tasks_pb2
-from cronoq_server.api.messages import write
+from cronoq_server.api.messages import submission, write
 from cronoq_server.api.messages.read import SpecReader, read_wait
 from cronoq_server.config import LimitsConfig
 from cronoq_server.engine import (
@@ -127,7 +127,7 @@ def test_outcomes_keep_the_order_of_the_request() -> None:
     refusal = Refusal(ErrorReason.QUEUE_FULL, "full")
     admitted = Admitted([11, 12, 0], (1,), ((2, refusal),))
     bad = Refusal(ErrorReason.INVALID_FIELD, "bad")
-    outcomes = write.submit_many_response(admitted, {0: bad, 3: bad}).outcomes
+    outcomes = submission.many_response(submission.outcomes(admitted, {0: bad, 3: bad})).outcomes
     shown = [
         (o.response.id, o.response.duplicate) if o.HasField("response") else o.error.message
         for o in outcomes

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from cronoq_server.api.access.auth import Authenticator
 from cronoq_server.api.addresses import AddressInUse
 from cronoq_server.api.http import connection, middleware
 from cronoq_server.api.http.gateway import Probes
@@ -23,16 +24,19 @@ LOOPBACK = Address("127.0.0.1", 0)
 class Stage:
     """A role that the test decides, and a middleware that shows it."""
 
-    is_leading = False
-    is_ready = False
-    is_stopping = False
+    leading = False
+    ready = False
+    stopping = False
     takeover_blocker = None
 
     def __init__(self, **limits: Any) -> None:
         self.asked = 0
         self.released = asyncio.Event()
         self.cancelled = asyncio.Event()
-        self.middleware = middleware.Middleware(self.inner, self, lambda *_: None)  # type: ignore[arg-type]
+        config = parse("")
+        self.middleware = middleware.Middleware(
+            self.inner, self, Authenticator(config.auth), config, lambda _: False
+        )
         self.listener = HttpListener(LOOPBACK, LimitsConfig(**limits), self.middleware)
 
     async def inner(self, scope: Any, _receive: Any, send: Any) -> None:
@@ -51,12 +55,12 @@ class Stage:
 
     def lead(self) -> None:
         """Leads from now on."""
-        self.is_leading = self.is_ready = True
+        self.leading = self.ready = True
         self.listener.lead()
 
     def stand_by(self) -> None:
         """Stands by from now on."""
-        self.is_leading = self.is_ready = False
+        self.leading = self.ready = False
         self.listener.stand_by()
 
     async def close(self) -> None:
@@ -112,7 +116,7 @@ async def test_standby_refuses_and_closes(stage: Stage) -> None:
     assert (answer.status, answer.reason) == (503, "not_leader")
     assert (answer.headers["connection"], answer.headers["retry-after"]) == ("close", "1")
     assert await line.ended() == b""
-    stage.is_stopping = True
+    stage.stopping = True
     line = await stage.line()
     line.send("GET", "/v1/tasks")
     assert (await line.answer()).reason == "stopping"
@@ -121,7 +125,6 @@ async def test_standby_refuses_and_closes(stage: Stage) -> None:
 
 async def test_what_is_open_is_served_by_a_standby(stage: Stage) -> None:
     """Figures are told whatever the role, on a connection that is then closed all the same."""
-    stage.middleware.is_open = frozenset({"/metrics"})
     line = await stage.line()
     line.send("GET", "/metrics")
     assert (await line.answer()).body == b"/metrics"

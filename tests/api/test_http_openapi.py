@@ -14,7 +14,6 @@ import pytest
 
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
 from cronoq_server.api.errors import STATUSES
-from cronoq_server.api.grpc.servicer import OPERATIONS
 from cronoq_server.api.http import names, openapi, parse, requests
 from cronoq_server.api.http.routes import Route
 from cronoq_server.api.http.serialize import error_body
@@ -31,7 +30,7 @@ LITTLE_PATIENCE = "[limits]\nmax_wait_s = 0.02\n[[pools]]\nname = 'default'\nove
 @pytest.fixture
 def routes(edge: Edge) -> list[Route]:
     """All routes."""
-    return all_routes(edge.server.api.backend, edge.server.api.reader)
+    return all_routes(edge.server.api.backend)
 
 
 def references(value: Any) -> Iterator[str]:
@@ -73,10 +72,10 @@ def test_every_method_of_the_contract_has_a_route(routes: list[Route]) -> None:
         for file, name in ((tasks_pb2.DESCRIPTOR, "Tasks"), (admin_pb2.DESCRIPTOR, "Admin"))
         for method in file.services_by_name[name].methods
     }
-    offered = {mirror for route in routes for mirror in route.mirrors}
+    offered = {mirror.name for route in routes for mirror in route.mirrors}
     assert offered == methods
     for route in routes:
-        assert len({OPERATIONS[mirror] for mirror in route.mirrors}) == 1, route.path
+        assert len({mirror.operation for mirror in route.mirrors}) == 1, route.path
 
 
 def test_examples_are_what_their_schemas_say(routes: list[Route]) -> None:

@@ -35,8 +35,7 @@ async def test_one_trace_leads_from_the_submitter_to_every_attempt() -> None:
     provider = TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(kept))
     tracer = provider.get_tracer("test")
-    async with serving() as edge:
-        edge.server.follow(Tracing(SimpleSpanProcessor(kept), "1.2.3"))
+    async with serving(tracing=Tracing(SimpleSpanProcessor(kept), "1.2.3")) as edge:
         endpoint = str(edge.server.address)
         worker = Worker(endpoint=endpoint, interceptors=[tracing(tracer)])
 

@@ -13,13 +13,13 @@ from google.rpc import error_details_pb2, status_pb2
 
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2, workers_pb2
 from cronoq_server.api.access.auth import PERMISSIONS, Operation, Role
-from cronoq_server.api.grpc.servicer import OPERATIONS
 from tests.api.conftest import Edge, joining, reason_of, serving
 from tests.api.permissions import (
     ADMIN,
     CONFIG,
     CREDENTIALS,
     NOWHERE,
+    OPERATIONS,
     TARGETS,
     Credential,
     Target,

@@ -9,7 +9,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.api.tracing import Tracing
 from cronoq_server.runtime.manual_clock import ManualClock
-from tests.api.conftest import Edge, serving
+from tests.api.conftest import serving
 
 TRACE = 0x0AF7651916CD43DD8448EB211C80319C
 SPAN = 0xB7AD6B7169203331
@@ -23,17 +23,16 @@ def recorder() -> InMemorySpanExporter:
     return InMemorySpanExporter()
 
 
-def follow(edge: Edge, recorder: InMemorySpanExporter) -> None:
-    """Has a server record its spans there."""
-    edge.server.follow(Tracing(SimpleSpanProcessor(recorder), "1.2.3"))
+def tracing(recorder: InMemorySpanExporter) -> Tracing:
+    """Records a server's spans there."""
+    return Tracing(SimpleSpanProcessor(recorder), "1.2.3")
 
 
 async def test_a_traced_task_has_its_spans_in_its_submitters_trace(
     recorder: InMemorySpanExporter,
 ) -> None:
     """Submit with its commit inside, and one wait for each attempt, all below the caller's span."""
-    async with serving() as edge:
-        follow(edge, recorder)
+    async with serving(tracing=tracing(recorder)) as edge:
         task_id = await edge.submit(kind="k", key="secret-key", trace_context=SAMPLED)
         worker = await edge.worker()
         (lease,) = await worker.leases(1)
@@ -71,8 +70,7 @@ async def test_what_nobody_traces_leaves_no_span(
     recorder: InMemorySpanExporter, context: dict[str, str]
 ) -> None:
     """No context, one that is not sampled, and one that is none."""
-    async with serving() as edge:
-        follow(edge, recorder)
+    async with serving(tracing=tracing(recorder)) as edge:
         await edge.submit(trace_context=context)
         worker = await edge.worker()
         await worker.leases(1)
@@ -82,8 +80,7 @@ async def test_what_nobody_traces_leaves_no_span(
 
 async def test_each_traced_task_of_many_is_followed_once(recorder: InMemorySpanExporter) -> None:
     """A duplicate was submitted by another call, and a refused one never was."""
-    async with serving() as edge:
-        follow(edge, recorder)
+    async with serving(tracing=tracing(recorder)) as edge:
         specs = [
             task_pb2.TaskSpec(key="a", trace_context=SAMPLED),
             task_pb2.TaskSpec(key="b"),
@@ -98,8 +95,7 @@ async def test_each_traced_task_of_many_is_followed_once(recorder: InMemorySpanE
 async def test_waiting_is_measured_from_ready(recorder: InMemorySpanExporter) -> None:
     """By the server's own time, for the time that no worker was there."""
     clock = ManualClock(1_700_000_000_000_000_000, 5)
-    async with serving(clock=clock) as edge:
-        follow(edge, recorder)
+    async with serving(clock=clock, tracing=tracing(recorder)) as edge:
         await edge.submit(trace_context=SAMPLED)
         await clock.advance(7_000_000_000)
         worker = await edge.worker()

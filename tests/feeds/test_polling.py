@@ -12,7 +12,7 @@ from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.http import chunk_events, feed_poller, feed_shapes
 from cronoq_server.api.http.connection import Connection
 from cronoq_server.api.services import feeds as feed_calls
-from cronoq_server.feeds import pacing
+from cronoq_server.feeds import throttle
 from cronoq_server.feeds.memory import Memory
 from cronoq_server.runtime.refusals import TOO_MANY, Refused
 from tests.api.conftest import serving
@@ -243,29 +243,10 @@ def one_by_one(parts):
     return [feed_shapes.events(feed_shapes.entries_of(*part[:2], part[3])) for part in parts]
 
 
-async def test_slices_cover_everything_and_let_others_run(monkeypatch):
+async def test_slices_cover_everything_and_let_others_run():
     """The loop has a turn after each."""
-    monkeypatch.setattr(pacing, "SLICE_S", 0)
-    monkeypatch.setattr(pacing, "SLICE_MAX_S", 0)
     seen = []
-    async for some in pacing.slices(5, 2, None):
+    async for some in throttle.slices(5, 2):
         seen += "abcde"[some]
         asyncio.get_running_loop().call_soon(seen.append, "-")
     assert "".join(seen) == "ab-cd-e"
-
-
-async def test_slices_wait_for_requests_but_not_for_ever(monkeypatch):
-    """A server that is never idle still serves its feeds."""
-    monkeypatch.setattr(pacing, "SLICE_S", 0)
-    idle = asyncio.Event()
-    assert len([some async for some in pacing.slices(3, 1, idle)]) == 3
-    monkeypatch.setattr(pacing, "PAUSE_MAX_S", 3600)
-    parts = pacing.slices(2, 1, idle)
-    await anext(parts)
-    second = asyncio.ensure_future(anext(parts))
-    for _ in range(10):
-        await asyncio.sleep(0)
-    assert not second.done()
-    idle.set()
-    assert await second == slice(1, 2)
-    await parts.aclose()

@@ -7,6 +7,7 @@ import random
 import pytest
 
 from cronoq_server._proto import tasks_pb2
+from cronoq_server.api import calls
 from cronoq_server.feeds import sqlite
 from tests.api.conftest import serving
 from tests.feeds.writer import LIVE, LOG, Writer, block, read_all, running, texts
@@ -76,7 +77,7 @@ async def test_three_lines_then_return_a_thousand_times(store):
         await writer.send(*(block(task, LOG, 1, own) for task, own in lines.items()), until=None)
         await writer.worker.complete(1, *leases)
         await writer.worker.receipt(1)
-        read_feed = edge.server.api.backend.calls["ReadFeed"]
+        read_feed = edge.server.api.backend[calls.READ_FEED]
         for start in range(0, 1000, 50):
             some = list(lines)[start : start + 50]
             requests = [tasks_pb2.ReadFeedRequest(task={"id": task}, feed=LOG) for task in some]

@@ -13,7 +13,6 @@ import grpc
 import httpx
 
 from cronoq_server import config as configuration
-from cronoq_server.api.grpc.servicer import OPERATIONS
 from cronoq_server.app import Server
 from cronoq_server.sharding import (
     Caller,
@@ -31,7 +30,7 @@ from cronoq_server.sharding import (
 from tests.api import permissions
 from tests.api.certificates import Place
 from tests.api.conftest import LARGE, Edge
-from tests.api.permissions import CREDENTIALS, NAMES_SCHEDULE, NAMES_TASK
+from tests.api.permissions import CREDENTIALS, NAMES_SCHEDULE, NAMES_TASK, OPERATIONS
 from tests.ports import free_ports
 from tools.passing_table import ABOUT
 

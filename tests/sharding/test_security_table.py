@@ -20,12 +20,12 @@ from grpc_health.v1 import health_pb2
 from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.api.access.auth import PERMISSIONS, Operation
 from cronoq_server.api.call_context import FORWARDED_KEY
-from cronoq_server.api.grpc.servicer import OPERATIONS
 from tests.api.conftest import Edge, reason_of
 from tests.api.permissions import (
     ADMIN,
     CONFIG,
     CREDENTIALS,
+    OPERATIONS,
     TARGETS,
     Credential,
     Target,

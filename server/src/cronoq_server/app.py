@@ -35,9 +35,9 @@ from cronoq_server.api.tls import Certificates
 from cronoq_server.assembly import (
     api_of,
     engine_settings,
+    leader_metadata,
     replica_settings,
     store_settings,
-    told_of_leader,
     topology,
     webhooks,
 )
@@ -81,33 +81,6 @@ SECOND_SIGNAL: Final = 130
 log = logging.getLogger(__name__)
 
 
-class ReplicaRole:
-    """The replica's current role, for the HTTP middleware."""
-
-    def __init__(self, replica: Replica) -> None:
-        self._replica = replica
-
-    @property
-    def is_leading(self) -> bool:
-        """Whether calls are served."""
-        return self._replica.leading
-
-    @property
-    def is_ready(self) -> bool:
-        """Whether calls should be sent here."""
-        return self._replica.ready
-
-    @property
-    def is_stopping(self) -> bool:
-        """Whether it was asked to stop."""
-        return self._replica.stopping
-
-    @property
-    def takeover_blocker(self) -> str | None:
-        """Why it could not take over; None if it could, or leads."""
-        return self._replica.takeover_blocker
-
-
 class Server:
     """One server process, or one within a test.
 
@@ -123,7 +96,12 @@ class Server:
     """
 
     def __init__(
-        self, config: Config, *, clock: Clock | None = None, store: Store | None = None
+        self,
+        config: Config,
+        *,
+        clock: Clock | None = None,
+        store: Store | None = None,
+        tracing: Tracing | None = None,
     ) -> None:
         """Claims the addresses; nothing is served before `run`.
 
@@ -132,6 +110,7 @@ class Server:
             clock: Where time comes from; this machine's if not given. One that is moved by hand
                 may be moved over gRPC.
             store: Where state is kept; the one of the configuration if not given.
+            tracing: Where spans go; to the configured collector, if any, if not given.
 
         Raises:
             AddressInUse: The address is taken.
@@ -153,24 +132,12 @@ class Server:
             settings = msgspec.structs.replace(settings, grace=0)
         self._replica = Replica(self._store, self._clock, self._engine, settings, self)
         self.leader = self._replica.leader
-        self.api, self.peers = api_of(config, self.leader)
-        self.api.outboxes.configure(config.outboxes)
-        self.metrics = Metrics(
-            __version__,
-            self.leader,
-            lambda: self._replica.ready,
-            self._shards_answering,
-            self._process_gauges,
-            self.api.outboxes.gauges,
-        )
-        self._tracing: Tracing | None = None
-        if config.server.otlp_endpoint is not None:
+        if tracing is None and config.server.otlp_endpoint is not None:
             from cronoq_server.api.tracing import Tracing  # slow to import
 
-            self.follow(Tracing.to_collector(config.server.otlp_endpoint, __version__))
-        self.metrics.top = config.server.metrics_top
-        self.history = self.api.insight.history
-        self._servers = self.api.insight.servers = Servers(
+            tracing = Tracing.to_collector(config.server.otlp_endpoint, __version__)
+        self._tracing = tracing
+        self._servers = Servers(
             self.address.port,
             __version__,
             config,
@@ -179,6 +146,18 @@ class Server:
             StoreError,
             lambda: self._replica.leading,
         )
+        self.api, self.peers = api_of(config, self.leader, servers=self._servers, tracing=tracing)
+        self.api.outboxes.configure(config.outboxes)
+        self.metrics = Metrics(
+            __version__,
+            self.leader,
+            lambda: self._replica.ready,
+            self._shards_answering,
+            self._process_gauges,
+            self.api.outboxes.gauges,
+            config.server.metrics_top,
+        )
+        self.history = self.api.backend.insight.history
         self._defect: BaseException | None = None
         self.authenticator = Authenticator(config.auth)
         handlers = self.api.grpc_handlers(self.authenticator)
@@ -198,12 +177,11 @@ class Server:
             application(
                 __version__,
                 self.api.backend,
-                self.api.reader,
                 self.metrics.render,
                 pages.routes(self.history, self._about(), self.authenticator),
                 Profiler() if config.server.profiling else None,
             ),
-            ReplicaRole(self._replica),
+            self._replica,
             self.authenticator,
             self.metrics.render,
             self.certificates.http_context() if self.certificates is not None else None,
@@ -261,15 +239,6 @@ class Server:
             if shard.is_open_to(pools)
         ]
 
-    def follow(self, tracing: Tracing) -> None:
-        """Enables tracing; may be called before or while serving."""
-        self._tracing = self.api.engine.tracing = tracing
-        with contextlib.suppress(Refused):  # nobody leads yet
-            self._follow_dispatches(self.leader(), tracing)
-
-    def _follow_dispatches(self, driver: Driver, tracing: Tracing) -> None:
-        driver.on_dispatched(lambda sent: tracing.dispatched(sent, driver.clock.now().wall))
-
     def stop(self) -> None:
         """Asks for a graceful shutdown; `run` returns when it is done."""
         self._replica.stop()
@@ -297,7 +266,7 @@ class Server:
         self.api.replace_limits(config.limits)
         self._http.replace_limits(config.limits)
         self._config = config
-        self._tell_engine()
+        self._reconfigure_engine()
         self._servers.reloaded(config, waiting)
         self.api.outboxes.configure(config.outboxes)
         log.info(
@@ -358,8 +327,8 @@ class Server:
         """See `Stage.leading`."""
         tune_gc()
         async with AsyncExitStack() as stack:
-            if self._tracing is not None:
-                self._follow_dispatches(driver, self._tracing)
+            if (tracing := self._tracing) is not None:
+                driver.on_dispatched(lambda sent: tracing.dispatched(sent, driver.clock.now().wall))
             sampling = asyncio.create_task(self.history.run(driver), name="history")
             sampling.add_done_callback(self._stop_for)
             stack.push_async_callback(_end, sampling)
@@ -374,16 +343,16 @@ class Server:
             since = self._clock.now().wall
             feeds = self.api.feeds.serving(self._config.feeds, volumes, self._stop_for, since)
             await stack.enter_async_context(feeds)
-            told = told_of_leader(self._config, self._leadership.epoch, self.address)
-            await self._listener.lead(told)
+            metadata = leader_metadata(self._config, self._leadership.epoch, self.address)
+            await self._listener.lead(metadata)
             self._http.lead()
-            self._say_ready()
+            self._log_ready()
             self._announce(self.address)
             yield
 
-    def _stop_for(self, beside: asyncio.Task[Any]) -> None:
+    def _stop_for(self, task: asyncio.Task[Any]) -> None:
         """Stops the server when a background task fails, rather than run partly."""
-        if not beside.cancelled() and (error := beside.exception()) is not None:
+        if not task.cancelled() and (error := task.exception()) is not None:
             self._defect = self._defect or error
             self._replica.stop()
 
@@ -399,7 +368,7 @@ class Server:
         settings = engine_settings(localized(self._config), leadership, self._store)
         return Engine(settings, SystemRandom())
 
-    def _tell_engine(self) -> None:
+    def _reconfigure_engine(self) -> None:
         """Passes the current configuration to the engine; later engines start with it."""
         if self._leadership is None:
             return
@@ -407,7 +376,7 @@ class Server:
         with contextlib.suppress(Refused):  # nobody leads
             self.leader().inbox.tell(Reconfigured(settings))
 
-    def _say_ready(self) -> None:
+    def _log_ready(self) -> None:
         log.info(
             "serving gRPC on %s, HTTP on %s",
             self.address,

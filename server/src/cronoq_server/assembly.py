@@ -8,8 +8,10 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from cronoq_server.api.messages.read import RECEIVE_MARGIN
+from cronoq_server.api.services.servers import Servers
 from cronoq_server.api.wiring import Api, build_api
 from cronoq_server.config import Address, Config, PoolConfig, ResourceConfig, own_shard
 from cronoq_server.engine import (
@@ -38,6 +40,9 @@ from cronoq_server.stores import StoreSettings
 from cronoq_server.stores.base import Leadership, Store
 from cronoq_server.stores.pg_session import PostgresSettings
 from cronoq_server.stores.sqlite_file import SqliteSettings
+
+if TYPE_CHECKING:
+    from cronoq_server.api.tracing import Tracing
 
 
 def nanoseconds(seconds: float) -> Duration:
@@ -120,7 +125,7 @@ def peer_settings(config: Config) -> PeerSettings:
     )
 
 
-def told_of_leader(config: Config, epoch: int, address: Address) -> list[tuple[str, str]]:
+def leader_metadata(config: Config, epoch: int, address: Address) -> list[tuple[str, str]]:
     """The metadata of a shard leader's health check responses; empty without shards.
 
     Args:
@@ -140,7 +145,11 @@ def told_of_leader(config: Config, epoch: int, address: Address) -> list[tuple[s
 
 
 def api_of(
-    config: Config, leader: Callable[[], Driver], connect: Connect = open_channel
+    config: Config,
+    leader: Callable[[], Driver],
+    connect: Connect = open_channel,
+    servers: Servers | None = None,
+    tracing: Tracing | None = None,
 ) -> tuple[Api, Peers | None]:
     """The API of one server, and the other shards' servers to probe; None without shards.
 
@@ -148,14 +157,16 @@ def api_of(
         config: The server's settings.
         leader: The current driver; raises `Refused` when this process does not lead.
         connect: Makes a channel to another shard's servers.
+        servers: The replicas of this server.
+        tracing: Records spans; None = tracing is off.
     """
     owners, pools = topology(config), [pool.name for pool in config.pools]
     if not owners.is_sharded:
-        return build_api(config.limits, pools, leader), None
+        return build_api(config.limits, pools, leader, None, servers, tracing), None
     others = [shard for shard in owners.shards if shard is not owners.own]
     peers = Peers(others, peer_settings(config), connect)
     router = Router(owners, peers.answers, insecure_peer_http=config.server.insecure_peer_http)
-    return build_api(config.limits, pools, leader, (router, peers)), peers
+    return build_api(config.limits, pools, leader, (router, peers), servers, tracing), peers
 
 
 def postgres_settings(config: Config) -> PostgresSettings:

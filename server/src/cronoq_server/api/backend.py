@@ -1,35 +1,84 @@
-"""The calls of the protobuf contract by name: message in, message out.
+"""The types of the table in `calls`, and the object through which transports make a call.
 
-gRPC, HTTP and shard routing all use these functions. The transport has checked the caller's role;
-a call checks pools and tenants, validates its request, and raises `Refused` to refuse.
+A call is a function from request message to response message. The transport has checked the
+caller's role; the call checks pools and tenants, validates its request, and raises `Refused`.
 """
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import AbstractAsyncContextManager
-from typing import Any, NamedTuple, TypeAlias
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Generic
 
-Call: TypeAlias = Callable[[Any], Awaitable[Any]]
+from cronoq_server.api.access.auth import Operation, require_pools
+from cronoq_server.api.call_context import caller
+from cronoq_server.api.messages.read import SpecReader
+from cronoq_server.api.services import Messages
+from cronoq_server.api.services.feeds import FeedCalls
+from cronoq_server.api.services.insight import InsightCalls
+from cronoq_server.api.services.operators import OperatorCalls
+from cronoq_server.api.services.outboxes import OutboxCalls
+from cronoq_server.api.services.submits import Admission
+from cronoq_server.api.services.tasks import TaskCalls
+from cronoq_server.api.shards.client import ShardClient
+from cronoq_server.api.shards.remote import Method, Request, Response, Result
+from cronoq_server.sharding import OnWork
 
-Messages: TypeAlias = AbstractAsyncContextManager[AsyncIterator[Any]]
-"""Entering opens the stream or refuses it, so that headers can go out before the first message."""
 
-Stream: TypeAlias = Callable[[Any], Messages]
+@dataclass(eq=False)
+class Rpc:
+    """A method of the contract, and the permission that it needs."""
+
+    name: str
+    operation: Operation
 
 
-class Backend(NamedTuple):
-    """One shard, or all shards as one.
+@dataclass(eq=False)
+class Routed(Rpc, Generic[Request, Result]):
+    """A method that takes one request.
 
     Attributes:
-        calls: Methods with one response.
-        streams: Methods with a stream of responses.
-        check_worker: Refuses the calling worker if it may not serve this pool at this server.
-        idle: Clear while this server answers a request, which bulk work should yield to.
+        handler: Selects its implementation.
+        route: Finds the shards that answer it; not used on a server without shards.
     """
 
-    calls: Mapping[str, Call]
-    streams: Mapping[str, Stream]
-    check_worker: Callable[[str], None]
-    idle: asyncio.Event | None = None
+    handler: Callable[[Backend], Callable[[Request], Result]]
+    route: Callable[[ShardClient, Method[Request, Result], Request], Result]
+
+
+class Call(Routed[Request, Awaitable[Response]]):
+    """A method with one response."""
+
+
+class Stream(Routed[Request, Messages[Response]]):
+    """A method with a stream of responses."""
+
+
+@dataclass(frozen=True)
+class Backend:
+    """The services of one server. `backend[call]` is the call's function, over all shards."""
+
+    reader: SpecReader
+    admission: Admission
+    tasks: TaskCalls
+    feeds: FeedCalls
+    operators: OperatorCalls
+    insight: InsightCalls
+    outboxes: OutboxCalls
+    shards: ShardClient | None
+    functions: dict[Rpc, Callable[[Any], Any]] = field(default_factory=dict)
+
+    def __getitem__(self, call: Routed[Request, Result]) -> Callable[[Request], Result]:
+        if call not in self.functions:
+            function = call.handler(self)
+            if self.shards is not None:
+                function = partial(call.route, self.shards, Method(call.name, function))
+            self.functions[call] = function
+        return self.functions[call]
+
+    def check_worker(self, pool: str) -> None:
+        """Refuses a worker that may not serve this pool, or redirects it to the pool's shard."""
+        require_pools(caller(), pool)
+        if self.shards is not None:
+            self.shards.route(OnWork(pool))

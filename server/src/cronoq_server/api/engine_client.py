@@ -7,7 +7,7 @@ reached. Nothing here knows messages or shards.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing, asynccontextmanager
 from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
 
@@ -49,9 +49,6 @@ A = TypeVar("A")
 Scope: TypeAlias = frozenset[str] | None
 """The pools that a caller may see; None = all."""
 
-Specs: TypeAlias = Sequence[TaskSpec | Refusal]
-"""The tasks of a request; a refusal stands for one that will not be admitted."""
-
 NO_ANSWER: Final = Refusal(
     ErrorReason.STORE_UNAVAILABLE, "no answer within request_timeout_s; the outcome is unknown"
 )
@@ -67,16 +64,15 @@ class EngineClient:
         limits: Bounds on what callers may ask for.
         leader: The current driver; raises `Refused` when this process does not lead.
         limiter: Bounds concurrent requests, waits and streams.
-        tracing: Records what happens to traced tasks; None = tracing is off.
-        await_parents: Holds a submit for parents that still wait in an outbox.
     """
 
-    def __init__(self, limits: LimitsConfig, leader: Callable[[], Driver]) -> None:
+    def __init__(
+        self, limits: LimitsConfig, leader: Callable[[], Driver], tracing: Tracing | None
+    ) -> None:
         self.limits = limits
         self.leader = leader
         self.limiter = ConcurrencyLimiter(limits)
-        self.tracing: Tracing | None = None
-        self.await_parents: Callable[[Specs], Awaitable[Specs]] | None = None
+        self._tracing = tracing
         self._rates = SubmitRates(limits.submits_per_second_per_token)
 
     def replace_limits(self, limits: LimitsConfig) -> None:
@@ -162,8 +158,8 @@ class EngineClient:
                 raise
         if admitted.refusals:
             self._rates.refund(who.name, sum(r.reason in NO_ROOM for _, r in admitted.refusals))
-        if self.tracing is not None:
-            self.tracing.admitted(driver, specs, admitted, now)
+        if self._tracing is not None:
+            self._tracing.admitted(driver, specs, admitted, now)
         return admitted
 
     async def wait(self, target: TaskRef, timeout: Duration, scope: Scope = None) -> Result:

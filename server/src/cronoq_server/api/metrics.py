@@ -5,7 +5,7 @@ Rules a change must keep:
 1. A scrape asks the engine once, whatever number of families it fills; scrapes within a second
    share one reading, so that frequent scrapes add no load.
 2. Labels are names that the configuration gives, never what callers choose: no keys or tags.
-   Tenants and values of `per_value` resources appear only if `Metrics.top` asks for the busiest.
+   Tenants and values of `per_value` resources appear only if `metrics_top` asks for the busiest.
 3. Counters reset with each leadership, as Prometheus expects of a restarted process.
 4. A leader whose store does not answer says so: what only the engine knows is left out then, and
    nobody waits for it longer than a scrape may take.
@@ -189,6 +189,7 @@ class Metrics:
         peers: Callable[[], Mapping[str, bool]] = dict,
         gauges: Callable[[], Mapping[str, float]] = dict,
         outboxes: Callable[[], Mapping[str, Mapping[str, float]]] = dict,
+        top: int = 0,
     ) -> None:
         """Reads nothing before it is asked.
 
@@ -199,8 +200,9 @@ class Metrics:
             peers: The other shards by name, and whether each answers; empty without shards.
             gauges: Values by family name that a process reports whether or not it leads.
             outboxes: Values by family name and outbox.
+            top: How many of the busiest tenants and resource values get series.
         """
-        self.top = 0
+        self._top = top
         self._leader = leader
         self._is_ready = is_ready
         self._registry = CollectorRegistry()
@@ -238,7 +240,7 @@ class Metrics:
         try:
             async with asyncio.timeout(ANSWER_WITHIN_S):
                 view = await driver.inbox.ask(SnapshotQuery)
-                load = await driver.inbox.ask(lambda call: GetLoad(call, self.top))
+                load = await driver.inbox.ask(lambda call: GetLoad(call, self._top))
         except TimeoutError:
             return Reading(self._is_ready(), now.wall, driver)
         except Refused as refused:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator
 
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
+from cronoq_server.api import calls
 from cronoq_server.api.wiring import Api
 from cronoq_server.engine import (
     Page,
@@ -24,7 +25,7 @@ class Calls:
 
     def __init__(self, api: Api) -> None:
         self._engine = api.engine
-        self._calls = api.backend.calls  # changes go through these, for the audit log
+        self._backend = api.backend  # changes go through it, for the audit log
 
     async def submit(self, specs: list[TaskSpec], mode: SubmitMode) -> list[int]:
         """Admits checked tasks and returns their ids."""
@@ -41,34 +42,34 @@ class Calls:
     async def cancel(self, target: TaskRef) -> bool:
         """Cancels a task."""
         request = tasks_pb2.CancelRequest(task=await self._reference(target))
-        return bool((await self._calls["Cancel"](request)).cancelled)
+        return bool((await self._backend[calls.CANCEL](request)).cancelled)
 
     async def force_cancel(self, target: TaskRef) -> bool:
         """Cancels a task without its compensations."""
         request = tasks_pb2.CancelRequest(task=await self._reference(target), force=True)
-        return bool((await self._calls["Cancel"](request)).cancelled)
+        return bool((await self._backend[calls.CANCEL](request)).cancelled)
 
     async def signal(self, target: TaskRef, request: bytes) -> bool:
         """Sends a task the signal of a serialized `SignalRequest`; false for a duplicate."""
         message = tasks_pb2.SignalRequest.FromString(request)
         message.task.CopyFrom(await self._reference(target))
-        return not (await self._calls["Signal"](message)).duplicate
+        return not (await self._backend[calls.SIGNAL](message)).duplicate
 
     async def retry(self, target: TaskRef) -> bool:
         """Requeues an ended task."""
         request = tasks_pb2.RetryRequest(task=await self._reference(target))
-        return bool((await self._calls["Retry"](request)).retried)
+        return bool((await self._backend[calls.RETRY](request)).retried)
 
     async def redrive(self, target: TaskRef, request: bytes) -> bytes:
         """Redrives a task as a serialized `RedriveRequest` says; the response is serialized too."""
         message = tasks_pb2.RedriveRequest.FromString(request)
         message.task.CopyFrom(await self._reference(target))
-        return bytes((await self._calls["Redrive"](message)).SerializeToString())
+        return bytes((await self._backend[calls.REDRIVE](message)).SerializeToString())
 
     async def delete(self, target: TaskRef) -> bool:
         """Deletes an ended task."""
         request = tasks_pb2.DeleteRequest(task=await self._reference(target))
-        return bool((await self._calls["Delete"](request)).deleted)
+        return bool((await self._backend[calls.DELETE](request)).deleted)
 
     async def page(self, wanted: TaskFilter, after: int) -> Page:
         """Lists one page of tasks."""
@@ -77,12 +78,12 @@ class Calls:
     async def put_schedule(self, request: bytes) -> None:
         """Puts the schedule of a serialized `RecurringRequest`."""
         message = admin_pb2.RecurringRequest.FromString(request)
-        await self._calls["AddRecurring"](message)
+        await self._backend[calls.ADD_RECURRING](message)
 
     async def remove_schedule(self, name: str) -> bool:
         """Removes a schedule."""
         request = admin_pb2.RemoveRecurringRequest(name=name)
-        return bool((await self._calls["RemoveRecurring"](request)).removed)
+        return bool((await self._backend[calls.REMOVE_RECURRING](request)).removed)
 
     async def watch(self, wanted: WatchFilter) -> AsyncGenerator[StatusEvent, None]:
         """Streams status changes."""

@@ -13,9 +13,8 @@ from google.protobuf.message import DecodeError
 
 from cronoq_server._proto import task_pb2, workers_pb2
 from cronoq_server.feeds.blocks import LIVE, LOG, NUMBER_MAX, Received
-from cronoq_server.feeds.pacing import slices
 from cronoq_server.feeds.service import Feeds
-from cronoq_server.feeds.throttle import Throttle
+from cronoq_server.feeds.throttle import Throttle, slices
 
 BLOCKS_PER_STEP: Final = 32
 
@@ -63,7 +62,7 @@ class Intake:
         kinds: set[int] = set()
         sizes: list[int] = []
         spent_s = 0.0
-        async for some in slices(len(blocks), BLOCKS_PER_STEP, feeds.idle):
+        async for some in slices(len(blocks), BLOCKS_PER_STEP):
             if feeds.enabled:
                 began = perf_counter()
                 kinds |= self._add(blocks[some], sizes)

@@ -46,15 +46,13 @@ class Feeds:
     """Disabled and empty outside of `serving`.
 
     Attributes:
-        idle: Clear while the server answers a request; see `pacing`.
         was_enabled: Whether the latest leadership had feeds, even if it is over.
         budget: The time that taking blocks may use; see `throttle`.
         readers: Those who wait for entries.
         unconfirmed: What to call, and with which number, once all lines so far are stored.
     """
 
-    def __init__(self, idle: asyncio.Event | None = None) -> None:
-        self.idle = idle
+    def __init__(self) -> None:
         self.was_enabled = False
         self.readers = Readers()
         self.budget = Budget()

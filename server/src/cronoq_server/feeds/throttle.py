@@ -6,8 +6,9 @@ receipt says that the last was read, so a late receipt makes it collect more.
 
 from __future__ import annotations
 
+import asyncio
 import math
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from typing import Final
 
 LOOP_SHARE = 0.04
@@ -54,3 +55,11 @@ class Throttle:
         if self._receipt_at <= now:  # else an attempt's end came out of turn
             self._receipt_at = max(now, min(repaid_at, self._receipt_at + INTERVAL_MAX_S))
         return self._receipt_at - now
+
+
+async def slices(count: int, step: int) -> AsyncIterator[slice]:
+    """Covers `count` items, `step` at a time, and lets other calls run in between."""
+    for start in range(0, count, step):
+        if start:
+            await asyncio.sleep(0)
+        yield slice(start, start + step)

@@ -14,8 +14,10 @@ refusal. The transport checks the role with `require`; each call checks the pool
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import hmac
+import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from enum import StrEnum
@@ -28,6 +30,8 @@ from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.runtime.refusals import Refused
 
 SCHEME: Final = "bearer"
+
+log = logging.getLogger(__name__)
 
 
 class Role(StrEnum):
@@ -221,6 +225,22 @@ class Authenticator:
             yield hold
         finally:
             self._held.discard(hold)
+
+    @contextmanager
+    def until_revoked(self, who: Principal) -> Iterator[None]:
+        """Guards the stream that the current task serves; a revocation raises `Refused` in it."""
+        task = asyncio.current_task()
+        assert task is not None
+        with self.holding(who, task.cancel) as hold:
+            try:
+                yield
+            except asyncio.CancelledError:
+                if not hold.is_revoked:
+                    raise
+                task.uncancel()
+                extra = {"action": "stream_revoked", "who": who.name}
+                log.info("a stream of %s ended: its credential was revoked", who.name, extra=extra)
+                raise Refused(UNAUTHENTICATED) from None
 
     def identify(
         self, authorization: str | None, certificate_names: Iterable[str] = ()

@@ -22,15 +22,9 @@ PARKED_AFTER_S = 1.0
 
 
 class ConcurrencyLimiter:
-    """Counts active calls and refuses those beyond the limit.
-
-    Attributes:
-        idle: Set while no request is active.
-    """
+    """Counts active calls and refuses those beyond the limit."""
 
     def __init__(self, limits: LimitsConfig) -> None:
-        self.idle = asyncio.Event()
-        self.idle.set()
         self._inside: Counter[Kind] = Counter()
         self._most: dict[Kind, int] = {}
         self.replace(limits)
@@ -72,14 +66,10 @@ class ConcurrencyLimiter:
             text = f"the server has {self._most[kind]} {kind} already, come back later"
             raise Refused(Refusal(reason, text, (("limit", str(self._most[kind])),)))
         self._inside[kind] += 1
-        if kind == "requests":
-            self.idle.clear()
 
     def leave(self, kind: Kind) -> None:
         """Counts one active call less."""
         self._inside[kind] -= 1
-        if not self._inside["requests"]:
-            self.idle.set()
 
 
 class _Entry:

@@ -14,7 +14,9 @@ from collections.abc import Callable
 import grpc
 
 from cronoq_server._proto import task_pb2, testing_pb2
+from cronoq_server.api import calls
 from cronoq_server.api.access.auth import Authenticator
+from cronoq_server.api.backend import Rpc
 from cronoq_server.api.grpc.servicer import Body, Context, service_handler
 from cronoq_server.api.messages import validators
 from cronoq_server.engine import SECOND, YEAR, SnapshotQuery
@@ -51,10 +53,10 @@ class ClockService:
 
     def handler(self, authenticator: Authenticator) -> grpc.GenericRpcHandler:
         """The service's handler."""
-        bodies: dict[str, Body] = {
-            "Advance": self.advance,
-            "Settle": self.settle,
-            "SettleAttempts": self.settle_attempts,
+        bodies: dict[Rpc, Body] = {
+            calls.ADVANCE: self.advance,
+            calls.SETTLE: self.settle,
+            calls.SETTLE_ATTEMPTS: self.settle_attempts,
         }
         return service_handler(testing_pb2.DESCRIPTOR, "Testing", bodies, authenticator)
 

@@ -1,13 +1,11 @@
-"""Wraps the contract's methods as gRPC handlers: authentication, parsing and error mapping.
+"""Serves the calls of `api/calls.py` over gRPC: authentication, parsing and error mapping.
 
-The caller is authenticated and its role checked before the request is examined. The methods come
-from the service descriptor; one without an implementation answers `unsupported`.
+The caller is authenticated and its role checked before the request is examined. A method of the
+contract that the table lacks fails the server's start.
 """
 
 from __future__ import annotations
 
-import asyncio
-import logging
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, TypeAlias
 
@@ -17,16 +15,16 @@ from google.protobuf import message_factory
 from google.protobuf.descriptor import FileDescriptor, MethodDescriptor
 from google.protobuf.message import DecodeError, Message
 
+from cronoq_server.api import calls
 from cronoq_server.api.access import audit
 from cronoq_server.api.access.auth import (
     ANONYMOUS,
-    UNAUTHENTICATED,
     Authenticator,
     Operation,
     Principal,
     require,
 )
-from cronoq_server.api.backend import Backend, Call, Stream
+from cronoq_server.api.backend import Backend, Call, Rpc, Stream
 from cronoq_server.api.call_context import (
     FORWARDED_KEY,
     FORWARDED_TO_KEY,
@@ -42,7 +40,6 @@ from cronoq_server.runtime.refusals import Refused
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 Body: TypeAlias = Callable[[Any, Context], Awaitable[Any]]
 
-log = logging.getLogger(__name__)
 
 LARGE_BYTES = 256 * 1024
 """Messages up to this size are parsed without a look at how many members they have."""
@@ -50,74 +47,8 @@ LARGE_BYTES = 256 * 1024
 MEMBERS_MAX = 10_000
 """Most members of a batch that any configuration allows."""
 
-OPERATIONS: dict[str, Operation] = {
-    "Submit": Operation.SUBMIT,
-    "SubmitBatch": Operation.SUBMIT,
-    "SubmitMany": Operation.SUBMIT,
-    "SubmitColumns": Operation.SUBMIT,
-    "SubmitStream": Operation.SUBMIT,
-    "Signal": Operation.SIGNAL,
-    "ReadFeed": Operation.WAIT,
-    "PollLive": Operation.WAIT,
-    "Cancel": Operation.CANCEL,
-    "Retry": Operation.RETRY,
-    "Redrive": Operation.RETRY,
-    "RedriveMany": Operation.BULK,
-    "Delete": Operation.DELETE,
-    "Bulk": Operation.BULK,
-    "Get": Operation.GET,
-    "Describe": Operation.DESCRIBE,
-    "ListTasks": Operation.LIST_TASKS,
-    "Wait": Operation.WAIT,
-    "WaitMany": Operation.WAIT,
-    "Watch": Operation.WATCH,
-    "WatchBatches": Operation.WATCH,
-    "Work": Operation.WORK,
-    "GetOutput": Operation.GET_OUTPUT,
-    "GetJournal": Operation.GET_OUTPUT,
-    "Snapshot": Operation.SNAPSHOT,
-    "ListFailures": Operation.LIST_TASKS,
-    "GetLoad": Operation.SNAPSHOT,
-    "GetHistory": Operation.SNAPSHOT,
-    "ListServers": Operation.SNAPSHOT,
-    "ListWorkers": Operation.LIST_WORKERS,
-    "ListWorkersPage": Operation.LIST_WORKERS,
-    "ListPools": Operation.LIST_POOLS,
-    "ListResources": Operation.LIST_RESOURCES,
-    "ListRecurring": Operation.LIST_SCHEDULES,
-    "ListRecurringPage": Operation.LIST_SCHEDULES,
-    "GetRecurring": Operation.GET_SCHEDULE,
-    "PreviewRecurring": Operation.PREVIEW_SCHEDULE,
-    "AddRecurring": Operation.PUT_SCHEDULE,
-    "PutRecurring": Operation.PUT_SCHEDULE,
-    "RemoveRecurring": Operation.REMOVE_SCHEDULE,
-    "PauseRecurring": Operation.PAUSE_SCHEDULE,
-    "TriggerRecurring": Operation.TRIGGER_SCHEDULE,
-    "BackfillRecurring": Operation.BACKFILL_SCHEDULE,
-    "PausePool": Operation.PAUSE_POOL,
-    "ResumePool": Operation.PAUSE_POOL,
-    "SetResource": Operation.SET_RESOURCE,
-    "ListOutboxes": Operation.OUTBOXES,
-    "RetryOutbox": Operation.OUTBOXES,
-    "DropOutbox": Operation.OUTBOXES,
-    "Advance": Operation.MOVE_CLOCK,
-    "Settle": Operation.MOVE_CLOCK,
-    "SettleAttempts": Operation.MOVE_CLOCK,
-}
-"""The permission that each method needs; every method must be listed."""
-
-SUBMITS = frozenset(
-    {
-        "Submit",
-        "SubmitBatch",
-        "SubmitMany",
-        "SubmitColumns",
-        "SubmitStream",
-        "AddRecurring",
-        "PutRecurring",
-    }
-)
-"""Calls for which a key or a name in use is one of a pool that the caller may not use."""
+SUBMITTING = (Operation.SUBMIT, Operation.PUT_SCHEDULE)
+"""Operations for which a key or a name in use is one of a pool that the caller may not use."""
 
 
 class Malformed(msgspec.Struct, frozen=True):
@@ -133,47 +64,49 @@ class Malformed(msgspec.Struct, frozen=True):
 Parse: TypeAlias = Callable[[bytes], Message | Malformed]
 
 
-def bodies_of(backend: Backend) -> dict[str, Body]:
-    """A backend's calls and streams as gRPC methods."""
+def bodies_of(backend: Backend) -> dict[Rpc, Body]:
+    """The calls and streams of the table as gRPC methods."""
 
-    def unary(call: Call) -> Body:
-        return lambda request, _context: call(request)
+    def unary(call: Call[Any, Any]) -> Body:
+        function = backend[call]
+        return lambda request, _context: function(request)
 
-    def streaming(stream: Stream, *, headers_first: bool) -> Body:
+    def streaming(stream: Stream[Any, Any]) -> Body:
         async def body(request: Any, context: Context) -> None:
-            async with stream(request) as messages:
-                if headers_first:
+            async with backend[stream](request) as messages:
+                # Headers show a watcher that its stream is open; other streams save that write.
+                if stream.operation is Operation.WATCH:
                     await context.send_initial_metadata((*PROTOCOL_METADATA, *missing_metadata()))
                 async for message in messages:
                     await context.write(message)
 
         return body
 
-    bodies = {name: unary(call) for name, call in backend.calls.items()}
-    for name, stream in backend.streams.items():
-        # Headers tell a watcher that its stream is open; other streams save that write.
-        bodies[name] = streaming(stream, headers_first=name.startswith("Watch"))
-    return bodies
+    return {
+        rpc: unary(rpc) if isinstance(rpc, Call) else streaming(rpc)
+        for rpc in calls.BY_NAME.values()
+        if isinstance(rpc, Call | Stream)
+    }
 
 
 def service_handler(
     file: FileDescriptor,
     name: str,
-    bodies: Mapping[str, Body],
+    bodies: Mapping[Rpc, Body],
     authenticator: Authenticator,
     shard: str = "",
 ) -> grpc.GenericRpcHandler:
-    """The handler of one service at a server of `shard`, with a body for each method offered."""
+    """The handler of one service at a server of `shard`, with a body for each method."""
     service = file.services_by_name[name]
     methods = {
-        method.name: _method(method, bodies.get(method.name), authenticator, shard)
+        method.name: _method(method, bodies[calls.BY_NAME[method.name]], authenticator, shard)
         for method in service.methods
     }
     return grpc.method_handlers_generic_handler(service.full_name, methods)
 
 
 def _method(
-    method: MethodDescriptor, body: Body | None, authenticator: Authenticator, shard: str
+    method: MethodDescriptor, body: Body, authenticator: Authenticator, shard: str
 ) -> grpc.RpcMethodHandler[Any, Any]:
     build: Any = {
         (False, False): grpc.unary_unary_rpc_method_handler,
@@ -182,7 +115,7 @@ def _method(
     }[method.client_streaming, method.server_streaming]
     parse = parser(message_factory.GetMessageClass(method.input_type))
     handler: grpc.RpcMethodHandler[Any, Any] = build(
-        _guarded(body or _unsupported, method, authenticator, parse, shard),
+        _guarded(body, method, authenticator, parse, shard),
         # A single message is parsed once its sender is known; a stream's are read after that.
         request_deserializer=parse if method.client_streaming else None,
         response_serializer=message_factory.GetMessageClass(method.output_type).SerializeToString,
@@ -251,7 +184,8 @@ def _guarded(
     body: Body, method: MethodDescriptor, authenticator: Authenticator, parse: Parse, shard: str
 ) -> Body:
     """Wraps every method: protocol version, authentication, malformed requests, refusals."""
-    submitting, operation = method.name in SUBMITS, OPERATIONS[method.name]
+    operation = calls.BY_NAME[method.name].operation
+    submitting = operation in SUBMITTING
     # A submit is never cut off by a revocation: its caller would not learn the outcome.
     serve = _held(body, authenticator) if method.server_streaming and not submitting else body
 
@@ -283,21 +217,8 @@ def _held(body: Body, authenticator: Authenticator) -> Body:
     """Around a stream: it ends when its caller's credential is revoked."""
 
     async def serve(request: Any, context: Context) -> Any:
-        task = asyncio.current_task()
-        assert task is not None
-        with authenticator.holding(caller(), task.cancel) as hold:
-            try:
-                return await body(request, context)
-            except asyncio.CancelledError:
-                if not hold.is_revoked:
-                    raise
-                task.uncancel()
-                log.info(
-                    "a stream of %s ended: its credential was revoked",
-                    hold.who.name,
-                    extra={"action": "stream_revoked", "who": hold.who.name},
-                )
-                raise Refused(UNAUTHENTICATED) from None
+        with authenticator.until_revoked(caller()):
+            return await body(request, context)
 
     return serve
 
@@ -341,7 +262,3 @@ def malformed(request: Malformed) -> Refusal:
     """Why a message that can't be read is refused."""
     text = f"the message is not a valid {request.expected} (texts must be UTF-8)"
     return Refusal(ErrorReason.INVALID_FIELD, text, (("message", request.expected),))
-
-
-async def _unsupported(_request: Any, _context: Context) -> None:
-    raise Refused(Refusal(ErrorReason.UNSUPPORTED, "this server does not offer this call"))

@@ -1,4 +1,4 @@
-"""Serves `SubmitStream`: consecutive `SubmitMany` calls on one stream.
+"""Serves the deprecated `SubmitStream`: consecutive `SubmitMany` calls on one stream.
 
 Rules a change must keep:
 
@@ -14,8 +14,9 @@ from typing import Any
 import grpc
 
 from cronoq_server._proto import tasks_pb2
+from cronoq_server.api import calls
 from cronoq_server.api.access.auth import Authenticator, Operation, require
-from cronoq_server.api.backend import Call
+from cronoq_server.api.backend import Backend
 from cronoq_server.api.call_context import CallContext, call_context, current
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.grpc.servicer import Context, Malformed, identify, malformed
@@ -30,9 +31,9 @@ LIFETIME_S = 5.0
 class SubmitStreams:
     """The open streams of one server."""
 
-    def __init__(self, engine: EngineClient, submit_many: Call) -> None:
+    def __init__(self, engine: EngineClient, backend: Backend) -> None:
         self._engine = engine
-        self._submit_many = submit_many
+        self._submit_many = backend[calls.SUBMIT_MANY]
         self._idle: set[asyncio.Timeout] = set()
         self._generation = 0
 

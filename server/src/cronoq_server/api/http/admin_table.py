@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from cronoq_server.api import calls
 from cronoq_server.api.backend import Backend
 from cronoq_server.api.http import requests, responses, serialize
 from cronoq_server.api.http.admin_routes import AdminRoutes
@@ -46,7 +47,7 @@ def _schedules(admin: AdminRoutes) -> list[Route]:
         Route(
             method="GET",
             path="/v1/schedules",
-            serve=admin.paged("ListRecurring", "ListRecurringPage", serialize.schedules),
+            serve=admin.paged(calls.LIST_RECURRING, calls.LIST_RECURRING_PAGE, serialize.schedules),
             query=requests.PageQuery,
             summary="List the schedules",
             group=SCHEDULES,
@@ -55,7 +56,7 @@ def _schedules(admin: AdminRoutes) -> list[Route]:
                 {"schedules": [SCHEDULE], "unavailable_shards": []},
                 "One page.",
             ),
-            mirrors=("ListRecurring", "ListRecurringPage"),
+            mirrors=(calls.LIST_RECURRING, calls.LIST_RECURRING_PAGE),
         ),
         Route(
             method="GET",
@@ -76,7 +77,7 @@ def _schedules(admin: AdminRoutes) -> list[Route]:
                     "chain_broken": False,
                 },
             ),
-            mirrors=("GetRecurring",),
+            mirrors=(calls.GET_RECURRING,),
             group=SCHEDULES,
             query=requests.ScheduleQuery,
             refusals=(404, 409),
@@ -91,7 +92,7 @@ def _schedules(admin: AdminRoutes) -> list[Route]:
             example=NEW_SCHEDULE,
             answers={204: DONE},
             refusals=(404, 409),
-            mirrors=("AddRecurring", "PutRecurring"),
+            mirrors=(calls.ADD_RECURRING, calls.PUT_RECURRING),
         ),
         Route(
             method="DELETE",
@@ -99,7 +100,7 @@ def _schedules(admin: AdminRoutes) -> list[Route]:
             serve=admin.remove_schedule,
             summary="Remove a schedule; its tasks stay",
             answers=answered(responses.Removed, {"removed": True}, "Whether there was one."),
-            mirrors=("RemoveRecurring",),
+            mirrors=(calls.REMOVE_RECURRING,),
             group=SCHEDULES,
             query=requests.ScheduleQuery,
             refusals=(404, 409),
@@ -110,7 +111,7 @@ def _schedules(admin: AdminRoutes) -> list[Route]:
             serve=admin.pause_schedule(paused=True),
             summary="Pause a schedule",
             answers={204: DONE},
-            mirrors=("PauseRecurring",),
+            mirrors=(calls.PAUSE_RECURRING,),
             group=SCHEDULES,
             query=requests.ScheduleQuery,
             refusals=(404, 409),
@@ -121,7 +122,7 @@ def _schedules(admin: AdminRoutes) -> list[Route]:
             serve=admin.pause_schedule(paused=False),
             summary="Resume a schedule",
             answers={204: DONE},
-            mirrors=("PauseRecurring",),
+            mirrors=(calls.PAUSE_RECURRING,),
             group=SCHEDULES,
             query=requests.ScheduleQuery,
             refusals=(404, 409),
@@ -132,7 +133,7 @@ def _schedules(admin: AdminRoutes) -> list[Route]:
             serve=admin.trigger_schedule,
             summary="Create one occurrence now",
             answers={201: Answers(shape=responses.Triggered, example={"task_id": ID})},
-            mirrors=("TriggerRecurring",),
+            mirrors=(calls.TRIGGER_RECURRING,),
             group=SCHEDULES,
             query=requests.ScheduleQuery,
             refusals=(404, 409),
@@ -149,7 +150,7 @@ def _schedules(admin: AdminRoutes) -> list[Route]:
                 {"created": 0, "next_unix_ns": None},
                 "How many were created, or would be.",
             ),
-            mirrors=("BackfillRecurring",),
+            mirrors=(calls.BACKFILL_RECURRING,),
             group=SCHEDULES,
             query=requests.ScheduleQuery,
             refusals=(404, 409),
@@ -160,7 +161,7 @@ def _schedules(admin: AdminRoutes) -> list[Route]:
             serve=admin.next_occurrences,
             summary="Compute the next occurrences of a schedule",
             answers=answered(responses.Occurrences, times, "Their instants."),
-            mirrors=("PreviewRecurring",),
+            mirrors=(calls.PREVIEW_RECURRING,),
             group=SCHEDULES,
             query=requests.NextQuery,
             refusals=(404, 409),
@@ -174,7 +175,7 @@ def _schedules(admin: AdminRoutes) -> list[Route]:
             body=requests.SchedulePreview,
             example={"cron": "30 2 * * *", "tz": "Europe/Berlin", "count": 3},
             answers=answered(responses.Occurrences, times, "Their instants."),
-            mirrors=("PreviewRecurring",),
+            mirrors=(calls.PREVIEW_RECURRING,),
         ),
     ]
 
@@ -184,11 +185,11 @@ def _capacity(admin: AdminRoutes) -> list[Route]:
         Route(
             method="GET",
             path="/v1/pools",
-            serve=admin.listing("ListPools", serialize.pools),
+            serve=admin.listing(calls.LIST_POOLS, serialize.pools),
             summary="List the pools with their statistics",
             group=CAPACITY,
             answers=answered(responses.Pools, None, "All of them."),
-            mirrors=("ListPools",),
+            mirrors=(calls.LIST_POOLS,),
         ),
         Route(
             method="POST",
@@ -198,7 +199,7 @@ def _capacity(admin: AdminRoutes) -> list[Route]:
             group=CAPACITY,
             answers={204: DONE},
             refusals=(404,),
-            mirrors=("PausePool",),
+            mirrors=(calls.PAUSE_POOL,),
         ),
         Route(
             method="POST",
@@ -208,16 +209,16 @@ def _capacity(admin: AdminRoutes) -> list[Route]:
             group=CAPACITY,
             answers={204: DONE},
             refusals=(404,),
-            mirrors=("ResumePool",),
+            mirrors=(calls.RESUME_POOL,),
         ),
         Route(
             method="GET",
             path="/v1/resources",
-            serve=admin.listing("ListResources", serialize.resources),
+            serve=admin.listing(calls.LIST_RESOURCES, serialize.resources),
             summary="List the resources and their usage",
             group=CAPACITY,
             answers=answered(responses.Resources, None, "With their busiest values."),
-            mirrors=("ListResources",),
+            mirrors=(calls.LIST_RESOURCES,),
         ),
         Route(
             method="PUT",
@@ -230,26 +231,26 @@ def _capacity(admin: AdminRoutes) -> list[Route]:
             example={"permits": 4},
             answers=answered(responses.Resource, None, "As it is now."),
             refusals=(404,),
-            mirrors=("SetResource",),
+            mirrors=(calls.SET_RESOURCE,),
         ),
         Route(
             method="GET",
             path="/v1/workers",
-            serve=admin.paged("ListWorkers", "ListWorkersPage", serialize.workers),
+            serve=admin.paged(calls.LIST_WORKERS, calls.LIST_WORKERS_PAGE, serialize.workers),
             query=requests.PageQuery,
             summary="List the workers that are connected",
             group=CAPACITY,
             answers=answered(responses.Workers, None, "One page."),
-            mirrors=("ListWorkers", "ListWorkersPage"),
+            mirrors=(calls.LIST_WORKERS, calls.LIST_WORKERS_PAGE),
         ),
         Route(
             method="GET",
             path="/v1/snapshot",
-            serve=admin.listing("Snapshot", serialize.snapshot),
+            serve=admin.listing(calls.SNAPSHOT, serialize.snapshot),
             summary="Show statistics of the server or cluster",
             group=CAPACITY,
             answers=answered(responses.Snapshot, None, "At this moment."),
-            mirrors=("Snapshot",),
+            mirrors=(calls.SNAPSHOT,),
         ),
     ]
 
@@ -258,11 +259,11 @@ def _outboxes(admin: AdminRoutes) -> list[Route]:
     listing = Route(
         method="GET",
         path="/v1/outboxes",
-        serve=admin.listing("ListOutboxes", serialize.outboxes),
+        serve=admin.listing(calls.LIST_OUTBOXES, serialize.outboxes),
         summary="List the outboxes with their waiting and refused rows",
         group=OUTBOXES,
         answers=answered(responses.Outboxes, None, "All of them."),
-        mirrors=("ListOutboxes",),
+        mirrors=(calls.LIST_OUTBOXES,),
     )
     changes = (
         Route(
@@ -278,8 +279,8 @@ def _outboxes(admin: AdminRoutes) -> list[Route]:
             mirrors=(method,),
         )
         for verb, method, summary in (
-            ("retry", "RetryOutbox", "Requeue refused rows"),
-            ("drop", "DropOutbox", "Delete refused rows"),
+            ("retry", calls.RETRY_OUTBOX, "Requeue refused rows"),
+            ("drop", calls.DROP_OUTBOX, "Delete refused rows"),
         )
     )
     return [listing, *changes]

@@ -14,10 +14,11 @@ from operator import attrgetter
 from typing import Final, TypeAlias
 
 from cronoq_server._proto import tasks_pb2
+from cronoq_server.api import calls
 from cronoq_server.api.backend import Backend
 from cronoq_server.api.call_context import CallContext, call_context, current
 from cronoq_server.api.http.chunk_events import Part
-from cronoq_server.feeds.pacing import slices
+from cronoq_server.feeds.throttle import slices
 from cronoq_server.runtime.refusals import Refused
 
 STREAMS_MIN: Final = 8
@@ -101,7 +102,7 @@ class Poller:
                 await asyncio.sleep(due - self._loop.time())
                 due = self._loop.time() + POLL_EVERY_S
                 streams = list(self._waiting)
-                async for some in slices(len(streams), POSITIONS_PER_CALL, self._backend.idle):
+                async for some in slices(len(streams), POSITIONS_PER_CALL):
                     await self._poll(streams[some])
         except Refused:
             pass  # `ReadFeed` tells each stream why
@@ -116,12 +117,12 @@ class Poller:
             attempts=[one.attempt for one in streams],
             afters=[one.after for one in streams],
         )
-        answer = await self._backend.calls["PollLive"](request)
+        answer = await self._backend[calls.POLL_LIVE](request)
         for index in answer.declined:
             streams[index].release()
         found = map(streams.__getitem__, answer.indexes[:])
         rows = list(zip(found, answer.counts[:], answer.entries[:], strict=True))
-        async for some in slices(len(rows), WRITES_PER_STEP, self._backend.idle):
+        async for some in slices(len(rows), WRITES_PER_STEP):
             parts = [(one.attempt, one.after + 1, count, raw) for one, count, raw in rows[some]]
             for (stream, count, _), content in zip(rows[some], self._render(parts), strict=True):
                 stream.write(count, content)

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from starlette.responses import Response
 
 from cronoq_server._proto import task_pb2, tasks_pb2
-from cronoq_server.api.access.auth import UNAUTHENTICATED
+from cronoq_server.api import calls
 from cronoq_server.api.backend import Backend
 from cronoq_server.api.http import answers, names
 from cronoq_server.api.http import feed_shapes as shapes
@@ -20,11 +20,10 @@ from cronoq_server.api.http.chunk_events import chunk_events
 from cronoq_server.api.http.feed_poller import Pollers, Render
 from cronoq_server.api.http.feed_shapes import FeedEntry, LiveQuery, LogQuery
 from cronoq_server.api.http.payload import TEXT_TYPE
-from cronoq_server.api.http.routes import ID, NOW, Answers, Call, Route
+from cronoq_server.api.http.routes import ID, NOW, Answers, HttpCall, Route
 from cronoq_server.api.http.streams import EVENTS, Stream, Write, sse_error
 from cronoq_server.api.http.task_routes import TaskRoutes
 from cronoq_server.api.messages import validators
-from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.api.services.feeds import POLL_BYTES_MAX
 from cronoq_server.engine import Refusal
 from cronoq_server.runtime.refusals import Refused
@@ -64,7 +63,7 @@ class _Cursor:
         self.ended: Any = None
         self.is_done = self.has_more = self.may_poll = False
         self.size = 0
-        self._read_feed = backend.calls["ReadFeed"]
+        self._read_feed = backend[calls.READ_FEED]
         self._only = query.attempt
         levels = list(shapes.LEVELS.values())
         self._hidden = levels[: levels.index(query.level)] if isinstance(query, LogQuery) else []
@@ -161,13 +160,13 @@ class _FeedStream(Stream):
 
 
 async def _serve(
-    backend: Backend, reader: SpecReader, pollers: Pollers, shape: type[LiveQuery], call: Call
+    backend: Backend, pollers: Pollers, shape: type[LiveQuery], call: HttpCall
 ) -> Response:
     query = call.query(shape)
     if isinstance(query, shapes.KeyLiveQuery | shapes.KeyLogQuery):
-        task = task_pb2.TaskRef(key=reader.key(query.key, "key"))
+        task = task_pb2.TaskRef(key=backend.reader.key(query.key, "key"))
     else:
-        task = TaskRoutes(backend, reader).path_id(call)
+        task = TaskRoutes(backend).path_id(call)
     if query.after and query.last:
         raise validators.conflict("after", "last")
     cursor = _Cursor(backend, task, query)
@@ -212,7 +211,7 @@ async def _page(cursor: _Cursor, query: LiveQuery) -> shapes.FeedPage:
 
 
 async def _stream(
-    call: Call,
+    call: HttpCall,
     pollers: Pollers,
     cursor: _Cursor,
     form: _Format,
@@ -221,24 +220,17 @@ async def _stream(
     *,
     follow: bool,
 ) -> None:
-    task = asyncio.current_task()
-    assert task is not None
-    with call.holding(call.who, task.cancel) as hold, pollers.joined(form.chunks) as poller:
-        try:
+    try:
+        with call.authenticator.until_revoked(call.who), pollers.joined(form.chunks) as poller:
             await write(form.entries(first))
             while not cursor.is_done and (follow or cursor.has_more):
                 await asyncio.sleep(0)  # neither a read from memory nor a write has to yield
                 await write(form.entries(await cursor.read(KEEPALIVE_S if follow else 0)))
                 if follow and cursor.may_poll:
                     cursor.end_with(await poller.forward(cursor.request, call.try_write))
-            last = form.end(cursor.ended)
-        except Refused as refused:
-            last = form.error(_with_position(refused.refusal, cursor))
-        except asyncio.CancelledError:
-            if not hold.is_revoked:
-                raise
-            task.uncancel()
-            last = form.error(_with_position(UNAUTHENTICATED, cursor))
+        last = form.end(cursor.ended)
+    except Refused as refused:
+        last = form.error(_with_position(refused.refusal, cursor))
     await write(last)
 
 
@@ -248,7 +240,7 @@ def _with_position(refusal: Refusal, cursor: _Cursor) -> Refusal:
     return replace(refusal, message=f"{cause}; read up to {request.attempt}-{request.after}")
 
 
-def feed_routes(backend: Backend, reader: SpecReader) -> list[Route]:
+def feed_routes(backend: Backend) -> list[Route]:
     """The routes of both feeds, by id and by key."""
     entry = {"position": "1-1", "attempt": 1, "number": 1, "at_unix_ns": NOW, "missed": 0}
     line = entry | {"level": "info", "text": "invoice 42 sent"}
@@ -265,7 +257,7 @@ def feed_routes(backend: Backend, reader: SpecReader) -> list[Route]:
         Route(
             method="GET",
             path=f"/v1/{path}",
-            serve=partial(_serve, backend, reader, pollers, shape),
+            serve=partial(_serve, backend, pollers, shape),
             summary=f"Read the {what}",
             group="Tasks",
             query=shape,
@@ -280,7 +272,9 @@ def feed_routes(backend: Backend, reader: SpecReader) -> list[Route]:
                 204: Answers(text="`Last-Event-ID` is that of the `end` event."),
             },
             refusals=(404,),
-            mirrors=("ReadFeed", "PollLive") if path.endswith("live") else ("ReadFeed",),
+            mirrors=(calls.READ_FEED, calls.POLL_LIVE)
+            if path.endswith("live")
+            else (calls.READ_FEED,),
         )
         for path, shape, what, example in rows
     ]

@@ -30,7 +30,6 @@ from cronoq_server.api.http.middleware import (
     WHO,
     Middleware,
     Receive,
-    Role,
     Scope,
     Send,
     answer,
@@ -41,9 +40,9 @@ from cronoq_server.api.http.middleware import (
 from cronoq_server.api.http.openapi import document
 from cronoq_server.api.http.profiling import PROFILE, Profiler, read_seconds
 from cronoq_server.api.http.table import WATCH, all_routes
-from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.config import Address, Config, LimitsConfig
 from cronoq_server.engine import ErrorReason, Refusal
+from cronoq_server.ha import Replica
 from cronoq_server.runtime.refusals import Refused
 
 Render = Callable[[str], Awaitable[tuple[str, bytes]]]
@@ -84,7 +83,6 @@ class _Application(FastAPI):
 def application(
     version: str,
     backend: Backend,
-    reader: SpecReader,
     metrics: Render,
     further: Sequence[BaseRoute] = (),
     profiler: Profiler | None = None,
@@ -94,7 +92,6 @@ def application(
     Args:
         version: Of the server.
         backend: Answers the calls.
-        reader: Knows the limits of requests.
         metrics: Makes a scrape.
         further: Extra routes, such as the console; they find the caller in the request's scope.
         profiler: Takes profiles for operators; None = there is no such route.
@@ -107,7 +104,7 @@ def application(
         openapi_url=None,
         redirect_slashes=False,
     )
-    routes = all_routes(backend, reader)
+    routes = all_routes(backend)
     for route in routes:
         path = route.path.removesuffix("}") + ":path}" if route.takes_slashes else route.path
         _add(app, path, route.method, route.__call__)
@@ -199,15 +196,15 @@ async def _failed(request: Request, error: Exception) -> Response:
 class Probes:
     """Serves metrics and health probes at `metrics_addr`, without authentication."""
 
-    def __init__(self, role: Role, metrics: Render) -> None:
-        self._role = role
+    def __init__(self, replica: Replica, metrics: Render) -> None:
+        self._replica = replica
         self._metrics = metrics
 
     async def __call__(self, scope: Scope, _receive: Receive, send: Send) -> None:
         """Serves one request."""
         path, method = scope["path"], scope["method"]
         if path in PROBES:
-            reply = probe(self._role, path, method)
+            reply = probe(self._replica, path, method)
         elif path == METRICS and method in ("GET", "HEAD"):
             headers = by_name(scope["headers"])
             media, body = await self._metrics(headers.get("accept", ""))
@@ -225,7 +222,7 @@ class HttpServer:
         self,
         config: Config,
         app: FastAPI,
-        role: Role,
+        replica: Replica,
         authenticator: Authenticator,
         metrics: Render,
         tls: ssl.SSLContext | None = None,
@@ -236,25 +233,20 @@ class HttpServer:
         Args:
             config: Addresses and limits.
             app: As `application` makes it.
-            role: Whether the process is leader or standby.
+            replica: Whether the process is leader or standby.
             authenticator: Authenticates callers.
             metrics: Makes a scrape.
             tls: How connections to the gateway are encrypted; None = they are not.
             is_public: Whether a path is served without a credential.
         """
         server, limits = config.server, config.limits
-        self._middleware = Middleware(
-            app, role, authenticator.identify, is_open=frozenset({METRICS})
-        )
-        self._middleware.is_public = is_public
-        self._middleware.holding = authenticator.holding
-        self._middleware.body_bytes_max = limits.max_http_body_bytes
-        is_local = server.http_addr.is_loopback
-        self._middleware.only_local = lambda: is_local and not authenticator.is_on
+        self._middleware = Middleware(app, replica, authenticator, config, is_public)
         self._gateway = HttpListener(server.http_addr, limits, self._middleware, tls)
         self._listeners = [self._gateway]
         if server.metrics_addr is not None:
-            self._listeners.append(HttpListener(server.metrics_addr, limits, Probes(role, metrics)))
+            self._listeners.append(
+                HttpListener(server.metrics_addr, limits, Probes(replica, metrics))
+            )
 
     @property
     def address(self) -> Address:

@@ -11,12 +11,13 @@ from msgspec import Meta
 from starlette.responses import Response
 
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
-from cronoq_server.api.backend import Backend
+from cronoq_server.api import calls
+from cronoq_server.api.backend import Backend, Call
 from cronoq_server.api.http import answers, parse, serialize
 from cronoq_server.api.http.names import Digits
 from cronoq_server.api.http.requests import ListQuery, NoQuery
 from cronoq_server.api.http.responses import Answer, Counted, Resource, Shards
-from cronoq_server.api.http.routes import Call, Route, answered
+from cronoq_server.api.http.routes import HttpCall, Route, answered
 from cronoq_server.api.http.serialize import converter, each
 from cronoq_server.api.services import insight
 
@@ -175,10 +176,10 @@ _TO_REQUEST: Final[dict[type, Callable[[Any], Message]]] = {
 def insight_routes(backend: Backend) -> list[Route]:
     """The routes."""
 
-    def route(path: str, method: str, query: type, shape: type, summary: str) -> Route:
-        async def serve(call: Call) -> Response:
+    def route(path: str, method: Call[Any, Any], query: type, shape: type, summary: str) -> Route:
+        async def serve(call: HttpCall) -> Response:
             request = _TO_REQUEST[query](call.query(query))
-            return answers.json(_TO_JSON[shape](await backend.calls[method](request)))
+            return answers.json(_TO_JSON[shape](await backend[method](request)))
 
         return Route(
             method="GET",
@@ -192,8 +193,16 @@ def insight_routes(backend: Backend) -> list[Route]:
         )
 
     return [
-        route("/v1/failures", "ListFailures", ListQuery, Failures, "Group failures by their cause"),
-        route("/v1/load", "GetLoad", LoadQuery, Load, "Show the busiest tenants and values"),
-        route("/v1/history", "GetHistory", HistoryQuery, History, "Show the last hours by pool"),
-        route("/v1/servers", "ListServers", NoQuery, Servers, "List leaders and standbys"),
+        route(
+            "/v1/failures",
+            calls.LIST_FAILURES,
+            ListQuery,
+            Failures,
+            "Group failures by their cause",
+        ),
+        route("/v1/load", calls.GET_LOAD, LoadQuery, Load, "Show the busiest tenants and values"),
+        route(
+            "/v1/history", calls.GET_HISTORY, HistoryQuery, History, "Show the last hours by pool"
+        ),
+        route("/v1/servers", calls.LIST_SERVERS, NoQuery, Servers, "List leaders and standbys"),
     ]

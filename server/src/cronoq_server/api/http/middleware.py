@@ -10,20 +10,20 @@ import asyncio
 import ipaddress
 import zlib
 from collections.abc import Awaitable, Callable, Iterable, Mapping, MutableMapping
-from contextlib import AbstractContextManager, nullcontext
 from functools import lru_cache
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Final, TypeAlias
 from urllib.parse import urlsplit
 
 from cronoq_server.api.access import audit
-from cronoq_server.api.access.auth import Hold, Principal
+from cronoq_server.api.access.auth import Authenticator
 from cronoq_server.api.call_context import CallContext, current
 from cronoq_server.api.http import answers
 from cronoq_server.api.http.answers import Reply
 from cronoq_server.api.http.connection import CERTIFICATE_NAMES
 from cronoq_server.api.messages import validators
-from cronoq_server.config import MIB
+from cronoq_server.config import MIB, Config
 from cronoq_server.engine import ErrorReason, Refusal
+from cronoq_server.ha import Replica
 from cronoq_server.runtime.refusals import NOT_LEADER, STOPPING, Refused
 
 Scope: TypeAlias = MutableMapping[str, Any]
@@ -34,8 +34,8 @@ App: TypeAlias = Callable[[Scope, Receive, Send], Awaitable[None]]
 WHO: Final = "cronoq.who"
 """ASGI scope key of the caller's `Principal`."""
 
-HOLDING: Final = "cronoq.holding"
-"""ASGI scope key of the `Holding` callback."""
+AUTHENTICATOR: Final = "cronoq.authenticator"
+"""ASGI scope key of the `Authenticator`."""
 
 BODY: Final = "cronoq.body"
 """ASGI scope key of the body's bytes."""
@@ -58,88 +58,39 @@ METRICS: Final = "/metrics"
 LOCAL_NAMES: Final = frozenset({"localhost"})
 
 
-class Identify(Protocol):
-    """Authenticates the caller, or refuses; see `Authenticator.identify`."""
-
-    def __call__(
-        self, authorization: str | None, certificate_names: Iterable[str] = ()
-    ) -> Principal:
-        """The caller."""
-
-
-class Holding(Protocol):
-    """Ends a stream when its credential is revoked; see `Authenticator.holding`."""
-
-    def __call__(self, who: Principal, end: Callable[[], object]) -> AbstractContextManager[Hold]:
-        """Guards the stream for the duration of the context."""
-
-
-def holding_nothing(who: Principal, end: Callable[[], object]) -> AbstractContextManager[Hold]:
-    """A no-op `Holding`, for credentials that never change."""
-    return nullcontext(Hold(who, end))
-
-
-class Role(Protocol):
-    """The current leadership state of the process."""
-
-    @property
-    def is_leading(self) -> bool:
-        """Whether calls are served."""
-
-    @property
-    def is_ready(self) -> bool:
-        """Whether calls should be sent here."""
-
-    @property
-    def is_stopping(self) -> bool:
-        """Whether it was asked to stop."""
-
-    @property
-    def takeover_blocker(self) -> str | None:
-        """Why a standby could not take over; None = it could, or it leads."""
-
-
 class Middleware:
     """ASGI middleware in front of all routes.
 
     Attributes:
         body_bytes_max: Most bytes of a body, before and after decompression.
-        only_local: Whether `Host` must name this machine. Prevents DNS rebinding when
-            authentication is off.
-        is_open: Paths that are served whatever the role.
         held_bytes: Bytes currently buffered for incoming bodies.
-        holding: Ends streams whose credential is revoked.
     """
 
     def __init__(
-        self, inner: App, role: Role, identify: Identify, *, is_open: frozenset[str] = frozenset()
+        self,
+        inner: App,
+        replica: Replica,
+        authenticator: Authenticator,
+        config: Config,
+        is_public: Callable[[str], bool],
     ) -> None:
-        """Wraps an application.
-
-        Args:
-            inner: The application.
-            role: Whether the process is leader or standby.
-            identify: Authenticates callers.
-            is_open: Paths that are served whatever the role.
-        """
-        self.body_bytes_max = 4 * MIB
-        self.only_local: Callable[[], bool] = lambda: True
-        self.is_public: Callable[[str], bool] = lambda _: False
-        self.holding: Holding = holding_nothing
+        """Wraps an application; `is_public` says whether a path needs no credential."""
+        self.body_bytes_max = config.limits.max_http_body_bytes
         self.held_bytes = 0
         self._inner = inner
-        self._role = role
-        self._identify = identify
-        self.is_open = is_open
+        self._replica = replica
+        self._authenticator = authenticator
+        self._is_loopback = config.server.http_addr.is_loopback
+        self._is_public = is_public
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serves one request."""
         path: str = scope["path"]
         if path in PROBES:
-            await answer(closing(probe(self._role, path, scope["method"])), scope, send)
+            await answer(closing(probe(self._replica, path, scope["method"])), scope, send)
             return
-        if not self._role.is_leading and path not in self.is_open:
-            refusal = STOPPING if self._role.is_stopping else NOT_LEADER
+        if not self._replica.leading and path != METRICS:
+            refusal = STOPPING if self._replica.stopping else NOT_LEADER
             if path == "/":
                 refusal = Refusal(refusal.reason, "only the leader serves the console")
             await answer(closing(answers.refusal(refusal)), scope, send)
@@ -147,14 +98,15 @@ class Middleware:
         scope[HEADERS] = headers = by_name(scope["headers"])
         audit.origin.set(_origin(scope))
         try:
-            if self.only_local():
+            if self._is_loopback and not self._authenticator.is_on:  # against DNS rebinding
                 check_local(headers, scope["method"])
-            if self.is_public(path):
+            if self._is_public(path):
                 await self._inner(scope, receive, send)
                 return
             authorization = headers.get("authorization")
-            scope[WHO] = self._identify(authorization, scope.get(CERTIFICATE_NAMES, ()))
-            scope[HOLDING] = self.holding
+            names = scope.get(CERTIFICATE_NAMES, ())
+            scope[WHO] = self._authenticator.identify(authorization, names)
+            scope[AUTHENTICATOR] = self._authenticator
             current.set(CallContext(scope[WHO], authorization))
             scope[BODY] = await self._body(headers, receive)
         except Refused as refused:
@@ -213,14 +165,14 @@ class Middleware:
             self.held_bytes -= size
 
 
-def probe(role: Role, path: str, method: str) -> Reply:
+def probe(replica: Replica, path: str, method: str) -> Reply:
     """The response to a health probe. Probes are public, so causes appear only in the log."""
-    note = b"" if role.takeover_blocker is None else b"cannot take over; the log has the cause\n"
+    note = b"" if replica.takeover_blocker is None else b"cannot take over; the log has the cause\n"
     if method not in ("GET", "HEAD"):
         reply = Reply(b"only GET and HEAD\n", 405, [(b"allow", b"GET, HEAD")])
     elif path == "/healthz":
         reply = Reply(b"alive\n" + note)
-    elif role.is_ready:
+    elif replica.ready:
         reply = Reply(b"ready\n")
     else:
         reply = Reply(b"not ready\n" + note, 503)

@@ -14,12 +14,13 @@ from msgspec import Meta
 from starlette.responses import Response
 
 from cronoq_server._proto import tasks_pb2
+from cronoq_server.api import calls
 from cronoq_server.api.backend import Backend
 from cronoq_server.api.http import answers, names, parse, responses, serialize
 from cronoq_server.api.http.names import Digits, Whole
 from cronoq_server.api.http.requests import KeyQuery, NoQuery, Request, TaskFilter, Uint32
 from cronoq_server.api.http.responses import Answer, Counted, JournalEntry
-from cronoq_server.api.http.routes import NOW, Call, Route, answered
+from cronoq_server.api.http.routes import NOW, HttpCall, Route, answered
 from cronoq_server.api.http.task_routes import By, TaskRoutes, bulk_step
 from cronoq_server.api.messages import validators
 
@@ -82,15 +83,15 @@ _REDRIVEN: Final = {
 }
 
 
-async def _redrive(backend: Backend, by: By, call: Call) -> Response:
+async def _redrive(backend: Backend, by: By, call: HttpCall) -> Response:
     task, order = by(call), call.optional_body(RedriveOrder)
     request = tasks_pb2.RedriveRequest(
         task=task, from_entry=order.from_entry, from_start=order.from_start, dry_run=order.dry_run
     )
-    return answers.json(_redriven(await backend.calls["Redrive"](request)))
+    return answers.json(_redriven(await backend[calls.REDRIVE](request)))
 
 
-async def _redrive_many(backend: Backend, call: Call) -> Response:
+async def _redrive_many(backend: Backend, call: HttpCall) -> Response:
     call.query(NoQuery)
     order = call.body(BulkRedriveOrder)
     request = tasks_pb2.RedriveManyRequest(
@@ -101,7 +102,7 @@ async def _redrive_many(backend: Backend, call: Call) -> Response:
         limit=order.limit,
         after=names.whole(order.after, "after", validators.ID_MAX),
     )
-    return await bulk_step(backend.calls["RedriveMany"](request))
+    return await bulk_step(backend[calls.REDRIVE_MANY](request))
 
 
 def redrive_routes(backend: Backend, tasks: TaskRoutes) -> list[Route]:
@@ -119,7 +120,7 @@ def redrive_routes(backend: Backend, tasks: TaskRoutes) -> list[Route]:
             example={"from_entry": "ship", "dry_run": True},
             answers=answered(Redriven, _REDRIVEN, "What is forgotten, or would be."),
             refusals=(404, 409),
-            mirrors=("Redrive",),
+            mirrors=(calls.REDRIVE,),
         )
         for by, path, query, suffix in (
             (tasks.by_id, "/v1/tasks/{id}", NoQuery, ""),
@@ -139,6 +140,6 @@ def redrive_routes(backend: Backend, tasks: TaskRoutes) -> list[Route]:
             {"matched": 1, "changed": 0, "next_after": None, "unavailable_shards": []},
             "What was found and changed.",
         ),
-        mirrors=("RedriveMany",),
+        mirrors=(calls.REDRIVE_MANY,),
     )
     return [*single, many]

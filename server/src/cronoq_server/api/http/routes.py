@@ -15,12 +15,12 @@ from msgspec import inspect
 from starlette.requests import Request
 from starlette.responses import Response
 
-from cronoq_server.api.access.auth import Principal, require
+from cronoq_server.api.access.auth import Authenticator, Principal, require
+from cronoq_server.api.backend import Rpc
 from cronoq_server.api.call_context import missing_metadata
-from cronoq_server.api.grpc.servicer import OPERATIONS
 from cronoq_server.api.http import answers, parse
 from cronoq_server.api.http.connection import TRY_WRITE
-from cronoq_server.api.http.middleware import BODY, HEADERS, HOLDING, WHO, Holding, Unreadable
+from cronoq_server.api.http.middleware import AUTHENTICATOR, BODY, HEADERS, WHO, Unreadable
 from cronoq_server.api.http.requests import NoQuery
 from cronoq_server.api.messages import validators
 from cronoq_server.engine import ErrorReason
@@ -37,22 +37,22 @@ NOW: Final = "1767225600000000000"
 """An instant, for examples."""
 
 
-class Call:
+class HttpCall:
     """One request, as a route sees it.
 
     Attributes:
         who: The caller.
-        holding: Ends a stream when the credential is revoked.
+        authenticator: Ends a stream when the credential is revoked.
         headers: By name, in lower case.
         path: The variables of the path.
     """
 
-    __slots__ = ("_scope", "headers", "holding", "path", "who")
+    __slots__ = ("_scope", "authenticator", "headers", "path", "who")
 
     def __init__(self, scope: Mapping[str, Any]) -> None:
         self._scope = scope
         self.who: Principal = scope[WHO]
-        self.holding: Holding = scope[HOLDING]
+        self.authenticator: Authenticator = scope[AUTHENTICATOR]
         self.headers: Mapping[str, str] = scope[HEADERS]
         self.path: Mapping[str, str] = scope["path_params"]
 
@@ -127,7 +127,7 @@ class Call:
         return self.body(shape) if self._scope[BODY] else shape()
 
 
-Handler: TypeAlias = Callable[[Call], Awaitable[Response]]
+Handler: TypeAlias = Callable[[HttpCall], Awaitable[Response]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -168,7 +168,7 @@ class Route:
         body: Schema of the body; None = there is none.
         example: A body, as JSON would have it.
         headers: Request headers that it knows, with what they mean.
-        mirrors: Methods of the gRPC contract that it offers; the first decides which role may call.
+        mirrors: The calls that it offers; the first decides which role may call.
         takes_slashes: Whether the variable at the path's end may contain slashes.
         submits: Whether it submits tasks.
         body_is_optional: Whether the body may be left out.
@@ -185,7 +185,7 @@ class Route:
     body: type | None = None
     example: Any = None
     headers: Mapping[str, str] = field(default_factory=dict)
-    mirrors: tuple[str, ...]
+    mirrors: tuple[Rpc, ...]
     submits: bool = False
     takes_slashes: bool = False
     body_is_optional: bool = False
@@ -194,8 +194,8 @@ class Route:
         """Serves one request; refusals become answers here."""
         scope = request.scope
         try:
-            call = Call(scope)
-            require(call.who, OPERATIONS[self.mirrors[0]])
+            call = HttpCall(scope)
+            require(call.who, self.mirrors[0].operation)
             response = await self.serve(call)
         except Refused as refused:
             refusal = parse.renamed(refused.refusal)

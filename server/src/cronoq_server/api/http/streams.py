@@ -6,7 +6,6 @@ server ends a stream, the last event or line gives the reason.
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import binascii
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Sequence
@@ -17,13 +16,14 @@ import msgspec
 from starlette.responses import Response
 
 from cronoq_server._proto import tasks_pb2
-from cronoq_server.api.access.auth import UNAUTHENTICATED
+from cronoq_server.api import calls
 from cronoq_server.api.backend import Backend
 from cronoq_server.api.call_context import missing_shards
 from cronoq_server.api.http import answers, names, responses, serialize
 from cronoq_server.api.http.requests import NoQuery, WaitOrder, WatchQuery
-from cronoq_server.api.http.routes import Call
+from cronoq_server.api.http.routes import HttpCall
 from cronoq_server.api.messages import validators
+from cronoq_server.api.services import Messages
 from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.runtime.refusals import Refused
 
@@ -69,9 +69,9 @@ class StreamRoutes:
     """Serves the routes that stream."""
 
     def __init__(self, backend: Backend) -> None:
-        self._streams = backend.streams
+        self._backend = backend
 
-    async def watch(self, call: Call) -> Response:
+    async def watch(self, call: HttpCall) -> Response:
         """Status events as server-sent events."""
         query = call.query(WatchQuery)
         # A browser reconnects with the same URL, so the header is the newer of the two.
@@ -88,7 +88,7 @@ class StreamRoutes:
             bookmarks=True,
         )
         restart_id = FROM_NOW if query.after_cursor else ""
-        batches = self._messages(call, "WatchBatches", request)
+        batches = _opened(call, self._backend[calls.WATCH_BATCHES](request))
         try:
             await anext(batches)
             first = sse(await anext(batches), missing_shards())
@@ -108,7 +108,7 @@ class StreamRoutes:
 
         return Stream(EVENTS, produce)
 
-    async def wait_many(self, call: Call) -> Response:
+    async def wait_many(self, call: HttpCall) -> Response:
         """Results of many tasks, one per line, as they come."""
         call.query(NoQuery)
         order = call.body(WaitOrder)
@@ -122,7 +122,7 @@ class StreamRoutes:
             except Refused as refused:
                 error = serialize.error_body(refused.refusal)
                 invalid.append(responses.WaitLine(id=str(given), error=error))
-        messages = self._messages(call, "WaitMany", request)
+        messages = _opened(call, self._backend[calls.WAIT_MANY](request))
         await anext(messages)
 
         async def produce(write: Write) -> None:
@@ -142,23 +142,14 @@ class StreamRoutes:
 
         return Stream(LINES, produce)
 
-    async def _messages(
-        self, call: Call, method: str, request: object
-    ) -> AsyncGenerator[Any, None]:
-        """None once the stream is open, then its messages until the credential is revoked."""
-        task = asyncio.current_task()
-        assert task is not None
-        with call.holding(call.who, task.cancel) as hold:
-            try:
-                async with self._streams[method](request) as messages:
-                    yield None
-                    async for message in messages:
-                        yield message
-            except asyncio.CancelledError:
-                if not hold.is_revoked:
-                    raise
-                task.uncancel()
-                raise Refused(UNAUTHENTICATED) from None
+
+async def _opened(call: HttpCall, stream: Messages[Any]) -> AsyncGenerator[Any, None]:
+    """None once the stream is open, then its messages until the credential is revoked."""
+    with call.authenticator.until_revoked(call.who):
+        async with stream as messages:
+            yield None
+            async for message in messages:
+                yield message
 
 
 def _lines(message: tasks_pb2.TaskResults) -> Iterator[responses.WaitLine]:

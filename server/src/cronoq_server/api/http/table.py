@@ -7,16 +7,16 @@ from typing import Final
 
 from starlette.responses import Response
 
-from cronoq_server.api.backend import Backend
+from cronoq_server.api import calls
+from cronoq_server.api.backend import Backend, Rpc
 from cronoq_server.api.http import requests, responses
 from cronoq_server.api.http.admin_table import operator_routes
 from cronoq_server.api.http.feed_routes import feed_routes
 from cronoq_server.api.http.insight_routes import insight_routes
 from cronoq_server.api.http.redrive_routes import redrive_routes
-from cronoq_server.api.http.routes import ID, NOW, Answers, Call, Handler, Route, answered
+from cronoq_server.api.http.routes import ID, NOW, Answers, Handler, HttpCall, Route, answered
 from cronoq_server.api.http.streams import EVENTS, LINES, StreamRoutes
 from cronoq_server.api.http.task_routes import By, TaskRoutes
-from cronoq_server.api.messages.read import SpecReader
 
 WATCH: Final = "/v1/watch"
 TASKS: Final = "Tasks"
@@ -42,14 +42,14 @@ TASK: Final = {
 NEW_TASK: Final = {"kind": "greet", "payload": "world", "key": "greet-42"}
 
 
-def all_routes(backend: Backend, reader: SpecReader) -> list[Route]:
+def all_routes(backend: Backend) -> list[Route]:
     """Every route of tasks and operators."""
-    tasks, streams = TaskRoutes(backend, reader), StreamRoutes(backend)
+    tasks, streams = TaskRoutes(backend), StreamRoutes(backend)
     return [
         *_submitting(tasks),
         *_single(tasks),
         *redrive_routes(backend, tasks),
-        *feed_routes(backend, reader),
+        *feed_routes(backend),
         *_many(tasks, streams),
         *operator_routes(backend),
         *insight_routes(backend),
@@ -84,7 +84,7 @@ def _submitting(tasks: TaskRoutes) -> list[Route]:
                 ),
             },
             refusals=(404, 409, 504),
-            mirrors=("Submit",),
+            mirrors=(calls.SUBMIT,),
             submits=True,
         ),
         Route(
@@ -104,20 +104,25 @@ def _submitting(tasks: TaskRoutes) -> list[Route]:
                 )
             },
             refusals=(404, 409),
-            mirrors=("SubmitBatch", "SubmitMany", "SubmitColumns", "SubmitStream"),
+            mirrors=(
+                calls.SUBMIT_BATCH,
+                calls.SUBMIT_MANY,
+                calls.SUBMIT_COLUMNS,
+                calls.SUBMIT_STREAM,
+            ),
             submits=True,
         ),
     ]
 
 
-Make = Callable[[By], Callable[[Call], Awaitable[Response]]]
+Make = Callable[[By], Callable[[HttpCall], Awaitable[Response]]]
 
 
 def _single(tasks: TaskRoutes) -> list[Route]:
     """What can be done to one task, by id and by key."""
-    kinds: list[tuple[str, str, Make, str, dict[int, Answers], tuple[int, ...], str]] = [
-        ("GET", "", tasks.get, "Show {}", answered(responses.Task, TASK), (), "Get"),
-        ("GET", "detail", tasks.detail, "Show the details of {}", _DETAIL, (409,), "Describe"),
+    kinds: list[tuple[str, str, Make, str, dict[int, Answers], tuple[int, ...], Rpc]] = [
+        ("GET", "", tasks.get, "Show {}", answered(responses.Task, TASK), (), calls.GET),
+        ("GET", "detail", tasks.detail, "Show the details of {}", _DETAIL, (409,), calls.DESCRIBE),
         (
             "GET",
             "output",
@@ -125,10 +130,10 @@ def _single(tasks: TaskRoutes) -> list[Route]:
             "Fetch the raw output of {}",
             _OUTPUT,
             (409,),
-            "Wait",
+            calls.WAIT,
         ),
-        ("POST", "retry", tasks.retry, "Redrive {}", _RETRIED, (409,), "Retry"),
-        ("DELETE", "", tasks.delete, "Delete {}", _DELETED, (409,), "Delete"),
+        ("POST", "retry", tasks.retry, "Redrive {}", _RETRIED, (409,), calls.RETRY),
+        ("DELETE", "", tasks.delete, "Delete {}", _DELETED, (409,), calls.DELETE),
     ]
     routes = []
     for by, where, query, named, suffix in (
@@ -162,7 +167,7 @@ def _single(tasks: TaskRoutes) -> list[Route]:
                 headers={"Idempotency-Key": "The signal's id, if the body names none."},
                 answers=_SIGNALLED,
                 refusals=(404, 409),
-                mirrors=("Signal",),
+                mirrors=(calls.SIGNAL,),
             )
         )
     return [*routes, *_cancels(tasks), *_waits(tasks)]
@@ -179,7 +184,7 @@ def _cancels(tasks: TaskRoutes) -> list[Route]:
             query=query,
             answers=_CANCELLED,
             refusals=(404,),
-            mirrors=("Cancel",),
+            mirrors=(calls.CANCEL,),
         )
         for serve, where, query, suffix in (
             (tasks.cancel_by_id, "/v1/tasks/{id}", requests.CancelQuery, ""),
@@ -238,7 +243,7 @@ def _waits(tasks: TaskRoutes) -> list[Route]:
             query=query,
             answers=answers,
             refusals=(404, 504),
-            mirrors=("Wait",),
+            mirrors=(calls.WAIT,),
         )
         for path, serve, query, suffix in pairs
     ]
@@ -260,7 +265,7 @@ def _many(tasks: TaskRoutes, streams: StreamRoutes) -> list[Route]:
                     example={"tasks": [TASK], "next_after": None, "unavailable_shards": []},
                 )
             },
-            mirrors=("ListTasks",),
+            mirrors=(calls.LIST_TASKS,),
         ),
         Route(
             method="POST",
@@ -275,7 +280,7 @@ def _many(tasks: TaskRoutes, streams: StreamRoutes) -> list[Route]:
                 {"matched": 1, "changed": 1, "next_after": None, "unavailable_shards": []},
                 "What was found and changed.",
             ),
-            mirrors=("Bulk",),
+            mirrors=(calls.BULK,),
         ),
         Route(
             method="POST",
@@ -293,7 +298,7 @@ def _many(tasks: TaskRoutes, streams: StreamRoutes) -> list[Route]:
                     example={"result": RESULT},
                 )
             },
-            mirrors=("WaitMany",),
+            mirrors=(calls.WAIT_MANY,),
         ),
         Route(
             method="GET",
@@ -319,6 +324,6 @@ def _many(tasks: TaskRoutes, streams: StreamRoutes) -> list[Route]:
                 )
             },
             refusals=(404,),
-            mirrors=("Watch", "WatchBatches"),
+            mirrors=(calls.WATCH, calls.WATCH_BATCHES),
         ),
     ]

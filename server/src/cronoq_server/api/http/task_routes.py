@@ -11,6 +11,7 @@ import msgspec
 from starlette.responses import Response
 
 from cronoq_server._proto import task_pb2, tasks_pb2
+from cronoq_server.api import calls
 from cronoq_server.api.backend import Backend
 from cronoq_server.api.call_context import call_context, missing_shards
 from cronoq_server.api.http import answers, names, parse, payload, responses, serialize
@@ -31,9 +32,9 @@ from cronoq_server.api.http.requests import (
     TaskFilter,
     WaitQuery,
 )
-from cronoq_server.api.http.routes import Call, Handler
+from cronoq_server.api.http.routes import Handler, HttpCall
 from cronoq_server.api.messages import validators
-from cronoq_server.api.messages.read import SpecReader, read_wait
+from cronoq_server.api.messages.read import read_wait
 from cronoq_server.engine import (
     SECOND,
     ErrorReason,
@@ -53,19 +54,19 @@ _QUOTED: Final = re.compile(r'"((?:[^"\\]|\\["\\])+)"')
 
 _PAGE_MARGIN: Final = 4096
 
-By = Callable[[Call], task_pb2.TaskRef]
+By = Callable[[HttpCall], task_pb2.TaskRef]
 
 
 class TaskRoutes:
     """Serves the routes of tasks."""
 
-    def __init__(self, backend: Backend, reader: SpecReader) -> None:
-        self._calls = backend.calls
-        self._reader = reader
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._reader = backend.reader
 
     # Naming one
 
-    def by_id(self, call: Call) -> task_pb2.TaskRef:
+    def by_id(self, call: HttpCall) -> task_pb2.TaskRef:
         """The task that the path names.
 
         Raises:
@@ -74,7 +75,7 @@ class TaskRoutes:
         call.query(NoQuery)
         return self.path_id(call)
 
-    def path_id(self, call: Call) -> task_pb2.TaskRef:
+    def path_id(self, call: HttpCall) -> task_pb2.TaskRef:
         """The id in the path.
 
         Raises:
@@ -87,7 +88,7 @@ class TaskRoutes:
             )
         return task_pb2.TaskRef(id=names.identity(given, "id"))
 
-    def by_key(self, call: Call) -> task_pb2.TaskRef:
+    def by_key(self, call: HttpCall) -> task_pb2.TaskRef:
         """The task that the query names.
 
         Raises:
@@ -100,21 +101,21 @@ class TaskRoutes:
 
     # Submitting
 
-    async def submit(self, call: Call) -> Response:
+    async def submit(self, call: HttpCall) -> Response:
         """Admits one task, and waits for its end if asked to."""
         query, task = call.query(SubmitQuery), call.body(NewTask)
         request = tasks_pb2.SubmitRequest(wait=query.wait, wait_timeout_s=query.wait_timeout_s)
         parse.fill_task(request.task, task)
         _add_headers(request.task, call)
         self._bound_parking(query.timeout_s)
-        response = await self._calls["Submit"](request)
+        response = await self._backend[calls.SUBMIT](request)
         answer = responses.Submitted(id=str(response.id), duplicate=response.duplicate)
         if query.wait:
             answer.result = serialize.result(response.result)
         location = (b"location", b"/v1/tasks/%d" % response.id)
         return answers.json(answer, 200 if response.duplicate else 201, [location])
 
-    async def submit_batch(self, call: Call) -> Response:
+    async def submit_batch(self, call: HttpCall) -> Response:
         """Admits all or none, or each on its own."""
         query, batch = call.query(BatchQuery), call.body(BatchHead)
         self._reader.check_count(len(batch.tasks))
@@ -126,13 +127,19 @@ class TaskRoutes:
         request = tasks_pb2.SubmitBatchRequest()
         for refusal in parse.add_members(request, tasks).values():
             raise Refused(refusal)
-        return [serialize.outcome(one) for one in (await self._calls["SubmitBatch"](request)).tasks]
+        return [
+            serialize.outcome(one)
+            for one in (await self._backend[calls.SUBMIT_BATCH](request)).tasks
+        ]
 
     async def _submit_each(self, tasks: list[msgspec.Raw]) -> list[responses.Outcome]:
         request = tasks_pb2.SubmitManyRequest()
         unreadable = parse.add_members(request, tasks)
-        sent = iter((await self._calls["SubmitMany"](request)).outcomes if request.tasks else ())
+        sent = iter(
+            (await self._backend[calls.SUBMIT_MANY](request)).outcomes if request.tasks else ()
+        )
         outcomes = []
+        answer: tasks_pb2.SubmitResponse | Refusal
         for index in range(len(tasks)):
             if index in unreadable:
                 answer = unreadable[index]
@@ -154,7 +161,7 @@ class TaskRoutes:
     def signal(self, by: By) -> Handler:
         """Sends a signal to a task."""
 
-        async def serve(call: Call) -> Response:
+        async def serve(call: HttpCall) -> Response:
             task, body = by(call), call.body(NewSignal)
             request = tasks_pb2.SignalRequest(
                 task=task, name=body.name, id=_idempotency_key(call, body.id, "id")
@@ -162,23 +169,25 @@ class TaskRoutes:
             request.payload, request.content_type = payload.read(
                 body.payload, body.payload_text, body.payload_base64, body.content_type
             )
-            duplicate = (await self._calls["Signal"](request)).duplicate
+            duplicate = (await self._backend[calls.SIGNAL](request)).duplicate
             return answers.json(responses.Signalled(duplicate=duplicate), 200 if duplicate else 201)
 
         return serve
 
-    async def cancel_by_id(self, call: Call) -> Response:
+    async def cancel_by_id(self, call: HttpCall) -> Response:
         """Cancels the task that the path names."""
         query = call.query(CancelQuery)
         return await self._cancel(self.path_id(call), query)
 
-    async def cancel_by_key(self, call: Call) -> Response:
+    async def cancel_by_key(self, call: HttpCall) -> Response:
         """Cancels the task that the query names."""
         query = call.query(KeyCancelQuery)
         return await self._cancel(self._keyed(query.key), query)
 
     async def _cancel(self, task: task_pb2.TaskRef, query: CancelQuery) -> Response:
-        done = await self._calls["Cancel"](tasks_pb2.CancelRequest(task=task, force=query.force))
+        done = await self._backend[calls.CANCEL](
+            tasks_pb2.CancelRequest(task=task, force=query.force)
+        )
         return answers.json(
             responses.Cancelled(cancelled=done.cancelled, compensating=done.compensating)
         )
@@ -186,8 +195,8 @@ class TaskRoutes:
     def retry(self, by: By) -> Handler:
         """Redrives a finished task."""
 
-        async def serve(call: Call) -> Response:
-            done = await self._calls["Retry"](tasks_pb2.RetryRequest(task=by(call)))
+        async def serve(call: HttpCall) -> Response:
+            done = await self._backend[calls.RETRY](tasks_pb2.RetryRequest(task=by(call)))
             return answers.json(responses.Retried(retried=done.retried))
 
         return serve
@@ -195,8 +204,8 @@ class TaskRoutes:
     def delete(self, by: By) -> Handler:
         """Deletes a finished task."""
 
-        async def serve(call: Call) -> Response:
-            done = await self._calls["Delete"](tasks_pb2.DeleteRequest(task=by(call)))
+        async def serve(call: HttpCall) -> Response:
+            done = await self._backend[calls.DELETE](tasks_pb2.DeleteRequest(task=by(call)))
             return answers.json(responses.Deleted(deleted=done.deleted))
 
         return serve
@@ -204,8 +213,10 @@ class TaskRoutes:
     def get(self, by: By) -> Handler:
         """Shows a task."""
 
-        async def serve(call: Call) -> Response:
-            told = serialize.task(await self._calls["Get"](tasks_pb2.GetRequest(task=by(call))))
+        async def serve(call: HttpCall) -> Response:
+            told = serialize.task(
+                await self._backend[calls.GET](tasks_pb2.GetRequest(task=by(call)))
+            )
             told.unavailable_shards = missing_shards()
             return answers.json(told)
 
@@ -214,38 +225,38 @@ class TaskRoutes:
     def detail(self, by: By) -> Handler:
         """Shows everything known of a task."""
 
-        async def serve(call: Call) -> Response:
+        async def serve(call: HttpCall) -> Response:
             told = serialize.detail(
-                await self._calls["Describe"](tasks_pb2.GetRequest(task=by(call)))
+                await self._backend[calls.DESCRIBE](tasks_pb2.GetRequest(task=by(call)))
             )
             told.unavailable_shards = missing_shards()
             return answers.json(told)
 
         return serve
 
-    async def wait_by_id(self, call: Call) -> Response:
+    async def wait_by_id(self, call: HttpCall) -> Response:
         """Waits for the task that the path names."""
         query = call.query(WaitQuery)
         return await self._wait(self.path_id(call), query.timeout_s)
 
-    async def wait_by_key(self, call: Call) -> Response:
+    async def wait_by_key(self, call: HttpCall) -> Response:
         """Waits for the task that the query names."""
         query = call.query(KeyWaitQuery)
         return await self._wait(self._keyed(query.key), query.timeout_s)
 
     async def _wait(self, task: task_pb2.TaskRef, timeout_s: float | None) -> Response:
         request = tasks_pb2.WaitRequest(task=task, timeout_s=timeout_s)
-        told = serialize.result(await self._calls["Wait"](request))
+        told = serialize.result(await self._backend[calls.WAIT](request))
         told.unavailable_shards = missing_shards()
         return answers.json(told)
 
     def output(self, by: By) -> Handler:
         """The output of a task that has ended, byte for byte."""
 
-        async def serve(call: Call) -> Response:
+        async def serve(call: HttpCall) -> Response:
             request = tasks_pb2.WaitRequest(task=by(call), timeout_s=0)
             try:
-                ended = await self._calls["Wait"](request)
+                ended = await self._backend[calls.WAIT](request)
             except Refused as refused:
                 if refused.refusal.reason is not ErrorReason.WAIT_TIMEOUT:
                     raise
@@ -262,11 +273,11 @@ class TaskRoutes:
 
     # Many tasks
 
-    async def list_tasks(self, call: Call) -> Response:
+    async def list_tasks(self, call: HttpCall) -> Response:
         """One page of tasks."""
         request = parse.list_request(call.query(ListQuery))
-        page = await self._calls["ListTasks"](request)
-        tasks = page.tasks
+        page = await self._backend[calls.LIST_TASKS](request)
+        tasks: Sequence[task_pb2.TaskInfo] = page.tasks
         if request.starter:  # an older shard ignores it
             tasks = [task for task in tasks if task.starter == request.starter]
         shown, following = self._fitting(tasks, page.next_after)
@@ -300,7 +311,7 @@ class TaskRoutes:
             last = task.id
         return shown, following
 
-    async def bulk(self, call: Call) -> Response:
+    async def bulk(self, call: HttpCall) -> Response:
         """Cancels or redrives one page of tasks."""
         call.query(NoQuery)
         order = call.body(BulkOrder)
@@ -312,7 +323,7 @@ class TaskRoutes:
             dry_run=order.dry_run,
             force=order.force,
         )
-        return await bulk_step(self._calls["Bulk"](request))
+        return await bulk_step(self._backend[calls.BULK](request))
 
 
 async def bulk_step(pending: Awaitable[tasks_pb2.BulkResponse]) -> Response:
@@ -326,7 +337,7 @@ async def bulk_step(pending: Awaitable[tasks_pb2.BulkResponse]) -> Response:
         raise
 
 
-def _idempotency_key(call: Call, given: str, field: str) -> str:
+def _idempotency_key(call: HttpCall, given: str, field: str) -> str:
     """The header `Idempotency-Key`, or else what the body gave in `field`.
 
     Raises:
@@ -343,7 +354,7 @@ def _idempotency_key(call: Call, given: str, field: str) -> str:
     return key
 
 
-def _add_headers(message: task_pb2.TaskSpec, call: Call) -> None:
+def _add_headers(message: task_pb2.TaskSpec, call: HttpCall) -> None:
     """Takes a task's key and trace context from the headers.
 
     Raises:

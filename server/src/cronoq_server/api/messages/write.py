@@ -9,7 +9,7 @@ Rules a change must keep:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from cronoq_server._proto import task_pb2, tasks_pb2, workers_pb2
 from cronoq_server.api.errors import to_status
@@ -18,7 +18,6 @@ from cronoq_server.api.messages.task_fields import FIELDS, fill_reference
 from cronoq_server.engine import (
     SCHEDULE_TAG,
     SECOND,
-    Admitted,
     Page,
     Pairs,
     PastAttempt,
@@ -148,46 +147,6 @@ def fill_spec(target: task_pb2.TaskSpec, spec: TaskSpec) -> None:
 
 
 # Answers
-
-
-def submit_many_response(
-    admitted: Admitted, refused: Mapping[int, Refusal]
-) -> tasks_pb2.SubmitManyResponse:
-    """The outcome of each task: `refused` by its index, the others as admitted, in order."""
-    response = tasks_pb2.SubmitManyResponse()
-    add = response.outcomes.add
-    errors = dict(admitted.refusals)
-    duplicates = frozenset(admitted.duplicates)
-    asked = iter(enumerate(admitted.ids))
-    if not refused and not errors and not duplicates:
-        for task_id in admitted.ids:
-            add().response.id = task_id
-        return response
-    for index in range(len(admitted.ids) + len(refused)):
-        outcome = add()
-        if index in refused:
-            outcome.error.CopyFrom(to_status(refused[index], submitting=True))
-            continue
-        position, task_id = next(asked)
-        if position in errors:
-            refusal = validators.at_index(errors[position], index)
-            outcome.error.CopyFrom(to_status(refusal, submitting=True))
-        else:
-            outcome.response.id = task_id
-            outcome.response.duplicate = position in duplicates
-    return response
-
-
-def submit_batch_response(admitted: Admitted) -> tasks_pb2.SubmitBatchResponse:
-    """The members of an admitted batch."""
-    response = tasks_pb2.SubmitBatchResponse()
-    duplicates = frozenset(admitted.duplicates)
-    for index, task_id in enumerate(admitted.ids):
-        member = response.tasks.add()
-        member.id = task_id
-        if index in duplicates:
-            member.duplicate = True
-    return response
 
 
 def list_response(page: Page, bytes_max: int) -> tasks_pb2.ListTasksResponse:

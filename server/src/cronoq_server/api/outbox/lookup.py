@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from typing import Final, NamedTuple, TypeAlias
 
 from cronoq_server.api.call_context import call_context, caller
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.messages.read import SpecReader
+from cronoq_server.api.messages.submission import Specs
 from cronoq_server.api.outbox.admission import parent_keys
 from cronoq_server.api.services import tenancy
+from cronoq_server.api.services.outboxes import unreachable
 from cronoq_server.engine import ErrorReason, Refusal, TaskSpec
 from cronoq_server.outbox.database import Entry
 from cronoq_server.outbox.registry import Outbox, Outboxes
@@ -91,9 +93,7 @@ class KeyLookup:
             found = await self.find(found)
         return found
 
-    async def await_parents(
-        self, specs: Sequence[TaskSpec | Refusal]
-    ) -> Sequence[TaskSpec | Refusal]:
+    async def await_parents(self, specs: Specs) -> Specs:
         """Holds a submit for parents that are in an outbox.
 
         A task whose parent stays there is refused with `queue_full`, which clients retry.
@@ -121,8 +121,3 @@ def _refusal(name: str, entry: Entry) -> Refusal:
     reason = ErrorReason.__members__.get(entry.reason.upper(), ErrorReason.INVALID_FIELD)
     text = f"outbox {name!r} refused the task with key {entry.key!r}: {entry.message}"
     return Refusal(reason, text, (("outbox", name),))
-
-
-def unreachable(name: str, cause: object = "see `cronoq outbox`") -> Refusal:
-    """The answer to a call that needs an outbox that is down."""
-    return Refusal(ErrorReason.STORE_UNAVAILABLE, f"outbox {name!r} is down: {cause}")

@@ -8,32 +8,36 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
 from cronoq_server._proto import task_pb2, tasks_pb2
-from cronoq_server.api.backend import Backend, Messages
+from cronoq_server.api import calls
+from cronoq_server.api.backend import Backend, Call, Rpc, Stream
 from cronoq_server.api.call_context import call_context
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.messages import write
-from cronoq_server.api.messages.read import NAMES_MAX, SpecReader
+from cronoq_server.api.messages.read import NAMES_MAX
 from cronoq_server.api.outbox.admission import read_row
-from cronoq_server.api.outbox.lookup import HOLD_S, Found, KeyLookup, Waiting, unreachable
-from cronoq_server.api.shards.client import ShardClient
+from cronoq_server.api.outbox.lookup import HOLD_S, Found, KeyLookup, Waiting
+from cronoq_server.api.services import Messages
+from cronoq_server.api.services.outboxes import unreachable
 from cronoq_server.api.shards.merging import interleaved
+from cronoq_server.api.shards.remote import Method
 from cronoq_server.engine import SECOND, ErrorReason, Refusal, Status, TaskView
 from cronoq_server.outbox.database import OutboxError
 from cronoq_server.runtime.refusals import Refused
 
 LOOKUPS_AT_ONCE: Final = 50
 
-_WHILE_WAITING: Final = {
-    "Wait": ErrorReason.WAIT_TIMEOUT,
-    "Retry": ErrorReason.NOT_TERMINAL,
-    "Redrive": ErrorReason.NOT_TERMINAL,
-    "Delete": ErrorReason.NOT_TERMINAL,
+_WHILE_WAITING: Final[dict[Rpc, ErrorReason]] = {
+    calls.WAIT: ErrorReason.WAIT_TIMEOUT,
+    calls.RETRY: ErrorReason.NOT_TERMINAL,
+    calls.REDRIVE: ErrorReason.NOT_TERMINAL,
+    calls.DELETE: ErrorReason.NOT_TERMINAL,
 }
 """Refusals of calls whose row still waits. Other calls get `store_unavailable`, to be retried."""
 
@@ -41,48 +45,43 @@ _WHILE_WAITING: Final = {
 class OutboxTaskCalls:
     """The calls of a backend, extended to rows."""
 
-    def __init__(
-        self,
-        inner: Backend,
-        lookup: KeyLookup,
-        engine: EngineClient,
-        reader: SpecReader,
-        shards: ShardClient | None,
-    ) -> None:
+    def __init__(self, inner: Backend, lookup: KeyLookup, engine: EngineClient) -> None:
         self._inner = inner
         self._lookup = lookup
         self._engine = engine
-        self._reader = reader
-        self._shards = shards
+        self._reader = inner.reader
+        self._shards = inner.shards
 
     def backend(self) -> Backend:
         """The backend with every method wrapped that takes a key."""
-        calls, streams = dict(self._inner.calls), dict(self._inner.streams)
-        for method in filter(_names_a_task, calls):
-            calls[method] = partial(self._by_key, method)
-        for method in ("ListTasks", "Bulk", "RedriveMany"):
-            calls[method] = partial(self._by_filter, method)
-        for method in ("Watch", "WatchBatches", "WaitMany"):
-            streams[method] = partial(self._stream, method)
-        return self._inner._replace(calls=calls, streams=streams)
+        functions: dict[Rpc, Callable[[Any], Any]] = {
+            method: partial(self._by_key, method)
+            for method in calls.BY_NAME.values()
+            if isinstance(method, Call) and _names_a_task(method.name)
+        }
+        for call in (calls.LIST_TASKS, calls.BULK, calls.REDRIVE_MANY):
+            functions[call] = partial(self._by_filter, call)
+        for stream in (calls.WATCH_BATCHES, calls.WAIT_MANY):
+            functions[stream] = partial(self._stream, stream)
+        return replace(self._inner, functions=functions)
 
-    def _applies(self, method: str) -> bool:
+    def _applies(self, method: Rpc) -> bool:
         """The server that forwards a call has looked already, but only the owner can cancel."""
         if not self._lookup.outboxes.running:
             return False
-        return method == "Cancel" or not call_context().forwarded
+        return method is calls.CANCEL or not call_context().forwarded
 
     # One task
 
-    async def _by_key(self, method: str, request: Any) -> Any:
-        call, key = self._inner.calls[method], request.task.key
+    async def _by_key(self, method: Call[Any, Any], request: Any) -> Any:
+        call, key = self._inner[method], request.task.key
         try:
             return await call(request)
         except Refused as refused:
             is_unknown = refused.refusal.reason is ErrorReason.TASK_UNKNOWN
             if not (is_unknown and key and self._applies(method)):
                 raise
-        if method == "Wait":
+        if method is calls.WAIT:
             found = await self._settle_within(request, [key])
         else:
             found = await self._lookup.settle([key], HOLD_S)
@@ -96,13 +95,13 @@ class OutboxTaskCalls:
             raise Refused(unreachable(row.outbox.config.name)) from error
         return await call(request) if response is None else response
 
-    async def _answer(self, method: str, request: Any, row: Waiting) -> Any:
+    async def _answer(self, method: Rpc, request: Any, row: Waiting) -> Any:
         """Answers for a waiting row; None = it has become a task meanwhile."""
-        if method == "Cancel":
+        if method is calls.CANCEL:
             return await self._cancel(request, row)
-        if method in ("Get", "Describe"):
+        if method in (calls.GET, calls.DESCRIBE):
             detail = await self._describe(row)
-            return detail.info if detail is not None and method == "Get" else detail
+            return detail.info if detail is not None and method is calls.GET else detail
         raise Refused(row.refusal(_WHILE_WAITING.get(method, ErrorReason.STORE_UNAVAILABLE)))
 
     async def _describe(self, waiting: Waiting) -> task_pb2.TaskDetail | None:
@@ -128,7 +127,8 @@ class OutboxTaskCalls:
         if self._shards is not None:
             owner = self._shards.pool_owner(entry.pool or self._reader.default_pool)
             if owner is not self._shards.own:
-                return await self._shards.ask(owner, "Cancel", request)
+                cancel = Method(calls.CANCEL.name, self._inner.tasks.cancel)
+                return await self._shards.ask(owner, cancel, request)
         async with outbox.relay.batch_lock:
             is_deleted = await outbox.database.withdraw(entry)
         # A row may have been admitted and not yet deleted.
@@ -138,29 +138,29 @@ class OutboxTaskCalls:
 
     # Many tasks
 
-    async def _by_filter(self, method: str, request: Any) -> Any:
-        keys = (request if method == "ListTasks" else request.filter).keys
+    async def _by_filter(self, method: Call[Any, Any], request: Any) -> Any:
+        keys = (request if method is calls.LIST_TASKS else request.filter).keys
         if 0 < len(keys) <= NAMES_MAX and self._applies(method):
             await self._lookup.settle(await self._only_in_outboxes(keys), HOLD_S)
-        return await self._inner.calls[method](request)
+        return await self._inner[method](request)
 
-    def _stream(self, method: str, request: Any) -> Messages:
+    def _stream(self, method: Stream[Any, Any], request: Any) -> Messages[Any]:
         if not (request.keys and self._applies(method)):
-            return self._inner.streams[method](request)
+            return self._inner[method](request)
         _, keys, _ = self._reader.references(request)
-        if method == "WaitMany":
+        if method is calls.WAIT_MANY:
             return self._wait_many(request, keys)
         return self._once_admitted(method, request, keys)
 
     @asynccontextmanager
     async def _once_admitted(
-        self, method: str, request: Any, keys: Sequence[str]
+        self, method: Stream[Any, Any], request: Any, keys: Sequence[str]
     ) -> AsyncIterator[AsyncIterator[Any]]:
         late = await self._only_in_outboxes(keys)
         found = await self._lookup.settle(late, self._engine.limits.max_wait_s)
         for _, refusal in _refusals(found, ErrorReason.STORE_UNAVAILABLE):
             raise Refused(refusal)
-        async with self._inner.streams[method](request) as messages:
+        async with self._inner[method](request) as messages:
             yield messages
 
     @asynccontextmanager
@@ -186,7 +186,7 @@ class OutboxTaskCalls:
         for message in write.error_messages([(k, errors[k]) for k in request.keys if k in errors]):
             yield message
         request.keys[:] = [key for key in request.keys if key not in errors]
-        async with self._inner.streams["WaitMany"](request) as messages:
+        async with self._inner[calls.WAIT_MANY](request) as messages:
             async for message in messages:
                 yield message
 
@@ -209,7 +209,7 @@ class OutboxTaskCalls:
 
     async def _is_unknown(self, key: str) -> bool:
         try:
-            await self._inner.calls["Get"](tasks_pb2.GetRequest(task=task_pb2.TaskRef(key=key)))
+            await self._inner[calls.GET](tasks_pb2.GetRequest(task=task_pb2.TaskRef(key=key)))
         except Refused as refused:
             return refused.refusal.reason is ErrorReason.TASK_UNKNOWN
         return False

@@ -15,7 +15,6 @@ from typing import Final
 
 from cronoq_server._proto import tasks_pb2
 from cronoq_server.api.access.auth import Principal
-from cronoq_server.api.backend import Call
 from cronoq_server.api.call_context import call_context
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.messages import validators
@@ -24,8 +23,8 @@ from cronoq_server.config import LimitsConfig
 from cronoq_server.engine import SECOND, ErrorReason, Refusal, Status, TaskRef, TaskView
 from cronoq_server.feeds.blocks import LIVE, LOG, NUMBER_MAX, Block, Position
 from cronoq_server.feeds.buffer import FeedBuffer
-from cronoq_server.feeds.pacing import slices
 from cronoq_server.feeds.service import Feeds
+from cronoq_server.feeds.throttle import slices
 from cronoq_server.runtime.refusals import NOT_LEADER, Refused, task_unknown
 
 PART_BYTES: Final = 192 * 1024
@@ -98,10 +97,6 @@ class FeedCalls:
         self._awaited: dict[TaskRef, _Task] = {}  # by id
         self._just_ended: dict[int, _Task] = {}
 
-    def calls(self) -> dict[str, Call]:
-        """The calls by their names in the contract."""
-        return {"ReadFeed": self.read_feed, "PollLive": self.poll_live}
-
     async def read_feed(self, request: tasks_pb2.ReadFeedRequest) -> tasks_pb2.FeedPart:
         """The entries after a position; waits for some, or for the task's end."""
         feed = validators.choice(request.feed, (LOG, LIVE), "feed")
@@ -126,7 +121,7 @@ class FeedCalls:
         sees_all = who.pools is None and who.tenant is None
         active_since, room = time.monotonic() - POLL_IDLE_S, poll_bytes_max(self._engine.limits)
         indexes, counts, entries, declined, ended, statuses = [], [], [], [], [], []
-        async for some in slices(len(ids), POSITIONS_PER_STEP, self._feeds.idle):
+        async for some in slices(len(ids), POSITIONS_PER_STEP):
             for index, task_id, attempt, after in zip(
                 count(some.start), ids[some], attempts[some], afters[some]
             ):

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from functools import partial
+from collections.abc import Awaitable, Callable, Sequence
 from itertools import pairwise
 from typing import Final
 
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
-from cronoq_server.api.backend import Call
 from cronoq_server.api.call_context import caller
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.messages import admin, validators
@@ -31,22 +29,13 @@ class InsightCalls:
 
     Attributes:
         history: The samples; the server has them taken while it leads.
-        servers: The replicas; None in an embedded scheduler.
     """
 
-    def __init__(self, engine: EngineClient) -> None:
+    def __init__(self, engine: EngineClient, servers: Servers | None) -> None:
+        """`servers` is None in an embedded scheduler."""
         self._engine = engine
         self.history = History()
-        self.servers: Servers | None = None
-
-    def calls(self, list_tasks: Call) -> dict[str, Call]:
-        """The calls by their names in the contract."""
-        return {
-            "ListFailures": partial(list_failures, list_tasks),
-            "GetLoad": self.get_load,
-            "GetHistory": self.get_history,
-            "ListServers": self.list_servers,
-        }
+        self._servers = servers
 
     async def get_load(self, request: admin_pb2.GetLoadRequest) -> admin_pb2.GetLoadResponse:
         """The busiest tenants and resource values."""
@@ -97,14 +86,15 @@ class InsightCalls:
     async def list_servers(self, _request: task_pb2.Empty) -> admin_pb2.ListServersResponse:
         """The leader and its standbys."""
         self._engine.leader()
-        if self.servers is None:
+        if self._servers is None:
             return admin_pb2.ListServersResponse()
-        await self.servers.refresh()
-        return admin_pb2.ListServersResponse(servers=self.servers.listing())
+        await self._servers.refresh()
+        return admin_pb2.ListServersResponse(servers=self._servers.listing())
 
 
 async def list_failures(
-    list_tasks: Call, request: tasks_pb2.ListTasksRequest
+    list_tasks: Callable[[tasks_pb2.ListTasksRequest], Awaitable[tasks_pb2.ListTasksResponse]],
+    request: tasks_pb2.ListTasksRequest,
 ) -> tasks_pb2.ListFailuresResponse:
     """Groups one page of a listing, which takes care of pools, tenants and shards."""
     if not request.statuses:

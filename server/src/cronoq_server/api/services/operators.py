@@ -1,10 +1,9 @@
-"""The operators' calls, answered by this server's own shard; see `backend` for what a call is."""
+"""The operators' calls, answered by this server's own shard."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from functools import partial
 from typing import Any, Protocol, TypeAlias
 
 from google.protobuf.message import Message
@@ -12,7 +11,6 @@ from google.protobuf.message import Message
 from cronoq_server._proto import admin_pb2, task_pb2
 from cronoq_server.api.access import audit
 from cronoq_server.api.access.auth import Operation, require_pools
-from cronoq_server.api.backend import Call
 from cronoq_server.api.call_context import caller
 from cronoq_server.api.engine_client import EngineClient, Scope
 from cronoq_server.api.messages import admin, validators
@@ -65,29 +63,6 @@ class OperatorCalls:
     def __init__(self, engine: EngineClient, reader: SpecReader) -> None:
         self._engine = engine
         self._reader = reader
-
-    def calls(self) -> dict[str, Call]:
-        """The calls by their names in the contract."""
-        return {
-            "Snapshot": self.snapshot,
-            "ListWorkers": self.list_workers,
-            "ListWorkersPage": self.list_workers,
-            "ListPools": self.list_pools,
-            "PausePool": partial(self.set_pool_paused, paused=True),
-            "ResumePool": partial(self.set_pool_paused, paused=False),
-            "ListResources": self.list_resources,
-            "SetResource": self.set_resource,
-            "AddRecurring": self.add_schedule,
-            "PutRecurring": self.put_schedule,
-            "RemoveRecurring": self.remove_schedule,
-            "ListRecurring": self.list_schedules,
-            "ListRecurringPage": self.list_schedules,
-            "GetRecurring": self.get_schedule,
-            "PauseRecurring": self.pause_schedule,
-            "TriggerRecurring": self.trigger_schedule,
-            "BackfillRecurring": self.backfill_schedule,
-            "PreviewRecurring": self.preview_schedule,
-        }
 
     # Pools, workers, resources
 

@@ -4,18 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import closing
-from functools import partial
 from typing import Final
 
 from cronoq_server._proto import admin_pb2, task_pb2
 from cronoq_server.api.access import audit
 from cronoq_server.api.access.auth import Operation
-from cronoq_server.api.backend import Call
 from cronoq_server.api.call_context import caller
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.messages import validators
-from cronoq_server.api.outbox.lookup import unreachable
-from cronoq_server.engine import SECOND
+from cronoq_server.engine import SECOND, ErrorReason, Refusal
 from cronoq_server.outbox.database import Database, OutboxError
 from cronoq_server.outbox.registry import Outbox, Outboxes
 from cronoq_server.runtime.refusals import Refused
@@ -25,21 +22,13 @@ KEY_MAX: Final = 1024
 """The limit of `cronoq_outbox.submit`: a row may have been refused for exceeding the server's."""
 
 
-class OutboxOperatorCalls:
+class OutboxCalls:
     """One call at a time, on a connection of its own, so that none delays the relay."""
 
     def __init__(self, outboxes: Outboxes, engine: EngineClient) -> None:
         self._outboxes = outboxes
         self._engine = engine
         self._lock = asyncio.Lock()
-
-    def calls(self) -> dict[str, Call]:
-        """The calls by their names in the contract."""
-        return {
-            "ListOutboxes": self.list_outboxes,
-            "RetryOutbox": partial(self.change_refused, action="retry"),
-            "DropOutbox": partial(self.change_refused, action="drop"),
-        }
 
     async def list_outboxes(self, _request: task_pb2.Empty) -> admin_pb2.ListOutboxesResponse:
         """Each outbox with its counts and its newest refused rows."""
@@ -89,3 +78,8 @@ class OutboxOperatorCalls:
 
     def _connect(self, outbox: Outbox) -> closing[Database]:
         return closing(Database(outbox.config.database(), self._engine.limits.request_timeout_s))
+
+
+def unreachable(name: str, cause: object = "see `cronoq outbox`") -> Refusal:
+    """The answer to a call that needs an outbox that is down."""
+    return Refusal(ErrorReason.STORE_UNAVAILABLE, f"outbox {name!r} is down: {cause}")

@@ -1,9 +1,9 @@
-"""The calls about tasks, answered by this server's own shard; see `backend` for what a call is."""
+"""The calls about tasks, answered by this server's own shard."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager
 
 from msgspec.structs import replace
@@ -11,15 +11,12 @@ from msgspec.structs import replace
 from cronoq_server._proto import task_pb2, tasks_pb2, workers_pb2
 from cronoq_server.api.access import audit
 from cronoq_server.api.access.auth import Operation, Principal, require_pools
-from cronoq_server.api.backend import Call, Messages, Stream
-from cronoq_server.api.call_context import call_context, caller
-from cronoq_server.api.engine_client import WAIT_TIMEOUT, EngineClient, Specs
+from cronoq_server.api.call_context import caller
+from cronoq_server.api.engine_client import WAIT_TIMEOUT, EngineClient
 from cronoq_server.api.messages import columns, journal, redrive, validators, write
 from cronoq_server.api.messages.read import SpecReader, is_search
-from cronoq_server.api.services import tenancy
+from cronoq_server.api.services import Messages, tenancy
 from cronoq_server.engine import (
-    SECOND,
-    Admitted,
     Bulk,
     BulkAction,
     BulkResult,
@@ -27,7 +24,6 @@ from cronoq_server.engine import (
     Delete,
     Done,
     Duration,
-    ErrorReason,
     Get,
     GetJournal,
     JournalView,
@@ -36,11 +32,9 @@ from cronoq_server.engine import (
     Refusal,
     Rewind,
     Signal,
-    SubmitMode,
     TaskDetail,
     TaskFilter,
     TaskRef,
-    TaskSpec,
 )
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.runtime.watchers import WatchStream
@@ -57,97 +51,6 @@ class TaskCalls:
         self._engine = engine
         self._reader = reader
         self._bytes_max = engine.limits.max_message_bytes
-
-    def calls(self) -> dict[str, Call]:
-        """The calls by their names in the contract."""
-        return {
-            "Submit": self.submit,
-            "SubmitBatch": self.submit_batch,
-            "SubmitMany": self.submit_many,
-            "SubmitColumns": self.submit_columns,
-            "Signal": self.signal,
-            "Cancel": self.cancel,
-            "Retry": self.retry,
-            "Redrive": self.redrive,
-            "RedriveMany": self.redrive_many,
-            "Delete": self.delete,
-            "Bulk": self.bulk,
-            "Get": self.get,
-            "Describe": self.describe,
-            "ListTasks": self.list_tasks,
-            "Wait": self.wait,
-            "GetOutput": self.get_output,
-        }
-
-    def streams(self) -> dict[str, Stream]:
-        """The streams by their names in the contract."""
-        return {
-            "WaitMany": self.wait_many,
-            "GetJournal": self.get_journal,
-            "Watch": unbatched(self.watch_batches),
-            "WatchBatches": self.watch_batches,
-        }
-
-    # Submitting
-
-    async def submit(self, request: tasks_pb2.SubmitRequest) -> tasks_pb2.SubmitResponse:
-        """Admits one task, and waits for its end if asked to."""
-        spec = self._reader.read(request.task)
-        timeout = self._reader.timeout(request, "wait_timeout_s")
-        admitted = await self._admit([spec], SubmitMode.ONE)
-        response = tasks_pb2.SubmitResponse(id=admitted.ids[0], duplicate=bool(admitted.duplicates))
-        if request.wait:
-            await add_result(response, timeout, self.wait)
-        return response
-
-    async def submit_batch(
-        self, request: tasks_pb2.SubmitBatchRequest
-    ) -> tasks_pb2.SubmitBatchResponse:
-        """Admits all tasks or none."""
-        specs = self._reader.read_batch(request.tasks, request.ByteSize())
-        return write.submit_batch_response(await self._admit(specs, SubmitMode.BATCH))
-
-    async def _permitted(
-        self, who: Principal, specs: Specs
-    ) -> tuple[list[TaskSpec], dict[int, Refusal]]:
-        if self._engine.await_parents is not None:
-            specs = await self._engine.await_parents(specs)
-        return await tenancy.permitted(self._engine, who, specs)
-
-    async def _admit(self, specs: Sequence[TaskSpec], mode: SubmitMode) -> Admitted:
-        context = call_context()
-        allowed, refused = await self._permitted(context.who, specs)
-        for index, refusal in refused.items():
-            raise Refused(validators.in_batch(refusal, index, len(specs)))
-        return await self._engine.submit(allowed, mode, context.parking_s(), context.who)
-
-    async def submit_many(
-        self, request: tasks_pb2.SubmitManyRequest
-    ) -> tasks_pb2.SubmitManyResponse:
-        """Admits or refuses each task on its own."""
-        who, specs = caller(), self._reader.read_many(request.tasks, request.ByteSize())
-        allowed, refused = await self._permitted(who, specs)
-        if not allowed:
-            self._engine.leader()
-            return write.submit_many_response(Admitted([]), refused)
-        admitted = await self._engine.submit(allowed, SubmitMode.MANY, who=who)
-        return write.submit_many_response(admitted, refused)
-
-    async def submit_columns(
-        self, request: tasks_pb2.SubmitColumnsRequest
-    ) -> tasks_pb2.SubmitColumnsResponse:
-        """`submit_many` or `submit_batch` for tasks in columns."""
-        who, tasks = caller(), columns.TaskColumns(request, self._reader)
-        specs = tasks.specs()
-        if specs is not None:
-            if request.atomic:
-                return columns.response_of(await self._admit(specs, SubmitMode.BATCH))
-            allowed, refused = await self._permitted(who, specs)
-            if not refused:
-                admitted = await self._engine.submit(allowed, SubmitMode.MANY, who=who)
-                return columns.response_of(admitted)
-        submit = self.submit_batch if request.atomic else self.submit_many
-        return await submit_as_rows(tasks, submit, atomic=request.atomic)
 
     # Single tasks
 
@@ -321,7 +224,7 @@ class TaskCalls:
 
     # Streams
 
-    def get_journal(self, request: workers_pb2.GetJournalRequest) -> Messages:
+    def get_journal(self, request: workers_pb2.GetJournalRequest) -> Messages[task_pb2.Journal]:
         """The journal of a leased task, then those of other leases that are not refused."""
         scope = caller().pools
 
@@ -431,59 +334,17 @@ def _audited(rewind: Rewind | None) -> dict[str, str | bool]:
     return {"from_entry": rewind.entry} if rewind.entry else {"from_start": True}
 
 
-async def submit_as_rows(
-    tasks: columns.TaskColumns, submit: Call, *, atomic: bool
-) -> tasks_pb2.SubmitColumnsResponse:
-    """Answers `SubmitColumns` through `submit`: `SubmitBatch` if atomic, else `SubmitMany`."""
-    request = tasks_pb2.SubmitBatchRequest() if atomic else tasks_pb2.SubmitManyRequest()
-    tasks.expand(request)
-    response = await submit(request)
-    if atomic:
-        return columns.response_of_rows(
-            tasks_pb2.SubmitOutcome(response=one) for one in response.tasks
-        )
-    return columns.response_of_rows(response.outcomes)
-
-
-async def add_result(response: tasks_pb2.SubmitResponse, timeout: Duration, wait: Call) -> None:
-    """Waits for a task that was just admitted, and puts its result into the response.
-
-    Raises:
-        Refused: `wait_timeout` with the task's id, whatever ended the wait: any other refusal
-            would make the caller submit the task again.
-    """
-    timeout_s, within_s = timeout / SECOND, call_context().answer_within_s()
-    request = tasks_pb2.WaitRequest(
-        task=task_pb2.TaskRef(id=response.id),
-        timeout_s=timeout_s if within_s is None else min(timeout_s, within_s),
-    )
-    try:
-        response.result.CopyFrom(await wait(request))
-    except Refused as refused:
-        reason = refused.refusal.reason
-        cause = "has not ended yet"
-        if reason is not ErrorReason.WAIT_TIMEOUT:
-            cause = f"the wait for it was interrupted ({reason.value})"
-        text = f"task {response.id} was admitted, but {cause}; wait for it by its id"
-        details = (("task_id", str(response.id)), ("duplicate", str(response.duplicate).lower()))
-        raise Refused(Refusal(ErrorReason.WAIT_TIMEOUT, text, details)) from refused
-
-
-def unbatched(watch_batches: Stream) -> Stream:
+@asynccontextmanager
+async def unbatched(
+    watch_batches: Callable[[tasks_pb2.WatchRequest], Messages[tasks_pb2.StatusEvents]],
+    request: tasks_pb2.WatchRequest,
+) -> AsyncIterator[AsyncIterator[task_pb2.StatusEvent]]:
     """`Watch` made of `WatchBatches`: one message per event or bookmark."""
-
-    async def events(
-        batches: AsyncIterator[tasks_pb2.StatusEvents],
-    ) -> AsyncGenerator[task_pb2.StatusEvent, None]:
-        async for batch in batches:
-            for event in batch.events or [task_pb2.StatusEvent(cursor=batch.cursor)]:
-                yield event
-
-    @asynccontextmanager
-    async def watch(
-        request: tasks_pb2.WatchRequest,
-    ) -> AsyncIterator[AsyncIterator[task_pb2.StatusEvent]]:
-        async with watch_batches(request) as batches, aclosing(events(batches)) as stream:
-            yield stream
-
-    return watch
+    async with watch_batches(request) as batches:
+        events = (
+            event
+            async for batch in batches
+            for event in batch.events or [task_pb2.StatusEvent(cursor=batch.cursor)]
+        )
+        async with aclosing(events):
+            yield events

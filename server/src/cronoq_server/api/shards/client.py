@@ -8,18 +8,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Final
 
-from google.protobuf.message import Message
-
-from cronoq_server._proto import task_pb2, tasks_pb2
+from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
 from cronoq_server.api.access.auth import require_pools
-from cronoq_server.api.backend import Backend
 from cronoq_server.api.call_context import call_context, caller
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.messages.read import SpecReader
-from cronoq_server.api.shards.remote import RemoteShard
-from cronoq_server.engine import SECOND, ErrorReason, Refusal
+from cronoq_server.api.shards.remote import RemoteShard, Request, Response, Unary
+from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.runtime.refusals import Refused, task_unknown
 from cronoq_server.sharding import (
     Caller,
@@ -54,18 +51,23 @@ class ShardClient:
     Attributes:
         topology: Which shard owns what.
         own: This server's shard.
-        local: Its backend.
         remotes: The other shards by name.
         engine: For the limits, which hold for forwarded calls too.
         reader: Validates the parts of requests that routing reads.
+        get_schedule: Looks up a schedule by name.
     """
 
     def __init__(
-        self, local: Backend, router: Router, peers: Peers, engine: EngineClient, reader: SpecReader
+        self,
+        router: Router,
+        peers: Peers,
+        engine: EngineClient,
+        reader: SpecReader,
+        get_task: Unary[tasks_pb2.GetRequest, task_pb2.TaskInfo],
+        get_schedule: Unary[admin_pb2.GetRecurringRequest, admin_pb2.RecurringDetail],
     ) -> None:
         self.topology = router.topology
         self.own = router.topology.own
-        self.local = local
         self.remotes = {
             shard.name: RemoteShard(peers.of(shard), self.own.name)
             for shard in self.topology.shards
@@ -73,6 +75,8 @@ class ShardClient:
         }
         self.engine = engine
         self.reader = reader
+        self.get_schedule = get_schedule
+        self._get_task = get_task
         self._router = router
 
     # Where a call goes
@@ -117,26 +121,22 @@ class ShardClient:
 
     # Asking
 
-    async def ask(self, shard: Shard, method: str, request: Message) -> Any:
+    async def ask(
+        self, shard: Shard, method: Unary[Request, Response], request: Request
+    ) -> Response:
         """Makes a call that does not block at one shard."""
         if shard is self.own:
-            return await self.local.calls[method](request)
+            return await method.local(request)
         with self.engine.limiter.request():
             timeout_s = self.engine.limits.request_timeout_s
             return await self.remotes[shard.name].ask(method, request, timeout_s)
 
-    async def wait(self, shard: Shard, request: tasks_pb2.WaitRequest) -> Any:
-        """Calls `Wait` at one shard."""
-        if shard is self.own:
-            return await self.local.calls["Wait"](request)
-        request.timeout_s = self.reader.timeout(request) / SECOND
-        with self.engine.limiter.waiter():
-            return await self.remotes[shard.name].ask("Wait", request, request.timeout_s)
-
-    async def ask_part(self, shard: Shard, method: str, request: Message) -> Any | None:
+    async def ask_part(
+        self, shard: Shard, method: Unary[Request, Response], request: Request
+    ) -> Response | None:
         """One shard's part of a read, within `peer_timeout_s`; None = it is noted as missing."""
         if shard is self.own:
-            return await self.local.calls[method](request)
+            return await method.local(request)
         try:
             with self.engine.limiter.request():
                 return await self.remotes[shard.name].ask(method, request)
@@ -147,8 +147,8 @@ class ShardClient:
             return None
 
     async def gather(
-        self, route: FanOut, method: str, request: Message
-    ) -> tuple[list[tuple[Shard, Any]], list[Shard]]:
+        self, route: FanOut, method: Unary[Request, Response], request: Request
+    ) -> tuple[list[tuple[Shard, Response]], list[Shard]]:
         """Asks all shards of a route at once.
 
         Returns:
@@ -168,8 +168,8 @@ class ShardClient:
         return found, missing
 
     async def locate(
-        self, method: str, request: Message, what: str, *, changes: bool
-    ) -> tuple[Shard, Any] | None:
+        self, method: Unary[Request, Response], request: Request, what: str, *, changes: bool
+    ) -> tuple[Shard, Response] | None:
         """The one shard that knows a key or name, and its response; None = no shard does.
 
         Args:
@@ -193,11 +193,10 @@ class ShardClient:
     async def find_task(self, key: str, *, changes: bool = False) -> task_pb2.TaskInfo:
         """The task with a key, in whichever shard; refuses like `locate`, or as unknown."""
         request = tasks_pb2.GetRequest(task=task_pb2.TaskRef(key=key))
-        found = await self.locate("Get", request, f"key {key!r}", changes=changes)
+        found = await self.locate(self._get_task, request, f"key {key!r}", changes=changes)
         if found is None:
             raise Refused(task_unknown(key))
-        task: task_pb2.TaskInfo = found[1]
-        return task
+        return found[1]
 
     async def until_back(self, shards: Sequence[Shard]) -> Refusal:
         """Waits until one of these shards answers again, and says so to a stream that lacks it."""

@@ -9,11 +9,16 @@ from typing import Any
 from cronoq_server._proto import tasks_pb2
 from cronoq_server.api.services.feeds import poll_bytes_max, polled_columns
 from cronoq_server.api.shards.client import ShardClient
+from cronoq_server.api.shards.remote import Unary
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.sharding import OnTask
 
 
-async def poll_live(shards: ShardClient, method: str, request: tasks_pb2.PollLiveRequest) -> Any:
+async def poll_live(
+    shards: ShardClient,
+    method: Unary[tasks_pb2.PollLiveRequest, tasks_pb2.PollLiveResponse],
+    request: tasks_pb2.PollLiveRequest,
+) -> tasks_pb2.PollLiveResponse:
     """Asks each shard once. The positions of one that fails are declined: `ReadFeed` says why."""
     positions = list(zip(*polled_columns(request), strict=True))
     by_shard: defaultdict[str, list[int]] = defaultdict(list)
@@ -22,7 +27,7 @@ async def poll_live(shards: ShardClient, method: str, request: tasks_pb2.PollLiv
     if by_shard.keys() <= {shards.own.name}:
         return await shards.ask(shards.own, method, request)
 
-    async def ask(indexes: list[int]) -> Any:
+    async def ask(indexes: list[int]) -> tasks_pb2.PollLiveResponse | None:
         ids, attempts, afters = zip(*map(positions.__getitem__, indexes), strict=True)
         part = tasks_pb2.PollLiveRequest(task_ids=ids, attempts=attempts, afters=afters)
         try:

@@ -9,9 +9,10 @@ Rules a change must keep:
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
-from typing import Any, Final
+from dataclasses import dataclass
+from typing import Any, Final, Generic, TypeAlias, TypeVar, cast
 
 import grpc
 from google.protobuf import message_factory
@@ -42,6 +43,22 @@ METHODS: Final[dict[str, tuple[str, type[Message]]]] = {
 WAITS: Final = ("Wait", "WaitMany")
 
 
+Request = TypeVar("Request")
+Response = TypeVar("Response")
+Result = TypeVar("Result", covariant=True)
+
+
+@dataclass(frozen=True)
+class Method(Generic[Request, Result]):
+    """A call as routing sees it: its name for other shards, and its function for this one."""
+
+    name: str
+    local: Callable[[Request], Result]
+
+
+Unary: TypeAlias = Method[Request, Awaitable[Response]]
+
+
 class RemoteShard:
     """One other shard; its refusals are raised as `Refused`, like local ones."""
 
@@ -50,7 +67,13 @@ class RemoteShard:
         self._peer = peer
         self._marks = ((FORWARDED_KEY, own), (FORWARDED_TO_KEY, peer.shard.name))
 
-    async def ask(self, method: str, request: Message, extra_s: float | None = 0) -> Any:
+    async def ask(
+        self, method: Unary[Request, Response], request: Request, extra_s: float | None = 0
+    ) -> Response:
+        """`send` for a call of the table."""
+        return cast("Response", await self.send(method.name, cast("Message", request), extra_s))
+
+    async def send(self, method: str, request: Message, extra_s: float | None) -> Any:
         """Makes one call.
 
         Args:
@@ -69,7 +92,7 @@ class RemoteShard:
     async def listen(
         self, method: str, request: Message, extra_s: float | None = None
     ) -> AsyncGenerator[Any, None]:
-        """Makes one call with a stream of responses; see `ask`."""
+        """Makes one call with a stream of responses; see `send`."""
         path, response = METHODS[method]
         timeout_s = self._timeout(extra_s)
         stream = self._peer.stream(path, request, response, self._metadata(), timeout_s)

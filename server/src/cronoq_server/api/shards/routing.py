@@ -1,151 +1,125 @@
-"""Which shards answer each call: one row per method, and the rules that the rows name.
+"""The routing rules that `api/calls.py` names: which shards answer a call.
 
-A rule takes the shards, the method's name and the request, which it may change.
+A rule takes the shards, the call and its request, which it may change.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias, TypeVar, cast
 
 from google.protobuf.message import Message
 
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
-from cronoq_server.api.backend import Backend, Stream
 from cronoq_server.api.call_context import call_context, caller, missing_shards
 from cronoq_server.api.messages import validators
-from cronoq_server.api.messages.listings import (
-    SCHEDULES,
-    WORKERS,
-    cap_load,
-    cap_values,
-    thin_history,
-)
+from cronoq_server.api.messages.listings import Listing
 from cronoq_server.api.messages.read import is_search
 from cronoq_server.api.services.feeds import feed_wait_s
-from cronoq_server.api.services.insight import list_failures
-from cronoq_server.api.services.tasks import unbatched
-from cronoq_server.api.shards import feeds, streams, submits
+from cronoq_server.api.services.operators import ScheduleRequest
 from cronoq_server.api.shards.client import ShardClient
-from cronoq_server.api.shards.listings import merged_page
-from cronoq_server.api.shards.remote import METHODS
-from cronoq_server.engine import ErrorReason, Refusal
+from cronoq_server.api.shards.remote import METHODS, Method, Request, Response, Result, Unary
+from cronoq_server.engine import SECOND, ErrorReason, Refusal
 from cronoq_server.runtime.refusals import Refused
-from cronoq_server.sharding import OnAll, OnName, OnResource, OnTask, OnWork, Shard
-
-Rule: TypeAlias = Callable[[ShardClient, str, Any], Awaitable[Any]]
+from cronoq_server.sharding import OnAll, OnName, OnResource, OnTask, Shard
 
 PAGE_MARGIN: Final = 32 * 1024
 """Bytes that a joined page leaves for its cursor and the names of missing shards."""
 
 
-def all_shards(shards: ShardClient) -> Backend:
-    """All shards as one backend. A call without a row here fails the server's start."""
-    rules: dict[str, Rule] = {
-        "Submit": submits.submit,
-        "SubmitBatch": submits.submit_batch,
-        "SubmitMany": submits.submit_many,
-        "SubmitColumns": submits.submit_columns,
-        "Signal": partial(_by_task, changes=True),
-        "Get": _get,
-        "Describe": _by_task,
-        "Cancel": partial(_by_task, changes=True),
-        "Retry": partial(_by_task, changes=True),
-        "Redrive": partial(_by_task, changes=True),
-        "RedriveMany": _by_cursor,
-        "Delete": partial(_by_task, changes=True),
-        "Wait": _wait,
-        "ReadFeed": _read_feed,
-        "PollLive": feeds.poll_live,
-        "ListTasks": _list_tasks,
-        "Bulk": _bulk,
-        "GetOutput": _own_shard,
-        "Snapshot": partial(_fitted, cap_values),
-        "ListFailures": _list_failures,
-        "GetLoad": partial(_fitted, cap_load),
-        "GetHistory": partial(_fitted, thin_history),
-        "ListServers": _summed,
-        "ListWorkers": partial(merged_page, WORKERS),
-        "ListWorkersPage": partial(merged_page, WORKERS),
-        "ListPools": _summed,
-        "ListResources": partial(_fitted, cap_values),
-        "ListRecurring": partial(merged_page, SCHEDULES),
-        "ListRecurringPage": partial(merged_page, SCHEDULES),
-        "PausePool": _by_pool,
-        "ResumePool": _by_pool,
-        "SetResource": _by_resource,
-        "AddRecurring": _put_schedule,
-        "PutRecurring": _put_schedule,
-        "GetRecurring": _by_schedule,
-        "PreviewRecurring": _by_schedule,
-        "RemoveRecurring": partial(_by_schedule, changes=True),
-        "PauseRecurring": partial(_by_schedule, changes=True),
-        "TriggerRecurring": partial(_by_schedule, changes=True),
-        "BackfillRecurring": partial(_by_schedule, changes=True),
-    }
-    watch_batches = partial(streams.watch_batches, shards)
-    routed_streams: dict[str, Stream] = {
-        "WaitMany": partial(streams.wait_many, shards),
-        "GetJournal": shards.local.streams["GetJournal"],
-        "Watch": unbatched(watch_batches),
-        "WatchBatches": watch_batches,
-    }
-    return Backend(
-        {method: partial(rules[method], shards, method) for method in shards.local.calls},
-        {method: routed_streams[method] for method in shards.local.streams},
-        partial(_check_worker, shards),
-        shards.local.idle,
-    )
+class _NamesTask(Protocol):
+    @property
+    def task(self) -> task_pb2.TaskRef: ...
 
 
-def _check_worker(shards: ShardClient, pool: str) -> None:
-    """A worker of another shard's pool is told where to go."""
-    shards.local.check_worker(pool)
-    shards.route(OnWork(pool))
+class _NamesPool(Protocol):
+    pool: str
+
+
+OfTask = TypeVar("OfTask", bound=_NamesTask)
+OfPool = TypeVar("OfPool", bound=_NamesPool)
+OfSchedule = TypeVar("OfSchedule", bound=ScheduleRequest)
+OfFilter = TypeVar("OfFilter", bound=tasks_pb2.BulkRequest | tasks_pb2.RedriveManyRequest)
+Rule: TypeAlias = Callable[[ShardClient, Unary[Request, Response], Request], Awaitable[Response]]
 
 
 # One shard
 
 
-async def _own_shard(shards: ShardClient, method: str, request: Message) -> Any:
-    return await shards.ask(shards.own, method, request)
+def local(_shards: ShardClient, method: Method[Request, Result], request: Request) -> Result:
+    """The server that receives the call answers it."""
+    return method.local(request)
 
 
-async def _by_pool(shards: ShardClient, method: str, request: Any) -> Any:
+async def by_pool(
+    shards: ShardClient, method: Unary[OfPool, Response], request: OfPool
+) -> Response:
+    """The pool's shard answers."""
     return await shards.ask(shards.pool_owner(request.pool), method, request)
 
 
-async def _by_resource(shards: ShardClient, method: str, request: Any) -> Any:
+async def by_resource(
+    shards: ShardClient,
+    method: Unary[admin_pb2.SetResourceRequest, Response],
+    request: admin_pb2.SetResourceRequest,
+) -> Response:
+    """The resource's shard answers."""
     return await shards.ask(shards.owner(OnResource(request.name)), method, request)
 
 
-async def _by_task(shards: ShardClient, method: str, request: Any, *, changes: bool = False) -> Any:
-    owner = await _task_owner(shards, request.task, changes=changes)
-    return await shards.ask(owner, method, request)
+async def read_task(
+    shards: ShardClient, method: Unary[OfTask, Response], request: OfTask
+) -> Response:
+    """The task's shard answers."""
+    return await shards.ask(await _task_owner(shards, request.task), method, request)
 
 
-async def _get(shards: ShardClient, method: str, request: tasks_pb2.GetRequest) -> Any:
+async def change_task(
+    shards: ShardClient, method: Unary[OfTask, Response], request: OfTask
+) -> Response:
+    """Like `read_task`, but a key is refused while a shard that might also have it is missing."""
+    return await shards.ask(await _task_owner(shards, request.task, changes=True), method, request)
+
+
+async def get_task(
+    shards: ShardClient, method: Unary[OfTask, task_pb2.TaskInfo], request: OfTask
+) -> task_pb2.TaskInfo:
+    """Like `read_task`; the search for a key already yields the response."""
     target = shards.reader.reference(request.task)
     if isinstance(target, str):
         return await shards.find_task(target)
     return await shards.ask(shards.owner(OnTask(target)), method, request)
 
 
-async def _wait(shards: ShardClient, _method: str, request: tasks_pb2.WaitRequest) -> Any:
-    return await shards.wait(await _task_owner(shards, request.task, changes=False), request)
+async def wait(
+    shards: ShardClient,
+    method: Unary[tasks_pb2.WaitRequest, Response],
+    request: tasks_pb2.WaitRequest,
+) -> Response:
+    """Like `read_task`, for as long as the request's timeout."""
+    if (owner := await _task_owner(shards, request.task)) is shards.own:
+        return await method.local(request)
+    request.timeout_s = shards.reader.timeout(request) / SECOND
+    with shards.engine.limiter.waiter():
+        return await shards.remotes[owner.name].ask(method, request, request.timeout_s)
 
 
-async def _read_feed(shards: ShardClient, method: str, request: tasks_pb2.ReadFeedRequest) -> Any:
-    owner = await _task_owner(shards, request.task, changes=False)
-    if owner is shards.own:
-        return await shards.ask(owner, method, request)
+async def read_feed(
+    shards: ShardClient,
+    method: Unary[tasks_pb2.ReadFeedRequest, Response],
+    request: tasks_pb2.ReadFeedRequest,
+) -> Response:
+    """Like `read_task`, for as long as the request may wait for entries."""
+    if (owner := await _task_owner(shards, request.task)) is shards.own:
+        return await method.local(request)
     request.wait_s = feed_wait_s(shards.reader, request)
     with shards.engine.limiter.waiter():
         return await shards.remotes[owner.name].ask(method, request, request.wait_s)
 
 
-async def _task_owner(shards: ShardClient, task: task_pb2.TaskRef, *, changes: bool) -> Shard:
+async def _task_owner(
+    shards: ShardClient, task: task_pb2.TaskRef, *, changes: bool = False
+) -> Shard:
     """The shard of a task; a key in `task` is replaced by the id."""
     target = shards.reader.reference(task)
     if isinstance(target, str):
@@ -153,27 +127,41 @@ async def _task_owner(shards: ShardClient, task: task_pb2.TaskRef, *, changes: b
     return shards.owner(OnTask(task.id))
 
 
-async def _by_schedule(
-    shards: ShardClient, method: str, request: Any, *, changes: bool = False
-) -> Any:
+async def read_schedule(
+    shards: ShardClient,
+    method: Unary[OfSchedule, Response],
+    request: OfSchedule,
+    *,
+    changes: bool = False,
+) -> Response:
+    """The shard of the request's pool answers, or else the one that has the name."""
     if not request.name:
-        return await _own_shard(shards, method, request)
-    if not request.pool:
-        lookup = admin_pb2.GetRecurringRequest(name=validators.name(request.name, "name"))
-        found = await shards.locate(
-            "GetRecurring", lookup, f"name {lookup.name!r}", changes=changes
-        )
-        if found is None:
-            return await _own_shard(shards, method, request)
-        owner, schedule = found
-        request.pool = schedule.info.pool
-        return await shards.ask(owner, method, request)
-    return await _by_pool(shards, method, request)
+        return await method.local(request)
+    if request.pool:
+        return await by_pool(shards, method, request)
+    lookup = admin_pb2.GetRecurringRequest(name=validators.name(request.name, "name"))
+    found = await shards.locate(
+        shards.get_schedule, lookup, f"name {lookup.name!r}", changes=changes
+    )
+    if found is None:
+        return await method.local(request)
+    owner, schedule = found
+    request.pool = schedule.info.pool
+    return await shards.ask(owner, method, request)
 
 
-async def _put_schedule(
-    shards: ShardClient, method: str, request: admin_pb2.RecurringRequest
-) -> Any:
+async def change_schedule(
+    shards: ShardClient, method: Unary[OfSchedule, Response], request: OfSchedule
+) -> Response:
+    """Like `read_schedule`, but a bare name is refused while a shard is missing."""
+    return await read_schedule(shards, method, request, changes=True)
+
+
+async def put_schedule(
+    shards: ShardClient,
+    method: Unary[admin_pb2.RecurringRequest, Response],
+    request: admin_pb2.RecurringRequest,
+) -> Response:
     """Refuses to create a schedule whose name another shard has: both would run.
 
     A shard that can't be asked does not prevent the put; the answer names it as missing.
@@ -183,7 +171,7 @@ async def _put_schedule(
     if pool in owner.pools and caller().may_use(pool):
         lookup = admin_pb2.GetRecurringRequest(name=validators.name(request.name, "name"))
         route = shards.fan_out(OnName(changes=False))
-        found, _ = await shards.gather(route, "GetRecurring", lookup)
+        found, _ = await shards.gather(route, shards.get_schedule, lookup)
         if found and all(shard is not owner for shard, _ in found):
             other, schedule = found[0]
             text = (
@@ -198,23 +186,61 @@ async def _put_schedule(
 # All shards
 
 
-async def _summed(shards: ShardClient, method: str, request: Message) -> Any:
+async def summed(
+    shards: ShardClient, method: Unary[Request, Response], request: Request
+) -> Response:
     """The responses of all shards as one: lists are joined, counts are added."""
     found, _ = await shards.gather(shards.fan_out(OnAll()), method, request)
-    total: Any = METHODS[method][1]()
+    total = _empty_response(method.name)
     for _, part in found:
-        _add(total, part)
-    total.unavailable_shards.extend(missing_shards())
-    return total
+        _add(total, cast("Message", part))
+    return cast("Response", total)
 
 
-async def _fitted(
-    fit: Callable[[Any, int], None], shards: ShardClient, method: str, request: Message
-) -> Any:
-    """The sum of all shards' responses, cut by `fit` to the size of one message."""
-    total = await _summed(shards, method, request)
-    fit(total, shards.engine.limits.max_message_bytes)
-    return total
+def fitted(fit: Callable[[Response, int], None]) -> Rule[Request, Response]:
+    """Like `summed`; `fit` cuts the sum to the size of one message."""
+
+    async def rule(
+        shards: ShardClient, method: Unary[Request, Response], request: Request
+    ) -> Response:
+        total = await summed(shards, method, request)
+        fit(total, shards.engine.limits.max_message_bytes)
+        return total
+
+    return rule
+
+
+def paged(listing: Listing[Any]) -> Rule[Request, Response]:
+    """Merges the shards' pages, up to the first of their ends: the next would miss entries."""
+
+    async def rule(shards: ShardClient, method: Unary[Request, Any], request: Request) -> Any:
+        limit, pools = None, []
+        if isinstance(request, admin_pb2.PageRequest):
+            limit = shards.engine.page_size(request.limit)
+            pools = [request.pool] if request.pool else []
+        found, _ = await shards.gather(shards.fan_out(OnAll(tuple(pools))), method, request)
+        parts = [part for _, part in found]
+        entries = sorted(
+            (entry for part in parts for entry in getattr(part, listing.field)),
+            key=listing.position,
+        )
+        page = _empty_response(method.name)
+        ends = [
+            (end, part.next_after)
+            for part in parts
+            if (end := listing.read_cursor(part.next_after))
+        ]
+        if ends:
+            end, page.next_after = min(ends)
+            entries = [entry for entry in entries if listing.position(entry) <= end]
+        listing.fill(page, entries, limit, shards.engine.limits.max_message_bytes)
+        return page
+
+    return rule
+
+
+def _empty_response(method: str) -> Any:
+    return METHODS[method][1](unavailable_shards=missing_shards())
 
 
 def _add(total: Message, part: Message) -> None:
@@ -229,8 +255,10 @@ def _add(total: Message, part: Message) -> None:
             so_far.extend(value)
 
 
-async def _list_tasks(
-    shards: ShardClient, method: str, request: tasks_pb2.ListTasksRequest
+async def list_tasks(
+    shards: ShardClient,
+    method: Unary[tasks_pb2.ListTasksRequest, tasks_pb2.ListTasksResponse],
+    request: tasks_pb2.ListTasksRequest,
 ) -> tasks_pb2.ListTasksResponse:
     """One page in the order of ids, from the cursor's shard on until it is full."""
     route = shards.fan_out(OnAll(shards.reader.filter(request).pools))
@@ -261,24 +289,21 @@ async def _list_tasks(
     return page
 
 
-async def _list_failures(shards: ShardClient, _method: str, request: Any) -> Any:
-    return await list_failures(partial(_list_tasks, shards, "ListTasks"), request)
-
-
-async def _bulk(
-    shards: ShardClient, method: str, request: tasks_pb2.BulkRequest
+async def bulk(
+    shards: ShardClient,
+    method: Unary[tasks_pb2.BulkRequest, tasks_pb2.BulkResponse],
+    request: tasks_pb2.BulkRequest,
 ) -> tasks_pb2.BulkResponse:
+    """`by_cursor`, with a search in a form that an older server cannot misread."""
     if request.action and is_search(request.filter):
         # An older server must refuse this, not ignore the search and change every task.
         request.search_action = request.action
         request.ClearField("action")
-    return await _by_cursor(shards, method, request)
+    return await by_cursor(shards, method, request)
 
 
-async def _by_cursor(
-    shards: ShardClient,
-    method: str,
-    request: tasks_pb2.BulkRequest | tasks_pb2.RedriveManyRequest,
+async def by_cursor(
+    shards: ShardClient, method: Unary[OfFilter, tasks_pb2.BulkResponse], request: OfFilter
 ) -> tasks_pb2.BulkResponse:
     """A call works on one shard; its cursor leads to the next."""
     route = shards.fan_out(OnAll(shards.reader.filter(request.filter).pools))
@@ -291,6 +316,7 @@ async def _by_cursor(
             response = await shards.ask(left[0], method, request)
         except Refused as refused:
             is_search_action = isinstance(request, tasks_pb2.BulkRequest) and request.search_action
+            # Older servers have no reason for this, so their wording identifies it.
             if is_search_action and "action: has no value 0" in refused.refusal.message:
                 message = (
                     f"shard {left[0].name} runs an older server, which cannot filter by text, "

@@ -13,8 +13,10 @@ from cronoq_server.api.access.auth import require_pools
 from cronoq_server.api.call_context import caller
 from cronoq_server.api.messages import write
 from cronoq_server.api.messages.task_fields import fill_reference
+from cronoq_server.api.services import Messages
 from cronoq_server.api.shards.client import LOST, ShardClient
 from cronoq_server.api.shards.merging import MergedWatch, interleaved
+from cronoq_server.api.shards.remote import Method
 from cronoq_server.engine import SECOND, Refusal, TaskRef
 from cronoq_server.runtime.refusals import Refused, task_unknown
 from cronoq_server.sharding import FanOut, OnAll, OnTask, Shard
@@ -25,10 +27,13 @@ LOOKUPS_AT_ONCE: Final = 200
 Names: TypeAlias = dict[int, list[TaskRef]]
 """For each id, the names under which it was asked for and has not been reported yet."""
 
+WaitMany: TypeAlias = Method[tasks_pb2.WaitManyRequest, Messages[tasks_pb2.TaskResults]]
+Watch: TypeAlias = Method[tasks_pb2.WatchRequest, Messages[tasks_pb2.StatusEvents]]
+
 
 @asynccontextmanager
 async def wait_many(
-    shards: ShardClient, request: tasks_pb2.WaitManyRequest
+    shards: ShardClient, method: WaitMany, request: tasks_pb2.WaitManyRequest
 ) -> AsyncIterator[AsyncIterator[tasks_pb2.TaskResults]]:
     """One result or error for each task named; a shard that is lost fails only its tasks."""
     timeout_s = shards.reader.timeout(request) / SECOND
@@ -53,7 +58,7 @@ async def wait_many(
             without_output=request.without_output,
             columns=request.columns,
         )
-        streams.append(_results(shards, shard, part, names))
+        streams.append(_results(shards, method, shard, part, names))
     async with aclosing(interleaved(streams)) as merged:
         yield merged
 
@@ -66,18 +71,22 @@ async def _errors(
 
 
 async def _results(
-    shards: ShardClient, shard: str, request: tasks_pb2.WaitManyRequest, names: Names
+    shards: ShardClient,
+    method: WaitMany,
+    shard: str,
+    request: tasks_pb2.WaitManyRequest,
+    names: Names,
 ) -> AsyncGenerator[tasks_pb2.TaskResults, None]:
     """One shard's results, with errors named as the caller named their tasks."""
     is_own = shard == shards.own.name
     try:
         async with AsyncExitStack() as stack:
             if is_own:
-                stream = shards.local.streams["WaitMany"](request)
+                stream = method.local(request)
             else:
                 stack.enter_context(shards.engine.limiter.waiter())
                 remote = shards.remotes[shard]
-                stream = aclosing(remote.listen("WaitMany", request, request.timeout_s))
+                stream = aclosing(remote.listen(method.name, request, request.timeout_s))
             async for message in await stack.enter_async_context(stream):
                 for result in message.results:
                     names[result.id].pop()
@@ -113,14 +122,14 @@ async def _ids_of(shards: ShardClient, keys: Sequence[str]) -> list[tuple[str, i
 
 @asynccontextmanager
 async def watch_batches(
-    shards: ShardClient, request: tasks_pb2.WatchRequest
+    shards: ShardClient, method: Watch, request: tasks_pb2.WatchRequest
 ) -> AsyncIterator[AsyncIterator[tasks_pb2.StatusEvents]]:
     """Events of all shards, each shard's in order."""
-    wanted, watch_own = shards.reader.watch_filter(request), shards.local.streams["WatchBatches"]
+    wanted = shards.reader.watch_filter(request)
     require_pools(caller(), *wanted.pools)
     route = shards.route(OnAll(wanted.pools))
     if not isinstance(route, FanOut):
-        async with watch_own(request) as batches:
+        async with method.local(request) as batches:
             yield batches
         return
     ids = await _watched_ids(shards, request, route)
@@ -140,9 +149,9 @@ async def watch_batches(
                 bookmarks=request.bookmarks,
             )
             if shard is shards.own:
-                stream = watch_own(part)
+                stream = method.local(part)
             else:
-                stream = aclosing(shards.remotes[shard.name].listen("WatchBatches", part))
+                stream = aclosing(shards.remotes[shard.name].listen(method.name, part))
             merged.add(shard.number, await stack.enter_async_context(stream))
         if silent:
             merged.end_with(partial(shards.until_back, silent))

@@ -1,4 +1,4 @@
-"""Routing of submits: a task goes to its pool's shard, a batch whole, `SubmitMany` in parts.
+"""Routes submits: a task goes to its pool's shard, a batch whole, independent tasks in parts.
 
 What a task needs (parents by id, resources) must belong to the shard that runs it.
 """
@@ -7,72 +7,52 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from functools import partial
 from itertools import islice
-from typing import Any
-
-from google.protobuf.message import Message
 
 from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.api.call_context import call_context, caller
 from cronoq_server.api.errors import to_status
 from cronoq_server.api.messages import validators
-from cronoq_server.api.messages.columns import TaskColumns
-from cronoq_server.api.services.tasks import add_result, submit_as_rows
+from cronoq_server.api.messages.submission import (
+    Outcomes,
+    Submission,
+    many_response,
+    outcomes_of_rows,
+)
 from cronoq_server.api.shards.client import ShardClient
-from cronoq_server.engine import ErrorReason, Refusal
+from cronoq_server.api.shards.remote import Method, Unary
+from cronoq_server.engine import ErrorReason, Refusal, SubmitMode
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.sharding import Shard
 from cronoq_server.sharding.answers import read_status
 
 
-async def submit(shards: ShardClient, method: str, request: tasks_pb2.SubmitRequest) -> Any:
-    """Forwards admission and wait as two calls, so that no deadline loses the task's id."""
-    owner = _batch_owner(shards, [request.task])
-    if owner is shards.own or not request.wait:
-        return await _admit(shards, owner, method, request)
-    timeout = shards.reader.timeout(request, "wait_timeout_s")
-    request.wait = False
-    response = await _admit(shards, owner, method, request)
-    await add_result(response, timeout, partial(shards.wait, owner))
-    return response
-
-
-async def submit_batch(
-    shards: ShardClient, method: str, request: tasks_pb2.SubmitBatchRequest
-) -> Any:
-    """All tasks must belong to one shard."""
-    shards.reader.check_count(len(request.tasks))
-    return await _admit(shards, _batch_owner(shards, request.tasks), method, request)
-
-
-async def submit_columns(
-    shards: ShardClient, method: str, request: tasks_pb2.SubmitColumnsRequest
-) -> Any:
+async def admit(
+    shards: ShardClient, method: Unary[Submission, Outcomes], request: Submission
+) -> Outcomes:
     """Tasks for other shards travel in rows, which servers of every version read."""
-    if len(request.specs) > shards.engine.limits.max_tasks_per_batch or all(
-        _shard_of(shards, spec.pool) is shards.own and _crossing(shards, spec) is None
-        for spec in request.specs
+    if all(
+        _shard_of(shards, task.pool) is shards.own and _crossing(shards, task) is None
+        for task in request.tasks
     ):
-        return await shards.local.calls[method](request)
-    rows = (
-        partial(submit_batch, shards, "SubmitBatch")
-        if request.atomic
-        else partial(submit_many, shards, "SubmitMany")
-    )
-    return await submit_as_rows(TaskColumns(request, shards.reader), rows, atomic=request.atomic)
-
-
-async def _admit(shards: ShardClient, owner: Shard, method: str, request: Message) -> Any:
-    if owner is shards.own:
-        return await shards.local.calls[method](request)
+        return await method.local(request)
+    request = request.in_rows()
+    if request.mode is SubmitMode.MANY:
+        return await _admit_each(shards, method, request)
+    if (owner := _batch_owner(shards, request.tasks)) is shards.own:
+        return await method.local(request)
     # The owner parks a submit until shortly before the deadline that it is sent with.
-    context = call_context()
+    context, send = call_context(), shards.remotes[owner.name].send
     parked_s = context.parked_s
     if parked_s is None and context.until is None:
         parked_s = shards.engine.limits.max_wait_s
     with shards.engine.limiter.request(may_park=True):
-        return await shards.remotes[owner.name].ask(method, request, parked_s)
+        if request.mode is SubmitMode.ONE:
+            rows = [await send("Submit", tasks_pb2.SubmitRequest(task=request.tasks[0]), parked_s)]
+        else:
+            batch = tasks_pb2.SubmitBatchRequest(tasks=request.tasks)
+            rows = (await send("SubmitBatch", batch, parked_s)).tasks
+    return outcomes_of_rows(tasks_pb2.SubmitOutcome(response=row) for row in rows)
 
 
 def _batch_owner(shards: ShardClient, tasks: Sequence[task_pb2.TaskSpec]) -> Shard:
@@ -95,22 +75,26 @@ def _batch_owner(shards: ShardClient, tasks: Sequence[task_pb2.TaskSpec]) -> Sha
     return shards.pool_owner(pools.pop())
 
 
-async def submit_many(
-    shards: ShardClient, method: str, request: tasks_pb2.SubmitManyRequest
-) -> Any:
+async def _admit_each(
+    shards: ShardClient, method: Unary[Submission, Outcomes], request: Submission
+) -> Outcomes:
     """Each task goes to its own shard; a shard that fails fails only its tasks."""
     tasks = request.tasks
-    shards.reader.check_count(len(tasks))
     parts, outcomes = _split(shards, tasks)
     if not outcomes and list(parts) == [shards.own.name]:
-        return await shards.local.calls[method](request)
+        return await method.local(request)
+
+    async def local(part: tasks_pb2.SubmitManyRequest) -> tasks_pb2.SubmitManyResponse:
+        return many_response(
+            await method.local(Submission(SubmitMode.MANY, part.tasks, part.ByteSize()))
+        )
 
     async def submit_part(name: str, indexes: list[int]) -> None:
-        part = request
-        if len(indexes) < len(tasks):
-            part = tasks_pb2.SubmitManyRequest(tasks=[tasks[index] for index in indexes])
+        part = tasks_pb2.SubmitManyRequest(tasks=[tasks[index] for index in indexes])
         try:
-            response = await shards.ask(shards.topology.named(name), method, part)
+            response = await shards.ask(
+                shards.topology.named(name), Method("SubmitMany", local), part
+            )
         except Refused as refused:
             outcomes.update(dict.fromkeys(indexes, _refused(refused.refusal)))
             return
@@ -121,7 +105,7 @@ async def submit_many(
             )
 
     await asyncio.gather(*(submit_part(name, indexes) for name, indexes in parts.items()))
-    return tasks_pb2.SubmitManyResponse(outcomes=[outcomes[index] for index in range(len(tasks))])
+    return outcomes_of_rows(outcomes[index] for index in range(len(tasks)))
 
 
 def _split(
