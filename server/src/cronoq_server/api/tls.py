@@ -50,11 +50,6 @@ class Certificates:
         self._base.sni_callback = self._hand_over
         self._version = 0
 
-    @property
-    def asks_clients(self) -> bool:
-        """Whether every caller must show a certificate; that is fixed for the process's life."""
-        return self._asks_clients
-
     def replace(self, config: TlsConfig) -> None:
         """Reads the files again; new connections are made with what is in them now.
 

@@ -11,7 +11,6 @@ Span attributes are ids and names of the configuration: no payload, key, tag or 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
 
 from opentelemetry import trace
 from opentelemetry.context import Context
@@ -24,8 +23,6 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 from cronoq_server.engine import Admitted, Dispatch, Instant, Now, Pairs, TaskSpec
 from cronoq_server.runtime.driver import Driver
-
-PARENT: Final = "traceparent"
 
 
 class Tracing:

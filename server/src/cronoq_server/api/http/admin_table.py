@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from cronoq_server.api import calls
@@ -43,6 +44,7 @@ def operator_routes(backend: Backend) -> list[Route]:
 
 def _schedules(admin: AdminRoutes) -> list[Route]:
     one, times = "/v1/schedules/{name}", {"at_unix_ns": [NOW]}
+    named = partial(Route, group=SCHEDULES, query=requests.ScheduleQuery, refusals=(404, 409))
     return [
         Route(
             method="GET",
@@ -58,7 +60,7 @@ def _schedules(admin: AdminRoutes) -> list[Route]:
             ),
             mirrors=(calls.LIST_RECURRING, calls.LIST_RECURRING_PAGE),
         ),
-        Route(
+        named(
             method="GET",
             path=one,
             serve=admin.get_schedule,
@@ -78,9 +80,6 @@ def _schedules(admin: AdminRoutes) -> list[Route]:
                 },
             ),
             mirrors=(calls.GET_RECURRING,),
-            group=SCHEDULES,
-            query=requests.ScheduleQuery,
-            refusals=(404, 409),
         ),
         Route(
             method="PUT",
@@ -94,51 +93,39 @@ def _schedules(admin: AdminRoutes) -> list[Route]:
             refusals=(404, 409),
             mirrors=(calls.ADD_RECURRING, calls.PUT_RECURRING),
         ),
-        Route(
+        named(
             method="DELETE",
             path=one,
             serve=admin.remove_schedule,
             summary="Remove a schedule; its tasks stay",
             answers=answered(responses.Removed, {"removed": True}, "Whether there was one."),
             mirrors=(calls.REMOVE_RECURRING,),
-            group=SCHEDULES,
-            query=requests.ScheduleQuery,
-            refusals=(404, 409),
         ),
-        Route(
+        named(
             method="POST",
             path=f"{one}/pause",
             serve=admin.pause_schedule(paused=True),
             summary="Pause a schedule",
             answers={204: DONE},
             mirrors=(calls.PAUSE_RECURRING,),
-            group=SCHEDULES,
-            query=requests.ScheduleQuery,
-            refusals=(404, 409),
         ),
-        Route(
+        named(
             method="POST",
             path=f"{one}/resume",
             serve=admin.pause_schedule(paused=False),
             summary="Resume a schedule",
             answers={204: DONE},
             mirrors=(calls.PAUSE_RECURRING,),
-            group=SCHEDULES,
-            query=requests.ScheduleQuery,
-            refusals=(404, 409),
         ),
-        Route(
+        named(
             method="POST",
             path=f"{one}/trigger",
             serve=admin.trigger_schedule,
             summary="Create one occurrence now",
             answers={201: Answers(shape=responses.Triggered, example={"task_id": ID})},
             mirrors=(calls.TRIGGER_RECURRING,),
-            group=SCHEDULES,
-            query=requests.ScheduleQuery,
-            refusals=(404, 409),
         ),
-        Route(
+        named(
             method="POST",
             path=f"{one}/backfill",
             serve=admin.backfill_schedule,
@@ -151,9 +138,6 @@ def _schedules(admin: AdminRoutes) -> list[Route]:
                 "How many were created, or would be.",
             ),
             mirrors=(calls.BACKFILL_RECURRING,),
-            group=SCHEDULES,
-            query=requests.ScheduleQuery,
-            refusals=(404, 409),
         ),
         Route(
             method="GET",

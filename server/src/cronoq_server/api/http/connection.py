@@ -293,22 +293,16 @@ class Connection(HttpToolsProtocol):
             cycle.keep_alive = False
         scope[CERTIFICATE_NAMES] = self._certificate_names
         scope[TRY_WRITE] = self.try_write
-        joined = Joined(self.transport)
         padded: Padded | None = None
 
-        async def send_joined(message: Any) -> None:
+        async def send_padded(message: Any) -> None:
             nonlocal padded
-            if message["type"] == "http.response.start":
-                cycle.transport = joined
-                await send(message)
-            else:
-                await send(message)
-                joined.flush()
-                if padded is None and cycle.chunked_encoding and not cycle.response_complete:
-                    cycle.transport = padded = Padded(self.transport, self.loop)
+            await send(message)
+            if padded is None and cycle.chunked_encoding and not cycle.response_complete:
+                cycle.transport = padded = Padded(self.transport, self.loop)
 
         try:
-            await self._serving(scope, receive, send_joined)
+            await self._serving(scope, receive, send_padded)
         except asyncio.CancelledError:
             if not cycle.disconnected:
                 raise
@@ -367,41 +361,6 @@ class Connection(HttpToolsProtocol):
         if self._timer is not None:
             self._timer.cancel()
         self._timer = None if seconds is None else self.loop.call_later(seconds, self.abort)
-
-
-class Joined:
-    """A transport that sends response headers and the first body chunk in one write."""
-
-    __slots__ = ("_head", "_transport")
-
-    def __init__(self, transport: asyncio.Transport) -> None:
-        self._transport = transport
-        self._head: bytes | None = b""
-
-    def write(self, content: bytes) -> None:
-        """Buffers the first write until the second; passes later ones through."""
-        if self._head is None:
-            self._transport.write(content)
-        elif self._head:
-            head, self._head = self._head, None
-            self._transport.write(head + content)
-        else:
-            self._head = content
-
-    def flush(self) -> None:
-        """Writes the first piece if nothing has followed it."""
-        if self._head:
-            self._transport.write(self._head)
-        self._head = None
-
-    def close(self) -> None:
-        """Closes when all is written."""
-        self.flush()
-        self._transport.close()
-
-    def is_closing(self) -> bool:
-        """Whether it is closed."""
-        return self._transport.is_closing()
 
 
 def certificate_names(transport: asyncio.BaseTransport) -> tuple[str, ...]:

@@ -258,11 +258,6 @@ class HttpServer:
         """How many connections the gateway has."""
         return self._gateway.connections
 
-    @property
-    def metrics_address(self) -> Address | None:
-        """Where metrics are served without a credential, if they are."""
-        return self._listeners[1].address if len(self._listeners) > 1 else None
-
     def replace_limits(self, limits: LimitsConfig) -> None:
         """Applies new limits on bodies and connections."""
         self._middleware.body_bytes_max = limits.max_http_body_bytes

@@ -131,7 +131,6 @@ class StreamRoutes:
                     await write(piece)
 
             async with aclosing(messages):
-                await write(b"")  # sends the headers, for which a proxy would not wait for long
                 await write_lines(invalid)
                 try:
                     async for message in messages:
