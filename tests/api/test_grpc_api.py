@@ -123,7 +123,7 @@ BAD: list[tuple[str, dict[str, Any], grpc.StatusCode, str, str]] = [
         {"key": "a\0"},
         grpc.StatusCode.INVALID_ARGUMENT,
         "INVALID_FIELD",
-        "task.key: holds NUL",
+        "task.key: contains NUL",
     ),
     (
         "payload of 5 MiB",

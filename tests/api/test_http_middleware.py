@@ -269,9 +269,9 @@ async def test_head_is_get_without_a_body(web: httpx.AsyncClient) -> None:
 @pytest.mark.parametrize(
     ("body", "said"),
     [
-        ({"timeout_s": "1"}, "timeout_s: expected a number, got a text"),
+        ({"timeout_s": "1"}, "timeout_s: expected a number, got a string"),
         ({"deps": {}}, "deps: expected a list, got an object"),
-        ({"key": 1}, "key: expected a text, got a whole number"),
+        ({"key": 1}, "key: expected a string, got a whole number"),
         ({"delay_s": True}, "delay_s: expected a number, got true or false"),
         ({"nothing": 1}, "nothing: is not known"),
     ],

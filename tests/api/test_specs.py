@@ -184,7 +184,7 @@ CASES: list[tuple[str, Change, ErrorReason, str]] = [
         "kind with control character",
         lambda m: setattr(m, "kind", "a\nb"),
         ErrorReason.INVALID_FIELD,
-        "task.kind: holds a control character",
+        "task.kind: contains a control character",
     ),
     (
         "long kind",

@@ -402,7 +402,7 @@ def test_a_profile_gives_way_to_the_environment_and_that_to_the_command_line(
     [
         ("[profiles.x]\n", "y", "no profile 'y'; there is x"),
         ("[profiles.y]\nendpont = 'a'\n", "y", "endpont: unknown key"),
-        ("[profiles.y]\nendpoint = 7\n", "y", "endpoint must be a text"),
+        ("[profiles.y]\nendpoint = 7\n", "y", "endpoint must be a string"),
         ("[profiles.y]\ntoken = 'a'\ntoken_env = 'b'\n", "y", "exclude each other"),
         ("[profiles", "y", "can't be read"),
         ("[profiles]\ny = 1\n", "y", "must be a table"),

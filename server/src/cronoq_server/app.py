@@ -276,7 +276,7 @@ class Server:
         )
         if waiting:
             log.warning(
-                "what can't change while the server runs waits for a restart: %s",
+                "these changes need a restart: %s",
                 ", ".join(waiting),
                 extra={"action": "restart_required", "waiting": list(waiting)},
             )

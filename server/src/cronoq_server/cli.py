@@ -190,7 +190,7 @@ def configured(given: argparse.Namespace) -> Config:
         Problem(
             f"server.{name}",
             f"{address} can be reached from other machines and there is no authentication; "
-            "listen on 127.0.0.1, give credentials in [auth], or say --insecure-no-auth",
+            "listen on 127.0.0.1, give credentials in [auth], or pass --insecure-no-auth",
         )
         for name, address in (("grpc_addr", server.grpc_addr), ("http_addr", server.http_addr))
         if not (server.insecure_no_auth or address.is_loopback or config.auth.is_on)

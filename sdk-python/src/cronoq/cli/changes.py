@@ -197,9 +197,9 @@ def _change_all(
     if not (yes or dry_run):
         found = run(dry_run=True)["matched"]
         if not sys.stdin.isatty():
-            output.error(f"{found} tasks were found; say --yes to go on")
+            output.error(f"{found} tasks were found; pass --yes to continue")
             raise typer.Exit(WRONG)
-        typer.confirm(f"{found} tasks were found. Go on?", abort=True, err=True)
+        typer.confirm(f"{found} tasks were found. Continue?", abort=True, err=True)
     counts = run(dry_run=dry_run)
     matched, refused, skipped = counts["matched"], counts["refused"], counts["skipped_subtasks"]
     if output.as_json:

@@ -124,7 +124,7 @@ def _checked(
         if key not in KEYS:
             raise Misconfigured(f"{where}.{key}: unknown key; there is {', '.join(KEYS)}")
         if not isinstance(value, str):
-            raise Misconfigured(f"{where}.{key} must be a text")
+            raise Misconfigured(f"{where}.{key} must be a string")
     kept = dict(table)
     variable = kept.pop("token_env", None)
     if variable is not None:

@@ -283,7 +283,7 @@ def set_resource(
     """Resize a resource, or one value of it: `customer_calls:acme`."""
     here = session(context)
     if permits is None and rate is None and burst is None and not restore:
-        raise typer.BadParameter("say --permits, --rate, --burst or --restore")
+        raise typer.BadParameter("pass --permits, --rate, --burst or --restore")
     found = here.run(
         lambda client: client.set_resource(
             name, permits=permits, rate=rate, burst=burst, restore=restore

@@ -56,7 +56,7 @@ def contradictions(config: Config) -> list[Problem]:
     problems += tls_problems(config.server)
     problems += auth_problems(config.auth, [pool.name for pool in config.pools])
     if config.auth.certs and config.server.tls.client_ca is None:
-        message = "must be given, since auth.certs lets callers in by their certificates"
+        message = "must be given, since auth.certs authenticates callers by their certificates"
         problems.append(Problem("server.tls.client_ca", message))
     return problems
 
@@ -225,8 +225,6 @@ def _same_names(auth: AuthConfig) -> list[Problem]:
         reach = (one.role, one.pools, one.labels, one.subtask_pools, one.tenant)
         earlier, its_reach = first.setdefault(one.name, (path, reach))
         if reach != its_reach:
-            message = (
-                f"{one.name!r} is also the name of {earlier}, which is good for something else"
-            )
+            message = f"{one.name!r} is also the name of {earlier}, which has other permissions"
             problems.append(Problem(f"{path}.name", message))
     return problems

@@ -48,7 +48,7 @@ class Text(NamedTuple):
             return toml_text.loads(f"value = {self.text}")["value"]
         except toml_text.InvalidToml as error:
             # The parser's own message may hold what it read.
-            raise ValueError("is neither a text that fits nor a value of TOML") from error
+            raise ValueError("is neither a valid string nor a TOML value") from error
 
 
 def overlay(

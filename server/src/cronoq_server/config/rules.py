@@ -64,8 +64,8 @@ def number(low: float, high: float, *, above: bool = False) -> Rule:
 
 def _short(value: object) -> str:
     """Abbreviates an out-of-range number for an error message."""
-    told = f"{value:g}" if isinstance(value, float) else str(value)
-    return told if len(told) <= 24 else f"a number of {len(told.lstrip('-'))} digits"
+    text = f"{value:g}" if isinstance(value, float) else str(value)
+    return text if len(text) <= 24 else f"a number of {len(text.lstrip('-'))} digits"
 
 
 def seconds(*, above_zero: bool = False) -> Rule:
@@ -120,7 +120,7 @@ def labels(value: object) -> Labels:
         for text, least in ((label, 1), *((one, 0) for one in texts)):
             if not isinstance(text, str) or not least <= len(text) <= LABEL_MAX:
                 raise ValueError(
-                    f"a label and its values are texts of up to {LABEL_MAX} characters; "
+                    f"a label and its values are strings of up to {LABEL_MAX} characters; "
                     f"see {label[:LABEL_MAX]!r}"
                 )
             if not text.isprintable():
@@ -180,7 +180,7 @@ def _split(value: object) -> tuple[str, str, bool] | None:
 def token(value: object) -> str:
     """A bearer token. Errors must not reveal any part of it."""
     if not isinstance(value, str) or len(value) < TOKEN_MIN:
-        raise ValueError(f"must be a text of at least {TOKEN_MIN} characters")
+        raise ValueError(f"must be a string of at least {TOKEN_MIN} characters")
     if not value.isascii() or not value.isprintable() or " " in value:
         raise ValueError("must be printable ASCII without spaces: it travels in a header")
     return value
@@ -228,7 +228,7 @@ def endpoint(value: object) -> str:
             return text.rstrip("/")
     except ValueError:
         pass
-    raise ValueError("must be http://host:port or https://host:port, with nothing behind the port")
+    raise ValueError("must be http://host:port or https://host:port, with nothing after the port")
 
 
 def schema(value: object) -> str:
@@ -255,7 +255,7 @@ def weights(value: object) -> tuple[tuple[str, float], ...]:
 
 def kind_of(value: object) -> str:
     """The TOML name of a value's type."""
-    kinds = {str: "a text", bool: "a boolean", int: "a whole number", float: "a number"}
+    kinds = {str: "a string", bool: "a boolean", int: "a whole number", float: "a number"}
     return kinds.get(type(value), "a table" if isinstance(value, dict) else "a list")
 
 

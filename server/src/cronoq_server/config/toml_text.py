@@ -30,7 +30,7 @@ def loads(text: str) -> dict[str, Any]:
     except RecursionError:
         raise InvalidToml("is nested too deeply") from None
     except ValueError as error:  # int() does not say where it stood
-        raise InvalidToml("holds a number of too many digits") from error
+        raise InvalidToml("contains a number with too many digits") from error
     if _is_deep(document):
         raise InvalidToml(f"is nested deeper than {DEPTH_MAX}")
     return document

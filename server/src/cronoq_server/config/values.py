@@ -33,9 +33,9 @@ class ConfigError(Exception):
     """
 
     def __init__(self, source: str, problems: Sequence[Problem]) -> None:
-        told = "\n".join(f"{one.place or source}: {one}" for one in problems)
+        summary = "\n".join(f"{one.place or source}: {one}" for one in problems)
         # Names of variables may be bytes that are no text; the message is one all the same.
-        super().__init__(told.encode(errors="backslashreplace").decode())
+        super().__init__(summary.encode(errors="backslashreplace").decode())
         self.source = source
         self.problems = tuple(problems)
 
@@ -71,7 +71,7 @@ def parse_address(value: object) -> Address:
         ValueError: It is not of that form.
     """
     if not isinstance(value, str):
-        raise ValueError("must be a text of the form host:port")
+        raise ValueError("must be a string of the form host:port")
     host, colon, port = value.rpartition(":")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]

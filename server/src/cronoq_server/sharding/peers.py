@@ -253,7 +253,7 @@ class Peer:
         )
         try:
             answer = await call
-            told = {str(key): str(value) for key, value in await call.trailing_metadata()}
+            metadata = {str(key): str(value) for key, value in await call.trailing_metadata()}
         except grpc.aio.AioRpcError as error:
             if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
                 self._cancel_calls()
@@ -262,7 +262,7 @@ class Peer:
         if answer.status != health_pb2.HealthCheckResponse.SERVING:
             self.stands_by = True
             return None
-        reached = told.get(SHARD_KEY, self.shard.name)  # older servers don't say
+        reached = metadata.get(SHARD_KEY, self.shard.name)  # older servers don't say
         if reached != self.shard.name:
             self.other_shard = reached
             if reached != known:
@@ -274,7 +274,7 @@ class Peer:
                     extra={"action": "peer_unconnectable", "shard": self.shard.name},
                 )
             return None
-        return Leader(told.get(EPOCH_KEY, ""), told.get(REPLICA_KEY, ""))
+        return Leader(metadata.get(EPOCH_KEY, ""), metadata.get(REPLICA_KEY, ""))
 
     def _cancel_calls(self) -> None:
         for call in self._calls:  # on channels that were replaced as on the present one

@@ -20,12 +20,12 @@ log = logging.getLogger("cronoq_server.api.audit")  # operators filter by this n
 
 def record(who: Principal, operation: Operation, **facts: Any) -> None:
     """Writes the line of a change that has been made."""
-    told = " ".join(f"{name}={value!r}" for name, value in facts.items())
+    summary = " ".join(f"{name}={value!r}" for name, value in facts.items())
     log.info(
         "%s %s: %s",
         who.name,
         operation,
-        told,
+        summary,
         extra={
             "action": "change_made",
             "who": who.name,

@@ -63,7 +63,7 @@ class ConcurrencyLimiter:
             reason = (
                 ErrorReason.TOO_MANY_STREAMS if kind == "streams" else ErrorReason.TOO_MANY_REQUESTS
             )
-            text = f"the server has {self._most[kind]} {kind} already, come back later"
+            text = f"the server has {self._most[kind]} {kind} already, try again later"
             raise Refused(Refusal(reason, text, (("limit", str(self._most[kind])),)))
         self._inside[kind] += 1
 

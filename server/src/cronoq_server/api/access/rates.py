@@ -50,7 +50,7 @@ class SubmitRates:
             self._buckets[caller] = (left, now)
             wait_s = math.ceil((1 - left) / rate * 1000) / 1000
             text = (
-                f"this credential may submit {rate:g} tasks per second; come back in {wait_s:g} s"
+                f"this credential may submit {rate:g} tasks per second; try again in {wait_s:g} s"
             )
             details = (("limit", f"{rate:g}"), ("retry_after_s", f"{wait_s:g}"))
             raise Refused(Refusal(ErrorReason.RATE_LIMITED, text, details))

@@ -116,15 +116,15 @@ class Listener:
         self._server: grpc.aio.Server | None = None
         self._arrivals = _Arrivals()
         self._is_leading = False
-        self._told: tuple[tuple[str, str], ...] = ()
+        self._metadata: tuple[tuple[str, str], ...] = ()
 
-    async def lead(self, told: Sequence[tuple[str, str]] = ()) -> None:
+    async def lead(self, metadata: Sequence[tuple[str, str]] = ()) -> None:
         """Serves as leader from now on.
 
         Args:
-            told: Metadata of answers to health checks, foreverybody who can connect.
+            metadata: Metadata of answers to health checks, for everybody who can connect.
         """
-        self._told = tuple(told)
+        self._metadata = tuple(metadata)
         await self._switch(leading=True)
 
     async def stand_by(self) -> None:
@@ -144,7 +144,7 @@ class Listener:
             return
         old, old_arrivals, arrivals = self._server, self._arrivals, _Arrivals()
         server = self._build(arrivals, leading=leading)
-        checks = Checks(self._told if leading else ())
+        checks = Checks(self._metadata if leading else ())
         for name in ("", *self._services):
             await checks.set(name, SERVING if leading else NOT_SERVING)
         health_pb2_grpc.add_HealthServicer_to_server(checks, server)
@@ -240,9 +240,9 @@ async def _stop(server: grpc.aio.Server, arrivals: _Arrivals, grace_s: float) ->
 class Checks(health.aio.HealthServicer):  # type: ignore[misc]  # it has no types
     """Answers health checks, with metadata that identifies this server."""
 
-    def __init__(self, told: tuple[tuple[str, str], ...]) -> None:
+    def __init__(self, metadata: tuple[tuple[str, str], ...]) -> None:
         super().__init__()
-        self._told = told
+        self._metadata = metadata
 
     async def Check(  # noqa: N802 - gRPC's name
         self,
@@ -250,7 +250,7 @@ class Checks(health.aio.HealthServicer):  # type: ignore[misc]  # it has no type
         context: grpc.aio.ServicerContext[Any, Any],
     ) -> health_pb2.HealthCheckResponse:
         """See `HealthServicer`."""
-        context.set_trailing_metadata(self._told)
+        context.set_trailing_metadata(self._metadata)
         answer: health_pb2.HealthCheckResponse = await super().Check(request, context)
         return answer
 

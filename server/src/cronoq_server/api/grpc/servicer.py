@@ -260,5 +260,5 @@ def _call_context(who: Principal, context: Context, shard: str) -> CallContext:
 
 def malformed(request: Malformed) -> Refusal:
     """Why a message that can't be read is refused."""
-    text = f"the message is not a valid {request.expected} (texts must be UTF-8)"
+    text = f"the message is not a valid {request.expected} (strings must be UTF-8)"
     return Refusal(ErrorReason.INVALID_FIELD, text, (("message", request.expected),))

@@ -48,7 +48,7 @@ CERTIFICATE_NAMES: Final = "cronoq.certificate_names"
 TRY_WRITE: Final = "cronoq.try_write"
 """Scope key of `Connection.try_write`."""
 
-_MALFORMED: Final = (400, "invalid_field", "this is not a request of HTTP/1.1")
+_MALFORMED: Final = (400, "invalid_field", "malformed HTTP/1.1 request")
 _HEAD_TOO_LARGE: Final = (
     431,
     "too_large",

@@ -162,9 +162,9 @@ async def _not_served(request: Request, error: Exception) -> Response:
     assert isinstance(error, HTTPException)
     method, path = request.scope["method"], request.scope["path"]
     text = (
-        f"{path} knows no {method}"
+        f"method not allowed: {method} {path}"
         if error.status_code == 405
-        else f"there is no {path}; /openapi.json lists what there is"
+        else f"there is no {path}; /openapi.json lists the routes"
     )
     reply = answers.refusal(Refusal(ErrorReason.UNSUPPORTED, text), code=error.status_code)
     if error.status_code == 405:

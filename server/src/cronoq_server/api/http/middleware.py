@@ -50,7 +50,8 @@ HELD_BYTES_MAX: Final = 256 * MIB
 """Total bytes buffered for incoming bodies; beyond it, requests are refused as retryable."""
 
 TOO_MUCH_HELD: Final = Refusal(
-    ErrorReason.TOO_MANY_REQUESTS, "the server is being sent too much at this moment"
+    ErrorReason.TOO_MANY_REQUESTS,
+    "the server is receiving too many request bodies; try again later",
 )
 CLOSE: Final = (b"connection", b"close")
 PROBES: Final = ("/healthz", "/readyz")
@@ -216,7 +217,7 @@ async def unpacked(body: bytes, most: int) -> bytes:
             return unpack(body, most)
         return await asyncio.to_thread(unpack, body, most)
     except zlib.error as error:
-        text = "body: is not what gzip makes"
+        text = "body: invalid gzip"
         raise Unreadable(400, ErrorReason.INVALID_FIELD, text, ("field", "body")) from error
 
 
@@ -232,7 +233,7 @@ def unpack(body: bytes, most: int) -> bytes:
     if len(content) > most:
         raise too_large(len(content), most)
     if not unpacker.eof or unpacker.unused_data:
-        raise zlib.error("cut short, or followed by something else")
+        raise zlib.error("truncated, or has trailing data")
     return content
 
 

@@ -92,7 +92,7 @@ def _shapes(route: Route) -> list[type]:
 
 
 def _operation(route: Route) -> dict[str, Any]:
-    told: dict[str, Any] = {
+    described: dict[str, Any] = {
         "operationId": operation_id(route),
         "summary": route.summary,
         "tags": [route.group],
@@ -106,8 +106,8 @@ def _operation(route: Route) -> dict[str, Any]:
         content: dict[str, Any] = {"schema": _schema(route.body)}
         if route.example is not None:
             content["example"] = route.example
-        told["requestBody"] = {"required": True, "content": {"application/json": content}}
-    return told
+        described["requestBody"] = {"required": True, "content": {"application/json": content}}
+    return described
 
 
 def operation_id(route: Route) -> str:
@@ -125,16 +125,16 @@ def refusals(route: Route) -> list[int]:
 
 
 def _answer(answer: Answers) -> dict[str, Any]:
-    told: dict[str, Any] = {"description": answer.text}
+    described: dict[str, Any] = {"description": answer.text}
     if answer.shape is not None:
         schema = _schema(answer.shape) if answer.media == "application/json" else {"type": "string"}
         content: dict[str, Any] = {"schema": schema}
         if answer.example is not None and answer.media == "application/json":
             content["example"] = answer.example
-        told["content"] = {answer.media: content}
+        described["content"] = {answer.media: content}
     elif answer.media != "application/json":
-        told["content"] = {answer.media: {}}
-    return told
+        described["content"] = {answer.media: {}}
+    return described
 
 
 def _refusal(code: int) -> dict[str, Any]:
@@ -150,13 +150,13 @@ def _schema(shape: type) -> dict[str, Any]:
 
 
 def _parameters(route: Route) -> list[dict[str, Any]]:
-    told = [_variable(name) for name in _VARIABLE.findall(route.path)]
-    told += query_parameters(route.query)
-    told += [
+    described = [_variable(name) for name in _VARIABLE.findall(route.path)]
+    described += query_parameters(route.query)
+    described += [
         {"name": name, "in": "header", "description": text, "schema": {"type": "string"}}
         for name, text in route.headers.items()
     ]
-    return told
+    return described
 
 
 def _variable(name: str) -> dict[str, Any]:
@@ -173,7 +173,7 @@ def query_parameters(shape: type) -> list[dict[str, Any]]:
     """The OpenAPI parameters for a query type."""
     (_,), schemas = msgspec.json.schema_components([shape], ref_template=REFERENCE)
     schema = schemas[shape.__name__]
-    told = []
+    described = []
     for name, given in schema["properties"].items():
         part = dict(given)
         parameter: dict[str, Any] = {"name": name, "in": "query"}
@@ -185,8 +185,8 @@ def query_parameters(shape: type) -> list[dict[str, Any]]:
         if "anyOf" in part:  # absence is said by leaving it out, not by null
             kinds = [kind for kind in part["anyOf"] if kind != {"type": "null"}]
             part = kinds[0] if len(kinds) == 1 else part | {"anyOf": kinds}
-        told.append(parameter | {"schema": part})
-    return told
+        described.append(parameter | {"schema": part})
+    return described
 
 
 def _plain_paths() -> dict[str, Any]:
@@ -194,19 +194,19 @@ def _plain_paths() -> dict[str, Any]:
     text = {"text/plain": {"schema": {"type": "string"}}}
 
     def get(summary: str, answers: dict[str, Any], *, is_public: bool) -> dict[str, Any]:
-        told: dict[str, Any] = {
+        described: dict[str, Any] = {
             "operationId": f"get_{summary.split()[-1]}",
             "summary": summary,
             "tags": ["Operations"],
             "responses": answers,
         }
         if is_public:
-            told["security"] = []
+            described["security"] = []
         else:
-            told["responses"] |= {
+            described["responses"] |= {
                 str(code): {"$ref": f"#/components/responses/{code}"} for code in EVERYWHERE
             }
-        return {"get": told}
+        return {"get": described}
 
     ok = {"200": {"description": HTTPStatus.OK.phrase, "content": text}}
     not_ready = {"503": {"description": "Not the leader, or the store is slow.", "content": text}}

@@ -37,7 +37,7 @@ LARGE_BYTES: Final = 64 * 1024
 ENTRIES_MAX: Final = 10_000
 """Upper bound on the entries of any list or object in a body."""
 
-TOLD_MAX: Final = 400
+MESSAGE_MAX: Final = 400
 """Maximum length of a validation message, in characters."""
 
 _TASK: Final = msgspec.json.Decoder(NewTask)
@@ -47,7 +47,7 @@ _TYPES: Final = re.compile(r"`((?:(?:int|float|str|bool|object|array|null)(?: \|
 _WORDS: Final = {
     "int": "a whole number",
     "float": "a number",
-    "str": "a text",
+    "str": "a string",
     "bool": "true or false",
     "object": "an object",
     "array": "a list",
@@ -73,7 +73,7 @@ def body(content: bytes, shape: type[T]) -> T:
     except UnicodeDecodeError as error:
         raise validators.invalid("body", f"is not UTF-8 at byte {error.start}") from error
     except msgspec.ValidationError as error:
-        raise misshapen(error, "body") from error
+        raise malformed(error, "body") from error
     except msgspec.DecodeError as error:
         raise validators.invalid("body", f"is not JSON: {error}") from error
     except RecursionError as error:
@@ -108,7 +108,7 @@ def _check_entries(content: bytes | msgspec.Raw, field: str = "") -> None:
             _check_entries(part, f"{field}.{name}" if field else name)
 
 
-def misshapen(error: msgspec.ValidationError, whole: str, within: str = "") -> Refused:
+def malformed(error: msgspec.ValidationError, whole: str, within: str = "") -> Refused:
     """Converts a schema validation error to a refusal.
 
     Args:
@@ -116,10 +116,10 @@ def misshapen(error: msgspec.ValidationError, whole: str, within: str = "") -> R
         whole: Name of the whole value in messages.
         within: Prefix for field names.
     """
-    told = str(error)
-    if len(told) > TOLD_MAX:  # a field whose name is as long as the body
-        told = f"{told[: TOLD_MAX // 2]}…{told[-TOLD_MAX // 2 :]}"
-    match = _AT.fullmatch(told)
+    message = str(error)
+    if len(message) > MESSAGE_MAX:  # a field whose name is as long as the body
+        message = f"{message[: MESSAGE_MAX // 2]}…{message[-MESSAGE_MAX // 2 :]}"
+    match = _AT.fullmatch(message)
     assert match is not None
     text, field = match[1], match[2] or ""
     quoted = _QUOTED_FIELD.search(text)
@@ -217,7 +217,7 @@ def add_members(
             fill_task(request.tasks.add(), _TASK.decode(content))
             continue
         except msgspec.ValidationError as error:
-            refused = misshapen(error, f"tasks[{index}]", f"tasks[{index}].")
+            refused = malformed(error, f"tasks[{index}]", f"tasks[{index}].")
         except Refused as error:
             refused = validators.within(f"tasks[{index}]", error.refusal)
         del request.tasks[-1]

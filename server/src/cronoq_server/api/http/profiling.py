@@ -32,9 +32,7 @@ DEPTH_MAX: Final = 64
 STACKS_MAX: Final = 5000
 TOO_MANY_STACKS: Final = "(other stacks)"
 
-TAKEN: Final = Refusal(
-    ErrorReason.TOO_MANY_REQUESTS, "a profile is being taken: one is taken at a time"
-)
+TAKEN: Final = Refusal(ErrorReason.TOO_MANY_REQUESTS, "another profile is in progress")
 
 
 class Profiler:

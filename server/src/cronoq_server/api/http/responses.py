@@ -69,7 +69,7 @@ class Progress(Answer, kw_only=True):
 
     fraction: Annotated[float | None, Meta(description="0 to 1.")] = None
     data: Annotated[Raw | UnsetType, Meta(description="If its bytes are JSON.")] = UNSET
-    data_text: Annotated[str | None, Meta(description="If they are a text.")] = None
+    data_text: Annotated[str | None, Meta(description="If they are text.")] = None
     data_base64: Annotated[str | None, Meta(description="If they are neither.")] = None
 
 
@@ -122,7 +122,7 @@ class Result(Answer, kw_only=True):
     output_available: bool
     content_type: str | None = None
     output: Annotated[Raw | UnsetType, Meta(description="If it is JSON.")] = UNSET
-    output_text: Annotated[str | None, Meta(description="If it is a text.")] = None
+    output_text: Annotated[str | None, Meta(description="If it is text.")] = None
     output_base64: Annotated[str | None, Meta(description="If it is neither.")] = None
     unavailable_shards: Shards = []
 
@@ -228,7 +228,7 @@ class Spec(TaskOptions):
     priority: PriorityName
     on_miss: MissPolicyName
     payload: Annotated[Raw | UnsetType, Meta(description="If it is JSON.")] = UNSET
-    payload_text: Annotated[str | None, Meta(description="If it is a text.")] = None
+    payload_text: Annotated[str | None, Meta(description="If it is text.")] = None
     payload_base64: Annotated[str | None, Meta(description="If it is neither.")] = None
     content_type: str | None = None
     deadline_unix_ns: Digits | None = None
@@ -247,7 +247,7 @@ class JournalEntry(Answer, kw_only=True):
     at_unix_ns: Annotated[Digits, Meta(description="When it reached this state.")]
     attempt: Counted
     content: Annotated[Raw | UnsetType, Meta(description="If it is JSON.")] = UNSET
-    content_text: Annotated[str | None, Meta(description="If it is a text.")] = None
+    content_text: Annotated[str | None, Meta(description="If it is text.")] = None
     content_base64: Annotated[str | None, Meta(description="If it is neither.")] = None
     content_type: str | None = None
     content_omitted: Annotated[bool, Meta(description="The content did not fit.")] = False

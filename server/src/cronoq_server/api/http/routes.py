@@ -105,7 +105,7 @@ class HttpCall:
         try:
             return msgspec.convert(values, shape, strict=False)
         except msgspec.ValidationError as error:
-            raise parse.misshapen(error, "query") from error
+            raise parse.malformed(error, "query") from error
 
     def body(self, shape: type[T]) -> T:
         """Decodes the body.

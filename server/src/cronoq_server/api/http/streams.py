@@ -176,10 +176,10 @@ def pieces(parts: Iterable[bytes]) -> Iterator[bytes]:
 
 def one_line(value: responses.Answer) -> bytes:
     """Single-line JSON; raw user values may contain line breaks between tokens."""
-    told = msgspec.json.encode(value)
-    if b"\n" in told or b"\r" in told:
-        return msgspec.json.format(told, indent=-1)
-    return told
+    encoded = msgspec.json.encode(value)
+    if b"\n" in encoded or b"\r" in encoded:
+        return msgspec.json.format(encoded, indent=-1)
+    return encoded
 
 
 def read_cursor(text: str, field: str) -> bytes:
@@ -195,7 +195,9 @@ def read_cursor(text: str, field: str) -> bytes:
     try:
         return base64.b64decode(text.encode(), b"-_", validate=True)
     except (binascii.Error, ValueError) as error:
-        raise validators.invalid(field, f"is no cursor: {validators.shown(text)}") from error
+        raise validators.invalid(
+            field, f"is not a valid cursor: {validators.shown(text)}"
+        ) from error
 
 
 def cursor_text(cursor: bytes) -> str:

@@ -214,11 +214,11 @@ class TaskRoutes:
         """Shows a task."""
 
         async def serve(call: HttpCall) -> Response:
-            told = serialize.task(
+            result = serialize.task(
                 await self._backend[calls.GET](tasks_pb2.GetRequest(task=by(call)))
             )
-            told.unavailable_shards = missing_shards()
-            return answers.json(told)
+            result.unavailable_shards = missing_shards()
+            return answers.json(result)
 
         return serve
 
@@ -226,11 +226,11 @@ class TaskRoutes:
         """Shows everything known of a task."""
 
         async def serve(call: HttpCall) -> Response:
-            told = serialize.detail(
+            result = serialize.detail(
                 await self._backend[calls.DESCRIBE](tasks_pb2.GetRequest(task=by(call)))
             )
-            told.unavailable_shards = missing_shards()
-            return answers.json(told)
+            result.unavailable_shards = missing_shards()
+            return answers.json(result)
 
         return serve
 
@@ -246,9 +246,9 @@ class TaskRoutes:
 
     async def _wait(self, task: task_pb2.TaskRef, timeout_s: float | None) -> Response:
         request = tasks_pb2.WaitRequest(task=task, timeout_s=timeout_s)
-        told = serialize.result(await self._backend[calls.WAIT](request))
-        told.unavailable_shards = missing_shards()
-        return answers.json(told)
+        result = serialize.result(await self._backend[calls.WAIT](request))
+        result.unavailable_shards = missing_shards()
+        return answers.json(result)
 
     def output(self, by: By) -> Handler:
         """The output of a task that has ended, byte for byte."""
@@ -303,11 +303,11 @@ class TaskRoutes:
         shown: list[bytes] = []
         size, last = _PAGE_MARGIN, 0
         for task in tasks:
-            told = msgspec.json.encode(serialize.task(task))
-            size += len(told) + 1
+            encoded = msgspec.json.encode(serialize.task(task))
+            size += len(encoded) + 1
             if shown and size > self._reader.limits.max_message_bytes:
                 return shown, last
-            shown.append(told)
+            shown.append(encoded)
             last = task.id
         return shown, following
 

@@ -35,7 +35,7 @@ RECEIVE_MARGIN = 2 * MIB
 """What is accepted above `max_message_bytes`: a message a little too large gets a precise error."""
 
 RESERVED_BYTES = 64 * 1024
-"""Bytes of a message reserved foreverything besides one task or output."""
+"""Bytes of a message reserved for everything besides one task or output."""
 
 DEFAULT_KIND = "default"
 DEFAULT_POOL = "default"

@@ -116,7 +116,7 @@ def word(text: str, field: str, *, empty: bool = False, limit: int = LABEL_MAX) 
     if len(text) > limit:
         raise invalid(field, f"has {len(text)} characters, the limit is {limit}", limit)
     if _CONTROL.search(text) is not None:
-        raise invalid(field, f"holds a control character: {shown(text)}")
+        raise invalid(field, f"contains a control character: {shown(text)}")
     return text
 
 
@@ -149,12 +149,12 @@ def key(text: str, field: str, limit: int) -> str:
     """Checks a task's key; `limit` is in bytes of UTF-8.
 
     Raises:
-        Refused: It is empty, too long, or holds NUL or a lone surrogate.
+        Refused: It is empty, too long, or contains NUL or a lone surrogate.
     """
     if not text:
         raise invalid(field, f"must have 1 to {limit} bytes, not none", limit)
     if _UNSTORABLE.search(text) is not None:
-        raise invalid(field, f"holds NUL or a lone surrogate: {shown(text)}")
+        raise invalid(field, f"contains NUL or a lone surrogate: {shown(text)}")
     size = len(text) if text.isascii() else len(text.encode())
     if size > limit:
         raise invalid(field, f"has {size} bytes, the limit is {limit}", limit)

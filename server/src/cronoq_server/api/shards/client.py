@@ -203,7 +203,7 @@ class ShardClient:
         while True:
             for shard in shards:
                 if self._router.answers(shard):
-                    text = f"shard {shard.name!r} answers again: begin anew, from the last cursor"
+                    text = f"shard {shard.name!r} is available again: resume from the last cursor"
                     return Refusal(ErrorReason.SHARD_UNAVAILABLE, text, (("shards", shard.name),))
             await asyncio.sleep(PROBE_EVERY_S)
 
@@ -218,5 +218,5 @@ def _wrong_shard(shard: Shard) -> Refusal:
 
 def _unavailable(shards: Sequence[Shard]) -> Refusal:
     names = ", ".join(shard.name for shard in shards)
-    text = f"shards that the answer needs can't be asked: {names}; nothing was executed"
+    text = f"required shards are unavailable: {names}; nothing was executed"
     return Refusal(ErrorReason.SHARD_UNAVAILABLE, text, (("shards", names),))

@@ -51,8 +51,8 @@ async function send(path, { method = "GET", body, json = JSON.stringify(body), s
   if (json !== undefined) headers["content-type"] = "application/json";
   const answer = await fetch(new URL(`.${path}`, ROOT), { method, headers, signal, body: json });
   if (!answer.ok) {
-    const told = await answer.json().catch(() => null);
-    const why = told?.error ?? { reason: "unknown", message: `The server answered ${answer.status}.` };
+    const payload = await answer.json().catch(() => null);
+    const why = payload?.error ?? { reason: "unknown", message: `The server answered ${answer.status}.` };
     if (answer.status === 401) window.dispatchEvent(new Event("cronoq-login"));
     throw new Refused(answer.status, why.reason, why.message);
   }

@@ -79,7 +79,7 @@ function Schedule({ name, pool, changed }) {
   const done = () => { again(); changed(); };
   return html`<section class="card">
     <h2>Next occurrences, in ${schedule.tz}</h2>
-    ${detail.chain_broken && html`<p class="note bad">Its chain is broken: an occurrence did not succeed, so that no later one can run. Putting the schedule again mends it.</p>`}
+    ${detail.chain_broken && html`<p class="note bad">Its chain is broken: an occurrence did not succeed, so that no later one can run. Putting the schedule again repairs it.</p>`}
     <p class="dim">${count(detail.skipped)} occurrences skipped so far. Times that the clock skips: ${schedule.gap.replace("_", " ")}; times that come twice: ${schedule.fold}; missed ones: ${schedule.catch_up}.</p>
     <ol>${next.map((at, index) => html`<li key=${at}>${local(at, schedule.tz)}
       ${index > 0 && offset(millis(at), schedule.tz) !== offset(millis(next[index - 1]), schedule.tz) && html` <span class="badge warn">the clock has changed since the one before</span>`}</li>`)}</ol>
