@@ -137,6 +137,22 @@ async def test_wrong_schedule_is_refused(
     assert refused(answer) == (400, reason, field)
 
 
+async def test_schedule_has_an_interval_bounds_and_warnings(web: httpx.AsyncClient) -> None:
+    """They are shown as they were put, and decide the occurrences."""
+    start, every = 4_000_000_000 * 10**9, 5400 * 10**9
+    times = {"every_s": 5400, "start_unix_ns": str(start), "end_unix_ns": str(start + every)}
+    body = times | {"jitter_s": 30, "template": {}}
+    assert (await web.put("/v1/schedules/s", json=body)).status_code == 204
+    shown = (await web.get("/v1/schedules/s")).json()
+    assert shown.items() >= {"start_unix_ns": str(start), "jitter_s": 30}.items()
+    assert (shown["schedule"]["cron"], shown["schedule"]["every_s"]) == ("", 5400)
+    preview = (await web.post("/v1/schedules-preview", json=times)).json()
+    assert preview["at_unix_ns"] == [str(start), str(start + every)]
+    await put(web, cron="*/90 * * * *", both_days=True)
+    shown = (await web.get("/v1/schedules/nightly")).json()
+    assert (shown["both_days"], len(shown["schedule"]["warnings"])) == (True, 1)
+
+
 async def test_schedule_must_say_when_and_what(web: httpx.AsyncClient) -> None:
     """Expression and template have no defaults; an empty template is one."""
     for missing in ("cron", "template"):

@@ -258,6 +258,17 @@ async def test_bulk_changes_ask_first(terminal: Terminal, monkeypatch: pytest.Mo
     assert terminal.code == cli.WRONG
 
 
+async def test_schedule_with_an_interval_or_a_warning(terminal: Terminal) -> None:
+    """An interval is listed as it is typed; a suspect expression is put, with a warning."""
+    bounds = ("--start", "2090-01-01T00:00Z", "--end", "2090-01-01T02:00Z", "--jitter", "30s")
+    await terminal.type("schedules", "put", "sync", "@every 90m", "report", *bounds)
+    assert len(await terminal.ask("schedules", "next", "sync")) == 2
+    assert "@every 90m" in await terminal.type("schedules", "list")
+    assert "jitter" in await terminal.type("schedules", "show", "sync")
+    await terminal.type("schedules", "put", "odd", "*/90 * * * *", "report")
+    assert (terminal.code, "*/90" in terminal.errors) == (0, True)
+
+
 async def test_schedules_pools_and_resources(terminal: Terminal) -> None:
     """All that operators do, in the words of the console."""
     await terminal.type(

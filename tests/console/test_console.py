@@ -116,6 +116,16 @@ async def test_characters_that_reorder_text_are_shown_as_escapes(visit: Callable
     await expect(tab.page.get_by_role("link", name=str(task))).to_be_visible()
 
 
+async def test_an_interval_schedule_shows_its_interval(visit: Callable[..., Any]) -> None:
+    """It has no expression to show."""
+    tab: Visit = await visit()
+    request = admin_pb2.RecurringRequest(name="sync", every_s=5400, template={"kind": "sync"})
+    await tab.edge.admin.PutRecurring(request)
+    await tab.go("schedules", "Schedules")
+    await expect(tab.page.locator("td[data-label=When]")).to_have_text("every 90 min")
+    assert not tab.complaints
+
+
 async def test_schedules_are_paged_and_searched(visit: Callable[..., Any]) -> None:
     """The page holds no more than the server lists at once."""
     tab: Visit = await visit("[limits]\nmax_list = 2\n")

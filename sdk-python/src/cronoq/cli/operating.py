@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
 from cronoq.client import Client
-from cronoq.operations import PoolSnapshot, ResourceInfo, WorkerInfo
+from cronoq.errors import CronoqError
+from cronoq.operations import PoolSnapshot, ResourceInfo, ScheduleInfo, WorkerInfo
 from cronoq.spec import NO_PAYLOAD, CatchUp, Fold, Gap, Overlap, ScheduleSpec, TaskSpec
 
+from .filters import UNITS
 from .inputs import Encoding, instant, payload_of, words
 from .root import FAILED, app, session
 from .show import duration
@@ -40,7 +45,7 @@ def list_schedules(context: typer.Context) -> None:
         rows = [
             (s.name, None, None, None, None, None, "quarantined", None)
             if s.quarantined
-            else (s.name, s.cron, s.tz, s.pool, s.kind, s.overlap, s.next_at, s.paused)
+            else (s.name, _when(s), s.tz, s.pool, s.kind, s.overlap, s.next_at, s.paused)
             for s in found
         ]
         here.output.table(head, rows)
@@ -61,22 +66,43 @@ def show_schedule(context: typer.Context, name: Name, pool: InPool = None) -> No
         return
     here.output.fields(
         (
-            ("name", info.name), ("cron", info.cron), ("zone", info.tz), ("pool", info.pool),
+            ("name", info.name), ("cron", _when(info)), ("zone", info.tz), ("pool", info.pool),
             ("kind", info.kind), ("overlap", info.overlap), ("gap", info.gap), ("fold", info.fold),
             ("catch up", info.catch_up), ("paused", info.paused),
             ("due" if info.paused else "next", info.next_at),
             ("last task", info.last_task_id), ("passed over", found.skipped),
             ("last skipped", info.skipped_at), ("because", info.skip_reason),
             ("chain broken", found.chain_broken),
+            ("start", found.spec.start_at), ("end", found.spec.end_at),
+            ("jitter, s", found.spec.jitter), ("both days", found.spec.both_days or None),
         )
     )  # fmt: skip
+    for warning in info.warnings:
+        here.output.warn(warning)
+
+
+def _when(info: ScheduleInfo) -> str:
+    """The expression, or the interval as `schedules put` takes it."""
+    if not info.every_s:
+        return info.cron
+    unit = next((unit for unit in "dhm" if not info.every_s % UNITS[unit]), "s")
+    return f"@every {info.every_s / UNITS[unit]:.12g}{unit}"
+
+
+def _seconds(text: str, option: str) -> float:
+    found = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd]?)", text.strip())
+    if found is None:
+        raise typer.BadParameter(f"{option}: must be a duration such as 30s or 90m, not {text!r}")
+    return float(found[1]) * UNITS[found[2] or "s"]
 
 
 @schedules.command("put")
 def put_schedule(
     context: typer.Context,
     name: Name,
-    cron: Annotated[str, typer.Argument(help="5 fields, 6 with seconds first, or @hourly.")],
+    cron: Annotated[
+        str, typer.Argument(help="5 fields, 6 with seconds first, @hourly or '@every 90m'.")
+    ],
     kind: Annotated[str, typer.Argument(help="Handler of each occurrence.")],
     payload: Annotated[str | None, typer.Argument(help="JSON or plain text.")] = None,
     file: Annotated[Path | None, typer.Option(help="File with the payload.")] = None,
@@ -88,6 +114,10 @@ def put_schedule(
     fold: Annotated[str, typer.Option(help="Times that come twice: first, last, both.")] = "first",
     catch_up: Annotated[str, typer.Option(help="Missed ones: latest, none, all.")] = "latest",
     paused: Annotated[bool, typer.Option(help="Save it as paused.")] = False,
+    start: Annotated[str | None, typer.Option(help="Nothing before this time, ISO 8601.")] = None,
+    end: Annotated[str | None, typer.Option(help="Nothing after this time, ISO 8601.")] = None,
+    jitter: Annotated[str | None, typer.Option(help="Longest delay, such as 30s.")] = None,
+    both_days: Annotated[bool, typer.Option(help="A day must match both day fields.")] = False,
 ) -> None:
     """Create or replace a schedule."""
     here = session(context)
@@ -95,12 +125,24 @@ def put_schedule(
     template = TaskSpec(
         kind=kind, payload=value, content_type=content_type, pool=pool
     ) if value is not NO_PAYLOAD else TaskSpec(kind=kind, pool=pool)  # fmt: skip
+    every = _seconds(cron.removeprefix("@every"), "@every") if cron.startswith("@every") else None
     spec = ScheduleSpec(
-        name=name, cron=cron, template=template, tz=tz, paused=paused,
+        name=name, cron=cron if every is None else "", template=template, tz=tz, paused=paused,
+        every=every, jitter=_seconds(jitter, "--jitter") if jitter else None, both_days=both_days,
+        start_at=instant(start, "--start") if start else None,
+        end_at=instant(end, "--end") if end else None,
         overlap=words(Overlap, overlap, "--overlap"), gap=words(Gap, gap, "--gap"),
         fold=words(Fold, fold, "--fold"), catch_up=words(CatchUp, catch_up, "--catch-up"),
     )  # fmt: skip
-    here.run(lambda client: client.put_schedule(spec))
+
+    async def put(client: Client) -> Sequence[str]:
+        await client.put_schedule(spec)
+        with suppress(CronoqError):  # the put has succeeded, even if its warnings can't be read
+            return (await client.schedule(name, pool=pool or None)).schedule.warnings
+        return ()
+
+    for warning in here.run(put):
+        here.output.warn(warning)
     here.output.value({"name": name}) if here.output.as_json else here.output.say(f"{name} is put")
 
 

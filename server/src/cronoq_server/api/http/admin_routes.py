@@ -92,7 +92,12 @@ class AdminRoutes:
         """Creates or replaces a schedule."""
         call.query(NoQuery)
         request = parse.schedule_message(_name(call), call.body(NewSchedule))
-        await self._backend[calls.ADD_RECURRING](request)
+        # An older shard lacks PutRecurring, and would ignore the newer fields of AddRecurring.
+        is_bounded = request.HasField("start_unix_ns") or request.HasField("end_unix_ns")
+        if is_bounded or request.every_s or request.jitter_s or request.both_days:
+            await self._backend[calls.PUT_RECURRING](request)
+        else:
+            await self._backend[calls.ADD_RECURRING](request)
         return answers.nothing()
 
     async def remove_schedule(self, call: HttpCall) -> Response:
@@ -146,7 +151,7 @@ class AdminRoutes:
         call.query(NoQuery)
         preview = call.body(SchedulePreview)
         request = admin_pb2.PreviewRecurringRequest(
-            spec=parse.preview_message(preview), count=preview.count
+            spec=parse.timing_message("preview", preview), count=preview.count
         )
         return answers.json(
             serialize.occurrences(await self._backend[calls.PREVIEW_RECURRING](request))

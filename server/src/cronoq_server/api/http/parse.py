@@ -19,10 +19,10 @@ from cronoq_server.api.http.requests import (
     NewDep,
     NewSchedule,
     NewTask,
-    SchedulePreview,
     Search,
     TaskFilter,
     TaskOptions,
+    Timing,
 )
 from cronoq_server.api.messages import task_fields, validators
 from cronoq_server.api.messages.read import REFERENCES_MAX
@@ -295,31 +295,33 @@ def schedule_message(name: str, schedule: NewSchedule) -> admin_pb2.RecurringReq
     Raises:
         Refused: Its template is invalid.
     """
-    message = admin_pb2.RecurringRequest(
-        name=name, cron=schedule.cron, tz=schedule.tz, paused=schedule.paused
-    )
+    message = timing_message(name, schedule)
+    message.paused = schedule.paused
     try:
         fill_task(message.template, schedule.template)
     except Refused as refused:
         raise validators.within("template", refused.refusal) from refused
-    # A template without any field is one all the same.
-    message.template.SetInParent()
     message.overlap = names.OVERLAPS[schedule.overlap]  # type: ignore[assignment]
-    message.gap = names.GAPS[schedule.gap]  # type: ignore[assignment]
-    message.fold = names.FOLDS[schedule.fold]  # type: ignore[assignment]
     message.catch_up = names.CATCH_UPS[schedule.catch_up]  # type: ignore[assignment]
     return message
 
 
-def preview_message(preview: SchedulePreview) -> admin_pb2.RecurringRequest:
-    """The message of a schedule of which only the times matter."""
-    return schedule_message(
-        "preview",
-        NewSchedule(
-            cron=preview.cron,
-            template=NewTask(),
-            tz=preview.tz,
-            gap=preview.gap,
-            fold=preview.fold,
-        ),
+def timing_message(name: str, timing: Timing) -> admin_pb2.RecurringRequest:
+    """The message of a schedule with these times and an empty template."""
+    if timing.cron is None and not timing.every_s:
+        raise validators.invalid("cron", "must be given, or else every_s")
+    message = admin_pb2.RecurringRequest(
+        name=name,
+        template=task_pb2.TaskSpec(),
+        cron=timing.cron or "",
+        every_s=timing.every_s,
+        tz=timing.tz,
+        gap=names.GAPS[timing.gap],  # type: ignore[arg-type]
+        fold=names.FOLDS[timing.fold],  # type: ignore[arg-type]
+        jitter_s=timing.jitter_s,
+        both_days=timing.both_days,
     )
+    for field in ("start_unix_ns", "end_unix_ns"):
+        if (given := getattr(timing, field)) is not None:
+            setattr(message, field, names.instant(given, field))
+    return message

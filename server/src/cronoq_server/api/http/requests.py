@@ -187,28 +187,35 @@ class WaitOrder(Request, kw_only=True):
     without_output: Annotated[bool, Meta(description="Leave outputs out.")] = False
 
 
-class NewSchedule(Request, kw_only=True):
-    """A schedule; its name is in the path."""
+class Timing(Request, kw_only=True):
+    """When a schedule's occurrences are."""
 
     cron: Annotated[
-        str, Meta(description="5 fields, 6 with seconds first, or an alias such as `@hourly`.")
-    ]
-    template: Annotated[NewTask, Meta(description="Task template for each occurrence.")]
+        str | None,
+        Meta(description="5 fields, 6 with seconds first, or an alias such as `@hourly`."),
+    ] = None
+    every_s: Annotated[float, Meta(description="An interval instead of `cron`.")] = 0.0
     tz: Annotated[str, Meta(description="IANA time zone.")] = "UTC"
-    overlap: Annotated[OverlapName, Meta(description="If the last one has not ended.")] = "skip"
     gap: Annotated[GapName, Meta(description="Local times that are skipped.")] = "run_after"
     fold: Annotated[FoldName, Meta(description="Local times that come twice.")] = "first"
+    start_unix_ns: Annotated[Whole | None, Meta(description="No occurrence is earlier.")] = None
+    end_unix_ns: Annotated[Whole | None, Meta(description="No occurrence is later.")] = None
+    jitter_s: Annotated[float, Meta(description="Longest delay of an occurrence.")] = 0.0
+    both_days: Annotated[bool, Meta(description="A day must match both day fields.")] = False
+
+
+class NewSchedule(Timing, kw_only=True):
+    """A schedule; its name is in the path."""
+
+    template: Annotated[NewTask, Meta(description="Task template for each occurrence.")]
+    overlap: Annotated[OverlapName, Meta(description="If the last one has not ended.")] = "skip"
     catch_up: Annotated[CatchUpName, Meta(description="Occurrences missed.")] = "latest"
     paused: Annotated[bool, Meta(description="Whether to save it as paused.")] = False
 
 
-class SchedulePreview(Request, kw_only=True):
-    """A cron expression whose next occurrences are wanted."""
+class SchedulePreview(Timing, kw_only=True):
+    """A schedule whose next occurrences are wanted."""
 
-    cron: str
-    tz: str = "UTC"
-    gap: GapName = "run_after"
-    fold: FoldName = "first"
     count: Annotated[Uint32, Meta(description="1 to 100. 0: 10.")] = 0
 
 

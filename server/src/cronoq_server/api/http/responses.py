@@ -334,6 +334,8 @@ class Schedule(Answer, kw_only=True):
     quarantined: Annotated[
         bool, Meta(description="Its stored row cannot be read, so only its name is known.")
     ] = False
+    every_s: Annotated[float, Meta(description="Its interval, if `cron` is empty.")] = 0.0
+    warnings: Annotated[list[str], Meta(description="Likely mistakes in `cron`.")] = []
 
 
 class ScheduleDetail(Answer, kw_only=True):
@@ -343,6 +345,10 @@ class ScheduleDetail(Answer, kw_only=True):
     template: Spec
     skipped: Annotated[Counted, Meta(description="Occurrences skipped.")]
     chain_broken: bool
+    start_unix_ns: Digits | None = None
+    end_unix_ns: Digits | None = None
+    jitter_s: float = 0.0
+    both_days: bool = False
     unavailable_shards: Shards = []
 
 

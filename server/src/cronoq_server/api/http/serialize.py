@@ -250,6 +250,10 @@ def schedule_detail(message: admin_pb2.RecurringDetail) -> responses.ScheduleDet
         template=spec(message.spec.template),
         skipped=message.skipped,
         chain_broken=message.chain_broken,
+        start_unix_ns=digits(message.spec.start_unix_ns),
+        end_unix_ns=digits(message.spec.end_unix_ns),
+        jitter_s=message.spec.jitter_s,
+        both_days=message.spec.both_days,
     )
 
 

@@ -17,6 +17,13 @@ function state(one) {
   return html`<span class=${`badge ${level}`}>${text}</span>`;
 }
 
+// An interval is shown in the largest unit that keeps it exact.
+function when(one) {
+  if (!one.every_s) return html`<code>${one.cron}</code> ${one.tz}`;
+  const [size, unit] = [[86_400, "d"], [3600, "h"], [60, "min"]].find(([each]) => one.every_s % each === 0) ?? [1, "s"];
+  return `every ${one.every_s / size} ${unit}`;
+}
+
 export function Schedules({ who, values }) {
   const open = values.get("open") ?? "";
   const pool = values.get("pool") ?? "";
@@ -32,10 +39,11 @@ export function Schedules({ who, values }) {
     <${Trouble} error=${error}/>
     <${Missing} shards=${view?.unavailable_shards}/>
     ${why && html`<p class="note warn">${why}</p>`}
+    ${open && rows?.[0]?.warnings?.map((text) => html`<p class="note warn" key=${text}>${text}</p>`)}
     <section class="card"><${Table} label="Schedules" rows=${rows} id=${(one) => `${one.pool}/${one.name}`} empty="No schedules." columns=${[
       ["Name", (one) => html`<${Named} of="schedule" name=${one.name} pool=${one.pool}/>`, "text bare"],
       ["State", state, "bare"],
-      ["Cron", (one) => html`<code>${one.cron}</code> ${one.tz}`, "bare"],
+      ["When", when, "bare"],
       ["Pool", (one) => html`<${Named} of="pool" name=${one.pool}/>`],
       ["Kind", (one) => html`<${Named} of="kind" name=${one.kind}/>`, "text"],
       ["Overlap", (one) => !one.quarantined && words(one.overlap)],
