@@ -3341,7 +3341,7 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\x17BULK_ACTION_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12BULK_ACTION_CANCEL\x10\x01\x12\x15\n" +
 	"\x11BULK_ACTION_RETRY\x10\x02\x12\x16\n" +
-	"\x12BULK_ACTION_DELETE\x10\x032\xbf\v\n" +
+	"\x12BULK_ACTION_DELETE\x10\x032\xc4\v\n" +
 	"\x05Tasks\x12=\n" +
 	"\x06Submit\x12\x18.cronoq.v1.SubmitRequest\x1a\x19.cronoq.v1.SubmitResponse\x12L\n" +
 	"\vSubmitBatch\x12\x1d.cronoq.v1.SubmitBatchRequest\x1a\x1e.cronoq.v1.SubmitBatchResponse\x12=\n" +
@@ -3358,8 +3358,8 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\x04Bulk\x12\x16.cronoq.v1.BulkRequest\x1a\x17.cronoq.v1.BulkResponse\x128\n" +
 	"\bDescribe\x12\x15.cronoq.v1.GetRequest\x1a\x15.cronoq.v1.TaskDetail\x12=\n" +
 	"\x06Delete\x12\x18.cronoq.v1.DeleteRequest\x1a\x19.cronoq.v1.DeleteResponse\x12R\n" +
-	"\rSubmitColumns\x12\x1f.cronoq.v1.SubmitColumnsRequest\x1a .cronoq.v1.SubmitColumnsResponse\x12Q\n" +
-	"\fSubmitStream\x12\x1e.cronoq.v1.SubmitStreamRequest\x1a\x1d.cronoq.v1.SubmitManyResponse(\x010\x01\x12=\n" +
+	"\rSubmitColumns\x12\x1f.cronoq.v1.SubmitColumnsRequest\x1a .cronoq.v1.SubmitColumnsResponse\x12V\n" +
+	"\fSubmitStream\x12\x1e.cronoq.v1.SubmitStreamRequest\x1a\x1d.cronoq.v1.SubmitManyResponse\"\x03\x88\x02\x01(\x010\x01\x12=\n" +
 	"\x06Signal\x12\x18.cronoq.v1.SignalRequest\x1a\x19.cronoq.v1.SignalResponse\x12;\n" +
 	"\bReadFeed\x12\x1a.cronoq.v1.ReadFeedRequest\x1a\x13.cronoq.v1.FeedPart\x12C\n" +
 	"\bPollLive\x12\x1a.cronoq.v1.PollLiveRequest\x1a\x1b.cronoq.v1.PollLiveResponse\x12L\n" +

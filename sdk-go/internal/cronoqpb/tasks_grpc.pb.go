@@ -90,10 +90,12 @@ type TasksClient interface {
 	// SubmitMany or SubmitBatch in columns, for tasks that differ mostly in payload and key. Older
 	// servers answer UNIMPLEMENTED and execute nothing.
 	SubmitColumns(ctx context.Context, in *SubmitColumnsRequest, opts ...grpc.CallOption) (*SubmitColumnsResponse, error)
+	// Deprecated: Do not use.
 	// Consecutive SubmitMany calls on one stream, which saves setting each one up. The server sends an
 	// empty response when it is ready, then one per request. A refused request ends the stream with its
 	// status. After five seconds, or when it stops leading, the server ends the stream with OK: a
-	// request without a response was then not executed.
+	// request without a response was then not executed. Deprecated: use SubmitMany, because a proxy's
+	// body limit counts a whole stream.
 	SubmitStream(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[SubmitStreamRequest, SubmitManyResponse], error)
 	// Sends a signal to a task. Returns once it is durable.
 	Signal(ctx context.Context, in *SignalRequest, opts ...grpc.CallOption) (*SignalResponse, error)
@@ -296,6 +298,7 @@ func (c *tasksClient) SubmitColumns(ctx context.Context, in *SubmitColumnsReques
 	return out, nil
 }
 
+// Deprecated: Do not use.
 func (c *tasksClient) SubmitStream(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[SubmitStreamRequest, SubmitManyResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	stream, err := c.cc.NewStream(ctx, &Tasks_ServiceDesc.Streams[3], Tasks_SubmitStream_FullMethodName, cOpts...)
@@ -409,10 +412,12 @@ type TasksServer interface {
 	// SubmitMany or SubmitBatch in columns, for tasks that differ mostly in payload and key. Older
 	// servers answer UNIMPLEMENTED and execute nothing.
 	SubmitColumns(context.Context, *SubmitColumnsRequest) (*SubmitColumnsResponse, error)
+	// Deprecated: Do not use.
 	// Consecutive SubmitMany calls on one stream, which saves setting each one up. The server sends an
 	// empty response when it is ready, then one per request. A refused request ends the stream with its
 	// status. After five seconds, or when it stops leading, the server ends the stream with OK: a
-	// request without a response was then not executed.
+	// request without a response was then not executed. Deprecated: use SubmitMany, because a proxy's
+	// body limit counts a whole stream.
 	SubmitStream(grpc.BidiStreamingServer[SubmitStreamRequest, SubmitManyResponse]) error
 	// Sends a signal to a task. Returns once it is durable.
 	Signal(context.Context, *SignalRequest) (*SignalResponse, error)

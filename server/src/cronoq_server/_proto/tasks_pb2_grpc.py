@@ -266,7 +266,8 @@ class TasksServicer(object):
         """Consecutive SubmitMany calls on one stream, which saves setting each one up. The server sends an
         empty response when it is ready, then one per request. A refused request ends the stream with its
         status. After five seconds, or when it stops leading, the server ends the stream with OK: a
-        request without a response was then not executed.
+        request without a response was then not executed. Deprecated: use SubmitMany, because a proxy's
+        body limit counts a whole stream.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

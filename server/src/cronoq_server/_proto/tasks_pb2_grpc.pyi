@@ -12,6 +12,13 @@ from collections import abc as _abc
 from . import task_pb2 as _task_pb2
 from . import tasks_pb2 as _tasks_pb2
 from grpc import aio as _aio
+import builtins as _builtins
+import sys
+
+if sys.version_info >= (3, 13):
+    from warnings import deprecated as _deprecated
+else:
+    from typing_extensions import deprecated as _deprecated
 
 
 GRPC_GENERATED_VERSION: str
@@ -59,12 +66,15 @@ class TasksStub:
     """SubmitMany or SubmitBatch in columns, for tasks that differ mostly in payload and key. Older
     servers answer UNIMPLEMENTED and execute nothing.
     """
-    SubmitStream: _aio.StreamStreamMultiCallable[_tasks_pb2.SubmitStreamRequest, _tasks_pb2.SubmitManyResponse]
-    """Consecutive SubmitMany calls on one stream, which saves setting each one up. The server sends an
-    empty response when it is ready, then one per request. A refused request ends the stream with its
-    status. After five seconds, or when it stops leading, the server ends the stream with OK: a
-    request without a response was then not executed.
-    """
+    @_builtins.property
+    @_deprecated("""This method has been marked as deprecated using proto method options.""")
+    def SubmitStream(self) -> _aio.StreamStreamMultiCallable[_tasks_pb2.SubmitStreamRequest, _tasks_pb2.SubmitManyResponse]:
+        """Consecutive SubmitMany calls on one stream, which saves setting each one up. The server sends an
+        empty response when it is ready, then one per request. A refused request ends the stream with its
+        status. After five seconds, or when it stops leading, the server ends the stream with OK: a
+        request without a response was then not executed. Deprecated: use SubmitMany, because a proxy's
+        body limit counts a whole stream.
+        """
     Signal: _aio.UnaryUnaryMultiCallable[_tasks_pb2.SignalRequest, _tasks_pb2.SignalResponse]
     """Sends a signal to a task. Returns once it is durable."""
     ReadFeed: _aio.UnaryUnaryMultiCallable[_tasks_pb2.ReadFeedRequest, _tasks_pb2.FeedPart]
@@ -198,6 +208,7 @@ class TasksServicer:
         servers answer UNIMPLEMENTED and execute nothing.
         """
 
+    @_deprecated("""Consecutive SubmitMany calls on one stream, which saves setting each one up. The server sends an\nempty response when it is ready, then one per request. A refused request ends the stream with its\nstatus. After five seconds, or when it stops leading, the server ends the stream with OK: a\nrequest without a response was then not executed. Deprecated: use SubmitMany, because a proxy's\nbody limit counts a whole stream.""")
     def SubmitStream(
         self,
         request_iterator: _abc.AsyncIterator[_tasks_pb2.SubmitStreamRequest],
@@ -206,7 +217,8 @@ class TasksServicer:
         """Consecutive SubmitMany calls on one stream, which saves setting each one up. The server sends an
         empty response when it is ready, then one per request. A refused request ends the stream with its
         status. After five seconds, or when it stops leading, the server ends the stream with OK: a
-        request without a response was then not executed.
+        request without a response was then not executed. Deprecated: use SubmitMany, because a proxy's
+        body limit counts a whole stream.
         """
 
     def Signal(

@@ -5174,7 +5174,10 @@ export const TasksService = {
    * Consecutive SubmitMany calls on one stream, which saves setting each one up. The server sends an
    * empty response when it is ready, then one per request. A refused request ends the stream with its
    * status. After five seconds, or when it stops leading, the server ends the stream with OK: a
-   * request without a response was then not executed.
+   * request without a response was then not executed. Deprecated: use SubmitMany, because a proxy's
+   * body limit counts a whole stream.
+   *
+   * @deprecated
    */
   submitStream: {
     path: "/cronoq.v1.Tasks/SubmitStream" as const,
@@ -5301,7 +5304,10 @@ export interface TasksServer extends UntypedServiceImplementation {
    * Consecutive SubmitMany calls on one stream, which saves setting each one up. The server sends an
    * empty response when it is ready, then one per request. A refused request ends the stream with its
    * status. After five seconds, or when it stops leading, the server ends the stream with OK: a
-   * request without a response was then not executed.
+   * request without a response was then not executed. Deprecated: use SubmitMany, because a proxy's
+   * body limit counts a whole stream.
+   *
+   * @deprecated
    */
   submitStream: handleBidiStreamingCall<SubmitStreamRequest, SubmitManyResponse>;
   /** Sends a signal to a task. Returns once it is durable. */
@@ -5538,7 +5544,10 @@ export interface TasksClient extends Client {
    * Consecutive SubmitMany calls on one stream, which saves setting each one up. The server sends an
    * empty response when it is ready, then one per request. A refused request ends the stream with its
    * status. After five seconds, or when it stops leading, the server ends the stream with OK: a
-   * request without a response was then not executed.
+   * request without a response was then not executed. Deprecated: use SubmitMany, because a proxy's
+   * body limit counts a whole stream.
+   *
+   * @deprecated
    */
   submitStream(): ClientDuplexStream<SubmitStreamRequest, SubmitManyResponse>;
   submitStream(options: Partial<CallOptions>): ClientDuplexStream<SubmitStreamRequest, SubmitManyResponse>;
