@@ -1,4 +1,4 @@
-# The rules that the contract is held to. `python proto/gen.py --lint` and `--breaking` apply them.
+# Lint and compatibility rules. `python proto/gen.py --lint` and `--breaking` apply them.
 version: v2
 modules:
   - path: .

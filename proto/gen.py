@@ -74,10 +74,10 @@ class ToolError(Exception):
 
 
 def main() -> int:
-    """Does what the command line asks for.
+    """Runs the command line.
 
     Returns:
-        The exit status: 0 when all is well.
+        The exit status: 0 on success.
     """
     parser = argparse.ArgumentParser(description="Generate code from the contract, or check it.")
     modes = parser.add_mutually_exclusive_group()
@@ -102,7 +102,7 @@ def write() -> int:
 
 
 def check() -> int:
-    """Tells whether the tree holds what would be generated now."""
+    """Checks that the committed code is up to date."""
     with tempfile.TemporaryDirectory() as made:
         generate(Path(made))
         lines = differences(Path(made), REPOSITORY)
@@ -115,7 +115,7 @@ def check() -> int:
 
 
 def lint() -> int:
-    """Holds the contract to the rules of buf.yaml and to buf's formatting."""
+    """Lints the .proto files with buf.yaml and checks their formatting."""
     run(["buf", "lint"], path=[node_tools()])
     run(["buf", "format", "--diff", "--exit-code"], path=[node_tools()])
     print("contract: follows the rules")
@@ -183,7 +183,7 @@ def generate_with_buf(root: Path) -> None:
     """Generates the Go, TypeScript and Rust code as buf.gen.yaml says."""
     plugins = [node_tools(), go_tools(), rust_tools()]
     run(["buf", "generate", "--output", root], path=plugins)
-    # These put the comment of the .proto file first; who opens the code shall read this before.
+    # These plugins put the .proto file's comment first; the header must precede it.
     for place in (GO, RUST):
         for path in (root / place).iterdir():
             path.write_text(f"// {HEADER}\n\n{path.read_text()}")
@@ -298,7 +298,7 @@ def run(command: Command, *, cwd: Path = PROTO, path: Sequence[Path] = ()) -> st
         What it wrote to its standard output.
 
     Raises:
-        ToolError: It ended with another status than 0; the message holds what it wrote.
+        ToolError: It exited with a non-zero status; the message has its output.
     """
     extra = {
         "BUF_CACHE_DIR": str(cache() / "buf"),
@@ -314,8 +314,8 @@ def run(command: Command, *, cwd: Path = PROTO, path: Sequence[Path] = ()) -> st
         check=False,
     )
     if done.returncode:
-        said = f"{done.stdout}\n{done.stderr}".strip()
-        raise ToolError(f"{Path(command[0]).name} ended with status {done.returncode}:\n{said}")
+        output = f"{done.stdout}\n{done.stderr}".strip()
+        raise ToolError(f"{Path(command[0]).name} ended with status {done.returncode}:\n{output}")
     return done.stdout
 
 
@@ -323,7 +323,7 @@ def need(program: str) -> str:
     """Finds a program that a developer has to install.
 
     Raises:
-        ToolError: It is not on the path; the message says how to get it.
+        ToolError: It is not on the path; the message says how to install it.
     """
     found = shutil.which(program)
     if found is None:
@@ -344,7 +344,7 @@ def _generator_python() -> str:
 
 
 def python_tools() -> Path:
-    """Makes or finds the interpreter whose packages generate the Python code."""
+    """Installs or finds the interpreter whose packages generate the Python code."""
     pins = (PROTO / "requirements.txt").read_text()
     version = f"{sys.version_info.major}.{sys.version_info.minor}"
 
@@ -357,7 +357,7 @@ def python_tools() -> Path:
 
 
 def node_tools() -> Path:
-    """Makes or finds the directory with the programs of the npm packages: buf and ts-proto."""
+    """Installs or finds the directory with the programs of the npm packages: buf and ts-proto."""
     names = ("package.json", "package-lock.json")
     pins = "\n".join((PROTO / name).read_text() for name in names)
 
@@ -371,7 +371,7 @@ def node_tools() -> Path:
 
 
 def go_tools() -> Path:
-    """Makes or finds the directory with the protoc plugins for Go."""
+    """Installs or finds the directory with the protoc plugins for Go."""
     wanted = [f"{package}@{version}" for package, version in GO_PLUGINS.items()]
 
     def install(root: Path) -> None:
@@ -383,7 +383,7 @@ def go_tools() -> Path:
 
 
 def rust_tools() -> Path:
-    """Makes or finds the directory with the protoc plugins for Rust."""
+    """Installs or finds the directory with the protoc plugins for Rust."""
     wanted = [f"{crate}@{version}" for crate, version in RUST_PLUGINS.items()]
 
     def install(root: Path) -> None:
@@ -395,13 +395,13 @@ def rust_tools() -> Path:
 
 
 def cache() -> Path:
-    """Returns the directory that holds everything that is made here."""
+    """Returns the directory that holds the installed generators."""
     base = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
     return Path(base) / "cronoq" / "generators"
 
 
 def installed(name: str, pins: str, install: Callable[[Path], None]) -> Path:
-    """Returns the directory of a set of tools, making it when these pins have none yet."""
+    """Returns the directory of a set of tools, installing them on first use."""
     root = cache() / f"{name}-{hashlib.sha256(pins.encode()).hexdigest()[:16]}"
     complete = root / ".complete"
     with _lock(name):
