@@ -14,7 +14,7 @@ from cronoq_server.engine.mutations import RecoveredChunk, StoredTask
 from cronoq_server.runtime import recovering
 from cronoq_server.runtime.manual_clock import ManualClock
 from cronoq_server.runtime.recovering import Recovering
-from cronoq_server.stores import memory
+from cronoq_server.stores import memory_disk
 from cronoq_server.stores.base import Fenced, TimeBase, Unavailable
 from cronoq_server.stores.memory import MemoryDisk, MemoryStore
 from cronoq_server.testing.builders import EPOCH_START, batch, changed, inserted, submit, task
@@ -27,7 +27,7 @@ ENDED = range(1, 26)
 @pytest.fixture
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
     """Pieces of ten, and one piece is waited for."""
-    monkeypatch.setattr(memory, "CHUNK", 10)
+    monkeypatch.setattr(memory_disk, "CHUNK", 10)
     monkeypatch.setattr(recovering, "ENDED_FIRST", 1)
 
 
