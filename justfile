@@ -59,6 +59,7 @@ fmt *args:
 [no-exit-message]
 lint *args:
     ruff check "$@" {{python_sources}}
+    typos --format brief
 
 # Type-check the server and the Python SDK
 [no-exit-message]
