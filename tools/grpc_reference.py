@@ -15,7 +15,7 @@ ROOT = Path(__file__).resolve().parent.parent
 FILES = ("tasks", "workers", "admin", "testing", "task")
 
 SERVICE = re.compile(r"^service (\w+) \{$")
-METHOD = re.compile(r"^rpc (\w+)\((stream )?(\w+)\) returns \((stream )?(\w+)\);$")
+METHOD = re.compile(r"^rpc (\w+)\((stream )?(\w+)\) returns \((stream )?(\w+)\)(;| \{)$")
 SHAPE = re.compile(r"^(message|enum) (\w+) \{(\})?$")
 FIELD = re.compile(r"^(optional |repeated )?([\w.]+|map<[\w., ]+>) (\w+) = (\d+)(?: \[.*\])?;$")
 VALUE = re.compile(r"^([A-Z]\w*) = (\d+);$")
@@ -36,7 +36,7 @@ def read(text: str) -> Iterator[Part]:
     """Yield the declarations of a proto file, in order.
 
     Raises:
-        ValueError: A line is none that this reader knows.
+        ValueError: A line cannot be parsed.
     """
     words: list[str] = []
     open_parts: list[Part | None] = []
@@ -44,15 +44,15 @@ def read(text: str) -> Iterator[Part]:
         if line.startswith("//"):
             words.append(line.removeprefix("//").strip())
             continue
-        said, words = " ".join(words), []
+        comment, words = " ".join(words), []
         if line == "}":
             part = open_parts.pop()
             if part is not None:
                 yield part
         elif found := SERVICE.match(line):
-            open_parts.append(Part("service", found[1], said))
+            open_parts.append(Part("service", found[1], comment))
         elif found := SHAPE.match(line):
-            part = Part(found[1], found[2], said)
+            part = Part(found[1], found[2], comment)
             if found[3]:
                 yield part
             else:
@@ -60,15 +60,17 @@ def read(text: str) -> Iterator[Part]:
         elif line.startswith("oneof "):
             open_parts.append(None)  # its fields belong to the message around it
         elif found := METHOD.match(line):
-            asked, told = f"{found[2] or ''}{found[3]}", f"{found[4] or ''}{found[5]}"
-            _inmost(open_parts).rows.append((found[1], f"{asked} → {told}", said))
+            request, response = f"{found[2] or ''}{found[3]}", f"{found[4] or ''}{found[5]}"
+            _inmost(open_parts).rows.append((found[1], f"{request} → {response}", comment))
+            if found[6] != ";":
+                open_parts.append(None)  # a block of options
         elif found := FIELD.match(line):
             kind = f"{found[1] or ''}{found[2]}"
-            _inmost(open_parts).rows.append((f"{found[3]} = {found[4]}", kind, said))
+            _inmost(open_parts).rows.append((f"{found[3]} = {found[4]}", kind, comment))
         elif found := VALUE.match(line):
-            _inmost(open_parts).rows.append((f"{found[1]} = {found[2]}", "", said))
+            _inmost(open_parts).rows.append((f"{found[1]} = {found[2]}", "", comment))
         elif not SILENT.match(line):
-            raise ValueError(f"no declaration that is known here: {line}")
+            raise ValueError(f"unknown declaration: {line}")
 
 
 def _inmost(parts: list[Part | None]) -> Part:
@@ -82,7 +84,7 @@ def page(mark: str) -> str:
         "",
         mark,
         "",
-        "The contract as it stands in `proto/cronoq/v1`, with the words of its files. SDKs speak",
+        "The contract in `proto/cronoq/v1`, with the comments of its files. The SDKs implement",
         "it for you; [a new SDK](../internals/worker-protocol.md#writing-an-sdk) starts here.",
         "Tokens travel as metadata, `authorization: Bearer TOKEN`. Refusals carry a reason, see",
         "[Errors](errors.md). Health checks and reflection are served beside it.",
@@ -92,7 +94,7 @@ def page(mark: str) -> str:
         text = (ROOT / f"proto/cronoq/v1/{name}.proto").read_text(encoding="utf-8")
         parts = list(read(text))
         if not any(part.kind == "service" for part in parts):
-            lines += ["## What they share", ""]
+            lines += ["## Shared types", ""]
         for part in sorted(parts, key=lambda one: one.kind != "service"):
             lines += _section(part)
     return "\n".join(lines).rstrip() + "\n"
@@ -107,11 +109,13 @@ def _section(part: Part) -> Iterator[str]:
         return
     if part.kind == "enum":
         yield from ("| value | meaning |", "| --- | --- |")
-        yield from (f"| `{name}` | {_safe(said)} |" for name, _, said in part.rows)
+        yield from (f"| `{name}` | {_safe(comment)} |" for name, _, comment in part.rows)
     else:
         first = "method | request → answer" if part.kind == "service" else "field | type"
         yield from (f"| {first} | meaning |", "| --- | --- | --- |")
-        yield from (f"| `{name}` | `{kind}` | {_safe(said)} |" for name, kind, said in part.rows)
+        yield from (
+            f"| `{name}` | `{kind}` | {_safe(comment)} |" for name, kind, comment in part.rows
+        )
     yield ""
 
 
