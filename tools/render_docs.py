@@ -205,24 +205,29 @@ def errors() -> str:
         _, _, meaning = comment.partition(": ")
         if re.search(r"[A-Z_]+, \d{3}:", meaning):  # it depends: the words say on what
             meaning = comment
-        name = reason.name.lower()
-        rows.append(f"| `{name}` | {status.grpc.name} | {status.http} | {meaning} |")
+        rows.append(f"| `{reason.name}` | {status.grpc.name} | {status.http} | {meaning} |")
     return "\n".join(
         [
             "# Errors",
             "",
             MARK,
             "",
-            "Every error carries one of these reasons in its status details, as the reason of a",
-            "`google.rpc.ErrorInfo` with the domain `cronoq`. SDKs make a type of each. The codes",
-            "come from `server/src/cronoq_server/api/errors.py`, the words from",
+            "Every error carries one of these reasons, and the SDKs have a type for each.",
+            "",
+            "- **gRPC:** in upper case (`NOT_LEADER`), as the `reason` of a `google.rpc.ErrorInfo`",
+            "  with the domain `cronoq`. It is in the details of the `google.rpc.Status` in the",
+            "  trailer `grpc-status-details-bin`.",
+            "- **HTTP:** in lower case (`not_leader`), as `error.reason` of the JSON body.",
+            "",
+            "For an unknown reason, go by the status code. Messages are for people and may change.",
+            "The codes come from `server/src/cronoq_server/api/errors.py`, the descriptions from",
             "`proto/cronoq/v1/errors.proto`.",
             "",
             "| reason | gRPC | HTTP | when |",
             "| --- | --- | --- | --- |",
             *rows,
             "",
-            "`not_leader`, `stopping` and a refused connection mean that nothing was executed.",
+            "`NOT_LEADER`, `STOPPING` and a refused connection mean that nothing was executed.",
             "After any other UNAVAILABLE a change may have been made: try again with the same",
             "key.",
             "",

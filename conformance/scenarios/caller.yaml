@@ -165,8 +165,8 @@
       with: {drain_timeout: 0.05}
     - reports: s
       expect:
-        - {fail: {lease: 2, message: worker stopped, interrupted: true}}
-        - {fail: {lease: 3, message: worker stopped, interrupted: true}}
+        - {fail: {lease: 2, interrupted: true}}
+        - {fail: {lease: 3, interrupted: true}}
 
 - name: stop-while-registering
   title: A worker that is stopped while it registers still gives up its slots and ends in order
@@ -212,23 +212,24 @@
       expect: [{cancelled: {lease: 1}}]
 
 - name: worker-without-a-server
-  title: A worker that cannot connect logs it once, and again when it has connected
+  title: A worker that cannot connect logs its endpoint once, and again when it has connected
   levels: [resume]
   steps:
     - stop_peer: a
     - worker: {}
-    - logged: &unreachable "cannot reach \\S*:{a.port}: .+; retrying"
+    - logged: &endpoint ":{a.port}\\b"
       seconds: 5
     - pause: 0.6
+    - logged: *endpoint
+      times: 1
     - start_peer: a
     - stream: a
       accept: {}
-    - logged: &connected "connected to \\S*:{a.port}"
-    - logged: *unreachable
-      times: 1
+    - logged: *endpoint
+      at_least: 2
 
 - name: client-without-a-server
-  title: A client that cannot connect logs it once, and again when it has connected
+  title: A client that cannot connect logs its endpoint once, and again when it has connected
   levels: [client]
   cases:
     - case: submit
@@ -248,13 +249,14 @@
     - client: {}
     - send: "{case}"
       with: "{fields}"
-    - logged: *unreachable
+    - logged: *endpoint
       seconds: 5
     - pause: 0.6
+    - logged: *endpoint
+      times: 1
     - start_peer: a
     - call: a
       method: "{method}"
       answer: "{reply}"
-    - logged: *connected
-    - logged: *unreachable
-      times: 1
+    - logged: *endpoint
+      at_least: 2

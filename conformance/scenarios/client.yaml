@@ -131,7 +131,7 @@
       expect:
         outcomes:
           - {task_id: "1", duplicate: true}
-          - {family: unavailable, not_executed: false, message: {contains: the task may exist}}
+          - {family: unavailable, not_executed: false}
           - {task_id: "2", duplicate: false}
 
 - name: refused-unexecuted

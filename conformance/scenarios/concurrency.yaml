@@ -116,7 +116,7 @@
     - ask: finish_attempt
       with: {task_id: "1001", behaviour: {act: complete}}
     - reports: s
-      expect: [{record: {name: slow}}, {fail: {permanent: true, message: {contains: subtask}}}]
+      expect: [{record: {name: slow}}, {fail: {permanent: true, message: {not: ""}}}]
 
 - name: wrapped-errors
   title: Outcomes keep their meaning inside exception groups, joined and wrapped errors

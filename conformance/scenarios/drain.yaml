@@ -88,7 +88,7 @@
     - await: stop
 
 - name: times-out
-  title: What still runs after the drain timeout is told to stop and fails as "worker stopped"
+  title: What still runs after the drain timeout is told to stop and fails as interrupted
   levels: [core]
   rules: [WP-42]
   steps:
@@ -106,7 +106,7 @@
     - fact: told_to_stop
       like: {task_id: "1001"}
     - reports: s
-      expect: [{fail: {lease: 1, permanent: false, message: worker stopped}}]
+      expect: [{fail: {lease: 1, permanent: false, interrupted: true}}]
     - half_closed: s
     - end: s
     - await: stop
@@ -130,7 +130,7 @@
     - fact: told_to_stop
       like: {task_id: "1001"}
     - reports: s
-      expect: [{fail: {lease: 1, permanent: false, message: worker stopped}}]
+      expect: [{fail: {lease: 1, permanent: false, interrupted: true}}]
     - no_fact: attempt_ended
     - half_closed: s
     - end: s
@@ -158,7 +158,7 @@
       as: second
     - fact: told_to_stop
     - reports: s
-      expect: [{fail: {lease: 1, message: worker stopped}}]
+      expect: [{fail: {lease: 1, interrupted: true}}]
     - half_closed: s
     - heard: s
       count: {like: {set_slots: {present: true}}, is: 1}
@@ -209,7 +209,7 @@
       like: {set_slots: {slots: 0}}
     - signal: SIGTERM
     - reports: s
-      expect: [{fail: {lease: 1, message: worker stopped}}]
+      expect: [{fail: {lease: 1, interrupted: true}}]
     - half_closed: s
     - end: s
     - ended: 0

@@ -15,7 +15,7 @@
         - {op: emit, value_bytes: 65537, catch: true}
         - {op: emit, value_bytes: 65536}
     - feeds: s
-      report: {complete: {output: {contains: error}}}
+      report: {complete: {output: {json: {some: {error: {present: true}}}}}}
       log:
         - {task_id: 1001, attempt: 1, number: 1, level: debug, content: "a\uFFFDé", at_unix_ns: {present: true}}
         - {number: 2, level: warning, content: {contains: captured}}

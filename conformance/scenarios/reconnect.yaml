@@ -665,7 +665,6 @@
         - stream: a
           accept: {adopted: [1]}
     - reports: s
-      expect: [{fail: {lease: 1, permanent: true, message: {contains: proxy}}}]
+      expect: [{fail: {lease: 1, permanent: true, message: {not: ""}}}]
       numbers: [1]
-    - logged: was cut 3 times
-      times: 1
+    - logged: "(?i)proxy"

@@ -1,5 +1,6 @@
 # Where a worker goes when a server names another one. Peer `a` is the configured endpoint. Where "at
 # once" matters, the backoff is so long that a worker that waits does not come in time.
+# Default ports are tested by vectors/endpoints.json: a scenario only names ports that the suite owns.
 
 - name: to-the-owning-shard
   title: A redirect is followed at once, on a connection of its own
@@ -98,7 +99,7 @@
     - worker: {backoff_initial: 600, backoff_max: 600}
     - refuse: a
       code: FAILED_PRECONDITION
-      endpoint: "ftp://127.0.0.1:1"
+      endpoint: "ftp://127.0.0.1:{a.port}"
     - fact: redirected
       like: {refused: {not: ""}}
     - pause: 0.7
@@ -337,8 +338,8 @@
     - {case: query, text: "http://127.0.0.1:{b.port}?a=b"}
     - {case: fragment, text: "http://127.0.0.1:{b.port}#there"}
     - {case: port-zero, text: "http://127.0.0.1:0"}
-    - {case: port-too-large, text: "http://127.0.0.1:70000"}
-    - {case: port-no-number, text: "http://127.0.0.1:http"}
+    - {case: port-too-large, text: "http://127.0.0.1:{b.overflowing_port}"}
+    - {case: port-no-number, text: "http://127.0.0.1:{b.port}x"}
     - {case: open-bracket, text: "http://[::1:{b.port}"}
   steps:
     - worker: {}
@@ -381,21 +382,6 @@
       code: FAILED_PRECONDITION
       endpoint: "{b.url}/"
     - stream: b
-      accept: {}
-    - fact: connected
-
-- name: missing-port
-  title: A redirect without a port means the scheme's; nobody there, so back to the configured endpoint
-  levels: [resume]
-  rules: [RR-13, RR-19]
-  steps:
-    - worker: {}
-    - refuse: a
-      code: FAILED_PRECONDITION
-      endpoint: "http://127.0.0.1"
-    - fact: redirected
-      like: {endpoint: "http://127.0.0.1", refused: ""}
-    - stream: a
       accept: {}
     - fact: connected
 

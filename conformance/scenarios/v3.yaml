@@ -267,3 +267,24 @@
       answer: {tasks: [{id: 2, status: ready}]}
     - await: listed
       expect: {tasks: [{task_id: "1"}, {task_id: "2"}]}
+
+- name: interrupted-attempt
+  title: For servers that predate `interrupted`, an interrupted attempt has the message "worker stopped"
+  levels: [core]
+  languages: [python, go, typescript, rust]
+  because: Only the released SDKs have to support older servers
+  rules: [WP-42]
+  peers: {a: {old: true}}
+  steps:
+    - worker: {drain_timeout: 0.05}
+      handlers: {work: {act: block}}
+    - stream: a
+      accept: {}
+    - lease: s
+      leases: [{lease: 1}]
+    - fact: attempt_started
+    - send: stop_worker
+    - hears: s
+      like: {set_slots: {slots: 0}}
+    - reports: s
+      expect: [{fail: {lease: 1, permanent: false, message: worker stopped}}]

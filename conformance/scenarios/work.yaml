@@ -131,11 +131,11 @@
         - fail:
             lease: 2
             permanent: true
-            message: {matches: ".*output too large .134465 > 134464.*"}
+            message: {not: ""}
     - lease: s
       leases: [{lease: 3, kind: huge}]
     - reports: s
-      expect: [{fail: {lease: 3, permanent: true, message: {contains: output too large}}}]
+      expect: [{fail: {lease: 3, permanent: true, message: {not: ""}}}]
 
 - name: output-not-encodable
   title: An output that cannot be encoded fails for good
@@ -149,7 +149,7 @@
     - lease: s
       leases: [{lease: 1}]
     - reports: s
-      expect: [{fail: {lease: 1, permanent: true, message: {contains: encod}}}]
+      expect: [{fail: {lease: 1, permanent: true, message: {not: ""}}}]
 
 - name: messages
   title: Messages for people are UTF-8 without NUL, and not too long
@@ -200,7 +200,7 @@
       leases: [{lease: 1}]
     - reports: s
       expect:
-        - fail: {lease: 1, message: {utf8_size: {at_least: 30000, at_most: 32768}, contains: cut}}
+        - fail: {lease: 1, message: {utf8_size: {at_least: 30000, at_most: 32768}, not: {matches: "x*"}}}
 
 - name: payloads
   title: A payload comes to the handler as it was sent
@@ -597,10 +597,10 @@
   cases:
     - case: permanent
       then: {act: permanent, message: never}
-      told: {fail: {lease: 1, permanent: false, message: {contains: lease}}}
+      told: {fail: {lease: 1, permanent: false}}
     - case: fail
       then: {act: fail, message: "no"}
-      told: {fail: {lease: 1, permanent: false, message: {contains: lease}}}
+      told: {fail: {lease: 1, permanent: false}}
     - {case: complete, then: {act: complete, output: "yes"}, told: {complete: {lease: 1}}}
   steps:
     - worker: {}

@@ -2,20 +2,23 @@
 
 A pattern is data. A mapping asks for the fields that it names and leaves the rest aside, so an
 empty one asks for nothing; a list asks for exactly these elements in this order; text meets bytes
-as UTF-8; numbers meet digits. A mapping whose keys are all operators asks for more than equality:
+as UTF-8, and by value if both are JSON; numbers meet digits. A mapping whose keys are all operators
+asks for more than equality:
 
     {absent: true}   {present: true}   {contains: x}   {matches: regex}
     {at_least: n}   {at_most: n}   {size: n}   {utf8_size: n}   {not: p}   {one_of: [p, …]}
     {some: p} (an element)   {each: p}   {unordered: [p, …]}
     {repeat: {text: x, count: n}}   {zeros: n} (so many zero bytes)   {b64: text}
-    {shard: n} (a task id with this shard's number)
+    {shard: n} (a task id with this shard's number)   {json: p} (the decoded bytes)
 """
 
 from __future__ import annotations
 
 import base64
+import json
 import re
 from collections.abc import Callable, Mapping, Sequence
+from decimal import Decimal
 from typing import Any
 
 SHOWN_MAX = 300
@@ -61,7 +64,7 @@ def _equal(pattern: Any, observed: Any) -> bool:
         # What protocols leave out is as good as empty.
         return pattern is None or pattern in ("", 0, False) or pattern == []
     if isinstance(observed, bytes) and isinstance(pattern, str):
-        return observed == pattern.encode()
+        return same_content(pattern.encode(), observed)
     if isinstance(pattern, bool) or isinstance(observed, bool):
         return pattern is observed
     if isinstance(pattern, int | float) and isinstance(observed, str):
@@ -69,6 +72,29 @@ def _equal(pattern: Any, observed: Any) -> bool:
     if isinstance(pattern, str) and isinstance(observed, int):
         return pattern == str(observed)
     return bool(pattern == observed)
+
+
+def same_content(first: bytes, second: bytes) -> bool:
+    """Returns whether two payloads are equal bytes, or two spellings of one JSON value."""
+
+    def number(text: str) -> tuple[Decimal]:
+        return (Decimal(text),)  # Exact, and in a tuple so that 1 differs from true.
+
+    def decode(content: bytes) -> Any:
+        return json.loads(content.decode(), parse_int=number, parse_float=number)
+
+    try:
+        return first == second or bool(decode(first) == decode(second))
+    except ValueError:
+        return False
+
+
+def _json(pattern: Any, observed: Any, place: str) -> str:
+    try:
+        value = json.loads(observed)
+    except (TypeError, ValueError):
+        return _said(place, "JSON", observed)
+    return mismatch(pattern, value, place)
 
 
 def _mapping(pattern: Mapping[str, Any], observed: Any, place: str) -> str:
@@ -139,6 +165,7 @@ OPERATORS: Mapping[str, Callable[[Any, Any, str], str]] = {
     "at_least": lambda n, seen, at: _check(_number(seen) >= n, at, f"at least {n}", seen),
     "at_most": lambda n, seen, at: _check(_number(seen) <= n, at, f"at most {n}", seen),
     "size": _size,
+    "json": _json,
     "utf8_size": lambda wanted, seen, at: mismatch(
         wanted, len(str(seen).encode()), f"bytes of {at}"
     ),

@@ -118,10 +118,15 @@ class Participant:
             async with self._more:
                 self._more.notify_all()
 
-    async def logged(self, expression: re.Pattern[str]) -> list[str]:
-        """Returns the log lines that match, once there is one."""
+    async def logged(self, expression: re.Pattern[str], count: int = 1) -> list[str]:
+        """Returns the log lines that match, once there are at least `count`."""
+
+        def matching() -> list[str]:
+            return list(filter(expression.search, self.log))
+
         async with self._more:
-            return await self._more.wait_for(lambda: list(filter(expression.search, self.log)))
+            await self._more.wait_for(lambda: len(matching()) >= count)
+            return matching()
 
     def send(self, name: str, fields: Mapping[str, Any]) -> asyncio.Future[Fact]:
         """Gives a command and returns the future of its answer."""

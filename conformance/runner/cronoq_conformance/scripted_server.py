@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import collections
 import contextlib
+import socket
 from collections.abc import Callable, Mapping
 from time import monotonic
 from typing import Any
@@ -23,6 +24,7 @@ from .judge import mismatch
 from .wire import METHODS, OLD_METHODS, fill, plain
 
 SHARD_ENDPOINT = "cronoq-shard-endpoint"
+PROTOCOL = ("cronoq-protocol", "6")
 HEARTBEATS = ("heartbeats", "heartbeat")
 
 
@@ -61,6 +63,7 @@ class Exchange:
         self._more = asyncio.Condition()
         # gRPC takes one write at a time; receipts for heartbeats come beside the steps' own.
         self._writing = asyncio.Lock()
+        self._confirmed: dict[str, int] = {}
         self._is_half_closed = False
         self._is_over = False
         self._ending: asyncio.Future[Mapping[str, Any]] = asyncio.get_running_loop().create_future()
@@ -146,7 +149,11 @@ class Exchange:
         return self._is_over
 
     async def write(self, data: Mapping[str, Any]) -> None:
-        """Sends one message."""
+        """Sends one message. Like the real server's, a receipt repeats the earlier numbers."""
+        if "receipt" in data:
+            receipt = {**self._confirmed, **data["receipt"]}
+            self._confirmed = {k: v for k, v in receipt.items() if k in ("reports", "heartbeats")}
+            data = {"receipt": receipt}
         await self.write_message(fill(self._response(), data))
 
     async def write_message(self, message: Message) -> None:
@@ -164,7 +171,10 @@ class Exchange:
         metadata: list[tuple[str, str | bytes]] = []
         metadata += [(key, str(value)) for key, value in how.get("metadata", {}).items()]
         if "endpoint" in how:
-            metadata.append((SHARD_ENDPOINT, how["endpoint"]))
+            metadata += [("cronoq-shard", "other"), (SHARD_ENDPOINT, how["endpoint"])]
+            if how.get("in") != "initial":
+                details = {"shard": "other", "endpoint": how["endpoint"]}
+                how = {"reason": "wrong_shard", "details": details, **how}
         if how.get("in") == "initial":
             await self._context.send_initial_metadata(tuple(metadata))
             metadata = []
@@ -176,16 +186,21 @@ class Exchange:
         message = how.get("message", "as the scenario says")
         if "reason" in how:
             status = make_status(name, message, how["reason"], how.get("details", {}))
-            metadata.append(("grpc-status-details-bin", status.SerializeToString()))
+            metadata += [PROTOCOL, ("grpc-status-details-bin", status.SerializeToString())]
         await self._context.abort(code, message, tuple(metadata))
 
 
 def make_status(
     code: str, message: str, reason: str, details: Mapping[str, str]
 ) -> status_pb2.Status:
-    """Returns a status with its reason, as servers put it into details and outcomes."""
+    """Returns a status with its reason, as servers put it into details and outcomes.
+
+    Scenarios write reasons in lower case, like all enum values; gRPC carries them in upper case.
+    """
     detail = any_pb2.Any()
-    info = error_details_pb2.ErrorInfo(reason=reason, domain="cronoq", metadata=dict(details))
+    info = error_details_pb2.ErrorInfo(
+        reason=reason.upper(), domain="cronoq", metadata=dict(details)
+    )
     detail.Pack(info)
     number = getattr(code_pb2, code)
     return status_pb2.Status(code=number, message=message, details=[detail])
@@ -211,6 +226,7 @@ class Peer(grpc.GenericRpcHandler):
         self._has_columns = has_columns
         self._credentials = credentials
         self._server: grpc.aio.Server | None = None
+        self._reservation: socket.socket | None = None
         self._waiting: dict[str, collections.deque[Exchange]] = collections.defaultdict(
             collections.deque
         )
@@ -232,6 +248,7 @@ class Peer(grpc.GenericRpcHandler):
 
     async def start(self) -> None:
         """Listens; on the port it had before, if it had one."""
+        self._release_port()
         options = [
             ("grpc.so_reuseport", 0),
             ("grpc.http2.max_ping_strikes", 0),
@@ -248,9 +265,22 @@ class Peer(grpc.GenericRpcHandler):
 
     async def stop(self, grace: float | None = None) -> None:
         """Closes the port; connections at once, or with GOAWAY and this long for calls, seconds."""
+        self._release_port()
         server, self._server = self._server, None
         if server is not None:
             await server.stop(grace)
+
+    async def go_down(self) -> None:
+        """Refuses connections but keeps the port, so that participants reach no other process."""
+        await self.stop()
+        self._reservation = socket.socket(socket.AF_INET6 if ":" in self._host else socket.AF_INET)
+        self._reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        self._reservation.bind((self._host, self.port))
+
+    def _release_port(self) -> None:
+        if self._reservation is not None:
+            self._reservation.close()
+            self._reservation = None
 
     def go_away(self) -> asyncio.Task[None]:
         """Sends GOAWAY on every connection and closes the port; open calls go on."""
@@ -325,6 +355,7 @@ def make_lease(said: Mapping[str, Any]) -> dict[str, Any]:
         "payload": '"x"',
         "content_type": "application/json",
         "pool": "default",
+        "priority": "normal",
     }
     return {**usual, **said}
 

@@ -246,6 +246,8 @@ class Stage:
         return value
 
     def _of_peer(self, peer: Peer, part: str) -> Any:
+        if part == "overflowing_port":  # Truncated to 16 bits, it is still the peer's own.
+            return peer.port + 2**16
         return {"": peer.endpoint, "url": peer.url, "port": peer.port}[part]
 
     def _certificate(self, name: str) -> str:

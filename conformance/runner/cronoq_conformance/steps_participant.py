@@ -184,9 +184,10 @@ async def logs(stage: Stage, pattern: Any, fields: Fields) -> None:
 
 
 async def logged(stage: Stage, expression: Any, fields: Fields) -> None:
-    """Waits for a log line that matches a regular expression; compares how many there are."""
+    """Waits for `at_least` log lines that match a regular expression; `times` is their number."""
     participant = await stage.participant(fields.get("by", "it"))
-    check(fields.get("times", {}), len(await participant.logged(re.compile(expression))))
+    lines = await participant.logged(re.compile(expression), fields.get("at_least", 1))
+    check(fields.get("times", {}), len(lines))
 
 
 async def mark(stage: Stage, name: Any, _: Fields) -> None:

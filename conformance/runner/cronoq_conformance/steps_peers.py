@@ -13,7 +13,7 @@ import grpc
 
 from cronoq_server._proto import tasks_pb2, tasks_pb2_grpc, workers_pb2, workers_pb2_grpc
 
-from .judge import mismatch, shown
+from .judge import mismatch, same_content, shown
 from .participant import Participant
 from .stage import Failure, Stage, Step
 from .steps_participant import WORKER_OPTIONS, check, options
@@ -132,15 +132,17 @@ class Crossing:
                 raise Failure(f"{case['name']}: {name}: {shown(fact)}")
 
     async def _stored_alike(self, stub: Any, ours: int, reference: int, name: str) -> None:
-        """Compares the stored spec, byte for byte, with the one that this runner submitted."""
+        """Compares the stored spec with the one that this runner submitted."""
         specs = []
         for task_id in (ours, reference):
             request = tasks_pb2.GetRequest()
             request.task.id = task_id
-            spec = (await stub.Describe(request)).spec
-            specs.append((spec.SerializeToString(deterministic=True), plain(spec)))
-        if specs[0][0] != specs[1][0]:
-            raise Failure(f"{name}: stored {shown(specs[0][1])}, wanted {shown(specs[1][1])}")
+            specs.append(plain((await stub.Describe(request)).spec))
+        stored, wanted = specs
+        problem = f"{name}: stored {shown(stored)}, wanted {shown(wanted)}"
+        payloads = [spec.pop("payload", b"") for spec in specs]
+        if stored != wanted or not same_content(*payloads):
+            raise Failure(problem)
 
     async def _read(self, task_id: str, case: Mapping[str, Any]) -> None:
         """Reads output and spec in every language; all have to say the same."""

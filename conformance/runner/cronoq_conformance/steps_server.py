@@ -354,7 +354,7 @@ async def calls(stage: Stage, peer: Any, fields: Fields) -> None:
 
 async def stop_peer(stage: Stage, name: Any, _: Fields) -> None:
     """Closes a peer's port and connections."""
-    await stage.peers[name].stop()
+    await stage.peers[name].go_down()
 
 
 async def start_peer(stage: Stage, name: Any, _: Fields) -> None:
