@@ -15,7 +15,8 @@ from tests.ports import free_port
 
 @pytest.mark.parametrize("version", ["newest", "oldest"])
 @pytest.mark.parametrize(
-    "cases", ["ThroughOutbox OnCommit InTestCase Setup", "Retries Command", "Deployments"]
+    "cases",
+    ["ThroughOutbox OnCommit InTestCase Setup", "Retries Command", "Deployments", "Processes"],
 )
 def test_backend(version, cases, env, tmp_path):
     """Django 6 with its own tasks, and Django 4.2 with `django-tasks`."""

@@ -19,6 +19,7 @@ import django
 
 django.setup()
 
+from django.conf import settings
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
@@ -38,7 +39,8 @@ client = task_backends["default"].client
 @contextlib.contextmanager
 def worker(*options, **env):
     """Runs the command, which must end without error."""
-    command = [sys.executable, "-m", "django", "cronoq_worker", "--slots=1", *options]
+    slots = [] if "--processes=1" in options else ["--slots=1"]
+    command = [sys.executable, "-m", "django", "cronoq_worker", *slots, *options]
     with subprocess.Popen(
         command, stdout=subprocess.PIPE, text=True, env=os.environ | env
     ) as process:
@@ -380,6 +382,53 @@ class Deployments(unittest.TestCase):
         with worker("--backend=retrying", "--queue=idle", "--no-reload"):
             end = client.submit("shop.tasks.misspelt", pool="idle").wait(timeout=60)
         assert (end.status, "misspelt" in end.message) == (TaskStatus.DEAD_LETTERED, True)
+
+
+class Processes(unittest.TestCase):
+    """The worker with children, a task's own options, and schedules."""
+
+    def test_timeouts_and_crashes_harm_only_their_task(self):
+        with worker("--pool=idle", "--processes=1", "--max-tasks-per-child=1", "--no-reload"):
+            slow, healed = tasks.overrun.enqueue(), tasks.crash.enqueue(1)
+            following = finished(tasks.crash.enqueue(0))
+            finished(slow), finished(healed)
+        assert (slow.status, slow.attempts) == ("FAILED", 2)
+        assert "longer than 0.3 s" in slow.errors[-1].traceback
+        assert (healed.status, healed.attempts) == ("SUCCESSFUL", 2)
+        assert "SIGSEGV" in healed.errors[0].traceback
+        assert healed.return_value != following.return_value
+
+    def test_a_tasks_retries_replace_the_backends(self):
+        result = tasks.crash.using(backend="retrying").enqueue(0)
+        assert client.get(result.id).max_attempts == 3
+        client.cancel(result.id)
+
+    def test_schedules_follow_the_settings(self):
+        def sync(**schedules):
+            backend = {**settings.TASKS["direct"], "OPTIONS": {"SCHEDULES": schedules}}
+            with override_settings(TASKS={**settings.TASKS, "direct": backend}):
+                call_command("cronoq_worker", "--backend=direct", "--queue=idle", "--until-empty")
+            return {info.name: info for info in client.schedules()}
+
+        nightly = {"task": "shop.tasks.purge", "cron": "0 3 * * *"}
+        often = {"task": "shop.tasks.purge", "every": timedelta(minutes=90), "args": [30]}
+        saved = sync(nightly=nightly, often=often)
+        assert saved["django:direct:nightly"].tz == "Asia/Tokyo"
+        assert saved["django:direct:often"].every_s == 5400
+        for name, value in ("nightly", [7, 0]), ("often", [30, 0]):
+            task_id = client.trigger_schedule(f"django:direct:{name}")
+            assert client.result(task_id, timeout=60)["return_value"] == value
+        assert sync(often=often).keys() == {"django:direct:often"}
+        assert sync() == {}
+
+    def test_mistakes_in_schedules_are_found_by_checks(self):
+        for entry in (
+            {"task": "os.getpid", "every": 5},
+            {"task": "shop.tasks.purge"},
+            {"cron": "@daily"},
+        ):
+            backend = Backend("wrong", {"OPTIONS": {"SCHEDULES": {"one": entry}}})
+            assert [error.id for error in backend.check()] == ["cronoq.E003"]
 
 
 class Command(unittest.TestCase):

@@ -5,5 +5,6 @@ Set `"BACKEND": "cronoq.django.Backend"` in `TASKS`. As an installed app, this p
 """
 
 from ._backend import Backend
+from ._task_options import task_options
 
-__all__ = ["Backend"]
+__all__ = ["Backend", "task_options"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import dataclasses
 import functools
 import json
 import os
@@ -14,15 +15,27 @@ from typing import Annotated, Any
 
 import msgspec
 from django.apps import apps
+from django.conf import settings
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections
 
-from cronoq import RetryPolicy, TaskSpec, TaskStatus, TlsOptions, errors, new_key, outbox_text
-from cronoq.app import DEFAULT_ENDPOINT
+from cronoq import (
+    RetryPolicy,
+    ScheduleSpec,
+    TaskSpec,
+    TaskStatus,
+    TlsOptions,
+    errors,
+    new_key,
+    outbox_text,
+)
+from cronoq.app import DEFAULT_ENDPOINT, Cron
+from cronoq.app._schedules import schedule_name
 from cronoq.blocking import Client
 
 from . import _results as results
+from ._task_options import TaskOptions, options_of
 from ._tasks_api import BaseTaskBackend, exceptions, normalize_json, signals
 from ._transactions import Pending, open_transactions
 
@@ -40,12 +53,14 @@ class Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="u
     endpoint: str | None = None
     token: str | None = None
     worker_token: str | None = None
+    admin_token: str | None = None
     tls: Any = None
     outbox: str | None = None
     retries: Annotated[int, msgspec.Meta(ge=0)] = 0
     timeout: Annotated[float, msgspec.Meta(gt=0)] = 10.0
     import_timeout: Annotated[float, msgspec.Meta(ge=0, le=86_400)] = 3600.0
     max_message_bytes: Annotated[int, msgspec.Meta(gt=_RESERVED_BYTES)] = 4 * 1024 * 1024
+    schedules: dict[str, dict[str, Any]] | None = None
 
     def __repr__(self) -> str:
         return f"Options({self.endpoint!r})"  # error pages show local variables
@@ -102,6 +117,11 @@ class Backend(BaseTaskBackend):
         return (None if _test_endpoint() else self.config.worker_token) or self.token
 
     @property
+    def admin_token(self) -> str | None:
+        """The token that saves the schedules."""
+        return (None if _test_endpoint() else self.config.admin_token) or self.token
+
+    @property
     def tls(self) -> TlsOptions | None:
         """The TLS files of client and worker."""
         return None if _test_endpoint() else self.config.tls
@@ -135,6 +155,10 @@ class Backend(BaseTaskBackend):
             if not _POOL_NAME.fullmatch(queue):
                 hint = "Use 1 to 64 letters, digits and _ . : -"
                 yield checks.Error(f"Queue {queue!r} cannot name a pool.", hint, id="cronoq.E001")
+        try:
+            self.schedules()
+        except ImproperlyConfigured as error:
+            yield checks.Error(str(error), id="cronoq.E003")
         if (outbox := self.config.outbox) is None:
             return
         if outbox not in connections:
@@ -145,32 +169,7 @@ class Backend(BaseTaskBackend):
 
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Submits through the outbox, or else when the open transactions have committed."""
-        self.validate_task(task)
-        call = results.Call(
-            args=normalize_json(args),
-            kwargs=normalize_json(kwargs),
-            priority=int(task.priority),
-            run_after=results.aware(task.run_after),
-            enqueued_at=datetime.now(UTC),
-            retries=self.config.retries,
-        )
-        payload, content_type = results.CODEC.encode(call)
-        # The server's own refusal would come only after the commit.
-        if len(payload) > (limit := self.config.max_message_bytes - _RESERVED_BYTES):
-            raise errors.TooLargeError(
-                f"the arguments of {task.module_path} take {len(payload)} bytes, but "
-                f"MAX_MESSAGE_BYTES leaves room for {limit}; pass a reference to the data instead"
-            )
-        retries = self.config.retries
-        spec = TaskSpec(
-            task.module_path,
-            payload,
-            content_type,
-            pool=task.queue_name,
-            priority=results.priority_class(task.priority),
-            not_before=call.run_after,
-            retry=RetryPolicy(max_attempts=retries + 1) if retries else None,
-        )
+        call, spec = self._prepare(task, args, kwargs, datetime.now(UTC))
         transactions = open_transactions({DEFAULT_DB_ALIAS, self._connection.alias})
         is_written = self._has_outbox and transactions in ([], [self._connection])
         key = self._write(spec) if is_written else new_key()
@@ -182,6 +181,65 @@ class Backend(BaseTaskBackend):
         else:
             proceed([])
         return result
+
+    def _prepare(
+        self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any], now: datetime | None
+    ) -> tuple[results.Call, TaskSpec]:
+        self.validate_task(task)
+        own = options_of(task)
+        retries = self.config.retries if own.retries is None else own.retries
+        # Otherwise the pool's policy would repeat a task that timed out or killed its worker.
+        has_budget = retries > 0 or own != TaskOptions()
+        call = results.Call(
+            args=normalize_json(args),
+            kwargs=normalize_json(kwargs),
+            priority=int(task.priority),
+            run_after=results.aware(task.run_after),
+            enqueued_at=now,
+            retries=retries,
+        )
+        payload, content_type = results.CODEC.encode(call)
+        # The server's own refusal would come only after the commit.
+        if len(payload) > (limit := self.config.max_message_bytes - _RESERVED_BYTES):
+            raise errors.TooLargeError(
+                f"the arguments of {task.module_path} take {len(payload)} bytes, but "
+                f"MAX_MESSAGE_BYTES leaves room for {limit}; pass a reference to the data instead"
+            )
+        return call, TaskSpec(
+            task.module_path,
+            payload,
+            content_type,
+            pool=task.queue_name,
+            priority=results.priority_class(task.priority),
+            not_before=call.run_after,
+            retry=RetryPolicy(max_attempts=retries + 1) if has_budget else None,
+            timeout=own.timeout,
+        )
+
+    @property
+    def schedule_prefix(self) -> str:
+        """Marks the server's schedules that `SCHEDULES` declares."""
+        return f"{schedule_name(f'django:{self.alias}')[:32]}:"
+
+    def schedules(self) -> list[ScheduleSpec]:
+        """Returns the schedules of `SCHEDULES`; raises `ImproperlyConfigured`."""
+        specs = []
+        for name, entry in (self.config.schedules or {}).items():
+            try:
+                specs.append(self._schedule(name, **entry))
+            except (ImportError, TypeError, ValueError, errors.CronoqError) as error:
+                raise ImproperlyConfigured(f"SCHEDULES[{name!r}]: {error}") from error
+        return specs
+
+    def _schedule(self, name: str, /, task: str, **timing: Any) -> ScheduleSpec:
+        found, cron = results.import_task(task), Cron(**timing)
+        if "tz" not in timing:
+            cron = dataclasses.replace(cron, tz=settings.TIME_ZONE or "UTC")
+        call, template = self._prepare(found, cron.args, cron.kwargs, None)
+        # Without these keys, the payload would be read as keyword arguments.
+        payload = {**msgspec.to_builtins(call), "args": call.args, "kwargs": call.kwargs}
+        template = msgspec.structs.replace(template, payload=results.CODEC.encode(payload)[0])
+        return cron.spec(template, name=schedule_name(self.schedule_prefix + name))
 
     def _proceed(self, result: Any, unsent: list[TaskSpec], transactions: list[Any]) -> None:
         """Sends a task once no transaction but the outbox's is left, and signals after the last."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import traceback
 from datetime import UTC, datetime
 from typing import Any
 
@@ -19,9 +18,6 @@ from ._tasks_api import base
 
 CODEC = JsonCodec()
 UNKNOWN_WORKER = "unknown"
-# The server keeps the first 8192 bytes of a message, but the end of a traceback matters most.
-_TRACEBACK_HALF = 3500
-_SUMMARY_MAX = 200
 _REPORTED = re.compile(r"([\w.<>]+): [^\n]*\n\n(.*)", re.DOTALL)
 _STATUSES = {TaskStatus.RUNNING: "RUNNING", TaskStatus.SUCCEEDED: "SUCCESSFUL"}
 
@@ -102,15 +98,21 @@ def new_result(task: Any, key: str, call: Call) -> Any:
     )
 
 
+def import_task(path: str) -> Any:
+    """Returns the task at a dotted path; raises `ImportError`."""
+    task = import_string(path)
+    if not isinstance(task, base.Task):
+        raise NotATaskError(f"{path} is not decorated with @task")
+    return task
+
+
 def load_result(alias: str, key: str, kind: str, pool: str, call: Call) -> Any:
     """Like `new_result`, for a submitted task.
 
     Raises:
         ImportError: The kind is not the path of a function decorated with `@task`.
     """
-    task = import_string(kind)
-    if not isinstance(task, base.Task):
-        raise NotATaskError(f"{kind} is not decorated with @task")
+    task = import_task(kind)
     run_after = _for_django(call.run_after)
     task = task.using(priority=call.priority, queue_name=pool, run_after=run_after, backend=alias)
     return new_result(task, key, call)
@@ -144,16 +146,6 @@ def apply_detail(result: Any, detail: TaskDetail) -> None:
         worker_ids=[workers.get(number, UNKNOWN_WORKER) for number in numbers],
         errors=[read_error(message) for message in messages],
     )
-
-
-def error_message(error: BaseException) -> str:
-    """One line with class and text for listings, an empty line, and the traceback."""
-    trace = "".join(traceback.format_exception(error)).encode(errors="replace")
-    if len(trace) > 2 * _TRACEBACK_HALF:
-        trace = trace[:_TRACEBACK_HALF] + b"\n[...]\n" + trace[-_TRACEBACK_HALF:]
-    summary = traceback.format_exception_only(error)[0].partition(": ")[2].partition("\n")[0]
-    path = f"{type(error).__module__}.{type(error).__qualname__}"
-    return f"{path}: {summary[:_SUMMARY_MAX]}\n\n{trace.decode(errors='ignore')}"
 
 
 def read_error(message: str) -> Any:

@@ -1,20 +1,36 @@
-"""Runs Django's tasks: one cronoq worker for each queue, and each task on a thread."""
+"""Runs Django's tasks: one cronoq worker for each queue, with threads or child processes."""
 
 from __future__ import annotations
 
 import asyncio
-import itertools
-from collections.abc import Callable, Sequence
+import functools
+import os
+import socket
+from collections.abc import Callable
 from concurrent.futures import Future
-from datetime import timedelta
 from typing import Any
 
 from django import db
 from django.utils import timezone
 
-from cronoq import Attempt, Cancel, PayloadError, Permanent, Reject, Retryable, Seconds, Worker
+from cronoq import (
+    Attempt,
+    Cancel,
+    Client,
+    PayloadError,
+    Permanent,
+    Reject,
+    Retryable,
+    ScheduleSpec,
+    Worker,
+)
+from cronoq._django_child import load_workers
+from cronoq._tracebacks import error_message
+from cronoq.app._schedules import sync_schedules, until_available
 from cronoq.errors import CronoqError, TooLargeError
+from cronoq.operations import ScheduleInfo
 from cronoq.steps._meaning import meaning_of
+from cronoq.worker import ChildDeath, Interrupted, RunOptions, WorkerGroup
 from cronoq.worker._shutdown import run_with_signals
 
 from . import _imports as imports
@@ -23,84 +39,104 @@ from ._backend import Backend
 from ._connections import close_dead_connections
 from ._tasks_api import base, normalize_json, signals
 
-_UNLIMITED = timedelta(days=365)
 
+class DjangoWorkers:
+    """The `WorkerSource` of a backend.
 
-class DjangoWorker:
-    """The workers of one process."""
+    Attributes:
+        client_token: A token that may list tasks, for `until_empty`.
+    """
 
     def __init__(
         self,
         backend: Backend,
-        queues: Sequence[str],
         *,
-        slots: int,
-        max_tasks: int | None,
-        drain_timeout: float,
-        on_connect: Callable[[str], object],
+        name: str = "",
+        on_connect: Callable[[str], object] = lambda _: None,
     ) -> None:
         self._backend = backend
-        self._max_tasks = max_tasks
-        self._numbers = itertools.count(1)
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._is_signalled = False
-        self._workers = [
-            Worker(
-                endpoint=backend.endpoint,
-                token=backend.worker_token,
-                tls=backend.tls,
-                pool=queue,
-                slots=slots,
-                drain_timeout=drain_timeout,
-                on_connect=lambda _, queue=queue: on_connect(queue),  # type: ignore[misc]
-            )
-            for queue in queues
-        ]
-        self._name = self._workers[0].options.name
-        for worker in self._workers:
-            worker.default_handler(self._handle)
+        self._name = name or f"{socket.gethostname()}:{os.getpid()}"
+        self.client_token = backend.token
+        self._on_connect = on_connect
+        self._schedules: list[ScheduleSpec] = []
 
-    def run(self, until: Future[None] | None = None) -> bool:
+    def pools(self) -> list[str]:
+        """Returns the backend's queues."""
+        return sorted(self._backend.queues or ["default"])
+
+    def worker(self, pool: str, **options: Any) -> Worker:
+        """Returns a worker that takes every task of a queue."""
+        backend = self._backend
+        worker = Worker(
+            endpoint=backend.endpoint,
+            token=backend.worker_token,
+            tls=backend.tls,
+            pool=pool,
+            name=self._name,
+            on_connect=lambda _: self._on_connect(pool),
+            **options,
+        )
+        worker.default_handler(self._handle)
+        worker.on_child_death(self._announce_death)
+        return worker
+
+    async def put_schedules(self) -> int:
+        """Makes the server's schedules match `SCHEDULES`, if there is such an option."""
+        backend, pools = self._backend, self.pools()
+        if backend.config.schedules is None:
+            return 0
+
+        def is_own(info: ScheduleInfo) -> bool:
+            return info.name.startswith(backend.schedule_prefix) and info.pool in pools
+
+        async with Client(
+            backend.endpoint,
+            token=backend.admin_token,
+            tls=backend.tls,
+            deadline=backend.config.timeout,
+        ) as client:
+            return await until_available(lambda: sync_schedules(client, self._schedules, is_own))
+
+    def run(self, options: RunOptions, until: Future[None] | None = None) -> bool:
         """Runs until a signal, `max_tasks` or `until`, which hands running tasks back.
 
         Returns:
             Whether it was `until` that ended it.
 
         Raises:
-            GaveUpError: The server refuses the worker.
+            CronoqError: The server refuses the worker or a schedule, or no child can start.
+            ValueError: An option is out of its range.
         """
-        asyncio.run(run_with_signals(lambda: self._serve(until), self._stop_at_signal))
-        return until is not None and until.done() and not self._is_signalled
+        self._schedules = self._backend.schedules()  # Imports the project's code: not on the loop.
+        load = functools.partial(load_workers, self._backend.alias, self._name)
+        group, is_signalled = WorkerGroup.of(self, options, load=load), False
 
-    async def _serve(self, until: Future[None] | None) -> None:
-        self._loop = asyncio.get_running_loop()
-        running = asyncio.gather(*(worker.run() for worker in self._workers))
-        watching = asyncio.create_task(self._stop_at(until or Future()))
-        try:
-            await running
-        finally:
-            await self._stop(None)
-            watching.cancel()
+        async def stop_at_change() -> None:
+            await asyncio.wrap_future(until or Future())
+            if not is_signalled:
+                await group.stop(drain_timeout=0)
 
-    async def _stop_at(self, until: Future[None]) -> None:
-        await asyncio.wrap_future(until)
-        if not self._is_signalled:
-            await self._stop(0)
+        async def stop_at_signal(may_drain: bool) -> None:
+            nonlocal is_signalled
+            is_signalled = True
+            await group.stop(drain_timeout=None if may_drain else 0)
 
-    async def _stop_at_signal(self, may_drain: bool) -> None:
-        self._is_signalled = True
-        await self._stop(None if may_drain else 0)
+        async def serve() -> None:
+            watching = asyncio.create_task(stop_at_change())
+            try:
+                await group.run()
+            finally:
+                watching.cancel()
 
-    async def _stop(self, drain_timeout: Seconds | None) -> None:
-        await asyncio.gather(*(one.stop(drain_timeout=drain_timeout) for one in self._workers))
+        asyncio.run(run_with_signals(serve, stop_at_signal))
+        return until is not None and until.done() and not is_signalled
+
+    def _announce_death(self, attempt: Attempt, death: ChildDeath) -> None:
+        if death.is_final:
+            _, result = self._load(attempt)
+            self._finish(result, "FAILED", errors=[results.read_error(death.message)])
 
     def _handle(self, attempt: Attempt) -> results.Output:
-        number = next(self._numbers)
-        if self._max_tasks is not None and number > self._max_tasks:
-            raise Reject("the worker has reached --max-tasks")
-        if number == self._max_tasks:
-            assert self._loop is not None
-            asyncio.run_coroutine_threadsafe(self._stop(_UNLIMITED), self._loop)
         db.reset_queries()
         close_dead_connections()
         try:
@@ -113,14 +149,14 @@ class DjangoWorker:
         try:
             call = results.read_call(attempt.payload)
         except PayloadError as error:
-            raise Permanent(results.error_message(error)) from error
+            raise Permanent(error_message(error)) from error
         try:
             return call, results.load_result(backend.alias, key, attempt.kind, attempt.pool, call)
         except Exception as error:
             # If Django enqueued a plain function, it is a task in another release.
             if call.enqueued_at or not isinstance(error, results.NotATaskError):
                 imports.wait_for_another_worker(attempt, error, backend.config.import_timeout)
-            raise Retryable(results.error_message(error)) from error
+            raise Retryable(error_message(error)) from error
 
     def _execute(self, attempt: Attempt) -> results.Output:
         call, result = self._load(attempt)
@@ -135,8 +171,10 @@ class DjangoWorker:
             value = normalize_json(task.call(*context, *result.args, **result.kwargs))
             output = results.Output(value, self._name)
             _check_size(output, attempt)
+        except Interrupted:  # The server decides whether the task runs again.
+            raise
         except BaseException as error:
-            message = results.error_message(error)
+            message = error_message(error)
             if output is None:
                 outcome = self._outcome(error, message, attempt, call, len(workers))
             else:  # it has done its work, and would return the same again

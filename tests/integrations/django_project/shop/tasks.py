@@ -1,5 +1,7 @@
 """Tasks, and receivers that record the worker's signals."""
 
+import ctypes
+import os
 import time
 import uuid
 from pathlib import Path
@@ -8,6 +10,7 @@ from django.db import connections
 from django.template import Context, Engine
 
 from cronoq import Cancel, Retryable
+from cronoq.django import task_options
 from cronoq.django._tasks_api import base, signals
 
 task = base.task
@@ -98,3 +101,19 @@ def pids(database="default"):
     with connections[database].cursor() as cursor:
         cursor.execute("SELECT pg_backend_pid()")
         return START, cursor.fetchone()[0]
+
+
+@task(queue_name="idle")
+@task_options(timeout=0.3, retries=1)
+def overrun():
+    """Outlasts its timeout."""
+    time.sleep(600)
+
+
+@task_options(retries=2)
+@task(takes_context=True, queue_name="idle")
+def crash(context, crashes):
+    """Kills its process in its first attempts."""
+    if context.attempt <= crashes:
+        ctypes.string_at(0)
+    return os.getpid()

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import dataclasses
 import traceback
 from argparse import ArgumentParser
+from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
 
@@ -11,10 +13,31 @@ from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError
 from django.utils import autoreload
 
-from cronoq import GaveUpError
+from cronoq import CronoqError
 from cronoq.django import Backend, _reloading
 from cronoq.django._tasks_api import task_backends
-from cronoq.django._worker import DjangoWorker
+from cronoq.django._worker import DjangoWorkers
+from cronoq.worker import RunOptions, parse_pools
+
+_SHARED_OPTIONS = (
+    "processes",
+    "slots",
+    "max_tasks_per_child",
+    "max_memory_per_child",
+    "kill_grace",
+    "drain_timeout",
+    "until_empty",
+    "max_tasks",
+    "health_addr",
+)
+
+
+def _run_options(options: dict[str, Any]) -> RunOptions:
+    pools = parse_pools(dict.fromkeys(options["queue"] or ()))
+    chosen = RunOptions(pools=pools, **{name: options[name] for name in _SHARED_OPTIONS})
+    if chosen.has_processes or chosen.slots is not None:
+        return chosen
+    return dataclasses.replace(chosen, slots=4)
 
 
 class Command(BaseCommand):
@@ -27,18 +50,33 @@ class Command(BaseCommand):
         """Declares the options."""
         add = parser.add_argument
         add("--backend", default="default", help="An alias in TASKS.")
-        add("--queue", action="extend", nargs="+", help="Queues to serve; default: all QUEUES.")
-        add("--slots", type=int, default=4, help="Tasks at once, for each queue.")
+        add(
+            "--queue",
+            "--pool",
+            action="extend",
+            nargs="+",
+            metavar="NAME[=PROCESSES]",
+            help="Queues to serve; default: all QUEUES.",
+        )
+        add("--processes", type=int, metavar="N", help="Child processes for each queue.")
+        add("--slots", type=int, help="Threads for each queue, without processes; default: 4.")
+        add("--max-tasks-per-child", type=int, metavar="N", help="Replace a child after N tasks.")
+        add("--max-memory-per-child", metavar="SIZE", help="Replace a child above, say, 500MB.")
+        add("--kill-grace", type=float, default=5, help="Seconds before a stopped task is killed.")
+        add("--until-empty", action="store_true", help="Exit when no task is left; no reloading.")
+        add("--health-addr", metavar="HOST:PORT", help="Answer /healthz and /readyz here.")
+        add("--reload", action="store_true", help="Restart on code changes, even without DEBUG.")
         add("--max-tasks", type=int, metavar="N", help="Exit after N tasks; implies --no-reload.")
         add("--drain-timeout", type=float, default=30, help="Seconds that tasks get at a stop.")
         add("--no-reload", action="store_true", help="With DEBUG, do not restart on code changes.")
 
     def handle(self, *_: Any, **options: Any) -> None:
         """Runs the worker; with `DEBUG`, again whenever code changes."""
-        worker = self._worker(options)
-        if not settings.DEBUG or options["no_reload"] or options["max_tasks"]:
+        work = self._prepare(options)
+        is_finite = options["max_tasks"] or options["until_empty"]
+        if not (settings.DEBUG or options["reload"]) or options["no_reload"] or is_finite:
             self.check()
-            self._work(worker, None)
+            work(None)
             return
         changed = _reloading.watch_files()
         try:
@@ -47,36 +85,32 @@ class Command(BaseCommand):
             self.stderr.write(f"{traceback.format_exc()}Waiting for a change of code.")
             changed.result()
         else:
-            if not self._work(worker, changed):
+            if not work(changed):
                 return
         _reloading.restart()
 
-    def _worker(self, options: dict[str, Any]) -> DjangoWorker:
+    def _prepare(self, options: dict[str, Any]) -> Callable[[Future[None] | None], bool]:
         alias = options["backend"]
         if alias not in task_backends or not isinstance(backend := task_backends[alias], Backend):
             raise CommandError(f"TASKS has no cronoq.django.Backend named {alias!r}")
-        queues = set(options["queue"] or backend.queues or ["default"])
-        if backend.queues and (unknown := queues - backend.queues):
-            raise CommandError(f"not in QUEUES: {', '.join(sorted(unknown))}")
-        if options["max_tasks"] is not None and options["max_tasks"] < 1:
-            raise CommandError("--max-tasks must be at least 1")
         try:
-            return DjangoWorker(
-                backend,
-                sorted(queues),
-                slots=options["slots"],
-                max_tasks=options["max_tasks"],
-                drain_timeout=options["drain_timeout"],
-                on_connect=self._connected if options["verbosity"] else lambda _: None,
-            )
+            run_options = _run_options(options)
         except ValueError as error:
             raise CommandError(str(error)) from error
+        if backend.queues and (unknown := run_options.pools.keys() - backend.queues):
+            raise CommandError(f"not in QUEUES: {', '.join(sorted(unknown))}")
+        workers = DjangoWorkers(
+            backend,
+            on_connect=self._connected if options["verbosity"] else lambda _: None,
+        )
 
-    def _work(self, worker: DjangoWorker, until: Future[None] | None) -> bool:
-        try:
-            return worker.run(until)
-        except GaveUpError as error:
-            raise CommandError(str(error)) from error
+        def work(until: Future[None] | None) -> bool:
+            try:
+                return workers.run(run_options, until)
+            except (CronoqError, OSError, ValueError) as error:
+                raise CommandError(str(error)) from error
+
+        return work
 
     def _connected(self, queue: str) -> None:
         self.stdout.write(f"Serving queue {queue!r}")
