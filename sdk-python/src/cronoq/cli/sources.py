@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import sys
 from typing import Any
 
 from cronoq import App, TlsOptions, Worker
@@ -35,7 +36,23 @@ def source_of(found: object) -> WorkerSource:
         return found
     if isinstance(found, Worker):
         return _WorkerCopies(found)
-    raise Misconfigured(f"expected an App or a Worker, got {type(found).__name__}")
+    raise Misconfigured(
+        f"expected an App or a Worker (or a Celery app), got {type(found).__name__}"
+    )
+
+
+def _celery_source(found: object, flags: dict[str, str], log_level: str) -> WorkerSource | None:
+    # Celery is optional: without its module, nothing is an app of it.
+    if (celery := sys.modules.get("celery")) is None or not isinstance(found, celery.Celery):
+        return None
+    if flags:
+        raise Misconfigured("a Celery app takes its endpoint and credentials from its settings")
+    from cronoq.celery import CeleryWorkers
+
+    try:
+        return CeleryWorkers(found, log_level)
+    except celery.exceptions.ImproperlyConfigured as error:
+        raise Misconfigured(str(error)) from error
 
 
 def load_source(name: str, target: Target, flags: dict[str, str], log_level: str) -> WorkerSource:
@@ -73,7 +90,7 @@ def load_source(name: str, target: Target, flags: dict[str, str], log_level: str
         endpoint, token, tls = _access(wanted, target, flags)
         found._set_options(endpoint=endpoint, token=own.token or token, tls=own.tls or tls)
     try:
-        source = source_of(found)
+        source = _celery_source(found, flags, log_level) or source_of(found)
     except ValueError as error:
         raise Misconfigured(str(error)) from error
     logging.basicConfig(level=log_level, format=LOG_FORMAT)

@@ -1,0 +1,17 @@
+"""Runs Celery projects on cronoq. Importing this package registers the broker URL `cronoq://`.
+
+The transport only publishes. `cronoq worker proj.celery:app` runs the tasks with Celery's tracer.
+"""
+
+from celery import signals
+from kombu.transport import TRANSPORT_ALIASES
+
+from ._broker import SCHEMES
+from ._schedules import skip_server_entries
+from ._transport import Transport
+from ._workers import CeleryWorkers
+
+__all__ = ["CeleryWorkers", "Transport"]
+
+TRANSPORT_ALIASES.update(dict.fromkeys(SCHEMES, "cronoq.celery:Transport"))
+signals.beat_init.connect(skip_server_entries)

@@ -1,0 +1,116 @@
+"""Reads the server's address and credentials from Celery's broker settings."""
+
+from __future__ import annotations
+
+import os
+from typing import Annotated, Any
+from urllib.parse import unquote, urlsplit
+
+import msgspec
+from celery import _state
+from celery.exceptions import ImproperlyConfigured
+
+from cronoq import TlsOptions
+from cronoq.blocking import Client
+
+SCHEMES = {"cronoq": "http", "cronoqs": "https"}
+_DEFAULT_PORT = 7070
+
+
+class Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """`broker_transport_options["cronoq"]`; the manual's page on Celery explains them."""
+
+    worker_token: str | None = None
+    admin_token: str | None = None
+    tls: Any = None
+    timeout: Annotated[float, msgspec.Meta(gt=0)] = 10.0
+    max_message_bytes: Annotated[int, msgspec.Meta(gt=0)] = 4 * 1024 * 1024
+    schedules: bool = True
+
+
+class Broker(msgspec.Struct, frozen=True):
+    """A server, and how to reach it."""
+
+    endpoint: str
+    token: str | None
+    options: Options
+
+    def __repr__(self) -> str:
+        return f"Broker({self.endpoint!r})"  # Error trackers record local variables.
+
+    def connect_options(self, token: str | None = None) -> dict[str, Any]:
+        """Returns the arguments of a client or worker; `token` replaces the URL's."""
+        return {
+            "endpoint": self.endpoint,
+            "token": token or self.token,
+            "tls": self.options.tls,
+            "max_message_bytes": self.options.max_message_bytes,
+        }
+
+    @property
+    def client(self) -> Client:
+        """The client that all of this process's connections to the server share."""
+        if self not in _CLIENTS:
+            client = Client(**self.connect_options(), deadline=self.options.timeout)
+            _CLIENTS.setdefault(self, client)
+        return _CLIENTS[self]
+
+
+_CLIENTS: dict[Broker, Client] = {}
+
+
+def read_broker(url: str | None, transport_options: dict[str, Any]) -> Broker:
+    """Parses `cronoq://[:TOKEN@]HOST[:PORT]` and the options; raises `ImproperlyConfigured`."""
+    try:
+        parts = urlsplit(url if isinstance(url, str) else "")
+        if parts.scheme not in SCHEMES or not parts.hostname:
+            raise ValueError("expected cronoq://HOST:PORT, or cronoqs://HOST:PORT for TLS")
+        if parts.path.strip("/") or parts.query:
+            raise ValueError("a cronoq URL has no path or query")
+        host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
+        endpoint = f"{SCHEMES[parts.scheme]}://{host}:{parts.port or _DEFAULT_PORT}"
+    except ValueError as error:
+        raise ImproperlyConfigured(f"broker_url: {error}") from None
+    try:
+        options = msgspec.convert(transport_options.get("cronoq", {}), Options, strict=False)
+        if options.tls is not None and not isinstance(options.tls, TlsOptions):
+            raise ValueError("tls must be a cronoq.TlsOptions")
+        if options.tls is not None and parts.scheme != "cronoqs":
+            raise ValueError("tls needs a cronoqs:// URL")
+    except (msgspec.ValidationError, ValueError) as error:
+        raise ImproperlyConfigured(f"broker_transport_options['cronoq']: {error}") from None
+    token = unquote(parts.password or parts.username or "") or os.getenv("CRONOQ_TOKEN")
+    return Broker(endpoint, token or None, options)
+
+
+def broker_of(app: Any) -> Broker:
+    """Returns an app's broker; raises `ImproperlyConfigured` for settings that cannot work."""
+    broker = read_broker(app.conf.broker_write_url, app.conf.broker_transport_options)
+    # By name: a backend with Django models cannot be imported in every process.
+    backend = str(app.backend_cls or app.conf.result_backend)
+    if backend.partition(":")[0] in ("rpc", "celery.backends.rpc"):
+        raise ImproperlyConfigured(
+            "result_backend: rpc:// needs a broker that delivers replies; with cronoq, use "
+            "another result backend, such as Redis or a database"
+        )
+    if app.conf.task_protocol != 2:
+        raise ImproperlyConfigured("task_protocol: cronoq supports only protocol 2, the default")
+    return broker
+
+
+def find_app(url: str) -> Any:
+    """Returns the app that uses a broker URL, since kombu does not tell a transport."""
+    current = _state.get_current_app()
+    for app in (current, *_state._get_active_apps()):
+        if app.configured and app.conf.broker_write_url == url:
+            return app
+    return current
+
+
+def missing_pools_message(pools: list[str]) -> str:
+    """Says what the server's configuration lacks."""
+    lines = "\n".join(f'[[pools]]\nname = "{pool}"' for pool in pools)
+    return (
+        f"the server has no pool for the queue{'s' * (len(pools) > 1)} {', '.join(pools)}; "
+        f"add to its configuration:\n{lines}"
+    )

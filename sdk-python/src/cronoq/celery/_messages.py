@@ -1,0 +1,85 @@
+"""Converts between Celery's messages and cronoq's tasks."""
+
+from __future__ import annotations
+
+import base64
+from typing import Any
+
+from celery.utils.time import maybe_iso8601, maybe_make_aware
+from celery.worker.request import Request
+from kombu import Message
+from kombu.serialization import prepare_accept_content
+from kombu.utils import json
+
+from cronoq import PayloadError, Priority, TaskSpec, new_key
+
+ID_TAG = "celery_id"
+
+
+def priority_class(priority: int | None, max_priority: int | None) -> Priority:
+    """Maps a message's priority onto the four classes.
+
+    RabbitMQ runs high numbers first, and only in queues with a maximum. Redis runs 0 first.
+    """
+    if priority is None:
+        return Priority.NORMAL
+    if max_priority:
+        if 3 * priority > 2 * max_priority:
+            return Priority.CRITICAL
+        return Priority.HIGH if 3 * priority > max_priority else Priority.NORMAL
+    if priority <= 2:
+        return Priority.HIGH if priority > 0 else Priority.CRITICAL
+    return Priority.NORMAL if priority <= 5 else Priority.LOW
+
+
+def task_of(message: dict[str, Any], pool: str, max_priority: int | None) -> TaskSpec:
+    """Returns the task for a kombu message. Its payload is the whole message, as JSON."""
+    headers, body = message["headers"], message["body"]
+    envelope = {name: value for name, value in message.items() if name != "body"}
+    if isinstance(body, str):
+        envelope["body"] = body
+    else:
+        envelope["body_base64"] = base64.b64encode(body).decode()
+    eta = maybe_iso8601(headers.get("eta"))
+    return TaskSpec(
+        headers["task"],
+        json.dumps(envelope).encode(),
+        "application/json",
+        pool=pool,
+        priority=priority_class(message["properties"]["priority"], max_priority),
+        # Not the Celery id: retries, `Task.replace` and `task_id=` publish an id again.
+        key=new_key(),
+        tags={ID_TAG: str(headers["id"])},
+        not_before=eta and maybe_make_aware(eta),
+    )
+
+
+def read_message(payload: bytes, app: Any, *, is_redelivered: bool = False) -> Any:
+    """Reverses `task_of`, without deserializing the body; raises `PayloadError`."""
+    try:
+        envelope = json.loads(payload)
+        headers, properties = envelope["headers"], envelope["properties"]
+        if missing := {"id", "task"} - headers.keys():
+            raise KeyError(*missing)
+        is_text = "body" in envelope
+        return Message(
+            envelope["body"] if is_text else base64.b64decode(envelope["body_base64"]),
+            content_type=envelope["content-type"],
+            content_encoding=envelope["content-encoding"],
+            headers=headers,
+            properties=properties,
+            delivery_info={**properties["delivery_info"], "redelivered": is_redelivered},
+            accept=prepare_accept_content(app.conf.accept_content),
+        )
+    except (ValueError, KeyError, TypeError, AttributeError) as error:
+        raise PayloadError(
+            f"the payload is not a Celery message ({error!r}); publish it with Celery"
+        ) from error
+
+
+def read_request(message: Any, app: Any, hostname: str | None = None) -> Any:
+    """Deserializes a message. A task that the app lacks gets the app's defaults."""
+    if message.errors:
+        message._reraise_error()
+    task = app.tasks.get(message.headers["task"]) or app.tasks["celery.accumulate"]
+    return Request(message, app=app, hostname=hostname, task=task)

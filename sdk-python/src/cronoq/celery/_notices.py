@@ -1,0 +1,57 @@
+"""Lists the settings of an app that have no effect on cronoq, each with its replacement."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from celery.app.defaults import DEFAULTS
+from celery.app.task import Task
+
+_ALWAYS_LATE = "a task whose worker dies always runs again"
+_CONSOLE = "use the console or `cronoq top`"
+_RATE_LIMIT = "limit the pool's `max`, or submit the task natively with a token bucket"
+_TLS = "use a cronoqs:// URL and the transport option `tls`"
+_IGNORED = {
+    "broker_read_url": "workers connect to broker_url",
+    "broker_use_ssl": _TLS,
+    "task_acks_on_failure_or_timeout": "a failed task stays failed until it is redriven",
+    "task_publish_retry": "a publish is retried for the transport option `timeout`",
+    "task_publish_retry_policy": "a publish is retried for the transport option `timeout`",
+    "task_reject_on_worker_lost": _ALWAYS_LATE,
+    "task_retry_on_worker_lost": _ALWAYS_LATE,
+    "task_send_sent_event": _CONSOLE,
+    "worker_autoscaler": "scale the number of workers by the pool's `desired` metric",
+    "worker_consumer": "use the signals worker_init and worker_process_init",
+    "worker_direct": "give the worker a pool of its own",
+    "worker_pool": "use --processes, or --slots for threads",
+    "worker_prefetch_multiplier": "a worker takes a task only for a free child",
+    "worker_send_task_events": _CONSOLE,
+    "worker_soft_shutdown_timeout": "use --drain-timeout",
+    "worker_state_db": "revoked tasks are cancelled in the server",
+}
+
+
+def ignored_settings(app: Any, *, has_processes: bool) -> Iterator[str]:
+    """Yields a line for each."""
+    for name, replacement in _IGNORED.items():
+        if name in DEFAULTS and app.conf.get(name) != DEFAULTS[name]:
+            yield f"{name} is ignored: {replacement}"
+    if options := sorted(app.conf.broker_transport_options.keys() - {"cronoq"}):
+        yield f"broker_transport_options are ignored: {', '.join(options)}"
+    if steps := sorted(step.name for kind in app.steps.values() for step in kind):
+        yield (
+            f"bootsteps are not run ({', '.join(steps)}): use the signals worker_init and "
+            "worker_process_init, and --health-addr for probes"
+        )
+    tasks = sorted(app.tasks.items())
+    if names := [name for name, task in tasks if task.rate_limit]:
+        yield f"rate_limit is ignored ({', '.join(names)}): {_RATE_LIMIT}"
+    if names := [
+        name
+        for name, task in tasks
+        if (task.Request, task.Strategy) != (Task.Request, Task.Strategy)
+    ]:
+        yield f"Request and Strategy are ignored ({', '.join(names)}): use Task.on_failure"
+    if not has_processes and any(task.time_limit or task.soft_time_limit for _, task in tasks):
+        yield "time limits are not enforced with --slots: use --processes"

@@ -1,0 +1,142 @@
+"""Runs one Celery task for an attempt, and records the ends that Celery's tracer does not see."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from billiard.einfo import ExceptionInfo
+from celery import exceptions, signals, states
+from celery.app import trace
+
+from cronoq import Attempt, Cancel, PayloadError, Permanent, Reject
+from cronoq._tracebacks import error_message
+from cronoq.worker import ChildDeath, set_time_limits
+
+from ._messages import read_message, read_request
+from ._revoking import is_revoked, record_revoked
+
+
+class _LoggedFailure(Permanent):
+    is_logged = True  # by Celery's tracer; error trackers must not see it twice
+
+
+class Runner:
+    """The handler of an app's tasks."""
+
+    def __init__(self, app: Any, hostname: str) -> None:
+        self._app = app
+        self._hostname = hostname
+
+    def run(self, attempt: Attempt) -> dict[str, str]:
+        """Returns Celery's state for a task that succeeded, was retried or was ignored."""
+        request = self._read(attempt)
+        signals.task_received.send(sender=None, request=request)
+        if request.maybe_expire():
+            record_revoked(request, "expired")
+            raise Cancel("expired")
+        # Only these are published later than their ids become known to a caller.
+        is_follow_up = request.parent_id or request.request_dict.get("retries")
+        if is_follow_up and is_revoked(self._app, request.id):
+            record_revoked(request, "revoked")
+            raise Cancel("revoked")
+        try:
+            traced = self._trace(request, attempt)
+        except exceptions.Reject as error:
+            raise _rejected(request, error) from error
+        except BaseException as error:  # such as SystemExit, which the tracer lets through
+            if attempt.is_cancelled:
+                raise
+            _record_failure(request, exceptions.WorkerLostError(f"the task raised {error!r}"))
+            raise Permanent(error_message(error)) from error
+        if traced.info is None:
+            return {"state": states.SUCCESS}
+        state, cause = traced.info.state, traced.info.retval
+        if state == states.REJECTED:
+            raise _rejected(request, cause)
+        if state == states.FAILURE:
+            raise _LoggedFailure(error_message(cause)) from cause
+        return {"state": state, "reason": str(cause)[:1000]}
+
+    def _read(self, attempt: Attempt) -> Any:
+        try:
+            message = read_message(attempt.payload, self._app, is_redelivered=attempt.number > 1)
+        except PayloadError as error:
+            raise Permanent(str(error)) from error
+        try:
+            request = read_request(message, self._app, self._hostname)
+        except Exception as error:
+            self._app.backend.mark_as_failure(message.headers["id"], error)
+            raise Permanent(error_message(error)) from error
+        if request.type not in self._app.tasks:
+            unknown = exceptions.NotRegistered(request.type)
+            self._app.backend.mark_as_failure(request.id, unknown, request=request._context)
+            signals.task_unknown.send(
+                sender=None, name=request.type, id=request.id, message=message, exc=unknown
+            )
+            raise Permanent(f"the worker has no task {request.type!r}: is its module imported?")
+        return request
+
+    def _trace(self, request: Any, attempt: Attempt) -> Any:
+        task, (hard, soft) = request.task, request.time_limits
+        hard, soft = hard or task.time_limit, soft or task.soft_time_limit
+        fields = {**request.request_dict, "is_eager": False, **(request._payload[2] or {})}
+        if hard or soft:
+            set_time_limits(
+                attempt, soft=soft, hard=hard, soft_error=exceptions.SoftTimeLimitExceeded
+            )
+        try:
+            return trace.trace_task(
+                task,
+                request.id,
+                request.args,
+                request.kwargs,
+                fields,
+                app=self._app,
+                hostname=self._hostname,
+            )
+        finally:
+            if hard or soft:
+                set_time_limits(attempt)
+
+    def record_death(self, attempt: Attempt, death: ChildDeath) -> None:
+        """Tells the result backend, chords and errbacks that a task has died with its child."""
+        if not death.is_final:
+            return
+        request = read_request(read_message(attempt.payload, self._app), self._app, self._hostname)
+        if death.cause == "time_limit":
+            limit = request.time_limits[0] or request.task.time_limit
+            _record_failure(request, exceptions.TimeLimitExceeded(limit))
+        else:
+            _record_failure(request, exceptions.WorkerLostError(death.message))
+
+
+def _rejected(request: Any, error: Any) -> Exception:
+    if error.requeue:
+        return Reject(str(error.reason))
+    _record_failure(request, error)
+    return Permanent(error_message(error))
+
+
+def _record_failure(request: Any, error: Exception) -> None:
+    task, context = request.task, request._context
+    try:
+        raise error
+    except Exception:  # noqa: BLE001 - raised to give it a traceback
+        info = ExceptionInfo()
+    task.backend.mark_as_failure(
+        request.id, error, info.traceback, request=context, store_result=request.store_errors
+    )
+    task.request_stack.push(context)
+    try:
+        task.on_failure(error, request.id, request.args, request.kwargs, info)
+        signals.task_failure.send(
+            sender=task,
+            task_id=request.id,
+            exception=error,
+            args=request.args,
+            kwargs=request.kwargs,
+            traceback=error.__traceback__,
+            einfo=info,
+        )
+    finally:
+        task.request_stack.pop()

@@ -1,0 +1,169 @@
+"""A kombu transport that publishes tasks, and explains what replaces the rest of a broker."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import Any
+
+from kombu import serialization
+from kombu.exceptions import OperationalError
+from kombu.transport import virtual
+from kombu.transport.base import to_rabbitmq_queue_arguments
+from kombu.utils.functional import maybe_list
+
+from cronoq import BulkAction, TaskFilter, __version__
+from cronoq.errors import CronoqError, PoolUnknownError, UnsupportedError
+
+from ._broker import broker_of, find_app, missing_pools_message, read_broker
+from ._messages import task_of
+from ._revoking import WAITING, revoke
+
+_NO_CONSUMERS = (
+    "cronoq delivers no messages to Celery's consumers: run `cronoq worker proj.celery:app` "
+    "instead of `celery worker`, and use the console or `cronoq top` instead of Flower and "
+    "`celery events`"
+)
+_INSPECTING = "use the console, `cronoq workers` or `cronoq list`"
+_REPLACEMENTS = {
+    "hello": "run `cronoq worker proj.celery:app` instead of `celery worker`",
+    "ping": "use `cronoq worker --health-addr` for probes, or `cronoq workers`",
+    "rate_limit": "limit the pool's `max`, or submit the task natively with a token bucket",
+    "time_limit": "set the task's time_limit and restart the worker",
+    "shutdown": "send the worker SIGTERM",
+    "add_consumer": "start a worker with `--pool`, or use `cronoq pools resume`",
+    "cancel_consumer": "use `cronoq pools pause`",
+    "revoke_by_stamped_headers": "revoke the tasks by id",
+    **dict.fromkeys(
+        ("autoscale", "pool_grow", "pool_shrink", "pool_restart"),
+        "restart the worker with other `--processes`",
+    ),
+}
+
+
+@contextlib.contextmanager
+def _operational_errors(pool: str = "") -> Iterator[None]:
+    """Raises what Celery's callers expect. Kombu does not retry it; the client already has."""
+    try:
+        yield
+    except PoolUnknownError as error:
+        raise OperationalError(missing_pools_message([pool])) from error
+    except CronoqError as error:
+        raise OperationalError(f"cronoq: {error}") from error
+
+
+class Channel(virtual.Channel):
+    """Routes a message to its queues, and submits a task to the pool of each."""
+
+    def __init__(self, connection: Any, **options: Any) -> None:
+        super().__init__(connection, **options)
+        kombu_connection = connection.client
+        self._app = find_app(kombu_connection.hostname)
+        if self._app.conf.broker_write_url == kombu_connection.hostname:
+            broker_of(self._app)
+        self._broker = read_broker(kombu_connection.hostname, kombu_connection.transport_options)
+
+    def prepare_message(self, body: Any, priority: int | None = None, *rest: Any) -> Any:
+        """Keeps "no priority" apart from 0, which is Redis's highest."""
+        message = super().prepare_message(body, priority, *rest)
+        message["properties"]["priority"] = priority
+        return message
+
+    def basic_publish(self, message: Any, exchange: str, routing_key: str, **_: Any) -> None:
+        """Submits a task or performs a remote control command."""
+        if exchange.endswith(".pidbox"):
+            self._control(message)
+        elif exchange != self._app.conf.event_exchange:  # Events have no consumers.
+            if not message["headers"].keys() >= {"id", "task"}:
+                raise UnsupportedError("cronoq carries only Celery's tasks, of protocol 2")
+            message["properties"]["delivery_info"].update(
+                exchange=exchange, routing_key=routing_key
+            )
+            for queue in self._route(exchange, routing_key):
+                with _operational_errors(queue):
+                    self._broker.client.submit(task_of(message, queue, self._max_priority(queue)))
+
+    def _route(self, exchange: str, routing_key: str) -> list[str]:
+        if not exchange:
+            return [routing_key]
+        # A broker would remember the bindings that its workers have declared.
+        for queue in list(self._app.amqp.queues.values()):
+            if queue.exchange.name == exchange:
+                queue(self).declare()
+        if self.typeof(exchange).type == "fanout":
+            raise UnsupportedError("cronoq has no broadcast queues: publish to each queue")
+        if not (queues := self._lookup(exchange, routing_key)):
+            raise OperationalError(
+                f"no queue is bound to the exchange {exchange!r} with {routing_key!r}"
+            )
+        return sorted(queues)
+
+    def _max_priority(self, name: str) -> int | None:
+        queue = self._app.amqp.queues.get(name)
+        if queue is None:
+            return None
+        arguments = to_rabbitmq_queue_arguments(
+            queue.queue_arguments or {}, max_priority=queue.max_priority
+        )
+        maximum: int | None = arguments.get("x-max-priority")
+        return maximum
+
+    def _control(self, message: Any) -> None:
+        content_type = message["content-type"]
+        command = serialization.loads(
+            message["body"], content_type, message["content-encoding"], accept=[content_type]
+        )
+        method, arguments = command["method"], command["arguments"]
+        if method != "revoke":
+            raise UnsupportedError(
+                f"cronoq's workers take no remote command {method!r}: "
+                f"{_REPLACEMENTS.get(method, _INSPECTING)}"
+            )
+        with _operational_errors():
+            for task_id in maybe_list(arguments["task_id"]):
+                terminate = bool(arguments.get("terminate"))
+                revoke(self._app, self._broker.client, str(task_id), terminate=terminate)
+
+    def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
+        """Counts the waiting tasks for a passive declaration, the usual way to ask for that."""
+        declared = super().queue_declare(queue, **options)
+        if passive and queue:
+            return declared._replace(message_count=self._cancel_waiting(queue, dry_run=True))
+        return declared
+
+    def _purge(self, queue: str) -> int:
+        return 0 if queue.endswith(".pidbox") else self._cancel_waiting(queue, dry_run=False)
+
+    def _delete(self, *_: Any, **__: Any) -> None:
+        """Pools belong to the server's configuration."""
+
+    def _cancel_waiting(self, pool: str, *, dry_run: bool) -> int:
+        wanted = TaskFilter(pools=[pool], statuses=WAITING)
+        with _operational_errors(pool):
+            outcome = self._broker.client.bulk(BulkAction.CANCEL, wanted, dry_run=dry_run)
+        return outcome.matched if dry_run else outcome.changed
+
+    def basic_consume(self, queue: str, *arguments: Any, **options: Any) -> None:
+        """Refuses all consumers but that of `revoke(reply=True)`."""
+        if not queue.endswith(f".reply.{self._app.conf.control_exchange}.pidbox"):
+            raise UnsupportedError(_NO_CONSUMERS)
+        super().basic_consume(queue, *arguments, **options)
+
+    def _get(self, *_: Any, **__: Any) -> Any:
+        raise UnsupportedError(_NO_CONSUMERS)
+
+
+class Transport(virtual.Transport):
+    """The transport of `cronoq://` and `cronoqs://`."""
+
+    Channel = Channel
+    can_parse_url = True
+    driver_type = driver_name = "cronoq"
+
+    def driver_version(self) -> str:
+        """Returns the SDK's version."""
+        return __version__
+
+    def drain_events(self, *_: Any, **__: Any) -> None:
+        """Reports at once that no reply will come: a revoke is complete when it is published."""
+        raise TimeoutError

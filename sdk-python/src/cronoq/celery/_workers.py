@@ -1,0 +1,186 @@
+"""Makes cronoq workers of a Celery app, and sends the signals of a Celery worker's life."""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import dataclasses
+import logging
+import multiprocessing
+import os
+import threading
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any
+
+from celery import _state, signals
+from celery.app import trace
+from celery.utils.nodenames import default_nodename
+
+from cronoq import Attempt, Client, Worker
+from cronoq.app._schedules import sync_schedules, until_available
+from cronoq.errors import PermissionDeniedError, PoolUnknownError
+from cronoq.worker import ChildDeath, RunOptions, is_child
+
+from ._broker import broker_of, missing_pools_message
+from ._notices import ignored_settings
+from ._runner import Runner
+from ._schedules import Beat
+
+logger = logging.getLogger("cronoq.celery")
+
+
+def _off_the_loop(send_signals: Callable[[], Any]) -> Awaitable[None] | None:
+    """Without processes, hooks run on the event loop, where Django refuses to use its database."""
+    if not is_child():
+        return asyncio.to_thread(send_signals)
+    send_signals()
+    return None
+
+
+class CeleryWorkers:
+    """The `WorkerSource` of a Celery app. It is also the sender of the worker's signals.
+
+    Attributes:
+        app: The Celery app.
+        hostname: Celery's name for this worker.
+        broker: The server that the app's settings name.
+        client_token: A token that may list tasks, for `until_empty`.
+    """
+
+    pool_cls = "solo"  # Celery's Django support asks: no connection here is inherited by a fork.
+
+    def __init__(self, app: Any, log_level: str = "INFO") -> None:
+        """Imports the app's tasks and sets up its logging, as `celery worker` does.
+
+        Raises:
+            celery.exceptions.ImproperlyConfigured: The app's settings cannot work on cronoq.
+        """
+        self.app = app
+        self.hostname: str = default_nodename(None)
+        app.loader.init_worker()
+        self.broker = broker_of(app)
+        self.client_token = self.broker.token
+        trace.setup_worker_optimizations(app, self.hostname)
+        # A child is no fork, so it needs the effects of these signals too.
+        signals.celeryd_init.send(sender=self.hostname, instance=self, conf=app.conf, options={})
+        app.log.setup(log_level, hostname=self.hostname)
+        signals.worker_init.send(sender=self)
+        signals.celeryd_after_setup.send(sender=self.hostname, instance=self, conf=app.conf)
+        self._runner = Runner(app, self.hostname)
+        self._beat = Beat(app)
+        self._served: set[str] = set()
+        self._is_ready = False
+
+    def pools(self) -> list[str]:
+        """Returns the queues that `celery worker` would consume without `-Q`."""
+        return sorted(self.app.amqp.queues.consume_from)
+
+    def run_options(self, given: RunOptions) -> RunOptions:
+        """Fills in what the command line leaves to the app's settings, and logs what is ignored."""
+        conf = self.app.conf
+        if given.slots is None:
+            count = conf.worker_concurrency
+            kilobytes = conf.worker_max_memory_per_child
+            given = dataclasses.replace(
+                given,
+                processes=given.processes
+                or (int(count) if str(count).isdecimal() and int(count) else os.cpu_count() or 1),
+                max_tasks_per_child=given.max_tasks_per_child
+                or conf.worker_max_tasks_per_child
+                or None,
+                max_memory_per_child=given.max_memory_per_child
+                or (int(kilobytes) * 1024 if kilobytes else None),
+            )
+        for line in ignored_settings(self.app, has_processes=given.has_processes):
+            logger.warning("%s", line)
+        if names := self._beat.other_entries():
+            logger.warning("run `celery beat` for these entries: %s", ", ".join(names))
+        return given
+
+    def worker(self, pool: str, **options: Any) -> Worker:
+        """Returns a worker that takes every task of a pool."""
+        self._served.add(pool)
+        access = self.broker.connect_options(self.broker.options.worker_token)
+        worker = Worker(**{**access, "pool": pool, "on_connect": self._connected, **options})
+        worker.default_handler(self._handle)
+        worker.on_child_start(self._start_child)
+        worker.on_child_stop(self._stop_child)
+        worker.on_child_death(self._record_death)
+        return worker
+
+    def _handle(self, attempt: Attempt) -> Any:
+        if attempt.kind == self._beat.kind:
+            return self._beat.publish(attempt._host.codec.decode(attempt.payload, "", str))
+        return self._runner.run(attempt)
+
+    def _record_death(self, attempt: Attempt, death: ChildDeath) -> None:
+        if attempt.kind != self._beat.kind:
+            self._runner.record_death(attempt, death)
+
+    def _start_child(self) -> Awaitable[None] | None:
+        if is_child():
+            multiprocessing.current_process().name = f"Child-{os.getpid()}"  # for log lines
+            _state._set_task_join_will_block(True)
+        return _off_the_loop(self._init_process)
+
+    def _init_process(self) -> None:
+        self.app.loader.init_worker_process()
+        for name, task in self.app.tasks.items():
+            task.__trace__ = trace.build_tracer(
+                name, task, self.app.loader, self.hostname, app=self.app
+            )
+        signals.worker_process_init.send(sender=self.hostname)
+
+    def _stop_child(self) -> Awaitable[None] | None:
+        send = signals.worker_process_shutdown.send
+        return _off_the_loop(lambda: send(sender=self.hostname, pid=os.getpid(), exitcode=0))
+
+    def _connected(self, _endpoint: str) -> None:
+        if not self._is_ready:
+            self._is_ready = True
+            atexit.register(signals.worker_shutdown.send, sender=self)
+            # Off the event loop: receivers block, and may use Django's ORM.
+            send = signals.worker_ready.send
+            threading.Thread(target=send, kwargs={"sender": self}, daemon=True).start()
+
+    def _named_queues(self) -> set[str]:
+        """The queues that can be known without a call site or a router function."""
+        routes = self.app.conf.task_routes
+        queues = [getattr(task, "queue", None) for task in self.app.tasks.values()]
+        for table in routes if isinstance(routes, list | tuple) else [routes]:
+            rows = table.items() if isinstance(table, Mapping) else table
+            for _, route in rows if isinstance(table, Mapping | list) else ():
+                queues.append(route.get("queue") if isinstance(route, Mapping) else route)
+        return {*self.app.amqp.queues, *(getattr(each, "name", each) for each in queues if each)}
+
+    async def put_schedules(self) -> int:
+        """Checks that the queues have pools, and makes the server's schedules match the app's.
+
+        Raises:
+            PoolUnknownError: A queue that this worker serves has no pool.
+            CronoqError: A schedule is refused.
+        """
+        access = self.broker.connect_options(self.broker.options.admin_token)
+        async with Client(**access, deadline=self.broker.options.timeout) as client:
+            return await until_available(lambda: self._prepare(client))
+
+    async def _prepare(self, client: Client) -> int:
+        specs = list(self._beat.specs())
+        named = self._named_queues() | self._served | {spec.template.pool for spec in specs}
+        try:
+            pools = await client.pools()
+        except PermissionDeniedError:
+            if specs:
+                logger.warning(
+                    "beat_schedule is not saved: that needs the transport option admin_token"
+                )
+            return 0
+        missing = set() if pools.unavailable_shards else named - {pool.name for pool in pools}
+        if missing:
+            logger.warning("%s", missing_pools_message(sorted(missing)))
+        if needed := sorted(missing & self._served):
+            raise PoolUnknownError(f"cannot serve a queue without its pool: {', '.join(needed)}")
+        if unserved := sorted(named - missing - self._served):
+            logger.info("not served by this worker, see --pool: %s", ", ".join(unserved))
+        specs = [spec for spec in specs if spec.template.pool not in missing]
+        return await sync_schedules(client, specs, lambda info: info.kind == self._beat.kind)

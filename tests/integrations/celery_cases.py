@@ -1,0 +1,229 @@
+"""What the example project does only on cronoq. `test_celery.py` runs this beside a worker."""
+
+# ruff: noqa: D103
+
+import json
+import multiprocessing
+import os
+import subprocess
+import sys
+import uuid
+from zoneinfo import ZoneInfo
+
+import pytest
+from celery import Celery, beat, bootsteps, chain, chord, schedules, signals
+from celery.exceptions import ChordError, ImproperlyConfigured, NotRegistered, WorkerLostError
+from kombu import Exchange, Queue, serialization
+from kombu.common import Broadcast
+from kombu.exceptions import ContentDisallowed, OperationalError
+from proj import tasks
+from proj.celery import app
+from test_proj import eventually, get, notes
+
+from cronoq import Priority, TaskFilter, TaskStatus
+from cronoq.blocking import Client
+from cronoq.celery._notices import ignored_settings
+from cronoq.errors import UnsupportedError
+
+client = Client(os.environ["CRONOQ_URL"].removeprefix("cronoq://"))
+
+
+def tasks_of(result):
+    return list(client.list(TaskFilter(tags={"celery_id": result.id})))
+
+
+def statuses(result):
+    return [client.wait(task, timeout=60).status for task in tasks_of(result)]
+
+
+def other_app(**settings):
+    # Another URL than the project's for the same server, so that the apps can be told apart.
+    url = os.environ["CRONOQ_URL"].replace("://", f"://:{uuid.uuid4().hex}@")
+    made = Celery("other", broker=url, set_as_current=False)
+    made.conf.update(settings)
+    return made
+
+
+def test_the_server_holds_pool_kind_priority_and_start():
+    result = tasks.send_mail.apply_async(["ann"], countdown=3600, priority=9)
+    (task,) = tasks_of(result)
+    assert (task.pool, task.kind, task.priority) == ("mail", "proj.tasks.send_mail", Priority.LOW)
+    assert task.status == TaskStatus.SCHEDULED
+    assert (task.next_run_at - task.created_at).total_seconds() == pytest.approx(3600, abs=60)
+    result.revoke()
+    assert statuses(result) == [TaskStatus.CANCELLED]
+
+
+def test_with_a_maximum_priority_high_numbers_go_first():
+    result = other_app(task_queue_max_priority=10).send_task("x", priority=9, countdown=3600)
+    assert tasks_of(result)[0].priority == Priority.CRITICAL
+
+
+def test_retries_are_tasks_under_one_id():
+    result = tasks.fetch.delay(9)
+    notes(result.id, 3)
+    assert statuses(result) == [TaskStatus.SUCCEEDED, TaskStatus.SUCCEEDED, TaskStatus.FAILED]
+
+
+def test_a_failure_has_its_traceback_and_can_be_redriven():
+    result = tasks.divide.delay(1, 0)
+    (task,) = tasks_of(result)
+    end = client.wait(task, timeout=60)
+    assert (end.status, "return x / y" in end.message) == (TaskStatus.FAILED, True)
+    client.retry(task)
+    assert notes(result.id, 2) == ["on_failure: division by zero"] * 2
+
+
+def test_the_last_crash_reaches_the_result_and_the_chord():
+    result = chord([tasks.crash.s(99)], tasks.total.s())()
+    with pytest.raises(ChordError):
+        get(app.AsyncResult(result.id))
+    with pytest.raises(WorkerLostError, match="SIGKILL"):
+        get(result.parent.results[0])
+    assert statuses(result.parent.results[0]) == [TaskStatus.DEAD_LETTERED]
+
+
+def test_a_hard_limit_is_not_retried():
+    result = tasks.hang.delay()
+    assert statuses(result) == [TaskStatus.FAILED]
+    assert tasks_of(result)[0].attempt == 1
+
+
+@pytest.mark.parametrize("options", [{"countdown": 3600}, {"countdown": 0.1, "expires": 0.01}])
+def test_a_revoked_or_expired_member_ends_its_chord(options):
+    result = chord([tasks.add.s(1, 1), tasks.add.s(2, 2).set(**options)], tasks.total.s())()
+    if "expires" not in options:
+        result.parent.results[1].revoke()
+    with pytest.raises(ChordError):
+        get(app.AsyncResult(result.id))
+
+
+def test_terminate_stops_the_function():
+    result = tasks.import_rows.delay()
+    eventually(lambda: result.state == "PROGRESS")
+    result.revoke(terminate=True)
+    assert notes(f"postrun:{result.id}") == ["none"]
+    assert statuses(result) == [TaskStatus.CANCELLED]
+
+
+def test_a_task_can_be_revoked_before_its_chain_publishes_it():
+    result = chain(tasks.import_rows.s(), tasks.note.si("never"))()
+    result.revoke()
+    tasks.note(f"proceed:{result.parent.id}", "now")
+    eventually(lambda: tasks_of(result))
+    assert (statuses(result), result.state) == ([TaskStatus.CANCELLED], "REVOKED")
+
+
+def test_messages_that_cannot_run_fail_in_both_places():
+    serialization.register("raw-text", json.dumps, json.loads, "text/x-unaccepted")
+    with pytest.raises(NotRegistered):
+        get(app.send_task("proj.tasks.unknown"))
+    with pytest.raises(ContentDisallowed):
+        get(tasks.add.apply_async((1, 1), serializer="raw-text"))
+    end = client.submit("proj.tasks.add", {"x": 1}, pool="celery").wait(timeout=60)
+    assert (end.status, "not a Celery message" in end.message) == (TaskStatus.FAILED, True)
+
+
+def _publish_and_exit():
+    tasks.note.delay("forked")
+
+
+@pytest.mark.filterwarnings("ignore:.*fork")
+def test_a_fork_after_a_publish_can_publish():
+    assert get(tasks.add.delay(1, 1)) == 2
+    process = multiprocessing.get_context("fork").Process(target=_publish_and_exit)
+    process.start()
+    process.join(60)
+    assert (process.exitcode, len(notes("forked"))) == (0, 1)
+    assert get(tasks.add.delay(1, 2)) == 3
+
+
+def test_a_crontab_needs_both_day_fields_in_the_apps_zone():
+    (report,) = (info for info in client.schedules() if info.pool == "mail")
+    due = report.next_at.astimezone(ZoneInfo("Europe/Berlin"))
+    assert (due.weekday(), due.day <= 7, due.hour, due.minute) == (0, True, 7, 30)
+    assert client.schedule(report.name).spec.both_days
+    published = client.result(client.trigger_schedule(report.name), timeout=60)
+    assert get(app.AsyncResult(published))["to"] == "team@example.com"
+    assert "proj:removed" not in [info.name for info in client.schedules()]
+
+
+def test_beat_publishes_only_what_the_server_does_not():
+    class Custom(schedules.schedule):
+        pass
+
+    topics = {name: uuid.uuid4().hex for name in ("plain", "custom")}
+    other = other_app(
+        beat_schedule={
+            name: {"task": "proj.tasks.note", "schedule": kind(60), "args": [topics[name]]}
+            for name, kind in (("plain", schedules.schedule), ("custom", Custom))
+        }
+    )
+    service = beat.Service(other, scheduler_cls=beat.Scheduler)
+    signals.beat_init.send(sender=service)
+    for entry in list(service.scheduler.schedule.values()):
+        service.scheduler.apply_entry(entry)
+    assert notes(topics["custom"])
+    assert not app.backend.client.exists(f"notes:{topics['plain']}")
+
+
+def test_exchanges_route_by_the_apps_queues():
+    topic = Exchange("events", type="topic")
+    queues = [Queue("mail", topic, "mail.#"), Queue("celery", topic, "other.#"), Broadcast("all")]
+    other = other_app(task_queues=queues)
+    result = other.send_task("x", exchange="events", routing_key="mail.sent", countdown=3600)
+    assert [task.pool for task in tasks_of(result)] == ["mail"]
+    with pytest.raises(OperationalError, match="no queue is bound"):
+        other.send_task("x", exchange="events", routing_key="unbound")
+    with pytest.raises(UnsupportedError, match="broadcast"):
+        other.send_task("x", queue="all")
+
+
+def test_purge_cancels_waiting_tasks():
+    other = other_app(task_default_queue="mail")
+    result = other.send_task("x", countdown=3600)
+    assert other.control.purge() >= 1
+    assert statuses(result) == [TaskStatus.CANCELLED]
+
+
+def test_what_is_missing_names_its_replacement():
+    with pytest.raises(UnsupportedError, match="cronoq workers"):
+        app.control.inspect().active()
+    with pytest.raises(UnsupportedError, match="token bucket"):
+        app.control.rate_limit("proj.tasks.add", "1/s")
+    with pytest.raises(UnsupportedError, match="Flower"), app.connection() as connection:
+        app.events.Receiver(connection).capture()
+    with pytest.raises(OperationalError, match=r'\[\[pools\]\]\nname = "video"'):
+        tasks.add.apply_async((1, 1), queue="video")
+    with pytest.raises(ImproperlyConfigured, match="rpc://"):
+        other_app(result_backend="rpc://").send_task("x")
+
+
+def test_celerys_worker_exits_and_names_the_command():
+    command = [sys.executable, "-m", "celery", "-A", "proj", "worker", "--pool=solo"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert done.returncode != 0
+    assert "run `cronoq worker" in done.stderr
+
+
+def test_ignored_settings_are_listed():
+    class Probe(bootsteps.StartStopStep):
+        pass
+
+    assert list(ignored_settings(app, has_processes=True)) == []
+    other = other_app(worker_prefetch_multiplier=1)
+    other.steps["worker"].add(Probe)
+    other.task(rate_limit="1/s", shared=False)(_publish_and_exit)
+    first_words = [line.split()[0] for line in ignored_settings(other, has_processes=True)]
+    assert first_words == ["worker_prefetch_multiplier", "bootsteps", "rate_limit"]
+
+
+def test_an_outage_is_an_operational_error():
+    other = other_app(
+        broker_url=f"cronoq://127.0.0.1:{os.environ['CLOSED_PORT']}",
+        broker_transport_options={"cronoq": {"timeout": 0.1}},
+    )
+    with pytest.raises(OperationalError):
+        other.send_task("x")
+    with pytest.raises(OperationalError):
+        other.control.revoke("x")

@@ -1,0 +1,108 @@
+"""docs/celery.md, and the project of examples/celery/README.md on both brokers."""
+
+import json
+import os
+import shutil
+import subprocess
+
+import pytest
+
+from cronoq import ScheduleSpec, TaskSpec
+from cronoq.blocking import Client
+from tests.bench.peers.brokers import redis
+from tests.integrations.environments import ROOT, background, python_with, run
+from tests.ports import free_port
+from tests.processes import running_server
+
+HERE = ROOT / "tests/integrations"
+FAST_RETRIES = "retry = {initial_backoff_s = 0.01}"
+SERVER = f"""
+server = {{grpc_addr = "127.0.0.1:0", shutdown_grace_s = 0, log_level = "error"}}
+pools = [{{name = "celery", {FAST_RETRIES}}}, {{name = "mail", {FAST_RETRIES}}}]
+"""
+TOKENS = """
+auth.tokens = [
+  {token = "the-web-apps-token", role = "client"},
+  {token = "the-workers-token", role = "worker"},
+  {token = "the-operators-token", role = "admin"},
+]
+"""
+
+
+@pytest.fixture
+def project(tmp_path):
+    """The options that run a command in a copy of the example, with a Redis."""
+    folder = shutil.copytree(ROOT / "examples/celery", tmp_path / "project")
+    with redis(tmp_path) as place:
+        env = {"REDIS_URL": place.url, "PYTHONPATH": str(ROOT / "sdk-python/src")}
+        yield {"cwd": folder, "env": os.environ | env | {"C_FORCE_ROOT": "1"}}
+
+
+def test_the_example_on_celerys_worker(project):
+    """Shows that the example's tests describe Celery."""
+    python = python_with("newest")
+    with background(python, "-m", "celery", "-A", "proj", "worker", "--beat", **project):
+        run(python, "-m", "pytest", "-x", "--tb=short", **project)
+
+
+@pytest.mark.parametrize("version", ["newest", "oldest"])
+def test_the_example_on_cronoq(version, project):
+    """The same tests, and those of what only cronoq does, with each supported end of Celery."""
+    python = python_with(version)
+    shutil.copy(HERE / "celery_cases.py", project["cwd"] / "test_z_cronoq.py")
+    with running_server(SERVER) as server, Client(server.address) as client:
+        removed = TaskSpec("celery.beat:proj", "removed", pool="celery")
+        client.put_schedule(ScheduleSpec(name="proj:removed", cron="@yearly", template=removed))
+        project["env"] |= {
+            "PROJ_SETTINGS": "proj.settings_cronoq",
+            "CRONOQ_URL": f"cronoq://{server.address}",
+            "CLOSED_PORT": str(free_port()),
+        }
+        with background(python, "-m", "cronoq.cli", "worker", "proj.celery:app", **project):
+            run(python, "-m", "pytest", "--maxfail=5", "--tb=short", **project)
+
+
+def test_django_with_sentry_and_tokens(tmp_path):
+    """Each final failure is one event, and the worker names what it ignores and lacks."""
+    python = python_with("newest")
+    folder = shutil.copytree(HERE / "celery_django", tmp_path / "project")
+    with running_server(SERVER + TOKENS) as server:
+        url = f"cronoq://:the-web-apps-token@{server.address}"
+        env = os.environ | {"CRONOQ_URL": url, "PYTHONPATH": str(ROOT / "sdk-python/src")}
+        run(python, "publish.py", cwd=folder, env=env)
+        command = python, "-m", "cronoq.cli", "worker", "mysite.celery:app", "--processes=1"
+        with (
+            Client(server.address, token="the-operators-token") as client,
+            (tmp_path / "log").open("w") as log,
+            background(*command, "--max-tasks=4", cwd=folder, env=env, stderr=log) as worker,
+        ):
+            code, schedules = worker.wait(110), client.schedules()
+    printed = (tmp_path / "log").read_text()
+    assert code == 0, printed
+    assert [(info.name, info.every_s) for info in schedules] == [("mysite:count", 3600)]
+    assert "worker_prefetch_multiplier is ignored" in printed
+    assert '[[pools]]\nname = "video"' in printed
+    assert (folder / "count").read_text() == "1"
+    events = [json.loads(line) for line in (folder / "sentry.jsonl").read_text().splitlines()]
+    (raised,) = (event for event in events if "exception" in event)
+    (killed,) = (event for event in events if "exception" not in event)
+    assert raised["exception"]["values"][-1]["value"] == "order 7"
+    assert raised["extra"]["celery-job"]["task_name"] == "shop.tasks.charge"
+    assert "time limit" in killed["logentry"]["formatted"]
+
+
+def test_django_on_threads(tmp_path):
+    """The worker's signals may use the database, and unenforced time limits are named."""
+    python = python_with("newest")
+    folder = shutil.copytree(HERE / "celery_django", tmp_path / "project")
+    with running_server(SERVER + TOKENS) as server:
+        url = f"cronoq://:the-web-apps-token@{server.address}"
+        env = os.environ | {"CRONOQ_URL": url, "PYTHONPATH": str(ROOT / "sdk-python/src")}
+        run(python, "publish.py", cwd=folder, env=env)
+        command = "-m", "cronoq.cli", "worker", "mysite.celery:app", "--slots=1", "--max-tasks=1"
+        done = subprocess.run(
+            [python, *command], cwd=folder, env=env, capture_output=True, text=True, timeout=110
+        )
+    assert (done.returncode, "Traceback" in done.stderr) == (0, False), done.stderr
+    assert "time limits are not enforced" in done.stderr
+    assert (folder / "count").read_text() == "1"
