@@ -176,7 +176,7 @@ def test_wrong_token_is_not_made_up_for_by_a_certificate() -> None:
         (
             token(WEB, "client", "name = 'x'") + token(OPS, "admin", "name = 'x'"),
             "auth.tokens[1].name",
-            "something else",
+            "other permissions",
         ),
     ],
 )
