@@ -20,8 +20,8 @@ from cronoq.errors import PayloadError
 from cronoq.transport import _endpoint
 from cronoq_server._proto import tasks_pb2, workers_pb2
 from cronoq_server.api.http import names, parse, payload, requests, streams
-from cronoq_server.api.http.middleware import HEADERS, HOLDING, WHO
-from cronoq_server.api.http.routes import Call
+from cronoq_server.api.http.middleware import AUTHENTICATOR, HEADERS, WHO
+from cronoq_server.api.http.routes import HttpCall
 from cronoq_server.api.messages import admin, validators, worker_frames, write
 from cronoq_server.api.messages.read import SpecReader, read_wait
 from cronoq_server.api.shards.merging import MergedWatch
@@ -187,12 +187,12 @@ def _query(content: bytes, shape: type[Any]) -> None:
     scope: dict[str, Any] = {
         HEADERS: {},
         WHO: None,
-        HOLDING: None,
+        AUTHENTICATOR: None,
         "path_params": {},
         "path": "/",
         "query_string": content,
     }
-    found = Call(scope).query(shape)
+    found = HttpCall(scope).query(shape)
     if isinstance(found, requests.ListQuery):
         parse.filter_message(parse.query_filter(found))
         names.whole(found.after, "after", validators.ID_MAX)
@@ -238,7 +238,7 @@ BODIES: Final[dict[type[Any], Callable[[Any], Any]]] = {
     requests.BulkOrder: lambda order: names.whole(order.after, "after", validators.ID_MAX),
     requests.WaitOrder: lambda order: names.identities(order.ids, "ids"),
     requests.NewSchedule: lambda schedule: _schedule(parse.schedule_message("s", schedule)),
-    requests.SchedulePreview: lambda preview: _schedule(parse.preview_message(preview)),
+    requests.SchedulePreview: lambda preview: _schedule(parse.timing_message("preview", preview)),
     requests.Backfill: lambda order: names.instant(order.from_unix_ns, "from_unix_ns"),
     requests.ResourceSize: lambda size: size,
 }
