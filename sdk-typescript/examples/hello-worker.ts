@@ -32,7 +32,7 @@ worker.handler("bill", Order, ({ cents, customer }, attempt) => {
 });
 // docs: end
 
-// Is long: it tells how far it is and stops when it is told to.
+// Runs for long: reports its progress, and stops when asked to.
 worker.handler("count", z.number(), async (steps, attempt) => {
   for (let step = 0; step < steps; step += 1) {
     attempt.signal.throwIfAborted();

@@ -9,7 +9,7 @@ const PRECEDENCE = ["permanent", "cancel", "reject", "retryable"];
 // A getter can make a chain of causes endless.
 const WRAPPED_MAX = 10_000;
 
-/** What an attempt that ends by an exception comes to. */
+/** The errors with which a handler chooses its attempt's outcome. */
 export type End = Retryable | Permanent | Cancel | Reject;
 
 /** How a `Retryable` is made. */
@@ -29,7 +29,7 @@ export class Retryable extends Error {
     this.name = "Retryable";
     const wait = options.retryAfterMs;
     if (wait !== undefined && !(wait >= 0 && Number.isFinite(wait))) {
-      throw new RangeError(`retryAfterMs: ${wait} is no time to wait`);
+      throw new RangeError(`retryAfterMs: must be finite and not negative, got ${wait}`);
     }
     this.retryAfterMs = wait;
   }

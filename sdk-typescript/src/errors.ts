@@ -226,8 +226,7 @@ export class CronInvalidError extends InvalidRequestError {
 /** The cron expression has no occurrences. */
 export class CronNeverFiresError extends InvalidRequestError {
   static override readonly defaultReason: ErrorReason = ErrorReason.CRON_NEVER_FIRES;
-  static override readonly defaultMessage: string =
-    "The cron expression names no instant that ever comes.";
+  static override readonly defaultMessage: string = "The cron expression has no occurrences.";
 }
 
 /** The time zone is not known. */
@@ -272,9 +271,9 @@ export class TenantNotAllowedError extends PermissionDeniedError {
   static override readonly defaultMessage: string = "The credential belongs to another tenant.";
 }
 
-/** There is no such thing. */
+/** The requested item does not exist. */
 export class NotFoundError extends CronoqError {
-  static override readonly defaultMessage: string = "There is no such thing.";
+  static override readonly defaultMessage: string = "The requested item does not exist.";
 }
 
 /** There is no such task. */
@@ -499,15 +498,14 @@ export class OutputUnavailableError extends CronoqError {
     "The task succeeded but its output is no longer kept.";
 }
 
-/** The bytes and the wanted value do not match. */
+/** The payload cannot be encoded or decoded. */
 export class PayloadError extends CronoqError {
-  static override readonly defaultMessage: string = "The bytes and the wanted value do not match.";
+  static override readonly defaultMessage: string = "The payload cannot be encoded or decoded.";
 }
 
 /** The worker got a non-retryable error. */
 export class GaveUpError extends CronoqError {
-  static override readonly defaultMessage: string =
-    "The worker met an answer that no retry can change.";
+  static override readonly defaultMessage: string = "The worker got a non-retryable error.";
 }
 
 /** The client or worker is closed. */

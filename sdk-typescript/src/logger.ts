@@ -9,7 +9,7 @@ export interface Logger {
 }
 
 function ignore(): void {
-  // Not worth a line on a console that nobody asked for.
+  // The default logger drops debug and info messages.
 }
 
 /** Warnings and errors on the console's standard error, nothing else. */

@@ -51,7 +51,7 @@ export function submitting(options: TracingOptions = {}): OnSubmit {
     propagation.inject(trace.setSpan(active, span), carrier);
     submission.traceContext = carrier;
     return (error) => {
-      tellSubmission(span, submission);
+      describeSubmission(span, submission);
       if (error !== undefined) {
         recordError(span, error);
         span.setAttribute("error.type", typeOf(error));
@@ -61,8 +61,8 @@ export function submitting(options: TracingOptions = {}): OnSubmit {
   };
 }
 
-/** Says what was submitted, which `submitMany` knows only at its end. */
-function tellSubmission(span: Span, { operation, tasks, taskIds }: Submission): void {
+/** Records what was submitted, which `submitMany` knows only at its end. */
+function describeSubmission(span: Span, { operation, tasks, taskIds }: Submission): void {
   const pools = new Set(tasks.map((task) => task.pool ?? ""));
   const [pool = ""] = pools;
   if (pools.size === 1 && pool !== "") {
@@ -84,9 +84,11 @@ function tellSubmission(span: Span, { operation, tasks, taskIds }: Submission): 
 }
 
 /** The span that a task's trace context names, if it names one. */
-function linked(told: Readonly<Record<string, string>> | undefined): Link | undefined {
+function linked(carrier: Readonly<Record<string, string>> | undefined): Link | undefined {
   const spanContext =
-    told === undefined ? undefined : trace.getSpanContext(propagation.extract(ROOT_CONTEXT, told));
+    carrier === undefined
+      ? undefined
+      : trace.getSpanContext(propagation.extract(ROOT_CONTEXT, carrier));
   return spanContext === undefined ? undefined : { context: spanContext };
 }
 

@@ -142,7 +142,7 @@ export interface WorkerOptions extends ConnectOptions {
   readonly onDisconnect?: ((endpoint: string, reason: string) => void) | undefined;
   /** Called with the endpoint of a redirect, and why it is not followed (empty if it is). */
   readonly onRedirect?: ((endpoint: string, refused: string) => void) | undefined;
-  /** Called with attempt and reason when a handler is told to stop. */
+  /** Called with attempt and reason when a handler is asked to stop. */
   readonly onAbort?: ((attempt: Attempt, reason: string) => void) | undefined;
 }
 
@@ -243,7 +243,7 @@ export function clientSettings(options: ClientOptions): ClientSettings {
 export function workerSettings(options: WorkerOptions): WorkerSettings {
   const slots = options.slots ?? WORKER_DEFAULTS.slots;
   if (!Number.isSafeInteger(slots) || slots < 1) {
-    throw new RangeError(`slots: a whole number of at least 1, not ${slots}`);
+    throw new RangeError(`slots: must be a whole number of at least 1, not ${slots}`);
   }
   const { drainTimeoutMs, sessionResetMs } = options;
   return {
@@ -269,7 +269,7 @@ function connectSettings(options: ConnectOptions): ConnectSettings {
   checkFields(options, OPTIONS, RangeError);
   const { tls, token } = options;
   if (tls !== undefined && (tls.cert === undefined) !== (tls.key === undefined)) {
-    throw new RangeError("tls: cert and key go together");
+    throw new RangeError("tls: cert and key must be given together");
   }
   if ([tls?.ca, tls?.cert, tls?.key].some((path) => String(path).includes("-----BEGIN"))) {
     // Else the key would be logged as the name of a missing file.
@@ -277,7 +277,7 @@ function connectSettings(options: ConnectOptions): ConnectSettings {
   }
   // Metadata holds no more than this; a line break would be a header of its own.
   if (token !== undefined && !/^[\x21-\x7e]+$/.test(token)) {
-    throw new RangeError("token: printable ASCII without spaces");
+    throw new RangeError("token: must be printable ASCII without spaces");
   }
   const size = options.maxMessageBytes ?? CONNECT_DEFAULTS.maxMessageBytes;
   if (!(size > MESSAGE_ROOM)) {
@@ -301,7 +301,7 @@ function backoffSettings(backoff: Backoff): ConnectSettings["backoff"] {
   const initialMs = backoff.initialMs ?? CONNECT_DEFAULTS.backoff.initialMs;
   const maximumMs = backoff.maximumMs ?? Math.max(CONNECT_DEFAULTS.backoff.maximumMs, initialMs);
   if (!(initialMs > 0 && initialMs <= maximumMs && maximumMs < Infinity)) {
-    throw new RangeError("backoff: 0 < initialMs <= maximumMs does not hold");
+    throw new RangeError("backoff: must satisfy 0 < initialMs <= maximumMs");
   }
   return { initialMs, maximumMs };
 }

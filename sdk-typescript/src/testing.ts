@@ -282,13 +282,13 @@ function secondsIn(by: number | Advance): number {
 function servingEndpoint(child: ChildProcess): Promise<string> {
   const { stderr, stdout } = child;
   if (stdout === null || stderr === null) {
-    throw new Error("the server's output is not there to be read");
+    throw new Error("the server's output is not readable");
   }
-  const said: string[] = [];
+  const output: string[] = [];
   return new Promise((resolve, reject) => {
     child.once("error", reject);
     child.once("exit", () => {
-      reject(new Error(`the server ended before it served:\n${said.join("\n")}`));
+      reject(new Error(`the server exited before it was ready:\n${output.join("\n")}`));
     });
     // Read to the end, so that the server is never held up.
     for (const stream of [stdout, stderr]) {
@@ -296,8 +296,8 @@ function servingEndpoint(child: ChildProcess): Promise<string> {
         const found = /serving gRPC on ([^\s,]+)/.exec(line);
         if (found?.[1] !== undefined) {
           resolve(found[1]);
-        } else if (said.length < 100) {
-          said.push(line);
+        } else if (output.length < 100) {
+          output.push(line);
         }
       });
     }

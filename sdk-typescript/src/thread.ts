@@ -3,7 +3,7 @@
  *
  * The file of the thread calls `serveThread` with its handler; the worker has `threadHandler` of
  * that file as handler. A thread runs one attempt at a time. Payloads are decoded and outputs
- * encoded in the thread. A handler that is told to stop sees it in `attempt.isCancelled` even in a
+ * encoded in the thread. A handler that is asked to stop sees it in `attempt.isCancelled` even in a
  * busy loop.
  */
 
@@ -41,7 +41,7 @@ export interface ThreadOptions {
   /** Maximum number of threads; the machine's available parallelism by default. */
   readonly threads?: number | undefined;
   /**
-   * Ends a thread whose handler was told to stop and has not ended by then, ms; its slot is free at
+   * Ends a thread whose handler was asked to stop and has not ended by then, ms; its slot is free at
    * once. Never if not given.
    */
   readonly terminateAfterMs?: number | undefined;
@@ -64,7 +64,7 @@ export function threadHandler(file: string | URL, options: ThreadOptions = {}): 
   checkFields(options, THREAD_OPTIONS, RangeError);
   const threads = options.threads ?? availableParallelism();
   if (!Number.isInteger(threads) || threads < 1) {
-    throw new RangeError(`threads: a whole number of at least 1, not ${threads}`);
+    throw new RangeError(`threads: must be a whole number of at least 1, not ${threads}`);
   }
   const pool = new ThreadPool(file, threads, options);
   const handler = async (_payload: unknown, attempt: Attempt): Promise<EncodedOutput> =>
@@ -72,7 +72,7 @@ export function threadHandler(file: string | URL, options: ThreadOptions = {}): 
   return Object.assign(handler, { [RUNS_ELSEWHERE]: true });
 }
 
-/** Who waits for a thread. */
+/** An attempt that waits for a thread. */
 interface Waiting {
   readonly resolve: (thread: Thread) => void;
   readonly reject: (error: unknown) => void;
@@ -123,7 +123,7 @@ class ThreadPool {
     });
   }
 
-  /** @throws {Error} There is none to be had: counted is only what there is. */
+  /** @throws {Error} The thread cannot be created; it is not counted then. */
   #make(): Thread {
     const thread = new Thread(this.#file, { workerData: this.#options.workerData });
     this.#count += 1;
@@ -182,7 +182,7 @@ class ThreadEndedError extends Error {
   }
 }
 
-/** What a thread came to, as a handler says it. */
+/** Returns a thread's output, or throws the error for its outcome. */
 function outputOrThrow({ outcome, trace }: ThreadEnd, attempt: Attempt): EncodedOutput {
   const { host, run } = insideOf(attempt);
   switch (outcome.type) {
@@ -213,10 +213,10 @@ function runIn(
 ): Promise<ThreadEnd> {
   const { host, run } = insideOf(attempt);
   const flag = new SharedArrayBuffer(4);
-  const tell = (message: ToThread): void => {
+  const post = (message: ToThread): void => {
     thread.postMessage(message);
   };
-  const relay = new HostRelay(host, run, tell);
+  const relay = new HostRelay(host, run, post);
   return new Promise((resolve, reject) => {
     let termination: NodeJS.Timeout | undefined;
     const end = (): void => {
@@ -229,7 +229,7 @@ function runIn(
     };
     const onStop = (): void => {
       Atomics.store(new Int32Array(flag), 0, STOPPED);
-      tell({
+      post({
         type: "stop",
         lease: run.lease,
         stop: run.stop ?? Stop.STOPPED,
@@ -257,13 +257,17 @@ function runIn(
     };
     const onExit = (): void => {
       end();
-      reject(new ThreadEndedError(run.isStopped() ? "ended when told to stop" : "it exited"));
+      reject(
+        new ThreadEndedError(
+          run.isStopped() ? "terminated after it was asked to stop" : "it exited",
+        ),
+      );
     };
     thread.on("message", onMessage);
     thread.on("error", onError);
     thread.on("exit", onExit);
     run.signal.addEventListener("abort", onStop, { once: true });
-    tell({
+    post({
       type: "run",
       lease: alone(run),
       flag,
@@ -310,7 +314,7 @@ export function serveThread<T = unknown>(
   }
   const codec = options.codec ?? new JsonCodec();
   const called = new Handler(options.payload, handler, codec, [], CONSOLE);
-  const say = (message: FromThread): void => {
+  const post = (message: FromThread): void => {
     port.postMessage(message);
   };
   let current: RunningAttempt | undefined;
@@ -318,7 +322,7 @@ export function serveThread<T = unknown>(
     switch (message.type) {
       case "run": {
         const run = new ThreadAttempt(message.lease, message.flag);
-        const host = new ThreadHost(codec, message.limits, say);
+        const host = new ThreadHost(codec, message.limits, post);
         run.aroundStep = message.tracesSteps ? host.aroundStep : undefined;
         if (message.capturesConsole) {
           captureConsole();
@@ -332,7 +336,7 @@ export function serveThread<T = unknown>(
       }
       case "stop":
         if (current?.lease === message.lease) {
-          current.tell(message.stop, message.reason);
+          current.requestStop(message.stop, message.reason);
         }
         break;
       case "answer":

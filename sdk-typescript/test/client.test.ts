@@ -1,4 +1,4 @@
-/** Holds the client to its promises, against a server played from a script. */
+/** Tests the client against a scripted server. */
 
 import assert from "node:assert/strict";
 import { afterEach, beforeEach, describe, it } from "node:test";
@@ -54,7 +54,7 @@ import {
 import { clientSettings } from "../src/options.js";
 import {
   admitAll,
-  Fact,
+  Deferred,
   freezeClock,
   makeResult,
   makeStatus,
@@ -172,7 +172,7 @@ describe("submits", () => {
 
   it("keep each their own deadline", async (test) => {
     const resumeClock = freezeClock(test);
-    const door = new Fact();
+    const door = new Deferred();
     server.on<SubmitManyRequest>("submitMany", async (request) => {
       resumeClock();
       await door.promise;
@@ -181,7 +181,7 @@ describe("submits", () => {
     const short = client.submit("a", 1, { callDeadlineMs: 50 });
     const long = client.submit("b", 2);
     await soon(assert.rejects(short, DeadlineError));
-    door.tell(undefined);
+    door.resolve(undefined);
     assert.equal((await soon(long)).id, 2n);
   });
 
@@ -527,7 +527,7 @@ class Results {
   readonly asked: bigint[][] = [];
   readonly opened = new Queue<Queue<TaskResults | undefined>>();
 
-  play(): void {
+  execute(): void {
     server.on<WaitManyRequest>("waitMany", (request) => {
       this.asked.push(request.ids);
       const open = new Queue<TaskResults | undefined>();
@@ -558,7 +558,7 @@ describe("waits", () => {
   let results: Results;
   beforeEach(() => {
     results = new Results();
-    results.play();
+    results.execute();
   });
 
   it("that are concurrent share a stream", async () => {
@@ -670,9 +670,9 @@ describe("waits", () => {
     server.answers.delete("waitMany");
     server.on("wait", () => makeResult(1n));
     await soon(client.wait(1n));
-    const asked = new Fact();
+    const asked = new Deferred();
     server.on("wait", () => {
-      asked.tell(undefined);
+      asked.resolve(undefined);
       return new Promise(() => undefined);
     });
     const ids = Array.from({ length: 150_000 }, (_, index) => BigInt(index + 1));
@@ -1028,9 +1028,9 @@ describe("a watch", () => {
   });
 
   it("ends by its signal", async () => {
-    const open = new Fact();
+    const open = new Deferred();
     server.on<WatchRequest>("watchBatches", async function* () {
-      open.tell(undefined);
+      open.resolve(undefined);
       yield { events: [event(1n, "c1")], cursor: Buffer.from("c1") };
       await new Promise(() => undefined);
     });
@@ -1042,7 +1042,7 @@ describe("a watch", () => {
       }
     })();
     await soon(assert.rejects(reading, /enough/));
-    await open.come();
+    await open.wait();
   });
 });
 

@@ -21,7 +21,10 @@ import { type FakeAttempt, type HandlerOutcome, runHandler } from "../src/testin
 import { runProgram } from "./real-server.js";
 import { soon } from "./scripted-server.js";
 
-function play(handler: (attempt: Attempt) => unknown, fake?: FakeAttempt): Promise<HandlerOutcome> {
+function execute(
+  handler: (attempt: Attempt) => unknown,
+  fake?: FakeAttempt,
+): Promise<HandlerOutcome> {
   return runHandler((_, attempt) => handler(attempt), undefined, fake);
 }
 
@@ -41,7 +44,7 @@ describe("a step's failure", () => {
         await attempt.step("pick", () => slowly(1));
         await attempt.step("pack", () => slowly(2));
       };
-      const outcome = await play(
+      const outcome = await execute(
         (attempt) =>
           Promise.all([attempt.step("card", decline), pack(attempt)]).catch(() =>
             attempt.subtask("undo"),
@@ -54,7 +57,7 @@ describe("a step's failure", () => {
 
   it("does not abort a sibling through the handler's controller", async () => {
     const siblings = new AbortController();
-    const outcome = await play((attempt) =>
+    const outcome = await execute((attempt) =>
       Promise.all([
         attempt.step("flaky", () => Promise.reject(new Error("reset"))),
         attempt.step("slow", () => slowly(1).then(() => siblings.signal.aborted)),
@@ -66,7 +69,7 @@ describe("a step's failure", () => {
   });
 
   it("reaches a step that awaits it", async () => {
-    const outcome = await play((attempt) => {
+    const outcome = await execute((attempt) => {
       const card = attempt.step("card", decline);
       return attempt.step("receipt", async () => await card);
     });
@@ -75,7 +78,7 @@ describe("a step's failure", () => {
 
   it("reaches a step that awaits it indirectly once the attempt is aborted", async () => {
     const stop = new AbortController();
-    const running = play(
+    const running = execute(
       (attempt) => {
         const card = attempt.step("card", decline).then(String);
         return attempt.step("receipt", () => card);
@@ -95,14 +98,14 @@ describe("a step's failure", () => {
   for (const [name, handler] of Object.entries(forgetful)) {
     it(`fails the task if nobody awaits ${name}`, async () => {
       for (const steps of [{}, { card: new Error("declined") }]) {
-        const outcome = await play(handler, { steps });
+        const outcome = await execute(handler, { steps });
         assert.deepEqual([outcome.failure, outcome.isPermanent], ["declined", true]);
       }
     });
   }
 
   it("may be awaited late", async () => {
-    const outcome = await play(async (attempt) => {
+    const outcome = await execute(async (attempt) => {
       const card = (async () => await attempt.step("card", decline))();
       await slowly(0);
       return await card.catch(() => "invoice");
@@ -130,11 +133,11 @@ describe("a race of steps", () => {
     ]);
 
   it("has the same winner on replay", async () => {
-    const first = await play(race);
+    const first = await execute(race);
     assert.equal(first.value(), "chain");
-    assert.equal((await play(race, { steps: first.steps })).value(), "chain");
+    assert.equal((await execute(race, { steps: first.steps })).value(), "chain");
     const steps = { first: 1, slow: "slow", second: "chain" };
-    assert.equal((await play(race, { steps })).value(), "slow");
+    assert.equal((await execute(race, { steps })).value(), "slow");
   });
 });
 
@@ -142,7 +145,7 @@ describe("a wrapped error", () => {
   const wrap = (cause: unknown): Error => new Error("while paying", { cause });
 
   it("keeps its meaning", async () => {
-    const end = (thrown: Error): Promise<HandlerOutcome> => play(() => Promise.reject(thrown));
+    const end = (thrown: Error): Promise<HandlerOutcome> => execute(() => Promise.reject(thrown));
     const failed = await end(wrap(wrap(new Permanent("declined"))));
     assert.ok(failed.isPermanent);
     assert.match(failed.failure ?? "", /^while paying; .*declined$/);
@@ -152,7 +155,7 @@ describe("a wrapped error", () => {
   });
 
   it("is recorded as a step's failure, and fails Promise.any permanently", async () => {
-    const outcome = await play((attempt) =>
+    const outcome = await execute((attempt) =>
       Promise.any([attempt.step("a", () => Promise.reject(wrap(new Permanent("declined"))))]),
     );
     assert.ok(outcome.isPermanent && outcome.steps["a"] instanceof StepFailedError);
@@ -175,14 +178,17 @@ describe("a result", () => {
         await attempt.subtask("mail", 1, { as: z.undefined() }).then(String),
       ].map(String);
     const waits = { mail: null };
-    const first = await play(handler, { waits });
+    const first = await execute(handler, { waits });
     assert.deepEqual(first.value(), ["undefined", "undefined", "null", "undefined"]);
-    assert.deepEqual((await play(handler, { waits, steps: first.steps })).value(), first.value());
+    assert.deepEqual(
+      (await execute(handler, { waits, steps: first.steps })).value(),
+      first.value(),
+    );
   });
 
   it("type that cannot decode is refused before the function runs", async () => {
     let calls = 0;
-    const outcome = await play((attempt) =>
+    const outcome = await execute((attempt) =>
       attempt.step("a", () => ++calls, { as: Date.now as never }),
     );
     assert.match(outcome.failure ?? "", /^step 'a': as: must be a schema/);
@@ -195,7 +201,7 @@ it("an ended attempt is not kept by the async context of a socket", async () => 
   const collect = runInNewContext("gc") as () => void;
   logStream(null);
   const kept: [AsyncResource, WeakRef<object>][] = [];
-  await play(async (attempt) => {
+  await execute(async (attempt) => {
     await attempt.step("a", () => kept.push([new AsyncResource("socket"), new WeakRef(attempt)]));
     await attempt.sleep("nap", 1);
   });

@@ -12,14 +12,14 @@ import { threadHandler } from "../src/thread.js";
 
 const DAY = 86_400_000;
 
-function play(handler: (attempt: Attempt) => unknown, script?: TaskScript): Promise<TaskRun> {
+function execute(handler: (attempt: Attempt) => unknown, script?: TaskScript): Promise<TaskRun> {
   return runTask((_, attempt) => handler(attempt), undefined, script);
 }
 
 describe("runTask", () => {
   it("runs steps once, ends waits, and keeps each line once", async () => {
     let calls = 0;
-    const run = await play(
+    const run = await execute(
       async (attempt) => {
         attempt.log("start");
         await attempt.step("a", () => attempt.emit(++calls));
@@ -43,17 +43,17 @@ describe("runTask", () => {
       await attempt.step("charge", () => (payment = "paid"));
       return payment;
     };
-    assert.equal((await play(handler)).value(), "lost");
-    assert.equal((await play(handler, { replay: false })).value(), "paid");
+    assert.equal((await execute(handler)).value(), "lost");
+    assert.equal((await execute(handler, { replay: false })).value(), "paid");
   });
 
   it("reports what the script names in vain, and a wait that never ends", async () => {
     const script = { steps: { chrage: 1 }, signals: { go: [1] }, subtasks: { ship: 1 } };
     await assert.rejects(
-      play(() => 1, script),
+      execute(() => 1, script),
       /never used: steps.chrage, subtasks.ship, signals.go/,
     );
-    const run = await play((attempt) => attempt.receive("go"));
+    const run = await execute((attempt) => attempt.receive("go"));
     assert.deepEqual([run.status, run.waitingFor], ["blocked", ["go"]]);
     assert.throws(() => run.value(), /blocked: waits for go/);
   });
@@ -69,7 +69,7 @@ describe("runTask", () => {
   ];
   for (const [says, call] of excesses) {
     it(`enforces the server's limits: ${says.source}`, async () => {
-      const run = await play(async (attempt) => {
+      const run = await execute(async (attempt) => {
         for (let round = 0; round < 6; round += 1) {
           await call(attempt, round);
         }
@@ -81,7 +81,7 @@ describe("runTask", () => {
 
   it("renews the attempts with each recorded step, and knows the last", async () => {
     const seen: string[] = [];
-    const run = await play(async (attempt) => {
+    const run = await execute(async (attempt) => {
       for (const name of ["a", "b", "c", "broken"]) {
         await attempt.step(name, () => {
           const isAgain = seen.includes(name);
@@ -130,7 +130,7 @@ describe("a step with options", () => {
       lasts.push(attempt.isLast);
       throw new RangeError("busy");
     };
-    const run = await play(
+    const run = await execute(
       (attempt) =>
         attempt
           .step("card", () => flaky(attempt), { retries: 4 })
@@ -141,7 +141,7 @@ describe("a step with options", () => {
   });
 
   it("gets a signal only with a timeout, and names the timeout in its failure", async () => {
-    const run = await play(async (attempt) => {
+    const run = await execute(async (attempt) => {
       const count: number = await attempt.step("plain", (...args: unknown[]) => args.length);
       const options = { timeoutMs: 1, retries: 0 };
       await attempt.step("slow", (signal) => delay(DAY, count, { signal }), options);
@@ -156,7 +156,7 @@ describe("a step with options", () => {
     { timeoutMs: 0 },
   ]) {
     it(`is refused with ${JSON.stringify(options)}`, async () => {
-      const run = await play((attempt) => attempt.step("a", () => 1, options));
+      const run = await execute((attempt) => attempt.step("a", () => 1, options));
       assert.deepEqual([run.status, run.steps], ["failed", {}]);
     });
   }
@@ -176,14 +176,14 @@ describe("first", () => {
   };
 
   it("types its value by the winner's index", async () => {
-    const run = await play(approval, { signals: { by: [new ReceiveTimeoutError(), "sales"] } });
+    const run = await execute(approval, { signals: { by: [new ReceiveTimeoutError(), "sales"] } });
     assert.deepEqual([run.value(), run.elapsedMs], [["late", "SALES"], DAY]);
     const outcome = await runHandler((_, attempt) => approval(attempt), 0, { waits: { by: "a" } });
     assert.deepEqual(outcome.value(), ["A", "A"]);
   });
 
   it("does not submit a subtask again that is awaited afterwards", async () => {
-    const run = await play(
+    const run = await execute(
       async (attempt) => {
         const [quick, slow] = [attempt.subtask("quick"), attempt.subtask("slow")];
         await attempt.first("race", [slow, quick]);
@@ -199,7 +199,7 @@ describe("first", () => {
 
 it("a restart does not erase the failure of a step that still ran", async () => {
   for (const error of [new Permanent("declined"), new Error("reset")]) {
-    const run = await play((attempt) => {
+    const run = await execute((attempt) => {
       void attempt.step("card", () => delay(1).then(() => Promise.reject(error)));
       return attempt.restart();
     });

@@ -1,4 +1,4 @@
-/** Holds the reading of endpoints to what all SDKs make of them. */
+/** Tests endpoint parsing against the shared vectors. */
 
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";

@@ -1,4 +1,4 @@
-/** Holds endpoints to a rule written another way, whatever is given (RR-01, RR-13, RR-15). */
+/** Compares endpoint parsing with an independent implementation (RR-01, RR-13, RR-15). */
 
 import assert from "node:assert/strict";
 import { describe, it } from "node:test";

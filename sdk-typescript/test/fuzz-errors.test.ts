@@ -1,4 +1,4 @@
-/** Holds errors to the status that they are made from, whatever else it carries. */
+/** Fuzzes the conversion of statuses to errors. */
 
 import assert from "node:assert/strict";
 import { describe, it } from "node:test";

@@ -1,4 +1,4 @@
-/** Holds payloads to what all SDKs make of them, and to what they are written as (R18). */
+/** Fuzzes the encoding and decoding of payloads (R18). */
 
 import assert from "node:assert/strict";
 import { isUtf8 } from "node:buffer";

@@ -1,4 +1,4 @@
-/** Holds what surrounds a handler to its promises: codecs, the test helper, threads, traces, errors. */
+/** Tests what surrounds a handler: codecs, the test helper, threads, traces, errors. */
 
 import assert from "node:assert/strict";
 import { deflateSync } from "node:zlib";
@@ -42,7 +42,7 @@ import {
 import { currentTraceContext, submitting, tracing } from "../src/opentelemetry.js";
 import { runHandler } from "../src/testing.js";
 import { threadHandler } from "../src/thread.js";
-import { Fact, soon } from "./scripted-server.js";
+import { Deferred, soon } from "./scripted-server.js";
 
 describe("codecs", () => {
   for (const codec of [new JsonCodec(), new MsgpackCodec()]) {
@@ -180,7 +180,7 @@ describe("a handler without a server", () => {
     }
   });
 
-  it("can be told to stop", async () => {
+  it("can be asked to stop", async () => {
     const ending = new AbortController();
     const running = runHandler(
       async (_, attempt) => {
@@ -212,7 +212,7 @@ describe("a handler without a server", () => {
     const outcome = await runHandler(() => 1, undefined, { codec: broken });
     assert.equal(
       outcome.failure,
-      "output not encodable: the codec gave no bytes, or no content type",
+      "output not encodable: the codec must return bytes and a content type",
     );
   });
 });
@@ -294,7 +294,7 @@ describe("threads", () => {
   it("are ended when they do not look, or when they end by themselves", async () => {
     const crunch = threadHandler(file, { threads: 1, terminateAfterMs: 10 });
     const ending = new AbortController();
-    const spun = new Fact();
+    const spun = new Deferred();
     const outcome = await soon(
       runHandler(
         crunch,
@@ -302,14 +302,14 @@ describe("threads", () => {
         {
           signal: ending.signal,
           onProgress: () => {
-            spun.tell(undefined);
+            spun.resolve(undefined);
             ending.abort();
           },
         },
       ),
     );
-    assert.equal(outcome.failure, "ThreadEndedError: ended when told to stop");
-    await spun.come();
+    assert.equal(outcome.failure, "ThreadEndedError: terminated after it was asked to stop");
+    await spun.wait();
     assert.equal(
       (await soon(runHandler(crunch, { act: "exit" }))).failure,
       "ThreadEndedError: it exited",
@@ -502,7 +502,7 @@ describe("errors", () => {
   it("fall back on the code when the reason is unknown, and on their own words", () => {
     const error = errors.errorFor("NOT_FOUND", "", { reason: errors.reasonOf("NEWER") });
     assert.ok(error instanceof errors.NotFoundError);
-    assert.equal(error.message, "There is no such thing.");
+    assert.equal(error.message, "The requested item does not exist.");
     assert.ok(errors.errorFor("WHATEVER", "x") instanceof errors.InternalError);
   });
 

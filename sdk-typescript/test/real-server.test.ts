@@ -1,4 +1,4 @@
-/** Takes README, examples and calls through a real server. */
+/** Runs the README, examples and calls against a real server. */
 
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
@@ -18,7 +18,7 @@ import {
 import { startTestServer, type TestServer } from "../src/testing.js";
 import { threadHandler } from "../src/thread.js";
 import { ROOT, runProgram, SKIP_SERVER } from "./real-server.js";
-import { Fact, soon } from "./scripted-server.js";
+import { Deferred, soon } from "./scripted-server.js";
 
 /** Repeats a step until the returned function is called. */
 function repeat(step: () => Promise<void>): () => Promise<void> {
@@ -55,11 +55,11 @@ describe("a real server", { skip: SKIP_SERVER }, () => {
     await server.settle();
   }
 
-  async function withWorker(worker: Worker, play: () => Promise<void>): Promise<void> {
+  async function withWorker(worker: Worker, scenario: () => Promise<void>): Promise<void> {
     worker.start();
     await soon(worker.waitReady());
     try {
-      await play();
+      await scenario();
     } finally {
       await worker.stop();
     }
@@ -104,18 +104,18 @@ describe("a real server", { skip: SKIP_SERVER }, () => {
   });
 
   it("settles handlers on request, and says if some go on running", async () => {
-    const [entered, gate] = [new Fact(), new Fact()];
+    const [entered, gate] = [new Deferred(), new Deferred()];
     const worker = new Worker({ endpoint: server.endpoint });
     worker.handler("gated", () => {
-      entered.tell(undefined);
+      entered.resolve(undefined);
       return gate.promise;
     });
     await withWorker(worker, async () => {
       const task = await client.submit("gated");
-      await entered.come();
+      await entered.wait();
       await server.settle();
       await assert.rejects(server.settle({ handlers: true, timeoutMs: 1 }), /still running/);
-      gate.tell(undefined);
+      gate.resolve(undefined);
       await server.settle({ handlers: true, timeoutMs: 60_000 });
       assert.equal((await client.get(task)).status, "succeeded");
     });
@@ -240,21 +240,21 @@ describe("a real server", { skip: SKIP_SERVER }, () => {
   });
 
   it("tells ends as they are, and cancels what runs", async () => {
-    const started = new Fact();
-    const stopped = new Fact();
+    const started = new Deferred();
+    const stopped = new Deferred();
     const worker = new Worker({ endpoint: server.endpoint, slots: 4 });
     worker.handler("linger", async (_, attempt) => {
-      started.tell(undefined);
+      started.resolve(undefined);
       await new Promise((resolve) => {
         attempt.signal.addEventListener("abort", resolve);
       });
-      stopped.tell(undefined);
+      stopped.resolve(undefined);
     });
     await withWorker(worker, async () => {
       const task = await client.submit("linger", 1, { key: "lingers", tags: { a: "b" } });
-      await started.come();
+      await started.wait();
       assert.equal(await task.cancel(), true);
-      await stopped.come();
+      await stopped.wait();
       await assert.rejects(task.result(), TaskFailedError);
       assert.equal((await client.get("lingers")).status, "cancelled");
       const found: bigint[] = [];
@@ -282,11 +282,11 @@ describe("a real server", { skip: SKIP_SERVER }, () => {
     const name = "hourly";
     await client.putSchedule({ name, cron: "0 * * * *", template: { kind: "tick", payload: 1 } });
     assert.equal((await client.previewSchedule(name, { count: 3 })).length, 3);
-    const seen = new Fact<StatusEvent>();
+    const seen = new Deferred<StatusEvent>();
     const ending = new AbortController();
     const watching = (async () => {
       for await (const event of client.watch({ allTransitions: true, signal: ending.signal })) {
-        seen.tell(event);
+        seen.resolve(event);
       }
     })();
     const rejected = assert.rejects(watching);
@@ -296,7 +296,7 @@ describe("a real server", { skip: SKIP_SERVER }, () => {
       await server.advance({ minutes: 20 });
       await server.settle();
     });
-    const event = await seen.come();
+    const event = await seen.wait();
     await stopMoving();
     ending.abort(new Error("seen"));
     await rejected;

@@ -30,19 +30,19 @@ export async function runProgram(
     cwd: options.cwd ?? ROOT,
     stdio: ["ignore", "pipe", "pipe"],
   });
-  const said = { stdout: "", stderr: "" };
-  child.stdout.setEncoding("utf8").on("data", (text: string) => (said.stdout += text));
-  child.stderr.setEncoding("utf8").on("data", (text: string) => (said.stderr += text));
+  const output = { stdout: "", stderr: "" };
+  child.stdout.setEncoding("utf8").on("data", (text: string) => (output.stdout += text));
+  child.stderr.setEncoding("utf8").on("data", (text: string) => (output.stderr += text));
   const ended = new Promise<Ended>((resolve, reject) => {
     child.once("error", reject);
     child.once("close", (code) => {
-      resolve({ code, ...said });
+      resolve({ code, ...output });
     });
   });
   try {
     return await soon(ended, `the end of ${command} ${args.join(" ")}`, options.patience);
   } catch (error) {
     child.kill("SIGKILL");
-    throw new Error(`${said.stdout}\n${said.stderr}`, { cause: error });
+    throw new Error(`${output.stdout}\n${output.stderr}`, { cause: error });
   }
 }

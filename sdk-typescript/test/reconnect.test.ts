@@ -1,4 +1,4 @@
-/** Holds the reconnect policy to the vectors that all languages share, and to its rules. */
+/** Tests the reconnect policy against the shared vectors and its rules. */
 
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
@@ -49,7 +49,7 @@ interface Config {
 interface Vector {
   readonly name: string;
   readonly config: Partial<Config>;
-  readonly chance: readonly number[];
+  readonly random: readonly number[];
   readonly steps: readonly {
     readonly at_ms: number;
     readonly event: {
@@ -67,7 +67,7 @@ const FILE = JSON.parse(readFileSync(new URL("vectors/reconnect.json", CONFORMAN
   readonly vectors: readonly Vector[];
 };
 
-function policyOf(config: Partial<Config>, chance: () => number): ReconnectPolicy {
+function policyOf(config: Partial<Config>, random: () => number): ReconnectPolicy {
   const filled = { ...FILE.defaults, ...config };
   return new ReconnectPolicy(
     {
@@ -78,7 +78,7 @@ function policyOf(config: Partial<Config>, chance: () => number): ReconnectPolic
       backoffMaxMs: filled.backoff_max_ms,
       sessionResetMs: filled.session_reset_ms,
     },
-    chance,
+    random,
   );
 }
 
@@ -130,7 +130,7 @@ describe("vectors of all languages", () => {
   assert.ok(FILE.vectors.length > 0);
   for (const vector of FILE.vectors) {
     it(vector.name, () => {
-      const fractions = [...vector.chance];
+      const fractions = [...vector.random];
       const policy = policyOf(vector.config, () => fractions.shift() ?? NaN);
       vector.steps.forEach((step, number) => {
         const decision = policy.decide(eventOf(step.event), step.at_ms);

@@ -97,17 +97,17 @@ export function freezeClock(test: TestContext): () => void {
 }
 
 /** A promise that a test keeps. */
-export class Fact<T = undefined> {
+export class Deferred<T = undefined> {
   readonly promise: Promise<T>;
-  tell!: (value: T) => void;
+  resolve!: (value: T) => void;
 
   constructor() {
     this.promise = new Promise((resolve) => {
-      this.tell = resolve;
+      this.resolve = resolve;
     });
   }
 
-  come(): Promise<T> {
+  wait(): Promise<T> {
     return soon(this.promise);
   }
 }

@@ -1,4 +1,4 @@
-/** Holds one session to the worker protocol, message by message, on a clock that a test moves. */
+/** Tests one session against the worker protocol, message by message, on a manual clock. */
 
 import assert from "node:assert/strict";
 import { beforeEach, describe, it } from "node:test";

@@ -24,7 +24,10 @@ import { makeLease } from "./scripted-server.js";
 
 const inThread = threadHandler(new URL("./thread-handler.js", import.meta.url), { threads: 1 });
 
-function play(handler: (attempt: Attempt) => unknown, fake?: FakeAttempt): Promise<HandlerOutcome> {
+function execute(
+  handler: (attempt: Attempt) => unknown,
+  fake?: FakeAttempt,
+): Promise<HandlerOutcome> {
   return runHandler((_, attempt) => handler(attempt), undefined, fake);
 }
 
@@ -36,13 +39,13 @@ describe("steps", () => {
       (await attempt.step("parsed", () => new Date(++calls), { as: z.coerce.date() })).getTime(),
       await attempt.step("bad", () => Promise.reject(new Permanent(`${++calls}`))).catch(String),
     ];
-    const first = await play(handler);
+    const first = await execute(handler);
     assert.deepEqual(first.value(), ["string", 2, "StepFailedError: 3"]);
-    assert.deepEqual((await play(handler, { steps: first.steps })).value(), first.value());
+    assert.deepEqual((await execute(handler, { steps: first.steps })).value(), first.value());
   });
 
   it("may reject before they are awaited", async () => {
-    const outcome = await play(async (attempt) => {
+    const outcome = await execute(async (attempt) => {
       const slow = attempt.step("slow", () => nextTurn(1));
       const bad = attempt.step("bad", () => Promise.reject(new Error("early")));
       return [await slow, await bad];
@@ -52,7 +55,7 @@ describe("steps", () => {
 
   it("that a stop prevented are not hidden by a catch", async () => {
     const stop = new AbortController();
-    const outcome = await play(
+    const outcome = await execute(
       (attempt) => {
         stop.abort();
         return attempt.step("a", () => 1).catch(() => "fallback");
@@ -80,7 +83,7 @@ describe("steps", () => {
       },
     } as unknown as Tracer;
     const interceptors = [tracing({ tracer })];
-    await play((attempt) => attempt.step("a", () => 1), { interceptors });
+    await execute((attempt) => attempt.step("a", () => 1), { interceptors });
     const { steps, waitingFor } = await runHandler(inThread, { act: "steps" }, { interceptors });
     assert.deepEqual(waitingFor, ["go"]);
     await runHandler(inThread, { act: "steps" }, { interceptors, steps });
@@ -91,7 +94,7 @@ describe("steps", () => {
 
 describe("waits", () => {
   it("may be awaited twice", async () => {
-    const outcome = await play(
+    const outcome = await execute(
       async (attempt) => {
         const wait = attempt.receive("go");
         return [await wait, await wait];
@@ -107,13 +110,13 @@ describe("waits", () => {
       const isPacked = await attempt.step("pack", () => true).catch(() => false);
       return isPacked && (await attempt.all([first, attempt.subtask("b")]));
     };
-    assert.deepEqual((await play(handler)).waitingFor, ["a", "b"]);
-    assert.equal((await play(handler, { steps: { pack: new Error() } })).value(), false);
+    assert.deepEqual((await execute(handler)).waitingFor, ["a", "b"]);
+    assert.equal((await execute(handler, { steps: { pack: new Error() } })).value(), false);
   });
 
   it("throw the errors that a test gives", async () => {
     const waits = { go: new ReceiveTimeoutError(), ship: new SubtaskFailedError("sunk") };
-    const outcome = await play(
+    const outcome = await execute(
       async (attempt) => [
         await attempt.receive("go").catch(String),
         await attempt.subtask("ship").catch(String),
@@ -128,7 +131,7 @@ describe("waits", () => {
 
   it("name an undecodable signal in the wording that the server recognizes (WP-54)", async () => {
     const name = `it's "ok"`;
-    const outcome = await play((attempt) => attempt.receive(name, { as: z.number() }), {
+    const outcome = await execute((attempt) => attempt.receive(name, { as: z.number() }), {
       waits: { [name]: "text" },
     });
     assert.match(outcome.failure ?? "", /^the signal for 'it's "ok"' is not decodable: /);
@@ -154,7 +157,7 @@ describe("waits", () => {
   ];
   for (const [says, handler] of misuses) {
     it(`fail the task when misused: ${says.source}`, async () => {
-      const outcome = await play(handler);
+      const outcome = await execute(handler);
       assert.match(outcome.failure ?? "", says);
       assert.ok(outcome.isPermanent);
     });

@@ -1,4 +1,4 @@
-/** Holds connections to TLS, to certificates that change, and to time limits. */
+/** Tests TLS, certificate rotation and time limits of connections. */
 
 import assert from "node:assert/strict";
 import { copyFileSync, mkdtempSync, rmSync, utimesSync } from "node:fs";
@@ -25,7 +25,7 @@ import { Connection } from "../src/transport/channel.js";
 import { callError, readErrorInfo, statusError } from "../src/transport/status.js";
 import {
   CERTS,
-  Fact,
+  Deferred,
   QUICK,
   Refusal,
   ScriptedServer,
@@ -142,7 +142,7 @@ describe("TLS", () => {
     server.refuseStreams(
       new Refusal(Code.FAILED_PRECONDITION, "there", "WRONG_SHARD", {}, trailers),
     );
-    const refused = new Fact<string>();
+    const refused = new Deferred<string>();
     const worker = new Worker({
       endpoint: server.url,
       tls: TLS,
@@ -150,12 +150,12 @@ describe("TLS", () => {
       insecureRedirectHttp: true,
       logger: { ...console, debug: ignore, info: ignore, warn: ignore },
       onRedirect: (_, why) => {
-        refused.tell(why);
+        refused.resolve(why);
       },
     });
     worker.handler("a", () => null).start();
     await acceptAndEnd(server, worker);
-    assert.equal(await refused.come(), `redirect from https to ${plain.url}`);
+    assert.equal(await refused.wait(), `redirect from https to ${plain.url}`);
     assert.equal(plain.streamCount, 0);
   });
 

@@ -1,4 +1,4 @@
-/** Holds a running worker to its promises, against a server played from a script. */
+/** Tests a running worker against a scripted server. */
 
 import assert from "node:assert/strict";
 import { afterEach, beforeEach, describe, it } from "node:test";
@@ -27,7 +27,7 @@ import {
   ZlibTransform,
 } from "../src/index.js";
 import {
-  Fact,
+  Deferred,
   freezeClock,
   makeLease,
   Queue,
@@ -43,17 +43,17 @@ import {
 const LONG_LEASE = { leaseTtlS: 3600 };
 
 let server: ScriptedServer;
-let said: string[];
+let logged: string[];
 
 const logger: Logger = {
   debug: () => undefined,
   info: () => undefined,
-  warn: (text) => said.push(text),
-  error: (text) => said.push(text),
+  warn: (text) => logged.push(text),
+  error: (text) => logged.push(text),
 };
 
 beforeEach(async () => {
-  said = [];
+  logged = [];
   server = await new ScriptedServer().start();
 });
 
@@ -68,14 +68,14 @@ function workerOf(options: WorkerOptions = {}): Worker {
 /** Runs a worker whose first stream is accepted, and lets it end in order. */
 async function running(
   worker: Worker,
-  play: (stream: WorkStream) => Promise<void>,
+  scenario: (stream: WorkStream) => Promise<void>,
 ): Promise<WorkStream> {
   worker.start();
   const stream = await server.stream();
   stream.accept();
   await soon(worker.waitReady());
   try {
-    await play(stream);
+    await scenario(stream);
   } catch (error) {
     await worker.stop({ drainTimeoutMs: 0 }); // It would keep the test process alive.
     throw error;
@@ -113,7 +113,7 @@ function ring(): unknown[] {
 /** A place where handlers wait, and tests see them wait. */
 class Gate {
   readonly entered = new Queue<Attempt>();
-  readonly #opened = new Fact();
+  readonly #opened = new Deferred();
 
   readonly handler: HandlerFunction = async (_payload, attempt) => {
     this.entered.put(attempt);
@@ -134,7 +134,7 @@ class Gate {
   };
 
   open(): void {
-    this.#opened.tell(undefined);
+    this.#opened.resolve(undefined);
   }
 }
 
@@ -201,7 +201,7 @@ describe("work", () => {
     [
       "what has no text",
       () => ({ toString: () => assert.fail("no text") }),
-      { message: "something without a text was thrown" },
+      { message: "an unprintable value was thrown" },
     ],
     [
       "text that no store holds",
@@ -263,8 +263,8 @@ describe("work", () => {
   });
 
   const poison: [string, string, string][] = [
-    ["{", "application/json", "payload is no application/json"],
-    ["\xff\xfe", "application/json", "payload is no application/json"],
+    ["{", "application/json", "payload is not valid application/json"],
+    ["\xff\xfe", "application/json", "payload is not valid application/json"],
     ['"text"', "application/json", "payload does not match its schema: not a number"],
     ["1", "application/x-pickle", "unknown content type 'application/x-pickle'"],
     ["1", "application/octet-stream", "payload does not match its schema: not a number"],
@@ -518,7 +518,7 @@ describe("work", () => {
       stream.lease(makeLease(1, { leaseTtlS: 0.09 }));
       await stream.reports(1);
     });
-    assert.ok(said.some((text) => text.includes("event loop was blocked")));
+    assert.ok(logged.some((text) => text.includes("event loop was blocked")));
   });
 });
 
@@ -544,9 +544,9 @@ describe("aborts", () => {
   // Covers R31.
   it("keeps the slot of a handler that ignores its abort until it ends (WP-16)", async () => {
     const gate = new Gate();
-    const told = new Fact();
+    const told = new Deferred();
     const onAbort = (): void => {
-      told.tell(undefined);
+      told.resolve(undefined);
     };
     const worker = workerOf({ slots: 1, onAbort }).handler("echo", gate.stubborn);
     await running(worker, async (stream) => {
@@ -555,7 +555,7 @@ describe("aborts", () => {
       stream.lease(makeLease(2));
       stream.abort(99n); // Unknown: ignored.
       stream.abort(1n);
-      await told.come();
+      await told.wait();
       const worked = stream.reports(2);
       assert.equal(gate.entered.items.length, 0);
       gate.open();
@@ -591,7 +591,7 @@ describe("aborts", () => {
       stream.abort(1n);
       await stream.reports(1);
     });
-    assert.ok(said.some((text) => text.includes("the hook is broken")));
+    assert.ok(logged.some((text) => text.includes("the hook is broken")));
   });
 });
 
@@ -643,7 +643,7 @@ describe("streams that break", () => {
     const gate = new Gate();
     const worker = workerOf({ backoff: { initialMs: 300, maximumMs: 300 } });
     worker.handler("echo", gate.handler);
-    const disconnected = new Fact();
+    const disconnected = new Deferred();
     worker.start();
     const first = await server.stream();
     first.accept();
@@ -651,7 +651,7 @@ describe("streams that break", () => {
     await gate.entered.take();
     first.cut();
     gate.open();
-    disconnected.tell(undefined);
+    disconnected.resolve(undefined);
     const second = await server.stream();
     assert.deepEqual(second.register.resume?.leases, [1n]);
     second.accept({ adopted: [1n] });
@@ -798,14 +798,14 @@ describe("connecting", () => {
     stream.accept({ leaseTtlS: 0.5 });
     stream.lease(makeLease(1));
     const { signal } = await gate.entered.take();
-    const told = new Fact<string>();
+    const told = new Deferred<string>();
     signal.addEventListener("abort", () => {
-      told.tell((signal.reason as Error).message);
+      told.resolve((signal.reason as Error).message);
     });
     stream.end(new Refusal(Code.UNAUTHENTICATED, "withdrawn"));
     await until(() => !worker.isReady);
     resumeClock();
-    assert.match(await told.come(), /^lease expired/);
+    assert.match(await told.wait(), /^lease expired/);
     await soon(worker.stop());
   });
 });
@@ -868,18 +868,18 @@ describe("redirects", () => {
 
   it("that would show the token are refused and reported (RR-15, RR-16)", async () => {
     server.refuseStreams(redirectTo("http://192.0.2.1:7070"));
-    const refused = new Fact<string>();
+    const refused = new Deferred<string>();
     const worker = workerOf({
       token: "a-token-long-enough",
       onRedirect: (_, why) => {
-        refused.tell(why);
+        refused.resolve(why);
       },
     }).handler("echo", () => null);
     worker.start();
     const stream = await server.stream();
     stream.accept();
     await stopped(worker, stream);
-    assert.equal(await refused.come(), "token over http to http://192.0.2.1:7070");
+    assert.equal(await refused.wait(), "token over http to http://192.0.2.1:7070");
   });
 });
 
@@ -958,7 +958,9 @@ describe("stopping", () => {
     await soon(stopping);
     stubborn.open();
     assert.ok(
-      said.some((text) => /^handlers of tasks 1002 do not end.*keep this process alive/.test(text)),
+      logged.some((text) =>
+        /^handlers of tasks 1002 do not end.*keep this process alive/.test(text),
+      ),
     );
   });
 
@@ -1007,7 +1009,7 @@ describe("stopping", () => {
     while ((await stream.next()) !== undefined);
     stream.end();
     await soon(stopping);
-    assert.ok(said.some((text) => text === "stopped before the server confirmed tasks 1001"));
+    assert.ok(logged.some((text) => text === "stopped before the server confirmed tasks 1001"));
   });
 
   it("is at once when it never connected", async () => {
@@ -1129,7 +1131,7 @@ describe("the worker's log", () => {
       errors.map((text) => /^(.*)\n +at /.exec(text)?.[1]),
       ["task 1001 (echo) failed: Permanent: declined", "task 1003 (echo) failed: Error: reset"],
     );
-    assert.match(said.join("|"), /^attempt 1 of task 1002 \(echo\) failed: Error: reset\n[^|]*$/);
+    assert.match(logged.join("|"), /^attempt 1 of task 1002 \(echo\) failed: Error: reset\n[^|]*$/);
   });
 
   it("has one warning about streams that keep being cut (WP-35)", async () => {
@@ -1138,7 +1140,7 @@ describe("the worker's log", () => {
     worker.start();
     for (let cuts = 0; ; cuts += 1) {
       stream = await server.stream();
-      assert.equal(said.filter((text) => text.includes("cut 3 times")).length, cuts < 3 ? 0 : 1);
+      assert.equal(logged.filter((text) => text.includes("cut 3 times")).length, cuts < 3 ? 0 : 1);
       stream.accept();
       await soon(worker.waitReady());
       if (cuts === 4) {

@@ -3,7 +3,7 @@
 import { Cancel, Permanent, Reject, Retryable } from "../../../sdk-typescript/dist/esm/index.js";
 import { threadHandler } from "../../../sdk-typescript/dist/esm/thread.js";
 import { Script } from "./scripts.mjs";
-import { b64, sized, told, toValue } from "./values.mjs";
+import { b64, sized, toJson, toValue } from "./values.mjs";
 
 /** Where handlers wait until they are told how to end, by task. */
 class Gates {
@@ -167,10 +167,10 @@ export class Behaviours {
             ...sized("payload", attempt.payload),
             content_type: attempt.contentType,
             tags: attempt.tags,
-            deadline: told(attempt.deadline),
+            deadline: toJson(attempt.deadline),
             timeout: attempt.timeoutMs === undefined ? undefined : attempt.timeoutMs / 1000,
             trace_context: attempt.traceContext,
-            parents: told(attempt.parents),
+            parents: toJson(attempt.parents),
             last_progress: progress && {
                 data_b64: b64(progress.data),
                 fraction: progress.fraction,

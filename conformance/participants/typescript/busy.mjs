@@ -1,4 +1,4 @@
-// Computes in a thread for as long as it is told, without giving way.
+// Computes in a thread for the given time, without yielding.
 
 import { workerData } from "node:worker_threads";
 

@@ -1,7 +1,7 @@
 // Which call of the client each command of the participant protocol makes.
 
 import { Client, TaskHandle } from "../../../sdk-typescript/dist/esm/index.js";
-import { ms, sized, told, toldError, toOptions, toSchedule, toSpec, toTarget, toValue } from "./values.mjs";
+import { ms, sized, toJson, errorToJson, toOptions, toSchedule, toSpec, toTarget, toValue } from "./values.mjs";
 
 const bounds = (fields) => ({ callDeadlineMs: ms(fields.call_deadline) });
 const patience = (fields) => ({ timeoutMs: ms(fields.timeout) });
@@ -14,7 +14,7 @@ const redriving = (fields) => ({
 const outcome = (handle) =>
     handle instanceof TaskHandle
         ? { task_id: String(handle.id), duplicate: handle.duplicate }
-        : toldError(handle);
+        : errorToJson(handle);
 
 function copies(task, count) {
     return Array.from({ length: count }, (_, n) =>
@@ -25,7 +25,7 @@ function copies(task, count) {
 async function collect(entries) {
     const found = [];
     for await (const entry of entries) {
-        found.push({ ...told(entry), value: entry.value });
+        found.push({ ...toJson(entry), value: entry.value });
     }
     return found;
 }
@@ -54,11 +54,11 @@ export function clientCommands(emit) {
             const ends = await client.submitBatch(fields.tasks.map(toSpec), bounds(fields));
             return { outcomes: ends.map(outcome) };
         },
-        get: async (f) => ({ task: told(await client.get(toTarget(f.target), bounds(f))) }),
-        detail: async (f) => told(await client.detail(toTarget(f.target), bounds(f))),
-        wait: async (f) => ({ result: told(await client.wait(toTarget(f.target), patience(f))) }),
+        get: async (f) => ({ task: toJson(await client.get(toTarget(f.target), bounds(f))) }),
+        detail: async (f) => toJson(await client.detail(toTarget(f.target), bounds(f))),
+        wait: async (f) => ({ result: toJson(await client.wait(toTarget(f.target), patience(f))) }),
         wait_many: async (f) => ({
-            results: told(await client.waitMany(f.targets.map(BigInt), patience(f))),
+            results: toJson(await client.waitMany(f.targets.map(BigInt), patience(f))),
         }),
         result: async (f) => {
             const value = await client.result(toTarget(f.target), patience(f));
@@ -81,16 +81,16 @@ export function clientCommands(emit) {
         delete: async (f) => ({ changed: await client.delete(toTarget(f.target), bounds(f)) }),
         cancel_with: async (f) =>
             await client.requestCancel(toTarget(f.target), { ...bounds(f), force: f.force }),
-        redrive: async (f) => told(await client.redrive(toTarget(f.target), redriving(f))),
-        redrive_many: async (f) => told(await client.redriveMany(f.filter, redriving(f))),
+        redrive: async (f) => toJson(await client.redrive(toTarget(f.target), redriving(f))),
+        redrive_many: async (f) => toJson(await client.redriveMany(f.filter, redriving(f))),
         bulk: async ({ action, dry_run: dryRun, filter, force, limit }) =>
-            told(await client.bulk(action, filter, { limit, dryRun, force })),
+            toJson(await client.bulk(action, filter, { limit, dryRun, force })),
         list: async ({ filter, newest_first: newestFirst, page_size: pageSize, starter }) => {
             const wanted = { ...filter, starter: starter && BigInt(starter) };
             const pages = client.list(wanted, { pageSize, newestFirst });
             const tasks = [];
             for await (const task of pages) {
-                tasks.push(told(task));
+                tasks.push(toJson(task));
             }
             return { tasks, unavailable_shards: [...pages.unavailableShards].sort() };
         },
@@ -100,7 +100,7 @@ export function clientCommands(emit) {
             const wanted = { pools, keys, ids: ids.map(BigInt), allTransitions, signal };
             try {
                 for await (const event of client.watch(wanted)) {
-                    emit("event", told(event));
+                    emit("event", toJson(event));
                 }
             } catch (error) {
                 if (!signal.aborted) {
@@ -111,7 +111,7 @@ export function clientCommands(emit) {
         stop_watch: () => watching.abort(),
         put_schedule: async ({ schedule }) => await client.putSchedule(toSchedule(schedule)),
         get_schedule: async ({ name }) => ({
-            schedule: told((await client.schedule(name)).schedule),
+            schedule: toJson((await client.schedule(name)).schedule),
         }),
         remove_schedule: async ({ name }) => ({ changed: await client.removeSchedule(name) }),
     };

@@ -12,7 +12,7 @@ import {
 } from "../../../sdk-typescript/dist/esm/index.js";
 import { Behaviours } from "./behaviours.mjs";
 import { clientCommands } from "./client-calls.mjs";
-import { ms, toldError, toOptions } from "./values.mjs";
+import { ms, errorToJson, toOptions } from "./values.mjs";
 
 const emit = (fact, fields = {}) => {
     process.stdout.write(`${JSON.stringify({ fact, ...fields })}\n`);
@@ -87,7 +87,7 @@ async function answer({ do: name, id, ...fields }) {
         if (!kinds.some((kind) => error instanceof kind)) {
             throw error;
         }
-        emit("failed", { ...toldError(error), id });
+        emit("failed", { ...errorToJson(error), id });
     }
 }
 

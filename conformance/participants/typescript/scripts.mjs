@@ -85,7 +85,7 @@ export class Script {
             result = caught(error);
         }
         if (call.tell !== undefined) {
-            this.#tell("returned", { label: call.tell, result: result ?? null });
+            this.#report("returned", { label: call.tell, result: result ?? null });
         }
         return result;
     }
@@ -159,14 +159,14 @@ export class Script {
 
     #step({ does = { act: "complete" }, name, retry, timeout }) {
         const work = () => {
-            this.#tell("step_ran", { name, idempotency_key: this.#attempt.idempotencyKey(name) });
+            this.#report("step_ran", { name, idempotency_key: this.#attempt.idempotencyKey(name) });
             return this.#act(does);
         };
         const options = { retry: retry && toSpec(retry), timeoutMs: ms(timeout) };
         return this.#attempt.step(name, work, options);
     }
 
-    #tell(fact, fields) {
+    #report(fact, fields) {
         const { number, taskId } = this.#attempt;
         this.#emit(fact, { task_id: String(taskId), attempt: number, ...fields });
     }

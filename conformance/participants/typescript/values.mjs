@@ -20,8 +20,8 @@ export const b64 = (bytes) => Buffer.from(bytes).toString("base64");
 
 /** Bytes with their size, and without themselves when they are many. */
 export function sized(name, bytes) {
-    const told = { [`${name}_size`]: bytes.length };
-    return bytes.length <= BYTES_SHOWN_MAX ? { ...told, [`${name}_b64`]: b64(bytes) } : told;
+    const size = { [`${name}_size`]: bytes.length };
+    return bytes.length <= BYTES_SHOWN_MAX ? { ...size, [`${name}_b64`]: b64(bytes) } : size;
 }
 
 /** Which task is meant. */
@@ -39,24 +39,24 @@ export function toValue(fields, name) {
 
 /** A task, or the part of it that is a retry policy. */
 export function toSpec(fields) {
-    const said = {};
+    const converted = {};
     for (const [name, value] of Object.entries(fields)) {
         if (DURATIONS.has(name)) {
-            said[`${camel(name)}Ms`] = ms(value);
+            converted[`${camel(name)}Ms`] = ms(value);
         } else if (INSTANTS.has(name)) {
-            said[camel(name)] = BigInt(value);
+            converted[camel(name)] = BigInt(value);
         } else if (name === "retry") {
-            said.retry = toSpec(value);
+            converted.retry = toSpec(value);
         } else if (name === "deps") {
-            said.deps = value.map((dep) =>
+            converted.deps = value.map((dep) =>
                 dep.cond === undefined ? toTarget(dep) : { target: toTarget(dep), cond: dep.cond },
             );
         } else if (!name.startsWith("payload")) {
-            said[camel(name)] = value;
+            converted[camel(name)] = value;
         }
     }
     const payload = toValue(fields, "payload");
-    return payload === undefined ? said : { ...said, payload };
+    return payload === undefined ? converted : { ...converted, payload };
 }
 
 /** A schedule. */
@@ -66,7 +66,7 @@ export function toSchedule({ template, catch_up: catchUp, ...fields }) {
 
 /** Options: those of a backoff, of keepalive and of TLS are groups in the SDK. */
 export function toOptions(fields = {}) {
-    const said = {};
+    const converted = {};
     const groups = { backoff: {}, keepalive: {}, tls: {} };
     for (const [name, value] of Object.entries(fields)) {
         const [, group, part] = /^(backoff|keepalive|tls)_(\w+)$/.exec(name) ?? [];
@@ -75,17 +75,17 @@ export function toOptions(fields = {}) {
         } else if (group !== undefined) {
             groups[group][`${part === "max" ? "maximum" : part}Ms`] = ms(value);
         } else if (/^(drain_timeout|session_reset|connect_timeout|deadline|max_wait)$/.test(name)) {
-            said[`${camel(name)}Ms`] = ms(value);
+            converted[`${camel(name)}Ms`] = ms(value);
         } else {
-            said[camel(name)] = value;
+            converted[camel(name)] = value;
         }
     }
     const given = Object.entries(groups).filter(([, group]) => Object.keys(group).length > 0);
-    return { ...said, ...Object.fromEntries(given) };
+    return { ...converted, ...Object.fromEntries(given) };
 }
 
 /** A value of the SDK as JSON holds it: ids and instants as digits, durations in seconds. */
-export function told(value) {
+export function toJson(value) {
     if (typeof value === "bigint") {
         return String(value);
     }
@@ -93,12 +93,12 @@ export function told(value) {
         return String(BigInt(value.getTime()) * 1_000_000n);
     }
     if (Array.isArray(value)) {
-        return value.map(told);
+        return value.map(toJson);
     }
-    return value !== null && typeof value === "object" ? toldObject(value) : value;
+    return value !== null && typeof value === "object" ? objectToJson(value) : value;
 }
 
-function toldObject(value) {
+function objectToJson(value) {
     const found = {};
     for (const [key, field] of Object.entries(value)) {
         const name = snake(key);
@@ -115,14 +115,14 @@ function toldObject(value) {
         } else if (name.endsWith("_ms")) {
             found[name.slice(0, -3)] = field === undefined ? undefined : field / 1000;
         } else {
-            found[name] = PAIRS.has(name) ? field : told(field);
+            found[name] = PAIRS.has(name) ? field : toJson(field);
         }
     }
     return found;
 }
 
 /** Type, family and text of an error, read from its class. */
-export function toldError(error) {
+export function errorToJson(error) {
     if (!(error instanceof CronoqError)) {
         return { type: "option", family: "option", message: error.message };
     }

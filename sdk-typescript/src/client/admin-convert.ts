@@ -84,7 +84,7 @@ export function readSchedule(message: wire.RecurringInfo): ScheduleInfo {
 export function readScheduleDetail(message: wire.RecurringDetail): ScheduleDetail {
   const { info, spec } = message;
   if (info === undefined || spec?.template === undefined) {
-    throw new InternalError("the server described a schedule without saying which");
+    throw new InternalError("the server's response has no schedule");
   }
   return {
     schedule: readSchedule(info),

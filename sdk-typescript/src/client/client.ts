@@ -173,7 +173,7 @@ export class Client extends AdminCalls implements AsyncDisposable {
     return new TaskHandle(this, admitted.id, spec.key ?? "", admitted.duplicate);
   }
 
-  /** Tells the program's hook, if there is one, when a submission begins and how it ends. */
+  /** Notifies the program's hook, if there is one, when a submission begins and how it ends. */
   async #watched<T>(
     operation: Submission["operation"],
     tasks: readonly TaskSpec[],
@@ -230,9 +230,9 @@ export class Client extends AdminCalls implements AsyncDisposable {
     checkFields(options, CALL_OPTIONS);
     const taken: TaskSpec[] = [];
     return await this.#watched("submit_many", taken, async (submission) => {
-      const told = await this.#submitEach(tasks, taken, submission, options);
-      submission.taskIds = told.map((one) => (one instanceof CronoqError ? 0n : one.id));
-      return told;
+      const results = await this.#submitEach(tasks, taken, submission, options);
+      submission.taskIds = results.map((one) => (one instanceof CronoqError ? 0n : one.id));
+      return results;
     });
   }
 

@@ -406,7 +406,7 @@ export class PoolBatcher {
     batch.members = again;
   }
 
-  // --- tasks for full pools, and servers that know no batches -----------------------------------
+  // --- tasks for full pools, and servers without batches -----------------------------------
 
   #park(member: Member): void {
     this.#parked.push(member);

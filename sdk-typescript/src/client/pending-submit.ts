@@ -36,7 +36,7 @@ export class PendingSubmit<Batcher> {
       this.#resolve = resolve;
       this.#reject = reject;
     });
-    // Whoever waits hears of it; who has gone does not want to.
+    // A caller that has given up must not cause an unhandled rejection.
     this.promise.catch(() => undefined);
   }
 

@@ -379,7 +379,7 @@ function newWaiter(): Waiter {
     resolve = onResult;
     reject = onError;
   });
-  // Whoever waits hears of it; who has gone does not want to.
+  // A caller that has given up must not cause an unhandled rejection.
   promise.catch(() => undefined);
   return { promise, resolve, reject };
 }

@@ -183,7 +183,7 @@ export function encodeWith(codec: Codec, value: unknown): Encoded {
   try {
     const encoded = codec.encode(value);
     if (!types.isUint8Array(encoded.payload) || typeof encoded.contentType !== "string") {
-      throw new PayloadError("the codec gave no bytes, or no content type");
+      throw new PayloadError("the codec must return bytes and a content type");
     }
     return encoded;
   } catch (error) {
@@ -340,7 +340,7 @@ function read(
   try {
     return parse(payload);
   } catch (error) {
-    throw new PayloadError(`payload is no ${media}: ${textOf(error)}`, { cause: error });
+    throw new PayloadError(`payload is not valid ${media}: ${textOf(error)}`, { cause: error });
   }
 }
 

@@ -30,7 +30,7 @@ export interface Positioned<T = unknown> {
   readonly position: number;
 }
 
-/** Is told of each outcome just before the handler receives it. */
+/** Is notified of each outcome just before the handler receives it. */
 export interface DeliveryListener {
   onValue(position: number): void;
   onError(error: unknown, call: { readonly isAwaited: boolean }): void;

@@ -283,7 +283,7 @@ class Driver<T> extends FakeHost<T> {
       this.journal.record(record);
     } catch (error) {
       this.#refusal ??= error as Refusal;
-      run.tell(Stop.ABORTED, this.#refusal.message);
+      run.requestStop(Stop.ABORTED, this.#refusal.message);
       return Promise.resolve();
     }
     this.#hasProgressed ||= !record.willRetry;

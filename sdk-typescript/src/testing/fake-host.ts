@@ -61,7 +61,7 @@ export interface FakeAttempt<T = unknown> {
   readonly waits?: Readonly<Record<string, unknown>> | undefined;
   /** Called with each progress that the handler reports. */
   readonly onProgress?: ((progress: Progress) => void) | undefined;
-  /** Tells the handler to stop when aborted. */
+  /** Asks the handler to stop when aborted. */
   readonly signal?: AbortSignal | undefined;
   /** JSON if not given. */
   readonly codec?: Codec | undefined;
@@ -119,7 +119,7 @@ export class FakeHost<T> implements Host {
   async run(handler: HandlerFunction<T>, run: RunningAttempt): Promise<Outcome> {
     const { as, interceptors, signal } = this.fake;
     const onAbort = (): void => {
-      run.tell(Stop.ABORTED);
+      run.requestStop(Stop.ABORTED);
     };
     run.isTest = true;
     addAbortCallback(signal, onAbort);

@@ -130,7 +130,7 @@ export function wordOf<Word extends string>(
   }
   const word = words[String(names[number])];
   if (word === undefined) {
-    throw new InternalError(`the server says ${number} where this version knows no such value`);
+    throw new InternalError(`unknown enum value ${number} from the server`);
   }
   return word;
 }
@@ -143,7 +143,7 @@ const STATUSES: readonly (TaskStatus | undefined)[] = Array.from({ length: 13 },
 export function readStatus(number: number): TaskStatus {
   const status = STATUSES[number];
   if (status === undefined) {
-    throw new InternalError(`the server says status ${number}, which this version does not know`);
+    throw new InternalError(`unknown task status ${number} from the server`);
   }
   return status;
 }
@@ -160,7 +160,9 @@ export function unixNs(instant: Instant, field: string): bigint {
         ? undefined
         : BigInt(instant.getTime()) * NS_PER_MS;
   if (ns === undefined || ns > INT64_MAX || ns < -INT64_MAX) {
-    throw new InvalidFieldError(`${field}: no instant that nanoseconds in 64 bits can tell`);
+    throw new InvalidFieldError(
+      `${field}: invalid date, or outside the range of 64-bit nanoseconds`,
+    );
   }
   return ns;
 }
@@ -225,7 +227,7 @@ export function taskIdOf(target: unknown, field: string): bigint {
   return id;
 }
 
-/** Says which task, by id or key. */
+/** Returns a reference to a task, by id or key. */
 export function writeRef(target: Target | null, field = "task"): wire.TaskRef {
   return typeof target === "string"
     ? { ref: { $case: "key", value: target } }
@@ -486,7 +488,7 @@ function readRetry(message: wire.RetryPolicy): RetryPolicy {
 /** Returns a task's details. */
 export function readDetail(message: wire.TaskDetail): TaskDetail {
   if (message.info === undefined || message.spec === undefined) {
-    throw new InternalError("the server described a task without saying which");
+    throw new InternalError("the server's response has no task");
   }
   return {
     task: readInfo(message.info),

@@ -107,6 +107,6 @@ function guarded(text: () => string): string {
   try {
     return text();
   } catch {
-    return "something without a text was thrown";
+    return "an unprintable value was thrown";
   }
 }

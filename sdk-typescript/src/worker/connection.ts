@@ -213,7 +213,7 @@ export class WorkerConnection {
           this.#session.receive(message, monotonicMs());
         }
       });
-      stream.on("error", () => undefined); // The status tells it.
+      stream.on("error", () => undefined); // The status event reports it.
       stream.on("status", (status: StatusObject) => {
         clearTimeout(connecting);
         clearTimeout(unanswered);
@@ -241,8 +241,8 @@ export class WorkerConnection {
   }
 
   #closed(event: ReconnectEvent, wasRegistered: boolean, endpoint: string): void {
-    const said = event.type === "ended" ? event.message : "";
-    const reason = said === "" ? "the server ended the stream" : said;
+    const given = event.type === "ended" ? event.message : "";
+    const reason = given === "" ? "the server ended the stream" : given;
     if (wasRegistered) {
       if (this.#session.isServing) {
         this.#outage.cut(endpoint, reason);
@@ -306,8 +306,13 @@ export class WorkerConnection {
     if (code === "FAILED_PRECONDITION" && endpoint !== undefined) {
       return { type: "redirected", endpoint };
     }
-    const saidSo = error.reason === ErrorReason.NOT_LEADER;
-    return { type: "ended", code, notLeader: notLeader || saidSo, message: error.message };
+    const isRefusedAsStandby = error.reason === ErrorReason.NOT_LEADER;
+    return {
+      type: "ended",
+      code,
+      notLeader: notLeader || isRefusedAsStandby,
+      message: error.message,
+    };
   }
 
   // --- time -------------------------------------------------------------------------------------
@@ -328,7 +333,7 @@ export class WorkerConnection {
       clamped(Math.ceil(this.#tickAt - now)),
     );
     if (this.isEnded) {
-      this.#heartbeatTimer.unref(); // Who still runs keeps the program alive, if anybody does.
+      this.#heartbeatTimer.unref(); // Only running handlers keep the program alive.
     }
   }
 

@@ -25,7 +25,7 @@ import { type RunningAttempt, Stop, StopError } from "./running-attempt.js";
 
 const ENCODED = Symbol.for("cronoq.encodedOutput");
 
-/** What a user writes: returns a value, or a promise of one, or throws. */
+/** A task's handler: returns a value, or a promise of one, or throws. */
 export type HandlerFunction<T = unknown> = (payload: T, attempt: Attempt) => unknown;
 
 /** What a handler returns that has encoded its output itself: one that runs elsewhere. */
@@ -209,7 +209,7 @@ export class Handlers {
     this.#default = handler;
   }
 
-  /** Returns who handles a kind, if anyone. */
+  /** Returns the handler of a kind, if there is one. */
   find(kind: string): Handler | undefined {
     return this.#byKind.get(kind) ?? this.#default;
   }

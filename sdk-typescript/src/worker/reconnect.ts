@@ -80,7 +80,7 @@ export interface ReconnectSettings {
 /** One worker's policy; feed it every event in order and do what it says. */
 export class ReconnectPolicy {
   readonly #settings: ReconnectSettings;
-  readonly #chance: () => number;
+  readonly #random: () => number;
   /** Where the current or last stream is. */
   #at: Endpoint;
   /** Where "elapsed" leads. */
@@ -91,9 +91,9 @@ export class ReconnectPolicy {
   /** Instants of the last connections, oldest first. */
   readonly #tries: number[] = [];
 
-  constructor(settings: ReconnectSettings, chance: () => number) {
+  constructor(settings: ReconnectSettings, random: () => number) {
     this.#settings = settings;
-    this.#chance = chance;
+    this.#random = random;
     this.#at = settings.endpoint;
     this.#next = settings.endpoint;
   }
@@ -183,7 +183,7 @@ export class ReconnectPolicy {
   }
 
   #delay(): number {
-    const delay = this.#chance() * this.backoffBoundMs;
+    const delay = this.#random() * this.backoffBoundMs;
     this.#failures += 1;
     return delay;
   }

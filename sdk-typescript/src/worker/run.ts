@@ -99,7 +99,7 @@ export class WorkerRun implements Listener, Host {
     void this.#connection.run();
   }
 
-  // --- what the connection says -----------------------------------------------------------------
+  // --- connection events ------------------------------------------------------------------------
 
   begin(runs: readonly RunningAttempt[]): void {
     this.#backlog.push(...runs);
@@ -115,7 +115,7 @@ export class WorkerRun implements Listener, Host {
       } else if (!this.#running.has(run)) {
         continue; // It has just ended.
       }
-      this.logger.info(`task ${run.taskId}: handler told to stop: ${run.stopText}`);
+      this.logger.info(`task ${run.taskId}: handler asked to stop: ${run.stopText}`);
       this.#hook("onAbort", () =>
         this.#settings.hooks.onAbort?.(new Attempt(run, this), run.stopText),
       );
@@ -167,7 +167,7 @@ export class WorkerRun implements Listener, Host {
     });
   }
 
-  // --- what attempts want -----------------------------------------------------------------------
+  // --- calls of attempts ------------------------------------------------------------------------
 
   noteProgress(): void {
     this.#scope.runInAsyncScope(() => {

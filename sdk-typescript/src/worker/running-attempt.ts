@@ -7,7 +7,7 @@ import { isReplayable } from "../steps/entries.js";
 import type { Progress } from "../views.js";
 import type { Failed } from "./outcome.js";
 
-/** Why a handler was told to stop, as a report says it. */
+/** Why a handler was asked to stop, as a report says it. */
 export const Stop = {
   ABORTED: "aborted by the server",
   EXPIRED: "lease expired: the server confirmed no heartbeat in time",
@@ -56,7 +56,7 @@ export class RunningAttempt {
   isEnded = false;
   #stop: Stop | undefined;
   #stopReason = "";
-  // Made when somebody looks: most handlers never do.
+  // Created on first use: most handlers never read it.
   #controller: AbortController | undefined;
   #wakers: Set<() => void> | undefined;
 
@@ -83,7 +83,7 @@ export class RunningAttempt {
     }
   }
 
-  /** Why the handler was told to stop, if it was. */
+  /** Why the handler was asked to stop, if it was. */
   get stop(): Stop | undefined {
     return this.#stop;
   }
@@ -109,8 +109,8 @@ export class RunningAttempt {
     return this.#stop !== undefined;
   }
 
-  /** Tells the handler to stop. */
-  tell(stop: Stop, reason = ""): void {
+  /** Asks the handler to stop. */
+  requestStop(stop: Stop, reason = ""): void {
     this.#stop = stop;
     this.#stopReason = reason;
     this.#controller?.abort(new StopError(this.stopText));

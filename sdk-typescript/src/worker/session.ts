@@ -35,7 +35,7 @@ import {
 } from "./unconfirmed.js";
 
 export const PROTOCOL_VERSION = 6;
-export const RECEIPTS_SINCE = 4; // Older servers know no batches, receipts or resume.
+export const RECEIPTS_SINCE = 4; // Older servers have no batches, receipts or resume.
 export const LEASE_TTL_MS = 30_000; // What a server that names none means.
 export const BEATS_PER_TTL = 3;
 export const PROGRESS_EVERY_MS = 1_000;
@@ -177,7 +177,7 @@ export class Session {
     const lost = [...this.#attempts.values()].filter((run) => !adopted.has(run.lease));
     const running = lost.filter((run) => run.stop === undefined);
     for (const run of lost) {
-      run.tell(Stop.LOST);
+      run.requestStop(Stop.LOST);
       // Its id may come again, from a server that counts anew.
       this.#attempts.delete(run.lease);
     }
@@ -223,7 +223,7 @@ export class Session {
       this.onUndelivered?.(taskId, text);
       const run = this.#attempts.get(lease);
       if (run !== undefined) {
-        run.tell(Stop.LOST, text);
+        run.requestStop(Stop.LOST, text);
         this.#attempts.delete(lease);
         this.#remember(lease);
         lost.push(run);
@@ -232,7 +232,7 @@ export class Session {
     return lost;
   }
 
-  /** WP-33: everything the server has not read; it tells stale reports by itself. */
+  /** WP-33: everything the server has not read; it recognizes stale reports itself. */
   #sendAgain(seen: bigint): void {
     if (this.#version < RECEIPTS_SINCE) {
       this.#sent.clear();
@@ -323,7 +323,7 @@ export class Session {
     for (const abort of aborts) {
       const run = this.#attempts.get(abort.lease);
       if (run !== undefined && run.stop !== Stop.ABORTED) {
-        run.tell(Stop.ABORTED, abort.reason); // WP-15
+        run.requestStop(Stop.ABORTED, abort.reason); // WP-15
         received.stopped.push(run);
       }
     }
@@ -384,19 +384,19 @@ export class Session {
     clearTimeout(this.#holdTimer);
     this.#holdTimer = undefined;
     const held = this.#held.splice(0);
-    this.feeds.hurry(held.map(([run, told]) => [run, told.type !== "recorded"])); // WP-60
+    this.feeds.hurry(held.map(([run, reported]) => [run, reported.type !== "recorded"])); // WP-60
     this.#report(held);
   }
 
-  #report(news: readonly (Ended | Stepped)[]): void {
+  #report(updates: readonly (Ended | Stepped)[]): void {
     const room = this.#room;
     let sent: Unconfirmed[] = [];
     let left = room;
-    for (const [run, told] of news) {
+    for (const [run, reported] of updates) {
       if (this.#attempts.get(run.lease) !== run) {
         continue; // Lost, or reported already by a stop that could not wait for it.
       }
-      const outcome = told.type === "recorded" ? told : this.sendable(run, told);
+      const outcome = reported.type === "recorded" ? reported : this.sendable(run, reported);
       const size = roomOf(outcome);
       if (sent.length > 0 && (size > left || sent.length >= REPORTS_PER_MESSAGE)) {
         this.#putReports(sent);
@@ -425,7 +425,7 @@ export class Session {
   /** Returns the outcome that is reported for an attempt's own. */
   sendable(run: RunningAttempt, outcome: Outcome): Outcome {
     if (run.stop === Stop.ABORTED) {
-      return { type: "cancelled", reason: "" }; // WP-16: whatever it came to.
+      return { type: "cancelled", reason: "" }; // WP-16: whatever its outcome.
     }
     if (run.stop === Stop.STOPPED && outcome.type === "failed" && !outcome.permanent) {
       // WP-42. Whatever was thrown: each library has an error of its own for an aborted signal.
@@ -453,7 +453,7 @@ export class Session {
       for (const { report } of sent) {
         this.#write?.(singleOf(report));
       }
-      return; // Forgotten once written: an old server knows no resume.
+      return; // Forgotten once written: an old server cannot resume.
     }
     this.#reportNumber += 1n;
     const number = this.#reportNumber;
@@ -482,7 +482,7 @@ export class Session {
     return Math.max(Math.min(this.#beatDue(), this.nextExpiry), now);
   }
 
-  /** When the first lease runs out whose handler was not told to stop; `Infinity` if there is none. */
+  /** When the first lease runs out whose handler was not asked to stop; `Infinity` if there is none. */
   get nextExpiry(): number {
     let due = Infinity;
     for (const run of this.#attempts.values()) {
@@ -499,7 +499,7 @@ export class Session {
       (run) => run.stop === undefined && this.#expiresAt(run) <= now,
     );
     for (const run of expired) {
-      run.tell(Stop.EXPIRED);
+      run.requestStop(Stop.EXPIRED);
     }
     if (this.#beatDue() <= now) {
       this.#beat(now);
@@ -577,11 +577,11 @@ export class Session {
     this.#write?.({ message: { $case: "setSlots", value: { slots } } });
   }
 
-  /** Marks every attempt that was not told to stop yet, and returns them. */
+  /** Marks every attempt that was not asked to stop yet, and returns them. */
   stopAttempts(reason: Stop): RunningAttempt[] {
     const stopped = [...this.#attempts.values()].filter((run) => run.stop === undefined);
     for (const run of stopped) {
-      run.tell(reason);
+      run.requestStop(reason);
     }
     return stopped;
   }
@@ -610,17 +610,17 @@ export class Session {
 
 /** The progress that the server has not heard of, as much as fits beside the leases. */
 function newProgress(named: readonly RunningAttempt[], room: number): LeaseProgress[] {
-  const news: LeaseProgress[] = [];
+  const updates: LeaseProgress[] = [];
   let left = room - named.length * LEASE_ROOM;
   for (const run of named) {
     if (run.progressIsNew && run.progress !== undefined) {
       left -= run.progress.data.length + PROGRESS_ROOM;
-      if (left < 0 && news.length > 0) {
+      if (left < 0 && updates.length > 0) {
         break;
       }
       run.progressIsNew = false;
-      news.push({ lease: run.lease, progress: run.progress });
+      updates.push({ lease: run.lease, progress: run.progress });
     }
   }
-  return news;
+  return updates;
 }

@@ -22,7 +22,7 @@ export interface Start {
   readonly capturesConsole: boolean;
 }
 
-/** What the worker tells a thread. */
+/** A message from the worker to a thread. */
 export type ToThread =
   | Start
   | { readonly type: "stop"; readonly lease: bigint; readonly stop: Stop; readonly reason: string }
@@ -56,7 +56,7 @@ export interface ThreadEnd {
   readonly trace: string | undefined;
 }
 
-/** What a thread tells the worker. */
+/** A message from a thread to the worker. */
 export type FromThread = HostCall | ThreadEnd;
 
 /** In the worker: passes the calls of one attempt's `ThreadHost` on to the real host. */
@@ -66,7 +66,7 @@ export class HostRelay {
   constructor(
     readonly host: Host,
     readonly run: RunningAttempt,
-    readonly tell: (message: ToThread) => void,
+    readonly post: (message: ToThread) => void,
   ) {}
 
   take(call: HostCall): void {
@@ -87,7 +87,7 @@ export class HostRelay {
         break;
       case "request":
         void this.#answer(call.request).then((answer) => {
-          this.tell({ type: "answer", id: call.id, answer });
+          this.post({ type: "answer", id: call.id, answer });
         });
     }
   }

@@ -94,12 +94,12 @@ export class Worker implements AsyncDisposable {
     if (handler !== undefined) {
       const wanted = payloadOrHandler as Parser<T>;
       if (typeof handler !== "function") {
-        throw new TypeError("a handler is a function, and the last argument");
+        throw new TypeError("the handler must be a function, and the last argument");
       }
       return new Handler(wanted, handler, codec, interceptors, logger);
     }
     if (typeof payloadOrHandler !== "function") {
-      throw new TypeError("a handler is a function");
+      throw new TypeError("the handler must be a function");
     }
     return new Handler(undefined, payloadOrHandler, codec, interceptors, logger);
   }
