@@ -4,7 +4,7 @@
  *     node first-steps.js [ENDPOINT]
  */
 
-import { Client, Retryable, Worker } from "cronoq";
+import { Client, defineTask, Retryable, Worker } from "cronoq";
 import { z } from "zod";
 
 const endpoint = process.argv[2] ?? "127.0.0.1:7070";
@@ -15,12 +15,9 @@ const worker = new Worker({ endpoint, slots: 8 });
 
 // docs: payload
 const Order = z.object({ customer: z.string(), cents: z.number().int() });
+const invoice = defineTask("invoice", { payload: Order, result: z.string() });
 
-worker.handler(
-  "invoice",
-  Order,
-  ({ customer, cents }) => `${customer} owes ${(cents / 100).toFixed(2)}`,
-);
+worker.handler(invoice, ({ customer, cents }) => `${customer} owes ${(cents / 100).toFixed(2)}`);
 // docs: end
 
 // docs: retry
@@ -53,7 +50,7 @@ const client = new Client({ endpoint });
 // docs: end
 
 // docs: payload
-const billed = await client.submit("invoice", { customer: "Ada", cents: 1250 });
+const billed = await client.submit(invoice, { customer: "Ada", cents: 1250 });
 console.log(await billed.result()); // Ada owes 12.50
 // docs: end
 

@@ -7,21 +7,20 @@
 import { Permanent, Retryable, Worker } from "cronoq";
 import { z } from "zod";
 
+import { bill, count, greet, square } from "./tasks.js";
+
 const endpoint = process.argv[2] ?? "127.0.0.1:7070";
 const pool = process.argv[3] ?? "default";
-// docs: schema
-const Order = z.object({ customer: z.string(), cents: z.number().int() });
-// docs: end
 
 const worker = new Worker({ endpoint, pool, slots: 8 });
 
-worker.handler("greet", z.string(), (name) => `hello ${name}`);
+worker.handler(greet, (name) => `hello ${name}`);
 
-worker.handler("square", z.number(), (number) => number * number);
+worker.handler(square, (number) => number * number);
 
 // Fails in two ways; task id and number are a fencing token for outside systems.
 // docs: schema
-worker.handler("bill", Order, ({ cents, customer }, attempt) => {
+worker.handler(bill, ({ cents, customer }, attempt) => {
   if (cents < 0) {
     throw new Permanent(`${customer} cannot owe ${cents} cents`);
   }
@@ -33,7 +32,7 @@ worker.handler("bill", Order, ({ cents, customer }, attempt) => {
 // docs: end
 
 // Runs for long: reports its progress, and stops when asked to.
-worker.handler("count", z.number(), async (steps, attempt) => {
+worker.handler(count, async (steps, attempt) => {
   for (let step = 0; step < steps; step += 1) {
     attempt.signal.throwIfAborted();
     attempt.progress("", step / steps);

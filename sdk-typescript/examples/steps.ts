@@ -6,7 +6,7 @@
 
 import assert from "node:assert/strict";
 
-import { type Attempt, Client, Worker } from "cronoq";
+import { type Attempt, Client, defineTask, Worker } from "cronoq";
 import { runHandler } from "cronoq/testing";
 import { z } from "zod";
 
@@ -21,22 +21,23 @@ function charge(cents: number): string {
 }
 
 // docs: handler
-async function order(boxes: string[], attempt: Attempt): Promise<string> {
+const order = defineTask<string[], string>("order");
+const label = defineTask<string, string>("label");
+
+async function fulfil(boxes: string[], attempt: Attempt): Promise<string> {
   const payment = await attempt.step("charge", () => charge(500 * boxes.length));
   const by = await attempt.receive("approved", { as: z.string(), timeoutMs: 3 * DAY });
-  const labels = await attempt.all(
-    boxes.map((box) => attempt.subtask("label", box, { name: box, as: z.string() })),
-  );
+  const labels = await attempt.all(boxes.map((box) => attempt.subtask(label, box, { name: box })));
   return `${payment}, approved by ${by}: ${labels.join(" ")}`;
 }
 
 // docs: end
-worker.handler("order", z.array(z.string()), order);
-worker.handler("label", z.string(), (box) => box.toUpperCase());
+worker.handler(order, fulfil);
+worker.handler(label, (box) => box.toUpperCase());
 worker.start();
 
 // docs: handler
-const task = await client.submit("order", ["a", "b"]);
+const task = await client.submit(order, ["a", "b"]);
 await client.signal(task, "approved", "sales");
 // docs: end
 console.log(await task.result());
@@ -44,7 +45,7 @@ client.close();
 await worker.stop();
 
 // docs: test
-const outcome = await runHandler(order, ["a", "b"], {
+const outcome = await runHandler(fulfil, ["a", "b"], {
   steps: { charge: "payment-1" },
   waits: { approved: "sales" },
 });

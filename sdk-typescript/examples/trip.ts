@@ -6,7 +6,7 @@
 
 import assert from "node:assert/strict";
 
-import { type Attempt, Cancel, Client, Permanent, Worker } from "cronoq";
+import { type Attempt, Cancel, Client, defineTask, Permanent, Worker } from "cronoq";
 import { runTask } from "cronoq/testing";
 import { z } from "zod";
 
@@ -31,8 +31,11 @@ function book(seat: string): void {
 }
 
 // docs: handler
-async function trip(seat: string, attempt: Attempt): Promise<string> {
-  await attempt.compensate("release", { kind: "release", payload: seat });
+const trip = defineTask<string, string>("trip");
+const release = defineTask<string>("release");
+
+async function travel(seat: string, attempt: Attempt): Promise<string> {
+  await attempt.compensate("release", release.spec(seat));
   await attempt.step("book", () => {
     book(seat);
   });
@@ -51,13 +54,13 @@ async function trip(seat: string, attempt: Attempt): Promise<string> {
 }
 
 // docs: end
-worker.handler("trip", z.string(), trip);
-worker.handler("release", z.string(), (seat) => {
+worker.handler(trip, travel);
+worker.handler(release, (seat) => {
   console.log(`released ${seat}`);
 });
 worker.start();
 
-const task = await client.submit("trip", "12A");
+const task = await client.submit(trip, "12A");
 await client.signal(task, "confirmed", "sales");
 console.log((await task.wait()).message);
 isCardValid = true;
@@ -73,7 +76,7 @@ client.close();
 await worker.stop();
 
 // docs: test
-const run = await runTask(trip, "12A", {
+const run = await runTask(trip, travel, "12A", {
   steps: { book: null, pay: new Permanent("card declined") },
   signals: { confirmed: ["sales"] },
 });

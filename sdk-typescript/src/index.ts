@@ -1,6 +1,7 @@
 /**
  * Client and worker for a cronoq server.
  *
+ *     defineTask(kind, options)           a kind with the types of its payload and result
  *     new Client({ endpoint })            submit, wait, list, watch, cancel
  *     new Worker({ endpoint, slots })     runs handlers for tasks
  *     errors                              every error, as a tree
@@ -47,9 +48,17 @@ export {
   SubtaskFailedError,
   Suspended,
 } from "./ends.js";
+export {
+  defineTask,
+  type TaskDefaults,
+  type TaskDefinition,
+  type TaskTypes,
+} from "./definition.js";
+export type { AfterJson } from "./payloads/json-types.js";
+export { plain, type Schema } from "./payloads/schema.js";
 export * from "./errors.js";
 export type { Chunk, FeedPosition, FollowOptions, LogLine, LogsOptions } from "./feeds/reader.js";
-export type { HandlerFunction } from "./worker/handlers.js";
+export type { HandlerFunction, TaskHandler } from "./worker/handlers.js";
 export type { Wait, Winner } from "./steps/waits.js";
 export type { Logger } from "./logger.js";
 export type {
@@ -121,7 +130,7 @@ export type {
   StepOptions,
   SubtaskOptions,
 } from "./steps/calls.js";
-export { TaskHandle } from "./client/task-handle.js";
+export { TaskHandle, TypedTaskHandle } from "./client/task-handle.js";
 export { VERSION } from "./version.js";
 export type {
   AttemptRecord,

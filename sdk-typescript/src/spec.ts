@@ -216,6 +216,8 @@ export interface TaskSpec extends TaskOptions {
    * payload, `null` is one.
    */
   readonly payload?: unknown;
+  /** Keeps a definition from passing for a task: call its `spec`. */
+  readonly spec?: never;
 }
 
 /** Selects tasks for a listing or bulk call. All given conditions must match. */

@@ -11,17 +11,25 @@ import { AsyncResource } from "node:async_hooks";
 import { availableParallelism } from "node:os";
 import { parentPort, Worker as Thread } from "node:worker_threads";
 
+import { isDefinition, type TaskDefinition, type TaskTypes } from "./definition.js";
 import { Cancel, Permanent, Reject, Retryable } from "./ends.js";
 import { capture, captureConsole } from "./feeds/capture.js";
 import type { Lease } from "./gen/cronoq/v1/workers.js";
 import { CONSOLE, type Logger } from "./logger.js";
 import { type Codec, JsonCodec, type Parser } from "./payloads/codecs.js";
+import type { Schema } from "./payloads/schema.js";
 import { journalOf } from "./steps/journal.js";
 import { clamped, monotonicMs } from "./util/clock.js";
 import { checkFields, type Shape } from "./util/fields.js";
 import { describeCauses, textOf, traceOf } from "./util/thrown.js";
 import { Attempt, insideOf } from "./worker/attempt.js";
-import { EncodedOutput, Handler, type HandlerFunction, RUNS_ELSEWHERE } from "./worker/handlers.js";
+import {
+  EncodedOutput,
+  Handler,
+  type HandlerFunction,
+  RUNS_ELSEWHERE,
+  type TaskHandler,
+} from "./worker/handlers.js";
 import { RunningAttempt, Stop } from "./worker/running-attempt.js";
 import {
   type FromThread,
@@ -60,7 +68,11 @@ const THREAD_OPTIONS: Shape<ThreadOptions> = {
  *
  * @param file Such as `new URL("./crunch.js", import.meta.url)`.
  */
-export function threadHandler(file: string | URL, options: ThreadOptions = {}): HandlerFunction {
+export function threadHandler(
+  file: string | URL,
+  options: ThreadOptions = {},
+  // eslint-disable-next-line @typescript-eslint/no-explicit-any -- serveThread checks the result's type
+): (payload: unknown, attempt: Attempt) => any {
   checkFields(options, THREAD_OPTIONS, RangeError);
   const threads = options.threads ?? availableParallelism();
   if (!Number.isInteger(threads) || threads < 1) {
@@ -303,9 +315,26 @@ export interface ServeOptions<T> {
 }
 
 /** Serves, in this thread, the attempts that this file's `threadHandler` receives. */
+export function serveThread<T extends TaskTypes>(
+  task: TaskDefinition<T>,
+  handler: TaskHandler<T>,
+  options?: Omit<ServeOptions<never>, "payload">,
+): void;
 export function serveThread<T = unknown>(
   handler: HandlerFunction<T>,
-  options: ServeOptions<T> = {},
+  options?: ServeOptions<T>,
+): void;
+export function serveThread(first: unknown, second?: unknown, third?: object): void {
+  if (isDefinition(first)) {
+    serve(second as HandlerFunction, { ...third, payload: first.schemas.payload });
+  } else {
+    serve(first as HandlerFunction, second ?? {});
+  }
+}
+
+function serve(
+  handler: HandlerFunction,
+  options: { codec?: Codec | undefined; payload?: Schema | undefined },
 ): void {
   checkFields(options, { codec: "any", payload: "any" }, RangeError);
   const port = parentPort;

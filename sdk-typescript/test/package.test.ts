@@ -25,7 +25,7 @@ const USES = `
   console.log(outcome.value(), typeof serveThread, typeof tracing, new Worker() instanceof Worker);
 `;
 const TYPED = `
-  import { Client, Worker, type TaskInfo } from "cronoq";
+  import { Client, defineTask, Worker, type TaskInfo } from "cronoq";
   import { runHandler } from "cronoq/testing";
   import { threadHandler } from "cronoq/thread";
   const parser = { parse: (value: unknown): number => Number(value) };
@@ -35,6 +35,10 @@ const TYPED = `
     const sum: number = await client.result(1n, { as: parser });
     const found: TaskInfo = await client.get("key");
     await runHandler(() => sum);
+    const when = defineTask<number, Date>("when");
+    (await (await client.submit(when, sum)).result()).toUpperCase();
+    // @ts-expect-error
+    await client.submit(when, "5");
     return found.id;
   }
 `;

@@ -6,6 +6,8 @@ import { once } from "node:events";
 import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { after, before, describe, it } from "node:test";
 
+import { build } from "esbuild";
+
 import {
   Cancel,
   Client,
@@ -166,6 +168,22 @@ describe("a real server", { skip: SKIP_SERVER }, () => {
     } finally {
       rmSync(folder, { recursive: true });
     }
+  });
+
+  it("runs a bundle that is made as the README says", async () => {
+    const [, js = ""] = /--banner:js='(.*)'/.exec(readFileSync(`${ROOT}README.md`, "utf8")) ?? [];
+    const outfile = `${ROOT}build/bundle.mjs`;
+    const entryPoints = [`${ROOT}build/examples/steps.js`];
+    await build({
+      entryPoints,
+      outfile,
+      bundle: true,
+      platform: "node",
+      format: "esm",
+      banner: { js },
+    });
+    const ended = await runProgram(process.execPath, [outfile, server.endpoint]);
+    assert.deepEqual([ended.stderr, ended.code], ["", 0]);
   });
 
   it("runs what README and documentation show", async () => {

@@ -49,7 +49,7 @@ interface Config {
 interface Vector {
   readonly name: string;
   readonly config: Partial<Config>;
-  readonly random: readonly number[];
+  readonly chance: readonly number[];
   readonly steps: readonly {
     readonly at_ms: number;
     readonly event: {
@@ -130,7 +130,7 @@ describe("vectors of all languages", () => {
   assert.ok(FILE.vectors.length > 0);
   for (const vector of FILE.vectors) {
     it(vector.name, () => {
-      const fractions = [...vector.random];
+      const fractions = [...vector.chance];
       const policy = policyOf(vector.config, () => fractions.shift() ?? NaN);
       vector.steps.forEach((step, number) => {
         const decision = policy.decide(eventOf(step.event), step.at_ms);

@@ -6,6 +6,12 @@
  */
 
 import {
+  isDefinition,
+  type PayloadArguments,
+  type TaskDefinition,
+  type TaskTypes,
+} from "../definition.js";
+import {
   ClosedError,
   CronoqError,
   InvalidFieldError,
@@ -22,7 +28,8 @@ import {
 } from "../feeds/reader.js";
 import { BulkAction as WireAction, TasksService } from "../gen/cronoq/v1/tasks.js";
 import { type ClientOptions, clientSettings, type Submission } from "../options.js";
-import { decodeWith, encodeWith, type Parser } from "../payloads/codecs.js";
+import { decodeWith, type Encoded, encodeWith, type Parser } from "../payloads/codecs.js";
+import { decodeValidated } from "../payloads/schema.js";
 import {
   type BulkAction,
   type ListFilter,
@@ -85,7 +92,7 @@ import { Caller } from "./calls.js";
 import { type Member, SubmitCoalescer, TaskGroup } from "./coalesce.js";
 import { inPages, TaskPages } from "./pages.js";
 import type { Admitted } from "./pending-submit.js";
-import { TaskHandle } from "./task-handle.js";
+import { TaskHandle, TypedTaskHandle } from "./task-handle.js";
 import { bounded, SharedWaits } from "./waits.js";
 import { watchEvents } from "./watch.js";
 
@@ -136,22 +143,30 @@ export class Client extends AdminCalls implements AsyncDisposable {
   /**
    * Submits one task; concurrent submits share requests.
    *
-   * @param task Kind of the task, or a whole spec (then without payload and its options).
+   * @param task A definition, a kind, or a whole spec (then without payload and its options).
    * @param payload Value for the handler.
    * @returns The handle, once the task is acknowledged durably.
    * @throws {UnavailableError} No server answered; without a key the outcome may be unknown.
    * @throws {QueueFullError} There was no room before the deadline.
    * @throws {InvalidRequestError} The task is refused.
    */
+  submit<T extends TaskTypes>(
+    task: TaskDefinition<T>,
+    ...args: PayloadArguments<T, TaskOptions & CallOptions>
+  ): Promise<TypedTaskHandle<T["result"]>>;
   submit(task: TaskSpec, options?: CallOptions): Promise<TaskHandle>;
   submit(kind: string, payload?: unknown, options?: TaskOptions & CallOptions): Promise<TaskHandle>;
   async submit(
-    task: string | TaskSpec,
+    task: string | TaskSpec | TaskDefinition,
     second?: unknown,
     third: TaskOptions & CallOptions = {},
   ): Promise<TaskHandle> {
-    const isKind = typeof task === "string";
     const { callDeadlineMs, signal, ...taskOptions } = third;
+    if (isDefinition(task)) {
+      const handle = await this.submit(task.spec(second, taskOptions), { callDeadlineMs, signal });
+      return new TypedTaskHandle(this, handle, (options) => this.result(task, handle, options));
+    }
+    const isKind = typeof task === "string";
     const options = isKind ? { callDeadlineMs, signal } : ((second ?? {}) as CallOptions);
     const spec = isKind ? { ...taskOptions, kind: task, payload: second } : task;
     checkFields(options, CALL_OPTIONS);
@@ -493,27 +508,43 @@ export class Client extends AdminCalls implements AsyncDisposable {
   }
 
   /**
-   * Waits for a task to succeed and returns its output.
+   * Waits for a task to succeed and returns its output; with its definition, typed and validated.
    *
    * @throws {TaskFailedError} The task ended otherwise.
    * @throws {OutputUnavailableError} It succeeded, but the output is no longer kept.
    * @throws {PayloadError} The output is not what is wanted.
    * @throws {WaitTimeoutError} The task had not ended by then.
    */
-  async result<T = unknown>(target: Target, options: ResultOptions<T> = {}): Promise<T> {
-    return this.decode(await this.wait(target, options), options.as);
+  result<T extends TaskTypes>(
+    task: TaskDefinition<T>,
+    target: Target,
+    options?: WaitOptions,
+  ): Promise<T["result"]>;
+  result<Result>(
+    target: TypedTaskHandle<Result>,
+    options?: WaitOptions & { readonly as?: undefined },
+  ): Promise<Result>;
+  result<T = unknown>(target: Target, options?: ResultOptions<T>): Promise<T>;
+  async result(
+    first: Target | TaskDefinition,
+    second?: Target | ResultOptions<unknown>,
+    third?: WaitOptions,
+  ): Promise<unknown> {
+    if (isDefinition(first)) {
+      const output = outputOf(await this.wait(second as Target, third));
+      return await decodeValidated(this.caller.settings.codec, output, first.schemas.result);
+    }
+    const options = (second ?? {}) as ResultOptions<unknown>;
+    if (first instanceof TypedTaskHandle && options.as === undefined) {
+      return await first.result(options);
+    }
+    return this.decode(await this.wait(first, options), options.as);
   }
 
   /** Returns the output in a result, as `result` does. */
   decode<T = unknown>(result: TaskResult, as?: Parser<T>): T {
-    if (result.status !== TaskStatus.SUCCEEDED) {
-      throw new TaskFailedError(result.id, result.status, result.message);
-    }
-    if (result.output === undefined && !result.outputAvailable) {
-      throw new OutputUnavailableError(`the output of task ${result.id} is no longer kept`);
-    }
-    const { codec } = this.caller.settings;
-    return decodeWith(codec, result.output ?? NOTHING, result.contentType, as) as T;
+    const { contentType, payload } = outputOf(result);
+    return decodeWith(this.caller.settings.codec, payload, contentType, as) as T;
   }
 
   // --- changing ---------------------------------------------------------------------------------
@@ -626,4 +657,14 @@ export class Client extends AdminCalls implements AsyncDisposable {
       this.call(TasksService.bulk, { ...request, ...page }, options, how),
     );
   }
+}
+
+function outputOf(result: TaskResult): Encoded {
+  if (result.status !== TaskStatus.SUCCEEDED) {
+    throw new TaskFailedError(result.id, result.status, result.message);
+  }
+  if (result.output === undefined && !result.outputAvailable) {
+    throw new OutputUnavailableError(`the output of task ${result.id} is no longer kept`);
+  }
+  return { payload: result.output ?? NOTHING, contentType: result.contentType };
 }

@@ -47,3 +47,25 @@ export class TaskHandle implements HasId {
     return { id: String(this.id), key: this.key, duplicate: this.duplicate };
   }
 }
+
+/** A submitted task of a definition. */
+export class TypedTaskHandle<Result> extends TaskHandle {
+  readonly #read: (options: WaitOptions) => Promise<Result>;
+
+  /** Made by `Client.submit`. */
+  constructor(
+    client: TaskCalls,
+    { duplicate, id, key }: TaskHandle,
+    read: (options: WaitOptions) => Promise<Result>,
+  ) {
+    super(client, id, key, duplicate);
+    this.#read = read;
+  }
+
+  /** Waits for success and returns the result, validated by the definition's schema or by `as`. */
+  override result(options?: WaitOptions & { readonly as?: undefined }): Promise<Result>;
+  override result<T>(options: ResultOptions<T>): Promise<T>;
+  override result(options: ResultOptions<unknown> = {}): Promise<unknown> {
+    return options.as === undefined ? this.#read(options) : super.result(options);
+  }
+}

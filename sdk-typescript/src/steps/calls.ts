@@ -5,8 +5,15 @@
  * knows by name returns its recorded result.
  */
 
+import {
+  isDefinition,
+  type PayloadArguments,
+  type TaskDefinition,
+  type TaskTypes,
+} from "../definition.js";
 import type * as wire from "../gen/cronoq/v1/task.js";
 import { encodeOutput, JsonCodec, NO_PAYLOAD, type Parser } from "../payloads/codecs.js";
+import type { AfterJson, IfChanged } from "../payloads/json-types.js";
 import type { RetryPolicy, TaskOptions, TaskSpec } from "../spec.js";
 import { RETRY, unixNs, writeRetry, writeSpec } from "../transport/convert.js";
 import { checkFields, type Shape } from "../util/fields.js";
@@ -159,7 +166,7 @@ export class JournalCalls {
    * Returns the result recorded under `name`, or calls `work` and records its result.
    *
    * The result always passes through the codec: with JSON a `Date` comes back as a string, unless
-   * `as` converts it. An error other than `Permanent` ends the attempt even if the handler catches
+   * `as` converts it. The inferred type says so; an explicit type argument is taken as it is. An error other than `Permanent` ends the attempt even if the handler catches
    * it, and the next attempt calls `work` again. Errors are thrown once no other step is running.
    *
    * @param name Unique among the steps and compensations of this task; 1 to 256 characters.
@@ -167,6 +174,18 @@ export class JournalCalls {
    *   earlier attempt.
    * @throws {UnsupportedError} The server keeps no journals, or is too old for a retry policy.
    */
+  // eslint-disable-next-line @typescript-eslint/no-unnecessary-type-parameters -- so that step<T>() skips it
+  step<T, Options extends Undecoded & { readonly timeoutMs: number }>(
+    name: string,
+    work: ((signal: AbortSignal) => T | PromiseLike<T>) & IfChanged<T>,
+    options: Options,
+  ): Promise<AfterJson<T>>;
+  // eslint-disable-next-line @typescript-eslint/no-unnecessary-type-parameters -- so that step<T>() skips it
+  step<T, Options extends Undecoded>(
+    name: string,
+    work: (() => T | PromiseLike<T>) & IfChanged<T>,
+    options?: Options,
+  ): Promise<AfterJson<T>>;
   step<T>(
     name: string,
     work: (signal: AbortSignal) => T | PromiseLike<T>,
@@ -282,12 +301,23 @@ export class JournalCalls {
    *
    * @throws {SubtaskFailedError} It ended without success.
    */
-  subtask<T = unknown>(kind: string, payload?: unknown, options: SubtaskOptions<T> = {}): Wait<T> {
+  subtask<T extends TaskTypes>(
+    task: TaskDefinition<T>,
+    ...args: PayloadArguments<T, Omit<SubtaskOptions<never>, "as">>
+  ): Wait<T["result"]>;
+  subtask<T = unknown>(kind: string, payload?: unknown, options?: SubtaskOptions<T>): Wait<T>;
+  subtask(
+    task: string | TaskDefinition,
+    payload?: unknown,
+    options: SubtaskOptions<unknown> = {},
+  ): Wait<unknown> {
+    const [kind, schema] = isDefinition(task) ? [task.kind, task.schemas.result] : [task];
     return this.#journal.orFail(`subtask '${textOf(kind)}'`, () => {
       const { as, name, ...rest } = options;
       checkFields({ as }, STEP);
-      const what = { $case: "subtask", value: this.#specOf({ ...rest, kind, payload }) } as const;
-      return new LazyWait(this.#journal, { name: name ?? kind, what }, as);
+      const spec = isDefinition(task) ? task.spec(payload, rest) : { ...rest, kind, payload };
+      const what = { $case: "subtask", value: this.#specOf(spec) } as const;
+      return new LazyWait(this.#journal, { name: name ?? kind, what }, as ?? schema);
     });
   }
 

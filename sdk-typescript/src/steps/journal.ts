@@ -8,10 +8,11 @@
 import { setImmediate as nextTurn } from "node:timers/promises";
 
 import { Permanent, Suspended } from "../ends.js";
-import { UnsupportedError } from "../errors.js";
+import { PayloadError, UnsupportedError } from "../errors.js";
 import type { JournalEntry } from "../gen/cronoq/v1/task.js";
 import { type JournalWait, type StepRecord, Suspend } from "../gen/cronoq/v1/workers.js";
 import { type Codec, decodeResult, NO_PAYLOAD, type Parser } from "../payloads/codecs.js";
+import { decodeValidated, type Schema } from "../payloads/schema.js";
 import { addAbortCallback, removeAbortCallback } from "../util/abort.js";
 import { textOf } from "../util/thrown.js";
 import { type Host, JOURNALS_SINCE } from "../worker/host.js";
@@ -236,6 +237,19 @@ export class Journal implements DeliveryListener {
     return this.orFail(`the result of '${entry.name}' is not decodable`, () =>
       decodeResult(codec, entry.content, entry.contentType, as),
     );
+  }
+
+  /** The same with a Standard Schema, whose own error fails only the attempt. */
+  async decodeValidated(entry: JournalEntry, schema: Schema): Promise<unknown> {
+    const { content: payload, contentType, name } = entry;
+    try {
+      return await decodeValidated(this.host.codec, { payload, contentType }, schema);
+    } catch (error) {
+      if (error instanceof PayloadError) {
+        this.fail(`the result of '${name}' is not decodable: ${textOf(error)}`);
+      }
+      throw this.decide(error);
+    }
   }
 
   /** Decodes the signal that a receive took, or fails the task so that a redrive drops it. */

@@ -3,7 +3,7 @@
 import { type Permanent, ReceiveTimeoutError, SubtaskFailedError } from "../ends.js";
 import { EntryKind, EntryState, type JournalEntry, TaskStatus } from "../gen/cronoq/v1/task.js";
 import type { JournalWait } from "../gen/cronoq/v1/workers.js";
-import type { Parser } from "../payloads/codecs.js";
+import { isParser, type Schema } from "../payloads/schema.js";
 import { readStatus } from "../transport/convert.js";
 import { WORKFLOWS_SINCE } from "../worker/host.js";
 import type { Positioned } from "./delivery.js";
@@ -38,7 +38,7 @@ export class LazyWait<T> implements Wait<T> {
   constructor(
     journal: Journal,
     readonly message: JournalWait,
-    readonly as?: Parser<T>,
+    readonly as?: Schema<T>,
   ) {
     this.#journal = journal;
     journal.expect(message);
@@ -93,7 +93,11 @@ export async function allSettled(
   if (open.length > 0) {
     await journal.suspend(open);
   }
-  return { position, value: over.map(([wait, entry]) => settle(journal, wait, entry, position)) };
+  const outcomes = [];
+  for (const [wait, entry] of over) {
+    outcomes.push(await settle(journal, wait, entry, position));
+  }
+  return { position, value: outcomes };
 }
 
 /** WP-85: returns the recorded winner, or suspends the attempt. */
@@ -125,7 +129,7 @@ export async function first(
     );
   }
   checkKind(journal, winner, entry, name);
-  const outcome = settle(journal, winner, entry, position);
+  const outcome = await settle(journal, winner, entry, position);
   for (const part of parts) {
     part.decided = () =>
       journal.fail(`wait '${part.name}' is awaited after it lost first '${name}'`);
@@ -171,17 +175,20 @@ function checkKind(
   }
 }
 
-function settle(
+async function settle(
   journal: Journal,
   { as, message: { name, what } }: LazyWait<unknown>,
   entry: JournalEntry,
   position: number,
-): PromiseSettledResult<unknown> {
+): Promise<PromiseSettledResult<unknown>> {
   if (what === undefined) {
     return { status: "fulfilled", value: undefined };
   }
   const isSignal = what.$case === "signal";
   if (entry.state === EntryState.DONE) {
+    if (!isParser(as)) {
+      return { status: "fulfilled", value: await journal.decodeValidated(entry, as) };
+    }
     const value = isSignal ? journal.decodeSignal(entry, as) : journal.decode(entry, as);
     return { status: "fulfilled", value };
   }

@@ -2,13 +2,20 @@
 
 import { setImmediate as nextTurn } from "node:timers/promises";
 
+import {
+  isDefinition,
+  type PayloadArguments,
+  type TaskDefinition,
+  type TaskTypes,
+} from "../definition.js";
 import type { StepRecord } from "../gen/cronoq/v1/workers.js";
 import { MESSAGE_ROOM } from "../options.js";
 import { decodeResult, decodeWith, type Encoded, type Parser } from "../payloads/codecs.js";
+import { decodeValidated } from "../payloads/schema.js";
 import type { LogLevel, TaskStatus } from "../spec.js";
 import { usedJournal } from "../steps/journal.js";
 import { checkFields, type Shape } from "../util/fields.js";
-import type { HandlerFunction } from "../worker/handlers.js";
+import type { HandlerFunction, TaskHandler } from "../worker/handlers.js";
 import type { Completed, Failed, Outcome } from "../worker/outcome.js";
 import { RunningAttempt, Stop } from "../worker/running-attempt.js";
 import { type FakeAttempt, FakeHost, leaseOf } from "./fake-host.js";
@@ -58,7 +65,7 @@ const SCRIPT: Shape<TaskScript> = {
 };
 
 /** How a task ended under `runTask`. */
-export interface TaskRun {
+export interface TaskRun<Result = unknown> {
   /**
    * A terminal status; or `blocked` at a wait that the script never ends; or `ready` after
    * `maxRestarts` or a `Reject`.
@@ -86,7 +93,8 @@ export interface TaskRun {
    *
    * @throws {Error} The task did not succeed.
    */
-  value<T = unknown>(as?: Parser<T>): T;
+  value(): Result;
+  value<T>(as?: Parser<T>): T;
 }
 
 /**
@@ -95,14 +103,36 @@ export interface TaskRun {
  * which exposes code that depends on running only once.
  *
  * @throws {Error} A name in the script was never used.
+ * @throws {PayloadError} The result does not match the schema of the definition.
  */
-export async function runTask<T = unknown>(
+export function runTask<T extends TaskTypes>(
+  task: TaskDefinition<T>,
+  handler: TaskHandler<T>,
+  ...args: PayloadArguments<T, Omit<TaskScript, "as">>
+): Promise<TaskRun<T["result"]>>;
+export function runTask<T = unknown>(
   handler: HandlerFunction<T>,
   payload?: unknown,
-  script: TaskScript<T> = {},
-): Promise<TaskRun> {
+  script?: TaskScript<T>,
+): Promise<TaskRun>;
+export async function runTask(first: unknown, ...rest: unknown[]): Promise<TaskRun> {
+  const task = isDefinition(first) ? first : undefined;
+  const [handler, payload, script = {}] = (task ? rest : [first, ...rest]) as [
+    HandlerFunction,
+    unknown,
+    TaskScript?,
+  ];
   checkFields(script, SCRIPT, RangeError);
-  const driver = new Driver(script);
+  const { pool, priority, retry, tags, timeoutMs } = task?.defaults ?? {};
+  const defaults = {
+    kind: task?.kind,
+    pool,
+    priority,
+    tags,
+    timeoutMs,
+    maxAttempts: retry?.maxAttempts,
+  };
+  const driver = new Driver({ ...defaults, ...script }, task?.schemas);
   const run = await driver.drive(handler, payload);
   const { unused } = driver.journal;
   if (unused.length > 0) {
@@ -137,7 +167,10 @@ class Driver<T> extends FakeHost<T> {
   #lastPlace = "";
   #hasProgressed = false;
 
-  constructor(script: TaskScript<T>) {
+  constructor(
+    script: TaskScript<T>,
+    readonly schemas?: TaskDefinition["schemas"],
+  ) {
     super(script, OUTPUT_BYTES_MAX);
     this.#script = script;
     this.#maxAttempts = script.maxAttempts ?? MAX_ATTEMPTS;
@@ -161,7 +194,13 @@ class Driver<T> extends FakeHost<T> {
       }
       end = { status: "failed", message: error.message };
     }
-    return this.#resultOf(end);
+    const { completed } = end;
+    const schema = this.schemas?.result;
+    if (completed === undefined || schema === undefined) {
+      return this.#resultOf(end);
+    }
+    const output = { payload: completed.output, contentType: completed.contentType };
+    return this.#resultOf(end, { value: await decodeValidated(this.codec, output, schema) });
   }
 
   /** Returns the attempt's outcome; undefined if its replay is to decide. */
@@ -184,7 +223,7 @@ class Driver<T> extends FakeHost<T> {
     this.#isCutShort = false;
     this.#tentative = [];
     Atomics.store(this.limits.stopping, 0, 0);
-    const outcome = await this.run(handler, run);
+    const outcome = await this.run(handler, run, this.schemas?.payload);
     run.end();
     if (this.#refusal !== undefined) {
       throw this.#refusal;
@@ -256,7 +295,10 @@ class Driver<T> extends FakeHost<T> {
     return this.#failures >= this.#maxAttempts ? { status: "dead_lettered", message } : undefined;
   }
 
-  #resultOf({ completed, message, status, waitingFor = [] }: End): TaskRun {
+  #resultOf(
+    { completed, message, status, waitingFor = [] }: End,
+    validated?: { value: unknown },
+  ): TaskRun {
     const { compensations, elapsedMs, subtasks } = this.journal;
     return {
       status,
@@ -272,6 +314,9 @@ class Driver<T> extends FakeHost<T> {
       value: <V>(as?: Parser<V>): V => {
         if (completed === undefined) {
           throw new Error(summaryOf({ message, status }));
+        }
+        if (validated !== undefined && as === undefined) {
+          return validated.value as V;
         }
         return decodeWith(this.codec, completed.output, completed.contentType, as) as V;
       },

@@ -13,6 +13,7 @@ import {
   JsonCodec,
   type Parser,
 } from "../payloads/codecs.js";
+import type { Schema } from "../payloads/schema.js";
 import type { Instant, LogLevel, Priority, TaskStatus } from "../spec.js";
 import { checkedId, numberOf, unixNs, writeMap } from "../transport/convert.js";
 import { addAbortCallback, removeAbortCallback } from "../util/abort.js";
@@ -116,14 +117,14 @@ export class FakeHost<T> implements Host {
   }
 
   /** Runs one attempt to its end. */
-  async run(handler: HandlerFunction<T>, run: RunningAttempt): Promise<Outcome> {
+  async run(handler: HandlerFunction<T>, run: RunningAttempt, schema?: Schema): Promise<Outcome> {
     const { as, interceptors, signal } = this.fake;
     const onAbort = (): void => {
       run.requestStop(Stop.ABORTED);
     };
     run.isTest = true;
     addAbortCallback(signal, onAbort);
-    const called = new Handler(as, handler, this.codec, interceptors ?? [], SILENT);
+    const called = new Handler(as ?? schema, handler, this.codec, interceptors ?? [], SILENT);
     try {
       return await called.run(new Attempt(run, this), run);
     } finally {

@@ -59,7 +59,7 @@ export const RETRY: Shape<RetryPolicy> = {
   jitter: "boolean",
 };
 const DEP: Shape<Dep> = { target: "any", cond: "string" };
-const TASK_SPEC: Shape<TaskSpec> = {
+const TASK_SPEC: Shape<Omit<TaskSpec, "spec">> = {
   kind: "string",
   payload: "any",
   contentType: "string",

@@ -5,10 +5,13 @@
  * the attempt. Whatever it throws is its attempt's end, never the worker's.
  */
 
+import type { TaskTypes } from "../definition.js";
 import { endOf, kindOfEnd, messageOfEnd, type Retryable } from "../ends.js";
+import { PayloadError } from "../errors.js";
 import { capturing } from "../feeds/capture.js";
 import type { Logger } from "../logger.js";
-import { type Codec, decodeWith, encodeOutput, type Parser } from "../payloads/codecs.js";
+import { type Codec, decodeWith, encodeOutput } from "../payloads/codecs.js";
+import { decodeValidated, isParser, type Schema } from "../payloads/schema.js";
 import { usedJournal } from "../steps/journal.js";
 import { describe, textOf } from "../util/thrown.js";
 import type { Attempt, Interceptor } from "./attempt.js";
@@ -28,6 +31,12 @@ const ENCODED = Symbol.for("cronoq.encodedOutput");
 /** A task's handler: returns a value, or a promise of one, or throws. */
 export type HandlerFunction<T = unknown> = (payload: T, attempt: Attempt) => unknown;
 
+/** The handler of a definition. */
+export type TaskHandler<T extends TaskTypes> = (
+  payload: T["payload"],
+  attempt: Attempt,
+) => T["returned"] | PromiseLike<T["returned"]>;
+
 /** What a handler returns that has encoded its output itself: one that runs elsewhere. */
 export class EncodedOutput {
   readonly [ENCODED] = true;
@@ -44,14 +53,14 @@ export const RUNS_ELSEWHERE = Symbol.for("cronoq.elsewhere");
 
 /** A function of the user, and how to call it. */
 export class Handler {
-  readonly #wanted: Parser<unknown> | undefined;
+  readonly #wanted: Schema | undefined;
   readonly #function: HandlerFunction<never>;
   readonly #codec: Codec;
   readonly #interceptors: readonly Interceptor[];
   readonly #logger: Logger;
 
   constructor(
-    wanted: Parser<unknown> | undefined,
+    wanted: Schema | undefined,
     handler: HandlerFunction<never>,
     codec: Codec,
     interceptors: readonly Interceptor[],
@@ -73,9 +82,17 @@ export class Handler {
   async #run(attempt: Attempt, run: RunningAttempt): Promise<Outcome> {
     let value: unknown;
     try {
-      value = RUNS_ELSEWHERE in this.#function ? undefined : this.#payloadOf(run);
+      value =
+        RUNS_ELSEWHERE in this.#function
+          ? undefined
+          : isParser(this.#wanted)
+            ? decodeWith(this.#codec, run.input.payload, run.input.contentType, this.#wanted)
+            : await decodeValidated(this.#codec, run.input, this.#wanted);
     } catch (error) {
-      return failedPermanently(textOf(error)); // WP-14
+      // WP-14. An asynchronous validator's own error may be temporary.
+      return error instanceof PayloadError
+        ? failedPermanently(textOf(error))
+        : failed(describe(error));
     }
     let hasReturned = false;
     try {
@@ -98,11 +115,6 @@ export class Handler {
       }
     }
     return isEncoded(value) ? value.outcome : this.#completed(value);
-  }
-
-  #payloadOf(run: RunningAttempt): unknown {
-    const { contentType, payload } = run.input;
-    return decodeWith(this.#codec, payload, contentType, this.#wanted);
   }
 
   #call(depth: number, payload: unknown, attempt: Attempt, run: RunningAttempt): unknown {

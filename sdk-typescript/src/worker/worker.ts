@@ -1,10 +1,12 @@
 /** The public worker: handler registration and lifecycle. */
 
+import { isDefinition, type TaskDefinition, type TaskTypes } from "../definition.js";
 import { ClosedError } from "../errors.js";
 import { type WorkerOptions, workerSettings, type WorkerSettings } from "../options.js";
 import type { Parser } from "../payloads/codecs.js";
+import type { Schema } from "../payloads/schema.js";
 import { checkFields } from "../util/fields.js";
-import { Handler, type HandlerFunction, Handlers } from "./handlers.js";
+import { Handler, type HandlerFunction, Handlers, type TaskHandler } from "./handlers.js";
 import { WorkerRun } from "./run.js";
 
 /** Options of `Worker.stop`. */
@@ -42,21 +44,23 @@ export class Worker implements AsyncDisposable {
   // --- handlers ---------------------------------------------------------------------------------
 
   /**
-   * Makes a function the handler of a kind.
+   * Makes a function the handler of a definition, or of a kind.
    *
-   * With a parser (a zod schema, or anything that has `parse`) the payload is validated before the
-   * handler is called; what the parser refuses fails the task permanently.
+   * With a schema the payload is validated before the handler is called; what the schema refuses
+   * fails the task permanently.
    *
    * @throws {RangeError} The kind has a handler already.
    */
-  handler(kind: string, handler: HandlerFunction): this;
+  handler<T extends TaskTypes>(task: TaskDefinition<T>, handler: TaskHandler<T>): this;
+  handler<T = unknown>(kind: string, handler: HandlerFunction<T>): this;
   handler<T>(kind: string, payload: Parser<T>, handler: HandlerFunction<T>): this;
   handler<T>(
-    kind: string,
+    task: string | TaskDefinition,
     payloadOrHandler: Parser<T> | HandlerFunction,
     handler?: HandlerFunction<T>,
   ): this {
-    this.#handlers.add(kind, this.#handlerOf(payloadOrHandler, handler));
+    const [kind, schema] = isDefinition(task) ? [task.kind, task.schemas.payload] : [task];
+    this.#handlers.add(kind, this.#handlerOf(payloadOrHandler, handler, schema));
     this.#warnIfStarted(`the handler of '${kind}'`);
     return this;
   }
@@ -66,7 +70,7 @@ export class Worker implements AsyncDisposable {
    *
    * @throws {RangeError} There is a default handler already.
    */
-  defaultHandler(handler: HandlerFunction): this;
+  defaultHandler<T = unknown>(handler: HandlerFunction<T>): this;
   defaultHandler<T>(payload: Parser<T>, handler: HandlerFunction<T>): this;
   defaultHandler<T>(
     payloadOrHandler: Parser<T> | HandlerFunction,
@@ -89,6 +93,7 @@ export class Worker implements AsyncDisposable {
   #handlerOf<T>(
     payloadOrHandler: Parser<T> | HandlerFunction,
     handler: HandlerFunction<T> | undefined,
+    schema?: Schema,
   ): Handler {
     const { codec, interceptors, logger } = this.#settings;
     if (handler !== undefined) {
@@ -101,7 +106,7 @@ export class Worker implements AsyncDisposable {
     if (typeof payloadOrHandler !== "function") {
       throw new TypeError("the handler must be a function");
     }
-    return new Handler(undefined, payloadOrHandler, codec, interceptors, logger);
+    return new Handler(schema, payloadOrHandler, codec, interceptors, logger);
   }
 
   // --- life -------------------------------------------------------------------------------------

@@ -1,0 +1,126 @@
+/** One typed definition per kind of task, which handlers, clients and tests share. */
+
+import { InvalidFieldError } from "./errors.js";
+import { JsonCodec } from "./payloads/codecs.js";
+import type { AfterJson } from "./payloads/json-types.js";
+import { type InputOf, type OutputOf, type Schema, standardOf } from "./payloads/schema.js";
+import type { TaskOptions, TaskSpec } from "./spec.js";
+import { writeSpec } from "./transport/convert.js";
+
+const PER_TASK = ["key", "deps", "deadlineAt", "startAt", "notBefore", "traceContext"] as const;
+const MERGED = ["retry", "resources", "tags", "labels"] as const;
+
+/** The options that a definition gives to each of its tasks. */
+export type TaskDefaults = Omit<TaskOptions, (typeof PER_TASK)[number]>;
+
+/** The types of a task's values on each side of the wire. */
+export interface TaskTypes {
+  /** What is submitted. */
+  readonly input: unknown;
+  /** What the handler receives. */
+  readonly payload: unknown;
+  /** What the handler returns. */
+  readonly returned: unknown;
+  /** What a client or a starter receives. */
+  readonly result: unknown;
+}
+
+/** A payload and options; the payload may be left out if it may be `undefined`. */
+export type PayloadArguments<T extends TaskTypes, Options> = undefined extends T["input"]
+  ? [payload?: T["input"], options?: Options]
+  : [payload: T["input"], options?: Options];
+
+/** A kind of task with the types of its payload and result; made by `defineTask`. */
+export interface TaskDefinition<T extends TaskTypes = TaskTypes> {
+  readonly kind: string;
+  readonly defaults: TaskDefaults;
+  readonly schemas: { readonly payload: Schema | undefined; readonly result: Schema | undefined };
+  /** For the compiler only. */
+  readonly "~types"?: T;
+  /** Returns one task, for a batch, a compensation, a schedule's template or the outbox. */
+  spec(...args: PayloadArguments<T, TaskOptions>): TaskSpec & { readonly kind: string };
+}
+
+interface Schemas<Payload = Schema | undefined, Result = Schema | undefined> {
+  /** Validates the payload before the handler is called. */
+  readonly payload?: Payload;
+  /** Validates the result where it is read. */
+  readonly result?: Result;
+}
+
+/**
+ * Defines a kind of task by its schemas, or by plain types as in `defineTask<Order, Receipt>(kind)`.
+ * `plain<T>()` states a type in the place of one schema.
+ *
+ * @param options The schemas, and default options. A call's own `retry`, `resources`, `tags` and
+ *   `labels` are merged with the defaults; its other options replace them.
+ * @throws {InvalidFieldError} The kind, a schema or an option is invalid.
+ */
+export function defineTask<
+  Payload extends Schema | undefined = undefined,
+  Result extends Schema | undefined = undefined,
+>(
+  kind: string,
+  options: TaskDefaults & Schemas<Payload, Result> & ({ payload: Schema } | { result: Schema }),
+): TaskDefinition<{
+  input: InputOf<Payload>;
+  payload: OutputOf<Payload>;
+  returned: InputOf<Result>;
+  result: OutputOf<Result>;
+}>;
+export function defineTask<Payload = unknown, Result = unknown>(
+  kind: string,
+  options?: TaskDefaults,
+): TaskDefinition<{
+  input: Payload;
+  payload: AfterJson<Payload>;
+  returned: Result;
+  result: Result extends undefined ? null : AfterJson<Result>;
+}>;
+export function defineTask(kind: string, options: TaskDefaults & Schemas = {}): TaskDefinition {
+  const { payload, result, ...defaults } = options;
+  if (typeof kind !== "string" || kind === "") {
+    throw new InvalidFieldError("kind: must be a string that is not empty");
+  }
+  for (const name of [...PER_TASK, "kind"]) {
+    if (name in defaults) {
+      throw new InvalidFieldError(`${name}: cannot be a default option`);
+    }
+  }
+  writeSpec({ ...defaults, kind }, new JsonCodec()); // Refuses invalid options here, not at a submit.
+  return {
+    kind,
+    defaults,
+    schemas: { payload: checked("payload", payload), result: checked("result", result) },
+    spec: (value, own = {}) => ({ ...merged(defaults, own), kind, payload: value }),
+  };
+}
+
+/** Whether a value is a definition, whichever build of this package made it. */
+export function isDefinition(value: unknown): value is TaskDefinition {
+  return typeof (value as Partial<TaskDefinition> | null | undefined)?.spec === "function";
+}
+
+function checked(name: string, schema: Schema | undefined): Schema | undefined {
+  const fields = Object(schema) as Record<string, unknown>;
+  if (schema !== undefined && !("~standard" in fields) && typeof fields["parse"] !== "function") {
+    throw new InvalidFieldError(`${name}: must be a Standard Schema, or have parse()`);
+  }
+  return standardOf(schema);
+}
+
+function merged(defaults: TaskDefaults, own: TaskOptions): TaskOptions {
+  const options = { ...defaults, ...present(own) };
+  for (const name of MERGED) {
+    if (defaults[name] && own[name]) {
+      Object.assign(options, { [name]: { ...defaults[name], ...present(own[name]) } });
+    }
+  }
+  return options;
+}
+
+function present(options: object): object {
+  return Object.fromEntries(
+    Object.entries(options).filter(([, value]) => value !== undefined && value !== null),
+  );
+}
