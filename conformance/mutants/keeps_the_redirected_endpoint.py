@@ -7,7 +7,7 @@ from cronoq.worker import _reconnect
 
 
 def apply() -> None:
-    """Waits for where it is instead of where it should go."""
+    """Retries the current endpoint instead of the configured one."""
     wait = _reconnect.ReconnectPolicy._wait
 
     def stay(

@@ -6,7 +6,7 @@ from cronoq.worker import _reconnect
 
 
 def apply() -> None:
-    """Leaves chance out."""
+    """Omits the jitter."""
 
     def delay(self: _reconnect.ReconnectPolicy) -> float:
         bound = self.backoff_bound

@@ -6,5 +6,5 @@ from cronoq.worker import _reconnect
 
 
 def apply() -> None:
-    """Knows no fatal codes."""
+    """Treats every code as retryable."""
     _reconnect.FATAL_CODES = frozenset()

@@ -100,7 +100,7 @@
     - elapsed: submitted
       at_least: 1
 
-- name: jitter-unsaid
+- name: jitter-unset
   title: A retry policy leaves jitter to the pool unless it names it
   levels: [client]
   steps:
@@ -147,15 +147,15 @@
   rules: [WP-42]
   steps:
     - worker: {slots: 3, drain_timeout: 600}
-      handlers: {work: {act: block}, deaf: {act: block, ignore_stop: true}}
+      handlers: {work: {act: block}, stubborn: {act: block, ignore_stop: true}}
     - stream: a
       accept: {}
     - lease: s
-      leases: [{lease: 1}, {lease: 2}, {lease: 3, kind: deaf}]
+      leases: [{lease: 1}, {lease: 2}, {lease: 3, kind: stubborn}]
     - facts: attempt_started
       count: 3
     - send: stop_worker
-    - hears: s
+    - read: s
       like: {set_slots: {slots: 0}}
     - ask: finish_attempt
       with: {task_id: "1001", behaviour: {act: fail, message: own}}
@@ -169,7 +169,7 @@
         - {fail: {lease: 3, interrupted: true}}
 
 - name: stop-while-registering
-  title: A worker that is stopped while it registers still gives up its slots and ends in order
+  title: A worker that is stopped while it registers still gives up its slots and closes cleanly
   levels: [core]
   rules: [WP-40, WP-44]
   steps:
@@ -179,7 +179,7 @@
       as: stop
     - pause: 0.1
     - accept: s
-    - hears: s
+    - read: s
       like: {set_slots: {slots: 0}}
     - half_closed: s
     - end: s
@@ -197,7 +197,7 @@
     - lease: s
       leases: [{lease: 1}]
     - fact: attempt_started
-    - tell: s
+    - write: s
       message: {aborts: {aborts: [{lease: 1, reason: timeout}]}}
     - fact: told_to_stop
     - for_each: [{}, {}, {}]

@@ -204,7 +204,7 @@
       fails: {family: deadline, not_executed: false}
 
 - name: refused-then-unanswered
-  title: A standby's refusal says nothing of a later try that is not answered
+  title: A standby's refusal implies nothing about a later try that is not answered
   levels: [client]
   cases:
     - {case: single, do: submit, method: SubmitMany, with: {task: {kind: work}, call_deadline: 5}}
@@ -223,7 +223,7 @@
       fails: {family: {one_of: [unavailable, deadline]}, not_executed: false}
 
 - name: unsent-at-the-deadline
-  title: At the deadline of a list, the tasks that were never sent say so
+  title: At the deadline of a list, the tasks that were never sent are marked as not executed
   levels: [client]
   steps:
     - client: {max_tasks_per_batch: 1}
@@ -399,7 +399,7 @@
       fails: {family: deadline}
 
 - name: deadline-without-a-server
-  title: A call that finds no server until its deadline says so
+  title: A call that finds no server until its deadline is marked as not executed
   levels: [client]
   steps:
     - client: {}
@@ -420,9 +420,9 @@
       method: WaitMany
       request: {ids: {unordered: [1, 2, 3]}, timeout_s: {at_least: 0.1}}
       as: w
-    - tell: w
+    - write: w
       message: {results: [{id: 2, status: failed, message: "no"}]}
-    - tell: w
+    - write: w
       message:
         results:
           - {id: 1, status: succeeded, output: '"one"', content_type: application/json}
@@ -459,7 +459,7 @@
       method: WaitMany
       request: {ids: [1]}
       as: w
-    - tell: w
+    - write: w
       message: {results: [{id: 1, status: succeeded}]}
     - await: waited
       expect: {result: {status: succeeded}}
@@ -552,7 +552,7 @@
       request:
         {pools: [default], all_transitions: true, after_cursor: {absent: true}, bookmarks: true}
       as: w
-    - tell: w
+    - write: w
       message:
         events: [{id: 1, status: running, attempt: 1, at_unix_ns: 5000000, cursor: c1}]
     - fact: event
@@ -563,9 +563,9 @@
       method: WatchBatches
       request: {pools: [default], after_cursor: c1}
       as: w
-    - tell: w
+    - write: w
       message: {cursor: c5}
-    - tell: w
+    - write: w
       message:
         events: [{id: 1, status: succeeded, at_unix_ns: 6000000, cursor: c6}]
     - fact: event
@@ -591,9 +591,9 @@
       method: WatchBatches
       request: {ids: [1, 18446744073709551615], keys: [k]}
       as: w
-    - tell: w
+    - write: w
       message: {cursor: c9}
-    - tell: w
+    - write: w
       message: {events: [{id: 1, status: ready, at_unix_ns: 1000000}]}
     - fact: event
     - end: w
@@ -612,7 +612,7 @@
     - call: a
       method: WatchBatches
       as: w
-    - tell: w
+    - write: w
       message: {events: [{id: 1, status: ready, at_unix_ns: 1000000, cursor: c1}]}
     - fact: event
     - end: w
@@ -684,7 +684,7 @@
         unavailable_shards: [gpu]
 
 - name: bulk
-  title: A bulk call sends filter, action and limit, and tells what it did
+  title: A bulk call sends filter, action and limit, and returns what it changed
   levels: [client]
   steps:
     - client: {}
@@ -872,7 +872,7 @@
       fails: {type: not_found, family: not_found}
 
 - name: every-option
-  title: Each option of a task travels in its own field, and what is not said is not sent
+  title: Each option of a task travels in its own field, and unset options are not sent
   levels: [client]
   regressions: [R23]
   cases:

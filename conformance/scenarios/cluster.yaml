@@ -1,7 +1,7 @@
 # Real servers: what a scripted one cannot show, and that the two agree.
 
 - name: work
-  title: On a real server each end of an attempt comes to what it should
+  title: On a real server each outcome of an attempt gives the right task status
   levels: [core, client]
   cluster: {}
   steps:
@@ -58,7 +58,7 @@
       like: {kind: resumes, attempt: 2, last_progress: {data_b64: aGFsZg==, fraction: 0.5}}
 
 - name: timeout-and-cancel
-  title: A timeout and a client's cancellation stop the handler, and come to what they should
+  title: A timeout and a client's cancellation stop the handler, and give the right task status
   levels: [core, client]
   rules: [WP-15, WP-16]
   timed: true
@@ -151,7 +151,7 @@
       with: {target: {id: "{t.task_id}"}}
       as: waited
     - kill: r0
-    - leads: r1
+    - becomes_leader: r1
     - ask: submit
       with: {task: {kind: quick, payload: 3, key: after}}
     - fact: event
@@ -195,7 +195,7 @@
       expect: {tasks: {size: 120}}
 
 - name: leader-stops
-  title: A leader that stops in order lets running attempts report, and the next one goes on
+  title: A leader that stops gracefully lets running attempts report, and the next one goes on
   levels: [resume, client]
   rules: [WP-45]
   cluster: {replicas: 2, store: sqlite}
@@ -220,7 +220,7 @@
       with: {task_id: "{t.task_id}", behaviour: {act: complete, output: 9}}
     - await: waited
       expect: {output: 9}
-    - leads: r1
+    - becomes_leader: r1
     - ready: true
 
 - name: attempt-outlives-the-leader
@@ -245,7 +245,7 @@
     - ask: wait
       with: {target: {key: short}}
     - kill: r0
-    - leads: r1
+    - becomes_leader: r1
     - fact: connected
     - ask: get
       with: {target: {key: long}}
@@ -280,7 +280,7 @@
       expect: {output: 4}
 
 - name: full-pool
-  title: A pool that refuses when it is full says so with its own error
+  title: A pool that refuses when it is full returns a specific error
   levels: [client]
   cluster: {}
   steps:

@@ -10,7 +10,7 @@
     - stream: a
       register: {columns: true}
       accept: {columns: true}
-    - tell: s
+    - write: s
       message:
         lease_columns:
           shared:
@@ -39,13 +39,13 @@
       accept: {adopted: [1, 2, 3, 4]}
     - reports: s
       expect: *four
-    - tell: s
+    - write: s
       message: {lease_columns: {shared: [*json], leases: [4, 5, 6], task_ids: [14, 15, 16], payloads: ["4", "5", "6"]}}
     - reports: s
       expect: [{complete: {lease: 5, output: "5"}}, {complete: {lease: 6, output: "6"}}]
 
 - name: submits-and-results
-  title: Like tasks share a spec, and each keeps its own outcome and result
+  title: Similar tasks share a spec, and each keeps its own outcome and result
   levels: [client, performance]
   peers: {a: {columns: true}}
   steps:

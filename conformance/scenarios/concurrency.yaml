@@ -68,9 +68,9 @@
       like: {name: slow}
     - send: stop_worker
       as: stop
-    - hears: s
+    - read: s
       like: {set_slots: {slots: 0}}
-    - tell: s
+    - write: s
       message: {receipt: {reports: 1}}
     # The nack shows that the worker has read the receipt.
     - lease: s
@@ -127,21 +127,21 @@
     - for_each:
         - n: 1
           call: {op: do, does: {act: permanent, message: declined}}
-          told: [{fail: {permanent: true, message: {contains: declined}}}]
-        - {n: 2, call: {op: do, does: {act: cancel}}, told: [{cancelled: {}}]}
+          expected: [{fail: {permanent: true, message: {contains: declined}}}]
+        - {n: 2, call: {op: do, does: {act: cancel}}, expected: [{cancelled: {}}]}
         - n: 3
           call: {op: do, does: {act: fail, retry_after: 4}}
-          told: [{fail: {permanent: false, retry_after_s: 4}}]
-        - {n: 4, call: *bad, told: [{record: {}}, {fail: {permanent: true, unhandled_steps: [bad]}}]}
-        - {n: 5, call: {op: sleep, name: nap, seconds: 60}, told: [{suspend: {waits: [{name: nap}]}}]}
+          expected: [{fail: {permanent: false, retry_after_s: 4}}]
+        - {n: 4, call: *bad, expected: [{record: {}}, {fail: {permanent: true, unhandled_steps: [bad]}}]}
+        - {n: 5, call: {op: sleep, name: nap, seconds: 60}, expected: [{suspend: {waits: [{name: nap}]}}]}
         - n: 6
           call: {op: step, name: a, does: {act: wrapped, does: {act: permanent, message: declined}}}
-          told: [{record: {failure: {contains: declined}}}, {fail: {permanent: true}}]
+          expected: [{record: {failure: {contains: declined}}}, {fail: {permanent: true}}]
       steps:
         - script: "{n}"
           wrapped: true
           calls: ["{call}"]
-          reports: "{told}"
+          reports: "{expected}"
 
 - name: promises
   title: Promise.race replays with its recorded winner, and a failed step that nobody awaited fails the task

@@ -1,7 +1,7 @@
 # How a worker stops.
 
 - name: waits
-  title: A stopping worker takes nothing new, waits for what runs, has it confirmed, and ends in order
+  title: A stopping worker takes nothing new, waits for what runs, has it confirmed, and closes cleanly
   levels: [core]
   rules: [WP-03, WP-40, WP-41, WP-42, WP-44]
   steps:
@@ -14,7 +14,7 @@
     - fact: attempt_started
     - send: stop_worker
       as: stop
-    - hears: s
+    - read: s
       like: {set_slots: {slots: 0}}
     - ready: false
     - lease: s
@@ -46,7 +46,7 @@
     - fact: attempt_started
     - send: stop_worker
       as: stop
-    - hears: s
+    - read: s
       like: {set_slots: {slots: 0}}
     - ask: finish_attempt
       with: {task_id: "1001", behaviour: {act: complete}}
@@ -55,7 +55,7 @@
       confirm: false
     - pause: 0.3
     - unanswered: stop
-    - tell: s
+    - write: s
       message: {receipt: {reports: 1}}
     - half_closed: s
     - end: s
@@ -75,7 +75,7 @@
     - fact: attempt_started
     - send: stop_worker
       as: stop
-    - hears: s
+    - read: s
       like: {set_slots: {slots: 0}}
     - reports: s
       expect: [{nack: {lease: 2}}]
@@ -88,7 +88,7 @@
     - await: stop
 
 - name: times-out
-  title: What still runs after the drain timeout is told to stop and fails as interrupted
+  title: What still runs after the drain timeout is cancelled and fails as interrupted
   levels: [core]
   rules: [WP-42]
   steps:
@@ -101,7 +101,7 @@
     - fact: attempt_started
     - send: stop_worker
       as: stop
-    - hears: s
+    - read: s
       like: {set_slots: {slots: 0}}
     - fact: told_to_stop
       like: {task_id: "1001"}
@@ -111,7 +111,7 @@
     - end: s
     - await: stop
 
-- name: does-not-wait-for-the-deaf
+- name: handler-ignores-the-stop
   title: A handler that ignores the end of the drain is reported after a short grace
   levels: [core]
   rules: [WP-42]
@@ -125,7 +125,7 @@
     - fact: attempt_started
     - send: stop_worker
       as: stop
-    - hears: s
+    - read: s
       like: {set_slots: {slots: 0}}
     - fact: told_to_stop
       like: {task_id: "1001"}
@@ -150,7 +150,7 @@
     - fact: attempt_started
     - send: stop_worker
       as: first
-    - hears: s
+    - read: s
       like: {set_slots: {slots: 0}}
     - unanswered: first
     - send: stop_worker
@@ -160,7 +160,7 @@
     - reports: s
       expect: [{fail: {lease: 1, interrupted: true}}]
     - half_closed: s
-    - heard: s
+    - received: s
       count: {like: {set_slots: {present: true}}, is: 1}
     - end: s
     - await: first
@@ -180,7 +180,7 @@
       leases: [{lease: 1}]
     - fact: attempt_started
     - signal: SIGTERM
-    - hears: s
+    - read: s
       like: {set_slots: {slots: 0}}
     - ask: finish_attempt
       with: {task_id: "1001", behaviour: {act: complete}}
@@ -205,7 +205,7 @@
       leases: [{lease: 1}]
     - fact: attempt_started
     - signal: SIGTERM
-    - hears: s
+    - read: s
       like: {set_slots: {slots: 0}}
     - signal: SIGTERM
     - reports: s
@@ -229,7 +229,7 @@
     - fact: attempt_started
     - send: stop_worker
       as: stop
-    - hears: s
+    - read: s
       like: {set_slots: {slots: 0}}
     - for_each: [{}, {}, {}, {}, {}]
       steps:
@@ -245,7 +245,7 @@
     - await: stop
 
 - name: reopens-to-deliver
-  title: A stream that breaks during a drain is opened again, told SetSlots(0) again, and delivers
+  title: A stream that breaks during a drain is opened again, gets SetSlots(0) again, and delivers
   levels: [resume]
   rules: [RR-23, WP-40, WP-43]
   regressions: [R9]
@@ -259,14 +259,14 @@
     - fact: attempt_started
     - send: stop_worker
       as: stop
-    - hears: s
+    - read: s
       like: {set_slots: {slots: 0}}
     - end: s
       code: UNAVAILABLE
     - stream: a
       register: {resume: {leases: [1]}}
       accept: {adopted: [1]}
-    - hears: s
+    - read: s
       like: {set_slots: {slots: 0}}
     - ask: finish_attempt
       with: {task_id: "1001", behaviour: {act: complete}}
@@ -291,7 +291,7 @@
       confirm: false
     - send: stop_worker
       as: stop
-    - hears: s
+    - read: s
       like: {set_slots: {slots: 0}}
     - end: s
       code: UNAVAILABLE

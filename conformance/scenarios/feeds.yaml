@@ -103,7 +103,7 @@
       confirm: []
       report: {complete: {lease: 2}}
       log: [{number: 1}]
-    - tell: s
+    - write: s
       message: {receipt: {feeds_read: 1}}
     - &resume
       ask: finish_attempt
@@ -147,7 +147,7 @@
       expect: [{complete: {lease: 1}}]
 
 - name: follow-resumes
-  title: A reader continues from its position after a break, and tells gaps and restarts
+  title: A reader continues from its position after a break, and reports gaps and restarts
   levels: [client, feeds]
   steps:
     - client: {}

@@ -7,7 +7,7 @@
   cluster: {pools: [run-python, run-go, run-typescript, run-rust]}
   seconds: 120
   steps:
-    - crossing:
+    - cross_language:
         - name: nothing
           task: {}
           sent: {}
@@ -115,7 +115,7 @@
     - ask: result
       with: {target: {id: "{failing.task_id}"}, timeout: 15}
       fails: {type: task_failed, status: failed, message: "no"}
-    - old_worker_heard: w
+    - old_worker_received: w
       first: {registered: {protocol_version: 3, session_token: {absent: true}}}
       never:
         - {leases: {present: true}}

@@ -28,12 +28,12 @@
             - {name: nap, kind: sleep}
           reports: [{fail: {permanent: true, unhandled_steps: "{unhandled}"}}]
     - for_each:
-        - {n: 7, calls: [&late {op: receive, signal: go, timeout: 1}], told: {unhandled_waits: [go]}}
+        - {n: 7, calls: [&late {op: receive, signal: go, timeout: 1}], expected: {unhandled_waits: [go]}}
         - n: 8
           calls: [{op: all, calls: [*late, {op: subtask, task: {kind: ship}}]}]
-          told: {unhandled_waits: {unordered: [go, ship]}}
-        - {n: 9, calls: [{op: first, name: race, calls: [*late]}], told: {unhandled_waits: [race]}}
-        - {n: 10, calls: [{op: receive, signal: count, integer: true}], told: {undecodable_signal: count}}
+          expected: {unhandled_waits: {unordered: [go, ship]}}
+        - {n: 9, calls: [{op: first, name: race, calls: [*late]}], expected: {unhandled_waits: [race]}}
+        - {n: 10, calls: [{op: receive, signal: count, integer: true}], expected: {undecodable_signal: count}}
       steps:
         - script: "{n}"
           calls: "{calls}"
@@ -42,7 +42,7 @@
             - {name: ship, kind: subtask, state: failed, status: failed, task_id: 9}
             - {name: go, kind: receive, state: timed_out, first: race}
             - {name: count, kind: receive, content: '"seven"'}
-          reports: [{fail: "{told}"}]
+          reports: [{fail: "{expected}"}]
 
 - name: order-of-records
   title: A record says which earlier records its step overlapped, and which failures were withheld
@@ -206,7 +206,7 @@
       expect: [{record: {name: release, compensation: {kind: release, payload: "7"}}}]
       confirm: false
     - no_fact: step_ran
-    - tell: s
+    - write: s
       message: {receipt: {reports: 1}}
     - reports: s
       expect: [{record: {name: book}}, {complete: {}}]

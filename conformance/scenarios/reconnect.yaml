@@ -74,7 +74,7 @@
       at_least: 4
 
 - name: standby-then-leader
-  title: A standby's not_leader starts the backoff anew, so the leader is found soon
+  title: A standby's not_leader resets the backoff, so the leader is found soon
   levels: [resume]
   rules: [RR-04, RR-05, RR-19]
   regressions: [R14]
@@ -197,7 +197,7 @@
     - stream: a
       accept: {}
     - fact: connected
-    - tell: s
+    - write: s
       message: {shutdown: {reason: stepping down, not_leader: true}}
     - end: s
     - stream: a
@@ -218,7 +218,7 @@
       bound: 2
 
 - name: long-session-resets-the-backoff
-  title: A session of session_reset or longer starts the backoff anew
+  title: A session of session_reset or longer resets the backoff
   levels: [resume]
   rules: [RR-04]
   seconds: 40
@@ -363,7 +363,7 @@
     - no_fact: attempt_started
 
 - name: resume-adopts-some
-  title: What the server does not adopt is told to stop, and nothing is reported for it
+  title: What the server does not adopt is cancelled, and nothing is reported for it
   levels: [resume]
   rules: [WP-31, WP-32]
   steps:
@@ -387,12 +387,12 @@
       with: {task_id: "1002", behaviour: {act: complete}}
     - reports: s
       expect: [{complete: {lease: 2}}]
-    - heard: s
+    - received: s
       never: [{reports: {reports: {some: {fail: {lease: 1}}}}}]
     - no_fact: told_to_stop
 
 - name: resume-adopts-none
-  title: When nothing is adopted every handler is told to stop, and the worker takes new work
+  title: When nothing is adopted every handler is cancelled, and the worker takes new work
   levels: [resume]
   rules: [WP-32, WP-34]
   steps:
@@ -420,7 +420,7 @@
       with: {task_id: "7", behaviour: {act: complete}}
     - reports: s
       expect: [{complete: {lease: 1}}]
-    - heard: s
+    - received: s
       count: {like: {reports: {present: true}}, is: 1}
 
 - name: finished-during-the-gap
@@ -493,8 +493,8 @@
     - stream: a
       register: {resume: {leases: []}}
 
-- name: server-began-anew
-  title: A server that has forgotten what it had confirmed gets no old reports, and its ids count anew
+- name: server-lost-its-state
+  title: A server that has forgotten what it had confirmed gets no old reports, and its ids start over
   levels: [resume]
   rules: [WP-34]
   steps:
@@ -523,7 +523,7 @@
       like: {task_id: "2005"}
 
 - name: lease-runs-out-in-the-gap
-  title: A handler goes on without a stream for one lease TTL, then it is told to stop
+  title: A handler goes on without a stream for one lease TTL, then it is cancelled
   levels: [resume]
   rules: [RR-22, WP-24]
   proxies: {way: {to: [a]}}
@@ -610,9 +610,9 @@
       leases: [{lease: 1}]
     - reports: s
       expect: [{complete: {lease: 1}}]
-    - tell: s
+    - write: s
       message: {aborts: {aborts: [{lease: 1, reason: late}, {lease: 99, reason: none}]}}
-    - tell: s
+    - write: s
       message: {abort: {lease: 98, reason: none}}
     - lease: s
       leases: [{lease: 2}]

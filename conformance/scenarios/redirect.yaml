@@ -53,7 +53,7 @@
       like: {endpoint: "{d.url}"}
 
 - name: fourth-not-followed
-  title: The fourth redirect in a row leads back to the configured endpoint, and counting starts anew
+  title: The fourth redirect in a row leads back to the configured endpoint, and the count is reset
   levels: [resume]
   rules: [RR-10, RR-16]
   regressions: [R15]

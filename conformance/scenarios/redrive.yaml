@@ -64,7 +64,7 @@
     - ran: [request-5, ship, ship]
 
 - name: undone-work
-  title: After an undo, a plain redrive repeats the failure and says so; from an entry, it starts there
+  title: After an undo, a plain redrive repeats the failure and reports that; from an entry, it starts there
   levels: [client, steps]
   rules: [WP-80, WP-88]
   cluster: {}

@@ -58,7 +58,7 @@
     - ask: result
       with: {target: {id: "{other.task_id}"}, timeout: 50}
       expect: {output: 2}
-    - leads: right1
+    - becomes_leader: right1
     - fact: connected
     - ask: finish_attempt
       with: {task_id: "{t.task_id}", behaviour: {act: complete, output: 3}}
@@ -117,7 +117,7 @@
       by: other
 
 - name: any-server
-  title: Any server answers for all shards, tells whose an id is, and names a shard that is missing
+  title: Any server answers for all shards, routes an id to its shard, and names a shard that is missing
   levels: [client]
   cluster: {shards: {left: [], right: [llm]}}
   seconds: 90
@@ -159,7 +159,7 @@
       expect: {tasks: {size: 1}, unavailable_shards: []}
 
 - name: refusal
-  title: Who comes with a certificate is told the shard and its endpoint
+  title: A caller with a certificate learns the shard and its endpoint
   levels: [client]
   variants: [mtls]
   cluster: {shards: {left: [], right: [llm]}}
@@ -200,11 +200,11 @@
     - no_fact: connected
 
 - name: https-to-http
-  title: A shard that is told to be at plain http is not followed from https
+  title: A shard that is advertised at plain http is not followed from https
   levels: [resume]
   rules: [RR-14, RR-16]
   variants: [tls]
-  cluster: {shards: {left: [], right: [llm]}, told: {right: "http://127.0.0.1:{port}"}}
+  cluster: {shards: {left: [], right: [llm]}, advertised: {right: "http://127.0.0.1:{port}"}}
   steps:
     - worker: {endpoint: "{left0}", pool: llm, insecure_redirect_http: true}
     - facts: redirected
@@ -217,7 +217,7 @@
   title: A token goes to another machine over plain http only if that is allowed
   levels: [resume]
   rules: [RR-15, RR-16]
-  cluster: {shards: {left: [], right: [llm]}, told: {right: "http://0.0.0.0:{port}"}}
+  cluster: {shards: {left: [], right: [llm]}, advertised: {right: "http://0.0.0.0:{port}"}}
   steps:
     - worker: {endpoint: "{left0}", pool: llm}
     - fact: redirected

@@ -6,7 +6,7 @@
   rules: [WP-50, WP-51]
   steps:
     - script_worker: {lease_ttl_s: 3}
-    - heard: s
+    - received: s
       order: [{register: {protocol_version: {at_least: 5}}}]
     - script: 1
       calls: &two
@@ -20,7 +20,7 @@
       like: {heartbeats: {leases: [1]}}
     - no_fact: step_ran
       like: {name: b}
-    - tell: s
+    - write: s
       message: {receipt: {reports: 1}}
     - reports: s
       expect: [{record: {name: b, output: "null"}}, {complete: {lease: 1}}]
@@ -75,7 +75,7 @@
       with: {task_id: "1005", behaviour: {act: complete, output: 1}}
     - reports: s
       expect: [{record: {name: slow, output: "1"}}, {fail: {permanent: false, message: {contains: beside}}}]
-    - heard: s
+    - received: s
       never: [{reports: {reports: [{fail: {lease: 5}}, {record: {lease: 5}}]}}]
     - no_fact: step_ran
       like: {one_of: [{name: never}, {task_id: "1002"}, {task_id: "1003"}]}
@@ -146,23 +146,23 @@
     - for_each:
         - n: 4
           call: {op: receive, signal: go, timeout: 1, catch: true}
-          told: {complete: {output: {contains: receive_timeout}}}
+          expected: {complete: {output: {contains: receive_timeout}}}
         - n: 5
           call: {op: receive, signal: go, timeout: 1}
-          told: {fail: {permanent: true}}
+          expected: {fail: {permanent: true}}
         - n: 6
           call: {op: subtask, task: {kind: ship}, catch: true}
-          told: {complete: {output: {contains: subtask_failed, matches: ".*dead_lettered.*"}}}
+          expected: {complete: {output: {contains: subtask_failed, matches: ".*dead_lettered.*"}}}
         - n: 7
           call: {op: all, calls: [{op: subtask, task: {kind: ship}}, {op: receive, signal: go, timeout: 1}]}
-          told: {fail: {permanent: true, message: {contains: sunk}}}
+          expected: {fail: {permanent: true, message: {contains: sunk}}}
       steps:
         - script: "{n}"
           calls: ["{call}"]
           journal:
             - {name: go, kind: receive, state: timed_out}
             - {name: ship, kind: subtask, state: failed, status: dead_lettered, message: sunk, task_id: 9}
-          reports: ["{told}"]
+          reports: ["{expected}"]
     - no_fact: step_ran
 
 - name: receipt-interrupted
@@ -191,9 +191,9 @@
     - reports: s
       expect: [{record: {lease: 2}}]
       confirm: false
-    - tell: s
+    - write: s
       message: {aborts: {aborts: [{lease: 2, reason: cancelled}]}}
-    - tell: s
+    - write: s
       message: {receipt: {reports: 3}}
     - reports: s
       expect: [{cancelled: {lease: 2}}]
@@ -206,7 +206,7 @@
       code: UNAVAILABLE
     - stream: a
       accept: {protocol_version: 5, reports_seen: 5}
-    - tell: s
+    - write: s
       message: {receipt: {reports: 5}}
     - fact: attempt_ended
       like: {task_id: "1003"}
@@ -242,7 +242,7 @@
     - fact: step_ran
     - send: stop_worker
       as: stop
-    - hears: s
+    - read: s
       like: {set_slots: {slots: 0}}
     - ask: finish_attempt
       with: {task_id: "1001", behaviour: {act: complete}}
@@ -259,8 +259,8 @@
   steps:
     - client: {}
     - for_each:
-        - {given: {target: {key: k}, name: go, payload: 1, signal_id: e1}, id: e1, told: {duplicate: true}}
-        - {given: {target: {key: k}, name: go, payload: 1}, id: {present: true}, told: {}}
+        - {given: {target: {key: k}, name: go, payload: 1, signal_id: e1}, id: e1, expected: {duplicate: true}}
+        - {given: {target: {key: k}, name: go, payload: 1}, id: {present: true}, expected: {}}
       steps:
         - send: signal
           with: "{given}"
@@ -274,7 +274,7 @@
           request: {id: "{c.id}"}
           answer: {duplicate: true}
         - await: sent
-          expect: "{told}"
+          expect: "{expected}"
     - send: signal
       with: {target: {key: k}, name: go}
       as: sent

@@ -32,7 +32,7 @@
       leases: [{lease: 4, kind: nack}]
     - reports: s
       expect: [{nack: {lease: 4}}]
-    - heard: s
+    - received: s
       never: [{reports: {present: true}}, {heartbeats: {present: true}}]
 
 - name: written-heartbeat-keeps-the-lease
@@ -56,7 +56,7 @@
     - no_fact: told_to_stop
 
 - name: no-resume
-  title: When the stream of an old server breaks, handlers are told to stop and nothing is sent again
+  title: When the stream of an old server breaks, handlers are cancelled and nothing is sent again
   levels: [resume]
   languages: [python, go, typescript, rust]
   because: Only the released SDKs have to support older servers
@@ -82,7 +82,7 @@
       leases: [{lease: 3, kind: quick}]
     - reports: s
       expect: [{complete: {lease: 3}}]
-    - heard: s
+    - received: s
       never: [{complete: {lease: 2}}, {complete: {lease: 1}}, {fail: {lease: 1}}]
 
 - name: kind-without-handler
@@ -121,7 +121,7 @@
     - lease: s
       leases: [{lease: 1}]
     - fact: attempt_started
-    - tell: s
+    - write: s
       message: {abort: {lease: 1, reason: cancelled}}
     - fact: told_to_stop
     - reports: s
@@ -144,7 +144,7 @@
     - fact: attempt_started
     - send: stop_worker
       as: stop
-    - hears: s
+    - read: s
       like: {set_slots: {slots: 0}}
     - for_each: [{}, {}, {}]
       steps:
@@ -201,7 +201,7 @@
       expect: {output: old}
 
 - name: client-watches
-  title: On an old server a watch falls back to single events and is opened anew after a break
+  title: On an old server a watch falls back to single events and is reopened after a break
   levels: [client]
   languages: [python, go, typescript, rust]
   because: Only the released SDKs have to support older servers
@@ -214,7 +214,7 @@
       method: Watch
       request: {pools: [default]}
       as: w
-    - tell: w
+    - write: w
       message: {id: 1, status: succeeded, at_unix_ns: 5000000}
     - fact: event
       like: {task_id: "1", status: succeeded}
@@ -224,7 +224,7 @@
       method: Watch
       request: {pools: [default]}
       as: w
-    - tell: w
+    - write: w
       message: {id: 2, status: failed, at_unix_ns: 5000000}
     - fact: event
       like: {task_id: "2", status: failed}
@@ -284,7 +284,7 @@
       leases: [{lease: 1}]
     - fact: attempt_started
     - send: stop_worker
-    - hears: s
+    - read: s
       like: {set_slots: {slots: 0}}
     - reports: s
       expect: [{fail: {lease: 1, permanent: false, message: worker stopped}}]

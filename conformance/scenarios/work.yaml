@@ -1,7 +1,7 @@
-# What a worker does with leases, and how it tells what became of them.
+# What a worker does with leases, and how it reports their outcomes.
 
 - name: registers
-  title: The registration tells pool, slots, name, labels, version, SDK and the kinds with a handler
+  title: The registration carries pool, slots, name, labels, version, SDK and the kinds with a handler
   levels: [core]
   rules: [WP-01]
   steps:
@@ -47,7 +47,7 @@
     - stream: a
     - pause: 0.3
     - ready: false
-    - heard: s
+    - received: s
       count: {like: {}, is: 1}
     - accept: s
     - fact: connected
@@ -60,39 +60,39 @@
   cases:
     - case: complete
       does: {act: complete, output: {a: 1}}
-      told: {complete: {lease: 1, output: '{"a":1}', content_type: application/json}}
+      expected: {complete: {lease: 1, output: '{"a":1}', content_type: application/json}}
     - case: nothing
       does: {act: complete}
-      told: {complete: {lease: 1, output: "null", content_type: application/json}}
+      expected: {complete: {lease: 1, output: "null", content_type: application/json}}
     - case: bytes
       does: {act: complete, output_b64: AAECAw==}
-      told:
+      expected:
         complete:
           lease: 1
           output: {b64: AAECAw==}
           content_type: application/octet-stream
     - case: fail
       does: {act: fail, message: not yet}
-      told:
+      expected:
         fail: {lease: 1, message: not yet, permanent: false, retry_after_s: {absent: true}}
     - case: retry-after
       does: {act: fail, message: later, retry_after: 2.5}
-      told: {fail: {lease: 1, message: later, permanent: false, retry_after_s: 2.5}}
+      expected: {fail: {lease: 1, message: later, permanent: false, retry_after_s: 2.5}}
     - case: retry-after-zero
       does: {act: fail, message: now, retry_after: 0}
-      told: {fail: {lease: 1, permanent: false, retry_after_s: {present: true, at_most: 0}}}
+      expected: {fail: {lease: 1, permanent: false, retry_after_s: {present: true, at_most: 0}}}
     - case: permanent
       does: {act: permanent, message: never}
-      told: {fail: {lease: 1, message: never, permanent: true}}
+      expected: {fail: {lease: 1, message: never, permanent: true}}
     - case: cancel
       does: {act: cancel, message: enough}
-      told: {cancelled: {lease: 1}}
+      expected: {cancelled: {lease: 1}}
     - case: reject
       does: {act: reject, message: not here}
-      told: {nack: {lease: 1, reason: not here}}
+      expected: {nack: {lease: 1, reason: not here}}
     - case: throw
       does: {act: throw, message: boom}
-      told: {fail: {lease: 1, message: {contains: boom}, permanent: false}}
+      expected: {fail: {lease: 1, message: {contains: boom}, permanent: false}}
   steps:
     - worker: {}
       handlers: {work: "{does}"}
@@ -101,14 +101,14 @@
     - lease: s
       leases: [{lease: 1}]
     - reports: s
-      expect: ["{told}"]
+      expect: ["{expected}"]
     - lease: s
       leases: [{lease: 2}]
     - facts: attempt_started
       count: 2
 
 - name: output-size
-  title: An output may be as large as the largest message less 64 KiB, and one byte more fails for good
+  title: An output may be as large as the largest message less 64 KiB, and one byte more fails permanently
   levels: [core]
   rules: [WP-02, WP-18]
   regressions: [R19]
@@ -138,7 +138,7 @@
       expect: [{fail: {lease: 3, permanent: true, message: {not: ""}}}]
 
 - name: output-not-encodable
-  title: An output that cannot be encoded fails for good
+  title: An output that cannot be encoded fails permanently
   levels: [core]
   rules: [WP-18]
   steps:
@@ -156,9 +156,9 @@
   levels: [core]
   rules: [WP-19]
   cases:
-    - {case: unicode, text: "zażółć gęślą jaźń, 寿司, 🎉", told: "zażółć gęślą jaźń, 寿司, 🎉"}
-    - {case: nul, text: "a\0b", told: "a�b"}
-    - {case: newline, text: "a\nb\tc", told: "a\nb\tc"}
+    - {case: unicode, text: "zażółć gęślą jaźń, 寿司, 🎉", expected: "zażółć gęślą jaźń, 寿司, 🎉"}
+    - {case: nul, text: "a\0b", expected: "a�b"}
+    - {case: newline, text: "a\nb\tc", expected: "a\nb\tc"}
   steps:
     - worker: {}
       handlers:
@@ -171,19 +171,19 @@
     - lease: s
       leases: [{lease: 1, kind: fail}]
     - reports: s
-      expect: [{fail: {lease: 1, message: "{told}"}}]
+      expect: [{fail: {lease: 1, message: "{expected}"}}]
     - lease: s
       leases: [{lease: 2, kind: permanent}]
     - reports: s
-      expect: [{fail: {lease: 2, message: "{told}"}}]
+      expect: [{fail: {lease: 2, message: "{expected}"}}]
     - lease: s
       leases: [{lease: 3, kind: reject}]
     - reports: s
-      expect: [{nack: {lease: 3, reason: "{told}"}}]
+      expect: [{nack: {lease: 3, reason: "{expected}"}}]
     - lease: s
       leases: [{lease: 4, kind: throw}]
     - reports: s
-      expect: [{fail: {lease: 4, message: {contains: "{told}"}}}]
+      expect: [{fail: {lease: 4, message: {contains: "{expected}"}}}]
 
 - name: long-message
   title: A message of a megabyte is cut at 32 KiB, and marked as cut
@@ -235,7 +235,7 @@
       expect: [{complete: {lease: 1, output: "{output}"}}]
 
 - name: poison-payloads
-  title: A payload that cannot be decoded fails its attempt for good, and the worker lives on
+  title: A payload that cannot be decoded fails its attempt permanently, and the worker lives on
   levels: [core]
   rules: [WP-14]
   cases:
@@ -279,7 +279,7 @@
       like: {complete: {output: "1"}}
 
 - name: attempt
-  title: A handler is told everything that the lease says
+  title: A handler receives every field of the lease
   levels: [core]
   steps:
     - worker: {}
@@ -317,7 +317,7 @@
       expect: [{complete: {lease: 18446744073709551615}}]
 
 - name: abort
-  title: An aborted handler is told to stop; when it has ended, Cancelled is reported
+  title: An abort cancels the handler; when it has ended, Cancelled is reported
   levels: [core]
   rules: [WP-15, WP-16]
   cases:
@@ -331,18 +331,18 @@
     - lease: s
       leases: [{lease: 1}]
     - fact: attempt_started
-    - tell: s
+    - write: s
       message: {aborts: {aborts: [{lease: 1, reason: "{reason}"}]}}
     - fact: told_to_stop
       like: {task_id: "1001", attempt: 1, reason: {contains: "{reason}"}}
     - fact: attempt_ended
     - reports: s
       expect: [{cancelled: {lease: 1}}]
-    - heard: s
+    - received: s
       count: {like: {reports: {present: true}}, is: 1}
 
-- name: abort-of-a-deaf-handler
-  title: A handler that does not stop keeps its slot; then Cancelled is reported, whatever it came to
+- name: handler-ignores-the-abort
+  title: A handler that does not stop keeps its slot; then Cancelled is reported, whatever its outcome
   levels: [core]
   rules: [WP-11, WP-16, WP-23]
   steps:
@@ -353,7 +353,7 @@
     - lease: s
       leases: [{lease: 1}]
     - fact: attempt_started
-    - tell: s
+    - write: s
       message: {aborts: {aborts: [{lease: 1, reason: cancelled}]}}
     - fact: told_to_stop
       like: {task_id: "1001"}
@@ -415,7 +415,7 @@
       expect: [{complete: {lease: 1}}]
 
 - name: kind-without-handler
-  title: A kind without a handler is given back; the second time the task fails for good
+  title: A kind without a handler is given back; the second time the task fails permanently
   levels: [core]
   rules: [WP-13]
   steps:
@@ -500,7 +500,7 @@
       largest: {at_most: 300000}
 
 - name: heartbeats
-  title: Every third of the TTL one message names all leases; when nothing runs one says so, then none
+  title: Every third of the TTL one message names all leases; an idle worker sends one empty message, then none
   levels: [core]
   rules: [WP-02, WP-23]
   steps:
@@ -531,7 +531,7 @@
     - beat: s
       like: {heartbeats: {leases: [], last_lease: 2}}
     - pause: 1.2
-    - heard: s
+    - received: s
       count: {like: {heartbeats: {number: {present: true}, leases: []}}, is: 1}
 
 - name: lease-with-a-ttl-of-its-own
@@ -567,7 +567,7 @@
     - reports: s
       expect: [{complete: {lease: 1}}]
     - no_fact: told_to_stop
-    - heard: s
+    - received: s
       count: {like: {heartbeats: {leases: [1]}}, is: {at_least: 5}}
 
 - name: heartbeats-while-the-loop-is-blocked
@@ -586,22 +586,22 @@
     - reports: s
       expect: [{complete: {lease: 1}}]
     - no_fact: told_to_stop
-    - heard: s
+    - received: s
       count: {like: {heartbeats: {leases: [1]}}, is: {at_least: 5}}
 
 - name: permanent-after-the-lease-ran-out
-  title: What a handler comes to after its lease ran out is retryable, unless it succeeds
+  title: After its lease has expired, a handler's failure is retryable and its success counts
   levels: [core]
   rules: [WP-24]
   timed: true
   cases:
     - case: permanent
       then: {act: permanent, message: never}
-      told: {fail: {lease: 1, permanent: false}}
+      expected: {fail: {lease: 1, permanent: false}}
     - case: fail
       then: {act: fail, message: "no"}
-      told: {fail: {lease: 1, permanent: false}}
-    - {case: complete, then: {act: complete, output: "yes"}, told: {complete: {lease: 1}}}
+      expected: {fail: {lease: 1, permanent: false}}
+    - {case: complete, then: {act: complete, output: "yes"}, expected: {complete: {lease: 1}}}
   steps:
     - worker: {}
       handlers: {work: {act: block, ignore_stop: true}}
@@ -613,10 +613,10 @@
     - ask: finish_attempt
       with: {task_id: "1001", behaviour: "{then}"}
     - reports: s
-      expect: ["{told}"]
+      expect: ["{expected}"]
 
 - name: progress
-  title: The last word of progress goes out with a heartbeat before the report
+  title: The latest progress goes out with a heartbeat before the report
   levels: [core]
   rules: [WP-25]
   steps:
@@ -634,7 +634,7 @@
       leases: [{lease: 1}]
     - reports: s
       expect: [{fail: {lease: 1}}]
-    - heard: s
+    - received: s
       order:
         - heartbeats: {progress: [{lease: 1, progress: {data: last, fraction: 0.9}}]}
         - reports: {reports: [{fail: {lease: 1}}]}
@@ -698,7 +698,7 @@
       leases: [{lease: 1}]
     - fact: attempt_started
     - ready: true
-    - tell: s
+    - write: s
       message: {shutdown: {reason: maintenance}}
     - ready: false
     - no_fact: told_to_stop

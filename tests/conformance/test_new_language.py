@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from cronoq_conformance import fifth
 from cronoq_conformance.languages import CONFORMANCE
-from cronoq_conformance.report import complaint
+from cronoq_conformance.report import failure_message
 from cronoq_conformance.run import VERBS
 from cronoq_conformance.scenario import read_scenarios
 
@@ -17,7 +17,7 @@ def test_a_worker_from_stubs_alone_passes_its_subset() -> None:
     scenarios = read_scenarios(CONFORMANCE / "scenarios", frozenset(VERBS))
     outcomes = fifth.play(scenarios, jobs=6)
     assert len(outcomes) >= 25
-    assert [complaint(outcome) for outcome in outcomes if outcome.failure] == []
+    assert [failure_message(outcome) for outcome in outcomes if outcome.failure] == []
 
 
 def test_the_worker_is_as_short_as_the_guide_says() -> None:

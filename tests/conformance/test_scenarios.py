@@ -6,8 +6,8 @@ import re
 import socket
 
 import pytest
-from cronoq_conformance.judge import mismatch
 from cronoq_conformance.languages import CONFORMANCE
+from cronoq_conformance.matcher import mismatch
 from cronoq_conformance.run import VERBS
 from cronoq_conformance.scenario import read_scenarios
 from cronoq_conformance.scripted_server import Peer

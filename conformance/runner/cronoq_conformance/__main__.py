@@ -6,7 +6,7 @@
     ./justw conformance explain RULE
     ./justw conformance --mutants
 
-The last line of a run is `N passed, N failed`; the exit code is 0 if all is as it should be.
+The last line of a run is `N passed, N failed`; the exit code is 0 if none failed.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-# Handshakes that scenarios let fail are no news; read when gRPC is loaded.
+# Scenarios make handshakes fail on purpose. gRPC reads this variable when it is imported.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 
 from .languages import CONFORMANCE, ROOT, BuildError, Language, external, read_languages
@@ -27,7 +27,7 @@ from .mutants import main as run_mutants
 from .report import (
     Outcome,
     as_json,
-    complaint,
+    failure_message,
     page,
     read_known,
     skipped,
@@ -36,7 +36,7 @@ from .report import (
     with_table,
     write_junit,
 )
-from .run import VERBS, play_all
+from .run import VERBS, run_all
 from .scenario import LEVELS, Scenario, read_scenarios
 
 JOBS = 12
@@ -59,7 +59,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         type=level_list,
         help=f"only these levels, separated by commas: {', '.join(LEVELS)}",
     )
-    parser.add_argument("--match", default="*", help="only scenarios like this: group/name*")
+    parser.add_argument("--match", default="*", help="only scenarios that match: group/name*")
     parser.add_argument("--json", action="store_true", help="print JSON")
     parser.add_argument("--junit", "--junitxml", metavar="FILE", help="write a JUnit report")
     parser.add_argument("--jobs", type=int, default=JOBS, help=f"how many at once ({JOBS})")
@@ -68,7 +68,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         "--write-page", action="store_true", help="write the results into the documentation"
     )
     parser.add_argument(
-        "--mutants", action="store_true", help="hold the suite against SDKs that are wrong"
+        "--mutants", action="store_true", help="check that the suite detects faulty SDKs"
     )
     options = parser.parse_args(arguments)
     if options.run and (options.lang or options.mutants):
@@ -96,7 +96,7 @@ def level_list(value: str) -> list[str]:
 
 
 def selected(scenarios: Sequence[Scenario], pattern: str) -> list[Scenario]:
-    """Returns the scenarios whose full name is like a pattern, or has it in it."""
+    """Returns the scenarios whose full name matches a pattern or contains it."""
     return [
         scenario
         for scenario in scenarios
@@ -114,25 +114,25 @@ def explain(scenarios: Sequence[Scenario], rule: str | None) -> int:
     return 0 if found else 1
 
 
-def announce(outcome: Outcome) -> None:
+def print_outcome(outcome: Outcome) -> None:
     """Prints one outcome as it comes."""
-    word = "ok    " if outcome.is_good else "FAILED"
+    word = "ok    " if outcome.is_expected else "FAILED"
     name = f"{outcome.scenario.full_name} [{outcome.language}]"
     print(f"{word} {name} ({outcome.seconds:.1f} s)", file=sys.stderr, flush=True)
 
 
 def run(options: argparse.Namespace, scenarios: list[Scenario], languages: list[Language]) -> int:
-    """Plays what is asked for and tells how it went."""
+    """Runs the selected scenarios, prints the results and returns the exit code."""
     names = [language.name for language in languages]
     known = read_known(CONFORMANCE / "known_failing", names)
     chosen = selected(scenarios, options.match)
     quiet = options.quiet or options.json
-    progress = (lambda _: None) if quiet else announce
+    progress = (lambda _: None) if quiet else print_outcome
     outcomes = asyncio.run(
-        play_all(chosen, languages, known, options.jobs, progress, levels=options.level)
+        run_all(chosen, languages, known, options.jobs, progress, levels=options.level)
     )
-    bad = [outcome for outcome in outcomes if not outcome.is_good]
-    complaints = [complaint(outcome) for outcome in bad] + stale(known, scenarios)
+    bad = [outcome for outcome in outcomes if not outcome.is_expected]
+    failures = [failure_message(outcome) for outcome in bad] + stale(known, scenarios)
     if options.junit:
         write_junit(outcomes, Path(options.junit))
     if options.write_page:
@@ -142,10 +142,10 @@ def run(options: argparse.Namespace, scenarios: list[Scenario], languages: list[
     if options.json:
         print(as_json(outcomes))
     else:
-        for text in complaints:
+        for text in failures:
             print(text, end="\n\n")
         print(table(outcomes, names), *skipped(outcomes, names), sep="\n")
-    failed = len(complaints)
+    failed = len(failures)
     ran = sum(not outcome.missing_levels for outcome in outcomes)
     print(f"{ran - len(bad)} passed, {failed} failed", flush=True)
     return 0 if ran and not failed else 1

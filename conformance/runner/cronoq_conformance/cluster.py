@@ -69,7 +69,7 @@ _PORTS = itertools.cycle(random.sample(range(12_000, 20_000), 8000))
 
 
 def free_port() -> int:
-    """Returns a port on which nobody listens."""
+    """Returns an unused port."""
     while True:
         port = next(_PORTS)
         with socket.socket() as probe, contextlib.suppress(OSError):
@@ -93,7 +93,7 @@ class ServerProcess:
         path.write_text(config, encoding="utf-8")
         self._process: Process | None = None
         self._reader: asyncio.Task[None] | None = None
-        self._said: Counter[str] = Counter()
+        self._logged: Counter[str] = Counter()
         self._more = asyncio.Condition()
         self.log: list[str] = []
 
@@ -105,39 +105,39 @@ class ServerProcess:
 
     async def start(self) -> None:
         """Starts it and returns when it leads or stands by."""
-        self._said.clear()
+        self._logged.clear()
         self._process = await self._spawn(
             *(sys.executable, "-m", "cronoq_server", "--config", str(self._path)),
             stdout=DEVNULL,
             stderr=PIPE,
         )
         self._reader = asyncio.create_task(self._read(self._process))
-        await self.says("server_ready", "stands_by")
+        await self.wait_for_log("server_ready", "stands_by")
 
     async def _read(self, process: Process) -> None:
         assert process.stderr is not None
         async for line in process.stderr:
             self.log.append(line.decode(errors="replace"))
-            with contextlib.suppress(ValueError):  # A traceback, or what a library says.
-                said = json.loads(line)
-                stands_by = said["message"].endswith("as standby")
-                await self._note("stands_by" if stands_by else said.get("action", "other"))
+            with contextlib.suppress(ValueError):  # A traceback, or a library's output.
+                record = json.loads(line)
+                stands_by = record["message"].endswith("as standby")
+                await self._note("stands_by" if stands_by else record.get("action", "other"))
         await self._note("")
 
     async def _note(self, action: str) -> None:
         async with self._more:
-            self._said[action] += 1
+            self._logged[action] += 1
             self._more.notify_all()
 
-    async def says(self, *actions: str) -> None:
+    async def wait_for_log(self, *actions: str) -> None:
         """Returns when it has logged one of these since its start.
 
         Raises:
             RuntimeError: It ended before; has its log.
         """
         async with self._more:
-            await self._more.wait_for(lambda: any(self._said[a] for a in (*actions, "")))
-        if not any(self._said[action] for action in actions):
+            await self._more.wait_for(lambda: any(self._logged[a] for a in (*actions, "")))
+        if not any(self._logged[action] for action in actions):
             raise RuntimeError("the server ended:\n" + "".join(self.log[-20:]))
 
     async def end(self, number: signal.Signals) -> None:
@@ -252,7 +252,7 @@ class ShardedCluster(Cluster):
         shards: Mapping[str, Sequence[str]],
         replicas: int = 1,
         store: str = "memory",
-        told: Mapping[str, str] | None = None,
+        advertised: Mapping[str, str] | None = None,
         disagree: bool = False,
         spawn: Spawn = asyncio.create_subprocess_exec,
     ) -> None:
@@ -262,10 +262,10 @@ class ShardedCluster(Cluster):
             directory: For configurations and stores.
             certificates: For variants with TLS.
             variant: `plain`, `tls`, or `mtls`, where callers are known by their certificates.
-            shards: Further pools of each, numbered from 1; the first has the usual ones besides.
+            shards: Further pools of each, numbered from 1; the first has the default pools too.
             replicas: Of each shard.
             store: `memory` or `sqlite`.
-            told: Where servers say that a shard is, if not at its gate; `{port}` is the gate's.
+            advertised: A shard's published endpoint, if not its gate; `{port}` is the gate's.
             disagree: Whether all servers but the first shard's take each other's pools for theirs.
             spawn: Starts a server process.
         """
@@ -274,13 +274,13 @@ class ShardedCluster(Cluster):
         self._directory = directory
         self._certificates = certificates
         self._variant = variant
-        usual = ["default", "tiny", "blocking"]
+        default_pools = ["default", "tiny", "blocking"]
         self._shards = {
-            name: [*pools, *(usual if not at else ())]
+            name: [*pools, *(default_pools if not at else ())]
             for at, (name, pools) in enumerate(shards.items())
         }
         self._store = store
-        self._told = told or {}
+        self._advertised = advertised or {}
         self._disagree = disagree
         self._ports = {
             name: [free_port() for _ in range(replicas if store != "memory" else 1)]
@@ -341,7 +341,7 @@ class ShardedCluster(Cluster):
         scheme = "http" if self._variant == "plain" else "https"
         text = ""
         for number, (name, gate) in enumerate(self.gates.items(), 1):
-            endpoint = self._told.get(name, f"{scheme}://127.0.0.1:{{port}}")
+            endpoint = self._advertised.get(name, f"{scheme}://127.0.0.1:{{port}}")
             text += SHARD.format(
                 name=name,
                 number=number,
@@ -365,7 +365,7 @@ class ShardedCluster(Cluster):
 
 
 def store_lines(kind: str, path: Path) -> str:
-    """What the configuration says of a store."""
+    """Returns the configuration lines of a store."""
     if kind == "memory":
         return 'kind = "memory"'
     return f'kind = "sqlite"\npath = "{path}"\nlease_ttl_s = 1\nlease_renew_s = 0.2'

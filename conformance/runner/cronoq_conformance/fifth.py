@@ -11,7 +11,7 @@ from pathlib import Path
 
 from .languages import CONFORMANCE, ROOT, Language
 from .report import Outcome
-from .run import play_all
+from .run import run_all
 from .scenario import Scenario
 
 FOLDER = CONFORMANCE / "new_language"
@@ -50,4 +50,4 @@ def play(scenarios: Sequence[Scenario], jobs: int) -> list[Outcome]:
         generate(Path(folder))
         command = ("python", str(FOLDER / "participant.py"), folder)
         language = Language("fifth", command, preload="grpc")
-        return asyncio.run(play_all(subset(scenarios), [language], [], jobs, lambda _: None))
+        return asyncio.run(run_all(subset(scenarios), [language], [], jobs, lambda _: None))

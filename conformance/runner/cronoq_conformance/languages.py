@@ -74,12 +74,12 @@ def read_languages(*, examples: bool = False) -> list[Language]:
         return tuple(part.replace("{cache}", cache) for part in command)
 
     found = []
-    for name, said in tomllib.loads(path.read_text(encoding="utf-8")).items():
-        if said.get("example") and not examples:
+    for name, config in tomllib.loads(path.read_text(encoding="utf-8")).items():
+        if config.get("example") and not examples:
             continue
-        build = said.get("build", [])
+        build = config.get("build", [])
         builds = [build] if build and isinstance(build[0], str) else build
-        run, preload = filled(said["run"]), said.get("preload", "")
+        run, preload = filled(config["run"]), config.get("preload", "")
         found.append(Language(name, run, tuple(map(filled, builds)), preload))
     return found
 

@@ -1,7 +1,7 @@
 """Checks that the suite catches a faulty SDK: the Python one, with one mutation at a time.
 
 For each mutant of `conformance/mutants/` the scenarios of the rules that it names in its first line
-are played; at least one of them has to fail. A mutant that passes them is a hole in the suite.
+are run; at least one of them has to fail. A mutant that passes them is a hole in the suite.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pathlib import Path
 
 from .languages import CONFORMANCE, ROOT, Language
 from .report import Outcome
-from .run import play_all
+from .run import run_all
 from .scenario import Scenario
 
 FOLDER = CONFORMANCE / "mutants"
@@ -38,7 +38,7 @@ class Mutant:
 
 
 def read_mutants(folder: Path = FOLDER) -> list[Mutant]:
-    """Reads what mutants there are."""
+    """Loads all mutants."""
     found = []
     for path in sorted(folder.glob("*.py")):
         if path.name == "run.py":
@@ -49,35 +49,42 @@ def read_mutants(folder: Path = FOLDER) -> list[Mutant]:
 
 
 def main(scenarios: Sequence[Scenario], jobs: int) -> int:
-    """Plays all mutants and returns the exit code: 0 if each was noticed."""
-    holes = 0
+    """Runs all mutants and returns the exit code: 0 if each was detected."""
+    missed = 0
     mutants = read_mutants()
-    for mutant, outcomes in zip(mutants, asyncio.run(_play(mutants, scenarios, jobs)), strict=True):
-        red = [outcome for outcome in outcomes if outcome.failure]
-        holes += not red
-        verdict = "noticed" if red else "NOT NOTICED"
-        print(f"{verdict:<12} {mutant.name}: {len(red)} of {len(outcomes)} scenarios fail")
-        for outcome in red[:3]:
+    for mutant, outcomes in zip(mutants, asyncio.run(_run(mutants, scenarios, jobs)), strict=True):
+        failed = [outcome for outcome in outcomes if outcome.failure]
+        missed += not failed
+        verdict = "detected" if failed else "NOT DETECTED"
+        print(f"{verdict:<12} {mutant.name}: {len(failed)} of {len(outcomes)} scenarios fail")
+        for outcome in failed[:3]:
             print(f"             {outcome.scenario.full_name}", file=sys.stderr)
-    print(f"{len(mutants) - holes} passed, {holes} failed", flush=True)
-    return 0 if mutants and not holes else 1
+    print(f"{len(mutants) - missed} passed, {missed} failed", flush=True)
+    return 0 if mutants and not missed else 1
 
 
-async def _play(
+async def _run(
     mutants: Sequence[Mutant], scenarios: Sequence[Scenario], jobs: int
 ) -> list[list[Outcome]]:
-    """Plays the scenarios of each mutant; a few at once, since most of the time is patience."""
+    """Runs the scenarios of each mutant; a few at once, since they mostly wait for timeouts."""
     at_once = max(1, jobs // len(mutants)) + 1
-    plays = []
+    runs = []
     for mutant in mutants:
         chosen = [s for s in scenarios if mutant.rules & set(s.rules) and s.is_for("python")]
-        plays.append(
-            play_all(_brief(chosen), [mutant.language], [], at_once, lambda _: None, replays=False)
+        runs.append(
+            run_all(
+                _without_tls_variants(chosen),
+                [mutant.language],
+                [],
+                at_once,
+                lambda _: None,
+                retries=False,
+            )
         )
-    return await asyncio.gather(*plays)
+    return await asyncio.gather(*runs)
 
 
-def _brief(scenarios: Sequence[Scenario]) -> list[Scenario]:
+def _without_tls_variants(scenarios: Sequence[Scenario]) -> list[Scenario]:
     """Returns the scenarios in plain where there is a choice: what they prove is the same."""
     plain = [s for s in scenarios if s.variant == "plain"]
     named = {s.name.partition("[")[0] for s in plain}

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from .fork_server import Spawn
-from .judge import mismatch
+from .matcher import mismatch
 
 LINE_MAX = 64 * 1024 * 1024
 LOG_LINES_KEPT = 200
@@ -23,7 +23,7 @@ Fact = dict[str, Any]
 
 
 class ParticipantError(Exception):
-    """The participant did not do its part: it ended, or said something that is no fact."""
+    """The participant exited early or wrote invalid output."""
 
 
 class Participant:
@@ -32,7 +32,7 @@ class Participant:
     Attributes:
         facts: Every fact so far that answers no command, in order.
         most_running: Most handlers that ran at once.
-        on_fact: Told of each such fact instead, if set: long runs keep none.
+        on_fact: Called with each such fact instead, if set: long runs keep none.
     """
 
     def __init__(
@@ -142,7 +142,7 @@ class Participant:
         return answer
 
     async def fact(self, name: str, pattern: Mapping[str, Any]) -> Fact:
-        """Returns the first fact of this name like the pattern that no step has taken yet.
+        """Returns the first fact of this name that matches and that no step has consumed.
 
         Raises:
             ParticipantError: The program ended before there was one.
@@ -163,7 +163,7 @@ class Participant:
             return fact
 
     def unread(self, name: str, pattern: Mapping[str, Any]) -> list[Fact]:
-        """Returns the facts of this name like the pattern that no step has taken."""
+        """Returns the facts of this name that match and that no step has consumed."""
         return [f for f in self._unread if f["fact"] == name and not mismatch(pattern, f)]
 
     @property

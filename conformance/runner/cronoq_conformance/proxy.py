@@ -2,7 +2,7 @@
 
     pass       everything goes through, to the targets in turn
     refuse     every connection is reset as it is accepted (and counted)
-    stall      connections are accepted and kept; nothing goes through, and nobody is told
+    stall      connections are accepted and kept; nothing goes through, and neither side is notified
     half       as stall, from the server to the participant only
 
 `cut` resets what is open, also in the middle of a message. A mode counts for bytes of connections
@@ -79,11 +79,11 @@ class Proxy:
             reset(writer)
 
     def cut_after(self, count: int) -> None:
-        """Resets everything once so many more bytes have come from the participant."""
+        """Resets everything once `count` more bytes have come from the participant."""
         self._cut_after = count
 
     async def accepted(self, count: int) -> None:
-        """Returns when so many connections have been accepted since the start."""
+        """Returns when `count` connections have been accepted since the start."""
         async with self._changed:
             await self._changed.wait_for(lambda: len(self.accepted_at) >= count)
 
@@ -140,7 +140,7 @@ class Proxy:
                 if self._cut_after <= 0:
                     self._cut_after = None
                     self.cut()
-                    raise ConnectionResetError("cut, as told")
+                    raise ConnectionResetError("cut by the scenario")
             sink.write(chunk)
             await sink.drain()
         with contextlib.suppress(OSError, RuntimeError):

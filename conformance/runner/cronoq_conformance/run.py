@@ -17,11 +17,11 @@ from .certificates import make_certificates
 from .fork_server import ForkServer
 from .languages import ROOT, BuildError, Language, build
 from .participant import ParticipantError
-from .report import Known, Outcome
+from .report import KnownFailure, Outcome
+from .runner import SERVER, Failure, Runner, Settings, Step
 from .scenario import LEVELS, Scenario
-from .stage import SERVER, Failure, Setting, Stage, Step
 
-# for_each is the stage's own.
+# The runner itself implements for_each.
 VERBS: Mapping[str, Step] = {
     **steps_participant.STEPS,
     **steps_server.STEPS,
@@ -33,32 +33,32 @@ VERBS: Mapping[str, Step] = {
 HELLO_TIMEOUT_S = 60.0
 CLUSTERS_AT_ONCE = 3
 # A right SDK can fail a scenario about time beside other load; a wrong one fails it each time.
-REPLAYS_MAX = 2
-REPLAYED_MAX = 12  # More than these are no accidents.
+RETRIES_MAX = 2
+RETRIED_MAX = 12  # More failures than this are not caused by load.
 # Raised by a malformed scenario, or a server that does not start.
 FAULTS = (LookupError, RuntimeError, TypeError, ValueError, OSError, grpc.RpcError)
 
 
-async def play_one(scenario: Scenario, language: str, setting: Setting) -> Outcome:
-    """Plays one scenario for one language."""
-    begun = monotonic()
+async def run_one(scenario: Scenario, language: str, settings: Settings) -> Outcome:
+    """Runs one scenario for one language."""
+    started_at = monotonic()
     failure = ""
     try:
-        await Stage(scenario, language, setting).play(VERBS)
+        await Runner(scenario, language, settings).run(VERBS)
     except Failure as error:
         failure = str(error)
     except FAULTS as error:
-        failure = f"cannot be played: {type(error).__name__}: {error}"
-    return Outcome(scenario, language, failure, monotonic() - begun)
+        failure = f"cannot be run: {type(error).__name__}: {error}"
+    return Outcome(scenario, language, failure, monotonic() - started_at)
 
 
-async def declared_levels(language: str, setting: Setting) -> frozenset[str]:
+async def declared_levels(language: str, settings: Settings) -> frozenset[str]:
     """Starts a participant once and returns the levels in its `hello`; all, if it names none.
 
     Raises:
         BuildError: It does not start, sends no `hello`, or declares an unknown level.
     """
-    participant = setting.new_participant(language)
+    participant = settings.new_participant(language)
     problem = ""
     try:
         async with asyncio.timeout(HELLO_TIMEOUT_S):
@@ -76,25 +76,25 @@ async def declared_levels(language: str, setting: Setting) -> frozenset[str]:
     return frozenset(levels)
 
 
-async def play_all(
+async def run_all(
     scenarios: Sequence[Scenario],
     languages: Sequence[Language],
-    known: Sequence[Known],
+    known: Sequence[KnownFailure],
     jobs: int,
-    announce: Callable[[Outcome], None],
+    on_outcome: Callable[[Outcome], None],
     *,
-    replays: bool = True,
+    retries: bool = True,
     levels: Sequence[str] = LEVELS,
 ) -> list[Outcome]:
-    """Plays every scenario for every language that it is for.
+    """Runs every scenario for every language that it is for.
 
     Args:
-        scenarios: What to play.
-        languages: For whom.
+        scenarios: The scenarios to run.
+        languages: The participants to test.
         known: What is known to fail.
-        jobs: How many are played at once.
-        announce: Told of each outcome as it comes.
-        replays: Whether scenarios about time that failed are played again, each alone.
+        jobs: How many run at once.
+        on_outcome: Called as each scenario finishes.
+        retries: Whether failed timing-sensitive scenarios are run again, each alone.
         levels: Scenarios that need another level, or an undeclared one, are skipped.
     """
     await build(languages)
@@ -108,50 +108,50 @@ async def play_all(
             for name, module in preloads.items()
         }
         by_name = {language.name: language for language in languages}
-        setting = Setting(by_name, make_certificates(Path(folder)), environment(), forks)
+        settings = Settings(by_name, make_certificates(Path(folder)), environment(), forks)
         for name in by_name:
-            setting.levels[name] = await declared_levels(name, setting)
+            settings.levels[name] = await declared_levels(name, settings)
         # Those that wait longest begin first, so that none of them is the last.
         pairs = [
             (scenario, language.name)
-            for scenario in sorted(scenarios, key=lambda each: -each.patience_s)
+            for scenario in sorted(scenarios, key=lambda each: -each.timeout_s)
             for language in languages
             if scenario.is_for(language.name)
         ]
         gate, servers = asyncio.Semaphore(jobs), asyncio.Semaphore(CLUSTERS_AT_ONCE)
 
         async def one(scenario: Scenario, language: str) -> Outcome:
-            missing = scenario.levels - setting.levels[language].intersection(levels)
+            missing = scenario.levels - settings.levels[language].intersection(levels)
             if missing:
                 return Outcome(scenario, language, "", 0.0, missing_levels=missing)
             servers_first = servers if scenario.cluster is not None else contextlib.nullcontext()
             async with servers_first, gate:
-                outcome = await play_one(scenario, language, setting)
-            is_known = any(each.language == language and each.is_about(scenario) for each in known)
+                outcome = await run_one(scenario, language, settings)
+            is_known = any(each.language == language and each.matches(scenario) for each in known)
             outcome = Outcome(scenario, language, outcome.failure, outcome.seconds, is_known)
-            announce(outcome)
+            on_outcome(outcome)
             return outcome
 
         outcomes = await asyncio.gather(*(one(*pair) for pair in pairs))
-        if replays:
-            outcomes = await _replay(outcomes, setting, announce)
+        if retries:
+            outcomes = await _retry(outcomes, settings, on_outcome)
     order = {scenario.full_name: place for place, scenario in enumerate(scenarios)}
     return sorted(outcomes, key=lambda outcome: order[outcome.scenario.full_name])
 
 
-async def _replay(
-    outcomes: Sequence[Outcome], setting: Setting, announce: Callable[[Outcome], None]
+async def _retry(
+    outcomes: Sequence[Outcome], settings: Settings, on_outcome: Callable[[Outcome], None]
 ) -> list[Outcome]:
-    """Plays what failed and is about time again, one after another; the last play counts."""
-    accidents = [o for o in outcomes if not o.is_good and o.failure and o.scenario.is_timed]
-    if len(accidents) > REPLAYED_MAX:
+    """Reruns failed timing-sensitive scenarios one at a time; the last run counts."""
+    suspects = [o for o in outcomes if not o.is_expected and o.failure and o.scenario.is_timed]
+    if len(suspects) > RETRIED_MAX:
         return list(outcomes)
-    kept = [outcome for outcome in outcomes if outcome not in accidents]
-    for outcome in accidents:
-        for _ in range(REPLAYS_MAX):
+    kept = [outcome for outcome in outcomes if outcome not in suspects]
+    for outcome in suspects:
+        for _ in range(RETRIES_MAX):
             if outcome.failure:
-                outcome = await play_one(outcome.scenario, outcome.language, setting)
-        announce(outcome)
+                outcome = await run_one(outcome.scenario, outcome.language, settings)
+        on_outcome(outcome)
         kept.append(outcome)
     return kept
 

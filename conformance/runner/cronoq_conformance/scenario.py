@@ -1,8 +1,8 @@
 """Loads and validates scenarios from YAML files.
 
-A file holds a list. Each entry has a `name`, a `title` that says what must be so, the `levels` that
+A file holds a list. Each entry has a `name`, a `title` (the expectation), the `levels` that
 it needs, the `rules` that it proves and its `steps`. It may have `variants` (plain, tls, mtls),
-`cases` (variables, with a name in `case`: the scenario is played once for each), a topology
+`cases` (variables, with a name in `case`: the scenario runs once for each), a topology
 (`peers`, `proxies`, `cluster`), `languages` (all when absent) with the reason in `because`,
 `seconds`, its timeout per step, and `timed`, if something must happen within a short lease.
 """
@@ -21,14 +21,14 @@ KEYS = TOPOLOGY | {"name", "title", "rules", "regressions", "steps", "variants",
 KEYS |= {"languages", "because", "timed", "levels"}
 LEVELS = ("core", "resume", "client", "steps", "feeds", "performance")
 VARIANTS = ("plain", "tls", "mtls")
-# Steps that judge when something comes: what else the machine does can make them fail.
-TIMED = frozenset({"beat", "delays", "elapsed", "heard", "no_fact", "pause", "still_open"})
-PATIENCE_S = 30.0
+# Steps that check timing, so that a busy machine can make them fail.
+TIMED = frozenset({"beat", "delays", "elapsed", "no_fact", "pause", "received", "still_open"})
+STEP_TIMEOUT_S = 30.0
 SAFE_LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
 
 class ScenarioError(Exception):
-    """A scenario file is not as it should be."""
+    """A scenario file is invalid."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,13 +38,13 @@ class Scenario:
     Attributes:
         group: The file that it stands in.
         name: Its name, with case and variant.
-        title: What must be so.
+        title: The expected behaviour.
         levels: The conformance levels that a participant needs for it.
         rules: Ids of the rules that it proves.
-        steps: What is played.
+        steps: The steps to run.
         variables: Those of its case.
-        languages: Whom it is for; empty for all.
-        is_timed: Whether it depends on when something comes, so that a busy machine can fail it.
+        languages: The languages that it applies to; empty for all.
+        is_timed: Whether it depends on timing, so that a busy machine can fail it.
     """
 
     group: str
@@ -59,7 +59,7 @@ class Scenario:
     proxies: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     cluster: Mapping[str, Any] | None = None
     languages: tuple[str, ...] = ()
-    patience_s: float = PATIENCE_S
+    timeout_s: float = STEP_TIMEOUT_S
     is_timed: bool = False
 
     @property
@@ -68,7 +68,7 @@ class Scenario:
         return f"{self.group}/{self.name}"
 
     def is_for(self, language: str) -> bool:
-        """Tells whether a language has to pass it."""
+        """Returns whether a language has to pass it."""
         return not self.languages or language in self.languages
 
 
@@ -77,10 +77,10 @@ def read_scenarios(directory: Path, verbs: frozenset[str]) -> list[Scenario]:
 
     Args:
         directory: Where they are.
-        verbs: The steps that there are.
+        verbs: The names of the known steps.
 
     Raises:
-        ScenarioError: Something in them cannot be played.
+        ScenarioError: Something in them cannot be run.
     """
     found: list[Scenario] = []
     for path in sorted(directory.glob("*.yaml")):
@@ -148,6 +148,6 @@ def _expand(group: str, entry: Mapping[str, Any]) -> Iterator[Scenario]:
                 proxies=entry.get("proxies", {}),
                 cluster=entry.get("cluster"),
                 languages=tuple(entry.get("languages", ())),
-                patience_s=float(entry.get("seconds", PATIENCE_S)),
+                timeout_s=float(entry.get("seconds", STEP_TIMEOUT_S)),
                 is_timed=entry.get("timed", False) or _has_timed_step(entry["steps"]),
             )

@@ -20,7 +20,7 @@ from google.protobuf import any_pb2, message_factory
 from google.protobuf.message import Message
 from google.rpc import code_pb2, error_details_pb2, status_pb2
 
-from .judge import mismatch
+from .matcher import mismatch
 from .wire import METHODS, OLD_METHODS, fill, plain
 
 SHARD_ENDPOINT = "cronoq-shard-endpoint"
@@ -28,7 +28,7 @@ PROTOCOL = ("cronoq-protocol", "6")
 HEARTBEATS = ("heartbeats", "heartbeat")
 
 
-class ExchangeOver(Exception):
+class ExchangeEnded(Exception):
     """The participant's side of a call has ended before what a step waits for."""
 
 
@@ -102,19 +102,19 @@ class Exchange:
         """Returns the next message that is no heartbeat.
 
         Raises:
-            ExchangeOver: There is none.
+            ExchangeEnded: There is none.
         """
         async with self._more:
             await self._more.wait_for(lambda: self._inbox or self._is_half_closed or self._is_over)
             if not self._inbox:
-                raise ExchangeOver(f"{self.method}: the participant has ended its side")
+                raise ExchangeEnded(f"{self.method}: the participant has ended its side")
             return self._inbox.popleft()
 
     async def beat(self, pattern: Mapping[str, Any]) -> dict[str, Any]:
-        """Returns the next heartbeat like the pattern; those before it are passed over.
+        """Returns the next heartbeat that matches the pattern, skipping earlier ones.
 
         Raises:
-            ExchangeOver: There is none.
+            ExchangeEnded: There is none.
         """
         while True:
             async with self._more:
@@ -122,7 +122,7 @@ class Exchange:
                     lambda: self._beats or self._is_half_closed or self._is_over
                 )
                 if not self._beats:
-                    raise ExchangeOver(f"no heartbeat like {pattern} before the stream's end")
+                    raise ExchangeEnded(f"no heartbeat like {pattern} before the stream's end")
                 message = self._beats.popleft()
             if not mismatch(pattern, message):
                 return message
@@ -131,15 +131,15 @@ class Exchange:
         """Returns when the participant has ended its side.
 
         Raises:
-            ExchangeOver: It broke the call instead.
+            ExchangeEnded: It broke the call instead.
         """
         async with self._more:
             await self._more.wait_for(lambda: self._is_half_closed or self._is_over)
         if self._is_over and not self._is_half_closed:
-            raise ExchangeOver("the call was broken, not ended")
+            raise ExchangeEnded("the call was broken, not ended")
 
     async def over(self) -> None:
-        """Returns when the call is over, however."""
+        """Returns when the call has ended, with any status."""
         async with self._more:
             await self._more.wait_for(lambda: self._is_over)
 
@@ -163,7 +163,7 @@ class Exchange:
                 await self._context.write(message)
 
     def end(self, how: Mapping[str, Any]) -> None:
-        """Ends the call: in order without a code, else with it, a reason, metadata."""
+        """Ends the call: with OK, or with the given code, reason and metadata."""
         if not self._ending.done():
             self._ending.set_result(how)
 
@@ -183,7 +183,7 @@ class Exchange:
             self._context.set_trailing_metadata(tuple(metadata))
             return
         code = grpc.StatusCode[name]
-        message = how.get("message", "as the scenario says")
+        message = how.get("message", "refused by the scenario")
         if "reason" in how:
             status = make_status(name, message, how["reason"], how.get("details", {}))
             metadata += [PROTOCOL, ("grpc-status-details-bin", status.SerializeToString())]
@@ -331,9 +331,11 @@ def _serialize(message: Message) -> bytes:
     return message.SerializeToString()
 
 
-def accepted(register: Mapping[str, Any], is_old: bool, said: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns a Registered with the contract's usual values, and what a scenario says instead."""
-    usual: dict[str, Any] = {
+def accepted(
+    register: Mapping[str, Any], is_old: bool, overrides: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Returns a Registered with the contract's default values and the scenario's overrides."""
+    defaults: dict[str, Any] = {
         "worker_id": 1,
         "slots": register.get("slots", 1),
         "protocol_version": 3 if is_old else 4,
@@ -341,14 +343,14 @@ def accepted(register: Mapping[str, Any], is_old: bool, said: Mapping[str, Any])
         "lease_ttl_s": 30.0,
     }
     if not is_old:
-        usual["session_token"] = "token-1"
-    return {name: value for name, value in {**usual, **said}.items() if value is not None}
+        defaults["session_token"] = "token-1"
+    return {name: value for name, value in {**defaults, **overrides}.items() if value is not None}
 
 
-def make_lease(said: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns a lease with the usual values, and what a scenario says instead."""
-    number = int(said["lease"])
-    usual = {
+def make_lease(overrides: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns a lease with the default values and the scenario's overrides."""
+    number = int(overrides["lease"])
+    defaults = {
         "task_id": 1000 + number,
         "attempt": 1,
         "kind": "work",
@@ -357,7 +359,7 @@ def make_lease(said: Mapping[str, Any]) -> dict[str, Any]:
         "pool": "default",
         "priority": "normal",
     }
-    return {**usual, **said}
+    return {**defaults, **overrides}
 
 
 def server_credentials(cert: bytes, key: bytes, client_ca: bytes | None) -> Any:
@@ -369,7 +371,7 @@ def server_credentials(cert: bytes, key: bytes, client_ca: bytes | None) -> Any:
 
 __all__ = [
     "Exchange",
-    "ExchangeOver",
+    "ExchangeEnded",
     "Peer",
     "accepted",
     "make_lease",

@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from time import monotonic
 from typing import Any
 
-from .judge import mismatch, shown
-from .stage import Failure, Stage, Step
+from .matcher import abbreviate, mismatch
+from .runner import Failure, Runner, Step
 
 Fields = Mapping[str, Any]
 
@@ -32,13 +32,13 @@ CLIENT_OPTIONS = {
 
 
 def check(pattern: Any, observed: Any) -> None:
-    """Compares; raises Failure if it is not so."""
+    """Raises Failure unless the observation matches the pattern."""
     problem = mismatch(pattern, observed)
     if problem:
         raise Failure(problem)
 
 
-async def answer_of(stage: Stage, answer: asyncio.Future[dict[str, Any]], fields: Fields) -> None:
+async def answer_of(runner: Runner, answer: asyncio.Future[dict[str, Any]], fields: Fields) -> None:
     """Waits for an answer, compares it and keeps it."""
     try:
         got = await answer
@@ -48,53 +48,55 @@ async def answer_of(stage: Stage, answer: asyncio.Future[dict[str, Any]], fields
         raise
     wanted = "failed" if "fails" in fields else "done"
     if got["fact"] != wanted:
-        raise Failure(f"answered {shown(got)}")
+        raise Failure(f"answered {abbreviate(got)}")
     check(fields.get("fails", fields.get("expect", {})), got)
     if "as" in fields:
-        stage.saved[fields["as"]] = got
+        runner.saved[fields["as"]] = got
 
 
-def options(stage: Stage, usual: Fields, said: Fields | None, fields: Fields) -> dict[str, Any]:
+def options(
+    runner: Runner, defaults: Fields, overrides: Fields | None, fields: Fields
+) -> dict[str, Any]:
     """Returns the options of a worker or client; null takes one away."""
-    tls = stage.tls_options() if fields.get("tls", True) else {}
-    merged = {**usual, **tls, **(said or {})}
-    return {name: stage.resolve(value) for name, value in merged.items() if value is not None}
+    tls = runner.tls_options() if fields.get("tls", True) else {}
+    merged = {**defaults, **tls, **(overrides or {})}
+    return {name: runner.resolve(value) for name, value in merged.items() if value is not None}
 
 
-async def worker(stage: Stage, said: Any, fields: Fields) -> None:
+async def worker(runner: Runner, overrides: Any, fields: Fields) -> None:
     """Starts a worker."""
-    usual = WORKER_OPTIONS
-    if stage.cluster is not None and not stage.peers:
-        usual = {**usual, "endpoint": "{cluster}", **stage.credentials()}
-    command: dict[str, Any] = {"options": options(stage, usual, said, fields)}
+    defaults = WORKER_OPTIONS
+    if runner.cluster is not None and not runner.peers:
+        defaults = {**defaults, "endpoint": "{cluster}", **runner.credentials()}
+    command: dict[str, Any] = {"options": options(runner, defaults, overrides, fields)}
     for name in ("handlers", "default_handler", "until_signal"):
         if name in fields:
             command[name] = fields[name]
     if "handlers" not in fields and "default_handler" not in fields:
         command["default_handler"] = {"act": "echo"}
-    participant = await stage.participant(fields.get("by", "it"), fields.get("language"))
-    await answer_of(stage, participant.send("start_worker", command), fields)
+    participant = await runner.participant(fields.get("by", "it"), fields.get("language"))
+    await answer_of(runner, participant.send("start_worker", command), fields)
 
 
-async def client(stage: Stage, said: Any, fields: Fields) -> None:
+async def client(runner: Runner, overrides: Any, fields: Fields) -> None:
     """Starts a client."""
-    usual = CLIENT_OPTIONS
-    if stage.cluster is not None and not stage.peers:
-        usual = {**usual, "endpoint": "{cluster}", **stage.credentials()}
-    command = {"options": options(stage, usual, said, fields)}
-    participant = await stage.participant(fields.get("by", "it"), fields.get("language"))
-    await answer_of(stage, participant.send("start_client", command), fields)
+    defaults = CLIENT_OPTIONS
+    if runner.cluster is not None and not runner.peers:
+        defaults = {**defaults, "endpoint": "{cluster}", **runner.credentials()}
+    command = {"options": options(runner, defaults, overrides, fields)}
+    participant = await runner.participant(fields.get("by", "it"), fields.get("language"))
+    await answer_of(runner, participant.send("start_client", command), fields)
 
 
-async def ask(stage: Stage, name: Any, fields: Fields) -> None:
+async def ask(runner: Runner, name: Any, fields: Fields) -> None:
     """Gives a command and waits for its answer."""
-    participant = await stage.participant(fields.get("by", "it"))
-    await answer_of(stage, participant.send(name, fields.get("with", {})), fields)
+    participant = await runner.participant(fields.get("by", "it"))
+    await answer_of(runner, participant.send(name, fields.get("with", {})), fields)
 
 
-async def until(stage: Stage, name: Any, fields: Fields) -> None:
+async def until(runner: Runner, name: Any, fields: Fields) -> None:
     """Gives a command again and again until its answer is as expected."""
-    participant = await stage.participant(fields.get("by", "it"))
+    participant = await runner.participant(fields.get("by", "it"))
     while True:
         got = await participant.send(name, fields.get("with", {}))
         if got["fact"] == "done" and not mismatch(fields["expect"], got):
@@ -102,129 +104,131 @@ async def until(stage: Stage, name: Any, fields: Fields) -> None:
         await asyncio.sleep(0.1)
 
 
-async def send(stage: Stage, name: Any, fields: Fields) -> None:
+async def send(runner: Runner, name: Any, fields: Fields) -> None:
     """Gives a command whose answer a later step awaits."""
-    participant = await stage.participant(fields.get("by", "it"))
+    participant = await runner.participant(fields.get("by", "it"))
     answer = participant.send(name, fields.get("with", {}))
     if "as" in fields:
-        stage.answers[fields["as"]] = answer
+        runner.answers[fields["as"]] = answer
 
 
-async def await_answer(stage: Stage, name: Any, fields: Fields) -> None:
+async def await_answer(runner: Runner, name: Any, fields: Fields) -> None:
     """Waits for the answer to an earlier command."""
-    await answer_of(stage, stage.answers[name], {"as": name, **fields})
+    await answer_of(runner, runner.answers[name], {"as": name, **fields})
 
 
-async def await_case(stage: Stage, name: Any, _: Fields) -> None:
+async def await_case(runner: Runner, name: Any, _: Fields) -> None:
     """Waits for an answer that the case of the scenario describes: `expect` or `fails`."""
-    wanted = {key: stage.saved[key] for key in ("expect", "fails") if key in stage.saved}
-    await answer_of(stage, stage.answers[name], stage.resolve(wanted))
+    wanted = {key: runner.saved[key] for key in ("expect", "fails") if key in runner.saved}
+    await answer_of(runner, runner.answers[name], runner.resolve(wanted))
 
 
-async def numbered_tasks(stage: Stage, name: Any, fields: Fields) -> None:
+async def numbered_tasks(runner: Runner, name: Any, fields: Fields) -> None:
     """Keeps a list of tasks with keys 1, 2 …."""
-    stage.saved[name] = [{"kind": "work", "key": str(n)} for n in range(1, fields["count"] + 1)]
+    runner.saved[name] = [{"kind": "work", "key": str(n)} for n in range(1, fields["count"] + 1)]
 
 
-async def numbered_outcomes(stage: Stage, name: Any, _: Fields) -> None:
+async def numbered_outcomes(runner: Runner, name: Any, _: Fields) -> None:
     """Fails unless the outcomes of numbered tasks are in their order."""
-    ids = [int(outcome["task_id"]) for outcome in stage.saved[name]["outcomes"]]
+    ids = [int(outcome["task_id"]) for outcome in runner.saved[name]["outcomes"]]
     if ids != list(range(1, len(ids) + 1)):
-        raise Failure(f"outcomes are not in the order of the tasks: {shown(ids)}")
+        raise Failure(f"outcomes are not in the order of the tasks: {abbreviate(ids)}")
 
 
-async def unanswered(stage: Stage, name: Any, _: Fields) -> None:
+async def unanswered(runner: Runner, name: Any, _: Fields) -> None:
     """Fails if an earlier command has its answer already."""
-    if stage.answers[name].done():
-        raise Failure(f"answered {shown(stage.answers[name].result())}")
+    if runner.answers[name].done():
+        raise Failure(f"answered {abbreviate(runner.answers[name].result())}")
 
 
-async def fact(stage: Stage, name: Any, fields: Fields) -> None:
+async def fact(runner: Runner, name: Any, fields: Fields) -> None:
     """Waits for a fact."""
-    participant = await stage.participant(fields.get("by", "it"))
+    participant = await runner.participant(fields.get("by", "it"))
     found = await participant.fact(name, fields.get("like", {}))
     if "as" in fields:
-        stage.saved[fields["as"]] = found
+        runner.saved[fields["as"]] = found
 
 
-async def no_fact(stage: Stage, name: Any, fields: Fields) -> None:
+async def no_fact(runner: Runner, name: Any, fields: Fields) -> None:
     """Fails if there is such a fact."""
-    participant = await stage.participant(fields.get("by", "it"))
+    participant = await runner.participant(fields.get("by", "it"))
     found = participant.unread(name, fields.get("like", {}))
     if found:
-        raise Failure(f"there is {shown(found[0])}")
+        raise Failure(f"unexpected {abbreviate(found[0])}")
 
 
-async def facts(stage: Stage, name: Any, fields: Fields) -> None:
-    """Waits for so many facts of one kind; compares them as a list."""
-    participant = await stage.participant(fields.get("by", "it"))
+async def facts(runner: Runner, name: Any, fields: Fields) -> None:
+    """Waits for `count` facts of one kind; compares them as a list."""
+    participant = await runner.participant(fields.get("by", "it"))
     found = [await participant.fact(name, fields.get("like", {})) for _ in range(fields["count"])]
     check(fields.get("expect", {"present": True}), found)
 
 
-async def most_running(stage: Stage, pattern: Any, fields: Fields) -> None:
+async def most_running(runner: Runner, pattern: Any, fields: Fields) -> None:
     """Compares how many handlers ran at once."""
-    check(pattern, (await stage.participant(fields.get("by", "it"))).most_running)
+    check(pattern, (await runner.participant(fields.get("by", "it"))).most_running)
 
 
-async def signal(stage: Stage, name: Any, fields: Fields) -> None:
+async def signal(runner: Runner, name: Any, fields: Fields) -> None:
     """Sends the participant a signal."""
-    (await stage.participant(fields.get("by", "it"))).signal(name)
+    (await runner.participant(fields.get("by", "it"))).signal(name)
 
 
-async def ended(stage: Stage, code: Any, fields: Fields) -> None:
+async def ended(runner: Runner, code: Any, fields: Fields) -> None:
     """Waits until the participant has ended, with this exit code."""
-    check(code, await (await stage.participant(fields.get("by", "it"))).ended())
+    check(code, await (await runner.participant(fields.get("by", "it"))).ended())
 
 
-async def logs(stage: Stage, pattern: Any, fields: Fields) -> None:
-    """Compares what the participant has logged, as one text."""
-    participant = await stage.participant(fields.get("by", "it"))
+async def logs(runner: Runner, pattern: Any, fields: Fields) -> None:
+    """Compares what the participant has logged, as one string."""
+    participant = await runner.participant(fields.get("by", "it"))
     check(pattern, "\n".join(participant.log))
 
 
-async def logged(stage: Stage, expression: Any, fields: Fields) -> None:
+async def logged(runner: Runner, expression: Any, fields: Fields) -> None:
     """Waits for `at_least` log lines that match a regular expression; `times` is their number."""
-    participant = await stage.participant(fields.get("by", "it"))
+    participant = await runner.participant(fields.get("by", "it"))
     lines = await participant.logged(re.compile(expression), fields.get("at_least", 1))
     check(fields.get("times", {}), len(lines))
 
 
-async def mark(stage: Stage, name: Any, _: Fields) -> None:
+async def mark(runner: Runner, name: Any, _: Fields) -> None:
     """Remembers this instant."""
-    stage.marks[name] = monotonic()
+    runner.marks[name] = monotonic()
 
 
-async def elapsed(stage: Stage, name: Any, fields: Fields) -> None:
+async def elapsed(runner: Runner, name: Any, fields: Fields) -> None:
     """Compares the time since a mark; for scenarios whose subject is time."""
-    check({k: v for k, v in fields.items() if k.startswith("at_")}, monotonic() - stage.marks[name])
+    check(
+        {k: v for k, v in fields.items() if k.startswith("at_")}, monotonic() - runner.marks[name]
+    )
 
 
-async def pause(_: Stage, seconds: Any, __: Fields) -> None:
+async def pause(_: Runner, seconds: Any, __: Fields) -> None:
     """Lets time pass; for scenarios whose subject is time."""
     await asyncio.sleep(seconds)
 
 
-async def set_value(stage: Stage, name: Any, fields: Fields) -> None:
+async def set_value(runner: Runner, name: Any, fields: Fields) -> None:
     """Keeps a value under a name."""
-    stage.saved[name] = fields["to"]
+    runner.saved[name] = fields["to"]
 
 
-async def long_text(stage: Stage, name: Any, fields: Fields) -> None:
+async def long_text(runner: Runner, name: Any, fields: Fields) -> None:
     """Keeps a long text under a name."""
-    stage.saved[name] = "x" * fields["size"]
+    runner.saved[name] = "x" * fields["size"]
 
 
-async def rises(_: Stage, values: Any, __: Fields) -> None:
+async def rises(_: Runner, values: Any, __: Fields) -> None:
     """Fails unless each value is higher than the one before."""
     numbers = [int(value) for value in values]
     if any(first >= second for first, second in itertools.pairwise(numbers)):
         raise Failure(f"{numbers} do not rise")
 
 
-async def is_ready(stage: Stage, wanted: Any, fields: Fields) -> None:
-    """Asks the readiness probe until it says so: other threads of the SDK set it."""
-    participant = await stage.participant(fields.get("by", "it"))
+async def is_ready(runner: Runner, wanted: Any, fields: Fields) -> None:
+    """Asks the readiness probe until it has the expected value: other threads of the SDK set it."""
+    participant = await runner.participant(fields.get("by", "it"))
     # The probe is a question, no fact.
     while (await participant.send("is_ready", {})).get("ready") is not wanted:  # noqa: ASYNC110
         await asyncio.sleep(0.02)

@@ -7,8 +7,8 @@ from typing import Any
 
 from cronoq_server._proto import task_pb2, tasks_pb2
 
+from .runner import Runner, Step
 from .scripted_server import make_lease, make_status
-from .stage import Stage, Step
 from .steps_participant import ask, check, worker
 from .steps_server import lease, reports, stream
 from .wire import fill, plain
@@ -18,46 +18,48 @@ Fields = Mapping[str, Any]
 FEEDS_BYTES_MAX = 257 * 1024  # The entries and their framing.
 
 
-async def script_worker(stage: Stage, accept: Any, fields: Fields) -> None:
+async def script_worker(runner: Runner, accept: Any, fields: Fields) -> None:
     """Starts a worker that waits for scripts, and accepts it as stream `s` of peer `a`."""
-    await worker(stage, {"slots": 2, **fields}, {"handlers": {"work": {"act": "block"}}})
-    await stream(stage, "a", {"accept": {"protocol_version": 5, **accept}})
+    await worker(runner, {"slots": 2, **fields}, {"handlers": {"work": {"act": "block"}}})
+    await stream(runner, "a", {"accept": {"protocol_version": 5, **accept}})
 
 
-async def script(stage: Stage, number: Any, fields: Fields) -> None:
+async def script(runner: Runner, number: Any, fields: Fields) -> None:
     """Sends a `lease` that makes these `calls`, serves its `journal`, and reads its `reports`."""
     journal = fields.get("journal", ())
-    said = make_lease({"lease": number, "journal": len(journal), **fields.get("lease", {})})
+    given = make_lease({"lease": number, "journal": len(journal), **fields.get("lease", {})})
     behaviour = {"act": "script", **{k: fields[k] for k in ("calls", "cleanup") if k in fields}}
     if fields.get("wrapped"):
         behaviour = {"act": "wrapped", "does": behaviour}
-    command = {"task_id": str(said["task_id"]), "behaviour": behaviour}
-    await ask(stage, "finish_attempt", {"with": command})
-    await lease(stage, "s", {"leases": [said]})
+    command = {"task_id": str(given["task_id"]), "behaviour": behaviour}
+    await ask(runner, "finish_attempt", {"with": command})
+    await lease(runner, "s", {"leases": [given]})
     if journal:
         for _ in range(fields.get("unavailable", 0)):
-            (await stage.peers["a"].next_call("GetJournal")).end({"code": "UNAVAILABLE"})
-        exchange = await stage.peers["a"].next_call("GetJournal")
+            (await runner.peers["a"].next_call("GetJournal")).end({"code": "UNAVAILABLE"})
+        exchange = await runner.peers["a"].next_call("GetJournal")
         check({"lease": number}, await exchange.next())
         for entry in journal:
-            usual = {"content_type": "application/json"} if "content" in entry else {}
-            await exchange.write({"entries": [{"kind": "step", "state": "done", **usual, **entry}]})
+            defaults = {"content_type": "application/json"} if "content" in entry else {}
+            await exchange.write(
+                {"entries": [{"kind": "step", "state": "done", **defaults, **entry}]}
+            )
         exchange.end({})
     if "reports" in fields:
-        await reports(stage, "s", {"expect": fields["reports"]})
+        await reports(runner, "s", {"expect": fields["reports"]})
 
 
-async def barrier(stage: Stage, number: Any, _: Fields) -> None:
+async def barrier(runner: Runner, number: Any, _: Fields) -> None:
     """Runs an empty script as this lease, which shows that the worker has read all before it."""
-    await script(stage, number, {"calls": [], "reports": [{"complete": {"lease": number}}]})
+    await script(runner, number, {"calls": [], "reports": [{"complete": {"lease": number}}]})
 
 
-async def feeds(stage: Stage, name: Any, fields: Fields) -> None:
+async def feeds(runner: Runner, name: Any, fields: Fields) -> None:
     """Reads Feeds up to a `report`, or up to a `count` of entries; compares `log` and `live`.
 
     Entries have their `number` and their block's fields. `confirm` names the receipt's fields.
     """
-    exchange = stage.exchanges[name]
+    exchange = runner.exchanges[name]
     found: dict[str, dict[int, Any]] = {"log": {}, "live": {}}
     while "count" not in fields or sum(map(len, found.values())) < fields["count"]:
         message = await exchange.next()
@@ -79,11 +81,11 @@ async def feeds(stage: Stage, name: Any, fields: Fields) -> None:
         check(fields.get(kind, []), list(feed.values()))
 
 
-async def submit_columns(stage: Stage, peer: Any, fields: Fields) -> None:
+async def submit_columns(runner: Runner, peer: Any, fields: Fields) -> None:
     """Answers SubmitColumns until these `tasks` have come; a task's id is its key."""
     found: list[Any] = []
     while len(found) < len(fields["tasks"]):
-        exchange = await stage.peers[peer].next_call("SubmitColumns")
+        exchange = await runner.peers[peer].next_call("SubmitColumns")
         request = await exchange.next()
         check(fields.get("request", {}), request)
         indexes = request.get("spec_indexes", [0] * len(request["payloads"]))

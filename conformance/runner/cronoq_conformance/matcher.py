@@ -1,14 +1,14 @@
 """Compares observations with a scenario's expectations.
 
-A pattern is data. A mapping asks for the fields that it names and leaves the rest aside, so an
-empty one asks for nothing; a list asks for exactly these elements in this order; text meets bytes
-as UTF-8, and by value if both are JSON; numbers meet digits. A mapping whose keys are all operators
-asks for more than equality:
+A pattern is data. A mapping asks for the fields that it names and ignores the others, so an
+empty one asks for nothing; a list asks for exactly these elements in this order; a string matches
+its UTF-8 bytes, or any spelling of the same JSON; a number matches its digits. A mapping whose keys
+are all operators asks for more than equality:
 
     {absent: true}   {present: true}   {contains: x}   {matches: regex}
     {at_least: n}   {at_most: n}   {size: n}   {utf8_size: n}   {not: p}   {one_of: [p, …]}
     {some: p} (an element)   {each: p}   {unordered: [p, …]}
-    {repeat: {text: x, count: n}}   {zeros: n} (so many zero bytes)   {b64: text}
+    {repeat: {text: x, count: n}}   {zeros: n} (n zero bytes)   {b64: text}
     {shard: n} (a task id with this shard's number)   {json: p} (the decoded bytes)
 """
 
@@ -21,19 +21,19 @@ from collections.abc import Callable, Mapping, Sequence
 from decimal import Decimal
 from typing import Any
 
-SHOWN_MAX = 300
+LENGTH_MAX = 300
 MISSING = object()
 LATE_MAX = 2  # Delays that a busy machine may draw out.
 
 
-def shown(value: Any) -> str:
-    """Returns a value as a message shows it, short."""
+def abbreviate(value: Any) -> str:
+    """Formats a value for a failure message, truncated."""
     text = "nothing" if value is MISSING else repr(value)
-    return text if len(text) <= SHOWN_MAX else f"{text[:SHOWN_MAX]}… ({len(text)} characters)"
+    return text if len(text) <= LENGTH_MAX else f"{text[:LENGTH_MAX]}… ({len(text)} characters)"
 
 
 def mismatch(pattern: Any, observed: Any, place: str = "") -> str:
-    """Returns what is not as the pattern says, empty if all is.
+    """Returns the first difference from the pattern, or an empty string if it matches.
 
     Args:
         pattern: What is expected.
@@ -52,16 +52,16 @@ def mismatch(pattern: Any, observed: Any, place: str = "") -> str:
         return _mapping(pattern, observed, place)
     if isinstance(pattern, list):
         return _elements(pattern, observed, place)
-    return "" if _equal(pattern, observed) else _said(place, shown(pattern), observed)
+    return "" if _equal(pattern, observed) else _difference(place, abbreviate(pattern), observed)
 
 
-def _said(place: str, expected: str, observed: Any) -> str:
-    return f"{place or 'value'}: expected {expected}, observed {shown(observed)}"
+def _difference(place: str, expected: str, observed: Any) -> str:
+    return f"{place or 'value'}: expected {expected}, observed {abbreviate(observed)}"
 
 
 def _equal(pattern: Any, observed: Any) -> bool:
     if observed is MISSING or observed is None:
-        # What protocols leave out is as good as empty.
+        # An omitted field equals its zero value.
         return pattern is None or pattern in ("", 0, False) or pattern == []
     if isinstance(observed, bytes) and isinstance(pattern, str):
         return same_content(pattern.encode(), observed)
@@ -93,13 +93,13 @@ def _json(pattern: Any, observed: Any, place: str) -> str:
     try:
         value = json.loads(observed)
     except (TypeError, ValueError):
-        return _said(place, "JSON", observed)
+        return _difference(place, "JSON", observed)
     return mismatch(pattern, value, place)
 
 
 def _mapping(pattern: Mapping[str, Any], observed: Any, place: str) -> str:
     if not isinstance(observed, Mapping):
-        return _said(place, "an object", observed)
+        return _difference(place, "an object", observed)
     for name, wanted in pattern.items():
         problem = mismatch(
             wanted, observed.get(name, MISSING), f"{place}.{name}" if place else name
@@ -113,7 +113,7 @@ def _elements(pattern: Sequence[Any], observed: Any, place: str) -> str:
     if observed in (None, MISSING):
         observed = []
     if not isinstance(observed, list | tuple) or len(observed) != len(pattern):
-        return _said(place, f"{len(pattern)} elements", observed)
+        return _difference(place, f"{len(pattern)} elements", observed)
     for index, (wanted, each) in enumerate(zip(pattern, observed, strict=True)):
         problem = mismatch(wanted, each, f"{place}[{index}]")
         if problem:
@@ -124,11 +124,11 @@ def _elements(pattern: Sequence[Any], observed: Any, place: str) -> str:
 def _unordered(patterns: Sequence[Any], observed: Any, place: str) -> str:
     left = list(observed) if isinstance(observed, list | tuple) else []
     if len(left) != len(patterns):
-        return _said(place, f"{len(patterns)} elements in any order", observed)
+        return _difference(place, f"{len(patterns)} elements in any order", observed)
     for pattern in patterns:
         found = next((each for each in left if not mismatch(pattern, each)), MISSING)
         if found is MISSING:
-            return _said(place, f"an element like {shown(pattern)}", observed)
+            return _difference(place, f"an element like {abbreviate(pattern)}", observed)
         left.remove(found)
     return ""
 
@@ -147,7 +147,7 @@ def _number(observed: Any) -> float:
 
 
 def _check(holds: bool, place: str, expected: str, observed: Any) -> str:
-    return "" if holds else _said(place, expected, observed)
+    return "" if holds else _difference(place, expected, observed)
 
 
 OPERATORS: Mapping[str, Callable[[Any, Any, str], str]] = {
@@ -169,14 +169,14 @@ OPERATORS: Mapping[str, Callable[[Any, Any, str], str]] = {
     "utf8_size": lambda wanted, seen, at: mismatch(
         wanted, len(str(seen).encode()), f"bytes of {at}"
     ),
-    "not": lambda p, seen, at: _check(bool(mismatch(p, seen)), at, f"not {shown(p)}", seen),
+    "not": lambda p, seen, at: _check(bool(mismatch(p, seen)), at, f"not {abbreviate(p)}", seen),
     "one_of": lambda ps, seen, at: _check(
-        any(not mismatch(p, seen) for p in ps), at, f"one of {shown(ps)}", seen
+        any(not mismatch(p, seen) for p in ps), at, f"one of {abbreviate(ps)}", seen
     ),
     "some": lambda p, seen, at: _check(
         isinstance(seen, list | tuple) and any(not mismatch(p, each) for each in seen),
         at,
-        f"an element like {shown(p)}",
+        f"an element like {abbreviate(p)}",
         seen,
     ),
     "each": lambda p, seen, at: next(
@@ -195,7 +195,7 @@ OPERATORS: Mapping[str, Callable[[Any, Any, str], str]] = {
 
 
 def spread_of_delays(delays: Sequence[float], initial: float, bound: float, slack: float) -> str:
-    """Judges delays between tries: full jitter under a doubling bound (RR-03, RR-05).
+    """Checks delays between tries: full jitter under a doubling bound (RR-03, RR-05).
 
     Args:
         delays: Seconds from each end to the next try, in order.
@@ -222,7 +222,7 @@ def spread_of_delays(delays: Sequence[float], initial: float, bound: float, slac
 
 
 def tries_in_windows(instants: Sequence[float], window: float, most: int) -> str:
-    """Judges that no window of this length has more than so many tries (RR-05)."""
+    """Checks that no window of this length has more than `most` tries (RR-05)."""
     for first, last in zip(instants, instants[most:], strict=False):
         if last - first < 0.95 * window:  # Accepting is not connecting: allow for its jitter.
             return f"{most + 1} tries within {last - first:.3f} s, less than {window} s"
@@ -230,12 +230,12 @@ def tries_in_windows(instants: Sequence[float], window: float, most: int) -> str
 
 
 def in_order(patterns: Sequence[Any], observed: Sequence[Any]) -> str:
-    """Judges that things like these were observed in this order, with others between them."""
+    """Checks that the patterns match in this order; other elements may lie between them."""
     place = 0
     for pattern in patterns:
         while place < len(observed) and mismatch(pattern, observed[place]):
             place += 1
         if place == len(observed):
-            return f"{shown(pattern)} did not come in its place; observed {shown(list(observed))}"
+            return f"{abbreviate(pattern)} is not in order in {abbreviate(list(observed))}"
         place += 1
     return ""

@@ -1,8 +1,7 @@
 """Runs one scenario: sets up its topology, then executes its steps in order.
 
-A step is one verb with its fields. It either acts, or waits for a fact; a fact that does not come
-within the scenario's patience fails the scenario, and the step's number and what was seen meanwhile
-are told.
+A step is one verb with its fields. It either acts or waits for a fact. A step that times out fails
+the scenario, and the failure shows the step's number and the recent activity.
 """
 
 from __future__ import annotations
@@ -19,14 +18,14 @@ from typing import Any
 from .certificates import Certificates
 from .cluster import Cluster, ShardedCluster
 from .fork_server import ForkServer, Spawn
-from .judge import shown
 from .languages import Language
+from .matcher import abbreviate
 from .participant import Participant, ParticipantError
 from .proxy import Proxy
 from .scenario import Scenario
-from .scripted_server import Exchange, ExchangeOver, Peer, server_credentials
+from .scripted_server import Exchange, ExchangeEnded, Peer, server_credentials
 
-Step = Callable[["Stage", Any, Mapping[str, Any]], Awaitable[None]]
+Step = Callable[["Runner", Any, Mapping[str, Any]], Awaitable[None]]
 
 SERVER = "server"
 SET_UP_S = 120.0
@@ -39,7 +38,7 @@ class Failure(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Setting:
+class Settings:
     """What all scenarios of a run share.
 
     Attributes:
@@ -68,13 +67,13 @@ class Setting:
         return forks.spawn if forks else asyncio.create_subprocess_exec
 
 
-class Stage:
-    """One scenario being played for one language."""
+class Runner:
+    """Runs one scenario for one language."""
 
-    def __init__(self, scenario: Scenario, language: str, setting: Setting) -> None:
+    def __init__(self, scenario: Scenario, language: str, settings: Settings) -> None:
         self.scenario = scenario
         self.language = language
-        self.setting = setting
+        self.settings = settings
         self.peers: dict[str, Peer] = {}
         self.proxies: dict[str, Proxy] = {}
         self.cluster: Cluster | None = None
@@ -86,11 +85,11 @@ class Stage:
         self.tasks: list[asyncio.Task[Any]] = []
         self._stack = contextlib.AsyncExitStack()
 
-    async def play(self, verbs: Mapping[str, Step]) -> None:
-        """Plays the scenario.
+    async def run(self, verbs: Mapping[str, Step]) -> None:
+        """Runs the scenario.
 
         Raises:
-            Failure: Something was not as it should be.
+            Failure: A step failed or timed out.
         """
         async with self._stack:
             try:
@@ -98,9 +97,9 @@ class Stage:
                     await self._set_up()
             except TimeoutError as error:
                 raise Failure("the topology did not come up") from error
-            await self._play(self.scenario.steps, verbs)
+            await self._run(self.scenario.steps, verbs)
 
-    async def _play(
+    async def _run(
         self, steps: Sequence[Mapping[str, Any]], verbs: Mapping[str, Step], place: str = ""
     ) -> None:
         for number, step in enumerate(steps, 1):
@@ -108,67 +107,67 @@ class Stage:
             if verb == "for_each":
                 for index, variables in enumerate(step[verb], 1):
                     self.saved.update(variables)
-                    await self._play(step["steps"], verbs, f"{place}{number}.{index}.")
+                    await self._run(step["steps"], verbs, f"{place}{number}.{index}.")
                 continue
             fields = self.resolve(step)
             argument = fields.pop(verb)
-            patience = float(fields.pop("seconds", self.scenario.patience_s))
+            timeout_s = float(fields.pop("seconds", self.scenario.timeout_s))
             try:
-                async with asyncio.timeout(patience):
+                async with asyncio.timeout(timeout_s):
                     await verbs[verb](self, argument, fields)
-            except (Failure, ParticipantError, ExchangeOver) as error:
-                text = f"step {place}{number} ({verb} {shown(argument)}): {error}"
-                raise Failure(f"{text}\n{self._seen()}") from error
+            except (Failure, ParticipantError, ExchangeEnded) as error:
+                text = f"step {place}{number} ({verb} {abbreviate(argument)}): {error}"
+                raise Failure(f"{text}\n{self._recent_activity()}") from error
             except TimeoutError as error:
-                text = f"step {place}{number} ({verb} {shown(argument)} {shown(fields)})"
-                raise Failure(f"{text}: did not come\n{self._seen()}") from error
+                text = f"step {place}{number} ({verb} {abbreviate(argument)} {abbreviate(fields)})"
+                raise Failure(f"{text}: timed out\n{self._recent_activity()}") from error
 
     async def _set_up(self) -> None:
-        for name, said in self.scenario.peers.items():
-            peer = self._make_peer(said)
+        for name, config in self.scenario.peers.items():
+            peer = self._make_peer(config)
             self._stack.push_async_callback(peer.stop)
             await peer.start()
             self.peers[name] = peer
         if self.scenario.cluster is not None:
             folder = tempfile.TemporaryDirectory(prefix="cronoq-conformance-")
             self._stack.callback(folder.cleanup)
-            said = dict(self.scenario.cluster, spawn=self.setting.spawner(SERVER))
-            self.cluster = self._make_cluster(Path(folder.name), said)
+            config = dict(self.scenario.cluster, spawn=self.settings.spawner(SERVER))
+            self.cluster = self._make_cluster(Path(folder.name), config)
             self._stack.push_async_callback(self.cluster.stop)
             await self.cluster.start()
-        for name, said in self.scenario.proxies.items():
-            proxy = Proxy([self._address(to) for to in said["to"]])
+        for name, config in self.scenario.proxies.items():
+            proxy = Proxy([self._address(to) for to in config["to"]])
             self._stack.push_async_callback(proxy.stop)
             await proxy.start()
             self.proxies[name] = proxy
         self._stack.push_async_callback(self._tear_down)
 
-    def _make_cluster(self, folder: Path, said: dict[str, Any]) -> Cluster:
-        if "shards" not in said:
-            return Cluster(folder, **said)
-        certificates = self.setting.certificates
-        cluster = ShardedCluster(folder, certificates, self.scenario.variant, **said)
+    def _make_cluster(self, folder: Path, config: dict[str, Any]) -> Cluster:
+        if "shards" not in config:
+            return Cluster(folder, **config)
+        certificates = self.settings.certificates
+        cluster = ShardedCluster(folder, certificates, self.scenario.variant, **config)
         self.proxies.update(cluster.gates)
         return cluster
 
-    def _make_peer(self, said: Mapping[str, Any]) -> Peer:
-        variant = said.get("variant", self.scenario.variant)
+    def _make_peer(self, config: Mapping[str, Any]) -> Peer:
+        variant = config.get("variant", self.scenario.variant)
         credentials = None
         if variant != "plain":
-            certificates = self.setting.certificates
-            is_foreign = said.get("foreign", False)
+            certificates = self.settings.certificates
+            is_foreign = config.get("foreign", False)
             identity = certificates.foreign_server if is_foreign else certificates.server
             credentials = server_credentials(
                 identity.cert.read_bytes(),
                 identity.key.read_bytes(),
                 certificates.trusted.ca.read_bytes() if variant == "mtls" else None,
             )
-        host = said.get("host", "127.0.0.1")
+        host = config.get("host", "127.0.0.1")
         return Peer(
             host,
             credentials=credentials,
-            is_old=said.get("old", False),
-            has_columns=said.get("columns", False),
+            is_old=config.get("old", False),
+            has_columns=config.get("columns", False),
         )
 
     def _address(self, name: str) -> tuple[str, int]:
@@ -190,12 +189,12 @@ class Stage:
         """Returns a participant, started when it is first asked for."""
         found = self.participants.get(name)
         if found is None:
-            found = self.setting.new_participant(language or self.language)
+            found = self.settings.new_participant(language or self.language)
             self.participants[name] = found
             await found.start()
         return found
 
-    # --- what stands for something else -----------------------------------------------------------
+    # --- references -------------------------------------------------------------------------------
 
     def resolve(self, value: Any) -> Any:
         """Returns a value with its references replaced: {a} an endpoint, {t.task_id} an answer."""
@@ -251,7 +250,7 @@ class Stage:
         return {"": peer.endpoint, "url": peer.url, "port": peer.port}[part]
 
     def _certificate(self, name: str) -> str:
-        certificates = self.setting.certificates
+        certificates = self.settings.certificates
         return str(
             {
                 "ca": certificates.trusted.ca,
@@ -269,7 +268,7 @@ class Stage:
 
     def tls_options(self) -> dict[str, str]:
         """Returns the TLS options that a participant needs in this variant."""
-        certificates = self.setting.certificates
+        certificates = self.settings.certificates
         if self.scenario.variant == "plain":
             return {}
         options = {"tls_ca": str(certificates.trusted.ca)}
@@ -278,12 +277,12 @@ class Stage:
             options["tls_key"] = str(certificates.client.key)
         return options
 
-    def _seen(self) -> str:
-        """Returns what participants and their streams said, for the report of a failure."""
+    def _recent_activity(self) -> str:
+        """Returns the last facts, log lines and messages, for a failure message."""
         lines: list[str] = []
         for name, participant in self.participants.items():
-            lines += [f"  {name}: {shown(fact)}" for fact in participant.facts[-12:]]
+            lines += [f"  {name}: {abbreviate(fact)}" for fact in participant.facts[-12:]]
             lines += [f"  {name} log: {line[:300]}" for line in participant.log[-12:]]
         for name, exchange in self.exchanges.items():
-            lines += [f"  {name}: {shown(message)}" for message in exchange.log[-8:]]
+            lines += [f"  {name}: {abbreviate(message)}" for message in exchange.log[-8:]]
         return "\n".join(lines)
