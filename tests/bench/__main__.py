@@ -4,6 +4,7 @@ import importlib
 import sys
 
 BENCHES = {
+    "celery": "cronoq worker beside Celery's prefork, with native and with Celery tasks",
     "chat": "users who follow streamed answers",
     "console": "the cost of the console and `cronoq top`",
     "e2e": "the whole system",
