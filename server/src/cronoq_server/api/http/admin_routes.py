@@ -1,15 +1,15 @@
-"""HTTP handlers for operators: schedules, pools, resources, workers and statistics."""
+"""The HTTP routes of operators: schedules, pools, resources, workers and statistics."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, TypeVar
+from functools import partial
+from typing import Any, Final, TypeVar
 
 from starlette.responses import Response
 
 from cronoq_server._proto import admin_pb2, task_pb2
 from cronoq_server.api import calls
-from cronoq_server.api.backend import Backend, Call
+from cronoq_server.api.backend import Call
 from cronoq_server.api.call_context import missing_shards
 from cronoq_server.api.http import answers, names, parse, responses, serialize
 from cronoq_server.api.http.requests import (
@@ -23,166 +23,322 @@ from cronoq_server.api.http.requests import (
     SchedulePreview,
     ScheduleQuery,
 )
-from cronoq_server.api.http.routes import Handler, HttpCall
+from cronoq_server.api.http.routes import ID, NOW, Answers, HttpCall, Routes, answered
 from cronoq_server.api.messages import validators
 
 T = TypeVar("T")
 
+SCHEDULES: Final = Routes("Recurring schedules")
+CAPACITY: Final = Routes("Pools, resources, workers")
+OUTBOXES: Final = Routes("Outboxes")
 
-class AdminRoutes:
-    """Serves the routes of operators."""
+SCHEDULE: Final = {
+    "name": "nightly",
+    "cron": "30 2 * * *",
+    "tz": "Europe/Berlin",
+    "pool": "default",
+    "kind": "report",
+    "overlap": "skip",
+    "gap": "run_after",
+    "fold": "first",
+    "catch_up": "latest",
+    "paused": False,
+    "next_unix_ns": NOW,
+}
+NEW_SCHEDULE: Final = {
+    "cron": "30 2 * * *",
+    "tz": "Europe/Berlin",
+    "template": {"kind": "report"},
+}
+_TEMPLATE: Final = {
+    "kind": "report",
+    "pool": "default",
+    "priority": "normal",
+    "on_miss": "run_late",
+}
+_DETAIL: Final = {"schedule": SCHEDULE, "template": _TEMPLATE, "skipped": 0, "chain_broken": False}
+_TIMES: Final = answered(responses.Occurrences, {"at_unix_ns": [NOW]}, "Their instants.")
+_ONE: Final = "/v1/schedules/{name}"
 
-    def __init__(self, backend: Backend) -> None:
-        self._backend = backend
+_on_schedule = partial(SCHEDULES.add, query=ScheduleQuery, refusals=(404, 409))
+_on_pool = partial(CAPACITY.add, refusals=(404,))
+_on_rows = partial(
+    OUTBOXES.add,
+    body=RefusedRows,
+    example={"all": True},
+    answers=answered(responses.RowsChanged, {"changed": 3}, "How many."),
+    refusals=(404,),
+)
 
-    def listing(
-        self, method: Call[task_pb2.Empty, T], to_json: Callable[[T], responses.Answer]
-    ) -> Handler:
-        """Serves a call that takes nothing."""
+# Schedules
 
-        async def serve(call: HttpCall) -> Response:
-            call.query(NoQuery)
-            return answers.json(to_json(await self._backend[method](task_pb2.Empty())))
 
-        return serve
+@SCHEDULES.add(
+    "GET /v1/schedules",
+    "List the schedules",
+    calls.LIST_RECURRING,
+    calls.LIST_RECURRING_PAGE,
+    query=PageQuery,
+    answers=answered(
+        responses.Schedules, {"schedules": [SCHEDULE], "unavailable_shards": []}, "One page."
+    ),
+)
+async def _list_schedules(call: HttpCall) -> Response:
+    page = await _page(call, calls.LIST_RECURRING, calls.LIST_RECURRING_PAGE)
+    return answers.json(serialize.schedules(page))
 
-    def paged(
-        self,
-        method: Call[task_pb2.Empty, T],
-        page_method: Call[admin_pb2.PageRequest, T],
-        to_json: Callable[[T], responses.Answer],
-    ) -> Handler:
-        """Serves a listing: through `page_method` if the request has parameters."""
 
-        async def serve(call: HttpCall) -> Response:
-            query = call.query(PageQuery)
-            request = admin_pb2.PageRequest(
-                after=query.after, limit=query.limit, pool=query.pool, text=query.text
-            )
-            if request.ByteSize():
-                return answers.json(to_json(await self._backend[page_method](request)))
-            return answers.json(to_json(await self._backend[method](task_pb2.Empty())))
+@_on_schedule(
+    f"GET {_ONE}",
+    "Show a schedule",
+    calls.GET_RECURRING,
+    answers=answered(responses.ScheduleDetail, _DETAIL),
+)
+async def _get_schedule(call: HttpCall) -> Response:
+    request = admin_pb2.GetRecurringRequest(**_schedule(call))
+    shown = serialize.schedule_detail(await call.backend[calls.GET_RECURRING](request))
+    shown.unavailable_shards = missing_shards()
+    return answers.json(shown)
 
-        return serve
 
-    def refused_rows(
-        self, method: Call[admin_pb2.RefusedRowsRequest, admin_pb2.RefusedRowsResponse]
-    ) -> Handler:
-        """Retries or drops refused rows of an outbox."""
+@_on_schedule(
+    f"PUT {_ONE}",
+    "Create or replace a schedule",
+    calls.ADD_RECURRING,
+    calls.PUT_RECURRING,
+    query=NoQuery,
+    body=NewSchedule,
+    example=NEW_SCHEDULE,
+)
+async def _put_schedule(call: HttpCall) -> Response:
+    request = parse.schedule_message(_name(call), call.body(NewSchedule))
+    # An older shard lacks PutRecurring, and would ignore the newer fields of AddRecurring.
+    is_bounded = request.HasField("start_unix_ns") or request.HasField("end_unix_ns")
+    if is_bounded or request.every_s or request.jitter_s or request.both_days:
+        await call.backend[calls.PUT_RECURRING](request)
+    else:
+        await call.backend[calls.ADD_RECURRING](request)
+    return answers.nothing()
 
-        async def serve(call: HttpCall) -> Response:
-            call.query(NoQuery)
-            rows = call.body(RefusedRows)
-            request = admin_pb2.RefusedRowsRequest(name=_name(call), keys=rows.keys, all=rows.all)
-            response = await self._backend[method](request)
-            return answers.json(responses.RowsChanged(changed=response.changed))
 
-        return serve
+@_on_schedule(
+    f"DELETE {_ONE}",
+    "Remove a schedule; its tasks stay",
+    calls.REMOVE_RECURRING,
+    answers=answered(responses.Removed, {"removed": True}, "Whether there was one."),
+)
+async def _remove_schedule(call: HttpCall) -> Response:
+    request = admin_pb2.RemoveRecurringRequest(**_schedule(call))
+    response = await call.backend[calls.REMOVE_RECURRING](request)
+    return answers.json(responses.Removed(removed=response.removed))
 
-    # Schedules
 
-    async def get_schedule(self, call: HttpCall) -> Response:
-        """Shows one schedule."""
-        request = admin_pb2.GetRecurringRequest(**_schedule(call))
-        shown = serialize.schedule_detail(await self._backend[calls.GET_RECURRING](request))
-        shown.unavailable_shards = missing_shards()
-        return answers.json(shown)
+@_on_schedule(f"POST {_ONE}/pause", "Pause a schedule", calls.PAUSE_RECURRING)
+async def _pause_schedule(call: HttpCall) -> Response:
+    return await _set_paused(call, paused=True)
 
-    async def put_schedule(self, call: HttpCall) -> Response:
-        """Creates or replaces a schedule."""
-        call.query(NoQuery)
-        request = parse.schedule_message(_name(call), call.body(NewSchedule))
-        # An older shard lacks PutRecurring, and would ignore the newer fields of AddRecurring.
-        is_bounded = request.HasField("start_unix_ns") or request.HasField("end_unix_ns")
-        if is_bounded or request.every_s or request.jitter_s or request.both_days:
-            await self._backend[calls.PUT_RECURRING](request)
-        else:
-            await self._backend[calls.ADD_RECURRING](request)
-        return answers.nothing()
 
-    async def remove_schedule(self, call: HttpCall) -> Response:
-        """Removes a schedule."""
-        request = admin_pb2.RemoveRecurringRequest(**_schedule(call))
-        response = await self._backend[calls.REMOVE_RECURRING](request)
-        return answers.json(responses.Removed(removed=response.removed))
+@_on_schedule(f"POST {_ONE}/resume", "Resume a schedule", calls.PAUSE_RECURRING)
+async def _resume_schedule(call: HttpCall) -> Response:
+    return await _set_paused(call, paused=False)
 
-    def pause_schedule(self, *, paused: bool) -> Handler:
-        """Pauses or resumes a schedule."""
 
-        async def serve(call: HttpCall) -> Response:
-            request = admin_pb2.PauseRecurringRequest(**_schedule(call), paused=paused)
-            await self._backend[calls.PAUSE_RECURRING](request)
-            return answers.nothing()
+async def _set_paused(call: HttpCall, *, paused: bool) -> Response:
+    request = admin_pb2.PauseRecurringRequest(**_schedule(call), paused=paused)
+    await call.backend[calls.PAUSE_RECURRING](request)
+    return answers.nothing()
 
-        return serve
 
-    async def trigger_schedule(self, call: HttpCall) -> Response:
-        """Makes one occurrence now."""
-        request = admin_pb2.TriggerRecurringRequest(**_schedule(call))
-        task_id = (await self._backend[calls.TRIGGER_RECURRING](request)).task_id
-        location = (b"location", b"/v1/tasks/%d" % task_id)
-        return answers.json(responses.Triggered(task_id=str(task_id)), 201, [location])
+@_on_schedule(
+    f"POST {_ONE}/trigger",
+    "Create one occurrence now",
+    calls.TRIGGER_RECURRING,
+    answers={201: Answers(responses.Triggered, {"task_id": ID})},
+)
+async def _trigger_schedule(call: HttpCall) -> Response:
+    request = admin_pb2.TriggerRecurringRequest(**_schedule(call))
+    task_id = (await call.backend[calls.TRIGGER_RECURRING](request)).task_id
+    location = (b"location", b"/v1/tasks/%d" % task_id)
+    return answers.json(responses.Triggered(task_id=str(task_id)), 201, [location])
 
-    async def backfill_schedule(self, call: HttpCall) -> Response:
-        """Makes the occurrences of a past range."""
-        schedule, order = _schedule(call), call.body(Backfill)
-        request = admin_pb2.BackfillRecurringRequest(
-            **schedule,
-            from_unix_ns=names.instant(order.from_unix_ns, "from_unix_ns"),
-            to_unix_ns=names.instant(order.to_unix_ns, "to_unix_ns"),
-            dry_run=order.dry_run,
-        )
-        return answers.json(
-            serialize.backfilled(await self._backend[calls.BACKFILL_RECURRING](request))
-        )
 
-    async def next_occurrences(self, call: HttpCall) -> Response:
-        """The next occurrences of a schedule."""
-        query = call.query(NextQuery)
-        request = admin_pb2.PreviewRecurringRequest(
-            name=_name(call), pool=query.pool, count=query.count
-        )
-        return answers.json(
-            serialize.occurrences(await self._backend[calls.PREVIEW_RECURRING](request))
-        )
+@_on_schedule(
+    f"POST {_ONE}/backfill",
+    "Create the occurrences of a past range",
+    calls.BACKFILL_RECURRING,
+    body=Backfill,
+    example={"from_unix_ns": NOW, "to_unix_ns": NOW, "dry_run": True},
+    answers=answered(
+        responses.Backfilled,
+        {"created": 0, "next_unix_ns": None},
+        "How many were created, or would be.",
+    ),
+)
+async def _backfill_schedule(call: HttpCall) -> Response:
+    schedule, order = _schedule(call), call.body(Backfill)
+    request = admin_pb2.BackfillRecurringRequest(
+        **schedule,
+        from_unix_ns=names.instant(order.from_unix_ns, "from_unix_ns"),
+        to_unix_ns=names.instant(order.to_unix_ns, "to_unix_ns"),
+        dry_run=order.dry_run,
+    )
+    return answers.json(serialize.backfilled(await call.backend[calls.BACKFILL_RECURRING](request)))
 
-    async def preview_schedule(self, call: HttpCall) -> Response:
-        """The next occurrences of an expression."""
-        call.query(NoQuery)
-        preview = call.body(SchedulePreview)
-        request = admin_pb2.PreviewRecurringRequest(
-            spec=parse.timing_message("preview", preview), count=preview.count
-        )
-        return answers.json(
-            serialize.occurrences(await self._backend[calls.PREVIEW_RECURRING](request))
-        )
 
-    # Capacity
+@_on_schedule(
+    f"GET {_ONE}/next",
+    "Compute the next occurrences of a schedule",
+    calls.PREVIEW_RECURRING,
+    query=NextQuery,
+    answers=_TIMES,
+)
+async def _next_occurrences(call: HttpCall) -> Response:
+    query = call.query(NextQuery)
+    request = admin_pb2.PreviewRecurringRequest(
+        name=_name(call), pool=query.pool, count=query.count
+    )
+    return answers.json(serialize.occurrences(await call.backend[calls.PREVIEW_RECURRING](request)))
 
-    async def pause_pool(self, call: HttpCall) -> Response:
-        """Pauses a pool."""
-        call.query(NoQuery)
-        await self._backend[calls.PAUSE_POOL](admin_pb2.PausePoolRequest(pool=_name(call)))
-        return answers.nothing()
 
-    async def resume_pool(self, call: HttpCall) -> Response:
-        """Resumes a pool."""
-        call.query(NoQuery)
-        await self._backend[calls.RESUME_POOL](admin_pb2.ResumePoolRequest(pool=_name(call)))
-        return answers.nothing()
+@SCHEDULES.add(
+    "POST /v1/schedules-preview",
+    "Compute the next occurrences of an expression",
+    calls.PREVIEW_RECURRING,
+    body=SchedulePreview,
+    example={"cron": "30 2 * * *", "tz": "Europe/Berlin", "count": 3},
+    answers=_TIMES,
+)
+async def _preview_schedule(call: HttpCall) -> Response:
+    preview = call.body(SchedulePreview)
+    request = admin_pb2.PreviewRecurringRequest(
+        spec=parse.timing_message("preview", preview), count=preview.count
+    )
+    return answers.json(serialize.occurrences(await call.backend[calls.PREVIEW_RECURRING](request)))
 
-    async def set_resource(self, call: HttpCall) -> Response:
-        """Resizes a resource."""
-        call.query(NoQuery)
-        size = call.body(ResourceSize)
-        request = admin_pb2.SetResourceRequest(
-            name=call.path["name"],
-            restore=size.restore,
-            permits=size.permits,
-            rate=size.rate,
-            burst=size.burst,
-        )
-        return answers.json(serialize.resource(await self._backend[calls.SET_RESOURCE](request)))
+
+# Capacity
+
+
+@CAPACITY.add(
+    "GET /v1/pools",
+    "List the pools with their statistics",
+    calls.LIST_POOLS,
+    answers=answered(responses.Pools, None, "All of them."),
+)
+async def _list_pools(call: HttpCall) -> Response:
+    return answers.json(serialize.pools(await call.backend[calls.LIST_POOLS](task_pb2.Empty())))
+
+
+@_on_pool("POST /v1/pools/{name}/pause", "Stop a pool from starting attempts", calls.PAUSE_POOL)
+async def _pause_pool(call: HttpCall) -> Response:
+    await call.backend[calls.PAUSE_POOL](admin_pb2.PausePoolRequest(pool=_name(call)))
+    return answers.nothing()
+
+
+@_on_pool("POST /v1/pools/{name}/resume", "Let a pool start attempts again", calls.RESUME_POOL)
+async def _resume_pool(call: HttpCall) -> Response:
+    await call.backend[calls.RESUME_POOL](admin_pb2.ResumePoolRequest(pool=_name(call)))
+    return answers.nothing()
+
+
+@CAPACITY.add(
+    "GET /v1/resources",
+    "List the resources and their usage",
+    calls.LIST_RESOURCES,
+    answers=answered(responses.Resources, None, "With their busiest values."),
+)
+async def _list_resources(call: HttpCall) -> Response:
+    response = await call.backend[calls.LIST_RESOURCES](task_pb2.Empty())
+    return answers.json(serialize.resources(response))
+
+
+@CAPACITY.add(
+    "PUT /v1/resources/{name}",
+    "Resize a resource; holds until its configured size changes",
+    calls.SET_RESOURCE,
+    takes_slashes=True,
+    body=ResourceSize,
+    example={"permits": 4},
+    answers=answered(responses.Resource, None, "As it is now."),
+    refusals=(404,),
+)
+async def _set_resource(call: HttpCall) -> Response:
+    size = call.body(ResourceSize)
+    request = admin_pb2.SetResourceRequest(
+        name=call.path["name"],
+        restore=size.restore,
+        permits=size.permits,
+        rate=size.rate,
+        burst=size.burst,
+    )
+    return answers.json(serialize.resource(await call.backend[calls.SET_RESOURCE](request)))
+
+
+@CAPACITY.add(
+    "GET /v1/workers",
+    "List the workers that are connected",
+    calls.LIST_WORKERS,
+    calls.LIST_WORKERS_PAGE,
+    query=PageQuery,
+    answers=answered(responses.Workers, None, "One page."),
+)
+async def _list_workers(call: HttpCall) -> Response:
+    page = await _page(call, calls.LIST_WORKERS, calls.LIST_WORKERS_PAGE)
+    return answers.json(serialize.workers(page))
+
+
+@CAPACITY.add(
+    "GET /v1/snapshot",
+    "Show statistics of the server or cluster",
+    calls.SNAPSHOT,
+    answers=answered(responses.Snapshot, None, "At this moment."),
+)
+async def _snapshot(call: HttpCall) -> Response:
+    return answers.json(serialize.snapshot(await call.backend[calls.SNAPSHOT](task_pb2.Empty())))
+
+
+# Outboxes
+
+
+@OUTBOXES.add(
+    "GET /v1/outboxes",
+    "List the outboxes with their waiting and refused rows",
+    calls.LIST_OUTBOXES,
+    answers=answered(responses.Outboxes, None, "All of them."),
+)
+async def _list_outboxes(call: HttpCall) -> Response:
+    response = await call.backend[calls.LIST_OUTBOXES](task_pb2.Empty())
+    return answers.json(serialize.outboxes(response))
+
+
+@_on_rows("POST /v1/outboxes/{name}/retry", "Requeue refused rows", calls.RETRY_OUTBOX)
+async def _retry_rows(call: HttpCall) -> Response:
+    done = await call.backend[calls.RETRY_OUTBOX](_refused_rows(call))
+    return answers.json(responses.RowsChanged(changed=done.changed))
+
+
+@_on_rows("POST /v1/outboxes/{name}/drop", "Delete refused rows", calls.DROP_OUTBOX)
+async def _drop_rows(call: HttpCall) -> Response:
+    done = await call.backend[calls.DROP_OUTBOX](_refused_rows(call))
+    return answers.json(responses.RowsChanged(changed=done.changed))
+
+
+def _refused_rows(call: HttpCall) -> admin_pb2.RefusedRowsRequest:
+    rows = call.body(RefusedRows)
+    return admin_pb2.RefusedRowsRequest(name=_name(call), keys=rows.keys, all=rows.all)
+
+
+async def _page(
+    call: HttpCall, first: Call[task_pb2.Empty, T], paged: Call[admin_pb2.PageRequest, T]
+) -> T:
+    """One page of a listing; `paged`, which older shards lack, is used only with parameters."""
+    query = call.query(PageQuery)
+    request = admin_pb2.PageRequest(
+        after=query.after, limit=query.limit, pool=query.pool, text=query.text
+    )
+    if request.ByteSize():
+        return await call.backend[paged](request)
+    return await call.backend[first](task_pb2.Empty())
 
 
 def _name(call: HttpCall) -> str:

@@ -22,7 +22,7 @@ from cronoq_server.api.http.feed_shapes import FeedEntry, LiveQuery, LogQuery
 from cronoq_server.api.http.payload import TEXT_TYPE
 from cronoq_server.api.http.routes import ID, NOW, Answers, HttpCall, Route
 from cronoq_server.api.http.streams import EVENTS, Stream, Write, sse_error
-from cronoq_server.api.http.task_routes import TaskRoutes
+from cronoq_server.api.http.task_routes import named_task
 from cronoq_server.api.messages import validators
 from cronoq_server.api.services.feeds import POLL_BYTES_MAX
 from cronoq_server.engine import Refusal
@@ -159,17 +159,11 @@ class _FeedStream(Stream):
         await super().__call__(scope, receive, send)
 
 
-async def _serve(
-    backend: Backend, pollers: Pollers, shape: type[LiveQuery], call: HttpCall
-) -> Response:
-    query = call.query(shape)
-    if isinstance(query, shapes.KeyLiveQuery | shapes.KeyLogQuery):
-        task = task_pb2.TaskRef(key=backend.reader.key(query.key, "key"))
-    else:
-        task = TaskRoutes(backend).path_id(call)
+async def _serve(pollers: Pollers, call: HttpCall) -> Response:
+    query, task = call.query(LiveQuery), named_task(call)
     if query.after and query.last:
         raise validators.conflict("after", "last")
-    cursor = _Cursor(backend, task, query)
+    cursor = _Cursor(call.backend, task, query)
     # A browser reconnects with the same URL, so the header is the newer of the two.
     if last_id := call.headers.get("last-event-id"):
         if last_id == END_ID:
@@ -257,7 +251,7 @@ def feed_routes(backend: Backend) -> list[Route]:
         Route(
             method="GET",
             path=f"/v1/{path}",
-            serve=partial(_serve, backend, pollers, shape),
+            serve=partial(_serve, pollers),
             summary=f"Read the {what}",
             group="Tasks",
             query=shape,

@@ -39,7 +39,8 @@ from cronoq_server.api.http.middleware import (
 )
 from cronoq_server.api.http.openapi import document
 from cronoq_server.api.http.profiling import PROFILE, Profiler, read_seconds
-from cronoq_server.api.http.table import WATCH, all_routes
+from cronoq_server.api.http.streams import WATCH
+from cronoq_server.api.http.table import all_routes
 from cronoq_server.config import Address, Config, LimitsConfig
 from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.ha import Replica
@@ -107,7 +108,7 @@ def application(
     routes = all_routes(backend)
     for route in routes:
         path = route.path.removesuffix("}") + ":path}" if route.takes_slashes else route.path
-        _add(app, path, route.method, route.__call__)
+        _add(app, path, route.method, functools.partial(route.respond, backend))
     # Built on first use and off the event loop: it takes longer than the rest of the set-up.
     describe = functools.cache(lambda: document(version, routes))
 

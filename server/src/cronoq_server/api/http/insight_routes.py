@@ -3,25 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 import msgspec
-from google.protobuf.message import Message
 from msgspec import Meta
 from starlette.responses import Response
 
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
 from cronoq_server.api import calls
-from cronoq_server.api.backend import Backend, Call
+from cronoq_server.api.backend import Rpc
 from cronoq_server.api.http import answers, parse, serialize
 from cronoq_server.api.http.names import Digits
 from cronoq_server.api.http.requests import ListQuery, NoQuery
 from cronoq_server.api.http.responses import Answer, Counted, Resource, Shards
-from cronoq_server.api.http.routes import HttpCall, Route, answered
+from cronoq_server.api.http.routes import Handler, HttpCall, Routes, answered
 from cronoq_server.api.http.serialize import converter, each
 from cronoq_server.api.services import insight
 
-GROUP: Final = "Diagnosis"
+ROUTES: Final = Routes("Diagnosis")
 
 
 class LoadQuery(msgspec.Struct, forbid_unknown_fields=True):
@@ -140,69 +139,55 @@ class Servers(Answer, kw_only=True):
 
 
 _points = each(converter(admin_pb2.HistoryPoint, HistoryPoint))
-_TO_JSON: Final[dict[type, Callable[[Any], Answer]]] = {
-    Failures: converter(
-        tasks_pb2.ListFailuresResponse,
-        Failures,
-        groups=each(converter(tasks_pb2.FailureGroup, FailureGroup)),
-        next_after=serialize.digits,
-    ),
-    Load: converter(
-        admin_pb2.GetLoadResponse,
-        Load,
-        tenants=each(converter(admin_pb2.TenantLoad, TenantLoad)),
-        resources=each(serialize.resource),
-        unserved=each(converter(admin_pb2.UnservedTasks, UnservedTasks)),
-    ),
-    History: converter(
-        admin_pb2.GetHistoryResponse,
-        History,
-        pools=each(converter(admin_pb2.PoolHistory, PoolHistory, points=_points)),
-    ),
-    Servers: converter(
-        admin_pb2.ListServersResponse,
-        Servers,
-        servers=each(converter(admin_pb2.ServerInfo, Server)),
-    ),
-}
-_TO_REQUEST: Final[dict[type, Callable[[Any], Message]]] = {
-    ListQuery: parse.list_request,
-    LoadQuery: lambda query: admin_pb2.GetLoadRequest(text=query.text, limit=query.limit),
-    HistoryQuery: lambda query: admin_pb2.GetHistoryRequest(span_s=query.span_s),
-    NoQuery: lambda _: task_pb2.Empty(),
-}
+_groups = each(converter(tasks_pb2.FailureGroup, FailureGroup))
+_failures = converter(
+    tasks_pb2.ListFailuresResponse, Failures, groups=_groups, next_after=serialize.digits
+)
+_load = converter(
+    admin_pb2.GetLoadResponse,
+    Load,
+    tenants=each(converter(admin_pb2.TenantLoad, TenantLoad)),
+    resources=each(serialize.resource),
+    unserved=each(converter(admin_pb2.UnservedTasks, UnservedTasks)),
+)
+_pools = each(converter(admin_pb2.PoolHistory, PoolHistory, points=_points))
+_history = converter(admin_pb2.GetHistoryResponse, History, pools=_pools)
+_servers = converter(
+    admin_pb2.ListServersResponse, Servers, servers=each(converter(admin_pb2.ServerInfo, Server))
+)
 
 
-def insight_routes(backend: Backend) -> list[Route]:
-    """The routes."""
+def _get(
+    path: str, summary: str, mirror: Rpc, shape: type, query: type = NoQuery
+) -> Callable[[Handler], Handler]:
+    return ROUTES.add(
+        f"GET {path}",
+        summary,
+        mirror,
+        query=query,
+        answers=answered(shape, None, "At this moment."),
+    )
 
-    def route(path: str, method: Call[Any, Any], query: type, shape: type, summary: str) -> Route:
-        async def serve(call: HttpCall) -> Response:
-            request = _TO_REQUEST[query](call.query(query))
-            return answers.json(_TO_JSON[shape](await backend[method](request)))
 
-        return Route(
-            method="GET",
-            path=path,
-            serve=serve,
-            summary=summary,
-            group=GROUP,
-            query=query,
-            answers=answered(shape, None, "At this moment."),
-            mirrors=(method,),
-        )
+@_get("/v1/failures", "Group failures by their cause", calls.LIST_FAILURES, Failures, ListQuery)
+async def _list_failures(call: HttpCall) -> Response:
+    request = parse.list_request(call.query(ListQuery))
+    return answers.json(_failures(await call.backend[calls.LIST_FAILURES](request)))
 
-    return [
-        route(
-            "/v1/failures",
-            calls.LIST_FAILURES,
-            ListQuery,
-            Failures,
-            "Group failures by their cause",
-        ),
-        route("/v1/load", calls.GET_LOAD, LoadQuery, Load, "Show the busiest tenants and values"),
-        route(
-            "/v1/history", calls.GET_HISTORY, HistoryQuery, History, "Show the last hours by pool"
-        ),
-        route("/v1/servers", calls.LIST_SERVERS, NoQuery, Servers, "List leaders and standbys"),
-    ]
+
+@_get("/v1/load", "Show the busiest tenants and values", calls.GET_LOAD, Load, LoadQuery)
+async def _get_load(call: HttpCall) -> Response:
+    query = call.query(LoadQuery)
+    request = admin_pb2.GetLoadRequest(text=query.text, limit=query.limit)
+    return answers.json(_load(await call.backend[calls.GET_LOAD](request)))
+
+
+@_get("/v1/history", "Show the last hours by pool", calls.GET_HISTORY, History, HistoryQuery)
+async def _get_history(call: HttpCall) -> Response:
+    request = admin_pb2.GetHistoryRequest(span_s=call.query(HistoryQuery).span_s)
+    return answers.json(_history(await call.backend[calls.GET_HISTORY](request)))
+
+
+@_get("/v1/servers", "List leaders and standbys", calls.LIST_SERVERS, Servers)
+async def _list_servers(call: HttpCall) -> Response:
+    return answers.json(_servers(await call.backend[calls.LIST_SERVERS](task_pb2.Empty())))

@@ -6,22 +6,20 @@ of performing it.
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
 from starlette.responses import Response
 
-from cronoq_server._proto import tasks_pb2
+from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.api import calls
-from cronoq_server.api.backend import Backend
 from cronoq_server.api.http import answers, names, parse, responses, serialize
 from cronoq_server.api.http.names import Digits, Whole
-from cronoq_server.api.http.requests import KeyQuery, NoQuery, Request, TaskFilter, Uint32
+from cronoq_server.api.http.requests import Request, TaskFilter, Uint32
 from cronoq_server.api.http.responses import Answer, Counted, JournalEntry
-from cronoq_server.api.http.routes import NOW, HttpCall, Route, answered
-from cronoq_server.api.http.task_routes import By, TaskRoutes, bulk_step
+from cronoq_server.api.http.routes import NOW, HttpCall, Routes, answered
+from cronoq_server.api.http.task_routes import bulk_step, on_task
 from cronoq_server.api.messages import validators
 
 
@@ -81,18 +79,41 @@ _REDRIVEN: Final = {
     "cancelled_subtasks": [],
     "repeats_failure": False,
 }
+ROUTES: Final = Routes("Tasks")
 
 
-async def _redrive(backend: Backend, by: By, call: HttpCall) -> Response:
-    task, order = by(call), call.optional_body(RedriveOrder)
+@on_task(
+    "POST {}/redrive",
+    "Redrive {} from an entry, or preview a redrive",
+    calls.REDRIVE,
+    routes=ROUTES,
+    body=RedriveOrder,
+    body_is_optional=True,
+    example={"from_entry": "ship", "dry_run": True},
+    answers=answered(Redriven, _REDRIVEN, "What is forgotten, or would be."),
+    refusals=(409,),
+)
+async def _redrive(call: HttpCall, task: task_pb2.TaskRef) -> Response:
+    order = call.optional_body(RedriveOrder)
     request = tasks_pb2.RedriveRequest(
         task=task, from_entry=order.from_entry, from_start=order.from_start, dry_run=order.dry_run
     )
-    return answers.json(_redriven(await backend[calls.REDRIVE](request)))
+    return answers.json(_redriven(await call.backend[calls.REDRIVE](request)))
 
 
-async def _redrive_many(backend: Backend, call: HttpCall) -> Response:
-    call.query(NoQuery)
+@ROUTES.add(
+    "POST /v1/redrives",
+    "Redrive one page of tasks from an entry",
+    calls.REDRIVE_MANY,
+    body=BulkRedriveOrder,
+    example={"filter": {"statuses": ["failed"]}, "from_entry": "ship", "dry_run": True},
+    answers=answered(
+        responses.Bulked,
+        {"matched": 1, "changed": 0, "next_after": None, "unavailable_shards": []},
+        "What was found and changed.",
+    ),
+)
+async def _redrive_many(call: HttpCall) -> Response:
     order = call.body(BulkRedriveOrder)
     request = tasks_pb2.RedriveManyRequest(
         filter=parse.filter_message(order.filter),
@@ -102,44 +123,4 @@ async def _redrive_many(backend: Backend, call: HttpCall) -> Response:
         limit=order.limit,
         after=names.whole(order.after, "after", validators.ID_MAX),
     )
-    return await bulk_step(backend[calls.REDRIVE_MANY](request))
-
-
-def redrive_routes(backend: Backend, tasks: TaskRoutes) -> list[Route]:
-    """For a task by id, for a task by key, and for a filter."""
-    single = (
-        Route(
-            method="POST",
-            path=f"{path}/redrive",
-            serve=partial(_redrive, backend, by),
-            summary=f"Redrive a task{suffix} from an entry, or preview a redrive",
-            group="Tasks",
-            query=query,
-            body=RedriveOrder,
-            body_is_optional=True,
-            example={"from_entry": "ship", "dry_run": True},
-            answers=answered(Redriven, _REDRIVEN, "What is forgotten, or would be."),
-            refusals=(404, 409),
-            mirrors=(calls.REDRIVE,),
-        )
-        for by, path, query, suffix in (
-            (tasks.by_id, "/v1/tasks/{id}", NoQuery, ""),
-            (tasks.by_key, "/v1/task-by-key", KeyQuery, " by its key"),
-        )
-    )
-    many = Route(
-        method="POST",
-        path="/v1/redrives",
-        serve=partial(_redrive_many, backend),
-        summary="Redrive one page of tasks from an entry",
-        group="Tasks",
-        body=BulkRedriveOrder,
-        example={"filter": {"statuses": ["failed"]}, "from_entry": "ship", "dry_run": True},
-        answers=answered(
-            responses.Bulked,
-            {"matched": 1, "changed": 0, "next_after": None, "unavailable_shards": []},
-            "What was found and changed.",
-        ),
-        mirrors=(calls.REDRIVE_MANY,),
-    )
-    return [*single, many]
+    return await bulk_step(call.backend[calls.REDRIVE_MANY](request))

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
+from functools import cache
 from typing import Any, Final, TypeAlias, TypeVar
 from urllib.parse import parse_qsl
 
@@ -15,8 +16,8 @@ from msgspec import inspect
 from starlette.requests import Request
 from starlette.responses import Response
 
-from cronoq_server.api.access.auth import Authenticator, Principal, require
-from cronoq_server.api.backend import Rpc
+from cronoq_server.api.access.auth import Authenticator, Operation, Principal, require
+from cronoq_server.api.backend import Backend, Rpc
 from cronoq_server.api.call_context import missing_metadata
 from cronoq_server.api.http import answers, parse
 from cronoq_server.api.http.connection import TRY_WRITE
@@ -41,16 +42,20 @@ class HttpCall:
     """One request, as a route sees it.
 
     Attributes:
+        backend: Answers the calls.
         who: The caller.
         authenticator: Ends a stream when the credential is revoked.
         headers: By name, in lower case.
         path: The variables of the path.
     """
 
-    __slots__ = ("_scope", "authenticator", "headers", "path", "who")
+    __slots__ = ("_query", "_scope", "authenticator", "backend", "headers", "path", "who")
 
-    def __init__(self, scope: Mapping[str, Any]) -> None:
+    def __init__(self, scope: Mapping[str, Any], backend: Backend, query: type) -> None:
+        """Decodes the query; refuses a parameter that is unknown, repeated or invalid."""
         self._scope = scope
+        self._query: object = self._decode_query(query)
+        self.backend = backend
         self.who: Principal = scope[WHO]
         self.authenticator: Authenticator = scope[AUTHENTICATOR]
         self.headers: Mapping[str, str] = scope[HEADERS]
@@ -88,11 +93,11 @@ class HttpCall:
             raise validators.invalid("query", text, QUERY_FIELDS_MAX) from error
 
     def query(self, shape: type[T]) -> T:
-        """Decodes the query.
+        """The query, whose shape the route declares."""
+        assert isinstance(self._query, shape)
+        return self._query
 
-        Raises:
-            Refused: A parameter is unknown, repeated or of the wrong type.
-        """
+    def _decode_query(self, shape: type) -> object:
         lists = _lists(shape)
         values: dict[str, Any] = {}
         for name, value in self.pairs():
@@ -130,7 +135,7 @@ class HttpCall:
 Handler: TypeAlias = Callable[[HttpCall], Awaitable[Response]]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Answers:
     """One documented response of a route.
 
@@ -142,14 +147,14 @@ class Answers:
     """
 
     shape: type | None = None
+    example: Any = None
     text: str = "Done."
     media: str = "application/json"
-    example: Any = None
 
 
 def answered(shape: type, example: Any, text: str = "It is there.") -> dict[int, Answers]:
     """The single success response that most routes have."""
-    return {200: Answers(shape=shape, text=text, example=example)}
+    return {200: Answers(shape, example, text)}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -162,7 +167,7 @@ class Route:
         serve: The handler.
         summary: What it does, in one sentence.
         group: Which chapter of the documentation it belongs to.
-        answers: Success responses, by status.
+        answers: Success responses, by status; 204 if not given.
         refusals: Statuses of refusals beyond those that every route knows.
         query: Schema of the query.
         body: Schema of the body; None = there is none.
@@ -170,7 +175,6 @@ class Route:
         headers: Request headers that it knows, with what they mean.
         mirrors: The calls that it offers; the first decides which role may call.
         takes_slashes: Whether the variable at the path's end may contain slashes.
-        submits: Whether it submits tasks.
         body_is_optional: Whether the body may be left out.
     """
 
@@ -179,24 +183,27 @@ class Route:
     serve: Handler
     summary: str
     group: str
-    answers: Mapping[int, Answers]
+    answers: Mapping[int, Answers] = field(default_factory=lambda: {204: Answers()})
     refusals: tuple[int, ...] = ()
     query: type = NoQuery
     body: type | None = None
     example: Any = None
     headers: Mapping[str, str] = field(default_factory=dict)
     mirrors: tuple[Rpc, ...]
-    submits: bool = False
     takes_slashes: bool = False
     body_is_optional: bool = False
 
-    async def __call__(self, request: Request) -> Response:
+    @property
+    def submits(self) -> bool:
+        """Whether it submits tasks."""
+        return self.mirrors[0].operation is Operation.SUBMIT
+
+    async def respond(self, backend: Backend, request: Request) -> Response:
         """Serves one request; refusals become answers here."""
         scope = request.scope
         try:
-            call = HttpCall(scope)
-            require(call.who, self.mirrors[0].operation)
-            response = await self.serve(call)
+            require(scope[WHO], self.mirrors[0].operation)
+            response = await self.serve(HttpCall(scope, backend, self.query))
         except Refused as refused:
             refusal = parse.renamed(refused.refusal)
             response = answers.refusal(refusal, submitting=self.submits)
@@ -210,22 +217,33 @@ class Route:
         return response
 
 
-_LISTS: dict[type, frozenset[str]] = {}
+class Routes(list[Route]):
+    """The routes of one chapter of the documentation."""
+
+    def __init__(self, group: str) -> None:
+        self._group = group
+
+    def add(
+        self, endpoint: str, summary: str, *mirrors: Rpc, **fields: Any
+    ) -> Callable[[Handler], Handler]:
+        """Registers the decorated handler at "METHOD /path"; `fields` are those of `Route`."""
+        method, path = endpoint.split()
+        fields |= {"method": method, "path": path, "summary": summary, "group": self._group}
+
+        def register(serve: Handler) -> Handler:
+            self.append(Route(serve=serve, mirrors=mirrors, **fields))
+            return serve
+
+        return register
 
 
+@cache
 def _lists(shape: type) -> frozenset[str]:
     """The parts of a query that may be repeated."""
-    found = _LISTS.get(shape)
-    if found is None:
-        info = inspect.type_info(shape)
-        assert isinstance(info, inspect.StructType)
-        found = frozenset(
-            part.encode_name
-            for part in info.fields
-            if isinstance(_plain(part.type), inspect.ListType)
-        )
-        _LISTS[shape] = found
-    return found
+    info = inspect.type_info(shape)
+    assert isinstance(info, inspect.StructType)
+    lists = (part for part in info.fields if isinstance(_plain(part.type), inspect.ListType))
+    return frozenset(part.encode_name for part in lists)
 
 
 def _plain(kind: inspect.Type) -> inspect.Type:

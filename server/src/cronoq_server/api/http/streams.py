@@ -17,11 +17,11 @@ from starlette.responses import Response
 
 from cronoq_server._proto import tasks_pb2
 from cronoq_server.api import calls
-from cronoq_server.api.backend import Backend
 from cronoq_server.api.call_context import missing_shards
 from cronoq_server.api.http import answers, names, responses, serialize
-from cronoq_server.api.http.requests import NoQuery, WaitOrder, WatchQuery
-from cronoq_server.api.http.routes import HttpCall
+from cronoq_server.api.http.requests import WaitOrder, WatchQuery
+from cronoq_server.api.http.routes import ID, NOW, Answers, HttpCall, Routes
+from cronoq_server.api.http.task_routes import RESULT
 from cronoq_server.api.messages import validators
 from cronoq_server.api.services import Messages
 from cronoq_server.engine import ErrorReason, Refusal
@@ -34,6 +34,9 @@ CURSOR_MAX: Final = 12_288
 ENDS_STREAM: Final = (ErrorReason.CURSOR_UNKNOWN, ErrorReason.WATCH_TOO_SLOW)
 FROM_NOW: Final = "now"
 """An event id that overrides the cursor in a URL, which a browser sends again with each attempt."""
+
+WATCH: Final = "/v1/watch"
+ROUTES: Final = Routes("Tasks")
 
 Write = Callable[[bytes], Awaitable[None]]
 
@@ -65,81 +68,106 @@ class Stream(Response):
         await send({"type": "http.response.body", "body": b""})
 
 
-class StreamRoutes:
-    """Serves the routes that stream."""
-
-    def __init__(self, backend: Backend) -> None:
-        self._backend = backend
-
-    async def watch(self, call: HttpCall) -> Response:
-        """Status events as server-sent events."""
-        query = call.query(WatchQuery)
-        # A browser reconnects with the same URL, so the header is the newer of the two.
-        if last := call.headers.get("last-event-id"):
-            cursor = read_cursor(last, "last-event-id")
-        else:
-            cursor = read_cursor(query.after_cursor, "after_cursor")
-        request = tasks_pb2.WatchRequest(
-            pools=[validators.name(pool, "pool") for pool in query.pool],
-            ids=names.identities(query.id, "id"),
-            keys=query.key,
-            all_transitions=query.all_transitions,
-            after_cursor=cursor,
-            bookmarks=True,
+@ROUTES.add(
+    f"GET {WATCH}",
+    "Watch statuses change, as server-sent events",
+    calls.WATCH,
+    calls.WATCH_BATCHES,
+    query=WatchQuery,
+    headers={"Last-Event-ID": "The id of the last event that was read: resume after it."},
+    answers={
+        200: Answers(
+            responses.Event,
+            {"id": ID, "pool": "default", "status": "succeeded", "attempt": 1, "at_unix_ns": NOW},
+            "Events `status` with a task's status, `bookmark` with a cursor alone, "
+            "and `error` with a refusal, which is the last. Each has a cursor as its id.",
+            EVENTS,
         )
-        restart_id = FROM_NOW if query.after_cursor else ""
-        batches = _opened(call, self._backend[calls.WATCH_BATCHES](request))
-        try:
-            await anext(batches)
-            first = sse(await anext(batches), missing_shards())
-        except Refused as refused:
-            if refused.refusal.reason not in ENDS_STREAM:
-                raise
-            first = sse_error(refused.refusal, restart_id)
+    },
+    refusals=(404,),
+)
+async def _watch(call: HttpCall) -> Response:
+    query = call.query(WatchQuery)
+    # A browser reconnects with the same URL, so the header is the newer of the two.
+    if last := call.headers.get("last-event-id"):
+        cursor = read_cursor(last, "last-event-id")
+    else:
+        cursor = read_cursor(query.after_cursor, "after_cursor")
+    request = tasks_pb2.WatchRequest(
+        pools=[validators.name(pool, "pool") for pool in query.pool],
+        ids=names.identities(query.id, "id"),
+        keys=query.key,
+        all_transitions=query.all_transitions,
+        after_cursor=cursor,
+        bookmarks=True,
+    )
+    restart_id = FROM_NOW if query.after_cursor else ""
+    batches = _opened(call, call.backend[calls.WATCH_BATCHES](request))
+    try:
+        await anext(batches)
+        first = sse(await anext(batches), missing_shards())
+    except Refused as refused:
+        if refused.refusal.reason not in ENDS_STREAM:
+            raise
+        first = sse_error(refused.refusal, restart_id)
 
-        async def produce(write: Write) -> None:
-            async with aclosing(batches):
-                await write(first)
-                try:
-                    async for batch in batches:
-                        await write(sse(batch, missing_shards()))
-                except Refused as refused:
-                    await write(sse_error(refused.refusal, restart_id))
-
-        return Stream(EVENTS, produce)
-
-    async def wait_many(self, call: HttpCall) -> Response:
-        """Results of many tasks, one per line, as they come."""
-        call.query(NoQuery)
-        order = call.body(WaitOrder)
-        request = tasks_pb2.WaitManyRequest(
-            keys=order.keys, timeout_s=order.timeout_s, without_output=order.without_output
-        )
-        invalid = []
-        for index, given in enumerate(order.ids):
+    async def produce(write: Write) -> None:
+        async with aclosing(batches):
+            await write(first)
             try:
-                request.ids.append(names.identity(given, f"ids[{index}]"))
+                async for batch in batches:
+                    await write(sse(batch, missing_shards()))
+            except Refused as refused:
+                await write(sse_error(refused.refusal, restart_id))
+
+    return Stream(EVENTS, produce)
+
+
+@ROUTES.add(
+    "POST /v1/waits",
+    "Wait for many tasks, and stream their results",
+    calls.WAIT_MANY,
+    body=WaitOrder,
+    example={"ids": [ID], "timeout_s": 30},
+    answers={
+        200: Answers(
+            responses.WaitLine,
+            {"result": RESULT},
+            "One JSON object per line, until every task is reported.",
+            LINES,
+        )
+    },
+)
+async def _wait_many(call: HttpCall) -> Response:
+    order = call.body(WaitOrder)
+    request = tasks_pb2.WaitManyRequest(
+        keys=order.keys, timeout_s=order.timeout_s, without_output=order.without_output
+    )
+    invalid = []
+    for index, given in enumerate(order.ids):
+        try:
+            request.ids.append(names.identity(given, f"ids[{index}]"))
+        except Refused as refused:
+            error = serialize.error_body(refused.refusal)
+            invalid.append(responses.WaitLine(id=str(given), error=error))
+    messages = _opened(call, call.backend[calls.WAIT_MANY](request))
+    await anext(messages)
+
+    async def produce(write: Write) -> None:
+        async def write_lines(lines: Iterable[responses.WaitLine]) -> None:
+            for piece in pieces(one_line(line) + b"\n" for line in lines):
+                await write(piece)
+
+        async with aclosing(messages):
+            await write_lines(invalid)
+            try:
+                async for message in messages:
+                    await write_lines(_lines(message))
             except Refused as refused:
                 error = serialize.error_body(refused.refusal)
-                invalid.append(responses.WaitLine(id=str(given), error=error))
-        messages = _opened(call, self._backend[calls.WAIT_MANY](request))
-        await anext(messages)
+                await write_lines([responses.WaitLine(error=error)])
 
-        async def produce(write: Write) -> None:
-            async def write_lines(lines: Iterable[responses.WaitLine]) -> None:
-                for piece in pieces(one_line(line) + b"\n" for line in lines):
-                    await write(piece)
-
-            async with aclosing(messages):
-                await write_lines(invalid)
-                try:
-                    async for message in messages:
-                        await write_lines(_lines(message))
-                except Refused as refused:
-                    error = serialize.error_body(refused.refusal)
-                    await write_lines([responses.WaitLine(error=error)])
-
-        return Stream(LINES, produce)
+    return Stream(LINES, produce)
 
 
 async def _opened(call: HttpCall, stream: Messages[Any]) -> AsyncGenerator[Any, None]:

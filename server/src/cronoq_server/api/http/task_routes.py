@@ -1,10 +1,10 @@
-"""HTTP handlers for tasks."""
+"""The HTTP routes of tasks."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final
+from typing import Any, Final
 from urllib.parse import urlencode
 
 import msgspec
@@ -12,7 +12,7 @@ from starlette.responses import Response
 
 from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.api import calls
-from cronoq_server.api.backend import Backend
+from cronoq_server.api.backend import Rpc
 from cronoq_server.api.call_context import call_context, missing_shards
 from cronoq_server.api.http import answers, names, parse, payload, responses, serialize
 from cronoq_server.api.http.answers import Reply
@@ -25,6 +25,7 @@ from cronoq_server.api.http.requests import (
     KeyQuery,
     KeyWaitQuery,
     ListQuery,
+    NewBatch,
     NewSignal,
     NewTask,
     NoQuery,
@@ -32,7 +33,7 @@ from cronoq_server.api.http.requests import (
     TaskFilter,
     WaitQuery,
 )
-from cronoq_server.api.http.routes import Handler, HttpCall
+from cronoq_server.api.http.routes import ID, NOW, Answers, HttpCall, Routes, answered
 from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.read import read_wait
 from cronoq_server.engine import (
@@ -54,276 +55,379 @@ _QUOTED: Final = re.compile(r'"((?:[^"\\]|\\["\\])+)"')
 
 _PAGE_MARGIN: Final = 4096
 
-By = Callable[[HttpCall], task_pb2.TaskRef]
+RESULT: Final = {
+    "id": ID,
+    "status": "succeeded",
+    "output_available": True,
+    "content_type": "application/json",
+    "output": "hello world",
+}
+TASK: Final = {
+    "id": ID,
+    "status": "ready",
+    "pool": "default",
+    "kind": "greet",
+    "priority": "normal",
+    "attempt": 0,
+    "max_attempts": 3,
+    "created_unix_ns": NOW,
+    "waiting_for": ["a worker with a free slot"],
+}
+NEW_TASK: Final = {"kind": "greet", "payload": "world", "key": "greet-42"}
+_DETAIL: Final = answered(
+    responses.TaskDetail,
+    {
+        "task": TASK,
+        "spec": {
+            "kind": "greet",
+            "pool": "default",
+            "payload": "world",
+            "content_type": "application/json",
+            "priority": "normal",
+            "on_miss": "run_late",
+        },
+        "attempts": [],
+        "parents": [],
+        "children": [],
+    },
+)
+_ADMITTED: Final = {"id": ID, "duplicate": False}
+
+ROUTES: Final = Routes("Tasks")
+TaskHandler = Callable[[HttpCall, task_pb2.TaskRef], Awaitable[Response]]
 
 
-class TaskRoutes:
-    """Serves the routes of tasks."""
+def on_task(
+    endpoint: str,
+    summary: str,
+    mirror: Rpc,
+    queries: tuple[type, type] = (NoQuery, KeyQuery),
+    routes: Routes = ROUTES,
+    **fields: Any,
+) -> Callable[[TaskHandler], None]:
+    """Registers a handler by id and by key; `{}` stands for the task in endpoint and summary."""
+    fields["refusals"] = (404, *fields.get("refusals", ()))
+    ways = (("/v1/tasks/{id}", "a task"), ("/v1/task-by-key", "a task by its key"))
 
-    def __init__(self, backend: Backend) -> None:
-        self._backend = backend
-        self._reader = backend.reader
-
-    # Naming one
-
-    def by_id(self, call: HttpCall) -> task_pb2.TaskRef:
-        """The task that the path names.
-
-        Raises:
-            Refused: It names none.
-        """
-        call.query(NoQuery)
-        return self.path_id(call)
-
-    def path_id(self, call: HttpCall) -> task_pb2.TaskRef:
-        """The id in the path.
-
-        Raises:
-            Refused: It is not a valid id.
-        """
-        given = call.path["id"]
-        if not given.isascii() or not given.isdecimal() or len(given) > 20:
-            raise validators.invalid(
-                "id", f"must be a whole number above 0, not {validators.shown(given)}"
+    def register(serve: TaskHandler) -> None:
+        for (path, task), query in zip(ways, queries, strict=True):
+            add = routes.add(
+                endpoint.format(path), summary.format(task), mirror, query=query, **fields
             )
-        return task_pb2.TaskRef(id=names.identity(given, "id"))
+            add(lambda call: serve(call, named_task(call)))
 
-    def by_key(self, call: HttpCall) -> task_pb2.TaskRef:
-        """The task that the query names.
+    return register
 
-        Raises:
-            Refused: It names none.
-        """
-        return self._keyed(call.query(KeyQuery).key)
 
-    def _keyed(self, key: str) -> task_pb2.TaskRef:
-        return task_pb2.TaskRef(key=self._reader.key(key, "key"))
+def named_task(call: HttpCall) -> task_pb2.TaskRef:
+    """The task that the path names by id, or else the query by key."""
+    given = call.path.get("id")
+    if given is None:
+        return task_pb2.TaskRef(key=call.backend.reader.key(dict(call.pairs())["key"], "key"))
+    if not given.isascii() or not given.isdecimal() or len(given) > 20:
+        text = f"must be a whole number above 0, not {validators.shown(given)}"
+        raise validators.invalid("id", text)
+    return task_pb2.TaskRef(id=names.identity(given, "id"))
 
-    # Submitting
 
-    async def submit(self, call: HttpCall) -> Response:
-        """Admits one task, and waits for its end if asked to."""
-        query, task = call.query(SubmitQuery), call.body(NewTask)
-        request = tasks_pb2.SubmitRequest(wait=query.wait, wait_timeout_s=query.wait_timeout_s)
-        parse.fill_task(request.task, task)
-        _add_headers(request.task, call)
-        self._bound_parking(query.timeout_s)
-        response = await self._backend[calls.SUBMIT](request)
-        answer = responses.Submitted(id=str(response.id), duplicate=response.duplicate)
-        if query.wait:
-            answer.result = serialize.result(response.result)
-        location = (b"location", b"/v1/tasks/%d" % response.id)
-        return answers.json(answer, 200 if response.duplicate else 201, [location])
+# Submitting
 
-    async def submit_batch(self, call: HttpCall) -> Response:
-        """Admits all or none, or each on its own."""
-        query, batch = call.query(BatchQuery), call.body(BatchHead)
-        self._reader.check_count(len(batch.tasks))
-        self._bound_parking(query.timeout_s)
-        submit = self._submit_atomically if batch.atomic else self._submit_each
-        return answers.json(responses.SubmittedBatch(tasks=await submit(batch.tasks)))
 
-    async def _submit_atomically(self, tasks: list[msgspec.Raw]) -> list[responses.Outcome]:
-        request = tasks_pb2.SubmitBatchRequest()
-        for refusal in parse.add_members(request, tasks).values():
-            raise Refused(refusal)
-        return [
-            serialize.outcome(one)
-            for one in (await self._backend[calls.SUBMIT_BATCH](request)).tasks
-        ]
+@ROUTES.add(
+    "POST /v1/tasks",
+    "Submit a task",
+    calls.SUBMIT,
+    query=SubmitQuery,
+    body=NewTask,
+    example=NEW_TASK,
+    headers={
+        "Idempotency-Key": "The task's key, if the body names none.",
+        "traceparent": "W3C trace context, if the body has none.",
+    },
+    answers={
+        201: Answers(responses.Submitted, _ADMITTED, "The task is admitted and durable."),
+        200: Answers(
+            responses.Submitted,
+            _ADMITTED | {"duplicate": True},
+            "A task with that key already exists; nothing was changed.",
+        ),
+    },
+    refusals=(404, 409, 504),
+)
+async def _submit(call: HttpCall) -> Response:
+    query, task = call.query(SubmitQuery), call.body(NewTask)
+    request = tasks_pb2.SubmitRequest(wait=query.wait, wait_timeout_s=query.wait_timeout_s)
+    parse.fill_task(request.task, task)
+    _add_headers(request.task, call)
+    _bound_parking(call, query.timeout_s)
+    response = await call.backend[calls.SUBMIT](request)
+    answer = responses.Submitted(id=str(response.id), duplicate=response.duplicate)
+    if query.wait:
+        answer.result = serialize.result(response.result)
+    location = (b"location", b"/v1/tasks/%d" % response.id)
+    return answers.json(answer, 200 if response.duplicate else 201, [location])
 
-    async def _submit_each(self, tasks: list[msgspec.Raw]) -> list[responses.Outcome]:
-        request = tasks_pb2.SubmitManyRequest()
-        unreadable = parse.add_members(request, tasks)
-        sent = iter(
-            (await self._backend[calls.SUBMIT_MANY](request)).outcomes if request.tasks else ()
-        )
-        outcomes = []
-        answer: tasks_pb2.SubmitResponse | Refusal
-        for index in range(len(tasks)):
-            if index in unreadable:
-                answer = unreadable[index]
-            elif (outcome := next(sent)).HasField("error"):
-                refusal = validators.at_index(serialize.refusal_in(outcome.error), index)
-                answer = parse.renamed(refusal, index)
-            else:
-                answer = outcome.response
-            outcomes.append(serialize.outcome(answer))
-        return outcomes
 
-    def _bound_parking(self, timeout_s: float | None) -> None:
-        """`timeout_s` bounds the wait for room, not the call: 0 still waits for the commit."""
-        most_s = self._reader.limits.max_wait_s
-        call_context().parked_s = read_wait(timeout_s, "timeout_s", most_s) / SECOND
+@ROUTES.add(
+    "POST /v1/batches",
+    "Submit many tasks, atomically or independently",
+    *(calls.SUBMIT_BATCH, calls.SUBMIT_MANY, calls.SUBMIT_COLUMNS, calls.SUBMIT_STREAM),
+    query=BatchQuery,
+    body=NewBatch,
+    example={"tasks": [NEW_TASK, {"kind": "greet", "deps": [{"key": "greet-42"}]}]},
+    answers=answered(
+        responses.SubmittedBatch,
+        {"tasks": [_ADMITTED]},
+        "One outcome per task, in order. In an atomic batch none has an error.",
+    ),
+    refusals=(404, 409),
+)
+async def _submit_batch(call: HttpCall) -> Response:
+    query, batch = call.query(BatchQuery), call.body(BatchHead)
+    call.backend.reader.check_count(len(batch.tasks))
+    _bound_parking(call, query.timeout_s)
+    submit = _submit_atomically if batch.atomic else _submit_each
+    return answers.json(responses.SubmittedBatch(tasks=await submit(call, batch.tasks)))
 
-    # Single tasks
 
-    def signal(self, by: By) -> Handler:
-        """Sends a signal to a task."""
+async def _submit_atomically(call: HttpCall, tasks: list[msgspec.Raw]) -> list[responses.Outcome]:
+    request = tasks_pb2.SubmitBatchRequest()
+    for refusal in parse.add_members(request, tasks).values():
+        raise Refused(refusal)
+    return [
+        serialize.outcome(one) for one in (await call.backend[calls.SUBMIT_BATCH](request)).tasks
+    ]
 
-        async def serve(call: HttpCall) -> Response:
-            task, body = by(call), call.body(NewSignal)
-            request = tasks_pb2.SignalRequest(
-                task=task, name=body.name, id=_idempotency_key(call, body.id, "id")
-            )
-            request.payload, request.content_type = payload.read(
-                body.payload, body.payload_text, body.payload_base64, body.content_type
-            )
-            duplicate = (await self._backend[calls.SIGNAL](request)).duplicate
-            return answers.json(responses.Signalled(duplicate=duplicate), 200 if duplicate else 201)
 
-        return serve
+async def _submit_each(call: HttpCall, tasks: list[msgspec.Raw]) -> list[responses.Outcome]:
+    request = tasks_pb2.SubmitManyRequest()
+    unreadable = parse.add_members(request, tasks)
+    sent = iter((await call.backend[calls.SUBMIT_MANY](request)).outcomes if request.tasks else ())
+    outcomes = []
+    answer: tasks_pb2.SubmitResponse | Refusal
+    for index in range(len(tasks)):
+        if index in unreadable:
+            answer = unreadable[index]
+        elif (outcome := next(sent)).HasField("error"):
+            refusal = validators.at_index(serialize.refusal_in(outcome.error), index)
+            answer = parse.renamed(refusal, index)
+        else:
+            answer = outcome.response
+        outcomes.append(serialize.outcome(answer))
+    return outcomes
 
-    async def cancel_by_id(self, call: HttpCall) -> Response:
-        """Cancels the task that the path names."""
-        query = call.query(CancelQuery)
-        return await self._cancel(self.path_id(call), query)
 
-    async def cancel_by_key(self, call: HttpCall) -> Response:
-        """Cancels the task that the query names."""
-        query = call.query(KeyCancelQuery)
-        return await self._cancel(self._keyed(query.key), query)
+def _bound_parking(call: HttpCall, timeout_s: float | None) -> None:
+    """`timeout_s` bounds the wait for room, not the call: 0 still waits for the commit."""
+    most_s = call.backend.reader.limits.max_wait_s
+    call_context().parked_s = read_wait(timeout_s, "timeout_s", most_s) / SECOND
 
-    async def _cancel(self, task: task_pb2.TaskRef, query: CancelQuery) -> Response:
-        done = await self._backend[calls.CANCEL](
-            tasks_pb2.CancelRequest(task=task, force=query.force)
-        )
-        return answers.json(
-            responses.Cancelled(cancelled=done.cancelled, compensating=done.compensating)
-        )
 
-    def retry(self, by: By) -> Handler:
-        """Redrives a finished task."""
+# Single tasks
 
-        async def serve(call: HttpCall) -> Response:
-            done = await self._backend[calls.RETRY](tasks_pb2.RetryRequest(task=by(call)))
-            return answers.json(responses.Retried(retried=done.retried))
 
-        return serve
+@on_task("GET {}", "Show {}", calls.GET, answers=answered(responses.Task, TASK))
+async def _get(call: HttpCall, task: task_pb2.TaskRef) -> Response:
+    result = serialize.task(await call.backend[calls.GET](tasks_pb2.GetRequest(task=task)))
+    result.unavailable_shards = missing_shards()
+    return answers.json(result)
 
-    def delete(self, by: By) -> Handler:
-        """Deletes a finished task."""
 
-        async def serve(call: HttpCall) -> Response:
-            done = await self._backend[calls.DELETE](tasks_pb2.DeleteRequest(task=by(call)))
-            return answers.json(responses.Deleted(deleted=done.deleted))
+@on_task(
+    "GET {}/detail", "Show the details of {}", calls.DESCRIBE, answers=_DETAIL, refusals=(409,)
+)
+async def _detail(call: HttpCall, task: task_pb2.TaskRef) -> Response:
+    result = serialize.detail(await call.backend[calls.DESCRIBE](tasks_pb2.GetRequest(task=task)))
+    result.unavailable_shards = missing_shards()
+    return answers.json(result)
 
-        return serve
 
-    def get(self, by: By) -> Handler:
-        """Shows a task."""
+@on_task(
+    "GET {}/output",
+    "Fetch the raw output of {}",
+    calls.WAIT,
+    refusals=(409,),
+    answers={
+        200: Answers(text="The bytes, with the media type that the worker gave.", media="*/*"),
+        204: Answers(text="It ended without an output, or the output is no longer kept."),
+    },
+)
+async def _output(call: HttpCall, task: task_pb2.TaskRef) -> Response:
+    request = tasks_pb2.WaitRequest(task=task, timeout_s=0)
+    try:
+        ended = await call.backend[calls.WAIT](request)
+    except Refused as refused:
+        if refused.refusal.reason is not ErrorReason.WAIT_TIMEOUT:
+            raise
+        text = "the task has not ended yet"
+        raise Refused(Refusal(ErrorReason.NOT_TERMINAL, text)) from refused
+    status = names.STATUS_WORDS[ended.status].encode()
+    if not ended.HasField("output"):
+        return Reply(b"", 204, [(b"cronoq-status", status)])
+    reply = raw(ended.output, ended.content_type)
+    reply.add(b"cronoq-status", status)
+    return reply
 
-        async def serve(call: HttpCall) -> Response:
-            result = serialize.task(
-                await self._backend[calls.GET](tasks_pb2.GetRequest(task=by(call)))
-            )
-            result.unavailable_shards = missing_shards()
-            return answers.json(result)
 
-        return serve
+@on_task(
+    "POST {}/retry",
+    "Redrive {}",
+    calls.RETRY,
+    refusals=(409,),
+    answers=answered(
+        responses.Retried, {"retried": True}, "Whether it was requeued; not if it had succeeded."
+    ),
+)
+async def _retry(call: HttpCall, task: task_pb2.TaskRef) -> Response:
+    done = await call.backend[calls.RETRY](tasks_pb2.RetryRequest(task=task))
+    return answers.json(responses.Retried(retried=done.retried))
 
-    def detail(self, by: By) -> Handler:
-        """Shows everything known of a task."""
 
-        async def serve(call: HttpCall) -> Response:
-            result = serialize.detail(
-                await self._backend[calls.DESCRIBE](tasks_pb2.GetRequest(task=by(call)))
-            )
-            result.unavailable_shards = missing_shards()
-            return answers.json(result)
+@on_task(
+    "DELETE {}",
+    "Delete {}",
+    calls.DELETE,
+    refusals=(409,),
+    answers=answered(responses.Deleted, {"deleted": True}, "The finished task was deleted."),
+)
+async def _delete(call: HttpCall, task: task_pb2.TaskRef) -> Response:
+    done = await call.backend[calls.DELETE](tasks_pb2.DeleteRequest(task=task))
+    return answers.json(responses.Deleted(deleted=done.deleted))
 
-        return serve
 
-    async def wait_by_id(self, call: HttpCall) -> Response:
-        """Waits for the task that the path names."""
-        query = call.query(WaitQuery)
-        return await self._wait(self.path_id(call), query.timeout_s)
+@on_task(
+    "POST {}/signals",
+    "Send a signal to {}",
+    calls.SIGNAL,
+    body=NewSignal,
+    example={"name": "approved", "payload": True, "id": "event-812"},
+    headers={"Idempotency-Key": "The signal's id, if the body names none."},
+    refusals=(409,),
+    answers={
+        201: Answers(responses.Signalled, {"duplicate": False}, "It is durable."),
+        200: Answers(responses.Signalled, {"duplicate": True}, "It is a repeat."),
+    },
+)
+async def _signal(call: HttpCall, task: task_pb2.TaskRef) -> Response:
+    body = call.body(NewSignal)
+    request = tasks_pb2.SignalRequest(
+        task=task, name=body.name, id=_idempotency_key(call, body.id, "id")
+    )
+    request.payload, request.content_type = payload.read(
+        body.payload, body.payload_text, body.payload_base64, body.content_type
+    )
+    duplicate = (await call.backend[calls.SIGNAL](request)).duplicate
+    return answers.json(responses.Signalled(duplicate=duplicate), 200 if duplicate else 201)
 
-    async def wait_by_key(self, call: HttpCall) -> Response:
-        """Waits for the task that the query names."""
-        query = call.query(KeyWaitQuery)
-        return await self._wait(self._keyed(query.key), query.timeout_s)
 
-    async def _wait(self, task: task_pb2.TaskRef, timeout_s: float | None) -> Response:
-        request = tasks_pb2.WaitRequest(task=task, timeout_s=timeout_s)
-        result = serialize.result(await self._backend[calls.WAIT](request))
-        result.unavailable_shards = missing_shards()
-        return answers.json(result)
+@on_task(
+    "POST {}/cancel",
+    "Cancel {}",
+    calls.CANCEL,
+    (CancelQuery, KeyCancelQuery),
+    answers=answered(
+        responses.Cancelled, {"cancelled": True}, "Whether it is cancelled, or will be."
+    ),
+)
+async def _cancel(call: HttpCall, task: task_pb2.TaskRef) -> Response:
+    request = tasks_pb2.CancelRequest(task=task, force=call.query(CancelQuery).force)
+    done = await call.backend[calls.CANCEL](request)
+    return answers.json(
+        responses.Cancelled(cancelled=done.cancelled, compensating=done.compensating)
+    )
 
-    def output(self, by: By) -> Handler:
-        """The output of a task that has ended, byte for byte."""
 
-        async def serve(call: HttpCall) -> Response:
-            request = tasks_pb2.WaitRequest(task=by(call), timeout_s=0)
-            try:
-                ended = await self._backend[calls.WAIT](request)
-            except Refused as refused:
-                if refused.refusal.reason is not ErrorReason.WAIT_TIMEOUT:
-                    raise
-                text = "the task has not ended yet"
-                raise Refused(Refusal(ErrorReason.NOT_TERMINAL, text)) from refused
-            status = names.STATUS_WORDS[ended.status].encode()
-            if not ended.HasField("output"):
-                return Reply(b"", 204, [(b"cronoq-status", status)])
-            reply = raw(ended.output, ended.content_type)
-            reply.add(b"cronoq-status", status)
-            return reply
+@on_task(
+    "GET {}/wait",
+    "Wait for the end of {}",
+    calls.WAIT,
+    (WaitQuery, KeyWaitQuery),
+    answers=answered(responses.Result, RESULT, "It has ended."),
+    refusals=(504,),
+)
+async def _wait(call: HttpCall, task: task_pb2.TaskRef) -> Response:
+    request = tasks_pb2.WaitRequest(task=task, timeout_s=call.query(WaitQuery).timeout_s)
+    result = serialize.result(await call.backend[calls.WAIT](request))
+    result.unavailable_shards = missing_shards()
+    return answers.json(result)
 
-        return serve
 
-    # Many tasks
+# Many tasks
 
-    async def list_tasks(self, call: HttpCall) -> Response:
-        """One page of tasks."""
-        request = parse.list_request(call.query(ListQuery))
-        page = await self._backend[calls.LIST_TASKS](request)
-        tasks: Sequence[task_pb2.TaskInfo] = page.tasks
-        if request.starter:  # an older shard ignores it
-            tasks = [task for task in tasks if task.starter == request.starter]
-        shown, following = self._fitting(tasks, page.next_after)
-        reply = Reply(
-            b'{"tasks":[%s],"next_after":%s,"unavailable_shards":%s}'
-            % (
-                b",".join(shown),
-                b'"%d"' % following if following else b"null",
-                msgspec.json.encode(missing_shards()),
-            ),
-            headers=[(b"content-type", answers.JSON)],
-        )
-        if following:
-            again = [(name, value) for name, value in call.pairs() if name != "after"]
-            target = f"{call.url}?{urlencode([*again, ('after', str(following))])}"
-            reply.add(b"link", f'<{target}>; rel="next"'.encode())
-        return reply
 
-    def _fitting(
-        self, tasks: Sequence[task_pb2.TaskInfo], following: int
-    ) -> tuple[list[bytes], int]:
-        """As many tasks of a page as an answer holds, and where the next page begins."""
-        shown: list[bytes] = []
-        size, last = _PAGE_MARGIN, 0
-        for task in tasks:
-            encoded = msgspec.json.encode(serialize.task(task))
-            size += len(encoded) + 1
-            if shown and size > self._reader.limits.max_message_bytes:
-                return shown, last
-            shown.append(encoded)
-            last = task.id
-        return shown, following
+@ROUTES.add(
+    "GET /v1/tasks",
+    "List tasks, page by page",
+    calls.LIST_TASKS,
+    query=ListQuery,
+    answers=answered(
+        responses.TaskPage,
+        {"tasks": [TASK], "next_after": None, "unavailable_shards": []},
+        "One page. The header `Link` names the next one, if there is one.",
+    ),
+)
+async def _list_tasks(call: HttpCall) -> Response:
+    request = parse.list_request(call.query(ListQuery))
+    page = await call.backend[calls.LIST_TASKS](request)
+    tasks: Sequence[task_pb2.TaskInfo] = page.tasks
+    if request.starter:  # an older shard ignores it
+        tasks = [task for task in tasks if task.starter == request.starter]
+    shown, following = _fitting(call, tasks, page.next_after)
+    reply = Reply(
+        b'{"tasks":[%s],"next_after":%s,"unavailable_shards":%s}'
+        % (
+            b",".join(shown),
+            b'"%d"' % following if following else b"null",
+            msgspec.json.encode(missing_shards()),
+        ),
+        headers=[(b"content-type", answers.JSON)],
+    )
+    if following:
+        again = [(name, value) for name, value in call.pairs() if name != "after"]
+        target = f"{call.url}?{urlencode([*again, ('after', str(following))])}"
+        reply.add(b"link", f'<{target}>; rel="next"'.encode())
+    return reply
 
-    async def bulk(self, call: HttpCall) -> Response:
-        """Cancels or redrives one page of tasks."""
-        call.query(NoQuery)
-        order = call.body(BulkOrder)
-        request = tasks_pb2.BulkRequest(
-            filter=parse.filter_message(order.filter),
-            action=names.ACTIONS[order.action],  # type: ignore[arg-type]
-            after=names.whole(order.after, "after", validators.ID_MAX),
-            limit=order.limit,
-            dry_run=order.dry_run,
-            force=order.force,
-        )
-        return await bulk_step(self._backend[calls.BULK](request))
+
+def _fitting(
+    call: HttpCall, tasks: Sequence[task_pb2.TaskInfo], following: int
+) -> tuple[list[bytes], int]:
+    """As many tasks of a page as an answer holds, and where the next page begins."""
+    shown: list[bytes] = []
+    size, last = _PAGE_MARGIN, 0
+    for task in tasks:
+        encoded = msgspec.json.encode(serialize.task(task))
+        size += len(encoded) + 1
+        if shown and size > call.backend.reader.limits.max_message_bytes:
+            return shown, last
+        shown.append(encoded)
+        last = task.id
+    return shown, following
+
+
+@ROUTES.add(
+    "POST /v1/bulk",
+    "Cancel, redrive or delete one page of tasks",
+    calls.BULK,
+    body=BulkOrder,
+    example={"action": "retry", "filter": {"statuses": ["dead_lettered"]}, "limit": 100},
+    answers=answered(
+        responses.Bulked,
+        {"matched": 1, "changed": 1, "next_after": None, "unavailable_shards": []},
+        "What was found and changed.",
+    ),
+)
+async def _bulk(call: HttpCall) -> Response:
+    order = call.body(BulkOrder)
+    request = tasks_pb2.BulkRequest(
+        filter=parse.filter_message(order.filter),
+        action=names.ACTIONS[order.action],  # type: ignore[arg-type]
+        after=names.whole(order.after, "after", validators.ID_MAX),
+        limit=order.limit,
+        dry_run=order.dry_run,
+        force=order.force,
+    )
+    return await bulk_step(call.backend[calls.BULK](request))
 
 
 async def bulk_step(pending: Awaitable[tasks_pb2.BulkResponse]) -> Response:
