@@ -587,7 +587,7 @@ def _taking_in(_attempt: Attempt) -> Any:
 
 @pytest.mark.parametrize("is_async", [True, False], ids=["async", "sync"])
 @pytest.mark.parametrize(
-    ("payload", "error", "told"),
+    ("payload", "error", "reported"),
     [
         (b'"x"', _Unmade(), (True, "")),
         (b'"x"', Permanent(_Unreadable()), (True, "Permanent")),  # type: ignore[arg-type]
