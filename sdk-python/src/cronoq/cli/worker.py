@@ -38,7 +38,7 @@ _FLAGS = {
 @app.command()
 def worker(
     context: typer.Context,
-    name: Annotated[str, typer.Argument(help="module:name of an App or a Worker.")],
+    name: Annotated[str, typer.Argument(help="module:name of an App, a Worker or a Celery app.")],
     pool: Annotated[
         list[str] | None,
         typer.Option(help="NAME or NAME=PROCESSES; may be repeated. Default: those of the code."),

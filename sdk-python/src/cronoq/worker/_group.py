@@ -56,7 +56,10 @@ class Member(Protocol):
 
 
 class WorkerSource(Protocol):
-    """Makes the workers of a program, as an `App` does."""
+    """Makes the workers of a program, as an `App` does.
+
+    It may have a `client_token`, if its workers' token is not allowed to list tasks.
+    """
 
     def pools(self) -> list[str]:
         """Returns the pools to serve if the user names none."""
@@ -84,8 +87,17 @@ class WorkerGroup:
         workers: Sequence[Member],
         options: RunOptions | None = None,
         prepare: Callable[[], Awaitable[object]] | None = None,
+        client_token: str | None = None,
     ) -> None:
-        """Makes a group; `prepare` is awaited before the workers start."""
+        """Makes a group.
+
+        Args:
+            workers: One for each pool.
+            options: How to run them.
+            prepare: Awaited before the workers start.
+            client_token: Lists tasks for `until_empty`, instead of the workers' token.
+        """
+        self._client_token = client_token
         self.workers = workers
         self._options = options or RunOptions()
         self._prepare = prepare
@@ -123,7 +135,7 @@ class WorkerGroup:
                     raise ValueError("processes: load is required")
                 load_worker = functools.partial(_load_worker, load, pool)
                 worker._use_processes(count or options.processes or 1, load_worker, options)
-        return cls(workers, options, source.put_schedules)
+        return cls(workers, options, source.put_schedules, getattr(source, "client_token", None))
 
     @property
     def is_ready(self) -> bool:
@@ -226,7 +238,8 @@ class WorkerGroup:
             await asyncio.gather(*runs, *waits, return_exceptions=True)
 
     async def _until_empty(self) -> None:
-        options = self.workers[0].options
+        own = self.workers[0].options
+        options = dataclasses.replace(own, token=self._client_token or own.token)
         names = [field.name for field in dataclasses.fields(ConnectOptions)]
         async with Client(**{name: getattr(options, name) for name in names}) as client:
             # Twice, since a listing is not a snapshot: a task may become ready behind its cursor.
