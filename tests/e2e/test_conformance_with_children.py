@@ -6,7 +6,7 @@ import re
 
 import pytest
 from cronoq_conformance.languages import CONFORMANCE, Language
-from cronoq_conformance.run import VERBS, play_all
+from cronoq_conformance.run import VERBS, run_all
 from cronoq_conformance.scenario import Scenario, read_scenarios
 
 PARTICIPANT = Language(
@@ -30,6 +30,6 @@ async def test_scenarios_pass_with_handlers_in_children(group):
     """These groups depend on where handlers run; the others test the connection."""
     scenarios = read_scenarios(CONFORMANCE / "scenarios", frozenset(VERBS))
     selected = [scenario for scenario in scenarios if _is_selected(scenario, group)]
-    outcomes = await play_all(selected, [PARTICIPANT], [], JOBS, lambda _: None)
+    outcomes = await run_all(selected, [PARTICIPANT], [], JOBS, lambda _: None)
     assert outcomes
     assert {one.scenario.full_name: one.failure for one in outcomes if one.failure} == {}
