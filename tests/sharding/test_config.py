@@ -105,7 +105,7 @@ def test_schemas_are_named_after_their_shards_if_nothing_is_said() -> None:
         (('shard = "one"', 'shard = "six"'), "resources[0].shard", "no shard 'six'"),
         (("http://two.test:7070/", "ftp://two.test"), "shards[1].endpoint", "http"),
         (("http://two.test:7070/", "http://u:p@two.test"), "shards[1].endpoint", "http"),
-        (("http://two.test:7070/", "http://two.test/x"), "shards[1].endpoint", "nothing behind"),
+        (("http://two.test:7070/", "http://two.test/x"), "shards[1].endpoint", "nothing after"),
         (
             ("http://two.test:7070/", "https://one.test:7070"),
             "shards[1].endpoint",
