@@ -15,6 +15,7 @@ import pytest_asyncio
 from playwright.async_api import Browser, Page, async_playwright, expect
 
 from tests.api.conftest import Edge, serving
+from tools.prerequisites import locate
 
 HERE = Path(__file__).parent
 CACHE = Path(os.environ.get("CRONOQ_CACHE") or Path.home() / ".cache/cronoq")
@@ -28,20 +29,6 @@ SWITCHES = [
     "--disable-sync",
 ]
 expect.set_options(timeout=30_000)
-
-
-def find_browser() -> str:
-    """The system's Chromium; installed from Debian's packages if this may be done."""
-    names = ("chromium", "chromium-browser", "google-chrome")
-    for attempt in range(2):
-        for name in names:
-            found = shutil.which(name)
-            if found is not None:
-                return found
-        if attempt == 0 and os.geteuid() == 0 and shutil.which("apt-get"):
-            for command in (["apt-get", "update"], ["apt-get", "install", "-y", "chromium"]):
-                subprocess.run(command, check=True, capture_output=True, timeout=600)
-    raise RuntimeError(f"the tests of the console need Chromium: install one of {names}")
 
 
 def find_axe() -> str:
@@ -60,7 +47,7 @@ def find_axe() -> str:
 @pytest.fixture(scope="session")
 def browser_path() -> str:
     """Where the browser is."""
-    return find_browser()
+    return locate("chromium")
 
 
 @pytest.fixture(scope="session")
