@@ -313,3 +313,8 @@ def test_another_schedule_is_refused_where_it_is_declared(schedule) -> None:
     """The message says what to give instead."""
     with pytest.raises((ValueError, TypeError), match=r"cron expression|at least a second"):
         App().task(kind="tick", schedule=schedule)(lambda: None)
+
+
+async def test_an_app_without_task_functions_has_nothing_to_run():
+    """A program may start the worker of an app that is still empty."""
+    assert await App().run() is None

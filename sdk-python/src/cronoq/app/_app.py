@@ -406,6 +406,8 @@ class App:
             CronoqError: The schedules cannot be saved.
             GaveUpError: The server returned a non-retryable error.
         """
+        if not (pools or self._tasks):
+            return
         self._group = WorkerGroup.of(self, RunOptions(pools=dict.fromkeys(pools)))
         async with self:
             await self._group.run()
@@ -433,6 +435,8 @@ class App:
             ValueError: An option is out of its range.
         """
         stop_if_importing(self)
+        if not (pools or self._tasks):
+            return
         checked = RunOptions(pools=dict.fromkeys(pools), **options)
         load = loader_of(self) if checked.has_processes else None
         self._group = WorkerGroup.of(self, checked, load=load)
