@@ -68,7 +68,7 @@ async def test_one_profile_is_taken_at_a_time() -> None:
     profiler = Profiler()
     first = asyncio.create_task(profiler.take(60))
     await asyncio.sleep(0)
-    with pytest.raises(Refused, match="one is taken at a time"):
+    with pytest.raises(Refused, match="another profile is in progress"):
         await profiler.take(0.1)
     first.cancel()
     await asyncio.wait({first})
