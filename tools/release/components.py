@@ -184,6 +184,7 @@ def everything() -> dict[str, list[Component]]:
         "server": python("cronoq-server"),
         "sdk-python": python("cronoq", ("cli", "otel", "pydantic")),
         "sdk-python-pydantic-ai": python_framework("cronoq", "pydantic-ai"),
+        "sdk-python-celery": python_framework("cronoq", "celery"),
         "sdk-go": go(ROOT / "sdk-go"),
         "sdk-go-otel": go(ROOT / "sdk-go/cronoqotel"),
         "sdk-typescript": npm(ROOT / "sdk-typescript/package-lock.json"),
