@@ -6,13 +6,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cronoq::{Attempt, HandlerError, Worker, WorkerOptions};
-use serde::Deserialize;
+use cronoq::{Attempt, HandlerError, Task, Worker, WorkerOptions};
+use serde::{Deserialize, Serialize};
 
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize)]
 struct Order {
     item: String,
     count: u32,
+}
+
+impl Task for Order {
+    const KIND: &str = "bake";
+    type Output = String;
 }
 
 /// Any error converts with `?` and is retried; `HandlerError` says more.
@@ -52,7 +57,7 @@ async fn main() -> cronoq::Result<()> {
     let pool = std::env::args().nth(2).unwrap_or_else(|| "default".to_owned());
     let mut worker = Worker::new(WorkerOptions { endpoint, pool, slots: 8, ..Default::default() })?;
     worker
-        .handler("bake", bake)?
+        .task(bake)?
         .handler_blocking("count_letters", count_letters)?
         .handler("reverse", reverse)?;
     worker.run_forever().await

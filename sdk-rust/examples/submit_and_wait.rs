@@ -5,13 +5,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cronoq::{Client, ClientOptions, ErrorKind, Priority, TaskSpec, new_key};
-use serde::Serialize;
+use cronoq::{Client, ClientOptions, ErrorKind, Priority, Task, TaskSpec, new_key};
+use serde::{Deserialize, Serialize};
 
-#[derive(Serialize)]
+#[derive(Serialize, Deserialize)]
 struct Order {
-    item: &'static str,
+    item: String,
     count: u32,
+}
+
+impl Task for Order {
+    const KIND: &str = "bake";
+    type Output = String;
 }
 
 #[tokio::main]
@@ -24,23 +29,20 @@ async fn main() -> cronoq::Result<()> {
     let letters: BTreeMap<char, usize> = task.result().await?;
     println!("letters: {letters:?}");
 
-    let urgent = TaskSpec {
-        priority: Some(Priority::High),
-        timeout: Some(Duration::from_secs(30)),
-        ..TaskSpec::new("bake", Order { item: "bread", count: 3 })
-    };
-    let baked: String = client.submit(urgent).await?.result().await?;
+    let bread = Order { item: "bread".into(), count: 3 };
+    let urgent = bread.spec().priority(Priority::High).timeout(Duration::from_secs(30));
+    let baked = client.submit_task(urgent).await?.result().await?;
     println!("baked: {baked}");
 
     // Each on its own: concurrent submissions share requests.
-    let orders = (1..=5).map(|count| TaskSpec::new("bake", Order { item: "roll", count }));
+    let orders = (1..=5).map(|count| Order { item: "roll".into(), count }.into());
     for outcome in client.submit_many(orders).await {
         let baked: String = outcome?.result().await?;
         println!("baked: {baked}");
     }
 
-    let nothing = client.submit(TaskSpec::new("bake", Order { item: "air", count: 0 })).await?;
-    match nothing.result::<String>().await {
+    let nothing = client.submit_task(Order { item: "air".into(), count: 0 }).await?;
+    match nothing.result().await {
         Err(error) if error.kind() == ErrorKind::TaskFailed => println!("failed: {error}"),
         other => println!("unexpected: {other:?}"),
     }

@@ -23,6 +23,7 @@
 //!
 //! | for | see |
 //! | --- | --- |
+//! | one typed definition per kind of task | [`Task`] |
 //! | submitting, waiting, listing, watching, schedules | [`Client`] |
 //! | running handlers | [`Worker`], [`Attempt`], [`HandlerError`] |
 //! | steps, sleeps, signals, subtasks | [`Attempt::step`], [`Wait`], [`Client::signal`] |
@@ -86,6 +87,7 @@ mod step_options;
 mod step_run;
 mod submit_member;
 mod suspend;
+mod task;
 #[cfg(feature = "testing")]
 pub mod testing;
 mod transport;
@@ -142,6 +144,7 @@ pub use spec::{
 };
 pub use step_options::Step;
 pub use suspend::{Wait, Winner};
+pub use task::{IntoTask, Task, TypedHandle, TypedSpec};
 pub use tokio_util::sync::CancellationToken;
 pub use views::{
     AttemptRecord, BackfillOutcome, BulkOutcome, EntryKind, EntryState, Gathered, JournalEntry,

@@ -1,11 +1,16 @@
 //! Copies `tracing` events to the log of the attempt that they occur in.
 
+use std::cell::RefCell;
+use std::collections::HashMap;
 use std::fmt::{self, Write as _};
 use std::io;
 use std::sync::atomic::Ordering;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tracing::field::Field;
+use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
+use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::{Context, Layer};
 
@@ -33,14 +38,14 @@ pub fn log_writer() -> impl for<'a> MakeWriter<'a> + Send + Sync + 'static {
 }
 
 /// A layer that copies the events of handlers to their attempts' logs, from the debug level up.
-/// Narrow it with `with_filter`.
+/// Lines include the fields of spans that the handler has entered. Narrow it with `with_filter`.
 ///
 /// It formats fields itself, so it stores in clear what another layer redacts. [`log_writer`] does
 /// not.
 #[must_use]
 pub fn log_layer<S: Subscriber>() -> impl Layer<S> {
     IS_CAPTURING.store(true, Ordering::Relaxed);
-    LogLayer
+    LogLayer::default()
 }
 
 impl Attempt {
@@ -117,22 +122,79 @@ fn level_of(level: Level) -> LogLevel {
     }
 }
 
-struct LogLayer;
+thread_local! {
+    /// The spans that this thread has entered, outermost first.
+    static ENTERED: RefCell<Vec<Id>> = const { RefCell::new(Vec::new()) };
+}
+
+/// Keeps span fields itself, since its subscriber need not be a registry.
+#[derive(Default)]
+struct LogLayer {
+    /// The fields of the open spans that were made inside attempts.
+    spans: Mutex<HashMap<Id, String>>,
+}
+
+impl LogLayer {
+    fn spans(&self) -> MutexGuard<'_, HashMap<Id, String>> {
+        self.spans.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn line_of(&self, event: &Event<'_>) -> String {
+        let mut line = text_of(event);
+        let spans = self.spans();
+        let _ = ENTERED.try_with(|ids| {
+            line.extend(ids.borrow().iter().filter_map(|id| spans.get(id)).map(String::as_str));
+        });
+        line
+    }
+}
 
 impl<S: Subscriber> Layer<S> for LogLayer {
+    fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, _context: Context<'_, S>) {
+        if CURRENT.try_with(|_| ()).is_ok() {
+            let fields = text_of(attributes);
+            self.spans().insert(id.clone(), fields);
+        }
+    }
+
+    fn on_record(&self, id: &Id, values: &Record<'_>, _context: Context<'_, S>) {
+        if CURRENT.try_with(|_| ()).is_ok() {
+            let added = text_of(values);
+            self.spans().entry(id.clone()).and_modify(|fields| fields.push_str(&added));
+        }
+    }
+
+    fn on_enter(&self, id: &Id, _context: Context<'_, S>) {
+        let _ = ENTERED.try_with(|ids| ids.borrow_mut().push(id.clone()));
+    }
+
+    fn on_exit(&self, id: &Id, _context: Context<'_, S>) {
+        let _ = ENTERED.try_with(|ids| {
+            let mut ids = ids.borrow_mut();
+            if let Some(index) = ids.iter().rposition(|entered| entered == id) {
+                ids.remove(index);
+            }
+        });
+    }
+
+    fn on_close(&self, id: Id, _context: Context<'_, S>) {
+        self.spans().remove(&id);
+    }
+
     fn on_event(&self, event: &Event<'_>, _context: Context<'_, S>) {
         let level = *event.metadata().level();
         // Formatting the SDK's own warnings would count as printing them.
         if level != Level::TRACE && event.metadata().target() != "cronoq::outage" {
             // Events outside an attempt are not taken.
-            let _ = CURRENT.try_with(|attempt| attempt.log_at(level_of(level), line_of(event)));
+            let _ =
+                CURRENT.try_with(|attempt| attempt.log_at(level_of(level), self.line_of(event)));
         }
     }
 }
 
-fn line_of(event: &Event<'_>) -> String {
+fn text_of(values: &impl RecordFields) -> String {
     let (mut message, mut fields) = (String::new(), String::new());
-    event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
+    values.record(&mut |field: &Field, value: &dyn fmt::Debug| {
         // A value that fails to format leaves what it has written.
         let _ = match field.name() {
             "message" => write!(message, "{value:?}"),

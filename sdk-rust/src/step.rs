@@ -98,9 +98,9 @@ impl Attempt {
     pub async fn compensate(
         &self,
         name: impl AsRef<str>,
-        spec: TaskSpec,
+        spec: impl Into<TaskSpec>,
     ) -> Result<(), JournalError> {
-        let step = Step::new(name.as_ref());
+        let (step, spec): (_, TaskSpec) = (Step::new(name.as_ref()), spec.into());
         let call = Call { what: "compensation", name: &step.name, since: WORKFLOWS_SINCE };
         let journal = self.run.journal();
         let registering = async {
@@ -119,7 +119,7 @@ impl Attempt {
     pub fn compensate_blocking(
         &self,
         name: impl AsRef<str>,
-        spec: TaskSpec,
+        spec: impl Into<TaskSpec>,
     ) -> Result<(), JournalError> {
         self.host.runtime().block_on(self.compensate(name, spec))
     }

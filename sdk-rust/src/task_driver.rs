@@ -7,10 +7,10 @@ use prost::Message as _;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::failed;
 use super::fake_host::{Driven, JOURNAL_BYTES_MAX, JOURNAL_ROWS_MAX, play, report_bytes_max};
 use super::fake_journal::entry_of;
 use super::task_script::{TaskScript, seconds_left};
+use super::{FakeAttempt, failed};
 use crate::attempt::Attempt;
 use crate::convert::read_spec;
 use crate::errors::{Error, Result, TaskFailure};
@@ -22,6 +22,7 @@ use crate::payload::{self, Codec, Encoded};
 use crate::proto::journal_wait::What;
 use crate::proto::{self, EntryKind, JournalEntry};
 use crate::spec::{TaskSpec, TaskStatus};
+use crate::task::{IntoTask, Task};
 
 const WAITS_MAX: usize = 1000;
 const WAIT_SECONDS_MAX: f64 = 366.0 * 86_400.0;
@@ -64,6 +65,26 @@ where
     Fut: Future<Output = Result<Out, E>> + Send + 'static,
 {
     Driver::new(script).run(typed(handler)).await
+}
+
+/// [`run_task`] for a [`Task`], which supplies the kind, payload, key, tags and attempt budget.
+pub async fn run_task_of<S, E, F, Fut>(
+    handler: F,
+    task: S,
+    mut script: TaskScript,
+) -> Result<TaskOutcome>
+where
+    S: IntoTask,
+    E: Into<HandlerError>,
+    F: Fn(Attempt, S::Task) -> Fut + Send + Sync + 'static,
+    Fut: Future<Output = Result<<S::Task as Task>::Output, E>> + Send + 'static,
+{
+    let TaskSpec { kind, payload, key, tags, retry, .. } = task.into();
+    script.attempt = FakeAttempt { payload, kind, key, tags, ..script.attempt };
+    if let Some(policy) = retry.filter(|policy| policy.max_attempts > 0) {
+        script.max_attempts = policy.max_attempts;
+    }
+    run_task(handler, script).await
 }
 
 /// [`run_task`] for a handler that blocks its thread.

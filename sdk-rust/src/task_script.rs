@@ -17,6 +17,7 @@ use crate::proto::journal_wait::What;
 use crate::proto::{self, EntryState, JournalEntry, JournalWait};
 use crate::spec::TaskStatus;
 use crate::step_run::Returned;
+use crate::task::Task;
 
 /// The server's default.
 const MAX_ATTEMPTS: u32 = 3;
@@ -125,6 +126,11 @@ impl TaskScript {
     pub fn subtask<T: Serialize + Send + Sync + 'static>(mut self, name: &str, output: T) -> Self {
         self.subtasks.add(name, Ok(Payload::new(output)));
         self
+    }
+
+    /// Gives the output of all subtasks of a [`Task`].
+    pub fn subtask_of<T: Task>(self, output: T::Output) -> Self {
+        self.subtask(T::KIND, output)
     }
 
     /// Lets the subtask with this name, or all of this kind, fail.

@@ -60,7 +60,7 @@ mod task_script;
 
 use fake_host::{Written, play};
 pub use fake_journal::FakeJournal;
-pub use task_driver::{Submitted, TaskOutcome, run_task, run_task_blocking};
+pub use task_driver::{Submitted, TaskOutcome, run_task, run_task_blocking, run_task_of};
 pub use task_script::TaskScript;
 
 /// The attempt that a handler under test receives; the default is the first attempt of task 1, of

@@ -5,6 +5,7 @@
 mod concurrency;
 mod driver;
 mod steps;
+mod typed;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -180,7 +180,7 @@ async fn the_layer_captures_handlers_only() -> cronoq::Result<()> {
 
     tracing_subscriber::registry().with(cronoq::log_layer().with_filter(LevelFilter::INFO)).init();
     let handler = |attempt: Attempt, (): ()| {
-        tracing::info!(size = 3, "blocking");
+        tracing::info_span!("order", id = 7).in_scope(|| tracing::info!(size = 3, "blocking"));
         tracing::debug!("filtered");
         let runtime = tokio::runtime::Handle::current();
         runtime.block_on(tokio::spawn(async { tracing::info!("outside") }))?;
@@ -189,6 +189,6 @@ async fn the_layer_captures_handlers_only() -> cronoq::Result<()> {
         Ok::<(), HandlerError>(attempt.step_blocking("a", || panic!("boom"))?)
     };
     let outcome = FakeJournal::default().run_blocking(handler, FakeAttempt::default()).await?;
-    assert_eq!(outcome.lines, ["blocking size=3", "spawned", "panic: boom"]);
+    assert_eq!(outcome.lines, ["blocking size=3 id=7", "spawned", "panic: boom"]);
     Ok(())
 }
