@@ -192,7 +192,7 @@ def _query(content: bytes, shape: type[Any]) -> None:
         "path": "/",
         "query_string": content,
     }
-    found = HttpCall(scope).query(shape)
+    found = HttpCall(scope, None, shape).query(shape)
     if isinstance(found, requests.ListQuery):
         parse.filter_message(parse.query_filter(found))
         names.whole(found.after, "after", validators.ID_MAX)
