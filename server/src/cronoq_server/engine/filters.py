@@ -44,12 +44,12 @@ def passes(
 
 
 def fold_case(text: str) -> bytes:
-    """A text as searches compare it. Only ASCII is folded, which every database does alike."""
+    """Normalizes a string for search. Only ASCII is folded, which every database does alike."""
     return text.encode(errors="replace").lower()
 
 
 def literal_part(wanted: TaskFilter) -> str:
-    """A text that every message with the filter's signature contains; it may be empty."""
+    """A string that every message with the filter's signature contains; it may be empty."""
     return "" if wanted.signature == NO_MESSAGE else max(wanted.signature.split("#"), key=len)
 
 

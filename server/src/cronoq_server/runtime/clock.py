@@ -3,7 +3,7 @@
 Rules a change must keep:
 
 1. `mono` never goes back; `wall` goes back only when it was set back by more than `SET_BACK_MAX`,
-   and then `set_backs` rises, so that the driver can tell the engine.
+   and then `set_backs` rises, so that the driver can notify the engine.
 2. Set back by less, `wall` goes on at half speed until the clock has caught up: nothing that was
    due fires twice, nothing that is due later stops.
 3. A wall clock that jumps forward passes through: instants become due and nothing else happens.

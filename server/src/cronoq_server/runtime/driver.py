@@ -136,7 +136,9 @@ class Driver:
         self.store = store
         self.leadership = leadership
         self.meters = Meters()
-        self.inbox = Inbox(clock, Loader(store, self._relatives, self._tell), settings.queued_max)
+        self.inbox = Inbox(
+            clock, Loader(store, self._relatives, self._enqueue), settings.queued_max
+        )
         self.sessions = Sessions(self.inbox)
         self.watchers = Watchers(
             self.inbox,
@@ -207,7 +209,7 @@ class Driver:
         """Registers the one callback that is called with every dispatch as it is sent."""
         self._delivery.on_dispatched(tell)
 
-    def _tell(self, event: Event) -> None:
+    def _enqueue(self, event: Event) -> None:
         self.inbox.tell(event)
 
     async def _relatives(self, task: StoredTask) -> TaskDetail:

@@ -77,13 +77,13 @@ class EffectDelivery:
         if self.on_scaled is not None:
             self.on_scaled(effect.pool, effect.desired)
 
-    def on_dispatched(self, tell: Callable[[Dispatch], object]) -> None:
+    def on_dispatched(self, callback: Callable[[Dispatch], object]) -> None:
         """Registers the one callback that is called with every dispatch as it is sent."""
         deliver = self._handlers[Dispatch]
 
         def both(effect: Dispatch) -> None:
             deliver(effect)
-            tell(effect)
+            callback(effect)
 
         self._handlers[Dispatch] = both
 

@@ -208,9 +208,9 @@ class ResultStream:
                     raise Refused(self._refusal)
                 self._waiter = asyncio.get_running_loop().create_future()
                 await self._waiter
-            told = await self._completed(self._take())
-            if told.results or told.refusals or told.last:
-                return told
+            batch = await self._completed(self._take())
+            if batch.results or batch.refusals or batch.last:
+                return batch
 
     def _take(self) -> Results:
         taken, unknown = self._results[:PULL_LOADED_MAX], self._unknown[:PULL_MAX]
@@ -286,7 +286,7 @@ class Inbox:
         self._queued_max = queued_max
         self._queue: deque[Event] = deque()
         self._asked = 0
-        self._told = 0
+        self._event_weight = 0
         self._reports = 0
         self._number = 0
         self._calls: dict[int, _Call | ResultStream] = {}
@@ -315,7 +315,7 @@ class Inbox:
         except Refused as error:
             if type(answer) is not FromStore or error.refusal.reason != ErrorReason.TASK_UNKNOWN:
                 raise
-        # Neither knew it; or it was put back after the engine had left it to the store.
+        # Neither knew it; or it was redriven after the engine had left it to the store.
         answer = await self.ask_raw(build)
         assert not isinstance(answer, Watching), answer
         return await self.loader.complete(answer)
@@ -383,10 +383,10 @@ class Inbox:
         if kind in CALLS:
             self._asked += weight(event)
         else:
-            self._told += weight(event) or 1
+            self._event_weight += weight(event) or 1
         if kind is AttemptsReported:
             self._reports += 1
-        if self._told >= self._queued_max:
+        if self._event_weight >= self._queued_max:
             self._room.clear()
         self.wakeup.set()
 
@@ -422,7 +422,7 @@ class Inbox:
                     continue
                 call.entered = True
             else:
-                self._told -= tasks or 1
+                self._event_weight -= tasks or 1
                 if kind is AttemptsReported:
                     self._reports -= 1
             room -= tasks
@@ -437,12 +437,12 @@ class Inbox:
         taken: list[Event] = [e for e in self._queue if type(e) is HeartbeatsRead]
         if taken:
             self._queue = deque(e for e in self._queue if type(e) is not HeartbeatsRead)
-            self._told -= len(taken)
+            self._event_weight -= len(taken)
             self._make_room()
         return taken
 
     def _make_room(self) -> None:
-        if self._told < self._queued_max:
+        if self._event_weight < self._queued_max:
             self._room.set()
 
     def is_waiting(self, number: int) -> bool:
@@ -518,5 +518,5 @@ class Inbox:
         for number in list(self._calls):
             self.resolve(number, refusal)
         self._queue.clear()
-        self._asked = self._told = self._reports = 0
+        self._asked = self._event_weight = self._reports = 0
         self._room.set()

@@ -58,18 +58,18 @@ class Loader:
     Every method raises `Refused` with `store_unavailable` when the store can't be reached.
     """
 
-    __slots__ = ("_relatives", "_store", "_tell")
+    __slots__ = ("_notify", "_relatives", "_store")
 
     def __init__(
         self,
         store: Store,
         relatives: Callable[[StoredTask], Awaitable[TaskDetail]] | None = None,
-        tell: Callable[[JournalUnreadable], None] | None = None,
+        notify: Callable[[JournalUnreadable], None] | None = None,
     ) -> None:
-        """`relatives` asks the engine for the detail of a finished task; `tell` informs it."""
+        """`relatives` asks the engine for the detail of a finished task; `notify` informs it."""
         self._store = store
         self._relatives = relatives
-        self._tell = tell
+        self._notify = notify
 
     async def complete(self, answer: Answer) -> Answer:
         """Turns a `FromStore` into what it wants and a `PartPage` into a page.
@@ -215,8 +215,8 @@ class Loader:
     async def _journal(self, view: JournalView) -> JournalView:
         entries = await self._entries(view.task_id, view.rows)
         if entries is None:
-            if self._tell is not None:
-                self._tell(JournalUnreadable(view.lease))
+            if self._notify is not None:
+                self._notify(JournalUnreadable(view.lease))
             message = f"the store can't read the journal of task {view.task_id}"
             raise Refused(Refusal(ErrorReason.INTERNAL, message))
         return replace(view, entries=tuple(e for e in entries if e.kind != EntryKind.SIGNAL))

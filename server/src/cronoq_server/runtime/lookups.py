@@ -181,7 +181,7 @@ class Lookups:
         if wanted:
             tasks = await self._store.load_tasks(wanted)
             found |= _by_name(tasks, names)
-            # A parent may be put back by another of these calls: what is whole stays whole.
+            # A parent may be redriven by another of these calls: what is whole stays whole.
             found = await self._parents_of(tasks) | found
         histories: dict[int, Histories] = {}
         for event in redrives:

@@ -95,7 +95,7 @@ class _Line:
         self._client = client
         self._clock = clock
         self._wanted: int | None = None
-        self._told: int | None = None
+        self._last_sent: int | None = None
         self._number = 0
         self._changed = asyncio.Event()
 
@@ -110,17 +110,17 @@ class _Line:
             await self._changed.wait()
             self._changed.clear()
             wanted = self._wanted
-            if wanted is None or wanted == self._told:
+            if wanted is None or wanted == self._last_sent:
                 continue
-            if await self._tell(wanted):
-                self._told = wanted
+            if await self._send(wanted):
+                self._last_sent = wanted
                 pause = PAUSE_MIN
                 continue
             await self._clock.sleep_until(after(self._clock.now(), pause))
             pause = min(2 * pause, PAUSE_MAX)
             self._changed.set()
 
-    async def _tell(self, desired: int) -> bool:
+    async def _send(self, desired: int) -> bool:
         """Makes one request; whether the webhook took it."""
         import httpx
 

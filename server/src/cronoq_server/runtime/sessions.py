@@ -351,7 +351,7 @@ class Sessions:
         self._open.pop(session.number, None)
 
     def shutdown(self, reason: str, not_leader: bool) -> None:
-        """Tells every worker, also those to come, that the server ends.
+        """Notifies every current and future worker that the server is shutting down.
 
         With `not_leader` every stream ends after the notice.
         """

@@ -120,7 +120,7 @@ class Watchers:
         try:
             ended, refusals = await self._ended(watching, scope)
             if refusals:
-                # Nobody knows them; or they were put back after the engine had left them to the
+                # Nobody knows them; or they were redriven after the engine had left them to the
                 # store.
                 ids = tuple(target for target, _ in refusals if isinstance(target, int))
                 keys = tuple(target for target, _ in refusals if isinstance(target, str))
@@ -180,7 +180,7 @@ class Watchers:
         if cursor is not None and self._is_known(cursor):
             return cursor
         if cursor is not None:
-            # Its successor may have told what a leader that is none any more does not know: only
+            # Its successor may have sent events that a former leader does not know of: only
             # one that leads may say that nobody knows it, and what it is asked is answered then.
             proof = await self._ask((), (), scope)
             self._give_up(proof.call)

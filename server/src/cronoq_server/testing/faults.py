@@ -69,7 +69,7 @@ class FaultyStore:
         Args:
             inner: The store that does the work.
             script: Faults of the first commits and checks, in order.
-            seed: After the script, passing faults by chance from this seed; None = no faults.
+            seed: After the script, random transient faults from this seed; None = no faults.
             rate: How many of them, from 0 to 1.
         """
         self.attempts: list[int] = []
@@ -78,7 +78,7 @@ class FaultyStore:
         self.searches: list[tuple[str, ...]] = []
         self._inner = inner
         self._script = deque(script)
-        self._chance = None if seed is None else random.Random(seed)
+        self._rng = None if seed is None else random.Random(seed)
         self._rate = rate
         self._way_in = asyncio.Event()
         self._way_out = asyncio.Event()
@@ -162,8 +162,8 @@ class FaultyStore:
     def _next_fault(self) -> Fault:
         if self._script:
             return self._script.popleft()
-        if self._chance is not None and self._chance.random() < self._rate:
-            return self._chance.choice((Fault.OUTAGE, Fault.LOST_ACK))
+        if self._rng is not None and self._rng.random() < self._rate:
+            return self._rng.choice((Fault.OUTAGE, Fault.LOST_ACK))
         return Fault.NONE
 
     def _fail_before(self, fault: Fault) -> None:

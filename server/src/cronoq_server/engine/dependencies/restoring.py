@@ -26,7 +26,7 @@ def has_started(change: StatusChanged | None) -> bool:
 
 
 def restore_edges(
-    unit: UnitOfWork, task: Task, change: StatusChanged | None, put_back: dict[int, int]
+    unit: UnitOfWork, task: Task, change: StatusChanged | None, redrive_ids: dict[int, int]
 ) -> str | None:
     """Reconnects a task to its parents; returns why it can never run, if so.
 
@@ -38,7 +38,7 @@ def restore_edges(
         unit: The step.
         task: The child.
         change: Its last change.
-        put_back: The id allocated at each task's last redrive.
+        redrive_ids: The id allocated at each task's last redrive.
     """
     state = unit.state
     came = task.put_back or task.id
@@ -55,7 +55,7 @@ def restore_edges(
         if parent > came and _came_too_late(unit, parent, task):
             continue
         parents[parent] = None
-        if came < put_back.get(parent, 0):
+        if came < redrive_ids.get(parent, 0):
             continue
         ended = state.tasks.finished.get(parent)
         if parent in state.tasks.live and not has_started(change):
@@ -67,7 +67,7 @@ def restore_edges(
             )
     pin_parents(state, task, tuple(parents))
     if change is None and not task.unmet and unsatisfiable_reason is None:
-        ahead = _ahead(state, task, put_back)
+        ahead = _ahead(state, task, redrive_ids)
         if ahead:
             queue_behind(state, task, ahead)
             task.unmet = 1
@@ -87,7 +87,7 @@ def _came_too_late(unit: UnitOfWork, other: int, task: Task) -> bool:
     return live is not None and not awaits and live.created_at > task.created_at
 
 
-def _ahead(state: State, task: Task, put_back: dict[int, int]) -> int:
+def _ahead(state: State, task: Task, redrive_ids: dict[int, int]) -> int:
     """The first occurrence that a chained one waits for; those redriven since it came don't count.
 
     Returns:
@@ -97,7 +97,7 @@ def _ahead(state: State, task: Task, put_back: dict[int, int]) -> int:
         for other in state.schedules.occurrences[task.schedule]:
             if other >= task.id:
                 break
-            if put_back.get(other, 0) <= task.id:
+            if redrive_ids.get(other, 0) <= task.id:
                 return other
     return 0
 

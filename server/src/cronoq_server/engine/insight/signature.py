@@ -11,7 +11,7 @@ _TRACEBACK = "Traceback (most recent call last):"
 _UNINDENTED = re.compile(r"\n(\S.*)")
 _VARIABLE = re.compile(
     r"""
-      (?P<kept>  # status codes and exception classes tell causes apart
+      (?P<kept>  # status codes and exception classes distinguish causes
         \b(?:http|smtp|status|code|errno|error)[ :=]{1,3}\d{1,3}\b | ^[\w.]+(?:error|exception)\b
       )
     | \b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b

@@ -155,9 +155,9 @@ class Placement:
         found = self._sessions[session]
         pool = self._pools[found.pool]
         lost = pool.holds.lose(found, free) if found.held > free else []
-        if free > found.told:
+        if free > found.available:
             self._dispatcher.touch(pool)
-        found.told = free
+        found.available = free
         if pool.workers.set_free(found, free - found.held):
             pool.gates.refresh()
         if pool.holds.by_task:

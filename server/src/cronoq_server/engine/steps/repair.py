@@ -117,7 +117,7 @@ def _name_of(entry: JournalEntry) -> str:
 
 
 class _Outcomes:
-    """A set of outcomes, reduced to what tells whether an entry began after any of them."""
+    """A set of outcomes, reduced to what determines whether an entry began after any of them."""
 
     def __init__(self, journal: Fold) -> None:
         self._journal = journal

@@ -12,7 +12,7 @@ from cronoq_server.engine.model import FIRST_TERMINAL, BulkAction, Refusal
 from cronoq_server.engine.mutations import TaskDeleted
 from cronoq_server.engine.steps.compensation import serves_compensation
 from cronoq_server.engine.tasks.cancellation import cancel_task
-from cronoq_server.engine.tasks.redrive import REDRIVABLE, is_outdated, put_back
+from cronoq_server.engine.tasks.redrive import REDRIVABLE, is_outdated, redrive_stored
 from cronoq_server.engine.tasks.retention import forget_task
 
 
@@ -78,7 +78,9 @@ def _redrive_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
     roots = [stored for stored in matching if not stored.spec.starter]
     refused = 0
     for stored in roots:
-        answer = put_back(unit, stored, event.parents, event.histories, event.rewind, event.dry_run)
+        answer = redrive_stored(
+            unit, stored, event.parents, event.histories, event.rewind, event.dry_run
+        )
         refused += isinstance(answer, Refusal)
     changed = 0 if event.dry_run else len(roots) - refused
     return BulkResult(len(roots), changed, event.found_next, len(matching) - len(roots), refused)

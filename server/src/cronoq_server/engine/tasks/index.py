@@ -39,7 +39,7 @@ class IdIndex:
         self._live += 1
         blocks = self._blocks
         if blocks and task_id <= blocks[-1][-1]:
-            self._put_back(task_id)
+            self._reinsert(task_id)
         elif blocks and len(blocks[-1]) < self._block_max:
             blocks[-1].append(task_id)
         else:
@@ -63,7 +63,7 @@ class IdIndex:
         self._firsts.insert(at, ids[0])
         self._dead.insert(at, 0)
 
-    def _put_back(self, task_id: int) -> None:
+    def _reinsert(self, task_id: int) -> None:
         """An id that is lower than the last, maybe there as a dead entry."""
         at = max(0, bisect_right(self._firsts, task_id) - 1)
         block = self._blocks[at]

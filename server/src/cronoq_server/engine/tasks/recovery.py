@@ -37,7 +37,7 @@ class Restoration:
     Rows are not kept, so recovery does not hold each task in memory twice.
     """
 
-    __slots__ = ("_changes", "_ended", "_live", "_put_back", "_settings", "_state", "_subtasks")
+    __slots__ = ("_changes", "_ended", "_live", "_redrive_ids", "_settings", "_state", "_subtasks")
 
     def __init__(self, state: State) -> None:
         self._state = state
@@ -45,7 +45,7 @@ class Restoration:
         self._changes: dict[int, StatusChanged] = {}
         self._subtasks: list[int] = []
         self._ended: list[StoredTask] = []
-        self._put_back: dict[int, int] = {}
+        self._redrive_ids: dict[int, int] = {}
         self._settings: list[RecoveredChunk] = []
 
     def take(self, chunk: RecoveredChunk) -> None:
@@ -65,18 +65,18 @@ class Restoration:
             if stored.change is not None and not _was_only_signalled(stored.change):
                 changes[stored.task_id] = stored.change
                 if stored.change.put_back:
-                    self._was_put_back(stored.task_id, stored.change.put_back)
+                    self._record_redrive(stored.task_id, stored.change.put_back)
         for ended in (chunk.parents, chunk.finished):
             for stored in ended:
                 if stored.change is not None and stored.change.put_back:
-                    self._was_put_back(stored.task_id, stored.change.put_back)
+                    self._record_redrive(stored.task_id, stored.change.put_back)
         self._ended += chunk.parents
         self._ended += chunk.finished
         if chunk.schedules or chunk.paused_pools or chunk.resized:
             self._settings.append(chunk)
 
-    def _was_put_back(self, task_id: int, number: int) -> None:
-        self._put_back[task_id] = number
+    def _record_redrive(self, task_id: int, number: int) -> None:
+        self._redrive_ids[task_id] = number
         self._state.ids.pass_over(number)
 
     def _restore_guardians(self, unit: UnitOfWork) -> None:
@@ -106,7 +106,7 @@ class Restoration:
         unsatisfiable: dict[int, str] = {}
         for task in live:
             if task.spec.dependencies:
-                unsatisfiable_reason = restore_edges(unit, task, last(task.id), self._put_back)
+                unsatisfiable_reason = restore_edges(unit, task, last(task.id), self._redrive_ids)
                 if unsatisfiable_reason is not None:
                     unsatisfiable[task.id] = unsatisfiable_reason
         # All children are linked before the first parent can end.
@@ -124,7 +124,7 @@ class Restoration:
             elif change is not None and has_started(change):
                 started.append((task, change))
             else:
-                _place(unit, task, change, task.id in unsatisfiable, self._put_back)
+                _place(unit, task, change, task.id in unsatisfiable, self._redrive_ids)
         for tasks in ready.values():
             all_became_ready(unit, tasks)
         for task, change in started:
@@ -230,7 +230,7 @@ def _place(
     task: Task,
     change: StatusChanged | None,
     skipped: bool,
-    put_back: dict[int, int],
+    redrive_ids: dict[int, int],
 ) -> None:
     """Sets the status of a recovered task that has not started, or was redriven."""
     state = unit.state
@@ -245,7 +245,9 @@ def _place(
         seen: list[int] = []
         if task.spec.dependencies:
             came = task.put_back or task.id
-            seen = [p for p in state.graph.parents.get(task.id, ()) if put_back.get(p, 0) <= came]
+            seen = [
+                p for p in state.graph.parents.get(task.id, ()) if redrive_ids.get(p, 0) <= came
+            ]
         _settle_since(unit, task, task.created_at if change is None else change.at, seen)
 
 

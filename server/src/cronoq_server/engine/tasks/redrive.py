@@ -71,11 +71,11 @@ def redrive(unit: UnitOfWork, event: Redrive) -> None:
     if Status.SUCCEEDED in (stored.change.status, known.status if known is not None else 0):
         unit.reply(event.call, Redriven(False))
         return
-    answer = put_back(unit, stored, event.found, event.histories, event.rewind, event.dry_run)
+    answer = redrive_stored(unit, stored, event.found, event.histories, event.rewind, event.dry_run)
     unit.reply(event.call, answer)
 
 
-def put_back(
+def redrive_stored(
     unit: UnitOfWork,
     stored: StoredTask,
     found: Found,

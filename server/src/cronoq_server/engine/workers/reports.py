@@ -156,7 +156,7 @@ def _nacked(unit: UnitOfWork, session: Session, attempt: Attempt, report: Nacked
         fail_retryable(unit, session, attempt, Outcome.REFUSED_TOO_OFTEN, message)
         return
     policy = effective_retry(task.spec.retry, unit.state.capacity.pools[task.spec.pool].retry)
-    forgive_at = unit.now.mono + policy.initial_backoff
-    task.refused(session.number, forgive_at)
+    excluded_until = unit.now.mono + policy.initial_backoff
+    task.refused(session.number, excluded_until)
     give_back(unit, session, attempt)
-    unit.state.timers.mono.arm(forgive_at, TimerKind.EXCLUSION, task)
+    unit.state.timers.mono.arm(excluded_until, TimerKind.EXCLUSION, task)

@@ -146,7 +146,7 @@ class TestRefusals:
 
 
 class TestMergedChanges:
-    """One batch can hold more of a task's life than its last change tells."""
+    """One batch can hold more of a task's life than its last change shows."""
 
     async def test_put_back_and_started_in_one_batch(self, place: Place) -> None:
         """The end that it had is taken back."""

@@ -41,7 +41,7 @@ class TestIds:
     """Ids use all 64 bits and are never reused."""
 
     async def test_the_highest_id_passes_on(self, place: Place) -> None:
-        """A new term is told the highest id of any batch."""
+        """A new term receives the highest id of any batch."""
         store, first = await written(place, inserted(7), inserted(9))
         await store.commit(first, batch(2, inserted(12)))
         await store.commit(first, batch(3, changed(7)))
