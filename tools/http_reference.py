@@ -90,14 +90,14 @@ TESTED = "<!-- tested: tests/api/test_http_openapi.py -->"
 
 def page(mark: str) -> str:
     """Return the page; `mark` says that it is generated."""
-    told = described()
+    spec = described()
     parts = ["# HTTP API", "", mark, "", INTRODUCTION, ""]
-    for group in _groups(told):
-        parts += [f"## {group}", "", *_table(told, group), ""]
-        for path, method, operation in _operations(told, group):
+    for group in _groups(spec):
+        parts += [f"## {group}", "", *_table(spec, group), ""]
+        for path, method, operation in _operations(spec, group):
             parts += _operation(path, method, operation)
     parts += ["## Shapes", ""]
-    for name, schema in sorted(told["components"]["schemas"].items()):
+    for name, schema in sorted(spec["components"]["schemas"].items()):
         parts += _shape(name, schema)
     return "\n".join(parts).rstrip() + "\n"
 
@@ -112,22 +112,22 @@ def described() -> dict[str, Any]:
     return document("", all_routes(api.backend))
 
 
-def _operations(told: dict[str, Any], group: str) -> Iterator[tuple[str, str, dict[str, Any]]]:
-    for path, methods in told["paths"].items():
+def _operations(spec: dict[str, Any], group: str) -> Iterator[tuple[str, str, dict[str, Any]]]:
+    for path, methods in spec["paths"].items():
         for method, operation in methods.items():
             if operation["tags"] == [group]:
                 yield path, method.upper(), operation
 
 
-def _groups(told: dict[str, Any]) -> list[str]:
-    tags = (one["tags"][0] for methods in told["paths"].values() for one in methods.values())
+def _groups(spec: dict[str, Any]) -> list[str]:
+    tags = (one["tags"][0] for methods in spec["paths"].values() for one in methods.values())
     return list(dict.fromkeys(tags))
 
 
-def _table(told: dict[str, Any], group: str) -> list[str]:
+def _table(spec: dict[str, Any], group: str) -> list[str]:
     rows = [
         f"| `{method} {path}` | {operation['summary']} |"
-        for path, method, operation in _operations(told, group)
+        for path, method, operation in _operations(spec, group)
     ]
     return ["| route | what it does |", "| --- | --- |", *rows]
 
@@ -151,10 +151,10 @@ def _operation(path: str, method: str, operation: dict[str, Any]) -> list[str]:
     return [*parts, ""]
 
 
-def _parameter(told: dict[str, Any]) -> str:
-    name = told["name"] if told["in"] == "query" else f"header {told['name']}"
-    needed = " (required)" if told.get("required") else ""
-    return f"| `{name}`{needed} | {_type(told['schema'])} | {told.get('description', '')} |"
+def _parameter(spec: dict[str, Any]) -> str:
+    name = spec["name"] if spec["in"] == "query" else f"header {spec['name']}"
+    needed = " (required)" if spec.get("required") else ""
+    return f"| `{name}`{needed} | {_type(spec['schema'])} | {spec.get('description', '')} |"
 
 
 def _answer(code: str, answer: dict[str, Any]) -> list[str]:
@@ -178,9 +178,9 @@ def _shape(name: str, schema: dict[str, Any]) -> list[str]:
     parts = [f"### {name}", "", schema.get("description", "").strip(), ""]
     parts += ["| field | type | meaning |", "| --- | --- | --- |"]
     required = schema.get("required", ())
-    for field, told in schema["properties"].items():
+    for field, spec in schema["properties"].items():
         needed = " (always)" if field in required else ""
-        parts.append(f"| `{field}`{needed} | {_type(told)} | {told.get('description', '')} |")
+        parts.append(f"| `{field}`{needed} | {_type(spec)} | {spec.get('description', '')} |")
     return [*parts, ""]
 
 

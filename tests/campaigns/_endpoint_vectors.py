@@ -57,7 +57,7 @@ def outcome(read: Callable[[], Endpoint]) -> str | None:
 
 
 def vector(text: str) -> dict[str, Any]:
-    """What a text means in each way of reading."""
+    """What a string means in each way of reading."""
     redirect = outcome(lambda: parse_redirect(text))
     return {
         "text": text,

@@ -57,13 +57,13 @@ def _hosts() -> str:
         for fault in FAULTS
         if (found := seconds.get((store, fault.name)))
     ]
-    told = (
+    summary = (
         f"{sums['episodes']} episodes under {sums['terms']} leaderships, "
         f"{_grouped(sums['operations'])} operations on {_grouped(sums['tasks'])} tasks, "
         f"{_grouped(sums['acknowledged'])} of them acknowledged: none lost, no stale write "
         "accepted, every history explained."
     )
-    return f"{_table(rows)}\n\n{told}\n\n{_commits(parts)}"
+    return f"{_table(rows)}\n\n{summary}\n\n{_commits(parts)}"
 
 
 def _soak(name: str) -> str:
@@ -89,7 +89,7 @@ def _soak(name: str) -> str:
         ("fault", "times", "p99 as before after, s: median / longest")
     ]
     faults += [(name.replace("-", " "), len(each), _times(each)) for name, each in after.items()]
-    told = (
+    summary = (
         f"{result['minutes']:g} minutes at {result['rate']:g} tasks/s, seed {result['seed']}: "
         f"{_grouped(result['tasks'])} tasks, {len(result['injected'])} faults, {result['terms']} "
         f"leaderships; none stuck, the longest took {result['longest_s']:.1f} s. "
@@ -99,7 +99,7 @@ def _soak(name: str) -> str:
         f"Commit `{result['commit']}`, CPython {result['python']}, {result['cpu_count']} cores, "
         f"load average {result['load_average']} as it began, {result['at'][:10]}."
     )
-    return "\n\n".join((_table(rows), _table(faults), told, origin))
+    return "\n\n".join((_table(rows), _table(faults), summary, origin))
 
 
 def _times(found: Sequence[float | None]) -> str:

@@ -166,9 +166,9 @@ def places(content: bytes) -> None:
     if found is not None:
         again = cursors.encode(found.epoch, found.position, found.index, found.whole)
         assert cursors.decode(again) == found
-    told = streams.cursor_text(content)
-    if len(told) <= streams.CURSOR_MAX:
-        assert streams.read_cursor(told, "after_cursor") == content
+    encoded = streams.cursor_text(content)
+    if len(encoded) <= streams.CURSOR_MAX:
+        assert streams.read_cursor(encoded, "after_cursor") == content
     _passes(streams.read_cursor, content.decode("latin-1"), "last-event-id")
     if _passes(_merged, content):
         _merged(content).start(1)
@@ -245,7 +245,7 @@ BODIES: Final[dict[type[Any], Callable[[Any], Any]]] = {
 
 
 def bodies(content: bytes) -> None:
-    """JSON of every shape that callers send, down to what the engine would be told."""
+    """JSON of every shape that callers send, down to what the engine would receive."""
     for shape, read in BODIES.items():
         try:
             read(parse.body(content, shape))
@@ -266,7 +266,7 @@ def _schedule(message: Any) -> None:
 
 
 def payloads(content: bytes) -> None:
-    """Payloads of any type: told exactly as JSON, and decoded by the SDK or refused by it."""
+    """Payloads of any type: rendered exactly as JSON, and decoded by the SDK or refused by it."""
     head, _, body = content.partition(b"\n")
     media = head.decode("latin-1")
     for form in (payload.write(body, media), payload.guess(body)):
@@ -313,8 +313,8 @@ def events(content: bytes) -> None:
     change = StatusEvent(len(body) + 1, "default", text[:64], 4, 1, 5, text, progress)
     after = cursors.encode(1, len(body), 1)
     batch = WatchBatch([(change, after), (change, after)], after)
-    told = b"".join(map(streams.sse, write.event_messages(batch, 4096, with_cursors=True)))
-    found = read_events(told.decode())
+    encoded = b"".join(map(streams.sse, write.event_messages(batch, 4096, with_cursors=True)))
+    found = read_events(encoded.decode())
     assert [(name, given) for name, given, _ in found] == [
         ("status", streams.cursor_text(after))
     ] * 2
@@ -328,7 +328,7 @@ class Carried(msgspec.Struct):
     message: str = ""
 
 
-class Told(NamedTuple):
+class SseEvent(NamedTuple):
     """One event as a reader of the format understands it."""
 
     name: str
@@ -336,9 +336,9 @@ class Told(NamedTuple):
     content: str
 
 
-def read_events(text: str) -> list[Told]:
+def read_events(text: str) -> list[SseEvent]:
     """Reads server-sent events as browsers do: lines end at CR, LF or both, nowhere else."""
-    found: list[Told] = []
+    found: list[SseEvent] = []
     name = last = ""
     content: list[str] = []
     for line in text.replace("\r\n", "\n").replace("\r", "\n").split("\n"):
@@ -346,7 +346,7 @@ def read_events(text: str) -> list[Told]:
         value = value.removeprefix(" ")
         if not line:
             if content:
-                found.append(Told(name, last, "\n".join(content)))
+                found.append(SseEvent(name, last, "\n".join(content)))
             name, content = "", []
         elif field == "data":
             content.append(value)

@@ -98,7 +98,7 @@ def _codec(own: str) -> _payload.TransformingCodec:
 
 def payload_vector(own: str, content_type: str, payload: bytes) -> dict[str, Any]:
     """What the SDK makes of a payload whose own codec is `own`."""
-    told = {
+    common = {
         "codec": own,
         "content_type": content_type,
         "payload": base64.b64encode(payload).decode(),
@@ -106,13 +106,13 @@ def payload_vector(own: str, content_type: str, payload: bytes) -> dict[str, Any
     try:
         value = _codec(own).decode(payload, content_type, Any)
     except errors.PayloadError:
-        return {**told, "read": "refused"}
+        return {**common, "read": "refused"}
     media = _payload.plain_type(content_type)
     if media == _payload.BYTES_TYPE:
-        return {**told, "read": "bytes", "value": base64.b64encode(value).decode()}
+        return {**common, "read": "bytes", "value": base64.b64encode(value).decode()}
     if _has_bytes(value):
-        return {**told, "read": "unsaid"}
-    return {**told, "read": "value", "value": value}
+        return {**common, "read": "unsaid"}
+    return {**common, "read": "value", "value": value}
 
 
 def _has_bytes(value: Any) -> bool:

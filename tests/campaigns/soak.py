@@ -327,13 +327,13 @@ def problems_of(growths: dict[str, Growth], recoveries: list[dict[str, Any]]) ->
     for each in recoveries:
         after = each["recovered_s"]
         if after is None:
-            told = f"not recovered within {each['next_s']} s"
+            outcome = f"not recovered within {each['next_s']} s"
         elif after > RECOVERED_S:
-            told = f"recovered after {after} s"
+            outcome = f"recovered after {after} s"
         else:
             continue
         problems.append(
-            f"{each['fault']} at {each['at_s']} s: {told}, load average {each['load_average']}"
+            f"{each['fault']} at {each['at_s']} s: {outcome}, load average {each['load_average']}"
         )
     return problems
 
@@ -410,7 +410,7 @@ def main(arguments: Sequence[str]) -> int:
     recoveries = run.recoveries()
     growths = {} if options.short else run.growths()
     problems = [] if options.short else problems_of(growths, recoveries)
-    told = {
+    outcome = {
         "minutes": options.minutes,
         "seed": options.seed,
         "rate": options.rate,
@@ -421,12 +421,12 @@ def main(arguments: Sequence[str]) -> int:
         "growth": msgspec.to_builtins(growths),
         "problems": problems,
     }
-    print(json.dumps(head | told, indent=2), flush=True)
+    print(json.dumps(head | outcome, indent=2), flush=True)
     if options.save:
         series = {name: msgspec.to_builtins(sparse(seen)) for name, seen in run.samples.items()}
         minutely = per_minute(run.tasks, options.minutes)
         save(
-            head | told | {"injected": recoveries, "per_minute": minutely, "samples": series},
+            head | outcome | {"injected": recoveries, "per_minute": minutely, "samples": series},
             options.save,
         )
         picture(run, options.minutes, options.save)

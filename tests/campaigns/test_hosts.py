@@ -85,9 +85,9 @@ def test_a_fault_between_hosts_violates_no_invariant(
     code = hosts.main(
         ["--store", store, "--episodes", "1", "--only", fault, "--keep", str(tmp_path)]
     )
-    told = capsys.readouterr().out
-    assert code == 0, told
-    assert f"  {fault}: " in told
+    printed = capsys.readouterr().out
+    assert code == 0, printed
+    assert f"  {fault}: " in printed
 
 
 def test_the_page_shows_the_results_beside_it() -> None:

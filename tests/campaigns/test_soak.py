@@ -1,4 +1,4 @@
-"""The campaign of load and faults for long: a short form of it, and how it judges."""
+"""The soak campaign: a short run of it, and how it evaluates results."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_memory_that_swings_or_falls_is_flat(mib_per_hour: float) -> None:
 
 
 def test_memory_that_grows_is_not_flat() -> None:
-    """A slope that leads out of the noise is one, and it is told how steep."""
+    """A slope that leads out of the noise is one, and its steepness is reported."""
     seen = growth(samples(40))
     assert not seen.is_flat
     assert seen.mib_per_hour == pytest.approx(40, rel=0.05)
@@ -60,7 +60,7 @@ def test_a_look_at_a_process_sees_it_or_its_absence() -> None:
     assert look(2**22 + 1, 1.0) is None
 
 
-def test_recovery_is_told_from_the_end_of_the_fault() -> None:
+def test_recovery_is_measured_from_the_end_of_the_fault() -> None:
     """Slow tasks after a fault count until a window is as fast as before it, or none ever is."""
     quick = [Took(at / 10, 0.3) for at in range(1000)]
     mixed = sorted(

@@ -47,7 +47,7 @@ def seconds(text: str) -> float:
 
 
 def compose_config() -> Config:
-    """What the servers of the compose file are told."""
+    """The configuration of the compose file's servers."""
     text = (DEPLOY / "compose.toml").read_text(encoding="utf-8")
     return parse(text, "compose.toml")
 
@@ -116,7 +116,7 @@ async def test_health_check_asks_whether_the_process_lives() -> None:
 
 
 def test_health_check_and_ports_are_those_of_the_configuration() -> None:
-    """The check asks where the compose file's servers tell their health."""
+    """The check asks where the compose file's servers report their health."""
     server = compose_config().server
     assert server.metrics_addr is not None
     addresses = (server.grpc_addr, server.http_addr, server.metrics_addr)

@@ -178,8 +178,8 @@ def test_pods_have_time_to_stop_in_order(grace: int) -> None:
     """More than running attempts may take to report, whatever that is set to."""
     documents = render(*BASE, f"--set=shutdownGraceSeconds={grace}")
     ((pod, container),) = pods(documents)
-    told = variables(container)["CRONOQ_SERVER__SHUTDOWN_GRACE_S"]["value"]
-    assert int(told) == grace
+    configured = variables(container)["CRONOQ_SERVER__SHUTDOWN_GRACE_S"]["value"]
+    assert int(configured) == grace
     assert pod["terminationGracePeriodSeconds"] > grace
 
 
@@ -272,7 +272,7 @@ def read_config(
     return load(path, environment)
 
 
-def test_servers_understand_what_they_are_told(
+def test_servers_accept_their_configuration(
     documents: list[dict[str, Any]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The file and the variables together are a configuration without a mistake."""
@@ -319,12 +319,12 @@ def test_secrets_are_in_secrets_alone() -> None:
     assert TOKEN not in others
     sharded = render(f"--values={CHART / 'ci/sharded-values.yaml'}")
     for _, container in pods(sharded):
-        told = variables(container)
-        assert told["DATABASE_URL"]["valueFrom"]["secretKeyRef"] == {
+        configured = variables(container)
+        assert configured["DATABASE_URL"]["valueFrom"]["secretKeyRef"] == {
             "name": "cronoq-database",
             "key": "uri",
         }
-        assert told["TOKEN_OPS"]["valueFrom"]["secretKeyRef"] == {
+        assert configured["TOKEN_OPS"]["valueFrom"]["secretKeyRef"] == {
             "name": "cronoq-ops",
             "key": "token",
         }

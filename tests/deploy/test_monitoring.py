@@ -48,8 +48,8 @@ def queries() -> list[tuple[str, str]]:
     return found
 
 
-class Told(NamedTuple):
-    """What servers tell."""
+class Exported(NamedTuple):
+    """The metrics that servers export."""
 
     labels: dict[str, set[str]]
     values: dict[tuple[str, str], set[str]]
@@ -57,7 +57,7 @@ class Told(NamedTuple):
 
 
 @pytest.fixture
-async def told(tmp_path: Path) -> Told:
+async def exported(tmp_path: Path) -> Exported:
     """Samples of a leader that has pools, resources and an outbox (which is down)."""
     outbox = f"[[outboxes]]\nname = 'shop'\nurl = 'postgres:///shop?host={tmp_path}'\n"
     async with serving(SEMAPHORE + BUCKET + outbox) as edge, browsing(edge) as web:
@@ -71,7 +71,7 @@ async def told(tmp_path: Path) -> Told:
             kinds[sample.name] = family.type
             for name, value in sample.labels.items():
                 values[sample.name, name].add(value)
-    return Told(labels, values, kinds)
+    return Exported(labels, values, kinds)
 
 
 def without_words(expression: str) -> str:
@@ -79,38 +79,38 @@ def without_words(expression: str) -> str:
     return GROUPING.sub("", METRIC.sub("0", expression))
 
 
-async def test_every_query_asks_for_what_is_told(told: Told) -> None:
+async def test_every_query_uses_exported_metrics(exported: Exported) -> None:
     """Each metric exists, has the labels that are asked for, and can have the values."""
     for who, expression in queries():
         metrics = METRIC.findall(expression)
         assert metrics, who
         for name, matchers, _ in metrics:
-            assert name in told.labels, (who, name)
+            assert name in exported.labels, (who, name)
             for label, value in MATCHER.findall(matchers):
-                assert label in told.labels[name] | TARGET_LABELS, (who, name, label)
+                assert label in exported.labels[name] | TARGET_LABELS, (who, name, label)
                 if value[0] not in "$" and label not in TARGET_LABELS:
-                    assert set(value.split("|")) <= told.values[name, label], (who, value)
+                    assert set(value.split("|")) <= exported.values[name, label], (who, value)
 
 
-async def test_groups_are_by_labels_that_are_told(told: Told) -> None:
+async def test_groups_are_by_exported_labels(exported: Exported) -> None:
     """To group by a label that nothing carries would throw different things together."""
     for who, expression in queries():
-        known = TARGET_LABELS.union(*(told.labels[m[0]] for m in METRIC.findall(expression)))
+        known = TARGET_LABELS.union(*(exported.labels[m[0]] for m in METRIC.findall(expression)))
         for group in GROUPING.findall(expression):
             assert set(re.split(r",\s*", group)) <= known, (who, group)
 
 
-async def test_counters_are_asked_for_their_rate_and_gauges_are_not(told: Told) -> None:
+async def test_counters_are_asked_for_their_rate_and_gauges_are_not(exported: Exported) -> None:
     """A count begins anew with each leadership: its height says nothing."""
     for who, expression in queries():
         for match in METRIC.finditer(expression):
             name, span = match[1], match[3]
             is_rated = expression[: match.start()].endswith("rate(")
-            assert is_rated == (told.kinds[name] in ("counter", "histogram")), (who, name)
+            assert is_rated == (exported.kinds[name] in ("counter", "histogram")), (who, name)
             assert not is_rated or span is not None, (who, name)
 
 
-async def test_quantiles_are_of_buckets_that_reach_the_threshold(told: Told) -> None:
+async def test_quantiles_are_of_buckets_that_reach_the_threshold(exported: Exported) -> None:
     """A quantile is never above the last bound, so a higher threshold would never be passed."""
     checked = 0
     for rule in RULES:
@@ -118,7 +118,7 @@ async def test_quantiles_are_of_buckets_that_reach_the_threshold(told: Told) -> 
             continue
         name = METRIC.findall(rule["expr"])[0][0]
         threshold = float(rule["expr"].rpartition(">")[2])
-        bounds = sorted(float(bound) for bound in told.values[name, "le"] - {"+Inf"})
+        bounds = sorted(float(bound) for bound in exported.values[name, "le"] - {"+Inf"})
         assert any(bound <= threshold for bound in bounds), rule["alert"]
         assert bounds[-1] > threshold, rule["alert"]
         checked += 1
@@ -198,7 +198,7 @@ def test_dashboard_is_one_that_grafana_takes() -> None:
     assert used - {"__rate_interval"} <= variables
 
 
-def test_dashboard_variables_ask_for_labels_that_are_told() -> None:
+def test_dashboard_variables_use_exported_labels() -> None:
     """A list of choices without choices hides everything."""
     labels = {f"cronoq_{family.name}": {*family.labels, *TARGET_LABELS} for family in FAMILIES}
     for one in DASHBOARD["templating"]["list"]:

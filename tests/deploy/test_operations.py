@@ -135,11 +135,11 @@ def test_actions_of_the_guide_are_those_of_the_code() -> None:
     """An operator may alert on each of them."""
     table = GUIDE.read_text(encoding="utf-8").split("\n## The log\n")[1].split("\n## ")[0]
     rows = [line.split("|")[1] for line in table.splitlines() if line.startswith("| `")]
-    told = {name for row in rows for name in re.findall(r"`(\w+)`", row)}
+    documented = {name for row in rows for name in re.findall(r"`(\w+)`", row)}
     code = "".join(path.read_text(encoding="utf-8") for path in SOURCE.rglob("*.py"))
     written = set(re.findall(r'(?:"action":|logging\.[A-Z]+,)\s+"(\w+)"', code))
-    assert told - written == set()
-    assert len(told) > 20
+    assert documented - written == set()
+    assert len(documented) > 20
 
 
 async def test_epoch_of_a_shard_is_raised(tmp_path: Path) -> None:

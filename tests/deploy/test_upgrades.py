@@ -37,12 +37,12 @@ def steps(dialect):
 migrations.steps = steps
 from cronoq_server.ha.leadership import Candidate
 ask = Candidate.ask
-async def ask_and_tell(candidate):
+async def ask_and_report(candidate):
     Candidate.ask = ask
     leadership = await ask(candidate)
     print("tables changed", flush=True)
     return leadership
-Candidate.ask = ask_and_tell
+Candidate.ask = ask_and_report
 from cronoq_server.cli import main
 sys.exit(main(sys.argv[1:]))
 """

@@ -100,7 +100,7 @@ class Load:
 
     async def _watch(self) -> None:
         async for event in self.client.watch():
-            # An end may be told twice, but never another one.
+            # An end may be reported twice, but never another one.
             assert self.seen.setdefault(event.id, event.status) is event.status
             async with self._more:
                 self._more.notify_all()
@@ -116,7 +116,7 @@ class Load:
         key = f"task-{self._number}"
         before = self._highest
         handle = await self.client.submit("work", self._number, key=key)
-        assert handle.id > before, "an id does not rise above one that was told before"
+        assert handle.id > before, "an id does not rise above one that was returned before"
         assert self.acknowledged.setdefault(handle.id, key) == key
         self._highest = max(self._highest, handle.id)
         self._acknowledged_at.append(time.monotonic())

@@ -220,17 +220,17 @@ def assert_gone(pids: dict[str, int]) -> None:
             os.kill(pid, 0)
 
 
-def test_a_file_that_was_told_otherwise_is_named(tmp_path: Path) -> None:
+def test_a_file_with_a_different_count_is_named(tmp_path: Path) -> None:
     """A changed word is a difference even if all counts are the same."""
     for name, text in (("one", "same\n"), ("two", "before\n")):
         (tmp_path / name).write_text(text)
     files = find_files(tmp_path)
-    told = [count_here(path) for path in files]
+    expected = [count_here(path) for path in files]
     (tmp_path / "two").write_text("beford\n")
     counted = [count_here(path) for path in files]
 
     with pytest.raises(DemoError, match=r"1 files differ[^\n]*\n  .*/two: counted"):
-        compare(files, counted, told, add_up(told))
+        compare(files, counted, expected, add_up(expected))
 
 
 def test_totals_that_differ_are_an_error(tmp_path: Path) -> None:

@@ -51,7 +51,7 @@ async def test_end_of_everything_loses_nothing(tmp_path: Path) -> None:
         await load.check()
 
 
-async def test_probes_tell_the_roles(tmp_path: Path) -> None:
+async def test_probes_report_the_roles(tmp_path: Path) -> None:
     """Both live, one is ready; a standby stops in order as well."""
     store = LONG_LEASE.format(path=tmp_path / "q.db")
     async with (
@@ -60,12 +60,12 @@ async def test_probes_tell_the_roles(tmp_path: Path) -> None:
         httpx.AsyncClient(trust_env=False) as client,
     ):
         leader, standby = group.servers
-        told = {}
+        statuses = {}
         for name, server in (("leader", leader), ("standby", standby)):
             for path in ("healthz", "readyz"):
                 answer = await client.get(f"http://127.0.0.1:{server.http_port}/{path}")
-                told[name, path] = answer.status_code
-        assert told == {
+                statuses[name, path] = answer.status_code
+        assert statuses == {
             ("leader", "healthz"): 200,
             ("leader", "readyz"): 200,
             ("standby", "healthz"): 200,

@@ -117,7 +117,7 @@ async def call_everything(channel: grpc.aio.Channel, captured: OutputLog) -> Non
         captured.add(await outcome(worker.read()))
 
 
-async def test_running_server_tells_no_secret(captured: OutputLog, tmp_path: Path) -> None:
+async def test_running_server_leaks_no_secret(captured: OutputLog, tmp_path: Path) -> None:
     """Not in its log at the lowest level, not in any answer, not when it reads a mistake again."""
     place = Place(tmp_path / "tls")
     place.issue("server", ["127.0.0.1"], for_server=True)
@@ -155,7 +155,7 @@ def line_of(line: bytes) -> bytes:
     return line
 
 
-async def test_database_that_is_out_of_reach_is_told_without_its_password(
+async def test_unreachable_database_is_reported_without_its_password(
     captured: OutputLog, tmp_path: Path
 ) -> None:
     """The log says that the store can't be reached, for what reason, and no more."""
@@ -190,7 +190,7 @@ async def test_database_that_is_out_of_reach_is_told_without_its_password(
         f'[[auth.tokens]]\ntoken = "{TOKEN}\nrole = "admin"',
     ],
 )
-def test_mistakes_are_told_without_the_secret_beside_them(
+def test_errors_are_reported_without_the_secret_beside_them(
     captured: OutputLog, mistake: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """By `--check`, by the exception, and by its traceback."""

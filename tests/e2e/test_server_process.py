@@ -169,7 +169,7 @@ async def test_unusable_store_ends_the_start(tmp_path: Path) -> None:
     assert f"the store can't be used: {path.parent}: no such directory" in errors
 
 
-async def test_version_is_told() -> None:
+async def test_version_is_reported() -> None:
     """`--version` names program and version."""
     code, output, _ = await outcome(await start("--version"))
     assert code == 0

@@ -76,7 +76,7 @@ async def test_sqlite_syncs_before_it_acknowledges(tmp_path: Path, full_sync: bo
 
 @pytest.mark.parametrize("fsync", [True, False])
 async def test_postgresql_syncs_before_it_acknowledges(tmp_path: Path, fsync: bool) -> None:
-    """Each of them, unless the database itself was told not to."""
+    """Each of them, unless the database itself was configured not to."""
     trace = Trace(tmp_path, "/pg_wal/")
     with running_cluster(fsync=fsync) as cluster:
         backend = PostgresBackend(cluster, "public", Waits(), None, None)

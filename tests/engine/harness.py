@@ -105,7 +105,7 @@ class World:
         ledger: What was committed.
         taken: All steps since the world began.
         replies: The answer of each call.
-        results: What each waiting call was told, in order.
+        results: What each waiting call received, in order.
         leases: All leases ever handed out, by id.
         out: Leases of each session that it has not reported on, in order of dispatch.
         aborts: What each session was told to stop.
@@ -163,7 +163,7 @@ class World:
     # --- steps -----------------------------------------------------------------------------------
 
     def step(self, *happened: events.Event) -> Step:
-        """One step now: decided, committed, performed, and told to be out."""
+        """One step now: decided, committed, performed, and released."""
         step = self.engine.step(happened, self.now)
         self._take(happened, step)
         if self.releases and any(isinstance(e, effects.Dispatch) for e in step.effects):
@@ -322,7 +322,7 @@ class World:
         return event.call
 
     def reported(self, call: int) -> list[tuple[int, Status]]:
-        """The ends a waiting call was told, in order."""
+        """The ends a waiting call received, in order."""
         results = [result for each in self.results.get(call, []) for result in each.results]
         return [(result.task_id, Status(result.status)) for result in results]
 

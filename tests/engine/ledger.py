@@ -31,7 +31,7 @@ from cronoq_server.engine.mutations import (
 from cronoq_server.stores.base import Batch
 
 WRITTEN = (Status.RUNNING, Status.RETRYING, *(s for s in Status if s >= FIRST_TERMINAL))
-"""Statuses that are written; the others are derived. `READY` says that a task was put back."""
+"""Statuses that are written; the others are derived. `READY` says that a task was redriven."""
 
 
 class Ledger:
@@ -118,7 +118,7 @@ class Ledger:
         before = self.changes.get(task_id)
         if self.ends.pop(task_id, None) is not None:
             assert before is not None
-            assert change.attempts_max > before.attempt, "a task put back has a budget"
+            assert change.attempts_max > before.attempt, "a redriven task has a budget"
             assert change.put_back > before.put_back, "each redrive has a number of its own"
         elif change.journal is None:
             assert change.status in WRITTEN, "derived statuses are never written"

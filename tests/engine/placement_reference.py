@@ -2,7 +2,7 @@
 
 The fast structures of `cronoq_server.engine.placement` must start the same tasks in the same order
 on equally versatile workers. Which of several equally versatile sessions is taken is followed, not
-compared: `run` is told what was chosen and checks that it was a right choice.
+compared: `run` is given what was chosen and checks that it was a right choice.
 """
 
 from __future__ import annotations

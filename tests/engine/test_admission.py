@@ -32,7 +32,7 @@ def refused(answer: object, reason: ErrorReason) -> Refusal:
 
 
 def test_key_of_a_live_task_returns_it_and_changes_nothing() -> None:
-    """EN-15: the second submit of a key is told the first one's id, and writes nothing."""
+    """EN-15: the second submit of a key gets the first one's id, and writes nothing."""
     world = World()
     first = world.add(spec(key="k", payload=b"1"))
     answer = world.submit(spec(key="k", payload=b"2"))

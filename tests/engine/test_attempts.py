@@ -217,7 +217,7 @@ def test_pause_of_the_leader_ages_no_lease() -> None:
 
 
 def test_engine_wants_to_be_woken_while_leases_are_out() -> None:
-    """EN-05: a quiet second is noticed as such, so that a pause can be told from it."""
+    """EN-05: a quiet second is noticed as such, so that a pause can be distinguished."""
     world, _, _ = running()
     assert world.wake_at.mono - world.mono == SECOND
 
@@ -776,7 +776,7 @@ def test_progress_and_failure_in_one_step_are_both_kept() -> None:
 # --- cancel and stuck slots ----------------------------------------------------------------------
 
 
-def test_cancelled_task_ends_at_once_and_its_worker_is_told() -> None:
+def test_cancelled_task_ends_at_once_and_its_worker_is_notified() -> None:
     """EN-48: the task does not wait for its handler."""
     world, session, task = running()
     lease = world.lease(session).lease

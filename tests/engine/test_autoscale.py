@@ -65,7 +65,7 @@ def test_signal_stays_between_min_and_max() -> None:
 
 
 def test_signal_rises_by_a_step_per_sample() -> None:
-    """EN-151: four slots at a time, unless told otherwise."""
+    """EN-151: four slots at a time, by default."""
     assert Load().run(4, backlog=3000) == [4, 8, 12, 16]
 
 
@@ -105,7 +105,7 @@ def test_long_pause_between_samples_counts_as_its_length(hours: int) -> None:
     assert load.signal.desired == 2
 
 
-def test_engine_tells_when_the_wanted_slots_change() -> None:
+def test_engine_reports_when_the_wanted_slots_change() -> None:
     """EN-152: once per change, for pools with work; an idle engine is not woken for it."""
     world = World(PoolSettings("default"), PoolSettings("idle"))
     assert world.wake_at.mono == NEVER

@@ -558,7 +558,7 @@ def test_id_of_another_shard_is_not_a_past_id() -> None:
 @pytest.mark.parametrize("by_key", [True, False])
 @pytest.mark.parametrize("good", [True, False])
 def test_parent_that_only_the_store_knows_is_evaluated_by_it(by_key: bool, good: bool) -> None:
-    """EN-35: what the driver found decides, and the child's worker is told the parent's id."""
+    """EN-35: what the driver found decides, and the child's worker gets the parent's id."""
     world = World(key_retention=SECOND)
     parent = world.add(spec(key="p"))
     session = world.join()

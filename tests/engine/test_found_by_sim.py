@@ -55,7 +55,7 @@ def test_lease_that_never_left_uses_up_no_attempt() -> None:
     assert (world.status(task), world.view(task).attempt) == (Status.RUNNING, 1)
 
 
-def test_redrive_that_overtakes_the_end_is_told_that_there_was_none() -> None:
+def test_redrive_that_overtakes_the_end_finds_the_task_not_ended() -> None:
     """The store does not know an end of this very step: the task is there, and has not ended."""
     world = World()
     task = world.add(spec())

@@ -76,10 +76,10 @@ def test_ranges_of_a_jittered_timetable_agree(cron):
         "tick", cron, spec(), every=0 if cron else 7 * SECOND, jitter=6 * SECOND
     )
     times = timetable(schedule, parse_cron(cron) if cron else None, WALL_ZERO)
-    due, chance = times.upcoming(WALL_ZERO, 200), random.Random(1)
+    due, rng = times.upcoming(WALL_ZERO, 200), random.Random(1)
     assert due == sorted(set(due))
     for _ in range(100):
-        start, end = sorted(chance.choice(due[1:-1]) + chance.randint(-1, 1) for _ in range(2))
+        start, end = sorted(rng.choice(due[1:-1]) + rng.randint(-1, 1) for _ in range(2))
         expected = [instant for instant in due if start <= instant <= end]
         assert times.between(start, end, 200) == expected
         assert (times.count(start, end), times.latest(start, end, 2)) == (

@@ -266,8 +266,8 @@ class TestWorkers:
         desk.placement.slots(2, 2)
         assert [session for _, session in desk.run()] == [2, 2]
 
-    def test_a_session_that_refused_is_passed_over_until_forgiven(self) -> None:
-        """Another one gets the task if it is free, the refusing one only once it is forgiven."""
+    def test_a_session_that_refused_is_skipped_while_excluded(self) -> None:
+        """Another one gets the task if it is free, the refusing one once its exclusion ends."""
         desk = Desk()
         desk.worker(1, 1)
         refused = desk.push()
@@ -298,7 +298,7 @@ class TestWorkers:
         assert desk.run() == [(refused, 2)]
 
     def test_all_sessions_that_refused_are_passed_over(self) -> None:
-        """One of them that is free changes nothing; each may be forgiven on its own."""
+        """One of them that is free changes nothing; each exclusion may end on its own."""
         desk = Desk()
         desk.worker(1, 1)
         refused = desk.push()
@@ -519,7 +519,7 @@ class TestResources:
         desk.placement.resize("r", 0, permits=4)
         assert desk.run() == [(large, 1)]
 
-    def test_a_bucket_tells_when_it_has_enough(self) -> None:
+    def test_a_bucket_reports_when_it_has_enough(self) -> None:
         """`next_change` is the instant at which the first one in order can start."""
         desk = Desk(resources=[ResourceRules("b", None, NANO // 2, 4)])
         desk.worker(1, 9)

@@ -50,7 +50,7 @@ def unknown(answer: object) -> None:
 # --- get -----------------------------------------------------------------------------------------
 
 
-def test_get_tells_a_live_task_by_id_and_by_key() -> None:
+def test_get_returns_a_live_task_by_id_and_by_key() -> None:
     """EN-80: the same view both ways."""
     world = World()
     task = world.add(spec("mail", key="k", payload=b"x"))
@@ -115,7 +115,7 @@ def test_detail_lists_the_first_hundred_children() -> None:
     assert world.detail(parent).children == tuple(children[:100])
 
 
-def test_what_a_ready_task_lacks_is_told() -> None:
+def test_what_a_ready_task_lacks_is_reported() -> None:
     """EN-80: in words: worker, kind, resource, pause."""
     world = World(resources=(ResourceSettings("gpu", permits=1),))
     session = world.join(slots=2)
@@ -246,7 +246,7 @@ def test_page_that_looked_at_enough_is_short(
 
 
 def test_task_seen_in_both_halves_counts_once_as_the_engine_has_it() -> None:
-    """EN-81: one that was put back between the two looks is live."""
+    """EN-81: one that was redriven between the two looks is live."""
     world = World()
     task = world.add(spec())
     part = world.ask(ListTasks(world.call(), TaskFilter(), 0, 10))
@@ -271,7 +271,7 @@ def test_merged_page_gives_nothing_out_beyond_the_nearer_cursor() -> None:
 # --- wait ----------------------------------------------------------------------------------------
 
 
-def test_wait_tells_each_end_once_and_then_is_over() -> None:
+def test_wait_reports_each_end_once_and_then_finishes() -> None:
     """EN-82: with the output, in the step that has it."""
     world = World()
     first, second = world.add(spec(), spec())
@@ -291,7 +291,7 @@ def test_wait_tells_each_end_once_and_then_is_over() -> None:
 
 
 def test_wait_for_what_ended_is_answered_at_once() -> None:
-    """EN-82: remembered ends are told, outputs are fetched from the store, others asked of it."""
+    """EN-82: remembered ends are sent, outputs are fetched from the store, others asked of it."""
     world = World()
     done, failed = world.add(spec(key="d"), spec())
     session = world.join(slots=2)
@@ -308,7 +308,7 @@ def test_wait_for_what_ended_is_answered_at_once() -> None:
     assert reported.last
 
 
-def test_wait_for_one_task_under_several_names_tells_it_once() -> None:
+def test_wait_for_one_task_under_several_names_reports_it_once() -> None:
     """EN-82: by id twice and by key, live or ended."""
     world = World()
     task = world.add(spec(key="k"))
@@ -329,7 +329,7 @@ def test_wait_for_nothing_is_over_at_once() -> None:
 
 
 def test_wait_times_out_with_what_is_left_open() -> None:
-    """EN-82: at its instant, once; ends told before stay told."""
+    """EN-82: at its instant, once; ends reported before stay reported."""
     world = World()
     first, second = world.add(spec(), spec())
     call = world.wait(first, second, patience=10 * SECOND)
@@ -343,7 +343,7 @@ def test_wait_times_out_with_what_is_left_open() -> None:
     assert world.reported(call) == [(first, Status.CANCELLED)]
 
 
-def test_end_in_the_step_of_the_timeout_is_told() -> None:
+def test_end_in_the_step_of_the_timeout_is_reported() -> None:
     """EN-82: what expires with the wait is part of its last word, if it came before it."""
     world = World()
     task = world.add(spec(expires_in=10 * SECOND))
@@ -353,7 +353,7 @@ def test_end_in_the_step_of_the_timeout_is_told() -> None:
     assert world.is_over(call)
 
 
-def test_wait_without_patience_tells_what_is_there() -> None:
+def test_wait_that_does_not_block_returns_what_is_there() -> None:
     """EN-82: a limit in the past asks without waiting."""
     world = World()
     done, open_ = world.add(spec(), spec())
@@ -374,7 +374,7 @@ def test_scope_hides_tasks_from_a_wait() -> None:
     assert reported.last
 
 
-def test_forgotten_wait_is_told_nothing() -> None:
+def test_forgotten_wait_receives_nothing() -> None:
     """EN-85: even when the end comes in the same step."""
     world = World()
     first, second = world.add(spec(), spec())
@@ -388,7 +388,7 @@ def test_forgotten_wait_is_told_nothing() -> None:
 
 
 def test_two_calls_wait_for_one_task() -> None:
-    """EN-82: each is told; one that gives up takes nothing from the other."""
+    """EN-82: each is notified; one that gives up takes nothing from the other."""
     world = World()
     task = world.add(spec())
     hasty = world.wait(task, patience=SECOND)
@@ -431,7 +431,7 @@ def test_watch_publishes_transitions_in_order() -> None:
     assert len(world.published) == count
 
 
-def test_watch_of_tasks_that_ended_tells_them_at_once() -> None:
+def test_watch_of_tasks_that_ended_reports_them_at_once() -> None:
     """EN-83: by id or key; what the engine does not hold is left to the store."""
     world = two_pools()
     task = world.add(spec(pool="a", key="k"))

@@ -132,7 +132,7 @@ def test_fixed_start_is_kept(absolute: bool) -> None:
 def test_missed_start_follows_its_policy(
     policy: MissPolicy, status: Status, tolerance: int | None
 ) -> None:
-    """EN-72: missed means not started by start + tolerance, a second unless told otherwise."""
+    """EN-72: missed means not started by start + tolerance, a second by default."""
     world = World()
     task = world.add(spec(start_in=10 * SECOND, on_miss=policy, tolerance=tolerance))
     allowed = SECOND if tolerance is None else tolerance
@@ -165,7 +165,7 @@ def test_start_passed_while_the_task_was_blocked_is_missed() -> None:
     assert world.status(child) == Status.MISSED
 
 
-def test_deadline_ends_nothing_but_is_told() -> None:
+def test_deadline_ends_nothing_but_is_reported() -> None:
     """EN-72: relative or absolute, it raises urgency; a task that is late runs late."""
     world = World()
     in_time = world.add(spec(deadline_in=SECOND, duration_hint=SECOND // 2))

@@ -246,7 +246,7 @@ def test_clock_set_back_over_a_failover_does_not_stretch_a_backoff() -> None:
 
 
 def test_parents_are_known_to_an_attempt_after_a_failover() -> None:
-    """EN-93: a child that had started is told its parents again, by id and by key."""
+    """EN-93: a child that had started receives its parents again, by id and by key."""
     world = World()
     first, second = world.add(spec(), spec(key="k"))
     session = world.join(slots=2)

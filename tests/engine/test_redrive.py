@@ -118,7 +118,7 @@ def test_ended_task_runs_again_with_a_fresh_budget(status: Status, by_key: bool)
     assert world.lease(session).attempt == before.attempt + 2
 
 
-def test_success_is_not_put_back() -> None:
+def test_success_is_not_redriven() -> None:
     """EN-110: asking does no harm."""
     world, task = ended(Status.SUCCEEDED)
     assert redrive(world, task) == effects.Redriven(changed=False)
@@ -126,7 +126,7 @@ def test_success_is_not_put_back() -> None:
 
 
 def test_live_and_unknown_tasks_are_refused() -> None:
-    """EN-110: there must be something to put back, that the caller may see."""
+    """EN-110: there must be something to redrive, that the caller may see."""
     world = World(PoolSettings("a"), PoolSettings("b"))
     live = world.add(spec(pool="a"))
     refused(redrive(world, live), ErrorReason.NOT_TERMINAL)
@@ -152,7 +152,7 @@ def test_key_that_another_live_task_has_forbids_it() -> None:
 
 @pytest.mark.parametrize("condition", [EdgeCondition.ON_SUCCESS, EdgeCondition.ON_COMPLETE])
 def test_edges_are_evaluated_again(condition: EdgeCondition) -> None:
-    """EN-112: an edge that can't hold any more refuses; a parent put back is waited for again."""
+    """EN-112: an edge that can't hold any more refuses; a redriven parent is waited for again."""
     world = World()
     parent = world.add(spec(key="p"))
     child = world.add(spec(dependencies=after("p", on=condition)))
@@ -196,7 +196,7 @@ def test_parents_that_nobody_knows_count_as_satisfied() -> None:
 @pytest.mark.parametrize("by_key", [True, False])
 @pytest.mark.parametrize("ends_again", [True, False])
 def test_child_that_is_past_an_edge_stays_past_it(by_key: bool, ends_again: bool) -> None:
-    """EN-117: what held when the parent ended holds, whatever the parent does when put back."""
+    """EN-117: what held when the parent ended holds, whatever the parent does when redriven."""
     world = World()
     parent, gate = world.add(spec("parent", key="p"), spec("gate"))
     edges = after("p" if by_key else parent, on=EdgeCondition.ON_FAILURE)
@@ -218,7 +218,7 @@ def test_child_that_is_past_an_edge_stays_past_it(by_key: bool, ends_again: bool
     assert world.lease(worker).parents == (parent, gate)
 
 
-def test_child_put_back_after_its_parent_waits_for_it_after_a_failover() -> None:
+def test_child_redriven_after_its_parent_waits_for_it_after_a_failover() -> None:
     """EN-117: the order of redrives counts, also when nothing was submitted in between."""
     world = World()
     parent, gate = world.add(spec("parent"), spec("gate"))
@@ -238,7 +238,7 @@ def test_child_put_back_after_its_parent_waits_for_it_after_a_failover() -> None
 
 
 def test_numbers_of_redrives_are_never_ids() -> None:
-    """EN-117: a leader whose epoch can't be told from the one before begins above them."""
+    """EN-117: a leader whose epoch is indistinguishable from the one before begins above them."""
     world = World(epoch=70_000)
     task = world.add(spec())
     world.cancel(task)
@@ -248,7 +248,7 @@ def test_numbers_of_redrives_are_never_ids() -> None:
 
 
 def test_key_that_came_after_a_redrive_is_not_waited_for_after_a_failover() -> None:
-    """EN-117: it counted as satisfied when the task was put back."""
+    """EN-117: it counted as satisfied when the task was redriven."""
     world = World(PoolSettings("default", await_unknown_dependencies=10 * SECOND))
     task = world.add(spec(dependencies=after("never")))
     world.leap(20 * SECOND)
@@ -277,7 +277,7 @@ def test_task_that_took_the_key_of_a_forgotten_parent_is_no_parent() -> None:
 
 
 def test_skipped_children_stay_skipped() -> None:
-    """EN-112: a redrive is for one task; its children are put back by hand."""
+    """EN-112: a redrive is for one task; its children are redriven by hand."""
     world = World()
     parent = world.add(spec())
     child = world.add(spec(dependencies=after(parent)))
@@ -343,7 +343,7 @@ def test_backoff_begins_anew_with_a_budget() -> None:
     assert world.view(task).next_run_at == world.wall + SECOND
 
 
-def test_two_redrives_in_one_step_put_a_task_back_once() -> None:
+def test_two_redrives_in_one_step_take_effect_once() -> None:
     """EN-114: the second one finds a live task."""
     world, task = ended(Status.FAILED)
     first, second = redrive_of(world, task), redrive_of(world, task)
@@ -354,7 +354,7 @@ def test_two_redrives_in_one_step_put_a_task_back_once() -> None:
 
 @pytest.mark.parametrize("good", [True, False])
 def test_look_up_that_was_overtaken_is_not_believed(good: bool) -> None:
-    """EN-114: the task was put back and ended again between the look-up and the step."""
+    """EN-114: the task was redriven and ended again between the look-up and the step."""
     world, task = ended(Status.FAILED)
     late = redrive_of(world, task)
     bulk = _bulk(world, BulkAction.RETRY)
@@ -370,7 +370,7 @@ def test_look_up_that_was_overtaken_is_not_believed(good: bool) -> None:
     assert world.view(task).attempt == 2
 
 
-def test_waiters_and_arrivals_of_a_task_put_back() -> None:
+def test_waiters_and_arrivals_of_a_redriven_task() -> None:
     """EN-114: from then on it is live: waited for, listed, named as a parent."""
     pool = PoolSettings("default", await_unknown_dependencies=HOUR)
     world = World(pool, key_retention=SECOND, store_remembers=False)
@@ -547,7 +547,7 @@ def test_bulk_cancel_meets_children_that_went_with_their_parents() -> None:
 
 
 @pytest.mark.parametrize("dry_run", [True, False])
-def test_bulk_retry_puts_back_what_it_may(dry_run: bool) -> None:
+def test_bulk_retry_redrives_eligible_tasks(dry_run: bool) -> None:
     """EN-116: ended without success, let through by the filter; refusals are no errors."""
     world = World()
     session = world.join()

@@ -343,7 +343,7 @@ def test_schedule_put_again_waits_for_one_that_lives_ahead_of_the_last() -> None
 
 
 @pytest.mark.parametrize("ends", [True, False])
-def test_success_of_one_put_back_does_not_repair_a_broken_chain(ends: bool) -> None:
+def test_success_of_a_redriven_task_does_not_repair_a_broken_chain(ends: bool) -> None:
     """EN-122: what follows is skipped until the schedule is put again, and not by chance."""
     world = World()
     put(world, overlap=Overlap.QUEUE_ON_SUCCESS)
@@ -367,7 +367,7 @@ def test_success_of_one_put_back_does_not_repair_a_broken_chain(ends: bool) -> N
     ("catch_up", "made", "skipped"),
     [(CatchUp.LATEST, 2, 59), (CatchUp.NONE, 1, 60), (CatchUp.ALL, 6, 55)],
 )
-def test_missed_occurrences_are_caught_up_as_told(
+def test_missed_occurrences_are_caught_up_as_configured(
     catch_up: CatchUp, made: int, skipped: int
 ) -> None:
     """SC-42, SC-43, SC-44: after an hour without a leader, and one that is in time."""

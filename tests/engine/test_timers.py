@@ -42,7 +42,7 @@ class HeapAgainstList(RuleBasedStateMachine):
     @precondition(lambda self: self.alive)
     @rule(data=st.data(), reported=st.booleans())
     def die(self, data: st.DataObject, reported: bool) -> None:
-        """An owner loses its interest; usually the heap is told."""
+        """An owner loses its interest; usually the heap is notified."""
         owner = data.draw(st.sampled_from(sorted(self.alive)))
         del self.alive[owner]
         self.dead += 1
@@ -157,7 +157,7 @@ class IndexAgainstSet(RuleBasedStateMachine):
 
     @precondition(lambda self: self.gone)
     @rule(data=st.data())
-    def put_back(self, data: st.DataObject) -> None:
+    def redrive(self, data: st.DataObject) -> None:
         """A redrive brings an old id back."""
         task = data.draw(st.sampled_from(self.gone))
         self.gone.remove(task)
@@ -206,7 +206,7 @@ def test_index_walks_as_the_model_says() -> None:
 
 
 def test_heap_is_rebuilt_when_most_of_it_is_dead() -> None:
-    """EN-05: what is told dead does not stay until its instant."""
+    """EN-05: a timer marked dead does not stay until its instant."""
     alive = {5_000: None}
     heap: TimerHeap[int] = TimerHeap(lambda _at, _kind, owner: owner in alive)
     heap.arm(9, 1, 5_000)

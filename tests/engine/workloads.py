@@ -148,7 +148,7 @@ class Workload:
             (2, self._ask),
             (1, self._set_slots),
             (1, self._forget),
-            (2, self._put_back),
+            (2, self._redrive),
             (1, self._schedule),
             (1, self._capacity),
         ]
@@ -374,7 +374,7 @@ class Workload:
         self.calls.remove(call)
         return [Forget(call)]
 
-    def _put_back(self) -> list[Event]:
+    def _redrive(self) -> list[Event]:
         rng, ledger = self.random, self.world.ledger
         if not ledger.ends:
             return []

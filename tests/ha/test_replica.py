@@ -163,7 +163,7 @@ async def test_term_lost_during_recovery_serves_nothing(
     await slow.stop()
 
 
-async def test_the_log_tells_a_slow_recovery_from_a_stall(
+async def test_the_log_distinguishes_a_slow_recovery_from_a_stall(
     disk: MemoryDisk, clock: ManualClock, monkeypatch, caplog
 ) -> None:
     """It says when recovery begins, and a timer that became due meanwhile is not late."""

@@ -47,16 +47,16 @@ async def test_late_commit_under_an_old_snapshot(shop):
 
 async def test_fifty_writers_while_connections_are_cut(shop):
     """Transactions overlap at random, and a third of them roll back."""
-    chance, committed = random.Random(1), []
+    rng, committed = random.Random(1), []
     cut = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'relay'"
 
     async def write(connection):
         for _ in range(6):
             await connection.execute("BEGIN")
             keys = [await shop.submit(on=connection)]
-            await connection.execute(f"SELECT pg_sleep({chance.random() / 10})")
+            await connection.execute(f"SELECT pg_sleep({rng.random() / 10})")
             keys.append(await shop.submit(on=connection))
-            if await connection.execute(chance.choice(["COMMIT", "COMMIT", "ABORT"])) == "COMMIT":
+            if await connection.execute(rng.choice(["COMMIT", "COMMIT", "ABORT"])) == "COMMIT":
                 committed.append(keys)
 
     async with relaying(shop.outbox()) as (_, client):
@@ -75,7 +75,7 @@ async def test_full_pool_keeps_its_rows_and_their_children(shop, monkeypatch):
     monkeypatch.setattr(relay, "GRACE_S", 0.05)
     blocker, parent = await shop.submit_many(2, pool="small")
     child = await shop.submit(deps=[parent])
-    hopeless = {
+    rejected = {
         await shop.submit(key="a", deps=["b"]): "dependency_unknown",
         await shop.submit(key="b", deps=["a"]): "dependency_unknown",
         await shop.submit(pool="typo"): "pool_unknown",
@@ -84,7 +84,7 @@ async def test_full_pool_keeps_its_rows_and_their_children(shop, monkeypatch):
     free = await shop.submit()
     async with relaying(POOLS + shop.outbox()) as (_, client):
         await shop.drained(left=2)
-        assert await refused(shop) == hopeless
+        assert await refused(shop) == rejected
         assert set(await task_keys(client)) == {blocker, free}
         await client.cancel(blocker)
         await shop.drained()

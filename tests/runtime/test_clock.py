@@ -52,7 +52,7 @@ class TestSteadyWall:
         assert readings[19:] == [start + seconds(60 * (m - 10)) for m in minutes][19:]
 
     def test_set_back_by_more_the_new_time_is_taken(self) -> None:
-        """And it is counted, so that the engine can be told."""
+        """And it is counted, so that the engine can be notified."""
         wall = SteadyWall()
         start = 100 * HOUR
         wall.read(start, 0)

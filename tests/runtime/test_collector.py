@@ -14,7 +14,7 @@ from cronoq_server.runtime.collector import THRESHOLDS
 
 @pytest.fixture
 def _own_collector() -> Iterator[None]:
-    """The collector's settings are everybody's: they are put back."""
+    """The collector's settings are global, so they are restored."""
     before = gc.get_threshold()
     yield
     gc.unfreeze()
@@ -22,7 +22,7 @@ def _own_collector() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("_own_collector")
-def test_what_is_there_is_spared_and_collections_are_rarer() -> None:
+def test_existing_objects_are_frozen_and_collections_are_rarer() -> None:
     """A recovered million of tasks is not walked over again and again."""
     tune_gc()
     assert gc.get_freeze_count() > 0
@@ -38,7 +38,7 @@ class Holder:
 
 
 @pytest.mark.usefixtures("_own_collector")
-def test_what_was_spared_is_freed_once_nobody_holds_it() -> None:
+def test_frozen_objects_are_freed_once_unreferenced() -> None:
     """Else every leadership of a process would leave its tasks behind."""
     holder = Holder()
     seen = weakref.ref(holder)
@@ -51,9 +51,9 @@ def test_what_was_spared_is_freed_once_nobody_holds_it() -> None:
     assert gc.get_freeze_count() == 0
 
 
-def test_chance_stays_within_its_bound() -> None:
+def test_random_numbers_stay_within_their_bound() -> None:
     """And is not always the same."""
-    chance = SystemRandom()
-    drawn = {chance.below(10) for _ in range(1000)}
+    rng = SystemRandom()
+    drawn = {rng.below(10) for _ in range(1000)}
     assert drawn == set(range(10))
-    assert chance.below(1) == 0
+    assert rng.below(1) == 0

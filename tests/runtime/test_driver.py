@@ -290,7 +290,7 @@ class TestFailingStore:
 
     @pytest.mark.parametrize("seed", range(6))
     async def test_whatever_the_store_does_every_call_is_answered_once(self, seed: int) -> None:
-        """Outages and lost answers by chance: ids are given out once, and all are durable."""
+        """Outages and lost answers at random: ids are given out once, and all are durable."""
         disk = MemoryDisk()
         store = FaultyStore(MemoryStore(disk), seed=seed, rate=0.5)
         rig = Rig(ManualClock(), disk, store)
@@ -660,7 +660,7 @@ class TestEndings:
             assert isinstance(rig.running.exception(), ZeroDivisionError)
             assert await refusal(call) is ErrorReason.STORE_UNAVAILABLE
 
-    async def test_at_the_end_watchers_are_told(self) -> None:
+    async def test_at_the_end_watchers_are_notified(self) -> None:
         """Their streams end, and they may go on elsewhere."""
         async with scripted() as rig:
             opening = asyncio.create_task(rig.driver.watchers.open(WatchFilter()))
@@ -777,7 +777,7 @@ class TestTime:
             await settle()
             assert len(rig.scripted.steps) == 2
 
-    async def test_a_wall_clock_set_far_back_is_told_to_the_engine(self) -> None:
+    async def test_a_wall_clock_set_far_back_is_reported_to_the_engine(self) -> None:
         """Once, with the first step of the new time."""
         async with scripted() as rig:
             await done(rig.submit())
@@ -809,7 +809,7 @@ async def test_every_effect_of_the_engine_is_known() -> None:
             assert delivery.handles(kind), kind
 
 
-async def test_how_many_slots_a_pool_wants_is_told_when_it_is_durable() -> None:
+async def test_desired_slots_of_a_pool_are_reported_once_durable() -> None:
     """To whoever scales it."""
     async with scripted() as rig:
         rig.store.hold()

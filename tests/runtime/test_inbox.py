@@ -245,11 +245,11 @@ class TestResultStream:
         batches = [batch async for batch in stream]
         assert [len(batch.results) for batch in batches] == counts
         assert [batch.last for batch in batches] == [False] * (len(counts) - 1) + [True]
-        told = [result for batch in batches for result in batch.results]
-        assert told == [Result(n, Status.SUCCEEDED, "", b"%d" % n * size, "t") for n in numbers]
+        received = [result for batch in batches for result in batch.results]
+        assert received == [Result(n, Status.SUCCEEDED, "", b"%d" % n * size, "t") for n in numbers]
 
     async def test_an_output_that_is_gone_is_none(self) -> None:
-        """The end is told all the same."""
+        """The end is still reported."""
         inbox = make_inbox()
         stream, number = await self.opened(inbox)
         inbox.push(Results(number, [Result(1, Status.SUCCEEDED, fetch=True)], last=True))
@@ -295,25 +295,25 @@ class TestResultStream:
         scope = frozenset({"default"})
         unknown = (1, "two", 3, 4, "five")
         inbox.push(Results(number, [], unknown=unknown, scope=scope, last=True))
-        told = await _next(stream)
-        assert told.results == [
+        received = await _next(stream)
+        assert received.results == [
             Result(1, Status.SUCCEEDED, "", b"one"),
             Result(2, Status.FAILED, "no"),
         ]
-        assert (told.refusals, told.last) == ((), False)
+        assert (received.refusals, received.last) == ((), False)
         (again,) = inbox.drain(10)
         assert isinstance(again, Wait)
         assert (again.ids, again.keys) == ((3, 4), ("five",))
         left = (3, 4, "five")
         inbox.push(Results(again.call, [], unknown=left, scope=scope, last=True))
-        told = await _next(stream)
-        assert [(target, why.reason) for target, why in told.refusals] == [
+        received = await _next(stream)
+        assert [(target, why.reason) for target, why in received.refusals] == [
             (target, ErrorReason.TASK_UNKNOWN) for target in (3, 4, "five")
         ]
-        assert told.last
+        assert received.last
 
     async def test_a_closed_stream_is_forgotten(self) -> None:
-        """The engine is told, once."""
+        """The engine is notified once."""
         inbox = make_inbox()
         stream, number = await self.opened(inbox)
         await stream.aclose()

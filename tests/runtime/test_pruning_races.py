@@ -52,7 +52,7 @@ async def test_a_task_pruned_during_its_look_up_is_not_redriven(tmp_path, in_bul
         await store.close()
 
 
-def test_an_old_parent_is_spared_for_its_second_child():
+def test_an_old_parent_is_kept_for_its_second_child():
     """The end of the first child made the engine remember the parent anew."""
     world = World(key_retention=MINUTE)
     parent = world.add(spec())

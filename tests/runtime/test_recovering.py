@@ -145,7 +145,7 @@ def ended(task_id: int, key: str = "") -> StoredTask:
 
 
 def test_what_was_read_late_never_hides_what_happened_since() -> None:
-    """A task that was deleted or put back meanwhile is not remembered as ended, nor is its key."""
+    """A task that was deleted or redriven meanwhile is not remembered as ended, nor is its key."""
     engine = real_engine(2, 10)
     clock = ManualClock()
     engine.restore([RecoveredChunk(finished=(ended(3), ended(2)))], clock.now())

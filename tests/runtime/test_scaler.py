@@ -46,7 +46,7 @@ class Receiver:
 
 
 class Pauses(ManualClock):
-    """A clock that tells when somebody begins to wait for it."""
+    """A clock that signals when somebody begins to wait for it."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -71,8 +71,8 @@ def scalers(receiver: Receiver, clock: ManualClock) -> Scalers:
 
 async def test_wish_is_posted_with_its_token(receiver: Receiver) -> None:
     """The webhook learns pool and number, under the configured token."""
-    async with scalers(receiver, ManualClock()) as told:
-        told.want("gpu", 3)
+    async with scalers(receiver, ManualClock()) as notifier:
+        notifier.want("gpu", 3)
         request, answer = await receiver.asked.get()
         assert request.headers["authorization"] == "Bearer a-token-of-some-length"
         assert json.loads(request.content) == {"pool": "gpu", "desired": 3, "number": 1}
@@ -81,11 +81,11 @@ async def test_wish_is_posted_with_its_token(receiver: Receiver) -> None:
 
 async def test_only_newest_wish_follows_a_slow_answer(receiver: Receiver) -> None:
     """While a request is out wishes replace each other, and requests never overlap."""
-    async with scalers(receiver, ManualClock()) as told:
-        told.want("gpu", 1)
+    async with scalers(receiver, ManualClock()) as notifier:
+        notifier.want("gpu", 1)
         first, answer = await receiver.next()
         for desired in (2, 3, 4):
-            told.want("gpu", desired)
+            notifier.want("gpu", desired)
         assert receiver.asked.empty()
         answer.set_result(200)
         second, answer = await receiver.next()
@@ -99,11 +99,11 @@ async def test_only_newest_wish_follows_a_slow_answer(receiver: Receiver) -> Non
 async def test_failure_is_tried_again_with_the_newest_wish(receiver: Receiver, status: int) -> None:
     """A webhook that fails gets what is wanted by then, after a pause."""
     clock = ManualClock()
-    async with scalers(receiver, clock) as told:
-        told.want("gpu", 1)
+    async with scalers(receiver, clock) as notifier:
+        notifier.want("gpu", 1)
         _, answer = await receiver.next()
         answer.set_result(status)
-        told.want("gpu", 5)
+        notifier.want("gpu", 5)
         await clock.advance(SECOND)
         again, answer = await receiver.next()
         assert again["desired"] == 5
@@ -126,11 +126,11 @@ async def test_failure_is_tried_again_with_the_newest_wish(receiver: Receiver, s
 async def test_webhook_that_can_not_even_be_asked_fails_like_any_other(
     receiver: Receiver, caplog: pytest.LogCaptureFixture, hook: Webhook, transport: bool
 ) -> None:
-    """Somebody is told, again and again, and its line lives on."""
+    """The failure is reported each time, and the hook keeps running."""
     clock = Pauses()
     mock = httpx.MockTransport(receiver) if transport else None
-    async with Scalers([hook], clock, mock) as told:
-        told.want("gpu", 1)
+    async with Scalers([hook], clock, mock) as notifier:
+        notifier.want("gpu", 1)
         for seconds in (1, 2, 4):
             await asyncio.wait_for(clock.begun.get(), 10)
             await clock.advance(seconds * SECOND)
@@ -138,16 +138,16 @@ async def test_webhook_that_can_not_even_be_asked_fails_like_any_other(
     assert hook.url not in caplog.text
 
 
-async def test_wish_that_was_told_is_not_told_again(receiver: Receiver) -> None:
+async def test_unchanged_desired_slots_are_not_sent_again(receiver: Receiver) -> None:
     """Going up and back down while a request is out leaves nothing to say."""
-    async with scalers(receiver, ManualClock()) as told:
-        told.want("gpu", 2)
+    async with scalers(receiver, ManualClock()) as notifier:
+        notifier.want("gpu", 2)
         _, answer = await receiver.next()
-        told.want("gpu", 9)
-        told.want("gpu", 2)
-        told.want("other", 7)
+        notifier.want("gpu", 9)
+        notifier.want("gpu", 2)
+        notifier.want("other", 7)
         answer.set_result(200)
-        told.want("gpu", 3)
+        notifier.want("gpu", 3)
         body, answer = await receiver.next()
         assert body["desired"] == 3
         answer.set_result(200)
@@ -155,8 +155,8 @@ async def test_wish_that_was_told_is_not_told_again(receiver: Receiver) -> None:
 
 async def test_end_does_not_wait_for_a_webhook(receiver: Receiver) -> None:
     """A server that stops leaves requests behind."""
-    async with scalers(receiver, ManualClock()) as told:
-        told.want("gpu", 2)
+    async with scalers(receiver, ManualClock()) as notifier:
+        notifier.want("gpu", 2)
         await receiver.next()
     assert receiver.under_way == 0
 

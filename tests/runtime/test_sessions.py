@@ -143,7 +143,7 @@ async def test_a_session_is_lost_once() -> None:
 
 
 async def test_effects_for_a_lost_session_are_dropped_but_leases_come_back() -> None:
-    """Nobody is there to be told anything."""
+    """Nobody is there to be notified."""
     desk = Desk()
     desk.session.lost(clean=False)
     desk.inbox.drain(10)
@@ -233,7 +233,7 @@ class TestEnds:
         assert desk.inbox.drain(10) == []
 
     async def test_a_session_replaced_by_its_resume_ends(self) -> None:
-        """What was queued goes out before, and no loss is told."""
+        """What was queued goes out before, and no loss is reported."""
         desk = Desk()
         await joined(desk)
         dropped = Dropped(desk.session.number)
@@ -242,7 +242,7 @@ class TestEnds:
         desk.session.lost(clean=False)
         assert desk.inbox.drain(10) == []
 
-    async def test_a_shutdown_is_told_to_all_also_to_those_that_come_later(self) -> None:
+    async def test_a_shutdown_is_announced_to_current_and_later_sessions(self) -> None:
         """Their streams go on."""
         desk = Desk()
         desk.sessions.shutdown("maintenance", not_leader=False)

@@ -49,7 +49,7 @@ def ids(*batches: WatchBatch) -> list[int]:
 
 
 class Post:
-    """Watchers of a leader, with an engine that answers as told."""
+    """Watchers of a leader, with an engine that answers as scripted."""
 
     def __init__(self, *, buffer_max: int = 100, disk: MemoryDisk | None = None) -> None:
         self.clock = ManualClock()
@@ -83,10 +83,10 @@ class Post:
             for event in self.inbox.drain(1000):
                 self.seen.append(event)
                 if isinstance(event, Watch):
-                    told = tuple(self.ended[i] for i in event.ids if i in self.ended)
+                    ended = tuple(self.ended[i] for i in event.ids if i in self.ended)
                     names: tuple[TaskRef, ...] = (*event.ids, *event.keys)
                     rest = tuple(name for name in names if name not in self.ended)
-                    self.watchers.begin(Watching(event.call, told, rest))
+                    self.watchers.begin(Watching(event.call, ended, rest))
                 elif isinstance(event, ListTasks):
                     self.inbox.resolve(event.call, Page(self.live, 0))
 
@@ -106,7 +106,7 @@ class Post:
             self.watchers.publish(Publish(list(events)))
 
     def unwatched(self) -> int:
-        """How many watches less the engine was told of."""
+        """How many closed watches were reported to the engine."""
         return sum(isinstance(event, Unwatch) for event in self.seen)
 
 
@@ -121,7 +121,7 @@ async def leader(**given: Any) -> AsyncIterator[Post]:
 
 
 async def read(stream: WatchStream) -> WatchBatch:
-    """What a watcher is told next, which must be there."""
+    """What a watcher receives next, which must be there."""
     return await done(anext(stream))
 
 
@@ -145,7 +145,7 @@ async def refused(stream: WatchStream) -> ErrorReason:
 
 
 class TestFilter:
-    """Which events a watcher is told."""
+    """Which events a watcher receives."""
 
     @pytest.mark.parametrize(
         ("wanted", "expected"),
@@ -189,7 +189,7 @@ class TestFilter:
             await post.commit(event(1), event(2, pool="p"))
             assert ids(await read(broad), await read(named)) == [2, 2]
 
-    async def test_named_tasks_that_have_ended_are_told_at_once(self) -> None:
+    async def test_named_tasks_that_have_ended_are_reported_at_once(self) -> None:
         """Whether the engine or only the store still knows them; the rest is said to be unknown."""
         async with leader() as post:
             await post.commit(event(1), event(2, key="a"), event(3, pool="secret"))
@@ -206,7 +206,7 @@ class TestFilter:
 class TestOrder:
     """Events come in order, with cursors between them."""
 
-    async def test_what_comes_together_is_told_together(self) -> None:
+    async def test_events_that_arrive_together_are_sent_together(self) -> None:
         """Several batches that a watcher has not read yet are one."""
         async with leader() as post:
             stream = await done(post.watchers.open(ENDS))
@@ -222,14 +222,14 @@ class TestOrder:
             stream = await done(post.watchers.open(ENDS))
             await post.commit(event(1), event(2))
             await post.commit(event(3))
-            told = await read(stream)
-            places = [cursors.decode(cursor) for _, cursor in told.events]
+            received = await read(stream)
+            places = [cursors.decode(cursor) for _, cursor in received.events]
             assert [(c.position, c.index) for c in places if c is not None] == [
                 (1, 1),
                 (1, 2),
                 (2, 1),
             ]
-            assert told.cursor == told.events[-1][1]
+            assert received.cursor == received.events[-1][1]
 
     async def test_a_step_that_wrote_nothing_goes_on_counting(self) -> None:
         """Its events belong to the position before."""
@@ -237,8 +237,8 @@ class TestOrder:
             stream = await done(post.watchers.open(ALL))
             await post.commit(event(1))
             post.watchers.publish(Publish([event(2, Status.READY)]))
-            told = await read(stream)
-            places = [cursors.decode(cursor) for _, cursor in told.events]
+            received = await read(stream)
+            places = [cursors.decode(cursor) for _, cursor in received.events]
             assert [(c.position, c.index) for c in places if c is not None] == [(1, 1), (1, 2)]
 
 
@@ -253,9 +253,9 @@ class TestResume:
             cursor = (await read(first)).cursor
             await post.commit(event(1), event(2))
             await post.commit(event(3), event(4))
-            told = await read(first)
+            received = await read(first)
             if after:
-                cursor = told.events[after - 1][1]
+                cursor = received.events[after - 1][1]
             await first.aclose()
             await post.commit(event(5))
             second = await done(post.watchers.open(ENDS, after_cursor=cursor))
@@ -326,12 +326,12 @@ class TestResume:
             await post.store.release_leadership(post.term)
         async with leader(disk=disk) as post:
             stream = await done(post.watchers.open(ENDS, after_cursor=cursor))
-            told = await read(stream)
-            assert ids(told) == [1, 2, 3]
-            again = await done(post.watchers.open(ENDS, after_cursor=told.events[1][1]))
+            received = await read(stream)
+            assert ids(received) == [1, 2, 3]
+            again = await done(post.watchers.open(ENDS, after_cursor=received.events[1][1]))
             assert ids(await read(again)) == [2, 3]
 
-    async def test_live_tasks_are_told_as_they_stand_if_all_transitions_are_wanted(self) -> None:
+    async def test_live_tasks_are_reported_if_all_transitions_are_wanted(self) -> None:
         """One event each, after the ends."""
         disk = MemoryDisk()
         async with leader(disk=disk) as post:

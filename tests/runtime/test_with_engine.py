@@ -116,7 +116,7 @@ async def refusal(work: asyncio.Task[Any]) -> ErrorReason:
 class TestLife:
     """From submit to result."""
 
-    async def test_a_task_runs_and_its_result_is_told(self) -> None:
+    async def test_a_task_runs_and_its_result_is_returned(self) -> None:
         """To whoever waits, with its output; the worker gets its receipt."""
         async with real() as rig:
             session = await joined(rig)
@@ -125,8 +125,8 @@ class TestLife:
             (lease,) = await leases(session)
             assert (lease.task_id, lease.attempt, lease.spec.payload) == (task_id, 1, b"in")
             session.reported(1, [Completed(lease.lease, b"out", "text/plain")])
-            (told,) = [results async for results in stream]
-            assert told.results == [Result(task_id, Status.SUCCEEDED, "", b"out", "text/plain")]
+            (received,) = [results async for results in stream]
+            assert received.results == [Result(task_id, Status.SUCCEEDED, "", b"out", "text/plain")]
             assert await done(session.outbound()) == [Receipt(session.number, 1, 0)]
 
     async def test_a_receipt_means_that_the_report_is_durable(self) -> None:
@@ -190,7 +190,7 @@ class TestLife:
 
     @pytest.mark.parametrize("seed", range(5))
     async def test_whatever_the_store_does_each_task_ends_once(self, seed: int) -> None:
-        """Outages and lost answers by chance: 30 tasks, 30 results, one attempt each."""
+        """Outages and lost answers at random: 30 tasks, 30 results, one attempt each."""
         disk = MemoryDisk()
         rig = Rig(ManualClock(), disk, FaultyStore(MemoryStore(disk), seed=seed, rate=0.4))
         await rig.lead()
@@ -246,8 +246,8 @@ class TestReads:
             assert detail.view.spec.payload == b"in"
             assert await done(rig.ask(lambda call: Cancel(call, task_id))) == Done(False)
             stream = rig.driver.inbox.results(lambda call: Wait(call, (), ("a",), None))
-            (told,) = [results async for results in stream]
-            assert told.results == [Result(task_id, 6, "", b"out", "text/plain")]
+            (received,) = [results async for results in stream]
+            assert received.results == [Result(task_id, 6, "", b"out", "text/plain")]
 
     async def test_a_task_in_a_foreign_pool_is_as_unknown_as_none(self) -> None:
         """Word for word, so that nobody can tell."""
@@ -366,7 +366,7 @@ class TestMemoryOfTheStore:
 
 
 class TestPutBack:
-    """Ended tasks are put back, or deleted, with what the store knows of them."""
+    """Ended tasks are redriven, or deleted, with what the store knows of them."""
 
     @pytest.mark.parametrize("by_key", [True, False])
     async def test_a_redriven_task_runs_again_with_its_payload(self, by_key: bool) -> None:
@@ -403,7 +403,7 @@ class TestPutBack:
             read = rig.ask(lambda call: Get(call, task_id))
             assert await refusal(read) is ErrorReason.TASK_UNKNOWN
 
-    async def test_many_are_put_back_page_by_page(self) -> None:
+    async def test_many_are_redriven_page_by_page(self) -> None:
         """Those that ended without success, in the caller's pools, and each once."""
         pools = (PoolSettings("default"), PoolSettings("secret"))
         async with real(engine={"pools": pools}) as rig:
@@ -435,7 +435,7 @@ class TestPutBack:
 
 
 class TestForgottenParents:
-    """Tasks put back whose parents only the store knows: how those ended counts all the same."""
+    """Redriven tasks whose parents only the store knows: how those ended counts all the same."""
 
     FORGETFUL: ClassVar[dict[str, Any]] = {"finished_max": 0, "key_retention": 0}
 
@@ -465,7 +465,7 @@ class TestForgottenParents:
             assert rig.disk.live_ids() == []
 
     async def test_output_of_one_that_succeeded_can_be_read_again(self) -> None:
-        """The child is told its parents as it was the first time, also after a failover."""
+        """The child receives its parents as it did the first time, also after a failover."""
         async with real(engine=self.FORGETFUL) as rig:
             session = await joined(rig)
             (parent,) = await submitted(rig, task(key="p"))
@@ -483,7 +483,7 @@ class TestForgottenParents:
             )
             assert answer == Result(parent, 6, "", b"from the parent", "text/plain")
 
-    async def test_one_that_is_put_back_beside_its_child_has_its_payload(
+    async def test_one_that_is_redriven_beside_its_child_has_its_payload(
         self, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """Both calls are answered by one look-up, which finds the parent whole for one of them."""
@@ -509,7 +509,7 @@ class TestForgottenParents:
             assert (await leases(session))[0].spec.payload == b"in"
             assert (await view(rig, "c")).status == Status.BLOCKED
 
-    async def test_one_that_is_put_back_with_its_child_is_waited_for(self) -> None:
+    async def test_one_that_is_redriven_with_its_child_is_waited_for(self) -> None:
         """What lives counts more than how it once ended."""
         async with real(engine=self.FORGETFUL) as rig:
             session = await joined(rig)
@@ -564,9 +564,9 @@ class TestOvertaken:
             lease = await self.overtake(rig, session, question)
             assert not question.done()
             session.reported(lease.lease, [Completed(lease.lease, b"out", "text/plain")])
-            told = await done(question)
-            assert told.results == [Result(task_id, Status.SUCCEEDED, "", b"out", "text/plain")]
-            assert (told.refusals, told.last) == ((), True)
+            received = await done(question)
+            assert received.results == [Result(task_id, Status.SUCCEEDED, "", b"out", "text/plain")]
+            assert (received.refusals, received.last) == ((), True)
 
     @pytest.mark.parametrize("by_key", [True, False])
     async def test_a_watch_sees_the_next_end(self, by_key: bool) -> None:
@@ -593,9 +593,9 @@ class TestOvertaken:
             read = rig.ask(lambda call: Get(call, 77))
             assert await refusal(read) is ErrorReason.TASK_UNKNOWN
             stream = rig.driver.inbox.results(lambda call: Wait(call, (77,), (), None))
-            told = await done(anext(stream))
-            assert [target for target, _ in told.refusals] == [77]
-            assert told.last
+            received = await done(anext(stream))
+            assert [target for target, _ in received.refusals] == [77]
+            assert received.last
             watch = await done(rig.driver.watchers.open(WatchFilter(ids=(77,))))
             assert [target for target, _ in watch.refusals] == [77]
             await watch.aclose()
@@ -945,9 +945,9 @@ class TestShutdown:
             assert await done(rig.running) is Ending.STOPPED
             assert rig.disk.holder is None
             assert rig.disk.live_ids() == [waiting, late]
-            told = await done(session.outbound())
-            assert Receipt(session.number, 1, 0) in told
-            assert ShutdownNotice("the server has stopped", True) in told
+            received = await done(session.outbound())
+            assert Receipt(session.number, 1, 0) in received
+            assert ShutdownNotice("the server has stopped", True) in received
 
     async def test_with_nothing_running_it_stops_at_once(self) -> None:
         """Nobody is waited for."""

@@ -40,9 +40,9 @@ class History:
         put_above: Highest id there was then: what has a higher one came of that put or later.
         was_paused: Schedules that were paused since they were put.
         deleted: Tasks removed by hand.
-        redriven: How often each task was put back.
+        redriven: How often each task was redriven.
         inserted_at: Position of the batch that brought each task.
-        turns: What ended each task or put it back, in order: (position, status; 0 = put back).
+        turns: What ended each task or redrove it, in order: (position, status; 0 = redriven).
     """
 
     def __init__(self) -> None:
@@ -125,7 +125,7 @@ class History:
         """The end that decides an edge of a task that came with the batch at position `since`.
 
         Returns:
-            Its status; 0 if none is written yet; None if it can't be told, because something
+            Its status; 0 if none is written yet; None if it is unknown, because something
             happened to the parent in that very batch.
         """
         decisive = 0

@@ -63,7 +63,7 @@ class Known:
         succeeded: Attempts of which a worker said that they succeeded.
         failed_for_good: Tasks of which a worker said that trying again is of no use.
         cancelled: Tasks that a worker cancelled.
-        asked_redrive: Tasks that callers wanted to be put back.
+        asked_redrive: Tasks that callers wanted to be redriven.
         asked_cancel: Tasks, or keys, that callers wanted to be cancelled.
         backfilled: Schedules of which a range was created by hand.
         asked_delete: Tasks, or keys, that callers wanted to be deleted.
@@ -304,7 +304,7 @@ class Edges:
         """Whether the end that counts for an edge by id says that it did not hold, or that it did.
 
         That is the parent's last end when the task came, or else its first one after that, whatever
-        became of the parent when it was put back.
+        became of the parent when it was redriven.
         """
         history, parent = self._known.history, edge.target
         if not isinstance(parent, int) or parent in history.deleted:
@@ -375,7 +375,7 @@ class Occurrences:
             if other < row.task_id and other in history.live:
                 change = batch.changed.get(other)
                 if change is not None and change.status == Status.READY:
-                    continue  # put back by hand, maybe later in this very batch
+                    continue  # redriven by hand, maybe later in this very batch
                 self._known.broken(self.invariant, f"{name}: {row.task_id} beside live {other}")
 
     def _is_in_line(self, name: str, task_id: int) -> None:
@@ -488,14 +488,14 @@ class Answers:
         """A cancel was acknowledged: the task ended as cancelled."""
         history = self._known.history
         ids = history.by_key.get(target, ()) if isinstance(target, str) else (target,)
-        # Put back in the batch that cancelled it, its end leaves no trace.
+        # Redriven in the batch that cancelled it, its end leaves no trace.
         if any(history.has_ended(i, Status.CANCELLED) or i in history.redriven for i in ids):
             return
         if not any(i in self._known.asked_redrive for i in (*ids, target)) and not self._known.bulk:
             self._known.broken(self.invariant, f"{target} was said to be cancelled, it is not")
 
     def denied(self, target: TaskRef | None) -> None:
-        """Somebody was told that there is no such task, though there was one when he asked."""
+        """Somebody was told that there is no such task, though there was one when they asked."""
         known = self._known
         row = known.history.rows.get(target) if isinstance(target, int) else None
         if row is None or target in known.asked_delete or row.spec.key in known.asked_delete:

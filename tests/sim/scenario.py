@@ -291,7 +291,7 @@ class Scenario:
             self._plan_capacity()
 
     async def _redrive(self) -> None:
-        """Sometimes two people put back the same task."""
+        """Sometimes two people redrive the same task."""
         target = self._target()
         if self.rng.random() < 0.4:
             self.world.spawn(self.callers.redrive(target))

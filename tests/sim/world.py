@@ -107,7 +107,7 @@ class Process:
         engine: Its engine, while it serves.
         is_dead: Whether it crashed or ended.
         epoch: Epoch of its last term; 0 = it had none.
-        links: What is told when the process is gone: connections of workers and callers.
+        links: What is notified when the process is gone: connections of workers and callers.
     """
 
     def __init__(self, world: World, machine: Machine, number: int) -> None:

@@ -75,7 +75,7 @@ class TestUnfitValues:
             await store.commit(leadership, batch(1, inserted(1, at=1 << 70)))
         await store.commit(leadership, batch(1, inserted(1)))
 
-    async def test_a_text_that_is_none_is_refused(self, place: SqlPlace) -> None:
+    async def test_an_invalid_string_is_refused(self, place: SqlPlace) -> None:
         """A lone surrogate has no bytes; admission lets none through."""
         store, leadership = await opened(place)
         with pytest.raises(Rejected):
@@ -123,7 +123,7 @@ class TestQuarantine:
         await store.commit(leadership, batch(2, saved[0]))
         assert (await recovered(store, leadership)).schedules[0] == saved[0].schedule
 
-    async def test_an_ended_task_that_cannot_be_read_is_told_by_its_columns(
+    async def test_an_unreadable_ended_task_is_reported_from_its_columns(
         self, place: SqlPlace
     ) -> None:
         """Spec and change are filled in as far as columns know them."""
@@ -197,10 +197,10 @@ class TestWhatAdmissionLetsThrough:
     @pytest.mark.parametrize("seed", range(3))
     async def test_nothing_of_it_is_poison(self, place: SqlPlace, seed: int) -> None:
         """A hundred tasks of the oddest texts commit in one batch, and come back."""
-        chance = random.Random(seed)
+        rng = random.Random(seed)
         rows: list[Mutation] = []
         for number in range(1, 101):
-            odd = clean(_odd_text(chance))
+            odd = clean(_odd_text(rng))
             past = PastAttempt(1, odd[:50], EPOCH_START, EPOCH_START, "failed", odd)
             fit = odd.replace("\0", "")[:200] or "x"
             rows.append(inserted(number, key=f"{number} {fit}", kind=fit, tags=((fit, odd),)))
@@ -214,10 +214,10 @@ class TestWhatAdmissionLetsThrough:
                 assert found[row.task_id].change == row
 
 
-def _odd_text(chance: random.Random) -> str:
+def _odd_text(rng: random.Random) -> str:
     """NUL, lone surrogates, control characters, marks, and what lies beyond 16 bits."""
     ranges = ((0, 0x20), (0x7F, 0xA0), (0xD800, 0xDFFF), (0xFDD0, 0xFFFF), (0x10000, 0x10FFFF))
-    return "".join(chr(chance.randint(*chance.choice(ranges))) for _ in range(chance.randrange(80)))
+    return "".join(chr(rng.randint(*rng.choice(ranges))) for _ in range(rng.randrange(80)))
 
 
 class TestAgainstAModel:
@@ -254,34 +254,34 @@ def _sorted(tasks: list[StoredTask]) -> list[StoredTask]:
 class _RandomLog:
     """Makes batches that an engine might make."""
 
-    def __init__(self, chance: random.Random) -> None:
+    def __init__(self, rng: random.Random) -> None:
         self.ids: list[int] = []
-        self._chance = chance
+        self._rng = rng
         self._live: dict[int, Status] = {}
         self._ended: set[int] = set()
         self._now = EPOCH_START
 
     def step(self) -> list[Mutation]:
         """One batch."""
-        chance = self._chance
+        rng = self._rng
         self._now += 10
         made: list[Mutation] = []
-        for _ in range(chance.randrange(8)):
+        for _ in range(rng.randrange(8)):
             number = pack(200, 1, len(self.ids) + 1)
             self.ids.append(number)
-            made.append(inserted(number, at=self._now, key=f"key-{chance.randrange(30)}"))
+            made.append(inserted(number, at=self._now, key=f"key-{rng.randrange(30)}"))
             self._live[number] = Status.READY
         for number in list(self._live):
-            if chance.random() < 0.3:
+            if rng.random() < 0.3:
                 made += self._change(number)
-        if chance.random() < 0.3:
-            made.append(TasksPruned(self._now - chance.randrange(100), chance.randrange(1, 12)))
-        elif self._ended and chance.random() < 0.2:
-            made.append(TaskDeleted(chance.choice(sorted(self._ended))))
+        if rng.random() < 0.3:
+            made.append(TasksPruned(self._now - rng.randrange(100), rng.randrange(1, 12)))
+        elif self._ended and rng.random() < 0.2:
+            made.append(TaskDeleted(rng.choice(sorted(self._ended))))
         return made
 
     def _change(self, number: int) -> list[Mutation]:
-        status = self._chance.choice((Status.RUNNING, Status.RETRYING, Status.SUCCEEDED))
+        status = self._rng.choice((Status.RUNNING, Status.RETRYING, Status.SUCCEEDED))
         made: list[Mutation] = [changed(number, status, at=self._now)]
         self._live[number] = status
         if status is Status.SUCCEEDED:

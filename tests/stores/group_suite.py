@@ -159,15 +159,15 @@ class TestGroupsAgainstAModel:
         """With tiny windows, so that pages cross their edges."""
         for name, size in (("SAMPLE", 9), ("SPEC_WINDOW", 50), ("LOOKED_AT_MAX", 40)):
             monkeypatch.setattr(pages, name, size)
-        chance, top = random.Random(first), first - 1
+        rng, top = random.Random(first), first - 1
         store, term = await opened(place)
         model = MemoryStore(MemoryDisk())
         model_term = await lead(model)
         for position in range(1, 31):
             now = EPOCH_START + position
-            new = _submissions(chance, top, now)
+            new = _submissions(rng, top, now)
             top = new[-1].task_id
-            rows = [*new, *_changes(chance, await recovered(model, model_term), ids(new), now)]
+            rows = [*new, *_changes(rng, await recovered(model, model_term), ids(new), now)]
             await model.commit(model_term, batch(position, *rows))
             await store.commit(term, batch(position, *rows))
             if position % 10:
@@ -183,39 +183,39 @@ class TestGroupsAgainstAModel:
             assert whole == await model.load_tasks(known)
         for wanted in FILTERS:
             for order in (*ORDERS, {"ended_after": 25}):
-                query = FinishedQuery(filter=wanted, limit=chance.choice((7, 100)), **order)
+                query = FinishedQuery(filter=wanted, limit=rng.choice((7, 100)), **order)
                 assert await all_pages(store, query) == await all_pages(model, query), query
 
 
-def _submissions(chance, top, now):
+def _submissions(rng, top, now):
     rows = []
     for _ in range(3):
-        key = f"key-{chance.randrange(3)}"
-        spec = chance.choice(
+        key = f"key-{rng.randrange(3)}"
+        spec = rng.choice(
             [{}, {"kind": "b"}, {"tenant": "t"}, {"tags": (("n", "Word"),)}, {"key": key}]
         )
-        first = top + chance.choice((1, 1, 2))
-        top = first + chance.randrange(14)
+        first = top + rng.choice((1, 1, 2))
+        top = first + rng.randrange(14)
         rows += members(first, top, at=now, **spec)
     return rows
 
 
-def _changes(chance, state, new, now):
+def _changes(rng, state, new, now):
     rows = []
     for n in (*ids(state.live), *new):
-        if chance.random() < (0.5 if n % 17 else 0.05):
-            rows += chance.choice(
+        if rng.random() < (0.5 if n % 17 else 0.05):
+            rows += rng.choice(
                 [
                     [changed(n, Status.RUNNING, at=now, lease=1 + n % 1000, holder=b"h")],
                     [changed(n, Status.RETRYING, at=now)],
-                    [changed(n, Status.FAILED, at=now, message=chance.choice(("a WORD", "no")))],
+                    [changed(n, Status.FAILED, at=now, message=rng.choice(("a WORD", "no")))],
                     [changed(n, at=now), output(n, b"%d" % n)],
                 ]
             )
-    for task in chance.sample(state.finished, min(len(state.finished), chance.randrange(4))):
+    for task in rng.sample(state.finished, min(len(state.finished), rng.randrange(4))):
         if task.change.status == Status.FAILED:
-            status = chance.choice((Status.READY, Status.RUNNING, Status.CANCELLED))
+            status = rng.choice((Status.READY, Status.RUNNING, Status.CANCELLED))
             rows.append(changed(task.task_id, status, at=now))
         else:
             rows.append(TaskDeleted(task.task_id))
-    return [*rows, TasksPruned(now - 8, chance.randrange(1, 60))]
+    return [*rows, TasksPruned(now - 8, rng.randrange(1, 60))]

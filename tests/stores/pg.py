@@ -95,10 +95,10 @@ class Cluster:
         """Whether this very process is ready; one that was killed has left its word behind."""
         assert self.process is not None
         try:
-            told = (self._directory / "data" / "postmaster.pid").read_text(encoding="utf-8")
+            pid_file = (self._directory / "data" / "postmaster.pid").read_text(encoding="utf-8")
         except FileNotFoundError:
             return False
-        return told.startswith(f"{self.process.pid}\n") and "ready" in told
+        return pid_file.startswith(f"{self.process.pid}\n") and "ready" in pid_file
 
     def _launch(self, arguments: list[str]) -> None:
         with (self._directory / "log").open("ab") as log:

@@ -11,7 +11,7 @@ MARKER = re.compile(rb"<(\w+):(\d+)>")
 
 
 def marker(part: str, number: int) -> str:
-    """A text that names one part of one task."""
+    """A string that names one part of one task."""
     return f"<{part}:{number}>"
 
 

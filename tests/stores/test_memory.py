@@ -72,7 +72,7 @@ async def test_only_so_many_finished_tasks_are_kept() -> None:
     assert await store.load_outputs([7]) == {}
 
 
-async def test_a_reader_of_ends_is_told_what_the_bound_took() -> None:
+async def test_a_reader_of_ends_learns_what_the_bound_evicted() -> None:
     """Who resumes behind a forgotten end must not believe that nothing happened."""
     store = await ended(MemoryDisk(finished_max=3), *range(1, 11))
     with pytest.raises(Forgotten):

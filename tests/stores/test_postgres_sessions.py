@@ -133,15 +133,15 @@ async def test_a_silent_lock_session_ends_the_term(place: PostgresPlace, cluster
 async def test_all_who_ask_over_a_dead_lock_session_hear_that_the_term_is_over(
     place: PostgresPlace, cluster: Cluster
 ) -> None:
-    """Several ask at once: whoever waited while another found the session dead is told the same."""
+    """Several ask at once: whoever waited while another found the session dead is fenced too."""
     async with Relay([cluster.port]) as proxy:
         url = cluster.tcp_url.replace(str(cluster.port), str(proxy.port))
         store = place.open_with(lock_url=url, keepalive=0, session_timeout=SECOND)
         leadership = await lead(store)
         proxy.responses.pause()
         asking = [leadership.check() for _ in range(5)]
-        told = await asyncio.gather(*asking, return_exceptions=True)
-        assert [type(each) for each in told] == [Fenced] * 5
+        outcomes = await asyncio.gather(*asking, return_exceptions=True)
+        assert [type(each) for each in outcomes] == [Fenced] * 5
         proxy.responses.resume()
         again = await lead_soon(store)
         assert again.epoch == leadership.epoch + 1
@@ -162,7 +162,7 @@ async def test_a_new_leader_ends_sessions_of_older_epochs_only(place: PostgresPl
     await new.commit(second, batch(2, inserted(2)))
 
 
-# --- connections and what befalls them -----------------------------------------------------------
+# --- connection faults ---------------------------------------------------------------------------
 
 
 async def test_sessions_are_set_up_for_what_can_go_wrong(place: PostgresPlace) -> None:
@@ -294,7 +294,7 @@ async def test_a_database_that_does_not_exist_is_no_outage(
         await acquire(place.open_with(url=cluster.tcp_url.replace("/postgres", "/nowhere")))
 
 
-async def test_rights_that_are_missing_are_told_before_leading_and_waited_for_afterwards(
+async def test_missing_privileges_are_reported_before_leading_and_awaited_afterwards(
     place: PostgresPlace, cluster: Cluster
 ) -> None:
     """A leader whose rights were taken away gets them back, as a rule."""
@@ -318,7 +318,7 @@ async def test_rights_that_are_missing_are_told_before_leading_and_waited_for_af
         await place.execute("DROP ROLE guest")
 
 
-async def test_a_url_that_is_none_is_told_so() -> None:
+async def test_an_invalid_url_is_reported() -> None:
     """A slip of the pen is no outage."""
     store = PostgresStore(PostgresSettings("mysql://x"))
     with pytest.raises(Unusable, match=r"store\.url"):

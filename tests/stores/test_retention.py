@@ -159,14 +159,14 @@ async def test_a_dependency_on_a_key_keeps_only_its_last_task(log):
 async def test_random_lifetimes_expire_in_time(log, per_hour, monkeypatch):
     """Across takeovers and deletions, every task is stored whole until it expires, then leaves."""
     monkeypatch.setattr(pruning, "MOVED_MAX", 5)
-    chance, top = random.Random(per_hour), 0
+    rng, top = random.Random(per_hour), 0
     due, ended_at = {}, {}
     for hour in range(60):
         await log.prune(hour)
         numbers = range(top + 1, top + 1 + (per_hour if hour < 30 else 1))
         top = numbers[-1]
         share = 0.5 if hour % 10 == 5 else 0.04
-        due |= {n: hour + chance.randrange(50) * (chance.random() < share) for n in numbers}
+        due |= {n: hour + rng.randrange(50) * (rng.random() < share) for n in numbers}
         await log.write(*log.submitted(numbers, keyed=hour % 3 == 0))
         await log.write(*log.retried(numbers[::7]))
         ending = [n for n, at in due.items() if at == hour]
@@ -175,7 +175,7 @@ async def test_random_lifetimes_expire_in_time(log, per_hour, monkeypatch):
         if hour % 6 != 5:
             continue
         retained = sorted(n for n, at in ended_at.items() if at >= hour - 20)
-        deleted = chance.sample(retained, 2)
+        deleted = rng.sample(retained, 2)
         await log.write(*map(TaskDeleted, deleted))
         ended_at |= dict.fromkeys(deleted, -100)
         retained = [n for n in retained if n not in deleted]

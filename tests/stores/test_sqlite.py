@@ -116,7 +116,7 @@ async def test_a_batch_of_any_size_is_written_whole(place: Place, count: int) ->
     assert sorted(ids(found.finished)) == list(range(1, count + 1, 2))
 
 
-async def test_a_text_where_a_number_belongs_hides_no_other_task(place: Any) -> None:
+async def test_a_string_in_a_numeric_column_hides_no_other_task(place: Any) -> None:
     """What somebody did by hand costs the quick way of reading, and nothing else."""
     store, _ = await written(place, *finished(1), *finished(2, key="a"))
     place.execute("UPDATE cronoq_ends SET at = 'yesterday' WHERE id = 1")

@@ -84,7 +84,7 @@ async def test_files_are_their_owners_alone(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("full_sync", "expected"), [(True, 2), (False, 1)])
-def test_commits_wait_for_the_disk_unless_told_not_to(
+def test_commits_wait_for_the_disk_unless_configured_not_to(
     tmp_path: Path, full_sync: bool, expected: int
 ) -> None:
     """The connection that writes is set so."""
@@ -147,7 +147,7 @@ MOUNTS = """\
         ("/mnt/sharedX", "ext4"),
     ],
 )
-def test_the_innermost_mount_tells_the_file_system(
+def test_the_innermost_mount_determines_the_file_system(
     tmp_path: Path, directory: str, expected: str
 ) -> None:
     """As the kernel lists them."""

@@ -129,10 +129,10 @@ def npm(lock: Path) -> list[Component]:
 def rust(crate: Path) -> list[Component]:
     """Return what a crate of ours needs on any platform, with all features."""
     command = ("cargo", "metadata", "--locked", "--all-features", "--format-version", "1")
-    told = json.loads(_output(*command, cwd=crate))
-    packages = {one["id"]: one for one in told["packages"]}
-    nodes = {one["id"]: one for one in told["resolve"]["nodes"]}
-    root = told["resolve"]["root"]
+    metadata = json.loads(_output(*command, cwd=crate))
+    packages = {one["id"]: one for one in metadata["packages"]}
+    nodes = {one["id"]: one for one in metadata["resolve"]["nodes"]}
+    root = metadata["resolve"]["root"]
     wanted, seen = [root], {root}
     while wanted:
         for dep in nodes[wanted.pop()]["deps"]:

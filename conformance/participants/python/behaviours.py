@@ -31,7 +31,7 @@ class Gates:
         self._early: dict[int, collections.deque[JsonObject]] = {}
 
     def wait(self, task_id: int) -> Ending:
-        """Returns the future of the next ending that is told for this task."""
+        """Returns the future of the next ending that is set for this task."""
         ending: Ending = concurrent.futures.Future()
         with self._lock:
             early = self._early.get(task_id)
@@ -182,7 +182,7 @@ class Behaviours:
 
 
 def needs_thread(behaviour: JsonObject) -> bool:
-    """Tells whether a behaviour computes or cannot be stopped, which blocks whatever runs it."""
+    """Returns whether a behaviour computes or cannot be stopped, which blocks whatever runs it."""
     parts = [*behaviour.get("attempts", ()), *filter(None, [behaviour.get("then")])]
     here = behaviour["act"] == "busy" and not behaviour.get("on_loop", False)
     here = here or (behaviour["act"] == "block" and behaviour.get("ignore_stop", False))

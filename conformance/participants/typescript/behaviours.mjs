@@ -10,7 +10,7 @@ class Gates {
     #waiting = new Map();
     #early = new Map();
 
-    /** The next ending that is told for this task. */
+    /** The next ending that is set for this task. */
     wait(taskId) {
         const early = this.#early.get(taskId)?.shift();
         let leave = () => undefined;

@@ -13,9 +13,9 @@ import (
 type verdict struct {
 	Operations int `json:"operations"`
 	Tasks      int `json:"tasks"`
-	// Acknowledged counts the tasks of which somebody was told that they were admitted.
+	// Acknowledged counts the tasks whose admission was confirmed to a caller.
 	Acknowledged int `json:"acknowledged"`
-	// Lost names acknowledged tasks that somebody was told, later, do not exist.
+	// Lost names acknowledged tasks that were later reported not to exist.
 	Lost []string `json:"lost"`
 	// Forgotten names reports with a receipt whose attempt went down with a leader all the same.
 	Forgotten []string `json:"forgotten"`
@@ -99,19 +99,19 @@ func described(part []porcupine.Operation) []string {
 	return lines
 }
 
-// lost finds tasks that were missing after somebody was told that they are there.
+// lost finds tasks that were missing after they were reported to exist.
 func lost(operations []operation) []string {
-	told := map[string]int64{}
+	acknowledgedAt := map[string]int64{}
 	for _, each := range operations {
 		if each.Op == "submit" && each.known() {
-			if at, ok := told[each.Key]; !ok || each.end() < at {
-				told[each.Key] = each.end()
+			if at, ok := acknowledgedAt[each.Key]; !ok || each.end() < at {
+				acknowledgedAt[each.Key] = each.end()
 			}
 		}
 	}
 	found := []string{}
 	for _, each := range operations {
-		at, ok := told[each.Key]
+		at, ok := acknowledgedAt[each.Key]
 		if each.Missing && ok && each.Call > at {
 			found = append(found, each.String())
 		}
@@ -169,8 +169,8 @@ func stale(operations []operation) []string {
 	return found
 }
 
-// ids holds the ids that were told against each other: each is one task's, and whoever submits
-// after somebody was told an id gets a higher one.
+// ids checks the returned ids against each other: each is one task's, and whoever submits
+// after an id was returned gets a higher one.
 func ids(operations []operation) []string {
 	found := []string{}
 	owners := map[uint64]string{}

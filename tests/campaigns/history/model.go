@@ -24,7 +24,7 @@ const (
 // operation is held against this point, and moves it.
 type task struct {
 	exists  bool
-	id      uint64 // 0: nobody was told
+	id      uint64 // 0: never returned
 	attempt int
 	stage   stage
 	// backedOff says that the wait after this attempt was seen: it is not offered again.
@@ -151,7 +151,7 @@ func seen(at task, done operation) []task {
 	return only(at.moved(done.Attempt, there))
 }
 
-// reaches tells whether a living task can come to this point, or is there.
+// reaches reports whether a living task can come to this point, or is there.
 func (t task) reaches(attempt int, there stage) bool {
 	if attempt != t.attempt {
 		return attempt > t.attempt
@@ -159,7 +159,7 @@ func (t task) reaches(attempt int, there stage) bool {
 	return there >= t.stage || t.offeredAgain(there)
 }
 
-// offeredAgain tells whether an attempt that no worker was given can go to and fro.
+// offeredAgain reports whether an attempt that no worker was given can go to and fro.
 func (t task) offeredAgain(there stage) bool {
 	return t.started < t.attempt && !t.backedOff && there == runs
 }
@@ -191,7 +191,7 @@ func seenEnded(at task, done operation) []task {
 	return at.endedWith(attempt)
 }
 
-// canEnd tells whether a living task can end so, with this attempt as its last; -1: with any.
+// canEnd reports whether a living task can end so, with this attempt as its last; -1: with any.
 func (t task) canEnd(status string, attempt int) bool {
 	switch status {
 	case "succeeded":

@@ -23,7 +23,7 @@ type operation struct {
 	Call int64 `json:"call"`
 	// Return is when its outcome was known; absent: never.
 	Return *int64 `json:"return"`
-	// ID is the task's, of a submit; 0: not told.
+	// ID is the task's, of a submit; 0: not reported.
 	ID uint64 `json:"id"`
 	// Duplicate is what a submit answered.
 	Duplicate bool `json:"duplicate"`
@@ -31,7 +31,7 @@ type operation struct {
 	Missing bool `json:"missing"`
 	// Status is what was seen, in lower case.
 	Status string `json:"status"`
-	// Attempt is the number seen, started or reported; -1: not told.
+	// Attempt is the number seen, started or reported; -1: not reported.
 	Attempt int `json:"attempt"`
 	// Output is what a wait returned, or a worker reported.
 	Output string `json:"output"`

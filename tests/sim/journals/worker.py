@@ -34,7 +34,7 @@ class Call(NamedTuple):
 
 
 def program(payload: bytes, origin: bytes) -> list[Call]:
-    """The calls of a handler. `origin` tells its subtasks from those of other starters."""
+    """The calls of a handler. `origin` separates its subtasks from those of other starters."""
     rng, depth = random.Random(payload), payload.count(b"/")
 
     def wait(name, call):

@@ -35,11 +35,11 @@ def attempt_not_counted(patch: Patch) -> None:
     """The attempt that ran when its leader was lost is not counted as used."""
     take_over = recovery.take_over
 
-    def forgive(unit: Any, task: Any, change: Any) -> None:
+    def faulty_take_over(unit: Any, task: Any, change: Any) -> None:
         task.attempt -= 1
         take_over(unit, task, change)
 
-    patch(recovery, "take_over", forgive)
+    patch(recovery, "take_over", faulty_take_over)
 
 
 def fifo_broken(patch: Patch) -> None:

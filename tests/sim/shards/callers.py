@@ -367,7 +367,7 @@ class Callers:
                 for error in reply.errors:
                     self._unheard(error)
         except AioRpcError:
-            return  # whoever told it is gone: it asks again
+            return  # whoever answered it is gone: it asks again
         finally:
             call.leave()
 

@@ -60,7 +60,7 @@ def pools_of(index: int) -> tuple[str, ...]:
 
 @cache
 def config_of(count: int, index: int) -> Config:
-    """What the servers of one of `count` shards are told; the same file for all."""
+    """The configuration of the servers of one of `count` shards; the same file for all."""
     pools = [pool for at in range(count) for pool in pools_of(at)]
     text = f'[server]\nshard = "shard-{index}"\n'
     for pool in pools:

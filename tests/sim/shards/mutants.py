@@ -87,7 +87,7 @@ def watch_goes_on_without(patch: Patch) -> None:
 
 
 def first_cursor_ahead(patch: Patch) -> None:
-    """The first cursor of a watch is that of the present, whatever is still to be told."""
+    """The first cursor of a watch is that of the present, whatever is still to be sent."""
     patch(WatchStream, "_start_cursor", lambda self: self._watchers.present())
 
 

@@ -119,7 +119,7 @@ class Watcher:
         before = self.seen.get(name)
         text = f"{name[0]:x} {name[1:]} in stream {self.streams}, before {before}"
         if before is not None:
-            # Only a leader who has to go by the store may tell again what was told.
+            # Only a leader who has to go by the store may send an event again.
             resync_reported = (
                 world.served_since > self._began - SECOND or world.number in self._by_store
             )
