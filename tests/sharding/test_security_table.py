@@ -51,7 +51,7 @@ from tests.sharding.guarded import (
 from tests.sharding.test_forwarding import refused
 from tools.passing_table import ABOUT
 
-CONSUMES = frozenset({"Retry", "Delete", "RemoveRecurring", "Cancel"})
+CONSUMES = frozenset({"Retry", "Redrive", "Delete", "RemoveRecurring", "Cancel"})
 """Methods after which their target is another."""
 
 MARK = (FORWARDED_KEY, "here")
