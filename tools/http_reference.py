@@ -19,6 +19,10 @@ INTRODUCTION = """\
 Served at `server.http_addr`, 127.0.0.1:7071 unless configured. `GET /openapi.json` is the whole of
 it for programs; this page is drawn from the same document.
 
+**Generated clients.** [OpenAPI Generator](https://openapi-generator.tech) makes a client from that
+document, with methods such as `submitTask` and `getTask`. `./justw campaign openapi` tests version
+7.16 with `-g java --library native` and with `-g typescript-fetch`.
+
 **Credentials.** `Authorization: Bearer TOKEN`, or a client certificate;
 [security](../security.md) says who may do what. `/healthz` and `/readyz` need none. Without
 any credential configured, a server that listens on loopback answers only requests whose `Host`

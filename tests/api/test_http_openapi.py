@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import re
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, get_args
 
@@ -157,7 +156,26 @@ async def test_broken_bytes_are_answered_or_hung_up_on(
     assert [record for record in caplog.records if record.levelname == "ERROR"] == []
 
 
-async def test_operation_ids_are_names(routes: list[Route]) -> None:
-    """Generators of clients make functions of them."""
-    for route in routes:
-        assert re.fullmatch("[a-z][a-z_]*[a-z]", openapi.operation_id(route))
+async def test_operation_ids_stay(routes: list[Route]) -> None:
+    """Generated clients use them as method names, so renaming a handler must not change them."""
+    on_one_task = """
+        get_task get_task_detail get_task_output retry_task delete_task signal_task cancel_task
+        wait_for_task redrive_task read_log read_live_output
+    """
+    others = """
+        submit_task submit_batch list_tasks change_tasks redrive_tasks watch_tasks wait_for_tasks
+        list_schedules get_schedule put_schedule remove_schedule pause_schedule resume_schedule
+        trigger_schedule backfill_schedule list_occurrences preview_schedule list_pools pause_pool
+        resume_pool list_resources set_resource list_workers get_snapshot list_outboxes
+        retry_outbox_rows drop_outbox_rows list_failures get_load get_history list_servers
+    """
+    by_key = [f"{name}_by_key" for name in on_one_task.split()]
+    assert {route.name for route in routes} >= {*on_one_task.split(), *by_key, *others.split()}
+
+
+async def test_no_field_has_several_types(routes: list[Route]) -> None:
+    """Client generators handle unions badly; `tests/campaigns/openapi.py` runs two of them."""
+    for name, schema in openapi.document("1", routes)["components"]["schemas"].items():
+        for field, part in schema["properties"].items():
+            options = part.get("items", part).get("anyOf", [])
+            assert len([one for one in options if one != {"type": "null"}]) <= 1, (name, field)

@@ -192,7 +192,7 @@ async def _backfill_schedule(call: HttpCall) -> Response:
     query=NextQuery,
     answers=_TIMES,
 )
-async def _next_occurrences(call: HttpCall) -> Response:
+async def _list_occurrences(call: HttpCall) -> Response:
     query = call.query(NextQuery)
     request = admin_pb2.PreviewRecurringRequest(
         name=_name(call), pool=query.pool, count=query.count
@@ -293,7 +293,7 @@ async def _list_workers(call: HttpCall) -> Response:
     calls.SNAPSHOT,
     answers=answered(responses.Snapshot, None, "At this moment."),
 )
-async def _snapshot(call: HttpCall) -> Response:
+async def _get_snapshot(call: HttpCall) -> Response:
     return answers.json(serialize.snapshot(await call.backend[calls.SNAPSHOT](task_pb2.Empty())))
 
 
@@ -312,13 +312,13 @@ async def _list_outboxes(call: HttpCall) -> Response:
 
 
 @_on_rows("POST /v1/outboxes/{name}/retry", "Requeue refused rows", calls.RETRY_OUTBOX)
-async def _retry_rows(call: HttpCall) -> Response:
+async def _retry_outbox_rows(call: HttpCall) -> Response:
     done = await call.backend[calls.RETRY_OUTBOX](_refused_rows(call))
     return answers.json(responses.RowsChanged(changed=done.changed))
 
 
 @_on_rows("POST /v1/outboxes/{name}/drop", "Delete refused rows", calls.DROP_OUTBOX)
-async def _drop_rows(call: HttpCall) -> Response:
+async def _drop_outbox_rows(call: HttpCall) -> Response:
     done = await call.backend[calls.DROP_OUTBOX](_refused_rows(call))
     return answers.json(responses.RowsChanged(changed=done.changed))
 

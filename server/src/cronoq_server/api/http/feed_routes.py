@@ -252,6 +252,8 @@ def feed_routes(backend: Backend) -> list[Route]:
             method="GET",
             path=f"/v1/{path}",
             serve=partial(_serve, pollers),
+            name=("read_live_output" if path.endswith("live") else "read_log")
+            + ("" if "{id}" in path else "_by_key"),
             summary=f"Read the {what}",
             group="Tasks",
             query=shape,

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
-from cronoq_server.api.http import responses
+from cronoq_server.api.http import names, responses
 from cronoq_server.api.http.routes import Answers, Route
 
 REFERENCE: Final = "#/components/schemas/{name}"
@@ -52,6 +52,7 @@ DESCRIPTION: Final = (
     "languages; integers up to 2**53 - 1 are accepted as well. Instants are Unix nanoseconds, "
     "durations are seconds."
 )
+_WHOLE: Final = msgspec.json.schema(names.Whole)["anyOf"]
 _VARIABLE: Final = re.compile(r"\{(\w+)\}")
 
 
@@ -61,6 +62,7 @@ def document(version: str, routes: Sequence[Route]) -> dict[str, Any]:
     for route in routes:
         shapes.update(dict.fromkeys(_shapes(route)))
     _, schemas = msgspec.json.schema_components(list(shapes), ref_template=REFERENCE)
+    schemas = _with_string_ids(schemas)
     paths: dict[str, dict[str, Any]] = {}
     for route in routes:
         paths.setdefault(route.path, {})[route.method.lower()] = _operation(route)
@@ -86,6 +88,27 @@ def document(version: str, routes: Sequence[Route]) -> dict[str, Any]:
     }
 
 
+def _with_string_ids(schema: Any) -> Any:
+    """Describes ids and instants as strings only, although requests may also use integers.
+
+    Generators turn a union of both into a wrapper class per field, and Java's does not compile.
+    """
+    if isinstance(schema, list):
+        return [_with_string_ids(part) for part in schema]
+    if not isinstance(schema, dict):
+        return schema
+    result = {key: _with_string_ids(part) for key, part in schema.items()}
+    digits, integer = _WHOLE
+    if digits in result.get("anyOf", ()) and integer in result["anyOf"]:
+        result["anyOf"].remove(integer)
+        if result["anyOf"] == [digits]:
+            del result["anyOf"]
+            result |= digits
+        if isinstance(result.get("default"), int):
+            result["default"] = str(result["default"])
+    return result
+
+
 def _shapes(route: Route) -> list[type]:
     bodies = [route.body] if route.body is not None else []
     return [*bodies, *(a.shape for a in route.answers.values() if a.shape is not None)]
@@ -93,7 +116,7 @@ def _shapes(route: Route) -> list[type]:
 
 def _operation(route: Route) -> dict[str, Any]:
     described: dict[str, Any] = {
-        "operationId": operation_id(route),
+        "operationId": route.name,
         "summary": route.summary,
         "tags": [route.group],
         "parameters": _parameters(route),
@@ -108,12 +131,6 @@ def _operation(route: Route) -> dict[str, Any]:
             content["example"] = route.example
         described["requestBody"] = {"required": True, "content": {"application/json": content}}
     return described
-
-
-def operation_id(route: Route) -> str:
-    """A name of its own for each route."""
-    words = _VARIABLE.sub(r"by_\1", route.path.removeprefix("/v1/"))
-    return f"{route.method.lower()}_{re.sub('[^a-z]+', '_', words)}"
 
 
 def refusals(route: Route) -> list[int]:
@@ -172,7 +189,7 @@ def _variable(name: str) -> dict[str, Any]:
 def query_parameters(shape: type) -> list[dict[str, Any]]:
     """The OpenAPI parameters for a query type."""
     (_,), schemas = msgspec.json.schema_components([shape], ref_template=REFERENCE)
-    schema = schemas[shape.__name__]
+    schema = _with_string_ids(schemas[shape.__name__])
     described = []
     for name, given in schema["properties"].items():
         part = dict(given)
@@ -193,9 +210,9 @@ def _plain_paths() -> dict[str, Any]:
     """Paths that are answered before any route, or with something else than JSON."""
     text = {"text/plain": {"schema": {"type": "string"}}}
 
-    def get(summary: str, answers: dict[str, Any], *, is_public: bool) -> dict[str, Any]:
+    def get(name: str, summary: str, answers: dict[str, Any], *, is_public: bool) -> dict[str, Any]:
         described: dict[str, Any] = {
-            "operationId": f"get_{summary.split()[-1]}",
+            "operationId": name,
             "summary": summary,
             "tags": ["Operations"],
             "responses": answers,
@@ -211,11 +228,14 @@ def _plain_paths() -> dict[str, Any]:
     ok = {"200": {"description": HTTPStatus.OK.phrase, "content": text}}
     not_ready = {"503": {"description": "Not the leader, or the store is slow.", "content": text}}
     return {
-        "/healthz": get("Check the process's health", dict(ok), is_public=True),
-        "/readyz": get("Check the server's readiness", ok | not_ready, is_public=True),
-        "/metrics": get("Scrape Prometheus metrics", dict(ok), is_public=False),
+        "/healthz": get("check_health", "Check the process's health", dict(ok), is_public=True),
+        "/readyz": get(
+            "check_readiness", "Check the server's readiness", ok | not_ready, is_public=True
+        ),
+        "/metrics": get("get_metrics", "Scrape Prometheus metrics", dict(ok), is_public=False),
         "/openapi.json": get(
-            "This document: openapi",
+            "get_openapi_document",
+            "Fetch this document",
             {"200": {"description": "OK", "content": {"application/json": {}}}},
             is_public=False,
         ),

@@ -93,7 +93,7 @@ ROUTES: Final = Routes("Tasks")
     answers=answered(Redriven, _REDRIVEN, "What is forgotten, or would be."),
     refusals=(409,),
 )
-async def _redrive(call: HttpCall, task: task_pb2.TaskRef) -> Response:
+async def _redrive_task(call: HttpCall, task: task_pb2.TaskRef) -> Response:
     order = call.optional_body(RedriveOrder)
     request = tasks_pb2.RedriveRequest(
         task=task, from_entry=order.from_entry, from_start=order.from_start, dry_run=order.dry_run
@@ -113,7 +113,7 @@ async def _redrive(call: HttpCall, task: task_pb2.TaskRef) -> Response:
         "What was found and changed.",
     ),
 )
-async def _redrive_many(call: HttpCall) -> Response:
+async def _redrive_tasks(call: HttpCall) -> Response:
     order = call.body(BulkRedriveOrder)
     request = tasks_pb2.RedriveManyRequest(
         filter=parse.filter_message(order.filter),

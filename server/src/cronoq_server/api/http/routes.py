@@ -165,6 +165,7 @@ class Route:
         method: The HTTP method.
         path: With variables in braces.
         serve: The handler.
+        name: The OpenAPI operation id, which generated clients use as a method name.
         summary: What it does, in one sentence.
         group: Which chapter of the documentation it belongs to.
         answers: Success responses, by status; 204 if not given.
@@ -181,6 +182,7 @@ class Route:
     method: str
     path: str
     serve: Handler
+    name: str
     summary: str
     group: str
     answers: Mapping[int, Answers] = field(default_factory=lambda: {204: Answers()})
@@ -226,12 +228,16 @@ class Routes(list[Route]):
     def add(
         self, endpoint: str, summary: str, *mirrors: Rpc, **fields: Any
     ) -> Callable[[Handler], Handler]:
-        """Registers the decorated handler at "METHOD /path"; `fields` are those of `Route`."""
+        """Registers the decorated handler at "METHOD /path"; `fields` are those of `Route`.
+
+        The route is named after the handler, unless `fields` has a name.
+        """
         method, path = endpoint.split()
         fields |= {"method": method, "path": path, "summary": summary, "group": self._group}
 
         def register(serve: Handler) -> Handler:
-            self.append(Route(serve=serve, mirrors=mirrors, **fields))
+            named = {"name": serve.__name__.lstrip("_")} | fields
+            self.append(Route(serve=serve, mirrors=mirrors, **named))
             return serve
 
         return register

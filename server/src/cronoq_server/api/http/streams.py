@@ -86,7 +86,7 @@ class Stream(Response):
     },
     refusals=(404,),
 )
-async def _watch(call: HttpCall) -> Response:
+async def _watch_tasks(call: HttpCall) -> Response:
     query = call.query(WatchQuery)
     # A browser reconnects with the same URL, so the header is the newer of the two.
     if last := call.headers.get("last-event-id"):
@@ -138,7 +138,7 @@ async def _watch(call: HttpCall) -> Response:
         )
     },
 )
-async def _wait_many(call: HttpCall) -> Response:
+async def _wait_for_tasks(call: HttpCall) -> Response:
     order = call.body(WaitOrder)
     request = tasks_pb2.WaitManyRequest(
         keys=order.keys, timeout_s=order.timeout_s, without_output=order.without_output

@@ -107,12 +107,18 @@ def on_task(
 ) -> Callable[[TaskHandler], None]:
     """Registers a handler by id and by key; `{}` stands for the task in endpoint and summary."""
     fields["refusals"] = (404, *fields.get("refusals", ()))
-    ways = (("/v1/tasks/{id}", "a task"), ("/v1/task-by-key", "a task by its key"))
+    ways = (("/v1/tasks/{id}", "a task", ""), ("/v1/task-by-key", "a task by its key", "_by_key"))
 
     def register(serve: TaskHandler) -> None:
-        for (path, task), query in zip(ways, queries, strict=True):
+        for (path, task, suffix), query in zip(ways, queries, strict=True):
+            name = serve.__name__.lstrip("_") + suffix
             add = routes.add(
-                endpoint.format(path), summary.format(task), mirror, query=query, **fields
+                endpoint.format(path),
+                summary.format(task),
+                mirror,
+                name=name,
+                query=query,
+                **fields,
             )
             add(lambda call: serve(call, named_task(call)))
 
@@ -154,7 +160,7 @@ def named_task(call: HttpCall) -> task_pb2.TaskRef:
     },
     refusals=(404, 409, 504),
 )
-async def _submit(call: HttpCall) -> Response:
+async def _submit_task(call: HttpCall) -> Response:
     query, task = call.query(SubmitQuery), call.body(NewTask)
     request = tasks_pb2.SubmitRequest(wait=query.wait, wait_timeout_s=query.wait_timeout_s)
     parse.fill_task(request.task, task)
@@ -227,7 +233,7 @@ def _bound_parking(call: HttpCall, timeout_s: float | None) -> None:
 
 
 @on_task("GET {}", "Show {}", calls.GET, answers=answered(responses.Task, TASK))
-async def _get(call: HttpCall, task: task_pb2.TaskRef) -> Response:
+async def _get_task(call: HttpCall, task: task_pb2.TaskRef) -> Response:
     result = serialize.task(await call.backend[calls.GET](tasks_pb2.GetRequest(task=task)))
     result.unavailable_shards = missing_shards()
     return answers.json(result)
@@ -236,7 +242,7 @@ async def _get(call: HttpCall, task: task_pb2.TaskRef) -> Response:
 @on_task(
     "GET {}/detail", "Show the details of {}", calls.DESCRIBE, answers=_DETAIL, refusals=(409,)
 )
-async def _detail(call: HttpCall, task: task_pb2.TaskRef) -> Response:
+async def _get_task_detail(call: HttpCall, task: task_pb2.TaskRef) -> Response:
     result = serialize.detail(await call.backend[calls.DESCRIBE](tasks_pb2.GetRequest(task=task)))
     result.unavailable_shards = missing_shards()
     return answers.json(result)
@@ -252,7 +258,7 @@ async def _detail(call: HttpCall, task: task_pb2.TaskRef) -> Response:
         204: Answers(text="It ended without an output, or the output is no longer kept."),
     },
 )
-async def _output(call: HttpCall, task: task_pb2.TaskRef) -> Response:
+async def _get_task_output(call: HttpCall, task: task_pb2.TaskRef) -> Response:
     request = tasks_pb2.WaitRequest(task=task, timeout_s=0)
     try:
         ended = await call.backend[calls.WAIT](request)
@@ -278,7 +284,7 @@ async def _output(call: HttpCall, task: task_pb2.TaskRef) -> Response:
         responses.Retried, {"retried": True}, "Whether it was requeued; not if it had succeeded."
     ),
 )
-async def _retry(call: HttpCall, task: task_pb2.TaskRef) -> Response:
+async def _retry_task(call: HttpCall, task: task_pb2.TaskRef) -> Response:
     done = await call.backend[calls.RETRY](tasks_pb2.RetryRequest(task=task))
     return answers.json(responses.Retried(retried=done.retried))
 
@@ -290,7 +296,7 @@ async def _retry(call: HttpCall, task: task_pb2.TaskRef) -> Response:
     refusals=(409,),
     answers=answered(responses.Deleted, {"deleted": True}, "The finished task was deleted."),
 )
-async def _delete(call: HttpCall, task: task_pb2.TaskRef) -> Response:
+async def _delete_task(call: HttpCall, task: task_pb2.TaskRef) -> Response:
     done = await call.backend[calls.DELETE](tasks_pb2.DeleteRequest(task=task))
     return answers.json(responses.Deleted(deleted=done.deleted))
 
@@ -308,7 +314,7 @@ async def _delete(call: HttpCall, task: task_pb2.TaskRef) -> Response:
         200: Answers(responses.Signalled, {"duplicate": True}, "It is a repeat."),
     },
 )
-async def _signal(call: HttpCall, task: task_pb2.TaskRef) -> Response:
+async def _signal_task(call: HttpCall, task: task_pb2.TaskRef) -> Response:
     body = call.body(NewSignal)
     request = tasks_pb2.SignalRequest(
         task=task, name=body.name, id=_idempotency_key(call, body.id, "id")
@@ -329,7 +335,7 @@ async def _signal(call: HttpCall, task: task_pb2.TaskRef) -> Response:
         responses.Cancelled, {"cancelled": True}, "Whether it is cancelled, or will be."
     ),
 )
-async def _cancel(call: HttpCall, task: task_pb2.TaskRef) -> Response:
+async def _cancel_task(call: HttpCall, task: task_pb2.TaskRef) -> Response:
     request = tasks_pb2.CancelRequest(task=task, force=call.query(CancelQuery).force)
     done = await call.backend[calls.CANCEL](request)
     return answers.json(
@@ -345,7 +351,7 @@ async def _cancel(call: HttpCall, task: task_pb2.TaskRef) -> Response:
     answers=answered(responses.Result, RESULT, "It has ended."),
     refusals=(504,),
 )
-async def _wait(call: HttpCall, task: task_pb2.TaskRef) -> Response:
+async def _wait_for_task(call: HttpCall, task: task_pb2.TaskRef) -> Response:
     request = tasks_pb2.WaitRequest(task=task, timeout_s=call.query(WaitQuery).timeout_s)
     result = serialize.result(await call.backend[calls.WAIT](request))
     result.unavailable_shards = missing_shards()
@@ -417,7 +423,7 @@ def _fitting(
         "What was found and changed.",
     ),
 )
-async def _bulk(call: HttpCall) -> Response:
+async def _change_tasks(call: HttpCall) -> Response:
     order = call.body(BulkOrder)
     request = tasks_pb2.BulkRequest(
         filter=parse.filter_message(order.filter),
