@@ -128,7 +128,10 @@ def _compare_live(world: World, successor: World, before: Task, found: Task) -> 
     assert found.history == before.history == change.history
     assert found.message == change.message
     if found.status == Status.RETRYING:
-        assert found.retry_at == before.retry_at == change.retry_at
+        assert found.retry_at == change.retry_at
+        # A retry that waited for a timed-out handler becomes ready early, without a write.
+        early = before.status == Status.READY and before.history[-1].outcome == Outcome.TIMED_OUT
+        assert early or before.retry_at == change.retry_at
         assert found.since - successor.mono == before.since - world.mono
     else:
         assert found.status == Status.READY

@@ -47,12 +47,14 @@ def delay_retry(unit: UnitOfWork, held: HeldPermits, attempt: Attempt) -> None:
 
 def _move_retry(unit: UnitOfWork, task: Task, at: Instant) -> None:
     unit.state.timers.mono.disarmed()
-    unit.changed[task.id] = task
-    if at <= unit.now.mono:
+    if at <= unit.now.mono and task.id not in unit.changed:
+        # READY is never stored. A leader that recovers the task waits for the stored time.
         task.retry_at = None
         became_ready(unit, task, unit.now.mono)
     else:
+        at = max(at, unit.now.mono)
         task.since, task.retry_at = at, unit.now.wall + at - unit.now.mono
+        unit.changed[task.id] = task
         unit.state.timers.mono.arm(at, TimerKind.BACKOFF, task)
 
 
