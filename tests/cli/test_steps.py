@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import grpc
 import pytest
 
 from cronoq.cli import app as cli
-from cronoq_server.api.services.tasks import TaskCalls
 from tests.api.conftest import serving
 from tests.api.orders import shop_of
 from tests.cli.test_cli import Terminal
@@ -52,6 +52,16 @@ async def test_a_redrive_is_previewed_and_done(me, shop):
     assert "forgotten step ship (failed)" in squeezed(await me.type("retry", order))
     await me.type("wait", order)
     assert (me.code, shop.ran) == (0, {"charge": 2, "invoice": 1, "ship": 2})
+    assert "it has succeeded" in await me.type("retry", order)
+
+
+async def test_a_redrive_warns_of_a_failed_compensation_that_it_forgets(me, shop):
+    """Otherwise the refund that is still owed leaves the journal unnoticed."""
+    trip = await shop.failed_trip()
+    refund = await shop.client.list(starter=trip).first()
+    await me.type("retry", str(trip), "--from-start", "--dry-run")
+    assert f"cronoq retry {refund.id}" in me.errors
+    assert "release" not in me.errors
 
 
 @pytest.mark.usefixtures("shop")
@@ -92,10 +102,12 @@ async def test_cancel_says_that_compensation_is_pending(me, shop):
 
 async def test_only_a_plain_retry_falls_back_for_an_older_server(capsys, monkeypatch):
     """A dry run must never become a real one."""
-    calls = TaskCalls.calls
-    monkeypatch.setattr(
-        TaskCalls, "calls", lambda self: {k: v for k, v in calls(self).items() if k != "Redrive"}
-    )
+    register = grpc.method_handlers_generic_handler
+
+    def without_redrive(service, methods):
+        return register(service, {k: v for k, v in methods.items() if k != "Redrive"})
+
+    monkeypatch.setattr(grpc, "method_handlers_generic_handler", without_redrive)
     async with serving() as older:
         me, task = Terminal(older, capsys), str(await older.submit())
         await me.type("cancel", task)

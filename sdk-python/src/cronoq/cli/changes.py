@@ -14,7 +14,7 @@ import typer
 from cronoq.client import Client
 from cronoq.errors import UnsupportedError
 from cronoq.spec import BulkAction, TaskFilter
-from cronoq.views import BulkOutcome, RedriveOutcome
+from cronoq.views import BulkOutcome, EntryKind, EntryState, RedriveOutcome
 
 from .filters import task_filter, with_filter
 from .inputs import target
@@ -122,8 +122,10 @@ def _show_redrive(output: Output, task: str, done: RedriveOutcome | bool, *, dry
             details = {}
         output.value({"changed": is_done and not dry_run, **details})
         return is_done
-    verb = "could not be" if not is_done else "would be" if dry_run else "is"
-    output.say(f"{task} {verb} put back")
+    if not is_done:
+        output.say(f"{task} could not be put back: it has succeeded")
+        return False
+    output.say(f"{task} {'would be' if dry_run else 'is'} put back")
     if isinstance(done, bool):
         return is_done
     forgotten = [f"{plain(e.kind)} {entry_name(e)} ({plain(e.state)})" for e in done.forgotten]
@@ -139,6 +141,13 @@ def _show_redrive(output: Output, task: str, done: RedriveOutcome | bool, *, dry
             ("subtasks cancelled", done.cancelled_subtasks),
         )
     )
+    for entry in done.forgotten:
+        if entry.kind == EntryKind.COMPENSATION and entry.state == EntryState.FAILED:
+            hint = f"; unless it was repaired, run `cronoq retry {entry.task_id}`"
+            output.warn(
+                f"compensation {entry.name!r} failed, and this redrive does not run it"
+                + (hint if entry.task_id else "")
+            )
     if done.repeats_failure:
         output.warn("unless its code has changed, it will replay to the same recorded failure")
     return is_done
@@ -212,7 +221,10 @@ def _change_all(
     if refused:
         output.say(f"{refused} refused; `cronoq retry ID --dry-run` with the same options says why")
     if skipped:
-        output.say(f"{skipped} subtasks skipped; they return with their starters, or by id")
+        output.say(
+            f"{skipped} subtasks skipped; a subtask returns with its starter or by its id, "
+            "a compensation only by its id"
+        )
 
 
 async def _all_pages(page: Page, output: Output, word: str, *, dry_run: bool) -> Counter[str]:

@@ -17,7 +17,9 @@ function List({ title, items, total = items.length, level = "" }) {
 
 function Preview({ plan }) {
   const tasks = (ids) => ids.map((id) => html`<${Named} of="task" name=${id}/>`);
+  const owed = plan.forgotten.filter((one) => one.kind === "compensation" && one.state === "failed");
   return html`
+    <${List} level="warn" title="Compensations that failed, and that this does not run" items=${owed.map((one) => one.name)}/>
     ${plan.repeats_failure && html`<p class="note warn">Unless its code has changed, it will replay to the same recorded failure.</p>`}
     <${List} level="warn" title="Finished, and will run again" items=${plan.repeated_steps}/>
     <${List} level="warn" title="Signals that must be sent again" items=${plan.dropped_signals}/>
