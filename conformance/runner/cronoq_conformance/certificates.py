@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import trustme
+from cryptography.hazmat.primitives import serialization
 
 NAMES = ("localhost", "127.0.0.1", "::1")
 
@@ -38,7 +39,10 @@ class Authority:
         cert = self._directory / f"{self._name}-{name}.pem"
         identity = Identity(cert, cert.with_suffix(".key"))
         issued.cert_chain_pems[0].write_to_path(identity.cert)
-        issued.private_key_pem.write_to_path(identity.key)
+        # PKCS #8 is the one format that every TLS library reads; Java's reads no other.
+        key = serialization.load_pem_private_key(issued.private_key_pem.bytes(), password=None)
+        pem, pkcs8 = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
+        identity.key.write_bytes(key.private_bytes(pem, pkcs8, serialization.NoEncryption()))
         return identity
 
 

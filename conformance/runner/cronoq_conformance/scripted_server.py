@@ -159,7 +159,7 @@ class Exchange:
     async def write_message(self, message: Message) -> None:
         """Sends one message that is made already."""
         async with self._writing:
-            with contextlib.suppress(asyncio.InvalidStateError, grpc.RpcError):
+            with contextlib.suppress(asyncio.InvalidStateError, grpc.RpcError, grpc.aio.BaseError):
                 await self._context.write(message)
 
     def end(self, how: Mapping[str, Any]) -> None:
