@@ -74,7 +74,7 @@ extra:
     guide/idempotency.md: tasks.md#idempotency-keys
     guide/kubernetes.md: kubernetes.md
     guide/migrating.md: coming-from.md
-    guide/new-language.md: internals/worker-protocol.md#writing-an-sdk
+    guide/new-language.md: new-language.md
     guide/operations.md: operations.md
     guide/ordering.md: order-and-limits.md
     guide/python-tasks.md: tasks.md#python-task-functions

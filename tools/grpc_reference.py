@@ -85,7 +85,7 @@ def page(mark: str) -> str:
         mark,
         "",
         "The contract in `proto/cronoq/v1`, with the comments of its files. The SDKs implement",
-        "it for you; [a new SDK](../internals/worker-protocol.md#writing-an-sdk) starts here.",
+        "it for you; [a new SDK](../new-language.md) starts here.",
         "Tokens travel as metadata, `authorization: Bearer TOKEN`. Refusals carry a reason, see",
         "[Errors](errors.md). Health checks and reflection are served beside it.",
         "",

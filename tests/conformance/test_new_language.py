@@ -1,27 +1,33 @@
-"""A worker written from nothing but freshly generated stubs passes what the guide promises."""
+"""The commands of docs/new-language.md work exactly as they are written."""
 
-from __future__ import annotations
+import os
+import subprocess
 
-from cronoq_conformance import fifth
-from cronoq_conformance.languages import CONFORMANCE
-from cronoq_conformance.report import failure_message
-from cronoq_conformance.run import VERBS
-from cronoq_conformance.scenario import read_scenarios
+from tests.processes import running_server
+from tools.check_text import ROOT
+from tools.doc_blocks import blocks_of, commands_of, shows
 
-WORKER = CONFORMANCE / "new_language" / "worker.py"
-LINES_MAX = 150
-
-
-def test_a_worker_from_stubs_alone_passes_its_subset() -> None:
-    """Generate, write, pass: the steps of the guide, done."""
-    scenarios = read_scenarios(CONFORMANCE / "scenarios", frozenset(VERBS))
-    outcomes = fifth.play(scenarios, jobs=6)
-    assert len(outcomes) >= 25
-    assert [failure_message(outcome) for outcome in outcomes if outcome.failure] == []
+CONFIG = '[server]\ngrpc_addr = "127.0.0.1:0"\n'
+SEPARATOR = "--- end of command ---"
 
 
-def test_the_worker_is_as_short_as_the_guide_says() -> None:
-    """A first worker is an afternoon's work, and uses nothing of the SDK."""
-    text = WORKER.read_text(encoding="utf-8")
-    assert sum(bool(line.strip()) for line in text.splitlines()) <= LINES_MAX
-    assert "import cronoq\n" not in text
+def test_the_guide_leads_from_stubs_to_a_conforming_worker(tmp_path):
+    """One shell runs all commands, and each prints what the page shows."""
+    blocks = [b for b in blocks_of(ROOT / "docs/new-language.md") if b.fate == "tested"]
+    commands = [command for block in blocks for command in commands_of(block.text)]
+    assert commands
+    script = "".join(f"{command}\necho '{SEPARATOR}'\n" for command, _ in commands)
+    with running_server(CONFIG) as server:
+        environment = os.environ | {"CRONOQ_ENDPOINT": server.address, "TMPDIR": str(tmp_path)}
+        done = subprocess.run(
+            ["bash", "-euc", script],
+            cwd=ROOT,
+            env=environment,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+    assert done.returncode == 0, done.stdout + done.stderr
+    *outputs, _ = done.stdout.split(f"{SEPARATOR}\n")
+    for (command, shown), output in zip(commands, outputs, strict=True):
+        assert shown is None or shows(shown, output), f"{command}\n{output}"

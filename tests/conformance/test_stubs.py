@@ -1,4 +1,7 @@
-"""`proto/stubs.py` generates stubs that work outside the checkout."""
+"""`proto/stubs.py` generates stubs that work outside the checkout.
+
+Java's are compiled and run in test_new_language.py.
+"""
 
 import asyncio
 import shutil
@@ -31,33 +34,6 @@ import "example.com/shop/pb"
 
 var _, _ = pb.NewTasksClient, pb.SubmitRequest{Task: &pb.TaskSpec{Kind: "invoice"}}
 """
-
-JAVA_CLIENT = """
-import io.github.cronoq.v1.*;
-
-class Shop {
-  long submit(io.grpc.Channel channel) {
-    var request = SubmitRequest.newBuilder().setTask(TaskSpec.newBuilder().setKind("invoice"));
-    return TasksGrpc.newBlockingStub(channel).submit(request.build()).getId();
-  }
-
-  Object descriptor = TasksProto.getDescriptor();
-}
-"""
-
-POM = """<project>
-  <modelVersion>4.0.0</modelVersion>
-  <groupId>example</groupId><artifactId>shop</artifactId><version>1</version>
-  <dependencies>{}</dependencies>
-</project>"""
-JAVA_LIBRARIES = (
-    ("com.google.protobuf", "protobuf-java", "4.33.0"),
-    ("io.grpc", "grpc-protobuf", "1.76.0"),
-    ("io.grpc", "grpc-stub", "1.76.0"),
-)
-DEPENDENCY = (
-    "<dependency><groupId>{}</groupId><artifactId>{}</artifactId><version>{}</version></dependency>"
-)
 
 
 def _run(folder, *command, status=0):
@@ -98,26 +74,6 @@ def test_typescript_stubs_compile(tmp_path):
     assert files
     options = ("--strict", "--noEmit", "--skipLibCheck", "--module", "nodenext", "--types", "node")
     _run(tmp_path, "node", "node_modules/typescript-7/bin/tsc", *options, *files)
-
-
-def test_java_stubs_compile(tmp_path):
-    """The program pins the package and class names."""
-    _stubs(tmp_path, "java", "src")
-    (tmp_path / "src/Shop.java").write_text(JAVA_CLIENT)
-    libraries = "".join(DEPENDENCY.format(*library) for library in JAVA_LIBRARIES)
-    (tmp_path / "pom.xml").write_text(POM.format(libraries))
-    goal = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies"
-    _run(tmp_path, "mvn", "--batch-mode", "--quiet", goal, "-DoutputDirectory=lib")
-    _run(
-        tmp_path,
-        "javac",
-        "-J-XX:TieredStopAtLevel=1",
-        "-cp",
-        "lib/*",
-        "-d",
-        "classes",
-        *tmp_path.glob("src/**/*.java"),
-    )
 
 
 @pytest.mark.parametrize(

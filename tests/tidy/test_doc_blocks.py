@@ -25,7 +25,7 @@ ALL = list(all_blocks())
 # What is taken from elsewhere comes from where a test of the SDK, or of the deployment, meets it.
 COMPILED = ("examples/", "sdk-go/", "sdk-python/", "sdk-rust/", "sdk-typescript/", "server/deploy/")
 # The page that is drawn from the server's own document is named by that.
-NAMED = {"http-api": "openapi", "worker-protocol": "new_language"}
+NAMED = {"http-api": "openapi"}
 
 
 def name_of(page: Path) -> str:
