@@ -58,7 +58,7 @@ async def test_a_redrive_is_previewed_and_done(me, shop):
 async def test_a_redrive_warns_of_a_failed_compensation_that_it_forgets(me, shop):
     """Otherwise the refund that is still owed leaves the journal unnoticed."""
     trip = await shop.failed_trip()
-    refund = await shop.client.list(starter=trip).first()
+    refund, _ = await shop.client.list(starter=trip).first()
     await me.type("retry", str(trip), "--from-start", "--dry-run")
     assert f"cronoq retry {refund.id}" in me.errors
     assert "release" not in me.errors

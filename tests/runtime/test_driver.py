@@ -674,7 +674,7 @@ class TestEndings:
             assert await refusal(reading) is ErrorReason.NOT_LEADER
 
 
-def _broken(_batch: Batch, _base: int) -> None:
+def _broken(_batch: Batch) -> None:
     raise ZeroDivisionError
 
 
