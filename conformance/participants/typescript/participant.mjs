@@ -20,7 +20,8 @@ const emit = (fact, fields = {}) => {
 const logger = Object.fromEntries(
     ["debug", "info", "warn", "error"].map((level) => [
         level,
-        (text) => console.error(level, text),
+        // Scenarios count the lines that a user sees by default.
+        (text) => level !== "debug" && console.error(level, text),
     ]),
 );
 const behaviours = new Behaviours(emit);
