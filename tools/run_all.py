@@ -86,6 +86,9 @@ def found(folder: str, with_: str = "", without: str | None = None) -> list[str]
 # This part reinstalls node_modules, which others build with.
 TYPESCRIPT = "sdk-typescript"
 
+# The Java example is left to "new language": under load, a JVM per scenario starts too slowly.
+SDKS = tuple(f"--lang={name}" for name in ("python", "go", "typescript", "rust"))
+
 # In starting order. Parts that mostly wait alternate with parts that compute, and those that take
 # cargo's lock are kept apart.
 PARTS = (
@@ -101,7 +104,12 @@ PARTS = (
     suite("e2e", "tests/e2e"),
     check("sdk-go", "just", "sdk-go"),
     suite("sim", "tests/sim"),
-    Part("conformance", ("just", "conformance", "--quiet"), counts_tests=True, after=TYPESCRIPT),
+    Part(
+        "conformance",
+        ("just", "conformance", "--quiet", *SDKS),
+        counts_tests=True,
+        after=TYPESCRIPT,
+    ),
     check("install", "just", "install-check"),
     # These tests cut connections at any point. Under load a socket has outlived its event loop,
     # which is a warning here and an error in all other parts.
