@@ -10,7 +10,6 @@ import os
 import signal
 import socket
 import threading
-import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -28,8 +27,6 @@ from cronoq.transport._reported import StepRecord
 
 from . import _messages as messages
 
-_READ_WAIT_S = 0.5
-
 
 class Interrupter:
     """Raises exceptions in the main thread, by a signal, while a plain function runs there."""
@@ -38,19 +35,12 @@ class Interrupter:
         self._main = threading.get_ident()
         self._is_allowed = False
         self._pending: BaseException | None = None
-        signal.signal(messages.INTERRUPT_SIGNAL, lambda *_: self._on_signal())
+        signal.signal(messages.INTERRUPT_SIGNAL, lambda *_: self._raise_pending())
 
     def interrupt(self, error: BaseException) -> None:
         """Raises an error in the main thread as soon as that is allowed."""
         self._pending = error
         signal.pthread_kill(self._main, messages.INTERRUPT_SIGNAL)
-
-    def _on_signal(self) -> None:
-        if self._is_allowed and self._pending is None:
-            # The parent's signal overtook its message. C code such as `re` never releases the
-            # GIL, so this is the reading thread's only chance; its own signal ends the sleep.
-            time.sleep(_READ_WAIT_S)
-        self._raise_pending()
 
     def _raise_pending(self) -> None:
         if self._is_allowed and (error := self._pending) is not None:
