@@ -1,19 +1,16 @@
 """Measures the whole system: a server, Python workers and a Python client, as processes.
 
-Three parts, one after the other on the same server:
+Three parts run on the same server:
 
-    tasks     handed in by submit_many, run by workers, every status and output delivered back and
-              checked: tasks per second, from the first submission to the last result; the median of
+    tasks     submitted by submit_many, run by workers, and every status and output fetched and
+              verified: tasks per second from the first submit to the last result, as the median of
               a few rounds
-    idle      one task at a time: how long submit takes, and until its handler starts
-    submits   single submit calls by many callers at once, for a pool that nobody works for, and
-              once more for one with workers
+    idle      one task at a time: how long submit takes, and how long until its handler starts
+    submits   single submits by many callers at once, to a pool without workers and to one with
 
-With --limited the first part twice, in turns: as it is, and in a pool whose tenants share by
-weight, with a semaphore and a token bucket that every task takes from. With --sweep the first part
-alone, for one batch size after another; with --by-backlog the first part beside ever more tasks
-that wait, up to --pending. Both are saved for the documentation, with a picture. `--store postgres`
-starts a database of its own, with default fsync.
+The other modes run only the first part: --compare for several workloads in turns, --sweep for
+several batch sizes, and --by-backlog beside a growing backlog. The last two are always saved, with
+a chart. `--store postgres` starts a database that syncs every commit.
 """
 
 from __future__ import annotations
@@ -32,11 +29,12 @@ from typing import Any
 
 import cronoq
 from cronoq import TaskStatus
-from tests.bench import picture
+from tests.bench import picture, workloads
 from tests.bench.environment import RESULTS, command_line, describe, print_result, quantile, save
-from tests.bench.system import CALLS, SEATS, System, running
-from tests.bench.worker import MARK_BYTES, mark, stamp
-from tests.processes import cpu_seconds, resident_mb
+from tests.bench.peers import brokers
+from tests.bench.system import System, running
+from tests.bench.workloads import MARK_BYTES, WORKLOADS
+from tests.processes import cpu_seconds, resident_mb, tree_cpu_seconds
 from tests.stores.pg import running_cluster
 
 STORES = ("memory", "sqlite", "postgres")
@@ -53,9 +51,7 @@ SWEEP_TASKS_MIN = 3_000
 SWEEP = "throughput-by-batch"
 BACKLOGS = (1_000, 10_000, 100_000, 1_000_000)
 BY_BACKLOG = "cost-by-backlog"
-LIMITED_POOL = "limited"
-LIMITS = {SEATS: 1, CALLS: 1}
-TENANTS = 20
+BY_WORKLOAD = "workloads"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -63,6 +59,7 @@ class Options:
     """The benchmark's parameters."""
 
     store: str
+    workload: str
     tasks: int
     workers: int
     payload: int
@@ -72,29 +69,8 @@ class Options:
     rounds: int
 
 
-def _specs(
-    first: int, count: int, payload_bytes: int, pool: str = "default"
-) -> list[cronoq.TaskSpec]:
-    """Tasks whose payloads start with unique bytes."""
-    rest = os.urandom(payload_bytes - MARK_BYTES)
-    limited = pool == LIMITED_POOL
-    return [
-        cronoq.TaskSpec(
-            mark.__name__,
-            index.to_bytes(MARK_BYTES, "big") + rest,
-            pool=pool,
-            tenant=f"tenant-{index % TENANTS}" if limited else "",
-            resources=LIMITS if limited else None,
-        )
-        for index in range(first, first + count)
-    ]
-
-
-async def _share(
-    client: cronoq.Client, first: int, count: int, payload_bytes: int, pool: str
-) -> None:
-    """Hands tasks in, waits for them, and holds each result against its task."""
-    specs = _specs(first, count, payload_bytes, pool)
+async def _share(client: cronoq.Client, specs: list[cronoq.TaskSpec]) -> None:
+    """Submits tasks, waits for them, and verifies each result."""
     handles = []
     for answer in await client.submit_many(specs):
         if not isinstance(answer, cronoq.TaskHandle):
@@ -106,14 +82,15 @@ async def _share(
 
 
 async def run_tasks(
-    client: cronoq.Client, count: int, payload_bytes: int, pool: str = "default"
+    client: cronoq.Client, count: int, payload_bytes: int, workload: str, pool: str = ""
 ) -> float:
     """Runs this many tasks to their end, and returns the seconds taken."""
     gate = asyncio.Semaphore(SHARES_AT_ONCE)
 
     async def share(first: int) -> None:
         async with gate:
-            await _share(client, first, min(SHARE_TASKS, count - first), payload_bytes, pool)
+            size = min(SHARE_TASKS, count - first)
+            await _share(client, workloads.specs(workload, size, payload_bytes, pool))
 
     begun = time.perf_counter()
     async with asyncio.TaskGroup() as group:
@@ -122,30 +99,31 @@ async def run_tasks(
     return time.perf_counter() - begun
 
 
-async def fill_up(system: System, start: int, end: int, payload_bytes: int) -> None:
+async def fill_up(system: System, count: int, options: Options) -> None:
     """Submits a backlog to a pool without workers."""
     async with cronoq.Client(system.address) as client:
-        for first in range(start, end, SHARE_TASKS):
-            count = min(SHARE_TASKS, end - first)
-            await client.submit_many(_specs(first, count, payload_bytes, "quiet"))
+        for first in range(0, count, SHARE_TASKS):
+            size = min(SHARE_TASKS, count - first)
+            await client.submit_many(
+                workloads.specs(options.workload, size, options.payload, "quiet")
+            )
 
 
 async def measure_tasks(system: System, options: Options) -> dict[str, Any]:
     """The first part: throughput, and what each process spends on it."""
-    processes = {"server": (system.server,), "workers": system.workers, "client": (os.getpid(),)}
     rates = []
     async with cronoq.Client(system.address) as client:
-        await run_tasks(client, WARM_UP_TASKS, options.payload)
-        before = {name: cpu_seconds(*pids) for name, pids in processes.items()}
+        await run_tasks(client, WARM_UP_TASKS, options.payload, options.workload)
+        before = _cpu_by_process(system)
         for _ in range(options.rounds):
-            seconds = await run_tasks(client, options.tasks, options.payload)
+            seconds = await run_tasks(client, options.tasks, options.payload, options.workload)
             rates.append(round(options.tasks / seconds))
             if len(rates) == 1:
                 memory = resident_mb(system.server)
     thousands = options.tasks * options.rounds / 1000
     cpu = {
-        f"{name}_cpu_s_per_1000": round((cpu_seconds(*pids) - before[name]) / thousands, 4)
-        for name, pids in processes.items()
+        f"{name}_cpu_s_per_1000": round((after - before[name]) / thousands, 4)
+        for name, after in _cpu_by_process(system).items()
     }
     return {
         "tasks_per_s": round(statistics.median(rates)),
@@ -155,14 +133,14 @@ async def measure_tasks(system: System, options: Options) -> dict[str, Any]:
     }
 
 
-async def measure_idle(system: System, count: int) -> dict[str, float]:
+async def measure_idle(system: System, pool: str, count: int) -> dict[str, float]:
     """The second part: one task at a time."""
     submits, starts = [], []
     async with cronoq.Client(system.address) as client:
         for _ in range(count):
             await asyncio.sleep(IDLE_PAUSE_S)
             begun = time.monotonic_ns()
-            handle = await client.submit(stamp.__name__)
+            handle = await client.submit("stamp", pool=pool)
             submits.append((time.monotonic_ns() - begun) / 1e6)
             starts.append((await handle.result(int) - begun) / 1e6)
     return {**_percentiles("submit", submits), **_percentiles("start_latency", starts)}
@@ -171,7 +149,7 @@ async def measure_idle(system: System, count: int) -> dict[str, float]:
 async def measure_submits(system: System, pool: str, options: Options) -> dict[str, float]:
     """The third part: many callers that submit one task after the other."""
     count = min(SUBMITS, options.tasks)
-    left = iter(_specs(0, count, options.payload, pool))
+    left = iter(workloads.specs(options.workload, count, options.payload, pool))
     took: list[float] = []
 
     async def call(client: cronoq.Client) -> None:
@@ -199,11 +177,12 @@ def _percentiles(name: str, milliseconds: list[float]) -> dict[str, float]:
 
 async def measure(system: System, options: Options) -> dict[str, Any]:
     """All three parts."""
-    await fill_up(system, 0, options.pending, options.payload)
+    pool = workloads.pool_of(options.workload)
+    await fill_up(system, options.pending, options)
     tasks = await measure_tasks(system, options)
-    idle = await measure_idle(system, options.idle_tasks)
+    idle = await measure_idle(system, pool, options.idle_tasks)
     quiet = await measure_submits(system, "quiet", options)
-    served = await measure_submits(system, "default", options)
+    served = await measure_submits(system, pool, options)
     return {
         **tasks,
         **idle,
@@ -212,24 +191,36 @@ async def measure(system: System, options: Options) -> dict[str, Any]:
     }
 
 
-async def measure_limited(plain: System, limited: System, options: Options) -> dict[str, Any]:
-    """The first part with and without limits, round by round on servers of their own."""
-    sides = {"": (plain, "default"), "limited_": (limited, LIMITED_POOL)}
-    rates: dict[str, list[float]] = {side: [] for side in sides}
-    spent: dict[str, list[float]] = {side: [] for side in sides}
+async def compare(
+    systems: dict[str, System], options: Options, database: tuple[int, ...]
+) -> list[dict[str, Any]]:
+    """The first part for several workloads, round by round, each on its own server."""
+    rounds: dict[str, list[dict[str, float]]] = {workload: [] for workload in systems}
     for count in (WARM_UP_TASKS, *[options.tasks] * options.rounds):
-        for side, (system, pool) in sides.items():
-            before = cpu_seconds(system.server)
+        for workload, system in systems.items():
+            before = _cpu_by_process(system, database)
             async with cronoq.Client(system.address) as client:
-                seconds = await run_tasks(client, count, options.payload, pool)
-            rates[side].append(count / seconds)
-            spent[side].append((cpu_seconds(system.server) - before) / count * 1e6)
-    found: dict[str, Any] = {}
-    for side in sides:
-        found[f"{side}tasks_per_s"] = round(statistics.median(rates[side][1:]))
-        found[f"{side}server_us_per_task"] = round(statistics.median(spent[side][1:]), 1)
-    ratio = found["limited_tasks_per_s"] / found["tasks_per_s"]
-    return found | {"limited_to_plain": round(ratio, 2)}
+                seconds = await run_tasks(client, count, options.payload, workload)
+            spent = {
+                f"{name}_us": (after - before[name]) / count * 1e6
+                for name, after in _cpu_by_process(system, database).items()
+            }
+            rounds[workload].append({"tasks_per_s": count / seconds, **spent})
+    return [
+        {"workload": workload}
+        | {name: round(statistics.median(each[name] for each in timed)) for name in warm_up}
+        for workload, (warm_up, *timed) in rounds.items()
+    ]
+
+
+def _cpu_by_process(system: System, database: tuple[int, ...] = ()) -> dict[str, float]:
+    """Returns the CPU seconds that each part of the system has used so far."""
+    seconds = {
+        "server": cpu_seconds(system.server),
+        "workers": cpu_seconds(*system.workers),
+        "client": cpu_seconds(os.getpid()),
+    }
+    return seconds | ({"database": tree_cpu_seconds(*database)} if database else {})
 
 
 async def sweep(system: System, options: Options) -> list[dict[str, int]]:
@@ -238,9 +229,9 @@ async def sweep(system: System, options: Options) -> list[dict[str, int]]:
     for size in SWEEP_SIZES:
         count = min(options.tasks, max(SWEEP_TASKS_MIN, SWEEP_TASKS_PER_SIZE * size))
         async with cronoq.Client(system.address, max_tasks_per_batch=size) as client:
-            await run_tasks(client, size, options.payload)
+            await run_tasks(client, size, options.payload, options.workload)
             rates = [
-                count / await run_tasks(client, count, options.payload)
+                count / await run_tasks(client, count, options.payload, options.workload)
                 for _ in range(options.rounds)
             ]
         rows.append({"batch": size, "tasks": count, "tasks_per_s": round(statistics.median(rates))})
@@ -254,7 +245,7 @@ async def by_backlog(system: System, options: Options) -> list[dict[str, float]]
     for backlog in BACKLOGS:
         if rows and 0 < options.pending < backlog:
             break
-        await fill_up(system, there, backlog, options.payload)
+        await fill_up(system, backlog - there, options)
         there = backlog
         found = await measure_tasks(system, options)
         row = {"pending": backlog, "tasks_per_s": found["tasks_per_s"]}
@@ -264,8 +255,9 @@ async def by_backlog(system: System, options: Options) -> list[dict[str, float]]
 
 def main(arguments: Sequence[str]) -> int:
     """Runs the benchmark and prints what it found."""
-    parser = command_line("e2e", __doc__)
+    parser = command_line("e2e", f"{__doc__}\n{workloads.__doc__}")
     parser.add_argument("--store", default="memory", choices=STORES)
+    parser.add_argument("--workload", default="application", choices=WORKLOADS)
     parser.add_argument("--tasks", type=int, default=100_000)
     parser.add_argument("--rounds", type=int, default=3, help="of that many tasks")
     parser.add_argument("--workers", type=int, default=2, help="worker processes")
@@ -273,7 +265,7 @@ def main(arguments: Sequence[str]) -> int:
     parser.add_argument("--payload", type=int, default=200, help=f"bytes, at least {MARK_BYTES}")
     parser.add_argument("--idle-tasks", type=int, default=300, help="tasks on the idle system")
     parser.add_argument("--pending", type=int, default=0, help="tasks that wait all the while")
-    parser.add_argument("--limited", action="store_true", help="beside fair share and limits")
+    parser.add_argument("--compare", nargs="+", choices=WORKLOADS, help="workloads, in turns")
     parser.add_argument("--sweep", action="store_true", help="by batch size, with a picture")
     parser.add_argument("--by-backlog", action="store_true", help="up to --pending, or a million")
     given = parser.parse_args(arguments)
@@ -281,37 +273,38 @@ def main(arguments: Sequence[str]) -> int:
         parser.error(f"--payload: at least {MARK_BYTES}")
     names = (field.name for field in dataclasses.fields(Options))
     options = Options(**{name: getattr(given, name) for name in names})
-    kinds = (given.sweep, "sweep"), (given.by_backlog, "backlog"), (given.limited, "limited")
+    kinds = (given.sweep, "sweep"), (given.by_backlog, "backlog"), (given.compare, "compare")
     name = " ".join(["e2e", *(kind for wanted, kind in kinds if wanted)])
     result = {**describe(name), **dataclasses.asdict(options)}
     with contextlib.ExitStack() as stack:
-        store = options.store
-        if store == "postgres":
+        cluster = None
+        if options.store == "postgres":
             cluster = stack.enter_context(running_cluster(fsync=True))
-            store = cluster.url
-        folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="cronoq-bench-"))
-        sizes = (options.workers, options.slots)
-        system = stack.enter_context(running(Path(folder), store, *sizes))
-        if given.limited:
-            other = stack.enter_context(tempfile.TemporaryDirectory(prefix="cronoq-bench-"))
-            if options.store == "postgres":
-                store = stack.enter_context(running_cluster(fsync=True)).url
-            limited = stack.enter_context(running(Path(other), store, *sizes, LIMITED_POOL))
-            result |= asyncio.run(measure_limited(system, limited, options))
+
+        def start(workload: str) -> System:
+            store = stack.enter_context(brokers.postgres(cluster)).url if cluster else options.store
+            folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="cronoq-bench-")))
+            pool = workloads.pool_of(workload)
+            return stack.enter_context(running(folder, store, options.workers, options.slots, pool))
+
+        if given.compare:
+            systems = {workload: start(workload) for workload in given.compare}
+            database = (cluster.process.pid,) if cluster and cluster.process else ()
+            result["rows"] = asyncio.run(compare(systems, options, database))
         elif given.sweep:
-            result["rows"] = asyncio.run(sweep(system, options))
+            result["rows"] = asyncio.run(sweep(start(options.workload), options))
         elif given.by_backlog:
-            result["rows"] = asyncio.run(by_backlog(system, options))
+            result["rows"] = asyncio.run(by_backlog(start(options.workload), options))
         else:
-            result |= asyncio.run(measure(system, options))
+            result |= asyncio.run(measure(start(options.workload), options))
     if given.sweep:
         save(result, f"{SWEEP}-{options.store}")
         draw_sweeps()
     elif given.by_backlog:
         save(result, f"{BY_BACKLOG}-{options.store}")
         draw_backlogs()
-    elif given.limited and given.save:
-        save(result, f"{LIMITED_POOL}-{options.store}")
+    elif given.compare and given.save:
+        save(result, f"{BY_WORKLOAD}-{options.store}")
     elif given.save:
         part = "-with-backlog" if options.pending else ""
         save(result, f"e2e-{options.store}{part}")

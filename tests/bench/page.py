@@ -7,13 +7,10 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from tests.bench import shards as sharding
-from tests.bench.e2e import BY_BACKLOG, LIMITED_POOL, SWEEP, saved
+from tests.bench.e2e import BY_BACKLOG, BY_WORKLOAD, SWEEP, saved
 from tests.bench.environment import RESULTS
 from tests.bench.peers import report as peers
 from tests.processes import ROOT
-
-PLAIN_FLOORS = {"memory": 20_000, "sqlite": 15_000, "postgres": 10_000}
-"""Each store's target without limits, in tasks/s."""
 
 NAMES = {"memory": "memory", "sqlite": "SQLite", "postgres": "PostgreSQL"}
 PAGE = ROOT / "docs" / "performance.md"
@@ -127,24 +124,24 @@ def _backlog() -> str:
     return f"{_table(rows)}\n\n{_origins(results)}"
 
 
-def _limited() -> str:
-    results = saved(LIMITED_POOL)
-    if not results:
-        return "Nobody has measured it yet."
-    rows: list[tuple[object, ...]] = [("what", *(NAMES[result["store"]] for result in results))]
-    for what, name in (
-        ("tasks_per_s", "plain, tasks/s"),
-        ("limited_tasks_per_s", "with fair share, semaphore and token bucket, tasks/s"),
-    ):
-        rows.append((name, *(_grouped(result[what]) for result in results)))
-    rows.append(("with them to plain", *(result["limited_to_plain"] for result in results)))
-    floors = (_grouped(0.7 * PLAIN_FLOORS[result["store"]]) for result in results)
-    rows.append(("at least, tasks/s: 0.7 of what plain has to reach", *floors))
-    for what, name in (
-        ("server_us_per_task", "plain, server's µs for a task"),
-        ("limited_server_us_per_task", "with them"),
-    ):
-        rows.append((name, *(result[what] for result in results)))
+def _workloads() -> str:
+    results = saved(BY_WORKLOAD)
+    rows: list[tuple[object, ...]] = [
+        ("store", "workload", "tasks/s", "µs per task: server", "workers", "client", "database"),
+        *(
+            (
+                NAMES[result["store"]],
+                row["workload"],
+                _grouped(row["tasks_per_s"]),
+                *(
+                    row.get(f"{name}_us", "")
+                    for name in ("server", "workers", "client", "database")
+                ),
+            )
+            for result in results
+            for row in result["rows"]
+        ),
+    ]
     return f"{_table(rows)}\n\n{_origins(results)}"
 
 
@@ -547,7 +544,7 @@ TABLES = {
     "sweep": _sweep,
     "backlog": _backlog,
     "flat": _flat,
-    "limited": _limited,
+    "workloads": _workloads,
     "recovery": _recovery,
     "churn": _churn,
     "failover": _failover,

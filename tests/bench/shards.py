@@ -86,7 +86,9 @@ async def flow(addresses: Sequence[str], tasks: int) -> float:
         begun = time.perf_counter()
         async with asyncio.TaskGroup() as group:
             for number, client in enumerate((first, second), start=1):
-                group.create_task(run_tasks(client, tasks // 2, PAYLOAD, pool_of(number)))
+                group.create_task(
+                    run_tasks(client, tasks // 2, PAYLOAD, "identical", pool_of(number))
+                )
         return tasks / (time.perf_counter() - begun)
 
 

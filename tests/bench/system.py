@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.bench.worker import WORKING
+from tests.bench.workloads import PRODUCTION_CONFIG
 from tests.processes import running_server, started
 
 CONFIG = """
@@ -23,24 +24,6 @@ name = "default"
 name = "quiet"  # nobody works for it
 max_pending = 10_000_000
 """
-
-SEATS, CALLS = "seats", "calls"
-LIMITED = f"""
-[[pools]]
-name = "limited"
-fair_share = true
-
-[[resources]]
-name = "{SEATS}"
-permits = 800
-
-[[resources]]
-name = "{CALLS}"
-kind = "token_bucket"
-rate = 1_000_000
-burst = 1_000_000
-"""
-"""A fair-share pool, a semaphore and a token bucket, all too large to limit anything."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +42,7 @@ def running(
     """Runs a server (see `running_server`) and worker processes with `slots` each for a pool."""
     with contextlib.ExitStack() as stack:
         server, address, _ = stack.enter_context(
-            running_server(CONFIG + LIMITED, store=store, folder=folder)
+            running_server(CONFIG + PRODUCTION_CONFIG, store=store, folder=folder)
         )
         worker = ("tests.bench.worker", address, str(slots), pool)
         pids = tuple(stack.enter_context(started(worker, WORKING))[0] for _ in range(workers))

@@ -1,8 +1,7 @@
 """A worker process for measurements: `python -m tests.bench.worker HOST:PORT SLOTS [POOL]`.
 
-mark     does nothing; puts out the first bytes of its payload, so that every result can be told
-         from the others
-stamp    puts out when it was started, in nanoseconds of the clock that all processes share
+`mark` and the kinds of the workloads return the unique prefix of their payload. `stamp` returns the
+instant of its start, in nanoseconds of the clock that all processes share.
 """
 
 from __future__ import annotations
@@ -11,8 +10,8 @@ import sys
 import time
 
 import cronoq
+from tests.bench.workloads import KINDS, MARK_BYTES
 
-MARK_BYTES = 8
 WORKING = "working for "
 
 
@@ -22,7 +21,7 @@ async def mark(payload: bytes) -> bytes:
 
 
 async def stamp() -> int:
-    """Puts out the instant of its start."""
+    """Returns the instant of its start."""
     return time.monotonic_ns()
 
 
@@ -34,8 +33,9 @@ def main() -> None:
         pool=sys.argv[3] if len(sys.argv) > 3 else "default",
         on_connect=lambda where: print(f"{WORKING}{where}", flush=True),
     )
-    for function in (mark, stamp):
-        worker.handler(function.__name__)(function)
+    for kind in ("mark", *KINDS):
+        worker.handler(kind)(mark)
+    worker.handler("stamp")(stamp)
     worker.run_forever()
 
 
