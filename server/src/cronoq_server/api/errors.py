@@ -76,6 +76,7 @@ STATUSES: dict[ErrorReason, StatusPair] = {
     ErrorReason.TASK_ENDED: _PRECONDITION,
     ErrorReason.NOT_REDRIVABLE: _PRECONDITION,
     ErrorReason.DATA_DAMAGED: _PRECONDITION,
+    ErrorReason.PREDECESSOR_REFUSED: _PRECONDITION,
     ErrorReason.MAILBOX_FULL: _EXHAUSTED,
     ErrorReason.QUEUE_FULL: _EXHAUSTED,
     ErrorReason.SHED_NONE: _EXHAUSTED,

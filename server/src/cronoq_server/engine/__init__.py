@@ -26,6 +26,7 @@ from cronoq_server.engine.effects import (
     Dispatch,
     Done,
     Dropped,
+    HoldView,
     Joined,
     JournalView,
     LastAttempt,
@@ -126,15 +127,21 @@ from cronoq_server.engine.model import (
     Rewind,
     ScheduleSpec,
     Status,
+    Supersede,
     TaskFilter,
     TaskRef,
     TaskSpec,
 )
-from cronoq_server.engine.mutations import JournalEntry, StoredSchedule, Unhandled
+from cronoq_server.engine.mutations import Hold, JournalEntry, StoredSchedule, Unhandled
 from cronoq_server.engine.schedules.cron import Calendar, CatchUp, Fold, Gap
 from cronoq_server.engine.schedules.cron import parse as parse_cron
 from cronoq_server.engine.schedules.cron_pattern import pitfalls
 from cronoq_server.engine.schedules.timetable import EVERY_MIN, timetable
+from cronoq_server.engine.sequences.options import (
+    predecessor_refused,
+    sequence_conflict,
+    sequence_of,
+)
 
 __all__ = [
     "EVERY_MIN",
@@ -179,6 +186,8 @@ __all__ = [
     "GetOutput",
     "GetSchedule",
     "HeartbeatsRead",
+    "Hold",
+    "HoldView",
     "Instant",
     "InvariantError",
     "Joined",
@@ -239,6 +248,7 @@ __all__ = [
     "StoredSchedule",
     "Submit",
     "SubmitMode",
+    "Supersede",
     "Suspended",
     "TaskDetail",
     "TaskFilter",
@@ -257,6 +267,9 @@ __all__ = [
     "headline",
     "parse_cron",
     "pitfalls",
+    "predecessor_refused",
+    "sequence_conflict",
+    "sequence_of",
     "signature",
     "timetable",
 ]

@@ -22,7 +22,7 @@ from cronoq_server.engine.model import (
     TaskRef,
     TaskSpec,
 )
-from cronoq_server.engine.mutations import JournalEntry, StoredSchedule
+from cronoq_server.engine.mutations import Hold, JournalEntry, StoredSchedule
 
 
 class Admitted(msgspec.Struct, frozen=True, gc=False):
@@ -70,7 +70,10 @@ class Redriven(msgspec.Struct, frozen=True, gc=False):
 
 
 class TaskView(msgspec.Struct, frozen=True, gc=False):
-    """What a task looks like from outside (instants are wall, None = not yet)."""
+    """What a task looks like from outside (instants are wall, None = not yet).
+
+    `sequence_head` is the task ahead of it that its sequence waits for, or 0.
+    """
 
     task_id: int
     spec: TaskSpec
@@ -88,6 +91,8 @@ class TaskView(msgspec.Struct, frozen=True, gc=False):
     journal_rows: int = 0
     worker: str = ""
     compensating: bool = False
+    sequence_head: int = 0
+    superseded_by: int = 0
 
 
 class QueuePosition(msgspec.Struct, frozen=True, gc=False):
@@ -150,6 +155,13 @@ class ScheduleView(msgspec.Struct, frozen=True, gc=False):
     """The current state of a schedule."""
 
     stored: StoredSchedule
+
+
+class HoldView(msgspec.Struct, frozen=True, gc=False):
+    """A held sequence, and how many live tasks wait in it."""
+
+    hold: Hold
+    waiting: int
 
 
 class Triggered(msgspec.Struct, frozen=True, gc=False):
@@ -262,6 +274,7 @@ class Result(msgspec.Struct, frozen=True, gc=False):
     output: bytes | None = None
     content_type: str = ""
     fetch: bool = False
+    superseded_by: int = 0
 
 
 class WorkerView(msgspec.Struct, frozen=True, gc=False):
@@ -325,10 +338,14 @@ class PoolView(msgspec.Struct, frozen=True, gc=False):
     waiting_for: tuple[str, ...] = ()
     unresponsive: int = 0
     workers_disconnected: int = 0
+    sequences_held: int = 0
 
 
 class TotalsView(msgspec.Struct, frozen=True, gc=False):
-    """Counts since this leadership began; `entries` are by kind, the rest by outcome."""
+    """Counts since this leadership began; `entries` are by kind, the rest by outcome.
+
+    `superseded` is part of `cancelled`.
+    """
 
     submitted: int
     dispatched: int
@@ -346,6 +363,7 @@ class TotalsView(msgspec.Struct, frozen=True, gc=False):
     entries: tuple[tuple[str, int], ...] = ()
     signals: tuple[tuple[str, int], ...] = ()
     compensations: tuple[tuple[str, int], ...] = ()
+    superseded: int = 0
 
 
 class SnapshotView(msgspec.Struct, frozen=True, gc=False):
@@ -406,6 +424,7 @@ Answer: TypeAlias = (
     | BulkResult
     | ScheduleView
     | tuple[ScheduleView, ...]
+    | tuple[HoldView, ...]
     | Triggered
     | Backfilled
     | tuple[ResourceView, ...]
@@ -537,6 +556,7 @@ class StatusEvent(msgspec.Struct, frozen=True, gc=False):
     at: Instant
     message: str = ""
     progress: Progress | None = None
+    superseded_by: int = 0
 
 
 class Scaled(msgspec.Struct, frozen=True, gc=False):

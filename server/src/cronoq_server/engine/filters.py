@@ -35,6 +35,7 @@ def passes(
         and (not wanted.tags or all(pair in spec.tags for pair in wanted.tags))
         and (not wanted.schedule or (SCHEDULE_TAG, wanted.schedule) in spec.tags)
         and (not wanted.starter or spec.starter == wanted.starter)
+        and (not wanted.sequence or spec.sequence == wanted.sequence)
         and (since is None or (ended_at is not None and ended_at >= since))
         and (before is None or (ended_at is not None and ended_at < before))
         and (not wanted.resource or _needs(spec, wanted.resource))

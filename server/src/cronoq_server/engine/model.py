@@ -97,6 +97,16 @@ class MissPolicy(IntEnum):
     FAIL = 3
 
 
+class Supersede(IntEnum):
+    """Which earlier tasks of its sequence a new task cancels."""
+
+    NONE = 0
+    WAITING = 1
+    """The one that has not started and was itself submitted with `supersede`."""
+    ALL = 2
+    """That one, and the one that has started."""
+
+
 class Overlap(IntEnum):
     """What an occurrence does while an earlier one of its schedule is alive."""
 
@@ -211,6 +221,7 @@ class ErrorReason(StrEnum):
     MAILBOX_FULL = "mailbox_full"
     NOT_REDRIVABLE = "not_redrivable"
     DATA_DAMAGED = "data_damaged"
+    PREDECESSOR_REFUSED = "predecessor_refused"
 
 
 class Refusal(msgspec.Struct, frozen=True):
@@ -265,11 +276,24 @@ class Dependency(msgspec.Struct, frozen=True, gc=False):
     condition: EdgeCondition = EdgeCondition.ON_SUCCESS
 
 
+class Inherited(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """What a task takes over from the unstarted one that it supersedes.
+
+    Attributes:
+        created_at: Wall instant of the oldest submit in the chain, from which `max_delay` counts.
+        ready_at: Wall instant at which a task of the chain first became ready; None = none did.
+    """
+
+    created_at: Instant
+    ready_at: Instant | None = None
+
+
 class TaskSpec(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """A task as submitted; relative times stay relative to its arrival.
 
     Durations are nanoseconds, `*_at` are wall instants; None means not given. Maps are sorted
-    pairs. `starter` is set by the engine alone: the task that submitted this one as its subtask.
+    pairs. `supersede` is a number of `Supersede`. The engine alone sets `inherited`, and `starter`:
+    the task that submitted this one as its subtask.
     """
 
     pool: str
@@ -297,6 +321,11 @@ class TaskSpec(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     not_before: Instant | None = None
     expires_in: Duration | None = None
     starter: int = 0
+    sequence: str = ""
+    supersede: int = 0
+    max_delay: Duration | None = None
+    hold_on_failure: bool = False
+    inherited: Inherited | None = None
 
 
 class Progress(msgspec.Struct, frozen=True, gc=False):
@@ -351,6 +380,7 @@ class TaskFilter(msgspec.Struct, frozen=True):
         signature: Of the message, see `insight.signature`.
         resource: Only tasks that need this resource, or any value of it.
         starter: Only subtasks and compensations of this task.
+        sequence: Only tasks in a sequence of this name.
     """
 
     pools: tuple[str, ...] = ()
@@ -366,6 +396,7 @@ class TaskFilter(msgspec.Struct, frozen=True):
     signature: str = ""
     resource: str = ""
     starter: int = 0
+    sequence: str = ""
 
 
 class ScheduleSpec(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
@@ -485,6 +516,7 @@ class EngineSettings(msgspec.Struct, frozen=True):
         max_journal_bytes: Most bytes of contents and messages in one journal.
         max_waits: Most waits of one suspension.
         max_unread_signals: Most signals that one task has not received yet.
+        store_holds: Whether the store keeps the holds of sequences.
     """
 
     pools: tuple[PoolSettings, ...]
@@ -506,3 +538,4 @@ class EngineSettings(msgspec.Struct, frozen=True):
     max_journal_bytes: int = 16 * 1024 * 1024
     max_waits: int = 1000
     max_unread_signals: int = 100
+    store_holds: bool = True

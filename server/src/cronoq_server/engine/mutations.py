@@ -211,6 +211,7 @@ class StatusChanged(msgspec.Struct, frozen=True, gc=False):
             store that drops this and `lease` works, but a failover then ends running attempts.
         children: Of a finished task, the first 100 tasks that depended on it when it ended.
         journal: The state of its journal, if it has one.
+        superseded_by: The task that cancelled it by superseding it, also while it compensates.
     """
 
     task_id: int
@@ -229,6 +230,7 @@ class StatusChanged(msgspec.Struct, frozen=True, gc=False):
     holder: bytes = b""
     children: tuple[int, ...] = ()
     journal: JournalState | None = None
+    superseded_by: int = 0
 
 
 class OutputStored(msgspec.Struct, frozen=True, gc=False):
@@ -245,7 +247,7 @@ class TasksPruned(msgspec.Struct, frozen=True, gc=False):
     Attributes:
         before: Tasks that ended at or after this instant stay.
         limit: Maximum to delete at once.
-        keep: These stay however old they are: live tasks depend on them.
+        keep: These stay however old they are: live tasks depend on them, or they hold a sequence.
         grace: How much longer a store may hold the rows of pruned tasks, to remove them in bulk.
     """
 
@@ -339,6 +341,36 @@ class ResourceResized(msgspec.Struct, frozen=True, gc=False):
     configured: tuple[int, int, int]
 
 
+class Hold(msgspec.Struct, frozen=True, gc=False):
+    """A failed task keeps the head of its sequence, also while it lives again after a redrive.
+
+    Attributes:
+        task_id: The task; it has at most one hold, and so has its sequence.
+        pool: The sequence's pool.
+        tenant: The sequence's tenant.
+        sequence: The sequence's name.
+        at: Wall instant at which the task failed.
+    """
+
+    task_id: int
+    pool: str
+    tenant: str
+    sequence: str
+    at: Instant
+
+
+class HoldSaved(msgspec.Struct, frozen=True, gc=False):
+    """A sequence is held. This replaces an earlier hold of the same task."""
+
+    hold: Hold
+
+
+class HoldRemoved(msgspec.Struct, frozen=True, gc=False):
+    """The hold of this task is over."""
+
+    task_id: int
+
+
 Mutation: TypeAlias = (
     TaskInserted
     | StatusChanged
@@ -350,6 +382,8 @@ Mutation: TypeAlias = (
     | ScheduleRemoved
     | PoolPaused
     | ResourceResized
+    | HoldSaved
+    | HoldRemoved
 )
 
 
@@ -400,6 +434,7 @@ class RecoveredChunk(msgspec.Struct, frozen=True, gc=False):
         schedules: Schedules, by name.
         paused_pools: Pools that were paused.
         resized: Resources that were resized.
+        holds: The holds of sequences, in any order.
     """
 
     live: tuple[StoredTask, ...] = ()
@@ -408,3 +443,4 @@ class RecoveredChunk(msgspec.Struct, frozen=True, gc=False):
     schedules: tuple[StoredSchedule, ...] = ()
     paused_pools: tuple[str, ...] = ()
     resized: tuple[ResourceResized, ...] = ()
+    holds: tuple[Hold, ...] = ()

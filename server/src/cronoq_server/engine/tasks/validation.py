@@ -18,6 +18,7 @@ from cronoq_server.engine.dependencies.planning import (
 )
 from cronoq_server.engine.events import Found, Submit
 from cronoq_server.engine.model import ErrorReason, Refusal, TaskSpec
+from cronoq_server.engine.sequences.options import options_refusal
 
 
 def wants(state: State, event: Submit) -> tuple[list[int], list[str]]:
@@ -69,6 +70,9 @@ def validate_batch(
             return _at(
                 len(specs), index, ErrorReason.POOL_UNKNOWN, f"pool: there is no pool {spec.pool!r}"
             )
+        refusal = options_refusal(spec, state.settings.store_holds)
+        if refusal is not None:
+            return _at(len(specs), index, refusal.reason, refusal.message, refusal)
         existing = _existing(state, spec.key, found) if spec.key else None
         if existing is not None:
             task_id, owner = existing

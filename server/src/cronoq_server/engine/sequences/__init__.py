@@ -1,0 +1,1 @@
+"""Sequences: order per name, holds after failures, and superseding."""
