@@ -21,8 +21,11 @@ from typing import Any
 import typer
 
 import cronoq.cli.app
+from cronoq_server.api import calls
 from cronoq_server.api.access.auth import PERMISSIONS, Operation, Role
 from cronoq_server.api.errors import STATUSES
+from cronoq_server.api.http.middleware import METRICS
+from cronoq_server.api.http.profiling import PROFILE
 from cronoq_server.api.metrics import FAMILIES
 from cronoq_server.config import Config, parse
 from cronoq_server.engine.core import lifecycle
@@ -292,12 +295,15 @@ def metrics() -> str:
 
 
 def roles() -> Iterator[str]:
-    """Yield the table of each role's permissions."""
-    yield f"| | {' | '.join(Role)} |"
-    yield f"| --- |{' --- |' * len(Role)}"
+    """Yield the table of each role's permissions, with every call."""
+    paths = {Operation.METRICS: [METRICS], Operation.PROFILE: [PROFILE]}
+    yield f"| | calls | {' | '.join(Role)} |"
+    yield f"| --- | --- |{' --- |' * len(Role)}"
     for operation in Operation:
         cells = ("yes" if operation in PERMISSIONS[role] else "" for role in Role)
-        yield f"| {operation} | {' | '.join(cells)} |"
+        names = [rpc.name for rpc in calls.BY_NAME.values() if rpc.operation is operation]
+        listed = ", ".join(f"`{name}`" for name in names or paths.get(operation, ()))
+        yield f"| {operation} | {listed} | {' | '.join(cells)} |"
 
 
 def command_line() -> str:

@@ -230,7 +230,7 @@ class Server:
             Shown(
                 shard.name,
                 shard.number,
-                sorted(shard.pools),
+                sorted(shard.pools if pools is None else shard.pools & pools),
                 shard.endpoint,
                 shard is owners.own,
                 shard is owners.own or self.peers.answers(shard),

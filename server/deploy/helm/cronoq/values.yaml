@@ -32,7 +32,7 @@ auth:
   insecureNoAuth: false
   tokens: []
   # - name: web                   # for the audit log
-  #   role: client                # client, worker, metrics, admin
+  #   role: client                # client, worker, metrics, viewer, admin
   #   pools: [default]            # only these
   #   existingSecret: cronoq-web  # a Secret of yours …
   #   key: token                  # … and its key

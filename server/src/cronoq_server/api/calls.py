@@ -93,10 +93,10 @@ WATCH = Stream[tasks_pb2.WatchRequest, task_pb2.StatusEvent](
     "Watch", Operation.WATCH, lambda b: partial(unbatched, b[WATCH_BATCHES]), routing.local
 )
 READ_FEED = Call[tasks_pb2.ReadFeedRequest, tasks_pb2.FeedPart](
-    "ReadFeed", Operation.WAIT, lambda b: b.feeds.read_feed, routing.read_feed
+    "ReadFeed", Operation.READ_FEED, lambda b: b.feeds.read_feed, routing.read_feed
 )
 POLL_LIVE = Call[tasks_pb2.PollLiveRequest, tasks_pb2.PollLiveResponse](
-    "PollLive", Operation.WAIT, lambda b: b.feeds.poll_live, feeds.poll_live
+    "PollLive", Operation.READ_FEED, lambda b: b.feeds.poll_live, feeds.poll_live
 )
 
 # Workers

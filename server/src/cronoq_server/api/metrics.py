@@ -165,6 +165,7 @@ class Reading(msgspec.Struct, frozen=True):
         driver: The leader's driver; None on a standby.
         view: Its snapshot; None without `driver`, and while its store does not answer.
         load: Its resources and busiest tenants, with `view`.
+        pools: The pools that it is limited to; None = all.
     """
 
     ready: bool
@@ -172,6 +173,7 @@ class Reading(msgspec.Struct, frozen=True):
     driver: Driver | None = None
     view: SnapshotView | None = None
     load: LoadView | None = None
+    pools: frozenset[str] | None = None
 
 
 class Metrics:
@@ -210,37 +212,40 @@ class Metrics:
         self._registry.register(self._collector)
         for process in (ProcessCollector, PlatformCollector, GCCollector):
             process(registry=self._registry)
-        self._shared: tuple[Instant, Reading] | None = None
+        self._shared: dict[frozenset[str] | None, tuple[Instant, Reading]] = {}
 
-    async def render(self, accept: str = "") -> tuple[str, bytes]:
+    async def render(
+        self, accept: str = "", pools: frozenset[str] | None = None
+    ) -> tuple[str, bytes]:
         """One scrape.
 
         Args:
             accept: The `Accept` header: OpenMetrics if it asks for it, else the text format.
+            pools: The pools that the caller may see; None = all.
 
         Returns:
             The content type and the body.
         """
         encode, content_type = choose_encoder(accept)
-        self._collector.reading = await self._read()
+        self._collector.reading = msgspec.structs.replace(await self._read(pools), pools=pools)
         return content_type, encode(self._registry)
 
-    async def _read(self) -> Reading:
+    async def _read(self, pools: frozenset[str] | None) -> Reading:
         try:
             driver = self._leader()
         except Refused:  # a standby: that is an answer, too
             return Reading(False)
         now = driver.clock.now()
-        if self._shared is not None:
-            at, shared = self._shared
+        if pools in self._shared:
+            at, shared = self._shared[pools]
             if shared.driver is driver and 0 <= now.mono - at < SHARED_FOR:
                 return shared
         if not driver.store_answers:
             return Reading(self._is_ready(), now.wall, driver)
         try:
             async with asyncio.timeout(ANSWER_WITHIN_S):
-                view = await driver.inbox.ask(SnapshotQuery)
-                load = await driver.inbox.ask(lambda call: GetLoad(call, self._top))
+                view = await driver.inbox.ask(lambda call: SnapshotQuery(call, pools))
+                load = await driver.inbox.ask(lambda call: GetLoad(call, self._top, "", pools))
         except TimeoutError:
             return Reading(self._is_ready(), now.wall, driver)
         except Refused as refused:
@@ -250,7 +255,9 @@ class Metrics:
         assert isinstance(view, SnapshotView)
         assert isinstance(load, LoadView)
         reading = Reading(self._is_ready(), now.wall, driver, view, load)
-        self._shared = (now.mono, reading)
+        # Only this leadership's: a reading keeps its driver, and with it all tasks, in memory.
+        self._shared = {k: one for k, one in self._shared.items() if one[1].driver is driver}
+        self._shared[pools] = (now.mono, reading)
         return reading
 
 
@@ -283,10 +290,11 @@ class _Readings(Collector):
             yield _single(name, value)
         if reading.driver is None:
             return
-        peers = sorted(self._peers().items())
-        yield _many("shard_unavailable", [((name,), int(not answers)) for name, answers in peers])
-        for name, values in self._outboxes().items():
-            yield _many(name, [((outbox,), value) for outbox, value in values.items()])
+        if reading.pools is None:  # other shards and outboxes concern other pools
+            peers = sorted(self._peers().items())
+            yield _many("shard_unavailable", [((name,), int(not up)) for name, up in peers])
+            for name, values in self._outboxes().items():
+                yield _many(name, [((outbox,), value) for outbox, value in values.items()])
         yield from _of_driver(reading.driver)
         if reading.view is None or reading.load is None:
             return

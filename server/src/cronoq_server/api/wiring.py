@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
 import grpc
 
 from cronoq_server._proto import admin_pb2, tasks_pb2, workers_pb2
 from cronoq_server.api import calls
-from cronoq_server.api.access.auth import Authenticator
-from cronoq_server.api.backend import Backend
+from cronoq_server.api.access.auth import PERMISSIONS, Authenticator, Role
+from cronoq_server.api.access.redaction import redacting_call, redacting_stream
+from cronoq_server.api.backend import Backend, Call, Stream
 from cronoq_server.api.call_context import caller
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.grpc.servicer import bodies_of, service_handler
@@ -117,5 +119,17 @@ def build_api(
         OutboxCalls(outboxes, engine),
         shards,
     )
-    backend = OutboxTaskCalls(inner, lookup, engine).backend()
+    backend = _redacting(OutboxTaskCalls(inner, lookup, engine).backend())
     return Api(engine, reader, backend, outboxes, feeds, SubmitStreams(engine, backend))
+
+
+def _redacting(backend: Backend) -> Backend:
+    """The backend with `hide_contents` applied to every call that a viewer may make."""
+    functions = dict(backend.functions)
+    for rpc in calls.BY_NAME.values():
+        if rpc.operation in PERMISSIONS[Role.VIEWER]:
+            if isinstance(rpc, Call):
+                functions[rpc] = redacting_call(backend[rpc])
+            elif isinstance(rpc, Stream):
+                functions[rpc] = redacting_stream(backend[rpc])
+    return replace(backend, functions=functions)

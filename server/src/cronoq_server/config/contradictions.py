@@ -191,7 +191,12 @@ def _reach_problems(
 ) -> list[Problem]:
     """Restrictions that do not match a credential's role, or refer to something undefined."""
     problems = []
-    for name, role in (("labels", "worker"), ("subtask_pools", "worker"), ("tenant", "client")):
+    for name, role in (
+        ("labels", "worker"),
+        ("subtask_pools", "worker"),
+        ("tenant", "client"),
+        ("hide_contents", "viewer"),
+    ):
         if getattr(credential, name) is not None and credential.role != role:
             message = f"belongs to the role {role}, this credential's is {credential.role}"
             problems.append(Problem(f"{path}.{name}", message))
@@ -222,7 +227,7 @@ def _same_names(auth: AuthConfig) -> list[Problem]:
     for path, one in credentials(auth):
         if one.name is None:
             continue
-        reach = (one.role, one.pools, one.labels, one.subtask_pools, one.tenant)
+        reach = (one.role, one.pools, one.labels, one.subtask_pools, one.tenant, one.hide_contents)
         earlier, its_reach = first.setdefault(one.name, (path, reach))
         if reach != its_reach:
             message = f"{one.name!r} is also the name of {earlier}, which has other permissions"

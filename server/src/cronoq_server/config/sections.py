@@ -18,7 +18,7 @@ MIB = 1024 * KIB
 STORES = ("memory", "sqlite", "postgres")
 """Kinds of stores."""
 
-ROLES = ("client", "worker", "metrics", "admin")
+ROLES = ("client", "worker", "metrics", "viewer", "admin")
 """Roles that a credential can have."""
 
 GRPC_ADDRESS = Address("127.0.0.1", 7070)
@@ -76,6 +76,7 @@ class TokenConfig:
     labels: rules.Labels | None = rules.entry(rules.labels, None)
     subtask_pools: frozenset[str] | None = rules.entry(rules.names, None)
     tenant: str | None = rules.entry(rules.name, None)
+    hide_contents: bool | None = rules.entry(rules.boolean, None)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -89,6 +90,7 @@ class CertConfig:
     labels: rules.Labels | None = rules.entry(rules.labels, None)
     subtask_pools: frozenset[str] | None = rules.entry(rules.names, None)
     tenant: str | None = rules.entry(rules.name, None)
+    hide_contents: bool | None = rules.entry(rules.boolean, None)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

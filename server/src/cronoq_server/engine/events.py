@@ -284,6 +284,7 @@ class ListResources(msgspec.Struct, frozen=True, gc=False):
     """Lists the resources and their `max_list` busiest values."""
 
     call: int
+    scope: Scope = None
 
 
 class Wait(msgspec.Struct, frozen=True, gc=False):

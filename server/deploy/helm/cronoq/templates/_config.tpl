@@ -14,6 +14,9 @@ pools = {{ toJson . }}
 {{- with .tenant }}
 tenant = {{ toJson . }}
 {{- end }}
+{{- if .hideContents }}
+hide_contents = true
+{{- end }}
 {{- end }}
 {{- range .Values.auth.certs }}
 
@@ -28,6 +31,9 @@ pools = {{ toJson . }}
 {{- end }}
 {{- with .tenant }}
 tenant = {{ toJson . }}
+{{- end }}
+{{- if .hideContents }}
+hide_contents = true
 {{- end }}
 {{- end }}
 {{- $scheme := ternary "https" "http" (ne .Values.tls.existingSecret "") }}

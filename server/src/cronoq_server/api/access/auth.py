@@ -40,6 +40,7 @@ class Role(StrEnum):
     CLIENT = "client"
     WORKER = "worker"
     METRICS = "metrics"
+    VIEWER = "viewer"
     ADMIN = "admin"
 
 
@@ -52,11 +53,13 @@ class Operation(StrEnum):
     RETRY = "retry a task"
     DELETE = "delete a task"
     BULK = "cancel or retry many tasks"
+    RELEASE_SEQUENCE = "release a held sequence"
     GET = "look at a task"
     DESCRIBE = "look at a task with its payload"
     LIST_TASKS = "list tasks"
     WAIT = "wait for results"
     WATCH = "watch statuses"
+    READ_FEED = "read logs and live output"
     WORK = "run tasks as a worker"
     GET_OUTPUT = "read a parent's output or a journal as a worker"
     SNAPSHOT = "take a snapshot"
@@ -87,26 +90,42 @@ TASK_OPERATIONS: Final = frozenset(
         Operation.RETRY,
         Operation.DELETE,
         Operation.BULK,
+        Operation.RELEASE_SEQUENCE,
         Operation.GET,
         Operation.DESCRIBE,
         Operation.LIST_TASKS,
         Operation.WAIT,
         Operation.WATCH,
+        Operation.READ_FEED,
+    }
+)
+MONITORING: Final = frozenset(
+    {
+        Operation.SNAPSHOT,
+        Operation.METRICS,
+        Operation.LIST_WORKERS,
+        Operation.LIST_POOLS,
+        Operation.LIST_RESOURCES,
+        Operation.LIST_SCHEDULES,
+    }
+)
+INSPECTION: Final = frozenset(
+    {
+        Operation.GET,
+        Operation.DESCRIBE,
+        Operation.LIST_TASKS,
+        Operation.WAIT,
+        Operation.WATCH,
+        Operation.READ_FEED,
+        Operation.GET_SCHEDULE,
+        Operation.PREVIEW_SCHEDULE,
     }
 )
 PERMISSIONS: Final[Mapping[Role, frozenset[Operation]]] = {
     Role.CLIENT: TASK_OPERATIONS,
     Role.WORKER: frozenset({Operation.WORK, Operation.GET_OUTPUT}),
-    Role.METRICS: frozenset(
-        {
-            Operation.SNAPSHOT,
-            Operation.METRICS,
-            Operation.LIST_WORKERS,
-            Operation.LIST_POOLS,
-            Operation.LIST_RESOURCES,
-            Operation.LIST_SCHEDULES,
-        }
-    ),
+    Role.METRICS: MONITORING,
+    Role.VIEWER: MONITORING | INSPECTION,
     Role.ADMIN: frozenset(Operation),
 }
 """The permission matrix, from which the documentation's table and the tests are generated."""
@@ -127,6 +146,7 @@ class Principal(msgspec.Struct, frozen=True):
         tenant: The tenant whose tasks it is limited to; None = none.
         by_certificate: Whether it used a certificate: such a caller has no token to pass on.
         subtask_pools: Pools besides a task's own in which its workers may start subtasks.
+        hide_contents: Whether payloads, outputs and logs are withheld from it.
     """
 
     name: str
@@ -136,6 +156,7 @@ class Principal(msgspec.Struct, frozen=True):
     tenant: str | None = None
     by_certificate: bool = False
     subtask_pools: frozenset[str] = frozenset()
+    hide_contents: bool = False
 
     def may_use(self, pool: str) -> bool:
         """Whether the credential covers a pool, existing or not."""
@@ -299,6 +320,7 @@ def _principal(credential: TokenConfig | CertConfig, name: str) -> Principal:
         credential.tenant,
         by_certificate=isinstance(credential, CertConfig),
         subtask_pools=credential.subtask_pools or frozenset(),
+        hide_contents=bool(credential.hide_contents),
     )
 
 
@@ -326,6 +348,9 @@ def denial(who: Principal, operation: Operation, pool: str | None = None) -> Ref
     """
     if operation not in PERMISSIONS[who.role]:
         text = f"the role {who.role} may not {operation}"
+        return Refusal(ErrorReason.ROLE_NOT_ALLOWED, text, (("role", str(who.role)),))
+    if who.hide_contents and operation is Operation.READ_FEED:
+        text = f"this credential has hide_contents, and may not {operation}"
         return Refusal(ErrorReason.ROLE_NOT_ALLOWED, text, (("role", str(who.role)),))
     if who.pools is None:
         return None

@@ -46,8 +46,8 @@ from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.ha import Replica
 from cronoq_server.runtime.refusals import Refused
 
-Render = Callable[[str], Awaitable[tuple[str, bytes]]]
-"""Makes a scrape from the `Accept` header: the media type and the body."""
+Render = Callable[[str, frozenset[str] | None], Awaitable[tuple[str, bytes]]]
+"""Makes a scrape from the `Accept` header and the caller's pools: the media type and the body."""
 
 Endpoint = Callable[[Request], Coroutine[Any, Any, Response]]
 
@@ -120,7 +120,8 @@ def application(
             require(request.scope[WHO], Operation.METRICS)
         except Refused as refused:
             return await _finish(answers.refusal(refused.refusal), request)
-        media, body = await metrics(request.scope[HEADERS].get("accept", ""))
+        accept = request.scope[HEADERS].get("accept", "")
+        media, body = await metrics(accept, request.scope[WHO].pools)
         reply = Reply(body, headers=[(b"content-type", media.encode())])
         return await _finish(reply, request)
 
@@ -208,7 +209,7 @@ class Probes:
             reply = probe(self._replica, path, method)
         elif path == METRICS and method in ("GET", "HEAD"):
             headers = by_name(scope["headers"])
-            media, body = await self._metrics(headers.get("accept", ""))
+            media, body = await self._metrics(headers.get("accept", ""), None)
             reply = Reply(body, headers=[(b"content-type", media.encode())])
         else:
             text = f"only {METRICS}, {' and '.join(PROBES)} are served here"

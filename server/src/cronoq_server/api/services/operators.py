@@ -121,9 +121,10 @@ class OperatorCalls:
         return task_pb2.Empty()
 
     async def list_resources(self, _request: task_pb2.Empty) -> admin_pb2.ListResourcesResponse:
-        """The configured resources and their busiest values."""
+        """The resources that the caller may see, and their busiest values."""
         response = admin_pb2.ListResourcesResponse()
-        views = await self._engine.ask(tuple, ListResources)
+        scope = caller().pools
+        views = await self._engine.ask(tuple, lambda call: ListResources(call, scope))
         for view in views:
             admin.fill_resource(response.resources.add(), view)
         in_use = sum(view.values for view in views)

@@ -22,6 +22,7 @@ from cronoq_server.engine.events import (
     ListResources,
     Reconfigured,
     ResizeResource,
+    Scope,
     SetPoolPaused,
 )
 from cronoq_server.engine.model import ErrorReason, Status
@@ -200,35 +201,45 @@ def next_sample(state: State) -> int:
 
 
 def list_resources(unit: UnitOfWork, event: ListResources) -> None:
-    """The configured resources, then their busiest values."""
+    """See `resource_views`."""
     state = unit.state
     state.capacity.resources.advance(unit.now.mono)
-    values = busiest_values(state, "", state.settings.max_list)
-    unit.reply(event.call, (*configured_views(state), *values))
+    unit.reply(event.call, resource_views(state, event.scope, "", state.settings.max_list))
 
 
-def configured_views(state: State) -> list[ResourceView]:
-    """The configured resources; one with counters per value shows their sums."""
-    return [_view(state, rules.name) for rules in state.capacity.resources.all_rules()]
+def resource_views(state: State, scope: Scope, text: str, limit: int) -> tuple[ResourceView, ...]:
+    """The configured resources, then the busiest values whose names contain lowercase `text`.
 
-
-def busiest_values(state: State, text: str, limit: int) -> list[ResourceView]:
-    """The values with the most waiting tasks among those whose names contain lowercase `text`."""
-    values = (
-        one for one in state.capacity.resources.all() if one.template and text in one.name.lower()
-    )
+    A caller with a scope sees only what live tasks in its pools need.
+    """
+    resources = state.capacity.resources
+    names = [rules.name for rules in resources.all_rules()]
+    accounts = list(resources.all())
+    if scope is not None:
+        needed = {
+            account.name
+            for pool in scope & state.capacity.pools.keys()
+            for demand in state.placement.demands(pool)
+            if demand.refs
+            for account, _ in demand.needs
+        }
+        accounts = [one for one in accounts if one.name in needed]
+        used = {one.template or one.name for one in accounts}
+        names = [name for name in names if name in used]
+    values = (one for one in accounts if one.template and text in one.name.lower())
     resized = state.capacity.overrides
     busiest = nlargest(limit, values, key=lambda one: (one.waiting, one.name in resized, one.held))
-    return [_view(state, account.name) for account in busiest]
+    return tuple(_view(state, name, accounts) for name in (*names, *(one.name for one in busiest)))
 
 
-def _view(state: State, name: str) -> ResourceView:
+def _view(state: State, name: str, visible: Iterable[Resource] | None = None) -> ResourceView:
+    """A resource with counters per value shows the sums of those that are visible."""
     rules = _rules_of(state, name)
     assert rules is not None
     account = state.capacity.resources.find(name)
-    accounts = (
-        [account] if account else [a for a in state.capacity.resources.all() if a.template == name]
-    )
+    if visible is None:
+        visible = state.capacity.resources.all()
+    accounts = [account] if account else [one for one in visible if one.template == name]
     return ResourceView(
         name,
         "token_bucket" if rules.permits is None else "semaphore",

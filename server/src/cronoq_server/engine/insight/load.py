@@ -6,7 +6,7 @@ from collections import Counter
 from heapq import nlargest
 from itertools import chain, islice
 
-from cronoq_server.engine.capacity.changes import busiest_values, configured_views
+from cronoq_server.engine.capacity.changes import resource_views
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.effects import LoadView, TenantView, UnservedView
@@ -33,7 +33,7 @@ def get_load(unit: UnitOfWork, event: GetLoad) -> None:
     tenants = tuple(_tenant_view(*one, mono) for one in busiest)
     kinds = sorted({kind for pool in pools for kind in _kinds(state, pool)})
     state.capacity.resources.advance(mono)
-    resources = (*configured_views(state), *busiest_values(state, text, event.limit))
+    resources = resource_views(state, event.scope, text, event.limit)
     unserved = tuple(one for pool in pools for one in _unserved(state, pool))
     unit.reply(event.call, LoadView(tenants, resources, tuple(kinds), unserved))
 
