@@ -257,6 +257,30 @@ class SetPoolPaused(msgspec.Struct, frozen=True, gc=False):
     paused: bool
 
 
+class ListHolds(msgspec.Struct, frozen=True, gc=False):
+    """The first `limit` held sequences whose names contain `text`, by the ids of their heads.
+
+    `after` is such an id. `tenant` is the one that the caller is bound to, if any.
+    """
+
+    call: int
+    scope: Scope = None
+    after: int = 0
+    limit: int | None = None
+    text: str = ""
+    tenant: str | None = None
+
+
+class ReleaseSequence(msgspec.Struct, frozen=True, gc=False):
+    """Lets a sequence go on without its failed head. Answered with `Done(whether it was held)`."""
+
+    call: int
+    pool: str
+    tenant: str
+    sequence: str
+    scope: Scope = None
+
+
 class ResizeResource(msgspec.Struct, frozen=True, gc=False):
     """Resizes a resource; None leaves a field unchanged.
 
@@ -666,6 +690,8 @@ Event: TypeAlias = (
     | TriggerSchedule
     | BackfillSchedule
     | SetPoolPaused
+    | ListHolds
+    | ReleaseSequence
     | ResizeResource
     | ListResources
     | Wait

@@ -116,6 +116,7 @@ def reconfigure(unit: UnitOfWork, event: Reconfigured) -> None:
         high_water=settings.high_water,
         store_remembers=settings.store_remembers,
         store_journals=settings.store_journals,
+        store_holds=settings.store_holds,
     )
     state.reconfigure(reloaded)
     before = dict(state.capacity.configured)

@@ -33,11 +33,11 @@ def sequence_conflict(spec: TaskSpec) -> Refusal | None:
     if spec.max_delay is None:
         return None
     if not spec.supersede:
-        return _conflict("max_delay", "needs supersede")
+        return _conflict("max_delay_s", "needs supersede")
     if spec.delay is None and spec.not_before is None:
-        return _conflict("max_delay", "needs a delay")
+        return _conflict("max_delay_s", "needs a delay")
     if spec.max_delay < (spec.delay or 0):
-        return _conflict("max_delay", "must not be shorter than the delay")
+        return _conflict("max_delay_s", "must not be shorter than the delay")
     return None
 
 
@@ -50,13 +50,13 @@ def options_refusal(spec: TaskSpec, store_holds: bool) -> Refusal | None:
     return conflict
 
 
-def predecessor_refused(spec: TaskSpec, index: int) -> Refusal:
-    """The refusal for a task that would overtake the one at `index` of its request."""
+def predecessor_refused(sequence: str) -> Refusal:
+    """The refusal for a task that would overtake a refused one of its request."""
     return Refusal(
         ErrorReason.PREDECESSOR_REFUSED,
-        f"sequence: an earlier task of {spec.sequence!r} in this request was refused; "
+        f"sequence: an earlier task of {sequence!r} in this request was refused; "
         "send this one again after it",
-        (("predecessor", str(index)),),
+        (("sequence", sequence),),
     )
 
 
