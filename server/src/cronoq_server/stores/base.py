@@ -123,6 +123,7 @@ class Capabilities(msgspec.Struct, frozen=True):
         journals: Whether it is a `JournalStore`; steps and signals need one.
         searches: Whether pages honor `FinishedQuery.ended_until`, and a filter's `text`,
             `ended_since` and `ended_before`.
+        holds: Whether it keeps the holds of sequences; `hold_on_failure` needs that.
     """
 
     survives_restart: bool
@@ -130,6 +131,7 @@ class Capabilities(msgspec.Struct, frozen=True):
     remembers: bool
     journals: bool = False
     searches: bool = False
+    holds: bool = False
 
 
 class Leadership(Protocol):

@@ -109,6 +109,7 @@ class _Change(msgspec.Struct, frozen=True, gc=False, array_like=True):
     holder: bytes = b""
     children: tuple[Annotated[int, Meta(ge=0)], ...] = ()
     journal: JournalState | None = None
+    superseded_by: Annotated[int, Meta(ge=0)] = 0
 
 
 _decode_change = msgspec.msgpack.Decoder(_Change).decode
@@ -197,6 +198,8 @@ def encode_change(change: StatusChanged) -> bytes:
         change.holder,
         change.children,
     )
+    if change.superseded_by:
+        return _encode((*fields, change.journal, change.superseded_by))
     if change.journal is not None:
         return _encode((*fields, change.journal))
     return _encode(fields if change.lease or change.children else fields[:-3])
@@ -300,6 +303,7 @@ def read_change(number: int, blob: bytes) -> StatusChanged | None:
         change.holder,
         change.children,
         change.journal,
+        change.superseded_by,
     )
 
 

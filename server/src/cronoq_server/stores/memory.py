@@ -79,6 +79,7 @@ class MemoryStore:
             remembers=self._remembers,
             journals=True,
             searches=True,
+            holds=True,
         )
 
     async def acquire_leadership(

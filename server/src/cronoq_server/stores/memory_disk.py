@@ -4,7 +4,8 @@ Rules a change must keep:
 
 1. A batch is checked first and then written without a pause, so that it is all or none.
 2. What is kept is bounded: the number of finished tasks, and the bytes of outputs and of payloads
-   of finished tasks; the oldest go first, never one that a live task depends on.
+   of finished tasks; the oldest go first, never one that a live task depends on, or that holds a
+   sequence.
 3. Writing is cheap: about a microsecond per task, however many there are.
 """
 
@@ -19,6 +20,9 @@ from typing import assert_never
 from cronoq_server.engine.filters import passes
 from cronoq_server.engine.model import FIRST_TERMINAL, Instant, TaskFilter, TaskRef, TaskSpec
 from cronoq_server.engine.mutations import (
+    Hold,
+    HoldRemoved,
+    HoldSaved,
     JournalAppended,
     JournalEntry,
     Mutation,
@@ -99,6 +103,7 @@ class MemoryDisk:
         self._schedules: dict[str, StoredSchedule] = {}
         self._paused: dict[str, bool] = {}
         self._resized: dict[str, ResourceResized] = {}
+        self._holds: dict[int, Hold] = {}
         # Ids of all tasks in order, and (position, id) of all ends; entries may have died.
         self._ids: list[int] = []
         self._ids_first = 0
@@ -151,6 +156,10 @@ class MemoryDisk:
                 self._paused[pool] = paused
             case ResourceResized():
                 self._resized[mutation.name] = mutation
+            case HoldSaved(hold):
+                self._holds[hold.task_id] = hold
+            case HoldRemoved(task_id):
+                self._holds.pop(task_id, None)
             case TaskInserted() | StatusChanged() | OutputStored() | JournalAppended():
                 raise AssertionError(f"a batch keeps {mutation!r} elsewhere")
             case _:
@@ -253,13 +262,13 @@ class MemoryDisk:
         self._evict(expired)
 
     def _oldest(self) -> Iterator[tuple[int, int]]:
-        """Finished tasks that no live task depends on, in order of their ends."""
+        """Finished tasks that no live task or sequence needs, in order of their ends."""
         ends, order, needed = self._ends, self._order, self._needed
         for index in range(self._order_first, len(order)):
             position, task_id = order[index]
             if ends.get(task_id) != position:
                 continue
-            if not (needed and self._is_needed(task_id)):
+            if not (needed and self._is_needed(task_id)) and task_id not in self._holds:
                 yield position, task_id
 
     def _is_needed(self, task_id: int) -> bool:
@@ -336,12 +345,13 @@ class MemoryDisk:
         return list(self._journals.get(task_id, {}).values())
 
     def settings(self, _base: int = 0) -> RecoveredChunk:
-        """Schedules, paused pools and resized resources, by name."""
+        """Schedules, paused pools and resized resources by name, and holds."""
         schedules = sorted(self._schedules.items())
         return RecoveredChunk(
             schedules=tuple(schedule for _, schedule in schedules),
             paused_pools=tuple(sorted(pool for pool, paused in self._paused.items() if paused)),
             resized=tuple(resized for _, resized in sorted(self._resized.items())),
+            holds=tuple(self._holds.values()),
         )
 
     def recover(self, horizon: Instant) -> Iterator[RecoveredChunk]:

@@ -236,6 +236,8 @@ def _conditions(s: Statement, wanted: TaskFilter, *, in_messages: bool) -> list[
     found += [s.contains("t.spec", _encode(pair)) for pair in wanted.tags[:_TAGS_MAX]]
     if wanted.resource:
         found.append(s.contains("t.spec", wanted.resource.encode()))
+    if wanted.sequence:
+        found.append(s.contains("t.spec", _encode("sequence") + _encode(wanted.sequence)))
     if (literal := literal_part(wanted)) not in UNREADABLE:  # that message is not always stored
         found.append(s.contains("e.change", literal.encode()))
     if wanted.ended_since is not None:

@@ -9,9 +9,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterat
 from typing import TypeVar
 
 from cronoq_server.engine.model import SECOND, Instant
-from cronoq_server.engine.mutations import RecoveredChunk, StoredTask
+from cronoq_server.engine.mutations import Hold, RecoveredChunk, StoredTask
 from cronoq_server.stores.base import FinishedQuery
-from cronoq_server.stores.codec import decode_resized, read_schedule
+from cronoq_server.stores.codec import decode_resized, read_schedule, unsigned
 
 log = logging.getLogger(__name__)
 
@@ -32,8 +32,9 @@ def read_settings(
     schedules: Iterable[tuple[str, bytes]],
     paused: Iterable[tuple[str]],
     resized: Iterable[tuple[str, bytes]],
+    holds: Iterable[tuple[int, str, str, str, Instant]],
 ) -> RecoveredChunk:
-    """Decodes the rows of schedules, paused pools and resized resources, and logs damaged ones."""
+    """Decodes the rows of schedules, pauses, resizes and holds, and logs damaged ones."""
     read = [read_schedule(name, blob) for name, blob in schedules]
     if names := [each.spec.name for each in read if each.is_quarantined]:
         log.error("schedules that cannot be read are quarantined: %s", names, extra=QUARANTINED)
@@ -45,6 +46,7 @@ def read_settings(
         schedules=tuple(read),
         paused_pools=tuple(pool for (pool,) in paused),
         resized=tuple(size for size in sizes.values() if size is not None),
+        holds=tuple(Hold(unsigned(row[0]), *row[1:]) for row in holds),
     )
 
 

@@ -24,6 +24,7 @@ from cronoq_server.engine.model import (
     RetryPolicy,
     ScheduleSpec,
     Status,
+    Supersede,
     TaskSpec,
 )
 from cronoq_server.engine.mutations import (
@@ -54,6 +55,11 @@ def is_valid_spec(spec: TaskSpec) -> bool:
         and 1 <= spec.on_miss <= len(MissPolicy)
         and bool(spec.pool)
         and spec.starter >= 0
+        and 0 <= spec.supersede < len(Supersede)
+        and (
+            spec.inherited is None
+            or (is_instant(spec.inherited.created_at) and is_instant(spec.inherited.ready_at))
+        )
         and _are_durations(spec)
         and is_instant(spec.deadline_at)
         and is_instant(spec.start_at)
@@ -76,7 +82,7 @@ def _are_durations(spec: TaskSpec) -> bool:
         length is None or 0 <= length <= YEAR
         for length in (
             *(spec.deadline_in, spec.start_in, spec.tolerance, spec.duration_hint),
-            *(spec.timeout, spec.delay, spec.expires_in),
+            *(spec.timeout, spec.delay, spec.expires_in, spec.max_delay),
         )
     )
 

@@ -19,7 +19,7 @@ _PRIVILEGES = {
     **{
         f"cronoq_{name}": _READ_WRITE
         for name in (
-            *("blocks", "changes", "ends", "journals", "paused_pools"),
+            *("blocks", "changes", "ends", "holds", "journals", "paused_pools"),
             *("resized", "schedules", "segments", "starts", "tasks"),
         )
     },

@@ -267,11 +267,12 @@ async def _rebuilt_block(db: Connection, block: int) -> bytes:
 
 
 async def settings(db: Connection) -> RecoveredChunk:
-    """Schedules, paused pools and resized resources."""
+    """Schedules, paused pools, resized resources and holds."""
     return read_settings(
         await db.fetch("SELECT name, schedule FROM cronoq_schedules ORDER BY name"),
         await db.fetch("SELECT pool FROM cronoq_paused_pools ORDER BY pool"),
         await db.fetch("SELECT name, resized FROM cronoq_resized ORDER BY name"),
+        await db.fetch("SELECT id, pool, tenant, sequence, at FROM cronoq_holds ORDER BY id"),
     )
 
 

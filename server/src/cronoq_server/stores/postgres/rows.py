@@ -13,6 +13,8 @@ import msgspec
 
 from cronoq_server.engine.model import FIRST_TERMINAL
 from cronoq_server.engine.mutations import (
+    HoldRemoved,
+    HoldSaved,
     JournalAppended,
     PoolPaused,
     ResourceResized,
@@ -262,7 +264,7 @@ async def drop_journals(connection: Connection, numbers: list[int]) -> None:
         )
 
 
-Setting = ScheduleSaved | ScheduleRemoved | PoolPaused | ResourceResized
+Setting = ScheduleSaved | ScheduleRemoved | PoolPaused | ResourceResized | HoldSaved | HoldRemoved
 
 
 async def write_setting(connection: Connection, mutation: Setting) -> None:
@@ -291,3 +293,11 @@ async def write_setting(connection: Connection, mutation: Setting) -> None:
                 mutation.name,
                 msgspec.msgpack.encode(mutation),
             )
+        case HoldSaved(hold):
+            await connection.execute(
+                "INSERT INTO cronoq_holds (id, pool, tenant, sequence, at) "
+                "VALUES ($1, $2, $3, $4, $5) ON CONFLICT (id) DO UPDATE SET at = EXCLUDED.at",
+                *(signed(hold.task_id), hold.pool, hold.tenant, hold.sequence, hold.at),
+            )
+        case HoldRemoved(task_id):
+            await connection.execute("DELETE FROM cronoq_holds WHERE id = $1", signed(task_id))

@@ -161,7 +161,12 @@ class PostgresStore:
     def capabilities(self) -> Capabilities:
         """See `Store.capabilities`."""
         return Capabilities(
-            survives_restart=True, spans_hosts=True, remembers=True, journals=True, searches=True
+            survives_restart=True,
+            spans_hosts=True,
+            remembers=True,
+            journals=True,
+            searches=True,
+            holds=True,
         )
 
     async def _connect(self) -> Connection:

@@ -206,11 +206,12 @@ def _live_tasks(db: sqlite3.Connection, rows: list[Any]) -> tuple[list[StoredTas
 
 
 def settings(db: sqlite3.Connection) -> RecoveredChunk:
-    """Schedules, paused pools and resized resources."""
+    """Schedules, paused pools, resized resources and holds."""
     return read_settings(
         db.execute("SELECT name, CAST(schedule AS BLOB) FROM cronoq_schedules ORDER BY name"),
         db.execute("SELECT pool FROM cronoq_paused_pools ORDER BY pool"),
         db.execute("SELECT name, CAST(resized AS BLOB) FROM cronoq_resized ORDER BY name"),
+        db.execute("SELECT id, pool, tenant, sequence, CAST(at AS INTEGER) FROM cronoq_holds"),
     )
 
 

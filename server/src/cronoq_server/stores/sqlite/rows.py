@@ -22,6 +22,8 @@ import msgspec
 
 from cronoq_server.engine.model import FIRST_TERMINAL, Instant
 from cronoq_server.engine.mutations import (
+    HoldRemoved,
+    HoldSaved,
     JournalAppended,
     Mutation,
     OutputStored,
@@ -274,6 +276,14 @@ def _write_other(db: sqlite3.Connection, mutation: Mutation) -> None:
                 "INSERT OR REPLACE INTO cronoq_resized (name, resized) VALUES (?, ?)",
                 (mutation.name, msgspec.msgpack.encode(mutation)),
             )
+        case HoldSaved(hold):
+            db.execute(
+                "INSERT OR REPLACE INTO cronoq_holds (id, pool, tenant, sequence, at) "
+                "VALUES (?, ?, ?, ?, ?)",
+                (signed(hold.task_id), hold.pool, hold.tenant, hold.sequence, hold.at),
+            )
+        case HoldRemoved(task_id):
+            db.execute("DELETE FROM cronoq_holds WHERE id = ?", (signed(task_id),))
         case TaskInserted() | StatusChanged() | OutputStored() | JournalAppended():
             raise AssertionError(f"{mutation!r} is written elsewhere")
         case _:

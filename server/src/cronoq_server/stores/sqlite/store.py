@@ -134,7 +134,12 @@ class SqliteStore:
     def capabilities(self) -> Capabilities:
         """See `Store.capabilities`."""
         return Capabilities(
-            survives_restart=True, spans_hosts=False, remembers=True, journals=True, searches=True
+            survives_restart=True,
+            spans_hosts=False,
+            remembers=True,
+            journals=True,
+            searches=True,
+            holds=True,
         )
 
     # --- the lease -------------------------------------------------------------------------------

@@ -7,8 +7,19 @@ from typing import cast
 import pytest
 from msgspec.structs import replace
 
-from cronoq_server.engine.model import EntryKind, EntryState, Status, TaskFilter, TaskSpec
+from cronoq_server.engine.model import (
+    EntryKind,
+    EntryState,
+    Inherited,
+    Status,
+    Supersede,
+    TaskFilter,
+    TaskSpec,
+)
 from cronoq_server.engine.mutations import (
+    Hold,
+    HoldRemoved,
+    HoldSaved,
     JournalAppended,
     JournalEntry,
     JournalState,
@@ -139,3 +150,44 @@ class TestSearches:
         await store.commit(term, batch(1, *rows))
         for part, found in (("zü\\R%i", [1, 2, 3, 4]), ("CIT", [3]), ("tags", []), ("\0", [])):
             assert await all_pages(store, FinishedQuery(filter=TaskFilter(text=part))) == found
+
+
+class TestSequences:
+    """`Capabilities.holds`, and the fields that sequences add."""
+
+    async def test_holds_come_back_until_they_are_removed(self, place: Place) -> None:
+        """The last word of a batch counts."""
+        store, term = await opened(place)
+        if not store.capabilities.holds:
+            return
+        holds = [Hold(n, "default", "", f"é-{n}", EPOCH_START) for n in (1, 2, (1 << 63) + 3)]
+        tasks = [inserted(hold.task_id, sequence=hold.sequence) for hold in holds]
+        await store.commit(term, batch(1, *tasks, *map(HoldSaved, holds)))
+        later = replace(holds[2], at=EPOCH_START + 1)
+        changes = (HoldRemoved(1), HoldRemoved(2), HoldSaved(holds[1]), HoldSaved(later))
+        await store.commit(term, batch(2, *changes))
+        await store.release_leadership(term)
+        assert set((await recovered(store, await lead(store))).holds) == {holds[1], later}
+
+    async def test_a_superseded_task_comes_back_and_is_found_by_sequence(
+        self, place: Place
+    ) -> None:
+        """With its successor, and what that inherited."""
+        store, term = await opened(place)
+        if not store.capabilities.holds:
+            return
+        successor = inserted(
+            3,
+            sequence="a",
+            supersede=Supersede.WAITING,
+            delay=5,
+            max_delay=9,
+            hold_on_failure=True,
+            inherited=Inherited(EPOCH_START - 2, EPOCH_START - 1),
+        )
+        end = changed(1, Status.CANCELLED, superseded_by=3)
+        rows = (inserted(1, sequence="a"), end, *finished(2, sequence="ab"), successor)
+        await store.commit(term, batch(1, *rows))
+        assert [task.spec for task in (await recovered(store, term)).live] == [successor.spec]
+        page = await store.find_finished(FinishedQuery(filter=TaskFilter(sequence="a")))
+        assert [task.change for task in page.tasks] == [end]

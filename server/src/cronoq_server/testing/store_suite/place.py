@@ -6,6 +6,7 @@ import itertools
 from typing import Any, Protocol
 
 from cronoq_server.engine.mutations import (
+    Hold,
     Mutation,
     RecoveredChunk,
     ResourceResized,
@@ -80,6 +81,7 @@ async def recovered(
     schedules: list[StoredSchedule] = []
     paused: list[str] = []
     resized: list[ResourceResized] = []
+    holds: list[Hold] = []
     async for chunk in store.recover(leadership, horizon):
         live += chunk.live
         parents += chunk.parents
@@ -87,6 +89,7 @@ async def recovered(
         schedules += chunk.schedules
         paused += chunk.paused_pools
         resized += chunk.resized
+        holds += chunk.holds
     return RecoveredChunk(
         tuple(live),
         tuple(parents),
@@ -94,6 +97,7 @@ async def recovered(
         tuple(schedules),
         tuple(paused),
         tuple(resized),
+        tuple(holds),
     )
 
 

@@ -1,2 +1,8 @@
--- The version keeps out servers that would ignore a task's sequence, and run its tasks at once.
-SELECT 1;
+-- Sequences that a failed task holds.
+CREATE TABLE cronoq_holds (
+    id INTEGER PRIMARY KEY,
+    pool TEXT NOT NULL,
+    tenant TEXT NOT NULL,
+    sequence TEXT NOT NULL,
+    at INTEGER NOT NULL
+);
