@@ -47,6 +47,7 @@ DONE = task_pb2.TaskRef(key="done")
 
 
 def bearer(who: str) -> dict[str, str]:
+    """The header with a credential of `TOKENS`."""
     return {"authorization": f"Bearer token-of-the-{who}"}
 
 
@@ -71,6 +72,7 @@ async def edge() -> AsyncIterator[Edge]:
 
 
 def test_a_viewer_has_only_calls_that_read() -> None:
+    """A call that is added to one of its operations must only read."""
     reading = ("Get", "List", "Describe", "Wait", "Watch", "Read", "Poll", "Preview", "Snapshot")
     allowed = [n for n, rpc in calls.BY_NAME.items() if rpc.operation in PERMISSIONS[Role.VIEWER]]
     assert [name for name in allowed if not name.startswith(reading)] == []
@@ -78,6 +80,7 @@ def test_a_viewer_has_only_calls_that_read() -> None:
 
 @pytest.mark.parametrize("who", ["viewer", "hidden"])
 async def test_contents_are_hidden_over_grpc(edge: Edge, who: str) -> None:
+    """The same answers carry the contents for a viewer without the option."""
     metadata = tuple(bearer(who).items())
     answers: list[Any] = [
         await edge.tasks.Describe(tasks_pb2.GetRequest(task=DONE), metadata=metadata),
@@ -97,10 +100,11 @@ async def test_contents_are_hidden_over_grpc(edge: Edge, who: str) -> None:
 
 @pytest.mark.parametrize("who", ["viewer", "hidden"])
 async def test_contents_are_hidden_over_http(edge: Edge, who: str) -> None:
+    """Feeds are refused, and no viewer can delete."""
     async with browsing(edge, **bearer(who)) as web:
         (task,) = (await web.get("/v1/tasks?key=done")).json()["tasks"]
         path = f"/v1/tasks/{task['id']}"
-        for shown in (f"{path}/detail", f"{path}/wait", "/v1/recurring/yearly"):
+        for shown in (f"{path}/detail", f"{path}/wait", "/v1/schedules/yearly"):
             answer = await web.get(shown)
             assert answer.status_code == 200
             has_secret = SECRET in answer.content or b"Y2FyZC00MTEx" in answer.content
@@ -112,6 +116,7 @@ async def test_contents_are_hidden_over_http(edge: Edge, who: str) -> None:
 
 
 async def test_feeds_are_refused_over_grpc(edge: Edge) -> None:
+    """They have nothing but contents."""
     request = tasks_pb2.ReadFeedRequest(task=DONE, feed=task_pb2.FEED_LOG)
     with pytest.raises(grpc.aio.AioRpcError) as refused:
         await edge.tasks.ReadFeed(request, metadata=tuple(bearer("hidden").items()))
@@ -119,6 +124,7 @@ async def test_feeds_are_refused_over_grpc(edge: Edge) -> None:
 
 
 def test_redaction_reaches_journals_and_progress_and_keeps_cursors() -> None:
+    """Nested messages are cleared too."""
     progress = task_pb2.Progress(data=SECRET, fraction=0.5)
     detail = task_pb2.TaskDetail(
         info=task_pb2.TaskInfo(progress=progress, tags={"a": "b"}),
@@ -142,6 +148,7 @@ async def test_a_limited_credential_sees_no_other_pool(edge: Edge, path: str) ->
 
 
 async def test_sums_of_a_resource_cover_only_visible_values(edge: Edge) -> None:
+    """Otherwise they would count other pools' values."""
     listed = await edge.admin.ListResources(
         task_pb2.Empty(), metadata=tuple(bearer("limited").items())
     )
@@ -152,5 +159,6 @@ async def test_sums_of_a_resource_cover_only_visible_values(edge: Edge) -> None:
 
 
 def test_only_viewers_can_hide_contents() -> None:
+    """Other roles would ignore it."""
     with pytest.raises(config.ConfigError, match="hide_contents"):
         config.parse(TOKENS.replace("'viewer'", "'client'"))

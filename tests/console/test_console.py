@@ -10,7 +10,9 @@ import httpx
 import pytest
 from playwright.async_api import expect
 
+from cronoq_server import config
 from cronoq_server._proto import admin_pb2, task_pb2
+from tests.api.conftest import ANY_PORT
 from tests.api.test_listings import put
 from tests.console.conftest import Visit
 
@@ -261,6 +263,38 @@ async def test_a_visitor_logs_in_and_sees_what_the_role_allows(visit: Callable[.
         "Resources",
         "Servers",
     ]
+
+
+async def test_a_viewer_sees_tasks_without_contents_or_actions(visit: Callable[..., Any]) -> None:
+    """Every page loads without a refused request."""
+    tab: Visit = await visit(CONFIG)
+    page, edge = tab.page, tab.edge
+    task_id = await edge.submit(key="order-7", payload=b"card-4111")
+    worker = await edge.worker()
+    await worker.complete(1, *await worker.leases(1), output=b"card-4111")
+    await worker.receipt(1)
+    await edge.admin.PutRecurring(
+        admin_pb2.RecurringRequest(name="evil", cron="@yearly", template=task_pb2.TaskSpec())
+    )
+    viewer = "[[auth.tokens]]\ntoken = 'token-of-the-viewer'\nrole = 'viewer'\nhide_contents = true"
+    edge.server.reload(config.parse(ANY_PORT + CONFIG + viewer))
+    await page.goto(f"http://{edge.server.http_address}/")
+    await page.get_by_label("Token").fill("token-of-the-viewer")
+    await page.get_by_role("button", name="Log in").click()
+    await page.get_by_role("navigation").wait_for()
+    tab.complaints.clear()
+    actions = page.get_by_role("button", name=re.compile("Redrive|Cancel|Delete|Pause|Run|Resize"))
+    for place, heading in PLACES:
+        await tab.go(place, heading)
+        if place.startswith("schedules"):
+            await page.get_by_role("heading", name="Next occurrences").wait_for()
+        await expect(actions).to_have_count(0)
+    await tab.go(f"task/{task_id}", "Task")
+    await expect(page.get_by_role("main")).to_contain_text("order-7")
+    await expect(page.get_by_role("main")).to_contain_text("hides payloads")
+    await expect(page.get_by_role("main")).not_to_contain_text("card-4111")
+    await expect(actions).to_have_count(0)
+    assert tab.complaints == []
 
 
 async def test_the_keyboard_is_enough(visit: Callable[..., Any]) -> None:

@@ -83,6 +83,7 @@ class _Who(msgspec.Struct, frozen=True):
     pools: list[str] | None
     asked: bool
     tenant: str | None
+    hide_contents: bool
 
 
 class _Server(msgspec.Struct, frozen=True):
@@ -178,6 +179,7 @@ def routes(history: History, about: About, authenticator: Authenticator) -> Sequ
                     None if who.pools is None else sorted(who.pools),
                     authenticator.is_on,
                     who.tenant,
+                    who.hide_contents,
                 ),
                 about.shards(who.pools),
                 str(history.leading_since),

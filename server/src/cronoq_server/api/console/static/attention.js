@@ -6,6 +6,7 @@ import { useLoad, usePoll } from "./hooks.js";
 import { FAILURES, Link, PENDING, to } from "./links.js";
 import { Choice, Time, Trouble } from "./parts.js";
 import { isUnserved } from "./tables.js";
+import { seesAll } from "./roles.js";
 
 const PERIODS = [[1, "1 hour"], [6, "6 hours"], [24, "24 hours"], [168, "7 days"]];
 const LONG_WAIT_S = 60;
@@ -145,13 +146,13 @@ function Items({ items, noun }) {
 // For all pools, or for the one named `pool`.
 export function Attention({ who, values, pools, resources = [], unserved = [], server, pool }) {
   const hours = PERIODS.find(([one]) => String(one) === values.get("hours"))?.[0] ?? 24;
-  const isAdmin = who.role === "admin";
-  const [failures, failuresError] = useFailures(isAdmin && hours, pool);
+  const seesTasks = seesAll(who);
+  const [failures, failuresError] = useFailures(seesTasks && hours, pool);
   const [schedules, schedulesError] = usePoll("/v1/schedules", 10_000);
   const [servers, serversError] = usePoll(!pool && "/v1/servers", 15_000);
   const [workers] = usePoll("/v1/workers", 5000);
-  const [outboxes] = usePoll(!pool && isAdmin && !who.pools && "/v1/outboxes", 15_000);
-  const retryItems = useRetryItems(pools, pool, isAdmin);
+  const [outboxes] = usePoll(!pool && who.role === "admin" && !who.pools && "/v1/outboxes", 15_000);
+  const retryItems = useRetryItems(pools, pool, seesTasks);
   const scheduleItem = (one) => {
     const why = (!pool || one.pool === pool) && missed(one, Date.now() - hours * 3_600_000);
     return why && html`<${Item} label=${one.paused ? "paused" : "missed"} href=${to.schedule(one.name, one.pool)} title=${`Schedule ${one.name} did not run`}>${why}<//>`;
@@ -167,7 +168,7 @@ export function Attention({ who, values, pools, resources = [], unserved = [], s
     "outbox problem": outboxes?.outboxes.map(outboxItem),
   }).map(([noun, items = []]) => ({ noun, items: items.filter(Boolean) }));
   const error = failuresError ?? schedulesError ?? serversError;
-  const isKnown = pools && schedules && (!isAdmin || failures?.more === false);
+  const isKnown = pools && schedules && (!seesTasks || failures?.more === false);
   const choose = (chosen) => { location.hash = `${pool ? "#/pool" : "#/"}${query({ name: pool, hours: chosen })}`; };
   return html`<section class="card" aria-label="Needs attention">
     <div class="head"><h2>Needs attention</h2><${Choice} label="Last" value=${hours} options=${PERIODS} onChange=${choose}/></div>
@@ -176,6 +177,6 @@ export function Attention({ who, values, pools, resources = [], unserved = [], s
     ${failures?.more && html`<p class="dim">${failures.total < FAILURES_MAX ? `Counting… ${counted(failures.total, "failure")} so far.` : `Counted the newest ${counted(failures.total, "failure")}; there may be more.`}</p>`}
     ${!error && sections.every((one) => !one.items.length) && (isKnown ? html`<p class="note good">Nothing needs attention.</p>` : html`<p class="dim">Checking…</p>`)}
     ${[["schedules", schedules], ["workers", workers]].map(([of, page]) => page?.next_after && html`<p class="dim">Only the first ${count(page[of].length)} ${of} were checked.</p>`)}
-    ${!isAdmin && html`<p class="dim">Your role cannot list tasks, so failures are not shown.</p>`}
+    ${!seesTasks && html`<p class="dim">Your role cannot list tasks, so failures are not shown.</p>`}
   </section>`;
 }

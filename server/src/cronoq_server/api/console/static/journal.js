@@ -6,6 +6,7 @@ import { Content, Traceback, textOf } from "./content.js";
 import { count, entryName, millis, seconds, words } from "./format.js";
 import { ENDED, Link, Named, isRedrivable, to } from "./links.js";
 import { Status, Time, Trouble } from "./parts.js";
+import { mayChange, useWho } from "./roles.js";
 
 const LEVELS = { done: "good", failed: "bad", timed_out: "warn", lost: "quiet", open: "" };
 const CONTENTS = { signal: "Payload", receive: "Payload", restart: "Payload" };
@@ -41,7 +42,7 @@ export function Journal({ task, entries, omitted = 0, changed, redrive }) {
     .sort((a, b) => a.from - b.from);
   const start = rows[0].from;
   const length = Math.max(1, rows.reduce((end, row) => Math.max(end, row.to), start) - start);
-  const canRedrive = isRedrivable(task);
+  const canRedrive = mayChange(useWho()) && isRedrivable(task);
   return html`<section class="card"><div class="head"><h2>Journal</h2>
       ${entries.some((one) => one.task_id) && html`<${Link} href=${to.tasks({ starter: task.id })}>All its subtasks<//>`}
       ${canRedrive && html`<button onClick=${() => redrive({ from_start: true })}>Redrive from the start</button>`}</div>
@@ -63,13 +64,14 @@ function Bar({ span, start, length }) {
 }
 
 function Entry({ task, entry, span, start, length, redrive, changed }) {
+  const who = useWho();
   const state = stateOf(entry, task);
   const level = ["registered", "not needed", "skipped", "abandoned"].includes(state) ? "quiet" : LEVELS[entry.state];
   const facts = [
     entry.attempt > 0 && `attempt ${entry.attempt}`,
     entry.tries > 0 && `${entry.tries} ${entry.tries === 1 ? "try" : "tries"}`,
     entry.error_type,
-    entry.content_omitted && "content too large to show",
+    entry.content_omitted && (who.hide_contents ? "content hidden" : "content too large to show"),
   ].filter(Boolean);
   const lengthMs = span.to - span.from;
   return html`<li class=${level}>
@@ -84,7 +86,7 @@ function Entry({ task, entry, span, start, length, redrive, changed }) {
       ${textOf(entry, "content") && html`<details><summary>${CONTENTS[entry.kind] ?? "Result"}</summary><${Content} of=${entry} field="content"/></details>`}
     </div>
     ${entry.message && html`<${Traceback} text=${entry.message}/>`}
-    ${state === "waiting" && entry.kind === "receive" && html`<${SignalForm} id=${task.id} name=${entry.signal} sent=${changed}/>`}
+    ${state === "waiting" && entry.kind === "receive" && mayChange(who) && html`<${SignalForm} id=${task.id} name=${entry.signal} sent=${changed}/>`}
   </li>`;
 }
 

@@ -4,6 +4,7 @@ import { render, useEffect, useState } from "./lib/preact.js";
 import { html } from "./markup.js";
 import { call, session } from "./api.js";
 import { RETRY_MS } from "./hooks.js";
+import { Who } from "./roles.js";
 import { Allowed } from "./links.js";
 import { Pool } from "./pages/pool.js";
 import { Tenants } from "./pages/tenants.js";
@@ -15,8 +16,8 @@ import { Workers } from "./pages/workers.js";
 import { Resources } from "./pages/resources.js";
 import { Servers } from "./pages/servers.js";
 
-const OPERATORS = ["admin", "metrics"];
-const CLIENTS = ["admin", "client"];
+const OPERATORS = ["admin", "viewer", "metrics"];
+const CLIENTS = ["admin", "viewer", "client"];
 
 // Pages with a title are in the navigation, and "g" and their letter leads to them.
 const PAGES = [
@@ -102,8 +103,8 @@ function Console({ server, onLeave }) {
       <${Theme}/>
       ${server.who.asked && html`<button onClick=${onLeave}>Log out<span class="hide-small"> ${server.who.name}</span></button>`}
     </header>
-    <main id="content" tabindex="-1"><${Allowed.Provider} value=${pages.map((one) => one.path)}>
-      <${current.page} key=${at.parts.join("/")} who=${server.who} parts=${at.parts} values=${at.values}/><//></main>`;
+    <main id="content" tabindex="-1"><${Allowed.Provider} value=${pages.map((one) => one.path)}><${Who.Provider} value=${server.who}>
+      <${current.page} key=${at.parts.join("/")} who=${server.who} parts=${at.parts} values=${at.values}/><//><//></main>`;
 }
 
 // "g" and a letter goes to a page, "/" to the first field.

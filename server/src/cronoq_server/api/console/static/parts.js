@@ -3,6 +3,7 @@ import { useRef, useState } from "./lib/preact.js";
 import { html } from "./markup.js";
 import { call, query } from "./api.js";
 import { ago, exact, instant, millis } from "./format.js";
+import { mayChange, useWho } from "./roles.js";
 
 const GOOD = new Set(["succeeded"]);
 const BAD = new Set(["failed", "dead_lettered"]);
@@ -39,6 +40,7 @@ export function Act({ label, of, ask, kind = "", path, method = "POST", body, do
   const [busy, setBusy] = useState(false);
   const [error, setError] = useState(null);
   const box = useRef(null);
+  if (!mayChange(useWho())) return null;
   async function act() {
     box.current?.close();
     setBusy(true);

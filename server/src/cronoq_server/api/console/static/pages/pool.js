@@ -6,6 +6,7 @@ import { useListing, usePoll, useTasks, useTitle } from "../hooks.js";
 import { Link, to } from "../links.js";
 import { Missing, Pager, Trouble } from "../parts.js";
 import { PoolTable, TaskTable, WorkerTable } from "../tables.js";
+import { seesAll } from "../roles.js";
 
 export function Pool({ who, values }) {
   const name = values.get("name") ?? "";
@@ -23,7 +24,7 @@ export function Pool({ who, values }) {
       <${Attention} who=${who} values=${values} pools=${pools} unserved=${load?.unserved} pool=${name}/>
       <section class="card"><h2>Workers</h2><${WorkerTable} workers=${workers?.workers}/>
         <${Pager} path="workers" filter=${{ pool: name }} next=${workers?.next_after}/></section>
-      ${who.role === "admin" && ["running", "ready"].map((status) => html`<${Oldest} filter=${{ pool: name, status }}/>`)}
+      ${seesAll(who) && ["running", "ready"].map((status) => html`<${Oldest} filter=${{ pool: name, status }}/>`)}
       <${Charts} pool=${name}/>`}`;
 }
 

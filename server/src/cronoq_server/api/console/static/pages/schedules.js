@@ -9,6 +9,7 @@ import { useListing, usePoll, useTasks, useTitle } from "../hooks.js";
 import { Named, to } from "../links.js";
 import { Act, Find, Missing, Pager, Time, Trouble } from "../parts.js";
 import { Table, TaskTable } from "../tables.js";
+import { mayChange, seesAll, useWho } from "../roles.js";
 
 const NEXT = 6;
 
@@ -51,7 +52,7 @@ export function Schedules({ who, values }) {
       ["Last task", (one) => html`<${Named} of="task" name=${one.last_task_id}/>`],
       ["Last skipped", (one) => html`<${Time} ns=${one.skipped_unix_ns}/>`, "short"],
     ]}/><${Pager} path="schedules" filter=${filter} next=${view?.next_after}/></section>
-    ${open && who.role === "admin" && !rows?.[0]?.quarantined && html`
+    ${open && seesAll(who) && !rows?.[0]?.quarantined && html`
       <${Recent} filter=${{ schedule: open, pool }}/>
       <${Schedule} key=${`${pool}/${open}`} name=${open} pool=${pool} changed=${again}/>`}`;
 }
@@ -77,6 +78,7 @@ function Schedule({ name, pool, changed }) {
   const path = `/v1/schedules/${encodeURIComponent(name)}`;
   const named = pool ? `?pool=${encodeURIComponent(pool)}` : "";
   const [detail, error, again] = usePoll(`${path}${named}`, 0);
+  const who = useWho();
   const [next, setNext] = useState([]);
   const [note, setNote] = useState(null);
   useEffect(() => {
@@ -96,7 +98,7 @@ function Schedule({ name, pool, changed }) {
       <${Act} label="Run now" path=${`${path}/trigger${named}`} done=${(made) => { setNote(made.task_id); done(); }} ask="One occurrence is created now, whatever the overlap rule says."/>
       ${note && html`<a class="note good" href=${`#/task/${note}`}>Task ${note} was created</a>`}
     </div>
-    <${Backfill} path=${path} named=${named}/>
+    ${mayChange(who) && html`<${Backfill} path=${path} named=${named}/>`}
   </section>`;
 }
 

@@ -15,7 +15,7 @@ function role(one) {
 
 export function Servers({ who }) {
   const [view, error] = usePoll("/console-data/server", 2000);
-  const [all, allError] = usePoll(["admin", "metrics"].includes(who.role) && "/v1/servers", 5000);
+  const [all, allError] = usePoll(["admin", "viewer", "metrics"].includes(who.role) && "/v1/servers", 5000);
   useTitle("Servers");
   const alone = all?.servers.filter((one) => one.leader && !all.servers.some((other) => other !== one && other.shard === one.shard));
   return html`

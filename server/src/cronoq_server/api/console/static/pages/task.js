@@ -12,6 +12,7 @@ import { LiveOutput, Log } from "../log.js";
 import { Act, Status, Time, Trouble } from "../parts.js";
 import { RedriveDialog } from "../redrive.js";
 import { Tags } from "../tables.js";
+import { mayChange } from "../roles.js";
 
 export function Task({ parts, who }) {
   const id = parts[1] ?? "";
@@ -23,10 +24,10 @@ export function Task({ parts, who }) {
   if (!detail) return html`<h1>Task <span class="mono">${id}</span></h1><${Trouble} error=${error}/>`;
   const { task, spec, parents, children, entries = [] } = detail;
   const ended = ENDED.includes(task.status);
-  const showLog = !who.tenant && ((number) => { setAttempt(number); document.getElementById("log").focus(); });
+  const showLog = !who.tenant && !who.hide_contents && ((number) => { setAttempt(number); document.getElementById("log").focus(); });
   return html`
     <div class="head"><h1>Task <span class="mono">${task.id}</span> <${Status} of=${task.status}/></h1><div class="row">
-      ${task.journal ? html`<button disabled=${!isRedrivable(task)} onClick=${() => setFrom({})}>Redrive</button>`
+      ${task.journal && mayChange(who) ? html`<button disabled=${!isRedrivable(task)} onClick=${() => setFrom({})}>Redrive</button>`
         : html`<${Act} label="Redrive" disabled=${!isRedrivable(task)} path=${`/v1/tasks/${task.id}/retry`} done=${again}/>`}
       <${Act} label="Cancel" kind="danger" disabled=${ended || task.compensating} path=${`/v1/tasks/${task.id}/cancel`} done=${again}
         ask=${`The task ends ${entries.some((one) => one.kind === "compensation") ? "after its compensations" : "now"}. A running handler is told to stop.`}/>
@@ -39,12 +40,13 @@ export function Task({ parts, who }) {
     ${task.message && html`<${Failure} task=${task} signature=${detail.signature} attempts=${showLog ? detail.attempts : []}/>`}
     <div class="grid">
       <${About} task=${task} spec=${spec}/>
-      <section class="card"><h2>Payload ${spec.content_type && html`<span class="badge tag">${spec.content_type}</span>`}</h2><${Content} of=${spec} field="payload"/>
+      <section class="card"><h2>Payload ${spec.content_type && html`<span class="badge tag">${spec.content_type}</span>`}</h2>
+        ${who.hide_contents ? html`<p class="dim">Your credential hides payloads, outputs and logs.</p>` : html`<${Content} of=${spec} field="payload"/>`}
         ${task.output_available && html`<${Output} id=${task.id} key=${task.finished_unix_ns}/>`}</section>
     </div>
     ${entries.length > 0 && html`<${Journal} task=${task} entries=${entries} omitted=${detail.entries_omitted} changed=${again} redrive=${setFrom}/>`}
     <${Attempts} task=${task} attempts=${detail.attempts} showLog=${showLog}/>
-    ${task.attempt > 0 && html`<${LiveOutput} task=${task}/>${showLog && html`<${Log} task=${task} attempt=${attempt} setAttempt=${setAttempt}/>`}`}
+    ${task.attempt > 0 && !who.hide_contents && html`<${LiveOutput} task=${task}/>${showLog && html`<${Log} task=${task} attempt=${attempt} setAttempt=${setAttempt}/>`}`}
     ${parents.length + children.length > 0 && html`<section class="card graph"><h2>Dependencies</h2><${Graph} task=${task} parents=${parents} children=${children}/></section>`}`;
 }
 

@@ -8,6 +8,7 @@ import { usePoll, useTasks, useTitle } from "../hooks.js";
 import { ENDED, PENDING, to } from "../links.js";
 import { Missing, Trouble } from "../parts.js";
 import { TaskTable } from "../tables.js";
+import { mayChange, seesAll } from "../roles.js";
 
 const STATUSES = [...PENDING, "running", ...ENDED];
 const LISTS = { kind: "Kind", pool: "Pool", tenant: "Tenant", key: "Exact key", tag: "Tag (name=value)" };
@@ -46,8 +47,8 @@ export function Tasks({ who, values }) {
   useLayoutEffect(() => setEdited(false), [to.tasks(given)]);
   useTitle(...active.map(([, text]) => text), "Tasks");
   return html`
-    <div class="head"><h1>Tasks</h1><${Bulk} key=${to.tasks(given)} filter=${filter} done=${again}
-      description=${active.map(([, text]) => text).join("; ")} disabled=${isEdited || unknown.length > 0 || given.starter.length > 0}/></div>
+    <div class="head"><h1>Tasks</h1>${mayChange(who) && html`<${Bulk} key=${to.tasks(given)} filter=${filter} done=${again}
+      description=${active.map(([, text]) => text).join("; ")} disabled=${isEdited || unknown.length > 0 || given.starter.length > 0}/>`}</div>
     <${Search} key=${to.tasks(given)} given=${given} who=${who} tasks=${page?.tasks ?? []} setEdited=${setEdited}/>
     ${isEdited && html`<p class="dim">The changed filter is not applied yet.</p>`}
     ${unknown.length > 0 && html`<p class="note warn">Unknown in the address, and ignored: ${unknown.join(", ")}. Filters are ${FIELDS.join(", ")}.</p>`}
@@ -76,7 +77,7 @@ function useKnown(mayAsk, tasks) {
 
 function Search({ given, who, tasks, setEdited }) {
   const [open, setOpen] = useState(false);
-  const known = useKnown(open && who.role === "admin", tasks);
+  const known = useKnown(open && seesAll(who), tasks);
   async function search(event) {
     event.preventDefault();
     const form = new FormData(event.target);

@@ -4,6 +4,7 @@ import { query } from "../api.js";
 import { useListing, useTasks, useTitle } from "../hooks.js";
 import { Find, Missing, Pager, Trouble } from "../parts.js";
 import { TaskTable, WorkerTable } from "../tables.js";
+import { seesAll } from "../roles.js";
 
 const RUNNING_MAX = 10_000;
 
@@ -11,7 +12,7 @@ export function Workers({ who, values }) {
   const [name, pool] = [values.get("name"), values.get("pool")];
   const filter = { name, pool, text: values.get("text") ?? "", after: values.get("after") };
   const [view, error] = useListing("workers", { pool, text: name ?? filter.text, after: filter.after }, 3000);
-  const [running, tasksError] = useTasks(name && who.role === "admin" && { pool, status: "running" }, RUNNING_MAX, 5000);
+  const [running, tasksError] = useTasks(name && seesAll(who) && { pool, status: "running" }, RUNNING_MAX, 5000);
   const title = name ? `Worker ${name}` : "Workers";
   useTitle(title);
   return html`
