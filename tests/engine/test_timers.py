@@ -152,7 +152,7 @@ class IndexAgainstSet(RuleBasedStateMachine):
         """A task ends."""
         task = data.draw(st.sampled_from(sorted(self.living)))
         del self.living[task]
-        self.index.left(task)
+        self.index.all_left([task])
         self.gone.append(task)
 
     @precondition(lambda self: self.gone)

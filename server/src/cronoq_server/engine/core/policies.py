@@ -65,12 +65,3 @@ def learned_mean(mean: Duration | None, sample: Duration) -> Duration:
     if mean is None:
         return sample
     return mean + (sample - mean) // _MEAN_WEIGHT
-
-
-def learned_mean_of(mean: Duration | None, samples: list[Duration]) -> Duration:
-    """`learned_mean` after each of these in turn."""
-    if mean is None:
-        mean = samples[0]
-    for sample in samples:
-        mean += (sample - mean) // _MEAN_WEIGHT
-    return mean

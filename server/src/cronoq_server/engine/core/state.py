@@ -10,6 +10,7 @@ Rules a change must keep:
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from cronoq_server.engine import ids
@@ -77,6 +78,7 @@ class State:
         for pool in self.capacity.pools.values():
             if pool.settings.overflow in (Overflow.SHED_LOWEST, Overflow.SHED_OLDEST):
                 pool.by_class = tuple(IdIndex(self.sheddable) for _ in range(len(Priority) + 1))
+        self._sheds = any(pool.by_class for pool in self.capacity.pools.values())
 
     @property
     def settings(self) -> EngineSettings:
@@ -88,44 +90,42 @@ class State:
         self._settings = settings
 
     def adopt(self, task: Task) -> None:
-        """Puts a task into the tables."""
-        self.tasks.add(task)
-        by_class = self.capacity.pools[task.spec.pool].by_class
-        if by_class and not is_compensation(task.spec):
-            by_class[task.priority].add(task.id)
-        for name, value in task.spec.tags:
-            if name == SCHEDULE_TAG:
-                task.schedule = value
-                self.schedules.add_occurrence(task)
+        """`adopt_all` for one task."""
+        self.adopt_all((task,))
 
-    def adopt_run(self, run: list[Task]) -> None:
-        """`adopt` for copies of an adopted task, which share its demand."""
-        self.placement.share(run[0].demand, len(run))
-        if self.capacity.pools[run[0].spec.pool].by_class:
-            for task in run:
-                self.adopt(task)
-        else:
-            self.tasks.add_run(run)
+    def adopt_all(self, tasks: Sequence[Task]) -> None:
+        """Puts tasks into the tables."""
+        self.tasks.add_all(tasks)
+        for index, task_ids in self._shedding_indexes(tasks):
+            index.add_all(task_ids)
+        for task in tasks:
+            if task.spec.tags:
+                for name, value in task.spec.tags:
+                    if name == SCHEDULE_TAG:
+                        task.schedule = value
+                        self.schedules.add_occurrence(task)
 
-    def retire(self, task: Task, ended: Finished) -> None:
-        """Takes an ended task out of the tables of live ones."""
-        by_class = self.capacity.pools[task.spec.pool].by_class
-        is_listed = by_class and task.id in self.sheddable
-        self.tasks.end(task, ended)
-        if is_listed:
-            by_class[task.priority].left(task.id)
-        if task.schedule:
-            self.schedules.remove_occurrence(task)
-        self.placement.release(task.demand)
+    def retire_all(self, tasks: Sequence[Task], records: Sequence[Finished]) -> None:
+        """Takes ended tasks out of the tables of live ones."""
+        listed = self._shedding_indexes(tasks)
+        self.tasks.end_all(records)
+        for index, task_ids in listed:
+            index.all_left(task_ids)
+        for task in tasks:
+            if task.schedule:
+                self.schedules.remove_occurrence(task)
+        self.placement.release(*[task.demand for task in tasks])
 
-    def retire_run(self, run: list[Task], records: list[Finished]) -> None:
-        """`retire` for tasks of no schedule with the same demand, tenant and tags."""
-        if self.capacity.pools[run[0].spec.pool].by_class:
-            for task, ended in zip(run, records, strict=True):
-                self.retire(task, ended)
-        else:
-            self.tasks.end_run(run, records)
-            self.placement.release(run[0].demand, len(run))
+    def _shedding_indexes(self, tasks: Sequence[Task]) -> list[tuple[IdIndex, list[int]]]:
+        """The ids of those live tasks that may be shed, sorted, with the index that lists them."""
+        if not self._sheds:
+            return []
+        listed: dict[IdIndex, list[int]] = {}
+        for task in tasks:
+            by_class = self.capacity.pools[task.spec.pool].by_class
+            if by_class and task.id in self.sheddable:
+                listed.setdefault(by_class[task.priority], []).append(task.id)
+        return [(index, sorted(task_ids)) for index, task_ids in listed.items()]
 
     def unbook(self, task: Task) -> None:
         """Releases the interval booked for a task's fixed start, if any."""
@@ -146,14 +146,13 @@ class State:
         journal = self.steps.journal(task)
         if journal.used and (journal.extended or not extended):
             return journal
-        by_class = self.capacity.pools[task.spec.pool].by_class
-        was_listed = by_class and task.id in self.sheddable
+        listed = self._shedding_indexes((task,))
         journal.used, journal.extended = True, extended
         label = EXTENDED_LABEL if extended else JOURNAL_LABEL
         before, task.demand = task.demand, self.demand(task.spec, (label,))
         self.placement.release(before)
-        if was_listed:
-            by_class[task.priority].left(task.id)
+        for index, task_ids in listed:
+            index.all_left(task_ids)
         return journal
 
     def restore_journal(self, task: Task, stored: JournalState) -> Journal:

@@ -7,6 +7,10 @@ Effects are gathered per receiver, so that one session or call gets one effect p
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from itertools import groupby
+from operator import attrgetter
+
 from cronoq_server.engine.core.lifecycle import Cause, next_status
 from cronoq_server.engine.core.records import Attempt, Pool, Session, Task
 from cronoq_server.engine.core.state import State
@@ -47,6 +51,7 @@ from cronoq_server.engine.steps.journal import Journal, size_of
 
 _RUNNING = Status.RUNNING
 _LIVES_AGAIN = Status.READY
+_POOL_AND_STATUS = attrgetter("spec.pool", "status")
 _PENDING = tuple(int(status in PENDING) for status in range(len(Status) + 1))
 
 
@@ -140,47 +145,35 @@ class UnitOfWork:
 
     def transition(self, task: Task, cause: Cause) -> None:
         """Moves a task along the lifecycle table and keeps the counts."""
-        before, state, spec = task.status, self.state, task.spec
-        task.status = after = next_status(before, cause)
-        pool = state.capacity.pools[spec.pool]
-        counts = pool.counts
-        counts[before] -= 1
-        counts[after] += 1
-        if spec.tenant:
-            pool.tenants.moved(spec.tenant, before, after)
+        self._move((task,), task.spec.pool, task.status, cause)
+
+    def transition_all(self, tasks: Sequence[Task], cause: Cause) -> None:
+        """`transition` for each task in turn."""
+        for (pool_name, before), group in groupby(tasks, _POOL_AND_STATUS):
+            self._move(list(group), pool_name, before, cause)
+
+    def _move(self, tasks: Sequence[Task], pool_name: str, before: int, cause: Cause) -> None:
+        state = self.state
+        pool = state.capacity.pools[pool_name]
+        after = next_status(before, cause)
+        pool.counts[before] -= len(tasks)
+        pool.counts[after] += len(tasks)
+        for task in tasks:
+            task.status = after
+            if task.spec.tenant:
+                pool.tenants.moved(task.spec.tenant, before, after)
         change = _PENDING[after] - _PENDING[before]
         if change:
             if change < 0:
                 self.room_made = True
-            state.capacity.count_pending(pool, change)
-            pool.pending_by_class[task.priority] += change
-            if pool.by_class and task.id not in state.sheddable:
-                pool.protected_by_class[task.priority] += change
-        if state.calls.watches:
-            self.publish(task)
-
-    def transition_all(self, tasks: list[Task], cause: Cause) -> None:
-        """`transition` for tasks of one pool and status."""
-        before, state = tasks[0].status, self.state
-        pool = state.capacity.pools[tasks[0].spec.pool]
-        if len(tasks) == 1 or state.calls.watches or pool.by_class:
+            state.capacity.count_pending(pool, change * len(tasks))
             for task in tasks:
-                self.transition(task, cause)
-            return
-        after = next_status(before, cause)
-        change = _PENDING[after] - _PENDING[before]
-        for task in tasks:
-            assert task.status == before, task.id
-            task.status = after
-            if change:
                 pool.pending_by_class[task.priority] += change
-            if task.spec.tenant:
-                pool.tenants.moved(task.spec.tenant, before, after)
-        pool.counts[before] -= len(tasks)
-        pool.counts[after] += len(tasks)
-        state.capacity.count_pending(pool, change * len(tasks))
-        if change < 0:
-            self.room_made = True
+                if pool.by_class and task.id not in state.sheddable:
+                    pool.protected_by_class[task.priority] += change
+        if state.calls.watches:
+            for task in tasks:
+                self.publish(task)
 
     def requeue(self, task: Task) -> None:
         """Puts a ready task back at its old place, except for the workers that it excludes."""

@@ -173,9 +173,9 @@ class Gates:
             key = (*demand.key[:4], (excluding[-1],))
         return self.find(key)
 
-    def release(self, demand: Demand, uses: int = 1) -> None:
+    def release(self, demand: Demand) -> None:
         """Decrements a demand's reference count."""
-        demand.refs -= uses
+        demand.refs -= 1
         assert demand.refs >= 0, demand.key
         if not demand.refs:
             self._idle += 1

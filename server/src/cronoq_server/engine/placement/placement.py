@@ -110,14 +110,13 @@ class Placement:
             pool.remask()
         return demand
 
-    def share(self, demand: Demand, uses: int) -> None:
-        """Adds uses of a demand that is in use, as so many calls of `demand` would."""
-        assert demand.refs, demand.key
-        demand.refs += uses
-
-    def release(self, demand: Demand, uses: int = 1) -> None:
+    def release(self, *demands: Demand) -> None:
         """Releases what `demand` returned."""
-        self._pools[demand.pool].gates.release(demand, uses)
+        for demand in demands:
+            if demand.refs > 1:
+                demand.refs -= 1
+            else:
+                self._pools[demand.pool].gates.release(demand)
 
     # Sessions
 
@@ -270,21 +269,13 @@ class Placement:
         task.p_at = STARTED
         self.resources.occupy(task.demand.needs)
 
-    def finished(self, task: WaitingTask) -> None:
-        """Releases what a started task holds of its resources; its attempt has ended."""
-        assert task.p_at == STARTED, task.id
-        task.p_at = OUT
-        needs = task.demand.needs
-        if needs:
-            self.resources.give(needs)
-
-    def finished_run(self, run: Sequence[WaitingTask]) -> None:
-        """`finished` for tasks of one demand."""
-        for task in run:
+    def finished(self, *tasks: WaitingTask) -> None:
+        """Releases what started tasks hold of their resources; their attempts have ended."""
+        for task in tasks:
             assert task.p_at == STARTED, task.id
             task.p_at = OUT
-        needs = run[0].demand.needs
-        self.resources.give(tuple((account, amount * len(run)) for account, amount in needs))
+            if task.demand.needs:
+                self.resources.give(task.demand.needs)
 
     def settle(self, task: WaitingTask, used_ns: int) -> None:
         """Charges the tenant of an ended attempt in a fair pool for the slot time it used."""

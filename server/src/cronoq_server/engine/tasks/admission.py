@@ -9,6 +9,8 @@ Parked calls wait in FIFO order per pool, and are validated again when there is 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sequence
+from itertools import repeat
 from typing import Final
 
 from cronoq_server.engine.core.lifecycle import Cause
@@ -27,7 +29,7 @@ from cronoq_server.engine.model import (
     Status,
     TaskSpec,
 )
-from cronoq_server.engine.mutations import TaskInserted
+from cronoq_server.engine.mutations import StoredTask, TaskInserted
 from cronoq_server.engine.schedules.starts import (
     book_all,
     give_back_all,
@@ -38,9 +40,8 @@ from cronoq_server.engine.schedules.starts import (
 from cronoq_server.engine.schedules.table import Stretch
 from cronoq_server.engine.tasks.ending import finish
 from cronoq_server.engine.tasks.overflow import queue_full, shed_for
-from cronoq_server.engine.tasks.readiness import settle
+from cronoq_server.engine.tasks.readiness import settle, settle_all
 from cronoq_server.engine.tasks.retention import unpark_call
-from cronoq_server.engine.tasks.runs import admit_like, outside_runs
 from cronoq_server.engine.tasks.validation import resources_refusal, validate_batch
 
 PARKED_GONE_MIN: Final = 64
@@ -66,23 +67,12 @@ def _submit_many(unit: UnitOfWork, event: Submit) -> None:
     ids: list[int] = []
     duplicates: list[int] = []
     refusals: list[tuple[int, Refusal]] = []
-    valid_resources: tuple[tuple[str, int], ...] = ()
-    model: Task | None = None
-
-    def take_run(start: int) -> int:
-        run = [] if model is None else admit_like(unit, model, event.specs, start, event.found)
-        ids.extend(run)
-        return len(run)
-
-    for index in outside_runs(len(event.specs), take_run, first=1):
-        spec = event.specs[index]
-        if _is_simple(unit.state, spec, event.found, valid_resources):
-            valid_resources = spec.resources
-            model = _admit_simple(unit, spec)
-            ids.append(model.id)
-            continue
-        model = None
-        outcome = _enter(unit, [spec], event)
+    while True:
+        ids += _admit_simple(unit, event, len(ids))
+        index = len(ids)
+        if index == len(event.specs):
+            break
+        outcome = _enter(unit, [event.specs[index]], event)
         if isinstance(outcome, Pool):
             outcome = queue_full(outcome)
         if isinstance(outcome, Refusal):
@@ -95,34 +85,53 @@ def _submit_many(unit: UnitOfWork, event: Submit) -> None:
     unit.reply(event.call, Admitted(ids, tuple(duplicates), tuple(refusals)))
 
 
-def _is_simple(
-    state: State, spec: TaskSpec, found: Found, valid_resources: tuple[tuple[str, int], ...] = ()
-) -> bool:
-    """The fast path's test: a valid new task that involves no other task and fits the queue."""
-    key = spec.key
-    pool = state.capacity.pools.get(spec.pool)
-    return (
-        pool is not None
-        and pool.configured
-        and not (
-            key
-            and (key in state.tasks.keys or key in state.graph.awaited or (found and key in found))
-        )
-        and not spec.dependencies
-        and (spec.resources == valid_resources or resources_refusal(state, spec) is None)
-        and spec.start_at is None
-        and spec.start_in is None
-        and not pool.parked
-        and state.capacity.pending < state.settings.max_pending_total
-        and pool.pending < pool.settings.max_pending
-        and state.ids.left() > 0
-    )
+def _admit_simple(unit: UnitOfWork, event: Submit, start: int) -> list[int]:
+    """Admits specs from `start` on, up to the first that is not simple; returns their ids."""
+    count = _count_simple(unit.state, event.specs, start, event.found)
+    if not count:
+        return []
+    ids = unit.state.ids.take_many(count)
+    settle_all(unit, new_tasks(unit, ids, event.specs[start : start + count]))
+    return ids
 
 
-def _admit_simple(unit: UnitOfWork, spec: TaskSpec) -> Task:
-    task = new_task(unit, unit.state.ids.take(), spec)
-    settle(unit, task)
-    return task
+def _count_simple(state: State, specs: list[TaskSpec], start: int, found: Found) -> int:
+    """How many specs from `start` on need no plan.
+
+    Such a task is valid and new, involves no other task, and fits its queue.
+    """
+    room = min(state.settings.max_pending_total - state.capacity.pending, state.ids.left())
+    end = min(len(specs), start + max(0, room))
+    taken, awaited = state.tasks.keys, state.graph.awaited
+    keys: set[str] = set()
+    valid_resources: set[tuple[tuple[str, int], ...]] = set()
+    rooms: dict[str | None, int] = {}
+    pool_name: str | None = None  # `room` is what is left in this pool
+    for index in range(start, end):
+        spec = specs[index]
+        if spec.pool != pool_name:
+            rooms[pool_name], pool_name = room, spec.pool
+            room = rooms[pool_name] if pool_name in rooms else _room_in(state, pool_name)
+        room -= 1
+        if room < 0 or spec.dependencies or spec.start_at is not None or spec.start_in is not None:
+            return index - start
+        if key := spec.key:
+            if key in keys or key in taken or key in awaited or (found and key in found):
+                return index - start
+            keys.add(key)
+        if spec.resources and spec.resources not in valid_resources:
+            if resources_refusal(state, spec) is not None:
+                return index - start
+            valid_resources.add(spec.resources)
+    return end - start
+
+
+def _room_in(state: State, pool_name: str) -> int:
+    """How many new tasks a pool takes at once; none while calls wait for it."""
+    pool = state.capacity.pools.get(pool_name)
+    if pool is None or not pool.configured or pool.parked:
+        return 0
+    return pool.settings.max_pending - pool.pending
 
 
 def _admit_together(
@@ -130,8 +139,8 @@ def _admit_together(
 ) -> Admitted | Refusal | Pool:
     """All or none; a `Pool` means that it is full and that the call may wait for room."""
     specs = event.specs
-    if len(specs) == 1 and _is_simple(unit.state, specs[0], event.found):
-        return Admitted([_admit_simple(unit, specs[0]).id])
+    if len(specs) == 1 and (ids := _admit_simple(unit, event, 0)):
+        return Admitted(ids)
     outcome = _enter(unit, specs, event, was_parked)
     if isinstance(outcome, Pool) and outcome.settings.overflow != Overflow.WAIT:
         return queue_full(outcome)
@@ -211,27 +220,40 @@ def unpark(unit: UnitOfWork) -> None:
 
 
 def new_task(unit: UnitOfWork, task_id: int, spec: TaskSpec) -> Task:
-    """Puts a task into the tables; its status is decided by the caller."""
-    state, wall = unit.state, unit.now.wall
-    retry = state.capacity.pools[spec.pool].retry
-    if spec.retry is not None:
-        retry = effective_retry(spec.retry, retry)
-    task = Task(
-        task_id,
-        spec.priority,
-        unit.now.mono,
-        state.demand(spec),
-        spec=spec,
-        created_at=wall,
-        attempts_max=retry.max_attempts,
-    )
-    derive_instants(task)
-    if task.expires_at is not None or task.miss_at is not None:
-        arm_instants(state, task)
-    state.adopt(task)
-    unit.inserted.append(TaskInserted(task_id, wall, spec))
-    state.totals.events[_SUBMITTED] += 1
-    return task
+    """`new_tasks` for one task."""
+    return new_tasks(unit, (task_id,), (spec,))[0]
+
+
+def new_tasks(unit: UnitOfWork, ids: Sequence[int], specs: Sequence[TaskSpec]) -> list[Task]:
+    """Puts tasks into the tables; their status is decided by the caller."""
+    state = unit.state
+    rows = list(map(TaskInserted, ids, repeat(unit.now.wall), specs))
+    tasks = make_tasks(state, rows, unit.now.mono)
+    for task in tasks:
+        if task.expires_at is not None or task.miss_at is not None:
+            arm_instants(state, task)
+    state.adopt_all(tasks)
+    unit.inserted += rows
+    state.totals.events[_SUBMITTED] += len(tasks)
+    return tasks
+
+
+def make_tasks(state: State, rows: Sequence[TaskInserted | StoredTask], mono: int) -> list[Task]:
+    """Builds the records of new or recovered tasks from their specs."""
+    pools, demand = state.capacity.pools, state.demand
+    tasks = []
+    for row in rows:
+        spec = row.spec
+        retry = pools[spec.pool].retry
+        if spec.retry is not None:
+            retry = effective_retry(spec.retry, retry)
+        task = Task(
+            row.task_id, spec.priority, mono, demand(spec), spec=spec, created_at=row.created_at
+        )
+        task.attempts_max = retry.max_attempts
+        derive_instants(task)
+        tasks.append(task)
+    return tasks
 
 
 def derive_instants(task: Task) -> None:
@@ -278,8 +300,8 @@ def _create(
     """Turns a validated batch into tasks; fills `known` with their ids."""
     state = unit.state
     created: dict[int, Task] = {}
-    for planned in plan:
-        task = new_task(unit, state.ids.take(), planned.spec)
+    tasks = new_tasks(unit, state.ids.take_many(len(plan)), [planned.spec for planned in plan])
+    for planned, task in zip(plan, tasks, strict=True):
         known[planned.index] = task.id
         if planned.index in booked:
             state.starts.assign(task, booked[planned.index])

@@ -1,13 +1,14 @@
 """Moves a task to a terminal status and propagates the result.
 
 `finish` removes the task from every index, notifies waiters, resolves its children's edges, and
-keeps a compact record. Skips cascade iteratively, so chains can be arbitrarily long. Successes that
-affect no other task take an equivalent fast path (`runs`).
+keeps a compact record. Skips cascade iteratively, so chains can be arbitrarily long. One task and a
+batch take the same path, `_end_all`.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
@@ -33,82 +34,104 @@ def finish(
     task: Task,
     cause: Cause,
     message: str = "",
-    output: OutputStored | None = None,
 ) -> None:
-    """Ends a live task, or has it compensate first.
+    """Ends a live task without an output, or has it compensate first.
 
     Args:
         unit: The step.
         task: A task that holds no lease any more.
         cause: Why it ends; must lead to a terminal status.
         message: Human-readable reason.
-        output: What it returned, if it succeeded.
     """
-    first = _end_one(unit, task, cause, message, output)
-    if not first:
-        return
-    skipped = deque(first)
+    _skip(unit, _end_one(unit, task, cause, message))
+
+
+def succeed(unit: UnitOfWork, tasks: Sequence[Task], outputs: Sequence[OutputStored]) -> None:
+    """Ends running tasks that hold no lease any more, each with its output."""
+    unit.outputs += outputs
+    _skip(unit, _end_all(unit, tasks, _COMPLETED, "", outputs))
+
+
+def _skip(unit: UnitOfWork, children: list[tuple[Task, str]]) -> None:
+    """Ends the children that can no longer run, and then theirs."""
+    skipped = deque(children)
     while skipped:
         child, reason = skipped.popleft()
         if child.status == _BLOCKED:
-            skipped += _end_one(unit, child, Cause.PARENT_IMPOSSIBLE, reason, None)
+            skipped += _end_one(unit, child, Cause.PARENT_IMPOSSIBLE, reason)
 
 
-def _end_one(
-    unit: UnitOfWork, task: Task, cause: Cause, message: str, output: OutputStored | None
-) -> list[tuple[Task, str]]:
-    """Ends one task; returns its children that can no longer run."""
-    state, now = unit.state, unit.now
-    spec = task.spec
-    task_id = task.id
+def _end_one(unit: UnitOfWork, task: Task, cause: Cause, message: str) -> list[tuple[Task, str]]:
+    """Stops a task's waiting and ends it, unless it compensates first."""
+    state = unit.state
     if task.status == _READY:
         state.placement.withdraw(task)
-    elif task_id in state.starts.held:
+    elif task.id in state.starts.held:
         state.placement.unhold(task)
     if state.starts.held:
         state.starts.unhold(task)
-    state.unbook(task)
     if task.status != _RUNNING:
         state.disarm(task)
-    if cause != _COMPLETED and defer_end(unit, task, cause, message):
+    if defer_end(unit, task, cause, message):
+        state.unbook(task)
         return []
-    if task.schedule:
-        _end_occurrence(unit, task, cause)
-    task.message = message
-    task.retry_at = None
-    unit.transition(task, cause)
-    unit.changed[task_id] = task
-    if output is not None:
-        unit.outputs.append(output)
-    status = task.status
-    has_output = output is not None
-    ended = Finished(
-        task_id,
-        spec.key,
-        spec.pool,
-        status,
-        task.attempt,
-        now.wall,
-        message,
-        has_output,
-        now.mono,
-        spec.tenant,
-    )
-    state.retire(task, ended)
-    if state.steps.journals:
-        if task_id in state.steps.journals:
-            close_journal(unit, task)
-        if task_id in state.steps.subtasks:
-            subtask_ended(unit, task_id, status, message, output)
-        elif task_id in state.steps.awaited:
-            awaited_ended(unit, task_id)
-    if task_id in state.calls.waiters:
-        _answer_waiters(unit, task, output)
-    if spec.dependencies:
-        child_ended(unit, task)
-    if task_id in state.graph.children:
-        return parent_ended(unit, task)
-    return []
+    return _end_all(unit, (task,), cause, message, (None,))
+
+
+def _end_all(
+    unit: UnitOfWork,
+    tasks: Sequence[Task],
+    cause: Cause,
+    message: str,
+    outputs: Sequence[OutputStored | None],
+) -> list[tuple[Task, str]]:
+    """Ends tasks together, then passes each end on; returns the children that can no longer run."""
+    state, wall, mono = unit.state, unit.now.wall, unit.now.mono
+    booked, changed = state.starts.booked, unit.changed
+    for task in tasks:
+        if booked:
+            state.unbook(task)
+        if task.schedule:
+            _end_occurrence(unit, task, cause)
+        task.message = message
+        task.retry_at = None
+        changed[task.id] = task
+    unit.transition_all(tasks, cause)
+    status, has_output = tasks[0].status, outputs[0] is not None
+    records = [
+        Finished(
+            task.id,
+            (spec := task.spec).key,
+            spec.pool,
+            status,
+            task.attempt,
+            wall,
+            message,
+            has_output,
+            mono,
+            spec.tenant,
+        )
+        for task in tasks
+    ]
+    state.retire_all(tasks, records)
+    steps, waiters, children = state.steps, state.calls.waiters, state.graph.children
+    skipped: list[tuple[Task, str]] = []
+    for task, output in zip(tasks, outputs, strict=True):
+        task_id = task.id
+        if steps.journals:
+            if task_id in steps.journals:
+                close_journal(unit, task)
+            if task_id in steps.subtasks:
+                subtask_ended(unit, task_id, status, message, output)
+            elif task_id in steps.awaited:
+                awaited_ended(unit, task_id)
+        if task_id in waiters:
+            _answer_waiters(unit, task, output)
+        if task.spec.dependencies:
+            child_ended(unit, task)
+        if task_id in children:
+            skipped += parent_ended(unit, task)
+    return skipped
 
 
 def _end_occurrence(unit: UnitOfWork, task: Task, cause: Cause) -> None:

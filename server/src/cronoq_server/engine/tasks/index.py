@@ -8,10 +8,7 @@ cost of a removal. Only redrive and recovery insert an id below the last one.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Container, Iterator, Sequence
-from typing import TypeAlias
-
-from cronoq_server.engine.model import TaskFilter, TaskSpec
+from collections.abc import Container, Iterator
 
 _BLOCK_MAX = 4096
 
@@ -79,17 +76,8 @@ class IdIndex:
             self._rebuild(at + 1)
             self._rebuild(at)
 
-    def left(self, task_id: int) -> int:
-        """Notes that one of them has ended, and returns how many live."""
-        self._live -= 1
-        at = bisect_right(self._firsts, task_id) - 1
-        self._dead[at] += 1
-        if self._dead[at] * 2 > len(self._blocks[at]):
-            self._rebuild(at)
-        return self._live
-
     def all_left(self, ids: list[int]) -> int:
-        """`left` for ids in ascending order."""
+        """Notes that these tasks, in ascending order, have ended; returns how many live."""
         end = len(ids)
         self._live -= end
         while end:
@@ -128,84 +116,3 @@ class IdIndex:
         for each in (self._blocks, self._firsts, self._dead):
             each.clear()
         self._live = 0
-
-
-Fact: TypeAlias = str | tuple[str, str, str]
-"""An indexed term: a kind, or a tuple of field, name and value."""
-
-_COMMON_KIND = "default"
-
-
-class Postings:
-    """An inverted index of live tasks by kind, tenant and tag, in id order.
-
-    The default kind and the empty tenant are not indexed: their lists would hold nearly all tasks.
-    """
-
-    __slots__ = ("_lists", "_living")
-
-    def __init__(self, living: Container[int]) -> None:
-        """`living` holds the ids that are live."""
-        self._lists: dict[Fact, IdIndex] = {}
-        self._living = living
-
-    def add(self, task_id: int, spec: TaskSpec) -> None:
-        """Notes a task that lives from now on."""
-        lists = self._lists
-        for fact in _facts(spec):
-            found = lists.get(fact)
-            if found is None:
-                found = lists[fact] = IdIndex(self._living)
-            found.add(task_id)
-
-    def left(self, task_id: int, spec: TaskSpec) -> None:
-        """Records that a task has ended, and drops lists that become empty."""
-        lists = self._lists
-        for fact in _facts(spec):
-            if not lists[fact].left(task_id):
-                del lists[fact]
-
-    def add_all(self, ids: list[int], spec: TaskSpec) -> None:
-        """`add` for similar tasks, in ascending order."""
-        for fact in _facts(spec):
-            if fact not in self._lists:
-                self._lists[fact] = IdIndex(self._living)
-            self._lists[fact].add_all(ids)
-
-    def all_left(self, ids: list[int], spec: TaskSpec) -> None:
-        """`left` for similar tasks, in ascending order."""
-        for fact in _facts(spec):
-            if not self._lists[fact].all_left(ids):
-                del self._lists[fact]
-
-    def narrowest(self, wanted: TaskFilter) -> IdIndex | None:
-        """The shortest list that covers all matches of a filter; None = no index applies.
-
-        A term that no task has gives an empty list.
-        """
-        asked: list[Fact] = [("tag", name, value) for name, value in wanted.tags]
-        if len(wanted.kinds) == 1 and wanted.kinds[0] != _COMMON_KIND:
-            asked.append(wanted.kinds[0])
-        if len(wanted.tenants) == 1 and wanted.tenants[0]:
-            asked.append(("tenant", "", wanted.tenants[0]))
-        if not asked:
-            return None
-        lists = [self._lists.get(fact) for fact in asked]
-        if any(found is None for found in lists):
-            return IdIndex(self._living)
-        return min((found for found in lists if found is not None), key=len)
-
-    def clear(self) -> None:
-        """Forgets everything."""
-        self._lists.clear()
-
-
-def _facts(spec: TaskSpec) -> Sequence[Fact]:
-    if not spec.tags and not spec.tenant:
-        return () if spec.kind == _COMMON_KIND else (spec.kind,)
-    facts: list[Fact] = [("tag", name, value) for name, value in spec.tags] if spec.tags else []
-    if spec.kind != _COMMON_KIND:
-        facts.append(spec.kind)
-    if spec.tenant:
-        facts.append(("tenant", "", spec.tenant))
-    return facts

@@ -9,6 +9,7 @@ became ready: queues require non-decreasing instants.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from itertools import islice, pairwise
 
 from cronoq_server.engine.core.lifecycle import Cause
@@ -30,28 +31,43 @@ _BECAME_READY = Cause.BECAME_READY
 
 
 def settle(unit: UnitOfWork, task: Task) -> None:
-    """Makes a task without open edges scheduled or ready."""
-    due = task.due_at
-    if due is not None and due > unit.now.wall:
-        unit.transition(task, Cause.WAITS_FOR_TIME)
-        unit.state.timers.wall.arm(due, TimerKind.DUE, task)
-        if task.miss_at is not None:
-            watch_start(unit, task)
-    else:
-        became_ready(unit, task, unit.now.mono)
+    """`settle_all` for one task."""
+    settle_all(unit, (task,))
+
+
+def settle_all(unit: UnitOfWork, tasks: Sequence[Task]) -> None:
+    """Makes tasks without open edges scheduled or ready."""
+    wall, mono = unit.now.wall, unit.now.mono
+    scheduled: list[Task] = []
+    ready: list[Task] = []
+    for task in tasks:
+        due = task.due_at
+        if due is not None and due > wall:
+            unit.state.timers.wall.arm(due, TimerKind.DUE, task)
+            scheduled.append(task)
+        else:
+            task.since = mono
+            ready.append(task)
+    if scheduled:
+        unit.transition_all(scheduled, Cause.WAITS_FOR_TIME)
+        for task in scheduled:
+            if task.miss_at is not None:
+                watch_start(unit, task)
+    if ready:
+        all_became_ready(unit, ready)
 
 
 def became_ready(unit: UnitOfWork, task: Task, since: int) -> None:
     """Marks a task as ready; its wait counts from the monotonic instant `since`."""
     task.since = since
-    unit.state.capacity.pools[task.spec.pool].arrived += 1
-    unit.transition(task, _BECAME_READY)
-    unit.newly_ready.append(task)
+    all_became_ready(unit, (task,))
 
 
-def all_became_ready(unit: UnitOfWork, tasks: list[Task]) -> None:
-    """`became_ready` for new tasks of one pool, each with its `since` set."""
-    unit.state.capacity.pools[tasks[0].spec.pool].arrived += len(tasks)
+def all_became_ready(unit: UnitOfWork, tasks: Sequence[Task]) -> None:
+    """Marks tasks as ready, each with its `since` set."""
+    pools = unit.state.capacity.pools
+    for task in tasks:
+        pools[task.spec.pool].arrived += 1
     unit.transition_all(tasks, _BECAME_READY)
     unit.newly_ready += tasks
 

@@ -8,12 +8,11 @@ part of its step's mutations, and committed before anything is served.
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterable
 
 from cronoq_server.engine.capacity.changes import restore_capacity
 from cronoq_server.engine.core.lifecycle import Cause
-from cronoq_server.engine.core.policies import effective_retry, remaining
+from cronoq_server.engine.core.policies import remaining
 from cronoq_server.engine.core.records import Finished, Task, TimerKind
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
@@ -24,10 +23,9 @@ from cronoq_server.engine.schedules.recurring import restore_schedules
 from cronoq_server.engine.schedules.starts import book_again
 from cronoq_server.engine.steps.guardians import await_unknown_handlers, awaited_ended
 from cronoq_server.engine.steps.suspension import restore_waits
-from cronoq_server.engine.tasks.admission import arm_instants, derive_instants, drop_past
+from cronoq_server.engine.tasks.admission import arm_instants, drop_past, make_tasks
 from cronoq_server.engine.tasks.ending import finish
 from cronoq_server.engine.tasks.readiness import all_became_ready, became_ready, settle
-from cronoq_server.engine.tasks.runs import is_plain, outside_runs, recover_like
 from cronoq_server.engine.workers.takeover import take_over
 
 
@@ -51,16 +49,17 @@ class Restoration:
     def take(self, chunk: RecoveredChunk) -> None:
         """Builds the tables from one piece."""
         state, changes = self._state, self._changes
-
-        def take_run(start: int) -> int:
-            run = recover_like(state, self._live[-1], chunk.live, start)
-            self._live += run
-            return len(run)
-
-        for index in outside_runs(len(chunk.live), take_run, first=1):
-            stored = chunk.live[index]
-            self._live.append(_live_task(state, stored))
-            if stored.spec.starter and not self._live[-1].put_back:
+        for stored in chunk.live:
+            if stored.spec.resources or stored.spec.pool not in state.capacity.pools:
+                state.capacity.keep_orphan(stored.spec)
+        tasks = make_tasks(state, chunk.live, 0)
+        state.adopt_all(tasks)
+        self._live += tasks
+        for stored in chunk.live:
+            if stored.change is None and not stored.spec.starter:
+                continue
+            task = _live_task(state, stored)
+            if stored.spec.starter and not task.put_back:
                 self._subtasks.append(stored.task_id)
             if stored.change is not None and not _was_only_signalled(stored.change):
                 changes[stored.task_id] = stored.change
@@ -111,22 +110,21 @@ class Restoration:
                     unsatisfiable[task.id] = unsatisfiable_reason
         # All children are linked before the first parent can end.
         started: list[tuple[Task, StatusChanged]] = []
-        ready: defaultdict[str, list[Task]] = defaultdict(list)
+        ready: list[Task] = []
         wall, mono = unit.now.wall, unit.now.mono
         created_at, since = wall, mono
         for task in live:
             change = last(task.id)
-            if change is None and is_plain(task) and task.created_at <= wall:
+            if change is None and _is_plain(task) and task.created_at <= wall:
                 if task.created_at != created_at:  # those submitted together share one int
                     created_at, since = task.created_at, mono - (wall - task.created_at)
                 task.since = since
-                ready[task.spec.pool].append(task)
+                ready.append(task)
             elif change is not None and has_started(change):
                 started.append((task, change))
             else:
                 _place(unit, task, change, task.id in unsatisfiable, self._redrive_ids)
-        for tasks in ready.values():
-            all_became_ready(unit, tasks)
+        all_became_ready(unit, ready)
         for task, change in started:
             _go_on(unit, task, change)
         for task_id, unsatisfiable_reason in unsatisfiable.items():
@@ -166,24 +164,14 @@ def _ended_at(stored: StoredTask) -> tuple[int, int]:
     return stored.change.at, stored.task_id
 
 
+def _is_plain(task: Task) -> bool:
+    """Whether a task that has not started is ready at once: it has no timer and no parent."""
+    return task.due_at is None and task.expires_at is None and not task.spec.dependencies
+
+
 def _live_task(state: State, stored: StoredTask) -> Task:
-    """A task with everything that its rows say; its status is decided later."""
-    spec, change = stored.spec, stored.change
-    pool = state.capacity.pools.get(spec.pool)
-    if pool is None or spec.resources:
-        state.capacity.keep_orphan(spec)
-        pool = state.capacity.pools[spec.pool]
-    retry = pool.retry if spec.retry is None else effective_retry(spec.retry, pool.retry)
-    task = Task(
-        stored.task_id,
-        spec.priority,
-        0,
-        state.demand(spec),
-        spec=spec,
-        created_at=stored.created_at,
-        attempts_max=retry.max_attempts,
-    )
-    derive_instants(task)
+    """An adopted task, with everything that its rows say; its status is decided later."""
+    task, change = state.tasks.live[stored.task_id], stored.change
     if change is not None:
         task.attempt = change.attempt
         task.attempts_max = change.attempts_max
@@ -192,9 +180,8 @@ def _live_task(state: State, stored: StoredTask) -> Task:
         task.progress = change.progress
         task.history = change.history
         task.put_back = change.put_back
-    state.adopt(task)
-    if change is not None and change.journal is not None:
-        state.restore_journal(task, change.journal)
+        if change.journal is not None:
+            state.restore_journal(task, change.journal)
     return task
 
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from cronoq_server.engine.core.records import Finished, Task
 from cronoq_server.engine.events import Scope
-from cronoq_server.engine.model import Instant, TaskFilter, TaskRef
-from cronoq_server.engine.tasks.index import IdIndex, Postings
+from cronoq_server.engine.model import Instant, TaskRef
+from cronoq_server.engine.tasks.index import IdIndex
 
 DELETED_MAX = 50_000
 """Deleted tasks remembered: more than can be deleted while a look-up is under way."""
@@ -32,7 +32,6 @@ class Tasks:
         self._deleted: OrderedDict[int, None] = OrderedDict()
         self._retention: deque[tuple[Instant, int]] = deque()
         self._index = IdIndex(self._live)
-        self._postings = Postings(self._live)
         self.live: Final[Mapping[int, Task]] = self._live
         self.finished: Final[Mapping[int, Finished]] = self._finished
         self.keys: Final[Mapping[str, int]] = self._keys
@@ -51,48 +50,30 @@ class Tasks:
             return None
         return ended
 
-    def candidates(self, wanted: TaskFilter, after: int, newest_first: bool) -> Iterator[int]:
-        """Ids after a cursor, among which are all live tasks that pass a filter."""
-        narrowest = self._postings.narrowest(wanted)
-        return (self._index if narrowest is None else narrowest).walk(after, newest_first)
+    def walk(self, after: int, newest_first: bool) -> Iterator[int]:
+        """Ids after a cursor, among which are those of all live tasks."""
+        return self._index.walk(after, newest_first)
 
-    def add(self, task: Task) -> None:
-        """Adds a live task: a new, a recovered or a redriven one."""
-        self._live[task.id] = task
-        self._index.add(task.id)
-        self._postings.add(task.id, task.spec)
-        if task.spec.key:
-            self._keys[task.spec.key] = task.id
-        if task.put_back:
-            self._finished.pop(task.id, None)
+    def add_all(self, tasks: Sequence[Task]) -> None:
+        """Adds live tasks: new, recovered or redriven ones."""
+        live, keys = self._live, self._keys
+        for task in tasks:
+            live[task.id] = task
+            if key := task.spec.key:
+                keys[key] = task.id
+            if task.put_back:
+                self._finished.pop(task.id, None)
+        self._index.add_all(sorted([task.id for task in tasks]))
 
-    def add_run(self, run: list[Task]) -> None:
-        """`add` for new tasks with the same kind, tenant and tags."""
-        for task in run:
-            self._live[task.id] = task
-            if task.spec.key:
-                self._keys[task.spec.key] = task.id
-        task_ids = sorted([task.id for task in run])
-        self._index.add_all(task_ids)
-        self._postings.add_all(task_ids, run[0].spec)
-
-    def end(self, task: Task, ended: Finished) -> None:
-        """Replaces a live task with its compact record."""
-        del self._live[task.id]
-        self._index.left(task.id)
-        self._postings.left(task.id, task.spec)
-        self._finished[task.id] = ended
-        self._retention.append((ended.kept_from, task.id))
-
-    def end_run(self, run: list[Task], records: list[Finished]) -> None:
-        """`end` for tasks with the same kind, tenant and tags."""
+    def end_all(self, records: Sequence[Finished]) -> None:
+        """Replaces live tasks with their compact records."""
+        live, finished, retention = self._live, self._finished, self._retention
         for ended in records:
-            del self._live[ended.task_id]
-            self._finished[ended.task_id] = ended
-            self._retention.append((ended.kept_from, ended.task_id))
-        task_ids = sorted([task.id for task in run])
-        self._index.all_left(task_ids)
-        self._postings.all_left(task_ids, run[0].spec)
+            task_id = ended.task_id
+            del live[task_id]
+            finished[task_id] = ended
+            retention.append((ended.kept_from, task_id))
+        self._index.all_left(sorted([ended.task_id for ended in records]))
 
     def remember(self, ended: Finished) -> None:
         """Adds a recovered task that ended after all finished ones."""
@@ -138,5 +119,5 @@ class Tasks:
 
     def close(self) -> None:
         """Drops all tasks."""
-        for table in (self._live, self._finished, self._retention, self._index, self._postings):
+        for table in (self._live, self._finished, self._retention, self._index):
             table.clear()

@@ -2,7 +2,7 @@
 
 Rules a change must keep:
 
-1. An attempt ends once, through `end_attempt` or in a run, which gives slot and resources back;
+1. An attempt ends once, through `end_attempts`, which gives slot and resources back;
    whatever comes for its lease later is stale: ignored, counted, never an error.
 2. A lease's clocks start when its dispatch has been released, not when it was decided.
 3. A handler that was told to stop keeps its slot and permits until it has ended (`aborted`);
@@ -12,6 +12,7 @@ Rules a change must keep:
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Sequence
 from itertools import pairwise
 from typing import cast
 
@@ -153,11 +154,7 @@ def _start(unit: UnitOfWork, started: list[tuple[Task, int]]) -> None:
             state.starts.unhold(task)
     state.totals.events[Total.DISPATCHED] += len(started)
     _count_starts(unit, by_pool)
-    if len(by_pool) == 1:
-        unit.transition_all(by_pool.popitem()[1], _STARTED)
-    else:
-        for task, _ in started:
-            unit.transition(task, _STARTED)
+    unit.transition_all([task for task, _ in started], _STARTED)
 
 
 def _count_starts(unit: UnitOfWork, by_pool: dict[str, list[Task]]) -> None:
@@ -261,24 +258,36 @@ def give_back(unit: UnitOfWork, session: Session, attempt: Attempt) -> None:
 
 
 def end_attempt(unit: UnitOfWork, session: Session, attempt: Attempt) -> None:
-    """Ends a lease, and releases its slot, resources and timers."""
-    state = unit.state
-    task = attempt.task
-    del session.leases[attempt.lease]
-    pool, used = state.capacity.pools[task.spec.pool], unit.now.mono - attempt.began
-    pool.quality.ran.count(used)
-    if task.spec.tenant:
-        pool.tenants.usage[task.spec.tenant].charge(used, unit.now.mono)
-    if pool.settings.fair_share:
-        state.placement.settle(task, used)
-    task.lease = 0
-    task.session = 0
-    if attempt.released:
-        pool.leases.remove(attempt)
-        if attempt.timeout is not None:
-            state.workers.end_timeout(attempt)
-    state.placement.finished(task)
+    """`end_attempts` for one attempt."""
+    end_attempts(unit, session, (attempt,))
+
+
+def end_attempts(unit: UnitOfWork, session: Session, attempts: Sequence[Attempt]) -> list[Task]:
+    """Ends leases of a session, and releases their slots, resources and timers.
+
+    Returns:
+        Their tasks.
+    """
+    state, mono = unit.state, unit.now.mono
+    pool = state.capacity.pools[session.pool]
+    leases, is_fair = session.leases, pool.settings.fair_share
+    for attempt in attempts:
+        task = attempt.task
+        del leases[attempt.lease]
+        task.lease = task.session = 0
+        if task.spec.tenant:
+            pool.tenants.usage[task.spec.tenant].charge(mono - attempt.began, mono)
+        if is_fair:
+            state.placement.settle(task, mono - attempt.began)
+        if attempt.released:
+            pool.leases.remove(attempt)
+            if attempt.timeout is not None:
+                state.workers.end_timeout(attempt)
+    pool.quality.ran.count_all([mono - attempt.began for attempt in attempts])
+    tasks = [attempt.task for attempt in attempts]
+    state.placement.finished(*tasks)
     unit.touched[session.number] = session
+    return tasks
 
 
 def record_attempt(

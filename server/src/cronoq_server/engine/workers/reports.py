@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from functools import partial
+from collections.abc import Iterable
+from itertools import groupby
+from typing import cast
 
 from cronoq_server.engine.core.lifecycle import Cause
 from cronoq_server.engine.core.policies import (
@@ -31,11 +33,11 @@ from cronoq_server.engine.mutations import OutputStored
 from cronoq_server.engine.steps.budget import renew_after_steps
 from cronoq_server.engine.steps.recording import recorded, refuse_record
 from cronoq_server.engine.steps.suspension import restarted, suspended
-from cronoq_server.engine.tasks.ending import finish
-from cronoq_server.engine.tasks.runs import complete, outside_runs
+from cronoq_server.engine.tasks.ending import finish, succeed
 from cronoq_server.engine.workers.aborted import handler_ended
 from cronoq_server.engine.workers.attempts import (
     end_attempt,
+    end_attempts,
     fail_retryable,
     give_back,
     record_attempt,
@@ -46,8 +48,6 @@ NACKS_MAX = 5
 
 WORKER_STOPPED = "worker stopped"
 """How SDKs that predate `Failed.interrupted` report an attempt that their stop cut off."""
-
-_COMPLETED = Cause.COMPLETED
 
 
 def reported(unit: UnitOfWork, event: AttemptsReported) -> None:
@@ -63,33 +63,38 @@ def reported(unit: UnitOfWork, event: AttemptsReported) -> None:
         session.reports_seen = event.number
         unit.receipts[session.number] = session
     session.unresponsive = False
-    leases = session.leases
-    for index in outside_runs(len(event.reports), partial(complete, unit, session, event.reports)):
-        report = event.reports[index]
-        attempt = leases.get(report.lease)
-        if attempt is None:
-            _stale(unit, session, report)
-        elif type(report) is Completed:
-            _completed(unit, session, attempt, report)
-        elif type(report) is Failed:
-            _failed(unit, session, attempt, report)
-        elif type(report) is Recorded:
-            recorded(unit, session, attempt, report)
-        elif type(report) is Suspended:
-            suspended(unit, session, attempt, report)
-        elif type(report) is Restarted:
-            restarted(unit, session, attempt, report)
-        elif type(report) is RecordRefused:
-            refuse_record(unit, session, attempt, report.message)
-        elif type(report) is Nacked:
-            _nacked(unit, session, attempt, report)
+    for kind, reports in groupby(event.reports, type):
+        if kind is Completed:
+            _completed(unit, session, cast("Iterable[Completed]", reports))
         else:
-            assert isinstance(report, CancelledByWorker)
-            message = report.reason or "cancelled by its worker"
-            end_attempt(unit, session, attempt)
-            record_attempt(unit, attempt.task, session.name, Outcome.CANCELLED_BY_WORKER, message)
-            finish(unit, attempt.task, Cause.CANCELLED, message)
+            for report in reports:
+                _take(unit, session, report)
     unit.touched[session.number] = session
+
+
+def _take(unit: UnitOfWork, session: Session, report: Report) -> None:
+    """Takes any report but a success."""
+    attempt = session.leases.get(report.lease)
+    if attempt is None:
+        _stale(unit, session, report)
+    elif type(report) is Failed:
+        _failed(unit, session, attempt, report)
+    elif type(report) is Recorded:
+        recorded(unit, session, attempt, report)
+    elif type(report) is Suspended:
+        suspended(unit, session, attempt, report)
+    elif type(report) is Restarted:
+        restarted(unit, session, attempt, report)
+    elif type(report) is RecordRefused:
+        refuse_record(unit, session, attempt, report.message)
+    elif type(report) is Nacked:
+        _nacked(unit, session, attempt, report)
+    else:
+        assert isinstance(report, CancelledByWorker)
+        message = report.reason or "cancelled by its worker"
+        end_attempt(unit, session, attempt)
+        record_attempt(unit, attempt.task, session.name, Outcome.CANCELLED_BY_WORKER, message)
+        finish(unit, attempt.task, Cause.CANCELLED, message)
 
 
 def _stale(unit: UnitOfWork, session: Session, report: Report) -> None:
@@ -104,17 +109,25 @@ def _stale(unit: UnitOfWork, session: Session, report: Report) -> None:
     unit.state.totals.events[Total.STALE_REPORTS] += 1
 
 
-def _completed(unit: UnitOfWork, session: Session, attempt: Attempt, report: Completed) -> None:
-    task = attempt.task
-    end_attempt(unit, session, attempt)
-    spec = task.spec
-    pool = unit.state.capacity.pools[spec.pool]
-    kind = spec.kind
-    elapsed = unit.now.mono - attempt.began
-    pool.means[kind] = learned_mean(pool.means.get(kind), elapsed)
-    pool.mean = learned_mean(pool.mean, elapsed)
-    stored = OutputStored(task.id, report.output, report.content_type)
-    finish(unit, task, _COMPLETED, "", stored)
+def _completed(unit: UnitOfWork, session: Session, reports: Iterable[Completed]) -> None:
+    """Takes consecutive successes together, and learns their run times."""
+    pool, mono = unit.state.capacity.pools[session.pool], unit.now.mono
+    leases, means = session.leases, pool.means
+    attempts: dict[int, Attempt] = {}
+    outputs: list[OutputStored] = []
+    for report in reports:
+        lease = report.lease
+        attempt = leases.get(lease)
+        if attempt is None or lease in attempts:
+            _stale(unit, session, report)
+            continue
+        attempts[lease] = attempt
+        task, elapsed = attempt.task, mono - attempt.began
+        outputs.append(OutputStored(task.id, report.output, report.content_type))
+        means[task.spec.kind] = learned_mean(means.get(task.spec.kind), elapsed)
+        pool.mean = learned_mean(pool.mean, elapsed)
+    if attempts:
+        succeed(unit, end_attempts(unit, session, list(attempts.values())), outputs)
 
 
 def _failed(unit: UnitOfWork, session: Session, attempt: Attempt, report: Failed) -> None:
