@@ -23,7 +23,7 @@ NAMES_POOL = frozenset(
         "RedriveMany",
         "SubmitStream",
         *("ListFailures", "SubmitColumns", "Work", "AddRecurring", "PutRecurring"),
-        *("PausePool", "ResumePool"),
+        *("PausePool", "ResumePool", "SubmitTasks", "SaveRecurring"),
     }
 )
 NAMES_TASK = frozenset(

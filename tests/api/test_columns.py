@@ -1,11 +1,17 @@
 """Columns say the same as rows: on submit, in leases, in reports and in results."""
 
+import math
+import random
+
 import grpc
 import pytest
 from msgspec.structs import replace
 
-from cronoq_server._proto import tasks_pb2, workers_pb2
+from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2, workers_pb2
 from cronoq_server.api.messages import columns, worker_frames
+from cronoq_server.api.messages.read import SpecReader
+from cronoq_server.api.messages.submission import Columns
+from cronoq_server.config import LimitsConfig
 from cronoq_server.engine import (
     Completed,
     Failed,
@@ -17,6 +23,7 @@ from cronoq_server.engine import (
     Status,
     TaskSpec,
 )
+from cronoq_server.sharding.answers import read_status
 from tests.api.conftest import reason_of
 
 Request = tasks_pb2.SubmitColumnsRequest
@@ -92,7 +99,8 @@ async def test_columns_that_do_not_fit_together_are_refused(edge):
         assert reason_of(caught.value)[1]["field"] == field
 
 
-def test_leases_that_differ_in_any_field_share_nothing():
+@pytest.mark.parametrize("task_columns", [False, True])
+def test_leases_that_differ_in_any_field_share_nothing(task_columns):
     """Expanded, the columns are the rows; every field of the message takes part."""
     base = Lease(1, 1, 1, TaskSpec("p", "k"), 5)
     own = {
@@ -125,8 +133,9 @@ def test_leases_that_differ_in_any_field_share_nothing():
     assert {field for row in rows for field, _ in row.ListFields()} == set(
         workers_pb2.Lease.DESCRIPTOR.fields
     )
-    (message,) = worker_frames.lease_columns(leases, 5, 1 << 20)
+    (message,) = worker_frames.lease_columns(leases, 5, 1 << 20, task_columns)
     sent = message.lease_columns
+    assert len(sent.shared) == len(rows) - (7 if task_columns else 2)
     for at, row in enumerate(rows):
         lease = workers_pb2.Lease(
             lease=sent.leases[at],
@@ -135,6 +144,16 @@ def test_leases_that_differ_in_any_field_share_nothing():
             key=sent.keys[at],
         )
         lease.MergeFrom(sent.shared[sent.shared_indexes[at]])
+        if task_columns:
+            lease.kind, lease.priority = sent.kinds[at], sent.priorities[at]
+            if sent.deadlines_unix_ns[at]:
+                lease.deadline_unix_ns = sent.deadlines_unix_ns[at]
+            for own, column in (
+                (lease.tags, sent.tags),
+                (lease.trace_context, sent.trace_contexts),
+            ):
+                entries = list(zip(column.names, column.values, strict=True))
+                own.update(entries[sum(column.counts[:at]) :][: column.counts[at]])
         assert lease == row
 
 
@@ -157,3 +176,134 @@ def test_columns_keep_to_the_size_limits():
         Failed,
         Completed,
     ]
+
+
+def random_tasks(rng: random.Random, fault_rate: float) -> list[dict]:
+    """Tasks that differ in every field that has a column."""
+
+    def pick(valid, invalid=()):
+        return rng.choice(invalid if invalid and rng.random() < fault_rate else valid)
+
+    many = {str(number): "v" for number in range(70)}
+    tasks = []
+    for _ in range(rng.randint(1, 8)):
+        task = {
+            "payload": pick([b"", b"x"], [bytes(200_000)]),
+            "key": pick(["", "k", "ä"], ["\0", "ä" * 200]),
+            "kind": pick(["", "a", "b"], ["\n"]),
+            "priority": pick([0, 1, 4], [9]),
+            "tenant": pick(["", "t"], ["a b"]),
+            "tags": pick(
+                [{}, {"b": "1", "a": ""}, {"é": "\xa0"}],
+                [{"": "v"}, {"a": "\x85"}, {"a": "v" * 257}, many],
+            ),
+            "resources": pick([{}, {"r:1": 2, "a": 1}], [{"r": 0}, {"a b": 1}]),
+            "trace_context": pick([{}, {"traceparent": "v" * 300}], [{"a": "v" * 1025}, many]),
+            "delay_s": pick([None, 0.0, 0.5, 7.0], [-1.0, math.nan, math.inf, 1e9]),
+            "sequence": pick(["", "s", "ü"], ["\0", "s" * 300]),
+            "timeout_s": pick([None, 1.0], [-1.0]),
+        }
+        task |= pick([{}], [{"not_before_unix_ns": 1}, {"max_delay_s": 9}, {"supersede": 7}])
+        if task["sequence"] or rng.random() < fault_rate:
+            task |= pick([{}, {"supersede": 1}, {"hold_on_failure": True}])
+        tasks.append(task)
+    return tasks
+
+
+def as_columns(rng: random.Random, tasks: list[dict]) -> tasks_pb2.SubmitTasksRequest:
+    """Puts each value into its column or its template, at random."""
+    request = tasks_pb2.SubmitTasksRequest(template_indexes=range(len(tasks)))
+    plain = {"kind": "kinds", "priority": "priorities", "tenant": "tenants"}
+    plain |= {"delay_s": "delays_s", "sequence": "sequences"}
+    maps = {"tags": "tags", "resources": "resources", "trace_context": "trace_contexts"}
+    for task in tasks:
+        template = dict(task)
+        request.payloads.append(template.pop("payload"))
+        request.keys.append(template.pop("key"))
+        for field, name in (plain | maps).items():
+            column, value = getattr(request, name), task[field]
+            if value and rng.random() < 0.8:
+                replaced = {"kind": "other", "tags": {"other": "v"}, "delay_s": 3.0}
+                template[field] = rng.choice([None, replaced.get(field)])
+            else:
+                value = {} if field in maps else 0 if field in ("priority", "delay_s") else ""
+            if field in maps:
+                column.counts.append(len(value))
+                column.names.extend(value)
+                column.values.extend(value.values())
+            else:
+                column.append(value)
+        request.templates.add(**template)
+    return request
+
+
+@pytest.mark.parametrize("fault_rate", [0, 0.02])
+def test_task_columns_are_read_like_rows(fault_rate, monkeypatch):
+    """The same specs and refusals; valid columns are never expanded."""
+    rng, reader = random.Random(7), SpecReader(LimitsConfig(max_message_bytes=1 << 18), ["p"])
+    if not fault_rate:
+        monkeypatch.delattr(Columns, "in_rows")
+    seen = set()
+    for _ in range(500):
+        tasks = random_tasks(rng, fault_rate)
+        rows = tasks_pb2.SubmitManyRequest(tasks=tasks)
+        specs = Columns(as_columns(rng, tasks), reader).specs(reader)
+        assert specs == reader.read_many(rows.tasks, rows.ByteSize())
+        seen |= set(map(type, specs))
+    assert len(seen) == (2 if fault_rate else 1)
+
+
+async def test_task_columns_that_do_not_fit_together_are_refused(edge):
+    """So is a template with a field of a later release, which would be lost."""
+    newer = task_pb2.TaskSpec.FromString(b"\xf8\x07\x01")
+    for field, fields in (
+        ("kinds", {"kinds": ["a"]}),
+        ("template_indexes", {"template_indexes": [0]}),
+        ("tags.counts", {"tags": {"counts": [0]}}),
+        ("tags", {"tags": {"counts": [1, 1], "names": ["a"], "values": ["b"]}}),
+        ("resources", {"resources": {"names": ["a"], "values": [1]}}),
+        ("mode", {"mode": 9}),
+        ("payloads", {"mode": tasks_pb2.SUBMIT_MODE_ONE}),
+        ("templates", {"templates": [newer]}),
+    ):
+        fields = {"templates": [{}], "payloads": [b"", b""]} | fields
+        with pytest.raises(grpc.aio.AioRpcError) as caught:
+            await edge.tasks.SubmitTasks(tasks_pb2.SubmitTasksRequest(**fields))
+        assert reason_of(caught.value)[1]["field"] == field
+    schedule = admin_pb2.RecurringRequest(name="s", cron="@daily", template=newer)
+    with pytest.raises(grpc.aio.AioRpcError) as caught:
+        await edge.admin.SaveRecurring(schedule)
+    assert reason_of(caught.value)[1]["field"] == "schedule"
+
+
+async def test_no_task_passes_a_refused_one_of_its_sequence(serve):
+    """Whether it is invalid or not permitted; other sequences, tenants and pools go on."""
+    edge = await serve(
+        "[[pools]]\nname = 'default'\n[[pools]]\nname = 'p'\n"
+        "[[auth.tokens]]\ntoken = 'token-of-any-tenant'\nrole = 'client'\n"
+        "[[auth.tokens]]\ntoken = 'token-of-tenant-t'\nrole = 'client'\ntenant = 't'\n"
+    )
+
+    async def reasons(token, *tasks):
+        request = tasks_pb2.SubmitTasksRequest(
+            keys=[task.pop("key", "") for task in tasks],
+            sequences=[task.pop("sequence", "s") for task in tasks],
+            templates=tasks,
+            template_indexes=range(len(tasks)),
+            payloads=[b""] * len(tasks),
+        )
+        metadata = (("authorization", f"Bearer token-of-{token}"),)
+        response = await edge.tasks.SubmitTasks(request, metadata=metadata)
+        found = {error.index: read_status(error.status).reason for error in response.errors}
+        assert [index for index, task_id in enumerate(response.ids) if not task_id] == list(found)
+        return found
+
+    others = [{"sequence": "other"}, {"sequence": ""}, {"tenant": "u", "key": "k"}, {"pool": "p"}]
+    assert await reasons("any-tenant", {}, {"kind": "\n"}, {"pool": "default"}, *others) == {
+        1: "invalid_field",
+        2: "predecessor_refused",
+    }
+    assert await reasons("tenant-t", {"key": "k"}, {"tenant": "t"}, {"sequence": "other"}) == {
+        0: "key_in_use",
+        1: "predecessor_refused",
+    }

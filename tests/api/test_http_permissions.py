@@ -20,8 +20,8 @@ from tests.api.web import browsing
 OFFERED = tuple(
     method
     for method in methods()
-    if method
-    not in ("Work", "GetOutput", "GetJournal", "SubmitColumns", "SubmitStream", "PollLive")
+    if method not in ("Work", "GetOutput", "GetJournal", "SubmitStream", "PollLive")
+    and method not in ("SubmitColumns", "SubmitTasks", "SaveRecurring")
 )
 """Workers and columns have no route."""
 

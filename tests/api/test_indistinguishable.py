@@ -83,7 +83,7 @@ async def test_limited_caller_can_not_tell_what_is_there(
         if method in ("Work", "Watch", "WatchBatches", "Snapshot", "GetHistory", "ListServers"):
             continue  # these show instants and cursors; what they let through is tested elsewhere
         message = request(method, SECRET)
-        if method in ("AddRecurring", "PutRecurring"):
+        if method in ("AddRecurring", "PutRecurring", "SaveRecurring"):
             message.name = "new"
         there = await answer(full, method, message, LIMITED[role])
         assert there == await answer(empty, method, message, LIMITED[role]), method

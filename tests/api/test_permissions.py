@@ -51,6 +51,7 @@ def request(method: str, target: Target) -> Any:
         "SubmitBatch": lambda: tasks_pb2.SubmitBatchRequest(tasks=[spec]),
         "SubmitMany": lambda: tasks_pb2.SubmitManyRequest(tasks=[spec]),
         "SubmitColumns": lambda: tasks_pb2.SubmitColumnsRequest(specs=[spec], payloads=[b""]),
+        "SubmitTasks": lambda: tasks_pb2.SubmitTasksRequest(templates=[spec], payloads=[b""]),
         "SubmitStream": lambda: tasks_pb2.SubmitStreamRequest(tasks=[spec]),
         "Signal": lambda: tasks_pb2.SignalRequest(task=key(target.live), name="go"),
         "ReadFeed": lambda: tasks_pb2.ReadFeedRequest(
@@ -88,6 +89,7 @@ def request(method: str, target: Target) -> Any:
         "PutRecurring": lambda: admin_pb2.RecurringRequest(
             name=f"new-{next(_numbers)}", cron="0 0 1 1 *", template=spec
         ),
+        "SaveRecurring": lambda: request("PutRecurring", target),
         "RemoveRecurring": lambda: admin_pb2.RemoveRecurringRequest(name=target.schedule),
         "GetRecurring": lambda: admin_pb2.GetRecurringRequest(name=target.schedule),
         "PauseRecurring": lambda: admin_pb2.PauseRecurringRequest(name=target.schedule),
@@ -117,7 +119,7 @@ class Grpc:
             return reason_of(error)[0]
         if method in ("SubmitMany", "SubmitStream") and answer.outcomes[0].HasField("error"):
             return _reason(answer.outcomes[0].error)
-        if method in ("WaitMany", "SubmitColumns") and answer.errors:
+        if method in ("WaitMany", "SubmitColumns", "SubmitTasks") and answer.errors:
             return _reason(answer.errors[0].status)
         return "OK"
 

@@ -2198,7 +2198,7 @@ func (x *ListResourcesResponse) GetValuesOmitted() uint64 {
 	return 0
 }
 
-// One page of workers or schedules.
+// One page of workers, schedules or held sequences.
 type PageRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// `next_after` of the previous response. Empty: from the start.
@@ -3776,6 +3776,271 @@ func (x *ListServersResponse) GetUnavailableShards() []string {
 	return nil
 }
 
+// A sequence that has stopped because a task with `hold_on_failure` failed.
+type HeldSequence struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Its pool.
+	Pool string `protobuf:"bytes,1,opt,name=pool,proto3" json:"pool,omitempty"`
+	// Its tenant. Empty: none.
+	Tenant string `protobuf:"bytes,2,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// Its name.
+	Sequence string `protobuf:"bytes,3,opt,name=sequence,proto3" json:"sequence,omitempty"`
+	// The task that holds it.
+	TaskId uint64 `protobuf:"varint,4,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
+	// When that task ended, in Unix nanoseconds.
+	SinceUnixNs int64 `protobuf:"varint,5,opt,name=since_unix_ns,json=sinceUnixNs,proto3" json:"since_unix_ns,omitempty"`
+	// Live tasks that wait behind it.
+	Waiting       uint64 `protobuf:"varint,6,opt,name=waiting,proto3" json:"waiting,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HeldSequence) Reset() {
+	*x = HeldSequence{}
+	mi := &file_cronoq_v1_admin_proto_msgTypes[43]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HeldSequence) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HeldSequence) ProtoMessage() {}
+
+func (x *HeldSequence) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_admin_proto_msgTypes[43]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HeldSequence.ProtoReflect.Descriptor instead.
+func (*HeldSequence) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{43}
+}
+
+func (x *HeldSequence) GetPool() string {
+	if x != nil {
+		return x.Pool
+	}
+	return ""
+}
+
+func (x *HeldSequence) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *HeldSequence) GetSequence() string {
+	if x != nil {
+		return x.Sequence
+	}
+	return ""
+}
+
+func (x *HeldSequence) GetTaskId() uint64 {
+	if x != nil {
+		return x.TaskId
+	}
+	return 0
+}
+
+func (x *HeldSequence) GetSinceUnixNs() int64 {
+	if x != nil {
+		return x.SinceUnixNs
+	}
+	return 0
+}
+
+func (x *HeldSequence) GetWaiting() uint64 {
+	if x != nil {
+		return x.Waiting
+	}
+	return 0
+}
+
+// The held sequences.
+type ListHeldSequencesResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One page of them.
+	Sequences []*HeldSequence `protobuf:"bytes,1,rep,name=sequences,proto3" json:"sequences,omitempty"`
+	// Names of shards that are missing. Empty: none are.
+	UnavailableShards []string `protobuf:"bytes,2,rep,name=unavailable_shards,json=unavailableShards,proto3" json:"unavailable_shards,omitempty"`
+	// Where the next page continues. Empty: there are no more.
+	NextAfter     string `protobuf:"bytes,3,opt,name=next_after,json=nextAfter,proto3" json:"next_after,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListHeldSequencesResponse) Reset() {
+	*x = ListHeldSequencesResponse{}
+	mi := &file_cronoq_v1_admin_proto_msgTypes[44]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListHeldSequencesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListHeldSequencesResponse) ProtoMessage() {}
+
+func (x *ListHeldSequencesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_admin_proto_msgTypes[44]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListHeldSequencesResponse.ProtoReflect.Descriptor instead.
+func (*ListHeldSequencesResponse) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{44}
+}
+
+func (x *ListHeldSequencesResponse) GetSequences() []*HeldSequence {
+	if x != nil {
+		return x.Sequences
+	}
+	return nil
+}
+
+func (x *ListHeldSequencesResponse) GetUnavailableShards() []string {
+	if x != nil {
+		return x.UnavailableShards
+	}
+	return nil
+}
+
+func (x *ListHeldSequencesResponse) GetNextAfter() string {
+	if x != nil {
+		return x.NextAfter
+	}
+	return ""
+}
+
+// One sequence to release.
+type ReleaseSequenceRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Its pool. Empty: "default", or the only pool there is.
+	Pool string `protobuf:"bytes,1,opt,name=pool,proto3" json:"pool,omitempty"`
+	// Its tenant. Empty: the credential's tenant, or none.
+	Tenant string `protobuf:"bytes,2,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// Its name. Required.
+	Sequence      string `protobuf:"bytes,3,opt,name=sequence,proto3" json:"sequence,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReleaseSequenceRequest) Reset() {
+	*x = ReleaseSequenceRequest{}
+	mi := &file_cronoq_v1_admin_proto_msgTypes[45]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReleaseSequenceRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReleaseSequenceRequest) ProtoMessage() {}
+
+func (x *ReleaseSequenceRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_admin_proto_msgTypes[45]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReleaseSequenceRequest.ProtoReflect.Descriptor instead.
+func (*ReleaseSequenceRequest) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{45}
+}
+
+func (x *ReleaseSequenceRequest) GetPool() string {
+	if x != nil {
+		return x.Pool
+	}
+	return ""
+}
+
+func (x *ReleaseSequenceRequest) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *ReleaseSequenceRequest) GetSequence() string {
+	if x != nil {
+		return x.Sequence
+	}
+	return ""
+}
+
+// Outcome of a release.
+type ReleaseSequenceResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Whether the sequence was held.
+	Released      bool `protobuf:"varint,1,opt,name=released,proto3" json:"released,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReleaseSequenceResponse) Reset() {
+	*x = ReleaseSequenceResponse{}
+	mi := &file_cronoq_v1_admin_proto_msgTypes[46]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReleaseSequenceResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReleaseSequenceResponse) ProtoMessage() {}
+
+func (x *ReleaseSequenceResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_admin_proto_msgTypes[46]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReleaseSequenceResponse.ProtoReflect.Descriptor instead.
+func (*ReleaseSequenceResponse) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{46}
+}
+
+func (x *ReleaseSequenceResponse) GetReleased() bool {
+	if x != nil {
+		return x.Released
+	}
+	return false
+}
+
 var File_cronoq_v1_admin_proto protoreflect.FileDescriptor
 
 const file_cronoq_v1_admin_proto_rawDesc = "" +
@@ -4094,7 +4359,25 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\rreload_failed\x18\t \x01(\bR\freloadFailed\"u\n" +
 	"\x13ListServersResponse\x12/\n" +
 	"\aservers\x18\x01 \x03(\v2\x15.cronoq.v1.ServerInfoR\aservers\x12-\n" +
-	"\x12unavailable_shards\x18\x02 \x03(\tR\x11unavailableShards*x\n" +
+	"\x12unavailable_shards\x18\x02 \x03(\tR\x11unavailableShards\"\xad\x01\n" +
+	"\fHeldSequence\x12\x12\n" +
+	"\x04pool\x18\x01 \x01(\tR\x04pool\x12\x16\n" +
+	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x1a\n" +
+	"\bsequence\x18\x03 \x01(\tR\bsequence\x12\x17\n" +
+	"\atask_id\x18\x04 \x01(\x04R\x06taskId\x12\"\n" +
+	"\rsince_unix_ns\x18\x05 \x01(\x03R\vsinceUnixNs\x12\x18\n" +
+	"\awaiting\x18\x06 \x01(\x04R\awaiting\"\xa0\x01\n" +
+	"\x19ListHeldSequencesResponse\x125\n" +
+	"\tsequences\x18\x01 \x03(\v2\x17.cronoq.v1.HeldSequenceR\tsequences\x12-\n" +
+	"\x12unavailable_shards\x18\x02 \x03(\tR\x11unavailableShards\x12\x1d\n" +
+	"\n" +
+	"next_after\x18\x03 \x01(\tR\tnextAfter\"`\n" +
+	"\x16ReleaseSequenceRequest\x12\x12\n" +
+	"\x04pool\x18\x01 \x01(\tR\x04pool\x12\x16\n" +
+	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x1a\n" +
+	"\bsequence\x18\x03 \x01(\tR\bsequence\"5\n" +
+	"\x17ReleaseSequenceResponse\x12\x1a\n" +
+	"\breleased\x18\x01 \x01(\bR\breleased*x\n" +
 	"\aOverlap\x12\x17\n" +
 	"\x13OVERLAP_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fOVERLAP_SKIP\x10\x01\x12\x11\n" +
@@ -4115,7 +4398,7 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\x14CATCH_UP_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fCATCH_UP_LATEST\x10\x01\x12\x11\n" +
 	"\rCATCH_UP_NONE\x10\x02\x12\x10\n" +
-	"\fCATCH_UP_ALL\x10\x032\xe0\r\n" +
+	"\fCATCH_UP_ALL\x10\x032\xdc\x0f\n" +
 	"\x05Admin\x129\n" +
 	"\bSnapshot\x12\x10.cronoq.v1.Empty\x1a\x1b.cronoq.v1.SnapshotResponse\x12=\n" +
 	"\fAddRecurring\x12\x1b.cronoq.v1.RecurringRequest\x1a\x10.cronoq.v1.Empty\x12L\n" +
@@ -4143,7 +4426,10 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\aGetLoad\x12\x19.cronoq.v1.GetLoadRequest\x1a\x1a.cronoq.v1.GetLoadResponse\x12I\n" +
 	"\n" +
 	"GetHistory\x12\x1c.cronoq.v1.GetHistoryRequest\x1a\x1d.cronoq.v1.GetHistoryResponse\x12?\n" +
-	"\vListServers\x12\x10.cronoq.v1.Empty\x1a\x1e.cronoq.v1.ListServersResponseB_\n" +
+	"\vListServers\x12\x10.cronoq.v1.Empty\x1a\x1e.cronoq.v1.ListServersResponse\x12M\n" +
+	"\rSaveRecurring\x12\x1b.cronoq.v1.RecurringRequest\x1a\x1f.cronoq.v1.PutRecurringResponse\x12Q\n" +
+	"\x11ListHeldSequences\x12\x16.cronoq.v1.PageRequest\x1a$.cronoq.v1.ListHeldSequencesResponse\x12X\n" +
+	"\x0fReleaseSequence\x12!.cronoq.v1.ReleaseSequenceRequest\x1a\".cronoq.v1.ReleaseSequenceResponseB_\n" +
 	"\x13io.github.cronoq.v1B\n" +
 	"AdminProtoP\x01Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
 
@@ -4160,7 +4446,7 @@ func file_cronoq_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_cronoq_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_cronoq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 46)
+var file_cronoq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 50)
 var file_cronoq_v1_admin_proto_goTypes = []any{
 	(Overlap)(0),                      // 0: cronoq.v1.Overlap
 	(Gap)(0),                          // 1: cronoq.v1.Gap
@@ -4209,19 +4495,23 @@ var file_cronoq_v1_admin_proto_goTypes = []any{
 	(*GetHistoryResponse)(nil),        // 44: cronoq.v1.GetHistoryResponse
 	(*ServerInfo)(nil),                // 45: cronoq.v1.ServerInfo
 	(*ListServersResponse)(nil),       // 46: cronoq.v1.ListServersResponse
-	nil,                               // 47: cronoq.v1.WorkerGroup.LabelsEntry
-	nil,                               // 48: cronoq.v1.WorkerInfo.LabelsEntry
-	nil,                               // 49: cronoq.v1.HistoryPoint.EndedEntry
-	(*TaskSpec)(nil),                  // 50: cronoq.v1.TaskSpec
-	(*Empty)(nil),                     // 51: cronoq.v1.Empty
+	(*HeldSequence)(nil),              // 47: cronoq.v1.HeldSequence
+	(*ListHeldSequencesResponse)(nil), // 48: cronoq.v1.ListHeldSequencesResponse
+	(*ReleaseSequenceRequest)(nil),    // 49: cronoq.v1.ReleaseSequenceRequest
+	(*ReleaseSequenceResponse)(nil),   // 50: cronoq.v1.ReleaseSequenceResponse
+	nil,                               // 51: cronoq.v1.WorkerGroup.LabelsEntry
+	nil,                               // 52: cronoq.v1.WorkerInfo.LabelsEntry
+	nil,                               // 53: cronoq.v1.HistoryPoint.EndedEntry
+	(*TaskSpec)(nil),                  // 54: cronoq.v1.TaskSpec
+	(*Empty)(nil),                     // 55: cronoq.v1.Empty
 }
 var file_cronoq_v1_admin_proto_depIdxs = []int32{
 	5,  // 0: cronoq.v1.PoolSnapshot.groups:type_name -> cronoq.v1.WorkerGroup
-	47, // 1: cronoq.v1.WorkerGroup.labels:type_name -> cronoq.v1.WorkerGroup.LabelsEntry
+	51, // 1: cronoq.v1.WorkerGroup.labels:type_name -> cronoq.v1.WorkerGroup.LabelsEntry
 	4,  // 2: cronoq.v1.SnapshotResponse.pools:type_name -> cronoq.v1.PoolSnapshot
 	6,  // 3: cronoq.v1.SnapshotResponse.totals:type_name -> cronoq.v1.Totals
 	8,  // 4: cronoq.v1.SnapshotResponse.resources:type_name -> cronoq.v1.Resource
-	50, // 5: cronoq.v1.RecurringRequest.template:type_name -> cronoq.v1.TaskSpec
+	54, // 5: cronoq.v1.RecurringRequest.template:type_name -> cronoq.v1.TaskSpec
 	0,  // 6: cronoq.v1.RecurringRequest.overlap:type_name -> cronoq.v1.Overlap
 	1,  // 7: cronoq.v1.RecurringRequest.gap:type_name -> cronoq.v1.Gap
 	2,  // 8: cronoq.v1.RecurringRequest.fold:type_name -> cronoq.v1.Fold
@@ -4231,7 +4521,7 @@ var file_cronoq_v1_admin_proto_depIdxs = []int32{
 	9,  // 12: cronoq.v1.PreviewRecurringRequest.spec:type_name -> cronoq.v1.RecurringRequest
 	4,  // 13: cronoq.v1.ListPoolsResponse.pools:type_name -> cronoq.v1.PoolSnapshot
 	8,  // 14: cronoq.v1.ListResourcesResponse.resources:type_name -> cronoq.v1.Resource
-	48, // 15: cronoq.v1.WorkerInfo.labels:type_name -> cronoq.v1.WorkerInfo.LabelsEntry
+	52, // 15: cronoq.v1.WorkerInfo.labels:type_name -> cronoq.v1.WorkerInfo.LabelsEntry
 	28, // 16: cronoq.v1.ListWorkersResponse.workers:type_name -> cronoq.v1.WorkerInfo
 	0,  // 17: cronoq.v1.RecurringInfo.overlap:type_name -> cronoq.v1.Overlap
 	1,  // 18: cronoq.v1.RecurringInfo.gap:type_name -> cronoq.v1.Gap
@@ -4243,63 +4533,70 @@ var file_cronoq_v1_admin_proto_depIdxs = []int32{
 	38, // 24: cronoq.v1.GetLoadResponse.tenants:type_name -> cronoq.v1.TenantLoad
 	8,  // 25: cronoq.v1.GetLoadResponse.resources:type_name -> cronoq.v1.Resource
 	40, // 26: cronoq.v1.GetLoadResponse.unserved:type_name -> cronoq.v1.UnservedTasks
-	49, // 27: cronoq.v1.HistoryPoint.ended:type_name -> cronoq.v1.HistoryPoint.EndedEntry
+	53, // 27: cronoq.v1.HistoryPoint.ended:type_name -> cronoq.v1.HistoryPoint.EndedEntry
 	42, // 28: cronoq.v1.PoolHistory.points:type_name -> cronoq.v1.HistoryPoint
 	43, // 29: cronoq.v1.GetHistoryResponse.pools:type_name -> cronoq.v1.PoolHistory
 	45, // 30: cronoq.v1.ListServersResponse.servers:type_name -> cronoq.v1.ServerInfo
-	51, // 31: cronoq.v1.Admin.Snapshot:input_type -> cronoq.v1.Empty
-	9,  // 32: cronoq.v1.Admin.AddRecurring:input_type -> cronoq.v1.RecurringRequest
-	9,  // 33: cronoq.v1.Admin.PutRecurring:input_type -> cronoq.v1.RecurringRequest
-	11, // 34: cronoq.v1.Admin.RemoveRecurring:input_type -> cronoq.v1.RemoveRecurringRequest
-	51, // 35: cronoq.v1.Admin.ListWorkers:input_type -> cronoq.v1.Empty
-	27, // 36: cronoq.v1.Admin.ListWorkersPage:input_type -> cronoq.v1.PageRequest
-	51, // 37: cronoq.v1.Admin.ListRecurring:input_type -> cronoq.v1.Empty
-	27, // 38: cronoq.v1.Admin.ListRecurringPage:input_type -> cronoq.v1.PageRequest
-	13, // 39: cronoq.v1.Admin.GetRecurring:input_type -> cronoq.v1.GetRecurringRequest
-	15, // 40: cronoq.v1.Admin.PauseRecurring:input_type -> cronoq.v1.PauseRecurringRequest
-	16, // 41: cronoq.v1.Admin.TriggerRecurring:input_type -> cronoq.v1.TriggerRecurringRequest
-	18, // 42: cronoq.v1.Admin.BackfillRecurring:input_type -> cronoq.v1.BackfillRecurringRequest
-	20, // 43: cronoq.v1.Admin.PreviewRecurring:input_type -> cronoq.v1.PreviewRecurringRequest
-	51, // 44: cronoq.v1.Admin.ListPools:input_type -> cronoq.v1.Empty
-	22, // 45: cronoq.v1.Admin.PausePool:input_type -> cronoq.v1.PausePoolRequest
-	23, // 46: cronoq.v1.Admin.ResumePool:input_type -> cronoq.v1.ResumePoolRequest
-	51, // 47: cronoq.v1.Admin.ListResources:input_type -> cronoq.v1.Empty
-	24, // 48: cronoq.v1.Admin.SetResource:input_type -> cronoq.v1.SetResourceRequest
-	51, // 49: cronoq.v1.Admin.ListOutboxes:input_type -> cronoq.v1.Empty
-	35, // 50: cronoq.v1.Admin.RetryOutbox:input_type -> cronoq.v1.RefusedRowsRequest
-	35, // 51: cronoq.v1.Admin.DropOutbox:input_type -> cronoq.v1.RefusedRowsRequest
-	37, // 52: cronoq.v1.Admin.GetLoad:input_type -> cronoq.v1.GetLoadRequest
-	41, // 53: cronoq.v1.Admin.GetHistory:input_type -> cronoq.v1.GetHistoryRequest
-	51, // 54: cronoq.v1.Admin.ListServers:input_type -> cronoq.v1.Empty
-	7,  // 55: cronoq.v1.Admin.Snapshot:output_type -> cronoq.v1.SnapshotResponse
-	51, // 56: cronoq.v1.Admin.AddRecurring:output_type -> cronoq.v1.Empty
-	10, // 57: cronoq.v1.Admin.PutRecurring:output_type -> cronoq.v1.PutRecurringResponse
-	12, // 58: cronoq.v1.Admin.RemoveRecurring:output_type -> cronoq.v1.RemoveRecurringResponse
-	29, // 59: cronoq.v1.Admin.ListWorkers:output_type -> cronoq.v1.ListWorkersResponse
-	29, // 60: cronoq.v1.Admin.ListWorkersPage:output_type -> cronoq.v1.ListWorkersResponse
-	31, // 61: cronoq.v1.Admin.ListRecurring:output_type -> cronoq.v1.ListRecurringResponse
-	31, // 62: cronoq.v1.Admin.ListRecurringPage:output_type -> cronoq.v1.ListRecurringResponse
-	14, // 63: cronoq.v1.Admin.GetRecurring:output_type -> cronoq.v1.RecurringDetail
-	51, // 64: cronoq.v1.Admin.PauseRecurring:output_type -> cronoq.v1.Empty
-	17, // 65: cronoq.v1.Admin.TriggerRecurring:output_type -> cronoq.v1.TriggerRecurringResponse
-	19, // 66: cronoq.v1.Admin.BackfillRecurring:output_type -> cronoq.v1.BackfillRecurringResponse
-	21, // 67: cronoq.v1.Admin.PreviewRecurring:output_type -> cronoq.v1.PreviewRecurringResponse
-	25, // 68: cronoq.v1.Admin.ListPools:output_type -> cronoq.v1.ListPoolsResponse
-	51, // 69: cronoq.v1.Admin.PausePool:output_type -> cronoq.v1.Empty
-	51, // 70: cronoq.v1.Admin.ResumePool:output_type -> cronoq.v1.Empty
-	26, // 71: cronoq.v1.Admin.ListResources:output_type -> cronoq.v1.ListResourcesResponse
-	8,  // 72: cronoq.v1.Admin.SetResource:output_type -> cronoq.v1.Resource
-	34, // 73: cronoq.v1.Admin.ListOutboxes:output_type -> cronoq.v1.ListOutboxesResponse
-	36, // 74: cronoq.v1.Admin.RetryOutbox:output_type -> cronoq.v1.RefusedRowsResponse
-	36, // 75: cronoq.v1.Admin.DropOutbox:output_type -> cronoq.v1.RefusedRowsResponse
-	39, // 76: cronoq.v1.Admin.GetLoad:output_type -> cronoq.v1.GetLoadResponse
-	44, // 77: cronoq.v1.Admin.GetHistory:output_type -> cronoq.v1.GetHistoryResponse
-	46, // 78: cronoq.v1.Admin.ListServers:output_type -> cronoq.v1.ListServersResponse
-	55, // [55:79] is the sub-list for method output_type
-	31, // [31:55] is the sub-list for method input_type
-	31, // [31:31] is the sub-list for extension type_name
-	31, // [31:31] is the sub-list for extension extendee
-	0,  // [0:31] is the sub-list for field type_name
+	47, // 31: cronoq.v1.ListHeldSequencesResponse.sequences:type_name -> cronoq.v1.HeldSequence
+	55, // 32: cronoq.v1.Admin.Snapshot:input_type -> cronoq.v1.Empty
+	9,  // 33: cronoq.v1.Admin.AddRecurring:input_type -> cronoq.v1.RecurringRequest
+	9,  // 34: cronoq.v1.Admin.PutRecurring:input_type -> cronoq.v1.RecurringRequest
+	11, // 35: cronoq.v1.Admin.RemoveRecurring:input_type -> cronoq.v1.RemoveRecurringRequest
+	55, // 36: cronoq.v1.Admin.ListWorkers:input_type -> cronoq.v1.Empty
+	27, // 37: cronoq.v1.Admin.ListWorkersPage:input_type -> cronoq.v1.PageRequest
+	55, // 38: cronoq.v1.Admin.ListRecurring:input_type -> cronoq.v1.Empty
+	27, // 39: cronoq.v1.Admin.ListRecurringPage:input_type -> cronoq.v1.PageRequest
+	13, // 40: cronoq.v1.Admin.GetRecurring:input_type -> cronoq.v1.GetRecurringRequest
+	15, // 41: cronoq.v1.Admin.PauseRecurring:input_type -> cronoq.v1.PauseRecurringRequest
+	16, // 42: cronoq.v1.Admin.TriggerRecurring:input_type -> cronoq.v1.TriggerRecurringRequest
+	18, // 43: cronoq.v1.Admin.BackfillRecurring:input_type -> cronoq.v1.BackfillRecurringRequest
+	20, // 44: cronoq.v1.Admin.PreviewRecurring:input_type -> cronoq.v1.PreviewRecurringRequest
+	55, // 45: cronoq.v1.Admin.ListPools:input_type -> cronoq.v1.Empty
+	22, // 46: cronoq.v1.Admin.PausePool:input_type -> cronoq.v1.PausePoolRequest
+	23, // 47: cronoq.v1.Admin.ResumePool:input_type -> cronoq.v1.ResumePoolRequest
+	55, // 48: cronoq.v1.Admin.ListResources:input_type -> cronoq.v1.Empty
+	24, // 49: cronoq.v1.Admin.SetResource:input_type -> cronoq.v1.SetResourceRequest
+	55, // 50: cronoq.v1.Admin.ListOutboxes:input_type -> cronoq.v1.Empty
+	35, // 51: cronoq.v1.Admin.RetryOutbox:input_type -> cronoq.v1.RefusedRowsRequest
+	35, // 52: cronoq.v1.Admin.DropOutbox:input_type -> cronoq.v1.RefusedRowsRequest
+	37, // 53: cronoq.v1.Admin.GetLoad:input_type -> cronoq.v1.GetLoadRequest
+	41, // 54: cronoq.v1.Admin.GetHistory:input_type -> cronoq.v1.GetHistoryRequest
+	55, // 55: cronoq.v1.Admin.ListServers:input_type -> cronoq.v1.Empty
+	9,  // 56: cronoq.v1.Admin.SaveRecurring:input_type -> cronoq.v1.RecurringRequest
+	27, // 57: cronoq.v1.Admin.ListHeldSequences:input_type -> cronoq.v1.PageRequest
+	49, // 58: cronoq.v1.Admin.ReleaseSequence:input_type -> cronoq.v1.ReleaseSequenceRequest
+	7,  // 59: cronoq.v1.Admin.Snapshot:output_type -> cronoq.v1.SnapshotResponse
+	55, // 60: cronoq.v1.Admin.AddRecurring:output_type -> cronoq.v1.Empty
+	10, // 61: cronoq.v1.Admin.PutRecurring:output_type -> cronoq.v1.PutRecurringResponse
+	12, // 62: cronoq.v1.Admin.RemoveRecurring:output_type -> cronoq.v1.RemoveRecurringResponse
+	29, // 63: cronoq.v1.Admin.ListWorkers:output_type -> cronoq.v1.ListWorkersResponse
+	29, // 64: cronoq.v1.Admin.ListWorkersPage:output_type -> cronoq.v1.ListWorkersResponse
+	31, // 65: cronoq.v1.Admin.ListRecurring:output_type -> cronoq.v1.ListRecurringResponse
+	31, // 66: cronoq.v1.Admin.ListRecurringPage:output_type -> cronoq.v1.ListRecurringResponse
+	14, // 67: cronoq.v1.Admin.GetRecurring:output_type -> cronoq.v1.RecurringDetail
+	55, // 68: cronoq.v1.Admin.PauseRecurring:output_type -> cronoq.v1.Empty
+	17, // 69: cronoq.v1.Admin.TriggerRecurring:output_type -> cronoq.v1.TriggerRecurringResponse
+	19, // 70: cronoq.v1.Admin.BackfillRecurring:output_type -> cronoq.v1.BackfillRecurringResponse
+	21, // 71: cronoq.v1.Admin.PreviewRecurring:output_type -> cronoq.v1.PreviewRecurringResponse
+	25, // 72: cronoq.v1.Admin.ListPools:output_type -> cronoq.v1.ListPoolsResponse
+	55, // 73: cronoq.v1.Admin.PausePool:output_type -> cronoq.v1.Empty
+	55, // 74: cronoq.v1.Admin.ResumePool:output_type -> cronoq.v1.Empty
+	26, // 75: cronoq.v1.Admin.ListResources:output_type -> cronoq.v1.ListResourcesResponse
+	8,  // 76: cronoq.v1.Admin.SetResource:output_type -> cronoq.v1.Resource
+	34, // 77: cronoq.v1.Admin.ListOutboxes:output_type -> cronoq.v1.ListOutboxesResponse
+	36, // 78: cronoq.v1.Admin.RetryOutbox:output_type -> cronoq.v1.RefusedRowsResponse
+	36, // 79: cronoq.v1.Admin.DropOutbox:output_type -> cronoq.v1.RefusedRowsResponse
+	39, // 80: cronoq.v1.Admin.GetLoad:output_type -> cronoq.v1.GetLoadResponse
+	44, // 81: cronoq.v1.Admin.GetHistory:output_type -> cronoq.v1.GetHistoryResponse
+	46, // 82: cronoq.v1.Admin.ListServers:output_type -> cronoq.v1.ListServersResponse
+	10, // 83: cronoq.v1.Admin.SaveRecurring:output_type -> cronoq.v1.PutRecurringResponse
+	48, // 84: cronoq.v1.Admin.ListHeldSequences:output_type -> cronoq.v1.ListHeldSequencesResponse
+	50, // 85: cronoq.v1.Admin.ReleaseSequence:output_type -> cronoq.v1.ReleaseSequenceResponse
+	59, // [59:86] is the sub-list for method output_type
+	32, // [32:59] is the sub-list for method input_type
+	32, // [32:32] is the sub-list for extension type_name
+	32, // [32:32] is the sub-list for extension extendee
+	0,  // [0:32] is the sub-list for field type_name
 }
 
 func init() { file_cronoq_v1_admin_proto_init() }
@@ -4327,7 +4624,7 @@ func file_cronoq_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cronoq_v1_admin_proto_rawDesc), len(file_cronoq_v1_admin_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   46,
+			NumMessages:   50,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -50,6 +50,9 @@ const (
 	Admin_GetLoad_FullMethodName           = "/cronoq.v1.Admin/GetLoad"
 	Admin_GetHistory_FullMethodName        = "/cronoq.v1.Admin/GetHistory"
 	Admin_ListServers_FullMethodName       = "/cronoq.v1.Admin/ListServers"
+	Admin_SaveRecurring_FullMethodName     = "/cronoq.v1.Admin/SaveRecurring"
+	Admin_ListHeldSequences_FullMethodName = "/cronoq.v1.Admin/ListHeldSequences"
+	Admin_ReleaseSequence_FullMethodName   = "/cronoq.v1.Admin/ReleaseSequence"
 )
 
 // AdminClient is the client API for Admin service.
@@ -107,6 +110,13 @@ type AdminClient interface {
 	GetHistory(ctx context.Context, in *GetHistoryRequest, opts ...grpc.CallOption) (*GetHistoryResponse, error)
 	// Lists leaders and standbys, and compares their settings.
 	ListServers(ctx context.Context, in *Empty, opts ...grpc.CallOption) (*ListServersResponse, error)
+	// PutRecurring for a template with a sequence, which servers that lack this call would ignore. A
+	// field that the server does not know refuses the request.
+	SaveRecurring(ctx context.Context, in *RecurringRequest, opts ...grpc.CallOption) (*PutRecurringResponse, error)
+	// Lists one page of the sequences that a failed task holds.
+	ListHeldSequences(ctx context.Context, in *PageRequest, opts ...grpc.CallOption) (*ListHeldSequencesResponse, error)
+	// Lets a held sequence continue without the task that failed.
+	ReleaseSequence(ctx context.Context, in *ReleaseSequenceRequest, opts ...grpc.CallOption) (*ReleaseSequenceResponse, error)
 }
 
 type adminClient struct {
@@ -357,6 +367,36 @@ func (c *adminClient) ListServers(ctx context.Context, in *Empty, opts ...grpc.C
 	return out, nil
 }
 
+func (c *adminClient) SaveRecurring(ctx context.Context, in *RecurringRequest, opts ...grpc.CallOption) (*PutRecurringResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(PutRecurringResponse)
+	err := c.cc.Invoke(ctx, Admin_SaveRecurring_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminClient) ListHeldSequences(ctx context.Context, in *PageRequest, opts ...grpc.CallOption) (*ListHeldSequencesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListHeldSequencesResponse)
+	err := c.cc.Invoke(ctx, Admin_ListHeldSequences_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminClient) ReleaseSequence(ctx context.Context, in *ReleaseSequenceRequest, opts ...grpc.CallOption) (*ReleaseSequenceResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReleaseSequenceResponse)
+	err := c.cc.Invoke(ctx, Admin_ReleaseSequence_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // AdminServer is the server API for Admin service.
 // All implementations must embed UnimplementedAdminServer
 // for forward compatibility.
@@ -412,6 +452,13 @@ type AdminServer interface {
 	GetHistory(context.Context, *GetHistoryRequest) (*GetHistoryResponse, error)
 	// Lists leaders and standbys, and compares their settings.
 	ListServers(context.Context, *Empty) (*ListServersResponse, error)
+	// PutRecurring for a template with a sequence, which servers that lack this call would ignore. A
+	// field that the server does not know refuses the request.
+	SaveRecurring(context.Context, *RecurringRequest) (*PutRecurringResponse, error)
+	// Lists one page of the sequences that a failed task holds.
+	ListHeldSequences(context.Context, *PageRequest) (*ListHeldSequencesResponse, error)
+	// Lets a held sequence continue without the task that failed.
+	ReleaseSequence(context.Context, *ReleaseSequenceRequest) (*ReleaseSequenceResponse, error)
 	mustEmbedUnimplementedAdminServer()
 }
 
@@ -493,6 +540,15 @@ func (UnimplementedAdminServer) GetHistory(context.Context, *GetHistoryRequest) 
 }
 func (UnimplementedAdminServer) ListServers(context.Context, *Empty) (*ListServersResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListServers not implemented")
+}
+func (UnimplementedAdminServer) SaveRecurring(context.Context, *RecurringRequest) (*PutRecurringResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SaveRecurring not implemented")
+}
+func (UnimplementedAdminServer) ListHeldSequences(context.Context, *PageRequest) (*ListHeldSequencesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListHeldSequences not implemented")
+}
+func (UnimplementedAdminServer) ReleaseSequence(context.Context, *ReleaseSequenceRequest) (*ReleaseSequenceResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReleaseSequence not implemented")
 }
 func (UnimplementedAdminServer) mustEmbedUnimplementedAdminServer() {}
 func (UnimplementedAdminServer) testEmbeddedByValue()               {}
@@ -947,6 +1003,60 @@ func _Admin_ListServers_Handler(srv interface{}, ctx context.Context, dec func(i
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Admin_SaveRecurring_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RecurringRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).SaveRecurring(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_SaveRecurring_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).SaveRecurring(ctx, req.(*RecurringRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Admin_ListHeldSequences_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PageRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).ListHeldSequences(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_ListHeldSequences_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).ListHeldSequences(ctx, req.(*PageRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Admin_ReleaseSequence_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReleaseSequenceRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).ReleaseSequence(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_ReleaseSequence_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).ReleaseSequence(ctx, req.(*ReleaseSequenceRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Admin_ServiceDesc is the grpc.ServiceDesc for Admin service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -1049,6 +1159,18 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListServers",
 			Handler:    _Admin_ListServers_Handler,
+		},
+		{
+			MethodName: "SaveRecurring",
+			Handler:    _Admin_SaveRecurring_Handler,
+		},
+		{
+			MethodName: "ListHeldSequences",
+			Handler:    _Admin_ListHeldSequences_Handler,
+		},
+		{
+			MethodName: "ReleaseSequence",
+			Handler:    _Admin_ReleaseSequence_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

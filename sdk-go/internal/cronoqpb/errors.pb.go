@@ -152,10 +152,14 @@ const (
 	// RESOURCE_EXHAUSTED, 429: the task has too many unread signals, or its journal is full.
 	ErrorReason_ERROR_REASON_MAILBOX_FULL ErrorReason = 47
 	// FAILED_PRECONDITION, 409: the task cannot be redriven this way. Metadata `cause` is
-	// `compensated`, `subtask_gone` or `damaged`, and `task_id` names the task that prevents it.
+	// `compensated`, `subtask_gone`, `superseded` or `damaged`, and `task_id` names the task that
+	// prevents it.
 	ErrorReason_ERROR_REASON_NOT_REDRIVABLE ErrorReason = 48
 	// FAILED_PRECONDITION, 409: the answer needs stored data that is damaged. It is left as it is.
 	ErrorReason_ERROR_REASON_DATA_DAMAGED ErrorReason = 49
+	// FAILED_PRECONDITION, 409: an earlier task of the same sequence in this request was refused. This
+	// one was not admitted: send it again once that task is admitted or given up.
+	ErrorReason_ERROR_REASON_PREDECESSOR_REFUSED ErrorReason = 50
 )
 
 // Enum value maps for ErrorReason.
@@ -211,6 +215,7 @@ var (
 		47: "ERROR_REASON_MAILBOX_FULL",
 		48: "ERROR_REASON_NOT_REDRIVABLE",
 		49: "ERROR_REASON_DATA_DAMAGED",
+		50: "ERROR_REASON_PREDECESSOR_REFUSED",
 	}
 	ErrorReason_value = map[string]int32{
 		"ERROR_REASON_UNSPECIFIED":               0,
@@ -263,6 +268,7 @@ var (
 		"ERROR_REASON_MAILBOX_FULL":              47,
 		"ERROR_REASON_NOT_REDRIVABLE":            48,
 		"ERROR_REASON_DATA_DAMAGED":              49,
+		"ERROR_REASON_PREDECESSOR_REFUSED":       50,
 	}
 )
 
@@ -297,7 +303,7 @@ var File_cronoq_v1_errors_proto protoreflect.FileDescriptor
 
 const file_cronoq_v1_errors_proto_rawDesc = "" +
 	"\n" +
-	"\x16cronoq/v1/errors.proto\x12\tcronoq.v1*\x89\r\n" +
+	"\x16cronoq/v1/errors.proto\x12\tcronoq.v1*\xaf\r\n" +
 	"\vErrorReason\x12\x1c\n" +
 	"\x18ERROR_REASON_UNSPECIFIED\x10\x00\x12\x1e\n" +
 	"\x1aERROR_REASON_INVALID_FIELD\x10\x01\x12\x1f\n" +
@@ -349,7 +355,8 @@ const file_cronoq_v1_errors_proto_rawDesc = "" +
 	"\x17ERROR_REASON_TASK_ENDED\x10.\x12\x1d\n" +
 	"\x19ERROR_REASON_MAILBOX_FULL\x10/\x12\x1f\n" +
 	"\x1bERROR_REASON_NOT_REDRIVABLE\x100\x12\x1d\n" +
-	"\x19ERROR_REASON_DATA_DAMAGED\x101B`\n" +
+	"\x19ERROR_REASON_DATA_DAMAGED\x101\x12$\n" +
+	" ERROR_REASON_PREDECESSOR_REFUSED\x102B`\n" +
 	"\x13io.github.cronoq.v1B\vErrorsProtoP\x01Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
 
 var (

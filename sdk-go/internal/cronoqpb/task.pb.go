@@ -300,6 +300,59 @@ func (MissPolicy) EnumDescriptor() ([]byte, []int) {
 	return file_cronoq_v1_task_proto_rawDescGZIP(), []int{3}
 }
 
+// Which earlier tasks of its sequence a new task cancels.
+type Supersede int32
+
+const (
+	// None.
+	Supersede_SUPERSEDE_UNSPECIFIED Supersede = 0
+	// The one that has not started and was itself submitted with `supersede`.
+	Supersede_SUPERSEDE_WAITING Supersede = 1
+	// That one, and the one that has started.
+	Supersede_SUPERSEDE_ALL Supersede = 2
+)
+
+// Enum value maps for Supersede.
+var (
+	Supersede_name = map[int32]string{
+		0: "SUPERSEDE_UNSPECIFIED",
+		1: "SUPERSEDE_WAITING",
+		2: "SUPERSEDE_ALL",
+	}
+	Supersede_value = map[string]int32{
+		"SUPERSEDE_UNSPECIFIED": 0,
+		"SUPERSEDE_WAITING":     1,
+		"SUPERSEDE_ALL":         2,
+	}
+)
+
+func (x Supersede) Enum() *Supersede {
+	p := new(Supersede)
+	*p = x
+	return p
+}
+
+func (x Supersede) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Supersede) Descriptor() protoreflect.EnumDescriptor {
+	return file_cronoq_v1_task_proto_enumTypes[4].Descriptor()
+}
+
+func (Supersede) Type() protoreflect.EnumType {
+	return &file_cronoq_v1_task_proto_enumTypes[4]
+}
+
+func (x Supersede) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Supersede.Descriptor instead.
+func (Supersede) EnumDescriptor() ([]byte, []int) {
+	return file_cronoq_v1_task_proto_rawDescGZIP(), []int{4}
+}
+
 // What a journal entry records.
 type EntryKind int32
 
@@ -357,11 +410,11 @@ func (x EntryKind) String() string {
 }
 
 func (EntryKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_cronoq_v1_task_proto_enumTypes[4].Descriptor()
+	return file_cronoq_v1_task_proto_enumTypes[5].Descriptor()
 }
 
 func (EntryKind) Type() protoreflect.EnumType {
-	return &file_cronoq_v1_task_proto_enumTypes[4]
+	return &file_cronoq_v1_task_proto_enumTypes[5]
 }
 
 func (x EntryKind) Number() protoreflect.EnumNumber {
@@ -370,7 +423,7 @@ func (x EntryKind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use EntryKind.Descriptor instead.
 func (EntryKind) EnumDescriptor() ([]byte, []int) {
-	return file_cronoq_v1_task_proto_rawDescGZIP(), []int{4}
+	return file_cronoq_v1_task_proto_rawDescGZIP(), []int{5}
 }
 
 // The state of a journal entry.
@@ -423,11 +476,11 @@ func (x EntryState) String() string {
 }
 
 func (EntryState) Descriptor() protoreflect.EnumDescriptor {
-	return file_cronoq_v1_task_proto_enumTypes[5].Descriptor()
+	return file_cronoq_v1_task_proto_enumTypes[6].Descriptor()
 }
 
 func (EntryState) Type() protoreflect.EnumType {
-	return &file_cronoq_v1_task_proto_enumTypes[5]
+	return &file_cronoq_v1_task_proto_enumTypes[6]
 }
 
 func (x EntryState) Number() protoreflect.EnumNumber {
@@ -436,7 +489,7 @@ func (x EntryState) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use EntryState.Descriptor instead.
 func (EntryState) EnumDescriptor() ([]byte, []int) {
-	return file_cronoq_v1_task_proto_rawDescGZIP(), []int{5}
+	return file_cronoq_v1_task_proto_rawDescGZIP(), []int{6}
 }
 
 // The two feeds that an attempt writes.
@@ -476,11 +529,11 @@ func (x Feed) String() string {
 }
 
 func (Feed) Descriptor() protoreflect.EnumDescriptor {
-	return file_cronoq_v1_task_proto_enumTypes[6].Descriptor()
+	return file_cronoq_v1_task_proto_enumTypes[7].Descriptor()
 }
 
 func (Feed) Type() protoreflect.EnumType {
-	return &file_cronoq_v1_task_proto_enumTypes[6]
+	return &file_cronoq_v1_task_proto_enumTypes[7]
 }
 
 func (x Feed) Number() protoreflect.EnumNumber {
@@ -489,7 +542,7 @@ func (x Feed) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Feed.Descriptor instead.
 func (Feed) EnumDescriptor() ([]byte, []int) {
-	return file_cronoq_v1_task_proto_rawDescGZIP(), []int{6}
+	return file_cronoq_v1_task_proto_rawDescGZIP(), []int{7}
 }
 
 // Severity of a log line.
@@ -537,11 +590,11 @@ func (x LogLevel) String() string {
 }
 
 func (LogLevel) Descriptor() protoreflect.EnumDescriptor {
-	return file_cronoq_v1_task_proto_enumTypes[7].Descriptor()
+	return file_cronoq_v1_task_proto_enumTypes[8].Descriptor()
 }
 
 func (LogLevel) Type() protoreflect.EnumType {
-	return &file_cronoq_v1_task_proto_enumTypes[7]
+	return &file_cronoq_v1_task_proto_enumTypes[8]
 }
 
 func (x LogLevel) Number() protoreflect.EnumNumber {
@@ -550,7 +603,7 @@ func (x LogLevel) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use LogLevel.Descriptor instead.
 func (LogLevel) EnumDescriptor() ([]byte, []int) {
-	return file_cronoq_v1_task_proto_rawDescGZIP(), []int{7}
+	return file_cronoq_v1_task_proto_rawDescGZIP(), []int{8}
 }
 
 // Names one task, by id or by key. With neither set the call is refused.
@@ -849,7 +902,20 @@ type TaskSpec struct {
 	NotBeforeUnixNs *int64 `protobuf:"varint,23,opt,name=not_before_unix_ns,json=notBeforeUnixNs,proto3,oneof" json:"not_before_unix_ns,omitempty"`
 	// Seconds after admission, 0 to one year, by which it must have started; it ends as missed
 	// otherwise. Absent: it may start at any time.
-	ExpiresInS    *float64 `protobuf:"fixed64,24,opt,name=expires_in_s,json=expiresInS,proto3,oneof" json:"expires_in_s,omitempty"`
+	ExpiresInS *float64 `protobuf:"fixed64,24,opt,name=expires_in_s,json=expiresInS,proto3,oneof" json:"expires_in_s,omitempty"`
+	// Tasks of one pool and tenant with the same sequence run one at a time, in the order of admission.
+	// It has the limits of a key. Servers before protocol version 7 ignore this field and the next
+	// three, so send them only in SubmitTasks, in SaveRecurring, or after `Registered.sequences`. Empty:
+	// none.
+	Sequence string `protobuf:"bytes,25,opt,name=sequence,proto3" json:"sequence,omitempty"`
+	// Which earlier tasks of its sequence it cancels. Needs `sequence`; excludes deps. Unspecified: none.
+	Supersede Supersede `protobuf:"varint,26,opt,name=supersede,proto3,enum=cronoq.v1.Supersede" json:"supersede,omitempty"`
+	// Bounds `delay_s`: seconds from the oldest submit in the unbroken chain of tasks that it supersedes,
+	// up to one year. Needs `supersede` and a delay that is not longer. Absent: no bound.
+	MaxDelayS *float64 `protobuf:"fixed64,27,opt,name=max_delay_s,json=maxDelayS,proto3,oneof" json:"max_delay_s,omitempty"`
+	// Whether its sequence stops if it ends as failed or dead-lettered, until it is redriven or the
+	// sequence is released. Needs `sequence`.
+	HoldOnFailure bool `protobuf:"varint,28,opt,name=hold_on_failure,json=holdOnFailure,proto3" json:"hold_on_failure,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1052,6 +1118,34 @@ func (x *TaskSpec) GetExpiresInS() float64 {
 	return 0
 }
 
+func (x *TaskSpec) GetSequence() string {
+	if x != nil {
+		return x.Sequence
+	}
+	return ""
+}
+
+func (x *TaskSpec) GetSupersede() Supersede {
+	if x != nil {
+		return x.Supersede
+	}
+	return Supersede_SUPERSEDE_UNSPECIFIED
+}
+
+func (x *TaskSpec) GetMaxDelayS() float64 {
+	if x != nil && x.MaxDelayS != nil {
+		return *x.MaxDelayS
+	}
+	return 0
+}
+
+func (x *TaskSpec) GetHoldOnFailure() bool {
+	if x != nil {
+		return x.HoldOnFailure
+	}
+	return false
+}
+
 // Progress reported by a running attempt. Kept in memory; lost on a leader change.
 type Progress struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1148,8 +1242,8 @@ type TaskInfo struct {
 	NextRunUnixNs *int64 `protobuf:"varint,17,opt,name=next_run_unix_ns,json=nextRunUnixNs,proto3,oneof" json:"next_run_unix_ns,omitempty"`
 	// Last progress reported. Absent: none.
 	Progress *Progress `protobuf:"bytes,18,opt,name=progress,proto3" json:"progress,omitempty"`
-	// Human-readable description of what it waits for: a resource, label, kind, dependency, pool or
-	// silent worker. Empty: no known reason.
+	// Human-readable description of what it waits for: a resource, label, kind, dependency, pool,
+	// sequence or silent worker. Empty: no known reason.
 	WaitingFor []string `protobuf:"bytes,19,rep,name=waiting_for,json=waitingFor,proto3" json:"waiting_for,omitempty"`
 	// Name of the schedule that created it. Empty: it was submitted.
 	Schedule string `protobuf:"bytes,20,opt,name=schedule,proto3" json:"schedule,omitempty"`
@@ -1160,7 +1254,13 @@ type TaskInfo struct {
 	// Name of the worker that runs it. Empty: it is not running, or the worker gave none.
 	Worker string `protobuf:"bytes,23,opt,name=worker,proto3" json:"worker,omitempty"`
 	// Whether it will not succeed, and stays live until its compensations have ended.
-	Compensating  bool `protobuf:"varint,24,opt,name=compensating,proto3" json:"compensating,omitempty"`
+	Compensating bool `protobuf:"varint,24,opt,name=compensating,proto3" json:"compensating,omitempty"`
+	// Its sequence. Empty: none.
+	Sequence string `protobuf:"bytes,25,opt,name=sequence,proto3" json:"sequence,omitempty"`
+	// The task at the head of its sequence, which it waits for. 0: it waits for none.
+	SequenceHead uint64 `protobuf:"varint,26,opt,name=sequence_head,json=sequenceHead,proto3" json:"sequence_head,omitempty"`
+	// The task that cancelled it by superseding it. 0: none did.
+	SupersededBy  uint64 `protobuf:"varint,27,opt,name=superseded_by,json=supersededBy,proto3" json:"superseded_by,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1363,6 +1463,27 @@ func (x *TaskInfo) GetCompensating() bool {
 	return false
 }
 
+func (x *TaskInfo) GetSequence() string {
+	if x != nil {
+		return x.Sequence
+	}
+	return ""
+}
+
+func (x *TaskInfo) GetSequenceHead() uint64 {
+	if x != nil {
+		return x.SequenceHead
+	}
+	return 0
+}
+
+func (x *TaskInfo) GetSupersededBy() uint64 {
+	if x != nil {
+		return x.SupersededBy
+	}
+	return 0
+}
+
 // A task's result, or its current status if it has not ended.
 type TaskResult struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1378,7 +1499,9 @@ type TaskResult struct {
 	// Whether the output can be fetched; false after it was dropped, though the task succeeded.
 	OutputAvailable bool `protobuf:"varint,5,opt,name=output_available,json=outputAvailable,proto3" json:"output_available,omitempty"`
 	// Media type of the output. Empty: not stated.
-	ContentType   string `protobuf:"bytes,6,opt,name=content_type,json=contentType,proto3" json:"content_type,omitempty"`
+	ContentType string `protobuf:"bytes,6,opt,name=content_type,json=contentType,proto3" json:"content_type,omitempty"`
+	// The task that cancelled it by superseding it. 0: none did.
+	SupersededBy  uint64 `protobuf:"varint,7,opt,name=superseded_by,json=supersededBy,proto3" json:"superseded_by,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1455,6 +1578,13 @@ func (x *TaskResult) GetContentType() string {
 	return ""
 }
 
+func (x *TaskResult) GetSupersededBy() uint64 {
+	if x != nil {
+		return x.SupersededBy
+	}
+	return 0
+}
+
 // One change of a task's status, or of its progress.
 type StatusEvent struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1476,7 +1606,9 @@ type StatusEvent struct {
 	// server that cannot resume, or bookmarks were not asked for.
 	Cursor []byte `protobuf:"bytes,8,opt,name=cursor,proto3" json:"cursor,omitempty"`
 	// Progress reported last. Absent: none.
-	Progress      *Progress `protobuf:"bytes,9,opt,name=progress,proto3" json:"progress,omitempty"`
+	Progress *Progress `protobuf:"bytes,9,opt,name=progress,proto3" json:"progress,omitempty"`
+	// The task that cancelled it by superseding it. 0: none did.
+	SupersededBy  uint64 `protobuf:"varint,10,opt,name=superseded_by,json=supersededBy,proto3" json:"superseded_by,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1572,6 +1704,13 @@ func (x *StatusEvent) GetProgress() *Progress {
 		return x.Progress
 	}
 	return nil
+}
+
+func (x *StatusEvent) GetSupersededBy() uint64 {
+	if x != nil {
+		return x.SupersededBy
+	}
+	return 0
 }
 
 // One attempt that did not succeed.
@@ -2379,6 +2518,135 @@ func (x *LeaseJournal) GetEntries() []*JournalEntry {
 	return nil
 }
 
+// One map of strings for each task. The entries of all maps follow each other; a name appears at most
+// once in a map.
+type MapColumn struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// How many entries each task has. Empty: no task has any.
+	Counts []uint32 `protobuf:"varint,1,rep,packed,name=counts,proto3" json:"counts,omitempty"`
+	// The name of each entry.
+	Names []string `protobuf:"bytes,2,rep,name=names,proto3" json:"names,omitempty"`
+	// The value of each entry.
+	Values        []string `protobuf:"bytes,3,rep,name=values,proto3" json:"values,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MapColumn) Reset() {
+	*x = MapColumn{}
+	mi := &file_cronoq_v1_task_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MapColumn) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MapColumn) ProtoMessage() {}
+
+func (x *MapColumn) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_task_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MapColumn.ProtoReflect.Descriptor instead.
+func (*MapColumn) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_task_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *MapColumn) GetCounts() []uint32 {
+	if x != nil {
+		return x.Counts
+	}
+	return nil
+}
+
+func (x *MapColumn) GetNames() []string {
+	if x != nil {
+		return x.Names
+	}
+	return nil
+}
+
+func (x *MapColumn) GetValues() []string {
+	if x != nil {
+		return x.Values
+	}
+	return nil
+}
+
+// A MapColumn whose values are amounts.
+type AmountColumn struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// How many entries each task has. Empty: no task has any.
+	Counts []uint32 `protobuf:"varint,1,rep,packed,name=counts,proto3" json:"counts,omitempty"`
+	// The name of each entry.
+	Names []string `protobuf:"bytes,2,rep,name=names,proto3" json:"names,omitempty"`
+	// The amount of each entry.
+	Values        []uint32 `protobuf:"varint,3,rep,packed,name=values,proto3" json:"values,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AmountColumn) Reset() {
+	*x = AmountColumn{}
+	mi := &file_cronoq_v1_task_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AmountColumn) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AmountColumn) ProtoMessage() {}
+
+func (x *AmountColumn) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_task_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AmountColumn.ProtoReflect.Descriptor instead.
+func (*AmountColumn) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_task_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *AmountColumn) GetCounts() []uint32 {
+	if x != nil {
+		return x.Counts
+	}
+	return nil
+}
+
+func (x *AmountColumn) GetNames() []string {
+	if x != nil {
+		return x.Names
+	}
+	return nil
+}
+
+func (x *AmountColumn) GetValues() []uint32 {
+	if x != nil {
+		return x.Values
+	}
+	return nil
+}
+
 var File_cronoq_v1_task_proto protoreflect.FileDescriptor
 
 const file_cronoq_v1_task_proto_rawDesc = "" +
@@ -2399,8 +2667,7 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	"multiplier\x12\"\n" +
 	"\rmax_backoff_s\x18\x04 \x01(\x01R\vmaxBackoffS\x12\x16\n" +
 	"\x06jitter\x18\x05 \x01(\bR\x06jitter\x12%\n" +
-	"\x0einherit_jitter\x18\x06 \x01(\bR\rinheritJitter\"\xf7\n" +
-	"\n" +
+	"\x0einherit_jitter\x18\x06 \x01(\bR\rinheritJitter\"\xa4\f\n" +
 	"\bTaskSpec\x12\x18\n" +
 	"\apayload\x18\x01 \x01(\fR\apayload\x12!\n" +
 	"\fcontent_type\x18\x02 \x01(\tR\vcontentType\x12\x12\n" +
@@ -2429,7 +2696,12 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	"\adelay_s\x18\x16 \x01(\x01H\aR\x06delayS\x88\x01\x01\x120\n" +
 	"\x12not_before_unix_ns\x18\x17 \x01(\x03H\bR\x0fnotBeforeUnixNs\x88\x01\x01\x12%\n" +
 	"\fexpires_in_s\x18\x18 \x01(\x01H\tR\n" +
-	"expiresInS\x88\x01\x01\x1a<\n" +
+	"expiresInS\x88\x01\x01\x12\x1a\n" +
+	"\bsequence\x18\x19 \x01(\tR\bsequence\x122\n" +
+	"\tsupersede\x18\x1a \x01(\x0e2\x14.cronoq.v1.SupersedeR\tsupersede\x12#\n" +
+	"\vmax_delay_s\x18\x1b \x01(\x01H\n" +
+	"R\tmaxDelayS\x88\x01\x01\x12&\n" +
+	"\x0fhold_on_failure\x18\x1c \x01(\bR\rholdOnFailure\x1a<\n" +
 	"\x0eResourcesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01\x1a7\n" +
@@ -2453,11 +2725,12 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	"\n" +
 	"\b_delay_sB\x15\n" +
 	"\x13_not_before_unix_nsB\x0f\n" +
-	"\r_expires_in_s\"L\n" +
+	"\r_expires_in_sB\x0e\n" +
+	"\f_max_delay_s\"L\n" +
 	"\bProgress\x12\x12\n" +
 	"\x04data\x18\x01 \x01(\fR\x04data\x12\x1f\n" +
 	"\bfraction\x18\x02 \x01(\x01H\x00R\bfraction\x88\x01\x01B\v\n" +
-	"\t_fraction\"\x95\b\n" +
+	"\t_fraction\"\xfb\b\n" +
 	"\bTaskInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12-\n" +
 	"\x06status\x18\x02 \x01(\x0e2\x15.cronoq.v1.TaskStatusR\x06status\x12\x12\n" +
@@ -2484,7 +2757,10 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	"\astarter\x18\x15 \x01(\x04R\astarter\x12\x18\n" +
 	"\ajournal\x18\x16 \x01(\rR\ajournal\x12\x16\n" +
 	"\x06worker\x18\x17 \x01(\tR\x06worker\x12\"\n" +
-	"\fcompensating\x18\x18 \x01(\bR\fcompensating\x1a7\n" +
+	"\fcompensating\x18\x18 \x01(\bR\fcompensating\x12\x1a\n" +
+	"\bsequence\x18\x19 \x01(\tR\bsequence\x12#\n" +
+	"\rsequence_head\x18\x1a \x01(\x04R\fsequenceHead\x12#\n" +
+	"\rsuperseded_by\x18\x1b \x01(\x04R\fsupersededBy\x1a7\n" +
 	"\tTagsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a9\n" +
@@ -2494,7 +2770,7 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	"\x10_created_unix_nsB\x12\n" +
 	"\x10_started_unix_nsB\x13\n" +
 	"\x11_finished_unix_nsB\x13\n" +
-	"\x11_next_run_unix_ns\"\xdb\x01\n" +
+	"\x11_next_run_unix_ns\"\x80\x02\n" +
 	"\n" +
 	"TaskResult\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12-\n" +
@@ -2502,8 +2778,9 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	"\x06output\x18\x03 \x01(\fH\x00R\x06output\x88\x01\x01\x12\x18\n" +
 	"\amessage\x18\x04 \x01(\tR\amessage\x12)\n" +
 	"\x10output_available\x18\x05 \x01(\bR\x0foutputAvailable\x12!\n" +
-	"\fcontent_type\x18\x06 \x01(\tR\vcontentTypeB\t\n" +
-	"\a_output\"\x8d\x02\n" +
+	"\fcontent_type\x18\x06 \x01(\tR\vcontentType\x12#\n" +
+	"\rsuperseded_by\x18\a \x01(\x04R\fsupersededByB\t\n" +
+	"\a_output\"\xb2\x02\n" +
 	"\vStatusEvent\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
 	"\x04pool\x18\x02 \x01(\tR\x04pool\x12\x10\n" +
@@ -2514,7 +2791,9 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	"at_unix_ns\x18\x06 \x01(\x03R\batUnixNs\x12\x18\n" +
 	"\amessage\x18\a \x01(\tR\amessage\x12\x16\n" +
 	"\x06cursor\x18\b \x01(\fR\x06cursor\x12/\n" +
-	"\bprogress\x18\t \x01(\v2\x13.cronoq.v1.ProgressR\bprogress\"\xd0\x01\n" +
+	"\bprogress\x18\t \x01(\v2\x13.cronoq.v1.ProgressR\bprogress\x12#\n" +
+	"\rsuperseded_by\x18\n" +
+	" \x01(\x04R\fsupersededBy\"\xd0\x01\n" +
 	"\aAttempt\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\rR\x06number\x12\x16\n" +
 	"\x06worker\x18\x02 \x01(\tR\x06worker\x12&\n" +
@@ -2585,7 +2864,15 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	"\v_start_in_s\"W\n" +
 	"\fLeaseJournal\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\x04R\x05lease\x121\n" +
-	"\aentries\x18\x02 \x03(\v2\x17.cronoq.v1.JournalEntryR\aentries*u\n" +
+	"\aentries\x18\x02 \x03(\v2\x17.cronoq.v1.JournalEntryR\aentries\"Q\n" +
+	"\tMapColumn\x12\x16\n" +
+	"\x06counts\x18\x01 \x03(\rR\x06counts\x12\x14\n" +
+	"\x05names\x18\x02 \x03(\tR\x05names\x12\x16\n" +
+	"\x06values\x18\x03 \x03(\tR\x06values\"T\n" +
+	"\fAmountColumn\x12\x16\n" +
+	"\x06counts\x18\x01 \x03(\rR\x06counts\x12\x14\n" +
+	"\x05names\x18\x02 \x03(\tR\x05names\x12\x16\n" +
+	"\x06values\x18\x03 \x03(\rR\x06values*u\n" +
 	"\bPriority\x12\x18\n" +
 	"\x14PRIORITY_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11PRIORITY_CRITICAL\x10\x01\x12\x11\n" +
@@ -2618,7 +2905,11 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	"\x17MISS_POLICY_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14MISS_POLICY_RUN_LATE\x10\x01\x12\x14\n" +
 	"\x10MISS_POLICY_SKIP\x10\x02\x12\x14\n" +
-	"\x10MISS_POLICY_FAIL\x10\x03*\xce\x01\n" +
+	"\x10MISS_POLICY_FAIL\x10\x03*P\n" +
+	"\tSupersede\x12\x19\n" +
+	"\x15SUPERSEDE_UNSPECIFIED\x10\x00\x12\x15\n" +
+	"\x11SUPERSEDE_WAITING\x10\x01\x12\x11\n" +
+	"\rSUPERSEDE_ALL\x10\x02*\xce\x01\n" +
 	"\tEntryKind\x12\x1a\n" +
 	"\x16ENTRY_KIND_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fENTRY_KIND_STEP\x10\x01\x12\x14\n" +
@@ -2660,83 +2951,87 @@ func file_cronoq_v1_task_proto_rawDescGZIP() []byte {
 	return file_cronoq_v1_task_proto_rawDescData
 }
 
-var file_cronoq_v1_task_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
-var file_cronoq_v1_task_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
+var file_cronoq_v1_task_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
+var file_cronoq_v1_task_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
 var file_cronoq_v1_task_proto_goTypes = []any{
 	(Priority)(0),         // 0: cronoq.v1.Priority
 	(TaskStatus)(0),       // 1: cronoq.v1.TaskStatus
 	(EdgeCond)(0),         // 2: cronoq.v1.EdgeCond
 	(MissPolicy)(0),       // 3: cronoq.v1.MissPolicy
-	(EntryKind)(0),        // 4: cronoq.v1.EntryKind
-	(EntryState)(0),       // 5: cronoq.v1.EntryState
-	(Feed)(0),             // 6: cronoq.v1.Feed
-	(LogLevel)(0),         // 7: cronoq.v1.LogLevel
-	(*TaskRef)(nil),       // 8: cronoq.v1.TaskRef
-	(*Dep)(nil),           // 9: cronoq.v1.Dep
-	(*RetryPolicy)(nil),   // 10: cronoq.v1.RetryPolicy
-	(*TaskSpec)(nil),      // 11: cronoq.v1.TaskSpec
-	(*Progress)(nil),      // 12: cronoq.v1.Progress
-	(*TaskInfo)(nil),      // 13: cronoq.v1.TaskInfo
-	(*TaskResult)(nil),    // 14: cronoq.v1.TaskResult
-	(*StatusEvent)(nil),   // 15: cronoq.v1.StatusEvent
-	(*Attempt)(nil),       // 16: cronoq.v1.Attempt
-	(*Parent)(nil),        // 17: cronoq.v1.Parent
-	(*TaskDetail)(nil),    // 18: cronoq.v1.TaskDetail
-	(*Empty)(nil),         // 19: cronoq.v1.Empty
-	(*JournalEntry)(nil),  // 20: cronoq.v1.JournalEntry
-	(*Journal)(nil),       // 21: cronoq.v1.Journal
-	(*FeedEntry)(nil),     // 22: cronoq.v1.FeedEntry
-	(*FeedEntries)(nil),   // 23: cronoq.v1.FeedEntries
-	(*QueuePosition)(nil), // 24: cronoq.v1.QueuePosition
-	(*LeaseJournal)(nil),  // 25: cronoq.v1.LeaseJournal
-	nil,                   // 26: cronoq.v1.TaskSpec.ResourcesEntry
-	nil,                   // 27: cronoq.v1.TaskSpec.TagsEntry
-	nil,                   // 28: cronoq.v1.TaskSpec.LabelsEntry
-	nil,                   // 29: cronoq.v1.TaskSpec.TraceContextEntry
-	nil,                   // 30: cronoq.v1.TaskInfo.TagsEntry
-	nil,                   // 31: cronoq.v1.TaskInfo.LabelsEntry
+	(Supersede)(0),        // 4: cronoq.v1.Supersede
+	(EntryKind)(0),        // 5: cronoq.v1.EntryKind
+	(EntryState)(0),       // 6: cronoq.v1.EntryState
+	(Feed)(0),             // 7: cronoq.v1.Feed
+	(LogLevel)(0),         // 8: cronoq.v1.LogLevel
+	(*TaskRef)(nil),       // 9: cronoq.v1.TaskRef
+	(*Dep)(nil),           // 10: cronoq.v1.Dep
+	(*RetryPolicy)(nil),   // 11: cronoq.v1.RetryPolicy
+	(*TaskSpec)(nil),      // 12: cronoq.v1.TaskSpec
+	(*Progress)(nil),      // 13: cronoq.v1.Progress
+	(*TaskInfo)(nil),      // 14: cronoq.v1.TaskInfo
+	(*TaskResult)(nil),    // 15: cronoq.v1.TaskResult
+	(*StatusEvent)(nil),   // 16: cronoq.v1.StatusEvent
+	(*Attempt)(nil),       // 17: cronoq.v1.Attempt
+	(*Parent)(nil),        // 18: cronoq.v1.Parent
+	(*TaskDetail)(nil),    // 19: cronoq.v1.TaskDetail
+	(*Empty)(nil),         // 20: cronoq.v1.Empty
+	(*JournalEntry)(nil),  // 21: cronoq.v1.JournalEntry
+	(*Journal)(nil),       // 22: cronoq.v1.Journal
+	(*FeedEntry)(nil),     // 23: cronoq.v1.FeedEntry
+	(*FeedEntries)(nil),   // 24: cronoq.v1.FeedEntries
+	(*QueuePosition)(nil), // 25: cronoq.v1.QueuePosition
+	(*LeaseJournal)(nil),  // 26: cronoq.v1.LeaseJournal
+	(*MapColumn)(nil),     // 27: cronoq.v1.MapColumn
+	(*AmountColumn)(nil),  // 28: cronoq.v1.AmountColumn
+	nil,                   // 29: cronoq.v1.TaskSpec.ResourcesEntry
+	nil,                   // 30: cronoq.v1.TaskSpec.TagsEntry
+	nil,                   // 31: cronoq.v1.TaskSpec.LabelsEntry
+	nil,                   // 32: cronoq.v1.TaskSpec.TraceContextEntry
+	nil,                   // 33: cronoq.v1.TaskInfo.TagsEntry
+	nil,                   // 34: cronoq.v1.TaskInfo.LabelsEntry
 }
 var file_cronoq_v1_task_proto_depIdxs = []int32{
-	8,  // 0: cronoq.v1.Dep.target:type_name -> cronoq.v1.TaskRef
+	9,  // 0: cronoq.v1.Dep.target:type_name -> cronoq.v1.TaskRef
 	2,  // 1: cronoq.v1.Dep.cond:type_name -> cronoq.v1.EdgeCond
 	0,  // 2: cronoq.v1.TaskSpec.priority:type_name -> cronoq.v1.Priority
 	3,  // 3: cronoq.v1.TaskSpec.on_miss:type_name -> cronoq.v1.MissPolicy
-	10, // 4: cronoq.v1.TaskSpec.retry:type_name -> cronoq.v1.RetryPolicy
-	9,  // 5: cronoq.v1.TaskSpec.deps:type_name -> cronoq.v1.Dep
-	26, // 6: cronoq.v1.TaskSpec.resources:type_name -> cronoq.v1.TaskSpec.ResourcesEntry
-	27, // 7: cronoq.v1.TaskSpec.tags:type_name -> cronoq.v1.TaskSpec.TagsEntry
-	28, // 8: cronoq.v1.TaskSpec.labels:type_name -> cronoq.v1.TaskSpec.LabelsEntry
-	29, // 9: cronoq.v1.TaskSpec.trace_context:type_name -> cronoq.v1.TaskSpec.TraceContextEntry
-	1,  // 10: cronoq.v1.TaskInfo.status:type_name -> cronoq.v1.TaskStatus
-	0,  // 11: cronoq.v1.TaskInfo.priority:type_name -> cronoq.v1.Priority
-	30, // 12: cronoq.v1.TaskInfo.tags:type_name -> cronoq.v1.TaskInfo.TagsEntry
-	31, // 13: cronoq.v1.TaskInfo.labels:type_name -> cronoq.v1.TaskInfo.LabelsEntry
-	12, // 14: cronoq.v1.TaskInfo.progress:type_name -> cronoq.v1.Progress
-	1,  // 15: cronoq.v1.TaskResult.status:type_name -> cronoq.v1.TaskStatus
-	1,  // 16: cronoq.v1.StatusEvent.status:type_name -> cronoq.v1.TaskStatus
-	12, // 17: cronoq.v1.StatusEvent.progress:type_name -> cronoq.v1.Progress
-	8,  // 18: cronoq.v1.Parent.task:type_name -> cronoq.v1.TaskRef
-	2,  // 19: cronoq.v1.Parent.cond:type_name -> cronoq.v1.EdgeCond
-	1,  // 20: cronoq.v1.Parent.status:type_name -> cronoq.v1.TaskStatus
-	13, // 21: cronoq.v1.TaskDetail.info:type_name -> cronoq.v1.TaskInfo
-	11, // 22: cronoq.v1.TaskDetail.spec:type_name -> cronoq.v1.TaskSpec
-	16, // 23: cronoq.v1.TaskDetail.attempts:type_name -> cronoq.v1.Attempt
-	17, // 24: cronoq.v1.TaskDetail.parents:type_name -> cronoq.v1.Parent
-	20, // 25: cronoq.v1.TaskDetail.entries:type_name -> cronoq.v1.JournalEntry
-	24, // 26: cronoq.v1.TaskDetail.queue:type_name -> cronoq.v1.QueuePosition
-	4,  // 27: cronoq.v1.JournalEntry.kind:type_name -> cronoq.v1.EntryKind
-	5,  // 28: cronoq.v1.JournalEntry.state:type_name -> cronoq.v1.EntryState
-	1,  // 29: cronoq.v1.JournalEntry.status:type_name -> cronoq.v1.TaskStatus
-	20, // 30: cronoq.v1.Journal.entries:type_name -> cronoq.v1.JournalEntry
-	25, // 31: cronoq.v1.Journal.others:type_name -> cronoq.v1.LeaseJournal
-	7,  // 32: cronoq.v1.FeedEntry.level:type_name -> cronoq.v1.LogLevel
-	22, // 33: cronoq.v1.FeedEntries.entries:type_name -> cronoq.v1.FeedEntry
-	20, // 34: cronoq.v1.LeaseJournal.entries:type_name -> cronoq.v1.JournalEntry
-	35, // [35:35] is the sub-list for method output_type
-	35, // [35:35] is the sub-list for method input_type
-	35, // [35:35] is the sub-list for extension type_name
-	35, // [35:35] is the sub-list for extension extendee
-	0,  // [0:35] is the sub-list for field type_name
+	11, // 4: cronoq.v1.TaskSpec.retry:type_name -> cronoq.v1.RetryPolicy
+	10, // 5: cronoq.v1.TaskSpec.deps:type_name -> cronoq.v1.Dep
+	29, // 6: cronoq.v1.TaskSpec.resources:type_name -> cronoq.v1.TaskSpec.ResourcesEntry
+	30, // 7: cronoq.v1.TaskSpec.tags:type_name -> cronoq.v1.TaskSpec.TagsEntry
+	31, // 8: cronoq.v1.TaskSpec.labels:type_name -> cronoq.v1.TaskSpec.LabelsEntry
+	32, // 9: cronoq.v1.TaskSpec.trace_context:type_name -> cronoq.v1.TaskSpec.TraceContextEntry
+	4,  // 10: cronoq.v1.TaskSpec.supersede:type_name -> cronoq.v1.Supersede
+	1,  // 11: cronoq.v1.TaskInfo.status:type_name -> cronoq.v1.TaskStatus
+	0,  // 12: cronoq.v1.TaskInfo.priority:type_name -> cronoq.v1.Priority
+	33, // 13: cronoq.v1.TaskInfo.tags:type_name -> cronoq.v1.TaskInfo.TagsEntry
+	34, // 14: cronoq.v1.TaskInfo.labels:type_name -> cronoq.v1.TaskInfo.LabelsEntry
+	13, // 15: cronoq.v1.TaskInfo.progress:type_name -> cronoq.v1.Progress
+	1,  // 16: cronoq.v1.TaskResult.status:type_name -> cronoq.v1.TaskStatus
+	1,  // 17: cronoq.v1.StatusEvent.status:type_name -> cronoq.v1.TaskStatus
+	13, // 18: cronoq.v1.StatusEvent.progress:type_name -> cronoq.v1.Progress
+	9,  // 19: cronoq.v1.Parent.task:type_name -> cronoq.v1.TaskRef
+	2,  // 20: cronoq.v1.Parent.cond:type_name -> cronoq.v1.EdgeCond
+	1,  // 21: cronoq.v1.Parent.status:type_name -> cronoq.v1.TaskStatus
+	14, // 22: cronoq.v1.TaskDetail.info:type_name -> cronoq.v1.TaskInfo
+	12, // 23: cronoq.v1.TaskDetail.spec:type_name -> cronoq.v1.TaskSpec
+	17, // 24: cronoq.v1.TaskDetail.attempts:type_name -> cronoq.v1.Attempt
+	18, // 25: cronoq.v1.TaskDetail.parents:type_name -> cronoq.v1.Parent
+	21, // 26: cronoq.v1.TaskDetail.entries:type_name -> cronoq.v1.JournalEntry
+	25, // 27: cronoq.v1.TaskDetail.queue:type_name -> cronoq.v1.QueuePosition
+	5,  // 28: cronoq.v1.JournalEntry.kind:type_name -> cronoq.v1.EntryKind
+	6,  // 29: cronoq.v1.JournalEntry.state:type_name -> cronoq.v1.EntryState
+	1,  // 30: cronoq.v1.JournalEntry.status:type_name -> cronoq.v1.TaskStatus
+	21, // 31: cronoq.v1.Journal.entries:type_name -> cronoq.v1.JournalEntry
+	26, // 32: cronoq.v1.Journal.others:type_name -> cronoq.v1.LeaseJournal
+	8,  // 33: cronoq.v1.FeedEntry.level:type_name -> cronoq.v1.LogLevel
+	23, // 34: cronoq.v1.FeedEntries.entries:type_name -> cronoq.v1.FeedEntry
+	21, // 35: cronoq.v1.LeaseJournal.entries:type_name -> cronoq.v1.JournalEntry
+	36, // [36:36] is the sub-list for method output_type
+	36, // [36:36] is the sub-list for method input_type
+	36, // [36:36] is the sub-list for extension type_name
+	36, // [36:36] is the sub-list for extension extendee
+	0,  // [0:36] is the sub-list for field type_name
 }
 
 func init() { file_cronoq_v1_task_proto_init() }
@@ -2760,8 +3055,8 @@ func file_cronoq_v1_task_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cronoq_v1_task_proto_rawDesc), len(file_cronoq_v1_task_proto_rawDesc)),
-			NumEnums:      8,
-			NumMessages:   24,
+			NumEnums:      9,
+			NumMessages:   26,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -86,6 +86,64 @@ func (BulkAction) EnumDescriptor() ([]byte, []int) {
 	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{0}
 }
 
+// How the tasks of a SubmitTasks are admitted.
+type SubmitMode int32
+
+const (
+	// Defaults to MANY.
+	SubmitMode_SUBMIT_MODE_UNSPECIFIED SubmitMode = 0
+	// As by SubmitMany: each on its own, without waiting for capacity. After a refusal, the later tasks
+	// of the same sequence are refused with PREDECESSOR_REFUSED.
+	SubmitMode_SUBMIT_MODE_MANY SubmitMode = 1
+	// As by SubmitBatch: all or none.
+	SubmitMode_SUBMIT_MODE_BATCH SubmitMode = 2
+	// As by Submit without `wait`: exactly one task, which may wait for capacity.
+	SubmitMode_SUBMIT_MODE_ONE SubmitMode = 3
+)
+
+// Enum value maps for SubmitMode.
+var (
+	SubmitMode_name = map[int32]string{
+		0: "SUBMIT_MODE_UNSPECIFIED",
+		1: "SUBMIT_MODE_MANY",
+		2: "SUBMIT_MODE_BATCH",
+		3: "SUBMIT_MODE_ONE",
+	}
+	SubmitMode_value = map[string]int32{
+		"SUBMIT_MODE_UNSPECIFIED": 0,
+		"SUBMIT_MODE_MANY":        1,
+		"SUBMIT_MODE_BATCH":       2,
+		"SUBMIT_MODE_ONE":         3,
+	}
+)
+
+func (x SubmitMode) Enum() *SubmitMode {
+	p := new(SubmitMode)
+	*p = x
+	return p
+}
+
+func (x SubmitMode) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (SubmitMode) Descriptor() protoreflect.EnumDescriptor {
+	return file_cronoq_v1_tasks_proto_enumTypes[1].Descriptor()
+}
+
+func (SubmitMode) Type() protoreflect.EnumType {
+	return &file_cronoq_v1_tasks_proto_enumTypes[1]
+}
+
+func (x SubmitMode) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use SubmitMode.Descriptor instead.
+func (SubmitMode) EnumDescriptor() ([]byte, []int) {
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{1}
+}
+
 // One task to admit.
 type SubmitRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1260,7 +1318,10 @@ type ListTasksRequest struct {
 	Resource string `protobuf:"bytes,15,opt,name=resource,proto3" json:"resource,omitempty"`
 	// Search: subtasks and compensations of this task. Servers before 0.4 ignore it, which
 	// `TaskInfo.starter` shows. 0: no condition.
-	Starter       uint64 `protobuf:"varint,16,opt,name=starter,proto3" json:"starter,omitempty"`
+	Starter uint64 `protobuf:"varint,16,opt,name=starter,proto3" json:"starter,omitempty"`
+	// In a sequence of this name. Servers before protocol version 7 ignore it, which `by_sequence` in
+	// the response shows. Empty: no condition.
+	Sequence      string `protobuf:"bytes,17,opt,name=sequence,proto3" json:"sequence,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1407,6 +1468,13 @@ func (x *ListTasksRequest) GetStarter() uint64 {
 	return 0
 }
 
+func (x *ListTasksRequest) GetSequence() string {
+	if x != nil {
+		return x.Sequence
+	}
+	return ""
+}
+
 // One page of a listing. It may be short, or empty, and still not be the last.
 type ListTasksResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1417,7 +1485,9 @@ type ListTasksResponse struct {
 	// Names of shards whose tasks are missing. Empty: none are.
 	UnavailableShards []string `protobuf:"bytes,3,rep,name=unavailable_shards,json=unavailableShards,proto3" json:"unavailable_shards,omitempty"`
 	// Whether search fields were applied. False: the request had none, or the server predates them.
-	Searched      bool `protobuf:"varint,4,opt,name=searched,proto3" json:"searched,omitempty"`
+	Searched bool `protobuf:"varint,4,opt,name=searched,proto3" json:"searched,omitempty"`
+	// Whether `sequence` was applied. False: the request had none, or the server predates it.
+	BySequence    bool `protobuf:"varint,5,opt,name=by_sequence,json=bySequence,proto3" json:"by_sequence,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1476,6 +1546,13 @@ func (x *ListTasksResponse) GetUnavailableShards() []string {
 func (x *ListTasksResponse) GetSearched() bool {
 	if x != nil {
 		return x.Searched
+	}
+	return false
+}
+
+func (x *ListTasksResponse) GetBySequence() bool {
+	if x != nil {
+		return x.BySequence
 	}
 	return false
 }
@@ -1971,7 +2048,164 @@ func (x *SubmitColumnsRequest) GetAtomic() bool {
 	return false
 }
 
-// The outcomes of a SubmitColumns.
+// Tasks in columns: task i is `templates[template_indexes[i]]` with the i-th entry of each column.
+// A column is empty, or has one entry per task. An entry replaces the template's value unless it is
+// empty or 0, so every field but payload and key may be sent in either place.
+type SubmitTasksRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// What tasks share; without payload and key. At least one, at most one per task. A field that the
+	// server does not know refuses the request.
+	Templates []*TaskSpec `protobuf:"bytes,1,rep,name=templates,proto3" json:"templates,omitempty"`
+	// Each task's template. Empty: all tasks have the first.
+	TemplateIndexes []uint32 `protobuf:"varint,2,rep,packed,name=template_indexes,json=templateIndexes,proto3" json:"template_indexes,omitempty"`
+	// One per task, at least 1, at most 1000 (the server's limit may differ).
+	Payloads [][]byte `protobuf:"bytes,3,rep,name=payloads,proto3" json:"payloads,omitempty"`
+	// Column of `TaskSpec.key`.
+	Keys []string `protobuf:"bytes,4,rep,name=keys,proto3" json:"keys,omitempty"`
+	// How the tasks are admitted. Unspecified: each on its own.
+	Mode SubmitMode `protobuf:"varint,5,opt,name=mode,proto3,enum=cronoq.v1.SubmitMode" json:"mode,omitempty"`
+	// Column of `TaskSpec.kind`.
+	Kinds []string `protobuf:"bytes,6,rep,name=kinds,proto3" json:"kinds,omitempty"`
+	// Column of `TaskSpec.priority`.
+	Priorities []Priority `protobuf:"varint,7,rep,packed,name=priorities,proto3,enum=cronoq.v1.Priority" json:"priorities,omitempty"`
+	// Column of `TaskSpec.tenant`.
+	Tenants []string `protobuf:"bytes,8,rep,name=tenants,proto3" json:"tenants,omitempty"`
+	// Column of `TaskSpec.tags`.
+	Tags *MapColumn `protobuf:"bytes,9,opt,name=tags,proto3" json:"tags,omitempty"`
+	// Column of `TaskSpec.resources`.
+	Resources *AmountColumn `protobuf:"bytes,10,opt,name=resources,proto3" json:"resources,omitempty"`
+	// Column of `TaskSpec.trace_context`.
+	TraceContexts *MapColumn `protobuf:"bytes,11,opt,name=trace_contexts,json=traceContexts,proto3" json:"trace_contexts,omitempty"`
+	// Column of `TaskSpec.delay_s`.
+	DelaysS []float64 `protobuf:"fixed64,12,rep,packed,name=delays_s,json=delaysS,proto3" json:"delays_s,omitempty"`
+	// Column of `TaskSpec.sequence`.
+	Sequences     []string `protobuf:"bytes,13,rep,name=sequences,proto3" json:"sequences,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SubmitTasksRequest) Reset() {
+	*x = SubmitTasksRequest{}
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[27]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SubmitTasksRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SubmitTasksRequest) ProtoMessage() {}
+
+func (x *SubmitTasksRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[27]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SubmitTasksRequest.ProtoReflect.Descriptor instead.
+func (*SubmitTasksRequest) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{27}
+}
+
+func (x *SubmitTasksRequest) GetTemplates() []*TaskSpec {
+	if x != nil {
+		return x.Templates
+	}
+	return nil
+}
+
+func (x *SubmitTasksRequest) GetTemplateIndexes() []uint32 {
+	if x != nil {
+		return x.TemplateIndexes
+	}
+	return nil
+}
+
+func (x *SubmitTasksRequest) GetPayloads() [][]byte {
+	if x != nil {
+		return x.Payloads
+	}
+	return nil
+}
+
+func (x *SubmitTasksRequest) GetKeys() []string {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
+func (x *SubmitTasksRequest) GetMode() SubmitMode {
+	if x != nil {
+		return x.Mode
+	}
+	return SubmitMode_SUBMIT_MODE_UNSPECIFIED
+}
+
+func (x *SubmitTasksRequest) GetKinds() []string {
+	if x != nil {
+		return x.Kinds
+	}
+	return nil
+}
+
+func (x *SubmitTasksRequest) GetPriorities() []Priority {
+	if x != nil {
+		return x.Priorities
+	}
+	return nil
+}
+
+func (x *SubmitTasksRequest) GetTenants() []string {
+	if x != nil {
+		return x.Tenants
+	}
+	return nil
+}
+
+func (x *SubmitTasksRequest) GetTags() *MapColumn {
+	if x != nil {
+		return x.Tags
+	}
+	return nil
+}
+
+func (x *SubmitTasksRequest) GetResources() *AmountColumn {
+	if x != nil {
+		return x.Resources
+	}
+	return nil
+}
+
+func (x *SubmitTasksRequest) GetTraceContexts() *MapColumn {
+	if x != nil {
+		return x.TraceContexts
+	}
+	return nil
+}
+
+func (x *SubmitTasksRequest) GetDelaysS() []float64 {
+	if x != nil {
+		return x.DelaysS
+	}
+	return nil
+}
+
+func (x *SubmitTasksRequest) GetSequences() []string {
+	if x != nil {
+		return x.Sequences
+	}
+	return nil
+}
+
+// The outcomes of a SubmitColumns or SubmitTasks.
 type SubmitColumnsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// One per task, in the order of the request; 0 for one that was refused.
@@ -1986,7 +2220,7 @@ type SubmitColumnsResponse struct {
 
 func (x *SubmitColumnsResponse) Reset() {
 	*x = SubmitColumnsResponse{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[27]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1998,7 +2232,7 @@ func (x *SubmitColumnsResponse) String() string {
 func (*SubmitColumnsResponse) ProtoMessage() {}
 
 func (x *SubmitColumnsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[27]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2011,7 +2245,7 @@ func (x *SubmitColumnsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubmitColumnsResponse.ProtoReflect.Descriptor instead.
 func (*SubmitColumnsResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{27}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *SubmitColumnsResponse) GetIds() []uint64 {
@@ -2048,7 +2282,7 @@ type SubmitError struct {
 
 func (x *SubmitError) Reset() {
 	*x = SubmitError{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[28]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2060,7 +2294,7 @@ func (x *SubmitError) String() string {
 func (*SubmitError) ProtoMessage() {}
 
 func (x *SubmitError) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[28]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2073,7 +2307,7 @@ func (x *SubmitError) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubmitError.ProtoReflect.Descriptor instead.
 func (*SubmitError) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{28}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *SubmitError) GetIndex() uint32 {
@@ -2105,7 +2339,7 @@ type ResultColumns struct {
 
 func (x *ResultColumns) Reset() {
 	*x = ResultColumns{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[29]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2117,7 +2351,7 @@ func (x *ResultColumns) String() string {
 func (*ResultColumns) ProtoMessage() {}
 
 func (x *ResultColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[29]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2130,7 +2364,7 @@ func (x *ResultColumns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResultColumns.ProtoReflect.Descriptor instead.
 func (*ResultColumns) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{29}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ResultColumns) GetIds() []uint64 {
@@ -2174,7 +2408,7 @@ type SignalRequest struct {
 
 func (x *SignalRequest) Reset() {
 	*x = SignalRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[30]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2186,7 +2420,7 @@ func (x *SignalRequest) String() string {
 func (*SignalRequest) ProtoMessage() {}
 
 func (x *SignalRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[30]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2199,7 +2433,7 @@ func (x *SignalRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SignalRequest.ProtoReflect.Descriptor instead.
 func (*SignalRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{30}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *SignalRequest) GetTask() *TaskRef {
@@ -2248,7 +2482,7 @@ type SignalResponse struct {
 
 func (x *SignalResponse) Reset() {
 	*x = SignalResponse{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[31]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2260,7 +2494,7 @@ func (x *SignalResponse) String() string {
 func (*SignalResponse) ProtoMessage() {}
 
 func (x *SignalResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[31]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2273,7 +2507,7 @@ func (x *SignalResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SignalResponse.ProtoReflect.Descriptor instead.
 func (*SignalResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{31}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *SignalResponse) GetDuplicate() bool {
@@ -2306,7 +2540,7 @@ type ReadFeedRequest struct {
 
 func (x *ReadFeedRequest) Reset() {
 	*x = ReadFeedRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[32]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2318,7 +2552,7 @@ func (x *ReadFeedRequest) String() string {
 func (*ReadFeedRequest) ProtoMessage() {}
 
 func (x *ReadFeedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[32]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2331,7 +2565,7 @@ func (x *ReadFeedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadFeedRequest.ProtoReflect.Descriptor instead.
 func (*ReadFeedRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{32}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ReadFeedRequest) GetTask() *TaskRef {
@@ -2408,7 +2642,7 @@ type FeedPart struct {
 
 func (x *FeedPart) Reset() {
 	*x = FeedPart{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[33]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2420,7 +2654,7 @@ func (x *FeedPart) String() string {
 func (*FeedPart) ProtoMessage() {}
 
 func (x *FeedPart) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[33]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2433,7 +2667,7 @@ func (x *FeedPart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FeedPart.ProtoReflect.Descriptor instead.
 func (*FeedPart) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{33}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *FeedPart) GetAttempt() uint32 {
@@ -2507,7 +2741,7 @@ type PollLiveRequest struct {
 
 func (x *PollLiveRequest) Reset() {
 	*x = PollLiveRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[34]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2519,7 +2753,7 @@ func (x *PollLiveRequest) String() string {
 func (*PollLiveRequest) ProtoMessage() {}
 
 func (x *PollLiveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[34]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2532,7 +2766,7 @@ func (x *PollLiveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PollLiveRequest.ProtoReflect.Descriptor instead.
 func (*PollLiveRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{34}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *PollLiveRequest) GetTaskIds() []uint64 {
@@ -2579,7 +2813,7 @@ type PollLiveResponse struct {
 
 func (x *PollLiveResponse) Reset() {
 	*x = PollLiveResponse{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[35]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2591,7 +2825,7 @@ func (x *PollLiveResponse) String() string {
 func (*PollLiveResponse) ProtoMessage() {}
 
 func (x *PollLiveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[35]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2604,7 +2838,7 @@ func (x *PollLiveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PollLiveResponse.ProtoReflect.Descriptor instead.
 func (*PollLiveResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{35}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *PollLiveResponse) GetIndexes() []uint32 {
@@ -2672,7 +2906,7 @@ type FailureGroup struct {
 
 func (x *FailureGroup) Reset() {
 	*x = FailureGroup{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[36]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2684,7 +2918,7 @@ func (x *FailureGroup) String() string {
 func (*FailureGroup) ProtoMessage() {}
 
 func (x *FailureGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[36]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2697,7 +2931,7 @@ func (x *FailureGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailureGroup.ProtoReflect.Descriptor instead.
 func (*FailureGroup) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{36}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *FailureGroup) GetKind() string {
@@ -2758,13 +2992,15 @@ type ListFailuresResponse struct {
 	NextAfter uint64 `protobuf:"varint,2,opt,name=next_after,json=nextAfter,proto3" json:"next_after,omitempty"`
 	// Names of shards whose tasks are missing. Empty: none are.
 	UnavailableShards []string `protobuf:"bytes,3,rep,name=unavailable_shards,json=unavailableShards,proto3" json:"unavailable_shards,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// As in ListTasksResponse.
+	BySequence    bool `protobuf:"varint,4,opt,name=by_sequence,json=bySequence,proto3" json:"by_sequence,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListFailuresResponse) Reset() {
 	*x = ListFailuresResponse{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[37]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2776,7 +3012,7 @@ func (x *ListFailuresResponse) String() string {
 func (*ListFailuresResponse) ProtoMessage() {}
 
 func (x *ListFailuresResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[37]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2789,7 +3025,7 @@ func (x *ListFailuresResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListFailuresResponse.ProtoReflect.Descriptor instead.
 func (*ListFailuresResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{37}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ListFailuresResponse) GetGroups() []*FailureGroup {
@@ -2813,6 +3049,13 @@ func (x *ListFailuresResponse) GetUnavailableShards() []string {
 	return nil
 }
 
+func (x *ListFailuresResponse) GetBySequence() bool {
+	if x != nil {
+		return x.BySequence
+	}
+	return false
+}
+
 // One task to redrive.
 type RedriveRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2831,7 +3074,7 @@ type RedriveRequest struct {
 
 func (x *RedriveRequest) Reset() {
 	*x = RedriveRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[38]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2843,7 +3086,7 @@ func (x *RedriveRequest) String() string {
 func (*RedriveRequest) ProtoMessage() {}
 
 func (x *RedriveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[38]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2856,7 +3099,7 @@ func (x *RedriveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveRequest.ProtoReflect.Descriptor instead.
 func (*RedriveRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{38}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *RedriveRequest) GetTask() *TaskRef {
@@ -2915,7 +3158,7 @@ type RedriveResponse struct {
 
 func (x *RedriveResponse) Reset() {
 	*x = RedriveResponse{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[39]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2927,7 +3170,7 @@ func (x *RedriveResponse) String() string {
 func (*RedriveResponse) ProtoMessage() {}
 
 func (x *RedriveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[39]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2940,7 +3183,7 @@ func (x *RedriveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveResponse.ProtoReflect.Descriptor instead.
 func (*RedriveResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{39}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *RedriveResponse) GetRedriven() bool {
@@ -3027,7 +3270,7 @@ type RedriveManyRequest struct {
 
 func (x *RedriveManyRequest) Reset() {
 	*x = RedriveManyRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[40]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3039,7 +3282,7 @@ func (x *RedriveManyRequest) String() string {
 func (*RedriveManyRequest) ProtoMessage() {}
 
 func (x *RedriveManyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[40]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3052,7 +3295,7 @@ func (x *RedriveManyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveManyRequest.ProtoReflect.Descriptor instead.
 func (*RedriveManyRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{40}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *RedriveManyRequest) GetFilter() *TaskFilter {
@@ -3177,7 +3420,7 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\adeleted\x18\x01 \x01(\bR\adeleted\"4\n" +
 	"\n" +
 	"GetRequest\x12&\n" +
-	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\"\x81\x05\n" +
+	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\"\x9d\x05\n" +
 	"\x10ListTasksRequest\x12\x14\n" +
 	"\x05pools\x18\x01 \x03(\tR\x05pools\x121\n" +
 	"\bstatuses\x18\x02 \x03(\x0e2\x15.cronoq.v1.TaskStatusR\bstatuses\x12\x14\n" +
@@ -3195,18 +3438,21 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\x14ended_before_unix_ns\x18\r \x01(\x03H\x01R\x11endedBeforeUnixNs\x88\x01\x01\x12\x1c\n" +
 	"\tsignature\x18\x0e \x01(\tR\tsignature\x12\x1a\n" +
 	"\bresource\x18\x0f \x01(\tR\bresource\x12\x18\n" +
-	"\astarter\x18\x10 \x01(\x04R\astarter\x1a7\n" +
+	"\astarter\x18\x10 \x01(\x04R\astarter\x12\x1a\n" +
+	"\bsequence\x18\x11 \x01(\tR\bsequence\x1a7\n" +
 	"\tTagsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x16\n" +
 	"\x14_ended_since_unix_nsB\x17\n" +
-	"\x15_ended_before_unix_ns\"\xa8\x01\n" +
+	"\x15_ended_before_unix_ns\"\xc9\x01\n" +
 	"\x11ListTasksResponse\x12)\n" +
 	"\x05tasks\x18\x01 \x03(\v2\x13.cronoq.v1.TaskInfoR\x05tasks\x12\x1d\n" +
 	"\n" +
 	"next_after\x18\x02 \x01(\x04R\tnextAfter\x12-\n" +
 	"\x12unavailable_shards\x18\x03 \x03(\tR\x11unavailableShards\x12\x1a\n" +
-	"\bsearched\x18\x04 \x01(\bR\bsearched\"e\n" +
+	"\bsearched\x18\x04 \x01(\bR\bsearched\x12\x1f\n" +
+	"\vby_sequence\x18\x05 \x01(\bR\n" +
+	"bySequence\"e\n" +
 	"\vWaitRequest\x12&\n" +
 	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\x12 \n" +
 	"\ttimeout_s\x18\x02 \x01(\x01H\x00R\btimeoutS\x88\x01\x01B\f\n" +
@@ -3242,7 +3488,24 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\fspec_indexes\x18\x02 \x03(\rR\vspecIndexes\x12\x1a\n" +
 	"\bpayloads\x18\x03 \x03(\fR\bpayloads\x12\x12\n" +
 	"\x04keys\x18\x04 \x03(\tR\x04keys\x12\x16\n" +
-	"\x06atomic\x18\x05 \x01(\bR\x06atomic\"y\n" +
+	"\x06atomic\x18\x05 \x01(\bR\x06atomic\"\x89\x04\n" +
+	"\x12SubmitTasksRequest\x121\n" +
+	"\ttemplates\x18\x01 \x03(\v2\x13.cronoq.v1.TaskSpecR\ttemplates\x12)\n" +
+	"\x10template_indexes\x18\x02 \x03(\rR\x0ftemplateIndexes\x12\x1a\n" +
+	"\bpayloads\x18\x03 \x03(\fR\bpayloads\x12\x12\n" +
+	"\x04keys\x18\x04 \x03(\tR\x04keys\x12)\n" +
+	"\x04mode\x18\x05 \x01(\x0e2\x15.cronoq.v1.SubmitModeR\x04mode\x12\x14\n" +
+	"\x05kinds\x18\x06 \x03(\tR\x05kinds\x123\n" +
+	"\n" +
+	"priorities\x18\a \x03(\x0e2\x13.cronoq.v1.PriorityR\n" +
+	"priorities\x12\x18\n" +
+	"\atenants\x18\b \x03(\tR\atenants\x12(\n" +
+	"\x04tags\x18\t \x01(\v2\x14.cronoq.v1.MapColumnR\x04tags\x125\n" +
+	"\tresources\x18\n" +
+	" \x01(\v2\x17.cronoq.v1.AmountColumnR\tresources\x12;\n" +
+	"\x0etrace_contexts\x18\v \x01(\v2\x14.cronoq.v1.MapColumnR\rtraceContexts\x12\x19\n" +
+	"\bdelays_s\x18\f \x03(\x01R\adelaysS\x12\x1c\n" +
+	"\tsequences\x18\r \x03(\tR\tsequences\"y\n" +
 	"\x15SubmitColumnsResponse\x12\x10\n" +
 	"\x03ids\x18\x01 \x03(\x04R\x03ids\x12\x1e\n" +
 	"\n" +
@@ -3304,12 +3567,14 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\atenants\x18\a \x03(\v2$.cronoq.v1.FailureGroup.TenantsEntryR\atenants\x1a:\n" +
 	"\fTenantsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01\"\x95\x01\n" +
+	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01\"\xb6\x01\n" +
 	"\x14ListFailuresResponse\x12/\n" +
 	"\x06groups\x18\x01 \x03(\v2\x17.cronoq.v1.FailureGroupR\x06groups\x12\x1d\n" +
 	"\n" +
 	"next_after\x18\x02 \x01(\x04R\tnextAfter\x12-\n" +
-	"\x12unavailable_shards\x18\x03 \x03(\tR\x11unavailableShards\"\x8f\x01\n" +
+	"\x12unavailable_shards\x18\x03 \x03(\tR\x11unavailableShards\x12\x1f\n" +
+	"\vby_sequence\x18\x04 \x01(\bR\n" +
+	"bySequence\"\x8f\x01\n" +
 	"\x0eRedriveRequest\x12&\n" +
 	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\x12\x1d\n" +
 	"\n" +
@@ -3341,7 +3606,13 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\x17BULK_ACTION_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12BULK_ACTION_CANCEL\x10\x01\x12\x15\n" +
 	"\x11BULK_ACTION_RETRY\x10\x02\x12\x16\n" +
-	"\x12BULK_ACTION_DELETE\x10\x032\xc4\v\n" +
+	"\x12BULK_ACTION_DELETE\x10\x03*k\n" +
+	"\n" +
+	"SubmitMode\x12\x1b\n" +
+	"\x17SUBMIT_MODE_UNSPECIFIED\x10\x00\x12\x14\n" +
+	"\x10SUBMIT_MODE_MANY\x10\x01\x12\x15\n" +
+	"\x11SUBMIT_MODE_BATCH\x10\x02\x12\x13\n" +
+	"\x0fSUBMIT_MODE_ONE\x10\x032\x94\f\n" +
 	"\x05Tasks\x12=\n" +
 	"\x06Submit\x12\x18.cronoq.v1.SubmitRequest\x1a\x19.cronoq.v1.SubmitResponse\x12L\n" +
 	"\vSubmitBatch\x12\x1d.cronoq.v1.SubmitBatchRequest\x1a\x1e.cronoq.v1.SubmitBatchResponse\x12=\n" +
@@ -3365,7 +3636,8 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\bPollLive\x12\x1a.cronoq.v1.PollLiveRequest\x1a\x1b.cronoq.v1.PollLiveResponse\x12L\n" +
 	"\fListFailures\x12\x1b.cronoq.v1.ListTasksRequest\x1a\x1f.cronoq.v1.ListFailuresResponse\x12@\n" +
 	"\aRedrive\x12\x19.cronoq.v1.RedriveRequest\x1a\x1a.cronoq.v1.RedriveResponse\x12E\n" +
-	"\vRedriveMany\x12\x1d.cronoq.v1.RedriveManyRequest\x1a\x17.cronoq.v1.BulkResponseB_\n" +
+	"\vRedriveMany\x12\x1d.cronoq.v1.RedriveManyRequest\x1a\x17.cronoq.v1.BulkResponse\x12N\n" +
+	"\vSubmitTasks\x12\x1d.cronoq.v1.SubmitTasksRequest\x1a .cronoq.v1.SubmitColumnsResponseB_\n" +
 	"\x13io.github.cronoq.v1B\n" +
 	"TasksProtoP\x01Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
 
@@ -3381,156 +3653,169 @@ func file_cronoq_v1_tasks_proto_rawDescGZIP() []byte {
 	return file_cronoq_v1_tasks_proto_rawDescData
 }
 
-var file_cronoq_v1_tasks_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_cronoq_v1_tasks_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
+var file_cronoq_v1_tasks_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_cronoq_v1_tasks_proto_msgTypes = make([]protoimpl.MessageInfo, 45)
 var file_cronoq_v1_tasks_proto_goTypes = []any{
 	(BulkAction)(0),               // 0: cronoq.v1.BulkAction
-	(*SubmitRequest)(nil),         // 1: cronoq.v1.SubmitRequest
-	(*SubmitResponse)(nil),        // 2: cronoq.v1.SubmitResponse
-	(*SubmitBatchRequest)(nil),    // 3: cronoq.v1.SubmitBatchRequest
-	(*SubmitBatchResponse)(nil),   // 4: cronoq.v1.SubmitBatchResponse
-	(*SubmitManyRequest)(nil),     // 5: cronoq.v1.SubmitManyRequest
-	(*SubmitStreamRequest)(nil),   // 6: cronoq.v1.SubmitStreamRequest
-	(*SubmitManyResponse)(nil),    // 7: cronoq.v1.SubmitManyResponse
-	(*SubmitOutcome)(nil),         // 8: cronoq.v1.SubmitOutcome
-	(*CancelRequest)(nil),         // 9: cronoq.v1.CancelRequest
-	(*CancelResponse)(nil),        // 10: cronoq.v1.CancelResponse
-	(*RetryRequest)(nil),          // 11: cronoq.v1.RetryRequest
-	(*RetryResponse)(nil),         // 12: cronoq.v1.RetryResponse
-	(*TaskFilter)(nil),            // 13: cronoq.v1.TaskFilter
-	(*BulkRequest)(nil),           // 14: cronoq.v1.BulkRequest
-	(*BulkResponse)(nil),          // 15: cronoq.v1.BulkResponse
-	(*DeleteRequest)(nil),         // 16: cronoq.v1.DeleteRequest
-	(*DeleteResponse)(nil),        // 17: cronoq.v1.DeleteResponse
-	(*GetRequest)(nil),            // 18: cronoq.v1.GetRequest
-	(*ListTasksRequest)(nil),      // 19: cronoq.v1.ListTasksRequest
-	(*ListTasksResponse)(nil),     // 20: cronoq.v1.ListTasksResponse
-	(*WaitRequest)(nil),           // 21: cronoq.v1.WaitRequest
-	(*WaitManyRequest)(nil),       // 22: cronoq.v1.WaitManyRequest
-	(*TaskResults)(nil),           // 23: cronoq.v1.TaskResults
-	(*WaitError)(nil),             // 24: cronoq.v1.WaitError
-	(*WatchRequest)(nil),          // 25: cronoq.v1.WatchRequest
-	(*StatusEvents)(nil),          // 26: cronoq.v1.StatusEvents
-	(*SubmitColumnsRequest)(nil),  // 27: cronoq.v1.SubmitColumnsRequest
-	(*SubmitColumnsResponse)(nil), // 28: cronoq.v1.SubmitColumnsResponse
-	(*SubmitError)(nil),           // 29: cronoq.v1.SubmitError
-	(*ResultColumns)(nil),         // 30: cronoq.v1.ResultColumns
-	(*SignalRequest)(nil),         // 31: cronoq.v1.SignalRequest
-	(*SignalResponse)(nil),        // 32: cronoq.v1.SignalResponse
-	(*ReadFeedRequest)(nil),       // 33: cronoq.v1.ReadFeedRequest
-	(*FeedPart)(nil),              // 34: cronoq.v1.FeedPart
-	(*PollLiveRequest)(nil),       // 35: cronoq.v1.PollLiveRequest
-	(*PollLiveResponse)(nil),      // 36: cronoq.v1.PollLiveResponse
-	(*FailureGroup)(nil),          // 37: cronoq.v1.FailureGroup
-	(*ListFailuresResponse)(nil),  // 38: cronoq.v1.ListFailuresResponse
-	(*RedriveRequest)(nil),        // 39: cronoq.v1.RedriveRequest
-	(*RedriveResponse)(nil),       // 40: cronoq.v1.RedriveResponse
-	(*RedriveManyRequest)(nil),    // 41: cronoq.v1.RedriveManyRequest
-	nil,                           // 42: cronoq.v1.TaskFilter.TagsEntry
-	nil,                           // 43: cronoq.v1.ListTasksRequest.TagsEntry
-	nil,                           // 44: cronoq.v1.FailureGroup.TenantsEntry
-	(*TaskSpec)(nil),              // 45: cronoq.v1.TaskSpec
-	(*TaskResult)(nil),            // 46: cronoq.v1.TaskResult
-	(*status.Status)(nil),         // 47: google.rpc.Status
-	(*TaskRef)(nil),               // 48: cronoq.v1.TaskRef
-	(TaskStatus)(0),               // 49: cronoq.v1.TaskStatus
-	(*TaskInfo)(nil),              // 50: cronoq.v1.TaskInfo
-	(*StatusEvent)(nil),           // 51: cronoq.v1.StatusEvent
-	(Feed)(0),                     // 52: cronoq.v1.Feed
-	(*JournalEntry)(nil),          // 53: cronoq.v1.JournalEntry
-	(*TaskDetail)(nil),            // 54: cronoq.v1.TaskDetail
+	(SubmitMode)(0),               // 1: cronoq.v1.SubmitMode
+	(*SubmitRequest)(nil),         // 2: cronoq.v1.SubmitRequest
+	(*SubmitResponse)(nil),        // 3: cronoq.v1.SubmitResponse
+	(*SubmitBatchRequest)(nil),    // 4: cronoq.v1.SubmitBatchRequest
+	(*SubmitBatchResponse)(nil),   // 5: cronoq.v1.SubmitBatchResponse
+	(*SubmitManyRequest)(nil),     // 6: cronoq.v1.SubmitManyRequest
+	(*SubmitStreamRequest)(nil),   // 7: cronoq.v1.SubmitStreamRequest
+	(*SubmitManyResponse)(nil),    // 8: cronoq.v1.SubmitManyResponse
+	(*SubmitOutcome)(nil),         // 9: cronoq.v1.SubmitOutcome
+	(*CancelRequest)(nil),         // 10: cronoq.v1.CancelRequest
+	(*CancelResponse)(nil),        // 11: cronoq.v1.CancelResponse
+	(*RetryRequest)(nil),          // 12: cronoq.v1.RetryRequest
+	(*RetryResponse)(nil),         // 13: cronoq.v1.RetryResponse
+	(*TaskFilter)(nil),            // 14: cronoq.v1.TaskFilter
+	(*BulkRequest)(nil),           // 15: cronoq.v1.BulkRequest
+	(*BulkResponse)(nil),          // 16: cronoq.v1.BulkResponse
+	(*DeleteRequest)(nil),         // 17: cronoq.v1.DeleteRequest
+	(*DeleteResponse)(nil),        // 18: cronoq.v1.DeleteResponse
+	(*GetRequest)(nil),            // 19: cronoq.v1.GetRequest
+	(*ListTasksRequest)(nil),      // 20: cronoq.v1.ListTasksRequest
+	(*ListTasksResponse)(nil),     // 21: cronoq.v1.ListTasksResponse
+	(*WaitRequest)(nil),           // 22: cronoq.v1.WaitRequest
+	(*WaitManyRequest)(nil),       // 23: cronoq.v1.WaitManyRequest
+	(*TaskResults)(nil),           // 24: cronoq.v1.TaskResults
+	(*WaitError)(nil),             // 25: cronoq.v1.WaitError
+	(*WatchRequest)(nil),          // 26: cronoq.v1.WatchRequest
+	(*StatusEvents)(nil),          // 27: cronoq.v1.StatusEvents
+	(*SubmitColumnsRequest)(nil),  // 28: cronoq.v1.SubmitColumnsRequest
+	(*SubmitTasksRequest)(nil),    // 29: cronoq.v1.SubmitTasksRequest
+	(*SubmitColumnsResponse)(nil), // 30: cronoq.v1.SubmitColumnsResponse
+	(*SubmitError)(nil),           // 31: cronoq.v1.SubmitError
+	(*ResultColumns)(nil),         // 32: cronoq.v1.ResultColumns
+	(*SignalRequest)(nil),         // 33: cronoq.v1.SignalRequest
+	(*SignalResponse)(nil),        // 34: cronoq.v1.SignalResponse
+	(*ReadFeedRequest)(nil),       // 35: cronoq.v1.ReadFeedRequest
+	(*FeedPart)(nil),              // 36: cronoq.v1.FeedPart
+	(*PollLiveRequest)(nil),       // 37: cronoq.v1.PollLiveRequest
+	(*PollLiveResponse)(nil),      // 38: cronoq.v1.PollLiveResponse
+	(*FailureGroup)(nil),          // 39: cronoq.v1.FailureGroup
+	(*ListFailuresResponse)(nil),  // 40: cronoq.v1.ListFailuresResponse
+	(*RedriveRequest)(nil),        // 41: cronoq.v1.RedriveRequest
+	(*RedriveResponse)(nil),       // 42: cronoq.v1.RedriveResponse
+	(*RedriveManyRequest)(nil),    // 43: cronoq.v1.RedriveManyRequest
+	nil,                           // 44: cronoq.v1.TaskFilter.TagsEntry
+	nil,                           // 45: cronoq.v1.ListTasksRequest.TagsEntry
+	nil,                           // 46: cronoq.v1.FailureGroup.TenantsEntry
+	(*TaskSpec)(nil),              // 47: cronoq.v1.TaskSpec
+	(*TaskResult)(nil),            // 48: cronoq.v1.TaskResult
+	(*status.Status)(nil),         // 49: google.rpc.Status
+	(*TaskRef)(nil),               // 50: cronoq.v1.TaskRef
+	(TaskStatus)(0),               // 51: cronoq.v1.TaskStatus
+	(*TaskInfo)(nil),              // 52: cronoq.v1.TaskInfo
+	(*StatusEvent)(nil),           // 53: cronoq.v1.StatusEvent
+	(Priority)(0),                 // 54: cronoq.v1.Priority
+	(*MapColumn)(nil),             // 55: cronoq.v1.MapColumn
+	(*AmountColumn)(nil),          // 56: cronoq.v1.AmountColumn
+	(Feed)(0),                     // 57: cronoq.v1.Feed
+	(*JournalEntry)(nil),          // 58: cronoq.v1.JournalEntry
+	(*TaskDetail)(nil),            // 59: cronoq.v1.TaskDetail
 }
 var file_cronoq_v1_tasks_proto_depIdxs = []int32{
-	45, // 0: cronoq.v1.SubmitRequest.task:type_name -> cronoq.v1.TaskSpec
-	46, // 1: cronoq.v1.SubmitResponse.result:type_name -> cronoq.v1.TaskResult
-	45, // 2: cronoq.v1.SubmitBatchRequest.tasks:type_name -> cronoq.v1.TaskSpec
-	2,  // 3: cronoq.v1.SubmitBatchResponse.tasks:type_name -> cronoq.v1.SubmitResponse
-	45, // 4: cronoq.v1.SubmitManyRequest.tasks:type_name -> cronoq.v1.TaskSpec
-	45, // 5: cronoq.v1.SubmitStreamRequest.tasks:type_name -> cronoq.v1.TaskSpec
-	8,  // 6: cronoq.v1.SubmitManyResponse.outcomes:type_name -> cronoq.v1.SubmitOutcome
-	2,  // 7: cronoq.v1.SubmitOutcome.response:type_name -> cronoq.v1.SubmitResponse
-	47, // 8: cronoq.v1.SubmitOutcome.error:type_name -> google.rpc.Status
-	48, // 9: cronoq.v1.CancelRequest.task:type_name -> cronoq.v1.TaskRef
-	48, // 10: cronoq.v1.RetryRequest.task:type_name -> cronoq.v1.TaskRef
-	49, // 11: cronoq.v1.TaskFilter.statuses:type_name -> cronoq.v1.TaskStatus
-	42, // 12: cronoq.v1.TaskFilter.tags:type_name -> cronoq.v1.TaskFilter.TagsEntry
-	13, // 13: cronoq.v1.BulkRequest.filter:type_name -> cronoq.v1.TaskFilter
+	47, // 0: cronoq.v1.SubmitRequest.task:type_name -> cronoq.v1.TaskSpec
+	48, // 1: cronoq.v1.SubmitResponse.result:type_name -> cronoq.v1.TaskResult
+	47, // 2: cronoq.v1.SubmitBatchRequest.tasks:type_name -> cronoq.v1.TaskSpec
+	3,  // 3: cronoq.v1.SubmitBatchResponse.tasks:type_name -> cronoq.v1.SubmitResponse
+	47, // 4: cronoq.v1.SubmitManyRequest.tasks:type_name -> cronoq.v1.TaskSpec
+	47, // 5: cronoq.v1.SubmitStreamRequest.tasks:type_name -> cronoq.v1.TaskSpec
+	9,  // 6: cronoq.v1.SubmitManyResponse.outcomes:type_name -> cronoq.v1.SubmitOutcome
+	3,  // 7: cronoq.v1.SubmitOutcome.response:type_name -> cronoq.v1.SubmitResponse
+	49, // 8: cronoq.v1.SubmitOutcome.error:type_name -> google.rpc.Status
+	50, // 9: cronoq.v1.CancelRequest.task:type_name -> cronoq.v1.TaskRef
+	50, // 10: cronoq.v1.RetryRequest.task:type_name -> cronoq.v1.TaskRef
+	51, // 11: cronoq.v1.TaskFilter.statuses:type_name -> cronoq.v1.TaskStatus
+	44, // 12: cronoq.v1.TaskFilter.tags:type_name -> cronoq.v1.TaskFilter.TagsEntry
+	14, // 13: cronoq.v1.BulkRequest.filter:type_name -> cronoq.v1.TaskFilter
 	0,  // 14: cronoq.v1.BulkRequest.action:type_name -> cronoq.v1.BulkAction
 	0,  // 15: cronoq.v1.BulkRequest.search_action:type_name -> cronoq.v1.BulkAction
-	48, // 16: cronoq.v1.DeleteRequest.task:type_name -> cronoq.v1.TaskRef
-	48, // 17: cronoq.v1.GetRequest.task:type_name -> cronoq.v1.TaskRef
-	49, // 18: cronoq.v1.ListTasksRequest.statuses:type_name -> cronoq.v1.TaskStatus
-	43, // 19: cronoq.v1.ListTasksRequest.tags:type_name -> cronoq.v1.ListTasksRequest.TagsEntry
-	50, // 20: cronoq.v1.ListTasksResponse.tasks:type_name -> cronoq.v1.TaskInfo
-	48, // 21: cronoq.v1.WaitRequest.task:type_name -> cronoq.v1.TaskRef
-	46, // 22: cronoq.v1.TaskResults.results:type_name -> cronoq.v1.TaskResult
-	24, // 23: cronoq.v1.TaskResults.errors:type_name -> cronoq.v1.WaitError
-	30, // 24: cronoq.v1.TaskResults.succeeded:type_name -> cronoq.v1.ResultColumns
-	48, // 25: cronoq.v1.WaitError.task:type_name -> cronoq.v1.TaskRef
-	47, // 26: cronoq.v1.WaitError.status:type_name -> google.rpc.Status
-	51, // 27: cronoq.v1.StatusEvents.events:type_name -> cronoq.v1.StatusEvent
-	45, // 28: cronoq.v1.SubmitColumnsRequest.specs:type_name -> cronoq.v1.TaskSpec
-	29, // 29: cronoq.v1.SubmitColumnsResponse.errors:type_name -> cronoq.v1.SubmitError
-	47, // 30: cronoq.v1.SubmitError.status:type_name -> google.rpc.Status
-	48, // 31: cronoq.v1.SignalRequest.task:type_name -> cronoq.v1.TaskRef
-	48, // 32: cronoq.v1.ReadFeedRequest.task:type_name -> cronoq.v1.TaskRef
-	52, // 33: cronoq.v1.ReadFeedRequest.feed:type_name -> cronoq.v1.Feed
-	49, // 34: cronoq.v1.FeedPart.ended:type_name -> cronoq.v1.TaskStatus
-	49, // 35: cronoq.v1.PollLiveResponse.statuses:type_name -> cronoq.v1.TaskStatus
-	44, // 36: cronoq.v1.FailureGroup.tenants:type_name -> cronoq.v1.FailureGroup.TenantsEntry
-	37, // 37: cronoq.v1.ListFailuresResponse.groups:type_name -> cronoq.v1.FailureGroup
-	48, // 38: cronoq.v1.RedriveRequest.task:type_name -> cronoq.v1.TaskRef
-	53, // 39: cronoq.v1.RedriveResponse.forgotten:type_name -> cronoq.v1.JournalEntry
-	13, // 40: cronoq.v1.RedriveManyRequest.filter:type_name -> cronoq.v1.TaskFilter
-	1,  // 41: cronoq.v1.Tasks.Submit:input_type -> cronoq.v1.SubmitRequest
-	3,  // 42: cronoq.v1.Tasks.SubmitBatch:input_type -> cronoq.v1.SubmitBatchRequest
-	9,  // 43: cronoq.v1.Tasks.Cancel:input_type -> cronoq.v1.CancelRequest
-	18, // 44: cronoq.v1.Tasks.Get:input_type -> cronoq.v1.GetRequest
-	19, // 45: cronoq.v1.Tasks.ListTasks:input_type -> cronoq.v1.ListTasksRequest
-	21, // 46: cronoq.v1.Tasks.Wait:input_type -> cronoq.v1.WaitRequest
-	25, // 47: cronoq.v1.Tasks.Watch:input_type -> cronoq.v1.WatchRequest
-	5,  // 48: cronoq.v1.Tasks.SubmitMany:input_type -> cronoq.v1.SubmitManyRequest
-	22, // 49: cronoq.v1.Tasks.WaitMany:input_type -> cronoq.v1.WaitManyRequest
-	25, // 50: cronoq.v1.Tasks.WatchBatches:input_type -> cronoq.v1.WatchRequest
-	11, // 51: cronoq.v1.Tasks.Retry:input_type -> cronoq.v1.RetryRequest
-	14, // 52: cronoq.v1.Tasks.Bulk:input_type -> cronoq.v1.BulkRequest
-	18, // 53: cronoq.v1.Tasks.Describe:input_type -> cronoq.v1.GetRequest
-	16, // 54: cronoq.v1.Tasks.Delete:input_type -> cronoq.v1.DeleteRequest
-	27, // 55: cronoq.v1.Tasks.SubmitColumns:input_type -> cronoq.v1.SubmitColumnsRequest
-	6,  // 56: cronoq.v1.Tasks.SubmitStream:input_type -> cronoq.v1.SubmitStreamRequest
-	31, // 57: cronoq.v1.Tasks.Signal:input_type -> cronoq.v1.SignalRequest
-	33, // 58: cronoq.v1.Tasks.ReadFeed:input_type -> cronoq.v1.ReadFeedRequest
-	35, // 59: cronoq.v1.Tasks.PollLive:input_type -> cronoq.v1.PollLiveRequest
-	19, // 60: cronoq.v1.Tasks.ListFailures:input_type -> cronoq.v1.ListTasksRequest
-	39, // 61: cronoq.v1.Tasks.Redrive:input_type -> cronoq.v1.RedriveRequest
-	41, // 62: cronoq.v1.Tasks.RedriveMany:input_type -> cronoq.v1.RedriveManyRequest
-	2,  // 63: cronoq.v1.Tasks.Submit:output_type -> cronoq.v1.SubmitResponse
-	4,  // 64: cronoq.v1.Tasks.SubmitBatch:output_type -> cronoq.v1.SubmitBatchResponse
-	10, // 65: cronoq.v1.Tasks.Cancel:output_type -> cronoq.v1.CancelResponse
-	50, // 66: cronoq.v1.Tasks.Get:output_type -> cronoq.v1.TaskInfo
-	20, // 67: cronoq.v1.Tasks.ListTasks:output_type -> cronoq.v1.ListTasksResponse
-	46, // 68: cronoq.v1.Tasks.Wait:output_type -> cronoq.v1.TaskResult
-	51, // 69: cronoq.v1.Tasks.Watch:output_type -> cronoq.v1.StatusEvent
-	7,  // 70: cronoq.v1.Tasks.SubmitMany:output_type -> cronoq.v1.SubmitManyResponse
-	23, // 71: cronoq.v1.Tasks.WaitMany:output_type -> cronoq.v1.TaskResults
-	26, // 72: cronoq.v1.Tasks.WatchBatches:output_type -> cronoq.v1.StatusEvents
-	12, // 73: cronoq.v1.Tasks.Retry:output_type -> cronoq.v1.RetryResponse
-	15, // 74: cronoq.v1.Tasks.Bulk:output_type -> cronoq.v1.BulkResponse
-	54, // 75: cronoq.v1.Tasks.Describe:output_type -> cronoq.v1.TaskDetail
-	17, // 76: cronoq.v1.Tasks.Delete:output_type -> cronoq.v1.DeleteResponse
-	28, // 77: cronoq.v1.Tasks.SubmitColumns:output_type -> cronoq.v1.SubmitColumnsResponse
-	7,  // 78: cronoq.v1.Tasks.SubmitStream:output_type -> cronoq.v1.SubmitManyResponse
-	32, // 79: cronoq.v1.Tasks.Signal:output_type -> cronoq.v1.SignalResponse
-	34, // 80: cronoq.v1.Tasks.ReadFeed:output_type -> cronoq.v1.FeedPart
-	36, // 81: cronoq.v1.Tasks.PollLive:output_type -> cronoq.v1.PollLiveResponse
-	38, // 82: cronoq.v1.Tasks.ListFailures:output_type -> cronoq.v1.ListFailuresResponse
-	40, // 83: cronoq.v1.Tasks.Redrive:output_type -> cronoq.v1.RedriveResponse
-	15, // 84: cronoq.v1.Tasks.RedriveMany:output_type -> cronoq.v1.BulkResponse
-	63, // [63:85] is the sub-list for method output_type
-	41, // [41:63] is the sub-list for method input_type
-	41, // [41:41] is the sub-list for extension type_name
-	41, // [41:41] is the sub-list for extension extendee
-	0,  // [0:41] is the sub-list for field type_name
+	50, // 16: cronoq.v1.DeleteRequest.task:type_name -> cronoq.v1.TaskRef
+	50, // 17: cronoq.v1.GetRequest.task:type_name -> cronoq.v1.TaskRef
+	51, // 18: cronoq.v1.ListTasksRequest.statuses:type_name -> cronoq.v1.TaskStatus
+	45, // 19: cronoq.v1.ListTasksRequest.tags:type_name -> cronoq.v1.ListTasksRequest.TagsEntry
+	52, // 20: cronoq.v1.ListTasksResponse.tasks:type_name -> cronoq.v1.TaskInfo
+	50, // 21: cronoq.v1.WaitRequest.task:type_name -> cronoq.v1.TaskRef
+	48, // 22: cronoq.v1.TaskResults.results:type_name -> cronoq.v1.TaskResult
+	25, // 23: cronoq.v1.TaskResults.errors:type_name -> cronoq.v1.WaitError
+	32, // 24: cronoq.v1.TaskResults.succeeded:type_name -> cronoq.v1.ResultColumns
+	50, // 25: cronoq.v1.WaitError.task:type_name -> cronoq.v1.TaskRef
+	49, // 26: cronoq.v1.WaitError.status:type_name -> google.rpc.Status
+	53, // 27: cronoq.v1.StatusEvents.events:type_name -> cronoq.v1.StatusEvent
+	47, // 28: cronoq.v1.SubmitColumnsRequest.specs:type_name -> cronoq.v1.TaskSpec
+	47, // 29: cronoq.v1.SubmitTasksRequest.templates:type_name -> cronoq.v1.TaskSpec
+	1,  // 30: cronoq.v1.SubmitTasksRequest.mode:type_name -> cronoq.v1.SubmitMode
+	54, // 31: cronoq.v1.SubmitTasksRequest.priorities:type_name -> cronoq.v1.Priority
+	55, // 32: cronoq.v1.SubmitTasksRequest.tags:type_name -> cronoq.v1.MapColumn
+	56, // 33: cronoq.v1.SubmitTasksRequest.resources:type_name -> cronoq.v1.AmountColumn
+	55, // 34: cronoq.v1.SubmitTasksRequest.trace_contexts:type_name -> cronoq.v1.MapColumn
+	31, // 35: cronoq.v1.SubmitColumnsResponse.errors:type_name -> cronoq.v1.SubmitError
+	49, // 36: cronoq.v1.SubmitError.status:type_name -> google.rpc.Status
+	50, // 37: cronoq.v1.SignalRequest.task:type_name -> cronoq.v1.TaskRef
+	50, // 38: cronoq.v1.ReadFeedRequest.task:type_name -> cronoq.v1.TaskRef
+	57, // 39: cronoq.v1.ReadFeedRequest.feed:type_name -> cronoq.v1.Feed
+	51, // 40: cronoq.v1.FeedPart.ended:type_name -> cronoq.v1.TaskStatus
+	51, // 41: cronoq.v1.PollLiveResponse.statuses:type_name -> cronoq.v1.TaskStatus
+	46, // 42: cronoq.v1.FailureGroup.tenants:type_name -> cronoq.v1.FailureGroup.TenantsEntry
+	39, // 43: cronoq.v1.ListFailuresResponse.groups:type_name -> cronoq.v1.FailureGroup
+	50, // 44: cronoq.v1.RedriveRequest.task:type_name -> cronoq.v1.TaskRef
+	58, // 45: cronoq.v1.RedriveResponse.forgotten:type_name -> cronoq.v1.JournalEntry
+	14, // 46: cronoq.v1.RedriveManyRequest.filter:type_name -> cronoq.v1.TaskFilter
+	2,  // 47: cronoq.v1.Tasks.Submit:input_type -> cronoq.v1.SubmitRequest
+	4,  // 48: cronoq.v1.Tasks.SubmitBatch:input_type -> cronoq.v1.SubmitBatchRequest
+	10, // 49: cronoq.v1.Tasks.Cancel:input_type -> cronoq.v1.CancelRequest
+	19, // 50: cronoq.v1.Tasks.Get:input_type -> cronoq.v1.GetRequest
+	20, // 51: cronoq.v1.Tasks.ListTasks:input_type -> cronoq.v1.ListTasksRequest
+	22, // 52: cronoq.v1.Tasks.Wait:input_type -> cronoq.v1.WaitRequest
+	26, // 53: cronoq.v1.Tasks.Watch:input_type -> cronoq.v1.WatchRequest
+	6,  // 54: cronoq.v1.Tasks.SubmitMany:input_type -> cronoq.v1.SubmitManyRequest
+	23, // 55: cronoq.v1.Tasks.WaitMany:input_type -> cronoq.v1.WaitManyRequest
+	26, // 56: cronoq.v1.Tasks.WatchBatches:input_type -> cronoq.v1.WatchRequest
+	12, // 57: cronoq.v1.Tasks.Retry:input_type -> cronoq.v1.RetryRequest
+	15, // 58: cronoq.v1.Tasks.Bulk:input_type -> cronoq.v1.BulkRequest
+	19, // 59: cronoq.v1.Tasks.Describe:input_type -> cronoq.v1.GetRequest
+	17, // 60: cronoq.v1.Tasks.Delete:input_type -> cronoq.v1.DeleteRequest
+	28, // 61: cronoq.v1.Tasks.SubmitColumns:input_type -> cronoq.v1.SubmitColumnsRequest
+	7,  // 62: cronoq.v1.Tasks.SubmitStream:input_type -> cronoq.v1.SubmitStreamRequest
+	33, // 63: cronoq.v1.Tasks.Signal:input_type -> cronoq.v1.SignalRequest
+	35, // 64: cronoq.v1.Tasks.ReadFeed:input_type -> cronoq.v1.ReadFeedRequest
+	37, // 65: cronoq.v1.Tasks.PollLive:input_type -> cronoq.v1.PollLiveRequest
+	20, // 66: cronoq.v1.Tasks.ListFailures:input_type -> cronoq.v1.ListTasksRequest
+	41, // 67: cronoq.v1.Tasks.Redrive:input_type -> cronoq.v1.RedriveRequest
+	43, // 68: cronoq.v1.Tasks.RedriveMany:input_type -> cronoq.v1.RedriveManyRequest
+	29, // 69: cronoq.v1.Tasks.SubmitTasks:input_type -> cronoq.v1.SubmitTasksRequest
+	3,  // 70: cronoq.v1.Tasks.Submit:output_type -> cronoq.v1.SubmitResponse
+	5,  // 71: cronoq.v1.Tasks.SubmitBatch:output_type -> cronoq.v1.SubmitBatchResponse
+	11, // 72: cronoq.v1.Tasks.Cancel:output_type -> cronoq.v1.CancelResponse
+	52, // 73: cronoq.v1.Tasks.Get:output_type -> cronoq.v1.TaskInfo
+	21, // 74: cronoq.v1.Tasks.ListTasks:output_type -> cronoq.v1.ListTasksResponse
+	48, // 75: cronoq.v1.Tasks.Wait:output_type -> cronoq.v1.TaskResult
+	53, // 76: cronoq.v1.Tasks.Watch:output_type -> cronoq.v1.StatusEvent
+	8,  // 77: cronoq.v1.Tasks.SubmitMany:output_type -> cronoq.v1.SubmitManyResponse
+	24, // 78: cronoq.v1.Tasks.WaitMany:output_type -> cronoq.v1.TaskResults
+	27, // 79: cronoq.v1.Tasks.WatchBatches:output_type -> cronoq.v1.StatusEvents
+	13, // 80: cronoq.v1.Tasks.Retry:output_type -> cronoq.v1.RetryResponse
+	16, // 81: cronoq.v1.Tasks.Bulk:output_type -> cronoq.v1.BulkResponse
+	59, // 82: cronoq.v1.Tasks.Describe:output_type -> cronoq.v1.TaskDetail
+	18, // 83: cronoq.v1.Tasks.Delete:output_type -> cronoq.v1.DeleteResponse
+	30, // 84: cronoq.v1.Tasks.SubmitColumns:output_type -> cronoq.v1.SubmitColumnsResponse
+	8,  // 85: cronoq.v1.Tasks.SubmitStream:output_type -> cronoq.v1.SubmitManyResponse
+	34, // 86: cronoq.v1.Tasks.Signal:output_type -> cronoq.v1.SignalResponse
+	36, // 87: cronoq.v1.Tasks.ReadFeed:output_type -> cronoq.v1.FeedPart
+	38, // 88: cronoq.v1.Tasks.PollLive:output_type -> cronoq.v1.PollLiveResponse
+	40, // 89: cronoq.v1.Tasks.ListFailures:output_type -> cronoq.v1.ListFailuresResponse
+	42, // 90: cronoq.v1.Tasks.Redrive:output_type -> cronoq.v1.RedriveResponse
+	16, // 91: cronoq.v1.Tasks.RedriveMany:output_type -> cronoq.v1.BulkResponse
+	30, // 92: cronoq.v1.Tasks.SubmitTasks:output_type -> cronoq.v1.SubmitColumnsResponse
+	70, // [70:93] is the sub-list for method output_type
+	47, // [47:70] is the sub-list for method input_type
+	47, // [47:47] is the sub-list for extension type_name
+	47, // [47:47] is the sub-list for extension extendee
+	0,  // [0:47] is the sub-list for field type_name
 }
 
 func init() { file_cronoq_v1_tasks_proto_init() }
@@ -3548,14 +3833,14 @@ func file_cronoq_v1_tasks_proto_init() {
 	file_cronoq_v1_tasks_proto_msgTypes[18].OneofWrappers = []any{}
 	file_cronoq_v1_tasks_proto_msgTypes[20].OneofWrappers = []any{}
 	file_cronoq_v1_tasks_proto_msgTypes[21].OneofWrappers = []any{}
-	file_cronoq_v1_tasks_proto_msgTypes[32].OneofWrappers = []any{}
+	file_cronoq_v1_tasks_proto_msgTypes[33].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cronoq_v1_tasks_proto_rawDesc), len(file_cronoq_v1_tasks_proto_rawDesc)),
-			NumEnums:      1,
-			NumMessages:   44,
+			NumEnums:      2,
+			NumMessages:   45,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -48,6 +48,7 @@ const (
 	Tasks_ListFailures_FullMethodName  = "/cronoq.v1.Tasks/ListFailures"
 	Tasks_Redrive_FullMethodName       = "/cronoq.v1.Tasks/Redrive"
 	Tasks_RedriveMany_FullMethodName   = "/cronoq.v1.Tasks/RedriveMany"
+	Tasks_SubmitTasks_FullMethodName   = "/cronoq.v1.Tasks/SubmitTasks"
 )
 
 // TasksClient is the client API for Tasks service.
@@ -111,6 +112,10 @@ type TasksClient interface {
 	Redrive(ctx context.Context, in *RedriveRequest, opts ...grpc.CallOption) (*RedriveResponse, error)
 	// Redrives one page of the tasks that match a filter. Subtasks are skipped.
 	RedriveMany(ctx context.Context, in *RedriveManyRequest, opts ...grpc.CallOption) (*BulkResponse, error)
+	// Submit, SubmitMany or SubmitBatch in columns, for tasks that differ. The call for tasks with a
+	// sequence: servers before protocol version 7 answer UNIMPLEMENTED and execute nothing, whereas
+	// their other calls would ignore the sequence.
+	SubmitTasks(ctx context.Context, in *SubmitTasksRequest, opts ...grpc.CallOption) (*SubmitColumnsResponse, error)
 }
 
 type tasksClient struct {
@@ -372,6 +377,16 @@ func (c *tasksClient) RedriveMany(ctx context.Context, in *RedriveManyRequest, o
 	return out, nil
 }
 
+func (c *tasksClient) SubmitTasks(ctx context.Context, in *SubmitTasksRequest, opts ...grpc.CallOption) (*SubmitColumnsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SubmitColumnsResponse)
+	err := c.cc.Invoke(ctx, Tasks_SubmitTasks_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // TasksServer is the server API for Tasks service.
 // All implementations must embed UnimplementedTasksServer
 // for forward compatibility.
@@ -433,6 +448,10 @@ type TasksServer interface {
 	Redrive(context.Context, *RedriveRequest) (*RedriveResponse, error)
 	// Redrives one page of the tasks that match a filter. Subtasks are skipped.
 	RedriveMany(context.Context, *RedriveManyRequest) (*BulkResponse, error)
+	// Submit, SubmitMany or SubmitBatch in columns, for tasks that differ. The call for tasks with a
+	// sequence: servers before protocol version 7 answer UNIMPLEMENTED and execute nothing, whereas
+	// their other calls would ignore the sequence.
+	SubmitTasks(context.Context, *SubmitTasksRequest) (*SubmitColumnsResponse, error)
 	mustEmbedUnimplementedTasksServer()
 }
 
@@ -508,6 +527,9 @@ func (UnimplementedTasksServer) Redrive(context.Context, *RedriveRequest) (*Redr
 }
 func (UnimplementedTasksServer) RedriveMany(context.Context, *RedriveManyRequest) (*BulkResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RedriveMany not implemented")
+}
+func (UnimplementedTasksServer) SubmitTasks(context.Context, *SubmitTasksRequest) (*SubmitColumnsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SubmitTasks not implemented")
 }
 func (UnimplementedTasksServer) mustEmbedUnimplementedTasksServer() {}
 func (UnimplementedTasksServer) testEmbeddedByValue()               {}
@@ -894,6 +916,24 @@ func _Tasks_RedriveMany_Handler(srv interface{}, ctx context.Context, dec func(i
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Tasks_SubmitTasks_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SubmitTasksRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(TasksServer).SubmitTasks(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Tasks_SubmitTasks_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(TasksServer).SubmitTasks(ctx, req.(*SubmitTasksRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Tasks_ServiceDesc is the grpc.ServiceDesc for Tasks service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -972,6 +1012,10 @@ var Tasks_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RedriveMany",
 			Handler:    _Tasks_RedriveMany_Handler,
+		},
+		{
+			MethodName: "SubmitTasks",
+			Handler:    _Tasks_SubmitTasks_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

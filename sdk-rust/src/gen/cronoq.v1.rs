@@ -142,6 +142,23 @@ pub struct TaskSpec {
     /// otherwise. Absent: it may start at any time.
     #[prost(double, optional, tag="24")]
     pub expires_in_s: ::core::option::Option<f64>,
+    /// Tasks of one pool and tenant with the same sequence run one at a time, in the order of admission.
+    /// It has the limits of a key. Servers before protocol version 7 ignore this field and the next
+    /// three, so send them only in SubmitTasks, in SaveRecurring, or after `Registered.sequences`. Empty:
+    /// none.
+    #[prost(string, tag="25")]
+    pub sequence: ::prost::alloc::string::String,
+    /// Which earlier tasks of its sequence it cancels. Needs `sequence`; excludes deps. Unspecified: none.
+    #[prost(enumeration="Supersede", tag="26")]
+    pub supersede: i32,
+    /// Bounds `delay_s`: seconds from the oldest submit in the unbroken chain of tasks that it supersedes,
+    /// up to one year. Needs `supersede` and a delay that is not longer. Absent: no bound.
+    #[prost(double, optional, tag="27")]
+    pub max_delay_s: ::core::option::Option<f64>,
+    /// Whether its sequence stops if it ends as failed or dead-lettered, until it is redriven or the
+    /// sequence is released. Needs `sequence`.
+    #[prost(bool, tag="28")]
+    pub hold_on_failure: bool,
 }
 /// Progress reported by a running attempt. Kept in memory; lost on a leader change.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -212,8 +229,8 @@ pub struct TaskInfo {
     /// Last progress reported. Absent: none.
     #[prost(message, optional, tag="18")]
     pub progress: ::core::option::Option<Progress>,
-    /// Human-readable description of what it waits for: a resource, label, kind, dependency, pool or
-    /// silent worker. Empty: no known reason.
+    /// Human-readable description of what it waits for: a resource, label, kind, dependency, pool,
+    /// sequence or silent worker. Empty: no known reason.
     #[prost(string, repeated, tag="19")]
     pub waiting_for: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Name of the schedule that created it. Empty: it was submitted.
@@ -231,6 +248,15 @@ pub struct TaskInfo {
     /// Whether it will not succeed, and stays live until its compensations have ended.
     #[prost(bool, tag="24")]
     pub compensating: bool,
+    /// Its sequence. Empty: none.
+    #[prost(string, tag="25")]
+    pub sequence: ::prost::alloc::string::String,
+    /// The task at the head of its sequence, which it waits for. 0: it waits for none.
+    #[prost(uint64, tag="26")]
+    pub sequence_head: u64,
+    /// The task that cancelled it by superseding it. 0: none did.
+    #[prost(uint64, tag="27")]
+    pub superseded_by: u64,
 }
 /// A task's result, or its current status if it has not ended.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -254,6 +280,9 @@ pub struct TaskResult {
     /// Media type of the output. Empty: not stated.
     #[prost(string, tag="6")]
     pub content_type: ::prost::alloc::string::String,
+    /// The task that cancelled it by superseding it. 0: none did.
+    #[prost(uint64, tag="7")]
+    pub superseded_by: u64,
 }
 /// One change of a task's status, or of its progress.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -286,6 +315,9 @@ pub struct StatusEvent {
     /// Progress reported last. Absent: none.
     #[prost(message, optional, tag="9")]
     pub progress: ::core::option::Option<Progress>,
+    /// The task that cancelled it by superseding it. 0: none did.
+    #[prost(uint64, tag="10")]
+    pub superseded_by: u64,
 }
 /// One attempt that did not succeed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -474,6 +506,33 @@ pub struct LeaseJournal {
     #[prost(message, repeated, tag="2")]
     pub entries: ::prost::alloc::vec::Vec<JournalEntry>,
 }
+/// One map of strings for each task. The entries of all maps follow each other; a name appears at most
+/// once in a map.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MapColumn {
+    /// How many entries each task has. Empty: no task has any.
+    #[prost(uint32, repeated, tag="1")]
+    pub counts: ::prost::alloc::vec::Vec<u32>,
+    /// The name of each entry.
+    #[prost(string, repeated, tag="2")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The value of each entry.
+    #[prost(string, repeated, tag="3")]
+    pub values: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// A MapColumn whose values are amounts.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AmountColumn {
+    /// How many entries each task has. Empty: no task has any.
+    #[prost(uint32, repeated, tag="1")]
+    pub counts: ::prost::alloc::vec::Vec<u32>,
+    /// The name of each entry.
+    #[prost(string, repeated, tag="2")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The amount of each entry.
+    #[prost(uint32, repeated, tag="3")]
+    pub values: ::prost::alloc::vec::Vec<u32>,
+}
 /// The priority class of a task, the main factor in the order of ready tasks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -659,6 +718,39 @@ impl MissPolicy {
             "MISS_POLICY_RUN_LATE" => Some(Self::RunLate),
             "MISS_POLICY_SKIP" => Some(Self::Skip),
             "MISS_POLICY_FAIL" => Some(Self::Fail),
+            _ => None,
+        }
+    }
+}
+/// Which earlier tasks of its sequence a new task cancels.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Supersede {
+    /// None.
+    Unspecified = 0,
+    /// The one that has not started and was itself submitted with `supersede`.
+    Waiting = 1,
+    /// That one, and the one that has started.
+    All = 2,
+}
+impl Supersede {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "SUPERSEDE_UNSPECIFIED",
+            Self::Waiting => "SUPERSEDE_WAITING",
+            Self::All => "SUPERSEDE_ALL",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SUPERSEDE_UNSPECIFIED" => Some(Self::Unspecified),
+            "SUPERSEDE_WAITING" => Some(Self::Waiting),
+            "SUPERSEDE_ALL" => Some(Self::All),
             _ => None,
         }
     }
@@ -1294,7 +1386,7 @@ pub struct ListResourcesResponse {
     #[prost(uint64, tag="3")]
     pub values_omitted: u64,
 }
-/// One page of workers or schedules.
+/// One page of workers, schedules or held sequences.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PageRequest {
     /// `next_after` of the previous response. Empty: from the start.
@@ -1654,6 +1746,61 @@ pub struct ListServersResponse {
     #[prost(string, repeated, tag="2")]
     pub unavailable_shards: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
+/// A sequence that has stopped because a task with `hold_on_failure` failed.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HeldSequence {
+    /// Its pool.
+    #[prost(string, tag="1")]
+    pub pool: ::prost::alloc::string::String,
+    /// Its tenant. Empty: none.
+    #[prost(string, tag="2")]
+    pub tenant: ::prost::alloc::string::String,
+    /// Its name.
+    #[prost(string, tag="3")]
+    pub sequence: ::prost::alloc::string::String,
+    /// The task that holds it.
+    #[prost(uint64, tag="4")]
+    pub task_id: u64,
+    /// When that task ended, in Unix nanoseconds.
+    #[prost(int64, tag="5")]
+    pub since_unix_ns: i64,
+    /// Live tasks that wait behind it.
+    #[prost(uint64, tag="6")]
+    pub waiting: u64,
+}
+/// The held sequences.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListHeldSequencesResponse {
+    /// One page of them.
+    #[prost(message, repeated, tag="1")]
+    pub sequences: ::prost::alloc::vec::Vec<HeldSequence>,
+    /// Names of shards that are missing. Empty: none are.
+    #[prost(string, repeated, tag="2")]
+    pub unavailable_shards: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Where the next page continues. Empty: there are no more.
+    #[prost(string, tag="3")]
+    pub next_after: ::prost::alloc::string::String,
+}
+/// One sequence to release.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReleaseSequenceRequest {
+    /// Its pool. Empty: "default", or the only pool there is.
+    #[prost(string, tag="1")]
+    pub pool: ::prost::alloc::string::String,
+    /// Its tenant. Empty: the credential's tenant, or none.
+    #[prost(string, tag="2")]
+    pub tenant: ::prost::alloc::string::String,
+    /// Its name. Required.
+    #[prost(string, tag="3")]
+    pub sequence: ::prost::alloc::string::String,
+}
+/// Outcome of a release.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReleaseSequenceResponse {
+    /// Whether the sequence was held.
+    #[prost(bool, tag="1")]
+    pub released: bool,
+}
 /// What happens while occurrences of a schedule overlap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -1907,10 +2054,14 @@ pub enum ErrorReason {
     /// RESOURCE_EXHAUSTED, 429: the task has too many unread signals, or its journal is full.
     MailboxFull = 47,
     /// FAILED_PRECONDITION, 409: the task cannot be redriven this way. Metadata `cause` is
-    /// `compensated`, `subtask_gone` or `damaged`, and `task_id` names the task that prevents it.
+    /// `compensated`, `subtask_gone`, `superseded` or `damaged`, and `task_id` names the task that
+    /// prevents it.
     NotRedrivable = 48,
     /// FAILED_PRECONDITION, 409: the answer needs stored data that is damaged. It is left as it is.
     DataDamaged = 49,
+    /// FAILED_PRECONDITION, 409: an earlier task of the same sequence in this request was refused. This
+    /// one was not admitted: send it again once that task is admitted or given up.
+    PredecessorRefused = 50,
 }
 impl ErrorReason {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1969,6 +2120,7 @@ impl ErrorReason {
             Self::MailboxFull => "ERROR_REASON_MAILBOX_FULL",
             Self::NotRedrivable => "ERROR_REASON_NOT_REDRIVABLE",
             Self::DataDamaged => "ERROR_REASON_DATA_DAMAGED",
+            Self::PredecessorRefused => "ERROR_REASON_PREDECESSOR_REFUSED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2024,6 +2176,7 @@ impl ErrorReason {
             "ERROR_REASON_MAILBOX_FULL" => Some(Self::MailboxFull),
             "ERROR_REASON_NOT_REDRIVABLE" => Some(Self::NotRedrivable),
             "ERROR_REASON_DATA_DAMAGED" => Some(Self::DataDamaged),
+            "ERROR_REASON_PREDECESSOR_REFUSED" => Some(Self::PredecessorRefused),
             _ => None,
         }
     }
@@ -2315,6 +2468,10 @@ pub struct ListTasksRequest {
     /// `TaskInfo.starter` shows. 0: no condition.
     #[prost(uint64, tag="16")]
     pub starter: u64,
+    /// In a sequence of this name. Servers before protocol version 7 ignore it, which `by_sequence` in
+    /// the response shows. Empty: no condition.
+    #[prost(string, tag="17")]
+    pub sequence: ::prost::alloc::string::String,
 }
 /// One page of a listing. It may be short, or empty, and still not be the last.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2331,6 +2488,9 @@ pub struct ListTasksResponse {
     /// Whether search fields were applied. False: the request had none, or the server predates them.
     #[prost(bool, tag="4")]
     pub searched: bool,
+    /// Whether `sequence` was applied. False: the request had none, or the server predates it.
+    #[prost(bool, tag="5")]
+    pub by_sequence: bool,
 }
 /// One task to wait for.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2442,7 +2602,53 @@ pub struct SubmitColumnsRequest {
     #[prost(bool, tag="5")]
     pub atomic: bool,
 }
-/// The outcomes of a SubmitColumns.
+/// Tasks in columns: task i is `templates\[template_indexes[i]\]` with the i-th entry of each column.
+/// A column is empty, or has one entry per task. An entry replaces the template's value unless it is
+/// empty or 0, so every field but payload and key may be sent in either place.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SubmitTasksRequest {
+    /// What tasks share; without payload and key. At least one, at most one per task. A field that the
+    /// server does not know refuses the request.
+    #[prost(message, repeated, tag="1")]
+    pub templates: ::prost::alloc::vec::Vec<TaskSpec>,
+    /// Each task's template. Empty: all tasks have the first.
+    #[prost(uint32, repeated, tag="2")]
+    pub template_indexes: ::prost::alloc::vec::Vec<u32>,
+    /// One per task, at least 1, at most 1000 (the server's limit may differ).
+    #[prost(bytes="bytes", repeated, tag="3")]
+    pub payloads: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Column of `TaskSpec.key`.
+    #[prost(string, repeated, tag="4")]
+    pub keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// How the tasks are admitted. Unspecified: each on its own.
+    #[prost(enumeration="SubmitMode", tag="5")]
+    pub mode: i32,
+    /// Column of `TaskSpec.kind`.
+    #[prost(string, repeated, tag="6")]
+    pub kinds: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Column of `TaskSpec.priority`.
+    #[prost(enumeration="Priority", repeated, tag="7")]
+    pub priorities: ::prost::alloc::vec::Vec<i32>,
+    /// Column of `TaskSpec.tenant`.
+    #[prost(string, repeated, tag="8")]
+    pub tenants: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Column of `TaskSpec.tags`.
+    #[prost(message, optional, tag="9")]
+    pub tags: ::core::option::Option<MapColumn>,
+    /// Column of `TaskSpec.resources`.
+    #[prost(message, optional, tag="10")]
+    pub resources: ::core::option::Option<AmountColumn>,
+    /// Column of `TaskSpec.trace_context`.
+    #[prost(message, optional, tag="11")]
+    pub trace_contexts: ::core::option::Option<MapColumn>,
+    /// Column of `TaskSpec.delay_s`.
+    #[prost(double, repeated, tag="12")]
+    pub delays_s: ::prost::alloc::vec::Vec<f64>,
+    /// Column of `TaskSpec.sequence`.
+    #[prost(string, repeated, tag="13")]
+    pub sequences: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// The outcomes of a SubmitColumns or SubmitTasks.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SubmitColumnsResponse {
     /// One per task, in the order of the request; 0 for one that was refused.
@@ -2632,6 +2838,9 @@ pub struct ListFailuresResponse {
     /// Names of shards whose tasks are missing. Empty: none are.
     #[prost(string, repeated, tag="3")]
     pub unavailable_shards: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// As in ListTasksResponse.
+    #[prost(bool, tag="4")]
+    pub by_sequence: bool,
 }
 /// One task to redrive.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2741,6 +2950,44 @@ impl BulkAction {
         }
     }
 }
+/// How the tasks of a SubmitTasks are admitted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum SubmitMode {
+    /// Defaults to MANY.
+    Unspecified = 0,
+    /// As by SubmitMany: each on its own, without waiting for capacity. After a refusal, the later tasks
+    /// of the same sequence are refused with PREDECESSOR_REFUSED.
+    Many = 1,
+    /// As by SubmitBatch: all or none.
+    Batch = 2,
+    /// As by Submit without `wait`: exactly one task, which may wait for capacity.
+    One = 3,
+}
+impl SubmitMode {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "SUBMIT_MODE_UNSPECIFIED",
+            Self::Many => "SUBMIT_MODE_MANY",
+            Self::Batch => "SUBMIT_MODE_BATCH",
+            Self::One => "SUBMIT_MODE_ONE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SUBMIT_MODE_UNSPECIFIED" => Some(Self::Unspecified),
+            "SUBMIT_MODE_MANY" => Some(Self::Many),
+            "SUBMIT_MODE_BATCH" => Some(Self::Batch),
+            "SUBMIT_MODE_ONE" => Some(Self::One),
+            _ => None,
+        }
+    }
+}
 /// How far to move the clock.
 #[derive(Clone, Copy, PartialEq, ::prost::Message)]
 pub struct AdvanceRequest {
@@ -2836,6 +3083,9 @@ pub struct Register {
     /// Whether the worker reads LeaseColumns.
     #[prost(bool, tag="9")]
     pub columns: bool,
+    /// Whether it also reads the columns of LeaseColumns from `kinds` on. Needs `columns`.
+    #[prost(bool, tag="10")]
+    pub task_columns: bool,
 }
 /// The disconnected session that a worker wants to resume.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3001,7 +3251,7 @@ pub struct Heartbeats {
     /// Progress updates for some of them. Empty: none.
     #[prost(message, repeated, tag="2")]
     pub progress: ::prost::alloc::vec::Vec<LeaseProgress>,
-    /// Sequence number within the stream, from 1.
+    /// Sequence number, from 1. Continues across streams.
     #[prost(uint64, tag="3")]
     pub number: u64,
     /// Highest lease id read so far: a lease up to it that is neither named nor reported was lost.
@@ -3099,6 +3349,10 @@ pub struct Registered {
     /// Most bytes of contents and messages in one journal (version 6).
     #[prost(uint64, tag="12")]
     pub max_journal_bytes: u64,
+    /// Whether the server reads the sequence options of subtasks and compensations. False: it would ignore
+    /// them, so do not send them.
+    #[prost(bool, tag="13")]
+    pub sequences: bool,
 }
 /// One attempt to run.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3254,7 +3508,9 @@ pub struct Output {
     pub status: i32,
 }
 /// Attempts in columns, in the order of their leases: attempt i is `shared\[shared_indexes[i]\]` with
-/// the i-th lease, task id, payload and key.
+/// the i-th entry of each column. The columns from `kinds` on come only if Register set `task_columns`.
+/// Each of them is empty or has one entry per attempt, which replaces the shared value unless it is empty
+/// or 0.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LeaseColumns {
     /// What attempts share; without lease, task id, payload and key.
@@ -3275,6 +3531,21 @@ pub struct LeaseColumns {
     /// One per attempt, empty for a task without a key. Empty: no task has a key.
     #[prost(string, repeated, tag="6")]
     pub keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Column of `Lease.kind`.
+    #[prost(string, repeated, tag="7")]
+    pub kinds: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Column of `Lease.priority`.
+    #[prost(enumeration="Priority", repeated, tag="8")]
+    pub priorities: ::prost::alloc::vec::Vec<i32>,
+    /// Column of `Lease.tags`.
+    #[prost(message, optional, tag="9")]
+    pub tags: ::core::option::Option<MapColumn>,
+    /// Column of `Lease.trace_context`.
+    #[prost(message, optional, tag="10")]
+    pub trace_contexts: ::core::option::Option<MapColumn>,
+    /// Column of `Lease.deadline_unix_ns`.
+    #[prost(int64, repeated, tag="11")]
+    pub deadlines_unix_ns: ::prost::alloc::vec::Vec<i64>,
 }
 /// The same as one Complete for each lease, in this order.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -645,6 +645,78 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("cronoq.v1.Admin", "ListServers"));
             self.inner.unary(req, path, codec).await
         }
+        pub async fn save_recurring(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RecurringRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PutRecurringResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cronoq.v1.Admin/SaveRecurring",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cronoq.v1.Admin", "SaveRecurring"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn list_held_sequences(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PageRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListHeldSequencesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cronoq.v1.Admin/ListHeldSequences",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cronoq.v1.Admin", "ListHeldSequences"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn release_sequence(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReleaseSequenceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReleaseSequenceResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cronoq.v1.Admin/ReleaseSequence",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cronoq.v1.Admin", "ReleaseSequence"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -805,6 +877,27 @@ pub mod admin_server {
             request: tonic::Request<super::Empty>,
         ) -> std::result::Result<
             tonic::Response<super::ListServersResponse>,
+            tonic::Status,
+        >;
+        async fn save_recurring(
+            &self,
+            request: tonic::Request<super::RecurringRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PutRecurringResponse>,
+            tonic::Status,
+        >;
+        async fn list_held_sequences(
+            &self,
+            request: tonic::Request<super::PageRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListHeldSequencesResponse>,
+            tonic::Status,
+        >;
+        async fn release_sequence(
+            &self,
+            request: tonic::Request<super::ReleaseSequenceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReleaseSequenceResponse>,
             tonic::Status,
         >;
     }
@@ -1928,6 +2021,137 @@ pub mod admin_server {
                     };
                     Box::pin(fut)
                 }
+                "/cronoq.v1.Admin/SaveRecurring" => {
+                    #[allow(non_camel_case_types)]
+                    struct SaveRecurringSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::RecurringRequest>
+                    for SaveRecurringSvc<T> {
+                        type Response = super::PutRecurringResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RecurringRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::save_recurring(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SaveRecurringSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cronoq.v1.Admin/ListHeldSequences" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListHeldSequencesSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::PageRequest>
+                    for ListHeldSequencesSvc<T> {
+                        type Response = super::ListHeldSequencesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PageRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::list_held_sequences(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListHeldSequencesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cronoq.v1.Admin/ReleaseSequence" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReleaseSequenceSvc<T: Admin>(pub Arc<T>);
+                    impl<
+                        T: Admin,
+                    > tonic::server::UnaryService<super::ReleaseSequenceRequest>
+                    for ReleaseSequenceSvc<T> {
+                        type Response = super::ReleaseSequenceResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReleaseSequenceRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::release_sequence(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReleaseSequenceSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 _ => {
                     Box::pin(async move {
                         let mut response = http::Response::new(
@@ -2513,6 +2737,30 @@ pub mod tasks_client {
                 .insert(GrpcMethod::new("cronoq.v1.Tasks", "RedriveMany"));
             self.inner.unary(req, path, codec).await
         }
+        pub async fn submit_tasks(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SubmitTasksRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SubmitColumnsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cronoq.v1.Tasks/SubmitTasks",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cronoq.v1.Tasks", "SubmitTasks"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -2664,6 +2912,13 @@ pub mod tasks_server {
             &self,
             request: tonic::Request<super::RedriveManyRequest>,
         ) -> std::result::Result<tonic::Response<super::BulkResponse>, tonic::Status>;
+        async fn submit_tasks(
+            &self,
+            request: tonic::Request<super::SubmitTasksRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SubmitColumnsResponse>,
+            tonic::Status,
+        >;
     }
     #[derive(Debug)]
     pub struct TasksServer<T> {
@@ -3688,6 +3943,49 @@ pub mod tasks_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RedriveManySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cronoq.v1.Tasks/SubmitTasks" => {
+                    #[allow(non_camel_case_types)]
+                    struct SubmitTasksSvc<T: Tasks>(pub Arc<T>);
+                    impl<T: Tasks> tonic::server::UnaryService<super::SubmitTasksRequest>
+                    for SubmitTasksSvc<T> {
+                        type Response = super::SubmitColumnsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SubmitTasksRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Tasks>::submit_tasks(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SubmitTasksSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -157,6 +157,21 @@ class AdminStub(object):
                 request_serializer=cronoq_dot_v1_dot_task__pb2.Empty.SerializeToString,
                 response_deserializer=cronoq_dot_v1_dot_admin__pb2.ListServersResponse.FromString,
                 _registered_method=True)
+        self.SaveRecurring = channel.unary_unary(
+                '/cronoq.v1.Admin/SaveRecurring',
+                request_serializer=cronoq_dot_v1_dot_admin__pb2.RecurringRequest.SerializeToString,
+                response_deserializer=cronoq_dot_v1_dot_admin__pb2.PutRecurringResponse.FromString,
+                _registered_method=True)
+        self.ListHeldSequences = channel.unary_unary(
+                '/cronoq.v1.Admin/ListHeldSequences',
+                request_serializer=cronoq_dot_v1_dot_admin__pb2.PageRequest.SerializeToString,
+                response_deserializer=cronoq_dot_v1_dot_admin__pb2.ListHeldSequencesResponse.FromString,
+                _registered_method=True)
+        self.ReleaseSequence = channel.unary_unary(
+                '/cronoq.v1.Admin/ReleaseSequence',
+                request_serializer=cronoq_dot_v1_dot_admin__pb2.ReleaseSequenceRequest.SerializeToString,
+                response_deserializer=cronoq_dot_v1_dot_admin__pb2.ReleaseSequenceResponse.FromString,
+                _registered_method=True)
 
 
 class AdminServicer(object):
@@ -332,6 +347,28 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SaveRecurring(self, request, context):
+        """PutRecurring for a template with a sequence, which servers that lack this call would ignore. A
+        field that the server does not know refuses the request.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListHeldSequences(self, request, context):
+        """Lists one page of the sequences that a failed task holds.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReleaseSequence(self, request, context):
+        """Lets a held sequence continue without the task that failed.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdminServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -454,6 +491,21 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.ListServers,
                     request_deserializer=cronoq_dot_v1_dot_task__pb2.Empty.FromString,
                     response_serializer=cronoq_dot_v1_dot_admin__pb2.ListServersResponse.SerializeToString,
+            ),
+            'SaveRecurring': grpc.unary_unary_rpc_method_handler(
+                    servicer.SaveRecurring,
+                    request_deserializer=cronoq_dot_v1_dot_admin__pb2.RecurringRequest.FromString,
+                    response_serializer=cronoq_dot_v1_dot_admin__pb2.PutRecurringResponse.SerializeToString,
+            ),
+            'ListHeldSequences': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListHeldSequences,
+                    request_deserializer=cronoq_dot_v1_dot_admin__pb2.PageRequest.FromString,
+                    response_serializer=cronoq_dot_v1_dot_admin__pb2.ListHeldSequencesResponse.SerializeToString,
+            ),
+            'ReleaseSequence': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReleaseSequence,
+                    request_deserializer=cronoq_dot_v1_dot_admin__pb2.ReleaseSequenceRequest.FromString,
+                    response_serializer=cronoq_dot_v1_dot_admin__pb2.ReleaseSequenceResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -1105,6 +1157,87 @@ class Admin(object):
             '/cronoq.v1.Admin/ListServers',
             cronoq_dot_v1_dot_task__pb2.Empty.SerializeToString,
             cronoq_dot_v1_dot_admin__pb2.ListServersResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SaveRecurring(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/cronoq.v1.Admin/SaveRecurring',
+            cronoq_dot_v1_dot_admin__pb2.RecurringRequest.SerializeToString,
+            cronoq_dot_v1_dot_admin__pb2.PutRecurringResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListHeldSequences(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/cronoq.v1.Admin/ListHeldSequences',
+            cronoq_dot_v1_dot_admin__pb2.PageRequest.SerializeToString,
+            cronoq_dot_v1_dot_admin__pb2.ListHeldSequencesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReleaseSequence(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/cronoq.v1.Admin/ReleaseSequence',
+            cronoq_dot_v1_dot_admin__pb2.ReleaseSequenceRequest.SerializeToString,
+            cronoq_dot_v1_dot_admin__pb2.ReleaseSequenceResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -149,10 +149,15 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """RESOURCE_EXHAUSTED, 429: the task has too many unread signals, or its journal is full."""
     ERROR_REASON_NOT_REDRIVABLE: _ErrorReason.ValueType  # 48
     """FAILED_PRECONDITION, 409: the task cannot be redriven this way. Metadata `cause` is
-    `compensated`, `subtask_gone` or `damaged`, and `task_id` names the task that prevents it.
+    `compensated`, `subtask_gone`, `superseded` or `damaged`, and `task_id` names the task that
+    prevents it.
     """
     ERROR_REASON_DATA_DAMAGED: _ErrorReason.ValueType  # 49
     """FAILED_PRECONDITION, 409: the answer needs stored data that is damaged. It is left as it is."""
+    ERROR_REASON_PREDECESSOR_REFUSED: _ErrorReason.ValueType  # 50
+    """FAILED_PRECONDITION, 409: an earlier task of the same sequence in this request was refused. This
+    one was not admitted: send it again once that task is admitted or given up.
+    """
 
 class ErrorReason(_ErrorReason, metaclass=_ErrorReasonEnumTypeWrapper):
     """The machine-readable reason of a refusal. The comment of each value names the gRPC status and
@@ -261,8 +266,13 @@ ERROR_REASON_MAILBOX_FULL: ErrorReason.ValueType  # 47
 """RESOURCE_EXHAUSTED, 429: the task has too many unread signals, or its journal is full."""
 ERROR_REASON_NOT_REDRIVABLE: ErrorReason.ValueType  # 48
 """FAILED_PRECONDITION, 409: the task cannot be redriven this way. Metadata `cause` is
-`compensated`, `subtask_gone` or `damaged`, and `task_id` names the task that prevents it.
+`compensated`, `subtask_gone`, `superseded` or `damaged`, and `task_id` names the task that
+prevents it.
 """
 ERROR_REASON_DATA_DAMAGED: ErrorReason.ValueType  # 49
 """FAILED_PRECONDITION, 409: the answer needs stored data that is damaged. It is left as it is."""
+ERROR_REASON_PREDECESSOR_REFUSED: ErrorReason.ValueType  # 50
+"""FAILED_PRECONDITION, 409: an earlier task of the same sequence in this request was refused. This
+one was not admitted: send it again once that task is admitted or given up.
+"""
 Global___ErrorReason: _TypeAlias = ErrorReason  # noqa: Y015

@@ -181,6 +181,30 @@ MISS_POLICY_FAIL: MissPolicy.ValueType  # 3
 """It ends as failed."""
 Global___MissPolicy: _TypeAlias = MissPolicy  # noqa: Y015
 
+class _Supersede:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _SupersedeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Supersede.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    SUPERSEDE_UNSPECIFIED: _Supersede.ValueType  # 0
+    """None."""
+    SUPERSEDE_WAITING: _Supersede.ValueType  # 1
+    """The one that has not started and was itself submitted with `supersede`."""
+    SUPERSEDE_ALL: _Supersede.ValueType  # 2
+    """That one, and the one that has started."""
+
+class Supersede(_Supersede, metaclass=_SupersedeEnumTypeWrapper):
+    """Which earlier tasks of its sequence a new task cancels."""
+
+SUPERSEDE_UNSPECIFIED: Supersede.ValueType  # 0
+"""None."""
+SUPERSEDE_WAITING: Supersede.ValueType  # 1
+"""The one that has not started and was itself submitted with `supersede`."""
+SUPERSEDE_ALL: Supersede.ValueType  # 2
+"""That one, and the one that has started."""
+Global___Supersede: _TypeAlias = Supersede  # noqa: Y015
+
 class _EntryKind:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -533,6 +557,10 @@ class TaskSpec(_message.Message):
     DELAY_S_FIELD_NUMBER: _builtins.int
     NOT_BEFORE_UNIX_NS_FIELD_NUMBER: _builtins.int
     EXPIRES_IN_S_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    SUPERSEDE_FIELD_NUMBER: _builtins.int
+    MAX_DELAY_S_FIELD_NUMBER: _builtins.int
+    HOLD_ON_FAILURE_FIELD_NUMBER: _builtins.int
     payload: _builtins.bytes
     """Input of the handler, not interpreted by the server. Together with the rest of the task at
     most 64 KiB less than the server's message limit. Empty: an empty input.
@@ -584,6 +612,22 @@ class TaskSpec(_message.Message):
     expires_in_s: _builtins.float
     """Seconds after admission, 0 to one year, by which it must have started; it ends as missed
     otherwise. Absent: it may start at any time.
+    """
+    sequence: _builtins.str
+    """Tasks of one pool and tenant with the same sequence run one at a time, in the order of admission.
+    It has the limits of a key. Servers before protocol version 7 ignore this field and the next
+    three, so send them only in SubmitTasks, in SaveRecurring, or after `Registered.sequences`. Empty:
+    none.
+    """
+    supersede: Global___Supersede.ValueType
+    """Which earlier tasks of its sequence it cancels. Needs `sequence`; excludes deps. Unspecified: none."""
+    max_delay_s: _builtins.float
+    """Bounds `delay_s`: seconds from the oldest submit in the unbroken chain of tasks that it supersedes,
+    up to one year. Needs `supersede` and a delay that is not longer. Absent: no bound.
+    """
+    hold_on_failure: _builtins.bool
+    """Whether its sequence stops if it ends as failed or dead-lettered, until it is redriven or the
+    sequence is released. Needs `sequence`.
     """
     @_builtins.property
     def retry(self) -> Global___RetryPolicy:
@@ -642,10 +686,14 @@ class TaskSpec(_message.Message):
         delay_s: _builtins.float | None = ...,
         not_before_unix_ns: _builtins.int | None = ...,
         expires_in_s: _builtins.float | None = ...,
+        sequence: _builtins.str = ...,
+        supersede: Global___Supersede.ValueType = ...,
+        max_delay_s: _builtins.float | None = ...,
+        hold_on_failure: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_deadline_in_s", b"_deadline_in_s", "_deadline_unix_ns", b"_deadline_unix_ns", "_delay_s", b"_delay_s", "_duration_hint_s", b"_duration_hint_s", "_expires_in_s", b"_expires_in_s", "_not_before_unix_ns", b"_not_before_unix_ns", "_start_in_s", b"_start_in_s", "_start_unix_ns", b"_start_unix_ns", "_timeout_s", b"_timeout_s", "_tolerance_s", b"_tolerance_s", "deadline_in_s", b"deadline_in_s", "deadline_unix_ns", b"deadline_unix_ns", "delay_s", b"delay_s", "duration_hint_s", b"duration_hint_s", "expires_in_s", b"expires_in_s", "not_before_unix_ns", b"not_before_unix_ns", "retry", b"retry", "start_in_s", b"start_in_s", "start_unix_ns", b"start_unix_ns", "timeout_s", b"timeout_s", "tolerance_s", b"tolerance_s"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_deadline_in_s", b"_deadline_in_s", "_deadline_unix_ns", b"_deadline_unix_ns", "_delay_s", b"_delay_s", "_duration_hint_s", b"_duration_hint_s", "_expires_in_s", b"_expires_in_s", "_max_delay_s", b"_max_delay_s", "_not_before_unix_ns", b"_not_before_unix_ns", "_start_in_s", b"_start_in_s", "_start_unix_ns", b"_start_unix_ns", "_timeout_s", b"_timeout_s", "_tolerance_s", b"_tolerance_s", "deadline_in_s", b"deadline_in_s", "deadline_unix_ns", b"deadline_unix_ns", "delay_s", b"delay_s", "duration_hint_s", b"duration_hint_s", "expires_in_s", b"expires_in_s", "max_delay_s", b"max_delay_s", "not_before_unix_ns", b"not_before_unix_ns", "retry", b"retry", "start_in_s", b"start_in_s", "start_unix_ns", b"start_unix_ns", "timeout_s", b"timeout_s", "tolerance_s", b"tolerance_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_deadline_in_s", b"_deadline_in_s", "_deadline_unix_ns", b"_deadline_unix_ns", "_delay_s", b"_delay_s", "_duration_hint_s", b"_duration_hint_s", "_expires_in_s", b"_expires_in_s", "_not_before_unix_ns", b"_not_before_unix_ns", "_start_in_s", b"_start_in_s", "_start_unix_ns", b"_start_unix_ns", "_timeout_s", b"_timeout_s", "_tolerance_s", b"_tolerance_s", "content_type", b"content_type", "deadline_in_s", b"deadline_in_s", "deadline_unix_ns", b"deadline_unix_ns", "delay_s", b"delay_s", "deps", b"deps", "duration_hint_s", b"duration_hint_s", "expires_in_s", b"expires_in_s", "key", b"key", "kind", b"kind", "labels", b"labels", "not_before_unix_ns", b"not_before_unix_ns", "on_miss", b"on_miss", "payload", b"payload", "pool", b"pool", "priority", b"priority", "resources", b"resources", "retry", b"retry", "start_in_s", b"start_in_s", "start_unix_ns", b"start_unix_ns", "tags", b"tags", "tenant", b"tenant", "timeout_s", b"timeout_s", "tolerance_s", b"tolerance_s", "trace_context", b"trace_context"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_deadline_in_s", b"_deadline_in_s", "_deadline_unix_ns", b"_deadline_unix_ns", "_delay_s", b"_delay_s", "_duration_hint_s", b"_duration_hint_s", "_expires_in_s", b"_expires_in_s", "_max_delay_s", b"_max_delay_s", "_not_before_unix_ns", b"_not_before_unix_ns", "_start_in_s", b"_start_in_s", "_start_unix_ns", b"_start_unix_ns", "_timeout_s", b"_timeout_s", "_tolerance_s", b"_tolerance_s", "content_type", b"content_type", "deadline_in_s", b"deadline_in_s", "deadline_unix_ns", b"deadline_unix_ns", "delay_s", b"delay_s", "deps", b"deps", "duration_hint_s", b"duration_hint_s", "expires_in_s", b"expires_in_s", "hold_on_failure", b"hold_on_failure", "key", b"key", "kind", b"kind", "labels", b"labels", "max_delay_s", b"max_delay_s", "not_before_unix_ns", b"not_before_unix_ns", "on_miss", b"on_miss", "payload", b"payload", "pool", b"pool", "priority", b"priority", "resources", b"resources", "retry", b"retry", "sequence", b"sequence", "start_in_s", b"start_in_s", "start_unix_ns", b"start_unix_ns", "supersede", b"supersede", "tags", b"tags", "tenant", b"tenant", "timeout_s", b"timeout_s", "tolerance_s", b"tolerance_s", "trace_context", b"trace_context"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__deadline_in_s: _TypeAlias = _typing.Literal["deadline_in_s"]  # noqa: Y015
     _WhichOneofArgType__deadline_in_s: _TypeAlias = _typing.Literal["_deadline_in_s", b"_deadline_in_s"]  # noqa: Y015
@@ -657,6 +705,8 @@ class TaskSpec(_message.Message):
     _WhichOneofArgType__duration_hint_s: _TypeAlias = _typing.Literal["_duration_hint_s", b"_duration_hint_s"]  # noqa: Y015
     _WhichOneofReturnType__expires_in_s: _TypeAlias = _typing.Literal["expires_in_s"]  # noqa: Y015
     _WhichOneofArgType__expires_in_s: _TypeAlias = _typing.Literal["_expires_in_s", b"_expires_in_s"]  # noqa: Y015
+    _WhichOneofReturnType__max_delay_s: _TypeAlias = _typing.Literal["max_delay_s"]  # noqa: Y015
+    _WhichOneofArgType__max_delay_s: _TypeAlias = _typing.Literal["_max_delay_s", b"_max_delay_s"]  # noqa: Y015
     _WhichOneofReturnType__not_before_unix_ns: _TypeAlias = _typing.Literal["not_before_unix_ns"]  # noqa: Y015
     _WhichOneofArgType__not_before_unix_ns: _TypeAlias = _typing.Literal["_not_before_unix_ns", b"_not_before_unix_ns"]  # noqa: Y015
     _WhichOneofReturnType__start_in_s: _TypeAlias = _typing.Literal["start_in_s"]  # noqa: Y015
@@ -677,6 +727,8 @@ class TaskSpec(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__duration_hint_s) -> _WhichOneofReturnType__duration_hint_s | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__expires_in_s) -> _WhichOneofReturnType__expires_in_s | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__max_delay_s) -> _WhichOneofReturnType__max_delay_s | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__not_before_unix_ns) -> _WhichOneofReturnType__not_before_unix_ns | None: ...
     @_typing.overload
@@ -790,6 +842,9 @@ class TaskInfo(_message.Message):
     JOURNAL_FIELD_NUMBER: _builtins.int
     WORKER_FIELD_NUMBER: _builtins.int
     COMPENSATING_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    SEQUENCE_HEAD_FIELD_NUMBER: _builtins.int
+    SUPERSEDED_BY_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """Id. 0: asked for by key, and its row still waits in an outbox."""
     status: Global___TaskStatus.ValueType
@@ -832,6 +887,12 @@ class TaskInfo(_message.Message):
     """Name of the worker that runs it. Empty: it is not running, or the worker gave none."""
     compensating: _builtins.bool
     """Whether it will not succeed, and stays live until its compensations have ended."""
+    sequence: _builtins.str
+    """Its sequence. Empty: none."""
+    sequence_head: _builtins.int
+    """The task at the head of its sequence, which it waits for. 0: it waits for none."""
+    superseded_by: _builtins.int
+    """The task that cancelled it by superseding it. 0: none did."""
     @_builtins.property
     def tags(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Its tags. Empty: none."""
@@ -846,8 +907,8 @@ class TaskInfo(_message.Message):
 
     @_builtins.property
     def waiting_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Human-readable description of what it waits for: a resource, label, kind, dependency, pool or
-        silent worker. Empty: no known reason.
+        """Human-readable description of what it waits for: a resource, label, kind, dependency, pool,
+        sequence or silent worker. Empty: no known reason.
         """
 
     def __init__(
@@ -877,10 +938,13 @@ class TaskInfo(_message.Message):
         journal: _builtins.int = ...,
         worker: _builtins.str = ...,
         compensating: _builtins.bool = ...,
+        sequence: _builtins.str = ...,
+        sequence_head: _builtins.int = ...,
+        superseded_by: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_created_unix_ns", b"_created_unix_ns", "_finished_unix_ns", b"_finished_unix_ns", "_next_run_unix_ns", b"_next_run_unix_ns", "_started_unix_ns", b"_started_unix_ns", "created_unix_ns", b"created_unix_ns", "finished_unix_ns", b"finished_unix_ns", "next_run_unix_ns", b"next_run_unix_ns", "progress", b"progress", "started_unix_ns", b"started_unix_ns"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_created_unix_ns", b"_created_unix_ns", "_finished_unix_ns", b"_finished_unix_ns", "_next_run_unix_ns", b"_next_run_unix_ns", "_started_unix_ns", b"_started_unix_ns", "attempt", b"attempt", "compensating", b"compensating", "created_unix_ns", b"created_unix_ns", "finished_unix_ns", b"finished_unix_ns", "id", b"id", "journal", b"journal", "key", b"key", "kind", b"kind", "labels", b"labels", "max_attempts", b"max_attempts", "message", b"message", "next_run_unix_ns", b"next_run_unix_ns", "output_available", b"output_available", "pool", b"pool", "priority", b"priority", "progress", b"progress", "schedule", b"schedule", "started_unix_ns", b"started_unix_ns", "starter", b"starter", "status", b"status", "tags", b"tags", "tenant", b"tenant", "waiting_for", b"waiting_for", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_created_unix_ns", b"_created_unix_ns", "_finished_unix_ns", b"_finished_unix_ns", "_next_run_unix_ns", b"_next_run_unix_ns", "_started_unix_ns", b"_started_unix_ns", "attempt", b"attempt", "compensating", b"compensating", "created_unix_ns", b"created_unix_ns", "finished_unix_ns", b"finished_unix_ns", "id", b"id", "journal", b"journal", "key", b"key", "kind", b"kind", "labels", b"labels", "max_attempts", b"max_attempts", "message", b"message", "next_run_unix_ns", b"next_run_unix_ns", "output_available", b"output_available", "pool", b"pool", "priority", b"priority", "progress", b"progress", "schedule", b"schedule", "sequence", b"sequence", "sequence_head", b"sequence_head", "started_unix_ns", b"started_unix_ns", "starter", b"starter", "status", b"status", "superseded_by", b"superseded_by", "tags", b"tags", "tenant", b"tenant", "waiting_for", b"waiting_for", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__created_unix_ns: _TypeAlias = _typing.Literal["created_unix_ns"]  # noqa: Y015
     _WhichOneofArgType__created_unix_ns: _TypeAlias = _typing.Literal["_created_unix_ns", b"_created_unix_ns"]  # noqa: Y015
@@ -913,6 +977,7 @@ class TaskResult(_message.Message):
     MESSAGE_FIELD_NUMBER: _builtins.int
     OUTPUT_AVAILABLE_FIELD_NUMBER: _builtins.int
     CONTENT_TYPE_FIELD_NUMBER: _builtins.int
+    SUPERSEDED_BY_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """Id."""
     status: Global___TaskStatus.ValueType
@@ -927,6 +992,8 @@ class TaskResult(_message.Message):
     """Whether the output can be fetched; false after it was dropped, though the task succeeded."""
     content_type: _builtins.str
     """Media type of the output. Empty: not stated."""
+    superseded_by: _builtins.int
+    """The task that cancelled it by superseding it. 0: none did."""
     def __init__(
         self,
         *,
@@ -936,10 +1003,11 @@ class TaskResult(_message.Message):
         message: _builtins.str = ...,
         output_available: _builtins.bool = ...,
         content_type: _builtins.str = ...,
+        superseded_by: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_output", b"_output", "output", b"output"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_output", b"_output", "content_type", b"content_type", "id", b"id", "message", b"message", "output", b"output", "output_available", b"output_available", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_output", b"_output", "content_type", b"content_type", "id", b"id", "message", b"message", "output", b"output", "output_available", b"output_available", "status", b"status", "superseded_by", b"superseded_by"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__output: _TypeAlias = _typing.Literal["output"]  # noqa: Y015
     _WhichOneofArgType__output: _TypeAlias = _typing.Literal["_output", b"_output"]  # noqa: Y015
@@ -962,6 +1030,7 @@ class StatusEvent(_message.Message):
     MESSAGE_FIELD_NUMBER: _builtins.int
     CURSOR_FIELD_NUMBER: _builtins.int
     PROGRESS_FIELD_NUMBER: _builtins.int
+    SUPERSEDED_BY_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """Id of the task. 0: no task; the event carries only a cursor."""
     pool: _builtins.str
@@ -980,6 +1049,8 @@ class StatusEvent(_message.Message):
     """Opaque; a watch that resumes with it misses no terminal event after this event. Empty: from a
     server that cannot resume, or bookmarks were not asked for.
     """
+    superseded_by: _builtins.int
+    """The task that cancelled it by superseding it. 0: none did."""
     @_builtins.property
     def progress(self) -> Global___Progress:
         """Progress reported last. Absent: none."""
@@ -996,10 +1067,11 @@ class StatusEvent(_message.Message):
         message: _builtins.str = ...,
         cursor: _builtins.bytes = ...,
         progress: Global___Progress | None = ...,
+        superseded_by: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["progress", b"progress"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ns", b"at_unix_ns", "attempt", b"attempt", "cursor", b"cursor", "id", b"id", "key", b"key", "message", b"message", "pool", b"pool", "progress", b"progress", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ns", b"at_unix_ns", "attempt", b"attempt", "cursor", b"cursor", "id", b"id", "key", b"key", "message", b"message", "pool", b"pool", "progress", b"progress", "status", b"status", "superseded_by", b"superseded_by"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1421,3 +1493,77 @@ class LeaseJournal(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___LeaseJournal: _TypeAlias = LeaseJournal  # noqa: Y015
+
+@_typing.final
+class MapColumn(_message.Message):
+    """One map of strings for each task. The entries of all maps follow each other; a name appears at most
+    once in a map.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COUNTS_FIELD_NUMBER: _builtins.int
+    NAMES_FIELD_NUMBER: _builtins.int
+    VALUES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def counts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """How many entries each task has. Empty: no task has any."""
+
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The name of each entry."""
+
+    @_builtins.property
+    def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The value of each entry."""
+
+    def __init__(
+        self,
+        *,
+        counts: _abc.Iterable[_builtins.int] | None = ...,
+        names: _abc.Iterable[_builtins.str] | None = ...,
+        values: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "names", b"names", "values", b"values"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MapColumn: _TypeAlias = MapColumn  # noqa: Y015
+
+@_typing.final
+class AmountColumn(_message.Message):
+    """A MapColumn whose values are amounts."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COUNTS_FIELD_NUMBER: _builtins.int
+    NAMES_FIELD_NUMBER: _builtins.int
+    VALUES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def counts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """How many entries each task has. Empty: no task has any."""
+
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The name of each entry."""
+
+    @_builtins.property
+    def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The amount of each entry."""
+
+    def __init__(
+        self,
+        *,
+        counts: _abc.Iterable[_builtins.int] | None = ...,
+        names: _abc.Iterable[_builtins.str] | None = ...,
+        values: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "names", b"names", "values", b"values"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AmountColumn: _TypeAlias = AmountColumn  # noqa: Y015

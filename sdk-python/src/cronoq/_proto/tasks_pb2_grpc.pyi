@@ -91,6 +91,11 @@ class TasksStub:
     """Retry with a choice of where the handler continues, a dry run, and a list of what is forgotten."""
     RedriveMany: _aio.UnaryUnaryMultiCallable[_tasks_pb2.RedriveManyRequest, _tasks_pb2.BulkResponse]
     """Redrives one page of the tasks that match a filter. Subtasks are skipped."""
+    SubmitTasks: _aio.UnaryUnaryMultiCallable[_tasks_pb2.SubmitTasksRequest, _tasks_pb2.SubmitColumnsResponse]
+    """Submit, SubmitMany or SubmitBatch in columns, for tasks that differ. The call for tasks with a
+    sequence: servers before protocol version 7 answer UNIMPLEMENTED and execute nothing, whereas
+    their other calls would ignore the sequence.
+    """
 
 class TasksServicer:
     """Submits, queries, awaits and cancels tasks. Responses show only durable state."""
@@ -266,5 +271,15 @@ class TasksServicer:
         context: _aio.ServicerContext[_tasks_pb2.RedriveManyRequest, _tasks_pb2.BulkResponse],
     ) -> _abc.Awaitable[_tasks_pb2.BulkResponse]:
         """Redrives one page of the tasks that match a filter. Subtasks are skipped."""
+
+    def SubmitTasks(
+        self,
+        request: _tasks_pb2.SubmitTasksRequest,
+        context: _aio.ServicerContext[_tasks_pb2.SubmitTasksRequest, _tasks_pb2.SubmitColumnsResponse],
+    ) -> _abc.Awaitable[_tasks_pb2.SubmitColumnsResponse]:
+        """Submit, SubmitMany or SubmitBatch in columns, for tasks that differ. The call for tasks with a
+        sequence: servers before protocol version 7 answer UNIMPLEMENTED and execute nothing, whereas
+        their other calls would ignore the sequence.
+        """
 
 def add_TasksServicer_to_server(servicer: TasksServicer, server: _aio.Server) -> None: ...

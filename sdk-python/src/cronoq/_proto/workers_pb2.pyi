@@ -7,7 +7,8 @@ Service Workers: delivers leases to workers and receives their reports.
 The worker opens the stream, sends Register and waits for Registered. From then on leases come
 as long as slots are free. Protocol version 4 adds batches, receipts and resume; a session of
 version 3 or older sees single messages only. Version 5 adds journals, and version 6 step retries,
-`first`, compensation and restarts. Columns and feeds are negotiated by flags, from version 4 on.
+`first`, compensation and restarts. Version 7 adds sequences. Columns, feeds and sequences are
+negotiated by flags, from version 4 on.
 """
 
 from collections import abc as _abc
@@ -141,6 +142,7 @@ class Register(_message.Message):
     SDK_FIELD_NUMBER: _builtins.int
     KINDS_FIELD_NUMBER: _builtins.int
     COLUMNS_FIELD_NUMBER: _builtins.int
+    TASK_COLUMNS_FIELD_NUMBER: _builtins.int
     pool: _builtins.str
     """Pool to work for. Empty: "default", or the only pool there is."""
     slots: _builtins.int
@@ -153,6 +155,8 @@ class Register(_message.Message):
     """Name and version of the SDK, for display. Empty: unknown."""
     columns: _builtins.bool
     """Whether the worker reads LeaseColumns."""
+    task_columns: _builtins.bool
+    """Whether it also reads the columns of LeaseColumns from `kinds` on. Needs `columns`."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Labels, matched against those that tasks require. Empty: none."""
@@ -177,10 +181,11 @@ class Register(_message.Message):
         sdk: _builtins.str = ...,
         kinds: _abc.Iterable[_builtins.str] | None = ...,
         columns: _builtins.bool = ...,
+        task_columns: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["resume", b"resume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "kinds", b"kinds", "labels", b"labels", "pool", b"pool", "protocol_version", b"protocol_version", "resume", b"resume", "sdk", b"sdk", "slots", b"slots", "worker_name", b"worker_name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "kinds", b"kinds", "labels", b"labels", "pool", b"pool", "protocol_version", b"protocol_version", "resume", b"resume", "sdk", b"sdk", "slots", b"slots", "task_columns", b"task_columns", "worker_name", b"worker_name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -551,7 +556,7 @@ class Heartbeats(_message.Message):
     NUMBER_FIELD_NUMBER: _builtins.int
     LAST_LEASE_FIELD_NUMBER: _builtins.int
     number: _builtins.int
-    """Sequence number within the stream, from 1."""
+    """Sequence number, from 1. Continues across streams."""
     last_lease: _builtins.int
     """Highest lease id read so far: a lease up to it that is neither named nor reported was lost.
     0: none read yet.
@@ -696,6 +701,7 @@ class Registered(_message.Message):
     COLUMNS_FIELD_NUMBER: _builtins.int
     MAX_JOURNAL_ROWS_FIELD_NUMBER: _builtins.int
     MAX_JOURNAL_BYTES_FIELD_NUMBER: _builtins.int
+    SEQUENCES_FIELD_NUMBER: _builtins.int
     worker_id: _builtins.int
     """Session id, as shown by ListWorkers."""
     lease_ttl_s: _builtins.float
@@ -724,6 +730,10 @@ class Registered(_message.Message):
     """Most rows in one journal (version 6)."""
     max_journal_bytes: _builtins.int
     """Most bytes of contents and messages in one journal (version 6)."""
+    sequences: _builtins.bool
+    """Whether the server reads the sequence options of subtasks and compensations. False: it would ignore
+    them, so do not send them.
+    """
     @_builtins.property
     def adopted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Leases of a resumed session that this one takes over; the worker stops all others. Empty: none."""
@@ -743,10 +753,11 @@ class Registered(_message.Message):
         columns: _builtins.bool = ...,
         max_journal_rows: _builtins.int = ...,
         max_journal_bytes: _builtins.int = ...,
+        sequences: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_lease_ttl_s", b"_lease_ttl_s", "lease_ttl_s", b"lease_ttl_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lease_ttl_s", b"_lease_ttl_s", "adopted", b"adopted", "columns", b"columns", "feeds", b"feeds", "lease_ttl_s", b"lease_ttl_s", "max_journal_bytes", b"max_journal_bytes", "max_journal_rows", b"max_journal_rows", "max_message_bytes", b"max_message_bytes", "protocol_version", b"protocol_version", "reports_seen", b"reports_seen", "session_token", b"session_token", "slots", b"slots", "worker_id", b"worker_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lease_ttl_s", b"_lease_ttl_s", "adopted", b"adopted", "columns", b"columns", "feeds", b"feeds", "lease_ttl_s", b"lease_ttl_s", "max_journal_bytes", b"max_journal_bytes", "max_journal_rows", b"max_journal_rows", "max_message_bytes", b"max_message_bytes", "protocol_version", b"protocol_version", "reports_seen", b"reports_seen", "sequences", b"sequences", "session_token", b"session_token", "slots", b"slots", "worker_id", b"worker_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__lease_ttl_s: _TypeAlias = _typing.Literal["lease_ttl_s"]  # noqa: Y015
     _WhichOneofArgType__lease_ttl_s: _TypeAlias = _typing.Literal["_lease_ttl_s", b"_lease_ttl_s"]  # noqa: Y015
@@ -1146,7 +1157,9 @@ Global___Output: _TypeAlias = Output  # noqa: Y015
 @_typing.final
 class LeaseColumns(_message.Message):
     """Attempts in columns, in the order of their leases: attempt i is `shared[shared_indexes[i]]` with
-    the i-th lease, task id, payload and key.
+    the i-th entry of each column. The columns from `kinds` on come only if Register set `task_columns`.
+    Each of them is empty or has one entry per attempt, which replaces the shared value unless it is empty
+    or 0.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1157,6 +1170,11 @@ class LeaseColumns(_message.Message):
     TASK_IDS_FIELD_NUMBER: _builtins.int
     PAYLOADS_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
+    KINDS_FIELD_NUMBER: _builtins.int
+    PRIORITIES_FIELD_NUMBER: _builtins.int
+    TAGS_FIELD_NUMBER: _builtins.int
+    TRACE_CONTEXTS_FIELD_NUMBER: _builtins.int
+    DEADLINES_UNIX_NS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def shared(self) -> _containers.RepeatedCompositeFieldContainer[Global___Lease]:
         """What attempts share; without lease, task id, payload and key."""
@@ -1181,6 +1199,26 @@ class LeaseColumns(_message.Message):
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """One per attempt, empty for a task without a key. Empty: no task has a key."""
 
+    @_builtins.property
+    def kinds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Column of `Lease.kind`."""
+
+    @_builtins.property
+    def priorities(self) -> _containers.RepeatedScalarFieldContainer[_task_pb2.Priority.ValueType]:
+        """Column of `Lease.priority`."""
+
+    @_builtins.property
+    def tags(self) -> _task_pb2.MapColumn:
+        """Column of `Lease.tags`."""
+
+    @_builtins.property
+    def trace_contexts(self) -> _task_pb2.MapColumn:
+        """Column of `Lease.trace_context`."""
+
+    @_builtins.property
+    def deadlines_unix_ns(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Column of `Lease.deadline_unix_ns`."""
+
     def __init__(
         self,
         *,
@@ -1190,10 +1228,15 @@ class LeaseColumns(_message.Message):
         task_ids: _abc.Iterable[_builtins.int] | None = ...,
         payloads: _abc.Iterable[_builtins.bytes] | None = ...,
         keys: _abc.Iterable[_builtins.str] | None = ...,
+        kinds: _abc.Iterable[_builtins.str] | None = ...,
+        priorities: _abc.Iterable[_task_pb2.Priority.ValueType] | None = ...,
+        tags: _task_pb2.MapColumn | None = ...,
+        trace_contexts: _task_pb2.MapColumn | None = ...,
+        deadlines_unix_ns: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["tags", b"tags", "trace_contexts", b"trace_contexts"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys", "leases", b"leases", "payloads", b"payloads", "shared", b"shared", "shared_indexes", b"shared_indexes", "task_ids", b"task_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadlines_unix_ns", b"deadlines_unix_ns", "keys", b"keys", "kinds", b"kinds", "leases", b"leases", "payloads", b"payloads", "priorities", b"priorities", "shared", b"shared", "shared_indexes", b"shared_indexes", "tags", b"tags", "task_ids", b"task_ids", "trace_contexts", b"trace_contexts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

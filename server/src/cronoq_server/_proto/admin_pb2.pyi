@@ -1128,7 +1128,7 @@ Global___ListResourcesResponse: _TypeAlias = ListResourcesResponse  # noqa: Y015
 
 @_typing.final
 class PageRequest(_message.Message):
-    """One page of workers or schedules."""
+    """One page of workers, schedules or held sequences."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1958,3 +1958,131 @@ class ListServersResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ListServersResponse: _TypeAlias = ListServersResponse  # noqa: Y015
+
+@_typing.final
+class HeldSequence(_message.Message):
+    """A sequence that has stopped because a task with `hold_on_failure` failed."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POOL_FIELD_NUMBER: _builtins.int
+    TENANT_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    SINCE_UNIX_NS_FIELD_NUMBER: _builtins.int
+    WAITING_FIELD_NUMBER: _builtins.int
+    pool: _builtins.str
+    """Its pool."""
+    tenant: _builtins.str
+    """Its tenant. Empty: none."""
+    sequence: _builtins.str
+    """Its name."""
+    task_id: _builtins.int
+    """The task that holds it."""
+    since_unix_ns: _builtins.int
+    """When that task ended, in Unix nanoseconds."""
+    waiting: _builtins.int
+    """Live tasks that wait behind it."""
+    def __init__(
+        self,
+        *,
+        pool: _builtins.str = ...,
+        tenant: _builtins.str = ...,
+        sequence: _builtins.str = ...,
+        task_id: _builtins.int = ...,
+        since_unix_ns: _builtins.int = ...,
+        waiting: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["pool", b"pool", "sequence", b"sequence", "since_unix_ns", b"since_unix_ns", "task_id", b"task_id", "tenant", b"tenant", "waiting", b"waiting"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HeldSequence: _TypeAlias = HeldSequence  # noqa: Y015
+
+@_typing.final
+class ListHeldSequencesResponse(_message.Message):
+    """The held sequences."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SEQUENCES_FIELD_NUMBER: _builtins.int
+    UNAVAILABLE_SHARDS_FIELD_NUMBER: _builtins.int
+    NEXT_AFTER_FIELD_NUMBER: _builtins.int
+    next_after: _builtins.str
+    """Where the next page continues. Empty: there are no more."""
+    @_builtins.property
+    def sequences(self) -> _containers.RepeatedCompositeFieldContainer[Global___HeldSequence]:
+        """One page of them."""
+
+    @_builtins.property
+    def unavailable_shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Names of shards that are missing. Empty: none are."""
+
+    def __init__(
+        self,
+        *,
+        sequences: _abc.Iterable[Global___HeldSequence] | None = ...,
+        unavailable_shards: _abc.Iterable[_builtins.str] | None = ...,
+        next_after: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_after", b"next_after", "sequences", b"sequences", "unavailable_shards", b"unavailable_shards"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListHeldSequencesResponse: _TypeAlias = ListHeldSequencesResponse  # noqa: Y015
+
+@_typing.final
+class ReleaseSequenceRequest(_message.Message):
+    """One sequence to release."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POOL_FIELD_NUMBER: _builtins.int
+    TENANT_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    pool: _builtins.str
+    """Its pool. Empty: "default", or the only pool there is."""
+    tenant: _builtins.str
+    """Its tenant. Empty: the credential's tenant, or none."""
+    sequence: _builtins.str
+    """Its name. Required."""
+    def __init__(
+        self,
+        *,
+        pool: _builtins.str = ...,
+        tenant: _builtins.str = ...,
+        sequence: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["pool", b"pool", "sequence", b"sequence", "tenant", b"tenant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReleaseSequenceRequest: _TypeAlias = ReleaseSequenceRequest  # noqa: Y015
+
+@_typing.final
+class ReleaseSequenceResponse(_message.Message):
+    """Outcome of a release."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RELEASED_FIELD_NUMBER: _builtins.int
+    released: _builtins.bool
+    """Whether the sequence was held."""
+    def __init__(
+        self,
+        *,
+        released: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["released", b"released"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReleaseSequenceResponse: _TypeAlias = ReleaseSequenceResponse  # noqa: Y015

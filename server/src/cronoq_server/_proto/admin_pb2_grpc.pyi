@@ -71,6 +71,14 @@ class AdminStub:
     """Shows each pool's figures over the last hours."""
     ListServers: _aio.UnaryUnaryMultiCallable[_task_pb2.Empty, _admin_pb2.ListServersResponse]
     """Lists leaders and standbys, and compares their settings."""
+    SaveRecurring: _aio.UnaryUnaryMultiCallable[_admin_pb2.RecurringRequest, _admin_pb2.PutRecurringResponse]
+    """PutRecurring for a template with a sequence, which servers that lack this call would ignore. A
+    field that the server does not know refuses the request.
+    """
+    ListHeldSequences: _aio.UnaryUnaryMultiCallable[_admin_pb2.PageRequest, _admin_pb2.ListHeldSequencesResponse]
+    """Lists one page of the sequences that a failed task holds."""
+    ReleaseSequence: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReleaseSequenceRequest, _admin_pb2.ReleaseSequenceResponse]
+    """Lets a held sequence continue without the task that failed."""
 
 class AdminServicer:
     """Inspects and manages pools, workers, schedules and resources."""
@@ -244,5 +252,28 @@ class AdminServicer:
         context: _aio.ServicerContext[_task_pb2.Empty, _admin_pb2.ListServersResponse],
     ) -> _abc.Awaitable[_admin_pb2.ListServersResponse]:
         """Lists leaders and standbys, and compares their settings."""
+
+    def SaveRecurring(
+        self,
+        request: _admin_pb2.RecurringRequest,
+        context: _aio.ServicerContext[_admin_pb2.RecurringRequest, _admin_pb2.PutRecurringResponse],
+    ) -> _abc.Awaitable[_admin_pb2.PutRecurringResponse]:
+        """PutRecurring for a template with a sequence, which servers that lack this call would ignore. A
+        field that the server does not know refuses the request.
+        """
+
+    def ListHeldSequences(
+        self,
+        request: _admin_pb2.PageRequest,
+        context: _aio.ServicerContext[_admin_pb2.PageRequest, _admin_pb2.ListHeldSequencesResponse],
+    ) -> _abc.Awaitable[_admin_pb2.ListHeldSequencesResponse]:
+        """Lists one page of the sequences that a failed task holds."""
+
+    def ReleaseSequence(
+        self,
+        request: _admin_pb2.ReleaseSequenceRequest,
+        context: _aio.ServicerContext[_admin_pb2.ReleaseSequenceRequest, _admin_pb2.ReleaseSequenceResponse],
+    ) -> _abc.Awaitable[_admin_pb2.ReleaseSequenceResponse]:
+        """Lets a held sequence continue without the task that failed."""
 
 def add_AdminServicer_to_server(servicer: AdminServicer, server: _aio.Server) -> None: ...

@@ -54,6 +54,38 @@ BULK_ACTION_DELETE: BulkAction.ValueType  # 3
 """Delete it, if it has ended and no live task depends on it."""
 Global___BulkAction: _TypeAlias = BulkAction  # noqa: Y015
 
+class _SubmitMode:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _SubmitModeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_SubmitMode.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    SUBMIT_MODE_UNSPECIFIED: _SubmitMode.ValueType  # 0
+    """Defaults to MANY."""
+    SUBMIT_MODE_MANY: _SubmitMode.ValueType  # 1
+    """As by SubmitMany: each on its own, without waiting for capacity. After a refusal, the later tasks
+    of the same sequence are refused with PREDECESSOR_REFUSED.
+    """
+    SUBMIT_MODE_BATCH: _SubmitMode.ValueType  # 2
+    """As by SubmitBatch: all or none."""
+    SUBMIT_MODE_ONE: _SubmitMode.ValueType  # 3
+    """As by Submit without `wait`: exactly one task, which may wait for capacity."""
+
+class SubmitMode(_SubmitMode, metaclass=_SubmitModeEnumTypeWrapper):
+    """How the tasks of a SubmitTasks are admitted."""
+
+SUBMIT_MODE_UNSPECIFIED: SubmitMode.ValueType  # 0
+"""Defaults to MANY."""
+SUBMIT_MODE_MANY: SubmitMode.ValueType  # 1
+"""As by SubmitMany: each on its own, without waiting for capacity. After a refusal, the later tasks
+of the same sequence are refused with PREDECESSOR_REFUSED.
+"""
+SUBMIT_MODE_BATCH: SubmitMode.ValueType  # 2
+"""As by SubmitBatch: all or none."""
+SUBMIT_MODE_ONE: SubmitMode.ValueType  # 3
+"""As by Submit without `wait`: exactly one task, which may wait for capacity."""
+Global___SubmitMode: _TypeAlias = SubmitMode  # noqa: Y015
+
 @_typing.final
 class SubmitRequest(_message.Message):
     """One task to admit."""
@@ -699,6 +731,7 @@ class ListTasksRequest(_message.Message):
     SIGNATURE_FIELD_NUMBER: _builtins.int
     RESOURCE_FIELD_NUMBER: _builtins.int
     STARTER_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
     after: _builtins.int
     """Continue after this id, from `next_after` of the page before. 0: from the start."""
     limit: _builtins.int
@@ -724,6 +757,10 @@ class ListTasksRequest(_message.Message):
     starter: _builtins.int
     """Search: subtasks and compensations of this task. Servers before 0.4 ignore it, which
     `TaskInfo.starter` shows. 0: no condition.
+    """
+    sequence: _builtins.str
+    """In a sequence of this name. Servers before protocol version 7 ignore it, which `by_sequence` in
+    the response shows. Empty: no condition.
     """
     @_builtins.property
     def pools(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -768,10 +805,11 @@ class ListTasksRequest(_message.Message):
         signature: _builtins.str = ...,
         resource: _builtins.str = ...,
         starter: _builtins.int = ...,
+        sequence: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_ended_before_unix_ns", b"_ended_before_unix_ns", "_ended_since_unix_ns", b"_ended_since_unix_ns", "ended_before_unix_ns", b"ended_before_unix_ns", "ended_since_unix_ns", b"ended_since_unix_ns"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ended_before_unix_ns", b"_ended_before_unix_ns", "_ended_since_unix_ns", b"_ended_since_unix_ns", "after", b"after", "ended_before_unix_ns", b"ended_before_unix_ns", "ended_since_unix_ns", b"ended_since_unix_ns", "keys", b"keys", "kinds", b"kinds", "limit", b"limit", "newest_first", b"newest_first", "pools", b"pools", "resource", b"resource", "schedule", b"schedule", "signature", b"signature", "starter", b"starter", "statuses", b"statuses", "tags", b"tags", "tenants", b"tenants", "text", b"text"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ended_before_unix_ns", b"_ended_before_unix_ns", "_ended_since_unix_ns", b"_ended_since_unix_ns", "after", b"after", "ended_before_unix_ns", b"ended_before_unix_ns", "ended_since_unix_ns", b"ended_since_unix_ns", "keys", b"keys", "kinds", b"kinds", "limit", b"limit", "newest_first", b"newest_first", "pools", b"pools", "resource", b"resource", "schedule", b"schedule", "sequence", b"sequence", "signature", b"signature", "starter", b"starter", "statuses", b"statuses", "tags", b"tags", "tenants", b"tenants", "text", b"text"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__ended_before_unix_ns: _TypeAlias = _typing.Literal["ended_before_unix_ns"]  # noqa: Y015
     _WhichOneofArgType__ended_before_unix_ns: _TypeAlias = _typing.Literal["_ended_before_unix_ns", b"_ended_before_unix_ns"]  # noqa: Y015
@@ -794,10 +832,13 @@ class ListTasksResponse(_message.Message):
     NEXT_AFTER_FIELD_NUMBER: _builtins.int
     UNAVAILABLE_SHARDS_FIELD_NUMBER: _builtins.int
     SEARCHED_FIELD_NUMBER: _builtins.int
+    BY_SEQUENCE_FIELD_NUMBER: _builtins.int
     next_after: _builtins.int
     """Pass as `after` for the next page. 0: this was the last."""
     searched: _builtins.bool
     """Whether search fields were applied. False: the request had none, or the server predates them."""
+    by_sequence: _builtins.bool
+    """Whether `sequence` was applied. False: the request had none, or the server predates it."""
     @_builtins.property
     def tasks(self) -> _containers.RepeatedCompositeFieldContainer[_task_pb2.TaskInfo]:
         """The tasks, in the order of their ids."""
@@ -813,10 +854,11 @@ class ListTasksResponse(_message.Message):
         next_after: _builtins.int = ...,
         unavailable_shards: _abc.Iterable[_builtins.str] | None = ...,
         searched: _builtins.bool = ...,
+        by_sequence: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_after", b"next_after", "searched", b"searched", "tasks", b"tasks", "unavailable_shards", b"unavailable_shards"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_sequence", b"by_sequence", "next_after", b"next_after", "searched", b"searched", "tasks", b"tasks", "unavailable_shards", b"unavailable_shards"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1099,8 +1141,107 @@ class SubmitColumnsRequest(_message.Message):
 Global___SubmitColumnsRequest: _TypeAlias = SubmitColumnsRequest  # noqa: Y015
 
 @_typing.final
+class SubmitTasksRequest(_message.Message):
+    """Tasks in columns: task i is `templates[template_indexes[i]]` with the i-th entry of each column.
+    A column is empty, or has one entry per task. An entry replaces the template's value unless it is
+    empty or 0, so every field but payload and key may be sent in either place.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TEMPLATES_FIELD_NUMBER: _builtins.int
+    TEMPLATE_INDEXES_FIELD_NUMBER: _builtins.int
+    PAYLOADS_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    MODE_FIELD_NUMBER: _builtins.int
+    KINDS_FIELD_NUMBER: _builtins.int
+    PRIORITIES_FIELD_NUMBER: _builtins.int
+    TENANTS_FIELD_NUMBER: _builtins.int
+    TAGS_FIELD_NUMBER: _builtins.int
+    RESOURCES_FIELD_NUMBER: _builtins.int
+    TRACE_CONTEXTS_FIELD_NUMBER: _builtins.int
+    DELAYS_S_FIELD_NUMBER: _builtins.int
+    SEQUENCES_FIELD_NUMBER: _builtins.int
+    mode: Global___SubmitMode.ValueType
+    """How the tasks are admitted. Unspecified: each on its own."""
+    @_builtins.property
+    def templates(self) -> _containers.RepeatedCompositeFieldContainer[_task_pb2.TaskSpec]:
+        """What tasks share; without payload and key. At least one, at most one per task. A field that the
+        server does not know refuses the request.
+        """
+
+    @_builtins.property
+    def template_indexes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Each task's template. Empty: all tasks have the first."""
+
+    @_builtins.property
+    def payloads(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """One per task, at least 1, at most 1000 (the server's limit may differ)."""
+
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Column of `TaskSpec.key`."""
+
+    @_builtins.property
+    def kinds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Column of `TaskSpec.kind`."""
+
+    @_builtins.property
+    def priorities(self) -> _containers.RepeatedScalarFieldContainer[_task_pb2.Priority.ValueType]:
+        """Column of `TaskSpec.priority`."""
+
+    @_builtins.property
+    def tenants(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Column of `TaskSpec.tenant`."""
+
+    @_builtins.property
+    def tags(self) -> _task_pb2.MapColumn:
+        """Column of `TaskSpec.tags`."""
+
+    @_builtins.property
+    def resources(self) -> _task_pb2.AmountColumn:
+        """Column of `TaskSpec.resources`."""
+
+    @_builtins.property
+    def trace_contexts(self) -> _task_pb2.MapColumn:
+        """Column of `TaskSpec.trace_context`."""
+
+    @_builtins.property
+    def delays_s(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
+        """Column of `TaskSpec.delay_s`."""
+
+    @_builtins.property
+    def sequences(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Column of `TaskSpec.sequence`."""
+
+    def __init__(
+        self,
+        *,
+        templates: _abc.Iterable[_task_pb2.TaskSpec] | None = ...,
+        template_indexes: _abc.Iterable[_builtins.int] | None = ...,
+        payloads: _abc.Iterable[_builtins.bytes] | None = ...,
+        keys: _abc.Iterable[_builtins.str] | None = ...,
+        mode: Global___SubmitMode.ValueType = ...,
+        kinds: _abc.Iterable[_builtins.str] | None = ...,
+        priorities: _abc.Iterable[_task_pb2.Priority.ValueType] | None = ...,
+        tenants: _abc.Iterable[_builtins.str] | None = ...,
+        tags: _task_pb2.MapColumn | None = ...,
+        resources: _task_pb2.AmountColumn | None = ...,
+        trace_contexts: _task_pb2.MapColumn | None = ...,
+        delays_s: _abc.Iterable[_builtins.float] | None = ...,
+        sequences: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["resources", b"resources", "tags", b"tags", "trace_contexts", b"trace_contexts"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delays_s", b"delays_s", "keys", b"keys", "kinds", b"kinds", "mode", b"mode", "payloads", b"payloads", "priorities", b"priorities", "resources", b"resources", "sequences", b"sequences", "tags", b"tags", "template_indexes", b"template_indexes", "templates", b"templates", "tenants", b"tenants", "trace_contexts", b"trace_contexts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SubmitTasksRequest: _TypeAlias = SubmitTasksRequest  # noqa: Y015
+
+@_typing.final
 class SubmitColumnsResponse(_message.Message):
-    """The outcomes of a SubmitColumns."""
+    """The outcomes of a SubmitColumns or SubmitTasks."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1531,8 +1672,11 @@ class ListFailuresResponse(_message.Message):
     GROUPS_FIELD_NUMBER: _builtins.int
     NEXT_AFTER_FIELD_NUMBER: _builtins.int
     UNAVAILABLE_SHARDS_FIELD_NUMBER: _builtins.int
+    BY_SEQUENCE_FIELD_NUMBER: _builtins.int
     next_after: _builtins.int
     """Pass as `after` for the next page. 0: this was the last."""
+    by_sequence: _builtins.bool
+    """As in ListTasksResponse."""
     @_builtins.property
     def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___FailureGroup]:
         """The groups, largest first."""
@@ -1547,10 +1691,11 @@ class ListFailuresResponse(_message.Message):
         groups: _abc.Iterable[Global___FailureGroup] | None = ...,
         next_after: _builtins.int = ...,
         unavailable_shards: _abc.Iterable[_builtins.str] | None = ...,
+        by_sequence: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["groups", b"groups", "next_after", b"next_after", "unavailable_shards", b"unavailable_shards"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_sequence", b"by_sequence", "groups", b"groups", "next_after", b"next_after", "unavailable_shards", b"unavailable_shards"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

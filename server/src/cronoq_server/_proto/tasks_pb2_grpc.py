@@ -147,6 +147,11 @@ class TasksStub(object):
                 request_serializer=cronoq_dot_v1_dot_tasks__pb2.RedriveManyRequest.SerializeToString,
                 response_deserializer=cronoq_dot_v1_dot_tasks__pb2.BulkResponse.FromString,
                 _registered_method=True)
+        self.SubmitTasks = channel.unary_unary(
+                '/cronoq.v1.Tasks/SubmitTasks',
+                request_serializer=cronoq_dot_v1_dot_tasks__pb2.SubmitTasksRequest.SerializeToString,
+                response_deserializer=cronoq_dot_v1_dot_tasks__pb2.SubmitColumnsResponse.FromString,
+                _registered_method=True)
 
 
 class TasksServicer(object):
@@ -317,6 +322,15 @@ class TasksServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SubmitTasks(self, request, context):
+        """Submit, SubmitMany or SubmitBatch in columns, for tasks that differ. The call for tasks with a
+        sequence: servers before protocol version 7 answer UNIMPLEMENTED and execute nothing, whereas
+        their other calls would ignore the sequence.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_TasksServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -429,6 +443,11 @@ def add_TasksServicer_to_server(servicer, server):
                     servicer.RedriveMany,
                     request_deserializer=cronoq_dot_v1_dot_tasks__pb2.RedriveManyRequest.FromString,
                     response_serializer=cronoq_dot_v1_dot_tasks__pb2.BulkResponse.SerializeToString,
+            ),
+            'SubmitTasks': grpc.unary_unary_rpc_method_handler(
+                    servicer.SubmitTasks,
+                    request_deserializer=cronoq_dot_v1_dot_tasks__pb2.SubmitTasksRequest.FromString,
+                    response_serializer=cronoq_dot_v1_dot_tasks__pb2.SubmitColumnsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -1026,6 +1045,33 @@ class Tasks(object):
             '/cronoq.v1.Tasks/RedriveMany',
             cronoq_dot_v1_dot_tasks__pb2.RedriveManyRequest.SerializeToString,
             cronoq_dot_v1_dot_tasks__pb2.BulkResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SubmitTasks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/cronoq.v1.Tasks/SubmitTasks',
+            cronoq_dot_v1_dot_tasks__pb2.SubmitTasksRequest.SerializeToString,
+            cronoq_dot_v1_dot_tasks__pb2.SubmitColumnsResponse.FromString,
             options,
             channel_credentials,
             insecure,

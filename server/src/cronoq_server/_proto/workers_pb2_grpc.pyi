@@ -7,7 +7,8 @@ Service Workers: delivers leases to workers and receives their reports.
 The worker opens the stream, sends Register and waits for Registered. From then on leases come
 as long as slots are free. Protocol version 4 adds batches, receipts and resume; a session of
 version 3 or older sees single messages only. Version 5 adds journals, and version 6 step retries,
-`first`, compensation and restarts. Columns and feeds are negotiated by flags, from version 4 on.
+`first`, compensation and restarts. Version 7 adds sequences. Columns, feeds and sequences are
+negotiated by flags, from version 4 on.
 """
 
 from collections import abc as _abc

@@ -7,6 +7,7 @@ table. A call that is built on other calls is `routing.local`, because those are
 from __future__ import annotations
 
 from functools import partial
+from typing import NoReturn
 
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2, workers_pb2
 from cronoq_server.api.access.auth import Operation
@@ -17,6 +18,8 @@ from cronoq_server.api.services.insight import list_failures
 from cronoq_server.api.services.submits import SubmitCalls
 from cronoq_server.api.services.tasks import unbatched
 from cronoq_server.api.shards import feeds, routing, streams, submits
+from cronoq_server.engine import ErrorReason, Refusal
+from cronoq_server.runtime.refusals import Refused
 
 # Submits. `_ADMIT` is not on the wire: it is the one request that they all become.
 
@@ -40,6 +43,9 @@ SUBMIT_MANY = Call[tasks_pb2.SubmitManyRequest, tasks_pb2.SubmitManyResponse](
 )
 SUBMIT_COLUMNS = Call[tasks_pb2.SubmitColumnsRequest, tasks_pb2.SubmitColumnsResponse](
     "SubmitColumns", Operation.SUBMIT, lambda b: _submits(b).submit_columns, routing.local
+)
+SUBMIT_TASKS = Call[tasks_pb2.SubmitTasksRequest, tasks_pb2.SubmitColumnsResponse](
+    "SubmitTasks", Operation.SUBMIT, lambda b: _submits(b).submit_columns, routing.local
 )
 
 # Tasks
@@ -115,6 +121,12 @@ ADD_RECURRING = Call[admin_pb2.RecurringRequest, task_pb2.Empty](
 )
 PUT_RECURRING = Call[admin_pb2.RecurringRequest, admin_pb2.PutRecurringResponse](
     "PutRecurring", Operation.PUT_SCHEDULE, lambda b: b.operators.put_schedule, routing.put_schedule
+)
+SAVE_RECURRING = Call[admin_pb2.RecurringRequest, admin_pb2.PutRecurringResponse](
+    "SaveRecurring",
+    Operation.PUT_SCHEDULE,
+    lambda b: b.operators.save_schedule,
+    routing.put_schedule,
 )
 GET_RECURRING = Call[admin_pb2.GetRecurringRequest, admin_pb2.RecurringDetail](
     "GetRecurring",
@@ -217,6 +229,20 @@ DROP_OUTBOX = Call[admin_pb2.RefusedRowsRequest, admin_pb2.RefusedRowsResponse](
     Operation.OUTBOXES,
     lambda b: partial(b.outboxes.change_refused, action="drop"),
     routing.local,
+)
+
+# Sequences
+
+
+async def _no_holds(_request: object) -> NoReturn:
+    raise Refused(Refusal(ErrorReason.UNSUPPORTED, "this server keeps no holds"))
+
+
+LIST_HELD_SEQUENCES = Call[admin_pb2.PageRequest, admin_pb2.ListHeldSequencesResponse](
+    "ListHeldSequences", Operation.LIST_TASKS, lambda _: _no_holds, routing.local
+)
+RELEASE_SEQUENCE = Call[admin_pb2.ReleaseSequenceRequest, admin_pb2.ReleaseSequenceResponse](
+    "ReleaseSequence", Operation.RELEASE_SEQUENCE, lambda _: _no_holds, routing.local
 )
 
 # Statistics

@@ -15,7 +15,7 @@ from grpc_status import rpc_status
 from cronoq_server.engine import ErrorReason, Refusal
 
 DOMAIN = "cronoq"
-PROTOCOL = 6
+PROTOCOL = 7
 """The newest version of the worker protocol that this server speaks."""
 
 PROTOCOL_METADATA = (("cronoq-protocol", str(PROTOCOL)),)

@@ -453,7 +453,7 @@ export interface ListResourcesResponse {
   valuesOmitted: bigint;
 }
 
-/** One page of workers or schedules. */
+/** One page of workers, schedules or held sequences. */
 export interface PageRequest {
   /** `next_after` of the previous response. Empty: from the start. */
   after: string;
@@ -736,6 +736,48 @@ export interface ListServersResponse {
   servers: ServerInfo[];
   /** Names of shards that are missing. Empty: none are. */
   unavailableShards: string[];
+}
+
+/** A sequence that has stopped because a task with `hold_on_failure` failed. */
+export interface HeldSequence {
+  /** Its pool. */
+  pool: string;
+  /** Its tenant. Empty: none. */
+  tenant: string;
+  /** Its name. */
+  sequence: string;
+  /** The task that holds it. */
+  taskId: bigint;
+  /** When that task ended, in Unix nanoseconds. */
+  sinceUnixNs: bigint;
+  /** Live tasks that wait behind it. */
+  waiting: bigint;
+}
+
+/** The held sequences. */
+export interface ListHeldSequencesResponse {
+  /** One page of them. */
+  sequences: HeldSequence[];
+  /** Names of shards that are missing. Empty: none are. */
+  unavailableShards: string[];
+  /** Where the next page continues. Empty: there are no more. */
+  nextAfter: string;
+}
+
+/** One sequence to release. */
+export interface ReleaseSequenceRequest {
+  /** Its pool. Empty: "default", or the only pool there is. */
+  pool: string;
+  /** Its tenant. Empty: the credential's tenant, or none. */
+  tenant: string;
+  /** Its name. Required. */
+  sequence: string;
+}
+
+/** Outcome of a release. */
+export interface ReleaseSequenceResponse {
+  /** Whether the sequence was held. */
+  released: boolean;
 }
 
 function createBasePoolSnapshot(): PoolSnapshot {
@@ -5720,6 +5762,345 @@ export const ListServersResponse: MessageFns<ListServersResponse> = {
   },
 };
 
+function createBaseHeldSequence(): HeldSequence {
+  return { pool: "", tenant: "", sequence: "", taskId: 0n, sinceUnixNs: 0n, waiting: 0n };
+}
+
+export const HeldSequence: MessageFns<HeldSequence> = {
+  encode(message: HeldSequence, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.pool !== "") {
+      writer.uint32(10).string(message.pool);
+    }
+    if (message.tenant !== "") {
+      writer.uint32(18).string(message.tenant);
+    }
+    if (message.sequence !== "") {
+      writer.uint32(26).string(message.sequence);
+    }
+    if (message.taskId !== 0n) {
+      if (BigInt.asUintN(64, message.taskId) !== message.taskId) {
+        throw new globalThis.Error("value provided for field message.taskId of type uint64 too large");
+      }
+      writer.uint32(32).uint64(message.taskId);
+    }
+    if (message.sinceUnixNs !== 0n) {
+      if (BigInt.asIntN(64, message.sinceUnixNs) !== message.sinceUnixNs) {
+        throw new globalThis.Error("value provided for field message.sinceUnixNs of type int64 too large");
+      }
+      writer.uint32(40).int64(message.sinceUnixNs);
+    }
+    if (message.waiting !== 0n) {
+      if (BigInt.asUintN(64, message.waiting) !== message.waiting) {
+        throw new globalThis.Error("value provided for field message.waiting of type uint64 too large");
+      }
+      writer.uint32(48).uint64(message.waiting);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): HeldSequence {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseHeldSequence();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.pool = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.tenant = reader.string();
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.sequence = reader.string();
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.taskId = reader.uint64() as bigint;
+            continue;
+          }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.sinceUnixNs = reader.int64() as bigint;
+            continue;
+          }
+          case 6: {
+            if (tag !== 48) {
+              break;
+            }
+
+            message.waiting = reader.uint64() as bigint;
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<HeldSequence>): HeldSequence {
+    return HeldSequence.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<HeldSequence>): HeldSequence {
+    const message = createBaseHeldSequence();
+    message.pool = object.pool ?? "";
+    message.tenant = object.tenant ?? "";
+    message.sequence = object.sequence ?? "";
+    message.taskId = (object.taskId !== undefined && object.taskId !== null) ? BigInt(object.taskId) : 0n;
+    message.sinceUnixNs = (object.sinceUnixNs !== undefined && object.sinceUnixNs !== null)
+      ? BigInt(object.sinceUnixNs)
+      : 0n;
+    message.waiting = (object.waiting !== undefined && object.waiting !== null) ? BigInt(object.waiting) : 0n;
+    return message;
+  },
+};
+
+function createBaseListHeldSequencesResponse(): ListHeldSequencesResponse {
+  return { sequences: [], unavailableShards: [], nextAfter: "" };
+}
+
+export const ListHeldSequencesResponse: MessageFns<ListHeldSequencesResponse> = {
+  encode(message: ListHeldSequencesResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    for (const v of message.sequences) {
+      HeldSequence.encode(v!, writer.uint32(10).fork()).join();
+    }
+    for (const v of message.unavailableShards) {
+      writer.uint32(18).string(v!);
+    }
+    if (message.nextAfter !== "") {
+      writer.uint32(26).string(message.nextAfter);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): ListHeldSequencesResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseListHeldSequencesResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.sequences.push(HeldSequence.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.unavailableShards.push(reader.string());
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.nextAfter = reader.string();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<ListHeldSequencesResponse>): ListHeldSequencesResponse {
+    return ListHeldSequencesResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<ListHeldSequencesResponse>): ListHeldSequencesResponse {
+    const message = createBaseListHeldSequencesResponse();
+    message.sequences = object.sequences?.map((e) => HeldSequence.fromPartial(e)) || [];
+    message.unavailableShards = object.unavailableShards?.map((e) => e) || [];
+    message.nextAfter = object.nextAfter ?? "";
+    return message;
+  },
+};
+
+function createBaseReleaseSequenceRequest(): ReleaseSequenceRequest {
+  return { pool: "", tenant: "", sequence: "" };
+}
+
+export const ReleaseSequenceRequest: MessageFns<ReleaseSequenceRequest> = {
+  encode(message: ReleaseSequenceRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.pool !== "") {
+      writer.uint32(10).string(message.pool);
+    }
+    if (message.tenant !== "") {
+      writer.uint32(18).string(message.tenant);
+    }
+    if (message.sequence !== "") {
+      writer.uint32(26).string(message.sequence);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): ReleaseSequenceRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseReleaseSequenceRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.pool = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.tenant = reader.string();
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.sequence = reader.string();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<ReleaseSequenceRequest>): ReleaseSequenceRequest {
+    return ReleaseSequenceRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<ReleaseSequenceRequest>): ReleaseSequenceRequest {
+    const message = createBaseReleaseSequenceRequest();
+    message.pool = object.pool ?? "";
+    message.tenant = object.tenant ?? "";
+    message.sequence = object.sequence ?? "";
+    return message;
+  },
+};
+
+function createBaseReleaseSequenceResponse(): ReleaseSequenceResponse {
+  return { released: false };
+}
+
+export const ReleaseSequenceResponse: MessageFns<ReleaseSequenceResponse> = {
+  encode(message: ReleaseSequenceResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.released !== false) {
+      writer.uint32(8).bool(message.released);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): ReleaseSequenceResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseReleaseSequenceResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.released = reader.bool();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<ReleaseSequenceResponse>): ReleaseSequenceResponse {
+    return ReleaseSequenceResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<ReleaseSequenceResponse>): ReleaseSequenceResponse {
+    const message = createBaseReleaseSequenceResponse();
+    message.released = object.released ?? false;
+    return message;
+  },
+};
+
 /** Inspects and manages pools, workers, schedules and resources. */
 export type AdminService = typeof AdminService;
 export const AdminService = {
@@ -5980,6 +6361,43 @@ export const AdminService = {
     responseSerialize: (value: ListServersResponse): Buffer => Buffer.from(ListServersResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): ListServersResponse => ListServersResponse.decode(value),
   },
+  /**
+   * PutRecurring for a template with a sequence, which servers that lack this call would ignore. A
+   * field that the server does not know refuses the request.
+   */
+  saveRecurring: {
+    path: "/cronoq.v1.Admin/SaveRecurring" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: RecurringRequest): Buffer => Buffer.from(RecurringRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): RecurringRequest => RecurringRequest.decode(value),
+    responseSerialize: (value: PutRecurringResponse): Buffer =>
+      Buffer.from(PutRecurringResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): PutRecurringResponse => PutRecurringResponse.decode(value),
+  },
+  /** Lists one page of the sequences that a failed task holds. */
+  listHeldSequences: {
+    path: "/cronoq.v1.Admin/ListHeldSequences" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: PageRequest): Buffer => Buffer.from(PageRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): PageRequest => PageRequest.decode(value),
+    responseSerialize: (value: ListHeldSequencesResponse): Buffer =>
+      Buffer.from(ListHeldSequencesResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): ListHeldSequencesResponse => ListHeldSequencesResponse.decode(value),
+  },
+  /** Lets a held sequence continue without the task that failed. */
+  releaseSequence: {
+    path: "/cronoq.v1.Admin/ReleaseSequence" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: ReleaseSequenceRequest): Buffer =>
+      Buffer.from(ReleaseSequenceRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): ReleaseSequenceRequest => ReleaseSequenceRequest.decode(value),
+    responseSerialize: (value: ReleaseSequenceResponse): Buffer =>
+      Buffer.from(ReleaseSequenceResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): ReleaseSequenceResponse => ReleaseSequenceResponse.decode(value),
+  },
 } as const;
 
 export interface AdminServer extends UntypedServiceImplementation {
@@ -6034,6 +6452,15 @@ export interface AdminServer extends UntypedServiceImplementation {
   getHistory: handleUnaryCall<GetHistoryRequest, GetHistoryResponse>;
   /** Lists leaders and standbys, and compares their settings. */
   listServers: handleUnaryCall<Empty, ListServersResponse>;
+  /**
+   * PutRecurring for a template with a sequence, which servers that lack this call would ignore. A
+   * field that the server does not know refuses the request.
+   */
+  saveRecurring: handleUnaryCall<RecurringRequest, PutRecurringResponse>;
+  /** Lists one page of the sequences that a failed task holds. */
+  listHeldSequences: handleUnaryCall<PageRequest, ListHeldSequencesResponse>;
+  /** Lets a held sequence continue without the task that failed. */
+  releaseSequence: handleUnaryCall<ReleaseSequenceRequest, ReleaseSequenceResponse>;
 }
 
 export interface AdminClient extends Client {
@@ -6420,6 +6847,57 @@ export interface AdminClient extends Client {
     metadata: Metadata,
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: ListServersResponse) => void,
+  ): ClientUnaryCall;
+  /**
+   * PutRecurring for a template with a sequence, which servers that lack this call would ignore. A
+   * field that the server does not know refuses the request.
+   */
+  saveRecurring(
+    request: RecurringRequest,
+    callback: (error: ServiceError | null, response: PutRecurringResponse) => void,
+  ): ClientUnaryCall;
+  saveRecurring(
+    request: RecurringRequest,
+    metadata: Metadata,
+    callback: (error: ServiceError | null, response: PutRecurringResponse) => void,
+  ): ClientUnaryCall;
+  saveRecurring(
+    request: RecurringRequest,
+    metadata: Metadata,
+    options: Partial<CallOptions>,
+    callback: (error: ServiceError | null, response: PutRecurringResponse) => void,
+  ): ClientUnaryCall;
+  /** Lists one page of the sequences that a failed task holds. */
+  listHeldSequences(
+    request: PageRequest,
+    callback: (error: ServiceError | null, response: ListHeldSequencesResponse) => void,
+  ): ClientUnaryCall;
+  listHeldSequences(
+    request: PageRequest,
+    metadata: Metadata,
+    callback: (error: ServiceError | null, response: ListHeldSequencesResponse) => void,
+  ): ClientUnaryCall;
+  listHeldSequences(
+    request: PageRequest,
+    metadata: Metadata,
+    options: Partial<CallOptions>,
+    callback: (error: ServiceError | null, response: ListHeldSequencesResponse) => void,
+  ): ClientUnaryCall;
+  /** Lets a held sequence continue without the task that failed. */
+  releaseSequence(
+    request: ReleaseSequenceRequest,
+    callback: (error: ServiceError | null, response: ReleaseSequenceResponse) => void,
+  ): ClientUnaryCall;
+  releaseSequence(
+    request: ReleaseSequenceRequest,
+    metadata: Metadata,
+    callback: (error: ServiceError | null, response: ReleaseSequenceResponse) => void,
+  ): ClientUnaryCall;
+  releaseSequence(
+    request: ReleaseSequenceRequest,
+    metadata: Metadata,
+    options: Partial<CallOptions>,
+    callback: (error: ServiceError | null, response: ReleaseSequenceResponse) => void,
   ): ClientUnaryCall;
 }
 

@@ -146,9 +146,15 @@ export enum ErrorReason {
   MAILBOX_FULL = 47,
   /**
    * NOT_REDRIVABLE - FAILED_PRECONDITION, 409: the task cannot be redriven this way. Metadata `cause` is
-   * `compensated`, `subtask_gone` or `damaged`, and `task_id` names the task that prevents it.
+   * `compensated`, `subtask_gone`, `superseded` or `damaged`, and `task_id` names the task that
+   * prevents it.
    */
   NOT_REDRIVABLE = 48,
   /** DATA_DAMAGED - FAILED_PRECONDITION, 409: the answer needs stored data that is damaged. It is left as it is. */
   DATA_DAMAGED = 49,
+  /**
+   * PREDECESSOR_REFUSED - FAILED_PRECONDITION, 409: an earlier task of the same sequence in this request was refused. This
+   * one was not admitted: send it again once that task is admitted or given up.
+   */
+  PREDECESSOR_REFUSED = 50,
 }

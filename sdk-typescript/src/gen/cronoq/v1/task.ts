@@ -92,6 +92,16 @@ export enum MissPolicy {
   FAIL = 3,
 }
 
+/** Which earlier tasks of its sequence a new task cancels. */
+export enum Supersede {
+  /** UNSPECIFIED - None. */
+  UNSPECIFIED = 0,
+  /** WAITING - The one that has not started and was itself submitted with `supersede`. */
+  WAITING = 1,
+  /** ALL - That one, and the one that has started. */
+  ALL = 2,
+}
+
 /** What a journal entry records. */
 export enum EntryKind {
   /** UNSPECIFIED - Never sent. */
@@ -302,7 +312,30 @@ export interface TaskSpec {
    * Seconds after admission, 0 to one year, by which it must have started; it ends as missed
    * otherwise. Absent: it may start at any time.
    */
-  expiresInS?: number | undefined;
+  expiresInS?:
+    | number
+    | undefined;
+  /**
+   * Tasks of one pool and tenant with the same sequence run one at a time, in the order of admission.
+   * It has the limits of a key. Servers before protocol version 7 ignore this field and the next
+   * three, so send them only in SubmitTasks, in SaveRecurring, or after `Registered.sequences`. Empty:
+   * none.
+   */
+  sequence: string;
+  /** Which earlier tasks of its sequence it cancels. Needs `sequence`; excludes deps. Unspecified: none. */
+  supersede: Supersede;
+  /**
+   * Bounds `delay_s`: seconds from the oldest submit in the unbroken chain of tasks that it supersedes,
+   * up to one year. Needs `supersede` and a delay that is not longer. Absent: no bound.
+   */
+  maxDelayS?:
+    | number
+    | undefined;
+  /**
+   * Whether its sequence stops if it ends as failed or dead-lettered, until it is redriven or the
+   * sequence is released. Needs `sequence`.
+   */
+  holdOnFailure: boolean;
 }
 
 export interface TaskSpec_ResourcesEntry {
@@ -388,8 +421,8 @@ export interface TaskInfo {
     | Progress
     | undefined;
   /**
-   * Human-readable description of what it waits for: a resource, label, kind, dependency, pool or
-   * silent worker. Empty: no known reason.
+   * Human-readable description of what it waits for: a resource, label, kind, dependency, pool,
+   * sequence or silent worker. Empty: no known reason.
    */
   waitingFor: string[];
   /** Name of the schedule that created it. Empty: it was submitted. */
@@ -402,6 +435,12 @@ export interface TaskInfo {
   worker: string;
   /** Whether it will not succeed, and stays live until its compensations have ended. */
   compensating: boolean;
+  /** Its sequence. Empty: none. */
+  sequence: string;
+  /** The task at the head of its sequence, which it waits for. 0: it waits for none. */
+  sequenceHead: bigint;
+  /** The task that cancelled it by superseding it. 0: none did. */
+  supersededBy: bigint;
 }
 
 export interface TaskInfo_TagsEntry {
@@ -433,6 +472,8 @@ export interface TaskResult {
   outputAvailable: boolean;
   /** Media type of the output. Empty: not stated. */
   contentType: string;
+  /** The task that cancelled it by superseding it. 0: none did. */
+  supersededBy: bigint;
 }
 
 /** One change of a task's status, or of its progress. */
@@ -457,7 +498,11 @@ export interface StatusEvent {
    */
   cursor: Uint8Array;
   /** Progress reported last. Absent: none. */
-  progress: Progress | undefined;
+  progress:
+    | Progress
+    | undefined;
+  /** The task that cancelled it by superseding it. 0: none did. */
+  supersededBy: bigint;
 }
 
 /** One attempt that did not succeed. */
@@ -619,6 +664,29 @@ export interface LeaseJournal {
   lease: bigint;
   /** The entries, oldest first. */
   entries: JournalEntry[];
+}
+
+/**
+ * One map of strings for each task. The entries of all maps follow each other; a name appears at most
+ * once in a map.
+ */
+export interface MapColumn {
+  /** How many entries each task has. Empty: no task has any. */
+  counts: number[];
+  /** The name of each entry. */
+  names: string[];
+  /** The value of each entry. */
+  values: string[];
+}
+
+/** A MapColumn whose values are amounts. */
+export interface AmountColumn {
+  /** How many entries each task has. Empty: no task has any. */
+  counts: number[];
+  /** The name of each entry. */
+  names: string[];
+  /** The amount of each entry. */
+  values: number[];
 }
 
 function createBaseTaskRef(): TaskRef {
@@ -915,6 +983,10 @@ function createBaseTaskSpec(): TaskSpec {
     delayS: undefined,
     notBeforeUnixNs: undefined,
     expiresInS: undefined,
+    sequence: "",
+    supersede: 0,
+    maxDelayS: undefined,
+    holdOnFailure: false,
   };
 }
 
@@ -1000,6 +1072,18 @@ export const TaskSpec: MessageFns<TaskSpec> = {
     }
     if (message.expiresInS !== undefined) {
       writer.uint32(193).double(message.expiresInS);
+    }
+    if (message.sequence !== "") {
+      writer.uint32(202).string(message.sequence);
+    }
+    if (message.supersede !== 0) {
+      writer.uint32(208).int32(message.supersede);
+    }
+    if (message.maxDelayS !== undefined) {
+      writer.uint32(217).double(message.maxDelayS);
+    }
+    if (message.holdOnFailure !== false) {
+      writer.uint32(224).bool(message.holdOnFailure);
     }
     return writer;
   },
@@ -1221,6 +1305,38 @@ export const TaskSpec: MessageFns<TaskSpec> = {
             message.expiresInS = reader.double();
             continue;
           }
+          case 25: {
+            if (tag !== 202) {
+              break;
+            }
+
+            message.sequence = reader.string();
+            continue;
+          }
+          case 26: {
+            if (tag !== 208) {
+              break;
+            }
+
+            message.supersede = reader.int32() as any;
+            continue;
+          }
+          case 27: {
+            if (tag !== 217) {
+              break;
+            }
+
+            message.maxDelayS = reader.double();
+            continue;
+          }
+          case 28: {
+            if (tag !== 224) {
+              break;
+            }
+
+            message.holdOnFailure = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1302,6 +1418,10 @@ export const TaskSpec: MessageFns<TaskSpec> = {
       ? BigInt(object.notBeforeUnixNs)
       : undefined;
     message.expiresInS = object.expiresInS ?? undefined;
+    message.sequence = object.sequence ?? "";
+    message.supersede = object.supersede ?? 0;
+    message.maxDelayS = object.maxDelayS ?? undefined;
+    message.holdOnFailure = object.holdOnFailure ?? false;
     return message;
   },
 };
@@ -1667,6 +1787,9 @@ function createBaseTaskInfo(): TaskInfo {
     journal: 0,
     worker: "",
     compensating: false,
+    sequence: "",
+    sequenceHead: 0n,
+    supersededBy: 0n,
   };
 }
 
@@ -1761,6 +1884,21 @@ export const TaskInfo: MessageFns<TaskInfo> = {
     }
     if (message.compensating !== false) {
       writer.uint32(192).bool(message.compensating);
+    }
+    if (message.sequence !== "") {
+      writer.uint32(202).string(message.sequence);
+    }
+    if (message.sequenceHead !== 0n) {
+      if (BigInt.asUintN(64, message.sequenceHead) !== message.sequenceHead) {
+        throw new globalThis.Error("value provided for field message.sequenceHead of type uint64 too large");
+      }
+      writer.uint32(208).uint64(message.sequenceHead);
+    }
+    if (message.supersededBy !== 0n) {
+      if (BigInt.asUintN(64, message.supersededBy) !== message.supersededBy) {
+        throw new globalThis.Error("value provided for field message.supersededBy of type uint64 too large");
+      }
+      writer.uint32(216).uint64(message.supersededBy);
     }
     return writer;
   },
@@ -1976,6 +2114,30 @@ export const TaskInfo: MessageFns<TaskInfo> = {
             message.compensating = reader.bool();
             continue;
           }
+          case 25: {
+            if (tag !== 202) {
+              break;
+            }
+
+            message.sequence = reader.string();
+            continue;
+          }
+          case 26: {
+            if (tag !== 208) {
+              break;
+            }
+
+            message.sequenceHead = reader.uint64() as bigint;
+            continue;
+          }
+          case 27: {
+            if (tag !== 216) {
+              break;
+            }
+
+            message.supersededBy = reader.uint64() as bigint;
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2043,6 +2205,13 @@ export const TaskInfo: MessageFns<TaskInfo> = {
     message.journal = object.journal ?? 0;
     message.worker = object.worker ?? "";
     message.compensating = object.compensating ?? false;
+    message.sequence = object.sequence ?? "";
+    message.sequenceHead = (object.sequenceHead !== undefined && object.sequenceHead !== null)
+      ? BigInt(object.sequenceHead)
+      : 0n;
+    message.supersededBy = (object.supersededBy !== undefined && object.supersededBy !== null)
+      ? BigInt(object.supersededBy)
+      : 0n;
     return message;
   },
 };
@@ -2182,7 +2351,15 @@ export const TaskInfo_LabelsEntry: MessageFns<TaskInfo_LabelsEntry> = {
 };
 
 function createBaseTaskResult(): TaskResult {
-  return { id: 0n, status: 0, output: undefined, message: "", outputAvailable: false, contentType: "" };
+  return {
+    id: 0n,
+    status: 0,
+    output: undefined,
+    message: "",
+    outputAvailable: false,
+    contentType: "",
+    supersededBy: 0n,
+  };
 }
 
 export const TaskResult: MessageFns<TaskResult> = {
@@ -2207,6 +2384,12 @@ export const TaskResult: MessageFns<TaskResult> = {
     }
     if (message.contentType !== "") {
       writer.uint32(50).string(message.contentType);
+    }
+    if (message.supersededBy !== 0n) {
+      if (BigInt.asUintN(64, message.supersededBy) !== message.supersededBy) {
+        throw new globalThis.Error("value provided for field message.supersededBy of type uint64 too large");
+      }
+      writer.uint32(56).uint64(message.supersededBy);
     }
     return writer;
   },
@@ -2272,6 +2455,14 @@ export const TaskResult: MessageFns<TaskResult> = {
             message.contentType = reader.string();
             continue;
           }
+          case 7: {
+            if (tag !== 56) {
+              break;
+            }
+
+            message.supersededBy = reader.uint64() as bigint;
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2295,6 +2486,9 @@ export const TaskResult: MessageFns<TaskResult> = {
     message.message = object.message ?? "";
     message.outputAvailable = object.outputAvailable ?? false;
     message.contentType = object.contentType ?? "";
+    message.supersededBy = (object.supersededBy !== undefined && object.supersededBy !== null)
+      ? BigInt(object.supersededBy)
+      : 0n;
     return message;
   },
 };
@@ -2310,6 +2504,7 @@ function createBaseStatusEvent(): StatusEvent {
     message: "",
     cursor: new Uint8Array(0),
     progress: undefined,
+    supersededBy: 0n,
   };
 }
 
@@ -2347,6 +2542,12 @@ export const StatusEvent: MessageFns<StatusEvent> = {
     }
     if (message.progress !== undefined) {
       Progress.encode(message.progress, writer.uint32(74).fork()).join();
+    }
+    if (message.supersededBy !== 0n) {
+      if (BigInt.asUintN(64, message.supersededBy) !== message.supersededBy) {
+        throw new globalThis.Error("value provided for field message.supersededBy of type uint64 too large");
+      }
+      writer.uint32(80).uint64(message.supersededBy);
     }
     return writer;
   },
@@ -2436,6 +2637,14 @@ export const StatusEvent: MessageFns<StatusEvent> = {
             message.progress = Progress.decode(reader, reader.uint32());
             continue;
           }
+          case 10: {
+            if (tag !== 80) {
+              break;
+            }
+
+            message.supersededBy = reader.uint64() as bigint;
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2464,6 +2673,9 @@ export const StatusEvent: MessageFns<StatusEvent> = {
     message.progress = (object.progress !== undefined && object.progress !== null)
       ? Progress.fromPartial(object.progress)
       : undefined;
+    message.supersededBy = (object.supersededBy !== undefined && object.supersededBy !== null)
+      ? BigInt(object.supersededBy)
+      : 0n;
     return message;
   },
 };
@@ -3553,6 +3765,206 @@ export const LeaseJournal: MessageFns<LeaseJournal> = {
     const message = createBaseLeaseJournal();
     message.lease = (object.lease !== undefined && object.lease !== null) ? BigInt(object.lease) : 0n;
     message.entries = object.entries?.map((e) => JournalEntry.fromPartial(e)) || [];
+    return message;
+  },
+};
+
+function createBaseMapColumn(): MapColumn {
+  return { counts: [], names: [], values: [] };
+}
+
+export const MapColumn: MessageFns<MapColumn> = {
+  encode(message: MapColumn, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.counts.length !== 0) {
+      writer.uint32(10).fork();
+      for (const v of message.counts) {
+        writer.uint32(v);
+      }
+      writer.join();
+    }
+    for (const v of message.names) {
+      writer.uint32(18).string(v!);
+    }
+    for (const v of message.values) {
+      writer.uint32(26).string(v!);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): MapColumn {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseMapColumn();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag === 8) {
+              message.counts.push(reader.uint32());
+
+              continue;
+            }
+
+            if (tag === 10) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.counts.push(reader.uint32());
+              }
+
+              continue;
+            }
+
+            break;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.names.push(reader.string());
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.values.push(reader.string());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<MapColumn>): MapColumn {
+    return MapColumn.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<MapColumn>): MapColumn {
+    const message = createBaseMapColumn();
+    message.counts = object.counts?.map((e) => e) || [];
+    message.names = object.names?.map((e) => e) || [];
+    message.values = object.values?.map((e) => e) || [];
+    return message;
+  },
+};
+
+function createBaseAmountColumn(): AmountColumn {
+  return { counts: [], names: [], values: [] };
+}
+
+export const AmountColumn: MessageFns<AmountColumn> = {
+  encode(message: AmountColumn, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.counts.length !== 0) {
+      writer.uint32(10).fork();
+      for (const v of message.counts) {
+        writer.uint32(v);
+      }
+      writer.join();
+    }
+    for (const v of message.names) {
+      writer.uint32(18).string(v!);
+    }
+    if (message.values.length !== 0) {
+      writer.uint32(26).fork();
+      for (const v of message.values) {
+        writer.uint32(v);
+      }
+      writer.join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): AmountColumn {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseAmountColumn();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag === 8) {
+              message.counts.push(reader.uint32());
+
+              continue;
+            }
+
+            if (tag === 10) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.counts.push(reader.uint32());
+              }
+
+              continue;
+            }
+
+            break;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.names.push(reader.string());
+            continue;
+          }
+          case 3: {
+            if (tag === 24) {
+              message.values.push(reader.uint32());
+
+              continue;
+            }
+
+            if (tag === 26) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.values.push(reader.uint32());
+              }
+
+              continue;
+            }
+
+            break;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<AmountColumn>): AmountColumn {
+    return AmountColumn.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<AmountColumn>): AmountColumn {
+    const message = createBaseAmountColumn();
+    message.counts = object.counts?.map((e) => e) || [];
+    message.names = object.names?.map((e) => e) || [];
+    message.values = object.values?.map((e) => e) || [];
     return message;
   },
 };

@@ -24,8 +24,11 @@ import {
 } from "@grpc/grpc-js";
 import { Status } from "../../google/rpc/status.js";
 import {
+  AmountColumn,
   Feed,
   JournalEntry,
+  MapColumn,
+  Priority,
   StatusEvent,
   TaskDetail,
   TaskInfo,
@@ -56,6 +59,21 @@ export enum BulkAction {
   RETRY = 2,
   /** DELETE - Delete it, if it has ended and no live task depends on it. */
   DELETE = 3,
+}
+
+/** How the tasks of a SubmitTasks are admitted. */
+export enum SubmitMode {
+  /** UNSPECIFIED - Defaults to MANY. */
+  UNSPECIFIED = 0,
+  /**
+   * MANY - As by SubmitMany: each on its own, without waiting for capacity. After a refusal, the later tasks
+   * of the same sequence are refused with PREDECESSOR_REFUSED.
+   */
+  MANY = 1,
+  /** BATCH - As by SubmitBatch: all or none. */
+  BATCH = 2,
+  /** ONE - As by Submit without `wait`: exactly one task, which may wait for capacity. */
+  ONE = 3,
 }
 
 /** One task to admit. */
@@ -314,6 +332,11 @@ export interface ListTasksRequest {
    * `TaskInfo.starter` shows. 0: no condition.
    */
   starter: bigint;
+  /**
+   * In a sequence of this name. Servers before protocol version 7 ignore it, which `by_sequence` in
+   * the response shows. Empty: no condition.
+   */
+  sequence: string;
 }
 
 export interface ListTasksRequest_TagsEntry {
@@ -331,6 +354,8 @@ export interface ListTasksResponse {
   unavailableShards: string[];
   /** Whether search fields were applied. False: the request had none, or the server predates them. */
   searched: boolean;
+  /** Whether `sequence` was applied. False: the request had none, or the server predates it. */
+  bySequence: boolean;
 }
 
 /** One task to wait for. */
@@ -438,7 +463,50 @@ export interface SubmitColumnsRequest {
   atomic: boolean;
 }
 
-/** The outcomes of a SubmitColumns. */
+/**
+ * Tasks in columns: task i is `templates[template_indexes[i]]` with the i-th entry of each column.
+ * A column is empty, or has one entry per task. An entry replaces the template's value unless it is
+ * empty or 0, so every field but payload and key may be sent in either place.
+ */
+export interface SubmitTasksRequest {
+  /**
+   * What tasks share; without payload and key. At least one, at most one per task. A field that the
+   * server does not know refuses the request.
+   */
+  templates: TaskSpec[];
+  /** Each task's template. Empty: all tasks have the first. */
+  templateIndexes: number[];
+  /** One per task, at least 1, at most 1000 (the server's limit may differ). */
+  payloads: Uint8Array[];
+  /** Column of `TaskSpec.key`. */
+  keys: string[];
+  /** How the tasks are admitted. Unspecified: each on its own. */
+  mode: SubmitMode;
+  /** Column of `TaskSpec.kind`. */
+  kinds: string[];
+  /** Column of `TaskSpec.priority`. */
+  priorities: Priority[];
+  /** Column of `TaskSpec.tenant`. */
+  tenants: string[];
+  /** Column of `TaskSpec.tags`. */
+  tags:
+    | MapColumn
+    | undefined;
+  /** Column of `TaskSpec.resources`. */
+  resources:
+    | AmountColumn
+    | undefined;
+  /** Column of `TaskSpec.trace_context`. */
+  traceContexts:
+    | MapColumn
+    | undefined;
+  /** Column of `TaskSpec.delay_s`. */
+  delaysS: number[];
+  /** Column of `TaskSpec.sequence`. */
+  sequences: string[];
+}
+
+/** The outcomes of a SubmitColumns or SubmitTasks. */
 export interface SubmitColumnsResponse {
   /** One per task, in the order of the request; 0 for one that was refused. */
   ids: bigint[];
@@ -596,6 +664,8 @@ export interface ListFailuresResponse {
   nextAfter: bigint;
   /** Names of shards whose tasks are missing. Empty: none are. */
   unavailableShards: string[];
+  /** As in ListTasksResponse. */
+  bySequence: boolean;
 }
 
 /** One task to redrive. */
@@ -2182,6 +2252,7 @@ function createBaseListTasksRequest(): ListTasksRequest {
     signature: "",
     resource: "",
     starter: 0n,
+    sequence: "",
   };
 }
 
@@ -2250,6 +2321,9 @@ export const ListTasksRequest: MessageFns<ListTasksRequest> = {
         throw new globalThis.Error("value provided for field message.starter of type uint64 too large");
       }
       writer.uint32(128).uint64(message.starter);
+    }
+    if (message.sequence !== "") {
+      writer.uint32(138).string(message.sequence);
     }
     return writer;
   },
@@ -2408,6 +2482,14 @@ export const ListTasksRequest: MessageFns<ListTasksRequest> = {
             message.starter = reader.uint64() as bigint;
             continue;
           }
+          case 17: {
+            if (tag !== 138) {
+              break;
+            }
+
+            message.sequence = reader.string();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2453,6 +2535,7 @@ export const ListTasksRequest: MessageFns<ListTasksRequest> = {
     message.signature = object.signature ?? "";
     message.resource = object.resource ?? "";
     message.starter = (object.starter !== undefined && object.starter !== null) ? BigInt(object.starter) : 0n;
+    message.sequence = object.sequence ?? "";
     return message;
   },
 };
@@ -2525,7 +2608,7 @@ export const ListTasksRequest_TagsEntry: MessageFns<ListTasksRequest_TagsEntry> 
 };
 
 function createBaseListTasksResponse(): ListTasksResponse {
-  return { tasks: [], nextAfter: 0n, unavailableShards: [], searched: false };
+  return { tasks: [], nextAfter: 0n, unavailableShards: [], searched: false, bySequence: false };
 }
 
 export const ListTasksResponse: MessageFns<ListTasksResponse> = {
@@ -2544,6 +2627,9 @@ export const ListTasksResponse: MessageFns<ListTasksResponse> = {
     }
     if (message.searched !== false) {
       writer.uint32(32).bool(message.searched);
+    }
+    if (message.bySequence !== false) {
+      writer.uint32(40).bool(message.bySequence);
     }
     return writer;
   },
@@ -2593,6 +2679,14 @@ export const ListTasksResponse: MessageFns<ListTasksResponse> = {
             message.searched = reader.bool();
             continue;
           }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.bySequence = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2614,6 +2708,7 @@ export const ListTasksResponse: MessageFns<ListTasksResponse> = {
     message.nextAfter = (object.nextAfter !== undefined && object.nextAfter !== null) ? BigInt(object.nextAfter) : 0n;
     message.unavailableShards = object.unavailableShards?.map((e) => e) || [];
     message.searched = object.searched ?? false;
+    message.bySequence = object.bySequence ?? false;
     return message;
   },
 };
@@ -3265,6 +3360,265 @@ export const SubmitColumnsRequest: MessageFns<SubmitColumnsRequest> = {
     message.payloads = object.payloads?.map((e) => e) || [];
     message.keys = object.keys?.map((e) => e) || [];
     message.atomic = object.atomic ?? false;
+    return message;
+  },
+};
+
+function createBaseSubmitTasksRequest(): SubmitTasksRequest {
+  return {
+    templates: [],
+    templateIndexes: [],
+    payloads: [],
+    keys: [],
+    mode: 0,
+    kinds: [],
+    priorities: [],
+    tenants: [],
+    tags: undefined,
+    resources: undefined,
+    traceContexts: undefined,
+    delaysS: [],
+    sequences: [],
+  };
+}
+
+export const SubmitTasksRequest: MessageFns<SubmitTasksRequest> = {
+  encode(message: SubmitTasksRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    for (const v of message.templates) {
+      TaskSpec.encode(v!, writer.uint32(10).fork()).join();
+    }
+    if (message.templateIndexes.length !== 0) {
+      writer.uint32(18).fork();
+      for (const v of message.templateIndexes) {
+        writer.uint32(v);
+      }
+      writer.join();
+    }
+    for (const v of message.payloads) {
+      writer.uint32(26).bytes(v!);
+    }
+    for (const v of message.keys) {
+      writer.uint32(34).string(v!);
+    }
+    if (message.mode !== 0) {
+      writer.uint32(40).int32(message.mode);
+    }
+    for (const v of message.kinds) {
+      writer.uint32(50).string(v!);
+    }
+    if (message.priorities.length !== 0) {
+      writer.uint32(58).fork();
+      for (const v of message.priorities) {
+        writer.int32(v);
+      }
+      writer.join();
+    }
+    for (const v of message.tenants) {
+      writer.uint32(66).string(v!);
+    }
+    if (message.tags !== undefined) {
+      MapColumn.encode(message.tags, writer.uint32(74).fork()).join();
+    }
+    if (message.resources !== undefined) {
+      AmountColumn.encode(message.resources, writer.uint32(82).fork()).join();
+    }
+    if (message.traceContexts !== undefined) {
+      MapColumn.encode(message.traceContexts, writer.uint32(90).fork()).join();
+    }
+    if (message.delaysS.length !== 0) {
+      writer.uint32(98).fork();
+      for (const v of message.delaysS) {
+        writer.double(v);
+      }
+      writer.join();
+    }
+    for (const v of message.sequences) {
+      writer.uint32(106).string(v!);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): SubmitTasksRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseSubmitTasksRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.templates.push(TaskSpec.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 2: {
+            if (tag === 16) {
+              message.templateIndexes.push(reader.uint32());
+
+              continue;
+            }
+
+            if (tag === 18) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.templateIndexes.push(reader.uint32());
+              }
+
+              continue;
+            }
+
+            break;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.payloads.push(reader.bytes());
+            continue;
+          }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.keys.push(reader.string());
+            continue;
+          }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.mode = reader.int32() as any;
+            continue;
+          }
+          case 6: {
+            if (tag !== 50) {
+              break;
+            }
+
+            message.kinds.push(reader.string());
+            continue;
+          }
+          case 7: {
+            if (tag === 56) {
+              message.priorities.push(reader.int32() as any);
+
+              continue;
+            }
+
+            if (tag === 58) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.priorities.push(reader.int32() as any);
+              }
+
+              continue;
+            }
+
+            break;
+          }
+          case 8: {
+            if (tag !== 66) {
+              break;
+            }
+
+            message.tenants.push(reader.string());
+            continue;
+          }
+          case 9: {
+            if (tag !== 74) {
+              break;
+            }
+
+            message.tags = MapColumn.decode(reader, reader.uint32());
+            continue;
+          }
+          case 10: {
+            if (tag !== 82) {
+              break;
+            }
+
+            message.resources = AmountColumn.decode(reader, reader.uint32());
+            continue;
+          }
+          case 11: {
+            if (tag !== 90) {
+              break;
+            }
+
+            message.traceContexts = MapColumn.decode(reader, reader.uint32());
+            continue;
+          }
+          case 12: {
+            if (tag === 97) {
+              message.delaysS.push(reader.double());
+
+              continue;
+            }
+
+            if (tag === 98) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.delaysS.push(reader.double());
+              }
+
+              continue;
+            }
+
+            break;
+          }
+          case 13: {
+            if (tag !== 106) {
+              break;
+            }
+
+            message.sequences.push(reader.string());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<SubmitTasksRequest>): SubmitTasksRequest {
+    return SubmitTasksRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<SubmitTasksRequest>): SubmitTasksRequest {
+    const message = createBaseSubmitTasksRequest();
+    message.templates = object.templates?.map((e) => TaskSpec.fromPartial(e)) || [];
+    message.templateIndexes = object.templateIndexes?.map((e) => e) || [];
+    message.payloads = object.payloads?.map((e) => e) || [];
+    message.keys = object.keys?.map((e) => e) || [];
+    message.mode = object.mode ?? 0;
+    message.kinds = object.kinds?.map((e) => e) || [];
+    message.priorities = object.priorities?.map((e) => e) || [];
+    message.tenants = object.tenants?.map((e) => e) || [];
+    message.tags = (object.tags !== undefined && object.tags !== null) ? MapColumn.fromPartial(object.tags) : undefined;
+    message.resources = (object.resources !== undefined && object.resources !== null)
+      ? AmountColumn.fromPartial(object.resources)
+      : undefined;
+    message.traceContexts = (object.traceContexts !== undefined && object.traceContexts !== null)
+      ? MapColumn.fromPartial(object.traceContexts)
+      : undefined;
+    message.delaysS = object.delaysS?.map((e) => e) || [];
+    message.sequences = object.sequences?.map((e) => e) || [];
     return message;
   },
 };
@@ -4517,7 +4871,7 @@ export const FailureGroup_TenantsEntry: MessageFns<FailureGroup_TenantsEntry> = 
 };
 
 function createBaseListFailuresResponse(): ListFailuresResponse {
-  return { groups: [], nextAfter: 0n, unavailableShards: [] };
+  return { groups: [], nextAfter: 0n, unavailableShards: [], bySequence: false };
 }
 
 export const ListFailuresResponse: MessageFns<ListFailuresResponse> = {
@@ -4533,6 +4887,9 @@ export const ListFailuresResponse: MessageFns<ListFailuresResponse> = {
     }
     for (const v of message.unavailableShards) {
       writer.uint32(26).string(v!);
+    }
+    if (message.bySequence !== false) {
+      writer.uint32(32).bool(message.bySequence);
     }
     return writer;
   },
@@ -4574,6 +4931,14 @@ export const ListFailuresResponse: MessageFns<ListFailuresResponse> = {
             message.unavailableShards.push(reader.string());
             continue;
           }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.bySequence = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -4594,6 +4959,7 @@ export const ListFailuresResponse: MessageFns<ListFailuresResponse> = {
     message.groups = object.groups?.map((e) => FailureGroup.fromPartial(e)) || [];
     message.nextAfter = (object.nextAfter !== undefined && object.nextAfter !== null) ? BigInt(object.nextAfter) : 0n;
     message.unavailableShards = object.unavailableShards?.map((e) => e) || [];
+    message.bySequence = object.bySequence ?? false;
     return message;
   },
 };
@@ -5255,6 +5621,21 @@ export const TasksService = {
     responseSerialize: (value: BulkResponse): Buffer => Buffer.from(BulkResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): BulkResponse => BulkResponse.decode(value),
   },
+  /**
+   * Submit, SubmitMany or SubmitBatch in columns, for tasks that differ. The call for tasks with a
+   * sequence: servers before protocol version 7 answer UNIMPLEMENTED and execute nothing, whereas
+   * their other calls would ignore the sequence.
+   */
+  submitTasks: {
+    path: "/cronoq.v1.Tasks/SubmitTasks" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: SubmitTasksRequest): Buffer => Buffer.from(SubmitTasksRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): SubmitTasksRequest => SubmitTasksRequest.decode(value),
+    responseSerialize: (value: SubmitColumnsResponse): Buffer =>
+      Buffer.from(SubmitColumnsResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): SubmitColumnsResponse => SubmitColumnsResponse.decode(value),
+  },
 } as const;
 
 export interface TasksServer extends UntypedServiceImplementation {
@@ -5328,6 +5709,12 @@ export interface TasksServer extends UntypedServiceImplementation {
   redrive: handleUnaryCall<RedriveRequest, RedriveResponse>;
   /** Redrives one page of the tasks that match a filter. Subtasks are skipped. */
   redriveMany: handleUnaryCall<RedriveManyRequest, BulkResponse>;
+  /**
+   * Submit, SubmitMany or SubmitBatch in columns, for tasks that differ. The call for tasks with a
+   * sequence: servers before protocol version 7 answer UNIMPLEMENTED and execute nothing, whereas
+   * their other calls would ignore the sequence.
+   */
+  submitTasks: handleUnaryCall<SubmitTasksRequest, SubmitColumnsResponse>;
 }
 
 export interface TasksClient extends Client {
@@ -5656,6 +6043,26 @@ export interface TasksClient extends Client {
     metadata: Metadata,
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: BulkResponse) => void,
+  ): ClientUnaryCall;
+  /**
+   * Submit, SubmitMany or SubmitBatch in columns, for tasks that differ. The call for tasks with a
+   * sequence: servers before protocol version 7 answer UNIMPLEMENTED and execute nothing, whereas
+   * their other calls would ignore the sequence.
+   */
+  submitTasks(
+    request: SubmitTasksRequest,
+    callback: (error: ServiceError | null, response: SubmitColumnsResponse) => void,
+  ): ClientUnaryCall;
+  submitTasks(
+    request: SubmitTasksRequest,
+    metadata: Metadata,
+    callback: (error: ServiceError | null, response: SubmitColumnsResponse) => void,
+  ): ClientUnaryCall;
+  submitTasks(
+    request: SubmitTasksRequest,
+    metadata: Metadata,
+    options: Partial<CallOptions>,
+    callback: (error: ServiceError | null, response: SubmitColumnsResponse) => void,
   ): ClientUnaryCall;
 }
 

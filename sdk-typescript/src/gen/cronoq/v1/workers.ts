@@ -22,7 +22,17 @@ import {
   type ServiceError,
   type UntypedServiceImplementation,
 } from "@grpc/grpc-js";
-import { Feed, Journal, JournalEntry, Priority, Progress, RetryPolicy, TaskSpec, TaskStatus } from "./task.js";
+import {
+  Feed,
+  Journal,
+  JournalEntry,
+  MapColumn,
+  Priority,
+  Progress,
+  RetryPolicy,
+  TaskSpec,
+  TaskStatus,
+} from "./task.js";
 
 export const protobufPackage = "cronoq.v1";
 
@@ -34,7 +44,8 @@ export const protobufFileName = "cronoq/v1/workers.proto";
  * The worker opens the stream, sends Register and waits for Registered. From then on leases come
  * as long as slots are free. Protocol version 4 adds batches, receipts and resume; a session of
  * version 3 or older sees single messages only. Version 5 adds journals, and version 6 step retries,
- * `first`, compensation and restarts. Columns and feeds are negotiated by flags, from version 4 on.
+ * `first`, compensation and restarts. Version 7 adds sequences. Columns, feeds and sequences are
+ * negotiated by flags, from version 4 on.
  */
 
 /** A message from a worker to the server. */
@@ -96,6 +107,8 @@ export interface Register {
   kinds: string[];
   /** Whether the worker reads LeaseColumns. */
   columns: boolean;
+  /** Whether it also reads the columns of LeaseColumns from `kinds` on. Needs `columns`. */
+  taskColumns: boolean;
 }
 
 export interface Register_LabelsEntry {
@@ -248,7 +261,7 @@ export interface Heartbeats {
   leases: bigint[];
   /** Progress updates for some of them. Empty: none. */
   progress: LeaseProgress[];
-  /** Sequence number within the stream, from 1. */
+  /** Sequence number, from 1. Continues across streams. */
   number: bigint;
   /**
    * Highest lease id read so far: a lease up to it that is neither named nor reported was lost.
@@ -333,6 +346,11 @@ export interface Registered {
   maxJournalRows: number;
   /** Most bytes of contents and messages in one journal (version 6). */
   maxJournalBytes: bigint;
+  /**
+   * Whether the server reads the sequence options of subtasks and compensations. False: it would ignore
+   * them, so do not send them.
+   */
+  sequences: boolean;
 }
 
 /** One attempt to run. */
@@ -478,7 +496,9 @@ export interface Output {
 
 /**
  * Attempts in columns, in the order of their leases: attempt i is `shared[shared_indexes[i]]` with
- * the i-th lease, task id, payload and key.
+ * the i-th entry of each column. The columns from `kinds` on come only if Register set `task_columns`.
+ * Each of them is empty or has one entry per attempt, which replaces the shared value unless it is empty
+ * or 0.
  */
 export interface LeaseColumns {
   /** What attempts share; without lease, task id, payload and key. */
@@ -493,6 +513,20 @@ export interface LeaseColumns {
   payloads: Uint8Array[];
   /** One per attempt, empty for a task without a key. Empty: no task has a key. */
   keys: string[];
+  /** Column of `Lease.kind`. */
+  kinds: string[];
+  /** Column of `Lease.priority`. */
+  priorities: Priority[];
+  /** Column of `Lease.tags`. */
+  tags:
+    | MapColumn
+    | undefined;
+  /** Column of `Lease.trace_context`. */
+  traceContexts:
+    | MapColumn
+    | undefined;
+  /** Column of `Lease.deadline_unix_ns`. */
+  deadlinesUnixNs: bigint[];
 }
 
 /** The same as one Complete for each lease, in this order. */
@@ -867,6 +901,7 @@ function createBaseRegister(): Register {
     sdk: "",
     kinds: [],
     columns: false,
+    taskColumns: false,
   };
 }
 
@@ -898,6 +933,9 @@ export const Register: MessageFns<Register> = {
     }
     if (message.columns !== false) {
       writer.uint32(72).bool(message.columns);
+    }
+    if (message.taskColumns !== false) {
+      writer.uint32(80).bool(message.taskColumns);
     }
     return writer;
   },
@@ -990,6 +1028,14 @@ export const Register: MessageFns<Register> = {
             message.columns = reader.bool();
             continue;
           }
+          case 10: {
+            if (tag !== 80) {
+              break;
+            }
+
+            message.taskColumns = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1026,6 +1072,7 @@ export const Register: MessageFns<Register> = {
     message.sdk = object.sdk ?? "";
     message.kinds = object.kinds?.map((e) => e) || [];
     message.columns = object.columns ?? false;
+    message.taskColumns = object.taskColumns ?? false;
     return message;
   },
 };
@@ -2400,6 +2447,7 @@ function createBaseRegistered(): Registered {
     columns: false,
     maxJournalRows: 0,
     maxJournalBytes: 0n,
+    sequences: false,
   };
 }
 
@@ -2456,6 +2504,9 @@ export const Registered: MessageFns<Registered> = {
         throw new globalThis.Error("value provided for field message.maxJournalBytes of type uint64 too large");
       }
       writer.uint32(96).uint64(message.maxJournalBytes);
+    }
+    if (message.sequences !== false) {
+      writer.uint32(104).bool(message.sequences);
     }
     return writer;
   },
@@ -2579,6 +2630,14 @@ export const Registered: MessageFns<Registered> = {
             message.maxJournalBytes = reader.uint64() as bigint;
             continue;
           }
+          case 13: {
+            if (tag !== 104) {
+              break;
+            }
+
+            message.sequences = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2612,6 +2671,7 @@ export const Registered: MessageFns<Registered> = {
     message.maxJournalBytes = (object.maxJournalBytes !== undefined && object.maxJournalBytes !== null)
       ? BigInt(object.maxJournalBytes)
       : 0n;
+    message.sequences = object.sequences ?? false;
     return message;
   },
 };
@@ -3698,7 +3758,19 @@ export const Output: MessageFns<Output> = {
 };
 
 function createBaseLeaseColumns(): LeaseColumns {
-  return { shared: [], sharedIndexes: [], leases: [], taskIds: [], payloads: [], keys: [] };
+  return {
+    shared: [],
+    sharedIndexes: [],
+    leases: [],
+    taskIds: [],
+    payloads: [],
+    keys: [],
+    kinds: [],
+    priorities: [],
+    tags: undefined,
+    traceContexts: undefined,
+    deadlinesUnixNs: [],
+  };
 }
 
 export const LeaseColumns: MessageFns<LeaseColumns> = {
@@ -3738,6 +3810,32 @@ export const LeaseColumns: MessageFns<LeaseColumns> = {
     }
     for (const v of message.keys) {
       writer.uint32(50).string(v!);
+    }
+    for (const v of message.kinds) {
+      writer.uint32(58).string(v!);
+    }
+    if (message.priorities.length !== 0) {
+      writer.uint32(66).fork();
+      for (const v of message.priorities) {
+        writer.int32(v);
+      }
+      writer.join();
+    }
+    if (message.tags !== undefined) {
+      MapColumn.encode(message.tags, writer.uint32(74).fork()).join();
+    }
+    if (message.traceContexts !== undefined) {
+      MapColumn.encode(message.traceContexts, writer.uint32(82).fork()).join();
+    }
+    if (message.deadlinesUnixNs.length !== 0) {
+      writer.uint32(90).fork();
+      for (const v of message.deadlinesUnixNs) {
+        if (BigInt.asIntN(64, v) !== v) {
+          throw new globalThis.Error("a value provided in array field deadlinesUnixNs of type int64 is too large");
+        }
+        writer.int64(v);
+      }
+      writer.join();
     }
     return writer;
   },
@@ -3833,6 +3931,66 @@ export const LeaseColumns: MessageFns<LeaseColumns> = {
             message.keys.push(reader.string());
             continue;
           }
+          case 7: {
+            if (tag !== 58) {
+              break;
+            }
+
+            message.kinds.push(reader.string());
+            continue;
+          }
+          case 8: {
+            if (tag === 64) {
+              message.priorities.push(reader.int32() as any);
+
+              continue;
+            }
+
+            if (tag === 66) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.priorities.push(reader.int32() as any);
+              }
+
+              continue;
+            }
+
+            break;
+          }
+          case 9: {
+            if (tag !== 74) {
+              break;
+            }
+
+            message.tags = MapColumn.decode(reader, reader.uint32());
+            continue;
+          }
+          case 10: {
+            if (tag !== 82) {
+              break;
+            }
+
+            message.traceContexts = MapColumn.decode(reader, reader.uint32());
+            continue;
+          }
+          case 11: {
+            if (tag === 88) {
+              message.deadlinesUnixNs.push(reader.int64() as bigint);
+
+              continue;
+            }
+
+            if (tag === 90) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.deadlinesUnixNs.push(reader.int64() as bigint);
+              }
+
+              continue;
+            }
+
+            break;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3856,6 +4014,13 @@ export const LeaseColumns: MessageFns<LeaseColumns> = {
     message.taskIds = object.taskIds?.map((e) => BigInt(e)) || [];
     message.payloads = object.payloads?.map((e) => e) || [];
     message.keys = object.keys?.map((e) => e) || [];
+    message.kinds = object.kinds?.map((e) => e) || [];
+    message.priorities = object.priorities?.map((e) => e) || [];
+    message.tags = (object.tags !== undefined && object.tags !== null) ? MapColumn.fromPartial(object.tags) : undefined;
+    message.traceContexts = (object.traceContexts !== undefined && object.traceContexts !== null)
+      ? MapColumn.fromPartial(object.traceContexts)
+      : undefined;
+    message.deadlinesUnixNs = object.deadlinesUnixNs?.map((e) => BigInt(e)) || [];
     return message;
   },
 };

@@ -128,7 +128,9 @@ def parser(message: type[Message]) -> Parse:
     from_string = message.FromString
     malformed = Malformed(message.DESCRIPTOR.full_name)
     fields = message.DESCRIPTOR.fields_by_name
-    fields_per_member = 4 if "payloads" in fields else 1 if "tasks" in fields else 0
+    fields_per_member = 0
+    if "payloads" in fields or "tasks" in fields:
+        fields_per_member = sum(field.is_repeated for field in fields.values())
 
     def parse(content: bytes) -> Message | Malformed:
         if fields_per_member and len(content) > LARGE_BYTES:

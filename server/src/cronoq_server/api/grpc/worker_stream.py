@@ -327,7 +327,9 @@ class WorkerStream:
 
     def _leases(self, leases: Sequence[Lease]) -> Iterator[Message]:
         if self._registration.columns:
-            return worker_frames.lease_columns(leases, self._session_ttl, self._bytes_max)
+            return worker_frames.lease_columns(
+                leases, self._session_ttl, self._bytes_max, self._registration.task_columns
+            )
         if self._registration.batches:
             return worker_frames.lease_batches(leases, self._session_ttl, self._bytes_max)
         return worker_frames.single_leases(leases, self._session_ttl)

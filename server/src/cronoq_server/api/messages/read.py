@@ -17,7 +17,7 @@ from google.protobuf.message import Message
 
 from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.api.messages import validators
-from cronoq_server.api.messages.task_fields import EXCLUSIVE, FIELDS, read_reference
+from cronoq_server.api.messages.task_fields import FIELDS, check_combination, read_reference
 from cronoq_server.config import MIB, LimitsConfig
 from cronoq_server.engine import (
     SECOND,
@@ -150,7 +150,14 @@ class SpecReader:
             ended_since=_instant(request, "ended_since_unix_ns"),
             ended_before=_instant(request, "ended_before_unix_ns"),
             starter=_starter(request),
+            sequence=self._sequence(request),
         )
+
+    def _sequence(self, request: tasks_pb2.ListTasksRequest | tasks_pb2.TaskFilter) -> str:
+        """Only listings have this field, like `starter`."""
+        if isinstance(request, tasks_pb2.ListTasksRequest) and request.sequence:
+            return self.key(request.sequence, "sequence")
+        return ""
 
     def references(
         self, request: tasks_pb2.WaitManyRequest | tasks_pb2.WatchRequest
@@ -206,17 +213,24 @@ class SpecReader:
         size = message.ByteSize()
         if size > self.task_bytes_max:
             raise validators.too_large(field, size, self.task_bytes_max)
-        values: dict[str, Any] = {"kind": DEFAULT_KIND, "pool": self.default_pool}
-        fields, limits = _BY_DESCRIPTOR, self.limits
         try:
-            for descriptor, value in message.ListFields():
-                attribute, read, name = fields[descriptor]
-                values[attribute] = read(value, name, limits)
-            for first, second, relative, absolute in EXCLUSIVE:
-                if absolute in values and relative in values:
-                    raise validators.conflict(first, second)
+            spec = self.read_fields(message)
+            check_combination(spec)
         except Refused as refused:
             raise validators.within(field, refused.refusal) from refused
+        return spec
+
+    def read_fields(self, message: task_pb2.TaskSpec) -> TaskSpec:
+        """Reads a spec that may be incomplete: each field is validated by itself.
+
+        Raises:
+            Refused: One is invalid.
+        """
+        values: dict[str, Any] = {"kind": DEFAULT_KIND, "pool": self.default_pool}
+        fields, limits = _BY_DESCRIPTOR, self.limits
+        for descriptor, value in message.ListFields():
+            attribute, read, name = fields[descriptor]
+            values[attribute] = read(value, name, limits)
         return TaskSpec(**values)
 
     def read_batch(self, messages: Sequence[task_pb2.TaskSpec], size: int) -> list[TaskSpec]:

@@ -2,26 +2,51 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import TypeAlias
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Any, TypeAlias
 
-from msgspec.structs import replace
+from msgspec.structs import astuple
 
 from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.api.errors import to_status
 from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.read import RECEIVE_MARGIN, SpecReader
-from cronoq_server.engine import Admitted, Refusal, SubmitMode, TaskSpec
+from cronoq_server.api.messages.task_columns import Column, Durations, Keys, Maps
+from cronoq_server.api.messages.task_fields import FIELDS, check_combination
+from cronoq_server.engine import Admitted, Refusal, SubmitMode, TaskSpec, predecessor_refused
 from cronoq_server.runtime.refusals import Refused
 
 Specs: TypeAlias = Sequence[TaskSpec | Refusal]
 """The tasks of a request; a refusal stands for one that will not be admitted."""
 
+SequenceId: TypeAlias = tuple[str, str, str]
+"""Pool, tenant and name."""
+
 Outcomes: TypeAlias = tasks_pb2.SubmitColumnsResponse
 """An id for each task, 0 if it was refused; duplicates and errors by index."""
 
-_ROW_BYTES = 16
+_ROW_BYTES = 64
 """What the tags and lengths of one row take at most."""
+
+_ENTRY_BYTES = 8
+"""What an entry of a map takes in a row, at most, beyond what it takes in a column."""
+
+_MODES = {
+    tasks_pb2.SUBMIT_MODE_UNSPECIFIED: SubmitMode.MANY,
+    tasks_pb2.SUBMIT_MODE_MANY: SubmitMode.MANY,
+    tasks_pb2.SUBMIT_MODE_BATCH: SubmitMode.BATCH,
+    tasks_pb2.SUBMIT_MODE_ONE: SubmitMode.ONE,
+}
+_MODE_NUMBERS = {mode: number for number, mode in _MODES.items()}
+_COLUMNS = {
+    "keys": (Keys, "key"),
+    "kinds": (Column, "kind"),
+    "priorities": (Column, "priority"),
+    "tenants": (Column, "tenant"),
+    "delays_s": (Durations, "delay_s"),
+    "sequences": (Keys, "sequence"),
+}
+_MAP_COLUMNS = {"tags": "tags", "resources": "resources", "trace_contexts": "trace_context"}
 
 
 class Submission:
@@ -44,14 +69,22 @@ class Submission:
         """The same submission with one message for each task."""
         return self
 
+    def more_resources(self) -> Collection[str]:
+        """The resources that its tasks need besides those in `tasks`."""
+        return ()
+
 
 class Columns(Submission):
-    """A submission in columns, whose `tasks` are the specs that its tasks share.
+    """A submission in columns, whose `tasks` are the templates that its tasks share.
 
     Columns have no rules of their own: what is not plainly valid is read as rows.
     """
 
-    def __init__(self, request: tasks_pb2.SubmitColumnsRequest, reader: SpecReader) -> None:
+    def __init__(
+        self,
+        request: tasks_pb2.SubmitTasksRequest | tasks_pb2.SubmitColumnsRequest,
+        reader: SpecReader,
+    ) -> None:
         """Checks the shape of the columns.
 
         Raises:
@@ -59,52 +92,142 @@ class Columns(Submission):
         """
         count = len(request.payloads)
         reader.check_count(count)
-        for name in ("spec_indexes", "keys"):
-            if len(getattr(request, name)) not in (0, count):
-                raise validators.invalid(name, f"must be empty or have {count} entries")
-        self._indexes = request.spec_indexes[:] or [0] * count
-        if not max(self._indexes) < len(request.specs) <= count:
-            raise validators.invalid("specs", "must cover spec_indexes, with at most one per task")
-        super().__init__(SubmitMode.BATCH if request.atomic else SubmitMode.MANY, request.specs[:])
+        if isinstance(request, tasks_pb2.SubmitTasksRequest):
+            table, index_field = "templates", "template_indexes"
+            mode = _MODES[validators.choice(request.mode, _MODES, "mode")]  # type: ignore[index]
+        else:
+            table, index_field = "specs", "spec_indexes"
+            mode = SubmitMode.BATCH if request.atomic else SubmitMode.MANY
+        if mode is SubmitMode.ONE and count > 1:
+            raise validators.invalid("payloads", "must have one entry in this mode", 1)
+        self._indexes = _entries(index_field, getattr(request, index_field), count) or [0] * count
+        self._columns = _read_columns(request, count)
+        if not max(self._indexes) < len(getattr(request, table)) <= count:
+            raise validators.invalid(table, f"must cover {index_field}, with at most one per task")
+        super().__init__(mode, getattr(request, table)[:])
         if any(spec.payload or spec.key for spec in self.tasks):
-            raise validators.invalid("specs", "must have no payload and no key")
+            raise validators.invalid(table, "must have no payload and no key")
+        if isinstance(request, tasks_pb2.SubmitTasksRequest):
+            sizes = [validators.known_fields(spec, table) for spec in self.tasks]
+        else:
+            sizes = [spec.ByteSize() for spec in self.tasks]
         self._payloads = request.payloads[:]
-        self._keys = request.keys[:] or [""] * count
-        self._sizes = [spec.ByteSize() for spec in self.tasks]
+        lengths = list(map(len, self._payloads))
         # Sharing must not let a small request write more than a large one could.
-        size = sum(map(self._sizes.__getitem__, self._indexes)) + sum(map(len, self._payloads))
+        size = sum(map(sizes.__getitem__, self._indexes)) + sum(lengths)
         if size > (most := reader.limits.max_message_bytes + RECEIVE_MARGIN):
             raise validators.too_large("tasks", size, most)
+        # No task is larger than its payload plus everything but the payloads.
+        entries = sum(len(one.names) for one in self._columns.values() if isinstance(one, Maps))
+        rest = request.ByteSize() - sum(lengths) + _ENTRY_BYTES * entries + _ROW_BYTES
+        self._task_bytes_max = max(lengths) + rest
 
     def specs(self, reader: SpecReader) -> Specs:
-        """Validates each shared spec once, unless a task might be refused."""
-        key_max = reader.limits.max_key_len
-        largest = max(self._sizes) + max(map(len, self._payloads)) + key_max + _ROW_BYTES
-        if largest > reader.task_bytes_max or any(spec.deps for spec in self.tasks):
+        """Validates each template and each column once, unless a task might be refused."""
+        if self._task_bytes_max > reader.task_bytes_max or any(spec.deps for spec in self.tasks):
             return self.in_rows().specs(reader)
         try:
-            shared = [reader.read(spec) for spec in self.tasks]
-            keys = "".join(self._keys)
-            if not keys.isascii() or "\0" in keys or max(map(len, self._keys)) > key_max:
-                for key in filter(None, self._keys):
-                    reader.key(key, "key")
+            return self._read(reader)
         except Refused:
             return self.in_rows().specs(reader)
-        return [
-            replace(shared[index], payload=payload, key=key) for index, payload, key in self._rows()
-        ]
+
+    def _read(self, reader: SpecReader) -> Specs:
+        templates = [astuple(reader.read_fields(spec)) for spec in self.tasks]
+        shared = zip(*map(templates.__getitem__, self._indexes), strict=True)
+        fields: dict[str, Sequence[Any]] = dict(
+            zip(TaskSpec.__struct_fields__, shared, strict=True), payload=self._payloads
+        )
+        for name, column in self._columns.items():
+            attribute, values = FIELDS[name].attribute, column.read(reader.limits)
+            if not all(column.values):
+                rows = zip(column.values, values, fields[attribute], strict=True)
+                values = [own if is_set else other for is_set, own, other in rows]
+            fields[attribute] = values
+        specs = list(map(TaskSpec, *fields.values()))
+        for spec in specs:
+            check_combination(spec)
+        return specs
 
     def in_rows(self) -> Submission:
         """Expands the columns."""
         rows = tasks_pb2.SubmitManyRequest()
-        for index, payload, key in self._rows():
+        for index, payload in zip(self._indexes, self._payloads, strict=True):
             task = rows.tasks.add()
             task.CopyFrom(self.tasks[index])
-            task.payload, task.key = payload, key
-        return Submission(self.mode, rows.tasks, rows.ByteSize())
+            task.payload = payload
+        tasks = rows.tasks[:]
+        for column in self._columns.values():
+            column.fill(tasks)
+        return Submission(self.mode, tasks, rows.ByteSize())
 
-    def _rows(self) -> Iterator[tuple[int, bytes, str]]:
-        return zip(self._indexes, self._payloads, self._keys, strict=True)
+    def more_resources(self) -> Collection[str]:
+        """See `Submission.more_resources`."""
+        column = self._columns.get("resources")
+        return set(column.names) if isinstance(column, Maps) else ()
+
+
+def _entries(name: str, values: Sequence[int], count: int) -> Sequence[int]:
+    if len(values) not in (0, count):
+        raise validators.invalid(name, f"must be empty or have {count} entries")
+    return values[:]
+
+
+def _read_columns(
+    request: tasks_pb2.SubmitTasksRequest | tasks_pb2.SubmitColumnsRequest, count: int
+) -> dict[str, Column]:
+    """The columns that are not empty, by their field in the `TaskSpec` message."""
+    columns: dict[str, Column] = {}
+    for descriptor, values in request.ListFields():
+        name = descriptor.name
+        if name in _COLUMNS:
+            kind, field = _COLUMNS[name]
+            columns[field] = kind(field, _entries(name, values, count))
+        elif name in _MAP_COLUMNS:
+            counts = _entries(f"{name}.counts", values.counts, count)
+            column = Maps(_MAP_COLUMNS[name], values)
+            if counts:
+                columns[column.field] = column
+    return columns
+
+
+def as_tasks_request(request: Submission) -> tasks_pb2.SubmitTasksRequest:
+    """Rows in the call that older servers lack, with a template for each task."""
+    message = tasks_pb2.SubmitTasksRequest(
+        templates=request.tasks,
+        template_indexes=range(len(request.tasks)),
+        payloads=[task.payload for task in request.tasks],
+        keys=[task.key for task in request.tasks],
+        mode=_MODE_NUMBERS[request.mode],
+    )
+    for template in message.templates:
+        template.payload, template.key = b"", ""
+    return message
+
+
+def sequence_ids(tasks: Iterable[task_pb2.TaskSpec], pool: str) -> list[SequenceId]:
+    """Pool, tenant and sequence of rows that need not be valid; `pool` is the default one."""
+    return [(task.pool or pool, task.tenant, task.sequence) for task in tasks]
+
+
+def successors(
+    sequences: Iterable[SequenceId], refused: Collection[int], tenant: str | None
+) -> dict[int, Refusal]:
+    """The refusals of tasks that must not pass a `refused` task of their sequence, by index.
+
+    Args:
+        sequences: That of each task of a request; without a name if it has none.
+        refused: Indexes of the tasks that are refused already.
+        tenant: The caller's, to which tasks without one belong.
+    """
+    stopped: set[SequenceId] = set()
+    later: dict[int, Refusal] = {}
+    for index, (pool, own_tenant, name) in enumerate(sequences):
+        sequence = (pool, own_tenant or tenant or "", name)
+        if name and index in refused:
+            stopped.add(sequence)
+        elif sequence in stopped:
+            later[index] = validators.at_index(predecessor_refused(name), index)
+    return later
 
 
 def outcomes(admitted: Admitted, refused: Mapping[int, Refusal]) -> Outcomes:

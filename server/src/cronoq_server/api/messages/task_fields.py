@@ -14,11 +14,22 @@ from typing import Any, Final, NamedTuple
 from cronoq_server._proto import task_pb2
 from cronoq_server.api.messages import validators
 from cronoq_server.config import LimitsConfig
-from cronoq_server.engine import SECOND, Dependency, EdgeCondition, Pairs, RetryPolicy, TaskRef
+from cronoq_server.engine import (
+    SECOND,
+    Dependency,
+    EdgeCondition,
+    Pairs,
+    RetryPolicy,
+    TaskRef,
+    TaskSpec,
+    sequence_conflict,
+)
+from cronoq_server.runtime.refusals import Refused
 
 MULTIPLIER_MAX = 1e6
 _PRIORITIES = range(5)
 _MISS_POLICIES = range(4)
+_SUPERSEDES = range(3)
 _CONDITIONS = {
     0: EdgeCondition.ON_SUCCESS,
     1: EdgeCondition.ON_SUCCESS,
@@ -164,7 +175,7 @@ def _write_seconds(target: task_pb2.TaskSpec, name: str, nanoseconds: int) -> No
 _word = lru_cache(4096)(validators.word)
 _name = lru_cache(4096)(validators.name)
 
-BYTES: Final = FieldType(lambda value, _field, _limits: value)
+ANY: Final = FieldType(lambda value, _field, _limits: value)
 WORD: Final = FieldType(lambda value, field, _: _word(value, field))
 NAME: Final = FieldType(lambda value, field, _: _name(value, field))
 KEY: Final = FieldType(
@@ -178,6 +189,7 @@ PRIORITY: Final = FieldType(lambda value, field, _: validators.choice(value, _PR
 MISS_POLICY: Final = FieldType(
     lambda value, field, _: validators.choice(value, _MISS_POLICIES, field)
 )
+SUPERSEDE: Final = FieldType(lambda value, field, _: validators.choice(value, _SUPERSEDES, field))
 PAIRS: Final = FieldType(
     lambda value, field, limits: validators.pairs(value, field, limits.max_tags), _write_map
 )
@@ -187,7 +199,7 @@ RETRY: Final = FieldType(_read_retry, _write_retry)
 DEPENDENCIES: Final = FieldType(_read_dependencies, _write_dependencies)
 
 FIELDS: Final = {
-    "payload": Field("payload", BYTES),
+    "payload": Field("payload", ANY),
     "content_type": Field("content_type", WORD),
     "kind": Field("kind", WORD),
     "pool": Field("pool", NAME),
@@ -211,15 +223,32 @@ FIELDS: Final = {
     "delay_s": Field("delay", SECONDS),
     "not_before_unix_ns": Field("not_before", INSTANT),
     "expires_in_s": Field("expires_in", SECONDS),
+    "sequence": Field("sequence", KEY),
+    "supersede": Field("supersede", SUPERSEDE),
+    "max_delay_s": Field("max_delay", SECONDS),
+    "hold_on_failure": Field("hold_on_failure", ANY),
 }
 """Every field of the `TaskSpec` message, by its name there and in JSON."""
 
-EXCLUSIVE: Final = tuple(
-    (first, second, FIELDS[first].attribute, FIELDS[second].attribute)
-    for first, second in (
-        ("deadline_in_s", "deadline_unix_ns"),
-        ("start_in_s", "start_unix_ns"),
-        ("delay_s", "not_before_unix_ns"),
+
+def check_combination(spec: TaskSpec) -> None:
+    """Checks the rules between options.
+
+    Raises:
+        Refused: Two options exclude each other, or one lacks another.
+    """
+    if spec.deadline_at is not None and spec.deadline_in is not None:
+        raise validators.conflict("deadline_in_s", "deadline_unix_ns")
+    if spec.start_at is not None and spec.start_in is not None:
+        raise validators.conflict("start_in_s", "start_unix_ns")
+    if spec.not_before is not None and spec.delay is not None:
+        raise validators.conflict("delay_s", "not_before_unix_ns")
+    if (refusal := sequence_conflict(spec)) is not None:
+        raise Refused(refusal)
+
+
+def uses_sequence(task: task_pb2.TaskSpec) -> bool:
+    """Whether a task has an option that servers before protocol version 7 would ignore."""
+    return bool(
+        task.sequence or task.supersede or task.hold_on_failure or task.HasField("max_delay_s")
     )
-)
-"""Pairs of fields of which a task may set only one, and their attributes."""

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+
+from google.protobuf.message import Message
 
 from cronoq_server.engine import SECOND, YEAR, ErrorReason, Pairs, Refusal
 from cronoq_server.runtime.refusals import Refused
@@ -118,6 +120,28 @@ def word(text: str, field: str, *, empty: bool = False, limit: int = LABEL_MAX) 
     if _CONTROL.search(text) is not None:
         raise invalid(field, f"contains a control character: {shown(text)}")
     return text
+
+
+def words(texts: Sequence[str], field: str, *, empty: bool = False, limit: int = LABEL_MAX) -> None:
+    """`word` for many texts, at a fraction of the cost."""
+    lengths = set(map(len, texts))
+    is_plain = "".join(texts).isprintable() and max(lengths, default=0) <= limit
+    if not is_plain or (0 in lengths and not empty):
+        for text in texts:
+            word(text, field, empty=empty, limit=limit)
+
+
+def known_fields(message: Message, field: str) -> int:
+    """Checks that a message has no field of a newer contract, and returns its size.
+
+    Raises:
+        Refused: It has one.
+    """
+    size = message.ByteSize()
+    message.DiscardUnknownFields()
+    if message.ByteSize() < size:
+        raise invalid(field, "has a field that this server does not know; upgrade the server")
+    return size
 
 
 def search(text: str, field: str) -> str:

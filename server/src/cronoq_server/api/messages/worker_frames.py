@@ -10,11 +10,11 @@ Rules a change must keep:
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from itertools import repeat
+from itertools import chain, repeat
 
 import msgspec
 
-from cronoq_server._proto import workers_pb2
+from cronoq_server._proto import task_pb2, workers_pb2
 from cronoq_server.api.errors import PROTOCOL
 from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.journal import JournalReader, entry_message
@@ -71,6 +71,7 @@ class Registration(msgspec.Struct, frozen=True):
         sdk: What its SDK calls itself.
         resume: The session it wants to resume.
         columns: Whether it reads leases in columns.
+        task_columns: Whether it also reads the columns for what differs from task to task.
     """
 
     pool: str
@@ -82,6 +83,7 @@ class Registration(msgspec.Struct, frozen=True):
     sdk: str
     resume: Resume | None
     columns: bool = False
+    task_columns: bool = False
 
     @property
     def batches(self) -> bool:
@@ -115,6 +117,7 @@ def read_register(
         sdk=validators.clean(message.sdk, validators.LABEL_MAX),
         resume=resume,
         columns=message.columns and version >= BATCHES_SINCE,
+        task_columns=message.task_columns,
     )
 
 
@@ -248,6 +251,7 @@ def registered(joined: Joined, version: int, message_bytes_max: int) -> workers_
     target.max_message_bytes = message_bytes_max
     if version >= BATCHES_SINCE:
         target.columns = True
+        target.sequences = True
         target.session_token = joined.token
         target.adopted.extend(joined.adopted)
         target.reports_seen = joined.reports_seen
@@ -278,7 +282,7 @@ def lease_batches(
 
 
 def lease_columns(
-    leases: Sequence[Lease], session_ttl: int, bytes_max: int
+    leases: Sequence[Lease], session_ttl: int, bytes_max: int, task_columns: bool = False
 ) -> Iterator[workers_pb2.ServerMessage]:
     """Leases in one message of columns; in rows if they are few, or too large for one."""
     payloads = [lease.spec.payload for lease in leases]
@@ -288,7 +292,7 @@ def lease_columns(
     if len(leases) >= COLUMNS_MIN and size <= bytes_max:
         message = workers_pb2.ServerMessage()
         target = message.lease_columns
-        _share(target, leases, session_ttl)
+        _share(target, leases, session_ttl, task_columns)
         if size + target.ByteSize() <= bytes_max:
             target.leases.extend([lease.lease for lease in leases])
             target.task_ids.extend([lease.task_id for lease in leases])
@@ -299,18 +303,26 @@ def lease_columns(
     return lease_batches(leases, session_ttl, bytes_max)
 
 
-def _share(target: workers_pb2.LeaseColumns, leases: Sequence[Lease], session_ttl: int) -> None:
+def _share(
+    target: workers_pb2.LeaseColumns, leases: Sequence[Lease], session_ttl: int, task_columns: bool
+) -> None:
     """Fills the table of what leases share, and their indexes into it."""
+    # Everything that `_fill_own` reads.
+    own = [
+        (spec.kind, spec.priority, spec.tags, spec.trace_context, lease.deadline_at)
+        for lease in leases
+        for spec in (lease.spec,)
+    ]
+    in_columns = task_columns and own.count(own[0]) < len(own)
     known: dict[object, int] = {}
     indexes = []
     last, index = None, 0
-    for lease in leases:
+    for lease, fields in zip(leases, own, strict=True):
         spec = lease.spec
         # Everything that `_fill_shared` reads.
         shared = (
             lease.attempt,
             lease.ttl,
-            lease.deadline_at,
             lease.progress,
             lease.parents,
             lease.journal_rows,
@@ -318,22 +330,37 @@ def _share(target: workers_pb2.LeaseColumns, leases: Sequence[Lease], session_tt
             lease.journal_bytes,
             lease.generation,
             lease.last_attempt,
-            spec.kind,
             spec.pool,
-            spec.priority,
             spec.content_type,
             spec.timeout,
-            spec.tags,
-            spec.trace_context,
+            in_columns or fields,
         )
         if shared != last:
             last, count = shared, len(known)
             index = known.setdefault(shared, count)
             if index == count:
-                _fill_shared(target.shared.add(), lease, session_ttl)
+                _fill_shared(template := target.shared.add(), lease, session_ttl)
+                if not in_columns:
+                    _fill_own(template, lease)
         indexes.append(index)
     if len(known) > 1:
         target.shared_indexes.extend(indexes)
+    if in_columns:
+        kinds, priorities, tags, trace_contexts, deadlines = zip(*own, strict=True)
+        target.kinds.extend(kinds)
+        target.priorities.extend(priorities)
+        _fill_maps(target.tags, tags)
+        _fill_maps(target.trace_contexts, trace_contexts)
+        if deadlines.count(None) < len(deadlines):  # 0 stands for none
+            target.deadlines_unix_ns.extend([0 if at is None else at or 1 for at in deadlines])
+
+
+def _fill_maps(target: task_pb2.MapColumn, maps: Sequence[Pairs]) -> None:
+    if any(maps):
+        names, values = zip(*chain.from_iterable(maps), strict=True)
+        target.counts.extend(list(map(len, maps)))
+        target.names.extend(names)
+        target.values.extend(values)
 
 
 def single_leases(leases: Sequence[Lease], session_ttl: int) -> Iterator[workers_pb2.ServerMessage]:
@@ -393,15 +420,27 @@ def _fill_lease(target: workers_pb2.Lease, lease: Lease, session_ttl: int) -> No
         target.payload = spec.payload
     if spec.key:
         target.key = spec.key
+    _fill_own(target, lease)
     _fill_shared(target, lease, session_ttl)
+
+
+def _fill_own(target: workers_pb2.Lease, lease: Lease) -> None:
+    """The fields that often differ from task to task, and so have columns."""
+    spec = lease.spec
+    target.kind = spec.kind
+    target.priority = spec.priority  # type: ignore[assignment]
+    if spec.tags:
+        fill_pairs(target.tags, spec.tags)
+    if spec.trace_context:
+        fill_pairs(target.trace_context, spec.trace_context)
+    if lease.deadline_at is not None:
+        target.deadline_unix_ns = lease.deadline_at
 
 
 def _fill_shared(target: workers_pb2.Lease, lease: Lease, session_ttl: int) -> None:
     spec = lease.spec
     target.attempt = lease.attempt
-    target.kind = spec.kind
     target.pool = spec.pool
-    target.priority = spec.priority  # type: ignore[assignment]
     if spec.content_type:
         target.content_type = spec.content_type
     if lease.journal_rows:
@@ -420,14 +459,8 @@ def _fill_shared(target: workers_pb2.Lease, lease: Lease, session_ttl: int) -> N
         target.lease_ttl_s = lease.ttl / SECOND
     if spec.timeout is not None:
         target.timeout_s = spec.timeout / SECOND
-    if lease.deadline_at is not None:
-        target.deadline_unix_ns = lease.deadline_at
     if lease.progress is not None:
         fill_progress(target.last_progress, lease.progress)
-    if spec.tags:
-        fill_pairs(target.tags, spec.tags)
-    if spec.trace_context:
-        fill_pairs(target.trace_context, spec.trace_context)
     if lease.parents:
         target.parents.extend(lease.parents)
 

@@ -94,6 +94,10 @@ def _fill_marks(target: task_pb2.TaskInfo, view: TaskView) -> None:
         target.compensating = view.compensating
     if spec.tenant:
         target.tenant = spec.tenant
+    if spec.sequence:
+        target.sequence = spec.sequence
+        target.sequence_head = view.sequence_head
+        target.superseded_by = view.superseded_by
     for name, value in spec.tags:
         target.tags[name] = value
         if name == SCHEDULE_TAG:
@@ -112,6 +116,8 @@ def fill_result(target: task_pb2.TaskResult, result: Result, *, with_output: boo
     target.status = result.status  # type: ignore[assignment]
     if result.message:
         target.message = result.message
+    if result.superseded_by:
+        target.superseded_by = result.superseded_by
     if result.content_type:
         target.content_type = result.content_type
     if result.output is not None:
@@ -134,6 +140,8 @@ def fill_event(target: task_pb2.StatusEvent, event: StatusEvent) -> None:
         target.key = event.key
     if event.message:
         target.message = event.message
+    if event.superseded_by:
+        target.superseded_by = event.superseded_by
     if event.progress is not None:
         fill_progress(target.progress, event.progress)
 

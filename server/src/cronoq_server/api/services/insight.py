@@ -118,6 +118,7 @@ async def list_failures(
         groups=sorted(groups.values(), key=lambda group: -group.count),
         next_after=page.next_after,
         unavailable_shards=page.unavailable_shards,
+        by_sequence=page.by_sequence,
     )
 
 

@@ -166,6 +166,13 @@ class OperatorCalls:
         await self.put_schedule(request)
         return task_pb2.Empty()
 
+    async def save_schedule(
+        self, request: admin_pb2.RecurringRequest
+    ) -> admin_pb2.PutRecurringResponse:
+        """`put_schedule`, unless it would ignore a field."""
+        validators.known_fields(request, "schedule")
+        return await self.put_schedule(request)
+
     async def put_schedule(
         self, request: admin_pb2.RecurringRequest
     ) -> admin_pb2.PutRecurringResponse:

@@ -31,7 +31,12 @@ class Admission:
     async def admit(self, request: Submission) -> Outcomes:
         """Admits each task on its own in the mode `MANY`, and otherwise all or none."""
         context, specs = call_context(), await self.await_parents(request.specs(self.reader))
-        allowed, refused = await tenancy.permitted(self.engine, context.who, specs)
+        allowed, refused = await tenancy.permitted(
+            self.engine,
+            context.who,
+            specs,
+            lambda: submission.sequence_ids(request.in_rows().tasks, self.reader.default_pool),
+        )
         if request.mode is not SubmitMode.MANY:
             for index, refusal in refused.items():
                 raise Refused(validators.in_batch(refusal, index, len(specs)))
@@ -75,8 +80,10 @@ class SubmitCalls:
         tasks = Submission(SubmitMode.MANY, request.tasks, request.ByteSize())
         return submission.many_response(await self.admit(tasks))
 
-    async def submit_columns(self, request: tasks_pb2.SubmitColumnsRequest) -> Outcomes:
-        """`submit_many` or `submit_batch` for tasks in columns."""
+    async def submit_columns(
+        self, request: tasks_pb2.SubmitTasksRequest | tasks_pb2.SubmitColumnsRequest
+    ) -> Outcomes:
+        """Admits tasks in columns, in the mode that the request names."""
         return await self.admit(Columns(request, self.reader))
 
     async def _result(

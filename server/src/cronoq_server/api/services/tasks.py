@@ -174,6 +174,7 @@ class TaskCalls:
                 break
         response = write.list_response(page, self._bytes_max)
         response.searched = is_search(request)
+        response.by_sequence = bool(request.sequence)
         return response
 
     async def bulk(self, request: tasks_pb2.BulkRequest) -> tasks_pb2.BulkResponse:

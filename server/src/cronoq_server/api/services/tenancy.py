@@ -8,14 +8,23 @@ without a tenant skip these checks.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, cast
 
 import msgspec
 
 from cronoq_server.api.access.auth import Principal, pool_not_allowed
 from cronoq_server.api.engine_client import EngineClient
-from cronoq_server.engine import ErrorReason, Refusal, TaskFilter, TaskRef, TaskSpec, TaskView
+from cronoq_server.api.messages.submission import SequenceId, successors
+from cronoq_server.engine import (
+    ErrorReason,
+    Refusal,
+    TaskFilter,
+    TaskRef,
+    TaskSpec,
+    TaskView,
+    sequence_of,
+)
 from cronoq_server.runtime.refusals import Refused, task_unknown
 from cronoq_server.runtime.watchers import WatchFilter
 
@@ -28,9 +37,17 @@ NAME_TASKS = Refusal(
 
 
 async def permitted(
-    engine: EngineClient, who: Principal, specs: Sequence[TaskSpec | Refusal]
+    engine: EngineClient,
+    who: Principal,
+    specs: Sequence[TaskSpec | Refusal],
+    sequences: Callable[[], Sequence[SequenceId]] | None = None,
 ) -> tuple[list[TaskSpec], dict[int, Refusal]]:
-    """The specs that a caller may submit, in order, and the refusals of the others by index."""
+    """The specs that a caller may submit, in order, and the refusals of the others by index.
+
+    No task passes a refused one of its sequence. If some of `specs` are refusals already, only
+    `sequences` can tell which sequence each task names.
+    """
+    given = specs
     if who.pools is not None or who.tenant is not None:
         specs = [one if isinstance(one, Refusal) else _own_spec(who, one) for one in specs]
     if who.tenant is None and Refusal not in set(map(type, specs)):
@@ -42,7 +59,16 @@ async def permitted(
         for index, refusal in (await _foreign_names(engine, who, allowed)).items():
             refused[index] = refusal
             del allowed[index]
+    if refused and any(spec.sequence for spec in allowed.values()):
+        named = map(_sequence_of, given) if sequences is None else sequences()
+        for index, refusal in successors(named, refused, who.tenant).items():
+            refused[index] = refusal
+            del allowed[index]
     return list(allowed.values()), refused
+
+
+def _sequence_of(spec: TaskSpec | Refusal) -> SequenceId:
+    return sequence_of(spec) if isinstance(spec, TaskSpec) else ("", "", "")
 
 
 def _own_spec(who: Principal, spec: TaskSpec) -> TaskSpec | Refusal:

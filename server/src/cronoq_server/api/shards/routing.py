@@ -6,6 +6,7 @@ A rule takes the shards, the call and its request, which it may change.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
 from typing import Any, Final, Protocol, TypeAlias, TypeVar, cast
 
 from google.protobuf.message import Message
@@ -15,6 +16,7 @@ from cronoq_server.api.call_context import call_context, caller, missing_shards
 from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.listings import Listing
 from cronoq_server.api.messages.read import is_search
+from cronoq_server.api.messages.task_fields import uses_sequence
 from cronoq_server.api.services.feeds import feed_wait_s
 from cronoq_server.api.services.operators import ScheduleRequest
 from cronoq_server.api.shards.client import ShardClient
@@ -180,6 +182,10 @@ async def put_schedule(
             )
             details = (("shards", other.name), ("pool", schedule.info.pool))
             raise Refused(Refusal(ErrorReason.KEY_AMBIGUOUS, text, details))
+    if owner is not shards.own and uses_sequence(request.template):
+        # An older server lacks this call, and would ignore the sequence in the others.
+        saved = await shards.ask(owner, replace(method, name="SaveRecurring"), request)
+        return cast("Response", task_pb2.Empty()) if method.name == "AddRecurring" else saved
     return await shards.ask(owner, method, request)
 
 
@@ -264,7 +270,9 @@ async def list_tasks(
     route = shards.fan_out(OnAll(shards.reader.filter(request).pools))
     after, size = request.after, shards.engine.page_size(request.limit)
     bytes_max = shards.engine.limits.max_message_bytes - PAGE_MARGIN
-    page = tasks_pb2.ListTasksResponse(searched=is_search(request))
+    page = tasks_pb2.ListTasksResponse(
+        searched=is_search(request), by_sequence=bool(request.sequence)
+    )
     passed = 0  # the cursor behind the shards that are in the page
     for shard in _from_cursor(route.ask, after, request.newest_first):
         if len(page.tasks) >= size:
@@ -275,7 +283,8 @@ async def list_tasks(
         part = await shards.ask_part(shard, method, request)
         if part is None:
             continue
-        if page.searched and not part.searched:  # an older server, which ignored the search
+        if (page.searched and not part.searched) or (page.by_sequence and not part.by_sequence):
+            # An older server, which ignored the condition.
             call_context().add_missing([shard.name])
             continue
         if page.tasks and page.ByteSize() + part.ByteSize() > bytes_max:

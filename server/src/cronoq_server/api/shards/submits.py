@@ -16,9 +16,13 @@ from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.submission import (
     Outcomes,
     Submission,
+    as_tasks_request,
     many_response,
     outcomes_of_rows,
+    sequence_ids,
+    successors,
 )
+from cronoq_server.api.messages.task_fields import uses_sequence
 from cronoq_server.api.shards.client import ShardClient
 from cronoq_server.api.shards.remote import Method, Unary
 from cronoq_server.engine import ErrorReason, Refusal, SubmitMode
@@ -30,10 +34,15 @@ from cronoq_server.sharding.answers import read_status
 async def admit(
     shards: ShardClient, method: Unary[Submission, Outcomes], request: Submission
 ) -> Outcomes:
-    """Tasks for other shards travel in rows, which servers of every version read."""
+    """Tasks for other shards travel in rows, which servers of every version read.
+
+    Those with a sequence travel in `SubmitTasks`, so that an older server refuses them.
+    """
     if all(
         _shard_of(shards, task.pool) is shards.own and _crossing(shards, task) is None
         for task in request.tasks
+    ) and all(
+        shards.topology.of_resource(name) in (None, shards.own) for name in request.more_resources()
     ):
         return await method.local(request)
     request = request.in_rows()
@@ -47,12 +56,30 @@ async def admit(
     if parked_s is None and context.until is None:
         parked_s = shards.engine.limits.max_wait_s
     with shards.engine.limiter.request(may_park=True):
+        if any(map(uses_sequence, request.tasks)):
+            return await _send_sequenced(shards, owner, request, parked_s)
         if request.mode is SubmitMode.ONE:
             rows = [await send("Submit", tasks_pb2.SubmitRequest(task=request.tasks[0]), parked_s)]
         else:
             batch = tasks_pb2.SubmitBatchRequest(tasks=request.tasks)
             rows = (await send("SubmitBatch", batch, parked_s)).tasks
     return outcomes_of_rows(tasks_pb2.SubmitOutcome(response=row) for row in rows)
+
+
+async def _send_sequenced(
+    shards: ShardClient, owner: Shard, request: Submission, extra_s: float | None
+) -> Outcomes:
+    try:
+        done: Outcomes = await shards.remotes[owner.name].send(
+            "SubmitTasks", as_tasks_request(request), extra_s
+        )
+    except Refused as refused:
+        if refused.refusal.reason is not ErrorReason.UNSUPPORTED:
+            raise
+        text = f"sequence: shard {owner.name!r} runs a server before 0.5, which has no sequences"
+        details = (("field", "sequence"), ("shard", owner.name))
+        raise Refused(Refusal(ErrorReason.UNSUPPORTED, text, details)) from refused
+    return done
 
 
 def _batch_owner(shards: ShardClient, tasks: Sequence[task_pb2.TaskSpec]) -> Shard:
@@ -91,12 +118,21 @@ async def _admit_each(
 
     async def submit_part(name: str, indexes: list[int]) -> None:
         part = tasks_pb2.SubmitManyRequest(tasks=[tasks[index] for index in indexes])
+        owner = shards.topology.named(name)
+        is_sequenced = owner is not shards.own and any(map(uses_sequence, part.tasks))
         try:
-            response = await shards.ask(
-                shards.topology.named(name), Method("SubmitMany", local), part
-            )
+            if is_sequenced:
+                rows = Submission(SubmitMode.MANY, part.tasks)
+                with shards.engine.limiter.request():
+                    timeout_s = shards.engine.limits.request_timeout_s
+                    response = many_response(await _send_sequenced(shards, owner, rows, timeout_s))
+            else:
+                response = await shards.ask(owner, Method("SubmitMany", local), part)
         except Refused as refused:
             outcomes.update(dict.fromkeys(indexes, _refused(refused.refusal)))
+            others = [index for index in indexes if not uses_sequence(tasks[index])]
+            if is_sequenced and others and refused.refusal.reason is ErrorReason.UNSUPPORTED:
+                await submit_part(name, others)
             return
         for index, outcome in zip(indexes, response.outcomes, strict=True):
             refusal = read_status(outcome.error) if outcome.HasField("error") else None
@@ -113,22 +149,25 @@ def _split(
 ) -> tuple[dict[str, list[int]], dict[int, tasks_pb2.SubmitOutcome]]:
     """The indexes of each shard's tasks, and the outcomes of those that go to no shard."""
     who = caller()
-    parts: dict[str, list[int]] = {}
-    outcomes: dict[int, tasks_pb2.SubmitOutcome] = {}
+    refusals: dict[int, Refusal] = {}
     owners: dict[str, str] = {}
-    for index, task in enumerate(tasks):
-        pool = task.pool or shards.reader.default_pool
-        refusal = _crossing(shards, task) if who.may_use(pool) else None
-        if refusal is None and pool not in owners:
+    pools = [task.pool or shards.reader.default_pool for task in tasks]
+    for index, (task, pool) in enumerate(zip(tasks, pools, strict=True)):
+        if who.may_use(pool) and (refusal := _crossing(shards, task)) is not None:
+            refusals[index] = refusal
+        elif pool not in owners:
             try:
                 owners[pool] = shards.pool_owner(pool).name
             except Refused as refused:
-                refusal = refused.refusal
-        if refusal is None:
+                refusals[index] = refused.refusal
+    if refusals:
+        sequences = sequence_ids(tasks, shards.reader.default_pool)
+        refusals |= successors(sequences, refusals, who.tenant)
+    parts: dict[str, list[int]] = {}
+    for index, pool in enumerate(pools):
+        if index not in refusals:
             parts.setdefault(owners[pool], []).append(index)
-        else:
-            outcomes[index] = _refused(refusal)
-    return parts, outcomes
+    return parts, {index: _refused(refusal) for index, refusal in refusals.items()}
 
 
 def _refused(refusal: Refusal) -> tasks_pb2.SubmitOutcome:
