@@ -23,7 +23,7 @@ func secondsPtr(duration *time.Duration) *float64 {
 // durationOf reads seconds of the wire; what no duration can hold counts as none, since Go leaves
 // open what converting such a number yields.
 func durationOf(seconds float64) time.Duration {
-	nanoseconds := seconds * float64(time.Second)
+	nanoseconds := math.Round(seconds * float64(time.Second))
 	if nanoseconds >= 0 && nanoseconds < math.MaxInt64 {
 		return time.Duration(nanoseconds)
 	}

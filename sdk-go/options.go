@@ -82,7 +82,8 @@ type ClientOptions struct {
 	// OnSubmit is called as a submission begins, with the context of the call; what it returns is
 	// called with the error, or nil, as it ends. The module cronoqotel has one for OpenTelemetry.
 	OnSubmit func(ctx context.Context, submission *Submission) (ended func(error)) `json:"-"`
-	// Logger logs when the server cannot be reached and when it is back; slog.Default() when nil.
+	// Logger logs when the server cannot be reached and when it is back, and warnings about
+	// schedules; slog.Default() when nil.
 	Logger *slog.Logger `json:"-"`
 }
 

@@ -82,11 +82,72 @@ func (p *TaskPages) All(ctx context.Context) iter.Seq2[TaskInfo, error] {
 	}
 }
 
+// PageQuery selects the entries of a listing by name. Empty conditions match all.
+type PageQuery struct {
+	// Pool lists only the entries of this pool.
+	Pool string
+	// Text lists only the entries whose name contains it, in any case.
+	Text string
+	// PageSize is the number of entries per request; 0 is the server's limit.
+	PageSize int
+}
+
+// Pages is a listing, fetched page by page while it is read.
+type Pages[Item any] struct {
+	fetch       func(ctx context.Context, after string) ([]Item, namedPage, error)
+	unavailable []string
+}
+
+// namedPage is a page of a listing by name.
+type namedPage interface {
+	GetNextAfter() string
+	GetUnavailableShards() []string
+}
+
+func newPages[Response, Item any, Page interface {
+	*Response
+	namedPage
+}](c *caller, name string, method unary[pb.PageRequest, Response], query PageQuery, read func(Page) []Item) *Pages[Item] {
+	return &Pages[Item]{fetch: func(ctx context.Context, after string) ([]Item, namedPage, error) {
+		size, err := countOf(name+": page size", query.PageSize)
+		if err != nil {
+			return nil, nil, err
+		}
+		request := &pb.PageRequest{After: after, Limit: size, Pool: query.Pool, Text: query.Text}
+		answer, err := call(ctx, c, name, method, request, true)
+		return read(answer), Page(answer), err
+	}}
+}
+
+// UnavailableShards names the shards that the pages read so far lack.
+func (p *Pages[Item]) UnavailableShards() []string { return slices.Clone(p.unavailable) }
+
+// All yields the entries. When a page cannot be fetched, the last pair holds the error.
+func (p *Pages[Item]) All(ctx context.Context) iter.Seq2[Item, error] {
+	return func(yield func(Item, error) bool) {
+		for after := ""; ; {
+			items, page, err := p.fetch(ctx, after)
+			if err != nil {
+				yield(*new(Item), err)
+				return
+			}
+			p.unavailable = union(p.unavailable, page.GetUnavailableShards())
+			for _, item := range items {
+				if !yield(item, nil) {
+					return
+				}
+			}
+			if after = page.GetNextAfter(); after == "" {
+				return
+			}
+		}
+	}
+}
+
 // gatherPages returns a whole listing of workers or schedules. Its first call is one that all servers know.
 func gatherPages[Response, Item any, Page interface {
 	*Response
-	GetNextAfter() string
-	GetUnavailableShards() []string
+	namedPage
 }](
 	ctx context.Context, c *caller, name string, first unary[pb.Empty, Response],
 	next unary[pb.PageRequest, Response], read func(Page) []Item,

@@ -1,9 +1,9 @@
 package cronoq_test
 
 import (
+	"cmp"
 	"context"
 	"os"
-	"os/exec"
 	"testing"
 	"time"
 
@@ -28,14 +28,9 @@ func TestReadme_AHandlerIsTried(t *testing.T) {
 	}
 }
 
-// TestReadme_AServerIsMoved does what the README shows; it needs a server on the path.
+// TestReadme_AServerIsMoved does what the README shows.
 func TestReadme_AServerIsMoved(t *testing.T) {
-	if _, err := exec.LookPath("cronoq-server"); err != nil {
-		if os.Getenv("CI") == "true" {
-			t.Fatal(err)
-		}
-		t.Skip(err)
-	}
+	t.Setenv("CRONOQ_SERVER", cmp.Or(os.Getenv("CRONOQ_SERVER"), "../.venv/bin/cronoq-server"))
 	if err := moved(t.Context()); err != nil {
 		t.Fatal(err)
 	}

@@ -32,10 +32,7 @@ func startServer(t *testing.T) string {
 	t.Helper()
 	path := or(os.Getenv("CRONOQ_SERVER"), "../.venv/bin/cronoq-server")
 	if _, err := os.Stat(path); err != nil {
-		if os.Getenv("CI") == "true" {
-			t.Fatalf("no server to test against: %v; see CRONOQ_SERVER", err)
-		}
-		t.Skipf("no server to test against: %v; see CRONOQ_SERVER", err)
+		t.Fatalf("no server to test against: %v; see CRONOQ_SERVER", err)
 	}
 	command := exec.Command(path, "--grpc-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0")
 	output, err := command.StderrPipe()
@@ -124,6 +121,8 @@ func TestRealServer_RunsWhatIsSubmitted(t *testing.T) {
 	t.Run("batch", func(t *testing.T) { submitBatch(ctx, t, client) })
 	t.Run("failure and cancellation", func(t *testing.T) { failAndCancel(ctx, t, client, lingers) })
 	t.Run("operators", func(t *testing.T) { operate(ctx, t, client) })
+	t.Run("intervals", func(t *testing.T) { putIntervals(ctx, t, client) })
+	t.Run("schedule warnings", func(t *testing.T) { warnOfSchedule(ctx, t, endpoint) })
 	worker.Stop(ctx)
 	if err := client.Close(); err != nil {
 		t.Error(err)

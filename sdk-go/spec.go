@@ -265,7 +265,8 @@ func (f TaskFilter) validate() error { return checkInstants("filter", f.EndedSin
 type ScheduleSpec struct {
 	// Name is unique within a shard.
 	Name string
-	// Cron has five fields, or six with leading seconds, or is @hourly and the like.
+	// Cron has five fields, or six with leading seconds, or is @hourly and the like. It is required
+	// unless Every is set.
 	Cron string
 	// Template is the task of each occurrence; without dependencies and fixed times.
 	Template TaskSpec
@@ -281,6 +282,16 @@ type ScheduleSpec struct {
 	CatchUp CatchUp
 	// Paused says whether it is paused.
 	Paused bool
+	// Every is the interval between occurrences instead of Cron, at least a second.
+	Every time.Duration
+	// StartAt is the instant before which there is no occurrence; with Every, the first is at it.
+	StartAt time.Time
+	// EndAt is the instant after which there is no occurrence.
+	EndAt time.Time
+	// Jitter delays each occurrence by up to this time, which is less than the interval.
+	Jitter time.Duration
+	// BothDays requires a day to match both day fields of Cron, instead of either.
+	BothDays bool
 }
 
 // ScheduleRef names a schedule; the pool tells apart schedules with the same name.

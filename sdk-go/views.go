@@ -346,6 +346,10 @@ type ScheduleInfo struct {
 	SkipReason string
 	// Quarantined says that its stored row is damaged. It does not fire until it is put again.
 	Quarantined bool
+	// Every is its interval; zero if it has a cron expression.
+	Every time.Duration
+	// Warnings are notes on an expression that probably does not do what was meant.
+	Warnings []string
 }
 
 // ScheduleDetail is all that is known about a schedule. The payload in its template is bytes.

@@ -20,10 +20,7 @@ func start(t *testing.T) *Server {
 		path = "../../.venv/bin/cronoq-server"
 	}
 	if _, err := os.Stat(path); err != nil {
-		if os.Getenv("CI") == "true" {
-			t.Fatalf("no server to test against: %v; see CRONOQ_SERVER", err)
-		}
-		t.Skipf("no server to test against: %v; see CRONOQ_SERVER", err)
+		t.Fatalf("no server to test against: %v; see CRONOQ_SERVER", err)
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()

@@ -1,0 +1,96 @@
+package cronoq
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
+)
+
+func putIntervals(ctx context.Context, t *testing.T, client *Client) {
+	start := time.Date(2200, 1, 1, 0, 0, 0, 0, time.UTC)
+	spec := ScheduleSpec{Every: 90 * time.Minute, StartAt: start, EndAt: start.Add(2 * time.Hour)}
+	at, err := client.PreviewScheduleSpec(ctx, withName(spec, "preview"), 5)
+	if err != nil || !slices.Equal(at, []time.Time{start, start.Add(90 * time.Minute)}) {
+		t.Fatalf("%v, %v", at, err)
+	}
+	spec.Jitter = 1001 * time.Millisecond
+	for _, name := range []string{"poll-c", "poll-a", "other", "poll-b"} {
+		if err := client.PutSchedule(ctx, withName(spec, name)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	detail, err := client.Schedule(ctx, ScheduleRef{Name: "other"})
+	if got := detail.Spec; err != nil || got.Every != spec.Every || got.Jitter != spec.Jitter ||
+		!got.StartAt.Equal(spec.StartAt) || !got.EndAt.Equal(spec.EndAt) {
+		t.Fatalf("%+v, %v", got, err)
+	}
+	var listed []string
+	for schedule, err := range client.ListSchedules(PageQuery{Text: "POLL", PageSize: 2}).All(ctx) {
+		if err != nil {
+			t.Fatal(err)
+		}
+		listed = append(listed, fmt.Sprint(schedule.Name, " ", schedule.Every))
+	}
+	if want := []string{"poll-a 1h30m0s", "poll-b 1h30m0s", "poll-c 1h30m0s"}; !slices.Equal(listed, want) {
+		t.Errorf("listed %v, want %v", listed, want)
+	}
+}
+
+func withName(spec ScheduleSpec, name string) ScheduleSpec {
+	spec.Name = name
+	return spec
+}
+
+func warnOfSchedule(ctx context.Context, t *testing.T, endpoint string) {
+	var log strings.Builder
+	client, _ := NewClient(ClientOptions{Endpoint: endpoint, Logger: slog.New(slog.NewTextHandler(&log, nil))})
+	defer client.Close()
+	for _, bothDays := range []bool{true, false} {
+		spec := ScheduleSpec{Name: "first-sunday", Cron: "1 1 1-7 * */7", BothDays: bothDays}
+		if err := client.PutSchedule(ctx, spec); err != nil {
+			t.Fatal(err)
+		}
+		detail, err := client.Schedule(ctx, ScheduleRef{Name: spec.Name})
+		if err != nil || detail.Spec.BothDays != bothDays || (len(detail.Schedule.Warnings) == 0) != bothDays {
+			t.Fatalf("%+v, %v", detail, err)
+		}
+		if strings.Contains(log.String(), "schedule=first-sunday") == bothDays {
+			t.Errorf("both days %v: logged %q", bothDays, log.String())
+		}
+	}
+}
+
+// cronOnlyAdmin is a server without PutRecurring.
+type cronOnlyAdmin struct {
+	pb.UnimplementedAdminServer
+	added atomic.Int32
+}
+
+func (a *cronOnlyAdmin) AddRecurring(context.Context, *pb.RecurringRequest) (*pb.Empty, error) {
+	a.added.Add(1)
+	return &pb.Empty{}, nil
+}
+
+func TestPutSchedule_SendsNoFieldThatAnOlderServerWouldIgnore(t *testing.T) {
+	admin := &cronOnlyAdmin{}
+	client, _ := NewClient(ClientOptions{Endpoint: startScripted(t, nil, admin).endpoint})
+	defer client.Close()
+	for _, spec := range []ScheduleSpec{
+		{Every: time.Hour}, {StartAt: time.Now()}, {EndAt: time.Now()}, {Jitter: time.Second}, {BothDays: true},
+	} {
+		if err := client.PutSchedule(within(t), spec); !errors.Is(err, ErrUnsupported) {
+			t.Errorf("%+v: %v", spec, err)
+		}
+	}
+	if err := client.PutSchedule(within(t), ScheduleSpec{Cron: "@daily"}); err != nil || admin.added.Load() != 1 {
+		t.Errorf("%d schedules added, %v", admin.added.Load(), err)
+	}
+}
