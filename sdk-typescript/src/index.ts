@@ -23,6 +23,7 @@ export type {
   CallOptions,
   CancelOptions,
   ListOptions,
+  PageQuery,
   PreviewOptions,
   RedriveManyOptions,
   RedriveOptions,
@@ -84,7 +85,7 @@ export type {
   WorkerOptions,
 } from "./options.js";
 export { type OutboxOptions, outboxText } from "./client/outbox.js";
-export { TaskPages } from "./client/pages.js";
+export { Pages, TaskPages } from "./client/pages.js";
 export {
   BYTES,
   type Codec,

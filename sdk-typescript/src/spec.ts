@@ -259,7 +259,17 @@ export interface ScheduleSpec {
   /** Unique within a shard. */
   readonly name: string;
   /** Five fields, or six with leading seconds, or `@hourly` and the like. */
-  readonly cron: string;
+  readonly cron?: string | undefined;
+  /** Interval between occurrences instead of `cron`, ms; at least a second. */
+  readonly everyMs?: number | undefined;
+  /** No occurrence is before this instant; with `everyMs`, the first is at it. */
+  readonly startAt?: Instant | undefined;
+  /** No occurrence is after this instant. */
+  readonly endAt?: Instant | undefined;
+  /** Each occurrence is delayed by up to this time, ms; less than the interval. */
+  readonly jitterMs?: number | undefined;
+  /** Whether a day must match both day fields of `cron`, instead of either. */
+  readonly bothDays?: boolean | undefined;
   /** The task of each occurrence; without dependencies and fixed times. */
   readonly template: TaskSpec;
   /** IANA time zone; UTC if not given. */

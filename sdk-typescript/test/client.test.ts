@@ -941,6 +941,18 @@ describe("calls", () => {
     );
   });
 
+  it("send no field of a schedule that an older server would ignore", async () => {
+    server.on("addRecurring", () => ({}));
+    const spec = { name: "a", cron: "@daily", template: {} };
+    const at = new Date();
+    const newer = [{ everyMs: 1000 }, { startAt: at }, { endAt: at }, { jitterMs: 1 }];
+    for (const fields of [...newer, { bothDays: true }]) {
+      await assert.rejects(soon(client.putSchedule({ ...spec, ...fields })), UnsupportedError);
+    }
+    await soon(client.putSchedule(spec));
+    assert.equal(server.requests("addRecurring").length, 1);
+  });
+
   it("ask a standby again soon", () => {
     const series = new BackoffSeries(clientSettings({ backoff: { initialMs: 100 } }));
     for (const answer of [new NotLeaderError(), new StoppingError()]) {

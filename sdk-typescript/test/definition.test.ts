@@ -21,7 +21,6 @@ import {
 } from "../src/index.js";
 import { runTask, startTestServer } from "../src/testing.js";
 import { serveThread, threadHandler } from "../src/thread.js";
-import { SKIP_SERVER } from "./real-server.js";
 import { soon } from "./scripted-server.js";
 
 interface Order {
@@ -153,7 +152,7 @@ describe("a definition", () => {
     }
   });
 
-  it("serves worker and client on a real server", { skip: SKIP_SERVER }, async () => {
+  it("serves worker and client on a real server", async () => {
     await using server = await soon(startTestServer());
     await using client = new Client({ endpoint: server.endpoint });
     await using worker = new Worker({ endpoint: server.endpoint });

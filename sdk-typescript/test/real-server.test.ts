@@ -17,9 +17,10 @@ import {
   TaskHandle,
   Worker,
 } from "../src/index.js";
+import { CONSOLE } from "../src/logger.js";
 import { startTestServer, type TestServer } from "../src/testing.js";
 import { threadHandler } from "../src/thread.js";
-import { ROOT, runProgram, SKIP_SERVER } from "./real-server.js";
+import { ROOT, runProgram } from "./real-server.js";
 import { Deferred, soon } from "./scripted-server.js";
 
 /** Repeats a step until the returned function is called. */
@@ -36,7 +37,7 @@ function repeat(step: () => Promise<void>): () => Promise<void> {
   };
 }
 
-describe("a real server", { skip: SKIP_SERVER }, () => {
+describe("a real server", () => {
   let server: TestServer;
   let client: Client;
   before(async () => {
@@ -336,5 +337,40 @@ describe("a real server", { skip: SKIP_SERVER }, () => {
     await client.resumePool("default");
     assert.deepEqual([...(await client.workers())], []);
     assert.deepEqual((await client.workers()).unavailableShards, []);
+  });
+
+  it("keeps intervals through a round trip, and searches schedules in pages", async () => {
+    const startAt = new Date(Date.UTC(2200, 0));
+    const timing = { everyMs: 5_400_000, startAt, endAt: new Date(Date.UTC(2200, 0, 1, 2)) };
+    const spec = { ...timing, name: "other", template: { kind: "tick" } };
+    assert.deepEqual(await client.previewSchedule(spec), [
+      new Date(Date.UTC(2200, 0)),
+      new Date(Date.UTC(2200, 0, 1, 1, 30)),
+    ]);
+    await client.putSchedule({ ...spec, jitterMs: 1001 });
+    const stored = (await client.schedule("other")).spec;
+    for (const name of ["poll-c", "poll-a", "poll-b"]) {
+      await client.putSchedule({ ...stored, name });
+    }
+    const copy = (await client.schedule("poll-a")).spec;
+    assert.deepEqual(copy, { ...stored, ...timing, jitterMs: 1001, name: "poll-a" });
+    const listed = [];
+    for await (const { everyMs, name } of client.listSchedules({ text: "POLL", pageSize: 2 })) {
+      listed.push(`${name} ${everyMs ?? 0}`);
+    }
+    assert.deepEqual(listed, ["poll-a 5400000", "poll-b 5400000", "poll-c 5400000"]);
+  });
+
+  it("warns of a doubtful cron expression", async () => {
+    const logged: string[] = [];
+    const logger = { ...CONSOLE, warn: (line: string) => logged.push(line) };
+    await using own = new Client({ endpoint: server.endpoint, logger });
+    for (const bothDays of [true, false]) {
+      await own.putSchedule({ name: "sunday", cron: "1 1 1-7 * */7", template: {}, bothDays });
+      const { schedule, spec } = await own.schedule("sunday");
+      const count = bothDays ? 0 : 1;
+      assert.deepEqual([spec.bothDays, schedule.warnings?.length], [bothDays, count]);
+      assert.equal(logged.length, count);
+    }
   });
 });

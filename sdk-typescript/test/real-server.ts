@@ -1,4 +1,4 @@
-/** Starts programs for tests: a real server, examples; and says whether there is a server at all. */
+/** Starts programs for tests: a real server, examples. */
 
 import { spawn } from "node:child_process";
 import { fileURLToPath } from "node:url";
@@ -6,12 +6,6 @@ import { fileURLToPath } from "node:url";
 import { soon } from "./scripted-server.js";
 
 export const ROOT = fileURLToPath(new URL("../../", import.meta.url));
-
-/** Why tests with a real server are skipped; false if they are not. In CI they never are. */
-export const SKIP_SERVER =
-  process.env["CRONOQ_SERVER"] === undefined && process.env["CI"] !== "true"
-    ? "there is no server to test against, see CRONOQ_SERVER"
-    : false;
 
 /** What a program said, and how it ended. */
 export interface Ended {

@@ -7,10 +7,12 @@ import { CatchUp, Fold, Gap, Overlap, type ScheduleSpec } from "../spec.js";
 import {
   instantOf,
   maybeInstant,
+  maybeNs,
   msOf,
   numberOf,
   readMap,
   readSpec,
+  secondsOf,
   wordOf,
   writeSpec,
 } from "../transport/convert.js";
@@ -28,6 +30,11 @@ import type {
 const SCHEDULE: Shape<ScheduleSpec> = {
   name: "string",
   cron: "string",
+  everyMs: "number",
+  startAt: "any",
+  endAt: "any",
+  jitterMs: "number",
+  bothDays: "boolean",
   template: "object",
   tz: "string",
   overlap: "string",
@@ -40,15 +47,22 @@ const SCHEDULE: Shape<ScheduleSpec> = {
 /** Returns a schedule as it is put. */
 export function writeSchedule(spec: ScheduleSpec, codec: Codec): wire.RecurringRequest {
   checkFields(spec, SCHEDULE);
-  for (const name of ["name", "cron", "template"] as const) {
+  for (const name of ["name", "template"] as const) {
     if ((spec as Partial<ScheduleSpec>)[name] === undefined) {
       throw new InvalidFieldError(`${name}: is required`);
     }
   }
+  if ((spec.cron ?? spec.everyMs ?? undefined) === undefined) {
+    throw new InvalidFieldError("cron: is required, unless everyMs is given");
+  }
   return {
-    ...wire.RecurringRequest.create(),
     name: spec.name,
-    cron: spec.cron,
+    cron: spec.cron ?? "",
+    everyS: secondsOf(spec.everyMs, "everyMs") ?? 0,
+    startUnixNs: maybeNs(spec.startAt, "startAt"),
+    endUnixNs: maybeNs(spec.endAt, "endAt"),
+    jitterS: secondsOf(spec.jitterMs, "jitterMs") ?? 0,
+    bothDays: spec.bothDays ?? false,
     tz: spec.tz ?? "UTC",
     template: writeSpec(spec.template, codec),
     overlap: numberOf(wire.Overlap, spec.overlap, "overlap"),
@@ -57,6 +71,16 @@ export function writeSchedule(spec: ScheduleSpec, codec: Codec): wire.RecurringR
     catchUp: numberOf(wire.CatchUp, spec.catchUp, "catchUp"),
     paused: spec.paused ?? false,
   };
+}
+
+/** True if a server without `PutRecurring` knows all fields that are set. */
+export function isPlainCron(request: wire.RecurringRequest): boolean {
+  const { bothDays, endUnixNs, everyS, jitterS, startUnixNs } = request;
+  return everyS === 0 && jitterS === 0 && !bothDays && (startUnixNs ?? endUnixNs) === undefined;
+}
+
+function msUnlessZero(seconds: number): number | undefined {
+  return seconds === 0 ? undefined : msOf(seconds);
 }
 
 /** Returns a schedule and when it is due next. */
@@ -77,6 +101,8 @@ export function readSchedule(message: wire.RecurringInfo): ScheduleInfo {
     skippedAt: maybeInstant(message.skippedUnixNs),
     skipReason: message.skipReason,
     quarantined: message.quarantined,
+    everyMs: msUnlessZero(message.everyS),
+    warnings: message.warnings,
   };
 }
 
@@ -91,6 +117,11 @@ export function readScheduleDetail(message: wire.RecurringDetail): ScheduleDetai
     spec: {
       name: spec.name,
       cron: spec.cron,
+      everyMs: msUnlessZero(spec.everyS),
+      startAt: maybeInstant(spec.startUnixNs),
+      endAt: maybeInstant(spec.endUnixNs),
+      jitterMs: msUnlessZero(spec.jitterS),
+      bothDays: spec.bothDays,
       template: readSpec(spec.template),
       tz: spec.tz,
       overlap: wordOf(wire.Overlap, Overlap, spec.overlap),

@@ -1,6 +1,6 @@
 /** The client's calls for operators: the `Admin` service. */
 
-import { ClosedError } from "../errors.js";
+import { ClosedError, UnsupportedError } from "../errors.js";
 import { AdminService, PageRequest, type RecurringRequest } from "../gen/cronoq/v1/admin.js";
 import type { Instant, ScheduleSpec } from "../spec.js";
 import type { Method } from "../transport/channel.js";
@@ -8,6 +8,7 @@ import { instantOf, maybeInstant, unixNs } from "../transport/convert.js";
 import { monotonicMs } from "../util/clock.js";
 import { type AnyShape, checkFields } from "../util/fields.js";
 import {
+  isPlainCron,
   readPool,
   readResource,
   readSchedule,
@@ -21,6 +22,8 @@ import {
   type BackfillOptions,
   CALL_OPTIONS,
   type CallOptions,
+  PAGE_QUERY,
+  type PageQuery,
   PREVIEW_OPTIONS,
   type PreviewOptions,
   RESOURCE_SIZE,
@@ -40,6 +43,7 @@ import type {
   WorkerInfo,
 } from "./operations.js";
 import { gathered } from "./operations.js";
+import { type NamedPage, Pages } from "./pages.js";
 
 const PREVIEW_COUNT = 10;
 const BY_NAME = { shape: SCHEDULE_OPTIONS };
@@ -93,7 +97,7 @@ export class AdminCalls {
   }
 
   /** Fetches a whole listing. Older servers know only the first call, and name no next page. */
-  async #gather<Page extends { nextAfter: string; unavailableShards: string[] }, T>(
+  async #gather<Page extends NamedPage, T>(
     start: Method<object, Page>,
     next: Method<PageRequest, Page>,
     options: CallOptions,
@@ -109,17 +113,43 @@ export class AdminCalls {
     return gathered(pages.flatMap(read), [...unavailable]);
   }
 
+  #pages<Page extends NamedPage, T>(
+    method: Method<PageRequest, Page>,
+    query: PageQuery,
+    read: (page: Page) => T[],
+  ): Pages<T> {
+    checkFields(query, PAGE_QUERY);
+    const request = { limit: query.pageSize ?? 0, pool: query.pool ?? "", text: query.text ?? "" };
+    return new Pages(async (after) => {
+      const page = await this.call(method, { ...request, after }, { signal: query.signal });
+      return { ...page, entries: read(page) };
+    });
+  }
+
   // --- schedules --------------------------------------------------------------------------------
 
   /**
-   * Creates a schedule, or replaces the one of its name.
+   * Creates a schedule, or replaces the one of its name. Warnings about the expression go to the
+   * client's logger, and stay in `ScheduleInfo.warnings`.
    *
    * @throws {CronInvalidError} The expression is malformed.
    * @throws {CronNeverFiresError} It has no occurrences.
    * @throws {ZoneUnknownError} The time zone is not known.
+   * @throws {UnsupportedError} The server is too old for one of the fields.
    */
   async putSchedule(spec: ScheduleSpec, options: CallOptions = {}): Promise<void> {
-    await this.call(AdminService.addRecurring, this.#scheduleRequest(spec), options);
+    const request = this.#scheduleRequest(spec);
+    try {
+      const { warnings } = await this.call(AdminService.putRecurring, request, options);
+      for (const warning of warnings) {
+        this.caller.settings.logger.warn(`schedule '${spec.name}': ${warning}`);
+      }
+    } catch (error) {
+      if (!(error instanceof UnsupportedError && isPlainCron(request))) {
+        throw error;
+      }
+      await this.call(AdminService.addRecurring, request, options);
+    }
   }
 
   #scheduleRequest(spec: ScheduleSpec): RecurringRequest {
@@ -136,6 +166,13 @@ export class AdminCalls {
   async schedules(options: CallOptions = {}): Promise<Gathered<ScheduleInfo>> {
     const { listRecurring, listRecurringPage } = AdminService;
     return await this.#gather(listRecurring, listRecurringPage, options, (page) =>
+      page.schedules.map(readSchedule),
+    );
+  }
+
+  /** Lists the schedules that match, by name; iterate over it with `for await`. */
+  listSchedules(query: PageQuery = {}): Pages<ScheduleInfo> {
+    return this.#pages(AdminService.listRecurringPage, query, (page) =>
       page.schedules.map(readSchedule),
     );
   }

@@ -102,6 +102,17 @@ export interface ListOptions {
   readonly signal?: AbortSignal | undefined;
 }
 
+/** Selects the entries of a listing by name. The client's deadline applies to each request. */
+export interface PageQuery {
+  /** Only those of this pool. */
+  readonly pool?: string | undefined;
+  /** Only those whose name contains this, in any case. */
+  readonly text?: string | undefined;
+  /** Entries per request; the server's limit if not given. */
+  readonly pageSize?: number | undefined;
+  readonly signal?: AbortSignal | undefined;
+}
+
 /** Selects the events of a watch. */
 export interface WatchOptions {
   /** Tasks of these pools; with neither pools, ids nor keys: all. */
@@ -160,6 +171,12 @@ export const LIST_OPTIONS: Shape<ListOptions> = {
   after: "any",
   pageSize: "count",
   newestFirst: "boolean",
+  signal: "signal",
+};
+export const PAGE_QUERY: Shape<PageQuery> = {
+  pool: "string",
+  text: "string",
+  pageSize: "count",
   signal: "signal",
 };
 export const WATCH_OPTIONS: Shape<WatchOptions> = {

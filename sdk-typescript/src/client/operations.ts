@@ -150,12 +150,16 @@ export interface ScheduleInfo {
   readonly skipReason: string;
   /** Whether its stored row is unreadable; it does not fire until it is put again. */
   readonly quarantined?: boolean;
+  /** Its interval; undefined if it has a cron expression. */
+  readonly everyMs?: number | undefined;
+  /** Notes on an expression that probably does not do what was meant. */
+  readonly warnings?: readonly string[];
 }
 
 /** All that is known about a schedule. The payload in its template is bytes. */
 export interface ScheduleDetail {
   readonly schedule: ScheduleInfo;
-  readonly spec: ScheduleSpec;
+  readonly spec: ScheduleSpec & { readonly cron: string };
   /** Occurrences that were left out. */
   readonly skipped: number;
   /** Whether a chain waits for the schedule to be put again. */

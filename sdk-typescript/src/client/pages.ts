@@ -56,6 +56,34 @@ export class TaskPages implements AsyncIterable<TaskInfo> {
   }
 }
 
+/** One page of a listing by name. */
+export interface NamedPage {
+  readonly nextAfter: string;
+  readonly unavailableShards: readonly string[];
+}
+
+/** Entries of a listing by name, fetched page by page while they are read with `for await`. */
+export class Pages<T> implements AsyncIterable<T> {
+  readonly #fetch: (after: string) => Promise<NamedPage & { readonly entries: readonly T[] }>;
+  /** Shards that the pages read so far lack. */
+  readonly unavailableShards = new Set<string>();
+
+  /** Made by the client's listing calls. */
+  constructor(fetch: (after: string) => Promise<NamedPage & { readonly entries: readonly T[] }>) {
+    this.#fetch = fetch;
+  }
+
+  async *[Symbol.asyncIterator](): AsyncGenerator<T, void, undefined> {
+    let after = "";
+    do {
+      const page = await this.#fetch(after);
+      page.unavailableShards.forEach((shard) => this.unavailableShards.add(shard));
+      yield* page.entries;
+      after = page.nextAfter;
+    } while (after !== "");
+  }
+}
+
 /** Makes a bulk call for every page, or for one if there is a `limit`, and adds up the answers. */
 export async function inPages(
   options: Pick<BulkOptions, "limit" | "after">,

@@ -294,7 +294,8 @@ export function writeSpec(spec: TaskSpec, codec: Codec): wire.TaskSpec {
   };
 }
 
-function maybeNs(instant: Instant | null | undefined, field: string): bigint | undefined {
+/** Returns an instant as Unix nanoseconds, or undefined for none. */
+export function maybeNs(instant: Instant | null | undefined, field: string): bigint | undefined {
   return instant === undefined || instant === null ? undefined : unixNs(instant, field);
 }
 
