@@ -1,5 +1,5 @@
-# Tasks in columns. Peers know SubmitColumns only with `columns`, so all other scenarios with a
-# scripted server show the fallback.
+# Tasks in columns. Peers serve SubmitTasks and SubmitColumns only with `knows`, so all other
+# scenarios with a scripted server show the fallback.
 
 - name: leases-and-reports
   title: Leases come in columns, and successes are sent again one by one to a server without them
@@ -47,7 +47,7 @@
 - name: submits-and-results
   title: Similar tasks share a spec, and each keeps its own outcome and result
   levels: [client, performance]
-  peers: {a: {columns: true}}
+  peers: {a: {knows: [SubmitColumns]}}
   steps:
     - client: {}
     - send: submit_many

@@ -167,7 +167,7 @@ class Runner:
             host,
             credentials=credentials,
             is_old=config.get("old", False),
-            has_columns=config.get("columns", False),
+            knows=config.get("knows", ()),
         )
 
     def _address(self, name: str) -> tuple[str, int]:

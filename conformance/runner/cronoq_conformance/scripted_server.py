@@ -11,7 +11,7 @@ import asyncio
 import collections
 import contextlib
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from time import monotonic
 from typing import Any
 
@@ -21,7 +21,7 @@ from google.protobuf.message import Message
 from google.rpc import code_pb2, error_details_pb2, status_pb2
 
 from .matcher import mismatch
-from .wire import METHODS, OLD_METHODS, fill, plain
+from .wire import METHODS, OLD_METHODS, OPTIONAL_METHODS, fill, plain
 
 SHARD_ENDPOINT = "cronoq-shard-endpoint"
 PROTOCOL = ("cronoq-protocol", "6")
@@ -209,6 +209,8 @@ def make_status(
 class Peer(grpc.GenericRpcHandler):
     """A scripted server on a port of its own.
 
+    Of `OPTIONAL_METHODS`, it serves only those that it `knows`.
+
     Attributes:
         port: Where it listens.
         is_old: Whether it is of protocol version 3: later methods are unknown to it.
@@ -220,10 +222,10 @@ class Peer(grpc.GenericRpcHandler):
         *,
         credentials: grpc.ServerCredentials | None = None,
         is_old: bool = False,
-        has_columns: bool = False,
+        knows: Collection[str] = (),
     ) -> None:
         self._host = host
-        self._has_columns = has_columns
+        self._unknown = OPTIONAL_METHODS - set(knows)
         self._credentials = credentials
         self._server: grpc.aio.Server | None = None
         self._reservation: socket.socket | None = None
@@ -307,7 +309,7 @@ class Peer(grpc.GenericRpcHandler):
         name = path.rpartition("/")[2]
         if path not in METHODS or (self.is_old and name not in OLD_METHODS):
             return None
-        if name == "SubmitStream" or (name == "SubmitColumns" and not self._has_columns):
+        if name in self._unknown:
             return None
         request = message_factory.GetMessageClass(METHODS[path].input_type)
         return grpc.stream_stream_rpc_method_handler(

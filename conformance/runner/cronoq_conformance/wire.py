@@ -31,6 +31,10 @@ METHODS = {
 OLD_METHODS = frozenset({"Submit", "SubmitBatch", "Cancel", "Get", "ListTasks", "Wait", "Watch"})
 OLD_METHODS |= {"Work", "Snapshot", "AddRecurring", "RemoveRecurring", "ListWorkers"}
 OLD_METHODS |= {"ListRecurring"}
+# What an SDK may try before an older call. Unless a scenario asks for one, it shows the fallback.
+OPTIONAL_METHODS = frozenset(
+    {"SubmitStream", "SubmitColumns", "SubmitTasks", "PutRecurring", "SaveRecurring"}
+)
 
 
 def to_bytes(value: Any) -> bytes:
