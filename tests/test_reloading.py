@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import dataclasses
+from pathlib import Path
+
 import pytest
 
 from cronoq_server import config
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
 from cronoq_server.reloading import FIXED_LIMITS, plan
 from tests.api.conftest import ANY_PORT, serving
+from tests.sharding.conftest import sharded
 
 BASE = "[[pools]]\nname = 'a'\n[[resources]]\nname = 'gpu'\npermits = 1\n"
 
@@ -24,7 +28,8 @@ BASE = "[[pools]]\nname = 'a'\n[[resources]]\nname = 'gpu'\npermits = 1\n"
         (f"[limits]\nmax_message_bytes = 300000\n{BASE}", (), ("limits.max_message_bytes",)),
         (f"[server]\ngrpc_addr = '127.0.0.1:1'\n{BASE}", (), ("server.grpc_addr",)),
         (f"[store]\nkeep_finished_s = 9000\n{BASE}", (), ("store.keep_finished_s",)),
-        (BASE.replace("'a'", "'b'"), (), ("pools",)),
+        (BASE.replace("'a'", "'a'\nmax = 1"), (), ("pools",)),
+        (f"[[pools]]\nname = 'b'\n{BASE}", ("pools",), ()),
         (BASE.replace("permits = 1", "permits = 2"), ("resources",), ()),
         (
             BASE.replace("permits = 1", "kind = 'token_bucket'\nrate = 1\nburst = 1"),
@@ -90,3 +95,58 @@ async def test_override_by_hand_survives_a_reload_that_does_not_concern_it() -> 
             edge.server.reload(config.parse(ANY_PORT + read))
             (gpu,) = (await edge.admin.ListResources(task_pb2.Empty())).resources
             assert gpu.permits == shown
+
+
+def test_a_new_pool_is_taken_while_a_removal_waits() -> None:
+    """The removed pool stays as it was."""
+    decided = plan(config.parse(BASE), config.parse(BASE.replace("'a'", "'b'")))
+    assert (decided.taken, decided.waiting) == (("pools",), ("pools",))
+    assert [pool.name for pool in decided.config.pools] == ["b", "a"]
+
+
+async def test_an_added_pool_has_its_rules_at_once() -> None:
+    """It sheds and runs tasks; those that name no pool still go to the first one."""
+    added = "[[pools]]\nname = 'b'\nmax_pending = 1\noverflow = 'shed_oldest'\n"
+    async with serving(BASE) as edge:
+        assert edge.server.reload(config.parse(ANY_PORT + BASE + added)) == ()
+        first = await edge.submit(pool="b", priority=task_pb2.PRIORITY_LOW)
+        second = await edge.submit(pool="b", priority=task_pb2.PRIORITY_HIGH)
+        assert await edge.status(first) == task_pb2.TASK_STATUS_SHED
+        (lease,) = await (await edge.worker(pool="b")).leases(1)
+        assert lease.task_id == second
+        unnamed = task_pb2.TaskRef(id=await edge.submit())
+        assert (await edge.tasks.Get(tasks_pb2.GetRequest(task=unnamed))).pool == "a"
+
+
+async def test_a_pool_that_is_added_back_keeps_its_pause_or_waits_with_its_tasks(
+    tmp_path: Path,
+) -> None:
+    """Its tasks were recovered without its rules, which only a restart can give them."""
+    store = f"[store]\nkind = 'sqlite'\npath = '{tmp_path}/queue.db'\n{BASE}"
+    paused, busy = "[[pools]]\nname = 'paused'\n", "[[pools]]\nname = 'busy'\n"
+    async with serving(store + paused + busy) as edge:
+        await edge.admin.PausePool(admin_pb2.PausePoolRequest(pool="paused"))
+        await edge.submit(pool="busy")
+    async with serving(store) as edge:
+        assert edge.server.reload(config.parse(ANY_PORT + store + paused + busy)) == ("pools",)
+        pools = (await edge.admin.ListPools(task_pb2.Empty())).pools
+        assert [pool.name for pool in pools if pool.paused] == ["paused"]
+
+
+async def test_a_pool_that_is_added_to_a_shard_is_reached_through_the_others() -> None:
+    """Every server reloads the same file."""
+    async with sharded() as cluster:
+        for name, server in cluster.servers.items():
+            old = cluster.config(name)
+            shards = tuple(
+                dataclasses.replace(one, pools=one.pools | {"new"}) if one.name == "gpu" else one
+                for one in old.shards
+            )
+            pools = (*old.pools, config.PoolConfig(name="new"))
+            assert server.reload(dataclasses.replace(old, pools=pools, shards=shards)) == ()
+        task_id = await cluster.edges["cpu"].submit(pool="new")
+        listed = await cluster.edges["web"].tasks.ListTasks(
+            tasks_pb2.ListTasksRequest(pools=["new"])
+        )
+        assert [task.id for task in listed.tasks] == [task_id]
+        assert task_id >> 56 == 2

@@ -29,6 +29,7 @@ from cronoq_server.api.grpc.clock_service import ClockService
 from cronoq_server.api.grpc.listener import SERVICES, TESTING, Listener
 from cronoq_server.api.http.gateway import HttpServer, application
 from cronoq_server.api.http.profiling import Profiler
+from cronoq_server.api.messages.read import DEFAULT_POOL
 from cronoq_server.api.metrics import Metrics
 from cronoq_server.api.services.servers import Servers
 from cronoq_server.api.tls import Certificates
@@ -120,7 +121,10 @@ class Server:
         if config.server.http_addr.port:
             claim(config.server.http_addr)
         self._config = config
+        self._config_of_engine = config
         self._leadership: Leadership | None = None
+        self._current_engine: Engine | None = None
+        self._scalers: Scalers | None = None
         tls = config.server.tls
         self.certificates = Certificates(tls) if tls.cert is not None else None
         self._clock = clock or SystemClock()
@@ -259,7 +263,9 @@ class Server:
             ConfigError: It would remove all credentials; nothing has changed.
             OSError: A file is gone since it was checked; nothing has changed.
         """
-        config, taken, waiting = plan(self._config, within_store_limits(read))
+        engine = self._current_engine
+        unconfigured = frozenset() if engine is None else engine.unconfigured_pools()
+        config, taken, waiting = plan(self._config, within_store_limits(read), unconfigured)
         if self.certificates is not None:
             self.certificates.replace(config.server.tls)
         self.authenticator.replace(config.auth)
@@ -267,6 +273,13 @@ class Server:
         self._http.replace_limits(config.limits)
         self._config = config
         self._reconfigure_engine()
+        self.api.add_pools(topology(config))
+        if self._scalers is not None:
+            self._scalers.add(webhooks(localized(config)))
+        default = self.api.reader.default_pool
+        if "pools" in taken and default != DEFAULT_POOL:
+            text = "tasks that name no pool go to %s only until the next start, then to %s"
+            log.warning(text, default, DEFAULT_POOL, extra={"action": "default_pool_kept"})
         self._servers.reloaded(config, waiting)
         self.api.outboxes.configure(config.outboxes)
         log.info(
@@ -332,10 +345,12 @@ class Server:
             sampling = asyncio.create_task(self.history.run(driver), name="history")
             sampling.add_done_callback(self._stop_for)
             stack.push_async_callback(_end, sampling)
-            hooks = webhooks(localized(self._config))
-            if hooks:  # an HTTP client takes long to make, and callers wait
-                scalers = await stack.enter_async_context(Scalers(hooks, self._clock))
-                driver.on_scaled(scalers.want)
+            scalers = Scalers(webhooks(localized(self._config)), self._clock)
+            self._scalers = await stack.enter_async_context(scalers)
+            stack.callback(setattr, self, "_scalers", None)
+            driver.on_scaled(scalers.want)
+            if self._config is not self._config_of_engine:  # reloaded during recovery
+                self._reconfigure_engine()
             await stack.enter_async_context(self.api.outboxes.leading())
             assert self._leadership is not None
             store = store_settings(localized(self._config))
@@ -358,6 +373,7 @@ class Server:
 
     async def stand_by(self) -> None:
         """See `Stage.stand_by`."""
+        self._current_engine = None
         self._http.stand_by()
         self.api.submit_streams.end_all()
         await self._listener.stand_by()
@@ -366,7 +382,9 @@ class Server:
     def _engine(self, leadership: Leadership) -> Engine:
         self._leadership = leadership
         settings = engine_settings(localized(self._config), leadership, self._store)
-        return Engine(settings, SystemRandom())
+        self._config_of_engine = self._config
+        self._current_engine = Engine(settings, SystemRandom())
+        return self._current_engine
 
     def _reconfigure_engine(self) -> None:
         """Passes the current configuration to the engine; later engines start with it."""

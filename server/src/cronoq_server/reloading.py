@@ -1,7 +1,7 @@
 """Configuration reload: which changes apply at once, and which need a restart.
 
-Credentials, certificates, outboxes, most limits and resource sizes apply at once. For the rest the
-server keeps its startup values, and logs that. An invalid configuration changes nothing.
+Credentials, certificates, outboxes, most limits, resources and new pools apply at once. For the
+rest the server keeps its startup values, and logs that. An invalid configuration changes nothing.
 """
 
 from __future__ import annotations
@@ -40,8 +40,13 @@ class Plan(NamedTuple):
     waiting: tuple[str, ...]
 
 
-def plan(now: Config, read: Config) -> Plan:
+def plan(now: Config, read: Config, unconfigured: frozenset[str] = frozenset()) -> Plan:
     """Decides what to take of a configuration.
+
+    Args:
+        now: The configuration in effect.
+        read: The new one.
+        unconfigured: Pools whose tasks were recovered without their rules, so adding them waits.
 
     Raises:
         ConfigError: It would turn authentication off, as an empty or half-written file would.
@@ -52,8 +57,8 @@ def plan(now: Config, read: Config) -> Plan:
             "keep or add one, or restart the server to turn authentication off"
         )
         raise ConfigError("reload", [Problem("auth", message)])
-    changed = list(_changes(now, read, ""))
-    waiting = tuple(path for path in changed if not _is_live(path, now, read))
+    grown = _with_new_pools(now, read, unconfigured)
+    waiting = tuple(path for path in _changes(grown, read, "") if not _is_live(path, now, read))
     server = dataclasses.replace(
         now.server,
         tls=now.server.tls if _asks_clients_otherwise(now, read) else read.server.tls,
@@ -61,14 +66,32 @@ def plan(now: Config, read: Config) -> Plan:
     resources = now.resources if "resources" in waiting else read.resources
     limits = {name: getattr(now.limits, name) for name in FIXED_LIMITS}
     taken = dataclasses.replace(
-        now,
+        grown,
         server=server,
         auth=read.auth,
         limits=dataclasses.replace(read.limits, **limits),
         resources=resources,
         outboxes=read.outboxes,
     )
-    return Plan(taken, tuple(path for path in changed if path not in waiting), waiting)
+    return Plan(taken, tuple(_changes(now, taken, "")), waiting)
+
+
+def _with_new_pools(now: Config, read: Config, unconfigured: frozenset[str]) -> Config:
+    """Adds the pools that can be added, also to their shards."""
+    known = {pool.name: pool for pool in now.pools}
+    new = {pool.name for pool in read.pools} - known.keys() - unconfigured
+    pools_of = {shard.name: shard.pools for shard in read.shards}
+    shards = tuple(
+        dataclasses.replace(one, pools=one.pools | (pools_of.get(one.name, frozenset()) & new))
+        for one in now.shards
+    )
+    if shards or read.shards:  # a pool of a new shard waits with that shard
+        new &= {pool for shard in shards for pool in shard.pools}
+    if not new:
+        return now
+    # In the file's order, so that the two are equal unless something else has changed.
+    pools = [known.pop(one.name, one) for one in read.pools if one.name in known.keys() | new]
+    return dataclasses.replace(now, pools=(*pools, *known.values()), shards=shards)
 
 
 def _changes(now: Any, read: Any, path: str) -> Iterator[str]:

@@ -35,7 +35,7 @@ from cronoq_server.config import LimitsConfig
 from cronoq_server.feeds.service import Feeds
 from cronoq_server.outbox.registry import Outboxes
 from cronoq_server.runtime.driver import Driver
-from cronoq_server.sharding import Router
+from cronoq_server.sharding import Router, Topology
 from cronoq_server.sharding.peers import Peers
 
 if TYPE_CHECKING:
@@ -52,6 +52,7 @@ class Api(NamedTuple):
         outboxes: The outboxes, for the server to configure and run.
         feeds: Logs and live output of this server's own shard.
         submit_streams: For the server to end with its leadership.
+        row_admission: Turns the outboxes' rows into tasks.
     """
 
     engine: EngineClient
@@ -60,11 +61,18 @@ class Api(NamedTuple):
     outboxes: Outboxes
     feeds: Feeds
     submit_streams: SubmitStreams
+    row_admission: RowAdmission
 
     def replace_limits(self, limits: LimitsConfig) -> None:
         """Applies other limits from now on."""
         self.engine.replace_limits(limits)
         self.reader.replace_limits(limits)
+
+    def add_pools(self, owners: Topology) -> None:
+        """Accepts the pools that a reload has added; the default pool stays."""
+        self.row_admission.set_pools([pool for shard in owners.shards for pool in shard.pools])
+        if self.backend.shards is not None:
+            self.backend.shards.topology.extend(owners)
 
     def grpc_handlers(self, authenticator: Authenticator) -> list[grpc.GenericRpcHandler]:
         """The handlers of all services of the contract."""
@@ -107,7 +115,8 @@ def build_api(
         get_task = Method(calls.GET.name, tasks.get)
         get_schedule = Method(calls.GET_RECURRING.name, operators.get_schedule)
         shards = ShardClient(*sharding, engine, reader, get_task, get_schedule)
-    outboxes = Outboxes(RowAdmission(engine, reader, pools, shards.topology if shards else None))
+    rows = RowAdmission(engine, reader, pools, shards.topology if shards else None)
+    outboxes = Outboxes(rows)
     lookup = KeyLookup(outboxes, engine, reader)
     inner = Backend(
         reader,
@@ -120,7 +129,7 @@ def build_api(
         shards,
     )
     backend = _redacting(OutboxTaskCalls(inner, lookup, engine).backend())
-    return Api(engine, reader, backend, outboxes, feeds, SubmitStreams(engine, backend))
+    return Api(engine, reader, backend, outboxes, feeds, SubmitStreams(engine, backend), rows)
 
 
 def _redacting(backend: Backend) -> Backend:

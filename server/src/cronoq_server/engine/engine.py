@@ -197,6 +197,11 @@ class Engine:
         """Pools and resources that tasks or schedules use and the configuration lacks."""
         return views.orphans(self._state)
 
+    def unconfigured_pools(self) -> frozenset[str]:
+        """Pools that it knows only from recovered tasks; a reload cannot configure them."""
+        pools = self._state.capacity.pools
+        return frozenset(name for name, pool in pools.items() if not pool.configured)
+
     def close(self) -> None:
         """Drops all state, so that records that the garbage collector does not track are freed."""
         self._restoration = None

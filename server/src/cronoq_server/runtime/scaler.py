@@ -59,11 +59,25 @@ class Scalers:
         transport: httpx.AsyncBaseTransport | None = None,
     ) -> None:
         """Args: `transport` replaces the network, for tests."""
-        import httpx  # slow to import, and most servers have no webhook
-
-        self._client = httpx.AsyncClient(timeout=REQUEST_TIMEOUT_S, transport=transport)
-        self._lines = {hook.pool: _Line(hook, self._client, clock) for hook in webhooks}
+        self._webhooks = webhooks
+        self._clock = clock
+        self._transport = transport
+        self._client: httpx.AsyncClient | None = None
+        self._lines: dict[str, _Line] = {}
         self._tasks: list[asyncio.Task[None]] = []
+
+    def add(self, webhooks: Sequence[Webhook]) -> None:
+        """Starts the webhooks of pools that have none yet."""
+        for hook in webhooks:
+            if self._client is None:
+                import httpx  # slow to import and set up, and most servers have no webhook
+
+                self._client = httpx.AsyncClient(
+                    timeout=REQUEST_TIMEOUT_S, transport=self._transport
+                )
+            if hook.pool not in self._lines:
+                line = self._lines[hook.pool] = _Line(hook, self._client, self._clock)
+                self._tasks.append(asyncio.create_task(line.run()))
 
     def want(self, pool: str, desired: int) -> None:
         """Notes what a pool wants now; pools without a webhook are passed over."""
@@ -72,7 +86,7 @@ class Scalers:
             line.want(desired)
 
     async def __aenter__(self) -> Scalers:
-        self._tasks = [asyncio.create_task(line.run()) for line in self._lines.values()]
+        self.add(self._webhooks)
         return self
 
     async def __aexit__(
@@ -84,7 +98,8 @@ class Scalers:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        await self._client.aclose()
+        if self._client is not None:
+            await self._client.aclose()
 
 
 class _Line:

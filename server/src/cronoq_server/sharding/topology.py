@@ -1,7 +1,7 @@
 """Maps pools, resources and task ids to shards, from a table that all servers share.
 
-A topology is a value, checked when the configuration is read. Without shards there is one with no
-name that owns everything, so that callers need not ask whether the deployment is sharded.
+A topology is checked when the configuration is read, and a reload only adds to it. Without shards
+there is one with no name that owns everything, so that callers need not ask whether there are any.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from cronoq_server.engine.ids import shard_of
 NUMBER_MAX: Final = 255
 
 
-class Shard(msgspec.Struct, frozen=True):
+class Shard(msgspec.Struct):
     """A group of pools with a leader, standbys and a store of its own.
 
     Attributes:
@@ -36,6 +36,9 @@ class Shard(msgspec.Struct, frozen=True):
     resources: frozenset[str] = frozenset()
     endpoint: str = ""
     http_endpoint: str = ""
+
+    def __hash__(self) -> int:
+        return self.number
 
     @property
     def is_encrypted(self) -> bool:
@@ -87,6 +90,15 @@ class Topology:
         self._by_pool = {pool: shard for shard in self.shards for pool in shard.pools}
         self._by_resource = {name: shard for shard in self.shards for name in shard.resources}
         self.own = self._by_name[own]
+
+    def extend(self, reloaded: Topology) -> None:
+        """Takes new pools and resources. Shards keep their identity, which calls compare."""
+        for shard in self.shards:
+            new = reloaded.named(shard.name)
+            shard.pools |= new.pools
+            shard.resources |= new.resources
+            self._by_pool.update(dict.fromkeys(new.pools, shard))
+            self._by_resource.update(dict.fromkeys(new.resources, shard))
 
     @classmethod
     def single(cls, pools: Iterable[str], resources: Iterable[str] = ()) -> Topology:

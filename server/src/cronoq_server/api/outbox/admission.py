@@ -46,6 +46,10 @@ class RowAdmission:
         self._pools = frozenset(pools)
         self._topology = topology
 
+    def set_pools(self, pools: Sequence[str]) -> None:
+        """Takes the pools of a reloaded configuration."""
+        self._pools = frozenset(pools)
+
     def queue_of(self, pool: str) -> tuple[str, ...] | None:
         """Rows of unknown pools belong to the shard with the lowest number."""
         pool = pool or self._reader.default_pool

@@ -25,13 +25,14 @@ from cronoq_server.engine.events import (
     Scope,
     SetPoolPaused,
 )
-from cronoq_server.engine.model import ErrorReason, Status
+from cronoq_server.engine.model import ErrorReason, Overflow, Priority, Status
 from cronoq_server.engine.mutations import (
     PoolPaused,
     RecoveredChunk,
     ResourceResized,
 )
 from cronoq_server.engine.placement import Resource, ResourceRules
+from cronoq_server.engine.tasks.index import IdIndex
 
 ENDED: Final = (-1, -1, -1)
 """Stored in place of the configured size where a resize has ended: no configuration has it."""
@@ -102,15 +103,20 @@ def _restore_size(unit: UnitOfWork, name: str, rules: ResourceRules) -> None:
 
 
 def reconfigure(unit: UnitOfWork, event: Reconfigured) -> None:
-    """Applies reloaded limits and resources.
+    """Applies reloaded limits and resources, and adds new pools.
 
     A removed resource keeps serving existing tasks, but no new ones. A resource whose kind changed
     stays as it was until the next leadership.
     """
     state, settings = unit.state, unit.state.settings
+    added = [pool for pool in event.settings.pools if pool.name not in state.capacity.pools]
+    for rules_of_pool in added:
+        pool = state.capacity.add_pool(rules_of_pool)
+        if rules_of_pool.overflow in (Overflow.SHED_LOWEST, Overflow.SHED_OLDEST):
+            pool.by_class = tuple(IdIndex(state.sheddable) for _ in range(len(Priority) + 1))
     reloaded = msgspec.structs.replace(
         event.settings,
-        pools=settings.pools,
+        pools=(*settings.pools, *added),
         shard=settings.shard,
         epoch=settings.epoch,
         high_water=settings.high_water,
@@ -266,10 +272,7 @@ def restore_capacity(unit: UnitOfWork, chunks: Iterable[RecoveredChunk]) -> None
     state = unit.state
     for chunk in chunks:
         for name in chunk.paused_pools:
-            pool = state.capacity.pools.get(name)
-            if pool is not None and pool.configured:
-                pool.paused = True
-                state.placement.set_paused(name, paused=True)
+            state.capacity.restore_pause(name)
         for resized in chunk.resized:
             rules = _rules_of(state, resized.name)
             if rules is None or rules.name in state.capacity.orphans or resized.configured == ENDED:

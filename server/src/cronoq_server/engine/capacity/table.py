@@ -38,6 +38,7 @@ class Capacity:
         self._configured = {each.name: resource_rules(each) for each in settings.resources}
         self._overrides: dict[str, ResourceResized] = {}
         self._orphans: dict[str, None] = {}
+        self._dormant_pauses: set[str] = set()
         self._pending = 0
         self.pools: Final[Mapping[str, Pool]] = self._pools
         self.configured: Final[Mapping[str, ResourceRules]] = self._configured
@@ -61,13 +62,27 @@ class Capacity:
         pool = self._pools.get(name)
         return pool is not None and pool.configured
 
+    def add_pool(self, settings: PoolSettings) -> Pool:
+        """Adds a pool that is not in the table."""
+        pool = self._pools[settings.name] = Pool(settings, self._leases(settings.lease_ttl))
+        self.placement.add_pool(_pool_rules(settings))
+        if settings.name in self._dormant_pauses:
+            self.restore_pause(settings.name)
+        return pool
+
+    def restore_pause(self, name: str) -> None:
+        """Applies a stored pause, now or when a reload adds its pool."""
+        if self.has_pool(name):
+            self._pools[name].paused = True
+            self.placement.set_paused(name, paused=True)
+        elif name not in self._pools:
+            self._dormant_pauses.add(name)
+
     def keep_orphan(self, spec: TaskSpec) -> None:
         """Makes room for a recovered task whose pool or resources are no longer configured."""
         if spec.pool not in self._pools:
-            settings = PoolSettings(spec.pool)
-            pool = self._pools[spec.pool] = Pool(settings, self._leases(settings.lease_ttl))
-            pool.configured = False
-            self.placement.add_pool(_pool_rules(settings))
+            self._dormant_pauses.discard(spec.pool)
+            self.add_pool(PoolSettings(spec.pool)).configured = False
         for name, _ in spec.resources:
             if self.resources.rules_of(name) is None:
                 self._orphans[name] = None
