@@ -105,9 +105,9 @@ def test_a_field_of_a_later_build_is_passed_over() -> None:
     blob = msgspec.msgpack.encode({"pool": "p", "kind": "k", "shape": "round"})
     assert read_spec(blob, b"x") == TaskSpec("p", "k", b"x")
     change = msgspec.msgpack.decode(encode_change(changed(3)))
-    assert read_change(3, msgspec.msgpack.encode([*change, 0, b"", [], None, "later"])) == changed(
-        3
-    )
+    assert read_change(
+        3, msgspec.msgpack.encode([*change, 0, b"", [], None, 0, "later"])
+    ) == changed(3)
 
 
 def test_a_change_comes_back_from_its_blob() -> None:
