@@ -17,7 +17,8 @@ ROOT = Path(__file__).resolve().parents[2]
 FIGURES = (
     "through_bulk_per_s",
     "through_single_per_s",
-    "through_mixed_per_s",
+    "through_identical_per_s",
+    "through_production_per_s",
     "submit_bulk_per_s",
     "submit_single_per_s",
     "drain_per_s",

@@ -18,6 +18,7 @@ from pathlib import Path
 
 from tests.bench.peers.adapter_client import PeerFailed, last_lines, start
 from tests.bench.peers.installing import CRATE_SERVER
+from tests.bench.workloads import PRODUCTION_CONFIG
 from tests.ports import free_port
 from tests.processes import running_server, stop_tree
 from tests.stores.pg import Cluster
@@ -41,17 +42,6 @@ POOLS = """
 [[pools]]
 name = "default"
 max_pending = 10_000_000
-
-[[resources]]
-name = "slots-of-the-bench"
-kind = "semaphore"
-permits = 100_000
-
-[[resources]]
-name = "rate-of-the-bench"
-kind = "token_bucket"
-rate = 1_000_000
-burst = 1_000_000
 """
 _databases = itertools.count(1)
 
@@ -133,7 +123,7 @@ def _psql(cluster: Cluster, statement: str) -> None:
 @contextlib.contextmanager
 def our_server(folder: Path, store: str) -> Iterator[Place]:
     """Our server with a store: `memory`, a file that is synced, or the URL of a database."""
-    with running_server(OURS + POOLS, store=store, folder=folder) as server:
+    with running_server(OURS + POOLS + PRODUCTION_CONFIG, store=store, folder=folder) as server:
         yield Place(server.address, (server.pid,))
 
 

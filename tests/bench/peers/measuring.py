@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import os
 import signal
 import tempfile
 from collections.abc import Iterator
@@ -18,6 +19,7 @@ from tests.bench.environment import quantile
 from tests.bench.peers import brokers
 from tests.bench.peers.adapter_client import Client, PeerFailed, last_lines, start
 from tests.bench.peers.registry import Peer, Setting
+from tests.bench.workloads import pool_of
 from tests.processes import ROOT, signal_tree, stop_tree, tree_cpu_seconds, tree_memory_mb
 from tests.stores.pg import Cluster
 
@@ -77,7 +79,9 @@ def _broker(peer: Peer, folder: Path, cluster: Cluster | None) -> Iterator[broke
 
 
 @contextlib.contextmanager
-def running(peer: Peer, setting: Setting, cluster: Cluster | None) -> Iterator[Running]:
+def running(
+    peer: Peer, setting: Setting, cluster: Cluster | None, pool: str = "default"
+) -> Iterator[Running]:
     """A peer with fresh data whose workers have done a first job."""
     with contextlib.ExitStack() as stack:
         name = stack.enter_context(tempfile.TemporaryDirectory(prefix="cronoq-peer-"))
@@ -88,7 +92,8 @@ def running(peer: Peer, setting: Setting, cluster: Cluster | None) -> Iterator[R
             "PEER_URL": place.url,
             "PEER_PROBES": str(probes),
             "PEER_SLOTS": str(setting.slots),
-            "PYTHONPATH": f"{ROOT / 'tests/bench/peers/adapters'}",
+            "PEER_POOL": pool,
+            "PYTHONPATH": f"{ROOT / 'tests/bench/peers/adapters'}{os.pathsep}{ROOT}",
         }
         client = stack.enter_context(Client(peer.client, folder, env, folder / "client.log"))
         versions = client.ask("prepare").get("versions", {})
@@ -151,13 +156,13 @@ def _latencies(peer: Running, sizes: Sizes, rate: float) -> dict[str, float]:
     return {**idle, **loaded, "half_load_per_s": round(answer["rate"])}
 
 
-def warmed(peer: Running, sizes: Sizes) -> float:
+def warmed(peer: Running, sizes: Sizes, workload: str = "application") -> float:
     """Runs jobs that do not count, a few and then more if it is quick; returns the rate."""
-    rate = through(peer, sizes.least, "bulk")
-    return through(peer, sizes.jobs(rate / 2), "bulk")
+    rate = through(peer, sizes.least, workload)
+    return through(peer, sizes.jobs(rate / 2), workload)
 
 
-def turn(peer: Running, sizes: Sizes, known: dict[str, Any], *, mixed: bool) -> dict[str, Any]:
+def turn(peer: Running, sizes: Sizes, known: dict[str, Any]) -> dict[str, Any]:
     """Measures everything once; `known` are the figures of the turn before, if there was one."""
     warm = warmed(peer, sizes)
     bulk_rate = known.get("through_bulk_per_s", warm)
@@ -167,22 +172,28 @@ def turn(peer: Running, sizes: Sizes, known: dict[str, Any], *, mixed: bool) -> 
         single_rate = through(peer, sizes.jobs(single_rate / 10), "single")
     count = sizes.jobs(bulk_rate)
     before = tree_cpu_seconds(*peer.everything)
-    found["through_bulk_per_s"] = round(through(peer, count, "bulk"), 1)
+    found["through_bulk_per_s"] = round(through(peer, count, "application"), 1)
     used = tree_cpu_seconds(*peer.everything) - before
     found["cpu_s_per_1000"] = round(used / count * 1000, 4)
     found["memory_mb"] = round(tree_memory_mb(*peer.broker, *peer.workers), 1)
-    submit, drain = _submitted(peer, count, "bulk")
+    submit, drain = _submitted(peer, count, "application")
     found |= {"submit_bulk_per_s": round(submit, 1), "drain_per_s": round(drain, 1)}
     count = sizes.jobs(single_rate)
     found["submit_single_per_s"] = round(_submitted(peer, count, "single")[0], 1)
     found["through_single_per_s"] = round(through(peer, count, "single"), 1)
-    if mixed:
-        found["through_mixed_per_s"] = round(through(peer, sizes.jobs(bulk_rate), "mixed"), 1)
+    identical = through(peer, sizes.jobs(2 * bulk_rate), "identical")
+    found["through_identical_per_s"] = round(identical, 1)
     found |= _latencies(peer, sizes, found["through_bulk_per_s"])
     return found
 
 
-def attempt(peer: Peer, setting: Setting, cluster: Cluster | None, sizes: Sizes) -> float:
-    """End-to-end rate with one setting, for choosing among several."""
-    with running(peer, setting, cluster) as system:
-        return through(system, sizes.jobs(warmed(system, sizes)), "bulk")
+def attempt(
+    peer: Peer,
+    setting: Setting,
+    cluster: Cluster | None,
+    sizes: Sizes,
+    workload: str = "application",
+) -> float:
+    """Returns the end-to-end rate of one workload with one setting, on fresh data."""
+    with running(peer, setting, cluster, pool_of(workload)) as system:
+        return through(system, sizes.jobs(warmed(system, sizes, workload)), workload)

@@ -39,7 +39,7 @@ class Peer:
         bulk: What its bulk submission is.
         keeps: What of a result is stored.
         durable: How at-least-once and durability are asked for.
-        mix: What limits and priorities were switched on; empty if it has neither.
+        options: Which options of the application workload it has.
     """
 
     name: str
@@ -51,7 +51,7 @@ class Peer:
     bulk: str
     keeps: str
     durable: str
-    mix: str = ""
+    options: str
 
 
 def _python(adapter: str) -> Command:
@@ -106,7 +106,7 @@ def _ours(store: str, title: str) -> Peer:
         bulk="submit_many",
         keeps="status and output, each delivered to the client and compared",
         durable="leases, retries; every commit synced",
-        mix="a semaphore, a token bucket, four priorities",
+        options="kinds, priorities, keys, tags",
     )
 
 
@@ -126,7 +126,7 @@ def _with_crate(name: str, title: str, broker: str) -> Peer:
         bulk="submit_many of our Python client",
         keeps="status and output, each delivered to the client and compared",
         durable="leases, retries; its store as it comes",
-        mix="a semaphore, a token bucket, four priorities",
+        options="kinds, priorities, keys, tags",
     )
 
 
@@ -153,7 +153,7 @@ PEERS = (
         bulk="group",
         keeps="status and return value",
         durable="appendfsync always, acks_late, reject_on_worker_lost",
-        mix="a rate limit in each worker, four priorities",
+        options="kinds, priorities",
     ),
     Peer(
         name="dramatiq",
@@ -165,7 +165,7 @@ PEERS = (
         bulk="none: send by 64 threads",
         keeps="return value",
         durable="appendfsync always; acknowledged after the work",
-        mix="limits of concurrency and rate, four priorities",
+        options="kinds, a priority for each kind",
     ),
     Peer(
         name="pgqueuer",
@@ -177,7 +177,7 @@ PEERS = (
         bulk="enqueue with lists",
         keeps="a line in its log",
         durable="fsync and synchronous_commit on, logged tables",
-        mix="a limit of concurrency, four priorities",
+        options="kinds, priorities, dedupe keys, headers",
     ),
     Peer(
         name="rq",
@@ -193,7 +193,7 @@ PEERS = (
         bulk="enqueue_many",
         keeps="return value",
         durable="appendfsync always; started tasks are registered until they end",
-        mix="two queues in order",
+        options="two queues in order",
     ),
     Peer(
         name="procrastinate",
@@ -206,10 +206,10 @@ PEERS = (
             _workers(_PROCRASTINATE, 2, 30),
             _workers(_PROCRASTINATE, 1, 30),
         ),
-        bulk="batch_defer_async",
+        bulk="batch_defer_jobs_async",
         keeps="status",
         durable="fsync and synchronous_commit on",
-        mix="four priorities",
+        options="kinds, priorities, queueing locks",
     ),
     Peer(
         name="river",
@@ -218,10 +218,10 @@ PEERS = (
         install=installing.go,
         client=(str(RIVER), "client", _COOLDOWN),
         settings=(_river(1000, _COOLDOWN), _river(100, "100ms"), _river(2000, "2ms")),
-        bulk="InsertManyFast",
+        bulk="InsertMany; InsertManyFast for identical tasks",
         keeps="status and output, recorded with the task",
         durable="fsync and synchronous_commit on",
-        mix="four priorities",
+        options="kinds, priorities, unique jobs, tags",
     ),
     Peer(
         name="graphile-worker",
@@ -237,7 +237,7 @@ PEERS = (
         bulk="addJobs",
         keeps="nothing, ended tasks are deleted",
         durable="fsync and synchronous_commit on",
-        mix="four priorities",
+        options="kinds, priorities, job keys, flags",
     ),
     Peer(
         name="bullmq",
@@ -253,7 +253,7 @@ PEERS = (
         bulk="addBulk",
         keeps="return value",
         durable="appendfsync always; stalled tasks are started again",
-        mix="limits of concurrency and rate, four priorities",
+        options="kinds, priorities, job ids",
     ),
 )
 BY_NAME = {peer.name: peer for peer in PEERS}

@@ -9,12 +9,13 @@ from tests.bench.environment import RESULTS
 
 Result = dict[str, Any]
 COLUMNS = (
-    ("end to end, bulk", "through_bulk_per_s"),
-    ("end to end, single", "through_single_per_s"),
+    ("application, bulk", "through_bulk_per_s"),
+    ("application, single", "through_single_per_s"),
+    ("identical", "through_identical_per_s"),
+    ("production", "through_production_per_s"),
     ("submit, bulk", "submit_bulk_per_s"),
     ("submit, single", "submit_single_per_s"),
     ("drain", "drain_per_s"),
-    ("limits, priorities", "through_mixed_per_s"),
 )
 
 
@@ -83,7 +84,7 @@ def how(result: Result) -> list[tuple[str, ...]]:
         "bulk call",
         "stored",
         "durable by",
-        "limits, priorities",
+        "options",
     )
     return [
         head,
@@ -92,7 +93,7 @@ def how(result: Result) -> list[tuple[str, ...]]:
                 peer["title"],
                 ", ".join(f"{name} {number}" for name, number in peer["versions"].items()) or "–",
                 *(peer[name] for name in ("workers", "bulk", "keeps", "durable")),
-                peer["mix"] or "–",
+                peer.get("options", "–"),
             )
             for peer in measured(result)
         ),

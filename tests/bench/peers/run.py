@@ -4,7 +4,8 @@
     ./justw bench peers --quick                two short rounds, each with its usual setting
     ./justw bench peers --peers rq,river       only these; --list names them
 
-A job does nothing, has a payload of 200 characters and puts out eight. Peers run with their durable
+Jobs are those of the application workload (see `./justw bench e2e --help`). A job does nothing, has
+a payload of 200 characters and returns eight. Peers run with their durable
 settings: jobs are acknowledged after the work, Redis syncs its log before it answers, PostgreSQL
 every commit. First each is tried with two or three settings of its workers, and keeps the best.
 Then in each round every peer has its turn, alone on the machine, with fresh data; what is shown are
@@ -33,6 +34,8 @@ from tools.prerequisites import NotInstalled
 FULL = Sizes(seconds=1.0, idle=100)
 QUICK = Sizes(seconds=0.5, idle=30)
 GIVE_UP = 2
+OWN_WORKLOADS = ("production",)
+"""Workloads whose options no peer has in its free edition."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -69,7 +72,7 @@ class Entry:
             "bulk": peer.bulk,
             "keeps": peer.keeps,
             "durable": peer.durable,
-            "mix": peer.mix,
+            "options": peer.options,
         }
         return {**head, **about, **medians, "rounds": self.rounds, "errors": self.errors}
 
@@ -100,7 +103,11 @@ def take_turn(entry: Entry, cluster: Cluster | None, sizes: Sizes) -> None:
     try:
         with running(entry.peer, entry.setting, cluster) as system:
             entry.versions = system.versions
-            found = turn(system, sizes, known, mixed=bool(entry.peer.mix))
+            found = turn(system, sizes, known)
+        if entry.peer.broker.startswith("ours:"):
+            for workload in OWN_WORKLOADS:
+                rate = attempt(entry.peer, entry.setting, cluster, sizes, workload)
+                found[f"through_{workload}_per_s"] = round(rate, 1)
     except PeerFailed as error:
         entry.errors.append(str(error))
         log(f"{entry.peer.title}: {error}")

@@ -4,22 +4,25 @@ An adapter runs in its peer's environment, so this module uses only the standard
 ADAPTER client` answers each JSON line with one; `python ADAPTER worker …` runs a worker if the peer
 has no command for that.
 
-A payload has 200 characters. The first marks a probe, which carries its creation time so that the
-handler can record its start latency.
+Jobs follow the workloads of `tests.bench.workloads`, as far as a peer has their options. A payload
+has 200 characters. The first marks a probe, which carries its creation time so that the handler can
+record its start latency.
 """
 
 from __future__ import annotations
 
 import asyncio
 import importlib
+import itertools
 import json
 import os
+import random
 import sys
 import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from importlib.metadata import version
-from typing import Any
+from typing import Any, NamedTuple
 
 URL = os.environ.get("PEER_URL", "")
 PROBES = os.environ.get("PEER_PROBES", "")
@@ -29,7 +32,7 @@ CALLERS = int(os.environ.get("PEER_CALLERS", "64"))
 CHUNK = 1000
 """Jobs in one call of a bulk interface."""
 PAD = "x" * 180
-PLAIN = "-" + "0" * 19 + PAD
+KINDS = tuple(f"kind-{number}" for number in range(12))
 LINE_BYTES = 20
 TICK_S = 0.01
 TICKS_PER_PROBE = 3
@@ -38,6 +41,27 @@ LOOK_S = 0.001
 STUCK_S = 60.0
 
 _notes: dict[int, int] = {}
+_numbers = itertools.count()
+
+
+class Job(NamedTuple):
+    """A job of a workload. `priority` is 0 to 3; identical jobs have no key and no tag."""
+
+    kind: str
+    payload: str
+    priority: int = 0
+    key: str | None = None
+    tag: str | None = None
+
+
+def job(workload: str = "application") -> Job:
+    """Returns the next job of the workload `application` or `identical`."""
+    number = next(_numbers)
+    payload = f"{number:020d}{PAD}"
+    if workload == "identical":
+        return Job(KINDS[0], payload)
+    name = f"order-{number}"
+    return Job(random.choice(KINDS), payload, random.getrandbits(2), name, name)
 
 
 def probe() -> str:
@@ -68,10 +92,10 @@ def noted() -> int:
         return 0
 
 
-def chunks(count: int) -> Iterator[int]:
-    """The sizes of the bulk calls for this many jobs."""
+def chunks(count: int, workload: str) -> Iterator[list[Job]]:
+    """Yields the jobs of each bulk call."""
     for first in range(0, count, CHUNK):
-        yield min(CHUNK, count - first)
+        yield [job(workload) for _ in range(min(CHUNK, count - first))]
 
 
 def by_threads(call: Callable[[], object], count: int, threads: int = CALLERS) -> None:
@@ -122,12 +146,12 @@ class Adapter:
     async def prepare(self) -> None:
         """Makes what the peer needs at its store, before workers start."""
 
-    async def bulk(self, count: int, mixed: bool = False) -> None:
-        """Submits plain jobs the quickest documented way; mixed ones have limits, priorities."""
+    async def bulk(self, count: int, workload: str) -> None:
+        """Submits jobs by the fastest documented call."""
         raise NotImplementedError
 
     async def single(self, count: int) -> None:
-        """Submits plain jobs one by one, by many callers at once."""
+        """Submits application jobs one by one, by many callers at once."""
         raise NotImplementedError
 
     async def probe(self) -> None:
@@ -138,12 +162,13 @@ class Adapter:
         """How many of the jobs that were submitted since `prepare` have not ended yet."""
         raise NotImplementedError
 
+    async def submit(self, count: int, how: str) -> None:
+        """Submits jobs; `how` is `single`, or the name of a workload to submit in bulk."""
+        await (self.single(count) if how == "single" else self.bulk(count, how))
+
     async def through(self, count: int, how: str, done: int) -> None:
         """Submits jobs and returns when they have ended; `done` is how many had before."""
-        if how == "single":
-            await self.single(count)
-        else:
-            await self.bulk(count, how == "mixed")
+        await self.submit(count, how)
         await self.settle(done + count)
 
     async def settle(self, target: int) -> None:
@@ -182,7 +207,7 @@ class Session:
 
     async def _submit(self, count: int, how: str) -> dict[str, Any]:
         begun = time.perf_counter()
-        await (self._adapter.single(count) if how == "single" else self._adapter.bulk(count))
+        await self._adapter.submit(count, how)
         self._submitted += count
         return {"seconds": time.perf_counter() - begun}
 
@@ -213,12 +238,12 @@ class Session:
         return {"sent": sent}
 
     async def _load(self, rate: float, seconds: float) -> dict[str, Any]:
-        """Plain jobs at a rate, in one bulk call a tick, and now and then a probe by itself."""
+        """Submits jobs at a rate, in one bulk call a tick, and now and then a probe by itself."""
         begun, sent, tick, probes = time.monotonic(), 0, 0, 0
         while (passed := time.monotonic() - begun) < seconds:
             due = int(rate * passed) - sent
             if due > 0:
-                await self._adapter.bulk(min(due, CHUNK))
+                await self._adapter.bulk(min(due, CHUNK), "application")
                 sent += min(due, CHUNK)
             if tick % TICKS_PER_PROBE == 0:
                 await self._adapter.probe()

@@ -3,40 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+import os
 
 import adapter
 
 import cronoq
+from tests.bench import workloads
 
-MIX = ("critical", "high", "normal", "low")
-LIMITS = {"slots-of-the-bench": 1, "rate-of-the-bench": 1}
+POOL = os.environ["PEER_POOL"]
 IN_FLIGHT = 3
 SHARE = 5_000
 
 
 class OverCronoq(adapter.Adapter):
-    """One client; every result comes back and is looked at."""
+    """One client; it fetches and verifies every result."""
 
     def __init__(self) -> None:
         self._client = cronoq.Client(adapter.URL)
 
-    async def prepare(self) -> None:
-        self._plain = cronoq.TaskSpec("job", adapter.PLAIN.encode())
-        self._mix = [
-            cronoq.TaskSpec(
-                "job",
-                adapter.PLAIN.encode(),
-                priority=cronoq.Priority[name.upper()],
-                resources=LIMITS,
-            )
-            for name in MIX
-        ]
+    async def bulk(self, count: int, workload: str) -> None:
+        await self._submit(workloads.specs(workload, count))
 
-    async def bulk(self, count: int, mixed: bool = False) -> None:
-        await self._submit(count, mixed)
-
-    async def _submit(self, count: int, mixed: bool) -> list[cronoq.TaskHandle]:
-        specs = [self._mix[index % 4] if mixed else self._plain for index in range(count)]
+    async def _submit(self, specs: list[cronoq.TaskSpec]) -> list[cronoq.TaskHandle]:
         handles = []
         for answer in await self._client.submit_many(specs):
             if not isinstance(answer, cronoq.TaskHandle):
@@ -45,10 +33,11 @@ class OverCronoq(adapter.Adapter):
         return handles
 
     async def single(self, count: int) -> None:
-        await adapter.by_tasks(lambda: self._client.submit(self._plain), count)
+        specs = iter(workloads.specs("application", count))
+        await adapter.by_tasks(lambda: self._client.submit(next(specs)), count)
 
     async def probe(self) -> None:
-        await self._client.submit("job", adapter.probe().encode())
+        await self._client.submit(workloads.KINDS[0], adapter.probe().encode(), pool=POOL)
 
     async def through(self, count: int, how: str, done: int) -> None:
         if how == "single":
@@ -58,9 +47,10 @@ class OverCronoq(adapter.Adapter):
 
         async def share(size: int) -> None:
             async with gate:
-                handles = await self._submit(size, how == "mixed")
-                for result in await self._client.wait_many(handles):
-                    if result.output != adapter.work(adapter.PLAIN).encode():
+                specs = workloads.specs(how, size)
+                results = await self._client.wait_many(await self._submit(specs))
+                for spec, result in zip(specs, results, strict=True):
+                    if result.output != spec.payload[: workloads.MARK_BYTES]:
                         raise RuntimeError(f"a task came back as {result}")
 
         shares = (min(SHARE, count - first) for first in range(0, count, SHARE))
@@ -78,8 +68,9 @@ async def job(payload: bytes) -> bytes:
 
 def serve() -> None:
     """Runs a worker until it is stopped."""
-    worker = cronoq.Worker(endpoint=adapter.URL, slots=adapter.SLOTS)
-    worker.handler("job")(job)
+    worker = cronoq.Worker(endpoint=adapter.URL, slots=adapter.SLOTS, pool=POOL)
+    for kind in workloads.KINDS:
+        worker.handler(kind)(job)
     worker.run_forever()
 
 

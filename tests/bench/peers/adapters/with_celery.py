@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import adapter
-from celery import Celery, group
+from celery import Celery, Signature, group
 from redis import Redis
 
 RESULTS = adapter.URL.removesuffix("/0") + "/1"
@@ -20,39 +20,31 @@ app.conf.update(
 )
 
 
-@app.task(name="job")
-def job(payload: str) -> str:
-    """The work."""
-    return adapter.work(payload)
+tasks = {kind: app.task(name=kind)(adapter.work) for kind in adapter.KINDS}
 
 
-@app.task(name="limited", rate_limit="1000000/s")
-def limited(payload: str) -> str:
-    """The work, for a task whose rate each worker limits."""
-    return adapter.work(payload)
+def signature(job: adapter.Job) -> Signature:
+    """Returns the call of a job."""
+    return tasks[job.kind].s(job.payload).set(priority=3 * job.priority)
 
 
 class OverCelery(adapter.Adapter):
-    """One queue; the mix has four priorities and a rate limit."""
+    """One queue."""
 
     packages = ("celery", "kombu", "redis", "hiredis")
 
     def __init__(self) -> None:
         self._results = Redis.from_url(RESULTS)
 
-    async def bulk(self, count: int, mixed: bool = False) -> None:
-        for size in adapter.chunks(count):
-            if mixed:
-                jobs = [limited.s(adapter.PLAIN).set(priority=3 * (at % 4)) for at in range(size)]
-            else:
-                jobs = [job.s(adapter.PLAIN) for _ in range(size)]
-            group(jobs).apply_async()
+    async def bulk(self, count: int, workload: str) -> None:
+        for jobs in adapter.chunks(count, workload):
+            group(list(map(signature, jobs))).apply_async()
 
     async def single(self, count: int) -> None:
-        adapter.by_threads(lambda: job.delay(adapter.PLAIN), count)
+        adapter.by_threads(lambda: signature(adapter.job()).apply_async(), count)
 
     async def probe(self) -> None:
-        job.delay(adapter.probe())
+        tasks[adapter.KINDS[0]].delay(adapter.probe())
 
     async def left(self, submitted: int) -> int:
         return submitted - self._results.dbsize()

@@ -13,7 +13,7 @@ POOL = 32
 
 
 class OverPgQueuer(adapter.Adapter):
-    """One entrypoint; the mix has another one with a limit of concurrency, and priorities."""
+    """An entrypoint for each kind."""
 
     packages = ("pgqueuer", "asyncpg")
 
@@ -22,19 +22,24 @@ class OverPgQueuer(adapter.Adapter):
         self._queries = Queries(AsyncpgPoolDriver(self._pool))
         await self._queries.install()
 
-    async def bulk(self, count: int, mixed: bool = False) -> None:
-        name = "limited" if mixed else "job"
-        payload = adapter.PLAIN.encode()
-        for size in adapter.chunks(count):
-            places = [index % 4 if mixed else 0 for index in range(size)]
-            await self._queries.enqueue([name] * size, [payload] * size, places)
+    async def _enqueue(self, jobs: list[adapter.Job]) -> None:
+        await self._queries.enqueue(
+            [job.kind for job in jobs],
+            [job.payload.encode() for job in jobs],
+            [job.priority for job in jobs],
+            dedupe_key=[job.key for job in jobs],
+            headers=[{"tag": job.tag} if job.tag else None for job in jobs],
+        )
+
+    async def bulk(self, count: int, workload: str) -> None:
+        for jobs in adapter.chunks(count, workload):
+            await self._enqueue(jobs)
 
     async def single(self, count: int) -> None:
-        payload = adapter.PLAIN.encode()
-        await adapter.by_tasks(lambda: self._queries.enqueue("job", payload), count)
+        await adapter.by_tasks(lambda: self._enqueue([adapter.job()]), count)
 
     async def probe(self) -> None:
-        await self._queries.enqueue("job", adapter.probe().encode())
+        await self._queries.enqueue(adapter.KINDS[0], adapter.probe().encode())
 
     async def left(self, _: int) -> int:
         return int(await self._pool.fetchval("SELECT count(*) FROM pgqueuer"))
@@ -48,8 +53,8 @@ async def serve() -> None:
         assert job.payload is not None
         adapter.work(job.payload.decode())
 
-    worker.entrypoint("job")(work)
-    worker.entrypoint("limited", concurrency_limit=100_000)(work)
+    for kind in adapter.KINDS:
+        worker.entrypoint(kind)(work)
     await worker.run(batch_size=adapter.SLOTS)
 
 

@@ -1,4 +1,4 @@
-"""Procrastinate over PostgreSQL: `batch_defer_async` for many; it keeps a status, no results."""
+"""Procrastinate over PostgreSQL: jobs are deferred in batches; it keeps a status, no results."""
 
 from __future__ import annotations
 
@@ -10,14 +10,16 @@ POOL = 32
 app = App(connector=PsycopgConnector(conninfo=adapter.URL, min_size=4, max_size=POOL))
 
 
-@app.task(name="job")
-async def job(payload: str) -> str:
+async def work(payload: str) -> str:
     """The work."""
     return adapter.work(payload)
 
 
+tasks = {kind: app.task(name=kind)(work) for kind in adapter.KINDS}
+
+
 class OverProcrastinate(adapter.Adapter):
-    """One task in the queue `default`; the mix has four priorities."""
+    """A task for each kind, in the queue `default`."""
 
     packages = ("procrastinate", "psycopg")
 
@@ -25,20 +27,25 @@ class OverProcrastinate(adapter.Adapter):
         await app.open_async()
         await app.schema_manager.apply_schema_async()
 
-    async def bulk(self, count: int, mixed: bool = False) -> None:
-        for size in adapter.chunks(count):
-            if mixed:
-                for priority in range(4):
-                    part = [{"payload": adapter.PLAIN}] * (size // 4 + (priority < size % 4))
-                    await job.configure(priority=priority).batch_defer_async(*part)
-            else:
-                await job.batch_defer_async(*[{"payload": adapter.PLAIN}] * size)
+    async def _defer(self, jobs: list[adapter.Job]) -> None:
+        await app.job_manager.batch_defer_jobs_async(
+            [
+                tasks[job.kind]
+                .configure(priority=job.priority, queueing_lock=job.key)
+                .make_new_job(payload=job.payload)
+                for job in jobs
+            ]
+        )
+
+    async def bulk(self, count: int, workload: str) -> None:
+        for jobs in adapter.chunks(count, workload):
+            await self._defer(jobs)
 
     async def single(self, count: int) -> None:
-        await adapter.by_tasks(lambda: job.defer_async(payload=adapter.PLAIN), count)
+        await adapter.by_tasks(lambda: self._defer([adapter.job()]), count)
 
     async def probe(self) -> None:
-        await job.defer_async(payload=adapter.probe())
+        await tasks[adapter.KINDS[0]].defer_async(payload=adapter.probe())
 
     async def left(self, _: int) -> int:
         found = await app.connector.execute_query_one_async(

@@ -8,7 +8,7 @@ from rq import Queue
 
 
 class OverRq(adapter.Adapter):
-    """The queue `default`, and `urgent` before it for the mix of priorities."""
+    """The queue `default`, and `urgent` before it for the higher priorities."""
 
     packages = ("rq", "redis", "hiredis")
 
@@ -17,15 +17,18 @@ class OverRq(adapter.Adapter):
         self._queue = Queue("default", connection=self._redis)
         self._urgent = Queue("urgent", connection=self._redis)
 
-    async def bulk(self, count: int, mixed: bool = False) -> None:
-        for size in adapter.chunks(count):
-            shares = ((self._urgent, size // 2),) if mixed else ()
-            for queue, part in (*shares, (self._queue, size - size // 2 if mixed else size)):
-                jobs = [Queue.prepare_data(adapter.work, (adapter.PLAIN,)) for _ in range(part)]
-                queue.enqueue_many(jobs)
+    def _enqueue(self, jobs: list[adapter.Job]) -> None:
+        for queue, is_urgent in ((self._urgent, True), (self._queue, False)):
+            part = [job for job in jobs if (job.priority >= 2) == is_urgent]
+            if part:
+                queue.enqueue_many([Queue.prepare_data(adapter.work, (j.payload,)) for j in part])
+
+    async def bulk(self, count: int, workload: str) -> None:
+        for jobs in adapter.chunks(count, workload):
+            self._enqueue(jobs)
 
     async def single(self, count: int) -> None:
-        adapter.by_threads(lambda: self._queue.enqueue(adapter.work, adapter.PLAIN), count)
+        adapter.by_threads(lambda: self._enqueue([adapter.job()]), count)
 
     async def probe(self) -> None:
         self._queue.enqueue(adapter.work, adapter.probe())

@@ -14,9 +14,10 @@ const TICK_S = 0.01;
 const TICKS_PER_PROBE = 3;
 const STUCK_S = 60;
 const PAD = "x".repeat(180);
-const PLAIN = `-${"0".repeat(19)}${PAD}`;
+const KINDS = Array.from({ length: 12 }, (_, number) => `kind-${number}`);
 
 let notes;
+let made = 0;
 
 const now = () => Number(process.hrtime.bigint()) / 1e9;
 const sleep = (seconds) => new Promise((resolve) => setTimeout(resolve, 1000 * seconds));
@@ -35,8 +36,20 @@ function noted() {
   return fs.existsSync(PROBES) ? Math.floor(fs.statSync(PROBES).size / LINE_BYTES) : 0;
 }
 
-function* chunks(count) {
-  for (let first = 0; first < count; first += CHUNK) yield Math.min(CHUNK, count - first);
+// Returns the next job of a workload; see Job in adapter.py.
+function job(workload = "application") {
+  const number = made++;
+  const payload = String(number).padStart(20, "0") + PAD;
+  if (workload === "identical") return { kind: KINDS[0], payload };
+  const below = (limit) => Math.floor(Math.random() * limit);
+  const name = `order-${number}`;
+  return { kind: KINDS[below(KINDS.length)], payload, priority: below(4), key: name, tag: name };
+}
+
+function* chunks(count, workload) {
+  for (let first = 0; first < count; first += CHUNK) {
+    yield Array.from({ length: Math.min(CHUNK, count - first) }, () => job(workload));
+  }
 }
 
 async function byCallers(call, count) {
@@ -73,7 +86,7 @@ class Session {
 
   async #hand(count, how) {
     if (how === "single") await this.adapter.single(count);
-    else await this.adapter.bulk(count, how === "mixed");
+    else await this.adapter.bulk(count, how);
     this.submitted += count;
   }
 
@@ -127,7 +140,7 @@ class Session {
     for (let passed = 0; passed < seconds; passed = now() - begun) {
       const due = Math.min(Math.floor(rate * passed) - sent, CHUNK);
       if (due > 0) {
-        await this.adapter.bulk(due, false);
+        await this.adapter.bulk(due, "application");
         sent += due;
       }
       if (tick % TICKS_PER_PROBE === 0) {
@@ -158,4 +171,4 @@ async function run(adapter, worker) {
   process.exit(0);
 }
 
-export { CALLERS, PLAIN, SLOTS, URL, byCallers, chunks, probe, run, work };
+export { KINDS, SLOTS, URL, byCallers, chunks, job, probe, run, work };

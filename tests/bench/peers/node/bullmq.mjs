@@ -1,53 +1,44 @@
-// BullMQ over Redis: addBulk for many; the mix has a limit of concurrency, one of rate, priorities.
+// BullMQ over Redis: addBulk for many; a key is the job's id.
 
 import { Queue, Worker } from "bullmq";
-import { PLAIN, SLOTS, URL, byCallers, chunks, probe, run, work } from "./adapter.mjs";
+import { KINDS, SLOTS, URL, byCallers, chunks, job, probe, run, work } from "./adapter.mjs";
 
 const { hostname, port } = new globalThis.URL(URL);
 const connection = { host: hostname, port: Number(port), maxRetriesPerRequest: null };
+
+const options = ({ priority, key }) => key && { priority: 1 + priority, jobId: key };
 
 class OverBullMq {
   packages = ["bullmq"];
 
   async prepare() {
-    this.plain = new Queue("plain", { connection });
-    this.limited = new Queue("limited", { connection });
-    await this.limited.setGlobalConcurrency(100_000);
+    this.queue = new Queue("jobs", { connection });
   }
 
-  async bulk(count, mixed) {
-    for (const size of chunks(count)) {
-      const jobs = Array.from({ length: size }, (_, at) => ({
-        name: "job",
-        data: PLAIN,
-        opts: mixed ? { priority: 1 + (at % 4) } : undefined,
-      }));
-      await (mixed ? this.limited : this.plain).addBulk(jobs);
+  async bulk(count, workload) {
+    for (const jobs of chunks(count, workload)) {
+      await this.queue.addBulk(
+        jobs.map((it) => ({ name: it.kind, data: it.payload, opts: options(it) })),
+      );
     }
   }
 
   single(count) {
-    return byCallers(() => this.plain.add("job", PLAIN), count);
+    const add = (it) => this.queue.add(it.kind, it.payload, options(it));
+    return byCallers(() => add(job()), count);
   }
 
   probe() {
-    return this.plain.add("job", probe());
+    return this.queue.add(KINDS[0], probe());
   }
 
   async left(submitted) {
-    const ended = await Promise.all([
-      this.plain.getCompletedCount(),
-      this.limited.getCompletedCount(),
-    ]);
-    return submitted - ended[0] - ended[1];
+    return submitted - (await this.queue.getCompletedCount());
   }
 }
 
 function serve() {
-  const process = async (job) => work(job.data);
-  const limiter = { max: 1_000_000, duration: 1000 };
-  new Worker("plain", process, { connection, concurrency: SLOTS });
-  new Worker("limited", process, { connection, concurrency: SLOTS, limiter });
+  new Worker("jobs", async ({ data }) => work(data), { connection, concurrency: SLOTS });
 }
 
 await run(new OverBullMq(), serve);

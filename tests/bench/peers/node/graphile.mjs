@@ -2,9 +2,11 @@
 
 import { makeWorkerUtils, run as runWorker } from "graphile-worker";
 import pg from "pg";
-import { PLAIN, SLOTS, URL, byCallers, chunks, probe, run, work } from "./adapter.mjs";
+import { KINDS, SLOTS, URL, byCallers, chunks, job, probe, run, work } from "./adapter.mjs";
 
 const POOL = 32;
+
+const options = ({ priority, key, tag }) => ({ priority, jobKey: key, flags: tag && [tag] });
 
 class OverGraphile {
   packages = ["graphile-worker", "pg"];
@@ -15,23 +17,21 @@ class OverGraphile {
     await this.utils.migrate();
   }
 
-  async bulk(count, mixed) {
-    for (const size of chunks(count)) {
-      const jobs = Array.from({ length: size }, (_, at) => ({
-        identifier: "job",
-        payload: { text: PLAIN },
-        priority: mixed ? at % 4 : undefined,
-      }));
-      await this.utils.addJobs(jobs);
+  async bulk(count, workload) {
+    for (const jobs of chunks(count, workload)) {
+      await this.utils.addJobs(
+        jobs.map((it) => ({ identifier: it.kind, payload: { text: it.payload }, ...options(it) })),
+      );
     }
   }
 
   single(count) {
-    return byCallers(() => this.utils.addJob("job", { text: PLAIN }), count);
+    const add = (it) => this.utils.addJob(it.kind, { text: it.payload }, options(it));
+    return byCallers(() => add(job()), count);
   }
 
   probe() {
-    return this.utils.addJob("job", { text: probe() });
+    return this.utils.addJob(KINDS[0], { text: probe() });
   }
 
   async left() {
@@ -46,7 +46,7 @@ async function serve() {
     connectionString: URL,
     concurrency: SLOTS,
     maxPoolSize: Math.min(SLOTS + 2, 40),
-    taskList: { job: async (payload) => void work(payload.text) },
+    taskList: Object.fromEntries(KINDS.map((kind) => [kind, async ({ text }) => void work(text)])),
     preset: size
       ? { worker: { localQueue: { size }, completeJobBatchDelay: 0, failJobBatchDelay: 0 } }
       : undefined,

@@ -1,19 +1,21 @@
 // River over PostgreSQL, as the bench talks to it: `river client`, `river worker`.
 //
-// The protocol is described in adapter.py. Jobs go in by
-// InsertManyFast, results are recorded with the job, the mix has River's four priorities.
+// The protocol is described in adapter.py. Results are recorded with the job. Identical jobs go in
+// by InsertManyFast; those with a key by InsertMany, because only that call skips duplicates.
 package main
 
 import (
 	"context"
 	"fmt"
 	"log/slog"
+	"math/rand/v2"
 	"os"
 	"os/signal"
 	"runtime/debug"
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -29,11 +31,12 @@ const (
 	chunk     = 1000
 	poolSize  = 32
 	lineBytes = 20
+	kinds     = 12
 )
 
 var (
 	pad   = strings.Repeat("x", 180)
-	plain = "-" + strings.Repeat("0", 19) + pad
+	made  atomic.Int64
 	notes *os.File
 	open  sync.Once
 )
@@ -41,10 +44,30 @@ var (
 // job is the work: nothing, but for a probe's note.
 type job struct {
 	Text string `json:"text"`
+	Key  string `json:"key,omitempty" river:"unique"`
+	kind int
 }
 
 // Kind names the work.
-func (job) Kind() string { return "job" }
+func (j job) Kind() string { return "kind-" + strconv.Itoa(j.kind) }
+
+// next returns the next job of a workload; see Job in adapter.py.
+func next(workload string) river.InsertManyParams {
+	number := made.Add(1)
+	text := fmt.Sprintf("%020d%s", number, pad)
+	if workload == "identical" {
+		return river.InsertManyParams{Args: job{Text: text}}
+	}
+	name := "order-" + strconv.FormatInt(number, 10)
+	return river.InsertManyParams{
+		Args: job{Text: text, Key: name, kind: rand.IntN(kinds)},
+		InsertOpts: &river.InsertOpts{
+			Priority:   1 + rand.IntN(4),
+			Tags:       []string{name},
+			UniqueOpts: river.UniqueOpts{ByArgs: true},
+		},
+	}
+}
 
 type worker struct {
 	river.WorkerDefaults[job]
@@ -102,16 +125,19 @@ func (p *peer) prepare(ctx context.Context) (map[string]string, error) {
 	return versions, nil
 }
 
-func (p *peer) bulk(ctx context.Context, count int, mixed bool) error {
+func (p *peer) bulk(ctx context.Context, count int, workload string) error {
 	for first := 0; first < count; first += chunk {
 		jobs := make([]river.InsertManyParams, min(chunk, count-first))
 		for at := range jobs {
-			jobs[at].Args = job{plain}
-			if mixed {
-				jobs[at].InsertOpts = &river.InsertOpts{Priority: 1 + at%4}
-			}
+			jobs[at] = next(workload)
 		}
-		if _, err := p.client.InsertManyFast(ctx, jobs); err != nil {
+		var err error
+		if workload == "identical" {
+			_, err = p.client.InsertManyFast(ctx, jobs)
+		} else {
+			_, err = p.client.InsertMany(ctx, jobs)
+		}
+		if err != nil {
 			return err
 		}
 	}
@@ -128,7 +154,8 @@ func (p *peer) single(ctx context.Context, count int) error {
 	for range callers {
 		go func() {
 			for range work {
-				if _, err := p.client.Insert(ctx, job{plain}, nil); err != nil {
+				it := next("application")
+				if _, err := p.client.Insert(ctx, it.Args, it.InsertOpts); err != nil {
 					errs <- err
 					return
 				}
@@ -145,7 +172,7 @@ func (p *peer) single(ctx context.Context, count int) error {
 }
 
 func (p *peer) probe(ctx context.Context) error {
-	_, err := p.client.Insert(ctx, job{probe()}, nil)
+	_, err := p.client.Insert(ctx, job{Text: probe()}, nil)
 	return err
 }
 
@@ -164,7 +191,9 @@ func serve(ctx context.Context, pool *pgxpool.Pool, cooldown time.Duration) erro
 		return err
 	}
 	workers := river.NewWorkers()
-	river.AddWorker(workers, worker{})
+	for kind := range kinds {
+		river.AddWorkerArgs(workers, job{kind: kind}, worker{})
+	}
 	client, err := river.NewClient(riverpgxv5.New(pool), &river.Config{
 		FetchCooldown: cooldown,
 		Logger:        slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError})),

@@ -78,7 +78,7 @@ func hand(ctx context.Context, p *peer, asked question) error {
 	if asked.How == "single" {
 		return p.single(ctx, asked.Count)
 	}
-	return p.bulk(ctx, asked.Count, asked.How == "mixed")
+	return p.bulk(ctx, asked.Count, asked.How)
 }
 
 func settle(ctx context.Context, p *peer) error {
@@ -126,13 +126,13 @@ func idle(ctx context.Context, p *peer, asked question) (answer, error) {
 	return answer{"sent": sent}, nil
 }
 
-// load sends plain jobs at a rate, in one bulk call a tick, and now and then a probe by itself.
+// load sends jobs at a rate, in one bulk call a tick, and now and then a probe by itself.
 func load(ctx context.Context, p *peer, asked question) (answer, error) {
 	begun, sent, probes := time.Now(), 0, 0
 	for ticks := 0; time.Since(begun).Seconds() < asked.Seconds; {
 		due := min(int(asked.Rate*time.Since(begun).Seconds())-sent, chunk)
 		if due > 0 {
-			if err := p.bulk(ctx, due, false); err != nil {
+			if err := p.bulk(ctx, due, "application"); err != nil {
 				return nil, err
 			}
 			sent += due
