@@ -178,7 +178,7 @@ def require_decodable(codec: Codec, wanted: Any) -> bool:
     while isinstance(codec, TransformingCodec):
         codec = codec._inner
     # By package, since the embedded scheduler derives a codec of its own.
-    if type(codec).decode.__module__.partition(".")[0] not in ("cronoq", "cronoq_server"):
+    if not type(codec).decode.__module__.startswith(("cronoq.", "cronoq_server.")):
         return False
     try:
         require_readable(wanted)

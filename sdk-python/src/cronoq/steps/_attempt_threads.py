@@ -11,6 +11,7 @@ import concurrent.futures
 import functools
 import inspect
 import os
+import types
 import weakref
 from collections.abc import Callable
 from typing import Any, TypeVar
@@ -31,7 +32,7 @@ _POOLS: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, HandlerThreads] = (
 
 def thread_call_of(value: object) -> functools.partial[Any] | None:
     """Takes over the call of an `asyncio.to_thread` that has not been awaited yet."""
-    if not inspect.iscoroutine(value) or value.cr_code is not _TO_THREAD:
+    if type(value) is not types.CoroutineType or value.cr_code is not _TO_THREAD:
         return None
     given = dict(inspect.getcoroutinelocals(value))
     value.close()

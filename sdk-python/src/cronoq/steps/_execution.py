@@ -10,7 +10,7 @@ import inspect
 import logging
 import threading
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 from cronoq._codec.hints import NO_HINT, return_type, warn_if_untyped
@@ -24,13 +24,14 @@ from ._attempt_threads import start_in_thread, thread_call_of, threads_ended
 from ._journal import JOURNALS_SINCE, WORKFLOWS_SINCE, Entry, Journal, Key
 from ._meaning import describe, meaning_of
 from ._options import INFER, Step
-from ._running_steps import INSIDE, RunningStep, Wake, waker
+from ._running_steps import INSIDE, RunningStep
 
 logger = logging.getLogger("cronoq.worker")
 
 ERROR_TYPE_MAX = 128
 # What a call raises other than a cancellation.
 CALL_ERRORS = (Exception, SystemExit, Suspended, BaseExceptionGroup)
+_NO_RECORDS: frozenset[type] = frozenset()
 
 # Makes a context manager around the function of a step; tracing sets it.
 AROUND_STEP: contextvars.ContextVar[Callable[[str], contextlib.AbstractContextManager[Any]]] = (
@@ -49,14 +50,15 @@ class StepExecution:
 
     def __init__(self, journal: Journal, options: Step[Any], call: functools.partial[Any]) -> None:
         self._journal = journal
-        self._options = options
         self._name = options.name
+        self._policy = options.policy
+        self._timeout_s = options.timeout_s
+        self._as_type = options.as_type
         self._key: Key = ("step", options.name)
         self._call = call
         self._function = call.args[0] if call.func is asyncio.to_thread and call.args else call.func
-        self._as_type = options.as_type
-        self._is_untyped = False
-        self._records: frozenset[type] = frozenset()
+        self._is_untyped = self._is_retried = False
+        self._records = _NO_RECORDS
         self._running: RunningStep
         self._value: Any = None
         self._error: BaseException | None = None
@@ -100,7 +102,7 @@ class StepExecution:
 
     def _begin(self) -> bool:
         """Replays the step's entry, or returns True if the function has to run."""
-        journal, policy = self._journal, self._options.policy
+        journal, policy = self._journal, self._policy
         with journal.lock:
             is_new_feature = policy is not None or self.kind != task_pb2.ENTRY_KIND_STEP
             journal.claim(self._key, WORKFLOWS_SINCE if is_new_feature else JOURNALS_SINCE)
@@ -118,7 +120,7 @@ class StepExecution:
             self._check_type()
             if journal.host.is_stopping:
                 raise journal.decide(Suspended())
-            running = RunningStep(journal.running, self._name, self._options.timeout_s)
+            running = RunningStep(journal.running, self._name, self._timeout_s)
             running.confirmed_before = journal.confirmed
             if policy is not None:
                 running.tries = 1 if entry is None else entry.tries + 1
@@ -162,13 +164,19 @@ class StepExecution:
         running = self._running
         running.task = asyncio.current_task()
         try:
-            with self._inside():
-                self._value = self._invoke()
-                if inspect.isawaitable(self._value):
-                    self._value = await self._finish_call(self._value)
-            durable, wake = waker()
-            if self._record(wake):
-                await durable
+            token = INSIDE.set(running)
+            try:
+                with AROUND_STEP.get()(self._name):
+                    self._value = self._invoke()
+                    if inspect.isawaitable(self._value):
+                        self._value = await self._finish_call(self._value)
+            except CALL_ERRORS as error:
+                self._error = error
+            finally:
+                INSIDE.reset(token)
+            receipt = running.receipt = asyncio.get_running_loop().create_future()
+            if self._record():
+                await receipt
         except asyncio.CancelledError:
             running.cancel()
             self._journal.note_cancelled(self._name)
@@ -192,17 +200,24 @@ class StepExecution:
         inner.result()
 
     def _execute_blocking(self) -> None:
-        with self._inside():
-            self._value = self._invoke()
-            if inspect.iscoroutine(self._value):
-                self._value = asyncio.run(self._finish_call(self._value))
-        durable = threading.Event()
-        if self._record(durable.set):
-            durable.wait()
+        token = INSIDE.set(self._running)
+        try:
+            with AROUND_STEP.get()(self._name):
+                self._value = self._invoke()
+                if inspect.iscoroutine(self._value):
+                    self._value = asyncio.run(self._finish_call(self._value))
+        except CALL_ERRORS as error:
+            self._error = error
+        finally:
+            INSIDE.reset(token)
+        receipt = self._running.receipt = threading.Event()
+        if self._record():
+            receipt.wait()
 
     def _invoke(self) -> Any:
-        replace = REPLACE_CALL.get()
-        return (self._call if replace is None else replace(self._name, self._call))()
+        replace, call = REPLACE_CALL.get(), self._call
+        del self._call  # What a step keeps until its receipt adds to every garbage collection.
+        return (call if replace is None else replace(self._name, call))()
 
     async def _finish_call(self, awaitable: Awaitable[Any]) -> Any:
         run, running = self._journal.run, self._running
@@ -220,44 +235,25 @@ class StepExecution:
                 await threads_ended(run, running)
             raise
 
-    @contextlib.contextmanager
-    def _inside(self) -> Iterator[None]:
-        """Surrounds the function, and keeps its error."""
-        token = INSIDE.set(self._running)
-        try:
-            with AROUND_STEP.get()(self._name):
-                yield
-        except CALL_ERRORS as error:
-            self._error = error
-        finally:
-            INSIDE.reset(token)
-
     # --- recording ------------------------------------------------------------------------------
 
-    def _record(self, wake: Wake) -> bool:
-        """Sends the record, if there is one; returns whether `wake` has to be waited for."""
+    def _record(self) -> bool:
+        """Sends the record, if there is one; returns whether to wait for its receipt."""
         journal, running = self._journal, self._running
-        fields = self._success() if self._error is None else self._failure(self._error)
-        if fields is None:
+        record = StepRecord(self._name, b"", "", "", self._on_durable, tries=running.tries)
+        if self._error is None:
+            self._fill_success(record)
+        elif not self._fill_failure(record, self._error):
             return False
-        is_outcome = not fields.get("will_retry")
-
-        def on_durable() -> None:
-            journal.note_receipt(is_outcome=is_outcome)
-            wake()
-
-        record = StepRecord(
-            name=self._name,
-            on_durable=on_durable,
-            tries=running.tries,
-            duration_s=time.monotonic() - running.began_at,
-            **({"output": b"", "content_type": "", "failure": ""} | fields),
-        )
-        running.wake = wake
+        record.duration_s = time.monotonic() - running.began_at
         journal.send(record, running.confirmed_before)
         return journal.run.stop is None
 
-    def _success(self) -> dict[str, Any]:
+    def _on_durable(self) -> None:
+        self._journal.note_receipt(is_outcome=not self._is_retried)
+        self._running.wake()
+
+    def _fill_success(self, record: StepRecord) -> None:
         """Encodes the value, and replaces it by what later attempts will see."""
         journal, value = self._journal, self._value
         output, content_type = journal.encode(f"step {self._name!r}: result", value)
@@ -269,17 +265,17 @@ class StepExecution:
             raise journal.fail(f"the result of {self._name!r} is not decodable: {error}") from error
         if self._is_untyped:
             warn_if_untyped(self._function, value)
-        return {"output": output, "content_type": content_type}
+        record.output, record.content_type = output, content_type
 
-    def _failure(self, error: BaseException) -> dict[str, Any] | None:
-        """Decides whether an error is the step's outcome, a failed try, or ends the attempt."""
-        journal, running, policy = self._journal, self._running, self._options.policy
+    def _fill_failure(self, record: StepRecord, error: BaseException) -> bool:
+        """Records an error as the outcome or a failed try; False if it only ends the attempt."""
+        journal, running, policy = self._journal, self._running, self._policy
         meaning = meaning_of(error)
         if meaning is journal.verdict:
-            return None  # A misuse inside the step is not the step's result.
-        fields = {"error_type": clean_message(type(meaning).__name__[:ERROR_TYPE_MAX])}
+            return False  # A misuse inside the step is not the step's result.
+        record.error_type = clean_message(type(meaning).__name__[:ERROR_TYPE_MAX])
         if running.has_timed_out and not isinstance(meaning, Permanent | Cancel | Reject):
-            fields["error_type"] = "TimeoutError"
+            record.error_type = "TimeoutError"
             meaning = Retryable(
                 f"step {self._name!r} exceeded its timeout of {running.timeout_s} s"
             )
@@ -287,7 +283,7 @@ class StepExecution:
             self._error = error
         is_own = isinstance(meaning, Permanent | Retryable)
         message = str(getattr(meaning, "message", "")) if is_own else describe(error)
-        fields["failure"] = clean_message(message) or "failed"
+        record.failure = clean_message(message) or "failed"
         is_try = journal.run.stop is None and not isinstance(meaning, Cancel | Reject)
         if isinstance(meaning, Permanent) or (is_try and running.is_last_try):
             if not isinstance(meaning, Permanent):
@@ -296,16 +292,17 @@ class StepExecution:
                     "task %d: step %r has no try left", task_id, self._name, exc_info=error
                 )
             if journal.host.protocol_version < WORKFLOWS_SINCE:
-                fields["error_type"] = ""  # A replay would not have it.
-            self._error = StepFailedError(fields["failure"], self._name, fields["error_type"])
+                record.error_type = ""  # A replay would not have it.
+            self._error = StepFailedError(record.failure, self._name, record.error_type)
             self._error.__cause__ = error
-            return fields
+            return True
         if not is_try or policy is None:
             journal.fail_attempt(self._name, error)
-            return None
+            return False
         retry = workers_pb2.StepRetry(policy=policy, tries=running.tries)
         journal.fail_attempt(self._name, error, retry)
-        return {**fields, "will_retry": True}
+        record.will_retry = self._is_retried = True
+        return True
 
     def _result(self) -> Any:
         # WP-52: after an abort, a receipt does not mean that the record was taken.
@@ -325,8 +322,8 @@ class ChangedExecution(StepExecution):
             raise self._journal.fail(f"{self._name!r} is recorded as a step; give it a new name")
         self._value = entry.content == b"true"
 
-    def _success(self) -> dict[str, Any]:
-        return {"output": b"true" if self._value else b"false", "content_type": JSON_TYPE}
+    def _fill_success(self, record: StepRecord) -> None:
+        record.output, record.content_type = b"true" if self._value else b"false", JSON_TYPE
 
 
 class CompensationExecution(StepExecution):
@@ -347,6 +344,6 @@ class CompensationExecution(StepExecution):
     def _invoke(self) -> None:
         pass
 
-    def _success(self) -> dict[str, Any]:
+    def _fill_success(self, record: StepRecord) -> None:
         self._journal.require_size(f"compensation {self._name!r}", self._spec.ByteSize())
-        return {"compensation": self._spec}
+        record.compensation = self._spec

@@ -165,7 +165,7 @@ class Journal:
 
     # --- calls ----------------------------------------------------------------------------------
 
-    def require(self, what: str, version: int = JOURNALS_SINCE) -> None:
+    def require(self, what: str, version: int = JOURNALS_SINCE, name: str | None = None) -> None:
         """The checks that every call begins with."""
         self.calls += 1
         if (verdict := self.check()) is not None:
@@ -174,24 +174,25 @@ class Journal:
             raise asyncio.CancelledError
         if self.host.protocol_version < version:
             lacks = "keeps no journals" if version == JOURNALS_SINCE else "is too old for it"
-            text = f"{what}: unsupported: this server or its store {lacks}"
+            text = f"{_label(what, name)}: unsupported: this server or its store {lacks}"
             self.fail(text)
             raise UnsupportedError(text)
         self.version_needed = max(self.version_needed, version)
         if (outer := self.running.current) is not None:
-            raise self.fail(f"{what} is inside step {outer.name!r}: steps do not nest")
+            text = f"is inside step {outer.name!r}: steps do not nest"
+            raise self.fail(f"{_label(what, name)} {text}")
         if isinstance(self.ending, Suspension) and self.ending.waits:
             raise self.fail(
-                f"{what} began beside wait {self.ending.waits[0].name!r}: one wait at a time, or "
-                f"several in one all() or first(); {CONCURRENCY_HINT}"
+                f"{_label(what, name)} began beside wait {self.ending.waits[0].name!r}: "
+                f"one wait at a time, or several in one all() or first(); {CONCURRENCY_HINT}"
             )
 
     def claim(self, key: Key, version: int = JOURNALS_SINCE) -> None:
         """Begins a step or wait."""
         what, name = key
-        self.require(f"{what} {name!r:.300}", version)
+        self.require(what, version, name)
         if not is_name(name):
-            raise self.fail(f"{what} {name!r:.300}: {NAME_RULE}")
+            raise self.fail(f"{_label(what, name)}: {NAME_RULE}")
         if key in self.used:
             raise self.fail(f"{what} name {name!r} is used twice; in a loop, add the index to it")
         self.used.add(key)
@@ -228,8 +229,9 @@ class Journal:
     def send(self, record: StepRecord, confirmed_before: int) -> None:
         """Reports a record with its place among the others (WP-81)."""
         with self.lock:
-            withheld = sum(what == "step" for what, _ in self._withheld)
-            record = replace(record, overlaps=self._sent - confirmed_before, withheld=withheld)
+            record.overlaps = self._sent - confirmed_before
+            if self._withheld:
+                record.withheld = sum(what == "step" for what, _ in self._withheld)
             if record.failure and not record.will_retry:
                 self._withheld["step", record.name] = None
             self._sent += 1
@@ -392,6 +394,12 @@ class Journal:
             self.run, self.verdict = _ENDED, None
 
 
+def _label(what: str, name: str | None) -> str:
+    return what if name is None else f"{what} {name!r:.300}"
+
+
 def is_name(name: object) -> bool:
     """Whether a server accepts this name."""
-    return isinstance(name, str) and _NAME.fullmatch(name) is not None
+    if not isinstance(name, str):
+        return False
+    return (0 < len(name) <= NAME_MAX and name.isprintable()) or _NAME.fullmatch(name) is not None

@@ -29,7 +29,7 @@ class RunningStep:
         self.is_last_try = False
         self.confirmed_before = 0
         self.task: asyncio.Task[object] | None = None
-        self.wake: Wake | None = None  # Ends the wait for the receipt.
+        self.receipt: asyncio.Future[None] | threading.Event | None = None
         self.is_cancelled = self.has_expired = False
         self._signal: threading.Event | None = None
 
@@ -39,6 +39,14 @@ class RunningStep:
         if self.timeout_s is not None and not self.has_expired:
             self.has_expired = time.monotonic() - self.began_at >= self.timeout_s
         return self.has_expired
+
+    def wake(self) -> None:
+        """Ends the wait for the receipt, if there is one; callable from any thread."""
+        receipt = self.receipt
+        if isinstance(receipt, threading.Event):
+            receipt.set()
+        elif receipt is not None:
+            _resolve(receipt)
 
     def cancel(self) -> None:
         """Asks a function in a thread to stop."""
@@ -88,7 +96,7 @@ class RunningSteps:
         """Removes a step."""
         with self.lock:
             del self.by_name[step.name]
-            step.task = step.wake = None
+            step.task = step.receipt = None
             while self._on_idle and not self.by_name:
                 self._on_idle.pop()()
 
@@ -96,8 +104,7 @@ class RunningSteps:
         """The attempt was asked to stop: no receipt is waited for."""
         for step in self.by_name.copy().values():
             step.cancel()
-            if (wake := step.wake) is not None:
-                wake()
+            step.wake()
 
     def cancel_tasks(self) -> None:
         """Cancels the steps on an event loop that no cancellation has reached yet."""

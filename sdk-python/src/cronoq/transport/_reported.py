@@ -66,7 +66,7 @@ class Restarted(msgspec.Struct, frozen=True, gc=False):
 Outcome = Completed | Failed | Nacked | Cancelled | Suspension | Restarted
 
 
-class StepRecord(msgspec.Struct, frozen=True):
+class StepRecord(msgspec.Struct):
     """The result of a step, or its `failure` if that is not empty. The attempt goes on."""
 
     name: str

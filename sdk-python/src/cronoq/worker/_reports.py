@@ -50,6 +50,12 @@ def split(reports: list[Report], room: int) -> Iterator[list[Report]]:
 def size_of(outcome: Outcome | StepRecord) -> int:
     """An upper bound on the bytes of a report's contents."""
     match outcome:
+        case StepRecord():
+            size = len(outcome.output) + len(outcome.content_type)
+            size += 4 * (len(outcome.name) + len(outcome.error_type))
+            if outcome.compensation is not None:
+                size += outcome.compensation.ByteSize()
+            return size + min(4 * len(outcome.failure), MESSAGE_BYTES_MAX)
         case Completed(output, content_type) | Restarted(output, content_type):
             return len(output) + len(content_type)
         case Failed(text):
@@ -59,11 +65,6 @@ def size_of(outcome: Outcome | StepRecord) -> int:
             return min(4 * len(text), MESSAGE_BYTES_MAX)
         case Suspension(waits):
             return sum(wait.ByteSize() + REPORT_ROOM for wait in waits)
-        case StepRecord(name, output, content_type, failure):
-            size = len(output) + len(content_type) + 4 * (len(name) + len(outcome.error_type))
-            if outcome.compensation is not None:
-                size += outcome.compensation.ByteSize()
-            return size + min(4 * len(failure), MESSAGE_BYTES_MAX)
 
 
 def pack(number: int, reports: Sequence[Report], *, columns: bool) -> workers_pb2.WorkerMessage:
@@ -97,6 +98,8 @@ def fill_report(report: workers_pb2.Report, lease: int, outcome: Outcome | StepR
             complete.lease = lease
             complete.output = outcome.output
             complete.content_type = outcome.content_type
+        case StepRecord():
+            _fill_record(report.record, lease, outcome)
         case Failed():
             _fill_fail(report.fail, lease, outcome)
         case Nacked():
@@ -113,8 +116,6 @@ def fill_report(report: workers_pb2.Report, lease: int, outcome: Outcome | StepR
             report.restart.lease = lease
             report.restart.payload = outcome.payload
             report.restart.content_type = outcome.content_type
-        case StepRecord():
-            _fill_record(report.record, lease, outcome)
         case _:
             assert_never(outcome)
 
