@@ -37,6 +37,7 @@ from cronoq_server.assembly import (
     api_of,
     engine_settings,
     leader_metadata,
+    log_sweep_interval_s,
     replica_settings,
     store_settings,
     topology,
@@ -51,6 +52,7 @@ from cronoq_server.config import (
     within_store_limits,
 )
 from cronoq_server.engine import Engine, Reconfigured
+from cronoq_server.feeds.expiry import KnownTasks
 from cronoq_server.feeds.volumes import volumes_of
 from cronoq_server.ha import Outcome, Replica
 from cronoq_server.reloading import plan
@@ -356,7 +358,13 @@ class Server:
             store = store_settings(localized(self._config))
             volumes = volumes_of(store, self._leadership.high_water)
             since = self._clock.now().wall
-            feeds = self.api.feeds.serving(self._config.feeds, volumes, self._stop_for, since)
+            assert self._current_engine is not None
+            every_s = log_sweep_interval_s(self._config)
+            known = KnownTasks(self._current_engine.remembers, self._store, every_s)
+            driver.on_deleted(self.api.feeds.forget)
+            feeds = self.api.feeds.serving(
+                self._config.feeds, volumes, self._stop_for, since, known
+            )
             await stack.enter_async_context(feeds)
             metadata = leader_metadata(self._config, self._leadership.epoch, self.address)
             await self._listener.lead(metadata)

@@ -197,6 +197,10 @@ class Engine:
         """Pools and resources that tasks or schedules use and the configuration lacks."""
         return views.orphans(self._state)
 
+    def remembers(self, task_id: int) -> bool:
+        """Whether a task is in memory, live or finished."""
+        return task_id in self._state.tasks.live or task_id in self._state.tasks.finished
+
     def unconfigured_pools(self) -> frozenset[str]:
         """Pools that it knows only from recovered tasks; a reload cannot configure them."""
         pools = self._state.capacity.pools

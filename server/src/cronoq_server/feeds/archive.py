@@ -43,6 +43,7 @@ _LOAD: Final = (
     "AND attempt = $3 AND last_number > $4 AND last_number <= $5"
 )
 _TRIM: Final = f"DELETE {_OF_TASK} AND attempt = $3 AND last_number <= $4"
+_TASKS: Final = "SELECT DISTINCT task FROM {table} WHERE task > $1 ORDER BY task LIMIT $2"
 
 log = logging.getLogger(__name__)
 
@@ -66,6 +67,9 @@ class Volumes(Protocol):
 
     async def query(self, volumes: Sequence[int], sql: str, *arguments: object) -> list[Any]:
         """Runs a statement with `{table}` and `$1` in each volume; returns the rows of all."""
+
+    async def erase(self, volumes: Sequence[int], tasks: Sequence[int]) -> None:
+        """Deletes all rows of these stored ids."""
 
     async def drop(self, volume: int) -> None:
         """Removes a volume."""
@@ -152,6 +156,28 @@ class Archive:
                     await self._query(_TRIM, key, attempt, extent.last)
                     break
                 size += extent.size
+
+    async def erase(self, ids: Sequence[int]) -> None:
+        """Deletes the logs of these tasks."""
+        async with self._operation():
+            if self._sizes:
+                await self._volumes.erase([*self._sizes], [stored_id(one) for one in ids])
+
+    async def tasks_after(self, task_id: int, limit: int) -> list[int]:
+        """The next ids of tasks that have logs."""
+        async with self._operation():
+            if not self._sizes:
+                return []
+            rows = await self._volumes.query([*self._sizes], _TASKS, stored_id(task_id), limit)
+        return sorted({task - stored_id(0) for (task,) in rows})[:limit]
+
+    async def drop_empty(self) -> None:
+        """Drops full volumes whose rows have all been erased."""
+        async with self._operation():
+            for volume in sorted(self._sizes)[:-1]:
+                if not await self._volumes.query([volume], _TASKS, stored_id(0), 1):
+                    await self._volumes.drop(volume)
+                    del self._sizes[volume]
 
     async def read(self, key: Key, position: Position, max_bytes: int) -> Block | None:
         """The next consecutive entries after a position, if there are any."""

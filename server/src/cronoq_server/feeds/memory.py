@@ -6,6 +6,7 @@ import time
 from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import product
 from operator import attrgetter
 from typing import Final
 
@@ -44,6 +45,7 @@ class Memory:
         self._tasks: OrderedDict[Key, list[FeedBuffer]] = OrderedDict()  # longest silent first
         self._remnants: OrderedDict[Key, FeedBuffer] = OrderedDict()  # oldest first
         self._remnants_size = 0
+        self._pools: set[str] = set()
 
     def add(self, new: Iterable[Received]) -> None:
         """Appends the entries that come after those already here."""
@@ -70,6 +72,7 @@ class Memory:
     def _register(self, key: Key, new: FeedBuffer) -> FeedBuffer:
         """The feed to write to: the new one, unless its attempt has one already."""
         feeds = self._active(key)
+        self._pools.add(key[1])
         index = bisect_left(feeds, new.attempt, key=_ATTEMPT)
         if index == len(feeds) or feeds[index].attempt != new.attempt:
             if feeds:
@@ -143,6 +146,12 @@ class Memory:
             if feed.attempt == stored.attempt:
                 self._remove(key, feed, feed.blocks_up_to(stored.last))
                 return
+
+    def forget(self, ids: Iterable[int]) -> None:
+        """Drops all entries of these tasks."""
+        for key in product(ids, self._pools):
+            for feed in list(self._feeds(key)):
+                self._remove(key, feed, len(feed.blocks))
 
     def evict(self) -> None:
         """Drops the oldest remnant if they have their share, or else some of a feed."""

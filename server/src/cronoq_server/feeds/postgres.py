@@ -71,6 +71,10 @@ class PostgresVolumes:
 
         return await self._connection.run(work)
 
+    async def erase(self, volumes: Sequence[int], tasks: Sequence[int]) -> None:
+        """See `Volumes.erase`."""
+        await self.query(volumes, "DELETE FROM {table} WHERE task = ANY($1::int8[])", tasks)
+
     async def drop(self, volume: int) -> None:
         """See `Volumes.drop`; does not wait for a running `pg_dump`."""
         sql = f"BEGIN; SET LOCAL lock_timeout = 100; DROP TABLE IF EXISTS {TABLE}{volume}; COMMIT"

@@ -6,13 +6,14 @@ Rules a change must keep:
 2. A read looks into memory right after the archive answered, without yielding in between. The
    archive does one thing at a time, so no line can slip through between the two.
 3. A failing archive pauses the storing, and nothing else.
+4. Lines are stored only for tasks that exist: a worker may resend those of a deleted one.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from contextlib import asynccontextmanager, suppress
 from operator import itemgetter
 from typing import Any, Final, NoReturn
@@ -21,6 +22,7 @@ from cronoq_server.config import FeedsConfig
 from cronoq_server.engine import SECOND, Instant
 from cronoq_server.feeds.archive import Archive, Volumes
 from cronoq_server.feeds.blocks import LOG, Block, Key, Position, Received, before_last
+from cronoq_server.feeds.expiry import Expiry, KnownTasks
 from cronoq_server.feeds.memory import Memory
 from cronoq_server.feeds.readers import Readers
 from cronoq_server.feeds.throttle import Budget
@@ -64,6 +66,9 @@ class Feeds:
         self.unconfirmed: dict[Callable[[int], None], int] = {}
         self._config = config
         self._archive = archive
+        self._known: KnownTasks | None = None
+        self._expiry: Expiry | None = None
+        self._existing: set[int] = set()  # tasks whose lines are being stored
         self._logs, self._live = Memory(config.feed_bytes), Memory(config.feed_bytes)
         self._has_lines = asyncio.Event()
         self._is_paused = False
@@ -99,28 +104,43 @@ class Feeds:
         volumes: Volumes | None,
         on_done: Callable[[asyncio.Task[Any]], object],
         since: Instant = 0,
+        known: KnownTasks | None = None,
     ) -> AsyncIterator[None]:
         """Serves for a leadership that began at `since`; `on_done` is told when storing ends."""
         self._since, self._resent_at = since, asyncio.get_running_loop().time() + RESEND_WAIT_S
-        storing, self.was_enabled = None, config.enabled
-        if volumes is not None and config.enabled and config.total_bytes:
-            archive = Archive(volumes, config)
-            self._reset(config, archive)
-            storing = asyncio.create_task(self._keep_storing(volumes, archive), name="feeds")
-            storing.add_done_callback(on_done)
-        else:
-            self._reset(config, None)
+        self.was_enabled = config.enabled
+        archive = None if volumes is None else Archive(volumes, config)
+        self._reset(config, archive if config.enabled and config.total_bytes else None)
+        self._known = known
+        loops = []
+        if volumes is not None and self._archive is not None:
+            loops.append(self._keep_storing(volumes, self._archive))
+        if archive is not None and known is not None:  # also for logs of an earlier configuration
+            self._expiry = Expiry(archive, known)
+            loops += [self._expiry.keep_erasing(), self._expiry.keep_sweeping()]
+        running = [asyncio.create_task(loop, name="feeds") for loop in loops]
+        for task in running:
+            task.add_done_callback(on_done)
         try:
             yield
         finally:
-            if storing is not None and volumes is not None:
-                storing.cancel()
-                await asyncio.wait({storing})
-                with suppress(StoreError, TimeoutError):  # workers resend what has no receipt
-                    await asyncio.wait_for(self._store(archive), CLOSE_WITHIN_S)
-                with suppress(TimeoutError):
-                    await asyncio.wait_for(volumes.close(), CLOSE_WITHIN_S)
+            if volumes is not None:
+                for task in running:
+                    task.cancel()
+                await asyncio.gather(*running, return_exceptions=True)
+                await self._finish(volumes)
             self._reset(FeedsConfig(enabled=False), None)
+
+    async def _finish(self, volumes: Volumes) -> None:
+        """Workers resend what has no receipt, and the next leader sweeps what is not erased."""
+        if self._expiry is not None:
+            with suppress(StoreError, TimeoutError):
+                await asyncio.wait_for(self._expiry.erase_deleted(), CLOSE_WITHIN_S)
+        if self._archive is not None:
+            with suppress(StoreError, TimeoutError):
+                await asyncio.wait_for(self._store(self._archive), CLOSE_WITHIN_S)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(volumes.close(), CLOSE_WITHIN_S)
 
     # Writing
 
@@ -131,6 +151,14 @@ class Feeds:
         while logs.size + live.size > self._config.memory_bytes:
             (logs if logs.size > live.size else live).evict()
         self.readers.wake(feed, map(itemgetter(0), blocks))
+
+    def forget(self, ids: Collection[int]) -> None:
+        """Removes the feeds of tasks that were deleted."""
+        self._logs.forget(ids)
+        self._live.forget(ids)
+        self._existing.difference_update(ids)
+        if self._expiry is not None:
+            self._expiry.erase_soon(ids)
 
     def store_soon(self, confirm: Callable[[int], None], number: int) -> None:
         """Has the log lines added so far stored, and then `confirm` called with `number`."""
@@ -159,6 +187,11 @@ class Feeds:
 
     async def _store(self, archive: Archive) -> None:
         covered = self.unconfirmed.copy()
+        self._existing = {task_id for task_id, _ in self._logs.tasks()}
+        if self._known is not None and (missing := await self._known.missing(self._existing)):
+            self._existing -= missing
+            self._logs.forget(missing)
+            self._live.forget(missing)
         for batch in self._batches():
             await archive.append(batch)
             for key, block in batch:
@@ -173,6 +206,8 @@ class Feeds:
         size = 0
         row_bytes = min(ROW_BYTES, self._config.feed_bytes // 4)
         for key in self._logs.tasks():
+            if key[0] not in self._existing:
+                continue
             for block in self._logs.blocks(key, row_bytes):
                 batch.append((key, block))
                 size += len(block.entries)

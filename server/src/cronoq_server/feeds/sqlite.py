@@ -23,15 +23,21 @@ ROWS_PER_STATEMENT: Final = 500
 """Each statement has to win the GIL back from a busy event loop, so there are few."""
 
 
+def directory_of(store_path: str | Path) -> Path:
+    """Where the volumes of a store's file are."""
+    return Path(f"{os.path.realpath(store_path)}-logs")
+
+
 class SqliteVolumes:
     """See `Volumes`."""
 
     def __init__(self, store_path: str, high_water: int) -> None:
         """Opens nothing yet; `high_water` is the highest task id that the store has given out."""
-        self._directory = Path(f"{os.path.realpath(store_path)}-logs")
+        self._directory = directory_of(store_path)
         self._stale_above: int | None = high_water
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="cronoq-logs")
         self._connections: dict[int, sqlite3.Connection] = {}
+        self._unflushed: set[int] = set()
         self._is_used = False
 
     async def prepare(self) -> None:
@@ -54,6 +60,10 @@ class SqliteVolumes:
         return await self._run(
             lambda: [row for volume in volumes for row in self._open(volume).execute(sql, named)]
         )
+
+    async def erase(self, volumes: Sequence[int], tasks: Sequence[int]) -> None:
+        """See `Volumes.erase`; the bytes leave the files."""
+        await self._run(lambda: self._erase(volumes, tasks))
 
     async def drop(self, volume: int) -> None:
         """See `Volumes.drop`."""
@@ -101,6 +111,18 @@ class SqliteVolumes:
             self._open(volume).execute(sql, [value for row in some for value in row])
         return self._size(volume)
 
+    def _erase(self, volumes: Sequence[int], tasks: Sequence[int]) -> None:
+        sql = f"DELETE FROM blocks WHERE task IN ({','.join(map(str, tasks))})"
+        for volume in volumes:
+            if self._open(volume).execute(sql).rowcount:
+                self._unflushed.add(volume)
+        for volume in self._unflushed.intersection(volumes):
+            # The write-ahead log still has the pages as they were written.
+            is_busy, _, _ = self._open(volume).execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+            if is_busy:
+                raise OSError(f"another process is reading volume {volume}")
+            self._unflushed.remove(volume)
+
     def _open(self, volume: int) -> sqlite3.Connection:
         if volume not in self._connections:
             self._directory.mkdir(mode=0o700, exist_ok=True)
@@ -108,7 +130,7 @@ class SqliteVolumes:
                 self._directory / f"{volume}.db", isolation_level=None, cached_statements=8
             )
             connection.executescript(
-                "PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL;"
+                "PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; PRAGMA secure_delete = ON;"
                 f"CREATE TABLE IF NOT EXISTS blocks {COLUMNS.format(bytes='blob')}"
             )
         return self._connections[volume]

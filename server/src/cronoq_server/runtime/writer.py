@@ -13,8 +13,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 
 from cronoq_server.engine.model import MILLISECOND, SECOND, Duration, Instant
+from cronoq_server.engine.mutations import TaskDeleted
 from cronoq_server.runtime.clock import Clock, after
 from cronoq_server.stores.base import Batch, Leadership, Store, StoreError, Unavailable
 
@@ -30,6 +32,7 @@ class Writer:
     Attributes:
         begun: Mono instant at which the present work began.
         failing: Whether the last attempt was not confirmed.
+        on_deleted: Is told the ids of the tasks that a durable batch has deleted.
     """
 
     def __init__(
@@ -42,6 +45,7 @@ class Writer:
     ) -> None:
         self.begun: Instant = 0
         self.failing = False
+        self.on_deleted: Callable[[list[int]], object] = lambda _: None
         self._store = store
         self._leadership = leadership
         self._clock = clock
@@ -77,6 +81,10 @@ class Writer:
         assert work is not None
         self._work = self._batch = None
         work.result()
+        if batch is not None and batch.others:
+            deleted = [one.task_id for one in batch.others if type(one) is TaskDeleted]
+            if deleted:
+                self.on_deleted(deleted)
         return batch
 
     @property

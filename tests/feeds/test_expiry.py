@@ -1,0 +1,98 @@
+"""Logs leave the disk with their tasks."""
+
+import asyncio
+
+import asyncpg
+import pytest
+
+from cronoq_server import config
+from cronoq_server._proto import tasks_pb2
+from cronoq_server.feeds import expiry
+from cronoq_server.feeds.sqlite import directory_of
+from tests.api.conftest import serving
+from tests.feeds.test_storing import database, file_store, store  # noqa: F401 (fixtures)
+from tests.feeds.writer import LIVE, LOG, block, read_all, running
+
+# ruff: noqa: F811 (fixtures)
+
+
+async def stored_bytes(store):
+    """Every byte of SQLite's log files, or every row of PostgreSQL's log table."""
+    settings = config.parse(store).store
+    if settings.kind == "sqlite":
+        return await asyncio.to_thread(_files, settings.path)
+    connection = await asyncpg.connect(settings.url)
+    try:
+        rows = await connection.fetch(f"SELECT entries FROM {settings.schema}.cronoq_logs_1")
+    finally:
+        await connection.close()
+    return b"".join(entries for (entries,) in rows)
+
+
+def _files(path):
+    return b"".join(
+        file.read_bytes() for file in directory_of(path).glob("*.db*") if "shm" not in file.name
+    )
+
+
+async def until_gone(store, text):
+    """Waits until a text is no longer stored."""
+    async with asyncio.timeout(30):
+        while text in await stored_bytes(store):  # noqa: ASYNC110 (files announce no change)
+            await asyncio.sleep(0.01)
+
+
+async def logged(edge, text, *, pool="default"):
+    """A running task with enough lines for overflow pages, and its worker."""
+    task, writer = await running(edge, pool)
+    await writer.send(block(task, LOG, 1, [text] * 1000), block(task, LIVE, 1, [text]))
+    return task, writer
+
+
+async def test_a_deleted_task_loses_its_logs_even_if_they_are_resent(store):
+    """Those of other tasks stay."""
+    async with serving(store) as edge:
+        kept, _ = await logged(edge, "stays")
+        task, writer = await logged(edge, "card-4111")
+        await writer.complete()
+        assert b"card-4111" in await stored_bytes(store)
+        await edge.tasks.Delete(tasks_pb2.DeleteRequest(task={"id": task}))
+        assert edge.server.api.feeds.live.newest((task, "default")) is None
+        await until_gone(store, b"card-4111")
+        await writer.send(block(task, LOG, 1, ["card-4111"]))
+        assert b"card-4111" not in await stored_bytes(store)
+        assert await read_all(edge, kept) == ["stays"] * 1000
+    async with serving(store) as edge:
+        _, writer = await running(edge)
+        await writer.send(block(task, LOG, 1, ["card-4111"]))
+        assert b"card-4111" not in await stored_bytes(store)
+
+
+async def test_logs_expire_with_their_task(store, monkeypatch):
+    """A live task keeps its logs, however old."""
+    monkeypatch.setattr(expiry, "FIRST_SWEEP_AFTER_S", 0)
+    monkeypatch.setattr(expiry, "STEP_EVERY_S", 0)
+    brief = "keep_finished_s = 0.1\nretention_s = 0\nprune_interval_s = 0.02\n"
+    async with serving(f"{store}{brief}[limits]\nkey_retention_s = 0\nfinished_max = 0\n") as edge:
+        kept, _ = await logged(edge, "stays")
+        _, writer = await logged(edge, "card-4111")
+        await writer.complete()
+        await until_gone(store, b"card-4111")
+        assert await read_all(edge, kept) == ["stays"] * 1000
+
+
+@pytest.mark.parametrize("feeds", ["", "[feeds]\nenabled = false\n"])
+async def test_the_next_leader_finds_logs_that_were_left(file_store, monkeypatch, feeds):
+    """As after a crash between the deletions; tasks that only the store knows keep theirs."""
+    async with serving(file_store) as edge:
+        for text in ("stays", "card-4111"):
+            task, writer = await logged(edge, text)
+            await writer.complete()
+            await writer.worker.close()
+        monkeypatch.setattr(expiry.Expiry, "erase_soon", lambda *_: None)
+        await edge.tasks.Delete(tasks_pb2.DeleteRequest(task={"id": task}))
+    assert b"card-4111" in await stored_bytes(file_store)
+    monkeypatch.setattr(expiry, "FIRST_SWEEP_AFTER_S", 0)
+    async with serving(f"{file_store}retention_s = 0\n[limits]\nkey_retention_s = 0\n{feeds}"):
+        await until_gone(file_store, b"card-4111")
+        assert b"stays" in await stored_bytes(file_store)
