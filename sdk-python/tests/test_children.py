@@ -126,7 +126,7 @@ def test_a_hanging_handler_is_asked_to_stop_and_then_killed_with_its_subprocesse
 
 def test_a_handler_that_can_be_interrupted_is_not_killed_and_its_child_is_replaced(site):
     site.worker("--processes 1 --kill-grace 3600")
-    for kind, arguments in [("hang", {"how": "python"}), ("hang_async", {})]:
+    for kind, arguments in [("hang", {"how": "regex"}), ("hang_async", {})]:
         task = site.submit(kind, arguments)
         pids = site.pids_of(task)
         task.cancel()

@@ -17,13 +17,9 @@ PARTICIPANT = Language(
 # Each slot is a process.
 SLOTS_MAX = 4
 JOBS = 3
-# With children this often times out at its heartbeat step; the cause is unknown.
-KNOWN_FLAKY = {"work/handler-ignores-the-abort"}
 
 
 def _is_selected(scenario: Scenario, group: str) -> bool:
-    if scenario.full_name in KNOWN_FLAKY:
-        return False
     slots = re.findall(r"'slots': (\d+)", repr((scenario.steps, scenario.variables)))
     is_small = scenario.cluster is None and all(int(count) <= SLOTS_MAX for count in slots)
     return scenario.group == group and scenario.is_for("python") and is_small

@@ -10,16 +10,19 @@ import functools
 import itertools
 import logging
 import os
+import signal
 import threading
+from collections.abc import Callable
 from multiprocessing.managers import BaseManager
 from typing import Any
 
-from behaviours import Behaviours, Ending, Shared
+from behaviours import Behaviours, Ending, Shared, needs_thread
 from values import JsonObject, to_options
 
 import cronoq
 from cronoq.worker import RunOptions
 from cronoq.worker._session import Session
+from cronoq.worker.processes._messages import INTERRUPT_SIGNAL
 
 
 class _Manager(BaseManager):
@@ -72,6 +75,27 @@ class _Remote(Shared):
         return int(self._served.count_run(task_id, counter))
 
 
+class _Behaviours(Behaviours):
+    """Keeps interrupts out of the behaviours that cannot be stopped.
+
+    Catching `Interrupted` is not enough: it can be raised as soon as the start has been emitted.
+    """
+
+    def handler(self, behaviour: JsonObject) -> Callable[..., Any]:
+        handler = super().handler(behaviour)
+        if not needs_thread(behaviour) or behaviour.get("quiet"):
+            return handler
+
+        def run_uninterrupted(payload: Any, attempt: cronoq.Attempt) -> Any:
+            previous = signal.signal(INTERRUPT_SIGNAL, lambda *_: None)
+            try:
+                return handler(payload, attempt)
+            finally:
+                signal.signal(INTERRUPT_SIGNAL, previous)
+
+        return run_uninterrupted
+
+
 def use_processes(worker: cronoq.Worker, shared: Shared, command: JsonObject) -> None:
     """Moves the handlers of a `start_worker` command to children."""
     served, key = _Served(shared), os.urandom(16)
@@ -92,5 +116,5 @@ def _load(address: Any, key: bytes, command: JsonObject) -> cronoq.Worker:
     manager = _Manager(address, key)
     manager.connect()
     worker = cronoq.Worker(**to_options(command.get("options", {})))
-    Behaviours(_Remote(manager.served())).register(worker, command)  # type: ignore[attr-defined]
+    _Behaviours(_Remote(manager.served())).register(worker, command)  # type: ignore[attr-defined]
     return worker

@@ -33,6 +33,7 @@ logger = logging.getLogger("cronoq.worker")
 # What a child gets for its stop hooks and its exit, seconds.
 EXIT_S = 10.0
 DEATH_HOOKS_S = 30.0
+SIGNAL_REPEAT_S = 0.05
 RESTART_BACKOFF = Backoff(initial=0.25, maximum=10.0)
 
 
@@ -66,10 +67,13 @@ class _Child:
     timers: dict[str, asyncio.TimerHandle] = field(default_factory=dict)
 
     def set_timer(self, name: str, delay: float | None, call: Callable[[], None]) -> None:
-        if (timer := self.timers.pop(name, None)) is not None:
-            timer.cancel()
+        self.cancel_timer(name)
         if delay is not None:
             self.timers[name] = asyncio.get_running_loop().call_later(delay, call)
+
+    def cancel_timer(self, name: str) -> None:
+        if (timer := self.timers.pop(name, None)) is not None:
+            timer.cancel()
 
     def cancel_timers(self) -> None:
         while self.timers:
@@ -83,8 +87,16 @@ class _Child:
     def interrupt(self, message: messages.StopJob | messages.SoftLimit) -> None:
         self.is_interrupted = True
         self.process.send(message)
-        # C code that holds the GIL but checks for signals, as `re` does, lets the child read it.
+        self._signal(SIGNAL_REPEAT_S)
+
+    def _signal(self, repeat_s: float) -> None:
+        """Lets the child read a message while C code such as `re` holds the GIL.
+
+        Such code yields only to a signal, and only to a thread that already waits for the GIL. So
+        the signal is repeated, at growing intervals, until the attempt ends.
+        """
         self.process.signal(messages.INTERRUPT_SIGNAL)
+        self.set_timer("signal", repeat_s, functools.partial(self._signal, 2 * repeat_s))
 
 
 class ChildPool:
@@ -198,6 +210,7 @@ class ChildPool:
         child.jobs += 1
         self._delay = 0.0
         if child.is_interrupted:
+            child.cancel_timer("signal")
             # The attempt keeps its slot until the process group, with any subprocess, is gone.
             self._dismiss(child, "its handler was interrupted")
             return
