@@ -25,6 +25,7 @@ def check(engine: Engine) -> None:
     _check_starts(state)
     _check_journals(state)
     _check_guardians(state)
+    _check_sequences(state)
 
 
 def _check_counts(state: State) -> None:
@@ -115,7 +116,8 @@ def _check_edges(state: State) -> None:
         if task.spec.dependencies:
             assert task.id in state.graph.parents
         if task.status == Status.BLOCKED and not _is_suspended(state, task):
-            assert task.unmet == open_edges[task.id] > 0, task
+            assert task.unmet == open_edges[task.id], task
+            assert task.unmet or not _has_turn(state, task), task
             assert task.awaiting == awaiting[task.id]
         pinned.update(state.graph.parents.get(task.id, ()))
     assert state.graph.parents.keys() <= state.tasks.live.keys()
@@ -224,6 +226,42 @@ def _check_starts(state: State) -> None:
 
 def _is_suspended(state: State, task: Task) -> bool:
     return task.id in state.steps.journals and state.steps.journals[task.id].suspended
+
+
+def _has_turn(state: State, task: Task) -> bool:
+    sequence = state.sequences.of(task.spec) if task.spec.sequence else None
+    return sequence is None or (sequence.head is task and not sequence.handlers)
+
+
+def _check_sequences(state: State) -> None:
+    table = state.sequences
+    handlers: Counter[tuple[str, str, str]] = Counter()
+    for expiries in state.workers.lease_lists.values():
+        node = expiries._head
+        while node is not None:
+            if isinstance(node, HeldPermits) and node.sequence:
+                handlers[node.sequence] += 1
+            node = node.after
+    members, holds = {}, {}
+    held: Counter[str] = Counter()
+    for (pool, tenant), named in table.by_owner.items():
+        assert named
+        for name, sequence in named.items():
+            assert sequence.size or sequence.hold or sequence.handlers, "it costs nothing when over"
+            assert sequence.head or sequence.hold or not sequence.behind
+            assert sequence.handlers == handlers.pop((pool, tenant, name), 0)
+            members |= sequence.behind or {}
+            if sequence.head is not None:
+                members[sequence.head.id] = sequence.head
+            if sequence.hold is not None:
+                holds[sequence.hold.task_id] = sequence.hold
+                assert sequence.head is state.tasks.live.get(sequence.hold.task_id)
+            held[pool] += sequence.is_held
+    assert (table.holds, Counter(table.held), handlers) == (holds, held, Counter())
+    assert members == {task.id: task for task in state.tasks.live.values() if task.spec.sequence}
+    for task in members.values():
+        assert _has_turn(state, task) or task.status not in (Status.READY, Status.RUNNING), task
+    assert all(state.steps.journals[task_id].ending for task_id in table.superseded)
 
 
 def _check_guardians(state: State) -> None:

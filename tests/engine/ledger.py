@@ -12,6 +12,9 @@ from collections.abc import Iterable
 from cronoq_server.engine.events import Histories
 from cronoq_server.engine.model import FIRST_TERMINAL, Instant, Status, TaskRef
 from cronoq_server.engine.mutations import (
+    Hold,
+    HoldRemoved,
+    HoldSaved,
     JournalAppended,
     JournalEntry,
     Mutation,
@@ -47,6 +50,7 @@ class Ledger:
         schedules: Schedules by name.
         paused: Pools that are paused, in order.
         resized: Resources that were resized, by name.
+        holds: The holds of sequences, by task.
     """
 
     def __init__(self) -> None:
@@ -60,6 +64,7 @@ class Ledger:
         self.schedules: dict[str, StoredSchedule] = {}
         self.paused: dict[str, None] = {}
         self.resized: dict[str, ResourceResized] = {}
+        self.holds: dict[int, Hold] = {}
 
     def copy(self) -> Ledger:
         """The same content, going its own way from here."""
@@ -106,6 +111,10 @@ class Ledger:
                     self.paused[pool] = None
             case ResourceResized():
                 self.resized[mutation.name] = mutation
+            case HoldSaved(hold):
+                self.holds[hold.task_id] = hold
+            case HoldRemoved(task_id):
+                del self.holds[task_id]
             case TaskDeleted(task_id):
                 del self.ends[task_id], self.rows[task_id], self.changes[task_id]
                 self.outputs.pop(task_id, None)
@@ -172,6 +181,7 @@ class Ledger:
                 schedules=tuple(self.schedules[name] for name in sorted(self.schedules)),
                 paused_pools=tuple(self.paused),
                 resized=tuple(self.resized.values()),
+                holds=tuple(self.holds.values()),
             ),
             RecoveredChunk(live=tuple(live[half:]), parents=tuple(map(self.stored, needed))),
             RecoveredChunk(finished=tuple(map(self.stored, recent))),

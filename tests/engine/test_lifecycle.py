@@ -29,6 +29,7 @@ from cronoq_server.engine.model import (
     Status,
 )
 from tests.engine.harness import World, after, spec
+from tests.engine.sequences import Sequences, member
 
 B, S, R, RUN, RET = (
     Status.BLOCKED,
@@ -251,6 +252,24 @@ def _redriven_with_its_subtask() -> None:
     world.ask(Redrive(world.call(), task, found=found, histories=world.ledger.histories()))
 
 
+def _retry_behind_its_handler() -> None:
+    world, session, task = _running(sequence="s", timeout=SECOND)
+    for _ in range(3):
+        world.advance(20 * SECOND)
+        world.beat(session, world.lease_of(task).lease)
+
+
+def _recovered_behind_the_head() -> None:
+    """Recovery takes a task that has had an attempt through `running`."""
+    world = Sequences(checks=False).work()
+    world.task = world.add(member())
+    world.suspend(WaitSpec("nap", limit_in=SECOND))
+    world.cancel(world.task)
+    world.add(member())
+    world.redrive()
+    world.crash()
+
+
 SCENARIOS: dict[Row, Callable[[], None]] = {
     (None, Cause.WAITS_FOR_PARENTS): _admitted_blocked,
     (None, Cause.WAITS_FOR_TIME): _admitted_scheduled,
@@ -287,6 +306,9 @@ SCENARIOS: dict[Row, Callable[[], None]] = {
     (None, Cause.WAITS_FOR_EVENT): _redriven_with_its_subtask,
     (B, Cause.ATTEMPTS_USED_UP): _dead_lettered_after_compensation,
     **{(status, Cause.COMPENSATES): partial(_compensates, status) for status in (S, R, RUN, RET)},
+    (None, Cause.WAITS_FOR_TURN): lambda: World().add(member(), member()),
+    (RET, Cause.WAITS_FOR_TURN): _retry_behind_its_handler,
+    (RUN, Cause.WAITS_FOR_TURN): _recovered_behind_the_head,
 }
 """For each row of the table, events that make an engine take it."""
 

@@ -343,6 +343,25 @@ class TestMemoryOfTheStore:
             rig.store.let_go()
             await done(keyed)
 
+    async def test_a_look_up_keeps_the_order_of_a_sequence(self) -> None:
+        """Later submits that share a sequence with a waiting one wait too; no others do."""
+        async with real(**self.GIVEN) as rig:
+            rig.store.hold_searches()
+            calls = []
+            for specs in (
+                [task(key="a", sequence="s")],
+                [task(sequence="s"), task(sequence="t")],
+                [task(sequence="t")],
+                [task(key="b", sequence="t")],
+            ):
+                calls.append(rig.submit(*specs))
+                await settle()
+            ids = await submitted(rig, task(sequence="u"))
+            rig.store.let_go()
+            for call in calls:
+                ids += (await done(call)).ids
+            assert ids == sorted(ids)
+
     async def test_a_look_up_that_fails_is_tried_again(self) -> None:
         """The caller does not notice."""
         async with real(**self.GIVEN) as rig:

@@ -26,6 +26,7 @@ from cronoq_server.engine.insight import load, queries, views
 from cronoq_server.engine.model import SECOND, EngineSettings, Now
 from cronoq_server.engine.mutations import Mutation, RecoveredChunk
 from cronoq_server.engine.schedules import recurring
+from cronoq_server.engine.sequences import holds
 from cronoq_server.engine.steps import recording, signals, suspension
 from cronoq_server.engine.tasks import (
     admission,
@@ -114,6 +115,8 @@ class Engine:
             events.TriggerSchedule: recurring.trigger,
             events.BackfillSchedule: recurring.backfill,
             events.SetPoolPaused: changes.set_pool_paused,
+            events.ListHolds: holds.list_holds,
+            events.ReleaseSequence: holds.release,
             events.ResizeResource: changes.resize_resource,
             events.GetLoad: load.get_load,
             events.ListResources: changes.list_resources,
@@ -186,6 +189,10 @@ class Engine:
     def remembers_more(self) -> bool:
         """Whether it has room for more ended tasks."""
         return len(self._state.tasks.finished) < self._state.settings.finished_max
+
+    def holds_sequence(self, task_id: int) -> bool:
+        """Whether a task holds its sequence, which keeps it from being pruned."""
+        return task_id in self._state.sequences.holds
 
     def leases(self) -> list[int]:
         """The leases of all running attempts, durable or not; for a test clock."""

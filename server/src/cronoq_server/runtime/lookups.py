@@ -5,6 +5,9 @@ payloads. An event that needs such a one (`Engine.wants`) waits here while the s
 query asks for all that wait. A redrive is looked up only after all earlier steps are durable, so
 that it finds any outcome that a caller may have seen. The journals that the engine asks for are
 read here too, and enter as events.
+
+Submits that share a sequence enter in the order of their arrival, so one that needs no lookup may
+wait here too.
 """
 
 from __future__ import annotations
@@ -20,10 +23,20 @@ from msgspec.structs import replace
 
 from cronoq_server.engine.effects import ReadJournal
 from cronoq_server.engine.engine import Engine
-from cronoq_server.engine.events import Bulk, Delete, Event, Histories, JournalRead, Prune, Redrive
+from cronoq_server.engine.events import (
+    Bulk,
+    Delete,
+    Event,
+    Histories,
+    JournalRead,
+    Prune,
+    Redrive,
+    Submit,
+)
 from cronoq_server.engine.insight.queries import within
 from cronoq_server.engine.model import BulkAction, Instant, TaskRef
 from cronoq_server.engine.mutations import StoredTask
+from cronoq_server.engine.sequences.options import SequenceId, sequence_of
 from cronoq_server.engine.tasks.redrive import REDRIVABLE
 from cronoq_server.runtime.clock import Clock, after
 from cronoq_server.runtime.histories import ROWS_AT_ONCE, HistoryLoader, load_rows
@@ -55,6 +68,33 @@ PARENTS_AT_ONCE: Final = 1000
 JOURNALS_AT_ONCE: Final = 20
 
 
+class _Lines:
+    """The submits that are held back, in order of arrival for each sequence that they add to."""
+
+    def __init__(self) -> None:
+        self._calls: dict[SequenceId, deque[int]] = {}
+
+    def join(self, event: Submit) -> None:
+        for which in _sequences(event):
+            self._calls.setdefault(which, deque()).append(event.call)
+
+    def is_behind(self, event: Submit) -> bool:
+        lines = self._calls
+        return bool(lines) and any(
+            which in lines and lines[which][0] != event.call for which in _sequences(event)
+        )
+
+    def leave(self, event: Submit) -> None:
+        for which in _sequences(event):
+            self._calls[which].popleft()
+            if not self._calls[which]:
+                del self._calls[which]
+
+
+def _sequences(event: Submit) -> set[SequenceId]:
+    return {sequence_of(spec) for spec in event.specs if spec.sequence}
+
+
 class Lookups:
     """Events that wait for a store lookup."""
 
@@ -65,6 +105,7 @@ class Lookups:
         self._clock = clock
         self._held: list[tuple[int, Any]] = []
         self._asked: list[Any] = []
+        self._lines = _Lines()
         self._names: set[TaskRef] = set()
         self._query: asyncio.Task[Findings] | None = None
         self._pages: dict[asyncio.Task[Page], Bulk] = {}
@@ -120,6 +161,8 @@ class Lookups:
             if self._is_held(event):
                 self._inbox.set_entered(event.call, False)  # type: ignore[union-attr]
                 self._held.append((made if type(event) in AFTER_COMMIT else 0, event))
+                if type(event) is Submit:
+                    self._lines.join(event)
             else:
                 entering.append(event)
                 if type(event) is Prune:
@@ -130,8 +173,11 @@ class Lookups:
 
     def _is_held(self, event: Event) -> bool:
         if type(event) in LOOKED_UP:
-            return any(self._engine.wants(event))
+            return any(self._engine.wants(event)) or self._is_behind(event)
         return isinstance(event, Bulk) and event.action is not BulkAction.CANCEL
+
+    def _is_behind(self, event: Event) -> bool:
+        return type(event) is Submit and self._lines.is_behind(event)
 
     def _ask(self, durable: int) -> None:
         """Begins to look up what may be looked up now; by name only one query at a time."""
@@ -174,6 +220,8 @@ class Lookups:
             backoff = min(2 * backoff, BACKOFF_MAX)
 
     async def _find(self, names: dict[TaskRef, None], redrives: list[Redrive]) -> Findings:
+        if not names:
+            return {}, {}
         page = await self._store.find_finished(_query(names))
         found = _by_name(page.tasks, names)
         redrives = [event for event in redrives if event.target in found]
@@ -232,10 +280,12 @@ class Lookups:
         if self._query is not None and self._query.done():
             (found, histories), asked, names = self._query.result(), self._asked, self._names
             self._query, self._asked = None, []
+            again: list[tuple[int, Any]] = []
             for event in asked:
                 ids, keys = self._engine.wants(event)
                 is_partial = type(event) is Redrive and event.call not in histories
-                if names.issuperset((*ids, *keys)) and not (
+                is_answered = names.issuperset((*ids, *keys)) and not self._is_behind(event)
+                if is_answered and not (
                     is_partial and any(name in found for name in (*ids, *keys))
                 ):
                     mine = {name: found[name] for name in (*ids, *keys) if name in found}
@@ -247,10 +297,13 @@ class Lookups:
                         answered = replace(
                             answered, histories=self._retained(histories[event.call])
                         )
+                    if type(event) is Submit:
+                        self._lines.leave(event)
                     entering += self._released(answered)
                 else:
                     # The engine forgot one more task meanwhile, or the task to redrive has ended.
-                    self._held.append((0, event))
+                    again.append((0, event))
+            self._held[:0] = again
         for task in [task for task in self._pages if task.done()]:
             bulk = self._pages.pop(task)
             tasks, following, parents, of_page = task.result()
@@ -267,7 +320,8 @@ class Lookups:
     def _is_retained(self, task: StoredTask) -> bool:
         """False if it may have been pruned since it was read: a store would reject its redrive."""
         before = self._pruned_before
-        return before is None or task.change is None or task.change.at >= before
+        is_recent = before is None or task.change is None or task.change.at >= before
+        return is_recent or self._engine.holds_sequence(task.task_id)
 
     def _released(self, event: Any) -> list[Event]:
         """The event on its way into the engine, unless its caller has gone."""
@@ -284,6 +338,7 @@ class Lookups:
         self._reading = None
         self._held.clear()
         self._asked.clear()
+        self._lines = _Lines()
         self._pages.clear()
         self._query = None
         for task in running:

@@ -45,6 +45,8 @@ class Cause(IntEnum):
     """Its handler waits for a signal or a subtask."""
     COMPENSATES = 14
     """It will not succeed, and has compensations to run first."""
+    WAITS_FOR_TURN = 15
+    """An earlier task of its sequence, a hold or an aborted handler is in its way."""
 
 
 class InvariantError(AssertionError):
@@ -83,6 +85,8 @@ def _table() -> dict[tuple[Status | None, Cause], Status]:
         table[status, Cause.FAILED_PERMANENTLY] = Status.FAILED
     for status in (Status.SCHEDULED, Status.READY, Status.RUNNING, Status.RETRYING):
         table[status, Cause.COMPENSATES] = Status.BLOCKED
+    for before in (None, Status.RUNNING, Status.RETRYING):
+        table[before, Cause.WAITS_FOR_TURN] = Status.BLOCKED
     return table
 
 

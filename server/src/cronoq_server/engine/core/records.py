@@ -33,6 +33,7 @@ from cronoq_server.engine.placement import (
 )
 from cronoq_server.engine.placement.resources import Needs
 from cronoq_server.engine.schedules.bookings import Bookings
+from cronoq_server.engine.sequences.options import SequenceId
 from cronoq_server.engine.tasks.index import IdIndex
 
 RESUMABLE_PROTOCOL = 4
@@ -145,6 +146,7 @@ class HeldPermits(Node, gc=False, eq=False, kw_only=True):
     `session` and `lease` are 0 where the handler's worker is unknown. `guardian` is the task whose
     compensation waits for the handler, or 0. `retry` is its own task while the next attempt waits
     for it, with the mono instants at which its backoff ends and at which it starts regardless.
+    `sequence` is the sequence that waits for it.
     """
 
     pool: str
@@ -153,6 +155,7 @@ class HeldPermits(Node, gc=False, eq=False, kw_only=True):
     needs: Needs
     guardian: int = 0
     retry: tuple[Task, Instant, Instant] | None = None
+    sequence: SequenceId | None = None
 
 
 class Finished(msgspec.Struct, gc=False, eq=False):
@@ -169,6 +172,24 @@ class Finished(msgspec.Struct, gc=False, eq=False):
     kept_from: Instant
     """Mono instant from which its retention counts."""
     tenant: str = ""
+
+    @property
+    def superseded_by(self) -> int:
+        """The task that superseded it; 0 = none did."""
+        return 0
+
+
+class Superseded(Finished, gc=False, eq=False):
+    """A finished task that was superseded. A field of `Finished` would cost every task memory."""
+
+    superseded_by: int = 0
+
+    @classmethod
+    def of(cls, ended: Finished, newcomer: int) -> Superseded:
+        """A record with the task that superseded it."""
+        record = cls(*msgspec.structs.astuple(ended))
+        record.superseded_by = newcomer
+        return record
 
 
 class Session:

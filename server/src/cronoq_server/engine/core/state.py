@@ -33,6 +33,7 @@ from cronoq_server.engine.mutations import JournalState
 from cronoq_server.engine.placement import Demand
 from cronoq_server.engine.placement.worker_index import EXTENDED_LABEL, JOURNAL_LABEL
 from cronoq_server.engine.schedules.table import Schedules, Starts
+from cronoq_server.engine.sequences.table import Sequences
 from cronoq_server.engine.steps.journal import Journal
 from cronoq_server.engine.steps.table import Steps
 from cronoq_server.engine.tasks.calls import Calls
@@ -44,7 +45,7 @@ _UNSTARTED = (Status.BLOCKED, Status.SCHEDULED, Status.READY)
 
 
 class _Sheddable:
-    """The live tasks that a full queue may shed: all but compensations and used journals."""
+    """The live tasks that a full queue may shed: no compensation, used journal or sequence."""
 
     def __init__(self, tasks: Tasks, steps: Steps) -> None:
         self._tasks = tasks.live
@@ -53,7 +54,9 @@ class _Sheddable:
     def __contains__(self, task_id: object) -> bool:
         assert isinstance(task_id, int)
         task, journal = self._tasks.get(task_id), self._journals.get(task_id)
-        return not (task is None or is_compensation(task.spec) or (journal and journal.used))
+        if task is None or task.spec.sequence:
+            return False
+        return not (is_compensation(task.spec) or (journal and journal.used))
 
 
 class State:
@@ -66,6 +69,7 @@ class State:
         self.tasks: Final = Tasks()
         self.graph: Final = Graph()
         self.steps: Final = Steps()
+        self.sequences: Final = Sequences()
         self.workers: Final = Workers(settings.epoch)
         self.capacity: Final = Capacity(settings, self.workers.leases_with)
         self.placement: Final = self.capacity.placement
@@ -197,7 +201,7 @@ class State:
         """Cuts every link, so that untracked records are freed."""
         for task in self.tasks.live.values():
             self.placement.withdraw(task)
-        for table in (self.workers, self.tasks, self.steps, self.graph, self.calls):
+        for table in (self.workers, self.tasks, self.steps, self.sequences, self.graph, self.calls):
             table.close()
         self.timers.wall.clear()
         self.timers.mono.clear()

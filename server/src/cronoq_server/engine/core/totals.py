@@ -18,6 +18,7 @@ class Total(IntEnum):
     TIMEOUTS = 3
     LEASE_EXPIRIES = 4
     STALE_REPORTS = 5
+    SUPERSEDED = 6
 
 
 class Totals:

@@ -67,11 +67,13 @@ class UnitOfWork:
         saved: Schedules whose state must be written, by name.
         others: Mutations that are not about a task's status.
         newly_ready: Tasks that became ready in this step, to be enqueued at its end.
-        unblocked: Tasks whose last edge was satisfied in this step.
+        unblocked: Tasks whose last edge was satisfied, or whose turn came, in this step.
         regrant: Pools in which slots were given back.
         touched: Sessions whose free slots may have changed.
         waits_changed: Suspended tasks of which a wait has ended, by id.
-        abandoned: Subtasks to cancel at the end of the step, each with the reason.
+        abandoned: Subtasks and superseded tasks to cancel at the end of the step, with the reasons.
+        replaced: The superseded ones among them that have not started.
+        superseded: Tasks that ended as superseded in this step, each with its newcomer.
         guardians: For those, the task whose compensation waits for them, if any.
         forced: Tasks whose compensations are skipped.
         expired: Sessions that let a lease expire.
@@ -101,11 +103,13 @@ class UnitOfWork:
         "overdue",
         "receipts",
         "regrant",
+        "replaced",
         "replies",
         "results",
         "room_made",
         "saved",
         "state",
+        "superseded",
         "touched",
         "unblocked",
         "waits_changed",
@@ -136,6 +140,8 @@ class UnitOfWork:
         self.regrant: dict[str, Pool] = {}
         self.waits_changed: dict[int, Task] = {}
         self.abandoned: list[tuple[int, str]] = []
+        self.replaced: list[Task] = []
+        self.superseded: dict[int, int] = {}
         self.guardians: dict[int, Task] = {}
         self.forced: set[int] = set()
         self.expired: set[int] = set()
@@ -183,7 +189,7 @@ class UnitOfWork:
 
     def publish(self, task: Task) -> None:
         """Emits the task's current status to watchers."""
-        spec = task.spec
+        spec, is_cancelled = task.spec, task.status == Status.CANCELLED
         self.events.append(
             StatusEvent(
                 task.id,
@@ -194,6 +200,7 @@ class UnitOfWork:
                 self.now.wall,
                 task.message,
                 task.progress,
+                self.state.sequences.superseded.get(task.id, 0) if is_cancelled else 0,
             )
         )
 
@@ -245,6 +252,7 @@ class UnitOfWork:
         outputs = {row.task_id for row in self.outputs}
         sessions, child_ids = self.state.workers.sessions, self.state.graph.child_ids
         journals, closed = self.state.steps.journals, self.closed_journals
+        superseded, superseding = self.superseded, self.state.sequences.superseded
         for task in self.changed.values():
             status = task.status
             at, stored = wall, None
@@ -263,6 +271,9 @@ class UnitOfWork:
                 status = Status.RETRYING if task.same_attempt else _LIVES_AGAIN
             elif child_ids and status >= FIRST_TERMINAL:
                 children = tuple(child_ids.get(task.id, ()))
+            newcomer = 0
+            if superseded or superseding:
+                newcomer = superseded.get(task.id) or superseding.get(task.id, 0)
             rows.append(
                 StatusChanged(
                     task.id,
@@ -281,6 +292,7 @@ class UnitOfWork:
                     holder,
                     children,
                     stored,
+                    newcomer,
                 )
             )
         rows += self.outputs

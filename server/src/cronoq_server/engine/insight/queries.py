@@ -151,7 +151,13 @@ def wait(unit: UnitOfWork, event: Wait) -> None:
 
 
 def _result_of(ended: Finished) -> Result:
-    return Result(ended.task_id, ended.status, ended.message, fetch=ended.has_output)
+    return Result(
+        ended.task_id,
+        ended.status,
+        ended.message,
+        fetch=ended.has_output,
+        superseded_by=ended.superseded_by,
+    )
 
 
 def watch(unit: UnitOfWork, event: Watch) -> None:
@@ -179,6 +185,7 @@ def _event_of(ended: Finished) -> StatusEvent:
         ended.attempt,
         ended.finished_at,
         ended.message,
+        superseded_by=ended.superseded_by,
     )
 
 

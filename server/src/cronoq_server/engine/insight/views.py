@@ -44,6 +44,7 @@ from cronoq_server.engine.model import (
 )
 from cronoq_server.engine.mutations import OpenWait, StoredTask
 from cronoq_server.engine.placement.worker_index import EXTENDED_LABEL, JOURNAL_LABEL
+from cronoq_server.engine.sequences.views import head_before, member_ids, waiting_in_sequence
 from cronoq_server.engine.steps.journal import Journal
 
 LOOKED_AT_MAX = 10_000
@@ -80,6 +81,7 @@ def task_view(state: State, task: Task, lacks: tuple[str, ...] | None = None) ->
         0 if journal is None else journal.rows,
         worker=state.workers.sessions[task.session].name if task.status == Status.RUNNING else "",
         compensating=journal is not None and journal.ending is not None,
+        sequence_head=head_before(state, task),
     )
 
 
@@ -97,7 +99,7 @@ def waiting_for(state: State, task: Task) -> tuple[str, ...]:
         unread = dict.fromkeys(f"(unread signal {name})" for _, name, _ in journal.unread)
         return (*_suspended_for(state, task, journal), *unread)
     if task.status == Status.BLOCKED:
-        return tuple(
+        return waiting_in_sequence(state, task) + tuple(
             f"dependency {parent.target}"
             for parent in parent_views(state, task.spec)
             if 0 < parent.status < FIRST_TERMINAL or parent.target in state.graph.awaited
@@ -313,6 +315,7 @@ def _pool_view(state: State, pool: Pool, sessions: list[Session], now: Now) -> P
         waiting_for=waiting_for(state, state.tasks.live[min(since)[1]]) if since else (),
         unresponsive=gone + sum(_is_unresponsive(state, s, lease_now) for s in sessions),
         workers_disconnected=gone,
+        sequences_held=state.sequences.held.get(name, 0),
     )
 
 
@@ -344,6 +347,7 @@ def _totals(state: State, pools: Sequence[Pool], scope: Scope) -> TotalsView:
         ),
         tuple(state.totals.signals.items()) if scope is None else (),
         tuple(state.totals.compensations.items()) if scope is None else (),
+        totals[Total.SUPERSEDED],
     )
 
 
@@ -368,6 +372,7 @@ def stored_view(stored: StoredTask) -> TaskView:
         None,
         change.progress,
         journal_rows=0 if change.journal is None else change.journal.rows,
+        superseded_by=change.superseded_by if change.status >= FIRST_TERMINAL else 0,
     )
 
 
@@ -382,7 +387,13 @@ def stored_result(stored: StoredTask) -> Result:
     """How it ended; its output still has to be fetched, if it has one."""
     change = stored.change
     assert change is not None
-    return Result(stored.task_id, change.status, change.message, fetch=change.has_output)
+    return Result(
+        stored.task_id,
+        change.status,
+        change.message,
+        fetch=change.has_output,
+        superseded_by=change.superseded_by,
+    )
 
 
 def stored_event(stored: StoredTask) -> StatusEvent:
@@ -398,6 +409,7 @@ def stored_event(stored: StoredTask) -> StatusEvent:
         change.at,
         change.message,
         change.progress,
+        change.superseded_by,
     )
 
 
@@ -465,6 +477,8 @@ def _candidates(state: State, wanted: TaskFilter, after: int, newest_first: bool
     elif wanted.statuses == (Status.RUNNING,):
         sessions = state.workers.sessions.values()
         named = [attempt.task.id for s in sessions for attempt in s.leases.values()]
+    elif wanted.sequence and (members := member_ids(state, wanted, LOOKED_AT_MAX)) is not None:
+        named = members
     elif wanted.schedule:
         named = list(state.schedules.occurrences.get(wanted.schedule, ()))
     elif count <= LOOKED_AT_MAX < len(state.tasks.live) and (

@@ -66,6 +66,7 @@ from cronoq_server.engine.schedules.cron import (
 from cronoq_server.engine.schedules.starts import miss_if_late, tolerance_of
 from cronoq_server.engine.schedules.table import Schedule
 from cronoq_server.engine.schedules.timetable import EVERY_MIN, Timetable, timetable
+from cronoq_server.engine.sequences.options import options_refusal
 from cronoq_server.engine.tasks.admission import new_task
 from cronoq_server.engine.tasks.ending import finish
 from cronoq_server.engine.tasks.readiness import settle
@@ -101,7 +102,13 @@ def put(unit: UnitOfWork, event: PutSchedule) -> None:
         message = f"name: {spec.name!r} is in use in a pool that you may not use"
         unit.refuse(event.call, ErrorReason.KEY_IN_USE, message)
         return
-    refusal = resources_refusal(state, template)
+    if template.supersede and spec.overlap in _CHAINS:
+        message = "template.supersede: cannot be combined with an overlap that queues"
+        unit.refuse(event.call, ErrorReason.FIELD_CONFLICT, message, (("field", "supersede"),))
+        return
+    refusal = resources_refusal(state, template) or options_refusal(
+        template, state.settings.store_holds
+    )
     if refusal is not None:
         unit.reply(event.call, refusal)
         return

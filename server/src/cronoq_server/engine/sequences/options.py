@@ -15,13 +15,6 @@ def sequence_of(spec: TaskSpec) -> SequenceId:
     return spec.pool, spec.tenant, spec.sequence
 
 
-def has_sequence_options(spec: TaskSpec) -> bool:
-    """Whether a spec sets any of them."""
-    return bool(
-        spec.sequence or spec.supersede or spec.hold_on_failure or spec.max_delay is not None
-    )
-
-
 def sequence_conflict(spec: TaskSpec) -> Refusal | None:
     """Refuses a wrong combination of options; the detail `field` names the one at fault."""
     if spec.supersede and not spec.sequence:

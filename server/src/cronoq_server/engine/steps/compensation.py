@@ -56,7 +56,7 @@ def _submit(unit: UnitOfWork, task: Task, journal: Journal, registration: Journa
     """Submits a compensation, or records why that is no longer possible."""
     spec, name = registration.spec, registration.name
     assert spec is not None
-    problem = subtask_problem(unit.state, spec, 1)
+    problem = subtask_problem(unit.state, task, spec, 1)
     if problem:
         kind, state = EntryKind.COMPENSATION, EntryState.FAILED
         row = JournalEntry(kind, name, state, unit.now.wall, task.attempt, message=problem)

@@ -21,7 +21,7 @@ def recorded(unit: UnitOfWork, session: Session, attempt: Attempt, report: Recor
     row = _row(unit, task, report, 0 if journal is None else journal.generation)
     problem = no_room(state.settings, journal, 1 if spec is None else 3, size_of(row))
     if spec is not None:
-        problem = problem or subtask_problem(state, spec, 0)
+        problem = problem or subtask_problem(state, task, spec, 0)
     if problem:
         what = "step" if spec is None else "compensation"
         refuse_record(unit, session, attempt, f"{what} {report.name!r}: {problem}")

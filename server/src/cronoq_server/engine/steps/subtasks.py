@@ -9,12 +9,14 @@ from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.model import TaskSpec
 from cronoq_server.engine.schedules.starts import book_again
+from cronoq_server.engine.sequences.cycles import subtask_cycle
+from cronoq_server.engine.sequences.options import options_refusal
 from cronoq_server.engine.tasks.admission import new_task
 from cronoq_server.engine.tasks.readiness import settle
 from cronoq_server.engine.tasks.validation import resources_refusal
 
 
-def subtask_problem(state: State, spec: TaskSpec, ids_needed: int) -> str:
+def subtask_problem(state: State, starter: Task, spec: TaskSpec, ids_needed: int) -> str:
     """Why a subtask cannot be submitted; empty if it can."""
     if spec.key or spec.dependencies:
         return "a subtask has no key and no dependencies"
@@ -22,7 +24,9 @@ def subtask_problem(state: State, spec: TaskSpec, ids_needed: int) -> str:
         return f"pool: there is no pool {spec.pool!r}"
     if state.ids.left() < ids_needed:
         return "no task id is left in this range"
-    refusal = resources_refusal(state, spec)
+    if spec.sequence and (cycle := subtask_cycle(state, starter, spec)):
+        return cycle
+    refusal = resources_refusal(state, spec) or options_refusal(spec, state.settings.store_holds)
     return "" if refusal is None else refusal.message
 
 

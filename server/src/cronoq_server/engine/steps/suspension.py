@@ -107,7 +107,9 @@ def _waits_problem(state: State, task: Task, report: Suspended) -> str:
         if wait.name in names:
             return f"wait {wait.name!r}: the name is used twice"
         names.add(wait.name)
-        if wait.subtask is not None and (why := subtask_problem(state, wait.subtask, len(waits))):
+        if wait.subtask is not None and (
+            why := subtask_problem(state, task, wait.subtask, len(waits))
+        ):
             return f"subtask {wait.name!r}: {why}"
     return no_room(state.settings, state.steps.journals.get(task.id), 2 * len(waits), 0)
 
@@ -149,7 +151,7 @@ def journal_read(unit: UnitOfWork, event: JournalRead) -> None:
 
 
 def settle_waits(unit: UnitOfWork) -> None:
-    """Moves on the tasks of which a wait has ended, and cancels abandoned subtasks."""
+    """Moves on the tasks of which a wait has ended, and cancels abandoned and superseded tasks."""
     state = unit.state
     while unit.waits_changed or unit.abandoned:
         # Cancellations come first: a compensation has to wait for what they abort.

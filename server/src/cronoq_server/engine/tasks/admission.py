@@ -9,7 +9,7 @@ Parked calls wait in FIFO order per pool, and are validated again when there is 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from itertools import repeat
 from typing import Final
 
@@ -38,6 +38,13 @@ from cronoq_server.engine.schedules.starts import (
     tolerance_of,
 )
 from cronoq_server.engine.schedules.table import Stretch
+from cronoq_server.engine.sequences.options import (
+    SequenceId,
+    options_refusal,
+    predecessor_refused,
+    sequence_of,
+)
+from cronoq_server.engine.sequences.superseding import admit, end_replaced
 from cronoq_server.engine.tasks.ending import finish
 from cronoq_server.engine.tasks.overflow import queue_full, shed_for
 from cronoq_server.engine.tasks.readiness import settle, settle_all
@@ -67,17 +74,22 @@ def _submit_many(unit: UnitOfWork, event: Submit) -> None:
     ids: list[int] = []
     duplicates: list[int] = []
     refusals: list[tuple[int, Refusal]] = []
+    broken: set[SequenceId] = set()  # sequences of which a task was refused
     while True:
-        ids += _admit_simple(unit, event, len(ids))
+        ids += _admit_simple(unit, event, len(ids), broken)
         index = len(ids)
         if index == len(event.specs):
             break
-        outcome = _enter(unit, [event.specs[index]], event)
+        spec = event.specs[index]
+        is_behind = sequence_of(spec) in broken
+        outcome = predecessor_refused(spec.sequence) if is_behind else _enter(unit, [spec], event)
         if isinstance(outcome, Pool):
             outcome = queue_full(outcome)
         if isinstance(outcome, Refusal):
             ids.append(0)
             refusals.append((index, outcome))
+            if spec.sequence:
+                broken.add(sequence_of(spec))
             continue
         ids.append(outcome.ids[0])
         if outcome.duplicates:
@@ -85,20 +97,25 @@ def _submit_many(unit: UnitOfWork, event: Submit) -> None:
     unit.reply(event.call, Admitted(ids, tuple(duplicates), tuple(refusals)))
 
 
-def _admit_simple(unit: UnitOfWork, event: Submit, start: int) -> list[int]:
+def _admit_simple(
+    unit: UnitOfWork, event: Submit, start: int, broken: Container[SequenceId] = ()
+) -> list[int]:
     """Admits specs from `start` on, up to the first that is not simple; returns their ids."""
-    count = _count_simple(unit.state, event.specs, start, event.found)
+    count = _count_simple(unit.state, event.specs, start, event.found, broken)
     if not count:
         return []
     ids = unit.state.ids.take_many(count)
     settle_all(unit, new_tasks(unit, ids, event.specs[start : start + count]))
+    end_replaced(unit)
     return ids
 
 
-def _count_simple(state: State, specs: list[TaskSpec], start: int, found: Found) -> int:
+def _count_simple(
+    state: State, specs: list[TaskSpec], start: int, found: Found, broken: Container[SequenceId]
+) -> int:
     """How many specs from `start` on need no plan.
 
-    Such a task is valid and new, involves no other task, and fits its queue.
+    Such a task is valid and new, has no edges, fits its queue and overtakes no refused task.
     """
     room = min(state.settings.max_pending_total - state.capacity.pending, state.ids.left())
     end = min(len(specs), start + max(0, room))
@@ -114,6 +131,10 @@ def _count_simple(state: State, specs: list[TaskSpec], start: int, found: Found)
             room = rooms[pool_name] if pool_name in rooms else _room_in(state, pool_name)
         room -= 1
         if room < 0 or spec.dependencies or spec.start_at is not None or spec.start_in is not None:
+            return index - start
+        if (
+            spec.sequence or spec.supersede or spec.hold_on_failure or spec.max_delay is not None
+        ) and (options_refusal(spec, state.settings.store_holds) or sequence_of(spec) in broken):
             return index - start
         if key := spec.key:
             if key in keys or key in taken or key in awaited or (found and key in found):
@@ -229,9 +250,14 @@ def new_tasks(unit: UnitOfWork, ids: Sequence[int], specs: Sequence[TaskSpec]) -
     state = unit.state
     rows = list(map(TaskInserted, ids, repeat(unit.now.wall), specs))
     tasks = make_tasks(state, rows, unit.now.mono)
-    for task in tasks:
+    for index, task in enumerate(tasks):
         if task.expires_at is not None or task.miss_at is not None:
             arm_instants(state, task)
+        if task.spec.sequence:
+            admit(unit, task)
+            if task.spec.inherited is not None:
+                derive_instants(task)
+                rows[index] = TaskInserted(task.id, task.created_at, task.spec)
     state.adopt_all(tasks)
     unit.inserted += rows
     state.totals.events[_SUBMITTED] += len(tasks)
@@ -267,10 +293,12 @@ def derive_instants(task: Task) -> None:
     if start is not None:
         task.due_at = start
         task.miss_at = start + tolerance_of(spec)
-    elif spec.not_before is not None:
-        task.due_at = spec.not_before
-    elif spec.delay is not None:
-        task.due_at = base + spec.delay
+    elif spec.not_before is not None or spec.delay is not None:
+        due = base + (spec.delay or 0) if spec.not_before is None else spec.not_before
+        if spec.max_delay is not None:
+            first = base if spec.inherited is None else spec.inherited.created_at
+            due = min(due, first + spec.max_delay)
+        task.due_at = due
     if spec.expires_in is not None:
         task.expires_at = base + spec.expires_in
 
@@ -324,3 +352,4 @@ def _create(
             key_arrived(unit, created[planned.index])
     for task in created.values():
         miss_if_late(unit, task)
+    end_replaced(unit)

@@ -9,9 +9,9 @@ from cronoq_server.engine.filters import passes
 from cronoq_server.engine.insight.queries import within
 from cronoq_server.engine.insight.views import scan
 from cronoq_server.engine.model import FIRST_TERMINAL, BulkAction, Refusal
-from cronoq_server.engine.mutations import TaskDeleted
 from cronoq_server.engine.steps.compensation import serves_compensation
 from cronoq_server.engine.tasks.cancellation import cancel_task
+from cronoq_server.engine.tasks.deletion import delete_stored
 from cronoq_server.engine.tasks.redrive import REDRIVABLE, is_outdated, redrive_stored
 from cronoq_server.engine.tasks.retention import forget_task
 
@@ -57,8 +57,7 @@ def _delete_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
             continue
         if ended is not None:
             forget_task(state, ended)
-        state.tasks.note_deleted(task_id)
-        unit.others.append(TaskDeleted(task_id))
+        delete_stored(unit, task_id)
         changed += 1
     return BulkResult(matched, changed, event.found_next)
 
@@ -71,6 +70,7 @@ def _redrive_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
         for stored in event.found or ()
         if (end := stored.change) is not None
         and end.status in REDRIVABLE
+        and not end.superseded_by
         and stored.task_id not in state.tasks.live
         and stored.task_id not in state.tasks.deleted
         and passes(stored.spec, end.status, wanted, end.message, end.at)

@@ -9,6 +9,7 @@ from cronoq_server.engine.events import Delete
 from cronoq_server.engine.insight.queries import is_hidden
 from cronoq_server.engine.model import ErrorReason
 from cronoq_server.engine.mutations import TaskDeleted
+from cronoq_server.engine.sequences.holds import remove_hold
 from cronoq_server.engine.tasks.ending import refuse_unknown
 from cronoq_server.engine.tasks.retention import forget_task
 
@@ -38,6 +39,12 @@ def delete(unit: UnitOfWork, event: Delete) -> None:
             # The store lookup is stale: events of this or an earlier step came after it.
             refuse_unknown(unit, event.call, event.target)
             return
-    state.tasks.note_deleted(task_id)
-    unit.others.append(TaskDeleted(task_id))
+    delete_stored(unit, task_id)
     unit.reply(event.call, Done(True))
+
+
+def delete_stored(unit: UnitOfWork, task_id: int) -> None:
+    """Deletes a task that the engine has forgotten, and releases the sequence that it holds."""
+    remove_hold(unit, task_id)
+    unit.state.tasks.note_deleted(task_id)
+    unit.others.append(TaskDeleted(task_id))

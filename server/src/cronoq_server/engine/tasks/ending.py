@@ -19,6 +19,7 @@ from cronoq_server.engine.dependencies.resolution import child_ended, parent_end
 from cronoq_server.engine.effects import Result
 from cronoq_server.engine.model import ErrorReason, Overlap, Status, no_task_with
 from cronoq_server.engine.mutations import OutputStored
+from cronoq_server.engine.sequences.members import member_ended, with_superseder
 from cronoq_server.engine.steps.closing import close_journal, defer_end
 from cronoq_server.engine.steps.guardians import awaited_ended
 from cronoq_server.engine.steps.waits import subtask_ended
@@ -113,11 +114,15 @@ def _end_all(
         )
         for task in tasks
     ]
+    if state.sequences.superseded:
+        records = [with_superseder(unit, ended) for ended in records]
     state.retire_all(tasks, records)
     steps, waiters, children = state.steps, state.calls.waiters, state.graph.children
     skipped: list[tuple[Task, str]] = []
     for task, output in zip(tasks, outputs, strict=True):
         task_id = task.id
+        if task.spec.sequence:
+            member_ended(unit, task)
         if steps.journals:
             if task_id in steps.journals:
                 close_journal(unit, task)
@@ -147,7 +152,8 @@ def _end_occurrence(unit: UnitOfWork, task: Task, cause: Cause) -> None:
 
 def _answer_waiters(unit: UnitOfWork, task: Task, output: OutputStored | None) -> None:
     if output is None:
-        result = Result(task.id, task.status, task.message)
+        newcomer = unit.superseded.get(task.id, 0)
+        result = Result(task.id, task.status, task.message, superseded_by=newcomer)
     else:
         result = Result(task.id, task.status, task.message, output.output, output.content_type)
     for call in unit.state.calls.take_waiters(task.id):

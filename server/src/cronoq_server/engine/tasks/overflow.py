@@ -20,6 +20,7 @@ from cronoq_server.engine.model import (
     Priority,
     Refusal,
 )
+from cronoq_server.engine.sequences.superseding import replacing
 from cronoq_server.engine.tasks.ending import finish
 from cronoq_server.engine.tasks.readiness import enqueue_ready
 
@@ -49,8 +50,9 @@ def shed_for(unit: UnitOfWork, plan: list[PlannedTask], was_parked: bool = False
     """
     state = unit.state
     wanted: dict[str, list[int]] = {}
+    exempt = replacing(state, plan)
     for planned in plan:
-        if not planned.unsatisfiable_reason:
+        if not planned.unsatisfiable_reason and planned.index not in exempt:
             wanted.setdefault(planned.spec.pool, []).append(planned.spec.priority)
     total = sum(len(priorities) for priorities in wanted.values())
     over = state.capacity.pending + total - state.settings.max_pending_total

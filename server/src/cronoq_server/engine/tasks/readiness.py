@@ -19,6 +19,7 @@ from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.effects import Results
 from cronoq_server.engine.model import Now, Status
 from cronoq_server.engine.schedules.starts import hold, start_missed, watch_start
+from cronoq_server.engine.sequences.turns import inherit_ages, on_their_turn
 from cronoq_server.engine.steps.waits import expire_waits
 from cronoq_server.engine.tasks.ending import finish
 from cronoq_server.engine.workers.isolation import extend_exclusions
@@ -36,7 +37,9 @@ def settle(unit: UnitOfWork, task: Task) -> None:
 
 
 def settle_all(unit: UnitOfWork, tasks: Sequence[Task]) -> None:
-    """Makes tasks without open edges scheduled or ready."""
+    """Makes tasks without open edges scheduled or ready, if it is their turn."""
+    if unit.state.sequences.by_owner:
+        tasks = on_their_turn(unit, tasks)
     wall, mono = unit.now.wall, unit.now.mono
     scheduled: list[Task] = []
     ready: list[Task] = []
@@ -54,7 +57,7 @@ def settle_all(unit: UnitOfWork, tasks: Sequence[Task]) -> None:
             if task.miss_at is not None:
                 watch_start(unit, task)
     if ready:
-        all_became_ready(unit, ready)
+        _make_ready(unit, ready)
 
 
 def became_ready(unit: UnitOfWork, task: Task, since: int) -> None:
@@ -64,7 +67,13 @@ def became_ready(unit: UnitOfWork, task: Task, since: int) -> None:
 
 
 def all_became_ready(unit: UnitOfWork, tasks: Sequence[Task]) -> None:
-    """Marks tasks as ready, each with its `since` set."""
+    """Marks tasks as ready, each with its `since` set, if it is their turn."""
+    _make_ready(unit, on_their_turn(unit, tasks) if unit.state.sequences.by_owner else tasks)
+
+
+def _make_ready(unit: UnitOfWork, tasks: Sequence[Task]) -> None:
+    if unit.state.sequences.by_owner:
+        inherit_ages(unit, tasks)
     pools = unit.state.capacity.pools
     for task in tasks:
         pools[task.spec.pool].arrived += 1
@@ -73,11 +82,17 @@ def all_became_ready(unit: UnitOfWork, tasks: Sequence[Task]) -> None:
 
 
 def settle_unblocked(unit: UnitOfWork) -> None:
-    """Moves on the tasks whose last edge was satisfied in this step."""
-    for task in unit.unblocked:
-        if task.status == Status.BLOCKED and not task.unmet:
-            settle(unit, task)
+    """Moves on the tasks whose last edge was satisfied, or whose turn came, in this step."""
+    journals = unit.state.steps.journals
+    free = {
+        task.id: task
+        for task in unit.unblocked
+        if task.status == Status.BLOCKED
+        and not task.unmet
+        and not (task.id in journals and journals[task.id].suspended)
+    }
     unit.unblocked.clear()
+    settle_all(unit, list(free.values()))
 
 
 def enqueue_ready(unit: UnitOfWork) -> None:

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from cronoq_server.engine.capacity.changes import restore_capacity
 from cronoq_server.engine.core.lifecycle import Cause
 from cronoq_server.engine.core.policies import remaining
-from cronoq_server.engine.core.records import Finished, Task, TimerKind
+from cronoq_server.engine.core.records import Finished, Superseded, Task, TimerKind
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.dependencies.restoring import has_started, restore_edges, show_as_child
@@ -21,6 +21,7 @@ from cronoq_server.engine.model import Instant, Status
 from cronoq_server.engine.mutations import RecoveredChunk, StatusChanged, StoredTask
 from cronoq_server.engine.schedules.recurring import restore_schedules
 from cronoq_server.engine.schedules.starts import book_again
+from cronoq_server.engine.sequences.members import restore_sequences
 from cronoq_server.engine.steps.guardians import await_unknown_handlers, awaited_ended
 from cronoq_server.engine.steps.suspension import restore_waits
 from cronoq_server.engine.tasks.admission import arm_instants, drop_past, make_tasks
@@ -71,7 +72,7 @@ class Restoration:
                     self._record_redrive(stored.task_id, stored.change.put_back)
         self._ended += chunk.parents
         self._ended += chunk.finished
-        if chunk.schedules or chunk.paused_pools or chunk.resized:
+        if chunk.schedules or chunk.paused_pools or chunk.resized or chunk.holds:
             self._settings.append(chunk)
 
     def _record_redrive(self, task_id: int, number: int) -> None:
@@ -94,6 +95,7 @@ class Restoration:
 
     def settle(self, unit: UnitOfWork) -> None:
         """Derives the status of everything that was loaded."""
+        restore_sequences(unit.state, self._settings, self._live)
         self._restore_guardians(unit)
         restore_capacity(unit, self._settings)
         restore_schedules(unit, self._settings)
@@ -180,6 +182,8 @@ def _live_task(state: State, stored: StoredTask) -> Task:
         task.progress = change.progress
         task.history = change.history
         task.put_back = change.put_back
+        if change.superseded_by:
+            state.sequences.supersede(task.id, change.superseded_by)
         if change.journal is not None:
             state.restore_journal(task, change.journal)
     return task
@@ -198,7 +202,7 @@ def _slim(unit: UnitOfWork, stored: StoredTask) -> Finished | None:
     spec, change = stored.spec, stored.change
     if change is None:
         return None
-    return Finished(
+    ended = Finished(
         stored.task_id,
         spec.key,
         spec.pool,
@@ -210,6 +214,7 @@ def _slim(unit: UnitOfWork, stored: StoredTask) -> Finished | None:
         unit.now.mono - max(0, unit.now.wall - change.at),
         spec.tenant,
     )
+    return Superseded.of(ended, change.superseded_by) if change.superseded_by else ended
 
 
 def _place(

@@ -25,6 +25,7 @@ from cronoq_server.engine.events import Found, Histories, Redrive
 from cronoq_server.engine.model import FIRST_TERMINAL, ErrorReason, Refusal, Rewind, Status, TaskRef
 from cronoq_server.engine.mutations import JournalEntry, JournalState, StatusChanged, StoredTask
 from cronoq_server.engine.schedules.starts import book_again
+from cronoq_server.engine.sequences.cycles import redrive_cycle
 from cronoq_server.engine.steps.compensation import is_compensating
 from cronoq_server.engine.steps.reopening import contenders, reopen_journal, reopen_waits
 from cronoq_server.engine.steps.repair import Repair, not_redrivable, plan_repair
@@ -181,6 +182,8 @@ def _plan(
     waits = contenders(repair, end.journal, histories.outputs, unit.now.wall)
     # A task with subtasks or compensations to look after goes on where it was.
     live_parents = [] if waits or repair.compensations else edges[0]
+    if stored.spec.sequence and (cycle := redrive_cycle(state, stored, dict(live_parents))):
+        return cycle
     return _Plan(stored, end, rewind, repair, waits, live_parents, edges[1])
 
 
@@ -193,6 +196,9 @@ def _rows_of(end: StatusChanged, histories: Histories) -> Sequence[JournalEntry]
 
 def _refusal(state: State, stored: StoredTask, end: StatusChanged) -> Refusal | None:
     spec = stored.spec
+    if end.superseded_by:
+        message = f"task {stored.task_id} was superseded by task {end.superseded_by}"
+        return not_redrivable(stored.task_id, "superseded", message)
     if not state.capacity.has_pool(spec.pool):
         return Refusal(ErrorReason.POOL_UNKNOWN, f"pool: there is no pool {spec.pool!r} any more")
     ended = state.tasks.finished.get(stored.task_id)
@@ -261,6 +267,8 @@ def _adopt(unit: UnitOfWork, stored: StoredTask, end: StatusChanged) -> Task:
     arm_instants(state, task)
     book_again(state, task)
     state.adopt(task)
+    if spec.sequence:
+        state.sequences.join(task)
     unit.closed_journals.pop(task.id, None)
     return task
 

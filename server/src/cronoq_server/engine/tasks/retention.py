@@ -40,12 +40,14 @@ def unpark_call(state: State, call: int) -> Submit | None:
 def prune(unit: UnitOfWork, event: Prune) -> None:
     """Asks the store to delete old finished tasks, which the engine evicted long before.
 
-    Parents of live tasks are kept, because a later leader needs them.
+    Parents of live tasks are kept, because a later leader needs them, and so are the failed heads
+    of held sequences.
     """
     state = unit.state
     # `expired` lacks an old parent whose retention restarted when an earlier child ended.
     ended = state.graph.pinned.keys() & state.tasks.finished.keys()
     old = {parent for parent in ended if state.tasks.finished[parent].finished_at < event.before}
-    keep = tuple(sorted(old.union(state.graph.expired)))
+    heads = (hold.task_id for hold in state.sequences.holds.values() if hold.at < event.before)
+    keep = tuple(sorted(old.union(state.graph.expired, heads)))
     unit.others.append(TasksPruned(event.before, event.limit, keep, event.grace))
     unit.reply(event.call, Done(True))

@@ -18,6 +18,7 @@ from cronoq_server.engine.dependencies.planning import (
 )
 from cronoq_server.engine.events import Found, Submit
 from cronoq_server.engine.model import ErrorReason, Refusal, TaskSpec
+from cronoq_server.engine.sequences.cycles import submit_cycle
 from cronoq_server.engine.sequences.options import options_refusal
 
 
@@ -94,7 +95,12 @@ def validate_batch(
     refusal = _too_large(state, per_pool, len(plan))
     if refusal is None and plan_batch_edges(state, specs, known, plan, found):
         refusal = refuse_cycle(state, plan)
-    return refusal if refusal is not None else (known, plan)
+    if refusal is not None:
+        return refusal
+    for planned in plan:
+        if planned.spec.sequence and (refusal := submit_cycle(state, specs, planned)):
+            return _at(len(specs), planned.index, refusal.reason, refusal.message)
+    return known, plan
 
 
 def _at(

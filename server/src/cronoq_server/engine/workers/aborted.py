@@ -2,8 +2,8 @@
 
 Both are released when the worker reports on the lease, stops naming it in heartbeats, or closes its
 session. Permits are also released after a lease TTL without a heartbeat, so that a dead worker
-cannot hold them forever. A compensation waits for the handler as long as its permits do. The task's
-own retry waits only until the lease would have expired, since a handler may hang for ever.
+cannot hold them forever. A compensation and a sequence wait for the handler as long as its permits
+do. Other retries wait only until the lease would have expired, since a handler may hang for ever.
 """
 
 from __future__ import annotations
@@ -12,6 +12,8 @@ from cronoq_server.engine.core.records import Attempt, HeldPermits, Session, Tas
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.model import Instant, Status
 from cronoq_server.engine.placement.resources import Needs
+from cronoq_server.engine.sequences.members import count_handler
+from cronoq_server.engine.sequences.options import sequence_of
 from cronoq_server.engine.steps.guardians import await_handler, awaited_handler_ended, guardian_of
 from cronoq_server.engine.tasks.readiness import became_ready
 
@@ -27,12 +29,15 @@ def hold_permits(unit: UnitOfWork, task: Task, *, always: bool = False) -> HeldP
     if not all(account.is_bucket for account, _ in task.demand.needs):
         needs = state.capacity.resources.needs(task.spec.resources)
         state.capacity.resources.occupy(needs)
-    elif guardian is None and not always:
+    elif guardian is None and not always and not task.spec.sequence:
         return None
     held = HeldPermits(pool=task.spec.pool, session=task.session, lease=task.lease, needs=needs)
     if guardian is not None:
         held.guardian = guardian.id
         await_handler(unit, guardian)
+    if task.spec.sequence:
+        held.sequence = sequence_of(task.spec)
+        count_handler(unit, held.sequence, 1)
     state.capacity.pools[held.pool].leases.renew(held, unit.lease_now)
     return held
 
@@ -93,6 +98,8 @@ def _release(unit: UnitOfWork, held: HeldPermits) -> None:
     state.capacity.resources.unneed(held.needs)
     if held.guardian:
         awaited_handler_ended(unit, held.guardian)
+    if held.sequence is not None:
+        count_handler(unit, held.sequence, -1)
     if held.retry is not None:
         task, due, latest = held.retry
         if task.status == Status.RETRYING and task.since == latest:

@@ -1,0 +1,44 @@
+"""Lists and releases the sequences that a failed head holds."""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from cronoq_server.engine.core.unit_of_work import UnitOfWork
+from cronoq_server.engine.effects import Done, HoldView
+from cronoq_server.engine.events import ListHolds, ReleaseSequence
+from cronoq_server.engine.mutations import HoldRemoved
+
+
+def list_holds(unit: UnitOfWork, event: ListHolds) -> None:
+    """One page of the sequences that wait for an operator."""
+    sequences, text = unit.state.sequences, event.text.lower()
+    matching = (
+        HoldView(hold, sequence.size)
+        for hold in sequences.holds_after(event.after)
+        if (event.scope is None or hold.pool in event.scope)
+        and event.tenant in (None, hold.tenant)
+        and text in hold.sequence.lower()
+        and (sequence := sequences.of(hold)).is_held
+    )
+    unit.reply(event.call, tuple(islice(matching, event.limit)))
+
+
+def release(unit: UnitOfWork, event: ReleaseSequence) -> None:
+    """Lets a held sequence go on. A head that was redriven meanwhile keeps its place."""
+    sequence = unit.state.sequences.find(event.pool, event.tenant, event.sequence)
+    hold = sequence.hold if sequence is not None and sequence.is_held else None
+    if hold is None or (event.scope is not None and hold.pool not in event.scope):
+        unit.reply(event.call, Done(False))
+        return
+    remove_hold(unit, hold.task_id)
+    unit.reply(event.call, Done(True))
+
+
+def remove_hold(unit: UnitOfWork, task_id: int) -> None:
+    """Ends a task's hold, if it has one."""
+    if task_id in unit.state.sequences.holds:
+        unit.others.append(HoldRemoved(task_id))
+        following = unit.state.sequences.unhold(task_id)
+        if following is not None:
+            unit.unblocked.append(following)
