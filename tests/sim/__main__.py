@@ -17,6 +17,8 @@ from tests.sim import mutants
 from tests.sim.journals import mutants as journal_mutants
 from tests.sim.journals import scenario as journal_scenario
 from tests.sim.scenario import Outcome, simulate_quietly
+from tests.sim.sequences import mutants as sequence_mutants
+from tests.sim.sequences import scenario as sequence_scenario
 from tests.sim.shards import mutants as shard_mutants
 from tests.sim.shards import scenario as shard_scenario
 from tests.sim.shards.cluster import NUMBERS
@@ -59,6 +61,8 @@ def main(arguments: list[str]) -> int:
     player, which, flags = simulate_quietly, mutants.MUTANTS, ""
     if given.journals:
         player, which, flags = journal_scenario.simulate, journal_mutants.MUTANTS, " --journals"
+    elif given.sequences:
+        player, which, flags = sequence_scenario.simulate, sequence_mutants.MUTANTS, " --sequences"
     elif given.shards:
         player = partial(shard_scenario.simulate_quietly, count=given.shards)
         which, flags = shard_mutants.MUTANTS, f" --shards {given.shards}"
@@ -107,6 +111,7 @@ def _parser() -> argparse.ArgumentParser:
         help="simulate worlds of so many shards, 2 to 5 (worlds of one server and its standby)",
     )
     parser.add_argument("--journals", action="store_true", help="worlds with steps and waits")
+    parser.add_argument("--sequences", action="store_true", help="those worlds, with sequences")
     parser.add_argument("--regressions", action="store_true", help="the seeds of regressions.txt")
     parser.add_argument("--mutants", action="store_true", help="show that every mutant is caught")
     parser.add_argument("--only", default="", help="with --mutants: this one alone")

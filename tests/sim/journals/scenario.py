@@ -65,6 +65,8 @@ class CheckedEngine(Engine):
 class JournalWorld(World):
     """Two replicas, three workers, and callers that submit, signal, cancel and redrive."""
 
+    other_pools = ()
+
     def __init__(self, loop, seed):
         rng = random.Random(seed)
         pool = PoolSettings(
@@ -75,14 +77,14 @@ class JournalWorld(World):
             fair_share=rng.random() < 0.3,
         )
         settings = EngineSettings(
-            (pool,),
+            (pool, *self.other_pools),
             (ResourceSettings("db", permits=2),),
             max_unread_signals=3,
             max_waits=rng.choice((2, 1000, 1000)),
         )
         super().__init__(loop, rng, settings, DriverSettings(commit_timeout=6 * SECOND), True)
         self.journals = JournalOracle(self.known.broken)
-        self._workers = []
+        self.workers = []
         self._submitted = []
         self._signals = 0
 
@@ -117,7 +119,7 @@ class JournalWorld(World):
         """Simulates until every task has ended or an invariant is broken."""
         self.start(0)
         self.start(1)
-        self._workers = [Worker(self) for _ in range(3)]
+        self.workers = self._make_workers()
         plan = {
             self._submit: 25,
             self._signal_any: 50,
@@ -136,14 +138,17 @@ class JournalWorld(World):
                 self.spawn(self._signal(task_id))
             await self.sleep(5 * SECOND)
 
+    def _make_workers(self):
+        return [Worker(self) for _ in range(3)]
+
     async def _sometime(self, action):
         await self.pause(FAULTY_FOR)
         await action()
 
-    async def _submit(self):
+    def _spec(self):
         choice = self.rng.choice
         parents = self._submitted[-1:] if self.unlucky(0.2) else []
-        spec = TaskSpec(
+        return TaskSpec(
             "default",
             "work",
             b"%d" % self.rng.getrandbits(32),
@@ -154,6 +159,9 @@ class JournalWorld(World):
             dependencies=tuple(Dependency(each, EdgeCondition.ON_COMPLETE) for each in parents),
             **{choice(("delay", "start_in", "expires_in", "deadline_in")): 3 * SECOND},
         )
+
+    async def _submit(self):
+        spec = self._spec()
         admitted = await self.ask(lambda call: submit(call, spec))
         if admitted is not None:
             self._submitted += filter(None, admitted.ids)
@@ -172,9 +180,12 @@ class JournalWorld(World):
                 self.journals.acknowledged(SIGNAL, task_id, "go", name.encode())
             await self.pause(5 * SECOND)
 
+    def _cancellable(self):
+        return list(self.journals.live)
+
     async def _cancel(self):
-        if self.journals.live:
-            target, force = self.rng.choice(list(self.journals.live)), self.unlucky(0.2)
+        if live := self._cancellable():
+            target, force = self.rng.choice(live), self.unlucky(0.2)
             if force:
                 self.journals.forced.add(target)
             await self.ask(partial(events.Cancel, target=target, force=force))
@@ -191,7 +202,7 @@ class JournalWorld(World):
             await self.ask(partial(events.Redrive, target=target, rewind=rewind))
 
     async def _fault(self):
-        machine, worker = self.rng.randrange(2), self.rng.choice(self._workers)
+        machine, worker = self.rng.randrange(2), self.rng.choice(self.workers)
         faults = {
             "crash": partial(self.crash, machine, SECOND),
             "freeze": partial(self.freeze, machine, 3 * SECOND),
@@ -208,13 +219,13 @@ class JournalWorld(World):
         self.store_faults.clear()
 
 
-def simulate(seed: int) -> Outcome:
+def simulate(seed: int, kind: type[JournalWorld] = JournalWorld) -> Outcome:
     """Simulates one seed."""
     begun, loop = time.process_time(), VirtualLoop()
     asyncio.set_event_loop(loop)
     logging.disable(logging.CRITICAL)
     try:
-        world = JournalWorld(loop, seed)
+        world = kind(loop, seed)
         loop.run_until_complete(world.run())
         errors = [Violation("nothing raises", repr(context)) for context in loop.errors]
         outcome = Outcome(

@@ -1,0 +1,29 @@
+"""Simulated worlds with sequences, holds, superseding and debounce."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.sim import mutants
+from tests.sim.sequences.mutants import BREAKS
+from tests.sim.sequences.scenario import simulate
+
+
+def test_no_invariant_of_sequences_is_broken():
+    """Work gets done and superseded across failovers, and the oracles have no complaint."""
+    outcomes = [simulate(seed) for seed in range(1, 6)]
+
+    assert [(each.seed, each.violations) for each in outcomes if each.violations] == []
+    assert sum(each.ends["SUCCEEDED"] for each in outcomes) > 200
+    assert sum(each.ends["CANCELLED"] for each in outcomes) > 200
+    assert sum(each.terms for each in outcomes) > 10
+
+
+@pytest.mark.parametrize("name", BREAKS)
+def test_mutant_breaks_its_invariant(name):
+    """Every invariant can fail."""
+    mutant, invariant = BREAKS[name]
+    caught = mutants.catch(mutant, 1, 30, simulate)
+
+    assert caught is not None
+    assert caught.violations[0].invariant == invariant
