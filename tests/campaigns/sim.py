@@ -17,6 +17,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--processes", type=int, default=2)
     parser.add_argument("--shards", type=int, default=0, help="simulate worlds of this many shards")
     parser.add_argument("--journals", action="store_true", help="worlds with steps and waits")
+    parser.add_argument("--sequences", action="store_true", help="those worlds, with sequences")
     wanted = parser.parse_args(arguments)
     code = 0
     for first in range(wanted.seed, wanted.seed + wanted.seeds, PART):
@@ -26,5 +27,7 @@ def main(arguments: list[str]) -> int:
             part.append(f"--shards={wanted.shards}")
         if wanted.journals:
             part.append("--journals")
+        if wanted.sequences:
+            part.append("--sequences")
         code |= simulate(part)
     return code

@@ -180,11 +180,11 @@ class JournalWorld(World):
                 self.journals.acknowledged(SIGNAL, task_id, "go", name.encode())
             await self.pause(5 * SECOND)
 
-    def _cancellable(self):
-        return list(self.journals.live)
+    def _open_to_operators(self, task_ids):
+        return list(task_ids)
 
     async def _cancel(self):
-        if live := self._cancellable():
+        if live := self._open_to_operators(self.journals.live):
             target, force = self.rng.choice(live), self.unlucky(0.2)
             if force:
                 self.journals.forced.add(target)
@@ -195,7 +195,7 @@ class JournalWorld(World):
     async def _repair(self):
         ends = self.journals.ends.items()
         failed = [i for i, end in ends if end != Status.SUCCEEDED and i not in self.journals.live]
-        if failed:
+        if failed := self._open_to_operators(failed):
             target = self.rng.choice(failed)
             names = [first or name for first, name in self.journals.entries[target]]
             rewind = Rewind(self.rng.choice(["", *names])) if self.unlucky(0.3) else None

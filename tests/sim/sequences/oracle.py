@@ -23,6 +23,7 @@ class SequenceOracle:
     """Keeps its own line of each sequence.
 
     Attributes:
+        rows: Every task as it was inserted.
         holds: The failed head of each held sequence.
         ran: The tasks that have started.
     """
@@ -31,7 +32,7 @@ class SequenceOracle:
         self.holds = {}
         self.ran = set()
         self._broken = broken
-        self._rows = {}
+        self.rows = {}
         self._lines = defaultdict(dict)
         self._active = defaultdict(set)
         self._chains = {}
@@ -40,17 +41,17 @@ class SequenceOracle:
     def committed(self, batch):
         """Takes a batch that the database accepted."""
         for row in batch.inserted:
-            self._rows[row.task_id] = row
+            self.rows[row.task_id] = row
             if row.spec.sequence:
                 self._lines[sequence_of(row.spec)][row.task_id] = row.task_id
                 self._chains.setdefault(sequence_of(row.spec), row)
-        members = [c for c in batch.changed.values() if self._rows[c.task_id].spec.sequence]
+        members = [c for c in batch.changed.values() if self.rows[c.task_id].spec.sequence]
         saved = {each.hold.task_id for each in batch.others if isinstance(each, HoldSaved)}
         for change in members:
             self._change(change, saved)
         for each in batch.others:
             if isinstance(each, HoldSaved):
-                self.holds[sequence_of(self._rows[each.hold.task_id].spec)] = each.hold.task_id
+                self.holds[sequence_of(self.rows[each.hold.task_id].spec)] = each.hold.task_id
             elif isinstance(each, HoldRemoved | TaskDeleted):
                 self.holds = {s: head for s, head in self.holds.items() if head != each.task_id}
         for change in members:
@@ -58,7 +59,7 @@ class SequenceOracle:
                 self._runs(change.task_id)
 
     def _change(self, change, saved):
-        task_id, spec = change.task_id, self._rows[change.task_id].spec
+        task_id, spec = change.task_id, self.rows[change.task_id].spec
         which = sequence_of(spec)
         line = self._lines[which]
         if change.status < FIRST_TERMINAL:
@@ -76,17 +77,17 @@ class SequenceOracle:
                 self._broken(HOLD, f"task {task_id} failed and holds nothing")
 
     def _check_superseded(self, change, spec):
-        newcomer = self._rows[change.superseded_by]
+        newcomer = self.rows[change.superseded_by]
         is_allowed = newcomer.spec.supersede == Supersede.ALL if change.attempt else spec.supersede
         is_later = newcomer.task_id > (change.put_back or change.task_id)
         if not (is_allowed and is_later and sequence_of(newcomer.spec) == sequence_of(spec)):
             self._broken(SUPERSEDED, f"{change} by {newcomer}")
 
     def _runs(self, task_id):
-        which = sequence_of(self._rows[task_id].spec)
+        which = sequence_of(self.rows[task_id].spec)
         line, active = self._lines[which], self._active[which]
         if task_id not in active:
-            later = [self._rows[each] for each in line if each > task_id]
+            later = [self.rows[each] for each in line if each > task_id]
             self._chains.pop(which, None)
             if later:
                 self._chains[which] = later[0]
@@ -104,11 +105,11 @@ class SequenceOracle:
         first = self._chains.get(which)
         if first is not None and not self._active[which]:
             due = max(first.created_at + (first.spec.max_delay or 0), self._free_at.get(which, 0))
-            if self._rows[task_id].created_at > due + SLACK:
+            if self.rows[task_id].created_at > due + SLACK:
                 self._broken(STEADY, f"task {task_id} passed {which}, due since {first.task_id}")
 
     def check_last_ran(self, which):
         """Everything has ended, and nobody cancelled a task of this sequence."""
-        ids = [i for i, row in self._rows.items() if sequence_of(row.spec) == which]
+        ids = [i for i, row in self.rows.items() if sequence_of(row.spec) == which]
         if ids and ids[-1] not in self.ran:
             self._broken(LAST, f"task {ids[-1]} of {which} never ran")

@@ -73,8 +73,8 @@ class SequenceWorld(journals.JournalWorld):
     def _make_workers(self):
         return [*(SequenceWorker(self) for _ in range(3)), SequenceWorker(self, "busy", 1)]
 
-    def _cancellable(self):
-        return [i for i, spec in self.journals.live.items() if spec.pool != "busy"]
+    def _open_to_operators(self, task_ids):
+        return [each for each in task_ids if self.sequences.rows[each].spec.pool != "busy"]
 
     def _spec(self):
         spec, choice = super()._spec(), self.rng.choice
