@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import re
-import sqlite3
 import subprocess
 import sys
 from pathlib import Path
@@ -14,8 +12,10 @@ from typing import NamedTuple
 
 import pytest
 
+from cronoq_server._proto import tasks_pb2
 from tests.api.conftest import serving
 from tests.api.web import browsing, watching
+from tests.feeds.writer import LOG, block, read_all, running
 from tests.stores.pg import Cluster, find_programs
 from tools.check_text import ROOT
 
@@ -25,7 +25,7 @@ SOURCE = ROOT / "server/src"
 
 def blocks(heading: str) -> list[str]:
     """The commands below a heading, in order."""
-    text = (ROOT / "docs/stores.md").read_text(encoding="utf-8").split(f"\n### {heading}\n")[1]
+    text = (ROOT / "docs/stores.md").read_text(encoding="utf-8").split(f"## {heading}\n")[1]
     found = re.findall(r"```sh\n(.*?)```", re.split(r"\n##+ ", text)[0], re.DOTALL)
     assert found, heading
     return found
@@ -51,10 +51,10 @@ async def shell(commands: str, directory: Path, **environment: str) -> str:
     return done.stdout
 
 
-def age(back_up: Path) -> None:
-    """Makes a back-up older than the lease of the leader that is in it."""
-    with contextlib.closing(sqlite3.connect(back_up, isolation_level=None)) as db:
-        db.execute("UPDATE cronoq_leader SET expires_at = 1")
+def backup_modes(directory: Path) -> dict[str, int]:
+    """The permissions of everything that a backup wrote."""
+    written = [*directory.glob("backup.db*"), *directory.glob("backup.db*/*")]
+    return {path.name: path.stat().st_mode & 0o777 for path in written}
 
 
 class Visit(NamedTuple):
@@ -85,15 +85,24 @@ async def test_sqlite_back_up_and_restore(tmp_path: Path) -> None:
     """Backed up while it serves; restored, it knows the older task and takes no old cursor."""
     back_up, restore = blocks("A SQLite file")
     configuration = f"[store]\nkind = 'sqlite'\npath = '{tmp_path / 'queue.db'}'\n"
+    configuration += "[[pools]]\nname = 'default'\n[[pools]]\nname = 'logged'\n"
     async with serving(configuration) as edge:
         kept = await edge.submit(kind="kept")
-        assert (await shell(back_up, tmp_path)).strip() == "ok"
+        logged, writer = await running(edge, "logged")
+        await writer.send(block(logged, LOG, 1, ["a line"]))
+        assert (await shell(back_up, tmp_path)).split()[0] == "backup.db"
+        with pytest.raises(AssertionError, match=r"backup\.db exists"):
+            await shell(back_up, tmp_path)
+    assert backup_modes(tmp_path) == {
+        "backup.db": 0o600,
+        "backup.db-logs": 0o700,
+        "1.db": 0o600,
+    }
     lost = await visit(configuration)
     assert await is_known(configuration, lost.cursor, kept, lost.task_id) == (
         "bookmark",
         [kept, lost.task_id],
     )
-    age(tmp_path / "backup.db")
     assert "epoch 1 -> 4097" in await shell(restore, tmp_path)
     new = await visit(configuration)
     assert new.task_id > lost.task_id
@@ -102,6 +111,39 @@ async def test_sqlite_back_up_and_restore(tmp_path: Path) -> None:
         [kept, new.task_id],
     )
     assert (await is_known(configuration, new.cursor))[0] == "bookmark"
+    async with serving(configuration) as edge:
+        assert await read_all(edge, logged) == ["a line"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("backup.db", "not a memory store"),
+        ("backup.db --store sqlite:absent.db", "no such store"),
+        ("backup.db --store sqlite:text.db", "not a database"),
+    ],
+)
+async def test_a_failed_backup_leaves_nothing(tmp_path: Path, arguments: str, message: str) -> None:
+    """Not even an empty store where the source should be."""
+    (tmp_path / "text.db").write_text("not a database" * 100)
+    with pytest.raises(AssertionError, match=f"no backup was made: .*{message}"):
+        await shell(f"cronoq-server backup {arguments}", tmp_path)
+    assert sorted(os.listdir(tmp_path)) == ["programs", "text.db"]
+
+
+async def test_the_file_shrinks(tmp_path: Path) -> None:
+    """And is still a store."""
+    file = tmp_path / "queue.db"
+    configuration = f"[store]\nkind = 'sqlite'\npath = '{file}'\n"
+    async with serving(configuration) as edge:
+        kept, large = await edge.submit(), await edge.submit(payload=os.urandom(2_000_000))
+        await edge.tasks.Cancel(tasks_pb2.CancelRequest(task={"id": large}))
+        await edge.tasks.Delete(tasks_pb2.DeleteRequest(task={"id": large}))
+    assert file.stat().st_size > 2_000_000
+    await shell(*blocks("Shrinking a SQLite file"), tmp_path)
+    assert file.stat().st_size < 500_000
+    async with serving(configuration) as edge:
+        await edge.status(kept)
 
 
 async def test_postgres_back_up_and_restore(tmp_path: Path, cluster: Cluster) -> None:

@@ -3,6 +3,8 @@
     cronoq-server [serve]     serves
     cronoq-server config      prints the effective configuration, without secrets
     cronoq-server shards      prints which shard owns what, and who leads it
+    cronoq-server backup      backs up a SQLite store with its logs, also while it is served
+    cronoq-server copy-store  moves a stopped SQLite store to PostgreSQL
     cronoq-server raise-epoch prepares a store that was restored from a backup
     cronoq-server dev-certs   makes certificates for trying TLS out
     cronoq-server outbox-sql  prints the SQL that installs an outbox in your database
@@ -37,7 +39,6 @@ from cronoq_server.config import (
     StoreConfig,
     ignored_variables,
     load,
-    localized,
     parse,
     parse_address,
     rules,
@@ -56,7 +57,9 @@ UNSUPPORTED_SYSTEM = "the server runs on Linux and macOS; on Windows, use WSL 2 
 EPOCH_ABOVE_MAX = 1 << 40
 """Highest epoch that `--above` takes."""
 
-FOR_ONE_SHARD = ("serve", "raise-epoch")
+STORE_COMMANDS = ("backup", "copy-store", "raise-epoch")
+
+FOR_ONE_SHARD = ("serve", *STORE_COMMANDS)
 """Commands that concern one store, and so need a shard's name where there are shards."""
 
 
@@ -71,7 +74,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print(remove_sql() if given.remove else install_sql(given.app, given.relay), end="")
         return OK
     if given.command == "dev-certs":
-        return _dev_certs(given.folder, given.name)
+        return _dev_certs(given.path, given.name)
     try:
         config = configured(given)
     except ConfigError as error:
@@ -88,8 +91,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return OK
     if given.command == "shards":
         return _shards(config)
-    if given.command == "raise-epoch":
-        return _raise_epoch(config, given.above)
+    if given.command in STORE_COMMANDS:
+        return _on_store(given, config)
     if sys.platform == "win32":
         print(f"cronoq-server: {UNSUPPORTED_SYSTEM}", file=sys.stderr)
         return WRONG_CONFIG
@@ -104,10 +107,15 @@ def read_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "command",
         nargs="?",
-        choices=["serve", "config", "shards", "raise-epoch", "dev-certs", "outbox-sql"],
+        choices=["serve", "config", "shards", *STORE_COMMANDS, "dev-certs", "outbox-sql"],
         default="serve",
     )
-    parser.add_argument("folder", nargs="?", type=Path, help="dev-certs: where to write them")
+    parser.add_argument(
+        "path", nargs="?", type=Path, help="backup: the file to write; dev-certs: the folder"
+    )
+    for flag, side, form in ("--from", "source", "sqlite:PATH"), ("--to", "target", "postgres://…"):
+        text = f"copy-store: the {side}, {form}; default: the configured store"
+        parser.add_argument(flag, dest=side, metavar="STORE", help=text)
     parser.add_argument(
         "--name", action="append", default=[], help="dev-certs: an additional server name"
     )
@@ -143,9 +151,11 @@ def read_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
         help="freeze the clock until a test advances it; memory store only",
     )
     parser.add_argument("--version", action="version", version=f"cronoq-server {__version__}")
-    given = parser.parse_args(arguments)
-    if (given.folder is not None) != (given.command == "dev-certs"):
-        parser.error("dev-certs, and nothing else, takes the folder to write to")
+    given = parser.parse_intermixed_args(arguments)
+    if (given.path is not None) != (given.command in ("backup", "dev-certs")):
+        parser.error("backup and dev-certs, and nothing else, take the file or folder to write to")
+    if (given.source or given.target) and given.command != "copy-store":
+        parser.error("copy-store, and nothing else, takes --from and --to")
     if given.above and given.command != "raise-epoch":
         parser.error("raise-epoch, and nothing else, takes --above")
     if (given.app or given.relay or given.remove) and given.command != "outbox-sql":
@@ -210,8 +220,8 @@ def configured(given: argparse.Namespace) -> Config:
     return config
 
 
-def _store(store: StoreConfig, text: str) -> StoreConfig:
-    """The store that `--store` names, with everything else as it was configured.
+def _store(store: StoreConfig, text: str, flag: str = "--store") -> StoreConfig:
+    """The store that a flag names, with everything else as it was configured.
 
     Raises:
         ConfigError: It names none.
@@ -226,13 +236,13 @@ def _store(store: StoreConfig, text: str) -> StoreConfig:
         try:
             rules.database(text)
         except ValueError as error:
-            raise ConfigError("command line", [Problem("--store", str(error))]) from None
+            raise ConfigError("command line", [Problem(flag, str(error))]) from None
         named |= {"kind": "postgres", "url": text, "lock_url": store.lock_url}
     else:
         # What follows the colon may hold a password.
         shown = f"{kind}{colon}{'…' if rest else ''}"
         message = f"must be memory, sqlite:PATH or postgres://…, not {shown}"
-        raise ConfigError("command line", [Problem("--store", message)])
+        raise ConfigError("command line", [Problem(flag, message)])
     return dataclasses.replace(store, **named)  # type: ignore[arg-type]
 
 
@@ -280,22 +290,35 @@ def _shards(config: Config) -> int:
     return OK
 
 
-def _raise_epoch(config: Config, above: int) -> int:
-    import asyncio
+def _on_store(given: argparse.Namespace, config: Config) -> int:
+    from cronoq_server import store_commands
 
-    from cronoq_server.assembly import store_settings
-    from cronoq_server.stores.base import StoreError
-    from cronoq_server.stores.raising import raise_store
+    if given.command == "raise-epoch":
+        is_done = store_commands.raise_epoch(config, given.above)
+    elif given.command == "backup":
+        is_done = store_commands.backup(config, given.path)
+    else:
+        try:
+            source = _side(config, "--from", given.source, "sqlite")
+            target = _side(config, "--to", given.target, "postgres")
+        except ConfigError as error:
+            print(error, file=sys.stderr)
+            return WRONG_CONFIG
+        is_done = store_commands.copy(source, target)
+    return OK if is_done else FAILED
 
-    try:
-        before, after = asyncio.run(raise_store(store_settings(localized(config)), above))
-    except StoreError as error:
-        print(f"cronoq-server: nothing was changed: {error}", file=sys.stderr)
-        return FAILED
-    print(f"epoch {before.epoch} -> {after.epoch}")
-    print(f"position {before.position} -> {after.position}")
-    print(f"highest id {before.high_water} -> {after.high_water}")
-    return OK
+
+def _side(config: Config, flag: str, text: str | None, kind: str) -> Config:
+    """The configuration with one side of a copy as its store.
+
+    Raises:
+        ConfigError: Neither the flag nor the configuration names a store of this kind.
+    """
+    store = config.store if text is None else _store(config.store, text, flag)
+    if store.kind != kind:
+        message = f"must name a {kind} store, unless the configuration does"
+        raise ConfigError("command line", [Problem(flag, message)])
+    return dataclasses.replace(config, store=store)
 
 
 def _dev_certs(folder: Path, names: Sequence[str]) -> int:

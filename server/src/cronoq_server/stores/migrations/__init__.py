@@ -20,6 +20,11 @@ from cronoq_server.stores.base import Unusable
 MIGRATING = {"action": "store_migration"}
 """For log lines about a migration's progress."""
 
+MOVED = 1_000_001
+UNFINISHED = 1_000_002
+"""Versions with which `copy-store` marks its source and its target, so that every release refuses
+to serve them."""
+
 
 class Step(NamedTuple):
     """One migration."""
@@ -44,8 +49,12 @@ def pending(dialect: str, version: int) -> list[Step]:
     """The steps that lead from this version (0 = no tables) to this build's.
 
     Raises:
-        Unusable: The version is newer than any that this build knows.
+        Unusable: The version is newer than any that this build knows, or a mark.
     """
+    if version == MOVED:
+        raise Unusable("this store was moved to PostgreSQL by copy-store: serve that database")
+    if version == UNFINISHED:
+        raise Unusable("copy-store has not finished with this store: let it end, or run it again")
     known = steps(dialect)
     if version > len(known):
         raise Unusable(

@@ -1,0 +1,13 @@
+"""Opens SQLite files for commands that must neither create nor migrate them."""
+
+from __future__ import annotations
+
+import sqlite3
+from pathlib import Path
+
+
+def open_existing(path: str | Path) -> sqlite3.Connection:
+    """A connection in autocommit mode; raises `sqlite3.Error` if there is no such file."""
+    return sqlite3.connect(
+        f"{Path(path).absolute().as_uri()}?mode=rw", isolation_level=None, uri=True
+    )
