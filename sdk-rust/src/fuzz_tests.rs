@@ -16,13 +16,13 @@ use serde::de::DeserializeOwned;
 use serde_json::Value as Json;
 use tonic_types::pb;
 
-use crate::convert::{duration_of, instant_of, unix_ns};
-use crate::endpoint::{parse_configured, parse_redirect};
 use crate::errors::{ErrorKind, ErrorReason};
 use crate::payload::{
     JsonCodec, MsgpackCodec, Transform, TransformingCodec, ZlibTransform, decode, encode,
 };
-use crate::transport::status_error;
+use crate::transport::connection::status_error;
+use crate::transport::convert::{duration_of, instant_of, unix_ns};
+use crate::transport::endpoint::{parse_configured, parse_redirect};
 
 const CASES: u32 = 300;
 

@@ -37,70 +37,30 @@
 //!
 //! Everything needs a tokio runtime with its timer on.
 
-mod admin;
 mod attempt;
-mod calls;
 mod client;
-mod coalesce;
-mod columns;
-mod convert;
-mod delivery;
-mod endpoint;
 mod errors;
-mod feed_poller;
-mod feed_reader;
-mod feed_writer;
+mod feeds;
 #[cfg(test)]
 mod fuzz_tests;
 mod handler_error;
-mod handlers;
 mod journal;
-mod journal_entries;
-mod journal_error;
-mod ledger;
-mod log;
-#[cfg(feature = "log-layer")]
-mod log_layer;
-mod lossless;
-mod msgpack;
 mod options;
 #[cfg(feature = "otel")]
 pub mod otel;
 mod outage;
-mod outbox;
-mod outcome;
 mod payload;
 mod random;
-mod reconnect;
-mod redrive;
-mod restart;
-mod running_attempt;
-mod running_steps;
 #[cfg(test)]
 mod scripted;
-mod search;
-mod session;
-mod shutdown;
 mod spec;
-mod step;
-mod step_options;
-mod step_run;
-mod submit_member;
-mod suspend;
+mod steps;
 mod task;
 #[cfg(feature = "testing")]
 pub mod testing;
 mod transport;
-#[cfg(test)]
-mod values_tests;
 mod views;
-mod waits;
-mod watch;
 mod worker;
-mod worker_connection;
-mod worker_fetch;
-mod worker_host;
-mod worker_run;
 
 /// The wire contract: messages, clients and servers of `cronoq.v1`. Generated; needs no protoc.
 #[allow(
@@ -116,34 +76,36 @@ mod proto {
     include!("gen/cronoq.v1.rs");
 }
 
-pub use admin::{ResourceSize, ScheduleRef};
 pub use attempt::{Attempt, ParentResult};
+pub use client::admin::{ResourceSize, ScheduleRef};
+pub use client::outbox::{outbox_text, outbox_text_with};
+pub use client::redrive::{
+    CancelOptions, CancelOutcome, RedriveFrom, RedriveOptions, RedriveOutcome,
+};
+pub use client::search::TaskSearch;
+pub use client::watch::{ListOptions, TaskPages, Watch, WatchOptions};
 pub use client::{BulkOptions, Client, TaskHandle};
 pub use errors::{Error, ErrorKind, ErrorReason, Result, TaskFailure};
-pub use feed_reader::{Chunk, Feed, LogLine, Position};
-pub use handler_error::HandlerError;
-pub use handlers::{Interceptor, Next};
-pub use journal_error::JournalError;
-pub use log::LogLevel;
+pub use feeds::log::LogLevel;
 #[cfg(feature = "log-layer")]
-pub use log_layer::{log_layer, log_writer};
+pub use feeds::log_layer::{log_layer, log_writer};
+pub use feeds::reader::{Chunk, Feed, LogLine, Position};
+pub use handler_error::HandlerError;
+pub use journal::error::JournalError;
 pub use options::{
     Backoff, ClientOptions, Keepalive, OnAbort, OnConnect, OnDisconnect, OnRedirect, OnSubmit,
     OnSubmitted, Submission, TlsOptions, TraceContext, WorkerOptions,
 };
-pub use outbox::{outbox_text, outbox_text_with};
 pub use payload::{
     Codec, Encoded, JsonCodec, MsgpackCodec, Payload, ReadTyped, Slot, Transform,
     TransformingCodec, Value, ZlibTransform, payload_error,
 };
-pub use redrive::{CancelOptions, CancelOutcome, RedriveFrom, RedriveOptions, RedriveOutcome};
-pub use search::TaskSearch;
 pub use spec::{
     BulkAction, CatchUp, Dep, EdgeCond, Fold, Gap, MissPolicy, Overlap, Priority, RetryPolicy,
     ScheduleSpec, TaskFilter, TaskRef, TaskSpec, TaskStatus, new_key,
 };
-pub use step_options::Step;
-pub use suspend::{Wait, Winner};
+pub use steps::options::Step;
+pub use steps::waits::{Wait, Winner};
 pub use task::{IntoTask, Task, TypedHandle, TypedSpec};
 pub use tokio_util::sync::CancellationToken;
 pub use views::{
@@ -152,8 +114,8 @@ pub use views::{
     ScheduleInfo, Snapshot, StatusEvent, TaskDetail, TaskInfo, TaskResult, Totals, WorkerGroup,
     WorkerInfo,
 };
-pub use watch::{ListOptions, TaskPages, Watch, WatchOptions};
 pub use worker::Worker;
+pub use worker::handlers::{Interceptor, Next};
 
 /// The version of this crate.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

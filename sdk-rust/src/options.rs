@@ -10,12 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::attempt::Attempt;
-use crate::calls::FOREVER;
-use crate::endpoint::{Endpoint, parse_configured};
 use crate::errors::{Error, ErrorKind, Result};
-use crate::handlers::Interceptor;
 use crate::payload::{Codec, JsonCodec};
 use crate::spec::TaskSpec;
+use crate::transport::calls::FOREVER;
+use crate::transport::endpoint::{Endpoint, parse_configured};
+use crate::worker::handlers::Interceptor;
 
 pub(crate) const KEEPALIVE_INTERVAL_MIN: Duration = Duration::from_secs(10);
 /// Bytes of a message that are kept free around one payload or output.

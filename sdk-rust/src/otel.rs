@@ -26,8 +26,8 @@ use opentelemetry::{Context, KeyValue, global};
 use crate::attempt::Attempt;
 use crate::errors::ErrorReason;
 use crate::handler_error::{Ending, HandlerError};
-use crate::handlers::{Interceptor, Next};
 use crate::options::{OnSubmit, OnSubmitted, Submission};
+use crate::worker::handlers::{Interceptor, Next};
 
 /// The trace context of the current span: the option `trace_context` of a client that makes no
 /// spans of its submissions.

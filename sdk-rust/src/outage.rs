@@ -10,8 +10,8 @@ use std::time::Duration;
 use tracing::Level;
 use tracing::subscriber::NoSubscriber;
 
-use crate::log::IS_CAPTURING;
-use crate::reconnect::Moment;
+use crate::feeds::log::IS_CAPTURING;
+use crate::worker::reconnect::Moment;
 
 /// How long a connection attempt may stay unanswered before that is logged.
 pub(crate) const SLOW_CONNECT: Duration = Duration::from_secs(3);

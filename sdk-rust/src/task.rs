@@ -14,7 +14,7 @@ use crate::errors::Result;
 use crate::handler_error::HandlerError;
 use crate::payload::Payload;
 use crate::spec::{Dep, MissPolicy, Priority, RetryPolicy, TaskRef, TaskSpec};
-use crate::suspend::Wait;
+use crate::steps::waits::Wait;
 use crate::worker::Worker;
 
 /// The payload of a kind of task, with its output type and default options.

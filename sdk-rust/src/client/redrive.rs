@@ -1,0 +1,147 @@
+//! The client's calls that repair and cancel tasks with journals.
+
+use crate::client::search::{TaskSearch, all_pages};
+use crate::client::{BulkOptions, Client};
+use crate::errors::{Error, Result};
+#[cfg(doc)]
+use crate::errors::{ErrorKind, ErrorReason};
+use crate::proto;
+use crate::spec::TaskRef;
+use crate::transport::calls::rpc;
+use crate::transport::convert::{read_entry, write_ref};
+use crate::views::{BulkOutcome, JournalEntry};
+
+/// Where a redriven handler continues. Forgetting an entry undoes nothing: its step runs again.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RedriveFrom {
+    /// Forgets only the failures that the handler has not acted on, as [`Client::retry`] does.
+    #[default]
+    Failure,
+    /// Also forgets the entry of this name, and all that began after the handler received it.
+    Entry(String),
+    /// Forgets every entry since the last restart.
+    Start,
+}
+
+impl RedriveFrom {
+    /// The wire's `from_entry` and `from_start`.
+    fn into_fields(self) -> Result<(String, bool)> {
+        match self {
+            Self::Entry(name) if name.is_empty() => {
+                Err(Error::invalid_field("from_entry", "must not be empty"))
+            }
+            Self::Entry(name) => Ok((name, false)),
+            other => Ok((String::new(), other == Self::Start)),
+        }
+    }
+}
+
+/// Options of [`Client::redrive`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RedriveOptions {
+    /// Where the handler continues.
+    pub from: RedriveFrom,
+    /// Answer, but change nothing.
+    pub dry_run: bool,
+}
+
+/// What a redrive did, or would do. Each list holds at most its first 1000 members.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RedriveOutcome {
+    /// Whether the task was requeued; false if it has succeeded.
+    pub redriven: bool,
+    /// The entries that are forgotten, oldest first, without contents and messages.
+    pub forgotten: Vec<JournalEntry>,
+    /// How many entries are forgotten.
+    pub forgotten_count: u32,
+    /// The successful steps and subtasks among them, which will run again.
+    pub repeated_steps: Vec<String>,
+    /// Received signals that are dropped, and must be sent again.
+    pub dropped_signals: Vec<String>,
+    /// Unread signals, which are kept.
+    pub unread_signals: Vec<String>,
+    /// Subtasks at any depth that are redriven with the task, under their own ids.
+    pub redriven_subtasks: Vec<u64>,
+    /// Live subtasks that are forgotten, and so cancelled.
+    pub cancelled_subtasks: Vec<u64>,
+    /// Whether the handler will replay to the same recorded failure unless its code has changed.
+    pub repeats_failure: bool,
+}
+
+/// Options of [`Client::cancel_with`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CancelOptions {
+    /// End the task at once, skipping its compensations and those of its subtasks.
+    pub force: bool,
+}
+
+/// What a cancellation did.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CancelOutcome {
+    /// Whether the task is cancelled, or will be after its compensations.
+    pub cancelled: bool,
+    /// Whether the task stays live until its compensations have ended.
+    pub compensating: bool,
+}
+
+impl Client {
+    /// [`retry`](Self::retry) with a choice of where the handler continues, a dry run, and an
+    /// account of what is forgotten. It also fails with [`ErrorReason::NotRedrivable`], for example
+    /// after compensation, and with [`ErrorKind::Unsupported`] on servers before 0.4.
+    pub async fn redrive(
+        &self,
+        target: impl Into<TaskRef>,
+        options: RedriveOptions,
+    ) -> Result<RedriveOutcome> {
+        let RedriveOptions { from, dry_run } = options;
+        let (from_entry, from_start) = from.into_fields()?;
+        let task = Some(write_ref(target.into()));
+        let request = proto::RedriveRequest { task, from_entry, from_start, dry_run };
+        let answer = self.ask("redrive", rpc!(tasks, redrive), request, dry_run).await?;
+        Ok(RedriveOutcome {
+            redriven: answer.redriven,
+            forgotten: answer.forgotten.into_iter().filter_map(read_entry).collect(),
+            forgotten_count: answer.forgotten_count,
+            repeated_steps: answer.repeated_steps,
+            dropped_signals: answer.dropped_signals,
+            unread_signals: answer.unread_signals,
+            redriven_subtasks: answer.redriven_subtasks,
+            cancelled_subtasks: answer.cancelled_subtasks,
+            repeats_failure: answer.repeats_failure,
+        })
+    }
+
+    /// Redrives the tasks that a search finds, in pages like [`bulk`](Self::bulk). Subtasks are
+    /// skipped, since their starters may have handled the failure.
+    pub async fn redrive_many(
+        &self,
+        wanted: &TaskSearch,
+        from: RedriveFrom,
+        options: BulkOptions,
+    ) -> Result<BulkOutcome> {
+        let (from_entry, from_start) = from.into_fields()?;
+        let BulkOptions { limit, dry_run, .. } = options;
+        all_pages(options, |after| {
+            let (filter, from_entry) = (Some(wanted.0.clone()), from_entry.clone());
+            let request =
+                proto::RedriveManyRequest { filter, from_entry, from_start, dry_run, limit, after };
+            self.ask("redrive_many", rpc!(tasks, redrive_many), request, dry_run)
+        })
+        .await
+    }
+
+    /// [`cancel`](Self::cancel) that can skip compensations, and says whether any are pending.
+    pub async fn cancel_with(
+        &self,
+        target: impl Into<TaskRef>,
+        options: CancelOptions,
+    ) -> Result<CancelOutcome> {
+        let request =
+            proto::CancelRequest { task: Some(write_ref(target.into())), force: options.force };
+        let answer = self.ask("cancel", rpc!(tasks, cancel), request, true).await?;
+        Ok(CancelOutcome { cancelled: answer.cancelled, compensating: answer.compensating })
+    }
+}

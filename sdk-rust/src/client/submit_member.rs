@@ -1,0 +1,83 @@
+//! One task on its way to the server, and whether it may have arrived.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use crate::errors::{Error, Result};
+use crate::transport::calls::out_of_time;
+
+/// With less time left the answer may come too late, and a known refusal would become unknown.
+const PARK_MIN: Duration = Duration::from_millis(100);
+
+/// A task's id, and whether its key was known.
+pub(crate) type Admitted = (u64, bool);
+
+/// How far a task has come, which decides what its caller is told at the deadline.
+#[derive(Default)]
+pub(crate) enum Stage {
+    #[default]
+    Unsent,
+    /// A request with the task is unanswered, or was lost.
+    MayExist,
+    /// The pool was full, and the task has not been sent again.
+    Refused(Error),
+    /// The caller has been told, so the task must not be sent any more.
+    Expired,
+}
+
+#[derive(Clone, Default)]
+pub(crate) struct SharedStage(Arc<Mutex<Stage>>);
+
+impl SharedStage {
+    /// Bars the task from being sent, and returns how far it had come.
+    pub(crate) fn expire(&self) -> Stage {
+        std::mem::replace(&mut *self.lock(), Stage::Expired)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Stage> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// One caller's place in a request.
+pub(crate) struct Member {
+    pub(crate) reply: oneshot::Sender<Result<Admitted>>,
+    pub(crate) stage: SharedStage,
+    pub(crate) ends_at: Instant,
+    pub(crate) is_keyed: bool,
+}
+
+impl Member {
+    pub(crate) fn is_gone(&self) -> bool {
+        self.reply.is_closed()
+    }
+
+    pub(crate) fn settle(self, outcome: Result<Admitted>) {
+        // Who gave up meanwhile hears nothing.
+        let _ = self.reply.send(outcome);
+    }
+
+    /// Returns the member if its task may be sent now; otherwise it has expired.
+    pub(crate) fn about_to_send(self, now: Instant) -> Option<Self> {
+        let mut stage = self.stage.lock();
+        let needs = if matches!(*stage, Stage::Refused(_)) { PARK_MIN } else { Duration::ZERO };
+        if self.is_gone() || matches!(*stage, Stage::Expired) || self.ends_at <= now + needs {
+            drop(stage);
+            self.settle(Err(out_of_time("submit", None)));
+            return None;
+        }
+        *stage = Stage::MayExist;
+        drop(stage);
+        Some(self)
+    }
+
+    pub(crate) fn reached(&self, next: Stage) {
+        let mut stage = self.stage.lock();
+        if !matches!(*stage, Stage::Expired) {
+            *stage = next;
+        }
+    }
+}

@@ -1,0 +1,207 @@
+//! Copies `tracing` events to the log of the attempt that they occur in.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::fmt::{self, Write as _};
+use std::io;
+use std::sync::atomic::Ordering;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use tracing::field::Field;
+use tracing::span::{Attributes, Id, Record};
+use tracing::{Event, Level, Metadata, Subscriber};
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::layer::{Context, Layer};
+
+use crate::attempt::Attempt;
+use crate::feeds::log::{IS_CAPTURING, LogLevel};
+
+tokio::task_local! {
+    /// The attempt whose handler is running.
+    pub(crate) static CURRENT: Attempt;
+}
+
+/// A writer that copies what a `fmt` subscriber or layer prints inside a handler to the attempt's
+/// log. The log gets the line as it was formatted, without colours, so the subscriber's filters and
+/// redaction apply to it. Tasks that a handler spawns need [`Attempt::capture_logs`].
+///
+/// ```
+/// use tracing_subscriber::fmt::writer::MakeWriterExt;
+///
+/// tracing_subscriber::fmt().with_writer(std::io::stderr.and(cronoq::log_writer())).init();
+/// ```
+#[must_use]
+pub fn log_writer() -> impl for<'a> MakeWriter<'a> + Send + Sync + 'static {
+    IS_CAPTURING.store(true, Ordering::Relaxed);
+    LogWriter
+}
+
+/// A layer that copies the events of handlers to their attempts' logs, from the debug level up.
+/// Lines include the fields of spans that the handler has entered. Narrow it with `with_filter`.
+///
+/// It formats fields itself, so it stores in clear what another layer redacts. [`log_writer`] does
+/// not.
+#[must_use]
+pub fn log_layer<S: Subscriber>() -> impl Layer<S> {
+    IS_CAPTURING.store(true, Ordering::Relaxed);
+    LogLayer::default()
+}
+
+impl Attempt {
+    /// Makes [`log_writer`] and [`log_layer`] treat a future as part of this attempt, for `tokio::spawn`.
+    pub fn capture_logs<F: Future>(&self, work: F) -> impl Future<Output = F::Output> + use<F> {
+        CURRENT.scope(self.clone(), work)
+    }
+}
+
+struct LogWriter;
+
+impl MakeWriter<'_> for LogWriter {
+    type Writer = Line;
+
+    fn make_writer(&self) -> Line {
+        Line::new(LogLevel::Info)
+    }
+
+    fn make_writer_for(&self, metadata: &Metadata<'_>) -> Line {
+        Line::new(level_of(*metadata.level()))
+    }
+}
+
+/// Collects one event, and logs it when dropped.
+struct Line {
+    attempt: Option<Attempt>,
+    level: LogLevel,
+    bytes: Vec<u8>,
+}
+
+impl Line {
+    fn new(level: LogLevel) -> Self {
+        Self { attempt: CURRENT.try_with(Clone::clone).ok(), level, bytes: Vec::new() }
+    }
+}
+
+impl io::Write for Line {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.attempt.is_some() {
+            self.bytes.extend_from_slice(bytes);
+        }
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Drop for Line {
+    fn drop(&mut self) {
+        if let Some(attempt) = self.attempt.as_ref().filter(|_| !self.bytes.is_empty()) {
+            let text = without_colours(&String::from_utf8_lossy(&self.bytes));
+            attempt.log_at(self.level, text.trim());
+        }
+    }
+}
+
+/// Removes ANSI sequences of the form `ESC [ digits m`.
+fn without_colours(text: &str) -> String {
+    let is_parameter = |it: char| it.is_ascii_digit() || it == ';';
+    let mut parts = text.split("\x1b[");
+    let first = parts.next();
+    let rest = parts.map(|it| it.trim_start_matches(is_parameter).strip_prefix('m').unwrap_or(it));
+    first.into_iter().chain(rest).collect()
+}
+
+fn level_of(level: Level) -> LogLevel {
+    match level {
+        Level::TRACE | Level::DEBUG => LogLevel::Debug,
+        Level::INFO => LogLevel::Info,
+        Level::WARN => LogLevel::Warning,
+        Level::ERROR => LogLevel::Error,
+    }
+}
+
+thread_local! {
+    /// The spans that this thread has entered, outermost first.
+    static ENTERED: RefCell<Vec<Id>> = const { RefCell::new(Vec::new()) };
+}
+
+/// Keeps span fields itself, since its subscriber need not be a registry.
+#[derive(Default)]
+struct LogLayer {
+    /// The fields of the open spans that were made inside attempts.
+    spans: Mutex<HashMap<Id, String>>,
+}
+
+impl LogLayer {
+    fn spans(&self) -> MutexGuard<'_, HashMap<Id, String>> {
+        self.spans.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn line_of(&self, event: &Event<'_>) -> String {
+        let mut line = text_of(event);
+        let spans = self.spans();
+        let _ = ENTERED.try_with(|ids| {
+            line.extend(ids.borrow().iter().filter_map(|id| spans.get(id)).map(String::as_str));
+        });
+        line
+    }
+}
+
+impl<S: Subscriber> Layer<S> for LogLayer {
+    fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, _context: Context<'_, S>) {
+        if CURRENT.try_with(|_| ()).is_ok() {
+            let fields = text_of(attributes);
+            self.spans().insert(id.clone(), fields);
+        }
+    }
+
+    fn on_record(&self, id: &Id, values: &Record<'_>, _context: Context<'_, S>) {
+        if CURRENT.try_with(|_| ()).is_ok() {
+            let added = text_of(values);
+            self.spans().entry(id.clone()).and_modify(|fields| fields.push_str(&added));
+        }
+    }
+
+    fn on_enter(&self, id: &Id, _context: Context<'_, S>) {
+        let _ = ENTERED.try_with(|ids| ids.borrow_mut().push(id.clone()));
+    }
+
+    fn on_exit(&self, id: &Id, _context: Context<'_, S>) {
+        let _ = ENTERED.try_with(|ids| {
+            let mut ids = ids.borrow_mut();
+            if let Some(index) = ids.iter().rposition(|entered| entered == id) {
+                ids.remove(index);
+            }
+        });
+    }
+
+    fn on_close(&self, id: Id, _context: Context<'_, S>) {
+        self.spans().remove(&id);
+    }
+
+    fn on_event(&self, event: &Event<'_>, _context: Context<'_, S>) {
+        let level = *event.metadata().level();
+        // Formatting the SDK's own warnings would count as printing them.
+        if level != Level::TRACE && event.metadata().target() != "cronoq::outage" {
+            // Events outside an attempt are not taken.
+            let _ =
+                CURRENT.try_with(|attempt| attempt.log_at(level_of(level), self.line_of(event)));
+        }
+    }
+}
+
+fn text_of(values: &impl RecordFields) -> String {
+    let (mut message, mut fields) = (String::new(), String::new());
+    values.record(&mut |field: &Field, value: &dyn fmt::Debug| {
+        // A value that fails to format leaves what it has written.
+        let _ = match field.name() {
+            "message" => write!(message, "{value:?}"),
+            // Added by the bridge from the `log` crate.
+            name if name.starts_with("log.") => Ok(()),
+            name => write!(fields, " {name}={value:?}"),
+        };
+    });
+    message + &fields
+}

@@ -1,0 +1,288 @@
+//! Reads a task's log and live output.
+
+use std::fmt;
+use std::pin::Pin;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::SystemTime;
+
+use futures_util::future::{BoxFuture, OptionFuture};
+use futures_util::{FutureExt, Stream, StreamExt};
+use prost::Message as _;
+use serde::de::DeserializeOwned;
+use tokio::sync::oneshot;
+
+use crate::client::Client;
+use crate::client::waits::SLICE_ROOM;
+use crate::errors::{Error, ErrorReason, Result};
+use crate::feeds::log::LogLevel;
+use crate::feeds::poller::Poller;
+use crate::payload::{self, Codec};
+use crate::proto;
+use crate::spec::{Numbered, TaskRef};
+use crate::transport::calls::{Delays, FOREVER, rpc};
+use crate::transport::convert::{instant_of, missing, write_ref};
+
+/// A place in a feed. Displays and parses as `2-17`; the default is the beginning.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Position {
+    /// The attempt that wrote the entry.
+    pub attempt: u32,
+    /// The entry's number, from 1 in each attempt.
+    pub number: u64,
+}
+
+impl fmt::Display for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}", self.attempt, self.number)
+    }
+}
+
+impl FromStr for Position {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let (attempt, number) = text.split_once('-').unwrap_or_default();
+        match (attempt.parse(), number.parse()) {
+            (Ok(attempt), Ok(number)) => Ok(Self { attempt, number }),
+            _ => Err(Error::invalid_field("after", "must be a position such as 2-17")),
+        }
+    }
+}
+
+/// One piece of a task's live output.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Chunk<T> {
+    /// What the handler emitted.
+    pub value: T,
+    /// The output starts over: discard the chunks before this one.
+    pub first: bool,
+    /// Where another read can resume.
+    pub position: Position,
+    /// When it was written, by the worker's clock.
+    pub at: SystemTime,
+    /// How many chunks just before it were dropped.
+    pub missed: u64,
+}
+
+/// One line of a task's log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LogLine {
+    /// The line.
+    pub text: String,
+    /// Its severity.
+    pub level: LogLevel,
+    /// Where another read can resume.
+    pub position: Position,
+    /// When it was written, by the worker's clock.
+    pub at: SystemTime,
+    /// How many lines just before it were dropped.
+    pub missed: u64,
+}
+
+impl Client {
+    /// Streams a task's live output until the task has ended, however it did. Goes on through
+    /// retries, waits and failovers.
+    pub fn follow<T: DeserializeOwned + 'static>(
+        &self,
+        task: impl Into<TaskRef>,
+    ) -> Feed<Chunk<T>> {
+        Feed::new(self, task.into(), proto::Feed::Live, |codec, raw| {
+            let Chunk { value, first, position, at, missed } = raw;
+            let value = payload::decode(codec, &value.content, &value.content_type)?;
+            Ok(Chunk { value, first, position, at, missed })
+        })
+    }
+
+    /// Streams the lines that a task's attempts have logged so far; see [`Feed::follow`].
+    pub fn logs(&self, task: impl Into<TaskRef>) -> Feed<LogLine> {
+        Feed::new(self, task.into(), proto::Feed::Log, |_, raw| {
+            let text = String::from_utf8_lossy(&raw.value.content).into_owned();
+            let level = LogLevel::from_number(raw.value.level).unwrap_or(LogLevel::Info);
+            Ok(LogLine { text, level, position: raw.position, at: raw.at, missed: raw.missed })
+        })
+    }
+}
+
+type Convert<T> = fn(&dyn Codec, Chunk<proto::FeedEntry>) -> Result<T>;
+
+/// A stream of log lines or chunks. Set its options before the first read. It ends after a call that
+/// failed for good.
+#[must_use = "a feed does nothing until it is read"]
+pub struct Feed<T> {
+    client: Client,
+    convert: Convert<T>,
+    request: proto::ReadFeedRequest,
+    only_attempt: u32,
+    follows: bool,
+    poller: Option<Arc<Poller>>,
+    call: Option<BoxFuture<'static, Result<proto::FeedPart>>>,
+    /// The last answer; `first` and `missed` are those of the next entry.
+    part: proto::FeedPart,
+    entries: std::vec::IntoIter<proto::FeedEntry>,
+    is_over: bool,
+}
+
+impl<T> fmt::Debug for Feed<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Feed")
+    }
+}
+
+impl Feed<LogLine> {
+    /// Waits for further lines until the task has ended.
+    pub fn follow(self) -> Self {
+        Self { follows: true, ..self }
+    }
+
+    /// Reads the lines of one attempt only.
+    pub fn attempt(self, attempt: u32) -> Self {
+        Self { only_attempt: attempt, ..self }.after(Position { attempt, number: 0 })
+    }
+
+    /// Skips to the last so many lines.
+    pub fn last(mut self, count: u32) -> Self {
+        self.request.last = count;
+        self
+    }
+}
+
+impl<T> Feed<T> {
+    fn new(client: &Client, task: TaskRef, feed: proto::Feed, convert: Convert<T>) -> Self {
+        let (task, wait_s) = (Some(write_ref(task)), Some(0.0));
+        Self {
+            client: client.clone(),
+            convert,
+            request: proto::ReadFeedRequest {
+                task,
+                feed: feed.into(),
+                wait_s,
+                ..Default::default()
+            },
+            only_attempt: 0,
+            follows: feed == proto::Feed::Live,
+            poller: (feed == proto::Feed::Live).then(|| Arc::clone(&client.caller.poller)),
+            call: None,
+            part: proto::FeedPart::default(),
+            entries: Vec::new().into_iter(),
+            is_over: false,
+        }
+    }
+
+    /// Skips everything up to and including a position.
+    pub fn after(mut self, position: Position) -> Self {
+        let proto::ReadFeedRequest { attempt, after, .. } = &mut self.request;
+        (*attempt, *after) = (*attempt, *after).max((position.attempt, position.number));
+        self
+    }
+
+    /// The next entry. The future may be dropped without losing one.
+    pub async fn next(&mut self) -> Option<Result<T>> {
+        StreamExt::next(self).await
+    }
+
+    fn accept(&mut self, part: proto::FeedPart) -> Result<()> {
+        if self.only_attempt > 0 && part.attempt > self.only_attempt {
+            self.is_over = true;
+            return Ok(());
+        }
+        let list = proto::FeedEntries::decode(part.entries.clone());
+        let entries = list.map_err(|_| missing("readable entries"))?.entries;
+        self.is_over = part.ended != 0 || (entries.is_empty() && !self.follows);
+        self.request.last = 0;
+        if part.task_id != 0 {
+            self.request.task = Some(write_ref(part.task_id.into())); // Keys can be reused.
+        }
+        (self.part, self.entries) = (part, entries.into_iter());
+        Ok(())
+    }
+
+    fn advance(&mut self, value: proto::FeedEntry) -> Result<T> {
+        let Self { part, request, .. } = self;
+        let raw = Chunk {
+            first: !part.continues && (part.attempt != request.attempt || request.after == 0),
+            position: Position { attempt: part.attempt, number: part.first },
+            at: instant_of(value.at_unix_ns),
+            missed: std::mem::take(&mut part.missed),
+            value,
+        };
+        (request.attempt, request.after) = (part.attempt, part.first);
+        part.first = part.first.saturating_add(1);
+        (self.convert)(self.client.caller.options.codec.as_ref(), raw)
+    }
+}
+
+impl<T> Stream for Feed<T> {
+    type Item = Result<T>;
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let this = self.get_mut();
+        while this.entries.len() == 0 && !this.is_over {
+            let begin = || {
+                let (caller, after) = (&this.client.caller, this.request.after);
+                let polled = this.poller.as_ref().and_then(|p| p.next(caller, &this.part, after));
+                fetch(this.client.clone(), this.request.clone(), this.follows, polled).boxed()
+            };
+            let part = ready!(this.call.get_or_insert_with(begin).poll_unpin(context));
+            this.call = None;
+            if let Err(error) = part.and_then(|part| this.accept(part)) {
+                this.is_over = true;
+                return Poll::Ready(Some(Err(error)));
+            }
+        }
+        Poll::Ready(this.entries.next().map(|entry| this.advance(entry)))
+    }
+}
+
+/// Has no deadline when following.
+async fn fetch(
+    mut client: Client,
+    mut request: proto::ReadFeedRequest,
+    follows: bool,
+    polled: Option<oneshot::Receiver<proto::FeedPart>>,
+) -> Result<proto::FeedPart> {
+    if let Some(Ok(part)) = OptionFuture::from(polled).await {
+        return Ok(part);
+    }
+    if follows {
+        let slice = client.caller.options.max_wait.min(FOREVER);
+        (request.wait_s, client.deadline) = (Some(slice.as_secs_f64()), slice + SLICE_ROOM);
+    }
+    let mut delays = Delays::new(&client.caller.options);
+    loop {
+        match client.ask("read_feed", rpc!(tasks, read_feed), request.clone(), true).await {
+            Err(error) if follows && is_transient(&error) => {
+                tokio::time::sleep(delays.next(Some(&error))).await;
+            }
+            answer => return answer,
+        }
+    }
+}
+
+fn is_transient(error: &Error) -> bool {
+    let is_busy = error.reason() == Some(ErrorReason::TooManyRequests);
+    is_busy || error.is_unavailable() || error.is_deadline()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::options::ClientOptions;
+    use crate::scripted::{ScriptedServer, refusal, soon};
+
+    #[tokio::test]
+    async fn following_outlasts_a_busy_server() {
+        let server = ScriptedServer::start().await;
+        let busy = refusal(tonic::Code::ResourceExhausted, "too_many_requests");
+        server.reply::<proto::FeedPart>("read_feed", Err(busy));
+        let ended = proto::TaskStatus::Succeeded.into();
+        server.reply("read_feed", Ok(proto::FeedPart { ended, ..Default::default() }));
+        let options = ClientOptions { endpoint: server.endpoint(), ..Default::default() };
+        let client = Client::new(options).unwrap();
+        assert!(soon(client.follow::<String>(1).next()).await.is_none());
+        assert_eq!(server.requests::<proto::ReadFeedRequest>("read_feed").len(), 2);
+    }
+}

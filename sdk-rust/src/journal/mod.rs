@@ -1,0 +1,468 @@
+//! One attempt's view of its task's journal.
+//!
+//! The first failed step, misuse or suspension becomes the attempt's verdict: every later call
+//! repeats it, and it replaces whatever the handler returns (WP-53 to WP-55).
+
+pub(crate) mod entries;
+pub(crate) mod error;
+mod ledger;
+mod running_steps;
+
+use std::collections::HashSet;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::atomic::Ordering;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::task::{Poll, Waker};
+
+use prost::Message as _;
+use serde::de::DeserializeOwned;
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+use crate::attempt::Attempt;
+use crate::attempt::running::RunningAttempt;
+use crate::handler_error::{Ending, HandlerError};
+use crate::journal::entries::{Entries, Key, Namespace, call_name, is_open_step};
+use crate::journal::error::JournalError;
+use crate::journal::ledger::Ledger;
+use crate::journal::running_steps::RunningSteps;
+use crate::payload::{self, Encoded};
+use crate::proto::journal_wait::What;
+use crate::proto::{self, EntryKind, EntryState, JournalEntry};
+
+/// The protocol version with steps and waits.
+pub(crate) const JOURNALS_SINCE: u32 = 5;
+/// The protocol version with step retries, `first`, compensations and restarts.
+pub(crate) const WORKFLOWS_SINCE: u32 = 6;
+pub(crate) const NAME_RULE: &str = "a name has 1 to 256 characters and no control characters";
+const BRANCH_ADVICE: &str = "to wait in concurrent branches, use a subtask for each branch";
+
+pub(crate) fn is_name(name: &str) -> bool {
+    (1..=256).contains(&name.chars().count()) && !name.contains(char::is_control)
+}
+
+/// What the session allows at the moment.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Limits {
+    pub(crate) version: u32,
+    pub(crate) is_stopping: bool,
+    /// Of one report.
+    pub(crate) max_bytes: usize,
+    pub(crate) journal_rows: u32,
+    pub(crate) journal_bytes: u64,
+}
+
+/// A call of the handler, for the checks that each begins with.
+#[derive(Clone, Copy)]
+pub(crate) struct Call<'a> {
+    /// What messages call it.
+    pub(crate) what: &'static str,
+    pub(crate) name: &'a str,
+    /// The protocol version that it needs.
+    pub(crate) since: u32,
+}
+
+#[derive(Default)]
+pub(crate) struct Journal {
+    state: Mutex<State>,
+    /// May be locked while `state` is, not the other way round.
+    ledger: Mutex<Ledger>,
+    /// Held while a record is counted and queued, so that both have the same order.
+    sending: Mutex<()>,
+    /// Cancelled once the handler has returned or will not be polled again.
+    closed: CancellationToken,
+    /// Notified when the last running step ends.
+    pub(crate) became_idle: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    entries: Entries,
+    used: HashSet<Key>,
+    running: RunningSteps,
+    verdict: Option<Ending>,
+    /// A step was dropped unfinished. This becomes the verdict unless the handler fails by itself.
+    dropped: Option<Ending>,
+    /// Errors that the handler has received.
+    deliveries: u64,
+    /// A wait is pending until the handler is dropped.
+    is_parked: bool,
+    /// Some call waits for the handler to be dropped, whatever the verdict has become since.
+    has_parked_calls: bool,
+}
+
+impl State {
+    fn decide(&mut self, verdict: Ending) -> JournalError {
+        match self.verdict.get_or_insert(verdict) {
+            Ending::Suspended(_) | Ending::Restarted(_) => JournalError::Suspended,
+            other => JournalError::AttemptEnded(HandlerError(other.clone()).to_string()),
+        }
+    }
+
+    fn refuse(&mut self, call: Call<'_>, problem: &str) -> JournalError {
+        self.decide(Ending::Permanent(format!("{} {:?} {problem}", call.what, call.name)))
+    }
+
+    fn admit(&mut self, attempt: &Attempt, call: Call<'_>) -> Result<(), JournalError> {
+        if let Some(dropped) = self.dropped.take() {
+            self.verdict.get_or_insert(dropped);
+        }
+        let problem = if self.is_parked {
+            // Otherwise `select!` over two waits would silently wait for the first alone.
+            self.verdict = None;
+            format!(
+                "began beside a wait: one wait at a time, or several in all() or first(); {BRANCH_ADVICE}"
+            )
+        } else if self.verdict.is_some() || attempt.run.stop().is_some() {
+            return Err(self.decide(Ending::Stopped));
+        } else if attempt.run.journal().closed.is_cancelled() {
+            return Err(JournalError::AttemptEnded("the handler has returned".to_owned()));
+        } else if attempt.host.limits().version < call.since {
+            self.refuse(call, &format!("is {}", JournalError::Unsupported));
+            return Err(JournalError::Unsupported);
+        } else if !is_name(call.name) {
+            format!("is invalid: {NAME_RULE}")
+        } else if let Some(outer) = attempt.current_step() {
+            format!("is inside step {:?}: steps do not nest", outer.name)
+        } else {
+            return Ok(());
+        };
+        Err(self.refuse(call, &problem))
+    }
+
+    /// Begins a call that has an entry, and returns that if it is recorded.
+    fn claim(
+        &mut self,
+        attempt: &Attempt,
+        namespace: Namespace,
+        call: Call<'_>,
+    ) -> Result<Option<JournalEntry>, JournalError> {
+        self.admit(attempt, call)?;
+        let key = (namespace, call.name.to_owned());
+        let entry = self.entries.take(&key);
+        if !self.used.insert(key) {
+            return Err(self.refuse(call, "is used twice; in a loop, add the index to its name"));
+        }
+        attempt.run.journal().ledger().begin_call();
+        Ok(entry)
+    }
+
+    fn refuse_other_kind(&mut self, call: Call<'_>) -> JournalError {
+        self.refuse(call, "is recorded as another kind; give it a new name")
+    }
+
+    fn suspend(&mut self, attempt: &Attempt, call: Call<'_>, open: proto::Suspend) -> JournalError {
+        let (size, limit) = (open.encoded_len(), attempt.host.limits().max_bytes);
+        if let Some(step) = self.running.any_name() {
+            let problem = format!("began while step {step:?} is running; {BRANCH_ADVICE}");
+            self.refuse(call, &problem)
+        } else if size > limit {
+            self.decide(Ending::Permanent(format!("waits too large ({size} > {limit})")))
+        } else {
+            self.decide(Ending::Suspended(open))
+        }
+    }
+}
+
+pub(crate) enum Begun {
+    Recorded(Box<JournalEntry>),
+    /// The caller runs the step, then calls [`Journal::end_step`].
+    New(NewStep),
+}
+
+pub(crate) struct NewStep {
+    /// Cancelled by the step's receipt.
+    pub(crate) durable: CancellationToken,
+    /// Receipts that the attempt had when the step began.
+    pub(crate) receipts: u32,
+    pub(crate) failed_tries: u32,
+}
+
+impl Journal {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn ledger(&self) -> MutexGuard<'_, Ledger> {
+        self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn with_entries<T>(&self, read: impl FnOnce(&mut Entries) -> T) -> T {
+        read(&mut self.state().entries)
+    }
+
+    // --- the verdict -------------------------------------------------------------------------------
+
+    /// Sets the verdict unless there is one, and returns the error for the one that counts.
+    pub(crate) fn decide(&self, verdict: Ending) -> JournalError {
+        self.state().decide(verdict)
+    }
+
+    pub(crate) fn fail(&self, message: String) -> JournalError {
+        self.decide(Ending::Permanent(message))
+    }
+
+    /// A step's function has failed the attempt. That replaces a restart or a stop's suspension
+    /// that was waiting for the step.
+    pub(crate) fn fail_step(
+        &self,
+        name: &str,
+        ending: Ending,
+        retry: Option<proto::StepRetry>,
+    ) -> JournalError {
+        let mut state = self.state();
+        self.ledger().note_failed_step(name, retry);
+        state
+            .verdict
+            .take_if(|verdict| verdict.is_suspension() && !matches!(ending, Ending::Stopped));
+        state.decide(ending)
+    }
+
+    /// A step was dropped, so the handler has not seen what a replay would return.
+    pub(crate) fn note_dropped(&self, name: &str) {
+        let message = format!(
+            "step {name:?} was dropped before it ended, as by select! or a timeout around it; to \
+             limit its time, use the step timeout (Step::timeout)"
+        );
+        self.state().dropped.get_or_insert(HandlerError::retryable(message).0);
+        self.ledger().note_failed_step(name, None);
+    }
+
+    /// What replaces the handler's own result, if anything does.
+    pub(crate) fn verdict(&self, has_succeeded: bool) -> Option<HandlerError> {
+        let state = self.state();
+        let dropped = state.dropped.as_ref().filter(|_| has_succeeded);
+        state.verdict.as_ref().or(dropped).cloned().map(HandlerError)
+    }
+
+    pub(crate) fn deliveries(&self) -> u64 {
+        self.state().deliveries
+    }
+
+    pub(crate) fn note_delivery(&self) {
+        self.state().deliveries += 1;
+    }
+
+    // --- steps -------------------------------------------------------------------------------------
+
+    /// Begins a step or a compensation.
+    pub(crate) fn begin_step(
+        &self,
+        attempt: &Attempt,
+        call: Call<'_>,
+        kind: EntryKind,
+    ) -> Result<Begun, JournalError> {
+        let mut state = self.state();
+        let failed_tries = match state.claim(attempt, Namespace::Step, call)? {
+            Some(entry) if entry.kind() != kind => return Err(state.refuse_other_kind(call)),
+            Some(entry) if is_open_step(&entry) => entry.tries,
+            Some(entry) => {
+                if kind == EntryKind::Step && entry.state() == EntryState::Failed {
+                    self.ledger().withhold(call.name, &entry.error_type);
+                }
+                return Ok(Begun::Recorded(Box::new(entry)));
+            }
+            None => 0,
+        };
+        if attempt.host.limits().is_stopping {
+            return Err(state.decide(Ending::Suspended(proto::Suspend::default()))); // WP-57
+        }
+        let receipts = self.ledger().receipts;
+        Ok(Begun::New(NewStep { durable: state.running.begin(call.name), receipts, failed_tries }))
+    }
+
+    pub(crate) fn send(&self, attempt: &Attempt, step: &NewStep, mut record: proto::StepRecord) {
+        let _in_order = self.sending.lock().unwrap_or_else(PoisonError::into_inner);
+        self.ledger().add_record(&mut record, step.receipts);
+        attempt.host.record(&attempt.run, record);
+    }
+
+    /// A record is durable.
+    pub(crate) fn confirm(&self, record: &proto::StepRecord) {
+        self.ledger().confirm(record);
+        self.state().running.confirm(&record.name);
+    }
+
+    pub(crate) fn end_step(&self, name: &str) {
+        self.state().running.end(name);
+        if self.is_idle() {
+            self.became_idle.notify_waiters();
+        }
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.state().running.is_empty()
+    }
+
+    pub(crate) fn note_poll(&self, name: &str, waker: &Waker) {
+        self.state().running.note_poll(name, waker);
+    }
+
+    /// See [`RunningSteps::probe`].
+    pub(crate) fn probe_steps(&self) -> Option<u64> {
+        self.state().running.probe()
+    }
+
+    // --- waits -------------------------------------------------------------------------------------
+
+    /// Returns the entries if all waits are over, and otherwise suspends the attempt.
+    pub(crate) fn begin_waits(
+        &self,
+        attempt: &Attempt,
+        waits: Vec<proto::JournalWait>,
+    ) -> Result<Vec<JournalEntry>, JournalError> {
+        let mut state = self.state();
+        let (mut over, mut open) = (Vec::new(), proto::Suspend::default());
+        for wait in waits {
+            let call = Call { what: "wait", name: &wait.name, since: JOURNALS_SINCE };
+            match state.claim(attempt, Namespace::Wait, call)? {
+                Some(entry) if !entry.first.is_empty() || !is_entry_of(&entry, &wait) => {
+                    return Err(state.refuse_other_kind(call));
+                }
+                Some(entry) if entry.state() != EntryState::Open => over.push(entry),
+                _ => open.waits.push(wait),
+            }
+        }
+        let Some(name) = open.waits.first().map(|wait| wait.name.clone()) else {
+            self.deliver_waits(&over);
+            return Ok(over);
+        };
+        Err(state.suspend(attempt, Call { what: "wait", name: &name, since: JOURNALS_SINCE }, open))
+    }
+
+    /// Returns the winner's entry if there is one, and otherwise suspends the attempt (WP-85).
+    pub(crate) fn begin_first(
+        &self,
+        attempt: &Attempt,
+        name: &str,
+        waits: Vec<proto::JournalWait>,
+    ) -> Result<Vec<JournalEntry>, JournalError> {
+        let mut state = self.state();
+        let call = Call { what: "first", name, since: WORKFLOWS_SINCE };
+        let entry = state.claim(attempt, Namespace::Wait, call)?;
+        let Some(winner) = entry.filter(|entry| entry.state() != EntryState::Open) else {
+            let open = proto::Suspend { waits, first: name.to_owned(), lease: 0 };
+            return Err(state.suspend(attempt, call, open));
+        };
+        if winner.first.is_empty() {
+            return Err(state.refuse_other_kind(call));
+        }
+        if !waits.iter().any(|wait| is_entry_of(&winner, wait)) {
+            let problem = format!("was won by {:?}, which is not among its waits", winner.name);
+            return Err(state.refuse(call, &problem));
+        }
+        let over = vec![winner];
+        self.deliver_waits(&over);
+        Ok(over)
+    }
+
+    fn deliver_waits(&self, over: &[JournalEntry]) {
+        for entry in over.iter().filter(|entry| entry.state() != EntryState::Done) {
+            self.ledger().deliver_wait(call_name(entry));
+        }
+    }
+
+    /// Ends the attempt with a restart, once no step is running (WP-87).
+    pub(crate) fn restart(&self, attempt: &Attempt, payload: Encoded) -> JournalError {
+        let mut state = self.state();
+        let call = Call { what: "call", name: "restart", since: WORKFLOWS_SINCE };
+        match state.admit(attempt, call) {
+            Ok(()) => state.decide(Ending::Restarted(payload)),
+            Err(error) => error,
+        }
+    }
+
+    // --- the end -----------------------------------------------------------------------------------
+
+    /// Lets no further call begin, and waits for steps that outlive the handler, so that no retry
+    /// runs beside them.
+    pub(crate) async fn close(&self, run: &RunningAttempt) {
+        self.state().is_parked = false;
+        self.closed.cancel();
+        let idle = poll_fn(|context| {
+            run.handler_waker.register(context.waker());
+            if self.is_idle() { Poll::Ready(()) } else { Poll::Pending }
+        });
+        run.cancelled.run_until_cancelled(idle).await;
+    }
+
+    /// Waits until the handler of a suspended attempt was dropped.
+    pub(crate) async fn park(&self, run: &RunningAttempt) {
+        {
+            let mut state = self.state();
+            state.has_parked_calls = true;
+            state.is_parked |= !self.closed.is_cancelled()
+                && matches!(&state.verdict, Some(Ending::Suspended(open)) if !open.waits.is_empty());
+        }
+        run.handler_waker.wake();
+        self.closed.cancelled().await;
+    }
+
+    /// True if the handler is to be dropped now. Calls from its destructors are then no misuse.
+    fn begins_unwinding(&self) -> bool {
+        let mut state = self.state();
+        let is_suspended = state.verdict.as_ref().is_some_and(Ending::is_suspension);
+        let unwinds = std::mem::take(&mut state.is_parked)
+            || (state.running.is_empty() && (is_suspended || state.has_parked_calls));
+        if unwinds {
+            self.closed.cancel();
+        }
+        unwinds
+    }
+}
+
+fn is_entry_of(entry: &JournalEntry, wait: &proto::JournalWait) -> bool {
+    // The entries of a fake journal have no kind.
+    entry.name == wait.name && (entry.kind == 0 || entry.kind() == kind_of(wait))
+}
+
+pub(crate) fn kind_of(wait: &proto::JournalWait) -> EntryKind {
+    match wait.what {
+        Some(What::Signal(_)) => EntryKind::Receive,
+        Some(What::Subtask(_)) => EntryKind::Subtask,
+        None => EntryKind::Sleep,
+    }
+}
+
+/// Polls a handler until it returns or the attempt is suspended; the caller then drops it.
+pub(crate) async fn until_suspended<T>(
+    run: &RunningAttempt,
+    mut handler: Pin<&mut impl Future<Output = Result<T, HandlerError>>>,
+) -> Result<T, HandlerError> {
+    let ended = poll_fn(|context| {
+        let polled = handler.as_mut().poll(context);
+        if polled.is_ready() || run.is_blocking.load(Ordering::Relaxed) {
+            return polled;
+        }
+        run.handler_waker.register(context.waker());
+        match run.used_journal() {
+            Some(journal) if journal.begins_unwinding() => {
+                Poll::Ready(Err(HandlerError::stopped()))
+            }
+            _ => Poll::Pending,
+        }
+    })
+    .await;
+    run.used_journal().and_then(|journal| journal.verdict(ended.is_ok())).map_or(ended, Err)
+}
+
+impl Attempt {
+    /// Decodes the content of an entry, or fails the task.
+    pub(crate) fn decode_entry<T: DeserializeOwned + 'static>(
+        &self,
+        entry: &JournalEntry,
+    ) -> Result<T, JournalError> {
+        payload::decode(self.host.codec(), &entry.content, &entry.content_type).map_err(|error| {
+            let (journal, name) = (self.run.journal(), &entry.name);
+            let what = if entry.kind() == EntryKind::Receive {
+                journal.ledger().note_undecodable_signal(call_name(entry));
+                // WP-54: servers below version 6 recognize this wording.
+                format!("the signal for '{name}'")
+            } else {
+                format!("the result of {name:?}")
+            };
+            journal.fail(format!("{what} is not decodable: {error}"))
+        })
+    }
+}

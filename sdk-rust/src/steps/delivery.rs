@@ -1,0 +1,92 @@
+//! Decides when the error of a step or wait reaches the handler.
+//!
+//! `try_join!` and `?` drop the other branches at the first error. So an error waits until no step
+//! is running, and no step is dropped between its effect and its record.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use crate::attempt::Attempt;
+use crate::journal::Journal;
+use crate::journal::error::JournalError;
+
+/// How often a held error checks that the steps it waits for are still being polled.
+const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// An error that the handler has not received yet.
+pub(crate) struct Held<'a> {
+    attempt: &'a Attempt,
+    error: JournalError,
+    /// The step, if the error is its recorded failure, and whether this attempt recorded that.
+    step: Option<(&'a str, bool)>,
+    /// The journal's count of delivered errors when this one arose.
+    deliveries: u64,
+}
+
+impl<'a> Held<'a> {
+    pub(crate) fn new(attempt: &'a Attempt, error: JournalError) -> Self {
+        Self { attempt, error, step: None, deliveries: attempt.run.journal().deliveries() }
+    }
+
+    /// Marks the error as the result of a step.
+    pub(crate) fn of_step(mut self, name: &'a str, is_new: bool) -> Self {
+        self.step = self.error.is_recorded().then_some((name, is_new));
+        self
+    }
+
+    pub(crate) async fn deliver(self) -> JournalError {
+        let run = &self.attempt.run;
+        if self.error == JournalError::Suspended && !run.is_blocking.load(Ordering::Relaxed) {
+            // Held until the handler was dropped, so that it cannot be taken for a failure.
+            run.cancelled.run_until_cancelled(run.journal().park(run)).await;
+        } else if self.attempt.current_step().is_none() {
+            // A replayed failure is ready at once, before the branches after it have begun.
+            tokio::task::yield_now().await;
+            run.cancelled.run_until_cancelled(until_idle(run.journal())).await;
+        }
+        self.release()
+    }
+
+    pub(crate) fn deliver_blocking(self) -> JournalError {
+        let Attempt { run, host } = self.attempt;
+        if !run.journal().is_idle() && self.attempt.current_step().is_none() {
+            host.runtime().block_on(run.cancelled.run_until_cancelled(until_idle(run.journal())));
+        }
+        self.release()
+    }
+
+    fn release(self) -> JournalError {
+        self.attempt.run.journal().note_delivery();
+        self.error.clone()
+    }
+}
+
+impl Drop for Held<'_> {
+    /// A timeout that takes the place of a step's failure must not be acted on: a replay would see
+    /// the failure. Being dropped for the error of another branch is no such case.
+    fn drop(&mut self) {
+        let journal = self.attempt.run.journal();
+        let Some((name, is_new)) = self.step else { return };
+        journal.ledger().deliver_step(name);
+        if journal.deliveries() == self.deliveries && (is_new || !journal.is_idle()) {
+            journal.note_dropped(name);
+        }
+    }
+}
+
+/// Waits until no step is running, or until none of them can go on before the caller does.
+async fn until_idle(journal: &Journal) {
+    let mut polls = None;
+    loop {
+        let idle = journal.became_idle.notified();
+        if journal.is_idle() {
+            return;
+        }
+        if tokio::time::timeout(PROBE_INTERVAL, idle).await.is_err() {
+            let before = std::mem::replace(&mut polls, journal.probe_steps());
+            if polls.is_some() && polls == before {
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! Restarts, with which a task outlives the limits of its journal.
+
+use serde::Serialize;
+
+use crate::attempt::Attempt;
+use crate::handler_error::HandlerError;
+use crate::journal::error::JournalError;
+use crate::payload::{self, Encoded};
+use crate::steps::delivery::Held;
+
+impl Attempt {
+    /// Ends the attempt and continues the task with this payload, an empty journal and a fresh
+    /// budget: `return attempt.restart(next).await`. The task keeps its id, key and unread signals;
+    /// its compensations are dropped. Running steps finish first.
+    ///
+    /// Like a wait, it drops the handler's future, so it never returns a value.
+    pub fn restart<T>(
+        &self,
+        payload: impl Serialize + 'static,
+    ) -> impl Future<Output = Result<T, HandlerError>> + Send {
+        let encoded = payload::encode(self.host.codec(), &payload);
+        async move { Err(Held::new(self, self.begin_restart(encoded)).deliver().await.into()) }
+    }
+
+    /// [`restart`](Self::restart) for handlers that block their thread. Return its error.
+    pub fn restart_blocking<T>(
+        &self,
+        payload: impl Serialize + 'static,
+    ) -> Result<T, HandlerError> {
+        let encoded = payload::encode(self.host.codec(), &payload);
+        Err(Held::new(self, self.begin_restart(encoded)).deliver_blocking().into())
+    }
+
+    /// How full the journal is, from 0 to 1, by rows or by bytes; 0 on servers before 0.4.
+    ///
+    /// The value grows from attempt to attempt, so a decision that depends on it belongs in a step.
+    #[must_use]
+    #[expect(clippy::cast_precision_loss, reason = "a fraction need not be exact")]
+    pub fn journal_fill(&self) -> f64 {
+        let (limits, lease) = (self.host.limits(), &self.run.message);
+        let share =
+            |used: u64, limit: u64| if limit == 0 { 0.0 } else { used as f64 / limit as f64 };
+        let ledger = self.run.journal().ledger();
+        let rows =
+            share(u64::from(lease.journal) + u64::from(ledger.records), limits.journal_rows.into());
+        rows.max(share(lease.journal_bytes + ledger.record_bytes, limits.journal_bytes)).min(1.0)
+    }
+
+    fn begin_restart(&self, payload: crate::Result<Encoded>) -> JournalError {
+        let (journal, limit) = (self.run.journal(), self.host.limits().max_bytes);
+        let problem = match payload {
+            Ok(encoded) if encoded.payload.len() <= limit => return journal.restart(self, encoded),
+            Ok(encoded) => format!("too large ({} > {limit})", encoded.payload.len()),
+            Err(error) => format!("not encodable: {error}"),
+        };
+        journal.fail(format!("restart: payload {problem}"))
+    }
+}

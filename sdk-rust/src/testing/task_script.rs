@@ -1,0 +1,240 @@
+//! What the outside world does while [`run_task`](super::run_task) runs a handler.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::SystemTime;
+
+use serde::Serialize;
+
+use super::{FakeAttempt, failed};
+use crate::errors::Result;
+use crate::handler_error::{Ending, HandlerError};
+use crate::journal::kind_of;
+use crate::payload::{self, Codec, Payload};
+use crate::proto::journal_wait::What;
+use crate::proto::{self, EntryState, JournalEntry, JournalWait};
+use crate::spec::TaskStatus;
+use crate::steps::run::Returned;
+use crate::task::Task;
+use crate::transport::convert::unix_ns;
+
+/// The server's default.
+const MAX_ATTEMPTS: u32 = 3;
+
+/// Results by name. They are used in order, and the last one repeats.
+struct Scripts<T>(BTreeMap<String, (Vec<T>, usize)>);
+
+impl<T> Default for Scripts<T> {
+    fn default() -> Self {
+        Self(BTreeMap::new())
+    }
+}
+
+impl<T: Clone> Scripts<T> {
+    fn add(&mut self, name: &str, result: T) {
+        self.0.entry(name.to_owned()).or_default().0.push(result);
+    }
+
+    fn next(&mut self, name: &str) -> Option<T> {
+        let (results, used) = self.0.get_mut(name)?;
+        *used += 1;
+        results.get(*used - 1).or(results.last()).cloned()
+    }
+
+    fn unused<'a>(&'a self, what: &'a str) -> impl Iterator<Item = String> + 'a {
+        let unused = self.0.iter().filter(|(_, (results, used))| *used < results.len());
+        unused.map(move |(name, _)| format!("{what} {name:?}"))
+    }
+}
+
+#[derive(Default)]
+pub(super) struct StepScripts(Mutex<Scripts<Result<Payload, Ending>>>);
+
+impl StepScripts {
+    fn scripts(&self) -> MutexGuard<'_, Scripts<Result<Payload, Ending>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn next(&self, name: &str, codec: &dyn Codec) -> Option<Returned> {
+        let result = self.scripts().next(name)?;
+        Some(result.map(|value| payload::encode(codec, &value)).map_err(HandlerError))
+    }
+}
+
+/// A task under test, with the signals that it gets and the results of its subtasks.
+///
+/// Several results for one step or subtask are used in order, and the last one repeats. Whatever is
+/// scripted must be used, so a misspelt name fails the test.
+#[must_use]
+pub struct TaskScript {
+    pub(super) attempt: FakeAttempt,
+    pub(super) max_attempts: u32,
+    pub(super) stop_at_restart: Option<usize>,
+    pub(super) steps: Arc<StepScripts>,
+    signals: BTreeMap<String, VecDeque<Payload>>,
+    subtasks: Scripts<Result<Payload, String>>,
+    time_outs: Scripts<()>,
+}
+
+impl fmt::Debug for TaskScript {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TaskScript").field("attempt", &self.attempt).finish_non_exhaustive()
+    }
+}
+
+impl Default for TaskScript {
+    fn default() -> Self {
+        FakeAttempt::default().into()
+    }
+}
+
+impl From<FakeAttempt> for TaskScript {
+    fn from(attempt: FakeAttempt) -> Self {
+        Self {
+            attempt,
+            max_attempts: MAX_ATTEMPTS,
+            stop_at_restart: None,
+            steps: Arc::default(),
+            signals: BTreeMap::new(),
+            subtasks: Scripts::default(),
+            time_outs: Scripts::default(),
+        }
+    }
+}
+
+impl TaskScript {
+    /// A task with a payload. For its other fields, convert a [`FakeAttempt`].
+    pub fn with_payload<T: Serialize + Send + Sync + 'static>(payload: T) -> Self {
+        FakeAttempt::with_payload(payload).into()
+    }
+
+    /// Sends a signal, which the next receive of its name takes.
+    pub fn signal<T: Serialize + Send + Sync + 'static>(mut self, name: &str, payload: T) -> Self {
+        self.signals.entry(name.to_owned()).or_default().push_back(Payload::new(payload));
+        self
+    }
+
+    /// Lets the wait or `first` of this name reach its time limit, although a signal or subtask is
+    /// scripted that it could take.
+    pub fn time_out(mut self, name: &str) -> Self {
+        self.time_outs.add(name, ());
+        self
+    }
+
+    /// Gives the output of the subtask with this name, or of all subtasks of this kind.
+    pub fn subtask<T: Serialize + Send + Sync + 'static>(mut self, name: &str, output: T) -> Self {
+        self.subtasks.add(name, Ok(Payload::new(output)));
+        self
+    }
+
+    /// Gives the output of all subtasks of a [`Task`].
+    pub fn subtask_of<T: Task>(self, output: T::Output) -> Self {
+        self.subtask(T::KIND, output)
+    }
+
+    /// Lets the subtask with this name, or all of this kind, fail.
+    pub fn fail_subtask(mut self, name: &str, message: &str) -> Self {
+        self.subtasks.add(name, Err(message.to_owned()));
+        self
+    }
+
+    /// Makes a step return this value without calling its function.
+    pub fn step<T: Serialize + Send + Sync + 'static>(self, name: &str, result: T) -> Self {
+        self.steps.scripts().add(name, Ok(Payload::new(result)));
+        self
+    }
+
+    /// Makes a step fail with this error without calling its function.
+    pub fn fail_step(self, name: &str, error: HandlerError) -> Self {
+        self.steps.scripts().add(name, Err(error.0));
+        self
+    }
+
+    /// Sets the task's attempt budget; the default is 3, as on a server.
+    pub fn max_attempts(self, max_attempts: u32) -> Self {
+        Self { max_attempts, ..self }
+    }
+
+    /// Stops an endless task at its `count`th restart, with the status [`TaskStatus::Ready`].
+    pub fn stop_at_restart(self, count: usize) -> Self {
+        Self { stop_at_restart: Some(count), ..self }
+    }
+
+    pub(super) fn unused(&self) -> Vec<String> {
+        let unread = self.signals.iter().filter(|(_, queue)| !queue.is_empty());
+        let mut unused: Vec<String> = self.steps.scripts().unused("step").collect();
+        unused.extend(unread.map(|(name, _)| format!("signal {name:?}")));
+        unused.extend(self.subtasks.unused("subtask").chain(self.time_outs.unused("time-out")));
+        unused
+    }
+
+    /// Ends all waits of a suspension, or the winner of its `first`.
+    pub(super) fn end_waits(&mut self, open: &proto::Suspend) -> Result<Vec<JournalEntry>> {
+        if open.first.is_empty() {
+            let each = |wait: &JournalWait| self.end_first(&wait.name, std::slice::from_ref(wait));
+            return open.waits.iter().map(each).collect();
+        }
+        let winner = self.end_first(&open.first, &open.waits)?;
+        Ok(vec![JournalEntry { first: open.first.clone(), ..winner }])
+    }
+
+    /// The first wait with a scripted result wins, or else the one with the earliest limit.
+    fn end_first(&mut self, name: &str, waits: &[JournalWait]) -> Result<JournalEntry> {
+        if self.time_outs.next(name).is_none() {
+            for wait in waits {
+                if let Some(result) = self.scripted_result(wait) {
+                    return self.entry_with(wait, result);
+                }
+            }
+        }
+        let limits = waits.iter().filter_map(|wait| Some((seconds_left(wait)?, wait)));
+        let (_, wait) =
+            limits.min_by(|left, right| left.0.total_cmp(&right.0)).ok_or_else(|| {
+                failed(format!("the task waits for ever at {name:?}: script its signal or subtask"))
+            })?;
+        Ok(entry_in(
+            wait,
+            if wait.what.is_some() { EntryState::TimedOut } else { EntryState::Done },
+        ))
+    }
+
+    fn scripted_result(&mut self, wait: &JournalWait) -> Option<Result<Payload, String>> {
+        match wait.what.as_ref()? {
+            What::Signal(signal) => self.signals.get_mut(signal)?.pop_front().map(Ok),
+            What::Subtask(spec) => {
+                self.subtasks.next(&wait.name).or_else(|| self.subtasks.next(&spec.kind))
+            }
+        }
+    }
+
+    fn entry_with(
+        &self,
+        wait: &JournalWait,
+        result: Result<Payload, String>,
+    ) -> Result<JournalEntry> {
+        Ok(match result {
+            Ok(value) => {
+                let encoded = payload::encode(self.attempt.codec.as_ref(), &value)?;
+                let (content, content_type) = (encoded.payload.into(), encoded.content_type);
+                JournalEntry { content, content_type, ..entry_in(wait, EntryState::Done) }
+            }
+            Err(message) => {
+                let status = TaskStatus::Failed.number();
+                JournalEntry { message, status, ..entry_in(wait, EntryState::Failed) }
+            }
+        })
+    }
+}
+
+fn entry_in(wait: &JournalWait, state: EntryState) -> JournalEntry {
+    let (name, kind) = (wait.name.clone(), kind_of(wait).into());
+    JournalEntry { name, kind, state: state.into(), ..Default::default() }
+}
+
+/// Time until a wait's limit, if it has one.
+#[expect(clippy::cast_precision_loss, reason = "only orders limits")]
+pub(super) fn seconds_left(wait: &JournalWait) -> Option<f64> {
+    let now = unix_ns(SystemTime::now()).unwrap_or_default();
+    wait.limit_s.or(wait.limit_unix_ns.map(|limit| limit.saturating_sub(now) as f64 / 1e9))
+}

@@ -1,0 +1,7 @@
+//! Connections, calls and the conversion of messages, for clients and workers alike.
+
+pub(crate) mod calls;
+pub(crate) mod columns;
+pub(crate) mod connection;
+pub(crate) mod convert;
+pub(crate) mod endpoint;

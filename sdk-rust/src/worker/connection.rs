@@ -1,0 +1,204 @@
+//! Runs a session over gRPC streams, following the reconnect policy.
+//!
+//! One place at a time: waiting, opening a stream, reading one, or over. Each stream has a
+//! connection of its own (RR-08, RR-09).
+
+use std::sync::Arc;
+
+use futures_util::future::{BoxFuture, pending};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::metadata::{AsciiMetadataValue, MetadataMap};
+use tonic::transport::Channel;
+use tonic::{Code, Response, Status, Streaming};
+
+use crate::errors::{Error, ErrorReason};
+use crate::options::ConnectOptions;
+use crate::proto;
+use crate::transport::calls::clients;
+use crate::transport::connection::{
+    SHARD_ENDPOINT_KEY, bearer, call_error, dial, is_broken_connection, request_of,
+};
+use crate::transport::endpoint::Endpoint;
+use crate::worker::fetch::Fetcher;
+use crate::worker::reconnect::{Event, Moment};
+use crate::worker::session::SendQueue;
+
+/// What came of the connection's present place.
+pub(crate) enum ConnectionEvent {
+    /// The wait is over.
+    Elapsed,
+    /// The server said something.
+    Message(Box<proto::ServerMessage>),
+    /// The stream ended, or there was no connection.
+    Ended(Event),
+}
+
+enum State {
+    Waiting(Moment),
+    Opening(BoxFuture<'static, Opened>),
+    Open(Box<Stream>),
+    Over,
+}
+
+type Opened = std::result::Result<(Channel, Response<Streaming<proto::ServerMessage>>), Failed>;
+
+enum Failed {
+    Unreachable(Error),
+    Refused(Status),
+}
+
+struct Stream {
+    inbound: Streaming<proto::ServerMessage>,
+    initial: MetadataMap,
+}
+
+/// One worker's way to its servers.
+pub(crate) struct WorkerConnection {
+    options: ConnectOptions,
+    epoch: Instant,
+    state: State,
+    endpoint: Endpoint,
+    credential: Option<AsciiMetadataValue>,
+    send_queue: Option<SendQueue>,
+    fetcher: Arc<Fetcher>,
+}
+
+impl WorkerConnection {
+    pub(crate) fn new(options: ConnectOptions, epoch: Instant, fetcher: Arc<Fetcher>) -> Self {
+        let endpoint = options.endpoint.clone();
+        Self {
+            options,
+            epoch,
+            state: State::Over,
+            endpoint,
+            credential: None,
+            send_queue: None,
+            fetcher,
+        }
+    }
+
+    /// Where the present or last stream is.
+    pub(crate) fn endpoint(&self) -> String {
+        self.endpoint.to_string()
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        matches!(self.state, State::Open(_))
+    }
+
+    /// True while a stream is open or being opened.
+    pub(crate) fn is_active(&self) -> bool {
+        matches!(self.state, State::Opening(_) | State::Open(_))
+    }
+
+    /// True when no stream will come unless one is opened.
+    pub(crate) fn is_over(&self) -> bool {
+        matches!(self.state, State::Over)
+    }
+
+    /// Where a session writes to.
+    pub(crate) fn send_queue(&self) -> Option<SendQueue> {
+        self.send_queue.clone()
+    }
+
+    /// Does nothing until then.
+    pub(crate) fn wait(&mut self, until: Moment) {
+        self.state = State::Waiting(until);
+    }
+
+    /// Begins a stream on a fresh connection, with `first` as its first message.
+    pub(crate) fn open(
+        &mut self,
+        endpoint: Endpoint,
+        may_send_token: bool,
+        first: proto::WorkerMessage,
+    ) {
+        let token = self.options.token.as_deref().filter(|_| may_send_token);
+        let credential = token.and_then(bearer);
+        let (send_queue, messages) = mpsc::unbounded_channel();
+        // The receiver is at hand, so this cannot fail.
+        let _ = send_queue.send(first);
+        self.send_queue = Some(send_queue);
+        self.endpoint = endpoint.clone();
+        self.credential.clone_from(&credential);
+        let options = self.options.clone();
+        self.state = State::Opening(Box::pin(async move {
+            let channel = dial(&options, &endpoint).await.map_err(Failed::Unreachable)?;
+            let request = request_of(UnboundedReceiverStream::new(messages), credential.as_ref());
+            let answer = clients::workers(channel.clone()).work(request).await;
+            Ok((channel, answer.map_err(Failed::Refused)?))
+        }));
+    }
+
+    /// Ends this side of the stream; the server ends the other (WP-44).
+    pub(crate) fn half_close(&mut self) {
+        self.send_queue = None;
+    }
+
+    /// Ends everything now.
+    pub(crate) fn abandon(&mut self) {
+        self.leave();
+    }
+
+    fn leave(&mut self) {
+        self.state = State::Over;
+        self.send_queue = None;
+        self.fetcher.set(None);
+    }
+
+    /// Waits for what comes next. The future may be dropped and called for again.
+    pub(crate) async fn next(&mut self) -> ConnectionEvent {
+        loop {
+            let event = match &mut self.state {
+                State::Waiting(until) => {
+                    tokio::time::sleep_until(self.epoch + *until).await;
+                    return ConnectionEvent::Elapsed;
+                }
+                State::Over => pending().await,
+                State::Opening(opening) => match opening.await {
+                    Ok((channel, answer)) => {
+                        let (initial, inbound, _) = answer.into_parts();
+                        self.fetcher.set(Some((channel, self.credential.clone())));
+                        self.state = State::Open(Box::new(Stream { inbound, initial }));
+                        continue;
+                    }
+                    Err(Failed::Unreachable(error)) => Event::Ended {
+                        code: Code::Unavailable,
+                        not_leader: false,
+                        message: error.to_string(),
+                    },
+                    Err(Failed::Refused(status)) => event_of(&status, None),
+                },
+                State::Open(stream) => match stream.inbound.message().await {
+                    Ok(Some(message)) => return ConnectionEvent::Message(Box::new(message)),
+                    Ok(None) => Event::Ended {
+                        code: Code::Ok,
+                        not_leader: false,
+                        message: "the server ended the stream".to_owned(),
+                    },
+                    Err(status) => event_of(&status, Some(&stream.initial)),
+                },
+            };
+            self.leave();
+            return ConnectionEvent::Ended(event);
+        }
+    }
+}
+
+/// What the end of a stream means. The endpoint of a redirect may come with either metadata.
+fn event_of(status: &Status, initial: Option<&MetadataMap>) -> Event {
+    let error = call_error(status, initial);
+    let code = if is_broken_connection(status) { Code::Unavailable } else { status.code() };
+    match error.details().get(SHARD_ENDPOINT_KEY) {
+        Some(endpoint) if code == Code::FailedPrecondition => {
+            Event::Redirected { endpoint: endpoint.clone() }
+        }
+        _ => Event::Ended {
+            code,
+            not_leader: error.reason() == Some(ErrorReason::NotLeader),
+            message: error.message().to_owned(),
+        },
+    }
+}

@@ -1,0 +1,298 @@
+//! Calls a handler, and maps its result or error to an outcome.
+//!
+//! A handler is `async fn(Attempt, In) -> Result<Out, E>`, or the same without `async` for code that
+//! blocks its thread. The payload is decoded into an `In`, what it returns is encoded.
+
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::panic::AssertUnwindSafe;
+use std::pin::pin;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::runtime::{Builder, Handle, Runtime};
+
+use crate::attempt::Attempt;
+use crate::attempt::outcome::Outcome;
+use crate::attempt::running::{RunningAttempt, Stop};
+use crate::errors::{Error, ErrorKind, Result};
+use crate::handler_error::{Ending, HandlerError};
+use crate::journal::entries::Entries;
+use crate::journal::until_suspended;
+use crate::payload::{self, Encoded};
+
+/// What a handler comes to: an encoded value, a value that cannot be encoded, or another end.
+type Ended = Result<Result<Encoded>, HandlerError>;
+
+/// Decodes an attempt's payload and returns what is left to do with it.
+pub(crate) type Handler = Arc<dyn Fn(&Attempt) -> Result<BoxFuture<'static, Ended>> + Send + Sync>;
+
+/// Makes a handler of an async function with types of its own.
+pub(crate) fn typed<In, Out, E, F, Fut>(function: F) -> Handler
+where
+    In: DeserializeOwned + Send + 'static,
+    Out: Serialize + Send + 'static,
+    E: Into<HandlerError>,
+    F: Fn(Attempt, In) -> Fut + Send + Sync + 'static,
+    Fut: Future<Output = Result<Out, E>> + Send + 'static,
+{
+    let function = Arc::new(function);
+    Arc::new(move |attempt| {
+        let input: In = attempt.decode()?;
+        let (function, attempt) = (Arc::clone(&function), attempt.clone());
+        Ok(Box::pin(async move {
+            let Attempt { run, host } = attempt.clone();
+            let handler = pin!(function(attempt, input).map(|ended| ended.map_err(Into::into)));
+            let output = until_suspended(&run, handler).await?;
+            Ok(payload::encode(host.codec(), &output))
+        }))
+    })
+}
+
+/// Threads for blocking handlers. A runtime that is dropped waits for its blocking tasks, so on the
+/// program's own a handler that ignores its stop would keep the process from ending.
+static BLOCKING_POOL: LazyLock<std::io::Result<Runtime>> = LazyLock::new(|| {
+    // The workers' slots bound the threads.
+    Builder::new_current_thread()
+        .thread_name("cronoq-handler")
+        .max_blocking_threads(1 << 20)
+        .thread_stack_size(BLOCKING_STACK_BYTES)
+        .build()
+});
+/// As much as a main thread usually has, since the program cannot configure these threads.
+const BLOCKING_STACK_BYTES: usize = 8 * 1024 * 1024;
+
+/// Makes a handler of a function that blocks; it runs on a thread for such work.
+pub(crate) fn typed_blocking<In, Out, E, F>(function: F) -> Handler
+where
+    In: DeserializeOwned + Send + 'static,
+    Out: Serialize + Send + 'static,
+    E: Into<HandlerError> + Send + 'static,
+    F: Fn(Attempt, In) -> Result<Out, E> + Send + Sync + 'static,
+{
+    let function = Arc::new(function);
+    typed(move |attempt: Attempt, input: In| {
+        let function = Arc::clone(&function);
+        async move {
+            attempt.run.is_blocking.store(true, Ordering::Relaxed);
+            let runtime = Handle::current();
+            let running = BLOCKING_POOL.as_ref()?.spawn_blocking(move || {
+                let _entered = runtime.enter();
+                #[cfg(feature = "log-layer")]
+                let function = |attempt: Attempt, input| {
+                    crate::feeds::log_layer::CURRENT
+                        .sync_scope(attempt.clone(), || function(attempt, input))
+                };
+                function(attempt, input)
+            });
+            match running.await {
+                Ok(ended) => ended.map_err(Into::into),
+                Err(error) => match error.try_into_panic() {
+                    Ok(thrown) => std::panic::resume_unwind(thrown),
+                    Err(error) => Err(HandlerError::from(error)),
+                },
+            }
+        }
+    })
+}
+
+/// The rest of the interceptor chain, ending in the handler; see [`Interceptor`].
+pub struct Next(Box<dyn FnOnce() -> BoxFuture<'static, Result<(), HandlerError>> + Send>);
+
+impl Next {
+    /// Runs the next interceptor, or the handler.
+    pub async fn run(self) -> Result<(), HandlerError> {
+        (self.0)().await
+    }
+}
+
+/// Called around every handler: for traces, metrics, checks. What it returns is how the attempt
+/// ends; `Ok` without having run the rest is an error of its own.
+///
+/// A closure `|attempt, next| async move { next.run().await }` is one.
+pub trait Interceptor: Send + Sync + 'static {
+    /// Does what is to be done before, runs `next`, does what is to be done after.
+    fn around(&self, attempt: Attempt, next: Next) -> BoxFuture<'static, Result<(), HandlerError>>;
+}
+
+impl<F, Fut> Interceptor for F
+where
+    F: Fn(Attempt, Next) -> Fut + Send + Sync + 'static,
+    Fut: Future<Output = Result<(), HandlerError>> + Send + 'static,
+{
+    fn around(&self, attempt: Attempt, next: Next) -> BoxFuture<'static, Result<(), HandlerError>> {
+        Box::pin(self(attempt, next))
+    }
+}
+
+/// The handlers of a worker, by kind.
+#[derive(Clone, Default)]
+pub(crate) struct Handlers {
+    by_kind: BTreeMap<String, Handler>,
+    fallback: Option<Handler>,
+}
+
+impl Handlers {
+    pub(crate) fn add(&mut self, kind: String, handler: Handler) -> Result<()> {
+        if self.by_kind.contains_key(&kind) {
+            let text = format!("kind {kind:?} has a handler already");
+            return Err(Error::new(ErrorKind::InvalidOption, text));
+        }
+        self.by_kind.insert(kind, handler);
+        Ok(())
+    }
+
+    pub(crate) fn add_default(&mut self, handler: Handler) -> Result<()> {
+        if self.fallback.is_some() {
+            let text = "there is a default handler already";
+            return Err(Error::new(ErrorKind::InvalidOption, text));
+        }
+        self.fallback = Some(handler);
+        Ok(())
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.by_kind.is_empty() && self.fallback.is_none()
+    }
+
+    pub(crate) fn find(&self, kind: &str) -> Option<&Handler> {
+        self.by_kind.get(kind).or(self.fallback.as_ref())
+    }
+
+    /// What the server may send; none means any (WP-01).
+    pub(crate) fn kinds(&self) -> Vec<String> {
+        if self.fallback.is_some() { Vec::new() } else { self.by_kind.keys().cloned().collect() }
+    }
+}
+
+/// Runs a handler to its end, whatever that is, and says what it means (WP-17).
+pub(crate) async fn execute(
+    handler: Handler,
+    attempt: Attempt,
+    interceptors: Arc<[Arc<dyn Interceptor>]>,
+) -> Outcome {
+    let run = &attempt.run;
+    if run.message.journal > 0 {
+        // WP-50
+        match run.cancelled.run_until_cancelled(attempt.host.fetch_journal(run)).await {
+            Some(Ok(entries)) => run.load_journal(entries),
+            Some(Err(error)) => {
+                tracing::warn!(task = attempt.task_id(), %error, "cannot fetch a journal");
+                return Outcome::nacked(format!("cannot fetch the journal: {error}"));
+            }
+            None => return Outcome::nacked("stopped before it began"),
+        }
+    }
+    let mut outcome = call(&handler, &attempt, &interceptors).await;
+    if let Some(journal) = run.used_journal() {
+        journal.close(run).await;
+        let verdict = journal.verdict(matches!(outcome, Outcome::Completed(_)));
+        outcome = verdict.map_or(outcome, |verdict| meaning_of(run, Err(verdict)));
+        if let Outcome::Failed { is_permanent, details, .. } = &mut outcome
+            && (*is_permanent || run.stop().is_none())
+        {
+            let room = attempt.host.limits().max_bytes;
+            *details = Some(Box::new(journal.ledger().describe_failure(*is_permanent, room)));
+        }
+        journal.with_entries(Entries::end_replay);
+    }
+    attempt.log_failure(&outcome);
+    outcome
+}
+
+async fn call(
+    handler: &Handler,
+    attempt: &Attempt,
+    interceptors: &[Arc<dyn Interceptor>],
+) -> Outcome {
+    let run = &attempt.run;
+    let called = async move {
+        match handler(attempt) {
+            Ok(work) if interceptors.is_empty() => Ok(work.await),
+            Ok(work) => Ok(intercepted(work, attempt, interceptors).await),
+            Err(unreadable) => Err(unreadable),
+        }
+    };
+    #[cfg(feature = "log-layer")]
+    let called = attempt.capture_logs(called);
+    match AssertUnwindSafe(called).catch_unwind().await {
+        Ok(Ok(ended)) => meaning_of(run, ended),
+        Ok(Err(unreadable)) => Outcome::permanent(unreadable.message()), // WP-14
+        Err(thrown) => {
+            let text = format!("panic: {}", text_of(thrown.as_ref()));
+            tracing::error!(task = run.message.task_id, why = text, "handler panicked");
+            after_stop(run, Outcome::retryable(text))
+        }
+    }
+}
+
+async fn intercepted(
+    work: BoxFuture<'static, Ended>,
+    attempt: &Attempt,
+    interceptors: &[Arc<dyn Interceptor>],
+) -> Ended {
+    let made: Arc<Mutex<Option<Result<Encoded>>>> = Arc::default();
+    let place = Arc::clone(&made);
+    let mut next = Next(Box::new(move || {
+        Box::pin(async move {
+            let value = work.await?;
+            *place.lock().unwrap_or_else(PoisonError::into_inner) = Some(value);
+            Ok(())
+        })
+    }));
+    for interceptor in interceptors.iter().rev() {
+        let (interceptor, attempt, inner) = (Arc::clone(interceptor), attempt.clone(), next);
+        next = Next(Box::new(move || interceptor.around(attempt, inner)));
+    }
+    next.run().await?;
+    let made = made.lock().unwrap_or_else(PoisonError::into_inner).take();
+    made.ok_or_else(|| HandlerError::retryable("an interceptor did not run the handler"))
+}
+
+fn meaning_of(run: &RunningAttempt, ended: Ended) -> Outcome {
+    let error = match ended {
+        Ok(Ok(encoded)) => return Outcome::Completed(encoded),
+        Ok(Err(error)) => return Outcome::permanent(format!("output not encodable: {error}")), // WP-18
+        Err(error) => error,
+    };
+    let outcome = match error.0 {
+        // Libraries report a cancellation by errors of their own.
+        Ending::Stopped | Ending::Retryable { retry_after: None, .. }
+            if run.stop() == Some(Stop::Stopped) =>
+        {
+            Outcome::Interrupted
+        }
+        Ending::Retryable { message, retry_after, .. } => {
+            Outcome::Failed { message, is_permanent: false, retry_after, details: None }
+        }
+        Ending::Permanent(message) => Outcome::permanent(message),
+        Ending::Suspended(open) => Outcome::Suspended(open),
+        Ending::Restarted(payload) => Outcome::Restarted(payload),
+        Ending::Cancel(reason) => Outcome::Cancelled { reason },
+        Ending::Reject(reason) => Outcome::nacked(reason),
+        Ending::Stopped => {
+            let text = run.stop().map_or("the handler stopped by itself", Stop::text);
+            Outcome::retryable(text)
+        }
+    };
+    after_stop(run, outcome)
+}
+
+/// What a failure comes to when the lease had run out: a retryable one, whatever it was (WP-24).
+fn after_stop(run: &RunningAttempt, outcome: Outcome) -> Outcome {
+    match run.stop() {
+        Some(Stop::Expired) => Outcome::retryable(Stop::Expired.text()),
+        _ => outcome,
+    }
+}
+
+/// What a panic said.
+pub(crate) fn text_of(thrown: &(dyn Any + Send)) -> &str {
+    let borrowed = thrown.downcast_ref::<&'static str>().copied();
+    borrowed.or_else(|| thrown.downcast_ref::<String>().map(String::as_str)).unwrap_or("no text")
+}
