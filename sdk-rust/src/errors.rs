@@ -28,7 +28,7 @@ use std::sync::Arc;
 
 use tonic::Code;
 
-use crate::spec::TaskStatus;
+use crate::enums::TaskStatus;
 
 /// What every fallible call of this crate returns.
 pub type Result<T, E = Error> = std::result::Result<T, E>;

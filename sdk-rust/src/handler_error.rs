@@ -1,6 +1,6 @@
 //! The error that a handler returns, and its conversion from and to other errors.
 
-use std::any::type_name;
+use std::any::{Any, type_name};
 use std::cell::RefCell;
 use std::error::Error as StdError;
 use std::fmt;
@@ -198,4 +198,10 @@ impl fmt::Display for HandlerError {
             other => f.write_str(other.message()),
         }
     }
+}
+
+/// What a panic said.
+pub(crate) fn text_of(thrown: &(dyn Any + Send)) -> &str {
+    let borrowed = thrown.downcast_ref::<&'static str>().copied();
+    borrowed.or_else(|| thrown.downcast_ref::<String>().map(String::as_str)).unwrap_or("no text")
 }

@@ -39,6 +39,8 @@
 
 mod attempt;
 mod client;
+mod clock;
+mod enums;
 mod errors;
 mod feeds;
 #[cfg(test)]
@@ -79,12 +81,13 @@ mod proto {
 pub use attempt::{Attempt, ParentResult};
 pub use client::admin::{ResourceSize, ScheduleRef};
 pub use client::outbox::{outbox_text, outbox_text_with};
-pub use client::redrive::{
-    CancelOptions, CancelOutcome, RedriveFrom, RedriveOptions, RedriveOutcome,
-};
+pub use client::redrive::{RedriveFrom, RedriveOptions, RedriveOutcome};
 pub use client::search::TaskSearch;
 pub use client::watch::{ListOptions, TaskPages, Watch, WatchOptions};
-pub use client::{BulkOptions, Client, TaskHandle};
+pub use client::{BulkOptions, CancelOptions, CancelOutcome, Client, TaskHandle};
+pub use enums::{
+    BulkAction, CatchUp, EdgeCond, Fold, Gap, MissPolicy, Overlap, Priority, TaskStatus,
+};
 pub use errors::{Error, ErrorKind, ErrorReason, Result, TaskFailure};
 pub use feeds::log::LogLevel;
 #[cfg(feature = "log-layer")]
@@ -93,17 +96,14 @@ pub use feeds::reader::{Chunk, Feed, LogLine, Position};
 pub use handler_error::HandlerError;
 pub use journal::error::JournalError;
 pub use options::{
-    Backoff, ClientOptions, Keepalive, OnAbort, OnConnect, OnDisconnect, OnRedirect, OnSubmit,
-    OnSubmitted, Submission, TlsOptions, TraceContext, WorkerOptions,
+    Backoff, ClientOptions, Keepalive, OnSubmit, OnSubmitted, Submission, TlsOptions, TraceContext,
 };
+pub use payload::read_typed::ReadTyped;
 pub use payload::{
-    Codec, Encoded, JsonCodec, MsgpackCodec, Payload, ReadTyped, Slot, Transform,
-    TransformingCodec, Value, ZlibTransform, payload_error,
+    Codec, Encoded, JsonCodec, MsgpackCodec, Payload, Slot, Transform, TransformingCodec, Value,
+    ZlibTransform, payload_error,
 };
-pub use spec::{
-    BulkAction, CatchUp, Dep, EdgeCond, Fold, Gap, MissPolicy, Overlap, Priority, RetryPolicy,
-    ScheduleSpec, TaskFilter, TaskRef, TaskSpec, TaskStatus, new_key,
-};
+pub use spec::{Dep, RetryPolicy, ScheduleSpec, TaskFilter, TaskRef, TaskSpec, new_key};
 pub use steps::options::Step;
 pub use steps::waits::{Wait, Winner};
 pub use task::{IntoTask, Task, TypedHandle, TypedSpec};
@@ -116,6 +116,7 @@ pub use views::{
 };
 pub use worker::Worker;
 pub use worker::handlers::{Interceptor, Next};
+pub use worker::options::{OnAbort, OnConnect, OnDisconnect, OnRedirect, WorkerOptions};
 
 /// The version of this crate.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 use std::collections::VecDeque;
-use std::fmt::{self, Arguments, Display};
+use std::fmt::{Arguments, Display, self};
 use std::io::Write as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -10,8 +10,7 @@ use std::time::Duration;
 use tracing::Level;
 use tracing::subscriber::NoSubscriber;
 
-use crate::feeds::log::IS_CAPTURING;
-use crate::worker::reconnect::Moment;
+use crate::clock::Moment;
 
 /// How long a connection attempt may stay unanswered before that is logged.
 pub(crate) const SLOW_CONNECT: Duration = Duration::from_secs(3);
@@ -140,6 +139,9 @@ pub(crate) async fn if_slow<T>(
     notify();
     work.await
 }
+
+/// Whether the program has made a log layer.
+pub(crate) static IS_CAPTURING: AtomicBool = AtomicBool::new(false);
 
 #[cfg(test)]
 mod tests {

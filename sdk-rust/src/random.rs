@@ -4,6 +4,7 @@
 
 use std::cell::Cell;
 use std::hash::{BuildHasher, RandomState};
+use std::time::Duration;
 
 thread_local! {
     static STATE: Cell<u64> = Cell::new(RandomState::new().hash_one(std::process::id()));
@@ -18,6 +19,18 @@ pub(crate) fn fraction() -> f64 {
     let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     let high = u32::try_from((mixed ^ (mixed >> 31)) >> 32).unwrap_or_default();
     f64::from(high) / (f64::from(u32::MAX) + 1.0)
+}
+
+/// A fraction of the backoff after so many failures, which doubles up to its bound.
+pub(crate) fn jittered(
+    initial: Duration,
+    maximum: Duration,
+    failures: u32,
+    fraction: f64,
+) -> Duration {
+    // The exponent is capped: a float overflows long before the backoff matters.
+    let grown = initial.as_secs_f64() * 2f64.powi(failures.min(64).cast_signed());
+    Duration::from_secs_f64(fraction * grown.min(maximum.as_secs_f64()))
 }
 
 #[cfg(test)]

@@ -10,10 +10,11 @@ use serde::de::DeserializeOwned;
 
 use crate::attempt::Attempt;
 use crate::client::{Client, TaskHandle};
+use crate::enums::{MissPolicy, Priority};
 use crate::errors::Result;
 use crate::handler_error::HandlerError;
 use crate::payload::Payload;
-use crate::spec::{Dep, MissPolicy, Priority, RetryPolicy, TaskRef, TaskSpec};
+use crate::spec::{Dep, RetryPolicy, TaskRef, TaskSpec};
 use crate::steps::waits::Wait;
 use crate::worker::Worker;
 

@@ -3,14 +3,11 @@
 //! `None` means not there (yet). Ids are 64 bits.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::ops::Deref;
 use std::time::{Duration, SystemTime};
 
-use crate::spec::{
-    CatchUp, EdgeCond, Fold, Gap, Numbered, Overlap, Priority, ScheduleSpec, TaskRef, TaskSpec,
-    TaskStatus, wire_enum,
-};
+use crate::enums::{CatchUp, EdgeCond, Fold, Gap, Overlap, Priority, TaskStatus, wire_enum};
+use crate::spec::{ScheduleSpec, TaskRef, TaskSpec};
 
 /// The latest progress that a handler reported.
 #[derive(Clone, Debug, Default, PartialEq)]

@@ -15,13 +15,14 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 use crate::attempt::running::RunningAttempt;
+use crate::enums::{Priority, TaskStatus};
 use crate::errors::{Error, ErrorKind, Result, TaskFailure};
 use crate::handler_error::HandlerError;
 use crate::journal::Limits;
-use crate::payload::{self, Codec};
-use crate::proto;
-use crate::spec::{Numbered, Priority, TaskStatus};
-use crate::steps::run::Returned;
+use crate::journal::entries::call_name;
+use crate::journal::error::JournalError;
+use crate::payload::{self, Codec, Encoded};
+use crate::proto::{self, EntryKind, JournalEntry};
 use crate::transport::convert::{duration_of, maybe_instant, read_progress, read_status};
 use crate::views::Progress;
 
@@ -257,6 +258,29 @@ impl Attempt {
     pub fn parent_result_blocking(&self, parent: u64) -> Result<ParentResult> {
         block_on(self.parent_result(parent))
     }
+
+    pub(crate) fn current_step(&self) -> Option<CurrentStep> {
+        let own = |step: &CurrentStep| (step.serial == self.run.serial).then(|| step.clone());
+        CURRENT_STEP.try_with(own).ok().flatten()
+    }
+
+    /// Decodes the content of an entry, or fails the task.
+    pub(crate) fn decode_entry<T: DeserializeOwned + 'static>(
+        &self,
+        entry: &JournalEntry,
+    ) -> Result<T, JournalError> {
+        payload::decode(self.host.codec(), &entry.content, &entry.content_type).map_err(|error| {
+            let (journal, name) = (self.run.journal(), &entry.name);
+            let what = if entry.kind() == EntryKind::Receive {
+                journal.ledger().note_undecodable_signal(call_name(entry));
+                // WP-54: servers below version 6 recognize this wording.
+                format!("the signal for '{name}'")
+            } else {
+                format!("the result of {name:?}")
+            };
+            journal.fail(format!("{what} is not decodable: {error}"))
+        })
+    }
 }
 
 /// How a parent of the running task ended.
@@ -304,4 +328,23 @@ fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
 
 fn borrowed(pairs: &std::collections::HashMap<String, String>) -> BTreeMap<&str, &str> {
     pairs.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect()
+}
+
+/// What a function comes to: an encoded value, a value that cannot be encoded, or an error.
+pub(crate) type Returned = Result<Result<Encoded>, HandlerError>;
+
+/// The step whose function is running.
+#[derive(Clone)]
+pub(crate) struct CurrentStep {
+    /// Of its attempt.
+    pub(crate) serial: u64,
+    pub(crate) name: String,
+    /// Cancelled with the attempt, or by the step's timeout; `None` without a timeout.
+    pub(crate) stop: Option<CancellationToken>,
+    /// `None` without a retry policy.
+    pub(crate) is_last_try: Option<bool>,
+}
+
+tokio::task_local! {
+    pub(crate) static CURRENT_STEP: CurrentStep;
 }

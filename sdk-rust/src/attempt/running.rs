@@ -1,17 +1,18 @@
 //! The state of one lease in this process, shared with its handler.
 
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use futures_util::task::AtomicWaker;
+use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
 
+use crate::clock::Moment;
 use crate::journal::Journal;
 use crate::proto;
 use crate::transport::convert::duration_of;
-use crate::worker::fetch::JournalBatch;
-use crate::worker::reconnect::Moment;
 
 /// Why a handler was told to stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -180,4 +181,13 @@ impl RunningAttempt {
         let is_new = std::mem::take(&mut shared.is_new_progress);
         if is_new { shared.progress.clone() } else { None }
     }
+}
+
+/// Entries by lease.
+pub(crate) type Journals = HashMap<u64, Vec<proto::JournalEntry>>;
+
+/// Lets leases that arrived together share one call, which the first to start makes.
+pub(crate) struct JournalBatch {
+    pub(crate) leases: Vec<u64>,
+    pub(crate) found: OnceCell<Mutex<Journals>>,
 }

@@ -8,6 +8,7 @@ pub(crate) mod coalesce;
 pub(crate) mod outbox;
 pub(crate) mod redrive;
 pub(crate) mod search;
+mod submit_calls;
 mod submit_member;
 pub(crate) mod waits;
 pub(crate) mod watch;
@@ -21,17 +22,18 @@ use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use crate::client::coalesce::Coalescer;
-use crate::client::redrive::CancelOptions;
 use crate::client::waits::SharedWaits;
 use crate::client::watch::{Watch, WatchOptions};
+use crate::clock::{FOREVER, end_of};
+use crate::enums::TaskStatus;
 #[cfg(doc)]
 use crate::errors::ErrorKind;
 use crate::errors::{Error, ErrorReason, Result, TaskFailure};
 use crate::options::{ClientOptions, OnSubmitted, Submission};
 use crate::payload::{self, Payload};
 use crate::proto;
-use crate::spec::{TaskRef, TaskSpec, TaskStatus, new_key};
-use crate::transport::calls::{Answered, Caller, FOREVER, end_of, rpc};
+use crate::spec::{TaskRef, TaskSpec, new_key};
+use crate::transport::calls::{Answered, Caller, rpc};
 use crate::transport::convert::{missing, read_detail, read_info, write_ref, write_spec};
 use crate::views::{TaskDetail, TaskInfo, TaskResult};
 
@@ -435,6 +437,18 @@ impl Client {
         Ok(self.cancel_with(target, CancelOptions::default()).await?.cancelled)
     }
 
+    /// [`cancel`](Self::cancel) that can skip compensations, and says whether any are pending.
+    pub async fn cancel_with(
+        &self,
+        target: impl Into<TaskRef>,
+        options: CancelOptions,
+    ) -> Result<CancelOutcome> {
+        let request =
+            proto::CancelRequest { task: Some(write_ref(target.into())), force: options.force };
+        let answer = self.ask("cancel", rpc!(tasks, cancel), request, true).await?;
+        Ok(CancelOutcome { cancelled: answer.cancelled, compensating: answer.compensating })
+    }
+
     /// Sends a signal for a [`receive`](crate::Attempt::receive) of a task, and returns once it is
     /// durable. Fails with [`ErrorReason::TaskUnknown`], [`ErrorReason::TaskEnded`] or
     /// [`ErrorReason::MailboxFull`].
@@ -494,6 +508,23 @@ async fn within<T>(
         Ok(outcome) => outcome,
         Err(_) => Err(Error::of(ErrorReason::WaitTimeout, text)),
     }
+}
+
+/// Options of [`Client::cancel_with`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CancelOptions {
+    /// End the task at once, skipping its compensations and those of its subtasks.
+    pub force: bool,
+}
+
+/// What a cancellation did.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CancelOutcome {
+    /// Whether the task is cancelled, or will be after its compensations.
+    pub cancelled: bool,
+    /// Whether the task stays live until its compensations have ended.
+    pub compensating: bool,
 }
 
 #[cfg(test)]

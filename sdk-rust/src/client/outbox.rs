@@ -3,10 +3,11 @@
 use base64::Engine as _;
 use serde_json::{Value, json};
 
+use crate::enums::{EdgeCond, MissPolicy, Priority};
 use crate::errors::{Error, Result};
 use crate::payload::{Codec, JsonCodec};
 use crate::proto;
-use crate::spec::{Dep, EdgeCond, MissPolicy, Priority, TaskRef, TaskSpec};
+use crate::spec::{Dep, TaskRef, TaskSpec};
 use crate::transport::convert::write_spec;
 
 /// Returns the argument for `SELECT cronoq_outbox.submit($1)`; does no IO.

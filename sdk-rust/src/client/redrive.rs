@@ -1,4 +1,4 @@
-//! The client's calls that repair and cancel tasks with journals.
+//! The client's calls that repair tasks with journals.
 
 use crate::client::search::{TaskSearch, all_pages};
 use crate::client::{BulkOptions, Client};
@@ -70,23 +70,6 @@ pub struct RedriveOutcome {
     pub repeats_failure: bool,
 }
 
-/// Options of [`Client::cancel_with`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct CancelOptions {
-    /// End the task at once, skipping its compensations and those of its subtasks.
-    pub force: bool,
-}
-
-/// What a cancellation did.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct CancelOutcome {
-    /// Whether the task is cancelled, or will be after its compensations.
-    pub cancelled: bool,
-    /// Whether the task stays live until its compensations have ended.
-    pub compensating: bool,
-}
-
 impl Client {
     /// [`retry`](Self::retry) with a choice of where the handler continues, a dry run, and an
     /// account of what is forgotten. It also fails with [`ErrorReason::NotRedrivable`], for example
@@ -131,17 +114,5 @@ impl Client {
             self.ask("redrive_many", rpc!(tasks, redrive_many), request, dry_run)
         })
         .await
-    }
-
-    /// [`cancel`](Self::cancel) that can skip compensations, and says whether any are pending.
-    pub async fn cancel_with(
-        &self,
-        target: impl Into<TaskRef>,
-        options: CancelOptions,
-    ) -> Result<CancelOutcome> {
-        let request =
-            proto::CancelRequest { task: Some(write_ref(target.into())), force: options.force };
-        let answer = self.ask("cancel", rpc!(tasks, cancel), request, true).await?;
-        Ok(CancelOutcome { cancelled: answer.cancelled, compensating: answer.compensating })
     }
 }

@@ -5,9 +5,10 @@ use std::time::SystemTime;
 
 use crate::client::watch::{ListOptions, TaskPages};
 use crate::client::{BulkOptions, Client};
+use crate::enums::BulkAction;
 use crate::errors::Result;
 use crate::proto;
-use crate::spec::{BulkAction, TaskFilter};
+use crate::spec::TaskFilter;
 use crate::transport::calls::rpc;
 use crate::transport::convert::{unix_ns, write_filter};
 use crate::views::BulkOutcome;

@@ -14,10 +14,11 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::clock::FOREVER;
 use crate::errors::{Error, Result};
 use crate::proto;
 use crate::spec::TaskRef;
-use crate::transport::calls::{Caller, Delays, FOREVER, rpc};
+use crate::transport::calls::{Caller, Delays, SLICE_ROOM, rpc};
 use crate::transport::columns::unpack_results;
 use crate::transport::connection::status_error;
 use crate::transport::convert::{read_result, write_ref};
@@ -27,8 +28,6 @@ const STREAMS_MAX: usize = 4;
 const TARGETS_PER_STREAM: usize = 10_000;
 /// How long new waits gather while all streams are in use.
 const GATHER: Duration = Duration::from_millis(5);
-/// The server ends a slice by itself; the call's own limit only guards against one that does not.
-pub(crate) const SLICE_ROOM: Duration = Duration::from_secs(30);
 /// Single waits at a time toward a server that has no shared ones.
 const SINGLE_MAX: usize = 256;
 

@@ -14,9 +14,10 @@ use futures_util::Stream;
 use futures_util::stream::{BoxStream, StreamExt, unfold};
 use prost::bytes::Bytes;
 
+use crate::clock::end_of;
 use crate::errors::{Error, ErrorReason, Result};
 use crate::proto;
-use crate::transport::calls::{Answers, Caller, Delays, end_of, rpc};
+use crate::transport::calls::{Answers, Caller, Delays, rpc};
 use crate::transport::convert::{read_event, read_info};
 use crate::views::{StatusEvent, TaskInfo};
 

@@ -1,26 +1,23 @@
 //! How a handler writes its attempt's log and live output.
 
-use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use serde::Serialize;
 
 use crate::attempt::Attempt;
 use crate::attempt::outcome::Outcome;
+use crate::enums::wire_enum;
 use crate::errors::{Error, ErrorReason, Result};
+use crate::outage::IS_CAPTURING;
 use crate::payload::{self, Encoded};
 use crate::proto::{Feed, FeedEntry};
-use crate::spec::{Numbered, wire_enum};
 use crate::transport::convert::unix_ns;
 
 const LINE_BYTES_MAX: usize = 16 << 10;
 const CHUNK_BYTES_MAX: usize = 64 << 10;
 const CUT_MARK: &str = " … (cut) … ";
 const EMIT_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Whether the program has made a log layer.
-pub(crate) static IS_CAPTURING: AtomicBool = AtomicBool::new(false);
 
 wire_enum! {
     /// The severity of a log line.

@@ -15,7 +15,8 @@ use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::{Context, Layer};
 
 use crate::attempt::Attempt;
-use crate::feeds::log::{IS_CAPTURING, LogLevel};
+use crate::feeds::log::LogLevel;
+use crate::outage::IS_CAPTURING;
 
 tokio::task_local! {
     /// The attempt whose handler is running.

@@ -14,14 +14,15 @@ use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
 
 use crate::client::Client;
-use crate::client::waits::SLICE_ROOM;
+use crate::clock::FOREVER;
+use crate::enums::Numbered;
 use crate::errors::{Error, ErrorReason, Result};
 use crate::feeds::log::LogLevel;
 use crate::feeds::poller::Poller;
 use crate::payload::{self, Codec};
 use crate::proto;
-use crate::spec::{Numbered, TaskRef};
-use crate::transport::calls::{Delays, FOREVER, rpc};
+use crate::spec::TaskRef;
+use crate::transport::calls::{Delays, SLICE_ROOM, rpc};
 use crate::transport::convert::{instant_of, missing, write_ref};
 
 /// A place in a feed. Displays and parses as `2-17`; the default is the beginning.

@@ -10,8 +10,8 @@ use std::time::Duration;
 use prost::Message as _;
 
 use crate::attempt::running::RunningAttempt;
+use crate::clock::Moment;
 use crate::proto::{self, Feed, FeedBlock};
-use crate::worker::reconnect::Moment;
 
 const MESSAGE_BYTES: usize = 256 << 10;
 /// Bytes around the entries of a block.

@@ -10,13 +10,10 @@ mod running_steps;
 
 use std::collections::HashSet;
 use std::future::poll_fn;
-use std::pin::Pin;
-use std::sync::atomic::Ordering;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 
 use prost::Message as _;
-use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -400,7 +397,7 @@ impl Journal {
     }
 
     /// True if the handler is to be dropped now. Calls from its destructors are then no misuse.
-    fn begins_unwinding(&self) -> bool {
+    pub(crate) fn begins_unwinding(&self) -> bool {
         let mut state = self.state();
         let is_suspended = state.verdict.as_ref().is_some_and(Ending::is_suspension);
         let unwinds = std::mem::take(&mut state.is_parked)
@@ -422,47 +419,5 @@ pub(crate) fn kind_of(wait: &proto::JournalWait) -> EntryKind {
         Some(What::Signal(_)) => EntryKind::Receive,
         Some(What::Subtask(_)) => EntryKind::Subtask,
         None => EntryKind::Sleep,
-    }
-}
-
-/// Polls a handler until it returns or the attempt is suspended; the caller then drops it.
-pub(crate) async fn until_suspended<T>(
-    run: &RunningAttempt,
-    mut handler: Pin<&mut impl Future<Output = Result<T, HandlerError>>>,
-) -> Result<T, HandlerError> {
-    let ended = poll_fn(|context| {
-        let polled = handler.as_mut().poll(context);
-        if polled.is_ready() || run.is_blocking.load(Ordering::Relaxed) {
-            return polled;
-        }
-        run.handler_waker.register(context.waker());
-        match run.used_journal() {
-            Some(journal) if journal.begins_unwinding() => {
-                Poll::Ready(Err(HandlerError::stopped()))
-            }
-            _ => Poll::Pending,
-        }
-    })
-    .await;
-    run.used_journal().and_then(|journal| journal.verdict(ended.is_ok())).map_or(ended, Err)
-}
-
-impl Attempt {
-    /// Decodes the content of an entry, or fails the task.
-    pub(crate) fn decode_entry<T: DeserializeOwned + 'static>(
-        &self,
-        entry: &JournalEntry,
-    ) -> Result<T, JournalError> {
-        payload::decode(self.host.codec(), &entry.content, &entry.content_type).map_err(|error| {
-            let (journal, name) = (self.run.journal(), &entry.name);
-            let what = if entry.kind() == EntryKind::Receive {
-                journal.ledger().note_undecodable_signal(call_name(entry));
-                // WP-54: servers below version 6 recognize this wording.
-                format!("the signal for '{name}'")
-            } else {
-                format!("the result of {name:?}")
-            };
-            journal.fail(format!("{what} is not decodable: {error}"))
-        })
     }
 }

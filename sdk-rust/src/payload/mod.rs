@@ -11,18 +11,20 @@
 
 mod lossless;
 mod msgpack;
+pub(crate) mod read_typed;
 
-use std::any::{Any, TypeId, type_name};
 use std::fmt;
+use std::any::{Any, TypeId, type_name};
 use std::io::{Read, Write};
 use std::sync::Arc;
 
-use serde::de::{DeserializeOwned, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::de::{DeserializeOwned, Visitor};
 
+use crate::enums::TaskStatus;
 use crate::errors::{Error, ErrorKind, Result};
 use crate::payload::lossless::Lossless;
-use crate::spec::TaskStatus;
+use crate::payload::read_typed::ReadTyped;
 
 const BYTES_TYPE: &str = "application/octet-stream";
 const JSON_TYPE: &str = "application/json";
@@ -46,10 +48,6 @@ pub enum Value<'a> {
     /// A value of any other type.
     Typed(&'a dyn erased_serde::Serialize),
 }
-
-/// Reads one value out of a deserializer.
-pub type ReadTyped<'a> =
-    dyn FnMut(&mut dyn erased_serde::Deserializer<'_>) -> erased_serde::Result<()> + 'a;
 
 /// Where a codec is asked to put what it decodes.
 pub enum Slot<'a> {

@@ -5,7 +5,7 @@ use chrono::{DateTime, SecondsFormat};
 use rmp::Marker;
 use rmpv::Value;
 
-use crate::payload::ReadTyped;
+use crate::payload::read_typed::ReadTyped;
 
 const TIMESTAMP_TYPE: i8 = -1;
 

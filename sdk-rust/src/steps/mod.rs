@@ -4,5 +4,7 @@ mod delivery;
 pub(crate) mod options;
 mod restart;
 pub(crate) mod run;
+#[cfg(feature = "otel")]
+pub(crate) mod spans;
 mod step;
 pub(crate) mod waits;

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use tokio_util::sync::CancellationToken;
-
 use crate::attempt::Attempt;
 use crate::spec::RetryPolicy;
 
@@ -62,28 +60,7 @@ impl Step {
     }
 }
 
-/// The step whose function is running.
-#[derive(Clone)]
-pub(crate) struct CurrentStep {
-    /// Of its attempt.
-    pub(crate) serial: u64,
-    pub(crate) name: String,
-    /// Cancelled with the attempt, or by the step's timeout; `None` without a timeout.
-    pub(crate) stop: Option<CancellationToken>,
-    /// `None` without a retry policy.
-    pub(crate) is_last_try: Option<bool>,
-}
-
-tokio::task_local! {
-    pub(crate) static CURRENT_STEP: CurrentStep;
-}
-
 impl Attempt {
-    pub(crate) fn current_step(&self) -> Option<CurrentStep> {
-        let own = |step: &CurrentStep| (step.serial == self.run.serial).then(|| step.clone());
-        CURRENT_STEP.try_with(own).ok().flatten()
-    }
-
     /// True if a retryable failure here and now would end the task, so that a handler can raise an
     /// alarm or fall back. Inside a step with its own retry policy: true in its last try. Always
     /// false on servers before 0.4.

@@ -46,7 +46,7 @@ impl Attempt {
         rows.max(share(lease.journal_bytes + ledger.record_bytes, limits.journal_bytes)).min(1.0)
     }
 
-    fn begin_restart(&self, payload: crate::Result<Encoded>) -> JournalError {
+    fn begin_restart(&self, payload: crate::errors::Result<Encoded>) -> JournalError {
         let (journal, limit) = (self.run.journal(), self.host.limits().max_bytes);
         let problem = match payload {
             Ok(encoded) if encoded.payload.len() <= limit => return journal.restart(self, encoded),

@@ -12,19 +12,15 @@ use serde::de::DeserializeOwned;
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::attempt::Attempt;
 use crate::attempt::outcome::clean_message;
-use crate::handler_error::{Ending, HandlerError};
+use crate::attempt::{Attempt, CURRENT_STEP, CurrentStep, Returned};
+use crate::handler_error::{Ending, HandlerError, text_of};
 use crate::journal::error::JournalError;
 use crate::journal::{NewStep, WORKFLOWS_SINCE};
 use crate::payload::{self, Encoded};
 use crate::proto;
-use crate::steps::options::{CURRENT_STEP, CurrentStep, Step};
+use crate::steps::options::Step;
 use crate::transport::convert::write_retry;
-use crate::worker::handlers::text_of;
-
-/// What a function comes to: an encoded value, a value that cannot be encoded, or an error.
-pub(crate) type Returned = Result<crate::Result<Encoded>, HandlerError>;
 
 pub(crate) struct StepRun<'a> {
     attempt: &'a Attempt,
@@ -67,7 +63,7 @@ impl<'a> StepRun<'a> {
                 let work =
                     AssertUnwindSafe(async { function().await }).catch_unwind().map(unpanicked);
                 #[cfg(feature = "otel")]
-                let work = crate::otel::step(self.attempt, &self.step.name, work);
+                let work = crate::steps::spans::step(self.attempt, &self.step.name, work);
                 let returned = self.encode(CURRENT_STEP.scope(self.current(), work).await);
                 self.finish(returned).await
             })
@@ -82,7 +78,7 @@ impl<'a> StepRun<'a> {
     ) -> Result<T, JournalError> {
         let work = || unpanicked(catch_unwind(AssertUnwindSafe(function)));
         #[cfg(feature = "otel")]
-        let work = || crate::otel::step_blocking(self.attempt, &self.step.name, work);
+        let work = || crate::steps::spans::step_blocking(self.attempt, &self.step.name, work);
         let replaced = self.attempt.host.replace_step(&self.step.name);
         let returned =
             replaced.unwrap_or_else(|| self.encode(CURRENT_STEP.sync_scope(self.current(), work)));

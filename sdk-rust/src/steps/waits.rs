@@ -8,12 +8,13 @@ use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
 
 use crate::attempt::Attempt;
+use crate::enums::{Numbered, TaskStatus};
 use crate::errors::TaskFailure;
 use crate::journal::error::JournalError;
 use crate::journal::{NAME_RULE, is_name};
 use crate::proto::journal_wait::What;
 use crate::proto::{EntryKind, EntryState, JournalEntry, JournalWait};
-use crate::spec::{Numbered, TaskSpec, TaskStatus};
+use crate::spec::TaskSpec;
 use crate::steps::delivery::Held;
 use crate::transport::convert::{unix_ns, write_spec};
 

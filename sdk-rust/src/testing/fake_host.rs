@@ -9,20 +9,20 @@ use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
-use super::FakeAttempt;
-use super::task_script::StepScripts;
 use crate::attempt::outcome::Outcome;
 use crate::attempt::running::{RunningAttempt, Stop};
-use crate::attempt::{Attempt, Host};
+use crate::attempt::{Attempt, Host, Returned};
+use crate::enums::TaskStatus;
 use crate::errors::Result;
 use crate::journal::Limits;
-use crate::options::{MESSAGE_ROOM, WorkerOptions};
+use crate::options::MESSAGE_ROOM;
 use crate::payload::{Codec, Content, Payload};
 use crate::proto;
-use crate::spec::TaskStatus;
-use crate::steps::run::Returned;
+use crate::testing::fake_attempt::FakeAttempt;
+use crate::testing::task_script::StepScripts;
 use crate::transport::convert::{missing, read_progress};
 use crate::worker::handlers::{Handler, execute};
+use crate::worker::options::WorkerOptions;
 use crate::worker::session::{LEASE_TTL_DEFAULT, PROTOCOL_VERSION};
 
 /// The server's default limits of a journal.

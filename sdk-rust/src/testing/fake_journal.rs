@@ -1,18 +1,23 @@
 //! A journal for handlers under test.
 
 use std::collections::BTreeMap;
+use std::future::Future;
+use std::sync::Arc;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{FakeAttempt, HandlerOutcome, run};
 use crate::attempt::Attempt;
+use crate::attempt::outcome::Outcome;
+use crate::enums::TaskStatus;
 use crate::errors::Result;
 use crate::handler_error::HandlerError;
 use crate::payload::{Codec, Encoded, Payload};
 use crate::proto::{self, EntryKind, EntryState, JournalEntry};
-use crate::spec::TaskStatus;
-use crate::worker::handlers::{typed, typed_blocking};
+use crate::testing::fake_attempt::FakeAttempt;
+use crate::testing::fake_host::play;
+use crate::testing::handler_outcome::HandlerOutcome;
+use crate::worker::handlers::{Handler, typed, typed_blocking};
 
 /// The journal of a task under test. Each [`run`](Self::run) is one attempt and adds the steps that
 /// it recorded; between runs, the test ends waits.
@@ -164,4 +169,22 @@ pub(super) fn entry_of(record: proto::StepRecord) -> JournalEntry {
         tries: record.tries,
         ..Default::default()
     }
+}
+
+async fn run(
+    handler: Handler,
+    fake: FakeAttempt,
+    journal: &mut FakeJournal,
+) -> Result<HandlerOutcome> {
+    let entries = journal.encoded(fake.codec.as_ref())?;
+    let lease = proto::Lease { journal: (!entries.is_empty()).into(), ..fake.lease()? };
+    let codec = Arc::clone(&fake.codec);
+    let (outcome, written) = play(handler, fake, lease, entries, None).await;
+    for record in &written.records {
+        journal.add(record.clone());
+    }
+    if let Outcome::Restarted(payload) = &outcome {
+        journal.restart(payload.clone());
+    }
+    Ok(HandlerOutcome::new(outcome, codec, written))
 }

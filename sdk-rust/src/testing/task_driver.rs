@@ -7,20 +7,23 @@ use prost::Message as _;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::fake_host::{Driven, JOURNAL_BYTES_MAX, JOURNAL_ROWS_MAX, play, report_bytes_max};
-use super::fake_journal::entry_of;
-use super::task_script::{TaskScript, seconds_left};
-use super::{FakeAttempt, failed};
 use crate::attempt::Attempt;
 use crate::attempt::outcome::Outcome;
+use crate::enums::TaskStatus;
 use crate::errors::{Error, Result, TaskFailure};
 use crate::handler_error::HandlerError;
 use crate::journal::entries::is_open_step;
 use crate::payload::{self, Codec, Encoded};
 use crate::proto::journal_wait::What;
 use crate::proto::{self, EntryKind, JournalEntry};
-use crate::spec::{TaskSpec, TaskStatus};
+use crate::spec::TaskSpec;
 use crate::task::{IntoTask, Task};
+use crate::testing::fake_attempt::{FakeAttempt, failed};
+use crate::testing::fake_host::{
+    Driven, JOURNAL_BYTES_MAX, JOURNAL_ROWS_MAX, play, report_bytes_max,
+};
+use crate::testing::fake_journal::entry_of;
+use crate::testing::task_script::{TaskScript, seconds_left};
 use crate::transport::convert::read_spec;
 use crate::worker::handlers::{Handler, typed, typed_blocking};
 

@@ -7,16 +7,16 @@ use std::time::SystemTime;
 
 use serde::Serialize;
 
-use super::{FakeAttempt, failed};
+use crate::attempt::Returned;
+use crate::enums::TaskStatus;
 use crate::errors::Result;
 use crate::handler_error::{Ending, HandlerError};
 use crate::journal::kind_of;
 use crate::payload::{self, Codec, Payload};
 use crate::proto::journal_wait::What;
 use crate::proto::{self, EntryState, JournalEntry, JournalWait};
-use crate::spec::TaskStatus;
-use crate::steps::run::Returned;
 use crate::task::Task;
+use crate::testing::fake_attempt::{FakeAttempt, failed};
 use crate::transport::convert::unix_ns;
 
 /// The server's default.

@@ -1,8 +1,10 @@
 //! The helpers for tests, tried by tests.
 
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
 
 use super::*;
+use crate::{ErrorKind, Payload, TaskStatus};
 
 /// Every end of a handler is told as what it is.
 #[tokio::test]

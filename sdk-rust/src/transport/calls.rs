@@ -15,15 +15,16 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 
+use crate::clock::end_of;
 use crate::errors::{Error, ErrorKind, ErrorReason, Result};
 use crate::feeds::poller::Poller;
-use crate::options::{Backoff, ClientOptions, ConnectOptions};
+use crate::options::{Backoff, ClientOptions};
 use crate::outage::if_slow;
-use crate::random::fraction;
+use crate::random::{fraction, jittered};
 use crate::transport::connection::{
     Connection, Live, call_error, is_broken_connection, request_of,
 };
-use crate::worker::reconnect::jittered;
+use crate::transport::options::ConnectOptions;
 
 /// A call with less time left than this is not made again.
 const LAST_TRY: Duration = Duration::from_millis(10);
@@ -32,13 +33,6 @@ const LAST_TRY: Duration = Duration::from_millis(10);
 const DEADLINE_ROOM: Duration = Duration::from_millis(10);
 /// How long a stream must stay open to count as served: a wait may get no answer for minutes.
 const STREAM_ACCEPTED: Duration = Duration::from_secs(1);
-/// For waits, which have no deadline of their own.
-pub(crate) const FOREVER: Duration = Duration::from_secs(365 * 86_400);
-
-/// When a time that begins now is over.
-pub(crate) fn end_of(time: Duration) -> Instant {
-    Instant::now() + time.min(FOREVER)
-}
 
 /// Makes the function that makes one call: `rpc!(tasks, cancel)`.
 macro_rules! rpc {
@@ -308,3 +302,6 @@ pub(crate) fn out_of_time(name: &str, last_error: Option<&Error>) -> Error {
         }
     }
 }
+
+/// The server ends a slice by itself; the call's own limit only guards against one that does not.
+pub(crate) const SLICE_ROOM: Duration = Duration::from_secs(30);

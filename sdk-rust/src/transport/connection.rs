@@ -29,9 +29,10 @@ use tonic::{Code, Request, Status};
 use tonic_types::pb;
 
 use crate::errors::{Error, ErrorReason, Result};
-use crate::options::{ConnectOptions, TlsOptions};
+use crate::options::TlsOptions;
 use crate::outage::{NO_ANSWER_YET, OutageLog, SLOW_CONNECT, if_slow};
 use crate::transport::endpoint::Endpoint;
+use crate::transport::options::ConnectOptions;
 
 pub(crate) const SHARD_ENDPOINT_KEY: &str = "cronoq-shard-endpoint";
 const METADATA_PREFIX: &str = "cronoq-";

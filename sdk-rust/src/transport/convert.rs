@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use crate::enums::{
+    CatchUp, EdgeCond, Fold, Gap, MissPolicy, Numbered, Overlap, Priority, TaskStatus,
+};
 use crate::errors::{Error, ErrorKind, ErrorReason, Result};
 use crate::payload::{Codec, Payload};
 use crate::proto;
-use crate::spec::{
-    CatchUp, Dep, EdgeCond, Fold, Gap, MissPolicy, Numbered, Overlap, Priority, RetryPolicy,
-    ScheduleSpec, TaskFilter, TaskRef, TaskSpec, TaskStatus,
-};
+use crate::spec::{Dep, RetryPolicy, ScheduleSpec, TaskFilter, TaskRef, TaskSpec};
 use crate::views::{
     AttemptRecord, EntryKind, EntryState, JournalEntry, ParentRecord, PoolSnapshot, Progress,
     QueuePosition, ResourceInfo, ScheduleInfo, StatusEvent, TaskDetail, TaskInfo, TaskResult,

@@ -5,3 +5,4 @@ pub(crate) mod columns;
 pub(crate) mod connection;
 pub(crate) mod convert;
 pub(crate) mod endpoint;
+pub(crate) mod options;

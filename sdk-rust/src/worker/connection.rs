@@ -13,16 +13,17 @@ use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status, Streaming};
 
+use crate::clock::Moment;
 use crate::errors::{Error, ErrorReason};
-use crate::options::ConnectOptions;
 use crate::proto;
 use crate::transport::calls::clients;
 use crate::transport::connection::{
     SHARD_ENDPOINT_KEY, bearer, call_error, dial, is_broken_connection, request_of,
 };
 use crate::transport::endpoint::Endpoint;
+use crate::transport::options::ConnectOptions;
 use crate::worker::fetch::Fetcher;
-use crate::worker::reconnect::{Event, Moment};
+use crate::worker::reconnect::Event;
 use crate::worker::session::SendQueue;
 
 /// What came of the connection's present place.

@@ -1,6 +1,5 @@
 //! The calls that a worker makes beside its stream.
 
-use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -9,7 +8,7 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::attempt::running::RunningAttempt;
+use crate::attempt::running::{JournalBatch, Journals, RunningAttempt};
 use crate::errors::{Error, Result};
 use crate::proto;
 use crate::transport::calls::clients;
@@ -21,15 +20,6 @@ const JOURNAL_TIMEOUT: Duration = Duration::from_secs(20);
 const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pauses between tries of a fetch, about 20 s together.
 const FETCH_PAUSES_MS: [u64; 10] = [50, 100, 200, 400, 800, 1600, 3000, 5000, 5000, 5000];
-
-/// Entries by lease.
-type Journals = HashMap<u64, Vec<proto::JournalEntry>>;
-
-/// Lets leases that arrived together share one call, which the first to start makes.
-pub(crate) struct JournalBatch {
-    leases: Vec<u64>,
-    found: OnceCell<Mutex<Journals>>,
-}
 
 pub(crate) fn batch_journals(runs: &[Arc<RunningAttempt>]) {
     let runs: Vec<_> = runs

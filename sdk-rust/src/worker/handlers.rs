@@ -3,13 +3,13 @@
 //! A handler is `async fn(Attempt, In) -> Result<Out, E>`, or the same without `async` for code that
 //! blocks its thread. The payload is decoded into an `In`, what it returns is encoded.
 
-use std::any::Any;
 use std::collections::BTreeMap;
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::panic::AssertUnwindSafe;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::task::Poll;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -21,9 +21,8 @@ use crate::attempt::Attempt;
 use crate::attempt::outcome::Outcome;
 use crate::attempt::running::{RunningAttempt, Stop};
 use crate::errors::{Error, ErrorKind, Result};
-use crate::handler_error::{Ending, HandlerError};
+use crate::handler_error::{Ending, HandlerError, text_of};
 use crate::journal::entries::Entries;
-use crate::journal::until_suspended;
 use crate::payload::{self, Encoded};
 
 /// What a handler comes to: an encoded value, a value that cannot be encoded, or another end.
@@ -291,8 +290,24 @@ fn after_stop(run: &RunningAttempt, outcome: Outcome) -> Outcome {
     }
 }
 
-/// What a panic said.
-pub(crate) fn text_of(thrown: &(dyn Any + Send)) -> &str {
-    let borrowed = thrown.downcast_ref::<&'static str>().copied();
-    borrowed.or_else(|| thrown.downcast_ref::<String>().map(String::as_str)).unwrap_or("no text")
+/// Polls a handler until it returns or the attempt is suspended; the caller then drops it.
+async fn until_suspended<T>(
+    run: &RunningAttempt,
+    mut handler: Pin<&mut impl Future<Output = Result<T, HandlerError>>>,
+) -> Result<T, HandlerError> {
+    let ended = poll_fn(|context| {
+        let polled = handler.as_mut().poll(context);
+        if polled.is_ready() || run.is_blocking.load(Ordering::Relaxed) {
+            return polled;
+        }
+        run.handler_waker.register(context.waker());
+        match run.used_journal() {
+            Some(journal) if journal.begins_unwinding() => {
+                Poll::Ready(Err(HandlerError::stopped()))
+            }
+            _ => Poll::Pending,
+        }
+    })
+    .await;
+    run.used_journal().and_then(|journal| journal.verdict(ended.is_ok())).map_or(ended, Err)
 }

@@ -4,6 +4,7 @@ mod connection;
 mod fetch;
 pub(crate) mod handlers;
 mod host;
+pub(crate) mod options;
 pub(crate) mod reconnect;
 mod run;
 pub(crate) mod session;
@@ -22,8 +23,9 @@ use tokio::sync::{mpsc, watch};
 use crate::attempt::Attempt;
 use crate::errors::{Error, ErrorKind, Result};
 use crate::handler_error::HandlerError;
-use crate::options::{ConnectOptions, WorkerOptions};
+use crate::transport::options::ConnectOptions;
 use crate::worker::handlers::{Handlers, typed, typed_blocking};
+use crate::worker::options::WorkerOptions;
 use crate::worker::run::{Command, State, WorkerRun};
 use crate::worker::shutdown::StopSignals;
 

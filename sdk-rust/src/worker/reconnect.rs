@@ -10,10 +10,9 @@ use std::time::Duration;
 
 use tonic::Code;
 
+use crate::clock::Moment;
+use crate::random::jittered;
 use crate::transport::endpoint::{Endpoint, parse_redirect};
-
-/// Time since some fixed instant of a monotonic clock.
-pub(crate) type Moment = Duration;
 
 pub(crate) const REDIRECTS_MAX: u32 = 3; // RR-10
 pub(crate) const TRIES_MAX: usize = 4; // RR-05
@@ -222,18 +221,6 @@ impl ReconnectPolicy {
                 || target.is_loopback()
                 || settings.insecure_redirect_http)
     }
-}
-
-/// A fraction of the backoff after so many failures, which doubles up to its bound.
-pub(crate) fn jittered(
-    initial: Duration,
-    maximum: Duration,
-    failures: u32,
-    fraction: f64,
-) -> Duration {
-    // The exponent is capped: a float overflows long before the backoff matters.
-    let grown = initial.as_secs_f64() * 2f64.powi(failures.min(64).cast_signed());
-    Duration::from_secs_f64(fraction * grown.min(maximum.as_secs_f64()))
 }
 
 #[cfg(test)]

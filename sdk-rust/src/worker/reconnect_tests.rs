@@ -6,8 +6,9 @@ use serde::Deserialize;
 
 use super::*;
 use crate::errors::code_name;
-use crate::options::{ClientOptions, KEEPALIVE_INTERVAL_MIN, MESSAGE_ROOM, WorkerOptions};
+use crate::options::{ClientOptions, KEEPALIVE_INTERVAL_MIN, MESSAGE_ROOM};
 use crate::transport::endpoint::parse_configured;
+use crate::worker::options::WorkerOptions;
 
 /// Expected times may differ by this much.
 const TOLERANCE_MS: f64 = 0.001;

@@ -10,7 +10,7 @@ use tokio::task::AbortHandle;
 use super::{Command, Phase, WorkerRun};
 use crate::attempt::outcome::Outcome;
 use crate::attempt::running::Stop;
-use crate::worker::reconnect::Moment;
+use crate::clock::Moment;
 
 /// What a handler that was told to stop gets before its attempt is reported anyway.
 const STOP_GRACE: Duration = Duration::from_secs(1);

@@ -18,19 +18,20 @@ use tokio::time::Instant;
 use crate::attempt::outcome::Outcome;
 use crate::attempt::running::{RunningAttempt, Stop};
 use crate::attempt::{Attempt, Host};
+use crate::clock::Moment;
 use crate::errors::{Error, ErrorKind, code_name};
-use crate::options::{ConnectOptions, WorkerOptions};
+use crate::handler_error::text_of;
 use crate::outage::{CutLog, NO_ANSWER_YET, OutageLog, SLOW_CONNECT, Severity, Tracked};
 use crate::proto;
 use crate::proto::server_message::Message as FromServer;
 use crate::random::fraction;
+use crate::transport::options::ConnectOptions;
 use crate::worker::connection::{ConnectionEvent, WorkerConnection};
 use crate::worker::fetch::{Fetcher, batch_journals};
-use crate::worker::handlers::{Handlers, execute, text_of};
+use crate::worker::handlers::{Handlers, execute};
 use crate::worker::host::WorkerHost;
-use crate::worker::reconnect::{
-    Decision, Event, FATAL_CODES, Moment, ReconnectPolicy, ReconnectSettings,
-};
+use crate::worker::options::WorkerOptions;
+use crate::worker::reconnect::{Decision, Event, FATAL_CODES, ReconnectPolicy, ReconnectSettings};
 use crate::worker::session::{PROTOCOL_VERSION, Session};
 
 mod drain;

@@ -8,8 +8,8 @@ use prost::Message as _;
 use super::{FromWorker, RECEIPTS_SINCE, Session, worker_message};
 use crate::attempt::PROGRESS_BYTES_MAX;
 use crate::attempt::running::{RunningAttempt, Stop};
+use crate::clock::Moment;
 use crate::proto;
-use crate::worker::reconnect::Moment;
 
 pub(crate) const BEATS_PER_TTL: u32 = 3;
 pub(crate) const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);

@@ -16,6 +16,7 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use crate::attempt::outcome::{Outcome, single_message};
 use crate::attempt::running::{RunningAttempt, Stop};
+use crate::clock::Moment;
 use crate::journal::Limits;
 use crate::options::MESSAGE_ROOM;
 use crate::outage::{self, Severity};
@@ -25,7 +26,6 @@ use crate::proto::worker_message::Message as FromWorker;
 use crate::transport::columns::{pack_reports, unpack_leases};
 use crate::transport::convert::duration_of;
 use crate::worker::host::SharedSession;
-use crate::worker::reconnect::Moment;
 
 mod heartbeat;
 mod stalls;
@@ -65,6 +65,17 @@ struct Sent {
     origins: Vec<Origin>,
 }
 
+/// What the session knows about streams that a proxy cut; see the module `stalls`.
+#[derive(Default)]
+struct Stalls {
+    /// Streams in a row that stalled.
+    count: u32,
+    /// Number of the oldest unread Reports message at the last registration.
+    head: Option<u64>,
+    /// The server announced the end of the last stream, so that was not cut.
+    saw_shutdown: bool,
+}
+
 /// The attempt that a report came from.
 struct Origin {
     lease: u64,
@@ -89,7 +100,7 @@ pub(crate) struct Session {
     recent: VecDeque<u64>,
     recent_set: HashSet<u64>,
     sent: BTreeMap<u64, Sent>,
-    stalls: stalls::Stalls,
+    stalls: Stalls,
     held: Vec<(Arc<RunningAttempt>, Outcome)>,
     held_until: Moment,
     report_number: u64,
@@ -127,7 +138,7 @@ impl Session {
             recent: VecDeque::new(),
             recent_set: HashSet::new(),
             sent: BTreeMap::new(),
-            stalls: stalls::Stalls::default(),
+            stalls: Stalls::default(),
             held: Vec::new(),
             held_until: Moment::MAX,
             report_number: 0,

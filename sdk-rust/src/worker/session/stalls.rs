@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use prost::Message as _;
 
-use super::{Sent, Session};
+use super::{Sent, Session, Stalls};
 use crate::attempt::outcome::Outcome;
 use crate::attempt::running::{RunningAttempt, Stop};
 use crate::outage::{self, Severity};
@@ -16,16 +16,6 @@ use crate::outage::{self, Severity};
 pub(super) const SMALL_BYTES: usize = 64 << 10;
 const STALLS_TO_SPLIT: u32 = 2;
 const STALLS_TO_GIVE_UP: u32 = 3;
-
-#[derive(Default)]
-pub(super) struct Stalls {
-    /// Streams in a row that stalled.
-    count: u32,
-    /// Number of the oldest unread Reports message at the last registration.
-    head: Option<u64>,
-    /// The server announced the end of the last stream, so that was not cut.
-    pub(super) saw_shutdown: bool,
-}
 
 impl Session {
     /// Reduces what a new stream resends. Returns the attempts that were stopped for that.

@@ -1,0 +1,16 @@
+//! Points in time and bounds on durations.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// Time since some fixed instant of a monotonic clock.
+pub(crate) type Moment = Duration;
+
+/// For waits, which have no deadline of their own.
+pub(crate) const FOREVER: Duration = Duration::from_secs(365 * 86_400);
+
+/// When a time that begins now is over.
+pub(crate) fn end_of(time: Duration) -> Instant {
+    Instant::now() + time.min(FOREVER)
+}

@@ -1,0 +1,117 @@
+//! How one attempt of a handler under test ended.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+
+use crate::proto;
+use crate::attempt::outcome::Outcome;
+use crate::attempt::running::Stop;
+use crate::errors::{Error, ErrorKind, Result};
+use crate::payload::{Codec, self};
+use crate::testing::fake_host::Written;
+
+/// How a handler ended.
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct HandlerOutcome {
+    /// What it returned, encoded; `None` if it did not return a value.
+    pub output: Option<Vec<u8>>,
+    /// Content type of the output.
+    pub content_type: String,
+    /// Message of a failure; `None` if it did not fail.
+    pub failure: Option<String>,
+    /// Whether the failure ends the task.
+    pub is_permanent: bool,
+    /// Wait that the handler asked for.
+    pub retry_after: Option<Duration>,
+    /// Whether the handler cancelled its task.
+    pub is_cancelled: bool,
+    /// Reason for which the handler gave the attempt back.
+    pub rejection: Option<String>,
+    /// Names of the waits that suspended the attempt.
+    pub waiting_for: Vec<String>,
+    /// Whether the handler restarted its task.
+    pub is_restarted: bool,
+    /// Names of the steps and compensations that this attempt recorded.
+    pub steps: Vec<String>,
+    /// The attempt's log.
+    pub lines: Vec<String>,
+    chunks: Vec<proto::FeedEntry>,
+    codec: Arc<dyn Codec>,
+}
+
+impl fmt::Debug for HandlerOutcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HandlerOutcome")
+            .field("has_output", &self.output.is_some())
+            .field("failure", &self.failure)
+            .field("is_permanent", &self.is_permanent)
+            .field("retry_after", &self.retry_after)
+            .field("is_cancelled", &self.is_cancelled)
+            .field("rejection", &self.rejection)
+            .field("waiting_for", &self.waiting_for)
+            .finish_non_exhaustive()
+    }
+}
+
+impl HandlerOutcome {
+    /// What a client would get as result; an error when the handler did not return a value.
+    pub fn value<T: DeserializeOwned + 'static>(&self) -> Result<T> {
+        let output = self.output.as_ref().ok_or_else(|| {
+            Error::new(ErrorKind::TaskFailed, format!("the handler did not succeed: {self:?}"))
+        })?;
+        payload::decode(self.codec.as_ref(), output, &self.content_type)
+    }
+
+    /// The attempt's live output.
+    pub fn chunks<T: DeserializeOwned + 'static>(&self) -> Result<Vec<T>> {
+        let codec = self.codec.as_ref();
+        self.chunks.iter().map(|it| payload::decode(codec, &it.content, &it.content_type)).collect()
+    }
+
+    pub(super) fn new(outcome: Outcome, codec: Arc<dyn Codec>, written: Written) -> Self {
+        let mut told = Self {
+            output: None,
+            content_type: String::new(),
+            failure: None,
+            is_permanent: false,
+            retry_after: None,
+            is_cancelled: false,
+            rejection: None,
+            waiting_for: Vec::new(),
+            is_restarted: false,
+            steps: written
+                .records
+                .into_iter()
+                .filter(|step| !step.will_retry)
+                .map(|step| step.name)
+                .collect(),
+            lines: written.lines,
+            chunks: written.chunks,
+            codec,
+        };
+        match outcome {
+            Outcome::Completed(encoded) => {
+                told.output = Some(encoded.payload);
+                told.content_type = encoded.content_type;
+            }
+            Outcome::Failed { message, is_permanent, retry_after, .. } => {
+                told.failure = Some(message);
+                told.is_permanent = is_permanent;
+                told.retry_after = retry_after;
+            }
+            Outcome::Interrupted => told.failure = Some(Stop::Stopped.text().to_owned()),
+            Outcome::Nacked { reason } => told.rejection = Some(reason),
+            Outcome::Cancelled { .. } => told.is_cancelled = true,
+            Outcome::Suspended(open) => {
+                told.waiting_for = open.waits.into_iter().map(|wait| wait.name).collect();
+            }
+            Outcome::Restarted(_) => told.is_restarted = true,
+            Outcome::Recorded(_) => {}
+        }
+        told
+    }
+}
