@@ -95,6 +95,7 @@ class Sdk(NamedTuple):
     note: str
     spec_types: str
     option_types: str
+    other_types: tuple[tuple[str, str], ...] = ()
 
 
 _SHARED = "`ClientOptions` and `WorkerOptions` include `ConnectOptions`."
@@ -129,7 +130,8 @@ SDKS = (
         rust_options,
         "Set the fields you need, and fill the rest with `..Default::default()`.",
         "TaskSpec RetryPolicy ScheduleSpec",
-        "ClientOptions WorkerOptions TlsOptions Backoff Keepalive",
+        "ClientOptions TlsOptions Backoff Keepalive",
+        (("worker/options", "WorkerOptions"),),
     ),
 )
 
@@ -169,7 +171,7 @@ def page(mark: str) -> str:
         files = {
             sdk.path.format("spec"): sdk.spec_types,
             sdk.path.format("options"): sdk.option_types,
-        }
+        } | {sdk.path.format(file): names for file, names in sdk.other_types}
         lines += [
             f"## {sdk.language}",
             "",

@@ -10,17 +10,18 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::BoxFuture;
+use futures_util::task::AtomicWaker;
 use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 use crate::attempt::running::RunningAttempt;
-use crate::enums::{Priority, TaskStatus};
+use crate::enums::{Numbered, Priority, TaskStatus};
 use crate::errors::{Error, ErrorKind, Result, TaskFailure};
 use crate::handler_error::HandlerError;
-use crate::journal::Limits;
 use crate::journal::entries::call_name;
 use crate::journal::error::JournalError;
+use crate::journal::{Journal, Limits, Owner};
 use crate::payload::{self, Codec, Encoded};
 use crate::proto::{self, EntryKind, JournalEntry};
 use crate::transport::convert::{duration_of, maybe_instant, read_progress, read_status};
@@ -280,6 +281,36 @@ impl Attempt {
             };
             journal.fail(format!("{what} is not decodable: {error}"))
         })
+    }
+}
+
+impl Owner for Attempt {
+    fn journal(&self) -> &Journal {
+        self.run.journal()
+    }
+
+    fn limits(&self) -> Limits {
+        self.host.limits()
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.run.stop().is_some()
+    }
+
+    fn stop_token(&self) -> &CancellationToken {
+        &self.run.cancelled
+    }
+
+    fn handler_waker(&self) -> &AtomicWaker {
+        &self.run.handler_waker
+    }
+
+    fn enclosing_step(&self) -> Option<String> {
+        self.current_step().map(|step| step.name)
+    }
+
+    fn record(&self, record: proto::StepRecord) {
+        self.host.record(&self.run, record);
     }
 }
 

@@ -5,6 +5,7 @@
 
 pub(crate) mod admin;
 pub(crate) mod coalesce;
+mod feeds;
 pub(crate) mod outbox;
 pub(crate) mod redrive;
 pub(crate) mod search;
@@ -29,6 +30,7 @@ use crate::enums::TaskStatus;
 #[cfg(doc)]
 use crate::errors::ErrorKind;
 use crate::errors::{Error, ErrorReason, Result, TaskFailure};
+use crate::feeds::poller::Poller;
 use crate::options::{ClientOptions, OnSubmitted, Submission};
 use crate::payload::{self, Payload};
 use crate::proto;
@@ -49,6 +51,7 @@ pub struct Client {
     pub(crate) caller: Arc<Caller>,
     submits: Arc<Coalescer>,
     waits: Arc<SharedWaits>,
+    poller: Arc<Poller>,
     pub(crate) deadline: Duration,
 }
 
@@ -151,6 +154,7 @@ impl Client {
         Ok(Self {
             submits: Arc::new(Coalescer::new(Arc::clone(&caller))),
             waits: Arc::new(SharedWaits::new(Arc::clone(&caller))),
+            poller: Arc::default(),
             caller,
             deadline,
         })

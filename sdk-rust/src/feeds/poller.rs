@@ -2,6 +2,7 @@
 //! an output. Whatever else happens, a failed call included, is left to `ReadFeed`.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -23,46 +24,69 @@ struct Waiting {
     part: oneshot::Sender<FeedPart>,
 }
 
-/// The way to a client's polling task. The client and each of its followers hold one reference.
+/// The way to a client's polling task.
 #[derive(Default)]
-pub(crate) struct Poller(Mutex<Option<mpsc::UnboundedSender<Waiting>>>);
+pub(crate) struct Poller {
+    queue: Mutex<Option<mpsc::UnboundedSender<Waiting>>>,
+    followers: AtomicUsize,
+}
 
 impl Poller {
+    pub(crate) fn follower(self: &Arc<Self>) -> Follower {
+        self.followers.fetch_add(1, Ordering::Relaxed);
+        Follower(Arc::clone(self))
+    }
+
+    fn queue(&self) -> MutexGuard<'_, Option<mpsc::UnboundedSender<Waiting>>> {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// One reader of live output, which counts until it is dropped.
+pub(crate) struct Follower(Arc<Poller>);
+
+impl Drop for Follower {
+    fn drop(&mut self) {
+        self.0.followers.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl Follower {
     /// The part that directly follows another, whose last entry is `after`. Without one, or if its
     /// sender is dropped, use `ReadFeed`.
     pub(crate) fn next(
-        self: &Arc<Self>,
+        &self,
         caller: &Arc<Caller>,
         last: &FeedPart,
         after: u64,
     ) -> Option<oneshot::Receiver<FeedPart>> {
-        let followers = Arc::strong_count(self) - 1;
+        let followers = self.0.followers.load(Ordering::Relaxed);
         if followers < FOLLOWERS_MIN || !(1..=PART_BYTES_MAX).contains(&last.entries.len()) {
             return None;
         }
         let (part, polled) = oneshot::channel();
-        let mut queue = self.queue();
+        let mut queue = self.0.queue();
         if queue.as_ref().is_none_or(mpsc::UnboundedSender::is_closed) {
             let (sender, receiver) = mpsc::unbounded_channel();
-            caller.spawn(run(Arc::clone(caller), receiver));
+            caller.spawn(run(Arc::clone(caller), Arc::clone(&self.0), receiver));
             *queue = Some(sender);
         }
         let waiting = Waiting { task_id: last.task_id, attempt: last.attempt, after, part };
         queue.as_ref()?.send(waiting).ok().map(|()| polled)
     }
-
-    fn queue(&self) -> MutexGuard<'_, Option<mpsc::UnboundedSender<Waiting>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
-async fn run(caller: Arc<Caller>, mut queue: mpsc::UnboundedReceiver<Waiting>) {
+async fn run(
+    caller: Arc<Caller>,
+    poller: Arc<Poller>,
+    mut queue: mpsc::UnboundedReceiver<Waiting>,
+) {
     // Oldest first, because a full answer leaves out the last positions.
     let mut waiting: Vec<Option<Waiting>> = Vec::new();
     loop {
         tokio::time::sleep(POLL_EVERY).await;
         {
-            let mut sender = caller.poller.queue();
+            let mut sender = poller.queue();
             waiting.extend(std::iter::from_fn(|| queue.try_recv().ok()).map(Some));
             waiting.retain(|one| one.as_ref().is_some_and(|one| !one.part.is_closed()));
             if waiting.is_empty() {

@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use futures_util::future::{BoxFuture, OptionFuture};
 use futures_util::{FutureExt, Stream, StreamExt};
@@ -13,16 +13,15 @@ use prost::Message as _;
 use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
 
-use crate::client::Client;
-use crate::clock::FOREVER;
+use crate::clock::{FOREVER, end_of};
 use crate::enums::Numbered;
 use crate::errors::{Error, ErrorReason, Result};
 use crate::feeds::log::LogLevel;
-use crate::feeds::poller::Poller;
+use crate::feeds::poller::Follower;
 use crate::payload::{self, Codec};
 use crate::proto;
 use crate::spec::TaskRef;
-use crate::transport::calls::{Delays, SLICE_ROOM, rpc};
+use crate::transport::calls::{Caller, Delays, SLICE_ROOM, rpc};
 use crate::transport::convert::{instant_of, missing, write_ref};
 
 /// A place in a feed. Displays and parses as `2-17`; the default is the beginning.
@@ -84,42 +83,19 @@ pub struct LogLine {
     pub missed: u64,
 }
 
-impl Client {
-    /// Streams a task's live output until the task has ended, however it did. Goes on through
-    /// retries, waits and failovers.
-    pub fn follow<T: DeserializeOwned + 'static>(
-        &self,
-        task: impl Into<TaskRef>,
-    ) -> Feed<Chunk<T>> {
-        Feed::new(self, task.into(), proto::Feed::Live, |codec, raw| {
-            let Chunk { value, first, position, at, missed } = raw;
-            let value = payload::decode(codec, &value.content, &value.content_type)?;
-            Ok(Chunk { value, first, position, at, missed })
-        })
-    }
-
-    /// Streams the lines that a task's attempts have logged so far; see [`Feed::follow`].
-    pub fn logs(&self, task: impl Into<TaskRef>) -> Feed<LogLine> {
-        Feed::new(self, task.into(), proto::Feed::Log, |_, raw| {
-            let text = String::from_utf8_lossy(&raw.value.content).into_owned();
-            let level = LogLevel::from_number(raw.value.level).unwrap_or(LogLevel::Info);
-            Ok(LogLine { text, level, position: raw.position, at: raw.at, missed: raw.missed })
-        })
-    }
-}
-
 type Convert<T> = fn(&dyn Codec, Chunk<proto::FeedEntry>) -> Result<T>;
 
 /// A stream of log lines or chunks. Set its options before the first read. It ends after a call that
 /// failed for good.
 #[must_use = "a feed does nothing until it is read"]
 pub struct Feed<T> {
-    client: Client,
+    caller: Arc<Caller>,
+    deadline: Duration,
     convert: Convert<T>,
     request: proto::ReadFeedRequest,
     only_attempt: u32,
     follows: bool,
-    poller: Option<Arc<Poller>>,
+    follower: Option<Follower>,
     call: Option<BoxFuture<'static, Result<proto::FeedPart>>>,
     /// The last answer; `first` and `missed` are those of the next entry.
     part: proto::FeedPart,
@@ -133,7 +109,31 @@ impl<T> fmt::Debug for Feed<T> {
     }
 }
 
+impl<T: DeserializeOwned + 'static> Feed<Chunk<T>> {
+    pub(crate) fn live(
+        caller: Arc<Caller>,
+        deadline: Duration,
+        task: TaskRef,
+        follower: Follower,
+    ) -> Self {
+        let feed = Self::new(caller, deadline, task, proto::Feed::Live, |codec, raw| {
+            let Chunk { value, first, position, at, missed } = raw;
+            let value = payload::decode(codec, &value.content, &value.content_type)?;
+            Ok(Chunk { value, first, position, at, missed })
+        });
+        Self { follower: Some(follower), ..feed }
+    }
+}
+
 impl Feed<LogLine> {
+    pub(crate) fn log(caller: Arc<Caller>, deadline: Duration, task: TaskRef) -> Self {
+        Self::new(caller, deadline, task, proto::Feed::Log, |_, raw| {
+            let text = String::from_utf8_lossy(&raw.value.content).into_owned();
+            let level = LogLevel::from_number(raw.value.level).unwrap_or(LogLevel::Info);
+            Ok(LogLine { text, level, position: raw.position, at: raw.at, missed: raw.missed })
+        })
+    }
+
     /// Waits for further lines until the task has ended.
     pub fn follow(self) -> Self {
         Self { follows: true, ..self }
@@ -152,10 +152,17 @@ impl Feed<LogLine> {
 }
 
 impl<T> Feed<T> {
-    fn new(client: &Client, task: TaskRef, feed: proto::Feed, convert: Convert<T>) -> Self {
+    fn new(
+        caller: Arc<Caller>,
+        deadline: Duration,
+        task: TaskRef,
+        feed: proto::Feed,
+        convert: Convert<T>,
+    ) -> Self {
         let (task, wait_s) = (Some(write_ref(task)), Some(0.0));
         Self {
-            client: client.clone(),
+            caller,
+            deadline,
             convert,
             request: proto::ReadFeedRequest {
                 task,
@@ -165,7 +172,7 @@ impl<T> Feed<T> {
             },
             only_attempt: 0,
             follows: feed == proto::Feed::Live,
-            poller: (feed == proto::Feed::Live).then(|| Arc::clone(&client.caller.poller)),
+            follower: None,
             call: None,
             part: proto::FeedPart::default(),
             entries: Vec::new().into_iter(),
@@ -212,7 +219,7 @@ impl<T> Feed<T> {
         };
         (request.attempt, request.after) = (part.attempt, part.first);
         part.first = part.first.saturating_add(1);
-        (self.convert)(self.client.caller.options.codec.as_ref(), raw)
+        (self.convert)(self.caller.options.codec.as_ref(), raw)
     }
 }
 
@@ -223,9 +230,11 @@ impl<T> Stream for Feed<T> {
         let this = self.get_mut();
         while this.entries.len() == 0 && !this.is_over {
             let begin = || {
-                let (caller, after) = (&this.client.caller, this.request.after);
-                let polled = this.poller.as_ref().and_then(|p| p.next(caller, &this.part, after));
-                fetch(this.client.clone(), this.request.clone(), this.follows, polled).boxed()
+                let (caller, after) = (&this.caller, this.request.after);
+                let polled =
+                    this.follower.as_ref().and_then(|it| it.next(caller, &this.part, after));
+                fetch(Arc::clone(caller), this.deadline, this.request.clone(), this.follows, polled)
+                    .boxed()
             };
             let part = ready!(this.call.get_or_insert_with(begin).poll_unpin(context));
             this.call = None;
@@ -240,7 +249,8 @@ impl<T> Stream for Feed<T> {
 
 /// Has no deadline when following.
 async fn fetch(
-    mut client: Client,
+    caller: Arc<Caller>,
+    mut deadline: Duration,
     mut request: proto::ReadFeedRequest,
     follows: bool,
     polled: Option<oneshot::Receiver<proto::FeedPart>>,
@@ -249,12 +259,15 @@ async fn fetch(
         return Ok(part);
     }
     if follows {
-        let slice = client.caller.options.max_wait.min(FOREVER);
-        (request.wait_s, client.deadline) = (Some(slice.as_secs_f64()), slice + SLICE_ROOM);
+        let slice = caller.options.max_wait.min(FOREVER);
+        (request.wait_s, deadline) = (Some(slice.as_secs_f64()), slice + SLICE_ROOM);
     }
-    let mut delays = Delays::new(&client.caller.options);
+    let mut delays = Delays::new(&caller.options);
     loop {
-        match client.ask("read_feed", rpc!(tasks, read_feed), request.clone(), true).await {
+        match caller
+            .call("read_feed", rpc!(tasks, read_feed), request.clone(), true, end_of(deadline))
+            .await
+        {
             Err(error) if follows && is_transient(&error) => {
                 tokio::time::sleep(delays.next(Some(&error))).await;
             }
@@ -266,24 +279,4 @@ async fn fetch(
 fn is_transient(error: &Error) -> bool {
     let is_busy = error.reason() == Some(ErrorReason::TooManyRequests);
     is_busy || error.is_unavailable() || error.is_deadline()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::options::ClientOptions;
-    use crate::scripted::{ScriptedServer, refusal, soon};
-
-    #[tokio::test]
-    async fn following_outlasts_a_busy_server() {
-        let server = ScriptedServer::start().await;
-        let busy = refusal(tonic::Code::ResourceExhausted, "too_many_requests");
-        server.reply::<proto::FeedPart>("read_feed", Err(busy));
-        let ended = proto::TaskStatus::Succeeded.into();
-        server.reply("read_feed", Ok(proto::FeedPart { ended, ..Default::default() }));
-        let options = ClientOptions { endpoint: server.endpoint(), ..Default::default() };
-        let client = Client::new(options).unwrap();
-        assert!(soon(client.follow::<String>(1).next()).await.is_none());
-        assert_eq!(server.requests::<proto::ReadFeedRequest>("read_feed").len(), 2);
-    }
 }

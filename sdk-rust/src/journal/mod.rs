@@ -13,18 +13,17 @@ use std::future::poll_fn;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 
+use futures_util::task::AtomicWaker;
 use prost::Message as _;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use crate::attempt::Attempt;
-use crate::attempt::running::RunningAttempt;
 use crate::handler_error::{Ending, HandlerError};
 use crate::journal::entries::{Entries, Key, Namespace, call_name, is_open_step};
 use crate::journal::error::JournalError;
 use crate::journal::ledger::Ledger;
 use crate::journal::running_steps::RunningSteps;
-use crate::payload::{self, Encoded};
+use crate::payload::Encoded;
 use crate::proto::journal_wait::What;
 use crate::proto::{self, EntryKind, EntryState, JournalEntry};
 
@@ -48,6 +47,19 @@ pub(crate) struct Limits {
     pub(crate) max_bytes: usize,
     pub(crate) journal_rows: u32,
     pub(crate) journal_bytes: u64,
+}
+
+/// What a journal needs of the attempt that it belongs to.
+pub(crate) trait Owner {
+    fn journal(&self) -> &Journal;
+    fn limits(&self) -> Limits;
+    fn is_stopped(&self) -> bool;
+    /// Cancelled when the attempt is told to stop.
+    fn stop_token(&self) -> &CancellationToken;
+    fn handler_waker(&self) -> &AtomicWaker;
+    /// The name of the step whose function is the caller.
+    fn enclosing_step(&self) -> Option<String>;
+    fn record(&self, record: proto::StepRecord);
 }
 
 /// A call of the handler, for the checks that each begins with.
@@ -101,7 +113,7 @@ impl State {
         self.decide(Ending::Permanent(format!("{} {:?} {problem}", call.what, call.name)))
     }
 
-    fn admit(&mut self, attempt: &Attempt, call: Call<'_>) -> Result<(), JournalError> {
+    fn admit(&mut self, attempt: &impl Owner, call: Call<'_>) -> Result<(), JournalError> {
         if let Some(dropped) = self.dropped.take() {
             self.verdict.get_or_insert(dropped);
         }
@@ -111,17 +123,17 @@ impl State {
             format!(
                 "began beside a wait: one wait at a time, or several in all() or first(); {BRANCH_ADVICE}"
             )
-        } else if self.verdict.is_some() || attempt.run.stop().is_some() {
+        } else if self.verdict.is_some() || attempt.is_stopped() {
             return Err(self.decide(Ending::Stopped));
-        } else if attempt.run.journal().closed.is_cancelled() {
+        } else if attempt.journal().closed.is_cancelled() {
             return Err(JournalError::AttemptEnded("the handler has returned".to_owned()));
-        } else if attempt.host.limits().version < call.since {
+        } else if attempt.limits().version < call.since {
             self.refuse(call, &format!("is {}", JournalError::Unsupported));
             return Err(JournalError::Unsupported);
         } else if !is_name(call.name) {
             format!("is invalid: {NAME_RULE}")
-        } else if let Some(outer) = attempt.current_step() {
-            format!("is inside step {:?}: steps do not nest", outer.name)
+        } else if let Some(outer) = attempt.enclosing_step() {
+            format!("is inside step {outer:?}: steps do not nest")
         } else {
             return Ok(());
         };
@@ -131,7 +143,7 @@ impl State {
     /// Begins a call that has an entry, and returns that if it is recorded.
     fn claim(
         &mut self,
-        attempt: &Attempt,
+        attempt: &impl Owner,
         namespace: Namespace,
         call: Call<'_>,
     ) -> Result<Option<JournalEntry>, JournalError> {
@@ -141,7 +153,7 @@ impl State {
         if !self.used.insert(key) {
             return Err(self.refuse(call, "is used twice; in a loop, add the index to its name"));
         }
-        attempt.run.journal().ledger().begin_call();
+        attempt.journal().ledger().begin_call();
         Ok(entry)
     }
 
@@ -149,8 +161,13 @@ impl State {
         self.refuse(call, "is recorded as another kind; give it a new name")
     }
 
-    fn suspend(&mut self, attempt: &Attempt, call: Call<'_>, open: proto::Suspend) -> JournalError {
-        let (size, limit) = (open.encoded_len(), attempt.host.limits().max_bytes);
+    fn suspend(
+        &mut self,
+        attempt: &impl Owner,
+        call: Call<'_>,
+        open: proto::Suspend,
+    ) -> JournalError {
+        let (size, limit) = (open.encoded_len(), attempt.limits().max_bytes);
         if let Some(step) = self.running.any_name() {
             let problem = format!("began while step {step:?} is running; {BRANCH_ADVICE}");
             self.refuse(call, &problem)
@@ -246,7 +263,7 @@ impl Journal {
     /// Begins a step or a compensation.
     pub(crate) fn begin_step(
         &self,
-        attempt: &Attempt,
+        attempt: &impl Owner,
         call: Call<'_>,
         kind: EntryKind,
     ) -> Result<Begun, JournalError> {
@@ -262,17 +279,17 @@ impl Journal {
             }
             None => 0,
         };
-        if attempt.host.limits().is_stopping {
+        if attempt.limits().is_stopping {
             return Err(state.decide(Ending::Suspended(proto::Suspend::default()))); // WP-57
         }
         let receipts = self.ledger().receipts;
         Ok(Begun::New(NewStep { durable: state.running.begin(call.name), receipts, failed_tries }))
     }
 
-    pub(crate) fn send(&self, attempt: &Attempt, step: &NewStep, mut record: proto::StepRecord) {
+    pub(crate) fn send(&self, attempt: &impl Owner, step: &NewStep, mut record: proto::StepRecord) {
         let _in_order = self.sending.lock().unwrap_or_else(PoisonError::into_inner);
         self.ledger().add_record(&mut record, step.receipts);
-        attempt.host.record(&attempt.run, record);
+        attempt.record(record);
     }
 
     /// A record is durable.
@@ -306,7 +323,7 @@ impl Journal {
     /// Returns the entries if all waits are over, and otherwise suspends the attempt.
     pub(crate) fn begin_waits(
         &self,
-        attempt: &Attempt,
+        attempt: &impl Owner,
         waits: Vec<proto::JournalWait>,
     ) -> Result<Vec<JournalEntry>, JournalError> {
         let mut state = self.state();
@@ -331,7 +348,7 @@ impl Journal {
     /// Returns the winner's entry if there is one, and otherwise suspends the attempt (WP-85).
     pub(crate) fn begin_first(
         &self,
-        attempt: &Attempt,
+        attempt: &impl Owner,
         name: &str,
         waits: Vec<proto::JournalWait>,
     ) -> Result<Vec<JournalEntry>, JournalError> {
@@ -361,7 +378,7 @@ impl Journal {
     }
 
     /// Ends the attempt with a restart, once no step is running (WP-87).
-    pub(crate) fn restart(&self, attempt: &Attempt, payload: Encoded) -> JournalError {
+    pub(crate) fn restart(&self, attempt: &impl Owner, payload: Encoded) -> JournalError {
         let mut state = self.state();
         let call = Call { what: "call", name: "restart", since: WORKFLOWS_SINCE };
         match state.admit(attempt, call) {
@@ -374,25 +391,25 @@ impl Journal {
 
     /// Lets no further call begin, and waits for steps that outlive the handler, so that no retry
     /// runs beside them.
-    pub(crate) async fn close(&self, run: &RunningAttempt) {
+    pub(crate) async fn close(&self, attempt: &impl Owner) {
         self.state().is_parked = false;
         self.closed.cancel();
         let idle = poll_fn(|context| {
-            run.handler_waker.register(context.waker());
+            attempt.handler_waker().register(context.waker());
             if self.is_idle() { Poll::Ready(()) } else { Poll::Pending }
         });
-        run.cancelled.run_until_cancelled(idle).await;
+        attempt.stop_token().run_until_cancelled(idle).await;
     }
 
     /// Waits until the handler of a suspended attempt was dropped.
-    pub(crate) async fn park(&self, run: &RunningAttempt) {
+    pub(crate) async fn park(&self, attempt: &impl Owner) {
         {
             let mut state = self.state();
             state.has_parked_calls = true;
             state.is_parked |= !self.closed.is_cancelled()
                 && matches!(&state.verdict, Some(Ending::Suspended(open)) if !open.waits.is_empty());
         }
-        run.handler_waker.wake();
+        attempt.handler_waker().wake();
         self.closed.cancelled().await;
     }
 

@@ -13,13 +13,13 @@ mod lossless;
 mod msgpack;
 pub(crate) mod read_typed;
 
-use std::fmt;
 use std::any::{Any, TypeId, type_name};
+use std::fmt;
 use std::io::{Read, Write};
 use std::sync::Arc;
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde::de::{DeserializeOwned, Visitor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::enums::TaskStatus;
 use crate::errors::{Error, ErrorKind, Result};

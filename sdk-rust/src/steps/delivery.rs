@@ -38,7 +38,7 @@ impl<'a> Held<'a> {
         let run = &self.attempt.run;
         if self.error == JournalError::Suspended && !run.is_blocking.load(Ordering::Relaxed) {
             // Held until the handler was dropped, so that it cannot be taken for a failure.
-            run.cancelled.run_until_cancelled(run.journal().park(run)).await;
+            run.cancelled.run_until_cancelled(run.journal().park(self.attempt)).await;
         } else if self.attempt.current_step().is_none() {
             // A replayed failure is ready at once, before the branches after it have begun.
             tokio::task::yield_now().await;

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 
-use crate::proto;
 use crate::attempt::outcome::Outcome;
 use crate::attempt::running::Stop;
 use crate::errors::{Error, ErrorKind, Result};
-use crate::payload::{Codec, self};
+use crate::payload::{self, Codec};
+use crate::proto;
 use crate::testing::fake_host::Written;
 
 /// How a handler ended.

@@ -17,7 +17,6 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::clock::end_of;
 use crate::errors::{Error, ErrorKind, ErrorReason, Result};
-use crate::feeds::poller::Poller;
 use crate::options::{Backoff, ClientOptions};
 use crate::outage::if_slow;
 use crate::random::{fraction, jittered};
@@ -116,7 +115,6 @@ pub(crate) struct Caller {
     closed: CancellationToken,
     /// The server has no `SubmitColumns`.
     pub(crate) lacks_columns: AtomicBool,
-    pub(crate) poller: Arc<Poller>,
 }
 
 impl Caller {
@@ -127,7 +125,6 @@ impl Caller {
             connection,
             closed: CancellationToken::new(),
             lacks_columns: false.into(),
-            poller: Arc::default(),
         })
     }
 

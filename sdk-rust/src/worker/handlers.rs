@@ -189,7 +189,7 @@ pub(crate) async fn execute(
     }
     let mut outcome = call(&handler, &attempt, &interceptors).await;
     if let Some(journal) = run.used_journal() {
-        journal.close(run).await;
+        journal.close(&attempt).await;
         let verdict = journal.verdict(matches!(outcome, Outcome::Completed(_)));
         outcome = verdict.map_or(outcome, |verdict| meaning_of(run, Err(verdict)));
         if let Outcome::Failed { is_permanent, details, .. } = &mut outcome
