@@ -191,7 +191,7 @@ impl ErrorReason {
     }
 
     /// With these the server has done nothing, whatever the call was.
-    pub(crate) const fn says_not_executed(self) -> bool {
+    pub(crate) const fn means_not_executed(self) -> bool {
         matches!(self, Self::NotLeader | Self::Stopping)
     }
 }
@@ -300,7 +300,7 @@ impl Error {
     pub(crate) fn with_reason(self, reason: Option<ErrorReason>) -> Self {
         self.changed(|inner| {
             inner.reason = reason;
-            if reason.is_some_and(ErrorReason::says_not_executed) {
+            if reason.is_some_and(ErrorReason::means_not_executed) {
                 inner.executed = Some(false);
             }
         })

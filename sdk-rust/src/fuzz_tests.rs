@@ -215,15 +215,15 @@ fn endpoints() {
     ];
     hold("rust-endpoints", &(texts, any::<bool>()), |(text, has_tls)| {
         let found = parse_redirect(&text).ok();
-        let told = found.as_ref().map(|found| (found.to_string(), found.is_loopback()));
-        prop_assert_eq!(&told, &ruled(&text, [80, 443]), "redirect {:?}", text);
+        let shown = found.as_ref().map(|found| (found.to_string(), found.is_loopback()));
+        prop_assert_eq!(&shown, &ruled(&text, [80, 443]), "redirect {:?}", text);
         if let Some(found) = found {
             prop_assert_eq!(parse_redirect(&found.to_string()).ok(), Some(found));
         }
         let scheme = if has_tls { "https" } else { "http" };
         let whole = if text.contains("://") { text.clone() } else { format!("{scheme}://{text}") };
-        let expected = ruled(&whole, [7070, 7070]).map(|(told, _)| told);
-        let expected = expected.filter(|told| !has_tls || told.starts_with("https:"));
+        let expected = ruled(&whole, [7070, 7070]).map(|(shown, _)| shown);
+        let expected = expected.filter(|shown| !has_tls || shown.starts_with("https:"));
         let found = parse_configured(&text, has_tls).ok().map(|found| found.to_string());
         prop_assert_eq!(found, expected, "configured {:?}", text);
         Ok(())
@@ -429,9 +429,9 @@ fn errors() {
             domain: "cronoq".to_owned(),
             metadata: [(name.to_owned(), text.to_owned())].into(),
         };
-        let is_heard = pb::ErrorInfo::decode(broken.as_slice()).is_ok_and(|i| i.domain == "cronoq");
+        let is_ours = pb::ErrorInfo::decode(broken.as_slice()).is_ok_and(|i| i.domain == "cronoq");
         let mut details = vec![any(info.encode_to_vec())];
-        if !is_heard {
+        if !is_ours {
             details.insert(0, any(broken));
         }
         let bare = pb::Status { code, message: text.to_owned(), details: Vec::new() };
@@ -442,14 +442,14 @@ fn errors() {
         if reason.is_none() {
             prop_assert_eq!(found.kind(), status_error(&bare, "").kind());
         }
-        let told = text.strip_prefix(place).unwrap_or(text).to_owned();
-        let mut expected = BTreeMap::from([(name.to_owned(), told.clone())]);
+        let shown = text.strip_prefix(place).unwrap_or(text).to_owned();
+        let mut expected = BTreeMap::from([(name.to_owned(), shown.clone())]);
         if !place.is_empty() {
             expected.remove("index");
         }
         prop_assert_eq!(found.details(), &expected);
         let message = found.message();
-        prop_assert!(message == told || told.is_empty() && !message.is_empty(), "{}", message);
+        prop_assert!(message == shown || shown.is_empty() && !message.is_empty(), "{}", message);
         Ok(())
     });
 }

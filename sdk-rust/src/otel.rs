@@ -64,7 +64,7 @@ pub fn submitting() -> OnSubmit {
         submission.trace_context = Some(carried(&context));
         let ended: OnSubmitted = Box::new(move |submission, error| {
             let span = context.span();
-            tell_submission(&span, submission);
+            describe_submission(&span, submission);
             if let Some(error) = error {
                 let kind = error.reason().map_or_else(|| format!("{:?}", error.kind()), word_of);
                 span.set_attribute(KeyValue::new("error.type", kind));
@@ -81,7 +81,7 @@ fn word_of(reason: ErrorReason) -> String {
 }
 
 /// Says what was submitted, which `submit_many` knows only at its end.
-fn tell_submission(span: &SpanRef<'_>, submission: &Submission) {
+fn describe_submission(span: &SpanRef<'_>, submission: &Submission) {
     let tasks = &submission.tasks;
     if let Some(first) = tasks.first()
         && !first.pool.is_empty()
@@ -112,8 +112,8 @@ fn whole(count: usize) -> i64 {
 }
 
 /// What a task carries, as a context.
-fn context_of<S: AsRef<str>>(told: impl IntoIterator<Item = (S, S)>) -> Context {
-    let carrier: HashMap<String, String> = told
+fn context_of<S: AsRef<str>>(fields: impl IntoIterator<Item = (S, S)>) -> Context {
+    let carrier: HashMap<String, String> = fields
         .into_iter()
         .map(|(name, value)| (name.as_ref().to_owned(), value.as_ref().to_owned()))
         .collect();

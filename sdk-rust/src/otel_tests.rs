@@ -89,10 +89,10 @@ async fn submissions_are_spans_and_attempts_are_linked_to_them() {
     let tracer = global::tracer("test");
     let context = Context::new().with_span(tracer.start("submit"));
     let guard = context.clone().attach();
-    let told = current_trace_context();
+    let carrier = current_trace_context();
     drop(guard);
     let trace = context.span().span_context().trace_id().to_string();
-    assert!(told["traceparent"].contains(&trace));
+    assert!(carrier["traceparent"].contains(&trace));
     submissions_are_spans();
     steps_are_spans_and_suspension_is_no_error().await;
 }

@@ -195,12 +195,12 @@ struct Script {
 
 /// What a test and the services of its server share.
 #[derive(Clone)]
-pub(crate) struct Playing {
+pub(crate) struct ScriptedService {
     script: Arc<Mutex<Script>>,
     streams: mpsc::UnboundedSender<WorkStream>,
 }
 
-impl Playing {
+impl ScriptedService {
     fn script(&self) -> std::sync::MutexGuard<'_, Script> {
         self.script.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -224,7 +224,7 @@ impl Playing {
 /// A listener on loopback whose answers a test sets.
 pub(crate) struct ScriptedServer {
     pub(crate) address: SocketAddr,
-    playing: Playing,
+    service: ScriptedService,
     streams: mpsc::UnboundedReceiver<WorkStream>,
     stopped: CancellationToken,
 }
@@ -260,16 +260,16 @@ impl ScriptedServer {
     fn listen(listener: TcpListener, tls: Option<ServerTlsConfig>) -> Self {
         let address = listener.local_addr().unwrap();
         let (sender, streams) = mpsc::unbounded_channel();
-        let playing = Playing { script: Arc::default(), streams: sender };
+        let service = ScriptedService { script: Arc::default(), streams: sender };
         let stopped = CancellationToken::new();
         let mut builder = Server::builder();
         if let Some(tls) = tls {
             builder = builder.tls_config(tls).unwrap();
         }
         let most = 64 * 1024 * 1024;
-        let tasks = proto::tasks_server::TasksServer::new(playing.clone());
-        let workers = proto::workers_server::WorkersServer::new(playing.clone());
-        let admin = proto::admin_server::AdminServer::new(playing.clone());
+        let tasks = proto::tasks_server::TasksServer::new(service.clone());
+        let workers = proto::workers_server::WorkersServer::new(service.clone());
+        let admin = proto::admin_server::AdminServer::new(service.clone());
         let serving = builder
             .add_service(tasks.max_decoding_message_size(most))
             .add_service(workers.max_decoding_message_size(most))
@@ -277,7 +277,7 @@ impl ScriptedServer {
             .serve_with_incoming(TcpIncoming::from(listener));
         let end = stopped.clone();
         tokio::spawn(async move { end.run_until_cancelled(serving).await });
-        Self { address, playing, streams, stopped }
+        Self { address, service, streams, stopped }
     }
 
     pub(crate) fn endpoint(&self) -> String {
@@ -286,13 +286,13 @@ impl ScriptedServer {
 
     /// Answers the next call of a method so.
     pub(crate) fn reply<A: Send + 'static>(&self, method: &'static str, answer: Result<A, Status>) {
-        let mut script = self.playing.script();
+        let mut script = self.service.script();
         script.replies.entry(method).or_default().push_back(Box::new(answer));
     }
 
     /// The requests of a method so far, each told once.
     pub(crate) fn requests<Q: 'static>(&self, method: &'static str) -> Vec<Q> {
-        let requests = self.playing.script().requests.remove(method).unwrap_or_default();
+        let requests = self.service.script().requests.remove(method).unwrap_or_default();
         let typed =
             |request: Box<dyn Any + Send>| *request.downcast::<Q>().expect("the method's type");
         requests.into_iter().map(typed).collect()
@@ -300,7 +300,7 @@ impl ScriptedServer {
 
     /// Refuses the next stream so, before any other is handed out.
     pub(crate) fn refuse_stream(&self, status: Status) {
-        self.playing.script().refusals.push_back(status);
+        self.service.script().refusals.push_back(status);
     }
 
     /// The next worker's stream, its registration read.
@@ -323,7 +323,7 @@ pub(crate) fn endless<T: Send + 'static>(items: Vec<T>) -> Many<T> {
 }
 
 #[tonic::async_trait]
-impl proto::workers_server::Workers for Playing {
+impl proto::workers_server::Workers for ScriptedService {
     type WorkStream = Many<proto::ServerMessage>;
     type GetJournalStream = Many<proto::Journal>;
 
@@ -368,7 +368,7 @@ impl proto::workers_server::Workers for Playing {
 macro_rules! play {
     ($service:path { $($extra:item)* } $($method:ident($request:ident) -> $answer:ty;)*) => {
         #[tonic::async_trait]
-        impl $service for Playing {
+        impl $service for ScriptedService {
             $($extra)*
             $(async fn $method(
                 &self,

@@ -280,7 +280,7 @@ pub struct BulkOutcome {
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Gathered<T> {
-    /// What they told.
+    /// The items of all shards that answered.
     pub items: Vec<T>,
     /// Items that were left out for the size of the answer.
     pub omitted: u64,

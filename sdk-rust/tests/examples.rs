@@ -15,8 +15,8 @@ fn crate_folder() -> &'static Path {
 fn run(command: &mut Command) -> Output {
     let output = command.output().unwrap();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let said = format!("{}\n{}", text(&output.stdout), text(&output.stderr));
-    assert!(output.status.success(), "{command:?}: {said}");
+    let printed = format!("{}\n{}", text(&output.stdout), text(&output.stderr));
+    assert!(output.status.success(), "{command:?}: {printed}");
     output
 }
 
@@ -54,7 +54,7 @@ async fn the_examples_run() {
     let profile = if cfg!(debug_assertions) { "debug" } else { "release" };
     let examples = Path::new(target).join(profile).join("examples");
     let endpoint = server.endpoint();
-    let told = |name: &str| {
+    let output_of = |name: &str| {
         let output = run(Command::new(examples.join(name)).arg(endpoint));
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
@@ -62,11 +62,14 @@ async fn the_examples_run() {
         with_a_running_clock(&program, &examples.join("first_steps")),
         "Ada owes 12.50\nsucceeded in attempt 3\ntrue true\n30\n"
     );
-    assert!(told("pipeline").contains("sum of squares: 30\n"));
+    assert!(output_of("pipeline").contains("sum of squares: 30\n"));
     let worker = Command::new(examples.join("hello_worker")).arg(endpoint).spawn();
     let mut worker = worker.unwrap();
-    let said = told("submit_and_wait");
-    assert!(said.contains("baked: 3 × bread\n") && said.contains("nothing to bake"), "{said}");
+    let printed = output_of("submit_and_wait");
+    assert!(
+        printed.contains("baked: 3 × bread\n") && printed.contains("nothing to bake"),
+        "{printed}"
+    );
     // SIGTERM makes it drain and end in order.
     run(Command::new("kill").arg(worker.id().to_string()));
     assert!(worker.wait().unwrap().success());

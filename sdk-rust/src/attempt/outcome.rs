@@ -67,7 +67,7 @@ impl Outcome {
 
     /// The report of this outcome for a lease.
     pub(crate) fn into_report(self, lease: u64) -> proto::Report {
-        let told = match self {
+        let report = match self {
             Self::Completed(Encoded { payload, content_type }) => {
                 Report::Complete(proto::Complete { lease, output: payload.into(), content_type })
             }
@@ -99,7 +99,7 @@ impl Outcome {
             }
             Self::Recorded(record) => Report::Record(*record),
         };
-        proto::Report { report: Some(told) }
+        proto::Report { report: Some(report) }
     }
 }
 

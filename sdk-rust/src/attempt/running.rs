@@ -154,7 +154,7 @@ impl RunningAttempt {
     }
 
     /// Tells the handler to stop.
-    pub(crate) fn tell(&self, stop: Stop, reason: &str) {
+    pub(crate) fn request_stop(&self, stop: Stop, reason: &str) {
         {
             let mut shared = self.shared();
             shared.stop = Some(stop);
@@ -163,14 +163,14 @@ impl RunningAttempt {
         self.cancelled.cancel();
     }
 
-    /// Keeps the handler's last word.
+    /// Keeps the handler's latest progress.
     pub(crate) fn set_progress(&self, progress: proto::Progress) {
         let mut shared = self.shared();
         shared.progress = Some(progress);
         shared.is_new_progress = true;
     }
 
-    /// Whether it has said something that no heartbeat has carried.
+    /// Whether there is progress that no heartbeat has carried.
     pub(crate) fn has_unsent_progress(&self) -> bool {
         self.shared().is_new_progress
     }

@@ -293,7 +293,7 @@ impl PoolBatcher {
         if self.may_send(state) && !self.is_scheduled.swap(true, Ordering::AcqRel) {
             let scheduled = Scheduled(Arc::clone(self));
             self.caller.spawn(async move {
-                // Whoever is about to submit gets a chance to come along.
+                // Whoever is about to submit gets a random to come along.
                 tokio::task::yield_now().await;
                 let batcher = Arc::clone(&scheduled.0);
                 drop(scheduled);

@@ -122,12 +122,12 @@ impl TaskHandle {
 }
 
 /// A submission that the program's hook was told of.
-struct Watched {
+struct HookedSubmission {
     submission: Submission,
     ended: OnSubmitted,
 }
 
-impl Watched {
+impl HookedSubmission {
     fn end(mut self, ids: Vec<u64>, error: Option<&Error>) {
         self.submission.task_ids = ids;
         (self.ended)(&self.submission, error);
@@ -190,11 +190,11 @@ impl Client {
     /// Submits one task and returns once it is acknowledged durably; concurrent submits share
     /// requests. [`ErrorKind::Unavailable`] without a key means that the outcome may be unknown.
     pub async fn submit(&self, task: TaskSpec) -> Result<TaskHandle> {
-        let watched = self.watched("submit", || vec![task.clone()]);
-        let outcome = self.submit_one(self.traced(task, watched.as_ref())).await;
-        if let Some(watched) = watched {
+        let hooked = self.hooked("submit", || vec![task.clone()]);
+        let outcome = self.submit_one(self.traced(task, hooked.as_ref())).await;
+        if let Some(hooked) = hooked {
             let ids = outcome.iter().map(TaskHandle::id).collect();
-            watched.end(ids, outcome.as_ref().err());
+            hooked.end(ids, outcome.as_ref().err());
         }
         outcome
     }
@@ -206,24 +206,24 @@ impl Client {
     }
 
     /// Tells the program's hook, if there is one, that a submission begins.
-    fn watched(
+    fn hooked(
         &self,
         operation: &'static str,
         tasks: impl FnOnce() -> Vec<TaskSpec>,
-    ) -> Option<Watched> {
+    ) -> Option<HookedSubmission> {
         let hook = self.caller.options.on_submit.as_ref()?;
         let mut submission = Submission { operation, tasks: tasks(), ..Submission::default() };
         let ended = hook(&mut submission);
-        Some(Watched { submission, ended })
+        Some(HookedSubmission { submission, ended })
     }
 
     /// The task with the trace context of its submission, or else the present one, if it names none
     /// and the program wants it.
-    fn traced(&self, mut task: TaskSpec, watched: Option<&Watched>) -> TaskSpec {
+    fn traced(&self, mut task: TaskSpec, hooked: Option<&HookedSubmission>) -> TaskSpec {
         if !task.trace_context.is_empty() {
             return task;
         }
-        if let Some(context) = watched.and_then(|one| one.submission.trace_context.as_ref()) {
+        if let Some(context) = hooked.and_then(|one| one.submission.trace_context.as_ref()) {
             task.trace_context.clone_from(context);
         } else if let Some(ask) = &self.caller.options.trace_context {
             task.trace_context = ask();
@@ -245,15 +245,15 @@ impl Client {
         tasks: impl IntoIterator<Item = TaskSpec>,
     ) -> Vec<Result<TaskHandle>> {
         let ends_at = self.ends_at();
-        let mut watched = self.watched("submit_many", Vec::new);
+        let mut hooked = self.hooked("submit_many", Vec::new);
         let mut outcomes: Vec<Result<TaskHandle>> = Vec::new();
         let mut waiting = std::collections::VecDeque::new();
         let mut group = crate::client::coalesce::TaskGroup::default();
         for task in tasks {
-            if let Some(watched) = &mut watched {
-                watched.submission.tasks.push(task.clone());
+            if let Some(hooked) = &mut hooked {
+                hooked.submission.tasks.push(task.clone());
             }
-            let task = self.traced(task, watched.as_ref());
+            let task = self.traced(task, hooked.as_ref());
             let place = self.submits.add(&mut group, &task, ends_at);
             // A task that starts a group is the only one that is not queued yet.
             let starts_group = place.is_ok() && group.len() == 1;
@@ -270,9 +270,10 @@ impl Client {
         for place in waiting {
             outcomes.push(self.admitted(place).await);
         }
-        if let Some(watched) = watched {
-            let ids = outcomes.iter().map(|told| told.as_ref().map_or(0, TaskHandle::id)).collect();
-            watched.end(ids, None);
+        if let Some(hooked) = hooked {
+            let ids =
+                outcomes.iter().map(|outcome| outcome.as_ref().map_or(0, TaskHandle::id)).collect();
+            hooked.end(ids, None);
         }
         outcomes
     }
@@ -293,12 +294,12 @@ impl Client {
         tasks: impl IntoIterator<Item = TaskSpec>,
     ) -> Result<Vec<TaskHandle>> {
         let tasks: Vec<TaskSpec> = tasks.into_iter().collect();
-        let watched = self.watched("submit_batch", || tasks.clone());
-        let traced = tasks.into_iter().map(|task| self.traced(task, watched.as_ref())).collect();
+        let hooked = self.hooked("submit_batch", || tasks.clone());
+        let traced = tasks.into_iter().map(|task| self.traced(task, hooked.as_ref())).collect();
         let outcome = self.submit_all(traced).await;
-        if let Some(watched) = watched {
+        if let Some(hooked) = hooked {
             let ids = outcome.iter().flatten().map(TaskHandle::id).collect();
-            watched.end(ids, outcome.as_ref().err());
+            hooked.end(ids, outcome.as_ref().err());
         }
         outcome
     }
@@ -312,7 +313,9 @@ impl Client {
             return Err(missing("an outcome"));
         }
         let pairs = tasks.into_iter().zip(answer.tasks);
-        Ok(pairs.map(|(task, told)| self.handle(task.key, (told.id, told.duplicate))).collect())
+        Ok(pairs
+            .map(|(task, outcome)| self.handle(task.key, (outcome.id, outcome.duplicate)))
+            .collect())
     }
 
     // --- looking -----------------------------------------------------------------------------------

@@ -56,7 +56,7 @@ impl Member {
     }
 
     pub(crate) fn settle(self, outcome: Result<Admitted>) {
-        // Who gave up meanwhile hears nothing.
+        // The caller may have given up.
         let _ = self.reply.send(outcome);
     }
 

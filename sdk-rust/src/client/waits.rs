@@ -66,7 +66,7 @@ impl State {
     /// Tells everyone who waits for a task.
     fn settle(&mut self, target: u64, outcome: &Result<TaskResult>) {
         for (_, reply) in self.waiting.remove(&target).unwrap_or_default() {
-            // Who gave up meanwhile hears nothing.
+            // The caller may have given up.
             let _ = reply.send(outcome.clone());
         }
     }
@@ -168,7 +168,7 @@ impl SharedWaits {
     }
 
     async fn open_fresh(self: Arc<Self>, scheduled: Scheduled) {
-        // Whoever is about to wait gets a chance to come along.
+        // Whoever is about to wait gets a random to come along.
         tokio::task::yield_now().await;
         let gathering = {
             let state = self.state();

@@ -247,7 +247,7 @@ fn decode_known(payload: &[u8], content_type: &str, own_type: &str, slot: Slot<'
     let named = if content_type.is_empty() { own_type } else { content_type };
     let media = named.split(';').next().unwrap_or_default();
     let media = media.trim_matches([' ', '\t']).to_ascii_lowercase();
-    let told = match media.as_str() {
+    let decoded = match media.as_str() {
         JSON_TYPE => {
             let mut source = serde_json::Deserializer::from_slice(payload);
             let erased = &mut <dyn erased_serde::Deserializer<'_>>::erase(&mut source);
@@ -262,7 +262,7 @@ fn decode_known(payload: &[u8], content_type: &str, own_type: &str, slot: Slot<'
         }
         _ => return Err(payload_error(format!("unknown content type {content_type:?}"))),
     };
-    told.map_err(|error| payload_error(format!("{error} ({media})")))
+    decoded.map_err(|error| payload_error(format!("{error} ({media})")))
 }
 
 /// Encodes a value; a `Vec<u8>` stays bytes.

@@ -67,7 +67,7 @@ pub(super) async fn play(
     let outcome = loop {
         tokio::select! {
             biased;
-            () = cancelled.cancelled(), if run.stop().is_none() => run.tell(Stop::Aborted, ""),
+            () = cancelled.cancelled(), if run.stop().is_none() => run.request_stop(Stop::Aborted, ""),
             outcome = &mut work => break outcome,
             () = host.recorded.notified() => confirmed += host.confirm_from(&run, confirmed),
         }

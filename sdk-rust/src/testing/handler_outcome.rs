@@ -73,7 +73,7 @@ impl HandlerOutcome {
     }
 
     pub(super) fn new(outcome: Outcome, codec: Arc<dyn Codec>, written: Written) -> Self {
-        let mut told = Self {
+        let mut result = Self {
             output: None,
             content_type: String::new(),
             failure: None,
@@ -95,23 +95,23 @@ impl HandlerOutcome {
         };
         match outcome {
             Outcome::Completed(encoded) => {
-                told.output = Some(encoded.payload);
-                told.content_type = encoded.content_type;
+                result.output = Some(encoded.payload);
+                result.content_type = encoded.content_type;
             }
             Outcome::Failed { message, is_permanent, retry_after, .. } => {
-                told.failure = Some(message);
-                told.is_permanent = is_permanent;
-                told.retry_after = retry_after;
+                result.failure = Some(message);
+                result.is_permanent = is_permanent;
+                result.retry_after = retry_after;
             }
-            Outcome::Interrupted => told.failure = Some(Stop::Stopped.text().to_owned()),
-            Outcome::Nacked { reason } => told.rejection = Some(reason),
-            Outcome::Cancelled { .. } => told.is_cancelled = true,
+            Outcome::Interrupted => result.failure = Some(Stop::Stopped.text().to_owned()),
+            Outcome::Nacked { reason } => result.rejection = Some(reason),
+            Outcome::Cancelled { .. } => result.is_cancelled = true,
             Outcome::Suspended(open) => {
-                told.waiting_for = open.waits.into_iter().map(|wait| wait.name).collect();
+                result.waiting_for = open.waits.into_iter().map(|wait| wait.name).collect();
             }
-            Outcome::Restarted(_) => told.is_restarted = true,
+            Outcome::Restarted(_) => result.is_restarted = true,
             Outcome::Recorded(_) => {}
         }
-        told
+        result
     }
 }

@@ -8,7 +8,7 @@ use crate::{ErrorKind, Payload, TaskStatus};
 
 /// Every end of a handler is told as what it is.
 #[tokio::test]
-async fn ends_are_told() {
+async fn outcomes_are_reported() {
     let handler = |attempt: Attempt, how: String| async move {
         match how.as_str() {
             "retry" => Err(HandlerError::retry_after(Duration::from_secs(1), "later")),
@@ -42,12 +42,12 @@ async fn attempts_are_what_the_test_says() {
         let parent = attempt.output_blocking::<u64>(attempt.parents()[0])?;
         Ok(attempt.task_id() + u64::from(attempt.number()) + parent)
     };
-    let (heard, progress) = mpsc::channel();
+    let (sender, progress) = mpsc::channel();
     let fake = FakeAttempt {
         task_id: 40,
         number: 2,
         outputs: [(7, Payload::new(100))].into(),
-        on_progress: Some(Arc::new(move |told| heard.send(told.data).unwrap())),
+        on_progress: Some(Arc::new(move |told| sender.send(told.data).unwrap())),
         ..FakeAttempt::default()
     };
     let outcome = run_handler_blocking(handler, fake).await.unwrap();

@@ -88,7 +88,7 @@ impl Delays {
     /// The next delay, after a call that failed with this if it did.
     pub(crate) fn next(&mut self, error: Option<&Error>) -> Duration {
         let reason = error.and_then(Error::reason);
-        if reason.is_some_and(ErrorReason::says_not_executed) {
+        if reason.is_some_and(ErrorReason::means_not_executed) {
             self.failures = self.failures.min(NOT_LEADER_FAILURES);
         }
         let Backoff { initial, maximum } = self.bounds;
@@ -247,7 +247,7 @@ impl Caller {
             self.connection.broke(live);
         }
         let error = call_error(status, None);
-        if error.reason().is_some_and(ErrorReason::says_not_executed) {
+        if error.reason().is_some_and(ErrorReason::means_not_executed) {
             self.connection.leave(live);
             self.connection.log_failure(error.message());
         } else if is_broken_connection(status) && live.is_new() {

@@ -80,7 +80,7 @@ async fn connect(
     let first_byte = Arc::new(FirstByte::default());
     let connector = one_connection(endpoint.clone(), Arc::clone(&first_byte));
     let channel = made.connect_with_connector(tower::service_fn(connector)).await?;
-    first_byte.heard().await;
+    first_byte.received().await;
     Ok(channel)
 }
 
@@ -102,7 +102,7 @@ fn tls_config(
     Ok(config)
 }
 
-type Connecting = BoxFuture<'static, std::result::Result<TokioIo<HeardStream>, BoxError>>;
+type Connecting = BoxFuture<'static, std::result::Result<TokioIo<FirstByteStream>, BoxError>>;
 
 /// The connection is over, and nothing was sent on it.
 #[derive(Debug)]
@@ -144,7 +144,7 @@ fn one_connection(
             }
             let socket = TcpStream::connect((endpoint.host.as_str(), endpoint.port)).await?;
             socket.set_nodelay(true)?;
-            Ok(TokioIo::new(HeardStream { socket, first_byte: Some(first_byte) }))
+            Ok(TokioIo::new(FirstByteStream { socket, first_byte: Some(first_byte) }))
         })
     }
 }
@@ -162,7 +162,7 @@ impl FirstByte {
         self.news.notify_one();
     }
 
-    async fn heard(&self) {
+    async fn received(&self) {
         while !self.has_come.load(Ordering::Acquire) {
             self.news.notified().await;
         }
@@ -170,12 +170,12 @@ impl FirstByte {
 }
 
 /// A socket that tells of the first bytes, or of the end, that its peer sends.
-struct HeardStream {
+struct FirstByteStream {
     socket: TcpStream,
     first_byte: Option<Arc<FirstByte>>,
 }
 
-impl AsyncRead for HeardStream {
+impl AsyncRead for FirstByteStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -191,7 +191,7 @@ impl AsyncRead for HeardStream {
     }
 }
 
-impl AsyncWrite for HeardStream {
+impl AsyncWrite for FirstByteStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

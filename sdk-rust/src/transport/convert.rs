@@ -76,7 +76,7 @@ pub(crate) fn read_status(number: i32) -> Result<TaskStatus> {
     })
 }
 
-// --- what callers say ------------------------------------------------------------------------------
+// --- requests --------------------------------------------------------------------------------------
 
 pub(crate) fn write_ref(target: TaskRef) -> proto::TaskRef {
     let named = match target {
@@ -183,7 +183,7 @@ pub(crate) fn write_schedule(
     })
 }
 
-// --- what callers are told -------------------------------------------------------------------------
+// --- tasks ----------------------------------------------------------------------------------------
 
 pub(crate) fn read_progress(message: proto::Progress) -> Progress {
     Progress { data: message.data.into(), fraction: message.fraction }
@@ -352,7 +352,7 @@ fn read_parent(message: proto::Parent) -> ParentRecord {
     }
 }
 
-// --- what operators are told -----------------------------------------------------------------------
+// --- operations ------------------------------------------------------------------------------------
 
 pub(crate) fn read_pool(message: proto::PoolSnapshot) -> PoolSnapshot {
     PoolSnapshot {

@@ -54,7 +54,7 @@ fn specs_come_back_whole() {
 
 /// What is not said is absent on the wire, which means the server's default.
 #[test]
-fn what_is_not_said_is_absent() {
+fn unset_fields_are_absent() {
     let message = write_spec(&TaskSpec::of("k"), &JsonCodec).unwrap();
     let bare = proto::TaskSpec { kind: "k".to_owned(), ..proto::TaskSpec::default() };
     assert_eq!(message, bare);

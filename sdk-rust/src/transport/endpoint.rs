@@ -195,12 +195,12 @@ mod tests {
         let path = std::env::var("CRONOQ_ENDPOINT_VECTORS").unwrap_or_else(|_| shared.to_owned());
         let file: Vectors = serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
         assert!(file.vectors.len() > 100);
-        let told = |read: Result<Endpoint>| read.ok().map(|endpoint| endpoint.to_string());
+        let text_of = |read: Result<Endpoint>| read.ok().map(|endpoint| endpoint.to_string());
         for vector in file.vectors {
             let text = vector.text;
-            assert_eq!(told(parse_redirect(&text)), vector.redirect, "redirect {text:?}");
-            assert_eq!(told(parse_configured(&text, false)), vector.configured, "{text:?}");
-            assert_eq!(told(parse_configured(&text, true)), vector.tls, "tls {text:?}");
+            assert_eq!(text_of(parse_redirect(&text)), vector.redirect, "redirect {text:?}");
+            assert_eq!(text_of(parse_configured(&text, false)), vector.configured, "{text:?}");
+            assert_eq!(text_of(parse_configured(&text, true)), vector.tls, "tls {text:?}");
             let is_loopback = parse_redirect(&text).is_ok_and(|found| found.is_loopback());
             assert_eq!(is_loopback, vector.is_loopback, "loopback {text:?}");
         }
@@ -208,7 +208,7 @@ mod tests {
 
     /// Only what is written as loopback counts as loopback (RR-15).
     #[test]
-    fn loopback_is_judged_by_how_it_is_written() {
+    fn loopback_is_recognized_without_resolving() {
         let is_loopback = |text| parse_redirect(text).unwrap().is_loopback();
         assert!(is_loopback("http://localhost:1") && is_loopback("http://127.9.9.9:1"));
         assert!(is_loopback("http://[::1]:1"));

@@ -68,12 +68,12 @@ pub(crate) struct ReconnectSettings {
 }
 
 /// A source of fractions in [0, 1).
-pub(crate) type Chance = Box<dyn FnMut() -> f64 + Send>;
+pub(crate) type Random = Box<dyn FnMut() -> f64 + Send>;
 
 /// One worker's policy; feed it every event in order and do what it says.
 pub(crate) struct ReconnectPolicy {
     settings: ReconnectSettings,
-    chance: Chance,
+    random: Random,
     /// Where the current or last stream is.
     at: Endpoint,
     /// Where Elapsed leads.
@@ -85,12 +85,12 @@ pub(crate) struct ReconnectPolicy {
 }
 
 impl ReconnectPolicy {
-    pub(crate) fn new(settings: ReconnectSettings, chance: Chance) -> Self {
+    pub(crate) fn new(settings: ReconnectSettings, random: Random) -> Self {
         Self {
             at: settings.endpoint.clone(),
             next: settings.endpoint.clone(),
             settings,
-            chance,
+            random,
             hops: 0,
             failures: 0,
             registered_at: None,
@@ -175,7 +175,7 @@ impl ReconnectPolicy {
             self.settings.backoff_initial,
             self.settings.backoff_max,
             self.failures,
-            (self.chance)(),
+            (self.random)(),
         );
         self.failures = self.failures.saturating_add(1);
         delay

@@ -144,7 +144,7 @@ fn play(vector: &Vector, defaults: &Defaults) {
 
 /// The policy decides in every vector as all languages do (RR-01 … RR-19).
 #[test]
-fn plays_every_vector() {
+fn passes_every_vector() {
     let text = std::fs::read_to_string(conformance("vectors/reconnect.json")).unwrap();
     let vectors: Vectors = serde_json::from_str(&text).unwrap();
     assert!(vectors.vectors.len() > 50);

@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use crate::emit;
 use crate::script::Script;
 use crate::values::{
-    bytes_in, payload_in, seconds_in, sized, text_in, told_instant, told_progress,
+    bytes_in, instant_json, payload_in, progress_json, seconds_in, sized, text_in,
 };
 
 pub type Ended = Result<Payload, HandlerError>;
@@ -63,12 +63,12 @@ impl Behaviours {
         if does["quiet"] == true {
             return self.act(&does, &attempt, payload).await;
         }
-        let _end = tell(&does, &attempt);
+        let _end = report_start(&does, &attempt);
         self.act(&does, &attempt, payload).await
     }
 
     pub fn run_blocking(&self, does: &Value, attempt: Attempt, payload: Payload) -> Ended {
-        let _end = tell(does, &attempt);
+        let _end = report_start(does, &attempt);
         Handle::current().block_on(self.act(does, &attempt, payload))
     }
 
@@ -82,11 +82,12 @@ impl Behaviours {
             match does["act"].as_str().unwrap_or_default() {
                 "block" => {
                     let gate = self.gate(attempt.task_id()).1;
-                    let told = async { gate.lock().await.recv().await.expect("the gate is kept") };
+                    let opened =
+                        async { gate.lock().await.recv().await.expect("the gate is kept") };
                     let next = if does["ignore_stop"] == true {
-                        told.await
+                        opened.await
                     } else {
-                        attempt.until_cancelled(told).await?
+                        attempt.until_cancelled(opened).await?
                     };
                     return self.act(&next, attempt, payload).await;
                 }
@@ -169,7 +170,7 @@ pub fn needs_thread(does: &Value) -> bool {
 }
 
 /// Tells that an attempt has begun, and its end once that is dropped; a quiet one tells neither.
-fn tell(does: &Value, attempt: &Attempt) -> Option<EndOf> {
+fn report_start(does: &Value, attempt: &Attempt) -> Option<EndOf> {
     (does["quiet"] != true).then(|| {
         began(attempt);
         EndOf(attempt.clone())
@@ -186,11 +187,11 @@ fn began(attempt: &Attempt) {
         "priority": attempt.priority().word(),
         "content_type": attempt.content_type(),
         "tags": attempt.tags(),
-        "deadline": attempt.deadline().map(told_instant),
+        "deadline": attempt.deadline().map(instant_json),
         "timeout": attempt.timeout().as_ref().map(Duration::as_secs_f64),
         "trace_context": attempt.trace_context(),
         "parents": attempt.parents().iter().map(u64::to_string).collect::<Vec<_>>(),
-        "last_progress": attempt.last_progress().as_ref().map(told_progress),
+        "last_progress": attempt.last_progress().as_ref().map(progress_json),
     });
     sized(&mut fields, "payload", attempt.payload());
     emit("attempt_started", fields);

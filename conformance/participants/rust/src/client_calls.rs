@@ -11,9 +11,9 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use crate::values::{
-    flag_in, id_of, impossible_duration, list_in, number_in, payload_in, seconds_in, set_options,
-    sized, target_in, text_in, to_filter, to_redrive_from, to_schedule, to_spec, told_bulk,
-    told_detail, told_error, told_event, told_info, told_redrive, told_result, told_schedule,
+    bulk_json, detail_json, error_json, event_json, flag_in, id_of, impossible_duration, info_json,
+    list_in, number_in, payload_in, redrive_json, result_json, schedule_json, seconds_in,
+    set_options, sized, target_in, text_in, to_filter, to_redrive_from, to_schedule, to_spec,
 };
 use crate::{Failure, emit};
 
@@ -58,30 +58,30 @@ impl ClientCalls {
                 client.close();
                 json!({})
             }
-            "submit" => told_handle(&client.submit(to_spec(&fields["task"])).await?),
+            "submit" => handle_json(&client.submit(to_spec(&fields["task"])).await?),
             "submit_together" => {
                 let tasks = if fields["tasks"].is_array() { specs() } else { copies(fields) };
                 let calls = tasks.into_iter().map(|task| client.submit(task));
-                json!({"outcomes": told_outcomes(fields, join_all(calls).await)})
+                json!({"outcomes": outcomes_json(fields, join_all(calls).await)})
             }
             "submit_many" => {
-                json!({"outcomes": told_outcomes(fields, client.submit_many(specs()).await)})
+                json!({"outcomes": outcomes_json(fields, client.submit_many(specs()).await)})
             }
             "submit_batch" => {
                 if let Some(field) = list_in(fields, "tasks").iter().find_map(impossible_duration) {
                     return Err(Failure::Impossible(field));
                 }
                 let handles = client.submit_batch(specs()).await?;
-                json!({"outcomes": told_outcomes(fields, handles.into_iter().map(Ok).collect())})
+                json!({"outcomes": outcomes_json(fields, handles.into_iter().map(Ok).collect())})
             }
-            "get" => json!({"task": told_info(&client.get(target()).await?)}),
-            "detail" => told_detail(&client.detail(target()).await?),
+            "get" => json!({"task": info_json(&client.get(target()).await?)}),
+            "detail" => detail_json(&client.detail(target()).await?),
             "wait" => {
                 let result = match seconds_in(fields, "timeout") {
                     Some(timeout) => client.wait_within(target(), timeout).await?,
                     None => client.wait(target()).await?,
                 };
-                json!({"result": told_result(&result)})
+                json!({"result": result_json(&result)})
             }
             "wait_many" => {
                 let ids = list_in(fields, "targets").iter().map(id_of).collect::<Vec<_>>();
@@ -89,14 +89,14 @@ impl ClientCalls {
                     Some(timeout) => client.wait_many_within(ids, timeout).await?,
                     None => client.wait_many(ids).await?,
                 };
-                json!({"results": results.iter().map(told_result).collect::<Vec<_>>()})
+                json!({"results": results.iter().map(result_json).collect::<Vec<_>>()})
             }
             "result" => {
                 let output: Payload = match seconds_in(fields, "timeout") {
                     Some(timeout) => client.result_within(target(), timeout).await?,
                     None => client.result(target()).await?,
                 };
-                told_output(&output)
+                output_json(&output)
             }
             "signal" => {
                 let (name, payload) =
@@ -108,13 +108,13 @@ impl ClientCalls {
                 json!({"duplicate": !is_new})
             }
             "follow" => {
-                let chunks = client.follow(target()).after(after()?).map_ok(told_chunk);
+                let chunks = client.follow(target()).after(after()?).map_ok(chunk_json);
                 json!({"chunks": chunks.try_collect::<Vec<_>>().await?})
             }
             "logs" => {
                 let lines = client.logs(target()).after(after()?);
                 let lines = if flag_in(fields, "follow") { lines.follow() } else { lines };
-                json!({"lines": lines.map_ok(told_line).try_collect::<Vec<_>>().await?})
+                json!({"lines": lines.map_ok(line_json).try_collect::<Vec<_>>().await?})
             }
             "cancel" => json!({"changed": client.cancel(target()).await?}),
             "retry" => json!({"changed": client.retry(target()).await?}),
@@ -129,13 +129,13 @@ impl ClientCalls {
                     from: to_redrive_from(fields),
                     dry_run: flag_in(fields, "dry_run"),
                 };
-                told_redrive(&client.redrive(target(), options).await?)
+                redrive_json(&client.redrive(target(), options).await?)
             }
             "bulk" | "redrive_many" => {
                 let (limit, dry_run) = (number_in(fields, "limit"), flag_in(fields, "dry_run"));
                 let options = BulkOptions { limit, dry_run, ..BulkOptions::default() };
                 let wanted = to_filter(&fields["filter"]);
-                told_bulk(&match BulkAction::from_word(&text_in(fields, "action")) {
+                bulk_json(&match BulkAction::from_word(&text_in(fields, "action")) {
                     Some(BulkAction::Cancel) if flag_in(fields, "force") => {
                         client.bulk_force_cancel(&wanted.into(), options).await?
                     }
@@ -160,7 +160,7 @@ impl ClientCalls {
                 };
                 let mut tasks = Vec::new();
                 while let Some(task) = pages.next().await {
-                    tasks.push(told_info(&task?));
+                    tasks.push(info_json(&task?));
                 }
                 json!({"tasks": tasks, "unavailable_shards": pages.unavailable_shards()})
             }
@@ -176,7 +176,7 @@ impl ClientCalls {
                 let stopped = CancellationToken::new();
                 *self.watch.lock().expect("never poisoned") = stopped.clone();
                 while let Some(Some(event)) = stopped.run_until_cancelled(watch.next()).await {
-                    emit("event", told_event(&event?));
+                    emit("event", event_json(&event?));
                 }
                 json!({})
             }
@@ -190,7 +190,7 @@ impl ClientCalls {
             }
             "get_schedule" => {
                 let found = client.schedule(text_in(fields, "name")).await?;
-                json!({"schedule": told_schedule(&found.schedule)})
+                json!({"schedule": schedule_json(&found.schedule)})
             }
             "remove_schedule" => {
                 json!({"changed": client.remove_schedule(text_in(fields, "name")).await?})
@@ -212,27 +212,27 @@ fn copies(fields: &Value) -> Vec<cronoq::TaskSpec> {
     (1..=number_in(fields, "count")).map(numbered).collect()
 }
 
-fn told_chunk(chunk: cronoq::Chunk<Payload>) -> Value {
+fn chunk_json(chunk: cronoq::Chunk<Payload>) -> Value {
     let position = chunk.position.to_string();
     json!({"value": chunk.value, "position": position, "first": chunk.first, "missed": chunk.missed})
 }
 
-fn told_line(line: cronoq::LogLine) -> Value {
+fn line_json(line: cronoq::LogLine) -> Value {
     let (level, position) = (line.level.word(), line.position.to_string());
     json!({"text": line.text, "level": level, "position": position, "missed": line.missed})
 }
 
-fn told_handle(handle: &TaskHandle) -> Value {
+fn handle_json(handle: &TaskHandle) -> Value {
     json!({"task_id": handle.id().to_string(), "duplicate": handle.duplicate()})
 }
 
 /// The outcomes in order, with a refusal for each task that no `TaskSpec` can express.
-fn told_outcomes(fields: &Value, outcomes: Vec<Result<TaskHandle, Error>>) -> Vec<Value> {
-    let told = |outcome: &Result<TaskHandle, Error>| match outcome {
-        Ok(handle) => told_handle(handle),
-        Err(error) => told_error(error),
+fn outcomes_json(fields: &Value, outcomes: Vec<Result<TaskHandle, Error>>) -> Vec<Value> {
+    let to_json = |outcome: &Result<TaskHandle, Error>| match outcome {
+        Ok(handle) => handle_json(handle),
+        Err(error) => error_json(error),
     };
-    let mut all: Vec<Value> = outcomes.iter().map(told).collect();
+    let mut all: Vec<Value> = outcomes.iter().map(to_json).collect();
     for (index, task) in list_in(fields, "tasks").iter().enumerate() {
         if let Some(field) = impossible_duration(task) {
             let (kind, family) = ("invalid_field", "invalid_request");
@@ -242,7 +242,7 @@ fn told_outcomes(fields: &Value, outcomes: Vec<Result<TaskHandle, Error>>) -> Ve
     all
 }
 
-fn told_output(output: &Payload) -> Value {
+fn output_json(output: &Payload) -> Value {
     match output.as_bytes() {
         Some(bytes) => {
             let mut fields = json!({});

@@ -16,7 +16,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 
 use behaviours::{Behaviours, needs_thread};
 use client_calls::ClientCalls;
-use values::{id_of, seconds_in, set_options, told_error};
+use values::{error_json, id_of, seconds_in, set_options};
 
 /// Writes one fact, at once.
 pub fn emit(fact: &str, mut fields: Value) {
@@ -56,7 +56,7 @@ impl Participant {
                 emit("done", fields);
             }
             Err(Failure::Sdk(error)) => {
-                let mut fields = told_error(&error);
+                let mut fields = error_json(&error);
                 fields["id"] = id;
                 emit("failed", fields);
             }
@@ -121,19 +121,19 @@ impl Participant {
         *self.worker.lock().expect("never poisoned") = Some(Arc::clone(&worker));
         if fields["until_signal"] == true {
             tokio::spawn(async move {
-                told_end(worker.run_forever().await);
+                end_json(worker.run_forever().await);
                 emit("stopped", json!({}));
                 std::process::exit(0);
             });
         } else {
             worker.start()?;
-            tokio::spawn(async move { told_end(worker.ended().await) });
+            tokio::spawn(async move { end_json(worker.ended().await) });
         }
         Ok(())
     }
 }
 
-fn told_end(outcome: Result<(), Error>) {
+fn end_json(outcome: Result<(), Error>) {
     if let Err(error) = outcome {
         let code = error.details().get("code");
         emit("gave_up", json!({"code": code, "message": error.message()}));

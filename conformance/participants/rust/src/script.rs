@@ -89,7 +89,7 @@ impl<'a> Script<'a> {
                 result => result?,
             };
             if let Some(label) = call.get("tell") {
-                self.tell("returned", json!({"label": label, "result": result}));
+                self.report("returned", json!({"label": label, "result": result}));
             }
             Ok(result)
         })
@@ -157,7 +157,7 @@ impl<'a> Script<'a> {
         }
     }
 
-    fn tell(&self, fact: &str, mut fields: Value) {
+    fn report(&self, fact: &str, mut fields: Value) {
         fields["task_id"] = self.attempt.task_id().to_string().into();
         fields["attempt"] = self.attempt.number().into();
         emit(fact, fields);
@@ -174,7 +174,7 @@ impl<'a> Script<'a> {
         }
         let function = || {
             let key = self.attempt.idempotency_key(&name);
-            self.tell("step_ran", json!({"name": name, "idempotency_key": key}));
+            self.report("step_ran", json!({"name": name, "idempotency_key": key}));
             self.act(call)
         };
         let value = self.attempt.step_with(step, function).await.inspect_err(|_| {

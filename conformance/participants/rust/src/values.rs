@@ -15,7 +15,7 @@ use serde_json::{Map, Value, json};
 
 const BYTES_SHOWN_MAX: usize = 64 * 1024;
 
-// --- what commands say -----------------------------------------------------------------------------
+// --- commands --------------------------------------------------------------------------------------
 
 pub fn text_in(fields: &Value, name: &str) -> String {
     fields[name].as_str().unwrap_or_default().to_owned()
@@ -217,7 +217,7 @@ pub fn set_client_options(options: &mut ClientOptions, fields: &Value) {
     }
 }
 
-// --- what facts tell -------------------------------------------------------------------------------
+// --- facts -----------------------------------------------------------------------------------------
 
 /// Adds bytes with their size, and without themselves when they are many.
 pub fn sized(fields: &mut Value, name: &str, bytes: &[u8]) {
@@ -227,20 +227,20 @@ pub fn sized(fields: &mut Value, name: &str, bytes: &[u8]) {
     }
 }
 
-pub fn told_instant(instant: SystemTime) -> String {
+pub fn instant_json(instant: SystemTime) -> String {
     let since = instant.duration_since(UNIX_EPOCH).unwrap_or_default();
     since.as_nanos().to_string()
 }
 
-fn told_seconds(duration: Option<Duration>) -> Option<f64> {
+fn seconds_json(duration: Option<Duration>) -> Option<f64> {
     duration.map(|duration| duration.as_secs_f64())
 }
 
-pub fn told_progress(progress: &Progress) -> Value {
+pub fn progress_json(progress: &Progress) -> Value {
     json!({"data_b64": STANDARD.encode(&progress.data), "fraction": progress.fraction})
 }
 
-fn told_target(target: &TaskRef) -> Value {
+fn target_json(target: &TaskRef) -> Value {
     match target {
         TaskRef::Id(id) => json!({"id": id.to_string()}),
         TaskRef::Key(key) => json!({"key": key}),
@@ -259,7 +259,7 @@ fn snake(name: &str) -> String {
     words
 }
 
-pub fn told_error(error: &Error) -> Value {
+pub fn error_json(error: &Error) -> Value {
     let family = match error.kind() {
         ErrorKind::InvalidOption => "option".to_owned(),
         kind => snake(&format!("{kind:?}")),
@@ -276,7 +276,7 @@ pub fn told_error(error: &Error) -> Value {
     fields
 }
 
-pub fn told_info(task: &TaskInfo) -> Value {
+pub fn info_json(task: &TaskInfo) -> Value {
     json!({
         "task_id": task.id.to_string(), "status": task.status.word(), "pool": task.pool,
         "kind": task.kind, "key": task.key, "attempt": task.attempt,
@@ -284,49 +284,49 @@ pub fn told_info(task: &TaskInfo) -> Value {
         "output_available": task.output_available, "tenant": task.tenant,
         "priority": task.priority.word(), "tags": task.tags, "labels": task.labels,
         "waiting_for": task.waiting_for, "schedule": task.schedule,
-        "created_at": task.created_at.map(told_instant),
-        "started_at": task.started_at.map(told_instant),
-        "finished_at": task.finished_at.map(told_instant),
-        "next_run_at": task.next_run_at.map(told_instant),
-        "progress": task.progress.as_ref().map(told_progress),
+        "created_at": task.created_at.map(instant_json),
+        "started_at": task.started_at.map(instant_json),
+        "finished_at": task.finished_at.map(instant_json),
+        "next_run_at": task.next_run_at.map(instant_json),
+        "progress": task.progress.as_ref().map(progress_json),
         "starter": task.starter.map(|id| id.to_string()), "compensating": task.compensating,
     })
 }
 
-fn told_ids(ids: &[u64]) -> Value {
+fn ids_json(ids: &[u64]) -> Value {
     ids.iter().map(u64::to_string).collect()
 }
 
-fn told_entries(entries: &[JournalEntry]) -> Value {
-    let told = |entry: &JournalEntry| {
+fn entries_json(entries: &[JournalEntry]) -> Value {
+    let to_json = |entry: &JournalEntry| {
         json!({
             "name": entry.name, "kind": entry.kind.word(), "state": entry.state.word(),
             "task_id": entry.task_id.map(|id| id.to_string()), "first": entry.first,
             "tries": entry.tries, "error_type": entry.error_type,
         })
     };
-    entries.iter().map(told).collect()
+    entries.iter().map(to_json).collect()
 }
 
-pub fn told_redrive(done: &RedriveOutcome) -> Value {
+pub fn redrive_json(done: &RedriveOutcome) -> Value {
     json!({
-        "redriven": done.redriven, "forgotten": told_entries(&done.forgotten),
+        "redriven": done.redriven, "forgotten": entries_json(&done.forgotten),
         "forgotten_count": done.forgotten_count, "repeated_steps": done.repeated_steps,
         "dropped_signals": done.dropped_signals, "unread_signals": done.unread_signals,
-        "redriven_subtasks": told_ids(&done.redriven_subtasks),
-        "cancelled_subtasks": told_ids(&done.cancelled_subtasks),
+        "redriven_subtasks": ids_json(&done.redriven_subtasks),
+        "cancelled_subtasks": ids_json(&done.cancelled_subtasks),
         "repeats_failure": done.repeats_failure,
     })
 }
 
-pub fn told_bulk(done: &BulkOutcome) -> Value {
+pub fn bulk_json(done: &BulkOutcome) -> Value {
     json!({
         "matched": done.matched, "changed": done.changed, "next_after": done.next_after.to_string(),
         "skipped_subtasks": done.skipped_subtasks, "refused": done.refused,
     })
 }
 
-pub fn told_result(result: &TaskResult) -> Value {
+pub fn result_json(result: &TaskResult) -> Value {
     let mut fields = json!({
         "task_id": result.id.to_string(), "status": result.status.word(),
         "content_type": result.content_type, "message": result.message,
@@ -338,39 +338,39 @@ pub fn told_result(result: &TaskResult) -> Value {
     fields
 }
 
-pub fn told_event(event: &StatusEvent) -> Value {
+pub fn event_json(event: &StatusEvent) -> Value {
     json!({
         "task_id": event.id.to_string(), "pool": event.pool, "key": event.key,
-        "status": event.status.word(), "attempt": event.attempt, "at": told_instant(event.at),
+        "status": event.status.word(), "attempt": event.attempt, "at": instant_json(event.at),
         "message": event.message, "cursor_b64": STANDARD.encode(&event.cursor),
-        "progress": event.progress.as_ref().map(told_progress),
+        "progress": event.progress.as_ref().map(progress_json),
     })
 }
 
-pub fn told_detail(detail: &TaskDetail) -> Value {
+pub fn detail_json(detail: &TaskDetail) -> Value {
     let attempts = detail.attempts.iter().map(|attempt| {
         json!({
             "number": attempt.number, "worker": attempt.worker, "outcome": attempt.outcome,
-            "started_at": told_instant(attempt.started_at), "message": attempt.message,
-            "ended_at": attempt.ended_at.map(told_instant),
+            "started_at": instant_json(attempt.started_at), "message": attempt.message,
+            "ended_at": attempt.ended_at.map(instant_json),
         })
     });
     let parents = detail.parents.iter().map(|parent| {
-        let mut fields = told_target(&parent.target);
+        let mut fields = target_json(&parent.target);
         fields["cond"] = parent.cond.word().into();
         fields["status"] = parent.status.map(TaskStatus::word).into();
         fields
     });
     json!({
-        "task": told_info(&detail.task), "spec": told_spec(&detail.spec),
+        "task": info_json(&detail.task), "spec": spec_json(&detail.spec),
         "attempts": attempts.collect::<Vec<_>>(), "parents": parents.collect::<Vec<_>>(),
-        "children": told_ids(&detail.children), "entries": told_entries(&detail.entries),
+        "children": ids_json(&detail.children), "entries": entries_json(&detail.entries),
     })
 }
 
-fn told_spec(spec: &TaskSpec) -> Value {
+fn spec_json(spec: &TaskSpec) -> Value {
     let deps = spec.deps.iter().map(|dep| {
-        let mut fields = told_target(&dep.target);
+        let mut fields = target_json(&dep.target);
         fields["cond"] = dep.cond.word().into();
         fields
     });
@@ -384,30 +384,30 @@ fn told_spec(spec: &TaskSpec) -> Value {
     let mut fields = json!({
         "kind": spec.kind, "content_type": spec.content_type, "pool": spec.pool,
         "priority": spec.priority.map(Priority::word), "key": spec.key,
-        "deadline_in": told_seconds(spec.deadline_in),
-        "deadline_at": spec.deadline_at.map(told_instant),
-        "start_in": told_seconds(spec.start_in), "start_at": spec.start_at.map(told_instant),
-        "tolerance": told_seconds(spec.tolerance), "on_miss": spec.on_miss.map(MissPolicy::word),
-        "duration_hint": told_seconds(spec.duration_hint), "timeout": told_seconds(spec.timeout),
+        "deadline_in": seconds_json(spec.deadline_in),
+        "deadline_at": spec.deadline_at.map(instant_json),
+        "start_in": seconds_json(spec.start_in), "start_at": spec.start_at.map(instant_json),
+        "tolerance": seconds_json(spec.tolerance), "on_miss": spec.on_miss.map(MissPolicy::word),
+        "duration_hint": seconds_json(spec.duration_hint), "timeout": seconds_json(spec.timeout),
         "retry": retry, "deps": deps.collect::<Vec<_>>(), "resources": spec.resources,
         "tags": spec.tags, "labels": spec.labels, "tenant": spec.tenant,
-        "trace_context": spec.trace_context, "delay": told_seconds(spec.delay),
-        "not_before": spec.not_before.map(told_instant),
-        "expires_in": told_seconds(spec.expires_in),
+        "trace_context": spec.trace_context, "delay": seconds_json(spec.delay),
+        "not_before": spec.not_before.map(instant_json),
+        "expires_in": seconds_json(spec.expires_in),
     });
     sized(&mut fields, "payload", spec.payload.as_bytes().unwrap_or_default());
     // What the server does not say is left out.
-    let is_said = |value: &Value| !value.is_null() && *value != "" && *value != json!([]);
-    let said = fields.as_object().cloned().unwrap_or_default();
-    said.into_iter().filter(|(_, value)| is_said(value)).collect::<Map<_, _>>().into()
+    let is_set = |value: &Value| !value.is_null() && *value != "" && *value != json!([]);
+    let all = fields.as_object().cloned().unwrap_or_default();
+    all.into_iter().filter(|(_, value)| is_set(value)).collect::<Map<_, _>>().into()
 }
 
-pub fn told_schedule(schedule: &ScheduleInfo) -> Value {
+pub fn schedule_json(schedule: &ScheduleInfo) -> Value {
     json!({
         "name": schedule.name, "cron": schedule.cron, "tz": schedule.tz, "pool": schedule.pool,
         "kind": schedule.kind, "overlap": schedule.overlap.word(), "gap": schedule.gap.word(),
         "fold": schedule.fold.word(), "catch_up": schedule.catch_up.word(),
-        "paused": schedule.paused, "next_at": schedule.next_at.map(told_instant),
+        "paused": schedule.paused, "next_at": schedule.next_at.map(instant_json),
         "last_task_id": schedule.last_task_id.map(|id| id.to_string()),
     })
 }

@@ -30,8 +30,8 @@ fn client_of(server: &ScriptedServer) -> Client {
 }
 
 fn admitted(ids: impl IntoIterator<Item = u64>) -> proto::SubmitManyResponse {
-    let told = |id| SubmitOutcome::Response(proto::SubmitResponse { id, ..Default::default() });
-    let outcomes = ids.into_iter().map(|id| proto::SubmitOutcome { outcome: Some(told(id)) });
+    let admitted = |id| SubmitOutcome::Response(proto::SubmitResponse { id, ..Default::default() });
+    let outcomes = ids.into_iter().map(|id| proto::SubmitOutcome { outcome: Some(admitted(id)) });
     proto::SubmitManyResponse { outcomes: outcomes.collect() }
 }
 
@@ -127,27 +127,27 @@ async fn tasks_carry_the_trace_context() {
     let tasks = [TaskSpec::of("a"), TaskSpec { trace_context: own, ..TaskSpec::of("b") }];
     soon(Client::new(traced).unwrap().submit_many(tasks)).await;
     let sent = server.requests::<proto::SubmitManyRequest>("submit_many").remove(0).tasks;
-    let told: Vec<&str> =
+    let seen: Vec<&str> =
         sent.iter().map(|task| task.trace_context["traceparent"].as_str()).collect();
-    assert_eq!(told, ["present", "own"]);
+    assert_eq!(seen, ["present", "own"]);
 }
 
 /// A program is told as a submission begins, when it can give its tasks a trace context, and as it
 /// ends, however it does.
 #[tokio::test]
-async fn submissions_are_told_as_they_begin_and_end() {
+async fn the_hook_sees_submissions_begin_and_end() {
     let server = ScriptedServer::start().await;
     server.reply("submit_many", Ok(admitted([1, 2])));
     let refusal = Status::new(Code::InvalidArgument, "no");
     server.reply::<proto::SubmitBatchResponse>("submit_batch", Err(refusal));
-    let heard = std::sync::Arc::new(std::sync::Mutex::new(Vec::new()));
-    let ears = std::sync::Arc::clone(&heard);
+    let calls = std::sync::Arc::new(std::sync::Mutex::new(Vec::new()));
+    let recorder = std::sync::Arc::clone(&calls);
     let hook: crate::OnSubmit = std::sync::Arc::new(move |submission| {
         submission.trace_context = Some([("traceparent".to_owned(), "span".to_owned())].into());
-        let ears = std::sync::Arc::clone(&ears);
+        let recorder = std::sync::Arc::clone(&recorder);
         Box::new(move |ended, error| {
-            let told = (ended.operation, ended.tasks.len(), ended.task_ids.clone());
-            ears.lock().unwrap().push((told, error.map(Error::kind)));
+            let seen = (ended.operation, ended.tasks.len(), ended.task_ids.clone());
+            recorder.lock().unwrap().push((seen, error.map(Error::kind)));
         })
     });
     let client = Client::new(ClientOptions { on_submit: Some(hook), ..options(&server) }).unwrap();
@@ -156,12 +156,12 @@ async fn submissions_are_told_as_they_begin_and_end() {
     soon(client.submit_many(tasks.clone())).await;
     soon(client.submit_batch(tasks)).await.unwrap_err();
     let sent = server.requests::<proto::SubmitManyRequest>("submit_many").remove(0).tasks;
-    let told: Vec<&str> =
+    let seen: Vec<&str> =
         sent.iter().map(|task| task.trace_context["traceparent"].as_str()).collect();
-    assert_eq!(told, ["span", "own"]);
+    assert_eq!(seen, ["span", "own"]);
     let refused = Some(ErrorKind::InvalidRequest);
     assert_eq!(
-        *heard.lock().unwrap(),
+        *calls.lock().unwrap(),
         [(("submit_many", 2, vec![1, 2]), None), (("submit_batch", 2, vec![]), refused)]
     );
 }

@@ -509,10 +509,10 @@ struct SlotGuard(Option<(Arc<RunningAttempt>, mpsc::UnboundedSender<Ended>)>);
 
 impl SlotGuard {
     fn end(mut self, outcome: Outcome) {
-        self.tell(outcome);
+        self.report(outcome);
     }
 
-    fn tell(&mut self, outcome: Outcome) {
+    fn report(&mut self, outcome: Outcome) {
         if let Some((run, ends)) = self.0.take() {
             // A worker that is over wants no more ends.
             let _ = ends.send((run, outcome));
@@ -522,7 +522,7 @@ impl SlotGuard {
 
 impl Drop for SlotGuard {
     fn drop(&mut self) {
-        self.tell(Outcome::retryable("the handler was dropped before it ended"));
+        self.report(Outcome::retryable("the handler was dropped before it ended"));
     }
 }
 

@@ -39,7 +39,7 @@ impl Session {
         let mut expired = Vec::new();
         for run in self.runs.values() {
             if run.stop().is_none() && self.expires_at(run) <= now {
-                run.tell(Stop::Expired, "");
+                run.request_stop(Stop::Expired, "");
                 expired.push(Arc::clone(run));
             }
         }

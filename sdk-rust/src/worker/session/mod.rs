@@ -230,7 +230,7 @@ impl Session {
         let mut running = Vec::new();
         for run in lost.into_values() {
             let was_running = run.stop().is_none();
-            run.tell(Stop::Lost, "");
+            run.request_stop(Stop::Lost, "");
             if was_running {
                 running.push(run);
             }
@@ -352,7 +352,7 @@ impl Session {
         for abort in aborts {
             let Some(run) = self.runs.get(&abort.lease) else { continue }; // WP-15
             if run.stop() != Some(Stop::Aborted) {
-                run.tell(Stop::Aborted, &abort.reason);
+                run.request_stop(Stop::Aborted, &abort.reason);
                 received.stopped.push(Arc::clone(run));
             }
         }
@@ -531,7 +531,7 @@ impl Session {
         let running = self.runs.values().filter(|run| run.stop().is_none());
         let stopped: Vec<Arc<RunningAttempt>> = running.cloned().collect();
         for run in &stopped {
-            run.tell(stop, "");
+            run.request_stop(stop, "");
         }
         stopped
     }

@@ -87,7 +87,7 @@ impl Session {
         stopped.retain(|run| self.runs.remove(&run.lease()).is_some());
         for run in &stopped {
             self.remember(run.lease());
-            run.tell(Stop::Lost, "the record of a step was not delivered");
+            run.request_stop(Stop::Lost, "the record of a step was not delivered");
         }
         stopped
     }

@@ -34,7 +34,7 @@ impl Bench {
 
     fn take(&mut self) -> Vec<FromWorker> {
         std::iter::from_fn(|| self.written.try_recv().ok())
-            .filter_map(|said| said.message)
+            .filter_map(|messages| messages.message)
             .collect()
     }
 
@@ -88,20 +88,20 @@ fn completed(size: usize) -> Outcome {
     Outcome::Completed(Encoded { payload: vec![0; size], content_type: String::new() })
 }
 
-fn reports_in(said: Vec<FromWorker>) -> Vec<(u64, Vec<proto::Report>)> {
-    let reports = |said| match said {
+fn reports_in(messages: Vec<FromWorker>) -> Vec<(u64, Vec<proto::Report>)> {
+    let reports = |message| match message {
         FromWorker::Reports(reports) => Some((reports.number, reports.reports)),
         _ => None,
     };
-    said.into_iter().filter_map(reports).collect()
+    messages.into_iter().filter_map(reports).collect()
 }
 
-fn beats_in(said: Vec<FromWorker>) -> Vec<proto::Heartbeats> {
-    let beats = |said| match said {
+fn beats_in(messages: Vec<FromWorker>) -> Vec<proto::Heartbeats> {
+    let beats = |message| match message {
         FromWorker::Heartbeats(beats) => Some(beats),
         _ => None,
     };
-    said.into_iter().filter_map(beats).collect()
+    messages.into_iter().filter_map(beats).collect()
 }
 
 /// Every third of the TTL one message names all leases; the last one, empty, says that none is left
@@ -205,14 +205,14 @@ fn outputs_too_large_fail_for_good() {
     let runs = bench.lease(&[1, 2], at(0));
     let sizes = [most, most + 1];
     bench.session.report(runs.into_iter().zip(sizes.map(completed)).collect(), at(1));
-    let told: Vec<Report> = reports_in(bench.take())
+    let reported: Vec<Report> = reports_in(bench.take())
         .into_iter()
         .flat_map(|(_, reports)| reports)
         .filter_map(|report| report.report)
         .collect();
-    assert!(matches!(&told[0], Report::Complete(complete) if complete.output.len() == most));
+    assert!(matches!(&reported[0], Report::Complete(complete) if complete.output.len() == most));
     let text = format!("output too large ({} > {most})", most + 1);
-    assert!(matches!(&told[1], Report::Fail(fail) if fail.permanent && fail.message == text));
+    assert!(matches!(&reported[1], Report::Fail(fail) if fail.permanent && fail.message == text));
 }
 
 /// An aborted lease is reported as cancelled, whatever its handler came to (WP-15, WP-16).
@@ -265,7 +265,7 @@ fn a_resume_names_running_and_finished_leases() {
 
 /// A server that began anew holds no lease of old reports, and may use old numbers (WP-34).
 #[test]
-fn a_server_that_began_anew_is_not_told_of_old_leases() {
+fn a_restarted_server_gets_no_reports_of_old_leases() {
     let mut bench = Bench::open();
     let runs = bench.lease(&[1, 2], at(0));
     bench.session.report(vec![(Arc::clone(&runs[0]), completed(1))], at(1));
@@ -293,11 +293,11 @@ fn progress_goes_out_soon_and_before_the_report() {
     assert_eq!(beat.progress[0].progress, Some(progress(0.2)));
     run.set_progress(progress(0.9));
     bench.session.report(vec![(run, completed(1))], at(1));
-    let said = bench.take();
+    let messages = bench.take();
     assert!(
-        matches!(&said[0], FromWorker::Heartbeats(beat) if beat.progress[0].progress == Some(progress(0.9)))
+        matches!(&messages[0], FromWorker::Heartbeats(beat) if beat.progress[0].progress == Some(progress(0.9)))
     );
-    assert!(matches!(&said[1], FromWorker::Reports(_)));
+    assert!(matches!(&messages[1], FromWorker::Reports(_)));
 }
 
 /// Heartbeats carry no more progress than fits, and the rest with the next ones (WP-25).
@@ -312,14 +312,14 @@ fn progress_goes_out_as_far_as_it_fits() {
     bench.session.tick(at(1));
     assert_eq!(bench.session.next_tick(), at(2));
     bench.session.report(runs.into_iter().map(|run| (run, completed(1))).collect(), at(1));
-    let said = bench.take();
-    assert!(said.iter().all(|said| match said {
+    let messages = bench.take();
+    assert!(messages.iter().all(|message| match message {
         FromWorker::Heartbeats(beat) =>
             beat.encoded_len() < 4 * 1024 * 1024 && beat.leases.len() == 6_000,
         _ => true,
     }));
-    let told: usize = beats_in(said).iter().map(|beat| beat.progress.len()).sum();
-    assert_eq!(told, 6_000);
+    let reported: usize = beats_in(messages).iter().map(|beat| beat.progress.len()).sum();
+    assert_eq!(reported, 6_000);
 }
 
 /// A draining worker asks for no slots, again after each registration, and gives back what comes
@@ -335,7 +335,10 @@ fn draining_asks_for_nothing_and_gives_back() {
     assert!(matches!(report.report, Some(Report::Nack(nack)) if nack.lease == 1));
     bench.resume(&proto::Registered { adopted: vec![1], ..accepted() }, at(2));
     assert!(
-        bench.take().iter().any(|said| matches!(said, FromWorker::SetSlots(set) if set.slots == 0))
+        bench
+            .take()
+            .iter()
+            .any(|message| matches!(message, FromWorker::SetSlots(set) if set.slots == 0))
     );
     assert!(!bench.session.is_serving);
 }
@@ -348,7 +351,9 @@ fn old_servers_get_single_messages() {
     let runs = bench.lease(&[1, 2], at(0));
     bench.session.tick(at(10));
     let beats = bench.take();
-    assert!(beats.iter().all(|said| matches!(said, FromWorker::Heartbeat(_))) && beats.len() == 2);
+    assert!(
+        beats.iter().all(|message| matches!(message, FromWorker::Heartbeat(_))) && beats.len() == 2
+    );
     // A written heartbeat counts as read.
     assert!(bench.session.tick(at(39)).is_empty());
     bench.take();

@@ -212,10 +212,10 @@ async fn slots_are_never_exceeded() {
 #[tokio::test]
 async fn aborts_cancel_the_handler() {
     let mut server = ScriptedServer::start().await;
-    let (told, mut reasons) = mpsc::unbounded_channel();
+    let (sender, mut reasons) = mpsc::unbounded_channel();
     let hooked = WorkerOptions {
         on_abort: Some(Arc::new(move |attempt, reason| {
-            told.send((attempt.task_id(), reason.to_owned())).unwrap();
+            sender.send((attempt.task_id(), reason.to_owned())).unwrap();
         })),
         ..options(&server)
     };
@@ -414,8 +414,8 @@ async fn a_stop_lets_handlers_finish() {
 #[tokio::test]
 async fn hooks_hear_of_every_stream_and_its_end() {
     let mut server = ScriptedServer::start().await;
-    let (heard, mut news) = mpsc::unbounded_channel();
-    let (connected, ended) = (heard.clone(), heard);
+    let (sender, mut news) = mpsc::unbounded_channel();
+    let (connected, ended) = (sender.clone(), sender);
     let mut worker = Worker::new(WorkerOptions {
         on_connect: Some(Arc::new(move |_| connected.send("connected".to_owned()).unwrap())),
         on_disconnect: Some(Arc::new(move |_, reason| ended.send(reason.to_owned()).unwrap())),
@@ -512,10 +512,10 @@ async fn redirects_are_followed_three_times() {
     for _ in 0..3 {
         other.refuse_stream(redirect(&target));
     }
-    let (told, mut redirects) = mpsc::unbounded_channel();
+    let (sender, mut redirects) = mpsc::unbounded_channel();
     let hooked = WorkerOptions {
         on_redirect: Some(Arc::new(move |endpoint, refused| {
-            told.send((endpoint.to_owned(), refused.is_empty())).unwrap();
+            sender.send((endpoint.to_owned(), refused.is_empty())).unwrap();
         })),
         ..options(&configured)
     };
@@ -602,7 +602,7 @@ async fn a_silent_listener_is_given_up() {
 /// Progress goes out with heartbeats, and the last word of the attempt before comes with the lease
 /// (WP-25).
 #[tokio::test]
-async fn progress_is_told_and_handed_on() {
+async fn progress_is_reported_and_passed_on() {
     let mut server = ScriptedServer::start().await;
     let mut worker = Worker::new(options(&server)).unwrap();
     let handler = |attempt: Attempt, (): ()| async move {
@@ -619,8 +619,8 @@ async fn progress_is_told_and_handed_on() {
     let last = proto::Progress { data: (&b"before"[..]).into(), fraction: Some(0.25) };
     stream.lease([proto::Lease { last_progress: Some(last), ..lease_of(1) }]);
     let Some(FromWorker::Heartbeats(beat)) = stream.next().await else { panic!("no heartbeat") };
-    let told = beat.progress[0].progress.clone().unwrap();
-    assert_eq!((&told.data[..], told.fraction), (&b"half"[..], Some(0.5)));
+    let progress = beat.progress[0].progress.clone().unwrap();
+    assert_eq!((&progress.data[..], progress.fraction), (&b"half"[..], Some(0.5)));
     let Report::Complete(complete) = stream.reports(1).await.remove(0) else { panic!("no result") };
     assert_eq!(&complete.output[..], b"0.25");
     stopped(&worker, stream).await;
@@ -673,12 +673,12 @@ impl Interceptor for Counting {
 async fn interceptors_surround_handlers() {
     let mut server = ScriptedServer::start().await;
     let count = Arc::new(AtomicUsize::new(0));
-    let (told, mut ends) = mpsc::unbounded_channel();
+    let (sender, mut ends) = mpsc::unbounded_channel();
     let closure = move |_: Attempt, next: Next| {
-        let told = told.clone();
+        let sender = sender.clone();
         async move {
             let ended = next.run().await;
-            told.send(ended.as_ref().map_err(ToString::to_string).err()).unwrap();
+            sender.send(ended.as_ref().map_err(ToString::to_string).err()).unwrap();
             ended
         }
     };
