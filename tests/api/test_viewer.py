@@ -12,7 +12,7 @@ from cronoq_server import config
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
 from cronoq_server.api import calls
 from cronoq_server.api.access.auth import PERMISSIONS, Role
-from cronoq_server.api.access.redaction import redact
+from cronoq_server.api.services.redaction import redact
 from tests.api.conftest import ANY_PORT, Edge, serving
 from tests.api.web import browsing
 

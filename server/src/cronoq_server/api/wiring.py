@@ -11,7 +11,6 @@ import grpc
 from cronoq_server._proto import admin_pb2, tasks_pb2, workers_pb2
 from cronoq_server.api import calls
 from cronoq_server.api.access.auth import PERMISSIONS, Authenticator, Role
-from cronoq_server.api.access.redaction import redacting_call, redacting_stream
 from cronoq_server.api.backend import Backend, Call, Stream
 from cronoq_server.api.call_context import caller
 from cronoq_server.api.engine_client import EngineClient
@@ -26,6 +25,7 @@ from cronoq_server.api.services.feeds import FeedCalls
 from cronoq_server.api.services.insight import InsightCalls
 from cronoq_server.api.services.operators import OperatorCalls
 from cronoq_server.api.services.outboxes import OutboxCalls
+from cronoq_server.api.services.redaction import redacting_call, redacting_stream
 from cronoq_server.api.services.servers import Servers
 from cronoq_server.api.services.submits import Admission
 from cronoq_server.api.services.tasks import TaskCalls
