@@ -520,3 +520,18 @@ def test_a_server_of_version_5_gets_no_report_that_it_would_misread() -> None:
     peer.connect(protocol_version=5, adopted=[1, 2, 3])
     kinds = [report.WhichOneof("report") for report in peer.written[0].reports.reports]
     assert kinds == ["fail", "fail", "complete"]
+
+
+def test_a_server_without_sequences_gets_no_sequenced_subtask() -> None:
+    """After a failover to it, the subtask would run beside the others of its sequence."""
+    peer = Peer()
+    peer.connect(protocol_version=7, sequences=True)
+    runs = peer.lease(*(make_lease(n) for n in (1, 2, 3)))
+    sequenced, plain = (workers_pb2.JournalWait(subtask={"sequence": name}) for name in ("s", ""))
+    undo = StepRecord("undo", b"", "", "", pytest.fail, compensation=sequenced.subtask)
+    outcomes = [Suspension([plain, sequenced]), undo, Suspension([plain])]
+    peer.session.report(list(zip(runs, outcomes, strict=True)), 0)
+    peer.session.broken()
+    peer.connect(protocol_version=7, adopted=[1, 2, 3])
+    kinds = [report.WhichOneof("report") for report in peer.written[0].reports.reports]
+    assert kinds == ["fail", "fail", "suspend"]

@@ -40,17 +40,20 @@ class Cluster:
 
     def config(self, name: str) -> configuration.Config:
         """What the server of a shard is told."""
+        return configuration.parse(self.config_text(name))
+
+    def config_text(self, name: str) -> str:
+        """The same as a file."""
         shards = "".join(
             f'[[shards]]\nname = "{shard}"\nnumber = {number}\npools = {pools}\n'
             f'endpoint = "{self.endpoint(shard)}"\n'
             for shard, (number, pools) in SHARDS.items()
         )
         pools = "".join(f'[[pools]]\nname = "{pool}"\n' for pool in POOLS)
-        text = (
+        return (
             f'[server]\ngrpc_addr = "127.0.0.1:{self._ports[name]}"\nhttp_addr = "127.0.0.1:0"\n'
             f'shutdown_grace_s = 0.1\nshard = "{name}"\n{pools}{shards}{self._further}'
         )
-        return configuration.parse(text)
 
     def endpoint(self, name: str) -> str:
         """Where a shard is reached."""

@@ -12,6 +12,7 @@ from grpc_status import rpc_status
 
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2, workers_pb2
 from cronoq_server.engine.ids import shard_of
+from cronoq_server.sharding.answers import read_status
 from tests.api.conftest import reason_of
 from tests.sharding.conftest import SHARDS, Cluster, by_id, by_key, get, spec
 
@@ -333,3 +334,41 @@ async def test_columns_reach_every_shard(cluster):
     await finish_one(cluster, "llm", b"done")
     results = edge.tasks.WaitMany(tasks_pb2.WaitManyRequest(ids=response.ids[:1], columns=True))
     assert [message.succeeded[0].outputs async for message in results] == [[b"done"]]
+
+
+async def test_sequences_keep_their_order_and_options_between_shards(cluster):
+    """A task that the router refuses stops its sequence, like one that the owner refuses."""
+    edge = cluster.edges["cpu"]
+    local = (await edge.tasks.Submit(tasks_pb2.SubmitRequest(task=spec("default")))).id
+    crossing = spec("llm", deps=[{"target": {"id": local}}])
+    request = tasks_pb2.SubmitTasksRequest(
+        templates=[spec("llm"), crossing, spec("llm", kind="\n")],
+        template_indexes=[0, 1, 0, 2, 0, 0],
+        payloads=[b"x"] * 6,
+        sequences=["a", "a", "a", "b", "b", "c"],
+        keys=["", "", "", "", "", "k"],
+        tags={"counts": [0, 0, 0, 0, 0, 1], "names": ["n"], "values": ["v"]},
+    )
+    response = await edge.tasks.SubmitTasks(request)
+    assert {error.index: read_status(error.status).reason for error in response.errors} == {
+        1: "cross_shard_dependency",
+        2: "predecessor_refused",
+        3: "invalid_field",
+        4: "predecessor_refused",
+    }
+    stored = (await edge.tasks.Describe(get(by_id(response.ids[5])))).spec
+    assert (stored.sequence, stored.key, stored.payload, stored.tags) == (
+        "c",
+        "k",
+        b"x",
+        {"n": "v"},
+    )
+    one = await edge.tasks.Submit(tasks_pb2.SubmitRequest(task=spec("llm", sequence="c")))
+    page = await edge.tasks.ListTasks(tasks_pb2.ListTasksRequest(sequence="c"))
+    assert ([task.id for task in page.tasks], page.by_sequence) == ([response.ids[5], one.id], True)
+    schedule = admin_pb2.RecurringRequest(
+        name="s", cron="@daily", template=spec("llm", sequence="c")
+    )
+    await edge.admin.AddRecurring(schedule)
+    saved = await edge.admin.GetRecurring(admin_pb2.GetRecurringRequest(name="s"))
+    assert saved.spec.template.sequence == "c"

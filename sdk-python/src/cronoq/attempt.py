@@ -108,7 +108,7 @@ class Attempt(JournalCalls):
     @property
     def priority(self) -> Priority:
         """Priority of the task."""
-        return Priority(self._message.priority or Priority.NORMAL)
+        return Priority(self._run.own_message().priority or Priority.NORMAL)
 
     @property
     def payload(self) -> bytes:
@@ -123,12 +123,12 @@ class Attempt(JournalCalls):
     @property
     def tags(self) -> Mapping[str, str]:
         """Tags of the task."""
-        return dict(self._message.tags)
+        return dict(self._run.own_message().tags)
 
     @property
     def deadline(self) -> datetime | None:
         """The task's soft deadline; it is not enforced."""
-        message = self._message
+        message = self._run.own_message()
         has_deadline = message.HasField("deadline_unix_ns")
         return instant_of(message.deadline_unix_ns) if has_deadline else None
 
@@ -140,7 +140,7 @@ class Attempt(JournalCalls):
     @property
     def trace_context(self) -> Mapping[str, str]:
         """W3C trace context of the submitter."""
-        return dict(self._message.trace_context)
+        return dict(self._run.own_message().trace_context)
 
     @property
     def last_progress(self) -> Progress | None:

@@ -21,6 +21,7 @@ from .insight import FailureGroup, ServerInfo, TenantLoad
 from .operations import (
     Backfill,
     Gathered,
+    HeldSequence,
     OutboxInfo,
     PoolSnapshot,
     ResourceInfo,
@@ -175,6 +176,7 @@ class Client:
             UnavailableError: No server answered; without a key the outcome may be unknown.
             QueueFullError: The queue stayed full until the deadline.
             InvalidRequestError: The task is refused.
+            UnsupportedError: It has a sequence, and the server is too old for that.
         """
         return self._wrap(
             self._thread.run(
@@ -187,6 +189,7 @@ class Client:
     ) -> list[TaskHandle | CronoqError]:
         """Submits many tasks, independently: some may be refused while others are admitted.
 
+        Tasks of one sequence are admitted in the order of the list, without those that are refused.
         The deadline covers the whole list. If `tasks` raises or the call is cancelled, what was
         sent stays admitted, so give the tasks keys.
 
@@ -558,7 +561,8 @@ class Client:
             CronInvalidError: The expression is malformed.
             CronNeverFiresError: It has no occurrences.
             ZoneUnknownError: The time zone is not known.
-            UnsupportedError: The server is too old for intervals, bounds, jitter or `both_days`.
+            UnsupportedError: The server is too old for intervals, bounds, jitter, `both_days` or a
+                sequence.
         """
         return self._thread.run(self._client.put_schedule(spec, call_deadline=call_deadline))
 
@@ -664,6 +668,30 @@ class Client:
     def resume_pool(self, pool: str, *, call_deadline: Seconds | None = None) -> None:
         """Starts attempts in a pool again."""
         return self._thread.run(self._client.resume_pool(pool, call_deadline=call_deadline))
+
+    def held_sequences(
+        self, *, pool: str = "", text: str = "", call_deadline: Seconds | None = None
+    ) -> Gathered[HeldSequence]:
+        """Returns the sequences that a failed task holds.
+
+        Args:
+            pool: Only those of this pool.
+            text: Only those whose name contains this, in any case.
+            call_deadline: Deadline for each page that is read.
+        """
+        return self._thread.run(
+            self._client.held_sequences(pool=pool, text=text, call_deadline=call_deadline)
+        )
+
+    def release_sequence(
+        self, name: str, *, pool: str = "", tenant: str = "", call_deadline: Seconds | None = None
+    ) -> bool:
+        """Lets a held sequence continue without the task that failed; False if it was not held."""
+        return self._thread.run(
+            self._client.release_sequence(
+                name, pool=pool, tenant=tenant, call_deadline=call_deadline
+            )
+        )
 
     def resources(
         self, text: str = "", *, call_deadline: Seconds | None = None

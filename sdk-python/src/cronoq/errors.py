@@ -17,7 +17,7 @@
     ├── ConflictError                  the present state forbids it (FAILED_PRECONDITION)
     │   └── ReservationConflictError · WrongShardError · KeyAmbiguousError · KeyInUseError
     │       · DependencyImpossibleError · NotTerminalError · TaskEndedError
-    │       · NotRedrivableError · DataDamagedError
+    │       · NotRedrivableError · DataDamagedError · PredecessorRefusedError
     ├── ExhaustedError                 a limit is reached, try later (RESOURCE_EXHAUSTED)
     │   └── QueueFullError · ShedNoneError · TooManyRequestsError · TooManyStreamsError
     │       · RateLimitedError · MailboxFullError
@@ -85,6 +85,7 @@ __all__ = [
     "PermissionDeniedError",
     "PoolNotAllowedError",
     "PoolUnknownError",
+    "PredecessorRefusedError",
     "QueueFullError",
     "RateLimitedError",
     "ReservationConflictError",
@@ -168,6 +169,7 @@ class ErrorReason(str, enum.Enum):  # noqa: UP042 - StrEnum would change what st
     MAILBOX_FULL = "mailbox_full"
     NOT_REDRIVABLE = "not_redrivable"
     DATA_DAMAGED = "data_damaged"
+    PREDECESSOR_REFUSED = "predecessor_refused"
 
     @classmethod
     def from_wire(cls, word: str) -> ErrorReason | None:
@@ -415,6 +417,12 @@ class DataDamagedError(ConflictError):
     default_reason = ErrorReason.DATA_DAMAGED
 
 
+class PredecessorRefusedError(ConflictError):
+    """An earlier task of the sequence was refused; the client sends this one again by itself."""
+
+    default_reason = ErrorReason.PREDECESSOR_REFUSED
+
+
 class TaskEndedError(ConflictError):
     """The task has ended and takes no signals."""
 
@@ -536,12 +544,16 @@ class IdsExhaustedError(InternalError):
 class TaskFailedError(CronoqError):
     """The task ended without success."""
 
-    def __init__(self, task_id: int, status: str, message: str) -> None:
-        """Makes the error of task `task_id` that ended as `status` with the server's `message`."""
+    def __init__(self, task_id: int, status: str, message: str, superseded_by: int = 0) -> None:
+        """Makes the error of task `task_id` that ended as `status` with the server's `message`.
+
+        `superseded_by` is the task that cancelled it by superseding it, or 0.
+        """
         super().__init__(f"task {task_id} {status}" + (f": {message}" if message else ""))
         self.task_id = task_id
         self.status = status
         self.task_message = message
+        self.superseded_by = superseded_by
 
     def __reduce__(self) -> tuple[object, ...]:
         # The default calls the constructor with the message alone, which breaks process pools.

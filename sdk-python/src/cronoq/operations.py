@@ -227,3 +227,20 @@ class OutboxInfo(msgspec.Struct, frozen=True, kw_only=True):
     oldest_s: float
     refused: int
     refused_rows: Sequence[RefusedRow]
+
+
+class HeldSequence(msgspec.Struct, frozen=True, kw_only=True):
+    """A sequence that has stopped because a task with `hold_on_failure` failed.
+
+    Attributes:
+        task_id: That task.
+        since: When it failed.
+        waiting: Live tasks behind it.
+    """
+
+    pool: str
+    tenant: str
+    sequence: str
+    task_id: int
+    since: datetime
+    waiting: int

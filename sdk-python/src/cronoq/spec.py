@@ -10,7 +10,7 @@ import enum
 import uuid
 from collections.abc import Mapping, Sequence
 from datetime import datetime
-from typing import Any, Final, Generic, Protocol, TypedDict, TypeVar
+from typing import Any, Final, Generic, Literal, Protocol, TypedDict, TypeVar
 
 import msgspec
 
@@ -152,6 +152,10 @@ class Dep(msgspec.Struct, frozen=True):
     cond: EdgeCond = EdgeCond.ON_SUCCESS
 
 
+Supersede = Literal["waiting", "all"]
+"""Which earlier tasks of its sequence a task cancels; see `TaskSpec`."""
+
+
 class _Nothing(enum.Enum):
     NO_PAYLOAD = "no payload"
 
@@ -188,6 +192,11 @@ class TaskSpec(msgspec.Struct, frozen=True):
         delay: Not to run before this time has passed.
         not_before: Not to run before this instant.
         expires_in: Ends as missed when not started by then.
+        sequence: Tasks of one pool and tenant with the same sequence run one at a time, in order.
+        supersede: `"waiting"` cancels the task of the sequence that has not started and was itself
+            submitted with `supersede`; `"all"` also cancels the one that has started.
+        max_delay: Bounds `delay`, from the oldest submit in the chain of superseded tasks.
+        hold_on_failure: If it fails, its sequence waits for a redrive or a release.
     """
 
     kind: str = ""
@@ -214,6 +223,10 @@ class TaskSpec(msgspec.Struct, frozen=True):
     delay: Seconds | None = None
     not_before: datetime | None = None
     expires_in: Seconds | None = None
+    sequence: str = ""
+    supersede: Supersede | None = None
+    max_delay: Seconds | None = None
+    hold_on_failure: bool = False
 
 
 class TaskCall(TaskSpec, Generic[R_co], frozen=True):
@@ -247,6 +260,10 @@ class TaskOptions(TypedDict, total=False):
     delay: Seconds | None
     not_before: datetime | None
     expires_in: Seconds | None
+    sequence: str
+    supersede: Supersede | None
+    max_delay: Seconds | None
+    hold_on_failure: bool
 
 
 class TaskFilter(msgspec.Struct, frozen=True, kw_only=True):
@@ -265,6 +282,7 @@ class TaskFilter(msgspec.Struct, frozen=True, kw_only=True):
         ended_before: Ended before this instant.
         signature: Failed with this signature, see `TaskDetail`.
         resource: Needs this resource, or any value of it.
+        sequence: In a sequence of this name; only for listings.
     """
 
     pools: Sequence[str] = ()
@@ -279,6 +297,7 @@ class TaskFilter(msgspec.Struct, frozen=True, kw_only=True):
     ended_before: datetime | None = None
     signature: str = ""
     resource: str = ""
+    sequence: str = ""
 
 
 class ScheduleSpec(msgspec.Struct, frozen=True, kw_only=True):

@@ -36,6 +36,8 @@ class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
         journal: Rows in its journal.
         worker: Name of the worker that runs it now.
         compensating: Whether it will not succeed, and waits for its compensations.
+        sequence_head: The task at the head of its sequence, which it waits for; 0 if none.
+        superseded_by: The task that cancelled it by superseding it; 0 if none.
     """
 
     id: int
@@ -62,6 +64,9 @@ class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
     journal: int = 0
     worker: str = ""
     compensating: bool = False
+    sequence: str = ""
+    sequence_head: int = 0
+    superseded_by: int = 0
 
 
 class TaskResult(msgspec.Struct, frozen=True, gc=False):
@@ -74,6 +79,7 @@ class TaskResult(msgspec.Struct, frozen=True, gc=False):
         content_type: Of the output; empty when the server does not say.
         message: Why it did not succeed.
         output_available: Whether the server has the output.
+        superseded_by: The task that cancelled it by superseding it; 0 if none.
     """
 
     id: int
@@ -82,6 +88,7 @@ class TaskResult(msgspec.Struct, frozen=True, gc=False):
     content_type: str = ""
     message: str = ""
     output_available: bool = False
+    superseded_by: int = 0
 
 
 class AttemptRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -208,6 +215,7 @@ class StatusEvent(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         cursor: Where a watch can resume after this event; empty on old servers.
+        superseded_by: The task that cancelled it by superseding it; 0 if none.
     """
 
     id: int
@@ -219,6 +227,7 @@ class StatusEvent(msgspec.Struct, frozen=True, kw_only=True):
     message: str
     cursor: bytes
     progress: Progress | None
+    superseded_by: int = 0
 
 
 class BulkOutcome(msgspec.Struct, frozen=True, kw_only=True):

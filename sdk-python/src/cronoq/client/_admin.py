@@ -10,15 +10,23 @@ import msgspec
 from cronoq._proto import admin_pb2, task_pb2, tasks_pb2
 from cronoq.errors import InvalidFieldError
 from cronoq.insight import FailureGroup, ServerInfo
-from cronoq.operations import OutboxInfo, PoolSnapshot, RefusedRow, ScheduleInfo, WorkerGroup
+from cronoq.operations import (
+    HeldSequence,
+    OutboxInfo,
+    PoolSnapshot,
+    RefusedRow,
+    ScheduleInfo,
+    WorkerGroup,
+)
 from cronoq.options import seconds
 from cronoq.spec import CatchUp, Fold, Gap, Overlap, ScheduleSpec
 from cronoq.transport._connection import Method
-from cronoq.transport._convert import instant_of, one_or_many, read_spec, unix_ns
+from cronoq.transport._convert import instant_of, one_or_many, read_spec, unix_ns, uses_sequence
 
 SNAPSHOT = Method("Admin", "Snapshot", admin_pb2.SnapshotResponse)
 ADD_RECURRING = Method("Admin", "AddRecurring", task_pb2.Empty)
 PUT_RECURRING = Method("Admin", "PutRecurring", admin_pb2.PutRecurringResponse)
+SAVE_RECURRING = Method("Admin", "SaveRecurring", admin_pb2.PutRecurringResponse)
 REMOVE_RECURRING = Method("Admin", "RemoveRecurring", admin_pb2.RemoveRecurringResponse)
 LIST_WORKERS = Method("Admin", "ListWorkers", admin_pb2.ListWorkersResponse)
 LIST_RECURRING = Method("Admin", "ListRecurring", admin_pb2.ListRecurringResponse)
@@ -40,6 +48,8 @@ RETRY_OUTBOX = Method("Admin", "RetryOutbox", admin_pb2.RefusedRowsResponse)
 DROP_OUTBOX = Method("Admin", "DropOutbox", admin_pb2.RefusedRowsResponse)
 LIST_FAILURES = Method("Tasks", "ListFailures", tasks_pb2.ListFailuresResponse)
 LIST_SERVERS = Method("Admin", "ListServers", admin_pb2.ListServersResponse)
+LIST_HELD_SEQUENCES = Method("Admin", "ListHeldSequences", admin_pb2.ListHeldSequencesResponse)
+RELEASE_SEQUENCE = Method("Admin", "ReleaseSequence", admin_pb2.ReleaseSequenceResponse)
 
 TENANTS_MAX = 1000
 LOAD_ENTRIES_MAX = 1000
@@ -129,10 +139,23 @@ def fill_timing(message: admin_pb2.RecurringRequest, spec: ScheduleSpec) -> None
         raise InvalidFieldError(f"schedule {spec.name!r}: {error}", executed=False) from error
 
 
-def put_method(spec: ScheduleSpec) -> Method[Any]:
+def put_method(spec: ScheduleSpec, template: task_pb2.TaskSpec) -> Method[Any]:
     """Every server has `AddRecurring`, but older ones would ignore the newer fields."""
+    if uses_sequence(template):
+        return SAVE_RECURRING
     is_newer = spec.every or spec.start_at or spec.end_at or spec.jitter or spec.both_days
     return PUT_RECURRING if is_newer else ADD_RECURRING
+
+
+def read_held(held: admin_pb2.HeldSequence) -> HeldSequence:
+    return HeldSequence(
+        pool=held.pool,
+        tenant=held.tenant,
+        sequence=held.sequence,
+        task_id=held.task_id,
+        since=instant_of(held.since_unix_ns),
+        waiting=held.waiting,
+    )
 
 
 def add_group(total: tasks_pb2.FailureGroup, part: tasks_pb2.FailureGroup) -> None:

@@ -32,6 +32,7 @@ from cronoq.insight import FailureGroup, ServerInfo, TenantLoad
 from cronoq.operations import (
     Backfill,
     Gathered,
+    HeldSequence,
     OutboxInfo,
     PoolSnapshot,
     ResourceInfo,
@@ -94,6 +95,7 @@ from cronoq.views import (
 
 from . import _admin
 from ._coalesce import Member, SubmitCoalescer
+from ._columns import EncodedTask, as_columns, as_rows
 from ._pages import TaskPages, run_bulk
 from ._waits import SharedWaits
 from ._watch import watch_events
@@ -282,6 +284,7 @@ class Client:
             UnavailableError: No server answered; without a key the outcome may be unknown.
             QueueFullError: The queue stayed full until the deadline.
             InvalidRequestError: The task is refused.
+            UnsupportedError: It has a sequence, and the server is too old for that.
         """
         spec = make_spec(task, payload, options)
         ends_at = self._ends_at(call_deadline)
@@ -304,6 +307,7 @@ class Client:
     ) -> list[TaskHandle | CronoqError]:
         """Submits many tasks, independently: some may be refused while others are admitted.
 
+        Tasks of one sequence are admitted in the order of the list, without those that are refused.
         The deadline covers the whole list. If `tasks` raises or the call is cancelled, what was
         sent stays admitted, so give the tasks keys.
 
@@ -382,24 +386,32 @@ class Client:
     async def _submit_batch(
         self, tasks: Sequence[TaskSpec], ends_at: float, submission: Submission
     ) -> list[TaskHandle]:
-        request = tasks_pb2.SubmitBatchRequest()
+        encode, encoded = self._here().submits.encoder.encode, []
         for index, spec in enumerate(tasks):
             try:
-                fill_spec(request.tasks.add(), self._traced(spec, submission), self.options.codec)
+                encoded.append(EncodedTask(*encode(self._traced(spec, submission))))
             except CronoqError as error:
                 error.details = {**error.details, "index": str(index)}
                 error.add_note(f"in tasks[{index}]")
                 raise
-        response = await self._caller.call(
-            _calls.SUBMIT_BATCH,
-            request,
-            # With a key on each, a repetition finds the tasks of the first try.
-            idempotent=all(spec.key for spec in tasks),
-            ends_at=ends_at,
-        )
+        # With a key on each, a repetition finds the tasks of the first try.
+        idempotent = all(task.key for task in encoded)
+        if any(task.is_sequenced for task in encoded):
+            request = as_columns(encoded, tasks_pb2.SUBMIT_MODE_BATCH)
+            done = await self._caller.call_for_sequence(
+                _calls.SUBMIT_TASKS, request, idempotent=idempotent, ends_at=ends_at
+            )
+            duplicates = set(done.duplicates)
+            answers = [(task_id, index in duplicates) for index, task_id in enumerate(done.ids)]
+        else:
+            rows = as_rows(encoded, tasks_pb2.SubmitBatchRequest())
+            response = await self._caller.call(
+                _calls.SUBMIT_BATCH, rows, idempotent=idempotent, ends_at=ends_at
+            )
+            answers = [(answer.id, answer.duplicate) for answer in response.tasks]
         return [
-            TaskHandle(self, answer.id, spec.key, answer.duplicate)
-            for spec, answer in zip(tasks, response.tasks, strict=True)
+            TaskHandle(self, task_id, spec.key, duplicate)
+            for spec, (task_id, duplicate) in zip(tasks, answers, strict=True)
         ]
 
     # --- waiting ----------------------------------------------------------------------------------
@@ -504,7 +516,8 @@ class Client:
     def decode(self, result: TaskResult, as_type: Any = Any) -> Any:
         """Returns the output in a result, as `result` does."""
         if result.status is not TaskStatus.SUCCEEDED:
-            raise TaskFailedError(result.id, result.status.name.lower(), result.message)
+            status = result.status.name.lower()
+            raise TaskFailedError(result.id, status, result.message, result.superseded_by)
         if result.output is None:
             if not result.output_available:
                 raise OutputUnavailableError(f"the output of task {result.id} is no longer kept")
@@ -874,11 +887,16 @@ class Client:
             CronInvalidError: The expression is malformed.
             CronNeverFiresError: It has no occurrences.
             ZoneUnknownError: The time zone is not known.
-            UnsupportedError: The server is too old for intervals, bounds, jitter or `both_days`.
+            UnsupportedError: The server is too old for intervals, bounds, jitter, `both_days` or a
+                sequence.
         """
         request = self._schedule_request(spec)
         ends_at = self._ends_at(call_deadline)
-        await self._caller.call(_admin.put_method(spec), request, idempotent=True, ends_at=ends_at)
+        method = _admin.put_method(spec, request.template)
+        if method is _admin.SAVE_RECURRING:
+            await self._caller.call_for_sequence(method, request, idempotent=True, ends_at=ends_at)
+        else:
+            await self._caller.call(method, request, idempotent=True, ends_at=ends_at)
 
     def _schedule_request(self, spec: ScheduleSpec) -> admin_pb2.RecurringRequest:
         request = admin_pb2.RecurringRequest(
@@ -1039,6 +1057,41 @@ class Client:
         ends_at = self._ends_at(call_deadline)
         await self._caller.call(_admin.RESUME_POOL, request, idempotent=True, ends_at=ends_at)
 
+    async def held_sequences(
+        self, *, pool: str = "", text: str = "", call_deadline: Seconds | None = None
+    ) -> Gathered[HeldSequence]:
+        """Returns the sequences that a failed task holds.
+
+        Args:
+            pool: Only those of this pool.
+            text: Only those whose name contains this, in any case.
+            call_deadline: Deadline for each page that is read.
+        """
+        request = admin_pb2.PageRequest(pool=pool, text=text)
+        whole = admin_pb2.ListHeldSequencesResponse()
+        while True:
+            ends_at = self._ends_at(call_deadline)
+            page = await self._caller.call_for_sequence(
+                _admin.LIST_HELD_SEQUENCES, request, idempotent=True, ends_at=ends_at
+            )
+            whole.MergeFrom(page)
+            request.after = page.next_after
+            if not page.next_after:
+                missing = sorted(set(whole.unavailable_shards))
+                return Gathered(map(_admin.read_held, whole.sequences), missing)
+
+    async def release_sequence(
+        self, name: str, *, pool: str = "", tenant: str = "", call_deadline: Seconds | None = None
+    ) -> bool:
+        """Lets a held sequence continue without the task that failed; False if it was not held."""
+        request = admin_pb2.ReleaseSequenceRequest(pool=pool, tenant=tenant, sequence=name)
+        ends_at = self._ends_at(call_deadline)
+        # A repetition could release the hold of the next task that fails.
+        answer = await self._caller.call_for_sequence(
+            _admin.RELEASE_SEQUENCE, request, idempotent=False, ends_at=ends_at
+        )
+        return answer.released
+
     async def resources(
         self, text: str = "", *, call_deadline: Seconds | None = None
     ) -> Gathered[ResourceInfo]:
@@ -1133,6 +1186,8 @@ class Client:
             page = await self._caller.call(
                 _admin.LIST_FAILURES, request, idempotent=True, ends_at=ends_at
             )
+            if request.sequence and not page.by_sequence:
+                raise _calls.no_sequences()
             for group in page.groups:
                 known = groups.setdefault((group.kind, group.signature), group)
                 if known is not group:

@@ -9,7 +9,8 @@ Rules a change must keep: tasks of different pools share no request and do not w
 since they may be of different shards, one of which is slow or gone; a caller that gave up before
 its request went out is not submitted; a lost request is sent again only for tasks with a key,
 unless nothing was executed; a task for a full pool is sent again alone, as a call that waits for
-capacity.
+capacity. Tasks with a sequence keep their order: only one request with such tasks is in flight,
+from its first try to its last, and they travel only in the call that older servers lack.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from cronoq.errors import (
     BatchTooLargeError,
     CronoqError,
     DeadlineError,
+    PredecessorRefusedError,
     QueueFullError,
     TooLargeError,
     UnavailableError,
@@ -36,17 +38,18 @@ from cronoq.options import MESSAGE_ROOM
 from cronoq.spec import TaskSpec
 from cronoq.transport._calls import (
     SUBMIT,
-    SUBMIT_COLUMNS,
     SUBMIT_MANY,
+    SUBMIT_TASKS,
     BackoffSeries,
     Caller,
     may_repeat,
     no_answer,
+    no_sequences,
 )
 from cronoq.transport._connection import client_closed
 from cronoq.transport._status import status_error
 
-from ._columns import EncodedTask, SpecEncoder, as_columns, as_rows
+from ._columns import NOTHING, EncodedTask, SpecEncoder, as_columns, as_rows
 
 IN_FLIGHT_MAX = 2
 # Full requests gain nothing from waiting, and more of them keep a server busy during its commits.
@@ -61,8 +64,11 @@ PARK_MIN_S = 0.1
 BATCHERS_KEPT = 64
 # How many requests of a pool `submit_all` fills ahead of those in flight.
 FILL_AHEAD = 2
-# Bytes around a task's payload and key in a request.
-TASK_ROOM = 12
+# Fewer tasks gain nothing from columns.
+COLUMNS_FROM = 4
+# Refused tasks of sequences are sent again in requests of this many. If each try admits only one
+# task, the cost would otherwise be quadratic.
+RESEND_MAX = 32
 
 
 class _Call(asyncio.Future[None]):
@@ -87,7 +93,7 @@ class Member(EncodedTask, eq=False):
         if self.outcome is None:
             self.outcome = outcome
             if type(outcome) is int:
-                self.payload = b""  # Members stay until the whole list is through.
+                self.payload, self.own = b"", NOTHING  # Members stay until the list is through.
             call = self.call
             call.open -= 1
             if not call.open and not call.done():
@@ -97,11 +103,13 @@ class Member(EncodedTask, eq=False):
 class _Batch:
     """The tasks of one request, in order."""
 
-    __slots__ = ("members", "size")
+    __slots__ = ("is_sequenced", "members", "needs_backoff", "size")
 
-    def __init__(self) -> None:
-        self.members: list[Member] = []
+    def __init__(self, members: Iterable[Member] = (), *, is_sequenced: bool = False) -> None:
+        self.members = list(members)
         self.size = 0
+        self.is_sequenced = is_sequenced
+        self.needs_backoff = False  # Before the next try.
 
     def keep_open(self) -> None:
         """Drops the members that have an outcome, or whose caller gave up."""
@@ -137,9 +145,7 @@ class _PoolBatcher:
 
     def enqueue(self, member: Member) -> bool:
         """Puts a task into the next request; True if its caller should `wait_for_room`."""
-        size = member.template.size + len(member.payload) + TASK_ROOM
-        if member.key:
-            size += len(member.key.encode())
+        size = member.size
         if size > self._task_size_max:
             message = task_pb2.TaskSpec()
             member.fill(message)
@@ -158,6 +164,8 @@ class _PoolBatcher:
             is_ahead = len(self._queue) > FILL_AHEAD or self._parked_bytes > PARKED_BYTES_MAX
         batch.members.append(member)
         batch.size += size
+        if member.is_sequenced:
+            batch.is_sequenced = True
         if len(batch.members) == self._count_max:
             self._schedule()  # A full request may leave where another had to wait.
         return is_ahead
@@ -197,6 +205,8 @@ class _PoolBatcher:
     def _may_send(self) -> bool:
         if not self._queue:
             return False
+        if self._queue[0].is_sequenced and any(batch.is_sequenced for batch in self._in_flight):
+            return False
         is_full = len(self._queue[0].members) >= self._count_max
         return len(self._in_flight) < (FULL_IN_FLIGHT_MAX if is_full else IN_FLIGHT_MAX)
 
@@ -219,11 +229,14 @@ class _PoolBatcher:
         try:
             backoff = BackoffSeries(self._caller.options)
             while batch.members:
-                if not self._knows_many:
+                if not (self._knows_many or batch.is_sequenced):
                     self._park_all(batch)
                     return
                 await self._try(batch)
-                if batch.members:
+                if batch.is_sequenced and batch.members and batch.members[0].queue_full:
+                    await self._submit_alone(batch.members[0])
+                    batch.keep_open()
+                elif batch.members and batch.needs_backoff:
                     await asyncio.sleep(backoff.next_delay(self._last_error))
         except Exception as error:  # noqa: BLE001 - nobody else would answer these callers
             for member in batch.members:
@@ -248,11 +261,17 @@ class _PoolBatcher:
             return
         left = max(ends) - now
         for member in batch.members:
-            member.may_exist = True
+            member.may_exist, member.queue_full = True, None
+        batch.needs_backoff = False
+        is_long = len(batch.members) >= COLUMNS_FROM
+        in_columns = batch.is_sequenced or (is_long and self._knows_columns)
         try:
-            refused = await self._submit(batch.members, left)
-        except UnsupportedError:
-            self._knows_many = False
+            refused = await self._submit(batch.members, left, in_columns=in_columns)
+        except UnsupportedError as error:
+            if in_columns:
+                self._without_columns(batch, error)
+            else:
+                self._knows_many = False
         except DeadlineError:
             # What stood in the way, if anything did, says more than that the time is up.
             for member in batch.members:
@@ -261,32 +280,38 @@ class _PoolBatcher:
         except CronoqError as error:
             self._failed(batch, error)
         else:
-            if refused is None:
-                await self._try(batch)
-            else:
-                self._last_error = None
-                self._refused(batch, refused)
+            self._last_error = None
+            self._refused(batch, refused)
 
     async def _submit(
-        self, members: list[Member], timeout: float
-    ) -> dict[int, status_pb2.Status] | None:
-        """Settles the admitted, and returns the refusals by index; None if columns are unknown."""
+        self, members: list[Member], timeout: float, *, in_columns: bool
+    ) -> dict[int, status_pb2.Status]:
+        """Settles the admitted, and returns the refusals by index."""
         channel = self._caller.connection.channel()
-        columns = as_columns(members) if self._knows_columns else None
-        if columns is None:
-            response = await channel.unary(SUBMIT_MANY, as_rows(members), timeout)
-            return _settle_rows(members, response)
-        try:
-            return _settle_columns(members, await channel.unary(SUBMIT_COLUMNS, columns, timeout))
-        except UnsupportedError:
-            self._knows_columns = False
-            return None
+        if in_columns:
+            response = await channel.unary(SUBMIT_TASKS, as_columns(members), timeout)
+            self._knows_columns = True  # The server may have been upgraded.
+            return _settle_columns(members, response)
+        rows = as_rows(members, tasks_pb2.SubmitManyRequest())
+        return _settle_rows(members, await channel.unary(SUBMIT_MANY, rows, timeout))
+
+    def _without_columns(self, batch: _Batch, error: UnsupportedError) -> None:
+        """Leaves the tasks that an older server can take in rows."""
+        self._knows_columns = batch.is_sequenced = False
+        for member in batch.members:
+            if member.is_sequenced:
+                member.settle(no_sequences(error))
+        batch.keep_open()
 
     def _failed(self, batch: _Batch, error: CronoqError) -> None:
         if isinstance(error, TooLargeError | BatchTooLargeError) and len(batch.members) > 1:
             # The server's limits are below this client's; each task may fit alone.
-            self._park_all(batch)
+            if batch.is_sequenced:
+                self._divide(batch, 1)
+            else:
+                self._park_all(batch)
             return
+        batch.needs_backoff = True
         final = _with_advice(error)
         for member in batch.members:
             if may_repeat(error, idempotent=bool(member.key)):
@@ -299,16 +324,34 @@ class _PoolBatcher:
 
     def _refused(self, batch: _Batch, refused: dict[int, status_pb2.Status]) -> None:
         again = []
+        full: dict[tuple[str, str], QueueFullError] = {}
         for index, status in refused.items():
             member, error = batch.members[index], status_error(status, f"tasks[{index}].")
             if isinstance(error, QueueFullError):
                 member.queue_full = error
-                self._park(member)
+                if member.is_sequenced:
+                    full[member.sequence] = error
+                    again.append(member)
+                else:
+                    self._park(member)
+            elif isinstance(error, PredecessorRefusedError):
+                member.queue_full, member.may_exist = full.get(member.sequence), bool(member.key)
+                batch.needs_backoff |= index == 0  # No server says that of the first; do not spin.
+                again.append(member)
             elif may_repeat(error, idempotent=bool(member.key)):
+                batch.needs_backoff = True
                 again.append(member)
             else:
                 member.settle(error)
         batch.members = again
+        if batch.is_sequenced:
+            self._divide(batch, RESEND_MAX)
+
+    def _divide(self, batch: _Batch, count: int) -> None:
+        """Keeps `count` members; the others go next, in requests of that size."""
+        members, batch.members = batch.members, batch.members[:count]
+        for start in reversed(range(count, len(members), count)):
+            self._queue.appendleft(_Batch(members[start : start + count], is_sequenced=True))
 
     def _park_all(self, batch: _Batch) -> None:
         for member in batch.members:
@@ -329,27 +372,24 @@ class _PoolBatcher:
                 member = self._parked.popleft()
                 self._parked_bytes -= len(member.payload)
                 self._was_unparked.set()
-                if member.outcome is not None or member.call.done():
-                    continue
-                if member.queue_full and member.call.ends_at - self._loop.time() < PARK_MIN_S:
-                    self.expire(member)
-                    continue
-                member.queue_full, member.may_exist = None, True
-                await self._submit_one(member)
+                await self._submit_alone(member)
         finally:
             self._parked_count -= 1
 
-    async def _submit_one(self, member: Member) -> None:
-        request = tasks_pb2.SubmitRequest()
-        member.fill(request.task)
+    async def _submit_alone(self, member: Member) -> None:
+        """Sends a task in a call that waits for capacity."""
         call = member.call
-        sending = self._loop.create_task(
-            self._caller.call(SUBMIT, request, idempotent=bool(member.key), ends_at=call.ends_at)
-        )
+        if member.outcome is not None or call.done():
+            return
+        if member.queue_full and call.ends_at - self._loop.time() < PARK_MIN_S:
+            self.expire(member)
+            return
+        member.queue_full, member.may_exist = None, True
+        sending = self._loop.create_task(self._call_for_one(member))
         # A caller that gives up takes its parked call with it.
         call.add_done_callback(sending.cancel)
         try:
-            response = await sending
+            task_id, member.duplicate = await sending
         except Exception as error:  # noqa: BLE001 - nobody else would answer this caller
             member.settle(error)
         except asyncio.CancelledError:
@@ -357,10 +397,23 @@ class _PoolBatcher:
                 member.settle(client_closed())
                 raise
         else:
-            member.duplicate = response.duplicate
-            member.settle(response.id)
+            member.settle(task_id)
         finally:
             call.remove_done_callback(sending.cancel)
+
+    async def _call_for_one(self, member: Member) -> tuple[int, bool]:
+        """Returns the task's id, and whether it is a duplicate."""
+        idempotent, ends_at = bool(member.key), member.call.ends_at
+        if member.is_sequenced:
+            columns = as_columns([member], tasks_pb2.SUBMIT_MODE_ONE)
+            done = await self._caller.call_for_sequence(
+                SUBMIT_TASKS, columns, idempotent=idempotent, ends_at=ends_at
+            )
+            return done.ids[0], bool(done.duplicates)
+        request = tasks_pb2.SubmitRequest()
+        member.fill(request.task)
+        response = await self._caller.call(SUBMIT, request, idempotent=idempotent, ends_at=ends_at)
+        return response.id, response.duplicate
 
     async def close(self) -> None:
         """Cancels everything in flight; waiting callers get `ClosedError`."""
@@ -421,7 +474,7 @@ class SubmitCoalescer:
         self._caller = caller
         self._loop = loop
         self._batchers: dict[str, _PoolBatcher] = {}
-        self._encoder = SpecEncoder(caller.options.codec)
+        self.encoder = SpecEncoder(caller.options.codec)
 
     async def submit_all(
         self, specs: Iterable[TaskSpec], ends_at: float
@@ -433,7 +486,7 @@ class SubmitCoalescer:
         call = _Call(loop=self._loop)
         call.ends_at, call.open = ends_at, 1  # One more, until all are queued.
         places: list[Member | CronoqError] = []
-        encode = self._encoder.encode
+        encode = self.encoder.encode
         timer, unread = None, iter(specs)
         crowded: _PoolBatcher | None = None
         try:
@@ -446,9 +499,9 @@ class SubmitCoalescer:
                         break
                     crowded = None
                 try:
-                    template, payload, key = encode(spec)
-                    member = Member(template, payload, key, call)
-                    batcher = self._batchers.get(template.pool) or self._add_batcher(template.pool)
+                    member = Member(*encode(spec), call)
+                    pool = member.template.pool
+                    batcher = self._batchers.get(pool) or self._add_batcher(pool)
                     is_ahead = batcher.enqueue(member)
                 except CronoqError as error:
                     places.append(error)

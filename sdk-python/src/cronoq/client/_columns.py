@@ -1,14 +1,16 @@
-"""Encodes tasks as a shared template plus payload and key, and builds requests from those.
+"""Encodes tasks as a shared template plus the fields that have columns, and builds requests.
 
-Tasks that differ only in payload and key share one validated message, so a submit builds no
-protobuf of its own.
+Tasks that differ only in those fields share one validated message, so a submit builds no protobuf
+of its own. The fields are checked here, so that one bad task cannot fail a request of many.
 """
 
 from __future__ import annotations
 
-import collections
 from collections.abc import Sequence
-from datetime import timezone
+from datetime import timedelta, timezone
+from itertools import chain
+from operator import attrgetter
+from typing import Any, TypeAlias, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -16,105 +18,221 @@ from msgspec.structs import replace
 from cronoq._codec.payload import Codec
 from cronoq._proto import task_pb2, tasks_pb2
 from cronoq.errors import InvalidFieldError
-from cronoq.spec import NO_PAYLOAD, TaskSpec
-from cronoq.transport._convert import encode_payload, fill_spec
+from cronoq.spec import NO_PAYLOAD, Priority, TaskSpec
+from cronoq.transport._convert import encode_payload, fill_spec, uses_sequence
 
-TEMPLATES_KEPT = 8
-NAMES_KEPT = 256  # Pairs of kind and tenant.
-COLUMNS_FROM = 4  # Fewer tasks gain nothing from columns.
-_MAPS = ("resources", "tags", "labels", "trace_context")
+TEMPLATES_KEPT = 1024
+TASK_ROOM = 48  # Bytes of tags, lengths and numbers of one task, at most.
+ENTRY_ROOM = 16  # The same for one entry of a map.
+
+Own: TypeAlias = tuple[str, int, str, dict[str, str], dict[str, int], dict[str, str], float, str]
+"""The values of `_OWN`; an empty one leaves the template's."""
+
+Rows = TypeVar("Rows", tasks_pb2.SubmitManyRequest, tasks_pb2.SubmitBatchRequest)
+
+_OWN = ("kind", "priority", "tenant", "tags", "resources", "trace_context", "delay", "sequence")
+_WITHOUT_OWN: dict[str, Any] = {name: getattr(TaskSpec(), name) for name in (*_OWN, "key")}
+_NO_MAP: dict[str, Any] = {}
+NOTHING: Own = ("", 0, "", _NO_MAP, _NO_MAP, _NO_MAP, 0.0, "")
+_read_own = attrgetter(*_OWN)
+_read_shared = attrgetter(
+    *(
+        name
+        for name in TaskSpec.__struct_fields__
+        if name not in (*_OWN, "key", "payload", "labels", "deps")
+    )
+)
 
 
 class Template(msgspec.Struct, eq=False, gc=False):
-    """A task without payload and key."""
+    """What tasks share."""
 
     message: task_pb2.TaskSpec
     pool: str
     size: int
+    is_sequenced: bool
 
 
 class EncodedTask(msgspec.Struct, eq=False):
-    """A task that is known to fit the wire."""
+    """A task that is known to fit the wire.
+
+    Attributes:
+        size: An upper bound of its bytes in a request.
+        is_sequenced: Whether it has a sequence option.
+    """
 
     template: Template
     payload: bytes
     key: str
+    own: Own
+    size: int
+    is_sequenced: bool
+
+    @property
+    def sequence(self) -> tuple[str, str]:
+        """Its tenant and the name of its sequence."""
+        shared = self.template.message
+        return self.own[2] or shared.tenant, self.own[7] or shared.sequence
 
     def fill(self, message: task_pb2.TaskSpec) -> None:
         """Puts the whole task into a message."""
+        kind, priority, tenant, tags, resources, trace_context, delay_s, sequence = self.own
         message.CopyFrom(self.template.message)
         message.payload = self.payload
         message.key = self.key
+        if kind:
+            message.kind = kind
+        if priority:
+            message.priority = priority  # type: ignore[assignment]
+        if tenant:
+            message.tenant = tenant
+        if tags:
+            message.tags.update(tags)
+        if resources:
+            message.resources.update(resources)
+        if trace_context:
+            message.trace_context.update(trace_context)
+        if delay_s:
+            message.delay_s = delay_s
+        if sequence:
+            message.sequence = sequence
 
 
 class SpecEncoder:
-    """Encodes specs, and remembers the latest templates of each kind and tenant."""
+    """Encodes specs, and remembers their templates."""
 
     def __init__(self, codec: Codec) -> None:
         self._codec = codec
-        self._known: dict[tuple[str, str], collections.deque[tuple[TaskSpec, Template]]] = {}
+        self._known: dict[object, Template] = {}
 
-    def encode(self, spec: TaskSpec) -> tuple[Template, bytes, str]:
+    def encode(self, spec: TaskSpec) -> tuple[Template, bytes, str, Own, int, bool]:
         """Returns the fields of an `EncodedTask`; raises what `fill_spec` raises."""
         if not isinstance(spec, TaskSpec):
             raise InvalidFieldError(f"expected a TaskSpec, got {type(spec).__name__}")
         payload, media = encode_payload(spec.payload, self._codec)
-        key = spec.key
-        if type(key) is not str or not key.isascii():
-            key = self._message(TaskSpec(spec.kind, key=key)).key
-        shared = replace(spec, payload=NO_PAYLOAD, key="", content_type=spec.content_type or media)
         try:
-            for known, template in self._known.get((spec.kind, spec.tenant), ()):
-                if known == shared:
-                    return template, payload, key
-        except (TypeError, ValueError):
-            pass  # An array, say; filling the message names the field.
-        return self._new_template(shared), payload, key
+            own, size = _split(spec)
+            # A delay of 0 differs from none, which a column cannot say.
+            delay = None if own[6] else spec.delay
+            labels = tuple(spec.labels.items()) if spec.labels else None
+            shared = (_read_shared(spec), media, delay, labels)
+            template = None if spec.deps else self._known.get(shared)
+            key = spec.key
+        except (TypeError, ValueError, AttributeError, OverflowError):
+            # An enum, say, or a mistake. Filling a message converts the one and names the other.
+            message = self._message(spec, media)
+            key, message.key = message.key, ""
+            template, own, size = _template(message), NOTHING, len(key.encode())
+        if template is None:
+            template = _template(
+                self._message(replace(spec, **(_WITHOUT_OWN | {"delay": delay})), media, spec)
+            )
+            if _is_comparable(spec):
+                if len(self._known) >= TEMPLATES_KEPT:
+                    self._known.clear()
+                self._known[shared] = template
+        size += template.size + len(payload) + TASK_ROOM
+        return template, payload, key, own, size, template.is_sequenced or own[7] != ""
 
-    def _message(self, spec: TaskSpec) -> task_pb2.TaskSpec:
+    def _message(
+        self, spec: TaskSpec, media: str, whole: TaskSpec | None = None
+    ) -> task_pb2.TaskSpec:
         message = task_pb2.TaskSpec()
-        fill_spec(message, spec, self._codec)
+        spec = replace(spec, payload=NO_PAYLOAD, content_type=spec.content_type or media)
+        try:
+            fill_spec(message, spec, self._codec)
+        except InvalidFieldError:
+            if whole is not None:
+                self._message(whole, media)  # Fails too, and names the task's kind.
+            raise
         return message
 
-    def _new_template(self, spec: TaskSpec) -> Template:
-        message = self._message(spec)
-        template = Template(message, message.pool, message.ByteSize())
-        for instant in (spec.deadline_at, spec.start_at, spec.not_before):
-            # Within a zone, the two instants of a repeated hour compare equal.
-            if instant is not None and type(instant.tzinfo) is not timezone:
-                return template
-        if not spec.deps:
-            # Copies, since the caller may change its own between submits.
-            maps = {name: dict(m or ()) for name in _MAPS if (m := getattr(spec, name)) is not None}
-            name = (spec.kind, spec.tenant)
-            if name not in self._known:
-                if len(self._known) >= NAMES_KEPT:
-                    del self._known[next(iter(self._known))]
-                self._known[name] = collections.deque(maxlen=TEMPLATES_KEPT)
-            self._known[name].appendleft((replace(spec, deps=(), **maps), template))
-        return template
+
+def _split(spec: TaskSpec) -> tuple[Own, int]:
+    """Returns the fields that go in columns, and a bound of their bytes and the key's.
+
+    Maps are copied, since the caller may change its own between submits.
+
+    Raises:
+        TypeError, ValueError: A value is not plainly valid.
+    """
+    kind, priority, tenant, tags, resources, trace_context, delay, sequence = _read_own(spec)
+    texts = [spec.key, kind, tenant, sequence]
+    if tags := dict(tags) if tags else _NO_MAP:
+        texts += tags
+        texts += tags.values()
+    if trace_context := dict(trace_context) if trace_context else _NO_MAP:
+        texts += trace_context
+        texts += trace_context.values()
+    if resources := dict(resources) if resources else _NO_MAP:
+        texts += resources
+        for amount in resources.values():
+            if type(amount) is not int or not 0 < amount < 1 << 32:
+                raise ValueError(amount)
+    if priority is None:
+        priority = 0
+    elif type(priority) is not Priority and not (type(priority) is int and 0 < priority < 5):
+        raise ValueError(priority)
+    if delay is None:
+        delay = 0.0
+    else:
+        delay = delay.total_seconds() if type(delay) is timedelta else float(delay)
+    size = len("".join(texts).encode()) + ENTRY_ROOM * (len(texts) - 4)
+    return (kind, priority, tenant, tags, resources, trace_context, delay, sequence), size
 
 
-def as_columns(tasks: Sequence[EncodedTask]) -> tasks_pb2.SubmitColumnsRequest | None:
-    """Returns the request in columns, or None if the tasks share too little."""
-    if len(tasks) < COLUMNS_FROM:
-        return None
+def _template(message: task_pb2.TaskSpec) -> Template:
+    # A sequence that names its pool in both ways must go through one queue of requests.
+    pool = message.pool or "default"
+    return Template(message, pool, message.ByteSize(), uses_sequence(message))
+
+
+def _is_comparable(spec: TaskSpec) -> bool:
+    """Within a zone, the two instants of a repeated hour compare equal."""
+    instants = (spec.deadline_at, spec.start_at, spec.not_before)
+    return not spec.deps and all(at is None or type(at.tzinfo) is timezone for at in instants)
+
+
+def as_columns(
+    tasks: Sequence[EncodedTask], mode: tasks_pb2.SubmitMode.ValueType = tasks_pb2.SUBMIT_MODE_MANY
+) -> tasks_pb2.SubmitTasksRequest:
+    """Returns the request in columns."""
     templates = [task.template for task in tasks]
     indexes = {template: index for index, template in enumerate(dict.fromkeys(templates))}
-    if 2 * len(indexes) > len(tasks):
-        return None
-    keys = [task.key for task in tasks]
-    return tasks_pb2.SubmitColumnsRequest(
-        specs=[template.message for template in indexes],
-        spec_indexes=[indexes[template] for template in templates] if len(indexes) > 1 else None,
+    request = tasks_pb2.SubmitTasksRequest(
+        templates=[template.message for template in indexes],
+        template_indexes=[indexes[one] for one in templates] if len(indexes) > 1 else None,
         payloads=[task.payload for task in tasks],
-        keys=keys if any(keys) else None,
+        mode=mode,
     )
+    kinds, priorities, tenants, tags, resources, trace_contexts, delays, sequences = zip(
+        *[task.own for task in tasks], strict=True
+    )
+    for name, values in (
+        ("keys", [task.key for task in tasks]),
+        ("kinds", kinds),
+        ("priorities", priorities),
+        ("tenants", tenants),
+        ("delays_s", delays),
+        ("sequences", sequences),
+    ):
+        if any(values):
+            getattr(request, name).extend(values)
+    for name, maps in (
+        ("tags", tags),
+        ("resources", resources),
+        ("trace_contexts", trace_contexts),
+    ):
+        if any(maps):
+            column = getattr(request, name)
+            column.counts.extend(list(map(len, maps)))
+            column.names.extend(list(chain.from_iterable(maps)))
+            column.values.extend(list(chain.from_iterable(map(dict.values, maps))))
+    return request
 
 
-def as_rows(tasks: Sequence[EncodedTask]) -> tasks_pb2.SubmitManyRequest:
-    """Returns the request with a message per task."""
-    request = tasks_pb2.SubmitManyRequest()
+def as_rows(tasks: Sequence[EncodedTask], request: Rows) -> Rows:
+    """Adds a message per task to the request, and returns it."""
     add = request.tasks.add
     for task in tasks:
         task.fill(add())

@@ -15,7 +15,7 @@ from cronoq._codec.payload import Codec, JsonCodec
 from cronoq._proto import task_pb2
 from cronoq.errors import InvalidFieldError
 from cronoq.spec import NO_PAYLOAD, EdgeCond, MissPolicy, Priority, TaskOptions, TaskSpec
-from cronoq.transport._convert import fill_spec
+from cronoq.transport._convert import SUPERSEDE_NAMES, fill_spec
 
 _JSON = JsonCodec()
 # Each enum by its default, which is left out.
@@ -75,6 +75,8 @@ def _object(message: Message) -> dict[str, Any]:
 def _value(name: str, value: Any) -> Any:
     if name in _ENUMS:
         return type(_ENUMS[name])(value).name.lower()
+    if name == "supersede":
+        return SUPERSEDE_NAMES[value]
     if name == "id" or name.endswith("_unix_ns"):
         return str(value)
     if isinstance(value, str):

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable
 
 from cronoq._proto import tasks_pb2
 from cronoq.errors import CronoqError, UnsupportedError
-from cronoq.transport._calls import BULK, LIST_TASKS, REDRIVE_MANY, Caller
+from cronoq.transport._calls import BULK, LIST_TASKS, REDRIVE_MANY, Caller, no_sequences
 from cronoq.transport._convert import is_search, read_info
 from cronoq.views import BulkOutcome, TaskInfo
 
@@ -46,6 +46,8 @@ class TaskPages:
         page = await self._caller.call(LIST_TASKS, request, idempotent=True, ends_at=ends_at)
         if is_search(request) and not page.searched:
             raise UnsupportedError(_CANNOT_SEARCH)
+        if request.sequence and not page.by_sequence:
+            raise no_sequences()
         if request.starter:  # Older servers ignore it.
             page.tasks.sort(key=lambda task: task.starter != request.starter)
             del page.tasks[sum(task.starter == request.starter for task in page.tasks) :]

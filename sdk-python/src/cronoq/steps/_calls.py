@@ -19,7 +19,7 @@ from cronoq.errors import CronoqError
 from cronoq.options import Seconds, seconds
 from cronoq.outcomes import Suspended
 from cronoq.spec import NO_PAYLOAD, TaskCall, TaskOptions, TaskSpec
-from cronoq.transport._convert import fill_spec, make_spec, unix_ns
+from cronoq.transport._convert import SEQUENCES_SINCE, fill_spec, make_spec, unix_ns, uses_sequence
 from cronoq.transport._reported import Restarted
 
 from ._execution import CALL_ERRORS, ChangedExecution, CompensationExecution, StepExecution
@@ -594,6 +594,8 @@ class JournalCalls:
             raise self._journal.fail(f"{what}: {error}") from error
         if message.key or message.deps:
             raise self._journal.fail(f"{what}: a subtask has no key and no dependencies")
+        if uses_sequence(message):
+            self._journal.require(f"{what}: sequence", SEQUENCES_SINCE)
 
     def _make_wait(
         self,

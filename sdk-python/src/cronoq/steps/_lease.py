@@ -13,6 +13,7 @@ from cronoq._proto import workers_pb2
 from cronoq.feeds._writer import AttemptFeeds
 from cronoq.transport._reported import Failed
 
+from ._lease_columns import LeaseColumns
 from ._running_steps import RunningStep
 
 PROGRESS_BYTES_MAX = 1024
@@ -37,8 +38,8 @@ class Stop(enum.Enum):
 class LeaseState(msgspec.Struct, eq=False):
     """One lease, from its arrival until its report is written.
 
-    Leases that came in columns share their `message`. Without `lease`, the fields up to
-    `journal_rows` are read from the message.
+    Leases that came in columns share their `message`, and may have entry `index` of `columns`
+    besides. Without `lease`, the fields up to `journal_rows` are read from the message.
     """
 
     message: workers_pb2.Lease
@@ -51,6 +52,8 @@ class LeaseState(msgspec.Struct, eq=False):
     kind: str = ""
     content_type: str = ""
     journal_rows: int = 0
+    columns: LeaseColumns | None = None
+    index: int = 0
     stop: Stop | None = None
     stop_reason: str = ""
     stop_signal: threading.Event | None = None
@@ -68,6 +71,15 @@ class LeaseState(msgspec.Struct, eq=False):
             _, self.ttl, self.kind, self.content_type, self.journal_rows = shared_fields(
                 message, self.ttl
             )
+
+    def own_message(self) -> workers_pb2.Lease:
+        """Returns `message` with this lease's own priority, deadline, tags and trace context."""
+        if (columns := self.columns) is not None:
+            message = workers_pb2.Lease()
+            message.CopyFrom(self.message)
+            columns.fill(message, self.index)
+            self.message, self.columns = message, None
+        return self.message
 
     def wait_stop(self, timeout: float | None) -> bool:
         """Waits until the handler is asked to stop; for handlers that run in threads."""

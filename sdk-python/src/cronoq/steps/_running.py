@@ -8,6 +8,7 @@ from cronoq._proto import workers_pb2
 
 from ._journal import Journal
 from ._lease import LeaseState, Stop, shared_fields
+from ._lease_columns import LeaseColumns
 
 
 class RunningAttempt(LeaseState, eq=False):
@@ -29,11 +30,23 @@ def from_columns(columns: workers_pb2.LeaseColumns, now: float, ttl: float) -> l
     """Returns the attempts of leases that came in columns."""
     table = [shared_fields(message, ttl) for message in columns.shared]
     shared = [table[index] for index in columns.shared_indexes] or itertools.cycle(table[:1])
-    keys = columns.keys or itertools.repeat("")
+    none = itertools.repeat("")
+    has_own = columns.priorities or columns.deadlines_unix_ns
+    has_maps = columns.tags.counts or columns.trace_contexts.counts
+    rest = LeaseColumns(columns) if has_own or has_maps else None
     rows = zip(
-        columns.leases[:], columns.task_ids[:], columns.payloads[:], keys, shared, strict=False
+        itertools.count(),
+        columns.leases[:],
+        columns.task_ids[:],
+        columns.payloads[:],
+        columns.keys[:] or none,
+        columns.kinds[:] or none,
+        shared,
+        strict=False,
     )
     return [
-        RunningAttempt(message, now, own_ttl, lease, task_id, payload, key, kind, media, journal)
-        for lease, task_id, payload, key, (message, own_ttl, kind, media, journal) in rows
+        RunningAttempt(
+            message, now, own_ttl, lease, task, payload, key, own or kind, media, journal, rest, at
+        )
+        for at, lease, task, payload, key, own, (message, own_ttl, kind, media, journal) in rows
     ]

@@ -17,6 +17,7 @@ from cronoq.errors import (
     NotLeaderError,
     StoppingError,
     UnavailableError,
+    UnsupportedError,
 )
 from cronoq.options import ClientOptions, seconds
 
@@ -40,7 +41,7 @@ BULK = Method("Tasks", "Bulk", tasks_pb2.BulkResponse)
 REDRIVE = Method("Tasks", "Redrive", tasks_pb2.RedriveResponse)
 REDRIVE_MANY = Method("Tasks", "RedriveMany", tasks_pb2.BulkResponse)
 DELETE = Method("Tasks", "Delete", tasks_pb2.DeleteResponse)
-SUBMIT_COLUMNS = Method("Tasks", "SubmitColumns", tasks_pb2.SubmitColumnsResponse)
+SUBMIT_TASKS = Method("Tasks", "SubmitTasks", tasks_pb2.SubmitColumnsResponse)
 SIGNAL = Method("Tasks", "Signal", tasks_pb2.SignalResponse)
 GET_JOURNAL = Method("Workers", "GetJournal", task_pb2.Journal)
 GET_OUTPUT = Method("Workers", "GetOutput", workers_pb2.Output)
@@ -118,6 +119,15 @@ class Caller:
             await asyncio.sleep(min(backoff.next_delay(last_error), left / 2))
         raise _out_of_time(method, last_error)
 
+    async def call_for_sequence(
+        self, method: Method[Response], request: Any, *, idempotent: bool, ends_at: float
+    ) -> Response:
+        """`call` for a method that servers without sequences lack."""
+        try:
+            return await self.call(method, request, idempotent=idempotent, ends_at=ends_at)
+        except UnsupportedError as error:
+            raise no_sequences(error) from None
+
 
 def _out_of_time(method: Method[Any], last_error: CronoqError | None) -> CronoqError:
     """What to say when the deadline passes: what stood in the way, if anything did."""
@@ -130,5 +140,15 @@ def no_answer(operation: str, cause: CronoqError) -> UnavailableError:
     """The error of a call whose deadline passed while it was being retried."""
     text = f"{operation}: no server answered before the deadline: {cause}"
     error = UnavailableError(text, reason=cause.reason, details=cause.details)
+    error.__cause__ = cause
+    return error
+
+
+def no_sequences(cause: UnsupportedError | None = None) -> UnsupportedError:
+    """The error of a call about sequences at an older server, unless `cause` says more."""
+    if cause is not None and "field" in cause.details:
+        return cause
+    text = "sequence: this server has no sequences; they need version 0.5 or later"
+    error = UnsupportedError(text, details={"field": "sequence"}, executed=False)
     error.__cause__ = cause
     return error

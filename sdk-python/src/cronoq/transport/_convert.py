@@ -26,6 +26,7 @@ from cronoq.spec import (
     MissPolicy,
     Priority,
     RetryPolicy,
+    Supersede,
     Target,
     TaskFilter,
     TaskOptions,
@@ -47,6 +48,9 @@ from cronoq.views import (
     TaskResult,
 )
 
+SEQUENCES_SINCE = 7
+"""The protocol version from which a server reads the sequence options of subtasks."""
+
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
 # Statuses by number; a number that a newer server invents is an error that names it.
@@ -54,13 +58,21 @@ STATUSES = {int(status): status for status in TaskStatus}
 # For fields where protobuf's own message does not help.
 _EXPECTED = {
     **dict.fromkeys(
-        ("kind", "content_type", "pool", "key", "tenant"), "expected a valid Unicode string"
+        ("kind", "content_type", "pool", "key", "tenant", "sequence"),
+        "expected a valid Unicode string",
     ),
     **dict.fromkeys(("tags", "labels", "trace_context"), "expected a mapping of text to text"),
     "resources": "expected a mapping of names to positive integers",
     "priority": "expected a Priority",
     "on_miss": "expected a MissPolicy",
+    "supersede": "expected 'waiting' or 'all'",
+    "hold_on_failure": "expected True or False",
 }
+_SUPERSEDES: dict[Supersede, task_pb2.Supersede.ValueType] = {
+    "waiting": task_pb2.SUPERSEDE_WAITING,
+    "all": task_pb2.SUPERSEDE_ALL,
+}
+SUPERSEDE_NAMES = {number: name for name, number in _SUPERSEDES.items()}
 
 
 def unix_ns(instant: datetime) -> int:
@@ -182,6 +194,7 @@ def _fill_fields(message: task_pb2.TaskSpec, spec: TaskSpec) -> None:
     _fill_often(message, spec)
     _fill_times(message, spec)
     _fill_seldom(message, spec)
+    _fill_sequence(message, spec)
 
 
 def _field_error(spec: TaskSpec, cause: Exception) -> InvalidFieldError:
@@ -264,6 +277,23 @@ def _fill_seldom(message: task_pb2.TaskSpec, spec: TaskSpec) -> None:
         message.trace_context.update(spec.trace_context)
 
 
+def _fill_sequence(message: task_pb2.TaskSpec, spec: TaskSpec) -> None:
+    if spec.sequence != "":  # An id of 0 must be refused like any other number, not run unordered.
+        message.sequence = "" if spec.sequence is None else spec.sequence
+    if spec.supersede is not None:
+        message.supersede = _SUPERSEDES[spec.supersede]
+    if spec.max_delay is not None:
+        message.max_delay_s = seconds(spec.max_delay)
+    if spec.hold_on_failure:
+        message.hold_on_failure = spec.hold_on_failure
+
+
+def uses_sequence(message: task_pb2.TaskSpec) -> bool:
+    """Whether a task has an option that servers before 0.5 would silently ignore."""
+    has_option = message.sequence or message.supersede or message.hold_on_failure
+    return bool(has_option or message.HasField("max_delay_s"))
+
+
 def _fill_deps(message: task_pb2.TaskSpec, deps: Sequence[Dep | HasId | int | str]) -> None:
     for dep in one_or_many(deps):
         edge = message.deps.add()
@@ -284,6 +314,11 @@ def fill_filter(
         try:
             if name in ("schedule", "text", "signature", "resource"):
                 setattr(message, name, value)
+            elif name == "sequence":
+                if isinstance(message, tasks_pb2.ListTasksRequest):
+                    message.sequence = value
+                elif value:
+                    raise InvalidFieldError("only listings take it")
             elif name in ("ended_since", "ended_before"):
                 if value is not None:
                     setattr(message, f"{name}_unix_ns", unix_ns(value))
@@ -292,7 +327,8 @@ def fill_filter(
             else:
                 getattr(message, name).extend(map(enum_values, one_or_many(value)))
         except (TypeError, ValueError, InvalidFieldError) as error:
-            text = f"filter: {name}: {_EXPECTED.get(name, error)}"
+            problem = error if isinstance(error, CronoqError) else _EXPECTED.get(name, error)
+            text = f"filter: {name}: {problem}"
             raise InvalidFieldError(text, details={"field": name}) from error
 
 
@@ -316,6 +352,7 @@ def read_result(message: task_pb2.TaskResult) -> TaskResult:
         message.content_type,
         message.message,
         message.output_available,
+        message.superseded_by,
     )
 
 
@@ -366,6 +403,9 @@ def read_info(message: task_pb2.TaskInfo) -> TaskInfo:
         journal=message.journal,
         worker=message.worker,
         compensating=message.compensating,
+        sequence=message.sequence,
+        sequence_head=message.sequence_head,
+        superseded_by=message.superseded_by,
     )
 
 
@@ -380,6 +420,7 @@ def read_event(message: task_pb2.StatusEvent) -> StatusEvent:
         at=instant_of(message.at_unix_ns),
         message=message.message,
         cursor=message.cursor,
+        superseded_by=message.superseded_by,
         progress=read_progress(message.progress) if message.HasField("progress") else None,
     )
 
@@ -422,6 +463,10 @@ def read_spec(message: task_pb2.TaskSpec) -> TaskSpec:
         delay=duration("delay_s"),
         not_before=instant("not_before_unix_ns"),
         expires_in=duration("expires_in_s"),
+        sequence=message.sequence,
+        supersede=SUPERSEDE_NAMES.get(message.supersede),
+        max_delay=duration("max_delay_s"),
+        hold_on_failure=message.hold_on_failure,
     )
 
 

@@ -142,6 +142,7 @@ class WorkerRun:
             sdk=f"python/{__version__}",
             kinds=self._handlers.declared_kinds(),
             columns=True,
+            task_columns=True,
         )
 
     def start(self, endpoint: Endpoint) -> None:
@@ -335,7 +336,7 @@ class WorkerRun:
 
     def _unknown_kind(self, run: RunningAttempt) -> Outcome:
         """Nacked the first time, since another worker may know it; permanent the second."""
-        text = f"no handler for kind {run.message.kind!r}"
+        text = f"no handler for kind {run.kind!r}"
         if run.task_id in self._unknown:
             logger.error("task %d failed: %s", run.task_id, text)
             return Failed(text, permanent=True)

@@ -22,12 +22,14 @@ from cronoq.options import MESSAGE_ROOM
 from cronoq.steps._journal import WORKFLOWS_SINCE, JournalLimits
 from cronoq.steps._lease import PROGRESS_BYTES_MAX, Stop
 from cronoq.steps._running import RunningAttempt, from_columns
+from cronoq.transport._convert import SEQUENCES_SINCE, uses_sequence
 from cronoq.transport._reported import (
     Cancelled,
     Failed,
     Nacked,
     Outcome,
     StepRecord,
+    Suspension,
     needs_workflows,
 )
 
@@ -42,7 +44,7 @@ from ._reports import REPORTS_PER_MESSAGE, Report, as_single, pack, size_of, spl
 
 logger = logging.getLogger("cronoq.worker")
 
-PROTOCOL_VERSION = 6
+PROTOCOL_VERSION = 7
 RECEIPTS_SINCE = 4  # Older servers know no batches, receipts or resume.
 LEASE_TTL_S = 30.0  # What a server that names none means.
 BEATS_PER_TTL = 3
@@ -143,6 +145,8 @@ class Session:
         """Takes the server's acceptance and returns the runs that it did not adopt."""
         with self._lock:
             self._version = answer.protocol_version or 1
+            if not answer.sequences:
+                self._version = min(self._version, SEQUENCES_SINCE - 1)
             self._token = answer.session_token
             self._ttl = answer.lease_ttl_s if answer.HasField("lease_ttl_s") else LEASE_TTL_S
             if answer.max_message_bytes:
@@ -239,8 +243,8 @@ class Session:
             return
         for number, sent in self._sent.items():
             if number > seen:
-                if self._version < WORKFLOWS_SINCE:
-                    sent[:] = [_for_older_server(report) for report in sent]
+                if self._version < SEQUENCES_SINCE:
+                    sent[:] = [_for_older_server(report, self._version) for report in sent]
                 self._write(pack(number, sent, columns=self._has_columns))
 
     def broken(self) -> None:
@@ -554,9 +558,20 @@ class Session:
         return not self.is_settled
 
 
-def _for_older_server(report: Report) -> Report:
+def _for_older_server(report: Report, version: int) -> Report:
+    """Replaces a report that a server of this version would misread."""
     lease, task_id, outcome = report
-    return (lease, task_id, Stop.LOST.failure) if needs_workflows(outcome) else report
+    if (version < WORKFLOWS_SINCE and needs_workflows(outcome)) or _needs_sequences(outcome):
+        return lease, task_id, Stop.LOST.failure
+    return report
+
+
+def _needs_sequences(outcome: Outcome | StepRecord) -> bool:
+    if isinstance(outcome, StepRecord):
+        return outcome.compensation is not None and uses_sequence(outcome.compensation)
+    return isinstance(outcome, Suspension) and any(
+        uses_sequence(wait.subtask) for wait in outcome.waits
+    )
 
 
 def _add_progress(beat: workers_pb2.Heartbeats, runs: Iterable[RunningAttempt], room: int) -> bool:

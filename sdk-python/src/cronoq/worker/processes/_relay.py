@@ -63,7 +63,7 @@ class Relay:
         entries, self._entries, self.job = self._entries, None, job
         return messages.Job(
             job,
-            run.message,
+            run.own_message(),
             run.lease,
             run.task_id,
             run.payload,
