@@ -86,7 +86,6 @@ def found(folder: str, with_: str = "", without: str | None = None) -> list[str]
 # This part reinstalls node_modules, which others build with.
 TYPESCRIPT = "sdk-typescript"
 
-# The Java example is left to "new language": under load, a JVM per scenario starts too slowly.
 SDKS = tuple(f"--lang={name}" for name in ("python", "go", "typescript", "rust"))
 
 # In starting order. Parts that mostly wait alternate with parts that compute, and those that take
@@ -119,6 +118,13 @@ PARTS = (
     suite("api", "tests/api"),
     suite("integrations", "tests/integrations", after=TYPESCRIPT),
     suite("sdk-python", "sdk-python/tests", "tests/cli"),
+    # Few at once: each scenario starts a JVM.
+    Part(
+        "conformance java",
+        ("just", "conformance", "--quiet", "--lang=java", "--jobs=2"),
+        counts_tests=True,
+        after="conformance",
+    ),
     suite("console", "tests/console"),
     suite("deploy", "tests/deploy", after=TYPESCRIPT),
     suite("engine", "tests/engine"),
