@@ -23,7 +23,7 @@ BENCHES = {
     "recovery": "the time until a new leader serves",
     "sdks": "each SDK's worker throughput",
     "shards": "throughput and reads across shards",
-    "steps": "steps, wake-ups and a restart with many sleepers, beside DBOS",
+    "steps": "steps, wake-ups and a restart with many sleepers, beside DBOS and Temporal",
     "store": "a store alone",
 }
 

@@ -67,7 +67,7 @@ def _rate(system: str, tasks: int, processes: int) -> float:
 
 def main(arguments: Sequence[str]) -> int:
     """Runs from the command line."""
-    parser = command_line("celery", __doc__)
+    parser = command_line("celery", __doc__, is_published=True)
     parser.add_argument("--tasks", type=int, default=10_000)
     parser.add_argument("--processes", type=int, default=2)
     parser.add_argument("--rounds", type=int, default=3)

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 import cronoq
-from tests.bench.environment import command_line, describe, print_result, quantile, save
+from tests.bench.environment import command_line, describe, print_result, quantile
 from tests.bench.system import running
 from tests.bench.worker import WORKING
 from tests.processes import cpu_seconds, started
@@ -97,8 +97,6 @@ def main(arguments: Sequence[str]) -> int:
     options = parser.parse_args(arguments)
     result = describe("chat")
     rows = result["rows"] = [_run(users, options.seconds) for users in options.users]
-    if options.save:
-        save(result, "chat")
     table = [tuple(rows[0]), *(tuple(map(str, row.values())) for row in rows)]
     print_result(result, table, as_json=options.json)
     return 0

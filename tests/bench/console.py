@@ -24,7 +24,7 @@ from cronoq.cli.root import Session
 from cronoq.cli.show import Output
 from cronoq.cli.top import Top
 from tests.bench.console_calls import RESOURCES, fill, time_pages
-from tests.bench.environment import command_line, describe, print_result, save
+from tests.bench.environment import command_line, describe, print_result
 from tests.bench.system import CONFIG
 from tests.bench.worker import WORKING
 from tests.console.conftest import SWITCHES
@@ -186,9 +186,6 @@ def main(arguments: Sequence[str]) -> int:
     names = ("store", "rate", "backlog", "mostly_ended", "seconds")
     asked = {name: getattr(options, name) for name in names}
     result = {**describe("console"), **asked, **run(options)}
-    if options.save:
-        calls = "console-calls-ended" if options.mostly_ended else "console-calls"
-        save(result, "console" if options.rounds else calls)
     rows = [
         (name, str(value))
         for name, value in result.items()

@@ -9,8 +9,8 @@ Three parts run on the same server:
     submits   single submits by many callers at once, to a pool without workers and to one with
 
 The other modes run only the first part: --compare for several workloads in turns, --sweep for
-several batch sizes, and --by-backlog beside a growing backlog. The last two are always saved, with
-a chart. `--store postgres` starts a database that syncs every commit.
+several batch sizes, and --by-backlog beside a growing backlog. `--store postgres` starts
+a database that syncs every commit.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from typing import Any
 
 import cronoq
 from cronoq import TaskStatus
-from tests.bench import picture, workloads
+from tests.bench import workloads
 from tests.bench.environment import RESULTS, command_line, describe, print_result, quantile, save
 from tests.bench.peers import brokers
 from tests.bench.system import System, running
@@ -48,9 +48,7 @@ WARM_UP_TASKS = 2_000
 SWEEP_SIZES = (1, 3, 10, 30, 100, 300, 1000)
 SWEEP_TASKS_PER_SIZE = 300
 SWEEP_TASKS_MIN = 3_000
-SWEEP = "throughput-by-batch"
 BACKLOGS = (1_000, 10_000, 100_000, 1_000_000)
-BY_BACKLOG = "cost-by-backlog"
 BY_WORKLOAD = "workloads"
 
 
@@ -255,7 +253,7 @@ async def by_backlog(system: System, options: Options) -> list[dict[str, float]]
 
 def main(arguments: Sequence[str]) -> int:
     """Runs the benchmark and prints what it found."""
-    parser = command_line("e2e", f"{__doc__}\n{workloads.__doc__}")
+    parser = command_line("e2e", f"{__doc__}\n{workloads.__doc__}", is_published=True)
     parser.add_argument("--store", default="memory", choices=STORES)
     parser.add_argument("--workload", default="application", choices=WORKLOADS)
     parser.add_argument("--tasks", type=int, default=100_000)
@@ -266,11 +264,13 @@ def main(arguments: Sequence[str]) -> int:
     parser.add_argument("--idle-tasks", type=int, default=300, help="tasks on the idle system")
     parser.add_argument("--pending", type=int, default=0, help="tasks that wait all the while")
     parser.add_argument("--compare", nargs="+", choices=WORKLOADS, help="workloads, in turns")
-    parser.add_argument("--sweep", action="store_true", help="by batch size, with a picture")
+    parser.add_argument("--sweep", action="store_true", help="by batch size")
     parser.add_argument("--by-backlog", action="store_true", help="up to --pending, or a million")
     given = parser.parse_args(arguments)
     if given.payload < MARK_BYTES:
         parser.error(f"--payload: at least {MARK_BYTES}")
+    if given.save and (given.sweep or given.by_backlog):
+        parser.error("--save: the manual has no table for this mode")
     names = (field.name for field in dataclasses.fields(Options))
     options = Options(**{name: getattr(given, name) for name in names})
     kinds = (given.sweep, "sweep"), (given.by_backlog, "backlog"), (given.compare, "compare")
@@ -297,17 +297,8 @@ def main(arguments: Sequence[str]) -> int:
             result["rows"] = asyncio.run(by_backlog(start(options.workload), options))
         else:
             result |= asyncio.run(measure(start(options.workload), options))
-    if given.sweep:
-        save(result, f"{SWEEP}-{options.store}")
-        draw_sweeps()
-    elif given.by_backlog:
-        save(result, f"{BY_BACKLOG}-{options.store}")
-        draw_backlogs()
-    elif given.compare and given.save:
-        save(result, f"{BY_WORKLOAD}-{options.store}")
-    elif given.save:
-        part = "-with-backlog" if options.pending else ""
-        save(result, f"e2e-{options.store}{part}")
+    if given.save:
+        save(result, f"{BY_WORKLOAD if given.compare else 'e2e'}-{options.store}")
     print_result(result, _table(result), as_json=given.json)
     return 0
 
@@ -316,36 +307,6 @@ def saved(name: str) -> list[dict[str, Any]]:
     """The saved results of a kind, one for each store that has one."""
     paths = (RESULTS / f"{name}-{store}.json" for store in STORES)
     return [json.loads(path.read_text()) for path in paths if path.exists()]
-
-
-def _line(result: dict[str, Any], place: str, value: str) -> picture.Line:
-    rows = result["rows"]
-    return picture.Line(result["store"], [row[place] for row in rows], [row[value] for row in rows])
-
-
-def draw_sweeps() -> None:
-    """Draws what was saved of throughput by batch size."""
-    lines = [_line(result, "batch", "tasks_per_s") for result in saved(SWEEP)]
-    axes = picture.Axes("tasks in one request", "tasks/s, submitted to result", True, lines)
-    picture.draw("Throughput by batch size", [axes], RESULTS / f"{SWEEP}.png")
-
-
-def draw_backlogs() -> None:
-    """Draws what was saved of cost by backlog."""
-    results = saved(BY_BACKLOG)
-    parts = [
-        picture.Axes(
-            "other tasks that wait",
-            text,
-            True,
-            [_line(result, "pending", value) for result in results],
-        )
-        for value, text in (
-            ("tasks_per_s", "tasks/s, submitted to result"),
-            ("server_us_per_task", "server's processor time for a task, µs"),
-        )
-    ]
-    picture.draw("Cost by backlog", parts, RESULTS / f"{BY_BACKLOG}.png")
 
 
 def _table(result: dict[str, Any]) -> list[tuple[str, ...]]:

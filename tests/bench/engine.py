@@ -27,7 +27,7 @@ from cronoq_server.runtime import SystemClock, SystemRandom, tune_gc
 from cronoq_server.stores import StoreSettings, open_store
 from cronoq_server.stores.base import TimeBase
 from tests.bench.engine_mix import STEP_SIZE, measure_mix
-from tests.bench.environment import command_line, describe, print_result, quantile, save
+from tests.bench.environment import command_line, describe, print_result, quantile
 from tests.processes import resident_bytes
 
 STEP_SIZES = (1, 10, 100, 1000)
@@ -203,8 +203,6 @@ def main(arguments: Sequence[str]) -> int:
         [int(part) for part in text.split(",")] for text in (options.steps, options.pending)
     )
     result = measure(sizes, backlogs, options.rounds)
-    if options.save:
-        save(result, "engine")
     head = tuple(result["rows"][0])
     rows = [head, *(tuple(str(row[name]) for name in head) for row in result["rows"])]
     mixed = [{"step": f"{STEP_SIZE}, realistic mix", **row} for row in result["realistic"]]

@@ -17,15 +17,18 @@ from tests.processes import ROOT
 RESULTS = ROOT / "docs" / "performance"
 
 
-def command_line(name: str, description: str | None) -> argparse.ArgumentParser:
-    """Returns a benchmark's parser, with the options that all have."""
+def command_line(
+    name: str, description: str | None, *, is_published: bool = False
+) -> argparse.ArgumentParser:
+    """Returns a benchmark's parser, with `--save` if the manual shows its result."""
     parser = argparse.ArgumentParser(
         f"./justw bench {name}",
         description=description,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--json", action="store_true", help="print JSON, also on a terminal")
-    parser.add_argument("--save", action="store_true", help="save the result for the manual")
+    if is_published:
+        parser.add_argument("--save", action="store_true", help="save the result for the manual")
     return parser
 
 

@@ -124,7 +124,7 @@ async def _postgres(directory: Path, options: argparse.Namespace) -> dict[str, A
 
 def main(arguments: Sequence[str]) -> int:
     """Runs from the command line; 1 if a median is above its bound."""
-    parser = command_line("failover", __doc__)
+    parser = command_line("failover", __doc__, is_published=True)
     parser.add_argument("--store", choices=("sqlite", "postgres", "all"), default="all")
     parser.add_argument("--pending", type=int, default=10_000, help="tasks that wait")
     parser.add_argument("--finished", type=int, default=1_000_000, help="tasks that have ended")

@@ -22,7 +22,7 @@ from cronoq_server.engine.events import PutSchedule, WorkerJoined
 from cronoq_server.engine.model import ScheduleSpec
 from cronoq_server.engine.schedules.cron import Calendar, parse
 from tests.bench.engine_runner import EngineRunner
-from tests.bench.environment import command_line, describe, print_result, save
+from tests.bench.environment import command_line, describe, print_result
 
 SLOTS = 1_000
 WAITING = 10_000
@@ -101,8 +101,6 @@ def main(arguments: Sequence[str]) -> int:
     rows += measure("workers", WORKER_COUNTS, options.rounds, options.steps)
     rows += measure("schedules", SCHEDULE_COUNTS, options.rounds, options.steps)
     result = {**describe("flat"), "slots": SLOTS, "rounds": options.rounds, "rows": rows}
-    if options.save:
-        save(result, "flat")
     table = [tuple(rows[0]), *(tuple(map(str, row.values())) for row in rows)]
     print_result(result, table, as_json=options.json)
     return 0

@@ -14,7 +14,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from cronoq import Client, CronoqError
-from tests.bench.environment import command_line, describe, print_result, quantile, save
+from tests.bench.environment import command_line, describe, print_result, quantile
 from tests.ports import free_ports
 from tests.processes import running_server
 
@@ -90,6 +90,4 @@ def main(arguments: Sequence[str]) -> int:
         for name, values in found.items()
     ]
     print_result(result, rows, as_json=wanted.json)
-    if wanted.save:
-        save(result, "forwarding")
     return 0

@@ -19,7 +19,7 @@ from typing import Any
 import grpc
 
 from cronoq._proto import task_pb2, tasks_pb2, tasks_pb2_grpc, workers_pb2, workers_pb2_grpc
-from tests.bench.environment import command_line, describe, print_result, save
+from tests.bench.environment import command_line, describe, print_result
 from tests.bench.system import running
 from tests.processes import ROOT
 
@@ -144,8 +144,6 @@ def main(arguments: Sequence[str]) -> int:
     result |= measure(given.store, given.clients, given.seconds)
     rows = [(name, str(value)) for name, value in result.items()]
     print_result(result, rows, as_json=given.json)
-    if given.save:
-        save(result, "heartbeats")
     return int(result["p99_ms"] > BOUND_MS)
 
 

@@ -13,7 +13,7 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from tests.bench.environment import command_line, describe, print_result, quantile, save
+from tests.bench.environment import command_line, describe, print_result, quantile
 from tests.bench.system import CONFIG
 from tests.processes import cpu_seconds, resident_mb, running_server
 
@@ -105,8 +105,6 @@ def main(arguments: Sequence[str]) -> int:
     result = {**describe("http"), **{name: getattr(options, name) for name in names}}
     with running_server(CONFIG, store=options.store) as server:
         result |= asyncio.run(measure(options, server.http_port, server.pid))
-    if options.save:
-        save(result, f"http-{options.store.partition(':')[0]}")
     rows = [(name, str(value)) for name, value in result.items()]
     print_result(result, rows, as_json=options.json)
     return 0

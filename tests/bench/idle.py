@@ -15,7 +15,7 @@ from typing import Any
 import grpc
 
 from cronoq._proto import workers_pb2, workers_pb2_grpc
-from tests.bench.environment import command_line, describe, print_result, save
+from tests.bench.environment import command_line, describe, print_result
 from tests.bench.system import System, running
 from tests.processes import cpu_seconds, resident_mb
 
@@ -95,8 +95,6 @@ def main(arguments: Sequence[str]) -> int:
         running(Path(folder), "memory", 0, SLOTS) as system,
     ):
         result |= asyncio.run(measure(system, options.workers, options.seconds))
-    if options.save:
-        save(result, "idle")
     rows = [(name, str(value)) for name, value in result.items()]
     print_result(result, rows, as_json=options.json)
     return 0

@@ -28,7 +28,7 @@ import grpc
 import cronoq
 from cronoq._proto import task_pb2, tasks_pb2, tasks_pb2_grpc, workers_pb2, workers_pb2_grpc
 from cronoq.feeds._writer import BLOCK_ROOM, MESSAGE_BYTES_MAX
-from tests.bench.environment import command_line, describe, print_result, save
+from tests.bench.environment import command_line, describe, print_result
 from tests.bench.system import CONFIG
 from tests.processes import Server, cpu_seconds, running_server
 
@@ -262,8 +262,6 @@ def main(arguments: Sequence[str]) -> int:
             if not options.only or load.name in options.only
         ]
     result |= {"store": (options.stores[0] or "sqlite").partition(":")[0], "rows": rows}
-    if options.save:
-        save(result, "live")
     table = [tuple(rows[0]), *(tuple(map(str, row.values())) for row in rows)]
     print_result(result, table, as_json=options.json)
     return 0

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from cronoq import Client, outbox_text
-from tests.bench.environment import command_line, describe, print_result, quantile, save
+from tests.bench.environment import command_line, describe, print_result, quantile
 from tests.bench.system import CONFIG
 from tests.bench.worker import WORKING
 from tests.outbox.rig import SUBMIT, Shop
@@ -111,8 +111,6 @@ def main(arguments: Sequence[str]) -> int:
     result = {**describe("outbox"), **{name: getattr(options, name) for name in names}}
     with running_cluster(fsync=True) as cluster, tempfile.TemporaryDirectory() as folder:
         result |= asyncio.run(run(options, cluster, Path(folder)))
-    if options.save:
-        save(result, f"outbox-{options.store}")
     print_result(
         result, [(name, str(value)) for name, value in result.items()], as_json=options.json
     )

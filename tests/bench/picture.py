@@ -46,7 +46,7 @@ def draw_bars(
     series: Mapping[str, Sequence[float]],
     path: Path,
 ) -> None:
-    """Draws rows of bars on a logarithmic scale, the first name on top, each with its number."""
+    """Draws rows of bars, the first name on top, each with its number."""
     pyplot = _pyplot()
     if pyplot is None:
         return
@@ -58,7 +58,6 @@ def draw_bars(
         axes.bar_label(bars, [f"{length:,.0f}".replace(",", " ") for length in lengths], padding=3)
     axes.set_yticks(range(len(names)), names)
     axes.invert_yaxis()
-    axes.set_xscale("log")
     axes.margins(x=0.12)
     axes.set_xlabel(values)
     axes.set_title(title)

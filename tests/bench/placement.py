@@ -18,7 +18,7 @@ from typing import Any
 from cronoq_server.engine.placement import Placement, PoolRules, WaitingTask
 from cronoq_server.engine.placement.gates import Demand
 from cronoq_server.engine.placement.resources import ResourceRules, Resources
-from tests.bench.environment import command_line, describe, print_result, save
+from tests.bench.environment import command_line, describe, print_result
 
 SECOND = 10**9
 STEP = 100
@@ -248,8 +248,6 @@ def main(arguments: Sequence[str]) -> int:
     result = measure(names, sizes, options.rounds, options.steps)
     head = tuple(result["rows"][0])
     rows = [head, *(tuple(str(row[name]) for name in head) for row in result["rows"])]
-    if options.save:
-        save(result, "placement")
     print_result(result, rows, as_json=options.json)
     return 0
 

@@ -127,7 +127,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
 
 def main(arguments: Sequence[str]) -> int:
     """Runs from the command line."""
-    parser = command_line("recovery", __doc__)
+    parser = command_line("recovery", __doc__, is_published=True)
     parser.add_argument("--store", choices=("sqlite", "postgres"), default="sqlite")
     parser.add_argument("--pending", type=int, default=1_000_000, help="tasks that wait")
     parser.add_argument("--ended", type=int, default=0, help="tasks that have ended just now")

@@ -24,9 +24,8 @@ from typing import Any, Final
 
 from cronoq import Client, CronoqError
 from cronoq.errors import TaskUnknownError
-from tests.bench import picture
 from tests.bench.e2e import run_tasks
-from tests.bench.environment import RESULTS, command_line, describe, print_result, quantile, save
+from tests.bench.environment import command_line, describe, print_result, quantile
 from tests.bench.neighbours import READY, config_text, pool_of
 from tests.bench.worker import WORKING
 from tests.ports import free_ports
@@ -226,25 +225,6 @@ def model(throughput: dict[str, Any], reads: Sequence[dict[str, Any]]) -> list[d
     return rows
 
 
-def draw(result: dict[str, Any]) -> None:
-    """Draws reads and model by the number of shards."""
-    reads, rows = result["reads"], result["model"]
-
-    def line(name: str, of: Sequence[dict[str, Any]], value: str) -> picture.Line:
-        return picture.Line(name, [row["shards"] for row in of], [row[value] for row in of])
-
-    by_read = [line(name, [r for r in reads if r["read"] == name], "p50_ms") for name in READS]
-    capacity = [
-        line("callers go to their shard", rows, "tasks_per_s_right_server"),
-        line("callers go to any server", rows, "tasks_per_s_any_server"),
-    ]
-    parts = [
-        picture.Axes("shards", "a call that asks all, ms (p50)", True, by_read),
-        picture.Axes("shards, a core for each", "tasks/s, modelled", True, capacity),
-    ]
-    picture.draw("Shards", parts, RESULTS / f"{NAME}.png")
-
-
 def main(arguments: Sequence[str]) -> int:
     """Measures and prints."""
     parser = command_line("shards", __doc__)
@@ -265,9 +245,6 @@ def main(arguments: Sequence[str]) -> int:
     counts = [count for count in COUNTS if count <= given.shards_max]
     result["reads"] = [row for count in counts for row in reads_of(count, given.calls)]
     result["model"] = model(result["throughput"]["memory"], result["reads"])
-    if given.save:
-        save(result, NAME)
-        draw(result)
     rows = [("store", "way", "tasks/s", "to one server")]
     for store, found in result["throughput"].items():
         for way, figures in found.items():

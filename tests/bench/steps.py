@@ -1,11 +1,12 @@
-"""Journals: steps a second, wake-ups a second, and a restart with many sleepers; beside DBOS.
+"""Journals: steps a second, wake-ups a second, and a restart with many sleepers; beside peers.
 
 Every commit is synced and every result compared. Steps: tasks of 20 steps each. Timers: tasks that
 sleep five times for a millisecond. Signals: one call per waiting task, until all results are back.
 Restart: from starting the process until it serves with all sleepers recovered.
 
 cronoq runs as a server and two workers. DBOS is a library in one process, where a workflow stays in
-memory while it waits; it gets fewer tasks and sleepers, which its row shows.
+memory while it waits; it gets fewer tasks and sleepers, which its row shows. Temporal runs as
+its development server, which is not meant for production, and one worker; it is not restarted.
 """
 
 from __future__ import annotations
@@ -22,14 +23,14 @@ from pathlib import Path
 
 import cronoq
 from tests.bench.environment import command_line, describe, print_result, save
-from tests.bench.peers import installing
+from tests.bench.peers import brokers, installing
 from tests.bench.system import running
 from tests.bench.worker import WORKING
 from tests.processes import started
 from tests.stores.pg import running_cluster
 
 STEPS, SLEEPS, SLOTS, SIGNALS_IN_FLIGHT = 20, 5, 500, 100
-SYSTEMS = ("sqlite", "postgres", "dbos")
+SYSTEMS = ("sqlite", "postgres", "dbos", "temporal")
 TIMEOUT_S = 600
 
 
@@ -121,6 +122,16 @@ def _dbos(url, tasks, sleepers):
     return _row(tasks, rates, sleepers, began)
 
 
+def _temporal(tasks):
+    installing.python()
+    installing.temporal()
+    with tempfile.TemporaryDirectory() as folder, brokers.temporal(Path(folder)) as place:
+        command = [installing.PYTHON, installing.ADAPTERS / "with_temporal.py", place.url]
+        sizes = map(str, (tasks, STEPS, SLEEPS, SIGNALS_IN_FLIGHT))
+        rates = json.loads(subprocess.check_output([*command, *sizes], timeout=TIMEOUT_S))
+    return {"tasks": tasks, **rates, "sleepers": None, "restart_s": None}
+
+
 def _row(tasks, rates, sleepers, restarted_at):
     restart_s = round(time.perf_counter() - restarted_at, 2)
     return {"tasks": tasks, **rates, "sleepers": sleepers, "restart_s": restart_s}
@@ -129,9 +140,11 @@ def _row(tasks, rates, sleepers, restarted_at):
 def _measure(system, options):
     if system == "sqlite":
         return {"system": "cronoq, SQLite", **_cronoq(system, options.tasks, options.sleepers)}
+    if system == "temporal":
+        return {"system": "Temporal, development server", **_temporal(options.peer_tasks)}
     with running_cluster(fsync=True) as cluster:
         if system == "dbos":
-            row = _dbos(cluster.tcp_url, options.dbos_tasks, options.dbos_sleepers)
+            row = _dbos(cluster.tcp_url, options.peer_tasks, options.dbos_sleepers)
             return {"system": "DBOS, PostgreSQL", **row}
         row = _cronoq(cluster.tcp_url, options.tasks, options.sleepers)
         return {"system": "cronoq, PostgreSQL", **row}
@@ -139,11 +152,11 @@ def _measure(system, options):
 
 def main(arguments: Sequence[str]) -> int:
     """Runs from the command line."""
-    parser = command_line("steps", __doc__)
+    parser = command_line("steps", __doc__, is_published=True)
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=SYSTEMS)
     parser.add_argument("--tasks", type=int, default=2000)
     parser.add_argument("--sleepers", type=int, default=100_000)
-    parser.add_argument("--dbos-tasks", type=int, default=100)
+    parser.add_argument("--peer-tasks", type=int, default=100)
     parser.add_argument("--dbos-sleepers", type=int, default=500)
     options = parser.parse_args(arguments)
     result = describe("steps")

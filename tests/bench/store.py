@@ -12,7 +12,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import heapq
-import json
 import os
 import random
 import sqlite3
@@ -40,8 +39,7 @@ from cronoq_server.stores import StoreSettings, open_store
 from cronoq_server.stores.base import Batch, Leadership, PruneProgress, Store, TimeBase
 from cronoq_server.stores.postgres.session import PostgresSettings
 from cronoq_server.stores.sqlite.file import SqliteSettings
-from tests.bench import picture
-from tests.bench.environment import RESULTS, command_line, describe, print_result, save
+from tests.bench.environment import command_line, describe, print_result
 from tests.processes import tree_cpu_seconds
 from tests.stores.pg import running_cluster
 
@@ -298,27 +296,6 @@ async def run(options: argparse.Namespace) -> dict[str, Any]:
     return result
 
 
-def draw_churn() -> None:
-    """Draws what was saved of every store: size and processor time over the tasks."""
-    paths = [RESULTS / f"churn-{store}.json" for store in ("sqlite", "postgres")]
-    results = [json.loads(path.read_text()) for path in paths if path.exists()]
-    parts = [
-        picture.Axes("million tasks", text, False, [_line(result, what) for result in results])
-        for what, text in (("mb", "tables and indexes, MB"), ("us", "processor time of a task, µs"))
-    ]
-    picture.draw("Churn at a retention of minutes", parts, RESULTS / "churn.png")
-
-
-def _line(result: dict[str, Any], what: str) -> picture.Line:
-    reports = result["churn"]
-    each = result["churned"] / len(reports) / 1e6
-    values = [
-        row["mb"] if what == "mb" else row["own_us_per_task"] + row["server_us_per_task"]
-        for row in reports
-    ]
-    return picture.Line(result["store"], [each * n for n in range(1, len(reports) + 1)], values)
-
-
 def main(arguments: Sequence[str]) -> int:
     """Runs from the command line."""
     parser = command_line("store", __doc__)
@@ -337,9 +314,6 @@ def main(arguments: Sequence[str]) -> int:
     )
     options = parser.parse_args(arguments)
     result = asyncio.run(run(options))
-    if options.save:
-        save(result, f"churn-{options.store}")
-        draw_churn()
     measured = result["batches"]
     rows: list[tuple[str, ...]] = [tuple(measured[0])]
     rows += [tuple(str(value) for value in row.values()) for row in measured]

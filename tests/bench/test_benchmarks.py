@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.bench.page import PAGE, render
+from tests.bench.page import PAGES, render
 from tests.processes import ROOT
 
 
@@ -95,7 +95,8 @@ def test_an_unknown_benchmark_is_refused_with_the_list():
     assert "  engine " in run.stdout
 
 
-def test_the_page_matches_the_saved_results():
+@pytest.mark.parametrize("path", PAGES, ids=lambda path: path.name)
+def test_the_page_matches_the_saved_results(path):
     """`./justw bench page` rewrites it."""
-    page = PAGE.read_text()
-    assert page == render(page)
+    page = path.read_text()
+    assert page == render(page, PAGES[path])

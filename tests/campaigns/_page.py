@@ -1,4 +1,4 @@
-"""Regenerates the campaigns' tables in `docs/performance.md` from the saved results."""
+"""Regenerates the campaigns' tables in `docs/reliability.md` from the saved results."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from tests.bench.environment import ROOT, quantile
-from tests.bench.page import NAMES, PAGE, Result, _grouped, _load, _table
+from tests.bench.page import NAMES, Result, _grouped, _load, _table
+from tests.bench.page import RELIABILITY as PAGE
 from tests.bench.page import render as render_tables
 from tests.campaigns._hosts_faults import FAULTS
 

@@ -1,7 +1,7 @@
 """A long campaign of faults against real processes.
 
 Each fault has servers, a store, workers and callers of its own. `--save` keeps the figures for
-`docs/performance.md`.
+`docs/reliability.md`.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.bench.peers.adapter_client import PeerFailed, last_lines, start
-from tests.bench.peers.installing import CRATE_SERVER
+from tests.bench.peers.installing import CRATE_SERVER, TEMPORAL
 from tests.bench.workloads import PRODUCTION_CONFIG
 from tests.ports import free_port
 from tests.processes import running_server, stop_tree
@@ -141,6 +141,23 @@ def crate_server(folder: Path, store: str) -> Iterator[Place]:
     try:
         _wait_for_port(process, grpc, log)
         yield Place(f"127.0.0.1:{grpc}", (process.pid,))
+    finally:
+        stop_tree(process)
+
+
+@contextlib.contextmanager
+def temporal(folder: Path) -> Iterator[Place]:
+    """Temporal's development server on a SQLite file, without its check for new versions."""
+    port, log = free_port(), folder / "temporal.log"
+    command = [str(TEMPORAL), "server", "start-dev", "--headless", "--log-level=error"]
+    command += ["--ip=127.0.0.1", f"--port={port}", f"--db-filename={folder / 'temporal.db'}"]
+    command += ["--dynamic-config-value=frontend.enableServerVersionCheck=false"]
+    # By default a timer fires up to a second late, which would hide the cost of a wake-up.
+    command += ['--dynamic-config-value=history.timerProcessorMaxTimeShift="1ms"']
+    process = start(command, folder, {}, log)
+    try:
+        _wait_for_port(process, port, log)
+        yield Place(f"127.0.0.1:{port}", (process.pid,))
     finally:
         stop_tree(process)
 

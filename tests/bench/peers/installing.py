@@ -22,6 +22,7 @@ CACHE = Path(os.environ.get("CRONOQ_CACHE", Path.home() / ".cache" / "cronoq")) 
 PYTHON = CACHE / "python" / "bin" / "python"
 NODE = CACHE / "node"
 RIVER = CACHE / "go" / "river"
+TEMPORAL = CACHE / "temporal" / "bin" / "temporal"
 CRATE = "0.2.1"
 CRATE_SERVER = CACHE / "crate" / "bin" / "cronoq-server"
 CRATE_TARGET = CACHE / "rust-target"
@@ -112,6 +113,13 @@ def crate() -> None:
 
     files = [sources / "Cargo.lock", sources / "src" / "main.rs"]
     _once(CRATE_SERVER.parents[1], files, install)
+
+
+def temporal() -> None:
+    """Temporal's command, which includes its development server, from conda-forge."""
+    if not TEMPORAL.exists():
+        prefix = TEMPORAL.parents[1]
+        _run(["micromamba", "create", "-qyp", prefix, "-c", "conda-forge", "temporalio-cli"], HERE)
 
 
 def nothing() -> None:

@@ -9,13 +9,10 @@ from tests.bench.environment import RESULTS
 
 Result = dict[str, Any]
 COLUMNS = (
-    ("application, bulk", "through_bulk_per_s"),
-    ("application, single", "through_single_per_s"),
+    ("application", "through_bulk_per_s"),
     ("identical", "through_identical_per_s"),
     ("production", "through_production_per_s"),
-    ("submit, bulk", "submit_bulk_per_s"),
-    ("submit, single", "submit_single_per_s"),
-    ("drain", "drain_per_s"),
+    ("single submits", "through_single_per_s"),
 )
 
 
@@ -31,17 +28,16 @@ def grouped(number: float) -> str:
 
 
 def rows(result: Result) -> list[tuple[str, ...]]:
-    """One row for each peer, with a head."""
-    head = ("peer", *(title for title, _ in COLUMNS), "start idle, ms", "start at half load, ms")
+    """One row for each peer, with a head. `--json` has further figures."""
+    head = ("system", *(title for title, _ in COLUMNS), "start, ms (p50 / p99)", "memory, MB")
     return [
-        (*head, "memory, MB", "CPU s per 1 000", "cronoq is × as fast"),
+        (*head, "cronoq is × as fast"),
         *(
             (
                 peer["title"],
                 *(grouped(peer[name]) if name in peer else "–" for _, name in COLUMNS),
-                *(_latency(peer, name) for name in ("start_idle", "start_half_load")),
+                _latency(peer, "start_idle"),
                 grouped(peer["memory_mb"]),
-                f"{peer['cpu_s_per_1000']:.3f}",
                 _factor(peer, result),
             )
             for peer in measured(result)
@@ -58,46 +54,29 @@ def _factor(peer: Result, result: Result) -> str:
     return f"{ours[0]['through_bulk_per_s'] / peer['through_bulk_per_s']:.1f}"
 
 
-def settings(result: Result) -> list[tuple[str, str]]:
-    """The end-to-end rate of each worker setting, with a header row."""
-    tried = ((peer["title"], peer["settings"]) for peer in measured(result))
-    return [
-        ("peer", "workers: end to end, tasks/s"),
-        *(
-            (title, "; ".join(f"{text}: {grouped(rate)}" for text, rate in rates.items()))
-            for title, rates in tried
-            if rates
-        ),
-    ]
-
-
 def _latency(peer: Result, name: str) -> str:
     return f"{peer[f'{name}_p50_ms']:.1f} / {peer[f'{name}_p99_ms']:.1f}"
 
 
 def how(result: Result) -> list[tuple[str, ...]]:
     """Each peer's configuration, with a header row."""
-    head = (
-        "peer",
-        "versions",
-        "workers",
-        "bulk call",
-        "stored",
-        "durable by",
-        "options",
-    )
     return [
-        head,
+        ("system", "version", "workers", "bulk call", "options", "result stored"),
         *(
             (
                 peer["title"],
-                ", ".join(f"{name} {number}" for name, number in peer["versions"].items()) or "–",
-                *(peer[name] for name in ("workers", "bulk", "keeps", "durable")),
-                peer.get("options", "–"),
+                _version(peer),
+                *(peer[name] for name in ("workers", "bulk", "options", "keeps")),
             )
             for peer in measured(result)
         ),
     ]
+
+
+def _version(peer: Result) -> str:
+    """The version of the peer's own package."""
+    own = (number for name, number in peer["versions"].items() if name.endswith(peer["name"]))
+    return next(own, "–")
 
 
 def failed(result: Result) -> list[tuple[str, str]]:
@@ -109,9 +88,7 @@ def failed(result: Result) -> list[tuple[str, str]]:
 def draw(result: Result) -> None:
     """Draws end-to-end rates."""
     peers = measured(result)
-    bars = {
-        title: [float(peer[name]) for peer in peers] for title, name in (COLUMNS[0], COLUMNS[1])
-    }
+    bars = {title: [float(peer[name]) for peer in peers] for title, name in COLUMNS[:2]}
     names = [peer["title"] for peer in peers]
     path = RESULTS / "peers.png"
-    picture.draw_bars("The same tasks through task systems", "tasks/s", names, bars, path)
+    picture.draw_bars("From submit to result, every commit synced", "tasks/s", names, bars, path)
