@@ -41,7 +41,7 @@ class RowMachine(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.row = FifoQueue(True)
+        self.row = FifoQueue()
         self.tasks: list[WaitingTask] = []
         self.ids = 0
         self.now = 0
@@ -80,7 +80,7 @@ class RowMachine(RuleBasedStateMachine):
 
     def first(self, open_bits: int) -> WaitingTask | None:
         """What the row says, asked as lines ask it."""
-        if self.row.masked and not self.row.root & open_bits:
+        if not self.row.root & open_bits:
             return None
         return self.row.first_fifo(open_bits)
 
@@ -100,7 +100,7 @@ class RowMachine(RuleBasedStateMachine):
     @rule()
     def remask(self) -> None:
         """Gates were made anew."""
-        self.row.remask(True)
+        self.row.remask()
 
     @invariant()
     def ends_agree(self) -> None:
@@ -120,7 +120,7 @@ TestRow = RowMachine.TestCase
 def test_row_drops_what_has_left_at_its_head(monkeypatch: pytest.MonkeyPatch) -> None:
     """A long-lived row keeps no more than a few places per living task."""
     monkeypatch.setattr(fifo_queue, "_CHOP_MIN", 32768)
-    row = FifoQueue(True)
+    row = FifoQueue()
     queue: list[WaitingTask] = []
     for number in range(150_000):
         task = WaitingTask(number, 3, number, DEMANDS[number % 6])
@@ -137,7 +137,7 @@ def test_row_drops_what_has_left_at_its_head(monkeypatch: pytest.MonkeyPatch) ->
 
 def test_row_takes_in_a_clock_that_was_set_back() -> None:
     """Many tasks with old places become a sorted list again, in their order."""
-    row = FifoQueue(True)
+    row = FifoQueue()
     tasks = [WaitingTask(n, 3, n if n < 500 else n - 1000, DEMANDS[n % 6]) for n in range(2000)]
     for task in tasks:
         row.push(task)
@@ -243,7 +243,7 @@ def test_turns_go_to_the_least_tag(seed: int) -> None:
     """The next task is that of the tenant with the least (tag, appearance) behind an open gate."""
     rng = random.Random(seed)
     weights = {f"t{at}": at % 4 + 1 for at in range(80)}
-    turns = FairQueue(True, weights, 1)
+    turns = FairQueue(weights, 1)
     waiting: list[WaitingTask] = []
     tags: dict[str, tuple[int, int]] = {}
     time = numbers = 0
@@ -275,8 +275,7 @@ def test_turns_go_to_the_least_tag(seed: int) -> None:
                 continue
             turn = min({task.demand.tenant for task in able}, key=lambda tenant: tags[tenant])
             assert found is min((t for t in able if t.demand.tenant == turn), key=place)
-            turns.charge(found)
-            turns.remove(found)
+            turns.start(found)
             waiting.remove(found)
             time = max(time, tags[turn][0])
             cost = (max(found.p_cost, COST_MIN) << 20) // weights[turn]
@@ -287,26 +286,24 @@ def test_turns_go_to_the_least_tag(seed: int) -> None:
 
 def test_turns_do_not_remember_every_tenant_that_ever_came() -> None:
     """Tenants that come once are forgotten, though one that is blocked holds up virtual time."""
-    turns = FairQueue(False, {}, 1)
+    turns = FairQueue({}, 1)
     turns.push(WaitingTask(0, 3, 0, demand(1, "blocked")))
     for number in range(1, 5000):
         task = WaitingTask(number, 3, number, demand(0, f"once-{number}"))
         turns.push(task)
-        turns.charge(task)
-        turns.remove(task)
+        turns.start(task)
     assert len(turns.task_queues()) <= IDLE_MAX + 1
 
 
 def test_turns_forget_tenants_whose_tasks_are_cancelled_though_they_came_back() -> None:
     """Who was pushed out of the list of idle ones while waiting again is listed anew."""
-    turns = FairQueue(False, {}, 1)
+    turns = FairQueue({}, 1)
     turns.push(WaitingTask(0, 3, 0, demand(1, "blocked")))
 
     def ran(tenant: str) -> None:
         task = WaitingTask(1, 3, 1, demand(0, tenant))
         turns.push(task)
-        turns.charge(task)
-        turns.remove(task)
+        turns.start(task)
 
     for number in range(5):
         names = [f"back-{number}-{each}" for each in range(500)]

@@ -91,10 +91,10 @@ class Dispatcher:
                 break
         return started
 
-    def leave(self, task: WaitingTask, pool: PoolQueues) -> None:
+    def leave(self, task: WaitingTask, pool: PoolQueues, starts: bool = False) -> None:
         """Takes a task out of its queue; the only way out."""
         was_urgent = task.p_at == URGENT
-        pool.leave(task)
+        pool.leave(task, starts)
         if task.p_window is not None:
             task.p_window = None
             if not was_urgent:
@@ -187,9 +187,9 @@ class Dispatcher:
             pool = head.pool
             gates = pool.gates
             demand = task.p_via or task.demand
-            flips = self._flips
+            flips, was_open = self._flips, gates.open_bits
             if (
-                demand.gate.bit & gates.open_bits
+                demand.gate.bit & was_open
                 and not demand.shut_accounts
                 and not (
                     demand.needs and self._claim(demand.needs, (negative_score, since, number), now)
@@ -206,8 +206,9 @@ class Dispatcher:
             if following is None:
                 heappop(heap)
             else:
-                heapreplace(heap, (*_rank(following, now), following, head))
-            if fair:
+                rank = -score(following, now)
+                heapreplace(heap, (rank, following.since, following.id, following, head))
+            if fair and (self._flips != flips or open_bits != was_open):
                 # A start changes its own pool; an account may change any.
                 pools = fair.values() if self._flips != flips else (fair.get(pool.index, ()),)
                 for heads in pools:
@@ -223,7 +224,8 @@ class Dispatcher:
         following = line.tasks[line.head + 1]
         return (
             following is not None
-            and _is_alike(following, demand)
+            and following.demand.gate is demand.gate
+            and following.demand.needs == demand.needs
             and not (task.p_via or demand.private or head.pool.holds.by_task)
             and not (demand.needs and self._aside)
         )
@@ -236,7 +238,8 @@ class Dispatcher:
         negative_score, since, _, first, head = heap[0]
         line, pool, demand = head.queue, head.pool, first.demand
         assert isinstance(line, TaskQueue)
-        workers, fits, tasks = pool.workers, demand.gate.fits, line.tasks
+        workers, gate, needs, tasks = pool.workers, demand.gate, demand.needs, line.tasks
+        fits = gate.fits
         rival = min(each[:3] for each in heap[1:3]) if len(heap) > 1 else None
         most = min((each.available // amount for each, amount in demand.needs), default=line.live)
         run: list[WaitingTask] = []
@@ -244,7 +247,7 @@ class Dispatcher:
             task = tasks[index]
             if task is None or task.p_via is not None or not fits & workers.free:
                 break
-            if task.demand is not demand and not _is_alike(task, demand):
+            if task.demand.gate is not gate or task.demand.needs != needs:
                 break
             if rival is not None:
                 if task.since != since:  # no deadline presses in the list: only age differs
@@ -308,9 +311,10 @@ class Dispatcher:
         for account, amount in needs:
             if account.is_bucket:
                 account.refill(now)
-            for starved, kept in self._aside.get(account, ()):
-                if starved < rank:
-                    amount += kept
+            if self._aside:
+                amount += sum(
+                    kept for starved, kept in self._aside.get(account, ()) if starved < rank
+                )
             if account.available < amount:
                 short = True
                 if account.is_bucket:
@@ -369,8 +373,6 @@ class Dispatcher:
     def _start(self, task: WaitingTask, demand: Demand, pool: PoolQueues, started: Started) -> None:
         workers = pool.workers
         excluding = demand.excluding
-        if pool.fair_queues:
-            pool.fair_queues[task.priority].charge(task)
         if excluding == HOLDER:
             session = pool.holds.consume(task)
         else:
@@ -380,17 +382,14 @@ class Dispatcher:
             if not session.free:
                 pool.gates.refresh()
         needs = demand.needs
-        self.leave(task, pool)
+        self.leave(task, pool, True)
         task.p_at = STARTED
         if needs:
             self._resources.take(needs)
             for account, _ in needs:
-                self._look_at(account)
+                if account.closed or account.available < account.one:
+                    self._look_at(account)
         started.append((task, session.number))
-
-
-def _is_alike(task: WaitingTask, demand: Demand) -> bool:
-    return task.demand.gate is demand.gate and task.demand.needs == demand.needs
 
 
 def _rank(task: WaitingTask, now: int) -> Rank:

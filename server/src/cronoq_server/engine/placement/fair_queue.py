@@ -21,7 +21,6 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Mapping
 from heapq import heappop, heappush
-from typing import TypeAlias
 
 from cronoq_server.engine.placement.gates import Demand
 from cronoq_server.engine.placement.task_queue import TaskQueue
@@ -33,19 +32,26 @@ COST_MIN = 1_000_000  # ns; nobody runs for free
 REFUND_MAX = 4  # in mean attempts of the tenant: a huge estimate must not turn into credit
 _FINENESS = 20  # bits of virtual time below a nanosecond
 
-_Key: TypeAlias = tuple[int, int]
+_NUMBER_BITS = 64
+_NO_TASKS = TaskQueue()  # shared by the tenants that are not active; never changed
 
 
 class _TenantEntry:
-    """A tenant; `key` is (tag, number by first appearance), `block` None without waiting tasks."""
+    """A tenant; `block` is None without waiting tasks.
 
-    __slots__ = ("block", "is_listed", "key", "mean", "queue", "refund", "tenant", "weight")
+    `key` packs the tag above the number by first appearance: integers compare faster than tuples.
+    """
 
-    def __init__(self, tenant: str, key: _Key, weight: int, queue: TaskQueue) -> None:
+    __slots__ = ("block", "is_listed", "key", "mean", "number", "queue", "refund", "tag", "tenant",
+                 "weight")  # fmt: skip
+
+    def __init__(self, tenant: str, tag: int, number: int, weight: int) -> None:
         self.tenant = tenant
-        self.key = key
+        self.tag = tag
+        self.number = number
+        self.key = tag << _NUMBER_BITS | number
         self.weight = weight
-        self.queue = queue
+        self.queue = _NO_TASKS
         self.block: _Block | None = None
         self.is_listed = False  # among the idle ones, with this very key
         self.mean = 0  # slot time of its recent attempts; 0 = none has ended
@@ -57,7 +63,7 @@ class _Block:
 
     __slots__ = ("entries", "keys", "mask")
 
-    def __init__(self, keys: list[_Key], entries: list[_TenantEntry]) -> None:
+    def __init__(self, keys: list[int], entries: list[_TenantEntry]) -> None:
         self.keys = keys
         self.entries = entries
         self.mask = 0
@@ -80,21 +86,21 @@ class FairQueue:
         "_entries",
         "_idle",
         "_lasts",
-        "_masked",
         "_numbers",
+        "_spare",
         "_time",
         "_weights",
         "live",
     )  # fmt: skip
 
-    def __init__(self, masked: bool, weights: Mapping[str, int], default_weight: int) -> None:
-        self._masked = masked
+    def __init__(self, weights: Mapping[str, int], default_weight: int) -> None:
         self._weights = weights
         self._default_weight = default_weight
         self._entries: dict[str, _TenantEntry] = {}
         self._blocks: list[_Block] = []
-        self._lasts: list[_Key] = []  # of each block
-        self._idle: list[tuple[_Key, str]] = []  # tenants without tasks, ahead of the time
+        self._lasts: list[int] = []  # of each block
+        self._idle: list[tuple[int, str]] = []  # tenants without tasks, ahead of the time
+        self._spare: list[TaskQueue] = []  # empty queues: most tenants are active only briefly
         self._time = 0
         self._numbers = 0
         self.live = 0
@@ -117,87 +123,117 @@ class FairQueue:
     def show(self, demand: Demand) -> None:
         """Called when the private accounts of a demand were shut or opened."""
         entry = self._entries.get(demand.tenant)
-        if entry is not None:
+        if entry is not None and entry.block is not None:
             entry.queue.show(demand)
             self._mark(entry)
 
-    def push(self, task: WaitingTask) -> None:
+    def push(self, task: WaitingTask, is_urgent: bool = False) -> None:
         """Adds a task to the queue of its tenant."""
-        entry = self._entry_of(task.demand.tenant)
-        entry.queue.push(task)
-        self._added(entry)
+        entry = self._entries.get(task.demand.tenant)
+        if entry is None or entry.block is None:
+            entry = self._entry_of(task.demand.tenant)
+            entry.queue = self._spare.pop() if self._spare else TaskQueue()
+        if is_urgent:
+            entry.queue.push_urgent(task)
+        else:
+            entry.queue.push(task)
+        self.live += 1
+        if entry.block is None:
+            self._activate(entry)
+        else:
+            entry.block.mask |= entry.queue.root
 
     def push_urgent(self, task: WaitingTask) -> None:
         """Adds a task whose window is open to the queue of its tenant."""
-        entry = self._entry_of(task.demand.tenant)
-        entry.queue.push_urgent(task)
-        self._added(entry)
+        self.push(task, True)
 
     def remove(self, task: WaitingTask) -> None:
         """Takes a task out; its tenant gives up the turn if it was the last."""
         entry = self._entries[task.demand.tenant]
-        entry.queue.remove(task)
-        self.live -= 1
-        if not len(entry.queue):
-            self._deactivate(entry)
+        if self._take_out(entry, task):
             self._retire(entry)
 
     def first(self, open_bits: int, now: int) -> WaitingTask | None:
         """Returns the best task of the tenant whose turn it is among those that may run."""
         for block in self._blocks:
-            if self._masked and not block.mask & open_bits:
+            if not block.mask & open_bits:
                 continue
             for entry in block.entries:
-                task = entry.queue.first(open_bits, now)
-                if task is not None:
+                queue = entry.queue
+                if queue.root & open_bits and (task := queue.first(open_bits, now)) is not None:
                     return task
             block.unite()
         return None
 
-    def charge(self, task: WaitingTask) -> None:
-        """Advances the tag of a tenant whose task is about to start."""
+    def start(self, task: WaitingTask) -> None:
+        """Takes out a task that starts, and advances the tag of its tenant."""
         entry = self._entries[task.demand.tenant]
-        now = self._time = max(self._time, entry.key[0])
+        if entry.tag > self._time:
+            self._time = entry.tag
+        while self._idle and self._idle[0][0] >> _NUMBER_BITS <= self._time:
+            key, tenant = heappop(self._idle)
+            idle = self._entries.get(tenant)
+            if idle is not None and idle.key == key:
+                idle.is_listed = False
+                self._retire(idle)
+        was_last = self._take_out(entry, task)
+        self._retag(entry, self._time + self.charge(task))
+        if was_last:
+            self._retire(entry)
+
+    def charge(self, task: WaitingTask) -> int:
+        """Notes the estimate for a task that starts; returns its cost in virtual time."""
+        entry = self._entries[task.demand.tenant]
         estimate = task.p_cost = entry.mean or max(task.p_cost, COST_MIN)
         cost = (estimate << _FINENESS) // entry.weight or 1
         if entry.refund:
             refunded = min(cost, entry.refund)
             entry.refund -= refunded
             cost -= refunded
-        self._retag(entry, now + cost)
-        while self._idle and self._idle[0][0][0] <= now:
-            key, tenant = heappop(self._idle)
-            idle = self._entries.get(tenant)
-            if idle is not None and idle.key == key:
-                idle.is_listed = False
-                self._retire(idle)
+        return cost
 
     def settle(self, task: WaitingTask, used: int) -> None:
         """Replaces what a task was charged at its start by the nanoseconds it held its slot."""
-        used = max(used, COST_MIN)
+        if used < COST_MIN:
+            used = COST_MIN
         entry = self._entry_of(task.demand.tenant)
         entry.mean = (3 * entry.mean + used) // 4 if entry.mean else used
-        tag = entry.key[0] + ((used - task.p_cost) << _FINENESS) // entry.weight
-        floor = min(self._time, entry.key[0])
+        tag = entry.tag + ((used - task.p_cost) << _FINENESS) // entry.weight
+        floor = self._time if self._time < entry.tag else entry.tag
         if tag < floor:
             most = (REFUND_MAX * entry.mean << _FINENESS) // entry.weight
             entry.refund = min(entry.refund + floor - tag, most)
             tag = floor
-        if tag != entry.key[0]:
+        if tag != entry.tag:
             self._retag(entry, tag)
-        self._retire(entry)
+        if entry.block is None:
+            self._retire(entry)
+
+    def _take_out(self, entry: _TenantEntry, task: WaitingTask) -> bool:
+        """Returns True if it was its tenant's last task."""
+        queue = entry.queue
+        queue.remove(task)
+        self.live -= 1
+        if queue.live or len(queue):
+            return False
+        self._deactivate(entry)
+        entry.queue = _NO_TASKS
+        if len(self._spare) < IDLE_MAX:
+            self._spare.append(queue)
+        return True
 
     def _retag(self, entry: _TenantEntry, tag: int) -> None:
-        key = (tag, entry.key[1])
+        key = tag << _NUMBER_BITS | entry.number
+        entry.tag = tag
+        entry.is_listed = False
         if entry.block is None:
             entry.key = key
-        elif len(self._lasts) == 1 and len(self._blocks[0].keys) == 1:
-            entry.key = self._lasts[0] = self._blocks[0].keys[0] = key
+        elif len(self._lasts) == 1 and len(entry.block.keys) == 1:
+            entry.key = self._lasts[0] = entry.block.keys[0] = key
         else:
             self._deactivate(entry)
             entry.key = key
             self._activate(entry)
-        entry.is_listed = False
 
     def newest(self) -> WaitingTask | None:
         """Returns the task of any tenant that became ready last."""
@@ -211,12 +247,11 @@ class FairQueue:
         tasks = [task for task in found if task is not None]
         return min(tasks, key=lambda task: (task.since, task.id)) if tasks else None
 
-    def remask(self, masked: bool) -> None:
+    def remask(self) -> None:
         """Rebuilds all masks after gates changed."""
-        self._masked = masked
-        for entry in self._entries.values():
-            entry.queue.remask(masked)
         for block in self._blocks:
+            for entry in block.entries:
+                entry.queue.remask()
             block.unite()
 
     @staticmethod
@@ -226,27 +261,18 @@ class FairQueue:
 
     def _entry_of(self, tenant: str) -> _TenantEntry:
         entry = self._entries.get(tenant)
-        if entry is not None and (entry.block is not None or entry.key[0] > self._time):
+        if entry is not None and (entry.block is not None or entry.tag > self._time):
             return entry
         self._numbers += 1
         weight = self._weights.get(tenant, self._default_weight)
-        queue = TaskQueue(self._masked) if entry is None else entry.queue
-        entry = _TenantEntry(tenant, (self._time, self._numbers), weight, queue)
-        self._entries[tenant] = entry
+        entry = self._entries[tenant] = _TenantEntry(tenant, self._time, self._numbers, weight)
         return entry
-
-    def _added(self, entry: _TenantEntry) -> None:
-        self.live += 1
-        if entry.block is None:
-            self._activate(entry)
-        elif self._masked:
-            entry.block.mask |= entry.queue.root
 
     def _retire(self, entry: _TenantEntry) -> None:
         """Forgets a tenant without tasks, now or when the time has caught up with its tag."""
         if entry.block is not None:
             return
-        if entry.key[0] <= self._time:
+        if entry.tag <= self._time:
             del self._entries[entry.tenant]
         elif not entry.is_listed:
             entry.is_listed = True

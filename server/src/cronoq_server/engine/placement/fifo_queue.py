@@ -1,9 +1,10 @@
 """A FIFO queue that quickly finds its first eligible task.
 
 A FIFO queue holds waiting tasks in the order (ready since, id). Each task has a *gate*, a bit that
-says whether such a task may run now. While all tasks of a pool share one gate, a FIFO queue is a
-list. Else a tree of masks lies over the list: the OR of the gates per 32, 1024 and 32 768
-positions, and `first_fifo` walks down to the leftmost open gate.
+says whether such a task may run now. While all its tasks are eligible at the same times, a queue
+is *uniform*: a plain list. With the first other task it becomes `masked` until it is empty: a tree
+of masks lies over the list, the OR of the gates per 32, 1024 and 32 768 positions, and `first_fifo`
+walks down to the leftmost open gate.
 
 Rules a change must keep:
 
@@ -20,9 +21,13 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 
+from cronoq_server.engine.placement.gates import Gate
+from cronoq_server.engine.placement.resources import Resource
 from cronoq_server.engine.placement.waiting import BACK, OUT, WaitingTask
 
 BACK_MAX = 256
+UNIFORM_MAX = 10_000
+"""Tasks with private accounts in a uniform queue; bounds the step that has to mask it."""
 _NEVER = -(1 << 100)  # before any instant
 _SLACK = 64
 _CHOP_MIN = 1 << 16
@@ -32,11 +37,13 @@ class FifoQueue:
     """Waiting tasks in the order (since, id), each with a bit."""
 
     __slots__ = (
+        "_gate",
         "_last",
         "_last_id",
         "_m1",
         "_m2",
         "_m3",
+        "_private",
         "back",
         "base",
         "head",
@@ -46,14 +53,16 @@ class FifoQueue:
         "tasks",
     )
 
-    def __init__(self, masked: bool) -> None:
+    def __init__(self) -> None:
         self.tasks: list[WaitingTask | None] = []
         self.base = 0  # place of tasks[0]
         self.head = 0  # the first living task, if there is one
         self.live = 0  # tasks in the list, without `back`
-        self.masked = masked
+        self.masked = False
         self.back: list[tuple[int, int, WaitingTask]] = []
         self.root = 0
+        self._gate: Gate | None = None  # of all tasks; None if it is masked or empty
+        self._private: tuple[Resource, ...] = ()  # their private accounts
         self._last = _NEVER  # since and id of the last one appended
         self._last_id = 0
         self._m1: list[int] = []
@@ -65,6 +74,13 @@ class FifoQueue:
 
     def push(self, task: WaitingTask) -> None:
         """Appends a task, or inserts it into `back` if it returns to an earlier position."""
+        demand = task.p_via or task.demand
+        if (
+            demand.gate is not self._gate
+            or demand.private != self._private
+            or (self._private and self.live >= UNIFORM_MAX)
+        ):
+            self._prepare(task)
         since = task.since
         if since <= self._last and (since < self._last or task.id < self._last_id):
             self._push_back(task)
@@ -79,22 +95,6 @@ class FifoQueue:
         if self.masked:
             self._mark(index, (task.p_via or task.demand).gate.bit)
 
-    def push_run(self, run: list[WaitingTask]) -> None:
-        """Adds tasks that are in order and share one gate."""
-        if place_of(run[0]) < (self._last, self._last_id):
-            for task in run:
-                self.push(task)
-            return
-        self._last, self._last_id = place_of(run[-1])
-        start = len(self.tasks)
-        self.tasks += run
-        self.live += len(run)
-        for at, task in enumerate(run, self.base + start):
-            self._put(task, at)
-        if self.masked:
-            for index in range(start & ~31, len(self.tasks), 32):
-                self._mark(index, self.bit_of(run[0]))
-
     def remove(self, task: WaitingTask) -> None:
         """Takes a task out; its `p_at` becomes `OUT`."""
         at = task.p_at
@@ -104,8 +104,7 @@ class FifoQueue:
     def first_fifo(self, open_bits: int) -> WaitingTask | None:
         """Returns the first task whose gate is in `open_bits`, None if there is none.
 
-        The caller has seen that the gate is open if the FIFO queue has no masks, and that the root
-        has one of the bits if it has.
+        The caller has seen that the root has one of the bits.
         """
         found = self.tasks[self.head] if self.live else None
         if found is not None and self.masked and not self.bit_of(found) & open_bits:
@@ -115,17 +114,20 @@ class FifoQueue:
                 return _earlier(task, found)
         return found
 
-    def advance(self, index: int, taken: int) -> None:
-        """Called when the first `taken` tasks, all before `index`, were taken out."""
-        self.live -= taken
-        if not self.live:
+    def advance(self, taken: int) -> None:
+        """Called when this many tasks were taken out of the list."""
+        live = self.live = self.live - taken
+        if not live:
             self._reset()
             return
-        tasks = self.tasks
-        while tasks[index] is None:
-            index += 1
-        self.head = index
-        self._shrink()
+        tasks, head = self.tasks, self.head
+        while tasks[head] is None:
+            head += 1
+        self.head = head
+        if head >= _CHOP_MIN and head + head > len(tasks):
+            self._chop()
+        elif len(tasks) > 5 * live + _SLACK:
+            self._rebuild([task for task in tasks if task is not None])
 
     def newest_fifo(self) -> WaitingTask | None:
         """Returns the last task in order."""
@@ -145,9 +147,11 @@ class FifoQueue:
         found = self.tasks[self.head] if self.live else None
         return _earlier(self.back[0][2], found) if self.back else found
 
-    def remask(self, masked: bool) -> None:
-        """Rebuilds the masks after gates changed, or drops them."""
-        self.masked = masked
+    def remask(self) -> None:
+        """Builds the masks anew, because gates changed or a task differs from the others."""
+        self.masked = True
+        self._gate = None
+        self._private = ()
         self._mask()
 
     def remark(self, task: WaitingTask) -> None:
@@ -165,19 +169,24 @@ class FifoQueue:
     def _put(self, task: WaitingTask, at: int) -> None:
         task.p_at = at
 
+    def _prepare(self, task: WaitingTask) -> None:
+        """Makes the queue fit for a task that is its first, or not like all others."""
+        if not len(self):
+            demand = task.p_real or task.p_via or task.demand
+            self.masked = False
+            self._gate = demand.gate
+            self._private = demand.private
+            self.root = demand.gate.bit
+        elif not self.masked:
+            self.remask()
+
     def _take_out(self, task: WaitingTask, at: int) -> None:
-        if at == BACK:
-            del self.back[bisect_left(self.back, (task.since, task.id))]
+        if at != BACK:
+            self.tasks[at - self.base] = None
+            self.advance(1)
             return
-        index = at - self.base
-        self.tasks[index] = None
-        if index == self.head:
-            self.advance(index, 1)
-            return
-        self.live -= 1
-        if self.live:
-            self._shrink()
-        else:
+        del self.back[bisect_left(self.back, (task.since, task.id))]
+        if not self.live:
             self._reset()
 
     def _push_back(self, task: WaitingTask) -> None:
@@ -192,13 +201,6 @@ class FifoQueue:
             self.back = []
             self._rebuild(living)
 
-    def _shrink(self) -> None:
-        head, length = self.head, len(self.tasks)
-        if head >= _CHOP_MIN and head + head > length:
-            self._chop()
-        elif length > 5 * self.live + _SLACK:
-            self._rebuild([task for task in self.tasks if task is not None])
-
     def _rebuild(self, living: list[WaitingTask]) -> None:
         self.tasks = list(living)
         self.base = self.head = 0
@@ -212,6 +214,8 @@ class FifoQueue:
         self.base = self.head = 0
         self._last = _NEVER
         self._last_id = 0
+        if not self.back:
+            self._gate = None
         self._mask()
 
     def _chop(self) -> None:
@@ -230,8 +234,8 @@ class FifoQueue:
         del self._m3[(length + 32767) >> 15 :]
 
     def _mask(self) -> None:
-        self._m1, self._m2, self._m3, self.root = [], [], [], 0
         if self.masked:
+            self._m1 = []
             for start in range(0, len(self.tasks), 32):
                 self._m1.append(self._union_of(self.tasks[start : start + 32]))
             self._m2 = _fold(self._m1)
@@ -314,6 +318,8 @@ class ResourceWaiters(FifoQueue):
 
     def push(self, task: WaitingTask) -> None:
         """Adds a task at its place."""
+        if (task.p_real or task.p_via or task.demand).gate is not self._gate:
+            self._prepare(task)
         since = task.since
         if since <= self._last and (since < self._last or task.id < self._last_id):
             self._push_back(task)
@@ -343,11 +349,11 @@ class ResourceWaiters(FifoQueue):
         for task in tasks:
             task.p_wait = OUT
         self.tasks[self.head : end] = [None] * len(tasks)
-        self.advance(end, len(tasks))
+        self.advance(len(tasks))
 
     def first(self, bits: int) -> WaitingTask | None:
         """Returns the task that waits longest among those whose gate is in `bits`."""
-        if not bits or (self.masked and not self.root & bits):
+        if not self.root & bits:
             return None
         found = self.first_fifo(bits)
         if found is None and self.masked:

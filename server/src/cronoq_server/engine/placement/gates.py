@@ -115,13 +115,7 @@ class Gates:
         self.open_bits = 0  # the gates that are open
         self._connected = 0
         self._connected_bits = 0
-        self.is_masked = False
         self.must_remask = False
-
-    @property
-    def is_uniform(self) -> bool:
-        """True while all tasks of the pool share one gate."""
-        return len(self._gates) <= 1 and not self._private
 
     def __iter__(self) -> Iterator[Demand]:
         return iter(self._demands.values())
@@ -258,8 +252,6 @@ class Gates:
                 self._private[account] = []
                 account.pools += (self._pool,)
             self._private[account].append(demand)
-        if demand.private and not self.is_masked:
-            self.must_remask = True
         self._enter(demand)
         return demand
 
@@ -285,8 +277,6 @@ class Gates:
         index = self._spare.pop() if self._spare else len(self._gates)
         gate = Gate(index, fits, excluding, accounts)
         self._gates[(fits, excluding, accounts)] = gate
-        if len(self._gates) > 1 and not self.is_masked:
-            self.must_remask = True
         if excluding == NOBODY:
             for at in _bits_of(fits):
                 self._workers.set_reach(at, self._workers.reaches[at] | gate.bit)

@@ -17,6 +17,8 @@ This module does not know attempts, leases, statuses or messages.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from itertools import groupby
+from operator import attrgetter
 
 from cronoq_server.engine.placement.dispatcher import Dispatcher
 from cronoq_server.engine.placement.gates import HOLDER, NOBODY, Demand
@@ -29,7 +31,7 @@ from cronoq_server.engine.placement.worker_index import Session
 
 __all__ = ["Demand", "Placement", "PoolRules", "WaitingTask"]
 
-_RUN_MIN = 4
+_POOL = attrgetter("demand.pool")
 
 SLOTS_HELD = "the free slots are held for fixed starts"
 
@@ -104,11 +106,9 @@ class Placement:
             KeyError: No such pool, or a resource that is not configured.
         """
         pool = self._by_name[pool_name]
-        gates = pool.gates
-        demand = gates.find((labels, kind, resources, tenant if pool.fair_queues else "", NOBODY))
-        if gates.must_remask:
-            pool.remask()
-        return demand
+        return pool.gates.find(
+            (labels, kind, resources, tenant if pool.fair_queues else "", NOBODY)
+        )
 
     def release(self, *demands: Demand) -> None:
         """Releases what `demand` returned."""
@@ -179,35 +179,34 @@ class Placement:
             latest_start: Instant, ns, by which it should start; None without a deadline.
             expected_ns: Expected duration, ns; fixed from here on.
         """
-        assert task.p_at == OUT, task.id
         pool = self._pools[task.demand.pool]
-        if pool.fair_queues:
-            task.p_cost = expected_ns
+        task.p_cost = expected_ns
         if pool.holds.by_task and task.p_via is None and pool.holds.session_for(task) is not None:
             task.p_via = pool.gates.variant(task.demand, HOLDER)
-            if pool.gates.must_remask:
-                pool.remask()
         if latest_start is None:
-            pool.enter(task, False)
+            pool.enter((task,))
         else:
             window = task.p_window = deadline_window(latest_start, expected_ns)
             is_urgent = window.opens <= now
-            pool.enter(task, is_urgent)
+            pool.enter((task,), is_urgent)
             if not is_urgent:
                 self._window_timers.add(task, window)
         if not pool.is_dirty:
             self._dispatcher.touch(pool)
 
-    def push_run(self, run: Sequence[WaitingTask], now: int, expected_ns: int) -> None:
-        """`push` for tasks of one demand without deadlines, in the order (since, id)."""
-        demand = run[0].demand
-        pool = self._pools[demand.pool]
-        if len(run) < _RUN_MIN or pool.fair_queues or pool.holds.by_task or demand.private:
-            for task in run:
-                self.push(task, now, None, expected_ns)
-        else:
-            pool.enter_run(run)
-            self._dispatcher.touch(pool)
+    def push_all(self, tasks: Sequence[WaitingTask], now: int, expected_ns: Sequence[int]) -> None:
+        """`push` for tasks without deadlines, in the order (since, id)."""
+        durations = iter(expected_ns)
+        for index, group in groupby(tasks, _POOL):
+            pool, run = self._pools[index], list(group)
+            for task, expected in zip(run, durations, strict=False):
+                task.p_cost = expected
+            if pool.holds.by_task:
+                for task in run:
+                    self.push(task, now, None, task.p_cost)
+            else:
+                pool.enter(run)
+                self._dispatcher.touch(pool)
 
     def push_back(
         self,
@@ -224,8 +223,6 @@ class Placement:
         if excluding:
             pool = self._pools[task.demand.pool]
             task.p_via = pool.gates.variant(task.demand, excluding)
-            if pool.gates.must_remask:
-                pool.remask()
         self.push(task, now, latest_start, expected_ns)
 
     def forgive(self, task: WaitingTask, excluding: Sequence[int] = ()) -> None:

@@ -3,13 +3,13 @@
 `PoolQueues` is one pool as placement sees it: its sessions, its gates, a queue per class, the
 waiters per class (waiting tasks that want resources) and the slots held for fixed starts.
 
-A change must keep: `enter` or `enter_run` is the way into the queues and `leave` or `leave_run` the
-way out, so that counts and demand overrides (`p_via`, `p_real`) can't leak.
+A change must keep: `enter` is the way into the queues and `leave` or `leave_run` the way out,
+so that counts and demand overrides (`p_via`, `p_real`) can't leak.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TypeAlias
 
 import msgspec
@@ -78,77 +78,58 @@ class PoolQueues:
         # By priority; the first of each is never used. Without fair share there are no turns.
         self.fair_queues: list[FairQueue] = []
         if rules.fair_share:
-            self.fair_queues = [
-                FairQueue(False, rules.weights, rules.default_weight) for _ in range(5)
-            ]
-        self.queues: list[Queue] = [*self.fair_queues] or [TaskQueue(False) for _ in range(5)]
+            self.fair_queues = [FairQueue(rules.weights, rules.default_weight) for _ in range(5)]
+        self.queues: list[Queue] = [*self.fair_queues] or [TaskQueue() for _ in range(5)]
         self.classes = tuple(self.queues[1:])
-        self.waiters = [ResourceWaiters(False) for _ in range(5)]
+        self.waiters = [ResourceWaiters() for _ in range(5)]
 
     def remask(self) -> None:
         """Rebuilds the masks of all queues after the gates were rebuilt."""
         self.gates.must_remask = False
-        masked = self.gates.is_masked = not self.gates.is_uniform
-        for queue in self.queues:
-            queue.remask(masked)
-        for waiters in self.waiters:
-            waiters.remask(masked)
+        for queue in (*self.queues, *self.waiters):
+            queue.remask()
 
-    def enter(self, task: WaitingTask, is_urgent: bool) -> None:
-        """Enqueues a task under `p_via`, or else under its demand."""
-        demand = task.demand
-        if demand.private:
-            task.p_real = task.p_via or demand
-        if is_urgent:
-            self.queues[task.priority].push_urgent(task)
+    def enter(self, tasks: Iterable[WaitingTask], is_urgent: bool = False) -> None:
+        """Enqueues tasks, each under `p_via`, or else under its demand."""
+        queues = self.queues
+        for task in tasks:
+            assert task.p_at == OUT, task.id
+            demand = task.demand
+            if demand.needs:
+                if demand.private:
+                    task.p_real = task.p_via or demand
+                self.has_waiters = True
+                demand.waiting += 1
+                demand.arrived += 1
+                self.waiters[task.priority].push(task)
+                for account, _ in demand.needs:
+                    account.waiting += 1
+            if is_urgent:
+                queues[task.priority].push_urgent(task)
+            else:
+                queues[task.priority].push(task)
+
+    def leave(self, task: WaitingTask, starts: bool) -> None:
+        """Dequeues a waiting task; one that starts uses its tenant's turn."""
+        if starts and self.fair_queues:
+            self.fair_queues[task.priority].start(task)
         else:
-            self.queues[task.priority].push(task)
+            self.queues[task.priority].remove(task)
+        demand = task.demand
         if demand.needs:
-            self.has_waiters = True
-            demand.waiting += 1
-            demand.arrived += 1
-            self.waiters[task.priority].push(task)
-            for account, _ in demand.needs:
-                account.waiting += 1
-
-    def enter_run(self, run: Sequence[WaitingTask]) -> None:
-        """`enter` for tasks of one demand, in order; no fair share and no private account."""
-        demand = run[0].demand
-        by_class: list[list[WaitingTask]] = [[] for _ in self.queues]
-        for task in run:
-            assert task.p_at == OUT and task.p_via is None, task.id
-            by_class[task.priority].append(task)
-        for tasks, queue, waiters in zip(by_class, self.queues, self.waiters, strict=True):
-            if tasks:
-                assert isinstance(queue, TaskQueue)
-                queue.push_run(tasks)
-                if demand.needs:
-                    waiters.push_run(tasks)
-        if demand.needs:
-            self.has_waiters = True
-            demand.waiting += len(run)
-            demand.arrived += len(run)
-            for account, _ in demand.needs:
-                account.waiting += len(run)
-
-    def leave(self, task: WaitingTask) -> None:
-        """Dequeues a waiting task."""
-        self.queues[task.priority].remove(task)
-        needs = task.demand.needs
-        if needs:
             self.waiters[task.priority].remove(task)
-            task.demand.waiting -= 1
-            for account, _ in needs:
+            demand.waiting -= 1
+            for account, _ in demand.needs:
                 account.waiting -= 1
         via = task.p_real or task.p_via
         if via is not None:
             task.p_via = task.p_real = None
-            if via is not task.demand:
+            if via is not demand:
                 self.gates.release(via)
 
     def leave_run(self, queue: TaskQueue, run: list[WaitingTask]) -> None:
         """Called when tasks with equal needs and no `p_via` were taken off a queue's head."""
-        queue.advance(queue.head + len(run), len(run))
+        queue.advance(len(run))
         needs = run[0].demand.needs
         if needs:
             self.waiters[run[0].priority].remove_all(run)
@@ -179,8 +160,6 @@ class PoolQueues:
         """
         before = task.p_real or task.p_via
         after = self.gates.variant(task.demand, excluding) if excluding else None
-        if self.gates.must_remask:
-            self.remask()
         if is_waiting(task):
             queue = self.queues[task.priority]
             line = queue.queue_of(task)

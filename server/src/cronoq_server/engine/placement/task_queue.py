@@ -9,6 +9,9 @@ Most tasks are served in FIFO order (`fifo_queue`). There are two special cases:
   private accounts is closed, so a million values need no gates of their own. Urgent tasks of such a
   demand have their own tournament, nested in the gate's.
 
+A uniform queue, such as that of a tenant with its own limit, needs neither: it hides its `root`
+while one of its private accounts is closed.
+
 A change must keep: a task is in the FIFO queue or in a tournament, never in both; `p_real` of a
 task that wants a private account is what it asks for, whatever its `p_via` shows.
 """
@@ -70,8 +73,8 @@ class TaskQueue(FifoQueue):
 
     __slots__ = ("_finals", "_groups", "_urgent_groups", "_urgent_live", "urgent")
 
-    def __init__(self, masked: bool) -> None:
-        super().__init__(masked)
+    def __init__(self) -> None:
+        super().__init__()
         self.urgent: dict[Gate, Tournament] = {}
         self._urgent_live = 0
         self._finals: Finals | None = None  # of what is in `urgent`
@@ -97,14 +100,10 @@ class TaskQueue(FifoQueue):
         """Returns all queues: this one."""
         return (self,)
 
-    def push(self, task: WaitingTask) -> None:
-        """Adds a task that is not urgent."""
-        if task.p_real is not None:
-            self._join_group(task, task.p_real)
-        FifoQueue.push(self, task)  # super() costs as much as the push
-
     def push_urgent(self, task: WaitingTask) -> None:
         """Adds an urgent task."""
+        if not self.masked:
+            self.remask()
         task.p_at = URGENT
         self._urgent_live += 1
         real = task.p_real
@@ -125,12 +124,12 @@ class TaskQueue(FifoQueue):
         """Takes a task out, wherever it stands; its `p_at` becomes `OUT`."""
         at = task.p_at
         real = task.p_real
+        task.p_at = OUT
         if at != URGENT:
-            FifoQueue.remove(self, task)
-            if real is not None:
+            self._take_out(task, at)
+            if real is not None and self.masked:
                 self._leave_group(task, real)
             return
-        task.p_at = OUT
         self._urgent_live -= 1
         if real is None:
             self._leave_tournament((task.p_via or task.demand).gate, task)
@@ -144,6 +143,8 @@ class TaskQueue(FifoQueue):
 
     def show(self, demand: Demand) -> None:
         """Called when the private accounts of a demand were shut or opened."""
+        if self._gate is not None and demand.private == self._private:
+            self.root = 0 if demand.shut_accounts else self._gate.bit
         group = self._groups.get(demand)
         if group is not None and group.first is not None:
             self._light(group.first, demand)
@@ -156,8 +157,10 @@ class TaskQueue(FifoQueue):
 
     def first(self, open_bits: int, now: int) -> WaitingTask | None:
         """Returns the best task whose gate is in `open_bits`, None if there is none."""
-        if self.masked and not self.root & open_bits:
+        if not self.root & open_bits:
             return None
+        if not (self.masked or self.back):
+            return self.tasks[self.head] if self.live else None
         found = self.first_fifo(open_bits)
         if self.urgent:
             found = self._best_with_urgent(found, open_bits, now)
@@ -184,8 +187,12 @@ class TaskQueue(FifoQueue):
         found = [fifo] if fifo is not None else []
         return min([*found, *self.urgent_tasks()], key=place_of, default=None)
 
-    def remask(self, masked: bool) -> None:
-        """Rebuilds the masks after gates changed, or drops them."""
+    def remask(self) -> None:
+        """Builds the masks anew, because gates changed or a task differs from the others."""
+        if not self.masked and self._private:
+            for each in (*(entry[2] for entry in self.back), *self.tasks):
+                if each is not None and each.p_real is not None:
+                    self._join_group(each, each.p_real)
         urgent = self.urgent_tasks()
         for task in urgent:
             assert task.p_window is not None
@@ -194,9 +201,18 @@ class TaskQueue(FifoQueue):
         self._finals = None
         self._urgent_groups = {}
         self._urgent_live = 0
-        super().remask(masked)
+        super().remask()
         for task in urgent:
             self.push_urgent(task)
+
+    def _prepare(self, task: WaitingTask) -> None:
+        super()._prepare(task)
+        if task.p_real is None:
+            return
+        if self.masked:
+            self._join_group(task, task.p_real)
+        elif task.p_real.shut_accounts:
+            self.root = 0
 
     def _join_group(self, task: WaitingTask, real: Demand) -> None:
         group = self._groups.get(real)
@@ -215,6 +231,7 @@ class TaskQueue(FifoQueue):
         group = self._groups[real]
         was_first = group.first is task
         group.drop(task)
+        task.p_via = None if real is task.demand else real
         following = group.first
         if following is None:
             del self._groups[real]

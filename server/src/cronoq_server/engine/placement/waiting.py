@@ -43,7 +43,7 @@ class WaitingTask(msgspec.Struct, gc=False, eq=False):
     demand: Demand
     p_at: int = OUT  # place in its line, or one of the codes of `fifo_queue`
     p_wait: int = OUT  # place among the waiters
-    p_cost: int = 0  # expected duration, in pools that are shared fairly
+    p_cost: int = 0  # expected duration; from its start, what a fair pool charged for it
     p_via: Demand | None = None  # stands in for `demand`: excludes sessions, or is in a shadow
     p_real: Demand | None = None  # what it asks for, if it wants a private account
     p_window: DeadlineWindow | None = None  # its deadline

@@ -105,36 +105,25 @@ def enqueue_ready(unit: UnitOfWork) -> None:
             ready.sort(key=_queue_order)
             break
     mono = unit.now.mono
-    to_mono = mono - unit.now.wall
     pools, placement = unit.state.capacity.pools, unit.state.placement
-    last: Task | None = None  # was pushed; `run` has the like tasks that follow it
-    run: list[Task] = []
+    plain: list[Task] = []  # consecutive tasks without a deadline or an exclusion
     for task in ready:
         if task.status != _READY:
             continue
         spec = task.spec
         expected = spec.duration_hint
-        is_plain = expected is None and task.deadline_at is None and not task.refusals
-        if is_plain and last is not None and task.demand is last.demand:
-            task.expected = last.expected
-            run.append(task)
-            continue
-        if run:
-            placement.push_run(run, mono, run[0].expected)
-            run = []
-        last = task if is_plain else None
         if expected is None:
             pool = pools[spec.pool]
             expected = pool.means.get(spec.kind, pool.settings.default_duration)
         task.expected = expected
-        deadline = task.deadline_at
-        latest = None if deadline is None else deadline - expected + to_mono
-        if task.refusals:
-            placement.push_back(task, mono, latest, expected, task.excluded(mono))
-        else:
-            placement.push(task, mono, latest, expected)
-    if run:
-        placement.push_run(run, mono, run[0].expected)
+        if task.deadline_at is None and not task.refusals:
+            plain.append(task)
+            continue
+        if plain:
+            placement.push_all(plain, mono, [each.expected for each in plain])
+            plain = []
+        unit.requeue(task)
+    placement.push_all(plain, mono, [each.expected for each in plain])
     ready.clear()
 
 
