@@ -254,7 +254,7 @@ def test_turns_go_to_the_least_tag(seed: int) -> None:
         choice = rng.random()
         if choice < 0.5:
             task = WaitingTask(number, 3, number, rng.choice(asks))
-            task.p_cost = rng.choice((0, SECOND, 9 * SECOND))
+            task.expected = rng.choice((0, SECOND, 9 * SECOND))
             tenant = task.demand.tenant
             if not any(each.demand.tenant == tenant for each in waiting):
                 tag = tags.get(tenant)

@@ -60,8 +60,10 @@ def remaining(instant: int, now: int, longest: Duration) -> Duration:
     return max(0, min(instant - now, longest))
 
 
-def learned_mean(mean: Duration | None, sample: Duration) -> Duration:
-    """A moving mean of run times, in whole nanoseconds."""
+def learned_mean(mean: Duration | None, *samples: Duration) -> Duration:
+    """A moving mean of run times after each of these in turn, in whole nanoseconds."""
     if mean is None:
-        return sample
-    return mean + (sample - mean) // _MEAN_WEIGHT
+        mean = samples[0]
+    for sample in samples:
+        mean += (sample - mean) // _MEAN_WEIGHT
+    return mean

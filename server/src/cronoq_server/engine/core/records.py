@@ -74,7 +74,6 @@ class Task(WaitingTask, gc=False, eq=False, kw_only=True):
         awaiting: How many of them name a key that nobody has submitted yet.
         progress: The last progress a heartbeat brought.
         history: The last attempts that did not succeed.
-        expected: Expected duration in nanoseconds, fixed when it becomes ready.
         schedule: The schedule whose occurrence it is; empty = none.
         put_back: The id allocated when it was last redriven; 0 = never.
     """
@@ -100,7 +99,6 @@ class Task(WaitingTask, gc=False, eq=False, kw_only=True):
     awaiting: int = 0
     progress: Progress | None = None
     history: tuple[PastAttempt, ...] = ()
-    expected: int = 0
     schedule: str = ""
     put_back: int = 0
 

@@ -142,6 +142,25 @@ class State:
             labels += tuple(f"{name}={value}" for name, value in spec.labels)
         return self.placement.demand(spec.pool, labels, spec.kind, spec.resources, spec.tenant)
 
+    def demands(self, specs: Sequence[TaskSpec]) -> list[Demand]:
+        """`demand` for each spec; one that asks for the same as the one before needs no look-up."""
+        demands: list[Demand] = []
+        last = None
+        for spec in specs:
+            if (
+                last is None
+                or spec.kind != last.kind
+                or spec.pool != last.pool
+                or spec.tenant != last.tenant
+                or ((spec.resources or last.resources) and spec.resources != last.resources)
+                or ((spec.labels or last.labels) and spec.labels != last.labels)
+            ):
+                last, demand = spec, self.demand(spec)
+            else:
+                demand.share()
+            demands.append(demand)
+        return demands
+
     def use_journal(self, task: Task, *, extended: bool = False) -> Journal:
         """The journal for a handler to write to; the task must not be pending.
 

@@ -8,8 +8,6 @@ Effects are gathered per receiver, so that one session or call gets one effect p
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import groupby
-from operator import attrgetter
 
 from cronoq_server.engine.core.lifecycle import Cause, next_status
 from cronoq_server.engine.core.records import Attempt, Pool, Session, Task
@@ -51,7 +49,6 @@ from cronoq_server.engine.steps.journal import Journal, size_of
 
 _RUNNING = Status.RUNNING
 _LIVES_AGAIN = Status.READY
-_POOL_AND_STATUS = attrgetter("spec.pool", "status")
 _PENDING = tuple(int(status in PENDING) for status in range(len(Status) + 1))
 
 
@@ -155,8 +152,16 @@ class UnitOfWork:
 
     def transition_all(self, tasks: Sequence[Task], cause: Cause) -> None:
         """`transition` for each task in turn."""
-        for (pool_name, before), group in groupby(tasks, _POOL_AND_STATUS):
-            self._move(list(group), pool_name, before, cause)
+        if not tasks:
+            return
+        group: list[Task] = []
+        pool_name, before = tasks[0].spec.pool, tasks[0].status
+        for task in tasks:
+            if task.status is not before or task.spec.pool != pool_name:
+                self._move(group, pool_name, before, cause)
+                group, pool_name, before = [], task.spec.pool, task.status
+            group.append(task)
+        self._move(group, pool_name, before, cause)
 
     def _move(self, tasks: Sequence[Task], pool_name: str, before: int, cause: Cause) -> None:
         state = self.state
@@ -164,18 +169,19 @@ class UnitOfWork:
         after = next_status(before, cause)
         pool.counts[before] -= len(tasks)
         pool.counts[after] += len(tasks)
+        change = _PENDING[after] - _PENDING[before]
+        by_class = pool.pending_by_class
         for task in tasks:
             task.status = after
+            by_class[task.priority] += change
             if task.spec.tenant:
                 pool.tenants.moved(task.spec.tenant, before, after)
-        change = _PENDING[after] - _PENDING[before]
         if change:
             if change < 0:
                 self.room_made = True
             state.capacity.count_pending(pool, change * len(tasks))
-            for task in tasks:
-                pool.pending_by_class[task.priority] += change
-                if pool.by_class and task.id not in state.sheddable:
+            for task in tasks if pool.by_class else ():
+                if task.id not in state.sheddable:
                     pool.protected_by_class[task.priority] += change
         if state.calls.watches:
             for task in tasks:

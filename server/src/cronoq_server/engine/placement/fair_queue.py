@@ -133,6 +133,7 @@ class FairQueue:
         if entry is None or entry.block is None:
             entry = self._entry_of(task.demand.tenant)
             entry.queue = self._spare.pop() if self._spare else TaskQueue()
+        task.p_cost = task.expected
         if is_urgent:
             entry.queue.push_urgent(task)
         else:

@@ -75,10 +75,9 @@ class FifoQueue:
     def push(self, task: WaitingTask) -> None:
         """Appends a task, or inserts it into `back` if it returns to an earlier position."""
         demand = task.p_via or task.demand
-        if (
-            demand.gate is not self._gate
-            or demand.private != self._private
-            or (self._private and self.live >= UNIFORM_MAX)
+        if demand.gate is not self._gate or (
+            (demand.private or self._private)
+            and (demand.private != self._private or self.live >= UNIFORM_MAX)
         ):
             self._prepare(task)
         since = task.since

@@ -37,6 +37,8 @@ NOBODY: Excluded = ()
 HOLDER: Excluded = (-1,)
 """Instead of numbers: all sessions but the one that holds a slot for the task."""
 
+_NO_LABELS: frozenset[str] = frozenset()
+
 _Key: TypeAlias = tuple[tuple[str, ...], str, tuple[tuple[str, int], ...], str, Excluded]
 
 
@@ -58,7 +60,7 @@ class Demand:
     def __init__(self, pool: int, key: _Key, needs: Needs) -> None:
         self.pool = pool
         self.key = key
-        self.labels = frozenset(key[0])
+        self.labels = frozenset(key[0]) if key[0] else _NO_LABELS
         self.kind = key[1]
         self.tenant = key[3]
         self.excluding = key[4]
@@ -69,8 +71,16 @@ class Demand:
         self.waiting = 0
         self.arrived = 0  # since the last sample
         self.is_possible = True
-        self.private = tuple(account for account, _ in needs if account.template is not None)
-        self.shut_accounts = sum(account.closed for account in self.private)
+        self.private: tuple[Resource, ...] = ()
+        self.shut_accounts = 0
+        for account, _ in needs:
+            if account.template is not None:
+                self.private += (account,)
+                self.shut_accounts += account.closed
+
+    def share(self) -> None:
+        """Counts one more user of a demand that is in use, as looking it up again would."""
+        self.refs += 1
 
 
 class Gate:
@@ -264,7 +274,7 @@ class Gates:
         else:
             fits = self._workers.fitting(demand.labels, demand.kind)
         demand.fits = fits
-        accounts = tuple(account for account, _ in demand.needs if account.template is None)
+        accounts = tuple([account for account, _ in demand.needs if account.template is None])
         excluding = NOBODY if demand.excluding == HOLDER else demand.excluding
         gate = self._gates.get((fits, excluding, accounts))
         if gate is None:
@@ -348,7 +358,7 @@ class Gates:
 
 
 def _is_possible(demand: Demand) -> bool:
-    return all(amount <= account.capacity for account, amount in demand.needs)
+    return not [account for account, amount in demand.needs if amount > account.capacity]
 
 
 def _bits_of(mask: int) -> Iterator[int]:

@@ -17,8 +17,6 @@ This module does not know attempts, leases, statuses or messages.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from itertools import groupby
-from operator import attrgetter
 
 from cronoq_server.engine.placement.dispatcher import Dispatcher
 from cronoq_server.engine.placement.gates import HOLDER, NOBODY, Demand
@@ -30,8 +28,6 @@ from cronoq_server.engine.placement.window_timers import WindowTimers
 from cronoq_server.engine.placement.worker_index import Session
 
 __all__ = ["Demand", "Placement", "PoolRules", "WaitingTask"]
-
-_POOL = attrgetter("demand.pool")
 
 SLOTS_HELD = "the free slots are held for fixed starts"
 
@@ -180,7 +176,7 @@ class Placement:
             expected_ns: Expected duration, ns; fixed from here on.
         """
         pool = self._pools[task.demand.pool]
-        task.p_cost = expected_ns
+        task.expected = expected_ns
         if pool.holds.by_task and task.p_via is None and pool.holds.session_for(task) is not None:
             task.p_via = pool.gates.variant(task.demand, HOLDER)
         if latest_start is None:
@@ -194,19 +190,17 @@ class Placement:
         if not pool.is_dirty:
             self._dispatcher.touch(pool)
 
-    def push_all(self, tasks: Sequence[WaitingTask], now: int, expected_ns: Sequence[int]) -> None:
-        """`push` for tasks without deadlines, in the order (since, id)."""
-        durations = iter(expected_ns)
-        for index, group in groupby(tasks, _POOL):
-            pool, run = self._pools[index], list(group)
-            for task, expected in zip(run, durations, strict=False):
-                task.p_cost = expected
-            if pool.holds.by_task:
-                for task in run:
-                    self.push(task, now, None, task.p_cost)
-            else:
-                pool.enter(run)
-                self._dispatcher.touch(pool)
+    def push_all(self, tasks: Sequence[WaitingTask], now: int) -> None:
+        """`push` for tasks of one pool without deadlines, each with its `expected` set."""
+        if not tasks:
+            return
+        pool = self._pools[tasks[0].demand.pool]
+        if pool.holds.by_task:
+            for task in tasks:
+                self.push(task, now, None, task.expected)
+        else:
+            pool.enter(tasks)
+            self._dispatcher.touch(pool)
 
     def push_back(
         self,

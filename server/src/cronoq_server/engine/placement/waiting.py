@@ -33,6 +33,7 @@ class WaitingTask(msgspec.Struct, gc=False, eq=False):
         priority: 1 critical, 2 high, 3 normal, 4 low.
         since: Instant (monotonic, ns) at which the task last became ready.
         demand: What it asks for, from `Placement.demand`.
+        expected: Expected duration in nanoseconds, fixed when it becomes ready.
 
     Fields that begin with `p_` belong to placement alone.
     """
@@ -41,9 +42,10 @@ class WaitingTask(msgspec.Struct, gc=False, eq=False):
     priority: int
     since: int
     demand: Demand
+    expected: int = 0
     p_at: int = OUT  # place in its line, or one of the codes of `fifo_queue`
     p_wait: int = OUT  # place among the waiters
-    p_cost: int = 0  # expected duration; from its start, what a fair pool charged for it
+    p_cost: int = 0  # in a fair pool: its expected duration, then what its start was charged
     p_via: Demand | None = None  # stands in for `demand`: excludes sessions, or is in a shadow
     p_real: Demand | None = None  # what it asks for, if it wants a private account
     p_window: DeadlineWindow | None = None  # its deadline

@@ -266,16 +266,14 @@ def new_tasks(unit: UnitOfWork, ids: Sequence[int], specs: Sequence[TaskSpec]) -
 
 def make_tasks(state: State, rows: Sequence[TaskInserted | StoredTask], mono: int) -> list[Task]:
     """Builds the records of new or recovered tasks from their specs."""
-    pools, demand = state.capacity.pools, state.demand
+    pools = state.capacity.pools
     tasks = []
-    for row in rows:
+    for row, demand in zip(rows, state.demands([row.spec for row in rows]), strict=True):
         spec = row.spec
         retry = pools[spec.pool].retry
         if spec.retry is not None:
             retry = effective_retry(spec.retry, retry)
-        task = Task(
-            row.task_id, spec.priority, mono, demand(spec), spec=spec, created_at=row.created_at
-        )
+        task = Task(row.task_id, spec.priority, mono, demand, spec=spec, created_at=row.created_at)
         task.attempts_max = retry.max_attempts
         derive_instants(task)
         tasks.append(task)

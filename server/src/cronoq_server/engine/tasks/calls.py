@@ -33,7 +33,7 @@ class Calls:
         self._parked: dict[int, Submit] = {}
         self._named: dict[TaskRef, int] = {}
         self._waits: dict[int, WaitState] = {}
-        self._waiters: dict[int, list[int]] = {}
+        self._waiters: dict[int, tuple[int, ...]] = {}
         self._watches = 0
         self.parked: Final[Mapping[int, Submit]] = self._parked
         self.named: Final[Mapping[TaskRef, int]] = self._named
@@ -59,13 +59,9 @@ class Calls:
     def wait(self, call: int, task_ids: list[int]) -> None:
         """Makes a call wait for these live tasks."""
         self._waits[call] = WaitState(task_ids)
-        waiters = self._waiters
+        waiters, only = self._waiters, (call,)  # one tuple for all tasks that have no other waiter
         for task_id in task_ids:
-            calls = waiters.get(task_id)
-            if calls is None:
-                waiters[task_id] = [call]
-            else:
-                calls.append(call)
+            waiters[task_id] = waiters[task_id] + only if task_id in waiters else only
 
     def take_waiters(self, task_id: int) -> Sequence[int]:
         """Removes and returns the calls that wait for a task."""
@@ -82,11 +78,10 @@ class Calls:
     def stop_waiting(self, call: int) -> None:
         """Takes a waiting call off its tasks."""
         for task_id in self._waits.pop(call).tasks:
-            calls = self._waiters.get(task_id)
-            if calls is not None and call in calls:
-                calls.remove(call)
-                if not calls:
-                    del self._waiters[task_id]
+            calls = self._waiters.pop(task_id, ())
+            at = calls.index(call) if call in calls else len(calls)
+            if others := calls[:at] + calls[at + 1 :]:
+                self._waiters[task_id] = others
 
     @property
     def watches(self) -> int:

@@ -104,26 +104,26 @@ def enqueue_ready(unit: UnitOfWork) -> None:
         if before.since > after.since or (before.since == after.since and before.id > after.id):
             ready.sort(key=_queue_order)
             break
-    mono = unit.now.mono
-    pools, placement = unit.state.capacity.pools, unit.state.placement
-    plain: list[Task] = []  # consecutive tasks without a deadline or an exclusion
+    mono, placement = unit.now.mono, unit.state.placement
+    plain: list[Task] = []  # consecutive tasks of one pool, without a deadline or an exclusion
+    pool_name = None
     for task in ready:
         if task.status != _READY:
             continue
         spec = task.spec
-        expected = spec.duration_hint
-        if expected is None:
-            pool = pools[spec.pool]
-            expected = pool.means.get(spec.kind, pool.settings.default_duration)
-        task.expected = expected
-        if task.deadline_at is None and not task.refusals:
+        is_plain = task.deadline_at is None and not task.refusals
+        if not is_plain or spec.pool != pool_name:
+            placement.push_all(plain, mono)
+            plain, pool_name = [], spec.pool
+            pool = unit.state.capacity.pools[pool_name]
+            means, default = pool.means, pool.settings.default_duration
+        hint = spec.duration_hint
+        task.expected = means.get(spec.kind, default) if hint is None else hint
+        if is_plain:
             plain.append(task)
-            continue
-        if plain:
-            placement.push_all(plain, mono, [each.expected for each in plain])
-            plain = []
-        unit.requeue(task)
-    placement.push_all(plain, mono, [each.expected for each in plain])
+        else:
+            unit.requeue(task)
+    placement.push_all(plain, mono)
     ready.clear()
 
 

@@ -50,8 +50,9 @@ class Restoration:
     def take(self, chunk: RecoveredChunk) -> None:
         """Builds the tables from one piece."""
         state, changes = self._state, self._changes
+        pools = state.capacity.pools
         for stored in chunk.live:
-            if stored.spec.resources or stored.spec.pool not in state.capacity.pools:
+            if stored.spec.resources or stored.spec.pool not in pools:
                 state.capacity.keep_orphan(stored.spec)
         tasks = make_tasks(state, chunk.live, 0)
         state.adopt_all(tasks)
@@ -117,7 +118,8 @@ class Restoration:
         created_at, since = wall, mono
         for task in live:
             change = last(task.id)
-            if change is None and _is_plain(task) and task.created_at <= wall:
+            waits = task.due_at is not None or task.expires_at is not None or task.spec.dependencies
+            if change is None and not waits and task.created_at <= wall:
                 if task.created_at != created_at:  # those submitted together share one int
                     created_at, since = task.created_at, mono - (wall - task.created_at)
                 task.since = since
@@ -164,11 +166,6 @@ def _was_only_signalled(change: StatusChanged) -> bool:
 def _ended_at(stored: StoredTask) -> tuple[int, int]:
     assert stored.change is not None
     return stored.change.at, stored.task_id
-
-
-def _is_plain(task: Task) -> bool:
-    """Whether a task that has not started is ready at once: it has no timer and no parent."""
-    return task.due_at is None and task.expires_at is None and not task.spec.dependencies
 
 
 def _live_task(state: State, stored: StoredTask) -> Task:

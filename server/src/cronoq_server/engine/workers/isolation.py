@@ -32,6 +32,8 @@ def _runs_suspect(session: Session) -> bool:
 
 def admit(unit: UnitOfWork, placed: list[tuple[Task, int]]) -> list[tuple[Task, int]]:
     """Returns the placements that may start. The others are excluded from their workers."""
+    if not [task for task, _ in placed if task.history]:
+        return placed
     admitted = []
     taken: set[int] = set()
     for task, number in placed:

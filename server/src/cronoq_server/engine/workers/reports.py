@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable
 from itertools import groupby
 from typing import cast
@@ -12,7 +13,7 @@ from cronoq_server.engine.core.policies import (
     effective_retry,
     learned_mean,
 )
-from cronoq_server.engine.core.records import Attempt, Session, Task, TimerKind
+from cronoq_server.engine.core.records import Attempt, Pool, Session, Task, TimerKind
 from cronoq_server.engine.core.totals import Total
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.events import (
@@ -28,7 +29,7 @@ from cronoq_server.engine.events import (
     StepRetry,
     Suspended,
 )
-from cronoq_server.engine.model import Duration, Outcome
+from cronoq_server.engine.model import Duration, Instant, Outcome
 from cronoq_server.engine.mutations import OutputStored
 from cronoq_server.engine.steps.budget import renew_after_steps
 from cronoq_server.engine.steps.recording import recorded, refuse_record
@@ -110,24 +111,31 @@ def _stale(unit: UnitOfWork, session: Session, report: Report) -> None:
 
 
 def _completed(unit: UnitOfWork, session: Session, reports: Iterable[Completed]) -> None:
-    """Takes consecutive successes together, and learns their run times."""
-    pool, mono = unit.state.capacity.pools[session.pool], unit.now.mono
-    leases, means = session.leases, pool.means
+    """Takes consecutive successes together."""
+    leases = session.leases
     attempts: dict[int, Attempt] = {}
     outputs: list[OutputStored] = []
     for report in reports:
         lease = report.lease
-        attempt = leases.get(lease)
-        if attempt is None or lease in attempts:
+        if lease in leases and lease not in attempts:
+            attempt = attempts[lease] = leases[lease]
+            outputs.append(OutputStored(attempt.task.id, report.output, report.content_type))
+        else:
             _stale(unit, session, report)
-            continue
-        attempts[lease] = attempt
-        task, elapsed = attempt.task, mono - attempt.began
-        outputs.append(OutputStored(task.id, report.output, report.content_type))
-        means[task.spec.kind] = learned_mean(means.get(task.spec.kind), elapsed)
-        pool.mean = learned_mean(pool.mean, elapsed)
     if attempts:
-        succeed(unit, end_attempts(unit, session, list(attempts.values())), outputs)
+        ended = list(attempts.values())
+        _learn_run_times(unit.state.capacity.pools[session.pool], ended, unit.now.mono)
+        succeed(unit, end_attempts(unit, session, ended), outputs)
+
+
+def _learn_run_times(pool: Pool, attempts: list[Attempt], mono: Instant) -> None:
+    times = [mono - attempt.began for attempt in attempts]
+    pool.mean = learned_mean(pool.mean, *times)
+    by_kind: defaultdict[str, list[Duration]] = defaultdict(list)
+    for attempt, time in zip(attempts, times, strict=True):
+        by_kind[attempt.task.spec.kind].append(time)
+    for kind, of_kind in by_kind.items():
+        pool.means[kind] = learned_mean(pool.means.get(kind), *of_kind)
 
 
 def _failed(unit: UnitOfWork, session: Session, attempt: Attempt, report: Failed) -> None:
