@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from operator import itemgetter
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 import asyncpg
@@ -59,6 +60,25 @@ SELECT tx, id, key, task, {_AGE}, ctid::text FROM (
     WHERE pool = name AND (tx, id) >= ($2, $3) ORDER BY tx, id LIMIT $4
   ) waiting ORDER BY tx, id LIMIT $4
 ) batch WHERE bytes_before < {BATCH_BYTES} ORDER BY tx, id
+"""
+# Reads all rows of the pools, unless the user has added an index on (pool, id).
+_LIST: Final = f"""
+SELECT * FROM (
+  SELECT tx, id FROM unnest($1::text[]) name, LATERAL (
+    SELECT tx, id FROM cronoq_outbox.tasks WHERE pool = name ORDER BY id LIMIT $2
+  ) waiting ORDER BY id LIMIT $2
+) listed
+UNION ALL SELECT NULL, {_AGE} FROM statement_timestamp() at
+"""
+_FETCH_LISTED: Final = f"""
+SELECT tx, id, key, task, {_AGE}, ctid::text FROM (
+  SELECT found.*, sum(octet_length(task)) OVER (ORDER BY id) - octet_length(task) AS bytes_before
+  FROM unnest($2::text[]::bigint[], $3::text[]::bigint[]) listed (in_tx, with_id),
+  unnest($1::text[]) name, LATERAL (
+    SELECT ctid, tx, id, key, task, at FROM cronoq_outbox.tasks
+    WHERE pool = name AND tx = in_tx AND id = with_id LIMIT 1
+  ) found
+) batch WHERE bytes_before < {BATCH_BYTES} ORDER BY id
 """
 # The address finds a row at once. Id and key make sure that it is still the same row: addresses
 # are reused, and so are ids after a replica's promotion.
@@ -181,10 +201,26 @@ class Database:
 
     async def rows(self, pools: Sequence[str], start: Position, limit: int) -> list[Row]:
         """The rows of some pools from a position on, in order."""
+        return await self._read_rows(_FETCH, pools, *start, limit)
 
+    async def positions_by_id(
+        self, pools: Sequence[str], limit: int
+    ) -> tuple[list[Position], Duration]:
+        """The rows with the lowest ids in one snapshot, and how long the database searched."""
+        records = await self._fetch(_LIST, pools, limit)
+        [took] = [age for tx, age in records if tx is None]
+        positions = [(tx, id_) for tx, id_ in records if tx is not None]
+        return sorted(positions, key=itemgetter(1)), took
+
+    async def rows_at(self, pools: Sequence[str], positions: Sequence[Position]) -> list[Row]:
+        """The rows that are still at these positions, by id."""
+        txs, ids = ([str(number) for number in column] for column in zip(*positions, strict=True))
+        return await self._read_rows(_FETCH_LISTED, pools, txs, ids)
+
+    async def _read_rows(self, query: str, *arguments: object) -> list[Row]:
         async def read(connection: Connection) -> list[Row]:
             await connection.execute(_BEGIN_INDEXED)
-            records = await connection.fetch(_FETCH, pools, *start, limit)
+            records = await connection.fetch(query, *arguments)
             await connection.execute("COMMIT")
             return [Row(*record) for record in records]
 

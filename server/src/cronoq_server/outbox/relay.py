@@ -6,6 +6,8 @@ key. So the relay keeps no durable state, holds no lock in the database, and may
 Pools take turns, one batch each. Each has a cursor, so that a batch does not pay for the deleted
 rows before it, which an old snapshot keeps in the index. A scan from the start rewinds the cursors
 to late commits and deferred rows; it runs in every round unless it has become expensive.
+
+When a cursor meets a row with a sequence, its pool is relayed by id instead: see `sequences`.
 """
 
 from __future__ import annotations
@@ -19,12 +21,15 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple, NoReturn, Protocol
 
 from cronoq_server.config import OutboxConfig
-from cronoq_server.engine import SECOND, ErrorReason, Refusal
+from cronoq_server.engine import SECOND, Duration, ErrorReason, Refusal
 from cronoq_server.outbox.database import Database, Head, OutboxError, Position, Row
+from cronoq_server.outbox.sequences import Listing, Name, sequences_of
 from cronoq_server.runtime.refusals import Refused
 
 BATCH_MAX: Final = 1000
 BATCH_MIN: Final = 16
+LISTING_MAX: Final = 50_000
+"""How many new rows one listing by id holds."""
 QUERY_TIMEOUT_S: Final = 30.0
 RECONNECT_S: Final = 1.0
 SCAN_SPACING: Final = 10
@@ -60,7 +65,10 @@ class Admission(Protocol):
         """All names that rows use for this pool; () = it is unknown, None = another shard's."""
 
     async def admit(self, config: OutboxConfig, rows: Sequence[Row]) -> dict[int, Rejection]:
-        """Submits rows durably and returns rejections by index; raises `Refused` to try later."""
+        """Submits rows durably and returns rejections by index; raises `Refused` to try later.
+
+        A row that may be deferred is never passed: the later rows of its sequence are rejected too.
+        """
 
 
 @dataclass(slots=True)
@@ -76,6 +84,9 @@ class _Queue:
         rewind_at: No rewind before this monotonic time.
         resume_at: No batch before this monotonic time.
         deferred: Since when each row has been retried, by id.
+        listing: While it has rows, batches come from it and not from the cursor.
+        list_at: No listing before this monotonic time.
+        list_took: How long the last listing took.
     """
 
     pools: Sequence[str] = ()
@@ -86,6 +97,9 @@ class _Queue:
     rewind_at: float = 0.0
     resume_at: float = 0.0
     deferred: dict[int, float] = field(default_factory=dict)
+    listing: Listing = field(default_factory=Listing)
+    list_at: float = 0.0
+    list_took: Duration = 0
 
 
 class Relay:
@@ -168,6 +182,7 @@ class Relay:
             queue.is_empty = names not in found
             if queue.is_empty:
                 queue.deferred.clear()
+                queue.listing = Listing()
                 queue.is_skipping, queue.rewind_at = False, 0.0
                 continue
             queue.pools = names or [head.pool for head in found[names][:BATCH_MAX]]
@@ -175,31 +190,87 @@ class Relay:
                 queue.cursor = min((head.tx, head.id) for head in found[names])
 
     async def _relay_batch(self, queue: _Queue) -> bool:
+        if positions := queue.listing.next(queue.limit):
+            return await self._relay_listed(queue, positions)
         rows = await self._database.rows(queue.pools, queue.cursor, queue.limit)
         if not rows:
             queue.is_skipping = False
             return False
-        rejected = await self._admission.admit(self._config, rows)
-        admitted = [row for index, row in enumerate(rows) if index not in rejected]
-        self._admitted += admitted
-        full = [rows[i] for i in sorted(rejected) if rejected[i].refusal.reason in _FULL]
-        others = [(rows[i], why) for i, why in rejected.items() if why.refusal.reason not in _FULL]
-        deferred = await self._defer_or_refuse(queue, others)
-        await self._delete_admitted()
-        if queue.deferred:
-            for row in admitted:
-                queue.deferred.pop(row.id, None)
-        now, pause_s = time.monotonic(), min(self._config.poll_s, RECONNECT_S)
-        queue.is_skipping = deferred == len(rows)
-        if deferred:
-            queue.rewind_at = max(queue.rewind_at, now + pause_s) + deferred * DEFERRED_ROW_S
-        if full:
-            queue.cursor, queue.resume_at = (full[0].tx, full[0].id), now + pause_s
-            queue.limit = min(BATCH_MAX, max(BATCH_MIN, 2 * len(admitted)))
+        if sequences_of(rows, self._config.tenant):
+            return await self._list_by_id(queue)
+        if full := await self._submit(queue, rows, {}):
+            queue.cursor = (full[0].tx, full[0].id)
             return False
         queue.cursor = (rows[-1].tx, rows[-1].id + 1)
-        queue.limit = min(BATCH_MAX, 2 * queue.limit)
         return True
+
+    async def _list_by_id(self, queue: _Queue) -> bool:
+        """Lists the pool's rows, which the next batches take in place of the cursor's."""
+        now, limit = time.monotonic(), LISTING_MAX + queue.listing.stayed
+        if now < queue.list_at:
+            return False
+        positions, took = await self._database.positions_by_id(queue.pools, limit)
+        queue.listing.begin(positions, retry=now >= queue.rewind_at)
+        if 0 < len(positions) < limit:
+            tx, id_ = max(positions)
+            queue.cursor = (tx, id_ + 1)
+            queue.list_at = now + SCAN_SPACING * min(took, queue.list_took) / SECOND
+        queue.list_took = took
+        return True
+
+    async def _relay_listed(self, queue: _Queue, positions: Sequence[Position]) -> bool:
+        rows = await self._database.rows_at(queue.pools, positions)
+        names = sequences_of(rows, self._config.tenant)
+        again = await self._submit(queue, rows, names)
+        queue.listing.advance(rows[-1].id if rows else positions[-1][1], again)
+        return time.monotonic() >= queue.resume_at
+
+    async def _submit(self, queue: _Queue, rows: list[Row], names: dict[int, Name]) -> list[Row]:
+        """Admits, defers or refuses rows; returns those that must come first in the next batch."""
+        listing = queue.listing
+        tried = [row for row in rows if not listing.is_blocked(names.get(row.id))]
+        by_index = await self._admission.admit(self._config, tried) if tried else {}
+        rejected = {tried[index].id: why for index, why in by_index.items()}
+        admitted = [row for row in tried if row.id not in rejected]
+        self._admitted += admitted
+        first_rejected: dict[Name, int] = {}
+        full, others = [], []
+        for row in tried if rejected else ():
+            if (why := rejected.get(row.id)) is None:
+                continue
+            if row.id in names and first_rejected.setdefault(names[row.id], row.id) != row.id:
+                continue  # it has not been judged on its own
+            if why.refusal.reason in _FULL:
+                full.append(row)
+            else:
+                others.append((row, why))
+        refused = await self._defer_or_refuse(queue, others)
+        await self._delete_admitted()
+        gone = refused.union(row.id for row in admitted)
+        if queue.deferred:
+            for id_ in gone:
+                queue.deferred.pop(id_, None)
+        deferred = {row.id for row, _ in others} - refused
+        now, pause_s, again = time.monotonic(), min(self._config.poll_s, RECONNECT_S), []
+        for row in rows:
+            if row.id in gone:
+                continue
+            name = names.get(row.id)
+            if row.id in deferred or listing.is_blocked(name):
+                queue.deferred.setdefault(row.id, now)
+                listing.stay(row, name)
+            else:
+                again.append(row)
+        queue.is_skipping = bool(rows) and not (gone or again)
+        if deferred:
+            # Renewing the pause would let a stream of such rows put off the rewind for ever.
+            start = queue.rewind_at if queue.rewind_at > now else now + pause_s
+            queue.rewind_at = start + len(deferred) * DEFERRED_ROW_S
+        if full:
+            queue.resume_at = now + pause_s
+        size = max(BATCH_MIN, 2 * len(admitted)) if again else 2 * queue.limit
+        queue.limit = min(BATCH_MAX, size)
+        return again
 
     async def _delete_admitted(self) -> None:
         """They are kept across an outage, which may outlast the retention of their keys."""
@@ -207,8 +278,10 @@ class Relay:
             await self._database.delete(self._admitted)
             self._admitted = []
 
-    async def _defer_or_refuse(self, queue: _Queue, rejected: list[tuple[Row, Rejection]]) -> int:
-        """Sets aside what a retry cannot help; returns how many rows stay."""
+    async def _defer_or_refuse(
+        self, queue: _Queue, rejected: list[tuple[Row, Rejection]]
+    ) -> set[int]:
+        """Sets aside what a retry cannot help; returns the ids of those rows."""
         parents = {key for _, rejection in rejected for key in rejection.parents}
         entries = await self._database.find(parents) if parents else []
         waiting = {entry.key: entry.id for entry in entries if not entry.reason}
@@ -219,14 +292,13 @@ class Relay:
             since = queue.deferred.setdefault(row.id, now)
             if refusal.reason not in _UNKNOWN or now - since > GRACE_S:
                 refused.append((row, refusal))
-                del queue.deferred[row.id]
         if refused:
             await self._database.refuse(refused)
             self._count_at = 0.0
             reasons = ", ".join(sorted({refusal.reason.name.lower() for _, refusal in refused}))
             text = f"refused {len(refused)} rows ({reasons}); see `cronoq outbox`"
             self._log(logging.WARNING, "outbox_rows_refused", text)
-        return len(rejected) - len(refused)
+        return {row.id for row, _ in refused}
 
     def _may_come(self, parent_id: int, child: Row) -> bool:
         """A later parent that is itself deferred does not count, or a cycle would wait forever."""

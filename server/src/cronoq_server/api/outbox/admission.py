@@ -25,6 +25,7 @@ from cronoq_server.engine import (
     SubmitMode,
     TaskSpec,
 )
+from cronoq_server.engine.model import Inherited
 from cronoq_server.outbox.database import Row
 from cronoq_server.outbox.relay import Rejection
 from cronoq_server.runtime.refusals import Refused
@@ -114,9 +115,11 @@ def _backdated(spec: TaskSpec, wall: Instant, age: Duration) -> TaskSpec:
         changes |= {"start_in": None, "start_at": called + spec.start_in}
     if spec.delay is not None:
         changes |= {"delay": None, "not_before": called + spec.delay}
+    if spec.max_delay is not None:
+        changes["inherited"] = Inherited(created_at=called)
     if spec.expires_in is not None:
         changes["expires_in"] = max(0, spec.expires_in - age)
         if spec.expires_in < age:
             # It expired in the outbox. Without a delay, a free slot would beat its timer.
-            changes |= {"delay": SECOND, "not_before": None, "start_at": None}
+            changes |= {"delay": SECOND, "not_before": None, "start_at": None, "max_delay": None}
     return msgspec.structs.replace(spec, **changes) if changes else spec

@@ -13,7 +13,7 @@ from msgspec import Raw
 
 from cronoq_server.api.http.parse import ENTRIES_MAX
 
-_READ_AS_TEXT: Final = ("key", "pool", "tenant")
+_READ_AS_TEXT: Final = ("key", "pool", "tenant", "sequence")
 _DEPTH_MAX: Final = 2
 """A task has a list of dependencies, which have fields."""
 

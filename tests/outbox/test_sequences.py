@@ -1,0 +1,173 @@
+"""Rows with a sequence are admitted by id, whatever their transactions and the relay's cursor."""
+
+import asyncio
+import json
+import random
+
+import pytest
+
+from cronoq import TaskStatus
+from cronoq_server.outbox import relay
+from tests.outbox.rig import POOLS, SUBMIT, eventually, relaying, task_keys
+
+LOCK = "UPDATE accounts SET n = n + 1 WHERE id = $1 RETURNING n"
+
+
+@pytest.fixture
+async def accounts(shop):
+    """A table with three rows to lock."""
+    await shop.admin.execute(
+        "DROP TABLE IF EXISTS accounts;"
+        "CREATE TABLE accounts AS SELECT id, 0 AS n FROM generate_series(0, 2) id;"
+        "GRANT ALL ON accounts TO app"
+    )
+
+
+async def submit(connection, key, **fields):
+    """Writes one row as SQL would."""
+    return await connection.fetchval(SUBMIT, json.dumps({"key": key, **fields}))
+
+
+@pytest.mark.usefixtures("accounts")
+@pytest.mark.parametrize("has_index", [False, True])
+async def test_two_transactions_that_lock_one_row_keep_their_order(shop, monkeypatch, has_index):
+    """The older transaction gets the lock second, and several listings lie between them."""
+    monkeypatch.setattr(relay, "BATCH_MAX", 4)
+    monkeypatch.setattr(relay, "LISTING_MAX", 6)
+    if has_index:
+        await shop.admin.execute("CREATE INDEX ON cronoq_outbox.tasks (pool, id)")
+    older, newer = await shop.connect(), await shop.connect()
+    await older.execute("BEGIN; SELECT txid_current()")
+    between = await shop.submit_many(20)
+    async with newer.transaction():
+        await newer.execute(LOCK, 0)
+        waiting = asyncio.ensure_future(older.execute(LOCK, 0))
+        await submit(newer, "first", sequence="7", pool="default")
+    await waiting
+    await older.execute(SUBMIT, '{"key": "second", "s\\u0065quence": 7}')
+    await older.execute("COMMIT")
+    async with relaying(shop.outbox()) as (_, client):
+        await shop.drained()
+        assert await task_keys(client) == [*between, "first", "second"]
+
+
+@pytest.mark.usefixtures("accounts")
+async def test_late_commit_behind_the_cursor_comes_first(shop, monkeypatch):
+    """The cursor has passed its transaction, and no scan rewinds it."""
+    slow = await shop.connect()
+    await slow.execute("BEGIN")
+    await slow.execute(LOCK, 0)
+    await submit(slow, "first", sequence="s")
+    await submit(shop.app, "other")
+    scan = relay.Relay._scan
+
+    async def scan_once(self):
+        if not self._queues:
+            await scan(self)
+
+    monkeypatch.setattr(relay.Relay, "_scan", scan_once)
+    async with relaying(shop.outbox()) as (_, client):
+        await shop.drained()
+        await slow.execute("COMMIT")
+        await submit(shop.app, "second", sequence="s")
+        await eventually(lambda: _has(client, "second"))
+        assert await task_keys(client) == ["other", "first", "second"]
+
+
+async def _has(client, key):
+    return key in await task_keys(client)
+
+
+@pytest.mark.usefixtures("accounts")
+async def test_writers_that_contend_for_rows(shop, monkeypatch):
+    """Each numbers its task under a row lock; some roll back, and the relay's connection is cut."""
+    monkeypatch.setattr(relay, "BATCH_MAX", 4)
+    rng = random.Random(1)
+    cut = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'relay'"
+
+    async def write(connection):
+        for _ in range(15):
+            await connection.execute(f"BEGIN; SELECT txid_current(), pg_sleep({rng.random() / 30})")
+            number = await connection.fetchval(LOCK, account := rng.randrange(3))
+            await submit(connection, f"{account} {number}", sequence=account)
+            await connection.execute(rng.choice(["COMMIT", "COMMIT", "ABORT"]))
+
+    async with relaying(shop.outbox(poll_s=0.05)) as (_, client):
+        writing = asyncio.gather(*map(write, [await shop.connect() for _ in range(20)]))
+        while not (await asyncio.wait({writing}, timeout=0.2))[0]:
+            await shop.admin.execute(cut)
+        await writing
+        await shop.drained()
+        keys = [tuple(map(int, key.split())) for key in await task_keys(client)]
+    for account, last in await shop.admin.fetch("SELECT id, n FROM accounts"):
+        assert [n for one, n in keys if one == account] == list(range(1, last + 1))
+
+
+@pytest.mark.parametrize("bound", ["", "tenant = 't'"])
+async def test_no_row_passes_a_deferred_row_of_its_sequence(shop, monkeypatch, bound):
+    """More rows wait behind it than a listing holds; other sequences and plain rows go on."""
+    monkeypatch.setattr(relay, "BATCH_MAX", 4)
+    monkeypatch.setattr(relay, "LISTING_MAX", 6)
+    await submit(shop.app, "head", sequence="s", deps=[{"key": "parent"}])
+    behind = await shop.submit_many(20, sequence="s")
+    free = [await submit(shop.app, "other", sequence="o"), await submit(shop.app, "plain")]
+    async with relaying(shop.outbox() + bound) as (_, client):
+        await shop.drained(left=21)
+        behind.append(await submit(shop.app, "late", sequence="s"))
+        await submit(shop.app, "parent")
+        await shop.drained()
+        assert await task_keys(client) == [*free, "parent", "head", *behind]
+
+
+async def test_a_deferred_row_does_not_hold_another_tenants_sequence(shop):
+    """The name is the same."""
+    await submit(shop.app, "a", sequence="s", tenant="a", deps=[{"key": "parent"}])
+    await submit(shop.app, "b", sequence="s", tenant="b")
+    async with relaying(shop.outbox()) as (_, client):
+        await shop.drained(left=1)
+        assert await task_keys(client) == ["b"]
+
+
+async def test_the_sequence_goes_on_after_a_refused_row(shop, monkeypatch):
+    """One is invalid, one names an unknown resource, and one depends on a row behind it."""
+    monkeypatch.setattr(relay, "GRACE_S", 0.05)
+    for key, fields in {
+        "invalid": {"priority": "?"},
+        "1": {},
+        "unknown": {"resources": {"typo": 1}},
+        "2": {},
+        "cycle": {"deps": [{"key": "3"}]},
+        "3": {},
+    }.items():
+        await submit(shop.app, key, sequence="s", **fields)
+    async with relaying(shop.outbox()) as (_, client):
+        await shop.drained()
+        assert await task_keys(client) == ["1", "2", "3"]
+    assert dict(await shop.admin.fetch("SELECT key, reason FROM cronoq_outbox.refused")) == {
+        "invalid": "invalid_field",
+        "unknown": "resource_unknown",
+        "cycle": "dependency_unknown",
+    }
+
+
+async def test_order_through_a_full_pool(shop):
+    """The pool takes one task at a time."""
+    keys = await shop.submit_many(5, sequence="s", pool="small")
+    async with relaying(POOLS + shop.outbox()) as (_, client):
+        for count, key in enumerate(keys, 1):
+            await shop.drained(left=len(keys) - count)
+            assert await task_keys(client) == keys[:count]
+            await client.cancel(key)
+
+
+async def test_max_delay_counts_from_the_oldest_call(shop):
+    """The first row is 20 minutes old, so 10 of its 30 are left for the row that replaces it."""
+    debounce = {"sequence": "s", "supersede": "waiting", "delay_s": 1500, "max_delay_s": 1800}
+    await submit(shop.app, "old", **debounce)
+    await shop.admin.execute("UPDATE cronoq_outbox.tasks SET at = at - interval '1200 s'")
+    await submit(shop.app, "new", **debounce)
+    async with relaying(shop.outbox()) as (_, client):
+        await shop.drained()
+        assert (await client.get("old")).status == TaskStatus.CANCELLED
+        task = await client.get("new")
+    assert 500 < (task.next_run_at - task.created_at).total_seconds() <= 600
