@@ -24,6 +24,7 @@ NAMES_POOL = frozenset(
         "SubmitStream",
         *("ListFailures", "SubmitColumns", "Work", "AddRecurring", "PutRecurring"),
         *("PausePool", "ResumePool", "SubmitTasks", "SaveRecurring"),
+        *("ListHeldSequences", "ReleaseSequence"),
     }
 )
 NAMES_TASK = frozenset(
@@ -48,6 +49,7 @@ NAMES_SCHEDULE = frozenset(
 )
 UNKNOWN_POOL_IS_EMPTY = frozenset(
     {"ListTasks", "ListFailures", "Bulk", "RedriveMany", "Watch", "WatchBatches"}
+    | {"ListHeldSequences", "ReleaseSequence"}
 )
 """Methods that look for tasks in a pool: in one that is not there, they find none."""
 

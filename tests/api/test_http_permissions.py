@@ -90,6 +90,10 @@ def requests(target: Target) -> dict[str, Request]:
         "PreviewRecurring": Request("GET", f"{schedule}/next"),
         "PausePool": Request("POST", f"/v1/pools/{target.pool}/pause"),
         "ResumePool": Request("POST", f"/v1/pools/{target.pool}/resume"),
+        "ListHeldSequences": Request("GET", f"/v1/held-sequences?pool={target.pool}"),
+        "ReleaseSequence": Request(
+            "POST", "/v1/held-sequences/release", {"pool": target.pool, "sequence": "s"}
+        ),
         "SetResource": Request("PUT", "/v1/resources/gpu", {"permits": 2}),
     }
 

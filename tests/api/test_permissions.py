@@ -100,6 +100,8 @@ def request(method: str, target: Target) -> Any:
         "PreviewRecurring": lambda: admin_pb2.PreviewRecurringRequest(name=target.schedule),
         "PausePool": lambda: admin_pb2.PausePoolRequest(pool=target.pool),
         "ResumePool": lambda: admin_pb2.ResumePoolRequest(pool=target.pool),
+        "ListHeldSequences": lambda: admin_pb2.PageRequest(pool=target.pool),
+        "ReleaseSequence": lambda: admin_pb2.ReleaseSequenceRequest(pool=target.pool, sequence="s"),
         "SetResource": lambda: admin_pb2.SetResourceRequest(name="gpu", permits=2),
     }
     return requests.get(method, admin_pb2.PageRequest if "Page" in method else task_pb2.Empty)()

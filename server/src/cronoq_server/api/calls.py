@@ -7,7 +7,6 @@ table. A call that is built on other calls is `routing.local`, because those are
 from __future__ import annotations
 
 from functools import partial
-from typing import NoReturn
 
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2, workers_pb2
 from cronoq_server.api.access.auth import Operation
@@ -15,11 +14,10 @@ from cronoq_server.api.backend import Backend, Call, Rpc, Stream
 from cronoq_server.api.messages import listings
 from cronoq_server.api.messages.submission import Outcomes, Submission
 from cronoq_server.api.services.insight import list_failures
+from cronoq_server.api.services.sequences import SequenceCalls
 from cronoq_server.api.services.submits import SubmitCalls
 from cronoq_server.api.services.tasks import unbatched
 from cronoq_server.api.shards import feeds, routing, streams, submits
-from cronoq_server.engine import ErrorReason, Refusal
-from cronoq_server.runtime.refusals import Refused
 
 # Submits. `_ADMIT` is not on the wire: it is the one request that they all become.
 
@@ -234,15 +232,21 @@ DROP_OUTBOX = Call[admin_pb2.RefusedRowsRequest, admin_pb2.RefusedRowsResponse](
 # Sequences
 
 
-async def _no_holds(_request: object) -> NoReturn:
-    raise Refused(Refusal(ErrorReason.UNSUPPORTED, "this server keeps no holds"))
+def _sequences(backend: Backend) -> SequenceCalls:
+    return SequenceCalls(backend.admission.engine, backend.reader)
 
 
 LIST_HELD_SEQUENCES = Call[admin_pb2.PageRequest, admin_pb2.ListHeldSequencesResponse](
-    "ListHeldSequences", Operation.LIST_TASKS, lambda _: _no_holds, routing.local
+    "ListHeldSequences",
+    Operation.LIST_TASKS,
+    lambda b: _sequences(b).list_held,
+    routing.paged(listings.HELD_SEQUENCES),
 )
 RELEASE_SEQUENCE = Call[admin_pb2.ReleaseSequenceRequest, admin_pb2.ReleaseSequenceResponse](
-    "ReleaseSequence", Operation.RELEASE_SEQUENCE, lambda _: _no_holds, routing.local
+    "ReleaseSequence",
+    Operation.RELEASE_SEQUENCE,
+    lambda b: _sequences(b).release,
+    routing.by_pool_or_default,
 )
 
 # Statistics

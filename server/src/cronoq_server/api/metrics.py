@@ -114,6 +114,8 @@ FAMILIES: Final = (
     _counter("tasks_submitted", "Tasks admitted."),
     _counter("tasks_dispatched", "Attempts handed to workers.", "pool"),
     _counter("tasks_finished", "Tasks that ended, by how.", "status"),
+    _counter("tasks_superseded", "Tasks that a newer one replaced; they count as cancelled too."),
+    _gauge("sequences_held", "Sequences that a failed task holds.", "pool"),
     _gauge("tasks_ready", "Tasks that could start now.", "pool"),
     _counter("pool_tasks_finished", "Tasks that ended, by pool and how.", "pool", "status"),
     _gauge("tenant_tasks_pending", "Pending tasks of the busiest tenants.", "pool", "tenant"),
@@ -352,6 +354,7 @@ def _of_tasks(view: SnapshotView) -> Iterator[Metric]:
     yield _single("tasks_submitted", totals.submitted)
     ends = ("succeeded", "failed", "dead_lettered", "cancelled", "skipped", "missed", "shed")
     yield _many("tasks_finished", [((end,), getattr(totals, end)) for end in ends])
+    yield _single("tasks_superseded", totals.superseded)
     yield _many("journal_entries", [((kind,), count) for kind, count in totals.entries])
     yield _many("signals", [((outcome,), count) for outcome, count in totals.signals])
     # Zeros too: Prometheus sees no increase in a series that begins at 1.
@@ -383,6 +386,7 @@ def _of_pools(pools: tuple[PoolView, ...], at: Instant) -> Iterator[Metric]:
     yield _spreads("queue_wait_seconds", [((pool.name,), pool.waited) for pool in pools])
     yield _spreads("run_seconds", [((pool.name,), pool.ran) for pool in pools])
     yield _spreads("schedule_lag_seconds", [((pool.name,), pool.lagged) for pool in pools])
+    yield each("sequences_held", lambda pool: pool.sequences_held)
     yield each("tasks_suspended", lambda pool: pool.suspended)
     yield _spreads(
         "wake_seconds", [((pool.name,), pool.woke) for pool in pools if pool.woke.counts]

@@ -106,6 +106,7 @@ async def _get_schedule(call: HttpCall) -> Response:
     "Create or replace a schedule",
     calls.ADD_RECURRING,
     calls.PUT_RECURRING,
+    calls.SAVE_RECURRING,
     query=NoQuery,
     body=NewSchedule,
     example=NEW_SCHEDULE,

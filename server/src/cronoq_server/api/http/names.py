@@ -26,6 +26,7 @@ from cronoq_server.engine import (
     Overlap,
     Priority,
     Status,
+    Supersede,
 )
 
 SAFE_MAX: Final = (1 << 53) - 1
@@ -48,6 +49,7 @@ StatusName: TypeAlias = Literal[
 PriorityName: TypeAlias = Literal["critical", "high", "normal", "low"]
 ConditionName: TypeAlias = Literal["on_success", "on_complete", "on_failure"]
 MissPolicyName: TypeAlias = Literal["run_late", "skip", "fail"]
+SupersedeName: TypeAlias = Literal["waiting", "all"]
 OverlapName: TypeAlias = Literal["skip", "allow", "queue", "queue_on_success"]
 GapName: TypeAlias = Literal["run_after", "skip"]
 FoldName: TypeAlias = Literal["first", "last", "both"]
@@ -67,6 +69,7 @@ STATUSES: Final = _numbers(Status)
 PRIORITIES: Final = _numbers(Priority)
 CONDITIONS: Final = _numbers(EdgeCondition)
 MISS_POLICIES: Final = _numbers(MissPolicy)
+SUPERSEDES: Final = _numbers(Supersede)
 OVERLAPS: Final = _numbers(Overlap)
 GAPS: Final = _numbers(Gap)
 FOLDS: Final = _numbers(Fold)
@@ -82,6 +85,7 @@ STATUS_WORDS: Final = _words(STATUSES)
 PRIORITY_WORDS: Final = _words(PRIORITIES)
 CONDITION_WORDS: Final = _words(CONDITIONS)
 MISS_POLICY_WORDS: Final = _words(MISS_POLICIES)
+SUPERSEDE_WORDS: Final = _words(SUPERSEDES)
 OVERLAP_WORDS: Final = _words(OVERLAPS)
 GAP_WORDS: Final = _words(GAPS)
 FOLD_WORDS: Final = _words(FOLDS)

@@ -26,6 +26,7 @@ from cronoq_server.api.http.requests import (
 )
 from cronoq_server.api.messages import task_fields, validators
 from cronoq_server.api.messages.read import REFERENCES_MAX
+from cronoq_server.api.messages.submission import SequenceId
 from cronoq_server.engine import Refusal
 from cronoq_server.runtime.refusals import Refused
 
@@ -181,7 +182,7 @@ def fill_task(target: task_pb2.TaskSpec, task: NewTask) -> None:
             if value:
                 getattr(target, name).update(value)
         elif value is not None and value != "":
-            setattr(target, name, value)
+            setattr(target, name, names.SUPERSEDES[value] if name == "supersede" else value)
     target.priority = names.PRIORITIES[task.priority]  # type: ignore[assignment]
     target.on_miss = names.MISS_POLICIES[task.on_miss]  # type: ignore[assignment]
     for name in _INSTANTS:
@@ -225,6 +226,23 @@ def add_members(
     return refusals
 
 
+class _InSequence(msgspec.Struct):
+    """The fields that identify a task's sequence, whatever is wrong with the others."""
+
+    pool: str = ""
+    tenant: str = ""
+    sequence: str = ""
+
+
+def sequence_id(content: msgspec.Raw, default_pool: str) -> SequenceId:
+    """The sequence that a member names, even an invalid one; without a name if it has none."""
+    try:
+        task = msgspec.json.decode(content, type=_InSequence)
+    except msgspec.ValidationError:
+        task = _InSequence()
+    return task.pool or default_pool, task.tenant, task.sequence
+
+
 # Questions
 
 
@@ -257,6 +275,7 @@ def list_request(query: ListQuery) -> tasks_pb2.ListTasksRequest:
     request = tasks_pb2.ListTasksRequest.FromString(wanted.SerializeToString())
     request.after = names.whole(query.after, "after", validators.ID_MAX)
     request.starter = names.whole(query.starter, "starter", validators.ID_MAX)
+    request.sequence = query.sequence
     request.limit, request.newest_first = query.limit, query.newest_first
     return request
 

@@ -21,6 +21,7 @@ from cronoq_server.api.http.names import (
     OverlapName,
     PriorityName,
     StatusName,
+    SupersedeName,
     Whole,
 )
 from cronoq_server.api.messages.validators import UINT32_MAX
@@ -79,6 +80,17 @@ class TaskOptions(msgspec.Struct, kw_only=True, omit_defaults=True):
     expires_in_s: Annotated[
         float | None, Meta(description="Ends as `missed` if it has not started by then.")
     ] = None
+    sequence: Annotated[
+        str, Meta(description="Tasks with the same one run one at a time, in order.")
+    ] = ""
+    supersede: Annotated[
+        SupersedeName | None,
+        Meta(description="Cancels the waiting task of its sequence; `all`: the started one too."),
+    ] = None
+    max_delay_s: Annotated[
+        float | None, Meta(description="Bounds `delay_s`, from the oldest submit it supersedes.")
+    ] = None
+    hold_on_failure: Annotated[bool, Meta(description="Its sequence stops if it fails.")] = False
 
 
 class NewTask(TaskOptions, forbid_unknown_fields=True):
@@ -316,6 +328,7 @@ class ListQuery(Search):
     tag: Annotated[list[str], Meta(description="`name=value`.")] = []
     tenant: list[str] = []
     schedule: str = ""
+    sequence: Annotated[str, Meta(description="In a sequence of this name.")] = ""
     starter: Annotated[Whole, Meta(description="Subtasks and compensations of this task.")] = 0
     after: Annotated[Whole, Meta(description="`next_after` of the page before.")] = 0
     limit: Annotated[Uint32, Meta(description="Page size. 0: the limit.")] = 0
@@ -323,7 +336,7 @@ class ListQuery(Search):
 
 
 class PageQuery(Request, kw_only=True):
-    """Which schedules or workers to list. Without parameters: as many as fit into a message."""
+    """Which entries to list. Without parameters, schedules and workers fill a message."""
 
     pool: str = ""
     text: Annotated[str, Meta(description="Part of the name, in any case.")] = ""

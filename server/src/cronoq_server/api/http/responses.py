@@ -32,6 +32,9 @@ Shards: TypeAlias = Annotated[
 Compensating = Annotated[
     bool, Meta(description="It will not succeed, and stays live until its compensations end.")
 ]
+SupersededBy = Annotated[
+    Digits | None, Meta(description="The task that cancelled it by superseding it.")
+]
 NextPage = Annotated[
     str | None, Meta(description="`after` of the next page. Absent: there are no more.")
 ]
@@ -100,6 +103,11 @@ class Task(Answer, kw_only=True):
     starter: Annotated[Digits | None, Meta(description="The task whose subtask it is.")] = None
     journal: Annotated[Counted, Meta(description="Rows in its journal.")] = 0
     compensating: Compensating = False
+    sequence: str | None = None
+    sequence_head: Annotated[
+        Digits | None, Meta(description="The task that its sequence waits for.")
+    ] = None
+    superseded_by: SupersededBy = None
     unavailable_shards: Shards = []
 
 
@@ -124,6 +132,7 @@ class Result(Answer, kw_only=True):
     output: Annotated[Raw | UnsetType, Meta(description="If it is JSON.")] = UNSET
     output_text: Annotated[str | None, Meta(description="If it is text.")] = None
     output_base64: Annotated[str | None, Meta(description="If it is neither.")] = None
+    superseded_by: SupersededBy = None
     unavailable_shards: Shards = []
 
 
@@ -303,6 +312,7 @@ class Event(Answer, kw_only=True):
     at_unix_ns: Digits
     message: str | None = None
     progress: Progress | None = None
+    superseded_by: SupersededBy = None
 
 
 class WaitLine(Answer, kw_only=True):

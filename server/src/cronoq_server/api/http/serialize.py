@@ -132,12 +132,19 @@ task: Final = converter(
     responses.Task,
     id=str,
     starter=str,
+    sequence_head=str,
+    superseded_by=str,
     status=_status,
     priority=names.PRIORITY_WORDS.get,
     progress=_progress,
 )
 event: Final = converter(
-    task_pb2.StatusEvent, responses.Event, id=str, status=_status, progress=_progress
+    task_pb2.StatusEvent,
+    responses.Event,
+    id=str,
+    superseded_by=str,
+    status=_status,
+    progress=_progress,
 )
 bulked: Final = converter(tasks_pb2.BulkResponse, responses.Bulked, next_after=digits)
 _entry_fields: Final = converter(
@@ -151,12 +158,15 @@ _entry_fields: Final = converter(
 _queue: Final = converter(task_pb2.QueuePosition, responses.QueuePosition)
 _attempt: Final = converter(task_pb2.Attempt, responses.Attempt)
 _retry: Final = converter(task_pb2.RetryPolicy, responses.RetryPolicy)
-_result_fields: Final = converter(task_pb2.TaskResult, responses.Result, id=str, status=_status)
+_result_fields: Final = converter(
+    task_pb2.TaskResult, responses.Result, id=str, superseded_by=str, status=_status
+)
 _spec_fields: Final = converter(
     task_pb2.TaskSpec,
     responses.Spec,
     priority=names.PRIORITY_WORDS.get,
     on_miss=names.MISS_POLICY_WORDS.get,
+    supersede=names.SUPERSEDE_WORDS.get,
     retry=_retry,
     deps=each(lambda dep: responses.Dep(**_named(dep.target), cond=_condition(dep.cond))),
 )

@@ -73,6 +73,7 @@ class Listing(Generic[K]):
 
 SCHEDULES: Final = Listing("schedules", "name", str)
 WORKERS: Final = Listing("workers", "id", int)
+HELD_SEQUENCES: Final = Listing("sequences", "task_id", int)
 
 
 def cap_values(response: WithResources, bytes_max: int) -> None:

@@ -96,6 +96,17 @@ def own_filter(who: Principal, wanted: TaskFilter) -> TaskFilter:
     return msgspec.structs.replace(wanted, tenants=(who.tenant,))
 
 
+def own_tenant(who: Principal, named: str) -> str:
+    """The tenant that a request means; a caller that is bound to one need not name it.
+
+    Raises:
+        Refused: It names another tenant.
+    """
+    if who.tenant is not None and named not in ("", who.tenant):
+        raise Refused(_other(named, "tenant"))
+    return who.tenant or named
+
+
 def _other(tenant: str, field: str) -> Refusal:
     text = f"{field}: this credential may not use tenant {tenant!r}"
     return Refusal(ErrorReason.TENANT_NOT_ALLOWED, text, (("tenant", tenant),))

@@ -60,6 +60,14 @@ async def by_pool(
     return await shards.ask(shards.pool_owner(request.pool), method, request)
 
 
+async def by_pool_or_default(
+    shards: ShardClient, method: Unary[OfPool, Response], request: OfPool
+) -> Response:
+    """Like `by_pool`, for a request that may leave the pool out."""
+    request.pool = request.pool or shards.reader.default_pool
+    return await by_pool(shards, method, request)
+
+
 async def by_resource(
     shards: ShardClient,
     method: Unary[admin_pb2.SetResourceRequest, Response],
