@@ -413,6 +413,20 @@ def test_subtasks_and_occurrences_keep_their_order():
     assert [each for each in world.drain() if each != world.task] == in_sequence
 
 
+def test_queued_occurrence_does_not_wait_for_a_redriven_one_behind_it():
+    """EN-195."""
+    world = Sequences()
+    schedule = ScheduleSpec("tick", "", member(), overlap=Overlap.QUEUE, every=SECOND)
+    world.ask(events.PutSchedule(world.call(), schedule, None))
+    world.advance(3 * SECOND)
+    first, second, third = world.ledger.rows
+    world.cancel(first)
+    world.redrive(task=first)
+    world.crash()
+
+    assert world.work().drain() == [second, third, first]
+
+
 class SequenceWorkload(Workload):
     """The random workload, with every sequence option on most of its tasks."""
 

@@ -6,6 +6,7 @@ from cronoq_server.engine.core.records import Task
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.model import EdgeCondition, Status
+from cronoq_server.engine.sequences.options import sequence_of
 
 _FAILURES = (Status.FAILED, Status.DEAD_LETTERED)
 
@@ -59,6 +60,8 @@ def ahead_of(state: State, task: Task) -> int:
     if not task.schedule or len(task.spec.dependencies) != 1:
         return 0
     first = next(iter(state.schedules.occurrences[task.schedule]))
+    if task.spec.sequence and sequence_of(state.tasks.live[first].spec) == sequence_of(task.spec):
+        return 0  # the sequence orders them, and has a redriven one behind this task
     return first if first < task.id else 0
 
 
