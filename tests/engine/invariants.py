@@ -117,7 +117,7 @@ def _check_edges(state: State) -> None:
             assert task.id in state.graph.parents
         if task.status == Status.BLOCKED and not _is_suspended(state, task):
             assert task.unmet == open_edges[task.id], task
-            assert task.unmet or not _has_turn(state, task), task
+            assert task.unmet or not has_turn(state, task), task
             assert task.awaiting == awaiting[task.id]
         pinned.update(state.graph.parents.get(task.id, ()))
     assert state.graph.parents.keys() <= state.tasks.live.keys()
@@ -228,7 +228,8 @@ def _is_suspended(state: State, task: Task) -> bool:
     return task.id in state.steps.journals and state.steps.journals[task.id].suspended
 
 
-def _has_turn(state: State, task: Task) -> bool:
+def has_turn(state: State, task: Task) -> bool:
+    """Whether no sequence keeps a task from starting."""
     sequence = state.sequences.of(task.spec) if task.spec.sequence else None
     return sequence is None or (sequence.head is task and not sequence.handlers)
 
@@ -260,7 +261,7 @@ def _check_sequences(state: State) -> None:
     assert (table.holds, Counter(table.held), handlers) == (holds, held, Counter())
     assert members == {task.id: task for task in state.tasks.live.values() if task.spec.sequence}
     for task in members.values():
-        assert _has_turn(state, task) or task.status not in (Status.READY, Status.RUNNING), task
+        assert has_turn(state, task) or task.status not in (Status.READY, Status.RUNNING), task
     assert all(state.steps.journals[task_id].ending for task_id in table.superseded)
 
 

@@ -18,6 +18,7 @@ from cronoq_server.engine.model import (
     ResourceSettings,
     RetryPolicy,
     Status,
+    Supersede,
 )
 from cronoq_server.engine.tasks.index import IdIndex
 from tests.engine.harness import World, after, spec
@@ -42,6 +43,9 @@ OPTIONS = (
     {"dependencies": after("key-1")},
     {"dependencies": after("key-2", "key-3", on=EdgeCondition.ON_COMPLETE)},
     {"dependencies": after("key-4", on=EdgeCondition.ON_FAILURE)},
+    {"sequence": "s"},
+    {"sequence": "s", "supersede": Supersede.WAITING},
+    {"sequence": "s", "supersede": Supersede.ALL},
 )
 
 
@@ -49,11 +53,14 @@ def _specs(dice):
     """Stretches of similar tasks and of tasks that all differ."""
     specs, options = [], {}
     changes = dice.choice((0.1, 1))
-    for _ in range(dice.randint(1, 40)):
+    for index in range(dice.randint(1, 40)):
         if dice.random() < changes:
             options = {}
             for option in dice.sample(OPTIONS, dice.randrange(3)):
                 options |= option
+        if "sequence" in options:
+            # One member for each request: after a refusal, a batch refuses the later ones.
+            options["sequence"] = f"s{index}"
         key = f"key-{dice.randrange(30)}" if dice.random() < 0.15 else ""
         kind, priority = dice.choice(("mail", "report")), dice.choice((1, 3, 3, 4))
         specs.append(spec(kind, payload=dice.randbytes(2), priority=priority, key=key, **options))

@@ -18,7 +18,7 @@ from cronoq_server.engine.placement.fair_queue import COST_MIN
 from cronoq_server.engine.placement.resources import NANO
 from cronoq_server.engine.placement.urgency import score
 from cronoq_server.engine.placement.waiting import STARTED
-from tests.engine.invariants import permits_of_aborted
+from tests.engine.invariants import has_turn, permits_of_aborted
 
 if TYPE_CHECKING:
     from cronoq_server.engine.engine import Engine, Step
@@ -388,7 +388,7 @@ class Accounts:
                 booked[task.spec.pool] = booked.get(task.spec.pool, 0) + 1
             for parent in state.graph.parents.get(task.id, ()):
                 pins[parent] = pins.get(parent, 0) + 1
-            if task.status == Status.BLOCKED and not task.unmet:
+            if task.status == Status.BLOCKED and not task.unmet and has_turn(state, task):
                 self._broken("counts are equal", f"{task.id} is blocked by nothing")
         for name, pool in state.capacity.pools.items():
             for status in (*PENDING, Status.RUNNING):
@@ -476,6 +476,7 @@ class Accounts:
             "parents": len(state.graph.parents),
             "pinned": len(state.graph.pinned),
             "awaited": len(state.graph.awaited),
+            "sequences": len(state.sequences.by_owner),
             "waits": len(state.calls.waits),
             "waiters": len(state.calls.waiters),
             "parked": len(state.calls.parked),

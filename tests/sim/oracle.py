@@ -12,6 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
 from cronoq_server.engine import effects
 from cronoq_server.engine.core.policies import effective_retry
 from cronoq_server.engine.dependencies.resolution import edge_holds
@@ -36,6 +38,7 @@ from cronoq_server.engine.schedules.cron import Calendar, CatchUp, Fold, Gap, oc
 from cronoq_server.stores.base import Batch
 from tests.sim.deploys import Deploys
 from tests.sim.history import History
+from tests.sim.sequences.oracle import SequenceOracle
 from tests.sim.virtual_time import Timeline
 
 
@@ -223,6 +226,7 @@ class Transitions:
             return "missed, though it had started"
         if status == Status.CANCELLED and not (
             known.bulk
+            or change.superseded_by
             or task_id in known.asked_cancel
             or spec.key in known.asked_cancel
             or task_id in known.cancelled
@@ -481,7 +485,7 @@ class Answers:
                     self._known.broken(
                         self.invariant, f"{task_id} is no duplicate of {specs[index]}"
                     )
-            elif row.spec != specs[index]:
+            elif replace(row.spec, inherited=None) != specs[index]:
                 self._known.broken(self.invariant, f"task {task_id} was written differently")
 
     def cancelled(self, target: TaskRef) -> None:
@@ -547,6 +551,7 @@ class Oracle:
         self.occurrences = Occurrences(known)
         self.deploys = Deploys(known)
         self._after = (Edges(known), self.occurrences, self.deploys)
+        self._sequences = SequenceOracle(known.broken)
 
     def committed(self, epoch: int, latest: int, batch: Batch) -> None:
         """The database has accepted a batch of a writer, while `latest` is its last epoch."""
@@ -555,6 +560,7 @@ class Oracle:
         self.known.history.write(epoch, batch)
         for later in self._after:
             later.after(batch)
+        self._sequences.committed(batch)
 
     def check_end(self, waiting: Iterable[str]) -> None:
         """The world has healed and come to rest: everything must have ended."""

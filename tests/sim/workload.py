@@ -9,6 +9,8 @@ from __future__ import annotations
 import random
 from typing import Any
 
+from msgspec.structs import replace
+
 from cronoq_server.engine.events import SubmitMode
 from cronoq_server.engine.model import (
     MILLISECOND,
@@ -24,6 +26,7 @@ from cronoq_server.engine.model import (
     ResourceSettings,
     RetryPolicy,
     ScheduleSpec,
+    Supersede,
     TaskRef,
     TaskSpec,
 )
@@ -41,6 +44,7 @@ CRONS = (
     "30 */3 * * * *",
     "0 * * * *",
 )
+SEQUENCES_EVERY = 7
 ZONES = ("UTC", "Europe/Berlin", "Australia/Lord_Howe")
 
 
@@ -83,6 +87,8 @@ class Draw:
                 ("watch", 0.5),
             )
         }
+        # Not drawn, so that the seeds in regressions.txt keep their worlds.
+        self.has["sequences"] = seed % SEQUENCES_EVERY == 0
         self.length: Duration = rng.randrange(60, 150) * SECOND
         self.tasks = rng.randrange(440, 520)
         self.remembers = rng.random() < 0.5
@@ -279,7 +285,8 @@ class Draw:
         """The task with dependencies, if it has any; ids are filled in when it is handed in."""
         rng = self.rng
         if not self.has["dependencies"] or rng.random() > 0.35:
-            return spec
+            # A member with parents could close a cycle through several sequences.
+            return self._in_sequence(spec, f"sequence-{len(spec.payload)}", tuple(Supersede))
         edges = []
         for _ in range(rng.choice((1, 1, 2, 3))):
             draw = rng.random()
@@ -299,6 +306,13 @@ class Draw:
         given = {name: getattr(spec, name) for name in spec.__struct_fields__}
         return TaskSpec(**{**given, "dependencies": tuple(edges)})
 
+    def _in_sequence(self, spec: TaskSpec, name: str, modes: tuple[Supersede, ...]) -> TaskSpec:
+        if not self.has["sequences"] or self.rng.random() < 0.3:
+            return spec
+        supersede = self.rng.choice((Supersede.NONE, *modes))
+        max_delay = 2 * spec.delay if supersede and spec.delay else None
+        return replace(spec, sequence=name, supersede=int(supersede), max_delay=max_delay)
+
     # --- schedules -------------------------------------------------------------------------------
 
     def schedule(self, number: int) -> ScheduleSpec:
@@ -309,12 +323,14 @@ class Draw:
         for name in ("start_in", "delay", "expires_in"):
             given[name] = None
         given["key"] = rng.choice(("", "", f"tick-{number}"))
+        overlap = tuple(Overlap)[number % 4]
+        modes = tuple(Supersede) if overlap in (Overlap.SKIP, Overlap.ALLOW) else ()
         return ScheduleSpec(
             f"schedule-{number}",
             rng.choice(CRONS),
-            TaskSpec(**given),
+            self._in_sequence(TaskSpec(**given), "sequence-0", modes),
             zone=rng.choice(ZONES),
-            overlap=tuple(Overlap)[number % 4],
+            overlap=overlap,
             gap=int(rng.choice(tuple(Gap))),
             fold=int(rng.choice(tuple(Fold))),
             catch_up=int(rng.choice(tuple(CatchUp))),
