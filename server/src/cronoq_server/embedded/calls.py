@@ -8,6 +8,8 @@ from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
 from cronoq_server.api import calls
 from cronoq_server.api.wiring import Api
 from cronoq_server.engine import (
+    HoldView,
+    ListHolds,
     Page,
     Result,
     StatusEvent,
@@ -30,6 +32,10 @@ class Calls:
     async def submit(self, specs: list[TaskSpec], mode: SubmitMode) -> list[int]:
         """Admits checked tasks and returns their ids."""
         return (await self._engine.submit(specs, mode)).ids
+
+    async def submit_sequenced(self, specs: list[TaskSpec], mode: SubmitMode) -> list[int]:
+        """`submit` under a name that a leader lacks if it would ignore sequences."""
+        return await self.submit(specs, mode)
 
     async def get(self, target: TaskRef) -> TaskView:
         """Shows a task."""
@@ -75,10 +81,24 @@ class Calls:
         """Lists one page of tasks."""
         return await self._engine.list_tasks(wanted, after)
 
+    async def holds(self, after: int) -> tuple[HoldView, ...]:
+        """Lists one page of the held sequences; an empty one is the last."""
+        limit = self._engine.limits.max_list
+        return await self._engine.ask(tuple, lambda call: ListHolds(call, None, after, limit))
+
+    async def release_sequence(self, request: bytes) -> bool:
+        """Releases the sequence of a serialized `ReleaseSequenceRequest`."""
+        message = admin_pb2.ReleaseSequenceRequest.FromString(request)
+        return bool((await self._backend[calls.RELEASE_SEQUENCE](message)).released)
+
     async def put_schedule(self, request: bytes) -> None:
         """Puts the schedule of a serialized `RecurringRequest`."""
         message = admin_pb2.RecurringRequest.FromString(request)
         await self._backend[calls.ADD_RECURRING](message)
+
+    async def put_sequenced_schedule(self, request: bytes) -> None:
+        """`put_schedule` under a name that a leader lacks if it would ignore sequences."""
+        await self.put_schedule(request)
 
     async def remove_schedule(self, name: str) -> bool:
         """Removes a schedule."""

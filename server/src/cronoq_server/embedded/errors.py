@@ -45,7 +45,8 @@ class TaskFailed(errors.TaskFailedError):
     """
 
     def __init__(self, result: Result) -> None:
-        super().__init__(result.task_id, Status(result.status).name.lower(), result.message)
+        status = Status(result.status).name.lower()
+        super().__init__(result.task_id, status, result.message, result.superseded_by)
         self.result = result
 
 

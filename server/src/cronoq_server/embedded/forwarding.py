@@ -246,8 +246,8 @@ class Forwarder:
     async def _call(self, name: str, *arguments: Any) -> Any:
         idempotent = (
             all(spec.key for spec in arguments[0])
-            if name == "submit"
-            else name not in ("retry", "redrive")
+            if name in ("submit", "submit_sequenced")
+            else name not in ("retry", "redrive", "release_sequence")
         )
         began = None
         while True:
@@ -299,6 +299,9 @@ class Forwarder:
         except grpc.aio.AioRpcError as error:
             if error.code() is grpc.StatusCode.UNKNOWN:
                 raise Refused(Refusal(ErrorReason.INTERNAL, str(error.details()))) from error
+            if error.code() is grpc.StatusCode.UNIMPLEMENTED:
+                message = f"the leading process is too old for {name}"
+                raise Refused(Refusal(ErrorReason.UNSUPPORTED, message)) from error
             raise Refused(_LEADER_LOST) from error
         except asyncio.CancelledError:
             # Closing a channel cancels its calls too.

@@ -22,6 +22,7 @@ import msgspec
 import cronoq
 from cronoq._embedding import JournalLimits, read_redrive, seconds
 from cronoq.errors import OutputUnavailableError
+from cronoq.operations import HeldSequence
 from cronoq_server import config as configuration
 from cronoq_server._proto import admin_pb2, tasks_pb2
 from cronoq_server.api.access.auth import ANONYMOUS
@@ -51,6 +52,7 @@ from cronoq_server.embedded.values import (
     DefaultCodec,
     TaskOptions,
     filter_of,
+    held_sequence_of,
     message_of,
     overlap_of,
     reference_of,
@@ -304,7 +306,7 @@ class Scheduler:
             SchedulerError: It was refused.
         """
         with refusals():
-            return (await self._calls.submit([self._spec(payload, options)], SubmitMode.ONE))[0]
+            return (await self._submit([self._spec(payload, options)], SubmitMode.ONE))[0]
 
     async def submit_batch(self, tasks: Sequence[tuple[object, TaskOptions]]) -> list[int]:
         """Submits tasks, all or none, and returns their ids in order.
@@ -314,7 +316,12 @@ class Scheduler:
         """
         with refusals():
             specs = [self._spec(payload, options) for payload, options in tasks]
-            return await self._calls.submit(specs, SubmitMode.BATCH)
+            return await self._submit(specs, SubmitMode.BATCH)
+
+    async def _submit(self, specs: list[TaskSpec], mode: SubmitMode) -> list[int]:
+        if any(spec.sequence for spec in specs):
+            return await self._calls.submit_sequenced(specs, mode)
+        return await self._calls.submit(specs, mode)
 
     def _spec(self, payload: object, options: TaskOptions) -> TaskSpec:
         return self._reader.read(message_of(payload, options, self._codec))
@@ -375,7 +382,7 @@ class Scheduler:
             waiting.cancel()
 
     async def _retrying(self, target: TaskRef) -> TaskView | None:
-        """The task, or one that it depends on, that waits for a retry."""
+        """The task, or one that it depends on or is behind, that waits for a retry."""
         pending, seen = [target], {target}
         while pending:
             with contextlib.suppress(Refused):  # a parent may have been pruned
@@ -384,6 +391,7 @@ class Scheduler:
                     return view
                 if view.status == Status.BLOCKED:
                     parents = {edge.target for edge in view.spec.dependencies} - seen
+                    parents |= {view.sequence_head} - {0} - seen
                     seen |= parents
                     pending += parents
         return None
@@ -473,6 +481,23 @@ class Scheduler:
         with refusals():
             return await self._calls.delete(reference_of(target))
 
+    async def held_sequences(self) -> list[HeldSequence]:
+        """Returns the sequences that a failed task holds."""
+        held: list[HeldSequence] = []
+        with refusals():
+            while page := await self._calls.holds(held[-1].task_id if held else 0):
+                held += map(held_sequence_of, page)
+        return held
+
+    async def release_sequence(self, name: str, *, pool: str = "", tenant: str = "") -> bool:
+        """Lets a held sequence continue without the task that failed; false if it was not held."""
+        try:
+            request = admin_pb2.ReleaseSequenceRequest(pool=pool, tenant=tenant, sequence=name)
+        except (TypeError, ValueError) as error:
+            raise InvalidArgument(f"release_sequence: {error}") from error
+        with refusals():
+            return await self._calls.release_sequence(request.SerializeToString())
+
     async def list(
         self, wanted: TaskFilter | cronoq.TaskFilter | None = None, *, starter: int = 0
     ) -> AsyncGenerator[TaskView, None]:
@@ -532,8 +557,10 @@ class Scheduler:
         request = admin_pb2.RecurringRequest(name=name, cron=cron, tz=zone)
         request.overlap = overlap_of(overlap)  # type: ignore[assignment]
         request.template.CopyFrom(message_of(payload, options, self._codec))
+        calls = self._calls
+        put = calls.put_sequenced_schedule if request.template.sequence else calls.put_schedule
         with refusals():
-            await self._calls.put_schedule(request.SerializeToString())
+            await put(request.SerializeToString())
 
     async def remove_schedule(self, name: str) -> bool:
         """Removes a schedule; false if there is none. What it created stays."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping, Sequence
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any, Final, TypedDict, TypeVar, cast
 
 import msgspec
@@ -12,9 +12,20 @@ import msgspec
 import cronoq
 from cronoq import Seconds
 from cronoq._embedding import fill_spec
+from cronoq.operations import HeldSequence
+from cronoq.spec import Supersede
 from cronoq_server._proto import task_pb2
 from cronoq_server.embedded.errors import InvalidArgument, InvalidPayload
-from cronoq_server.engine import Result, Status, StatusEvent, TaskFilter, TaskRef, TaskView
+from cronoq_server.engine import (
+    SECOND,
+    HoldView,
+    Result,
+    Status,
+    StatusEvent,
+    TaskFilter,
+    TaskRef,
+    TaskView,
+)
 
 HasStatus = TypeVar("HasStatus", Result, StatusEvent, TaskView)
 
@@ -47,6 +58,10 @@ class TaskOptions(TypedDict, total=False):
     delay: Seconds
     not_before: datetime
     expires_in: Seconds
+    sequence: str
+    supersede: Supersede | None
+    max_delay: Seconds | None
+    hold_on_failure: bool
 
 
 class DefaultCodec(cronoq.JsonCodec):
@@ -119,6 +134,19 @@ def overlap_of(overlap: str | cronoq.Overlap) -> int:
     except (KeyError, ValueError):
         known = ", ".join(member.name.lower() for member in cronoq.Overlap)
         raise InvalidArgument(f"overlap: must be one of {known}, not {overlap!r}") from None
+
+
+def held_sequence_of(view: HoldView) -> HeldSequence:
+    """A hold as `cronoq.Client` shows it."""
+    hold = view.hold
+    return HeldSequence(
+        pool=hold.pool,
+        tenant=hold.tenant,
+        sequence=hold.sequence,
+        task_id=hold.task_id,
+        since=datetime.fromtimestamp(hold.at / SECOND, UTC),
+        waiting=view.waiting,
+    )
 
 
 def with_status(value: HasStatus) -> HasStatus:
