@@ -2935,7 +2935,9 @@ type RefusedRowsRequest struct {
 	// The rows with these keys.
 	Keys []string `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"`
 	// Every refused row.
-	All           bool `protobuf:"varint,3,opt,name=all,proto3" json:"all,omitempty"`
+	All bool `protobuf:"varint,3,opt,name=all,proto3" json:"all,omitempty"`
+	// DropOutbox only, instead of keys and all: the rows that match, also those that still wait.
+	Matching      *OutboxRowFilter `protobuf:"bytes,4,opt,name=matching,proto3" json:"matching,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2991,6 +2993,77 @@ func (x *RefusedRowsRequest) GetAll() bool {
 	return false
 }
 
+func (x *RefusedRowsRequest) GetMatching() *OutboxRowFilter {
+	if x != nil {
+		return x.Matching
+	}
+	return nil
+}
+
+// Selects the outbox rows of one customer; a tenant or a tag is required.
+type OutboxRowFilter struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The tenant that their tasks would get. Empty: any.
+	Tenant string `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// All of these tags, with these values. Empty: no condition.
+	Tags map[string]string `protobuf:"bytes,2,rep,name=tags,proto3" json:"tags,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// Whether to count only and delete nothing.
+	DryRun        bool `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OutboxRowFilter) Reset() {
+	*x = OutboxRowFilter{}
+	mi := &file_cronoq_v1_admin_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OutboxRowFilter) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OutboxRowFilter) ProtoMessage() {}
+
+func (x *OutboxRowFilter) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_admin_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OutboxRowFilter.ProtoReflect.Descriptor instead.
+func (*OutboxRowFilter) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{32}
+}
+
+func (x *OutboxRowFilter) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *OutboxRowFilter) GetTags() map[string]string {
+	if x != nil {
+		return x.Tags
+	}
+	return nil
+}
+
+func (x *OutboxRowFilter) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
+}
+
 // What was done to refused rows.
 type RefusedRowsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3002,7 +3075,7 @@ type RefusedRowsResponse struct {
 
 func (x *RefusedRowsResponse) Reset() {
 	*x = RefusedRowsResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[32]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3014,7 +3087,7 @@ func (x *RefusedRowsResponse) String() string {
 func (*RefusedRowsResponse) ProtoMessage() {}
 
 func (x *RefusedRowsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[32]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3027,7 +3100,7 @@ func (x *RefusedRowsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefusedRowsResponse.ProtoReflect.Descriptor instead.
 func (*RefusedRowsResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *RefusedRowsResponse) GetChanged() uint64 {
@@ -3050,7 +3123,7 @@ type GetLoadRequest struct {
 
 func (x *GetLoadRequest) Reset() {
 	*x = GetLoadRequest{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[33]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3062,7 +3135,7 @@ func (x *GetLoadRequest) String() string {
 func (*GetLoadRequest) ProtoMessage() {}
 
 func (x *GetLoadRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[33]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3075,7 +3148,7 @@ func (x *GetLoadRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetLoadRequest.ProtoReflect.Descriptor instead.
 func (*GetLoadRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *GetLoadRequest) GetText() string {
@@ -3119,7 +3192,7 @@ type TenantLoad struct {
 
 func (x *TenantLoad) Reset() {
 	*x = TenantLoad{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[34]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3131,7 +3204,7 @@ func (x *TenantLoad) String() string {
 func (*TenantLoad) ProtoMessage() {}
 
 func (x *TenantLoad) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[34]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3144,7 +3217,7 @@ func (x *TenantLoad) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TenantLoad.ProtoReflect.Descriptor instead.
 func (*TenantLoad) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *TenantLoad) GetTenant() string {
@@ -3229,7 +3302,7 @@ type GetLoadResponse struct {
 
 func (x *GetLoadResponse) Reset() {
 	*x = GetLoadResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[35]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3241,7 +3314,7 @@ func (x *GetLoadResponse) String() string {
 func (*GetLoadResponse) ProtoMessage() {}
 
 func (x *GetLoadResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[35]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3254,7 +3327,7 @@ func (x *GetLoadResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetLoadResponse.ProtoReflect.Descriptor instead.
 func (*GetLoadResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *GetLoadResponse) GetTenants() []*TenantLoad {
@@ -3309,7 +3382,7 @@ type UnservedTasks struct {
 
 func (x *UnservedTasks) Reset() {
 	*x = UnservedTasks{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[36]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3321,7 +3394,7 @@ func (x *UnservedTasks) String() string {
 func (*UnservedTasks) ProtoMessage() {}
 
 func (x *UnservedTasks) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[36]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3334,7 +3407,7 @@ func (x *UnservedTasks) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnservedTasks.ProtoReflect.Descriptor instead.
 func (*UnservedTasks) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *UnservedTasks) GetPool() string {
@@ -3376,7 +3449,7 @@ type GetHistoryRequest struct {
 
 func (x *GetHistoryRequest) Reset() {
 	*x = GetHistoryRequest{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[37]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3388,7 +3461,7 @@ func (x *GetHistoryRequest) String() string {
 func (*GetHistoryRequest) ProtoMessage() {}
 
 func (x *GetHistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[37]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3401,7 +3474,7 @@ func (x *GetHistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetHistoryRequest.ProtoReflect.Descriptor instead.
 func (*GetHistoryRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *GetHistoryRequest) GetSpanS() uint32 {
@@ -3430,7 +3503,7 @@ type HistoryPoint struct {
 
 func (x *HistoryPoint) Reset() {
 	*x = HistoryPoint{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[38]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3442,7 +3515,7 @@ func (x *HistoryPoint) String() string {
 func (*HistoryPoint) ProtoMessage() {}
 
 func (x *HistoryPoint) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[38]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3455,7 +3528,7 @@ func (x *HistoryPoint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HistoryPoint.ProtoReflect.Descriptor instead.
 func (*HistoryPoint) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *HistoryPoint) GetAtUnixNs() int64 {
@@ -3506,7 +3579,7 @@ type PoolHistory struct {
 
 func (x *PoolHistory) Reset() {
 	*x = PoolHistory{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[39]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3518,7 +3591,7 @@ func (x *PoolHistory) String() string {
 func (*PoolHistory) ProtoMessage() {}
 
 func (x *PoolHistory) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[39]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3531,7 +3604,7 @@ func (x *PoolHistory) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PoolHistory.ProtoReflect.Descriptor instead.
 func (*PoolHistory) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *PoolHistory) GetPool() string {
@@ -3561,7 +3634,7 @@ type GetHistoryResponse struct {
 
 func (x *GetHistoryResponse) Reset() {
 	*x = GetHistoryResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[40]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3573,7 +3646,7 @@ func (x *GetHistoryResponse) String() string {
 func (*GetHistoryResponse) ProtoMessage() {}
 
 func (x *GetHistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[40]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3586,7 +3659,7 @@ func (x *GetHistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetHistoryResponse.ProtoReflect.Descriptor instead.
 func (*GetHistoryResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *GetHistoryResponse) GetPools() []*PoolHistory {
@@ -3630,7 +3703,7 @@ type ServerInfo struct {
 
 func (x *ServerInfo) Reset() {
 	*x = ServerInfo{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[41]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3642,7 +3715,7 @@ func (x *ServerInfo) String() string {
 func (*ServerInfo) ProtoMessage() {}
 
 func (x *ServerInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[41]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3655,7 +3728,7 @@ func (x *ServerInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ServerInfo.ProtoReflect.Descriptor instead.
 func (*ServerInfo) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ServerInfo) GetName() string {
@@ -3734,7 +3807,7 @@ type ListServersResponse struct {
 
 func (x *ListServersResponse) Reset() {
 	*x = ListServersResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[42]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3746,7 +3819,7 @@ func (x *ListServersResponse) String() string {
 func (*ListServersResponse) ProtoMessage() {}
 
 func (x *ListServersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[42]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3759,7 +3832,7 @@ func (x *ListServersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListServersResponse.ProtoReflect.Descriptor instead.
 func (*ListServersResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ListServersResponse) GetServers() []*ServerInfo {
@@ -3797,7 +3870,7 @@ type HeldSequence struct {
 
 func (x *HeldSequence) Reset() {
 	*x = HeldSequence{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[43]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3809,7 +3882,7 @@ func (x *HeldSequence) String() string {
 func (*HeldSequence) ProtoMessage() {}
 
 func (x *HeldSequence) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[43]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3822,7 +3895,7 @@ func (x *HeldSequence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeldSequence.ProtoReflect.Descriptor instead.
 func (*HeldSequence) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *HeldSequence) GetPool() string {
@@ -3882,7 +3955,7 @@ type ListHeldSequencesResponse struct {
 
 func (x *ListHeldSequencesResponse) Reset() {
 	*x = ListHeldSequencesResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[44]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3894,7 +3967,7 @@ func (x *ListHeldSequencesResponse) String() string {
 func (*ListHeldSequencesResponse) ProtoMessage() {}
 
 func (x *ListHeldSequencesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[44]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3907,7 +3980,7 @@ func (x *ListHeldSequencesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListHeldSequencesResponse.ProtoReflect.Descriptor instead.
 func (*ListHeldSequencesResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ListHeldSequencesResponse) GetSequences() []*HeldSequence {
@@ -3946,7 +4019,7 @@ type ReleaseSequenceRequest struct {
 
 func (x *ReleaseSequenceRequest) Reset() {
 	*x = ReleaseSequenceRequest{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[45]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3958,7 +4031,7 @@ func (x *ReleaseSequenceRequest) String() string {
 func (*ReleaseSequenceRequest) ProtoMessage() {}
 
 func (x *ReleaseSequenceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[45]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3971,7 +4044,7 @@ func (x *ReleaseSequenceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseSequenceRequest.ProtoReflect.Descriptor instead.
 func (*ReleaseSequenceRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ReleaseSequenceRequest) GetPool() string {
@@ -4006,7 +4079,7 @@ type ReleaseSequenceResponse struct {
 
 func (x *ReleaseSequenceResponse) Reset() {
 	*x = ReleaseSequenceResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[46]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4018,7 +4091,7 @@ func (x *ReleaseSequenceResponse) String() string {
 func (*ReleaseSequenceResponse) ProtoMessage() {}
 
 func (x *ReleaseSequenceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[46]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4031,7 +4104,7 @@ func (x *ReleaseSequenceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseSequenceResponse.ProtoReflect.Descriptor instead.
 func (*ReleaseSequenceResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ReleaseSequenceResponse) GetReleased() bool {
@@ -4294,11 +4367,19 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\arefused\x18\x05 \x01(\x04R\arefused\x128\n" +
 	"\frefused_rows\x18\x06 \x03(\v2\x15.cronoq.v1.RefusedRowR\vrefusedRows\"I\n" +
 	"\x14ListOutboxesResponse\x121\n" +
-	"\boutboxes\x18\x01 \x03(\v2\x15.cronoq.v1.OutboxInfoR\boutboxes\"N\n" +
+	"\boutboxes\x18\x01 \x03(\v2\x15.cronoq.v1.OutboxInfoR\boutboxes\"\x86\x01\n" +
 	"\x12RefusedRowsRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04keys\x18\x02 \x03(\tR\x04keys\x12\x10\n" +
-	"\x03all\x18\x03 \x01(\bR\x03all\"/\n" +
+	"\x03all\x18\x03 \x01(\bR\x03all\x126\n" +
+	"\bmatching\x18\x04 \x01(\v2\x1a.cronoq.v1.OutboxRowFilterR\bmatching\"\xb5\x01\n" +
+	"\x0fOutboxRowFilter\x12\x16\n" +
+	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x128\n" +
+	"\x04tags\x18\x02 \x03(\v2$.cronoq.v1.OutboxRowFilter.TagsEntryR\x04tags\x12\x17\n" +
+	"\adry_run\x18\x03 \x01(\bR\x06dryRun\x1a7\n" +
+	"\tTagsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"/\n" +
 	"\x13RefusedRowsResponse\x12\x18\n" +
 	"\achanged\x18\x01 \x01(\x04R\achanged\":\n" +
 	"\x0eGetLoadRequest\x12\x12\n" +
@@ -4446,7 +4527,7 @@ func file_cronoq_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_cronoq_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_cronoq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 50)
+var file_cronoq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 52)
 var file_cronoq_v1_admin_proto_goTypes = []any{
 	(Overlap)(0),                      // 0: cronoq.v1.Overlap
 	(Gap)(0),                          // 1: cronoq.v1.Gap
@@ -4484,34 +4565,36 @@ var file_cronoq_v1_admin_proto_goTypes = []any{
 	(*OutboxInfo)(nil),                // 33: cronoq.v1.OutboxInfo
 	(*ListOutboxesResponse)(nil),      // 34: cronoq.v1.ListOutboxesResponse
 	(*RefusedRowsRequest)(nil),        // 35: cronoq.v1.RefusedRowsRequest
-	(*RefusedRowsResponse)(nil),       // 36: cronoq.v1.RefusedRowsResponse
-	(*GetLoadRequest)(nil),            // 37: cronoq.v1.GetLoadRequest
-	(*TenantLoad)(nil),                // 38: cronoq.v1.TenantLoad
-	(*GetLoadResponse)(nil),           // 39: cronoq.v1.GetLoadResponse
-	(*UnservedTasks)(nil),             // 40: cronoq.v1.UnservedTasks
-	(*GetHistoryRequest)(nil),         // 41: cronoq.v1.GetHistoryRequest
-	(*HistoryPoint)(nil),              // 42: cronoq.v1.HistoryPoint
-	(*PoolHistory)(nil),               // 43: cronoq.v1.PoolHistory
-	(*GetHistoryResponse)(nil),        // 44: cronoq.v1.GetHistoryResponse
-	(*ServerInfo)(nil),                // 45: cronoq.v1.ServerInfo
-	(*ListServersResponse)(nil),       // 46: cronoq.v1.ListServersResponse
-	(*HeldSequence)(nil),              // 47: cronoq.v1.HeldSequence
-	(*ListHeldSequencesResponse)(nil), // 48: cronoq.v1.ListHeldSequencesResponse
-	(*ReleaseSequenceRequest)(nil),    // 49: cronoq.v1.ReleaseSequenceRequest
-	(*ReleaseSequenceResponse)(nil),   // 50: cronoq.v1.ReleaseSequenceResponse
-	nil,                               // 51: cronoq.v1.WorkerGroup.LabelsEntry
-	nil,                               // 52: cronoq.v1.WorkerInfo.LabelsEntry
-	nil,                               // 53: cronoq.v1.HistoryPoint.EndedEntry
-	(*TaskSpec)(nil),                  // 54: cronoq.v1.TaskSpec
-	(*Empty)(nil),                     // 55: cronoq.v1.Empty
+	(*OutboxRowFilter)(nil),           // 36: cronoq.v1.OutboxRowFilter
+	(*RefusedRowsResponse)(nil),       // 37: cronoq.v1.RefusedRowsResponse
+	(*GetLoadRequest)(nil),            // 38: cronoq.v1.GetLoadRequest
+	(*TenantLoad)(nil),                // 39: cronoq.v1.TenantLoad
+	(*GetLoadResponse)(nil),           // 40: cronoq.v1.GetLoadResponse
+	(*UnservedTasks)(nil),             // 41: cronoq.v1.UnservedTasks
+	(*GetHistoryRequest)(nil),         // 42: cronoq.v1.GetHistoryRequest
+	(*HistoryPoint)(nil),              // 43: cronoq.v1.HistoryPoint
+	(*PoolHistory)(nil),               // 44: cronoq.v1.PoolHistory
+	(*GetHistoryResponse)(nil),        // 45: cronoq.v1.GetHistoryResponse
+	(*ServerInfo)(nil),                // 46: cronoq.v1.ServerInfo
+	(*ListServersResponse)(nil),       // 47: cronoq.v1.ListServersResponse
+	(*HeldSequence)(nil),              // 48: cronoq.v1.HeldSequence
+	(*ListHeldSequencesResponse)(nil), // 49: cronoq.v1.ListHeldSequencesResponse
+	(*ReleaseSequenceRequest)(nil),    // 50: cronoq.v1.ReleaseSequenceRequest
+	(*ReleaseSequenceResponse)(nil),   // 51: cronoq.v1.ReleaseSequenceResponse
+	nil,                               // 52: cronoq.v1.WorkerGroup.LabelsEntry
+	nil,                               // 53: cronoq.v1.WorkerInfo.LabelsEntry
+	nil,                               // 54: cronoq.v1.OutboxRowFilter.TagsEntry
+	nil,                               // 55: cronoq.v1.HistoryPoint.EndedEntry
+	(*TaskSpec)(nil),                  // 56: cronoq.v1.TaskSpec
+	(*Empty)(nil),                     // 57: cronoq.v1.Empty
 }
 var file_cronoq_v1_admin_proto_depIdxs = []int32{
 	5,  // 0: cronoq.v1.PoolSnapshot.groups:type_name -> cronoq.v1.WorkerGroup
-	51, // 1: cronoq.v1.WorkerGroup.labels:type_name -> cronoq.v1.WorkerGroup.LabelsEntry
+	52, // 1: cronoq.v1.WorkerGroup.labels:type_name -> cronoq.v1.WorkerGroup.LabelsEntry
 	4,  // 2: cronoq.v1.SnapshotResponse.pools:type_name -> cronoq.v1.PoolSnapshot
 	6,  // 3: cronoq.v1.SnapshotResponse.totals:type_name -> cronoq.v1.Totals
 	8,  // 4: cronoq.v1.SnapshotResponse.resources:type_name -> cronoq.v1.Resource
-	54, // 5: cronoq.v1.RecurringRequest.template:type_name -> cronoq.v1.TaskSpec
+	56, // 5: cronoq.v1.RecurringRequest.template:type_name -> cronoq.v1.TaskSpec
 	0,  // 6: cronoq.v1.RecurringRequest.overlap:type_name -> cronoq.v1.Overlap
 	1,  // 7: cronoq.v1.RecurringRequest.gap:type_name -> cronoq.v1.Gap
 	2,  // 8: cronoq.v1.RecurringRequest.fold:type_name -> cronoq.v1.Fold
@@ -4521,7 +4604,7 @@ var file_cronoq_v1_admin_proto_depIdxs = []int32{
 	9,  // 12: cronoq.v1.PreviewRecurringRequest.spec:type_name -> cronoq.v1.RecurringRequest
 	4,  // 13: cronoq.v1.ListPoolsResponse.pools:type_name -> cronoq.v1.PoolSnapshot
 	8,  // 14: cronoq.v1.ListResourcesResponse.resources:type_name -> cronoq.v1.Resource
-	52, // 15: cronoq.v1.WorkerInfo.labels:type_name -> cronoq.v1.WorkerInfo.LabelsEntry
+	53, // 15: cronoq.v1.WorkerInfo.labels:type_name -> cronoq.v1.WorkerInfo.LabelsEntry
 	28, // 16: cronoq.v1.ListWorkersResponse.workers:type_name -> cronoq.v1.WorkerInfo
 	0,  // 17: cronoq.v1.RecurringInfo.overlap:type_name -> cronoq.v1.Overlap
 	1,  // 18: cronoq.v1.RecurringInfo.gap:type_name -> cronoq.v1.Gap
@@ -4530,73 +4613,75 @@ var file_cronoq_v1_admin_proto_depIdxs = []int32{
 	30, // 21: cronoq.v1.ListRecurringResponse.schedules:type_name -> cronoq.v1.RecurringInfo
 	32, // 22: cronoq.v1.OutboxInfo.refused_rows:type_name -> cronoq.v1.RefusedRow
 	33, // 23: cronoq.v1.ListOutboxesResponse.outboxes:type_name -> cronoq.v1.OutboxInfo
-	38, // 24: cronoq.v1.GetLoadResponse.tenants:type_name -> cronoq.v1.TenantLoad
-	8,  // 25: cronoq.v1.GetLoadResponse.resources:type_name -> cronoq.v1.Resource
-	40, // 26: cronoq.v1.GetLoadResponse.unserved:type_name -> cronoq.v1.UnservedTasks
-	53, // 27: cronoq.v1.HistoryPoint.ended:type_name -> cronoq.v1.HistoryPoint.EndedEntry
-	42, // 28: cronoq.v1.PoolHistory.points:type_name -> cronoq.v1.HistoryPoint
-	43, // 29: cronoq.v1.GetHistoryResponse.pools:type_name -> cronoq.v1.PoolHistory
-	45, // 30: cronoq.v1.ListServersResponse.servers:type_name -> cronoq.v1.ServerInfo
-	47, // 31: cronoq.v1.ListHeldSequencesResponse.sequences:type_name -> cronoq.v1.HeldSequence
-	55, // 32: cronoq.v1.Admin.Snapshot:input_type -> cronoq.v1.Empty
-	9,  // 33: cronoq.v1.Admin.AddRecurring:input_type -> cronoq.v1.RecurringRequest
-	9,  // 34: cronoq.v1.Admin.PutRecurring:input_type -> cronoq.v1.RecurringRequest
-	11, // 35: cronoq.v1.Admin.RemoveRecurring:input_type -> cronoq.v1.RemoveRecurringRequest
-	55, // 36: cronoq.v1.Admin.ListWorkers:input_type -> cronoq.v1.Empty
-	27, // 37: cronoq.v1.Admin.ListWorkersPage:input_type -> cronoq.v1.PageRequest
-	55, // 38: cronoq.v1.Admin.ListRecurring:input_type -> cronoq.v1.Empty
-	27, // 39: cronoq.v1.Admin.ListRecurringPage:input_type -> cronoq.v1.PageRequest
-	13, // 40: cronoq.v1.Admin.GetRecurring:input_type -> cronoq.v1.GetRecurringRequest
-	15, // 41: cronoq.v1.Admin.PauseRecurring:input_type -> cronoq.v1.PauseRecurringRequest
-	16, // 42: cronoq.v1.Admin.TriggerRecurring:input_type -> cronoq.v1.TriggerRecurringRequest
-	18, // 43: cronoq.v1.Admin.BackfillRecurring:input_type -> cronoq.v1.BackfillRecurringRequest
-	20, // 44: cronoq.v1.Admin.PreviewRecurring:input_type -> cronoq.v1.PreviewRecurringRequest
-	55, // 45: cronoq.v1.Admin.ListPools:input_type -> cronoq.v1.Empty
-	22, // 46: cronoq.v1.Admin.PausePool:input_type -> cronoq.v1.PausePoolRequest
-	23, // 47: cronoq.v1.Admin.ResumePool:input_type -> cronoq.v1.ResumePoolRequest
-	55, // 48: cronoq.v1.Admin.ListResources:input_type -> cronoq.v1.Empty
-	24, // 49: cronoq.v1.Admin.SetResource:input_type -> cronoq.v1.SetResourceRequest
-	55, // 50: cronoq.v1.Admin.ListOutboxes:input_type -> cronoq.v1.Empty
-	35, // 51: cronoq.v1.Admin.RetryOutbox:input_type -> cronoq.v1.RefusedRowsRequest
-	35, // 52: cronoq.v1.Admin.DropOutbox:input_type -> cronoq.v1.RefusedRowsRequest
-	37, // 53: cronoq.v1.Admin.GetLoad:input_type -> cronoq.v1.GetLoadRequest
-	41, // 54: cronoq.v1.Admin.GetHistory:input_type -> cronoq.v1.GetHistoryRequest
-	55, // 55: cronoq.v1.Admin.ListServers:input_type -> cronoq.v1.Empty
-	9,  // 56: cronoq.v1.Admin.SaveRecurring:input_type -> cronoq.v1.RecurringRequest
-	27, // 57: cronoq.v1.Admin.ListHeldSequences:input_type -> cronoq.v1.PageRequest
-	49, // 58: cronoq.v1.Admin.ReleaseSequence:input_type -> cronoq.v1.ReleaseSequenceRequest
-	7,  // 59: cronoq.v1.Admin.Snapshot:output_type -> cronoq.v1.SnapshotResponse
-	55, // 60: cronoq.v1.Admin.AddRecurring:output_type -> cronoq.v1.Empty
-	10, // 61: cronoq.v1.Admin.PutRecurring:output_type -> cronoq.v1.PutRecurringResponse
-	12, // 62: cronoq.v1.Admin.RemoveRecurring:output_type -> cronoq.v1.RemoveRecurringResponse
-	29, // 63: cronoq.v1.Admin.ListWorkers:output_type -> cronoq.v1.ListWorkersResponse
-	29, // 64: cronoq.v1.Admin.ListWorkersPage:output_type -> cronoq.v1.ListWorkersResponse
-	31, // 65: cronoq.v1.Admin.ListRecurring:output_type -> cronoq.v1.ListRecurringResponse
-	31, // 66: cronoq.v1.Admin.ListRecurringPage:output_type -> cronoq.v1.ListRecurringResponse
-	14, // 67: cronoq.v1.Admin.GetRecurring:output_type -> cronoq.v1.RecurringDetail
-	55, // 68: cronoq.v1.Admin.PauseRecurring:output_type -> cronoq.v1.Empty
-	17, // 69: cronoq.v1.Admin.TriggerRecurring:output_type -> cronoq.v1.TriggerRecurringResponse
-	19, // 70: cronoq.v1.Admin.BackfillRecurring:output_type -> cronoq.v1.BackfillRecurringResponse
-	21, // 71: cronoq.v1.Admin.PreviewRecurring:output_type -> cronoq.v1.PreviewRecurringResponse
-	25, // 72: cronoq.v1.Admin.ListPools:output_type -> cronoq.v1.ListPoolsResponse
-	55, // 73: cronoq.v1.Admin.PausePool:output_type -> cronoq.v1.Empty
-	55, // 74: cronoq.v1.Admin.ResumePool:output_type -> cronoq.v1.Empty
-	26, // 75: cronoq.v1.Admin.ListResources:output_type -> cronoq.v1.ListResourcesResponse
-	8,  // 76: cronoq.v1.Admin.SetResource:output_type -> cronoq.v1.Resource
-	34, // 77: cronoq.v1.Admin.ListOutboxes:output_type -> cronoq.v1.ListOutboxesResponse
-	36, // 78: cronoq.v1.Admin.RetryOutbox:output_type -> cronoq.v1.RefusedRowsResponse
-	36, // 79: cronoq.v1.Admin.DropOutbox:output_type -> cronoq.v1.RefusedRowsResponse
-	39, // 80: cronoq.v1.Admin.GetLoad:output_type -> cronoq.v1.GetLoadResponse
-	44, // 81: cronoq.v1.Admin.GetHistory:output_type -> cronoq.v1.GetHistoryResponse
-	46, // 82: cronoq.v1.Admin.ListServers:output_type -> cronoq.v1.ListServersResponse
-	10, // 83: cronoq.v1.Admin.SaveRecurring:output_type -> cronoq.v1.PutRecurringResponse
-	48, // 84: cronoq.v1.Admin.ListHeldSequences:output_type -> cronoq.v1.ListHeldSequencesResponse
-	50, // 85: cronoq.v1.Admin.ReleaseSequence:output_type -> cronoq.v1.ReleaseSequenceResponse
-	59, // [59:86] is the sub-list for method output_type
-	32, // [32:59] is the sub-list for method input_type
-	32, // [32:32] is the sub-list for extension type_name
-	32, // [32:32] is the sub-list for extension extendee
-	0,  // [0:32] is the sub-list for field type_name
+	36, // 24: cronoq.v1.RefusedRowsRequest.matching:type_name -> cronoq.v1.OutboxRowFilter
+	54, // 25: cronoq.v1.OutboxRowFilter.tags:type_name -> cronoq.v1.OutboxRowFilter.TagsEntry
+	39, // 26: cronoq.v1.GetLoadResponse.tenants:type_name -> cronoq.v1.TenantLoad
+	8,  // 27: cronoq.v1.GetLoadResponse.resources:type_name -> cronoq.v1.Resource
+	41, // 28: cronoq.v1.GetLoadResponse.unserved:type_name -> cronoq.v1.UnservedTasks
+	55, // 29: cronoq.v1.HistoryPoint.ended:type_name -> cronoq.v1.HistoryPoint.EndedEntry
+	43, // 30: cronoq.v1.PoolHistory.points:type_name -> cronoq.v1.HistoryPoint
+	44, // 31: cronoq.v1.GetHistoryResponse.pools:type_name -> cronoq.v1.PoolHistory
+	46, // 32: cronoq.v1.ListServersResponse.servers:type_name -> cronoq.v1.ServerInfo
+	48, // 33: cronoq.v1.ListHeldSequencesResponse.sequences:type_name -> cronoq.v1.HeldSequence
+	57, // 34: cronoq.v1.Admin.Snapshot:input_type -> cronoq.v1.Empty
+	9,  // 35: cronoq.v1.Admin.AddRecurring:input_type -> cronoq.v1.RecurringRequest
+	9,  // 36: cronoq.v1.Admin.PutRecurring:input_type -> cronoq.v1.RecurringRequest
+	11, // 37: cronoq.v1.Admin.RemoveRecurring:input_type -> cronoq.v1.RemoveRecurringRequest
+	57, // 38: cronoq.v1.Admin.ListWorkers:input_type -> cronoq.v1.Empty
+	27, // 39: cronoq.v1.Admin.ListWorkersPage:input_type -> cronoq.v1.PageRequest
+	57, // 40: cronoq.v1.Admin.ListRecurring:input_type -> cronoq.v1.Empty
+	27, // 41: cronoq.v1.Admin.ListRecurringPage:input_type -> cronoq.v1.PageRequest
+	13, // 42: cronoq.v1.Admin.GetRecurring:input_type -> cronoq.v1.GetRecurringRequest
+	15, // 43: cronoq.v1.Admin.PauseRecurring:input_type -> cronoq.v1.PauseRecurringRequest
+	16, // 44: cronoq.v1.Admin.TriggerRecurring:input_type -> cronoq.v1.TriggerRecurringRequest
+	18, // 45: cronoq.v1.Admin.BackfillRecurring:input_type -> cronoq.v1.BackfillRecurringRequest
+	20, // 46: cronoq.v1.Admin.PreviewRecurring:input_type -> cronoq.v1.PreviewRecurringRequest
+	57, // 47: cronoq.v1.Admin.ListPools:input_type -> cronoq.v1.Empty
+	22, // 48: cronoq.v1.Admin.PausePool:input_type -> cronoq.v1.PausePoolRequest
+	23, // 49: cronoq.v1.Admin.ResumePool:input_type -> cronoq.v1.ResumePoolRequest
+	57, // 50: cronoq.v1.Admin.ListResources:input_type -> cronoq.v1.Empty
+	24, // 51: cronoq.v1.Admin.SetResource:input_type -> cronoq.v1.SetResourceRequest
+	57, // 52: cronoq.v1.Admin.ListOutboxes:input_type -> cronoq.v1.Empty
+	35, // 53: cronoq.v1.Admin.RetryOutbox:input_type -> cronoq.v1.RefusedRowsRequest
+	35, // 54: cronoq.v1.Admin.DropOutbox:input_type -> cronoq.v1.RefusedRowsRequest
+	38, // 55: cronoq.v1.Admin.GetLoad:input_type -> cronoq.v1.GetLoadRequest
+	42, // 56: cronoq.v1.Admin.GetHistory:input_type -> cronoq.v1.GetHistoryRequest
+	57, // 57: cronoq.v1.Admin.ListServers:input_type -> cronoq.v1.Empty
+	9,  // 58: cronoq.v1.Admin.SaveRecurring:input_type -> cronoq.v1.RecurringRequest
+	27, // 59: cronoq.v1.Admin.ListHeldSequences:input_type -> cronoq.v1.PageRequest
+	50, // 60: cronoq.v1.Admin.ReleaseSequence:input_type -> cronoq.v1.ReleaseSequenceRequest
+	7,  // 61: cronoq.v1.Admin.Snapshot:output_type -> cronoq.v1.SnapshotResponse
+	57, // 62: cronoq.v1.Admin.AddRecurring:output_type -> cronoq.v1.Empty
+	10, // 63: cronoq.v1.Admin.PutRecurring:output_type -> cronoq.v1.PutRecurringResponse
+	12, // 64: cronoq.v1.Admin.RemoveRecurring:output_type -> cronoq.v1.RemoveRecurringResponse
+	29, // 65: cronoq.v1.Admin.ListWorkers:output_type -> cronoq.v1.ListWorkersResponse
+	29, // 66: cronoq.v1.Admin.ListWorkersPage:output_type -> cronoq.v1.ListWorkersResponse
+	31, // 67: cronoq.v1.Admin.ListRecurring:output_type -> cronoq.v1.ListRecurringResponse
+	31, // 68: cronoq.v1.Admin.ListRecurringPage:output_type -> cronoq.v1.ListRecurringResponse
+	14, // 69: cronoq.v1.Admin.GetRecurring:output_type -> cronoq.v1.RecurringDetail
+	57, // 70: cronoq.v1.Admin.PauseRecurring:output_type -> cronoq.v1.Empty
+	17, // 71: cronoq.v1.Admin.TriggerRecurring:output_type -> cronoq.v1.TriggerRecurringResponse
+	19, // 72: cronoq.v1.Admin.BackfillRecurring:output_type -> cronoq.v1.BackfillRecurringResponse
+	21, // 73: cronoq.v1.Admin.PreviewRecurring:output_type -> cronoq.v1.PreviewRecurringResponse
+	25, // 74: cronoq.v1.Admin.ListPools:output_type -> cronoq.v1.ListPoolsResponse
+	57, // 75: cronoq.v1.Admin.PausePool:output_type -> cronoq.v1.Empty
+	57, // 76: cronoq.v1.Admin.ResumePool:output_type -> cronoq.v1.Empty
+	26, // 77: cronoq.v1.Admin.ListResources:output_type -> cronoq.v1.ListResourcesResponse
+	8,  // 78: cronoq.v1.Admin.SetResource:output_type -> cronoq.v1.Resource
+	34, // 79: cronoq.v1.Admin.ListOutboxes:output_type -> cronoq.v1.ListOutboxesResponse
+	37, // 80: cronoq.v1.Admin.RetryOutbox:output_type -> cronoq.v1.RefusedRowsResponse
+	37, // 81: cronoq.v1.Admin.DropOutbox:output_type -> cronoq.v1.RefusedRowsResponse
+	40, // 82: cronoq.v1.Admin.GetLoad:output_type -> cronoq.v1.GetLoadResponse
+	45, // 83: cronoq.v1.Admin.GetHistory:output_type -> cronoq.v1.GetHistoryResponse
+	47, // 84: cronoq.v1.Admin.ListServers:output_type -> cronoq.v1.ListServersResponse
+	10, // 85: cronoq.v1.Admin.SaveRecurring:output_type -> cronoq.v1.PutRecurringResponse
+	49, // 86: cronoq.v1.Admin.ListHeldSequences:output_type -> cronoq.v1.ListHeldSequencesResponse
+	51, // 87: cronoq.v1.Admin.ReleaseSequence:output_type -> cronoq.v1.ReleaseSequenceResponse
+	61, // [61:88] is the sub-list for method output_type
+	34, // [34:61] is the sub-list for method input_type
+	34, // [34:34] is the sub-list for extension type_name
+	34, // [34:34] is the sub-list for extension extendee
+	0,  // [0:34] is the sub-list for field type_name
 }
 
 func init() { file_cronoq_v1_admin_proto_init() }
@@ -4624,7 +4709,7 @@ func file_cronoq_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cronoq_v1_admin_proto_rawDesc), len(file_cronoq_v1_admin_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   50,
+			NumMessages:   52,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -102,7 +102,7 @@ type AdminClient interface {
 	ListOutboxes(ctx context.Context, in *Empty, opts ...grpc.CallOption) (*ListOutboxesResponse, error)
 	// Requeues the refused rows of an outbox.
 	RetryOutbox(ctx context.Context, in *RefusedRowsRequest, opts ...grpc.CallOption) (*RefusedRowsResponse, error)
-	// Deletes refused rows of an outbox.
+	// Deletes refused rows of an outbox, or all rows of one customer.
 	DropOutbox(ctx context.Context, in *RefusedRowsRequest, opts ...grpc.CallOption) (*RefusedRowsResponse, error)
 	// Shows the busiest tenants and resource values, and the kinds in use.
 	GetLoad(ctx context.Context, in *GetLoadRequest, opts ...grpc.CallOption) (*GetLoadResponse, error)
@@ -444,7 +444,7 @@ type AdminServer interface {
 	ListOutboxes(context.Context, *Empty) (*ListOutboxesResponse, error)
 	// Requeues the refused rows of an outbox.
 	RetryOutbox(context.Context, *RefusedRowsRequest) (*RefusedRowsResponse, error)
-	// Deletes refused rows of an outbox.
+	// Deletes refused rows of an outbox, or all rows of one customer.
 	DropOutbox(context.Context, *RefusedRowsRequest) (*RefusedRowsResponse, error)
 	// Shows the busiest tenants and resource values, and the kinds in use.
 	GetLoad(context.Context, *GetLoadRequest) (*GetLoadResponse, error)

@@ -746,6 +746,25 @@ class Client:
         """Deletes an outbox's refused rows with these keys (None = all); returns how many."""
         return self._thread.run(self._client.drop_outbox(name, keys, call_deadline=call_deadline))
 
+    def erase_outbox_rows(
+        self,
+        name: str,
+        *,
+        tenant: str = "",
+        tags: Mapping[str, str] | None = None,
+        dry_run: bool = False,
+        call_deadline: Seconds | None = None,
+    ) -> int:
+        """Deletes an outbox's waiting and refused rows with this tenant and these tags.
+
+        Returns how many there were; `dry_run` only counts them.
+        """
+        return self._thread.run(
+            self._client.erase_outbox_rows(
+                name, tenant=tenant, tags=tags, dry_run=dry_run, call_deadline=call_deadline
+            )
+        )
+
     def failures(
         self, wanted: TaskFilter | None = None, *, call_deadline: Seconds | None = None
     ) -> Gathered[FailureGroup]:

@@ -1564,7 +1564,7 @@ pub struct ListOutboxesResponse {
     pub outboxes: ::prost::alloc::vec::Vec<OutboxInfo>,
 }
 /// Names refused rows of an outbox, by either `keys` or `all`.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RefusedRowsRequest {
     /// Name of the outbox.
     #[prost(string, tag="1")]
@@ -1575,6 +1575,22 @@ pub struct RefusedRowsRequest {
     /// Every refused row.
     #[prost(bool, tag="3")]
     pub all: bool,
+    /// DropOutbox only, instead of keys and all: the rows that match, also those that still wait.
+    #[prost(message, optional, tag="4")]
+    pub matching: ::core::option::Option<OutboxRowFilter>,
+}
+/// Selects the outbox rows of one customer; a tenant or a tag is required.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct OutboxRowFilter {
+    /// The tenant that their tasks would get. Empty: any.
+    #[prost(string, tag="1")]
+    pub tenant: ::prost::alloc::string::String,
+    /// All of these tags, with these values. Empty: no condition.
+    #[prost(map="string, string", tag="2")]
+    pub tags: ::std::collections::HashMap<::prost::alloc::string::String, ::prost::alloc::string::String>,
+    /// Whether to count only and delete nothing.
+    #[prost(bool, tag="3")]
+    pub dry_run: bool,
 }
 /// What was done to refused rows.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -320,7 +320,7 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def DropOutbox(self, request, context):
-        """Deletes refused rows of an outbox.
+        """Deletes refused rows of an outbox, or all rows of one customer.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -1169,6 +1169,26 @@ class Client:
         )
         return answer.changed
 
+    async def erase_outbox_rows(
+        self,
+        name: str,
+        *,
+        tenant: str = "",
+        tags: Mapping[str, str] | None = None,
+        dry_run: bool = False,
+        call_deadline: Seconds | None = None,
+    ) -> int:
+        """Deletes an outbox's waiting and refused rows with this tenant and these tags.
+
+        Returns how many there were; `dry_run` only counts them.
+        """
+        matching = admin_pb2.OutboxRowFilter(tenant=tenant, tags=tags, dry_run=dry_run)
+        request = admin_pb2.RefusedRowsRequest(name=name, matching=matching)
+        answer = await self._caller.call(
+            _admin.DROP_OUTBOX, request, idempotent=True, ends_at=self._ends_at(call_deadline)
+        )
+        return answer.changed
+
     async def failures(
         self, wanted: TaskFilter | None = None, *, call_deadline: Seconds | None = None
     ) -> Gathered[FailureGroup]:

@@ -64,7 +64,7 @@ class AdminStub:
     RetryOutbox: _aio.UnaryUnaryMultiCallable[_admin_pb2.RefusedRowsRequest, _admin_pb2.RefusedRowsResponse]
     """Requeues the refused rows of an outbox."""
     DropOutbox: _aio.UnaryUnaryMultiCallable[_admin_pb2.RefusedRowsRequest, _admin_pb2.RefusedRowsResponse]
-    """Deletes refused rows of an outbox."""
+    """Deletes refused rows of an outbox, or all rows of one customer."""
     GetLoad: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetLoadRequest, _admin_pb2.GetLoadResponse]
     """Shows the busiest tenants and resource values, and the kinds in use."""
     GetHistory: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetHistoryRequest, _admin_pb2.GetHistoryResponse]
@@ -230,7 +230,7 @@ class AdminServicer:
         request: _admin_pb2.RefusedRowsRequest,
         context: _aio.ServicerContext[_admin_pb2.RefusedRowsRequest, _admin_pb2.RefusedRowsResponse],
     ) -> _abc.Awaitable[_admin_pb2.RefusedRowsResponse]:
-        """Deletes refused rows of an outbox."""
+        """Deletes refused rows of an outbox, or all rows of one customer."""
 
     def GetLoad(
         self,

@@ -8,7 +8,7 @@ changes session settings while it looks them up.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from operator import itemgetter
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
@@ -106,6 +106,12 @@ _DROP: Final = "DELETE FROM cronoq_outbox.refused WHERE $1::text[] IS NULL OR ke
 _RETRY: Final = f"""
 WITH moved AS ({_DROP} RETURNING tx, id, at, pool, key, tenant, task)
 INSERT INTO cronoq_outbox.tasks SELECT * FROM moved
+"""
+_OF_CUSTOMER: Final = """
+($1 = '' OR tenant = $1 OR tenant = '' AND $1 = $2) AND NOT EXISTS (
+  SELECT FROM unnest($3::text[], $4::text[]) tag (name, value)
+  WHERE task::json -> 'tags' ->> name IS DISTINCT FROM value
+)
 """
 # SQL_ASCII and several Windows encodings accept bytes that have no UTF-8 form, and every query that
 # returns them fails. Such rows are refused, with those bytes escaped in the columns that are shown.
@@ -273,6 +279,24 @@ class Database:
     async def drop_refused(self, keys: Sequence[str] | None) -> int:
         """Deletes refused rows (None = all); returns how many."""
         return await self._change(_DROP, keys and await self._storable(keys))
+
+    async def erase(
+        self, tenant: str, default_tenant: str, tags: Mapping[str, str], *, dry_run: bool
+    ) -> int:
+        """Deletes or counts the waiting and refused rows with these tags, and this tenant."""
+        texts = [tenant, *tags, *tags.values()]
+        if await self._storable(texts) != texts:
+            return 0
+        part = "SELECT FROM {} WHERE {}" if dry_run else "DELETE FROM {} WHERE {} RETURNING id"
+        waiting, refused = (
+            part.format(f"cronoq_outbox.{table}", _OF_CUSTOMER) for table in ("tasks", "refused")
+        )
+        query = (
+            f"WITH w AS ({waiting}), r AS ({refused}) "
+            "SELECT (SELECT count(*) FROM w) + (SELECT count(*) FROM r)"
+        )
+        [(count,)] = await self._fetch(query, tenant, default_tenant, [*tags], [*tags.values()])
+        return int(count)
 
     async def _storable(self, keys: Collection[str]) -> list[str]:
         """The keys that the database's encoding can hold; any other would fail the whole query."""

@@ -603,6 +603,23 @@ export interface RefusedRowsRequest {
   keys: string[];
   /** Every refused row. */
   all: boolean;
+  /** DropOutbox only, instead of keys and all: the rows that match, also those that still wait. */
+  matching: OutboxRowFilter | undefined;
+}
+
+/** Selects the outbox rows of one customer; a tenant or a tag is required. */
+export interface OutboxRowFilter {
+  /** The tenant that their tasks would get. Empty: any. */
+  tenant: string;
+  /** All of these tags, with these values. Empty: no condition. */
+  tags: Map<string, string>;
+  /** Whether to count only and delete nothing. */
+  dryRun: boolean;
+}
+
+export interface OutboxRowFilter_TagsEntry {
+  key: string;
+  value: string;
 }
 
 /** What was done to refused rows. */
@@ -4592,7 +4609,7 @@ export const ListOutboxesResponse: MessageFns<ListOutboxesResponse> = {
 };
 
 function createBaseRefusedRowsRequest(): RefusedRowsRequest {
-  return { name: "", keys: [], all: false };
+  return { name: "", keys: [], all: false, matching: undefined };
 }
 
 export const RefusedRowsRequest: MessageFns<RefusedRowsRequest> = {
@@ -4605,6 +4622,9 @@ export const RefusedRowsRequest: MessageFns<RefusedRowsRequest> = {
     }
     if (message.all !== false) {
       writer.uint32(24).bool(message.all);
+    }
+    if (message.matching !== undefined) {
+      OutboxRowFilter.encode(message.matching, writer.uint32(34).fork()).join();
     }
     return writer;
   },
@@ -4646,6 +4666,14 @@ export const RefusedRowsRequest: MessageFns<RefusedRowsRequest> = {
             message.all = reader.bool();
             continue;
           }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.matching = OutboxRowFilter.decode(reader, reader.uint32());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -4666,6 +4694,166 @@ export const RefusedRowsRequest: MessageFns<RefusedRowsRequest> = {
     message.name = object.name ?? "";
     message.keys = object.keys?.map((e) => e) || [];
     message.all = object.all ?? false;
+    message.matching = (object.matching !== undefined && object.matching !== null)
+      ? OutboxRowFilter.fromPartial(object.matching)
+      : undefined;
+    return message;
+  },
+};
+
+function createBaseOutboxRowFilter(): OutboxRowFilter {
+  return { tenant: "", tags: new Map(), dryRun: false };
+}
+
+export const OutboxRowFilter: MessageFns<OutboxRowFilter> = {
+  encode(message: OutboxRowFilter, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.tenant !== "") {
+      writer.uint32(10).string(message.tenant);
+    }
+    message.tags.forEach((value, key) => {
+      OutboxRowFilter_TagsEntry.encode({ key: key as any, value }, writer.uint32(18).fork()).join();
+    });
+    if (message.dryRun !== false) {
+      writer.uint32(24).bool(message.dryRun);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): OutboxRowFilter {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseOutboxRowFilter();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.tenant = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            const entry2 = OutboxRowFilter_TagsEntry.decode(reader, reader.uint32());
+            if (entry2.value !== undefined) {
+              message.tags.set(entry2.key, entry2.value);
+            }
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.dryRun = reader.bool();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<OutboxRowFilter>): OutboxRowFilter {
+    return OutboxRowFilter.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<OutboxRowFilter>): OutboxRowFilter {
+    const message = createBaseOutboxRowFilter();
+    message.tenant = object.tenant ?? "";
+    message.tags = (() => {
+      const m = new Map();
+      (object.tags as Map<string, string> ?? new Map()).forEach((value, key) => {
+        if (value !== undefined) {
+          m.set(key, globalThis.String(value));
+        }
+      });
+      return m;
+    })();
+    message.dryRun = object.dryRun ?? false;
+    return message;
+  },
+};
+
+function createBaseOutboxRowFilter_TagsEntry(): OutboxRowFilter_TagsEntry {
+  return { key: "", value: "" };
+}
+
+export const OutboxRowFilter_TagsEntry: MessageFns<OutboxRowFilter_TagsEntry> = {
+  encode(message: OutboxRowFilter_TagsEntry, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.key !== "") {
+      writer.uint32(10).string(message.key);
+    }
+    if (message.value !== "") {
+      writer.uint32(18).string(message.value);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): OutboxRowFilter_TagsEntry {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseOutboxRowFilter_TagsEntry();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.key = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.value = reader.string();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<OutboxRowFilter_TagsEntry>): OutboxRowFilter_TagsEntry {
+    return OutboxRowFilter_TagsEntry.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<OutboxRowFilter_TagsEntry>): OutboxRowFilter_TagsEntry {
+    const message = createBaseOutboxRowFilter_TagsEntry();
+    message.key = object.key ?? "";
+    message.value = object.value ?? "";
     return message;
   },
 };
@@ -6321,7 +6509,7 @@ export const AdminService = {
     responseSerialize: (value: RefusedRowsResponse): Buffer => Buffer.from(RefusedRowsResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): RefusedRowsResponse => RefusedRowsResponse.decode(value),
   },
-  /** Deletes refused rows of an outbox. */
+  /** Deletes refused rows of an outbox, or all rows of one customer. */
   dropOutbox: {
     path: "/cronoq.v1.Admin/DropOutbox" as const,
     requestStream: false as const,
@@ -6444,7 +6632,7 @@ export interface AdminServer extends UntypedServiceImplementation {
   listOutboxes: handleUnaryCall<Empty, ListOutboxesResponse>;
   /** Requeues the refused rows of an outbox. */
   retryOutbox: handleUnaryCall<RefusedRowsRequest, RefusedRowsResponse>;
-  /** Deletes refused rows of an outbox. */
+  /** Deletes refused rows of an outbox, or all rows of one customer. */
   dropOutbox: handleUnaryCall<RefusedRowsRequest, RefusedRowsResponse>;
   /** Shows the busiest tenants and resource values, and the kinds in use. */
   getLoad: handleUnaryCall<GetLoadRequest, GetLoadResponse>;
@@ -6784,7 +6972,7 @@ export interface AdminClient extends Client {
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: RefusedRowsResponse) => void,
   ): ClientUnaryCall;
-  /** Deletes refused rows of an outbox. */
+  /** Deletes refused rows of an outbox, or all rows of one customer. */
   dropOutbox(
     request: RefusedRowsRequest,
     callback: (error: ServiceError | null, response: RefusedRowsResponse) => void,

@@ -326,7 +326,14 @@ async def _drop_outbox_rows(call: HttpCall) -> Response:
 
 def _refused_rows(call: HttpCall) -> admin_pb2.RefusedRowsRequest:
     rows = call.body(RefusedRows)
-    return admin_pb2.RefusedRowsRequest(name=_name(call), keys=rows.keys, all=rows.all)
+    request = admin_pb2.RefusedRowsRequest(name=_name(call), keys=rows.keys, all=rows.all)
+    if (wanted := rows.matching) is not None:
+        request.matching.CopyFrom(
+            admin_pb2.OutboxRowFilter(
+                tenant=wanted.tenant, tags=wanted.tags, dry_run=wanted.dry_run
+            )
+        )
+    return request
 
 
 async def _page(

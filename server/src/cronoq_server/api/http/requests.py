@@ -248,11 +248,22 @@ class ResourceSize(Request, kw_only=True):
     restore: Annotated[bool, Meta(description="Back to the configured size instead.")] = False
 
 
+class OutboxRowFilter(Request, kw_only=True):
+    """The outbox rows of one customer; a tenant or a tag is required."""
+
+    tenant: Annotated[str, Meta(description="The tenant that their tasks would get.")] = ""
+    tags: Annotated[dict[str, str], Meta(description="All of these.")] = {}
+    dry_run: Annotated[bool, Meta(description="Only count.")] = False
+
+
 class RefusedRows(Request, kw_only=True):
-    """Refused rows of an outbox: either `keys` or `all`."""
+    """Refused rows of an outbox: either `keys` or `all`. A drop takes `matching` instead."""
 
     keys: Annotated[list[str], Meta(description="The rows with these keys.")] = []
     all: Annotated[bool, Meta(description="Every refused row.")] = False
+    matching: Annotated[
+        OutboxRowFilter | None, Meta(description="The rows that match, also those that wait.")
+    ] = None
 
 
 # Queries

@@ -12,6 +12,7 @@ from cronoq_server.api.access.auth import Operation
 from cronoq_server.api.call_context import caller
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.messages import validators
+from cronoq_server.api.messages.read import NAMES_MAX
 from cronoq_server.engine import SECOND, ErrorReason, Refusal
 from cronoq_server.outbox.database import Database, OutboxError
 from cronoq_server.outbox.registry import Outbox, Outboxes
@@ -59,12 +60,14 @@ class OutboxCalls:
         """Puts refused rows back, or deletes them."""
         self._engine.leader()
         name = validators.name(request.name, "name")
+        if request.HasField("matching"):
+            if request.all or request.keys or action != "drop":
+                raise validators.invalid("matching", "is only for dropping, without keys and all")
+            return await self._erase(self._named(name), request.matching)
         if request.all == bool(request.keys):
             raise validators.invalid("keys", "give either keys or all")
         keys = [validators.key(key, "keys", KEY_MAX) for key in request.keys] or None
-        outbox = self._outboxes.running.get(name)
-        if outbox is None:
-            raise validators.invalid("name", f"there is no outbox {name!r}")
+        outbox = self._named(name)
         try:
             async with self._lock:
                 with self._connect(outbox) as database:
@@ -75,6 +78,33 @@ class OutboxCalls:
         outbox.relay.wake()
         audit.record(caller(), Operation.OUTBOXES, outbox=name, action=action, changed=changed)
         return admin_pb2.RefusedRowsResponse(changed=changed)
+
+    async def _erase(
+        self, outbox: Outbox, wanted: admin_pb2.OutboxRowFilter
+    ) -> admin_pb2.RefusedRowsResponse:
+        """Deletes between two batches of the relay, so that no deleted row is admitted later."""
+        tenant = wanted.tenant and validators.name(wanted.tenant, "matching.tenant")
+        tags = dict(validators.pairs(wanted.tags, "matching.tags", NAMES_MAX))
+        if not (tenant or tags):
+            raise validators.invalid("matching", "needs a tenant or a tag")
+        name, default_tenant = outbox.config.name, outbox.config.tenant or ""
+        try:
+            async with self._lock, outbox.relay.batch_lock:
+                with self._connect(outbox) as database:
+                    count = await database.erase(
+                        tenant, default_tenant, tags, dry_run=wanted.dry_run
+                    )
+        except OutboxError as error:
+            raise Refused(unreachable(name, error)) from error
+        if count and not wanted.dry_run:
+            audit.record(caller(), Operation.OUTBOXES, outbox=name, action="erase", changed=count)
+        return admin_pb2.RefusedRowsResponse(changed=count)
+
+    def _named(self, name: str) -> Outbox:
+        outbox = self._outboxes.running.get(name)
+        if outbox is None:
+            raise validators.invalid("name", f"there is no outbox {name!r}")
+        return outbox
 
     def _connect(self, outbox: Outbox) -> closing[Database]:
         return closing(Database(outbox.config.database(), self._engine.limits.request_timeout_s))

@@ -1,0 +1,244 @@
+"""The command `erase`: removes everything that belongs to a tenant or has some tags.
+
+It keeps no state, so it can be run again after any interruption. That is why subtasks, which are
+found through their starters, are deleted first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Annotated, NamedTuple
+
+import typer
+
+from cronoq.client import Client
+from cronoq.errors import (
+    CronoqError,
+    NotFoundError,
+    NotTerminalError,
+    PermissionDeniedError,
+)
+from cronoq.spec import TaskFilter
+
+from .changes import Yes
+from .inputs import pairs
+from .root import FAILED, WRONG, app, session
+
+ROUNDS_MAX = 10
+CALLS_AT_ONCE = 100
+LEFT_SHOWN = 50
+
+
+@app.command()
+def erase(
+    context: typer.Context,
+    tenant: Annotated[list[str] | None, typer.Option(help="Everything of this tenant.")] = None,
+    tag: Annotated[
+        list[str] | None, typer.Option(metavar="NAME=VALUE", help="Everything with all of these.")
+    ] = None,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only count.")] = False,
+    yes: Yes = False,
+) -> None:
+    """Erase a customer: cancel and delete tasks with their subtasks, schedules and outbox rows."""
+    tags = pairs(tag, "--tag")
+    # An unset shell variable must not widen the erasure.
+    if not (tenant or tags) or len(tenant or ()) > 1 or "" in (*(tenant or ()), *tags.values()):
+        raise typer.BadParameter("give one --tenant, or --tag, or both; no value may be empty")
+    here = session(context)
+    output, customer = here.output, Customer(tenant[0] if tenant else "", tags)
+
+    def run(work: Callable[[Erasure], Awaitable[Report]]) -> Report:
+        return here.run(lambda client: work(Erasure(client, customer)))
+
+    if dry_run or not yes:
+        report = run(Erasure.count)
+        if not dry_run:
+            found = f"found {_in_words(report.counts)}"
+            if not sys.stdin.isatty():
+                output.error(f"{found}; pass --yes to continue")
+                raise typer.Exit(WRONG)
+            typer.confirm(f"{found}. Erase them?", abort=True, err=True)
+    if not dry_run:
+        report = run(Erasure.erase)
+    if output.as_json:
+        output.value({**report.counts, "left": report.left})
+    else:
+        output.say(f"{'found' if dry_run else 'erased'} {_in_words(report.counts)}")
+        for line in report.left[:LEFT_SHOWN]:
+            output.say(f"left: {line}")
+        if len(report.left) > LEFT_SHOWN:
+            output.say(f"left: {len(report.left) - LEFT_SHOWN} more; --json lists all")
+    if report.left:
+        raise typer.Exit(FAILED)
+
+
+def _in_words(counts: Mapping[str, int]) -> str:
+    return (
+        f"tasks: {counts['tasks']} ({counts['live']} live), schedules: {counts['schedules']}, "
+        f"outbox rows: {counts['outbox_rows']}"
+    )
+
+
+class Customer(NamedTuple):
+    """What is erased: all that has these tags and, unless it is empty, this tenant."""
+
+    tenant: str
+    tags: Mapping[str, str]
+
+    def owns(self, tenant: str, tags: Mapping[str, str]) -> bool:
+        """Whether a task with this tenant and these tags matches."""
+        return self.tenant in ("", tenant) and self.tags.items() <= tags.items()
+
+
+class Report(NamedTuple):
+    """How much was found or erased, and a line for everything that stays or was not searched."""
+
+    counts: Counter[str]
+    left: list[str]
+
+
+class _Task(NamedTuple):
+    starter: int
+    is_live: bool
+
+
+class Erasure:
+    """One run against one deployment."""
+
+    def __init__(self, client: Client, customer: Customer) -> None:
+        self._client = client
+        self._customer = customer
+        self._counts = Counter(tasks=0, live=0, schedules=0, outbox_rows=0)
+        self._left: dict[str, str] = {}  # of the current round, by what is left
+
+    async def count(self) -> Report:
+        """Changes nothing."""
+        await self._schedules(dry_run=True)
+        await self._outbox_rows(dry_run=True)
+        tasks = await self._find_tasks()
+        self._counts.update(tasks=len(tasks), live=sum(task.is_live for task in tasks.values()))
+        return self._report()
+
+    async def erase(self) -> Report:
+        """Repeats until a round changes nothing: sources of new tasks first, then the tasks."""
+        starters: set[int] = set()
+        for _ in range(ROUNDS_MAX):
+            before = self._counts.total()
+            self._left.clear()
+            await self._schedules(dry_run=False)
+            await self._outbox_rows(dry_run=False)
+            tasks = await self._find_tasks()
+            if live := [task_id for task_id in sorted(tasks) if tasks[task_id].is_live]:
+                await _for_each(self._cancel, live)
+                tasks = await self._find_tasks()  # they may have started subtasks meanwhile
+            starters |= {task.starter for task in tasks.values()} - tasks.keys() - {0}
+            await self._delete_all(tasks)
+            if self._counts.total() == before:
+                break
+        else:
+            self._left["new tasks"] = "they keep arriving; stop whatever submits them"
+        await _for_each(self._name_starter, sorted(starters))
+        return self._report()
+
+    def _report(self) -> Report:
+        return Report(self._counts, [f"{what}: {why}" for what, why in self._left.items()])
+
+    def _note_shards(self, names: Sequence[str]) -> None:
+        self._left.update({f"shard {name}": "it does not answer" for name in names})
+
+    async def _schedules(self, *, dry_run: bool) -> None:
+        client = self._client
+        try:
+            schedules = await client.schedules()
+            self._note_shards(schedules.unavailable_shards)
+            for one in schedules:
+                if one.quarantined:
+                    self._left[f"schedule {one.name}"] = "it is damaged, so its owner is unknown"
+                    continue
+                with suppress(NotFoundError):
+                    template = (await client.schedule(one.name, pool=one.pool)).spec.template
+                    if self._customer.owns(template.tenant or "", template.tags or {}):
+                        is_found = dry_run or await client.remove_schedule(one.name, pool=one.pool)
+                        self._counts["schedules"] += is_found
+        except PermissionDeniedError as error:
+            self._left["schedules"] = str(error)
+
+    async def _outbox_rows(self, *, dry_run: bool) -> None:
+        try:
+            outboxes = await self._client.outboxes()
+        except PermissionDeniedError as error:
+            self._left["outboxes"] = str(error)
+            return
+        tenant, tags = self._customer
+        for outbox in outboxes:
+            try:
+                self._counts["outbox_rows"] += await self._client.erase_outbox_rows(
+                    outbox.name, tenant=tenant, tags=tags, dry_run=dry_run
+                )
+            except CronoqError as error:
+                self._left[f"outbox {outbox.name}"] = str(error)
+
+    async def _find_tasks(self) -> dict[int, _Task]:
+        """The tasks that match, and their subtasks at any depth, which inherit no tags."""
+        tenant, tags = self._customer
+        found: dict[int, _Task] = {}
+        first_starter = 0
+        pages = self._client.list(TaskFilter(tenants=[tenant] if tenant else [], tags=tags))
+        async for task in pages:
+            found[task.id] = _Task(task.starter or 0, not task.status.is_terminal)
+            if task.journal and not first_starter:
+                first_starter = task.id
+        self._note_shards(sorted(pages.unavailable_shards))
+        if first_starter:
+            # One pass finds all: a subtask has a higher id than its starter.
+            pages = self._client.list(after=first_starter)
+            async for task in pages:
+                if task.starter and task.starter in found:
+                    found[task.id] = _Task(task.starter, not task.status.is_terminal)
+            self._note_shards(sorted(pages.unavailable_shards))
+        return found
+
+    async def _cancel(self, task_id: int) -> None:
+        with suppress(NotFoundError):
+            await self._client.cancel(task_id, force=True)
+            self._counts["live"] += 1
+
+    async def _delete_all(self, tasks: Mapping[int, _Task]) -> None:
+        """A task that stays keeps its starter, through which the next run finds it."""
+        depths: dict[int, int] = {}
+        levels: dict[int, list[int]] = {}
+        for task_id in sorted(tasks):
+            depth = depths[task_id] = depths.get(tasks[task_id].starter, 0) + 1
+            levels.setdefault(depth, []).append(task_id)
+        kept: dict[int, str] = {}
+
+        async def delete(task_id: int) -> None:
+            if task_id not in kept:
+                try:
+                    is_deleted = await self._client.delete(task_id)
+                    self._counts["tasks"] += is_deleted
+                    return
+                except NotFoundError:
+                    return
+                except NotTerminalError as error:
+                    kept[task_id] = str(error)
+            kept[tasks[task_id].starter] = f"its subtask {task_id} is left"
+            self._left[f"task {task_id}"] = kept[task_id]
+
+        for depth in sorted(levels, reverse=True):
+            await _for_each(delete, levels[depth])
+
+    async def _name_starter(self, task_id: int) -> None:
+        """Names a task that does not match, but has started a subtask that did."""
+        with suppress(NotFoundError):
+            await self._client.get(task_id)
+            self._left[f"task {task_id}"] = "its journal may hold the results of erased subtasks"
+
+
+async def _for_each(call: Callable[[int], Awaitable[None]], ids: Sequence[int]) -> None:
+    for start in range(0, len(ids), CALLS_AT_ONCE):
+        await asyncio.gather(*map(call, ids[start : start + CALLS_AT_ONCE]))

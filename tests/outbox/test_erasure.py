@@ -1,0 +1,154 @@
+"""`cronoq erase` removes one customer from tasks, schedules, outboxes and logs, and nobody else."""
+
+import re
+import shlex
+
+import pytest
+
+from cronoq import Attempt, Dep, EdgeCond, ScheduleSpec, TaskSpec, Worker
+from cronoq.errors import InvalidFieldError
+from tests.api.web import browsing
+from tests.cli.test_cli import Terminal
+from tests.outbox.rig import POOLS, eventually, relaying, task_keys
+from tools.check_text import ROOT
+
+ACME = {"customer": "acme"}
+
+
+async def test_the_commands_of_the_manual(shop, capsys):
+    """Rows that wait behind a full pool go too, and so do refused ones."""
+    manual = (ROOT / "docs/erasure.md").read_text()
+    count, erase = (shlex.split(line) for line in re.findall(r"^cronoq (erase .*)", manual, re.M))
+    async with relaying(POOLS + shop.outbox()) as (edge, client):
+        me = Terminal(edge, capsys)
+        await client.submit("job", key="filler", pool="small")
+        for tenant in ("acme", "other"):
+            await client.submit("job", key=tenant, tenant=tenant)
+            await client.cancel(await client.submit("job", key=f"{tenant}-ended", tenant=tenant))
+            template = TaskSpec("job", tenant=tenant)
+            await client.put_schedule(ScheduleSpec(name=tenant, cron="@yearly", template=template))
+            await shop.submit(tenant=tenant, pool="small")
+            await shop.submit_many(1, tenant=tenant, priority="invalid")
+        await shop.drained(left=2)
+        counts = "tasks: 2 (1 live), schedules: 1, outbox rows: 2"
+        assert (await me.type(*count)).strip() == f"found {counts}"
+        await me.type("erase", "--tenant", "acme")
+        assert (me.code, "pass --yes" in me.errors) == (2, True)
+        assert (await me.type(*erase)).strip() == f"erased {counts}"
+        assert me.code == 0
+        assert await task_keys(client) == ["filler", "other", "other-ended"]
+        assert [one.name for one in await client.schedules()] == ["other"]
+        rows = " UNION ALL ".join(
+            f"SELECT tenant FROM cronoq_outbox.{t}" for t in ("tasks", "refused")
+        )
+        assert [tenant for (tenant,) in await shop.admin.fetch(rows)] == ["other", "other"]
+
+
+async def test_rows_match_by_all_tags_and_by_the_tenant_of_their_outbox(shop):
+    """A row need not name the tenant that the configuration gives it."""
+    for tags in (ACME, {**ACME, "region": "eu"}, {"customer": "other"}, {}):
+        await shop.submit_many(1, tags=tags, priority="invalid")
+    async with relaying(f"{POOLS}{shop.outbox()}tenant = 'shop'\n") as (edge, client):
+        await shop.drained()
+        for tenant, tags, count in (
+            ("shop", {}, 4),
+            ("other", {}, 0),
+            ("", ACME, 2),
+            ("shop", {**ACME, "region": "eu"}, 1),
+        ):
+            found = await client.erase_outbox_rows("shop", tenant=tenant, tags=tags, dry_run=True)
+            assert found == count
+        with pytest.raises(InvalidFieldError):
+            await client.erase_outbox_rows("shop")
+        async with browsing(edge) as web:
+            answer = await web.post("/v1/outboxes/shop/drop", json={"matching": {"tags": ACME}})
+        assert int(answer.json()["changed"]) == 2
+    assert await shop.count("refused") == 2
+
+
+async def test_an_outbox_that_is_down_is_named(shop, capsys):
+    """The tasks are erased all the same."""
+    await shop.admin.execute("DROP SCHEMA cronoq_outbox CASCADE")
+    async with relaying(shop.outbox()) as (edge, client):
+        me = Terminal(edge, capsys)
+        await client.submit("job", tenant="acme")
+        report = await me.ask("erase", "--tenant", "acme", "--yes")
+        assert (me.code, report["tasks"]) == (1, 1)
+        assert [line.split(":")[0] for line in report["left"]] == ["outbox shop"]
+
+
+@pytest.fixture
+async def nested(capsys):
+    """A terminal and a client; `nest` starts a subtask `depth` deep, whose last one sleeps."""
+    async with relaying("") as (edge, client):
+        worker = Worker(endpoint=str(edge.server.address), slots=4)
+
+        @worker.handler("nest")
+        async def nest(depth: int, task: Attempt) -> None:
+            await task.compensate("undo", TaskSpec("undo"))
+            if depth:
+                await task.subtask(
+                    TaskSpec("nest", depth - 1, tags={"depth": str(depth - 1)}), name="next"
+                )
+            await task.sleep("long", 3600)
+
+        async with worker:
+            yield Terminal(edge, capsys), client
+
+
+async def all_asleep(client, count):
+    """Waits until so many tasks have a journal; returns their ids."""
+
+    async def ids():
+        found = [task.id async for task in client.list() if task.journal]
+        return found if len(found) == count else None
+
+    return await eventually(ids)
+
+
+async def test_subtasks_are_followed_and_nothing_is_compensated(nested):
+    """They do not inherit the tag; a compensation would be one more task."""
+    me, client = nested
+    await client.submit("nest", 2, tags=ACME)
+    other = await client.submit("nest", 0)
+    await all_asleep(client, 4)
+    report = await me.ask("erase", "--tag", "customer=acme", "--yes")
+    assert (me.code, report["tasks"], report["left"]) == (0, 3, [])
+    assert [task.id async for task in client.list()] == [other.id]
+
+
+async def test_what_another_customer_needs_is_named_and_found_again(nested):
+    """The starter stays with its subtask, since only it has the tag."""
+    me, client = nested
+    await client.submit("nest", 1, tags=ACME)
+    root, subtask = await all_asleep(client, 2)
+    child = await client.submit("unserved", deps=[Dep(subtask, EdgeCond.ON_COMPLETE)])
+    report = await me.ask("erase", "--tag", "customer=acme", "--yes")
+    assert me.code == 1
+    assert [line.split(":")[0] for line in report["left"]] == [f"task {subtask}", f"task {root}"]
+    await client.cancel(child)
+    assert (await me.ask("erase", "--tag", "customer=acme", "--yes"))["tasks"] == 2
+    assert (me.code, [task.id async for task in client.list()]) == (0, [child.id])
+
+
+async def test_a_starter_that_does_not_match_is_named(nested):
+    """Its journal holds what the subtask returned."""
+    me, client = nested
+    await client.submit("nest", 1)
+    root, _ = await all_asleep(client, 2)
+    report = await me.ask("erase", "--tag", "depth=0", "--yes")
+    assert (me.code, [line.split(":")[0] for line in report["left"]]) == (1, [f"task {root}"])
+
+
+@pytest.mark.parametrize(
+    "options",
+    [[], ["--tenant", ""], ["--tag", "customer="], ["--tenant", "a", "--tenant", "b"]],
+    ids=str,
+)
+async def test_an_unclear_selection_is_refused(options, capsys):
+    """An unset shell variable must not erase everybody."""
+    async with relaying("") as (edge, client):
+        me = Terminal(edge, capsys)
+        await client.submit("job", key="kept")
+        await me.type("erase", *options, "--yes")
+        assert (me.code, await task_keys(client)) == (2, ["kept"])
