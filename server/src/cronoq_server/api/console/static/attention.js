@@ -5,6 +5,7 @@ import { count, counted, lacks, millis, nanos, seconds } from "./format.js";
 import { useLoad, usePoll } from "./hooks.js";
 import { FAILURES, Link, PENDING, to } from "./links.js";
 import { Choice, Time, Trouble } from "./parts.js";
+import { HoldActions } from "./sequences.js";
 import { isUnserved } from "./tables.js";
 import { seesAll } from "./roles.js";
 
@@ -12,6 +13,7 @@ const PERIODS = [[1, "1 hour"], [6, "6 hours"], [24, "24 hours"], [168, "7 days"
 const LONG_WAIT_S = 60;
 const FAILURES_MAX = 50_000;
 const SHOWN = 6;
+const LISTED = 200;
 const TAKEOVER_SHOWN_MS = 3_600_000;
 
 function merge(groups, one) {
@@ -79,6 +81,12 @@ function useRetryItems(pools = [], pool, mayList) {
   ];
 }
 
+function holdItem(hold, changed) {
+  return html`<${Item} key=${hold.task_id} level="bad" label=${`${count(hold.waiting)} waiting`} href=${to.sequence(hold)} title=${html`Sequence <b>${hold.sequence}</b> is held`}>
+    <p>Task <${Link} href=${to.task(hold.task_id)}>${hold.task_id}<//> failed <${Time} ns=${hold.since_unix_ns} relative/>, in pool ${hold.pool}${hold.tenant && `, for tenant ${hold.tenant}`}.</p>
+    <${HoldActions} hold=${hold} changed=${changed}/><//>`;
+}
+
 // The pool's own entry explains only its oldest task.
 function unservedItem(one, pools) {
   const pool = pools?.find(({ name }) => name === one.pool);
@@ -140,7 +148,7 @@ function outboxItem(one) {
 function Items({ items, noun }) {
   if (!items.length) return null;
   return html`<ul class="items">${items.slice(0, SHOWN)}</ul>
-    ${items.length > SHOWN && html`<details><summary>${counted(items.length - SHOWN, `more ${noun}`)}</summary><ul class="items">${items.slice(SHOWN, 200)}</ul></details>`}`;
+    ${items.length > SHOWN && html`<details><summary>${counted(items.length - SHOWN, `more ${noun}`)}</summary><ul class="items">${items.slice(SHOWN, LISTED)}</ul></details>`}`;
 }
 
 // For all pools, or for the one named `pool`.
@@ -152,12 +160,14 @@ export function Attention({ who, values, pools, resources = [], unserved = [], s
   const [servers, serversError] = usePoll(!pool && "/v1/servers", 15_000);
   const [workers] = usePoll("/v1/workers", 5000);
   const [outboxes] = usePoll(!pool && who.role === "admin" && !who.pools && "/v1/outboxes", 15_000);
+  const [held, heldError, heldAgain] = usePoll(seesTasks && `/v1/held-sequences${query({ pool, limit: LISTED })}`, 5000);
   const retryItems = useRetryItems(pools, pool, seesTasks);
   const scheduleItem = (one) => {
     const why = (!pool || one.pool === pool) && missed(one, Date.now() - hours * 3_600_000);
     return why && html`<${Item} label=${one.paused ? "paused" : "missed"} href=${to.schedule(one.name, one.pool)} title=${`Schedule ${one.name} did not run`}>${why}<//>`;
   };
   const sections = Object.entries({
+    "held sequence": held?.sequences.map((hold) => holdItem(hold, heldAgain)),
     "failure group": failures?.groups.map((group) => html`<${Failure} key=${group.key} group=${group} since=${failures.since} pool=${pool} isPartial=${failures.more}/>`),
     "retry group": retryItems,
     "pool problem": [...(pools ?? []).map(poolItem), ...unserved.map((one) => unservedItem(one, pools))],
@@ -167,8 +177,8 @@ export function Attention({ who, values, pools, resources = [], unserved = [], s
     "server problem": [takeoverItem(server), ...(servers?.servers ?? []).flatMap(serverItems)],
     "outbox problem": outboxes?.outboxes.map(outboxItem),
   }).map(([noun, items = []]) => ({ noun, items: items.filter(Boolean) }));
-  const error = failuresError ?? schedulesError ?? serversError;
-  const isKnown = pools && schedules && (!seesTasks || failures?.more === false);
+  const error = failuresError ?? heldError ?? schedulesError ?? serversError;
+  const isKnown = pools && schedules && (!seesTasks || (held && failures?.more === false));
   const choose = (chosen) => { location.hash = `${pool ? "#/pool" : "#/"}${query({ name: pool, hours: chosen })}`; };
   return html`<section class="card" aria-label="Needs attention">
     <div class="head"><h2>Needs attention</h2><${Choice} label="Last" value=${hours} options=${PERIODS} onChange=${choose}/></div>
@@ -177,6 +187,7 @@ export function Attention({ who, values, pools, resources = [], unserved = [], s
     ${failures?.more && html`<p class="dim">${failures.total < FAILURES_MAX ? `Counting… ${counted(failures.total, "failure")} so far.` : `Counted the newest ${counted(failures.total, "failure")}; there may be more.`}</p>`}
     ${!error && sections.every((one) => !one.items.length) && (isKnown ? html`<p class="note good">Nothing needs attention.</p>` : html`<p class="dim">Checking…</p>`)}
     ${[["schedules", schedules], ["workers", workers]].map(([of, page]) => page?.next_after && html`<p class="dim">Only the first ${count(page[of].length)} ${of} were checked.</p>`)}
+    ${held?.next_after && html`<p class="dim">More sequences are held than these ${count(held.sequences.length)}; <code>cronoq sequences</code> lists all.</p>`}
     ${!seesTasks && html`<p class="dim">Your role cannot list tasks, so failures are not shown.</p>`}
   </section>`;
 }

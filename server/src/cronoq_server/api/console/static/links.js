@@ -7,12 +7,13 @@ export const Allowed = createContext([]);
 export const FAILURES = ["failed", "dead_lettered", "missed", "shed"];
 export const ENDED = ["succeeded", ...FAILURES, "cancelled", "skipped"];
 export const PENDING = ["blocked", "scheduled", "ready", "retrying"];
-export const isRedrivable = (task) => ENDED.includes(task.status) && task.status !== "succeeded";
+export const isRedrivable = (task) => ENDED.includes(task.status) && task.status !== "succeeded" && !task.superseded_by;
 
 // Names go into the query: in a path, "." and ".." would not survive.
 export const to = {
   task: (id) => `#/task/${id}`,
   tasks: (filter) => `#/tasks${query(filter)}`,
+  sequence: ({ sequence, pool, tenant }) => `#/tasks${query({ sequence, pool, tenant })}`,
   pool: (name) => `#/pool${query({ name })}`,
   worker: (name, pool) => `#/workers${query({ name, pool })}`,
   schedule: (open, pool) => `#/schedules${query({ open, pool })}`,

@@ -9,7 +9,9 @@ const GOOD = new Set(["succeeded"]);
 const BAD = new Set(["failed", "dead_lettered"]);
 const WARN = new Set(["retrying", "missed", "shed", "cancelled", "skipped"]);
 
-export function Status({ of }) {
+// A superseded task is cancelled, but nothing went wrong.
+export function Status({ of, isSuperseded }) {
+  if (isSuperseded) return html`<span class="badge">superseded</span>`;
   const kind = GOOD.has(of) ? "good" : BAD.has(of) ? "bad" : WARN.has(of) ? "warn" : "";
   return html`<span class=${`badge ${kind}`}>${of.replace("_", " ")}</span>`;
 }

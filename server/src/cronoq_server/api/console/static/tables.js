@@ -31,6 +31,7 @@ export function Tags({ tags, pool }) {
 }
 
 function note(task) {
+  if (task.superseded_by) return html`by <${Named} of="task" name=${task.superseded_by}/>`;
   if (task.worker) return html`on <${Named} of="worker" name=${task.worker} pool=${task.pool}/>`;
   return lacks(task.waiting_for) || (task.message && headline(task.message));
 }
@@ -42,10 +43,11 @@ export function TaskTable({ page, label = "Tasks" }) {
   if (progress && !page.tasks.length) return progress;
   return html`${progress}<${Table} label=${label} rows=${page?.tasks} id=${(task) => task.id} empty="No tasks." columns=${[
     ["Id", (task) => html`<a href=${to.task(task.id)} title=${task.id}>${task.id}</a>`, "mono short bare"],
-    ["Status", (task) => html`<${Status} of=${task.status}/>${task.compensating && html` <span class="badge warn">compensating</span>`}`, "bare"],
+    ["Status", (task) => html`<${Status} of=${task.status} isSuperseded=${task.superseded_by}/>${task.compensating && html` <span class="badge warn">compensating</span>`}`, "bare"],
     ["Kind", (task) => html`<${Named} of="kind" name=${task.kind}/>`, "text bare"],
     ["Pool", (task) => html`<${Named} of="pool" name=${task.pool}/>`],
     any("tenant") && ["Tenant", (task) => html`<${Named} of="tenant" name=${task.tenant}/>`, "text"],
+    any("sequence") && ["Sequence", (task) => task.sequence && html`<${Link} href=${to.sequence(task)}>${task.sequence}<//>`, "text"],
     (any("key") || any("tags")) && ["Key and tags", (task) => html`${task.key}<${Tags} tags=${task.tags} pool=${task.pool}/>`, "text bare"],
     ["Attempt", (task) => attemptOf(task, "/"), "number hide-small"],
     ["Created", (task) => html`<${Time} ns=${task.created_unix_ns}/>`, "short"],

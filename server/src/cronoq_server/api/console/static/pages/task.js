@@ -11,6 +11,7 @@ import { ENDED, FAILURES, Link, Named, isRedrivable, to } from "../links.js";
 import { LiveOutput, Log } from "../log.js";
 import { Act, Status, Time, Trouble } from "../parts.js";
 import { RedriveDialog } from "../redrive.js";
+import { SequenceNote } from "../sequences.js";
 import { Tags } from "../tables.js";
 import { mayChange } from "../roles.js";
 
@@ -26,7 +27,7 @@ export function Task({ parts, who }) {
   const ended = ENDED.includes(task.status);
   const showLog = !who.tenant && !who.hide_contents && ((number) => { setAttempt(number); document.getElementById("log").focus(); });
   return html`
-    <div class="head"><h1>Task <span class="mono">${task.id}</span> <${Status} of=${task.status}/></h1><div class="row">
+    <div class="head"><h1>Task <span class="mono">${task.id}</span> <${Status} of=${task.status} isSuperseded=${task.superseded_by}/></h1><div class="row">
       ${task.journal && mayChange(who) ? html`<button disabled=${!isRedrivable(task)} onClick=${() => setFrom({})}>Redrive</button>`
         : html`<${Act} label="Redrive" disabled=${!isRedrivable(task)} path=${`/v1/tasks/${task.id}/retry`} done=${again}/>`}
       <${Act} label="Cancel" kind="danger" disabled=${ended || task.compensating} path=${`/v1/tasks/${task.id}/cancel`} done=${again}
@@ -36,8 +37,9 @@ export function Task({ parts, who }) {
     <${Trouble} error=${error}/>
     ${from && html`<${RedriveDialog} id=${task.id} from=${from} done=${again} closed=${() => setFrom(null)}/>`}
     <${Compensations} task=${task} entries=${entries} changed=${again}/>
+    ${task.sequence && html`<${SequenceNote} task=${task} changed=${again}/>`}
     <${Waiting} task=${task} queue=${detail.queue}/>
-    ${task.message && html`<${Failure} task=${task} signature=${detail.signature} attempts=${showLog ? detail.attempts : []}/>`}
+    ${task.message && !task.superseded_by && html`<${Failure} task=${task} signature=${detail.signature} attempts=${showLog ? detail.attempts : []}/>`}
     <div class="grid">
       <${About} task=${task} spec=${spec}/>
       <section class="card"><h2>Payload ${spec.content_type && html`<span class="badge tag">${spec.content_type}</span>`}</h2>
@@ -52,7 +54,7 @@ export function Task({ parts, who }) {
 
 function Delete({ task }) {
   return html`<${Act} label="Delete" kind="danger" method="DELETE" disabled=${!ENDED.includes(task.status)} path=${`/v1/tasks/${task.id}`}
-    done=${() => { location.hash = "#/tasks"; }} ask="The task and its output are deleted."/>`;
+    done=${() => { location.hash = "#/tasks"; }} ask=${`The task and its output are deleted.${task.sequence ? " If it holds its sequence, that goes on." : ""}`}/>`;
 }
 
 // Its details cannot be read, but its state can.
@@ -121,6 +123,10 @@ function About({ task, spec }) {
     Tenant: named("tenant"),
     Schedule: named("schedule"),
     "Subtask of": named("task", task.starter),
+    Sequence: task.sequence && html`<${Link} href=${to.sequence(task)}>${task.sequence}<//>`,
+    "Its head": named("task", task.sequence_head),
+    Supersedes: { waiting: "the waiting task", all: "the waiting and the started task" }[spec.supersede],
+    "On failure": spec.hold_on_failure && "holds its sequence",
     Key: task.key,
     Priority: task.priority,
     Attempt: attemptOf(task, " of "),
@@ -134,6 +140,7 @@ function About({ task, spec }) {
     Timeout: length(spec.timeout_s),
     Retries: spec.retry && retryPolicy(spec.retry),
     "Not before": moment(spec.not_before_unix_ns, spec.delay_s),
+    "Longest delay": length(spec.max_delay_s),
     "Fixed start": start,
     Tolerance: length(spec.tolerance_s),
     "If late": (start || spec.on_miss !== "run_late") && words(spec.on_miss ?? "run_late"),

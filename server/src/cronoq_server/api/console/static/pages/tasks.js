@@ -12,7 +12,7 @@ import { mayChange, seesAll } from "../roles.js";
 
 const STATUSES = [...PENDING, "running", ...ENDED];
 const LISTS = { kind: "Kind", pool: "Pool", tenant: "Tenant", key: "Exact key", tag: "Tag (name=value)" };
-const SINGLES = { schedule: "Schedule", resource: "Resource", starter: "Subtask of (id)" };
+const SINGLES = { sequence: "Sequence", schedule: "Schedule", resource: "Resource", starter: "Subtask of (id)" };
 const TIMES = { since: "Ended since", before: "Ended before" };
 const FIELDS = ["text", ...Object.keys(LISTS), "signature", "status", ...Object.keys(SINGLES), ...Object.keys(TIMES)];
 const LIMIT = 50;
@@ -27,7 +27,7 @@ function requests({ pool, status, kind, key, tag, tenant, ...rest }) {
   const common = { text: rest.text[0], signature: rest.signature[0], schedule: rest.schedule[0], resource: rest.resource[0],
     ended_since_unix_ns: time(rest.since), ended_before_unix_ns: time(rest.before) };
   const tags = Object.fromEntries(tag.map((text) => { const [name, ...value] = text.split("="); return [name, value.join("=")]; }));
-  return [{ ...common, pool, status, kind, key, tag, tenant, starter: rest.starter[0] }, { ...common, pools: pool, statuses: status, kinds: kind, keys: key, tags, tenants: tenant }];
+  return [{ ...common, pool, status, kind, key, tag, tenant, starter: rest.starter[0], sequence: rest.sequence[0] }, { ...common, pools: pool, statuses: status, kinds: kind, keys: key, tags, tenants: tenant }];
 }
 
 function described(field, values) {
@@ -41,14 +41,14 @@ export function Tasks({ who, values }) {
   const [listing, filter] = requests(given);
   const [page, error, again] = useTasks({ ...listing, after, newest_first: true }, LIMIT, after ? 0 : 3000);
   const active = FIELDS.filter((field) => given[field].length).map((field) => [field, described(field, given[field])]);
-  // Bulk changes wait until the filter in effect is the one on the screen. They cannot filter by starter.
+  // Bulk changes wait until the filter in effect is the one on the screen. They cannot filter by starter or sequence.
   const unknown = [...values.keys()].filter((name) => name !== "after" && !FIELDS.includes(name));
   const [isEdited, setEdited] = useState(false);
   useLayoutEffect(() => setEdited(false), [to.tasks(given)]);
   useTitle(...active.map(([, text]) => text), "Tasks");
   return html`
     <div class="head"><h1>Tasks</h1>${mayChange(who) && html`<${Bulk} key=${to.tasks(given)} filter=${filter} done=${again}
-      description=${active.map(([, text]) => text).join("; ")} disabled=${isEdited || unknown.length > 0 || given.starter.length > 0}/>`}</div>
+      description=${active.map(([, text]) => text).join("; ")} disabled=${isEdited || unknown.length > 0 || given.starter.length + given.sequence.length > 0}/>`}</div>
     <${Search} key=${to.tasks(given)} given=${given} who=${who} tasks=${page?.tasks ?? []} setEdited=${setEdited}/>
     ${isEdited && html`<p class="dim">The changed filter is not applied yet.</p>`}
     ${unknown.length > 0 && html`<p class="note warn">Unknown in the address, and ignored: ${unknown.join(", ")}. Filters are ${FIELDS.join(", ")}.</p>`}

@@ -1,0 +1,44 @@
+// What a task's sequence means for it, and the two ways out of a hold.
+import { html } from "./markup.js";
+import { call, query } from "./api.js";
+import { counted } from "./format.js";
+import { useLoad } from "./hooks.js";
+import { Link, Named, to } from "./links.js";
+import { Act, Time } from "./parts.js";
+
+// A task's own page has a Redrive button already.
+export function HoldActions({ hold, changed, isOnHead }) {
+  const { sequence, pool, tenant } = hold;
+  return html`<div class="row">
+    ${!isOnHead && html`<${Act} label="Redrive" of=${`the head of ${sequence}`} path=${`/v1/tasks/${hold.task_id}/retry`} done=${changed}/>`}
+    <${Act} label="Release" of=${`sequence ${sequence}`} kind="danger" path="/v1/held-sequences/release" body=${{ sequence, pool, tenant }} done=${changed}
+      ask=${`Sequence ${sequence} goes on without task ${hold.task_id}. If you redrive that task later, it runs after the others.`}/>
+  </div>`;
+}
+
+// The hold that a task has caused or waits behind, or null. The listing matches parts of names.
+function useHold(task) {
+  const head = task.sequence_head ?? (["failed", "dead_lettered"].includes(task.status) && task.id);
+  return useLoad(head && `${head}/${task.status}`, async (signal) => {
+    let after = null;
+    do {
+      const page = await call(`/v1/held-sequences${query({ pool: task.pool, text: task.sequence, after })}`, { signal });
+      const hold = page.sequences.find((one) => one.task_id === head);
+      if (hold) return hold;
+      after = page.next_after;
+    } while (after);
+    return null;
+  }, 3000);
+}
+
+export function SequenceNote({ task, changed }) {
+  const [hold, , again] = useHold(task);
+  if (task.superseded_by) return html`<p class="note">Task <${Named} of="task" name=${task.superseded_by}/> of the same sequence has taken its place.</p>`;
+  if (!hold) return null;
+  const isOnHead = hold.task_id === task.id;
+  return html`<section class="card" aria-label="Held sequence"><h2>Its sequence is held</h2>
+    <p>${isOnHead ? "This task" : html`Task <${Named} of="task" name=${hold.task_id}/>`} failed <${Time} ns=${hold.since_unix_ns} relative/>, with${" "}
+      <${Link} href=${to.sequence(hold)}>${counted(hold.waiting, "task")}<//> behind it. A redrive runs it first; a release goes on without it.</p>
+    <${HoldActions} hold=${hold} isOnHead=${isOnHead} changed=${() => { again(); changed(); }}/>
+  </section>`;
+}

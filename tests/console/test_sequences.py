@@ -1,0 +1,79 @@
+"""An operator finds held sequences and repairs them, and is not alarmed by superseded tasks."""
+
+from __future__ import annotations
+
+import pytest
+from playwright.async_api import expect
+
+from cronoq import Client, Permanent, TaskSpec, Worker
+from tests.console.test_stories import DEVICES, Operator
+
+
+@pytest.mark.parametrize("device", DEVICES)
+async def test_held_sequences_are_redriven_and_released(visit, axe, device):
+    """One from the overview, the other from a task that waits behind its head."""
+    tab = await visit(**DEVICES[device])
+    page, me, address = tab.page, Operator(tab, device), str(tab.edge.server.address)
+    worker, broken, booked = Worker(endpoint=address), {"a1", "b1"}, []
+
+    @worker.handler("book")
+    async def book(entry: str) -> None:
+        if entry in broken:
+            raise Permanent("the account is overdrawn")
+        booked.append(entry)
+
+    async with worker, Client(address) as client:
+        a1, a2, b1, b2 = await client.submit_batch(
+            [
+                TaskSpec(
+                    "book",
+                    f"{name}{n}",
+                    sequence=f"account/{name}",
+                    tenant=tenant,
+                    hold_on_failure=True,
+                )
+                for name, tenant in (("a", ""), ("b", "acme"))
+                for n in (1, 2)
+            ]
+        )
+        await client.wait_many([a1.id, b1.id])
+        await me.begin()
+        await me.sees("held", "account/a is held", "account/b is held", "for tenant acme")
+        assert not await tab.barriers(axe)
+        broken.remove("a1")
+        await me.click("Redrive the head of account/a", "button")
+        await a2.result()
+        await expect(me.main).not_to_contain_text("account/a is held")
+
+        await me.click("Sequence account/b is held")
+        await expect(page.locator("td[data-label=Sequence]")).to_have_text(["account/b"] * 2)
+        await expect(page.get_by_role("button", name="Delete all")).to_be_disabled()
+        await me.sees("sequence", "sequence: account/b")
+        await me.open_first_task()
+        await me.sees("behind-hold", "Its sequence is held", f"Its head{b1.id}", "1 task behind it")
+        assert not await tab.barriers(axe)
+        await me.click("Release sequence account/b", "button")
+        await page.get_by_role("dialog").get_by_role("button", name="Release").click()
+        await b2.result()
+        await expect(me.main).not_to_contain_text("Its sequence is held")
+    assert booked == ["a1", "a2", "b2"]
+    assert not tab.complaints
+
+
+async def test_a_superseded_task_is_no_failure(visit):
+    """It leads to its successor, and offers no redrive."""
+    tab = await visit()
+    page, me = tab.page, Operator(tab, "desktop")
+    async with Client(str(tab.edge.server.address)) as client:
+        spec = TaskSpec("reindex", sequence="shop-7", supersede="waiting", delay=600, max_delay=900)
+        old, new = await client.submit(spec), await client.submit(spec)
+    await me.begin()
+    await me.sees("debounced", "Nothing needs attention")
+    await tab.go(f"task/{old.id}", "Task")
+    await me.sees("superseded", "has taken its place", "Supersedesthe waiting task")
+    await expect(page.locator("h1 .badge")).to_have_text("superseded")
+    await expect(page.get_by_role("region", name="Error")).to_have_count(0)
+    await expect(page.get_by_role("button", name="Redrive")).to_be_disabled()
+    await me.click(str(new.id))
+    await expect(page.locator("h1 .badge")).to_have_text("scheduled")
+    assert not tab.complaints
