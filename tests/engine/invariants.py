@@ -118,10 +118,10 @@ def _check_edges(state: State) -> None:
         if task.status == Status.BLOCKED and not _is_suspended(state, task):
             assert task.unmet == open_edges[task.id], task
             assert task.unmet or not has_turn(state, task), task
-            assert task.awaiting == awaiting[task.id]
         pinned.update(state.graph.parents.get(task.id, ()))
     assert state.graph.parents.keys() <= state.tasks.live.keys()
     assert state.graph.pinned == pinned
+    assert state.graph.awaiting == awaiting
     assert all(
         p in state.tasks.live or p in state.tasks.finished or p in pinned
         for p in state.graph.child_ids
@@ -219,6 +219,7 @@ def _check_starts(state: State) -> None:
             kept.setdefault(task.schedule, []).append(task.id)
         if task.id in state.starts.held:
             assert task.status in (Status.SCHEDULED, Status.READY), "what runs needs no hold"
+    assert state.schedules.live.keys() == {each for ids in kept.values() for each in ids}
     assert {name: sorted(ids) for name, ids in state.schedules.occurrences.items()} == {
         name: sorted(ids) for name, ids in kept.items()
     }

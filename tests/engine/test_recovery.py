@@ -110,7 +110,8 @@ def _compare_live(world: World, successor: World, before: Task, found: Task) -> 
         assert found.status == before.status or before.status == Status.BLOCKED
         if found.status == Status.BLOCKED:
             assert found.unmet <= before.unmet
-            assert found.awaiting == before.awaiting
+            awaiting = state_of(successor).graph.awaiting.get(before.id)
+            assert awaiting == state_of(world).graph.awaiting.get(before.id)
         if found.status == Status.READY and before.status == Status.READY:
             waited = successor.mono - found.since
             assert waited >= world.mono - before.since, "nobody's wait begins anew"

@@ -95,11 +95,7 @@ def overlap_guard_lost_at_failover(patch: Patch) -> None:
     def forget(state: Any, stored: Any) -> Any:
         task = live_task(state, stored)
         if task.schedule:
-            alive = state.schedules.occurrences[task.schedule]
-            del alive[task.id]
-            if not alive:
-                del state.schedules.occurrences[task.schedule]
-            task.schedule = ""
+            state.schedules.remove_occurrence(task)
         return task
 
     patch(recovery, "_live_task", forget)

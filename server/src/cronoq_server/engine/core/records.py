@@ -14,6 +14,7 @@ import msgspec
 
 from cronoq_server.engine.core.policies import effective_retry
 from cronoq_server.engine.core.timers import ExpiryList, Node
+from cronoq_server.engine.filters import SCHEDULE_TAG
 from cronoq_server.engine.insight.autoscale import Autoscaler
 from cronoq_server.engine.insight.quality import Quality
 from cronoq_server.engine.insight.tenants import Tenants
@@ -46,6 +47,21 @@ HISTORY_MAX = 20
 """Past attempts kept with a task."""
 
 
+class Offers(msgspec.Struct, gc=False, eq=False):
+    """What became of a task's offers to workers; most tasks never have such a record.
+
+    Attributes:
+        same_attempt: Its next start goes on with the attempt number it has.
+        nacks: How often this attempt was refused.
+        refusals: Sessions excluded after a nack, most recent last, each with the monotonic instant
+            at which the exclusion ends.
+    """
+
+    same_attempt: bool = False
+    nacks: int = 0
+    refusals: tuple[tuple[int, Instant], ...] = ()
+
+
 class Task(WaitingTask, gc=False, eq=False, kw_only=True):
     """A live task. Instants named `*_at` are wall time; `since` is mono.
 
@@ -66,15 +82,10 @@ class Task(WaitingTask, gc=False, eq=False, kw_only=True):
         message: The reason for its status.
         lease: The lease it runs under; 0 = none.
         session: The session that holds the lease.
-        same_attempt: Its next start goes on with the attempt number it has.
-        nacks: How often this attempt was refused.
-        refusals: Sessions excluded after a nack, most recent last, each with the monotonic instant
-            at which the exclusion ends.
+        offers: None until an attempt is given back or a session is excluded.
         unmet: Edges that do not hold yet.
-        awaiting: How many of them name a key that nobody has submitted yet.
         progress: The last progress a heartbeat brought.
         history: The last attempts that did not succeed.
-        schedule: The schedule whose occurrence it is; empty = none.
         put_back: The id allocated when it was last redriven; 0 = never.
     """
 
@@ -92,25 +103,42 @@ class Task(WaitingTask, gc=False, eq=False, kw_only=True):
     message: str = ""
     lease: int = 0
     session: int = 0
-    same_attempt: bool = False
-    nacks: int = 0
-    refusals: tuple[tuple[int, Instant], ...] = ()
+    offers: Offers | None = None
     unmet: int = 0
-    awaiting: int = 0
     progress: Progress | None = None
     history: tuple[PastAttempt, ...] = ()
-    schedule: str = ""
     put_back: int = 0
+
+    @property
+    def schedule(self) -> str:
+        """The schedule whose occurrence it is; empty = none."""
+        return next((value for name, value in self.spec.tags if name == SCHEDULE_TAG), "")
+
+    @property
+    def same_attempt(self) -> bool:
+        """See `Offers`."""
+        return self.offers is not None and self.offers.same_attempt
+
+    @property
+    def refusals(self) -> tuple[tuple[int, Instant], ...]:
+        """See `Offers`."""
+        return () if self.offers is None else self.offers.refusals
+
+    def own_offers(self) -> Offers:
+        """Its `offers`, for a change."""
+        if self.offers is None:
+            self.offers = Offers()
+        return self.offers
 
     def refused(self, session: int, until: Instant) -> None:
         """Excludes a session that refused it, until a monotonic instant."""
         others = [each for each in self.refusals if each[0] != session]
-        self.refusals = (*others, (session, until))
+        self.own_offers().refusals = (*others, (session, until))
 
     def excluded(self, mono: Instant) -> tuple[int, ...]:
         """The sessions excluded at this monotonic instant, most recent last."""
         if self.refusals:
-            self.refusals = tuple(each for each in self.refusals if each[1] > mono)
+            self.own_offers().refusals = tuple(each for each in self.refusals if each[1] > mono)
         return tuple(session for session, _ in self.refusals)
 
 

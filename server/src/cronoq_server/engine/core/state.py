@@ -104,9 +104,8 @@ class State:
             index.add_all(task_ids)
         for task in tasks:
             if task.spec.tags:
-                for name, value in task.spec.tags:
+                for name, _ in task.spec.tags:
                     if name == SCHEDULE_TAG:
-                        task.schedule = value
                         self.schedules.add_occurrence(task)
 
     def retire_all(self, tasks: Sequence[Task], records: Sequence[Finished]) -> None:
@@ -115,8 +114,8 @@ class State:
         self.tasks.end_all(records)
         for index, task_ids in listed:
             index.all_left(task_ids)
-        for task in tasks:
-            if task.schedule:
+        for task in tasks if self.schedules.live else ():
+            if task.id in self.schedules.live:
                 self.schedules.remove_occurrence(task)
         self.placement.release(*[task.demand for task in tasks])
 
@@ -190,7 +189,7 @@ class State:
             armed += task.status == Status.SCHEDULED
             if armed:
                 self.timers.wall.disarmed(armed)
-        if task.status == Status.RETRYING or task.awaiting:
+        if task.status == Status.RETRYING or task.id in self.graph.awaiting:
             self.timers.mono.disarmed()
 
     def _wall_alive(self, at: int, kind: int, owner: Task | str) -> bool:
@@ -213,7 +212,7 @@ class State:
         if kind == TimerKind.BACKOFF:
             return owner.status == Status.RETRYING and owner.since == at
         if kind == TimerKind.AWAIT:
-            return owner.status == Status.BLOCKED and owner.awaiting > 0
+            return owner.status == Status.BLOCKED and owner.id in self.graph.awaiting
         return owner.status < FIRST_TERMINAL and any(until == at for _, until in owner.refusals)
 
     def close(self) -> None:

@@ -21,6 +21,7 @@ class Graph:
     Attributes:
         children: The open edges of each live parent. Children that have ended may still be listed.
         awaited: The edges that name a key which nobody has submitted, by key and child.
+        awaiting: How many such edges each child has, if any.
         parents: The known parents of each live child.
         pinned: How many live children each parent has; it is not forgotten meanwhile.
         expired: Pinned parents whose retention is over.
@@ -31,12 +32,14 @@ class Graph:
         self._children: dict[int, list[Edge]] = {}
         self._children_gone: dict[int, int] = {}
         self._awaited: dict[str, dict[int, list[Edge]]] = {}
+        self._awaiting: dict[int, int] = {}
         self._parents: dict[int, tuple[int, ...]] = {}
         self._pinned: dict[int, int] = {}
         self._expired: dict[int, None] = {}
         self._child_ids: dict[int, list[int]] = {}
         self.children: Final[Mapping[int, Sequence[Edge]]] = self._children
         self.awaited: Final[Mapping[str, Mapping[int, Sequence[Edge]]]] = self._awaited
+        self.awaiting: Final[Mapping[int, int]] = self._awaiting
         self.parents: Final[Mapping[int, tuple[int, ...]]] = self._parents
         self.pinned: Final[Mapping[int, int]] = self._pinned
         self.expired: Final[Mapping[int, None]] = self._expired
@@ -54,7 +57,13 @@ class Graph:
     def await_key(self, key: str, child: Task, condition: int) -> None:
         """Makes a child wait for a key that nobody has submitted yet."""
         self._awaited.setdefault(key, {}).setdefault(child.id, []).append((child, condition))
-        child.awaiting += 1
+        self._awaiting[child.id] = self._awaiting.get(child.id, 0) + 1
+
+    def key_came(self, child: Task) -> None:
+        """Counts down an edge that `take_awaiting` returned."""
+        self._awaiting[child.id] -= 1
+        if not self._awaiting[child.id]:
+            del self._awaiting[child.id]
 
     def take_awaiting(self, key: str) -> list[Edge]:
         """Removes and returns the edges that await a key."""
@@ -78,6 +87,7 @@ class Graph:
         return [parent for parent in parents if self._unpin(parent)]
 
     def _stop_awaiting(self, child: Task) -> None:
+        self._awaiting.pop(child.id, None)
         for edge in child.spec.dependencies:
             if isinstance(edge.target, str) and edge.target in self._awaited:
                 self._awaited[edge.target].pop(child.id, None)

@@ -24,7 +24,7 @@ def link(unit: UnitOfWork, task: Task, planned: PlannedTask, created: dict[int, 
             parents[parent] = None
     task.unmet = len(planned.edges)
     pin_parents(state, task, tuple(parents))
-    if task.awaiting:
+    if task.id in state.graph.awaiting:
         until = state.capacity.pools[task.spec.pool].settings.await_unknown_dependencies
         state.timers.mono.arm(unit.now.mono + until, TimerKind.AWAIT, task)
 
@@ -35,8 +35,8 @@ def key_arrived(unit: UnitOfWork, parent: Task) -> None:
     for child, condition in state.graph.take_awaiting(parent.spec.key):
         if child.status != Status.BLOCKED:
             continue  # it ended with one of the others
-        child.awaiting -= 1
-        if not child.awaiting:
+        state.graph.key_came(child)
+        if child.id not in state.graph.awaiting:
             state.timers.mono.disarmed()
         if parent.status < FIRST_TERMINAL:
             state.graph.add_edge(parent.id, child, condition)

@@ -40,8 +40,8 @@ def parent_ended(unit: UnitOfWork, parent: Task) -> list[tuple[Task, str]]:
         if child.status != Status.BLOCKED:
             continue
         if edge_holds(condition, status):
-            ahead = ahead_of(unit.state, child) if child.schedule == parent.schedule else 0
-            if ahead:
+            ahead = ahead_of(unit.state, child)
+            if ahead and child.schedule == parent.schedule:
                 queue_behind(unit.state, child, ahead)
                 continue
             child.unmet -= 1
@@ -57,7 +57,7 @@ def ahead_of(state: State, task: Task) -> int:
 
     A queued occurrence that is cancelled or missed releases nothing while earlier ones are live.
     """
-    if not task.schedule or len(task.spec.dependencies) != 1:
+    if task.id not in state.schedules.live or len(task.spec.dependencies) != 1:
         return 0
     first = next(iter(state.schedules.occurrences[task.schedule]))
     if task.spec.sequence and sequence_of(state.tasks.live[first].spec) == sequence_of(task.spec):

@@ -108,7 +108,7 @@ def _still_awaits(unit: UnitOfWork, task: Task) -> bool:
     if not longest:
         return False
     left = remaining(task.created_at + longest, unit.now.wall, longest)
-    if not task.awaiting:
+    if task.id not in unit.state.graph.awaiting:
         unit.state.timers.mono.arm(unit.now.mono + left, TimerKind.AWAIT, task)
     return True
 

@@ -41,15 +41,18 @@ class Schedules:
     Attributes:
         by_name: All schedules.
         occurrences: The ids of each schedule's live tasks, oldest first.
+        live: The ids of all of those.
     """
 
     def __init__(self) -> None:
         self._by_name: dict[str, Schedule] = {}
         self._occurrences: dict[str, dict[int, None]] = {}
+        self._live: dict[int, None] = {}
         self._due: deque[tuple[str, Instant]] = deque()
         self._late: deque[str] = deque()
         self.by_name: Final[Mapping[str, Schedule]] = self._by_name
         self.occurrences: Final[Mapping[str, Reversible[int]]] = self._occurrences
+        self.live: Final[Mapping[int, None]] = self._live
 
     def put(self, schedule: Schedule) -> None:
         """Adds or replaces a schedule."""
@@ -61,12 +64,12 @@ class Schedules:
 
     def add_occurrence(self, task: Task) -> None:
         """Notes a live task of the schedule that it names."""
-        self._occurrences.setdefault(task.schedule, {})[task.id] = None
+        self._occurrences.setdefault(task.schedule, {})[task.id] = self._live[task.id] = None
 
     def remove_occurrence(self, task: Task) -> None:
         """Notes that an occurrence has ended."""
         alive = self._occurrences[task.schedule]
-        del alive[task.id]
+        del alive[task.id], self._live[task.id]
         if not alive:
             del self._occurrences[task.schedule]
 

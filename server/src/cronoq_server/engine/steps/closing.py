@@ -38,7 +38,7 @@ def defer_end(unit: UnitOfWork, task: Task, cause: Cause, message: str) -> bool:
     elif task.due_at is not None:
         state.timers.wall.disarmed()
     task.due_at = task.miss_at = task.retry_at = None
-    task.same_attempt = False
+    task.offers = None
     task.message = message
     if task.status != Status.BLOCKED:
         unit.transition(task, Cause.COMPENSATES)

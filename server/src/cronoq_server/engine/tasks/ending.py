@@ -88,11 +88,11 @@ def _end_all(
 ) -> list[tuple[Task, str]]:
     """Ends tasks together, then passes each end on; returns the children that can no longer run."""
     state, wall, mono = unit.state, unit.now.wall, unit.now.mono
-    booked, changed = state.starts.booked, unit.changed
+    booked, occurrences, changed = state.starts.booked, state.schedules.live, unit.changed
     for task in tasks:
         if booked:
             state.unbook(task)
-        if task.schedule:
+        if occurrences and task.id in occurrences:
             _end_occurrence(unit, task, cause)
         task.message = message
         task.retry_at = None

@@ -111,7 +111,7 @@ def enqueue_ready(unit: UnitOfWork) -> None:
         if task.status != _READY:
             continue
         spec = task.spec
-        is_plain = task.deadline_at is None and not task.refusals
+        is_plain = task.deadline_at is None and (task.offers is None or not task.offers.refusals)
         if not is_plain or spec.pool != pool_name:
             placement.push_all(plain, mono)
             plain, pool_name = [], spec.pool

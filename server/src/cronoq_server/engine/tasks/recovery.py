@@ -258,7 +258,7 @@ def _go_on(unit: UnitOfWork, task: Task, change: StatusChanged) -> None:
         return
     retry_at = change.retry_at
     if retry_at is None:
-        task.same_attempt = True
+        task.own_offers().same_attempt = True
         task.since = now.mono - max(0, now.wall - task.created_at)
         unit.transition(task, Cause.GIVEN_BACK)
         unit.newly_ready.append(task)

@@ -96,13 +96,14 @@ def _start(unit: UnitOfWork, started: list[tuple[Task, int]]) -> None:
     dispatches, attempts, journals = unit.dispatches, unit.attempts, state.steps.journals
     leases = state.workers.take_leases(len(started))
     for (task, number), lease in zip(started, leases, strict=True):
-        if task.same_attempt:
-            task.same_attempt = False
+        if task.offers is not None and task.offers.same_attempt:
+            task.offers.same_attempt = False
         else:
             if not task.attempt and (task.expires_at is not None or task.miss_at is not None):
                 state.disarm(task)
             task.attempt += 1
-            task.nacks = 0
+            if task.offers is not None:
+                task.offers.nacks = 0
             if task.miss_at is not None:
                 state.capacity.pools[task.spec.pool].quality.starts.count(
                     int(wall <= task.miss_at), 1
@@ -251,7 +252,7 @@ def give_back(unit: UnitOfWork, session: Session, attempt: Attempt) -> None:
     """An attempt that never ran: its task takes its old place, with the same attempt number."""
     task = attempt.task
     end_attempt(unit, session, attempt)
-    task.same_attempt = True
+    task.own_offers().same_attempt = True
     unit.transition(task, _GIVEN_BACK)
     unit.changed[task.id] = task  # or the next leader would take the attempt for running
     unit.requeue(task)

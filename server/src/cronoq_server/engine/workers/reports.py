@@ -169,11 +169,11 @@ def _step_backoff(unit: UnitOfWork, task: Task, retry: StepRetry) -> Duration:
 
 
 def _nacked(unit: UnitOfWork, session: Session, attempt: Attempt, report: Nacked) -> None:
-    task = attempt.task
+    task, offers = attempt.task, attempt.task.own_offers()
     if not session.is_draining:  # a stopping worker's nack says nothing about the task
-        task.nacks += 1
-    if task.nacks > NACKS_MAX:
-        message = f"refused {task.nacks} times: {report.reason}"
+        offers.nacks += 1
+    if offers.nacks > NACKS_MAX:
+        message = f"refused {offers.nacks} times: {report.reason}"
         fail_retryable(unit, session, attempt, Outcome.REFUSED_TOO_OFTEN, message)
         return
     policy = effective_retry(task.spec.retry, unit.state.capacity.pools[task.spec.pool].retry)
