@@ -174,16 +174,23 @@ class _SystemAlarm:
         self._at = at
         self._ring = ring
         self._loop = asyncio.get_running_loop()
-        self._handle: asyncio.Handle = self._loop.call_soon(self._look)
+        self._handle = self._sleep() or self._loop.call_soon(self._look)
 
     def _look(self) -> None:
+        handle = self._sleep()
+        if handle is None:
+            self._ring()
+        else:
+            self._handle = handle
+
+    def _sleep(self) -> asyncio.Handle | None:
+        """Begins the next piece; None if the instant has come."""
         at, now = self._at, self._clock.now()
         left = min(at.mono - now.mono, at.wall - now.wall)
         if left <= 0:
-            self._ring()
-            return
+            return None
         piece = min(left, SLEEP_MAX if at.wall == NEVER else LOOK_AGAIN)
-        self._handle = self._loop.call_later(piece / SECOND, self._look)
+        return self._loop.call_later(piece / SECOND, self._look)
 
     def cancel(self) -> None:
         self._handle.cancel()

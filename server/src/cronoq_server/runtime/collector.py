@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import gc
 
-THRESHOLDS = (10_000, 20, 50)
+THRESHOLDS = (50_000, 4, 50)
+"""The first is above what the tasks in flight allocate, so that most of it is freed unvisited."""
 
 
 def tune_gc() -> None:

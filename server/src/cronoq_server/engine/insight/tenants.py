@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
+
 from cronoq_server.engine.model import FIRST_TERMINAL, SECOND, Duration, Instant, Status
 
 WINDOW: Duration = 300 * SECOND
@@ -44,7 +46,7 @@ class Tenants:
 
     def __init__(self) -> None:
         self.usage: dict[str, TenantUsage] = {}
-        self._idle: dict[str, None] = {}
+        self._idle: OrderedDict[str, None] = OrderedDict()  # a dict is slow to drop its first
 
     def moved(self, tenant: str, before: int, after: int) -> None:
         """Counts a transition; `before` is 0 for a task that was not live."""
@@ -65,5 +67,4 @@ class Tenants:
     def _retire(self, tenant: str) -> None:
         self._idle[tenant] = None
         if len(self._idle) > IDLE_MAX:
-            oldest = next(iter(self._idle))
-            del self._idle[oldest], self.usage[oldest]
+            del self.usage[self._idle.popitem(last=False)[0]]

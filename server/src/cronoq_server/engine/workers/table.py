@@ -87,11 +87,11 @@ class Workers:
     def end_timeout(self, attempt: Attempt) -> None:
         """Stops the running timeout of an attempt."""
         assert attempt.timeout is not None
-        length = attempt.task.spec.timeout or 0
-        self._timeout_lists[length].remove(attempt.timeout)
+        timeouts = self._timeout_lists[attempt.task.spec.timeout or 0]
+        timeouts.remove(attempt.timeout)
         attempt.timeout = None
-        if self._timeout_lists[length].is_empty:
-            del self._timeout_lists[length]
+        if timeouts.is_empty:
+            del self._timeout_lists[timeouts.length]
 
     @property
     def stalled(self) -> Duration:
