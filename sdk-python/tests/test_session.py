@@ -535,3 +535,4 @@ def test_a_server_without_sequences_gets_no_sequenced_subtask() -> None:
     peer.connect(protocol_version=7, adopted=[1, 2, 3])
     kinds = [report.WhichOneof("report") for report in peer.written[0].reports.reports]
     assert kinds == ["fail", "fail", "suspend"]
+    assert peer.written[0].reports.reports[0].fail.permanent

@@ -7,23 +7,24 @@ of its own. The fields are checked here, so that one bad task cannot fail a requ
 from __future__ import annotations
 
 from collections.abc import Sequence
-from datetime import timedelta, timezone
+from datetime import timezone
 from itertools import chain
-from operator import attrgetter
+from operator import itemgetter
 from typing import Any, TypeAlias, TypeVar
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from cronoq._codec.payload import Codec
 from cronoq._proto import task_pb2, tasks_pb2
 from cronoq.errors import InvalidFieldError
+from cronoq.options import seconds
 from cronoq.spec import NO_PAYLOAD, Priority, TaskSpec
 from cronoq.transport._convert import encode_payload, fill_spec, uses_sequence
 
 TEMPLATES_KEPT = 1024
 TASK_ROOM = 48  # Bytes of tags, lengths and numbers of one task, at most.
-ENTRY_ROOM = 16  # The same for one entry of a map.
+ENTRY_ROOM = 24  # The same for one entry of a map.
 
 Own: TypeAlias = tuple[str, int, str, dict[str, str], dict[str, int], dict[str, str], float, str]
 """The values of `_OWN`; an empty one leaves the template's."""
@@ -34,11 +35,13 @@ _OWN = ("kind", "priority", "tenant", "tags", "resources", "trace_context", "del
 _WITHOUT_OWN: dict[str, Any] = {name: getattr(TaskSpec(), name) for name in (*_OWN, "key")}
 _NO_MAP: dict[str, Any] = {}
 NOTHING: Own = ("", 0, "", _NO_MAP, _NO_MAP, _NO_MAP, 0.0, "")
-_read_own = attrgetter(*_OWN)
-_read_shared = attrgetter(
+_INTEGERS = (Priority, int)
+_FIELDS = TaskSpec.__struct_fields__
+_read_own = itemgetter(*map(_FIELDS.index, _OWN))
+_read_shared = itemgetter(
     *(
-        name
-        for name in TaskSpec.__struct_fields__
+        at
+        for at, name in enumerate(_FIELDS)
         if name not in (*_OWN, "key", "payload", "labels", "deps")
     )
 )
@@ -111,13 +114,13 @@ class SpecEncoder:
             raise InvalidFieldError(f"expected a TaskSpec, got {type(spec).__name__}")
         payload, media = encode_payload(spec.payload, self._codec)
         try:
-            own, size = _split(spec)
+            key, values = spec.key, astuple(spec)
+            own, size = _check(key, _read_own(values))
             # A delay of 0 differs from none, which a column cannot say.
             delay = None if own[6] else spec.delay
             labels = tuple(spec.labels.items()) if spec.labels else None
-            shared = (_read_shared(spec), media, delay, labels)
+            shared = (_read_shared(values), media, delay, labels)
             template = None if spec.deps else self._known.get(shared)
-            key = spec.key
         except (TypeError, ValueError, AttributeError, OverflowError):
             # An enum, say, or a mistake. Filling a message converts the one and names the other.
             message = self._message(spec, media)
@@ -148,37 +151,44 @@ class SpecEncoder:
         return message
 
 
-def _split(spec: TaskSpec) -> tuple[Own, int]:
-    """Returns the fields that go in columns, and a bound of their bytes and the key's.
+def _check(key: str, values: tuple[Any, ...]) -> tuple[Own, int]:
+    """Returns the entries for the values of `_OWN`, and a bound of their bytes and the key's.
 
     Maps are copied, since the caller may change its own between submits.
 
     Raises:
         TypeError, ValueError: A value is not plainly valid.
     """
-    kind, priority, tenant, tags, resources, trace_context, delay, sequence = _read_own(spec)
-    texts = [spec.key, kind, tenant, sequence]
-    if tags := dict(tags) if tags else _NO_MAP:
-        texts += tags
-        texts += tags.values()
-    if trace_context := dict(trace_context) if trace_context else _NO_MAP:
-        texts += trace_context
-        texts += trace_context.values()
-    if resources := dict(resources) if resources else _NO_MAP:
-        texts += resources
+    kind, priority, tenant, tags, resources, trace_context, delay, sequence = values
+    text, entries = "".join((key, kind, tenant, sequence)), 0
+    if tags:
+        tags = dict(tags)
+        text += "".join([*tags, *tags.values()])
+        entries += len(tags)
+    if trace_context:
+        trace_context = dict(trace_context)
+        text += "".join([*trace_context, *trace_context.values()])
+        entries += len(trace_context)
+    if resources:
+        resources = dict(resources)
+        text += "".join(resources)
+        entries += len(resources)
         for amount in resources.values():
             if type(amount) is not int or not 0 < amount < 1 << 32:
                 raise ValueError(amount)
-    if priority is None:
-        priority = 0
-    elif type(priority) is not Priority and not (type(priority) is int and 0 < priority < 5):
+    if priority is not None and (type(priority) not in _INTEGERS or not 0 < priority < 5):
         raise ValueError(priority)
-    if delay is None:
-        delay = 0.0
-    else:
-        delay = delay.total_seconds() if type(delay) is timedelta else float(delay)
-    size = len("".join(texts).encode()) + ENTRY_ROOM * (len(texts) - 4)
-    return (kind, priority, tenant, tags, resources, trace_context, delay, sequence), size
+    own = (
+        kind,
+        priority or 0,
+        tenant,
+        tags or _NO_MAP,
+        resources or _NO_MAP,
+        trace_context or _NO_MAP,
+        0.0 if delay is None else seconds(delay),
+        sequence,
+    )
+    return own, (len(text) if text.isascii() else len(text.encode())) + ENTRY_ROOM * entries
 
 
 def _template(message: task_pb2.TaskSpec) -> Template:

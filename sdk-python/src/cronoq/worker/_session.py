@@ -22,6 +22,7 @@ from cronoq.options import MESSAGE_ROOM
 from cronoq.steps._journal import WORKFLOWS_SINCE, JournalLimits
 from cronoq.steps._lease import PROGRESS_BYTES_MAX, Stop
 from cronoq.steps._running import RunningAttempt, from_columns
+from cronoq.transport._calls import no_sequences
 from cronoq.transport._convert import SEQUENCES_SINCE, uses_sequence
 from cronoq.transport._reported import (
     Cancelled,
@@ -561,7 +562,9 @@ class Session:
 def _for_older_server(report: Report, version: int) -> Report:
     """Replaces a report that a server of this version would misread."""
     lease, task_id, outcome = report
-    if (version < WORKFLOWS_SINCE and needs_workflows(outcome)) or _needs_sequences(outcome):
+    if _needs_sequences(outcome):
+        return lease, task_id, Failed(f"unsupported: {no_sequences()}", permanent=True)
+    if version < WORKFLOWS_SINCE and needs_workflows(outcome):
         return lease, task_id, Stop.LOST.failure
     return report
 

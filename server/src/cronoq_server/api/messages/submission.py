@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from itertools import repeat
 from typing import Any, TypeAlias
 
 from msgspec.structs import astuple
@@ -12,7 +13,7 @@ from cronoq_server.api.errors import to_status
 from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.read import RECEIVE_MARGIN, SpecReader
 from cronoq_server.api.messages.task_columns import Column, Durations, Keys, Maps
-from cronoq_server.api.messages.task_fields import FIELDS, check_combination
+from cronoq_server.api.messages.task_fields import FIELDS, check_combination, combines_with_columns
 from cronoq_server.engine import Admitted, Refusal, SubmitMode, TaskSpec, predecessor_refused
 from cronoq_server.runtime.refusals import Refused
 
@@ -132,19 +133,23 @@ class Columns(Submission):
             return self.in_rows().specs(reader)
 
     def _read(self, reader: SpecReader) -> Specs:
-        templates = [astuple(reader.read_fields(spec)) for spec in self.tasks]
-        shared = zip(*map(templates.__getitem__, self._indexes), strict=True)
-        fields: dict[str, Sequence[Any]] = dict(
-            zip(TaskSpec.__struct_fields__, shared, strict=True), payload=self._payloads
-        )
+        templates = list(map(reader.read_fields, self.tasks))
+        fields: dict[str, Iterable[Any]] = {}
+        by_field = zip(*map(astuple, templates), strict=True)
+        for attribute, shared in zip(TaskSpec.__struct_fields__, by_field, strict=True):
+            is_constant = shared.count(shared[0]) == len(shared)
+            fields[attribute] = (
+                repeat(shared[0]) if is_constant else map(shared.__getitem__, self._indexes)
+            )
+        fields["payload"] = self._payloads
         for name, column in self._columns.items():
             attribute, values = FIELDS[name].attribute, column.read(reader.limits)
             if not all(column.values):
-                rows = zip(column.values, values, fields[attribute], strict=True)
+                rows = zip(column.values, values, fields[attribute], strict=False)
                 values = [own if is_set else other for is_set, own, other in rows]
             fields[attribute] = values
         specs = list(map(TaskSpec, *fields.values()))
-        for spec in specs:
+        for spec in specs if any(map(combines_with_columns, templates)) else templates:
             check_combination(spec)
         return specs
 

@@ -89,8 +89,11 @@ class Maps(Column):
         """See `Column.read`."""
         names = {name: name for name in self.names}  # tasks share the strings
         self._check(list(names), limits)
-        maps = list(map(tuple, map(sorted, self._entries(list(map(names.get, self.names))))))
-        if max(self.values) > 1 and sum(map(len, map(dict, maps))) < len(self.names):
+        shared = list(map(names.get, self.names))
+        if self.values.count(1) == len(self.values):
+            return list(zip(zip(shared, self._entry_values, strict=True)))
+        maps = list(map(tuple, map(sorted, self._entries(shared))))
+        if sum(map(len, map(dict, maps))) < len(self.names):
             raise validators.invalid(self.field, "has a name twice")
         return maps
 
