@@ -129,9 +129,9 @@ SDKS = (
         "sdk-rust/src/{}.rs",
         rust_options,
         "Set the fields you need, and fill the rest with `..Default::default()`.",
-        "TaskSpec RetryPolicy ScheduleSpec",
+        "TaskSpec RetryPolicy ScheduleSpec ScheduleOptions",
         "ClientOptions TlsOptions Backoff Keepalive",
-        (("worker/options", "WorkerOptions"),),
+        (("sequence", "SequenceOptions"), ("worker/options", "WorkerOptions")),
     ),
 )
 

@@ -135,6 +135,17 @@ wire_enum! {
 }
 
 wire_enum! {
+    /// Which earlier tasks of its sequence a new task cancels.
+    #[non_exhaustive]
+    Supersede {
+        /// The one that has not started and was itself submitted with `supersede`.
+        Waiting = 1, "waiting";
+        /// That one, and the one that has started.
+        All = 2, "all";
+    }
+}
+
+wire_enum! {
     /// What [`Client::bulk`](crate::Client::bulk) does to the tasks it finds.
     BulkAction {
         /// Cancels them.
@@ -215,6 +226,7 @@ mod tests {
                 .map(|v| v.number())
                 .chain([crate::proto::BulkAction::Delete.into()]),
         );
+        check::<crate::proto::Supersede>(Supersede::ALL.iter().map(|v| v.number()));
         check::<crate::proto::Overlap>(Overlap::ALL.iter().map(|v| v.number()));
         check::<crate::proto::Gap>(Gap::ALL.iter().map(|v| v.number()));
         check::<crate::proto::Fold>(Fold::ALL.iter().map(|v| v.number()));

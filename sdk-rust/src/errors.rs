@@ -179,6 +179,8 @@ reasons! {
     NotRedrivable, "not_redrivable", Conflict,
         "The task cannot be redriven this way; details name the cause and the task.";
     DataDamaged, "data_damaged", Conflict, "The answer needs stored data that is damaged.";
+    PredecessorRefused, "predecessor_refused", Conflict,
+        "An earlier task of the same sequence in the request was refused.";
 }
 
 impl ErrorReason {
@@ -212,6 +214,8 @@ pub struct TaskFailure {
     pub status: TaskStatus,
     /// Why, in the words of its worker or server.
     pub message: String,
+    /// The task that superseded it. Known to a client that waits for it, not to a handler.
+    pub superseded_by: Option<u64>,
 }
 
 /// A call that failed. Cheap to clone: callers that shared a request share its error.
@@ -259,7 +263,7 @@ impl Error {
     }
 
     pub(crate) fn task_failed(failure: TaskFailure) -> Self {
-        let TaskFailure { task_id, status, message } = &failure;
+        let TaskFailure { task_id, status, message, .. } = &failure;
         let text = if message.is_empty() {
             format!("task {task_id} {status}")
         } else {
@@ -308,6 +312,15 @@ impl Error {
 
     pub(crate) fn with_advice(self, advice: &str) -> Self {
         self.changed(|inner| inner.message = format!("{}; {advice}", inner.message))
+    }
+
+    /// Explains why a server lacks a call that only sequences need.
+    pub(crate) fn for_sequences(self) -> Self {
+        if self.is_unsupported() && self.reason().is_none() {
+            let text = "sequences need server 0.5 or newer";
+            return Self::of(ErrorReason::Unsupported, text).never_executed().caused_by(self);
+        }
+        self
     }
 
     /// Says that the server may have done it, whatever the reason suggests.

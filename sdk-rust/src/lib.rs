@@ -25,6 +25,7 @@
 //! | --- | --- |
 //! | one typed definition per kind of task | [`Task`] |
 //! | submitting, waiting, listing, watching, schedules | [`Client`] |
+//! | order per key, latest wins, debounce | [`TaskSpec::sequence`], [`SequencedSpec`] |
 //! | running handlers | [`Worker`], [`Attempt`], [`HandlerError`] |
 //! | steps, sleeps, signals, subtasks | [`Attempt::step`], [`Wait`], [`Client::signal`] |
 //! | compensation, restarts, repair | [`Attempt::compensate`], [`Attempt::restart`], [`Client::redrive`] |
@@ -55,6 +56,7 @@ mod payload;
 mod random;
 #[cfg(test)]
 mod scripted;
+mod sequence;
 mod spec;
 mod steps;
 mod task;
@@ -79,14 +81,16 @@ mod proto {
 }
 
 pub use attempt::{Attempt, ParentResult};
-pub use client::admin::{ResourceSize, ScheduleRef};
+pub use client::admin::{ResourceSize, SequenceRef};
 pub use client::outbox::{outbox_text, outbox_text_with};
+pub use client::pages::PageOptions;
 pub use client::redrive::{RedriveFrom, RedriveOptions, RedriveOutcome};
+pub use client::schedules::ScheduleRef;
 pub use client::search::TaskSearch;
 pub use client::watch::{ListOptions, TaskPages, Watch, WatchOptions};
 pub use client::{BulkOptions, CancelOptions, CancelOutcome, Client, TaskHandle};
 pub use enums::{
-    BulkAction, CatchUp, EdgeCond, Fold, Gap, MissPolicy, Overlap, Priority, TaskStatus,
+    BulkAction, CatchUp, EdgeCond, Fold, Gap, MissPolicy, Overlap, Priority, Supersede, TaskStatus,
 };
 pub use errors::{Error, ErrorKind, ErrorReason, Result, TaskFailure};
 pub use feeds::log::LogLevel;
@@ -103,16 +107,20 @@ pub use payload::{
     Codec, Encoded, JsonCodec, MsgpackCodec, Payload, Slot, Transform, TransformingCodec, Value,
     ZlibTransform, payload_error,
 };
-pub use spec::{Dep, RetryPolicy, ScheduleSpec, TaskFilter, TaskRef, TaskSpec, new_key};
+pub use sequence::SequenceOptions;
+pub use spec::{
+    Dep, RetryPolicy, ScheduleOptions, ScheduleSpec, SequencedSpec, TaskFilter, TaskRef, TaskSpec,
+    new_key,
+};
 pub use steps::options::Step;
 pub use steps::waits::{Wait, Winner};
 pub use task::{IntoTask, Task, TypedHandle, TypedSpec};
 pub use tokio_util::sync::CancellationToken;
 pub use views::{
-    AttemptRecord, BackfillOutcome, BulkOutcome, EntryKind, EntryState, Gathered, JournalEntry,
-    ParentRecord, PoolSnapshot, Progress, QueuePosition, ResourceInfo, ScheduleDetail,
-    ScheduleInfo, Snapshot, StatusEvent, TaskDetail, TaskInfo, TaskResult, Totals, WorkerGroup,
-    WorkerInfo,
+    AttemptRecord, BackfillOutcome, BulkOutcome, EntryKind, EntryState, Gathered, HeldSequence,
+    JournalEntry, Page, ParentRecord, PoolSnapshot, Progress, QueuePosition, ResourceInfo,
+    ScheduleDetail, ScheduleInfo, Snapshot, StatusEvent, TaskDetail, TaskInfo, TaskResult, Totals,
+    WorkerGroup, WorkerInfo,
 };
 pub use worker::Worker;
 pub use worker::handlers::{Interceptor, Next};

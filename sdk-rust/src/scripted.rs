@@ -365,7 +365,7 @@ impl proto::workers_server::Workers for ScriptedService {
     }
 }
 
-macro_rules! play {
+macro_rules! script {
     ($service:path { $($extra:item)* } $($method:ident($request:ident) -> $answer:ty;)*) => {
         #[tonic::async_trait]
         impl $service for ScriptedService {
@@ -380,7 +380,7 @@ macro_rules! play {
     };
 }
 
-play! {
+script! {
     proto::tasks_server::Tasks {
         type WatchStream = Many<proto::StatusEvent>;
         type WaitManyStream = Many<proto::TaskResults>;
@@ -398,6 +398,7 @@ play! {
     submit_batch(SubmitBatchRequest) -> proto::SubmitBatchResponse;
     submit_many(SubmitManyRequest) -> proto::SubmitManyResponse;
     submit_columns(SubmitColumnsRequest) -> proto::SubmitColumnsResponse;
+    submit_tasks(SubmitTasksRequest) -> proto::SubmitColumnsResponse;
     signal(SignalRequest) -> proto::SignalResponse;
     read_feed(ReadFeedRequest) -> proto::FeedPart;
     poll_live(PollLiveRequest) -> proto::PollLiveResponse;
@@ -417,11 +418,14 @@ play! {
     watch_batches(WatchRequest) -> Many<proto::StatusEvents>;
 }
 
-play! {
+script! {
     proto::admin_server::Admin {}
     snapshot(Empty) -> proto::SnapshotResponse;
     add_recurring(RecurringRequest) -> proto::Empty;
     put_recurring(RecurringRequest) -> proto::PutRecurringResponse;
+    save_recurring(RecurringRequest) -> proto::PutRecurringResponse;
+    list_held_sequences(PageRequest) -> proto::ListHeldSequencesResponse;
+    release_sequence(ReleaseSequenceRequest) -> proto::ReleaseSequenceResponse;
     remove_recurring(RemoveRecurringRequest) -> proto::RemoveRecurringResponse;
     list_workers(Empty) -> proto::ListWorkersResponse;
     list_recurring(Empty) -> proto::ListRecurringResponse;

@@ -6,12 +6,16 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
+use std::marker::PhantomData;
 use std::time::{Duration, SystemTime};
 
 use serde::Serialize;
 
-use crate::enums::{CatchUp, EdgeCond, Fold, Gap, MissPolicy, Overlap, Priority, TaskStatus};
+use crate::enums::{
+    CatchUp, EdgeCond, Fold, Gap, MissPolicy, Overlap, Priority, Supersede, TaskStatus,
+};
 use crate::payload::Payload;
+use crate::sequence::SequenceOptions;
 
 /// When a failed attempt is followed by another. Zero takes the pool's value.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -162,6 +166,83 @@ impl TaskSpec {
         self.key = key.into();
         self
     }
+
+    /// Runs the task after the earlier ones of its pool and tenant with this sequence, one at a time.
+    /// Submit it with [`Client::submit_sequenced`](crate::Client::submit_sequenced).
+    pub fn sequence(self, name: impl Into<String>) -> SequencedSpec {
+        SequencedSpec::new(self, SequenceOptions::new(name))
+    }
+}
+
+/// A task with [`SequenceOptions`]; see [`TaskSpec::sequence`]. `T` is its [`Task`](crate::Task), if
+/// it is typed.
+///
+/// Any other spec converts into one without a sequence, so a list may mix them. There is no
+/// conversion back, which would lose the order:
+///
+/// ```compile_fail,E0308
+/// # async fn program(client: cronoq::Client) {
+/// client.submit(cronoq::TaskSpec::of("reply").sequence("chat-7")).await;
+/// # }
+/// ```
+#[must_use]
+pub struct SequencedSpec<T = ()> {
+    // `TaskSpec` cannot gain these fields: programs build it with literals that name every field.
+    pub(crate) spec: TaskSpec,
+    pub(crate) options: SequenceOptions,
+    pub(crate) task: PhantomData<T>,
+}
+
+impl SequencedSpec {
+    /// A task with options that were made or read elsewhere.
+    pub fn new(spec: TaskSpec, options: SequenceOptions) -> Self {
+        Self { spec, options, task: PhantomData }
+    }
+}
+
+impl<T> SequencedSpec<T> {
+    /// Gives the task a key: submitting it again returns the same task, and supersedes nothing.
+    pub fn key(self, key: impl Into<String>) -> Self {
+        Self { spec: self.spec.key(key), ..self }
+    }
+
+    /// Cancels earlier tasks of its sequence. With a delay, this debounces.
+    pub fn supersede(self, which: Supersede) -> Self {
+        Self { options: self.options.supersede(which), ..self }
+    }
+
+    /// Bounds the delay, counted from the oldest submit among the tasks that it supersedes.
+    pub fn max_delay(self, limit: Duration) -> Self {
+        Self { options: self.options.max_delay(limit), ..self }
+    }
+
+    /// Sets whether its failure stops its sequence until a redrive or a release.
+    pub fn hold_on_failure(self, hold: bool) -> Self {
+        Self { options: self.options.hold_on_failure(hold), ..self }
+    }
+
+    /// Its sequence and its rules there.
+    pub fn sequence_options(&self) -> &SequenceOptions {
+        &self.options
+    }
+}
+
+impl<T> Clone for SequencedSpec<T> {
+    fn clone(&self) -> Self {
+        Self { spec: self.spec.clone(), options: self.options.clone(), task: PhantomData }
+    }
+}
+
+impl<T> fmt::Debug for SequencedSpec<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("SequencedSpec").field(&self.spec).field(&self.options).finish()
+    }
+}
+
+impl<S: Into<TaskSpec>> From<S> for SequencedSpec {
+    fn from(spec: S) -> Self {
+        Self::new(spec.into(), SequenceOptions::default())
+    }
 }
 
 /// Selects tasks for a listing or bulk call: all non-empty conditions must match.
@@ -219,6 +300,65 @@ impl Default for ScheduleSpec {
             catch_up: None,
             paused: false,
         }
+    }
+}
+
+/// The interval, bounds, jitter and sequence of a schedule, for
+/// [`put_schedule_with`](crate::Client::put_schedule_with).
+///
+/// ```
+/// # use std::time::Duration;
+/// let options = cronoq::ScheduleOptions::default()
+///     .every(Duration::from_secs(90 * 60))
+///     .jitter(Duration::from_secs(60));
+/// ```
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+#[must_use]
+pub struct ScheduleOptions {
+    /// Interval between occurrences instead of `cron`, at least a second.
+    pub every: Option<Duration>,
+    /// No occurrence is before this instant; with `every`, the first is at it.
+    pub start_at: Option<SystemTime>,
+    /// No occurrence is after this instant.
+    pub end_at: Option<SystemTime>,
+    /// Each occurrence is delayed by up to this time, less than the interval.
+    pub jitter: Option<Duration>,
+    /// Whether a day must match both day fields of `cron`, instead of either.
+    pub both_days: bool,
+    /// The sequence of its tasks.
+    pub sequence: SequenceOptions,
+}
+
+impl ScheduleOptions {
+    /// Sets the interval; leave the spec's `cron` empty.
+    pub fn every(self, interval: Duration) -> Self {
+        Self { every: Some(interval), ..self }
+    }
+
+    /// Sets the start.
+    pub fn start_at(self, instant: SystemTime) -> Self {
+        Self { start_at: Some(instant), ..self }
+    }
+
+    /// Sets the end.
+    pub fn end_at(self, instant: SystemTime) -> Self {
+        Self { end_at: Some(instant), ..self }
+    }
+
+    /// Delays each occurrence by up to this time.
+    pub fn jitter(self, limit: Duration) -> Self {
+        Self { jitter: Some(limit), ..self }
+    }
+
+    /// Sets whether a day must match both day fields.
+    pub fn both_days(self, both_days: bool) -> Self {
+        Self { both_days, ..self }
+    }
+
+    /// Puts its tasks in a sequence.
+    pub fn sequence(self, sequence: SequenceOptions) -> Self {
+        Self { sequence, ..self }
     }
 }
 

@@ -14,7 +14,8 @@ use crate::enums::{MissPolicy, Priority};
 use crate::errors::Result;
 use crate::handler_error::HandlerError;
 use crate::payload::Payload;
-use crate::spec::{Dep, RetryPolicy, TaskRef, TaskSpec};
+use crate::sequence::SequenceOptions;
+use crate::spec::{Dep, RetryPolicy, SequencedSpec, TaskRef, TaskSpec};
 use crate::steps::waits::Wait;
 use crate::worker::Worker;
 
@@ -118,6 +119,17 @@ impl<T> TypedSpec<T> {
     pub fn key(self, key: impl Into<String>) -> Self {
         Self { spec: self.spec.key(key), ..self }
     }
+
+    /// Runs the task after the earlier ones of its pool and tenant with this sequence, one at a time.
+    pub fn sequence(self, name: impl Into<String>) -> SequencedSpec<T> {
+        SequencedSpec { spec: self.spec, options: SequenceOptions::new(name), task: PhantomData }
+    }
+}
+
+impl<T: Task> From<SequencedSpec<T>> for SequencedSpec {
+    fn from(typed: SequencedSpec<T>) -> Self {
+        Self::new(typed.spec, typed.options)
+    }
 }
 
 impl<T: Task> From<T> for TaskSpec {
@@ -132,8 +144,8 @@ impl<T> From<TypedSpec<T>> for TaskSpec {
     }
 }
 
-/// A [`Task`] or a [`TypedSpec`].
-pub trait IntoTask: Into<TaskSpec> {
+/// A [`Task`] or a [`TypedSpec`], with or without a sequence.
+pub trait IntoTask: Into<SequencedSpec> {
     /// The task's definition.
     type Task: Task;
 }
@@ -146,7 +158,11 @@ impl<T: Task> IntoTask for TypedSpec<T> {
     type Task = T;
 }
 
-/// Gives `TaskSpec` and `TypedSpec` the same builder methods.
+impl<T: Task> IntoTask for SequencedSpec<T> {
+    type Task = T;
+}
+
+/// Gives `TaskSpec`, `TypedSpec` and `SequencedSpec` the same builder methods.
 macro_rules! options {
     ($spec:ident; $($doc:literal $name:ident($($argument:ident: $type:ty),*) $change:block)*) => {
         impl TaskSpec {
@@ -160,6 +176,13 @@ macro_rules! options {
         }
 
         impl<T> TypedSpec<T> {
+            $(#[doc = $doc]
+            pub fn $name(self, $($argument: $type),*) -> Self {
+                Self { spec: self.spec.$name($($argument),*), ..self }
+            })*
+        }
+
+        impl<T> SequencedSpec<T> {
             $(#[doc = $doc]
             pub fn $name(self, $($argument: $type),*) -> Self {
                 Self { spec: self.spec.$name($($argument),*), ..self }
@@ -261,7 +284,7 @@ impl<T> From<&TypedHandle<T>> for TaskRef {
 impl Client {
     /// [`submit`](Self::submit) for a [`Task`].
     pub async fn submit_task<S: IntoTask>(&self, task: S) -> Result<TypedHandle<S::Task>> {
-        Ok(TypedHandle { handle: self.submit(task.into()).await?, task: PhantomData })
+        Ok(TypedHandle { handle: self.submit_sequenced(task).await?, task: PhantomData })
     }
 
     /// [`result`](Self::result) for a [`Task`] that is known by id or key.
@@ -273,7 +296,7 @@ impl Client {
 impl Attempt {
     /// [`subtask`](Self::subtask) for a [`Task`].
     pub fn subtask_of<S: IntoTask>(&self, task: S) -> Wait<<S::Task as Task>::Output> {
-        self.subtask(task.into())
+        self.subtask_sequenced(task)
     }
 }
 

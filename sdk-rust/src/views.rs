@@ -7,7 +7,8 @@ use std::ops::Deref;
 use std::time::{Duration, SystemTime};
 
 use crate::enums::{CatchUp, EdgeCond, Fold, Gap, Overlap, Priority, TaskStatus, wire_enum};
-use crate::spec::{ScheduleSpec, TaskRef, TaskSpec};
+use crate::sequence::SequenceOptions;
+use crate::spec::{ScheduleOptions, ScheduleSpec, TaskRef, TaskSpec};
 
 /// The latest progress that a handler reported.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -70,6 +71,12 @@ pub struct TaskInfo {
     pub worker: String,
     /// Whether it will not succeed, and stays live until its compensations have ended.
     pub compensating: bool,
+    /// Its sequence; empty if it has none.
+    pub sequence: String,
+    /// The head of its sequence, if it waits for that.
+    pub sequence_head: Option<u64>,
+    /// The task that cancelled it by superseding it.
+    pub superseded_by: Option<u64>,
 }
 
 /// How a task ended.
@@ -88,6 +95,8 @@ pub struct TaskResult {
     pub message: String,
     /// Whether the server has the output.
     pub output_available: bool,
+    /// The task that cancelled it by superseding it.
+    pub superseded_by: Option<u64>,
 }
 
 /// One attempt that did not succeed.
@@ -128,6 +137,8 @@ pub struct TaskDetail {
     pub task: TaskInfo,
     /// What was asked for.
     pub spec: TaskSpec,
+    /// Its sequence options.
+    pub sequence: SequenceOptions,
     /// Attempts that did not succeed, the latest ones.
     pub attempts: Vec<AttemptRecord>,
     /// What it depends on.
@@ -256,6 +267,8 @@ pub struct StatusEvent {
     pub cursor: Vec<u8>,
     /// What its handler said last.
     pub progress: Option<Progress>,
+    /// The task that cancelled it by superseding it.
+    pub superseded_by: Option<u64>,
 }
 
 /// What a bulk call did.
@@ -285,6 +298,18 @@ pub struct Gathered<T> {
     /// Items that were left out for the size of the answer.
     pub omitted: u64,
     /// Shards that the list lacks.
+    pub unavailable_shards: Vec<String>,
+}
+
+/// One page of a list; see [`PageOptions`](crate::PageOptions).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Page<T> {
+    /// Its items. A page may be short or empty without being the last.
+    pub items: Vec<T>,
+    /// The `after` of the next page; `None` on the last.
+    pub next_after: Option<String>,
+    /// Shards that the page lacks.
     pub unavailable_shards: Vec<String>,
 }
 
@@ -533,6 +558,8 @@ pub struct ScheduleDetail {
     pub schedule: ScheduleInfo,
     /// What was asked for.
     pub spec: ScheduleSpec,
+    /// Its interval, bounds, jitter and sequence.
+    pub options: ScheduleOptions,
     /// Occurrences that were left out.
     pub skipped: u64,
     /// Whether a chain waits for the schedule to be put again.
@@ -547,4 +574,22 @@ pub struct BackfillOutcome {
     pub created: u64,
     /// Where to continue if the bound was reached.
     pub next_at: Option<SystemTime>,
+}
+
+/// A sequence that has stopped because a task with `hold_on_failure` failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct HeldSequence {
+    /// Its pool.
+    pub pool: String,
+    /// Its tenant; empty if it has none.
+    pub tenant: String,
+    /// Its name.
+    pub sequence: String,
+    /// The task that holds it.
+    pub task_id: u64,
+    /// When that task ended.
+    pub since: SystemTime,
+    /// Live tasks that wait behind it.
+    pub waiting: u64,
 }

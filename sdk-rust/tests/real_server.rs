@@ -4,6 +4,8 @@
 
 mod concurrency;
 mod driver;
+mod schedules;
+mod sequences;
 mod steps;
 mod typed;
 

@@ -333,8 +333,12 @@ impl ParentResult {
     /// with [`ErrorKind::OutputUnavailable`] if the output is no longer kept.
     pub fn decode<T: DeserializeOwned + 'static>(&self) -> Result<T> {
         if self.status != TaskStatus::Succeeded {
-            let failure =
-                TaskFailure { task_id: self.id, status: self.status, message: String::new() };
+            let failure = TaskFailure {
+                task_id: self.id,
+                status: self.status,
+                message: String::new(),
+                superseded_by: None,
+            };
             return Err(Error::task_failed(failure));
         }
         let output = self.output.as_ref().ok_or_else(|| Error::output_unavailable(self.id))?;

@@ -1,43 +1,41 @@
-//! The client's calls for operators: schedules, pools, resources.
-//!
-//! A pool tells apart schedules with the same name.
-
-use std::time::SystemTime;
+//! The client's calls for operators: pools, resources, workers and held sequences.
 
 use crate::client::Client;
-use crate::client::search::add_shards;
+use crate::client::pages::{PageOptions, gathered, page, page_after};
 use crate::errors::Result;
 use crate::proto;
-use crate::proto::preview_recurring_request::Schedule;
-use crate::spec::ScheduleSpec;
 use crate::transport::calls::rpc;
-use crate::transport::convert::{
-    instant_of, maybe_instant, missing, read_pool, read_resource, read_schedule,
-    read_schedule_spec, read_totals, read_worker, unix_ns, write_schedule,
-};
+use crate::transport::convert::{read_hold, read_pool, read_resource, read_totals, read_worker};
 use crate::views::{
-    BackfillOutcome, Gathered, PoolSnapshot, ResourceInfo, ScheduleDetail, ScheduleInfo, Snapshot,
-    WorkerInfo,
+    Gathered, HeldSequence, Page, PoolSnapshot, ResourceInfo, Snapshot, WorkerInfo,
 };
 
-/// Names a schedule; `"name".into()` will do unless shards have schedules of the same name.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ScheduleRef {
+/// Names a sequence: a [`HeldSequence`], or a name in the default pool without a tenant.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SequenceRef {
     /// Its name.
     pub name: String,
-    /// Its pool.
-    pub pool: Option<String>,
+    /// Its pool; empty is the server's default.
+    pub pool: String,
+    /// Its tenant; empty is the credential's, or none.
+    pub tenant: String,
 }
 
-impl From<&str> for ScheduleRef {
+impl From<&str> for SequenceRef {
     fn from(name: &str) -> Self {
-        Self { name: name.to_owned(), pool: None }
+        name.to_owned().into()
     }
 }
 
-impl From<String> for ScheduleRef {
+impl From<String> for SequenceRef {
     fn from(name: String) -> Self {
-        Self { name, pool: None }
+        Self { name, ..Self::default() }
+    }
+}
+
+impl From<&HeldSequence> for SequenceRef {
+    fn from(held: &HeldSequence) -> Self {
+        Self { name: held.sequence.clone(), pool: held.pool.clone(), tenant: held.tenant.clone() }
     }
 }
 
@@ -50,25 +48,6 @@ pub struct ResourceSize {
     pub rate: Option<f64>,
     /// Of a token bucket.
     pub burst: Option<u32>,
-}
-
-fn gathered<M, T>(
-    messages: Vec<M>,
-    read: impl Fn(M) -> T,
-    unavailable_shards: Vec<String>,
-) -> Gathered<T> {
-    Gathered { items: messages.into_iter().map(read).collect(), omitted: 0, unavailable_shards }
-}
-
-fn page_after(after: String) -> Option<proto::PageRequest> {
-    (!after.is_empty()).then(|| proto::PageRequest { after, ..Default::default() })
-}
-
-impl<T> Gathered<T> {
-    fn append(&mut self, page: Self) {
-        self.items.extend(page.items);
-        add_shards(&mut self.unavailable_shards, page.unavailable_shards);
-    }
 }
 
 impl Client {
@@ -100,129 +79,36 @@ impl Client {
         Ok(all)
     }
 
-    /// Creates a schedule, or replaces the one of its name. Fails with
-    /// [`CronInvalid`](crate::ErrorReason::CronInvalid),
-    /// [`CronNeverFires`](crate::ErrorReason::CronNeverFires) or
-    /// [`ZoneUnknown`](crate::ErrorReason::ZoneUnknown).
-    pub async fn put_schedule(&self, spec: &ScheduleSpec) -> Result<()> {
-        let request = write_schedule(spec, self.caller.options.codec.as_ref())?;
-        self.ask("put_schedule", rpc!(admin, add_recurring), request, true).await?;
-        Ok(())
-    }
-
-    /// Removes a schedule; its tasks stay. True if it existed.
-    pub async fn remove_schedule(&self, schedule: impl Into<ScheduleRef>) -> Result<bool> {
-        let ScheduleRef { name, pool } = schedule.into();
-        let request = proto::RemoveRecurringRequest { name, pool };
-        let answer =
-            self.ask("remove_schedule", rpc!(admin, remove_recurring), request, true).await?;
-        Ok(answer.removed)
-    }
-
-    /// Returns all schedules.
-    pub async fn schedules(&self) -> Result<Gathered<ScheduleInfo>> {
-        let request = proto::Empty {};
-        let mut answer = self.ask("schedules", rpc!(admin, list_recurring), request, true).await?;
-        let mut all = gathered(answer.schedules, read_schedule, answer.unavailable_shards);
-        while let Some(request) = page_after(answer.next_after) {
-            answer = self.ask("schedules", rpc!(admin, list_recurring_page), request, true).await?;
-            all.append(gathered(answer.schedules, read_schedule, answer.unavailable_shards));
+    /// Returns all sequences that a failed task holds.
+    pub async fn held_sequences(&self) -> Result<Gathered<HeldSequence>> {
+        let mut all = Gathered { items: Vec::new(), omitted: 0, unavailable_shards: Vec::new() };
+        let mut next = Some(String::new());
+        while let Some(after) = next {
+            let Page { items, next_after, unavailable_shards } =
+                self.held_sequences_page(PageOptions::default().after(after)).await?;
+            all.append(Gathered { items, omitted: 0, unavailable_shards });
+            next = next_after;
         }
         Ok(all)
     }
 
-    /// Returns all that is known about one schedule.
-    pub async fn schedule(&self, schedule: impl Into<ScheduleRef>) -> Result<ScheduleDetail> {
-        let ScheduleRef { name, pool } = schedule.into();
-        let request = proto::GetRecurringRequest { name, pool };
-        let answer = self.ask("schedule", rpc!(admin, get_recurring), request, true).await?;
-        Ok(ScheduleDetail {
-            schedule: read_schedule(answer.info.ok_or_else(|| missing("the schedule"))?),
-            spec: read_schedule_spec(answer.spec.unwrap_or_default()),
-            skipped: answer.skipped,
-            chain_broken: answer.chain_broken,
-        })
-    }
-
-    /// Pauses a schedule; idempotent.
-    pub async fn pause_schedule(&self, schedule: impl Into<ScheduleRef>) -> Result<()> {
-        self.set_paused(schedule.into(), true).await
-    }
-
-    /// Resumes a paused schedule.
-    pub async fn resume_schedule(&self, schedule: impl Into<ScheduleRef>) -> Result<()> {
-        self.set_paused(schedule.into(), false).await
-    }
-
-    async fn set_paused(&self, schedule: ScheduleRef, paused: bool) -> Result<()> {
-        let ScheduleRef { name, pool } = schedule;
-        let request = proto::PauseRecurringRequest { name, paused, pool };
-        self.ask("pause_schedule", rpc!(admin, pause_recurring), request, true).await?;
-        Ok(())
-    }
-
-    /// Makes an occurrence now and returns its task's id. Not retried if its outcome is unknown.
-    pub async fn trigger_schedule(&self, schedule: impl Into<ScheduleRef>) -> Result<u64> {
-        let ScheduleRef { name, pool } = schedule.into();
-        let request = proto::TriggerRecurringRequest { name, pool };
+    /// Returns one page of the sequences that a failed task holds.
+    pub async fn held_sequences_page(&self, wanted: PageOptions) -> Result<Page<HeldSequence>> {
         let answer =
-            self.ask("trigger_schedule", rpc!(admin, trigger_recurring), request, false).await?;
-        Ok(answer.task_id)
+            self.ask("held_sequences", rpc!(admin, list_held_sequences), wanted.0, true).await?;
+        Ok(page(answer.sequences, read_hold, answer.next_after, answer.unavailable_shards))
     }
 
-    /// Makes the occurrences of a past range that have no task. Not retried if its outcome is
-    /// unknown. With `dry_run` it only counts them.
-    pub async fn backfill_schedule(
-        &self,
-        schedule: impl Into<ScheduleRef>,
-        start: SystemTime,
-        end: SystemTime,
-        dry_run: bool,
-    ) -> Result<BackfillOutcome> {
-        let ScheduleRef { name, pool } = schedule.into();
-        let request = proto::BackfillRecurringRequest {
-            name,
-            from_unix_ns: unix_ns(start)?,
-            to_unix_ns: unix_ns(end)?,
-            pool,
-            dry_run,
-        };
-        let answer = self
-            .ask("backfill_schedule", rpc!(admin, backfill_recurring), request, dry_run)
-            .await?;
-        Ok(BackfillOutcome { created: answer.created, next_at: maybe_instant(answer.next_unix_ns) })
-    }
-
-    /// Returns the next `count` instants of a schedule, at most 100.
-    pub async fn preview_schedule(
-        &self,
-        schedule: impl Into<ScheduleRef>,
-        count: u32,
-    ) -> Result<Vec<SystemTime>> {
-        let ScheduleRef { name, pool } = schedule.into();
-        self.preview(Schedule::Name(name), pool, count).await
-    }
-
-    /// Returns the next `count` instants of a schedule that need not be there, at most 100.
-    pub async fn preview_schedule_spec(
-        &self,
-        spec: &ScheduleSpec,
-        count: u32,
-    ) -> Result<Vec<SystemTime>> {
-        let request = write_schedule(spec, self.caller.options.codec.as_ref())?;
-        self.preview(Schedule::Spec(request), None, count).await
-    }
-
-    async fn preview(
-        &self,
-        schedule: Schedule,
-        pool: Option<String>,
-        count: u32,
-    ) -> Result<Vec<SystemTime>> {
-        let request = proto::PreviewRecurringRequest { count, pool, schedule: Some(schedule) };
-        let answer =
-            self.ask("preview_schedule", rpc!(admin, preview_recurring), request, true).await?;
-        Ok(answer.at_unix_ns.into_iter().map(instant_of).collect())
+    /// Lets a held sequence continue without the task that failed; true if it was held. To run that
+    /// task again first, [`retry`](Self::retry) it instead. Not retried if its outcome is unknown,
+    /// since the next task may hold the sequence by then.
+    pub async fn release_sequence(&self, sequence: impl Into<SequenceRef>) -> Result<bool> {
+        let SequenceRef { name, pool, tenant } = sequence.into();
+        let request = proto::ReleaseSequenceRequest { pool, tenant, sequence: name };
+        Ok(self
+            .ask("release_sequence", rpc!(admin, release_sequence), request, false)
+            .await?
+            .released)
     }
 
     /// Returns the pools at one moment.

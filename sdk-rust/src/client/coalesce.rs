@@ -10,6 +10,9 @@
 //! up before its request went out is not submitted; a lost request is sent again only for tasks
 //! with a key, unless nothing was executed; a task for a full pool is sent again alone, as a call
 //! that parks.
+//!
+//! Requests with sequenced tasks have a queue of their own. One of them is in flight per pool, until
+//! each of its sequenced tasks is admitted, refused for good or given up, so none is overtaken.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,16 +27,19 @@ use crate::errors::{Error, ErrorReason, Result};
 use crate::options::{ClientOptions, MESSAGE_ROOM};
 use crate::proto;
 use crate::proto::submit_outcome::Outcome as SubmitOutcome;
-use crate::spec::TaskSpec;
-use crate::transport::calls::{Caller, Delays, may_repeat, out_of_time, rpc};
+use crate::spec::SequencedSpec;
+use crate::transport::calls::{Caller, Delays, may_repeat, out_of_time};
 use crate::transport::connection::status_error;
-use crate::transport::convert::{missing, write_spec};
+use crate::transport::convert::{is_sequenced, missing, write_sequenced};
 
 pub(crate) const SUBMITS_IN_FLIGHT: usize = 2;
 /// Full requests gain nothing from waiting, and more of them keep a server busy during its commits.
 const FULL_SUBMITS_IN_FLIGHT: usize = 5;
 /// Calls that park for a full pool occupy the server each; the rest wait here in order.
 const PARKED_MAX: usize = 64;
+/// Tasks in the first request after a refusal in a sequence; it doubles while all are admitted.
+/// Resending all of them each time would take quadratic time at a full pool.
+const RESEND_WINDOW: usize = 32;
 /// Pools beyond which those are forgotten for which nothing is in flight.
 const BATCHERS_KEPT: usize = 64;
 /// Bytes around one task in its request.
@@ -44,6 +50,12 @@ const TASK_ROOM: usize = 8;
 struct Batch {
     entries: Vec<(Member, proto::TaskSpec)>,
     size: usize,
+}
+
+impl Batch {
+    fn has_sequenced(&self) -> bool {
+        self.entries.iter().any(|(_, task)| is_sequenced(task))
+    }
 }
 
 fn fits_request(options: &ClientOptions, count: usize, size: usize) -> bool {
@@ -79,7 +91,8 @@ impl TaskGroup {
     /// Queues the tasks and empties the group.
     pub(crate) fn flush(&mut self) {
         for (batcher, batch) in std::mem::take(self).by_pool {
-            batcher.enqueue(batch.entries.into_iter(), batch.size);
+            let is_sequenced = batch.has_sequenced();
+            batcher.enqueue(batch.entries.into_iter(), batch.size, is_sequenced);
         }
     }
 }
@@ -95,9 +108,21 @@ pub(crate) struct Waiting {
 }
 
 #[derive(Default)]
-struct State {
+struct Lane {
     queue: VecDeque<Batch>,
     in_flight: usize,
+}
+
+impl Lane {
+    fn len(&self) -> usize {
+        self.queue.len() + self.in_flight
+    }
+}
+
+#[derive(Default)]
+struct State {
+    plain: Lane,
+    sequenced: Lane,
     parked: VecDeque<(Member, proto::TaskSpec)>,
     parked_count: usize,
     /// The server has no `SubmitMany`.
@@ -108,6 +133,10 @@ struct State {
 }
 
 impl State {
+    fn lane(&mut self, is_sequenced: bool) -> &mut Lane {
+        if is_sequenced { &mut self.sequenced } else { &mut self.plain }
+    }
+
     fn record(&mut self, error: &Error) {
         if error.is_unavailable() {
             self.last_error = Some(error.clone());
@@ -132,6 +161,8 @@ impl Coalescer {
     }
 
     fn batcher(&self, pool: &str) -> Arc<PoolBatcher> {
+        // Both names mean one pool, whose sequences need one queue.
+        let pool = if pool.is_empty() { "default" } else { pool };
         let mut batchers = self.batchers();
         if let Some(found) = batchers.get(pool) {
             return Arc::clone(found);
@@ -150,9 +181,10 @@ impl Coalescer {
     }
 
     /// Puts a task into the next request.
-    pub(crate) fn enqueue(&self, spec: &TaskSpec, ends_at: Instant) -> Result<Waiting> {
-        let (waiting, entry, size) = self.batcher(&spec.pool).encode(spec, ends_at)?;
-        waiting.batcher.enqueue(std::iter::once(entry), size);
+    pub(crate) fn enqueue(&self, task: &SequencedSpec, ends_at: Instant) -> Result<Waiting> {
+        let (waiting, entry, size) = self.batcher(&task.spec.pool).encode(task, ends_at)?;
+        let is_sequenced = is_sequenced(&entry.1);
+        waiting.batcher.enqueue(std::iter::once(entry), size, is_sequenced);
         Ok(waiting)
     }
 
@@ -160,10 +192,10 @@ impl Coalescer {
     pub(crate) fn add(
         &self,
         group: &mut TaskGroup,
-        spec: &TaskSpec,
+        task: &SequencedSpec,
         ends_at: Instant,
     ) -> Result<Waiting> {
-        let (waiting, entry, size) = self.batcher(&spec.pool).encode(spec, ends_at)?;
+        let (waiting, entry, size) = self.batcher(&task.spec.pool).encode(task, ends_at)?;
         if !fits_request(&self.caller.options, group.count + 1, group.size + size) {
             group.flush();
         }
@@ -176,7 +208,8 @@ impl Coalescer {
     pub(crate) fn has_backlog(&self) -> bool {
         let backlog = |batcher: &Arc<PoolBatcher>| {
             let state = batcher.state();
-            (state.in_flight + state.queue.len()).saturating_sub(FULL_SUBMITS_IN_FLIGHT)
+            state.plain.len().saturating_sub(FULL_SUBMITS_IN_FLIGHT)
+                + state.sequenced.len().saturating_sub(1)
         };
         self.batchers().values().map(backlog).sum::<usize>() > SUBMITS_IN_FLIGHT
     }
@@ -218,8 +251,7 @@ struct PoolBatcher {
 impl PoolBatcher {
     fn is_idle(&self) -> bool {
         let state = self.state();
-        state.queue.is_empty()
-            && state.in_flight == 0
+        state.plain.len() + state.sequenced.len() == 0
             && state.parked_count == 0
             && !self.is_scheduled.load(Ordering::Acquire)
     }
@@ -231,14 +263,14 @@ impl PoolBatcher {
     /// Returns the caller's wait, the entry to queue, and its size.
     fn encode(
         self: Arc<Self>,
-        spec: &TaskSpec,
+        task: &SequencedSpec,
         ends_at: Instant,
     ) -> Result<(Waiting, (Member, proto::TaskSpec), usize)> {
         if self.caller.is_closed() {
             return Err(Error::closed());
         }
         let options = &self.caller.options;
-        let task = write_spec(spec, options.codec.as_ref())?;
+        let task = write_sequenced(task, options.codec.as_ref())?;
         let size = task.encoded_len() + TASK_ROOM;
         let limit = options.max_message_bytes - MESSAGE_ROOM;
         if size > limit {
@@ -247,8 +279,13 @@ impl PoolBatcher {
         }
         let (reply, answer) = oneshot::channel();
         let stage = SharedStage::default();
-        let member =
-            Member { reply, stage: stage.clone(), ends_at, is_keyed: !spec.key.is_empty() };
+        let member = Member {
+            reply,
+            stage: stage.clone(),
+            ends_at,
+            is_keyed: !task.key.is_empty(),
+            goes_alone: false,
+        };
         let failures_before = self.state().failures;
         let waiting = Waiting { batcher: self, answer, stage, failures_before, ends_at };
         Ok((waiting, (member, task), size))
@@ -259,6 +296,7 @@ impl PoolBatcher {
         self: &Arc<Self>,
         entries: impl ExactSizeIterator<Item = (Member, proto::TaskSpec)>,
         size: usize,
+        is_sequenced: bool,
     ) {
         if self.caller.is_closed() {
             return; // Dropping the entries tells their callers.
@@ -272,28 +310,33 @@ impl PoolBatcher {
             )
         };
         // Requests leave from the front, so the last in the queue is the one being filled.
-        if !state.queue.back().is_some_and(has_room) {
-            state.queue.push_back(Batch::default());
+        let queue = &mut state.lane(is_sequenced).queue;
+        if !queue.back().is_some_and(has_room) {
+            queue.push_back(Batch::default());
         }
-        if let Some(batch) = state.queue.back_mut() {
+        if let Some(batch) = queue.back_mut() {
             batch.entries.extend(entries);
             batch.size += size;
         }
         self.schedule(&state);
     }
 
-    fn may_send(&self, state: &State) -> bool {
-        state.queue.front().is_some_and(|next| {
+    fn may_send(&self, state: &State, is_sequenced: bool) -> bool {
+        if is_sequenced {
+            return state.sequenced.in_flight == 0 && !state.sequenced.queue.is_empty();
+        }
+        state.plain.queue.front().is_some_and(|next| {
             let is_full = next.entries.len() >= self.caller.options.max_tasks_per_batch;
-            state.in_flight < if is_full { FULL_SUBMITS_IN_FLIGHT } else { SUBMITS_IN_FLIGHT }
+            state.plain.in_flight < if is_full { FULL_SUBMITS_IN_FLIGHT } else { SUBMITS_IN_FLIGHT }
         })
     }
 
     fn schedule(self: &Arc<Self>, state: &State) {
-        if self.may_send(state) && !self.is_scheduled.swap(true, Ordering::AcqRel) {
+        let has_work = self.may_send(state, false) || self.may_send(state, true);
+        if has_work && !self.is_scheduled.swap(true, Ordering::AcqRel) {
             let scheduled = Scheduled(Arc::clone(self));
             self.caller.spawn(async move {
-                // Whoever is about to submit gets a random to come along.
+                // Whoever is about to submit gets a chance to come along.
                 tokio::task::yield_now().await;
                 let batcher = Arc::clone(&scheduled.0);
                 drop(scheduled);
@@ -306,20 +349,22 @@ impl PoolBatcher {
         // Flights begin without the lock: one whose runtime is ending is over at once.
         let flights = self.next_flights();
         for (flight, batch) in flights {
-            self.caller.spawn(async move { flight.0.send(batch).await });
+            self.caller.spawn(async move { flight.send(batch).await });
         }
     }
 
     fn next_flights(self: &Arc<Self>) -> Vec<(Flight, Batch)> {
         let mut state = self.state();
         let mut flights = Vec::new();
-        while self.may_send(&state)
-            && let Some(mut batch) = state.queue.pop_front()
-        {
-            batch.entries.retain(|(member, _)| !member.is_gone());
-            if !batch.entries.is_empty() {
-                state.in_flight += 1;
-                flights.push((Flight(Arc::clone(self)), batch));
+        for is_sequenced in [false, true] {
+            while self.may_send(&state, is_sequenced)
+                && let Some(mut batch) = state.lane(is_sequenced).queue.pop_front()
+            {
+                batch.entries.retain(|(member, _)| !member.is_gone());
+                if !batch.entries.is_empty() {
+                    state.lane(is_sequenced).in_flight += 1;
+                    flights.push((Flight { batcher: Arc::clone(self), is_sequenced }, batch));
+                }
             }
         }
         flights
@@ -328,23 +373,34 @@ impl PoolBatcher {
     /// Makes a request until none of its members is left.
     async fn send(self: &Arc<Self>, mut batch: Batch) {
         let mut delays = Delays::new(&self.caller.options);
+        let (mut later, mut window) = (Vec::new(), RESEND_WINDOW);
         loop {
-            if self.state().is_old {
+            if self.state().is_old && later.is_empty() && !batch.has_sequenced() {
                 batch.entries.into_iter().for_each(|(member, task)| self.park(member, task));
                 return;
             }
-            let is_unsupported = self.try_send(&mut batch).await;
-            if batch.entries.is_empty() {
+            let needs_pause = self.try_send(&mut batch).await;
+            let alone: Vec<_> =
+                batch.entries.extract_if(.., |(member, _)| member.goes_alone).collect();
+            for (member, task) in alone {
+                self.send_alone(member, task).await;
+            }
+            if batch.entries.is_empty() && later.is_empty() {
                 return;
             }
-            if !is_unsupported {
+            if !later.is_empty() || (batch.has_sequenced() && !needs_pause) {
+                window = if batch.entries.is_empty() { window * 2 } else { RESEND_WINDOW };
+                batch.entries.append(&mut later);
+                later = batch.entries.split_off(window.min(batch.entries.len()));
+            }
+            if needs_pause {
                 let last_error = self.state().last_error.clone();
                 tokio::time::sleep(delays.next(last_error.as_ref())).await;
             }
         }
     }
 
-    /// Sends once and leaves in the batch what has to be sent again. True if the server cannot.
+    /// Sends once and leaves in the batch what has to be sent again. True if that must wait.
     async fn try_send(self: &Arc<Self>, batch: &mut Batch) -> bool {
         let now = Instant::now();
         batch.entries = std::mem::take(&mut batch.entries)
@@ -363,19 +419,27 @@ impl PoolBatcher {
             Ok(answer) => {
                 state.last_error = None;
                 drop(state);
-                batch.entries = self.take(entries, answer.outcomes);
-                false
+                self.take(entries, answer.outcomes, &mut batch.entries)
             }
             Err(error) if error.is_unsupported() => {
-                state.is_old = true;
-                batch.entries = entries;
-                true
+                let (sequenced, plain): (Vec<_>, Vec<_>) =
+                    entries.into_iter().partition(|(_, task)| is_sequenced(task));
+                state.is_old |= sequenced.is_empty();
+                for (member, _) in sequenced {
+                    member.settle(Err(error.clone()));
+                }
+                batch.entries = plain;
+                false
             }
             Err(error) if error.reason() == Some(ErrorReason::TooLarge) && entries.len() > 1 => {
                 // The server's limit is below ours: only the tasks that exceed it shall fail.
                 drop(state);
                 for (member, task) in entries {
-                    self.park(member, task);
+                    if is_sequenced(&task) {
+                        batch.entries.push((Member { goes_alone: true, ..member }, task));
+                    } else {
+                        self.park(member, task);
+                    }
                 }
                 false
             }
@@ -383,18 +447,19 @@ impl PoolBatcher {
                 state.record(&error);
                 drop(state);
                 batch.entries = fail(entries, &error);
-                false
+                true
             }
         }
     }
 
-    /// Gives each member its outcome and returns those that have to be sent again.
+    /// Gives each member its outcome, or adds it to `again`. True if sending those must wait.
     fn take(
         self: &Arc<Self>,
         entries: Vec<(Member, proto::TaskSpec)>,
         outcomes: Vec<proto::SubmitOutcome>,
-    ) -> Vec<(Member, proto::TaskSpec)> {
-        let mut again = Vec::new();
+        again: &mut Vec<(Member, proto::TaskSpec)>,
+    ) -> bool {
+        let (count, mut is_unavailable, mut is_full) = (entries.len(), false, false);
         let mut outcomes = outcomes.into_iter();
         for (index, (member, task)) in entries.into_iter().enumerate() {
             match outcomes.next().and_then(|outcome| outcome.outcome) {
@@ -405,10 +470,20 @@ impl PoolBatcher {
                     let error = status_error(&status, &format!("tasks[{index}]."));
                     if error.reason() == Some(ErrorReason::QueueFull) {
                         member.reached(Stage::Refused(error));
-                        self.park(member, task);
+                        if is_sequenced(&task) {
+                            // The first waits for room, and then the others try again together.
+                            again.push((Member { goes_alone: !is_full, ..member }, task));
+                            is_full = true;
+                        } else {
+                            self.park(member, task);
+                        }
+                    } else if error.reason() == Some(ErrorReason::PredecessorRefused) {
+                        member.will_resend();
+                        again.push((member, task));
                     } else if may_repeat(&error, member.is_keyed) {
                         again.push((member, task));
                         self.state().record(&error);
+                        is_unavailable = true;
                     } else {
                         member.settle(Err(error));
                     }
@@ -416,7 +491,7 @@ impl PoolBatcher {
                 None => member.settle(Err(missing("an outcome"))),
             }
         }
-        again
+        is_unavailable || (again.len() == count && !is_full)
     }
 
     /// Has a task sent alone, by a call that waits for room.
@@ -433,22 +508,18 @@ impl PoolBatcher {
     /// Sends parked tasks one after the other until none is left.
     async fn submit_parked(self: &Arc<Self>) {
         while let Some((member, task)) = self.next_parked() {
-            let Some(mut member) = member.about_to_send(Instant::now()) else { continue };
-            let request = proto::SubmitRequest { task: Some(task), ..Default::default() };
-            let call = self.caller.call(
-                "submit",
-                rpc!(tasks, submit),
-                request,
-                member.is_keyed,
-                member.ends_at,
-            );
-            // A caller that gives up takes its parked call with it.
-            let answer = tokio::select! {
-                answer = call => answer,
-                () = member.reply.closed() => continue,
-            };
-            member.settle(answer.map(|admitted| (admitted.id, admitted.duplicate)));
+            self.send_alone(member, task).await;
         }
+    }
+
+    async fn send_alone(&self, member: Member, task: proto::TaskSpec) {
+        let Some(mut member) = member.about_to_send(Instant::now()) else { return };
+        // A caller that gives up takes its parked call with it.
+        let answer = tokio::select! {
+            answer = self.caller.submit_alone(task, member.ends_at) => answer,
+            () = member.reply.closed() => return,
+        };
+        member.settle(answer.map(|admitted| (admitted.id, admitted.duplicate)));
     }
 
     fn next_parked(&self) -> Option<(Member, proto::TaskSpec)> {
@@ -478,9 +549,7 @@ fn fail(entries: Vec<(Member, proto::TaskSpec)>, error: &Error) -> Vec<(Member, 
             member.settle(Err(last.clone()));
             continue;
         }
-        if !member.is_keyed {
-            member.reached(Stage::Unsent); // Without a key, only the unexecuted is repeated.
-        }
+        member.will_resend();
         again.push((member, task));
     }
     again
@@ -497,14 +566,23 @@ impl Drop for Scheduled {
 }
 
 /// A request in flight; its end, however it comes, makes room for the next.
-struct Flight(Arc<PoolBatcher>);
+struct Flight {
+    batcher: Arc<PoolBatcher>,
+    is_sequenced: bool,
+}
+
+impl Flight {
+    async fn send(self, batch: Batch) {
+        self.batcher.send(batch).await;
+    }
+}
 
 impl Drop for Flight {
     fn drop(&mut self) {
-        let mut state = self.0.state();
-        state.in_flight -= 1;
-        if !self.0.caller.is_closed() && tokio::runtime::Handle::try_current().is_ok() {
-            self.0.schedule(&state);
+        let mut state = self.batcher.state();
+        state.lane(self.is_sequenced).in_flight -= 1;
+        if !self.batcher.caller.is_closed() && tokio::runtime::Handle::try_current().is_ok() {
+            self.batcher.schedule(&state);
         }
     }
 }

@@ -7,7 +7,9 @@ pub(crate) mod admin;
 pub(crate) mod coalesce;
 mod feeds;
 pub(crate) mod outbox;
+pub(crate) mod pages;
 pub(crate) mod redrive;
+pub(crate) mod schedules;
 pub(crate) mod search;
 mod submit_calls;
 mod submit_member;
@@ -34,9 +36,9 @@ use crate::feeds::poller::Poller;
 use crate::options::{ClientOptions, OnSubmitted, Submission};
 use crate::payload::{self, Payload};
 use crate::proto;
-use crate::spec::{TaskRef, TaskSpec, new_key};
+use crate::spec::{SequencedSpec, TaskRef, TaskSpec, new_key};
 use crate::transport::calls::{Answered, Caller, rpc};
-use crate::transport::convert::{missing, read_detail, read_info, write_ref, write_spec};
+use crate::transport::convert::{missing, read_detail, read_info, write_ref, write_sequenced};
 use crate::views::{TaskDetail, TaskInfo, TaskResult};
 
 /// The pause between look-ups of a key whose row still waits in an outbox.
@@ -190,7 +192,14 @@ impl Client {
     /// Submits one task and returns once it is acknowledged durably; concurrent submits share
     /// requests. [`ErrorKind::Unavailable`] without a key means that the outcome may be unknown.
     pub async fn submit(&self, task: TaskSpec) -> Result<TaskHandle> {
-        let hooked = self.hooked("submit", || vec![task.clone()]);
+        self.submit_sequenced(task).await
+    }
+
+    /// [`submit`](Self::submit) for a task that may have a [sequence](TaskSpec::sequence). Servers
+    /// before 0.5 refuse one that has with [`ErrorKind::Unsupported`].
+    pub async fn submit_sequenced(&self, task: impl Into<SequencedSpec>) -> Result<TaskHandle> {
+        let task: SequencedSpec = task.into();
+        let hooked = self.hooked("submit", || vec![task.spec.clone()]);
         let outcome = self.submit_one(self.traced(task, hooked.as_ref())).await;
         if let Some(hooked) = hooked {
             let ids = outcome.iter().map(TaskHandle::id).collect();
@@ -199,10 +208,10 @@ impl Client {
         outcome
     }
 
-    async fn submit_one(&self, task: TaskSpec) -> Result<TaskHandle> {
+    async fn submit_one(&self, task: SequencedSpec) -> Result<TaskHandle> {
         let mut waiting = self.submits.enqueue(&task, self.ends_at())?;
         let admitted = waiting.admitted().await?;
-        Ok(self.handle(task.key, admitted))
+        Ok(self.handle(task.spec.key, admitted))
     }
 
     /// Tells the program's hook, if there is one, that a submission begins.
@@ -219,14 +228,14 @@ impl Client {
 
     /// The task with the trace context of its submission, or else the present one, if it names none
     /// and the program wants it.
-    fn traced(&self, mut task: TaskSpec, hooked: Option<&HookedSubmission>) -> TaskSpec {
-        if !task.trace_context.is_empty() {
+    fn traced(&self, mut task: SequencedSpec, hooked: Option<&HookedSubmission>) -> SequencedSpec {
+        if !task.spec.trace_context.is_empty() {
             return task;
         }
         if let Some(context) = hooked.and_then(|one| one.submission.trace_context.as_ref()) {
-            task.trace_context.clone_from(context);
+            task.spec.trace_context.clone_from(context);
         } else if let Some(ask) = &self.caller.options.trace_context {
-            task.trace_context = ask();
+            task.spec.trace_context = ask();
         }
         task
     }
@@ -244,6 +253,15 @@ impl Client {
         &self,
         tasks: impl IntoIterator<Item = TaskSpec>,
     ) -> Vec<Result<TaskHandle>> {
+        self.submit_many_sequenced(tasks.into_iter().map(SequencedSpec::from)).await
+    }
+
+    /// [`submit_many`](Self::submit_many) for tasks that may have a sequence. Those of one sequence
+    /// are admitted in order, however long the list is.
+    pub async fn submit_many_sequenced(
+        &self,
+        tasks: impl IntoIterator<Item = SequencedSpec>,
+    ) -> Vec<Result<TaskHandle>> {
         let ends_at = self.ends_at();
         let mut hooked = self.hooked("submit_many", Vec::new);
         let mut outcomes: Vec<Result<TaskHandle>> = Vec::new();
@@ -251,7 +269,7 @@ impl Client {
         let mut group = crate::client::coalesce::TaskGroup::default();
         for task in tasks {
             if let Some(hooked) = &mut hooked {
-                hooked.submission.tasks.push(task.clone());
+                hooked.submission.tasks.push(task.spec.clone());
             }
             let task = self.traced(task, hooked.as_ref());
             let place = self.submits.add(&mut group, &task, ends_at);
@@ -264,7 +282,7 @@ impl Client {
             {
                 outcomes.push(self.admitted(oldest).await);
             }
-            waiting.push_back(place.map(|place| (task.key, place)));
+            waiting.push_back(place.map(|place| (task.spec.key, place)));
         }
         group.flush();
         for place in waiting {
@@ -293,8 +311,18 @@ impl Client {
         &self,
         tasks: impl IntoIterator<Item = TaskSpec>,
     ) -> Result<Vec<TaskHandle>> {
-        let tasks: Vec<TaskSpec> = tasks.into_iter().collect();
-        let hooked = self.hooked("submit_batch", || tasks.clone());
+        let tasks: Vec<_> = tasks.into_iter().map(SequencedSpec::from).collect();
+        self.submit_batch_sequenced(tasks).await
+    }
+
+    /// [`submit_batch`](Self::submit_batch) for tasks that may have a sequence.
+    pub async fn submit_batch_sequenced(
+        &self,
+        tasks: impl IntoIterator<Item = SequencedSpec>,
+    ) -> Result<Vec<TaskHandle>> {
+        let tasks: Vec<_> = tasks.into_iter().collect();
+        let hooked =
+            self.hooked("submit_batch", || tasks.iter().map(|it| it.spec.clone()).collect());
         let traced = tasks.into_iter().map(|task| self.traced(task, hooked.as_ref())).collect();
         let outcome = self.submit_all(traced).await;
         if let Some(hooked) = hooked {
@@ -304,9 +332,10 @@ impl Client {
         outcome
     }
 
-    async fn submit_all(&self, tasks: Vec<TaskSpec>) -> Result<Vec<TaskHandle>> {
+    async fn submit_all(&self, tasks: Vec<SequencedSpec>) -> Result<Vec<TaskHandle>> {
         let codec = self.caller.options.codec.as_ref();
-        let write = |(index, task)| write_spec(task, codec).map_err(|error| error.at_index(index));
+        let write =
+            |(index, task)| write_sequenced(task, codec).map_err(|error| error.at_index(index));
         let written = tasks.iter().enumerate().map(write).collect::<Result<_>>()?;
         let answer = self.caller.submit_batch(written, self.ends_at()).await?;
         if answer.tasks.len() != tasks.len() {
@@ -314,7 +343,7 @@ impl Client {
         }
         let pairs = tasks.into_iter().zip(answer.tasks);
         Ok(pairs
-            .map(|(task, outcome)| self.handle(task.key, (outcome.id, outcome.duplicate)))
+            .map(|(task, outcome)| self.handle(task.spec.key, (outcome.id, outcome.duplicate)))
             .collect())
     }
 
@@ -426,6 +455,7 @@ impl Client {
                 task_id: result.id,
                 status: result.status,
                 message: result.message.clone(),
+                superseded_by: result.superseded_by,
             }));
         }
         let codec = self.caller.options.codec.as_ref();

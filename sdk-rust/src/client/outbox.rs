@@ -3,12 +3,12 @@
 use base64::Engine as _;
 use serde_json::{Value, json};
 
-use crate::enums::{EdgeCond, MissPolicy, Priority};
+use crate::enums::{EdgeCond, MissPolicy, Numbered, Priority, Supersede};
 use crate::errors::{Error, Result};
 use crate::payload::{Codec, JsonCodec};
 use crate::proto;
-use crate::spec::{Dep, TaskRef, TaskSpec};
-use crate::transport::convert::write_spec;
+use crate::spec::{Dep, SequencedSpec, TaskRef, TaskSpec};
+use crate::transport::convert::{write_sequenced, write_spec};
 
 /// Returns the argument for `SELECT cronoq_outbox.submit($1)`; does no IO.
 ///
@@ -20,7 +20,22 @@ pub fn outbox_text(spec: &TaskSpec) -> Result<String> {
 
 /// [`outbox_text`] with another codec for the payload.
 pub fn outbox_text_with(spec: &TaskSpec, codec: &dyn Codec) -> Result<String> {
-    let task = write_spec(spec, codec)?;
+    text_of(spec, &write_spec(spec, codec)?)
+}
+
+impl<T> SequencedSpec<T> {
+    /// [`outbox_text`] for a task with a sequence.
+    pub fn outbox_text(&self) -> Result<String> {
+        self.outbox_text_with(&JsonCodec)
+    }
+
+    /// [`outbox_text_with`] for a task with a sequence.
+    pub fn outbox_text_with(&self, codec: &dyn Codec) -> Result<String> {
+        text_of(&self.spec, &write_sequenced(self, codec)?)
+    }
+}
+
+fn text_of(spec: &TaskSpec, task: &proto::TaskSpec) -> Result<String> {
     let digits = |instant: Option<i64>| instant.as_ref().map(i64::to_string);
     let mut object = without_empty(json!({
         "kind": task.kind,
@@ -46,6 +61,10 @@ pub fn outbox_text_with(spec: &TaskSpec, codec: &dyn Codec) -> Result<String> {
         "delay_s": task.delay_s,
         "not_before_unix_ns": digits(task.not_before_unix_ns),
         "expires_in_s": task.expires_in_s,
+        "sequence": task.sequence,
+        "supersede": Supersede::from_number(task.supersede).map(Supersede::word),
+        "max_delay_s": task.max_delay_s,
+        "hold_on_failure": task.hold_on_failure.then_some(true),
     }));
     if let Some(retry) = task.retry {
         object["retry"] = retry_object(retry)?;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::*;
-use crate::{ErrorReason, Payload, RetryPolicy};
+use crate::{ErrorReason, Payload, RetryPolicy, SequenceOptions};
 
 fn read<T: serde::de::DeserializeOwned + Default>(value: &Value) -> T {
     serde_json::from_value::<Option<T>>(value.clone()).unwrap().unwrap_or_default()
@@ -59,6 +59,16 @@ fn spec_of(from: &Value) -> TaskSpec {
     }
 }
 
+fn sequenced(from: &Value) -> SequencedSpec {
+    let options = SequenceOptions {
+        sequence: read(&from["sequence"]),
+        supersede: from["supersede"].as_str().and_then(Supersede::from_word),
+        max_delay: from["max_delay_s"].as_f64().map(Duration::from_secs_f64),
+        hold_on_failure: from["hold_on_failure"] == true,
+    };
+    SequencedSpec::new(spec_of(from), options)
+}
+
 fn with_floats(value: &Value) -> Value {
     match value {
         Value::Number(number) => json!(number.as_f64()),
@@ -71,7 +81,7 @@ fn with_floats(value: &Value) -> Value {
 fn texts_match_the_shared_vectors() {
     let file = std::fs::read("../conformance/vectors/outbox.json").unwrap();
     for vector in serde_json::from_slice::<Value>(&file).unwrap()["vectors"].as_array().unwrap() {
-        let text = outbox_text(&spec_of(&vector["spec"])).unwrap_or_else(|error| {
+        let text = sequenced(&vector["spec"]).outbox_text().unwrap_or_else(|error| {
             assert_eq!(error.reason(), Some(ErrorReason::InvalidField));
             "null".to_owned()
         });

@@ -81,7 +81,7 @@ impl Client {
     /// Lists the tasks that a search finds, in id order.
     #[must_use]
     pub fn search(&self, wanted: &TaskSearch, options: ListOptions) -> TaskPages {
-        self.pages(wanted, 0, options)
+        self.pages(wanted, 0, String::new(), options)
     }
 
     /// Lists the subtasks and compensations of a task, in id order.
@@ -93,10 +93,36 @@ impl Client {
         options: ListOptions,
     ) -> TaskPages {
         // On the wire 0 means any task, and no task has the highest id.
-        self.pages(&wanted.clone().into(), if starter == 0 { u64::MAX } else { starter }, options)
+        self.pages(
+            &wanted.clone().into(),
+            if starter == 0 { u64::MAX } else { starter },
+            String::new(),
+            options,
+        )
     }
 
-    fn pages(&self, wanted: &TaskSearch, starter: u64, options: ListOptions) -> TaskPages {
+    /// Lists the tasks of a sequence that a filter finds, in id order. Sequences of several pools
+    /// and tenants may share the name; the filter can tell them apart.
+    #[must_use]
+    pub fn list_sequence(
+        &self,
+        sequence: impl Into<String>,
+        wanted: &TaskFilter,
+        options: ListOptions,
+    ) -> TaskPages {
+        let sequence = sequence.into();
+        // On the wire an empty name means any task.
+        let starter = if sequence.is_empty() { u64::MAX } else { 0 };
+        self.pages(&wanted.clone().into(), starter, sequence, options)
+    }
+
+    fn pages(
+        &self,
+        wanted: &TaskSearch,
+        starter: u64,
+        sequence: String,
+        options: ListOptions,
+    ) -> TaskPages {
         let filter = wanted.0.clone();
         let request = proto::ListTasksRequest {
             pools: filter.pools,
@@ -115,6 +141,7 @@ impl Client {
             resource: filter.resource,
             newest_first: options.newest_first,
             starter,
+            sequence,
         };
         TaskPages::new(Arc::clone(&self.caller), request, wanted.is_search(), self.deadline)
     }

@@ -1,19 +1,21 @@
-//! The calls that submit many tasks, in columns where the server reads them.
+//! The calls that submit tasks: the newest that the server has.
+//!
+//! Tasks with a sequence go only in `SubmitTasks`, since the other calls of an older server would
+//! ignore it.
 
-use std::mem::take;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use crate::clock::end_of;
-use crate::errors::Result;
-use crate::proto;
+use crate::errors::{Error, Result};
 use crate::proto::submit_outcome::Outcome;
+use crate::proto::{self, SubmitMode};
 use crate::transport::calls::{Caller, rpc};
-
-/// How many of the latest specs a task is compared with; keeps packing linear.
-const SPECS_COMPARED: usize = 32;
+use crate::transport::columns::pack_tasks;
+use crate::transport::connection::status_error;
+use crate::transport::convert::{is_sequenced, missing};
 
 impl Caller {
     /// One try of `SubmitMany`, in columns where that pays.
@@ -23,12 +25,11 @@ impl Caller {
         left: Duration,
     ) -> Result<proto::SubmitManyResponse> {
         let ends_at = end_of(left);
-        if let Some(request) = self.packed(&tasks, false) {
-            match self.try_once(rpc!(tasks, submit_columns), request, left).await {
-                Err(error) if error.is_unsupported() => {
-                    self.lacks_columns.store(true, Ordering::Relaxed);
-                }
-                answer => return answer.map(unpack_outcomes),
+        if self.uses_submit_tasks(&tasks) {
+            let request = pack_tasks(&tasks, SubmitMode::Many);
+            let answer = self.try_once(rpc!(tasks, submit_tasks), request, left).await;
+            if let Some(answer) = self.unless_falling_back(answer, &tasks) {
+                return answer.map(unpack_outcomes);
             }
         }
         let request = proto::SubmitManyRequest { tasks: tasks.into_iter().cloned().collect() };
@@ -45,46 +46,67 @@ impl Caller {
         // With a key on each, a repetition finds the tasks of the first try.
         let are_keyed = tasks.iter().all(|task| !task.key.is_empty());
         let name = "submit_batch";
-        if let Some(request) = self.packed(&tasks.iter().collect::<Vec<_>>(), true) {
-            match self.call(name, rpc!(tasks, submit_columns), request, are_keyed, ends_at).await {
-                Err(error) if error.is_unsupported() => {
-                    self.lacks_columns.store(true, Ordering::Relaxed);
-                }
-                answer => return Ok(proto::SubmitBatchResponse { tasks: unpack_ids(&answer?) }),
+        let rows: Vec<_> = tasks.iter().collect();
+        if self.uses_submit_tasks(&rows) {
+            let request = pack_tasks(&rows, SubmitMode::Batch);
+            let answer =
+                self.call(name, rpc!(tasks, submit_tasks), request, are_keyed, ends_at).await;
+            if let Some(answer) = self.unless_falling_back(answer, &rows) {
+                return Ok(proto::SubmitBatchResponse { tasks: unpack_ids(&answer?) });
             }
         }
         let request = proto::SubmitBatchRequest { tasks };
         self.call(name, rpc!(tasks, submit_batch), request, are_keyed, ends_at).await
     }
 
-    /// `None` if the tasks share nothing or the server reads no columns.
-    fn packed(
+    /// Submits one task by a call that waits for room in its pool.
+    pub(crate) async fn submit_alone(
         &self,
+        task: proto::TaskSpec,
+        ends_at: Instant,
+    ) -> Result<proto::SubmitResponse> {
+        let is_keyed = !task.key.is_empty();
+        if !is_sequenced(&task) {
+            let request = proto::SubmitRequest { task: Some(task), ..Default::default() };
+            return self.call("submit", rpc!(tasks, submit), request, is_keyed, ends_at).await;
+        }
+        let request = pack_tasks(&[&task], SubmitMode::One);
+        let answer =
+            self.call("submit", rpc!(tasks, submit_tasks), request, is_keyed, ends_at).await;
+        match unpack_outcomes(answer.map_err(Error::for_sequences)?)
+            .outcomes
+            .pop()
+            .and_then(|row| row.outcome)
+        {
+            Some(Outcome::Response(admitted)) => Ok(admitted),
+            Some(Outcome::Error(status)) => Err(status_error(&status, "tasks[0].")),
+            None => Err(missing("an outcome")),
+        }
+    }
+
+    /// Tasks with a sequence always try the call, since the server may have been upgraded.
+    fn uses_submit_tasks(&self, tasks: &[&proto::TaskSpec]) -> bool {
+        (tasks.len() > 1 && !self.lacks_submit_tasks.load(Ordering::Relaxed))
+            || tasks.iter().copied().any(is_sequenced)
+    }
+
+    /// The answer of `SubmitTasks`, or `None` if an older call is to take the tasks.
+    fn unless_falling_back<A>(
+        &self,
+        answer: Result<A>,
         tasks: &[&proto::TaskSpec],
-        atomic: bool,
-    ) -> Option<proto::SubmitColumnsRequest> {
-        if tasks.len() < 2 || self.lacks_columns.load(Ordering::Relaxed) {
-            return None;
-        }
-        let mut request = proto::SubmitColumnsRequest { atomic, ..Default::default() };
-        for &task in tasks {
-            let mut spec = task.clone();
-            request.payloads.push(take(&mut spec.payload));
-            request.keys.push(take(&mut spec.key));
-            let count = request.specs.len();
-            let known = (0..count).rev().take(SPECS_COMPARED).find(|at| request.specs[*at] == spec);
-            if known.is_none() {
-                request.specs.push(spec);
+    ) -> Option<Result<A>> {
+        match answer {
+            Err(error) if error.is_unsupported() && !tasks.iter().copied().any(is_sequenced) => {
+                self.lacks_submit_tasks.store(true, Ordering::Relaxed);
+                None
             }
-            request.spec_indexes.push(known.unwrap_or(count).try_into().ok()?);
+            Err(error) => Some(Err(error.for_sequences())),
+            Ok(answer) => {
+                self.lacks_submit_tasks.store(false, Ordering::Relaxed);
+                Some(Ok(answer))
+            }
         }
-        if request.specs.len() == 1 {
-            request.spec_indexes.clear();
-        }
-        if request.keys.iter().all(String::is_empty) {
-            request.keys.clear();
-        }
-        (request.specs.len() < tasks.len()).then_some(request)
     }
 }
 

@@ -48,6 +48,8 @@ pub(crate) struct Member {
     pub(crate) stage: SharedStage,
     pub(crate) ends_at: Instant,
     pub(crate) is_keyed: bool,
+    /// Has a sequence, and is to be sent by itself before the rest of its request.
+    pub(crate) goes_alone: bool,
 }
 
 impl Member {
@@ -72,6 +74,14 @@ impl Member {
         *stage = Stage::MayExist;
         drop(stage);
         Some(self)
+    }
+
+    /// The task is sent again. Without a key that happens only if it was never admitted; with one,
+    /// an earlier try may have been.
+    pub(crate) fn will_resend(&self) {
+        if !self.is_keyed {
+            self.reached(Stage::Unsent);
+        }
     }
 
     pub(crate) fn reached(&self, next: Stage) {

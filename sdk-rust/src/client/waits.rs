@@ -168,7 +168,7 @@ impl SharedWaits {
     }
 
     async fn open_fresh(self: Arc<Self>, scheduled: Scheduled) {
-        // Whoever is about to wait gets a random to come along.
+        // Whoever is about to wait gets a chance to come along.
         tokio::task::yield_now().await;
         let gathering = {
             let state = self.state();

@@ -284,6 +284,10 @@ impl Listing {
                     let text = "list: this server cannot search";
                     return Some((Err(Error::of(ErrorReason::Unsupported, text)), self));
                 }
+                Ok(page) if !request.sequence.is_empty() && !page.by_sequence => {
+                    let text = "list: sequences need server 0.5 or newer";
+                    return Some((Err(Error::of(ErrorReason::Unsupported, text)), self));
+                }
                 Ok(page) => page,
                 Err(error) => return Some((Err(error), self)),
             };

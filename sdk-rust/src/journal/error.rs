@@ -45,7 +45,7 @@ impl fmt::Display for JournalError {
         match self {
             Self::StepFailed(message) | Self::AttemptEnded(message) => f.write_str(message),
             Self::ReceiveTimeout(signal) => write!(f, "the wait for signal {signal:?} timed out"),
-            Self::SubtaskFailed(TaskFailure { task_id, status, message }) => {
+            Self::SubtaskFailed(TaskFailure { task_id, status, message, .. }) => {
                 let colon = if message.is_empty() { "" } else { ": " };
                 write!(f, "subtask {task_id} {status}{colon}{message}")
             }

@@ -26,6 +26,7 @@ use crate::journal::running_steps::RunningSteps;
 use crate::payload::Encoded;
 use crate::proto::journal_wait::What;
 use crate::proto::{self, EntryKind, EntryState, JournalEntry};
+use crate::transport::convert::is_sequenced;
 
 /// The protocol version with steps and waits.
 pub(crate) const JOURNALS_SINCE: u32 = 5;
@@ -43,6 +44,8 @@ pub(crate) fn is_name(name: &str) -> bool {
 pub(crate) struct Limits {
     pub(crate) version: u32,
     pub(crate) is_stopping: bool,
+    /// The server reads the sequence options of subtasks and compensations.
+    pub(crate) has_sequences: bool,
     /// Of one report.
     pub(crate) max_bytes: usize,
     pub(crate) journal_rows: u32,
@@ -157,6 +160,11 @@ impl State {
         Ok(entry)
     }
 
+    fn refuse_sequence(&mut self, call: Call<'_>) -> JournalError {
+        self.refuse(call, &format!("uses a sequence, which is {}", JournalError::Unsupported));
+        JournalError::Unsupported
+    }
+
     fn refuse_other_kind(&mut self, call: Call<'_>) -> JournalError {
         self.refuse(call, "is recorded as another kind; give it a new name")
     }
@@ -171,6 +179,8 @@ impl State {
         if let Some(step) = self.running.any_name() {
             let problem = format!("began while step {step:?} is running; {BRANCH_ADVICE}");
             self.refuse(call, &problem)
+        } else if !attempt.limits().has_sequences && has_sequenced_subtask(&open) {
+            self.refuse_sequence(call)
         } else if size > limit {
             self.decide(Ending::Permanent(format!("waits too large ({size} > {limit})")))
         } else {
@@ -215,6 +225,10 @@ impl Journal {
 
     pub(crate) fn fail(&self, message: String) -> JournalError {
         self.decide(Ending::Permanent(message))
+    }
+
+    pub(crate) fn refuse_sequence(&self, call: Call<'_>) -> JournalError {
+        self.state().refuse_sequence(call)
     }
 
     /// A step's function has failed the attempt. That replaces a restart or a stop's suspension
@@ -424,6 +438,10 @@ impl Journal {
         }
         unwinds
     }
+}
+
+pub(crate) fn has_sequenced_subtask(open: &proto::Suspend) -> bool {
+    open.waits.iter().any(|wait| matches!(&wait.what, Some(What::Subtask(it)) if is_sequenced(it)))
 }
 
 fn is_entry_of(entry: &JournalEntry, wait: &proto::JournalWait) -> bool {

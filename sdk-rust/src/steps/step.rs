@@ -8,11 +8,11 @@ use crate::handler_error::HandlerError;
 use crate::journal::error::JournalError;
 use crate::journal::{Begun, Call, JOURNALS_SINCE, WORKFLOWS_SINCE};
 use crate::proto::{self, EntryKind};
-use crate::spec::TaskSpec;
+use crate::spec::SequencedSpec;
 use crate::steps::delivery::Held;
 use crate::steps::options::Step;
 use crate::steps::run::StepRun;
-use crate::transport::convert::write_spec;
+use crate::transport::convert::{is_sequenced, write_sequenced};
 
 impl Attempt {
     /// Returns the result recorded under a name. If there is none, runs the function, records its
@@ -98,18 +98,23 @@ impl Attempt {
     pub async fn compensate(
         &self,
         name: impl AsRef<str>,
-        spec: impl Into<TaskSpec>,
+        spec: impl Into<SequencedSpec>,
     ) -> Result<(), JournalError> {
-        let (step, spec): (_, TaskSpec) = (Step::new(name.as_ref()), spec.into());
+        let (step, spec): (_, SequencedSpec) = (Step::new(name.as_ref()), spec.into());
         let call = Call { what: "compensation", name: &step.name, since: WORKFLOWS_SINCE };
         let journal = self.run.journal();
         let registering = async {
             let Begun::New(new) = journal.begin_step(self, call, EntryKind::Compensation)? else {
                 return Ok(());
             };
-            let record = write_spec(&spec, self.host.codec())
-                .map(|spec| proto::StepRecord { compensation: Some(spec), ..Default::default() })
-                .map_err(|error| journal.fail(format!("compensation {:?}: {error}", step.name)));
+            let record = write_sequenced(&spec, self.host.codec())
+                .map_err(|error| journal.fail(format!("compensation {:?}: {error}", step.name)))
+                .and_then(|spec| {
+                    if is_sequenced(&spec) && !self.host.limits().has_sequences {
+                        return Err(journal.refuse_sequence(call));
+                    }
+                    Ok(proto::StepRecord { compensation: Some(spec), ..Default::default() })
+                });
             StepRun::new(self, &step, new).record_only(record).await
         };
         self.delivered(registering.await).await
@@ -119,7 +124,7 @@ impl Attempt {
     pub fn compensate_blocking(
         &self,
         name: impl AsRef<str>,
-        spec: impl Into<TaskSpec>,
+        spec: impl Into<SequencedSpec>,
     ) -> Result<(), JournalError> {
         self.host.runtime().block_on(self.compensate(name, spec))
     }

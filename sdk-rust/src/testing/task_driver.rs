@@ -16,6 +16,7 @@ use crate::journal::entries::is_open_step;
 use crate::payload::{self, Codec, Encoded};
 use crate::proto::journal_wait::What;
 use crate::proto::{self, EntryKind, JournalEntry};
+use crate::sequence::SequenceOptions;
 use crate::spec::TaskSpec;
 use crate::task::{IntoTask, Task};
 use crate::testing::fake_attempt::{FakeAttempt, failed};
@@ -24,7 +25,7 @@ use crate::testing::fake_host::{
 };
 use crate::testing::fake_journal::entry_of;
 use crate::testing::task_script::{TaskScript, seconds_left};
-use crate::transport::convert::read_spec;
+use crate::transport::convert::{read_sequence, read_spec};
 use crate::worker::handlers::{Handler, typed, typed_blocking};
 
 const WAITS_MAX: usize = 1000;
@@ -82,7 +83,7 @@ where
     F: Fn(Attempt, S::Task) -> Fut + Send + Sync + 'static,
     Fut: Future<Output = Result<<S::Task as Task>::Output, E>> + Send + 'static,
 {
-    let TaskSpec { kind, payload, key, tags, retry, .. } = task.into();
+    let TaskSpec { kind, payload, key, tags, retry, .. } = task.into().spec;
     script.attempt = FakeAttempt { payload, kind, key, tags, ..script.attempt };
     if let Some(policy) = retry.filter(|policy| policy.max_attempts > 0) {
         script.max_attempts = policy.max_attempts;
@@ -140,7 +141,8 @@ impl TaskOutcome {
     /// What [`Client::result`](crate::Client::result) would return.
     pub fn value<T: DeserializeOwned + 'static>(&self) -> Result<T> {
         let (task_id, status, message) = (self.task_id, self.status, self.message.clone());
-        let failure = || Error::task_failed(TaskFailure { task_id, status, message });
+        let failure =
+            || Error::task_failed(TaskFailure { task_id, status, message, superseded_by: None });
         let output = self.output.as_ref().ok_or_else(failure)?;
         payload::decode(self.codec.as_ref(), &output.payload, &output.content_type)
     }
@@ -169,6 +171,8 @@ pub struct Submitted {
     pub name: String,
     /// What was asked for; the payload is its bytes.
     pub spec: TaskSpec,
+    /// Its sequence options.
+    pub sequence: SequenceOptions,
     codec: Arc<dyn Codec>,
 }
 
@@ -360,7 +364,12 @@ impl Driver {
             return refuse(format!("subtask {name:?} must have no key and no dependencies"));
         }
         let codec = Arc::clone(&self.outcome.codec);
-        Ok(Submitted { name: name.to_owned(), spec: read_spec(spec.clone()), codec })
+        Ok(Submitted {
+            name: name.to_owned(),
+            spec: read_spec(spec.clone()),
+            sequence: read_sequence(spec),
+            codec,
+        })
     }
 
     fn record(&mut self, record: proto::StepRecord) -> Result<(), End> {

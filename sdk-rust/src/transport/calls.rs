@@ -113,8 +113,8 @@ pub(crate) struct Caller {
     pub(crate) options: ClientOptions,
     connection: Arc<Connection>,
     closed: CancellationToken,
-    /// The server has no `SubmitColumns`.
-    pub(crate) lacks_columns: AtomicBool,
+    /// The server had no `SubmitTasks` when it was last asked.
+    pub(crate) lacks_submit_tasks: AtomicBool,
 }
 
 impl Caller {
@@ -124,7 +124,7 @@ impl Caller {
             options,
             connection,
             closed: CancellationToken::new(),
-            lacks_columns: false.into(),
+            lacks_submit_tasks: false.into(),
         })
     }
 

@@ -4,16 +4,19 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::enums::{
-    CatchUp, EdgeCond, Fold, Gap, MissPolicy, Numbered, Overlap, Priority, TaskStatus,
+    CatchUp, EdgeCond, Fold, Gap, MissPolicy, Numbered, Overlap, Priority, Supersede, TaskStatus,
 };
 use crate::errors::{Error, ErrorKind, ErrorReason, Result};
 use crate::payload::{Codec, Payload};
 use crate::proto;
-use crate::spec::{Dep, RetryPolicy, ScheduleSpec, TaskFilter, TaskRef, TaskSpec};
+use crate::sequence::SequenceOptions;
+use crate::spec::{
+    Dep, RetryPolicy, ScheduleOptions, ScheduleSpec, SequencedSpec, TaskFilter, TaskRef, TaskSpec,
+};
 use crate::views::{
-    AttemptRecord, EntryKind, EntryState, JournalEntry, ParentRecord, PoolSnapshot, Progress,
-    QueuePosition, ResourceInfo, ScheduleInfo, StatusEvent, TaskDetail, TaskInfo, TaskResult,
-    Totals, WorkerGroup, WorkerInfo,
+    AttemptRecord, EntryKind, EntryState, HeldSequence, JournalEntry, ParentRecord, PoolSnapshot,
+    Progress, QueuePosition, ResourceInfo, ScheduleInfo, StatusEvent, TaskDetail, TaskInfo,
+    TaskResult, Totals, WorkerGroup, WorkerInfo,
 };
 
 // --- scalars ---------------------------------------------------------------------------------------
@@ -56,6 +59,10 @@ fn maybe_unix_ns(instant: Option<SystemTime>) -> Result<Option<i64>> {
 
 pub(crate) fn maybe_instant(nanoseconds: Option<i64>) -> Option<SystemTime> {
     nanoseconds.map(instant_of)
+}
+
+fn maybe_id(id: u64) -> Option<u64> {
+    (id != 0).then_some(id)
 }
 
 fn write_map<V: Clone>(pairs: &BTreeMap<String, V>) -> HashMap<String, V> {
@@ -134,7 +141,42 @@ pub(crate) fn write_spec(spec: &TaskSpec, codec: &dyn Codec) -> Result<proto::Ta
         delay_s: seconds_of(spec.delay),
         not_before_unix_ns: maybe_unix_ns(spec.not_before)?,
         expires_in_s: seconds_of(spec.expires_in),
+        ..Default::default()
     })
+}
+
+pub(crate) fn write_sequenced<T>(
+    task: &SequencedSpec<T>,
+    codec: &dyn Codec,
+) -> Result<proto::TaskSpec> {
+    Ok(with_sequence(write_spec(&task.spec, codec)?, &task.options))
+}
+
+fn with_sequence(task: proto::TaskSpec, options: &SequenceOptions) -> proto::TaskSpec {
+    proto::TaskSpec {
+        sequence: options.sequence.clone(),
+        supersede: options.supersede.map_or(0, Supersede::number),
+        max_delay_s: seconds_of(options.max_delay),
+        hold_on_failure: options.hold_on_failure,
+        ..task
+    }
+}
+
+pub(crate) fn read_sequence(task: &proto::TaskSpec) -> SequenceOptions {
+    SequenceOptions {
+        sequence: task.sequence.clone(),
+        supersede: Supersede::from_number(task.supersede),
+        max_delay: maybe_duration(task.max_delay_s),
+        hold_on_failure: task.hold_on_failure,
+    }
+}
+
+/// True if a task has an option that servers before protocol version 7 would ignore.
+pub(crate) fn is_sequenced(task: &proto::TaskSpec) -> bool {
+    !task.sequence.is_empty()
+        || task.supersede != 0
+        || task.max_delay_s.is_some()
+        || task.hold_on_failure
 }
 
 pub(crate) fn write_retry(retry: RetryPolicy) -> proto::RetryPolicy {
@@ -167,19 +209,27 @@ pub(crate) fn write_filter(wanted: &TaskFilter) -> proto::TaskFilter {
 
 pub(crate) fn write_schedule(
     spec: &ScheduleSpec,
+    options: &ScheduleOptions,
     codec: &dyn Codec,
 ) -> Result<proto::RecurringRequest> {
+    if options.every == Some(Duration::ZERO) {
+        return Err(Error::invalid_field("every_s", "must be at least a second"));
+    }
     Ok(proto::RecurringRequest {
         name: spec.name.clone(),
         cron: spec.cron.clone(),
         tz: spec.tz.clone(),
-        template: Some(write_spec(&spec.template, codec)?),
+        template: Some(with_sequence(write_spec(&spec.template, codec)?, &options.sequence)),
         overlap: spec.overlap.map_or(0, Overlap::number),
         gap: spec.gap.map_or(0, Gap::number),
         fold: spec.fold.map_or(0, Fold::number),
         catch_up: spec.catch_up.map_or(0, CatchUp::number),
         paused: spec.paused,
-        ..Default::default()
+        every_s: seconds_of(options.every).unwrap_or_default(),
+        start_unix_ns: maybe_unix_ns(options.start_at)?,
+        end_unix_ns: maybe_unix_ns(options.end_at)?,
+        jitter_s: seconds_of(options.jitter).unwrap_or_default(),
+        both_days: options.both_days,
     })
 }
 
@@ -197,6 +247,7 @@ pub(crate) fn read_result(message: proto::TaskResult) -> Result<TaskResult> {
         content_type: message.content_type,
         message: message.message,
         output_available: message.output_available,
+        superseded_by: maybe_id(message.superseded_by),
     })
 }
 
@@ -222,10 +273,13 @@ pub(crate) fn read_info(message: proto::TaskInfo) -> Result<TaskInfo> {
         progress: message.progress.map(read_progress),
         waiting_for: message.waiting_for,
         schedule: message.schedule,
-        starter: (message.starter != 0).then_some(message.starter),
+        starter: maybe_id(message.starter),
         journal_rows: message.journal,
         worker: message.worker,
         compensating: message.compensating,
+        sequence: message.sequence,
+        sequence_head: maybe_id(message.sequence_head),
+        superseded_by: maybe_id(message.superseded_by),
     })
 }
 
@@ -239,6 +293,7 @@ pub(crate) fn read_event(message: proto::StatusEvent) -> Result<StatusEvent> {
         at: instant_of(message.at_unix_ns),
         message: message.message,
         cursor: message.cursor.into(),
+        superseded_by: maybe_id(message.superseded_by),
         progress: message.progress.map(read_progress),
     })
 }
@@ -295,6 +350,7 @@ fn read_dep(dep: proto::Dep) -> Dep {
 pub(crate) fn read_detail(message: proto::TaskDetail) -> Result<TaskDetail> {
     Ok(TaskDetail {
         task: read_info(message.info.ok_or_else(|| missing("the task"))?)?,
+        sequence: message.spec.as_ref().map(read_sequence).unwrap_or_default(),
         spec: read_spec(message.spec.unwrap_or_default()),
         attempts: message.attempts.into_iter().map(read_attempt).collect(),
         parents: message.parents.into_iter().map(read_parent).collect(),
@@ -321,7 +377,7 @@ pub(crate) fn read_entry(message: proto::JournalEntry) -> Option<JournalEntry> {
         at: instant_of(message.at_unix_ns),
         attempt: message.attempt,
         limit_at: maybe_instant(message.limit_unix_ns),
-        task_id: (message.task_id != 0).then_some(message.task_id),
+        task_id: maybe_id(message.task_id),
         status: TaskStatus::from_number(message.status),
         message: message.message,
         signal: message.signal,
@@ -471,6 +527,29 @@ pub(crate) fn read_schedule_spec(message: proto::RecurringRequest) -> ScheduleSp
         fold: Fold::from_number(message.fold),
         catch_up: CatchUp::from_number(message.catch_up),
         paused: message.paused,
+    }
+}
+
+pub(crate) fn read_schedule_options(message: &proto::RecurringRequest) -> ScheduleOptions {
+    let positive = |seconds: f64| (seconds > 0.0).then(|| duration_of(seconds));
+    ScheduleOptions {
+        every: positive(message.every_s),
+        start_at: maybe_instant(message.start_unix_ns),
+        end_at: maybe_instant(message.end_unix_ns),
+        jitter: positive(message.jitter_s),
+        both_days: message.both_days,
+        sequence: message.template.as_ref().map(read_sequence).unwrap_or_default(),
+    }
+}
+
+pub(crate) fn read_hold(message: proto::HeldSequence) -> HeldSequence {
+    HeldSequence {
+        pool: message.pool,
+        tenant: message.tenant,
+        sequence: message.sequence,
+        task_id: message.task_id,
+        since: instant_of(message.since_unix_ns),
+        waiting: message.waiting,
     }
 }
 

@@ -33,7 +33,7 @@ impl Task for Invoice {
 
 async fn invoice(attempt: Attempt, Invoice(count): Invoice) -> Result<String, HandlerError> {
     attempt.compensate("void", Price(0)).await?;
-    match attempt.subtask_of(Price(count)).await? {
+    match attempt.subtask_of(Price(count).spec().sequence("prices")).await? {
         0 => Err(HandlerError::cancel("nothing to pay")),
         cents => Ok(format!("{cents} cents")),
     }

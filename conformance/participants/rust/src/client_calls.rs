@@ -4,16 +4,17 @@ use std::sync::Mutex;
 
 use cronoq::{
     BulkAction, BulkOptions, CancelOptions, CancellationToken, Client, ClientOptions, Error,
-    ListOptions, Payload, RedriveOptions, TaskHandle, WatchOptions,
+    ListOptions, PageOptions, Payload, RedriveOptions, SequenceRef, TaskHandle, WatchOptions,
 };
 use futures_util::TryStreamExt;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use crate::values::{
-    bulk_json, detail_json, error_json, event_json, flag_in, id_of, impossible_duration, info_json,
-    list_in, number_in, payload_in, redrive_json, result_json, schedule_json, seconds_in,
-    set_options, sized, target_in, text_in, to_filter, to_redrive_from, to_schedule, to_spec,
+    bulk_json, detail_json, error_json, event_json, flag_in, hold_json, id_of, impossible_duration,
+    info_json, list_in, number_in, payload_in, redrive_json, result_json, schedule_json,
+    schedule_spec_json, seconds_in, set_options, sized, target_in, text_in, to_filter,
+    to_redrive_from, to_schedule, to_schedule_options, to_spec,
 };
 use crate::{Failure, emit};
 
@@ -58,20 +59,20 @@ impl ClientCalls {
                 client.close();
                 json!({})
             }
-            "submit" => handle_json(&client.submit(to_spec(&fields["task"])).await?),
+            "submit" => handle_json(&client.submit_sequenced(to_spec(&fields["task"])).await?),
             "submit_together" => {
                 let tasks = if fields["tasks"].is_array() { specs() } else { copies(fields) };
-                let calls = tasks.into_iter().map(|task| client.submit(task));
+                let calls = tasks.into_iter().map(|task| client.submit_sequenced(task));
                 json!({"outcomes": outcomes_json(fields, join_all(calls).await)})
             }
             "submit_many" => {
-                json!({"outcomes": outcomes_json(fields, client.submit_many(specs()).await)})
+                json!({"outcomes": outcomes_json(fields, client.submit_many_sequenced(specs()).await)})
             }
             "submit_batch" => {
                 if let Some(field) = list_in(fields, "tasks").iter().find_map(impossible_duration) {
                     return Err(Failure::Impossible(field));
                 }
-                let handles = client.submit_batch(specs()).await?;
+                let handles = client.submit_batch_sequenced(specs()).await?;
                 json!({"outcomes": outcomes_json(fields, handles.into_iter().map(Ok).collect())})
             }
             "get" => json!({"task": info_json(&client.get(target()).await?)}),
@@ -156,6 +157,9 @@ impl ClientCalls {
                 let wanted = to_filter(&fields["filter"]);
                 let mut pages = match fields.get("starter") {
                     Some(starter) => client.list_subtasks(id_of(starter), &wanted, options),
+                    None if fields["sequence"].is_string() => {
+                        client.list_sequence(text_in(fields, "sequence"), &wanted, options)
+                    }
                     None => client.list(&wanted, options),
                 };
                 let mut tasks = Vec::new();
@@ -184,13 +188,33 @@ impl ClientCalls {
                 self.watch.lock().expect("never poisoned").cancel();
                 json!({})
             }
+            "held_sequences" => {
+                let wanted = PageOptions::default()
+                    .pool(text_in(fields, "pool"))
+                    .limit(number_in(fields, "page_size"));
+                let (mut sequences, mut next) = (Vec::new(), Some(String::new()));
+                while let Some(after) = next {
+                    let page = client.held_sequences_page(wanted.clone().after(after)).await?;
+                    sequences.extend(page.items.iter().map(hold_json));
+                    next = page.next_after;
+                }
+                json!({"sequences": sequences})
+            }
+            "release_sequence" => {
+                let [name, pool, tenant] =
+                    ["sequence", "pool", "tenant"].map(|it| text_in(fields, it));
+                json!({"changed": client.release_sequence(SequenceRef { name, pool, tenant }).await?})
+            }
             "put_schedule" => {
-                client.put_schedule(&to_schedule(&fields["schedule"])).await?;
+                let schedule = &fields["schedule"];
+                client
+                    .put_schedule_with(&to_schedule(schedule), &to_schedule_options(schedule))
+                    .await?;
                 json!({})
             }
             "get_schedule" => {
                 let found = client.schedule(text_in(fields, "name")).await?;
-                json!({"schedule": schedule_json(&found.schedule)})
+                json!({"schedule": schedule_json(&found.schedule), "spec": schedule_spec_json(&found)})
             }
             "remove_schedule" => {
                 json!({"changed": client.remove_schedule(text_in(fields, "name")).await?})
@@ -201,13 +225,10 @@ impl ClientCalls {
 }
 
 /// The same task so many times, each with a key of its own if it has one.
-fn copies(fields: &Value) -> Vec<cronoq::TaskSpec> {
+fn copies(fields: &Value) -> Vec<cronoq::SequencedSpec> {
     let numbered = |number: u32| {
-        let mut task = to_spec(&fields["task"]);
-        if !task.key.is_empty() {
-            task.key = format!("{}-{number}", task.key);
-        }
-        task
+        let (task, key) = (to_spec(&fields["task"]), text_in(&fields["task"], "key"));
+        if key.is_empty() { task } else { task.key(format!("{key}-{number}")) }
     };
     (1..=number_in(fields, "count")).map(numbered).collect()
 }

@@ -6,9 +6,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use cronoq::{
-    BulkOutcome, CatchUp, ClientOptions, Dep, EdgeCond, Error, ErrorKind, Fold, Gap, JournalEntry,
-    MissPolicy, Overlap, Payload, Priority, Progress, RedriveFrom, RedriveOutcome, RetryPolicy,
-    ScheduleInfo, ScheduleSpec, StatusEvent, TaskDetail, TaskFilter, TaskInfo, TaskRef, TaskResult,
+    BulkOutcome, CatchUp, ClientOptions, Dep, EdgeCond, Error, ErrorKind, Fold, Gap, HeldSequence,
+    JournalEntry, MissPolicy, Overlap, Payload, Priority, Progress, RedriveFrom, RedriveOutcome,
+    RetryPolicy, ScheduleDetail, ScheduleInfo, ScheduleOptions, ScheduleSpec, SequenceOptions,
+    SequencedSpec, StatusEvent, Supersede, TaskDetail, TaskFilter, TaskInfo, TaskRef, TaskResult,
     TaskSpec, TaskStatus, WorkerOptions,
 };
 use serde_json::{Map, Value, json};
@@ -85,8 +86,16 @@ fn dep_of(fields: &Value) -> Dep {
 
 /// A field that a `Duration` cannot hold: the language refuses it before the SDK could.
 pub fn impossible_duration(task: &Value) -> Option<&'static str> {
-    let durations =
-        ["deadline_in", "start_in", "tolerance", "duration_hint", "timeout", "delay", "expires_in"];
+    let durations = [
+        "deadline_in",
+        "start_in",
+        "tolerance",
+        "duration_hint",
+        "timeout",
+        "delay",
+        "expires_in",
+        "max_delay",
+    ];
     durations.into_iter().find(|name| task[name].as_f64().is_some_and(f64::is_sign_negative))
 }
 
@@ -100,7 +109,18 @@ pub fn to_retry(retry: &Value) -> RetryPolicy {
     }
 }
 
-pub fn to_spec(fields: &Value) -> TaskSpec {
+fn to_sequence(fields: &Value) -> SequenceOptions {
+    let mut options = SequenceOptions::new(text_in(fields, "sequence"));
+    options.supersede = Supersede::from_word(&text_in(fields, "supersede"));
+    options.max_delay = seconds_in(fields, "max_delay");
+    options.hold_on_failure(flag_in(fields, "hold_on_failure"))
+}
+
+pub fn to_spec(fields: &Value) -> SequencedSpec {
+    SequencedSpec::new(to_plain_spec(fields), to_sequence(fields))
+}
+
+fn to_plain_spec(fields: &Value) -> TaskSpec {
     let amounts = fields["resources"].as_object().into_iter().flatten();
     let amounts = amounts.map(|(name, _)| (name.clone(), number_in(&fields["resources"], name)));
     TaskSpec {
@@ -156,7 +176,7 @@ pub fn to_schedule(fields: &Value) -> ScheduleSpec {
     ScheduleSpec {
         name: text_in(fields, "name"),
         cron: text_in(fields, "cron"),
-        template: to_spec(&fields["template"]),
+        template: to_plain_spec(&fields["template"]),
         tz: fields["tz"].as_str().unwrap_or("UTC").to_owned(),
         overlap: Overlap::from_word(&text_in(fields, "overlap")),
         gap: Gap::from_word(&text_in(fields, "gap")),
@@ -164,6 +184,15 @@ pub fn to_schedule(fields: &Value) -> ScheduleSpec {
         catch_up: CatchUp::from_word(&text_in(fields, "catch_up")),
         paused: flag_in(fields, "paused"),
     }
+}
+
+pub fn to_schedule_options(fields: &Value) -> ScheduleOptions {
+    let mut options = ScheduleOptions::default().both_days(flag_in(fields, "both_days"));
+    options.every = seconds_in(fields, "every");
+    options.start_at = instant_in(fields, "start_at");
+    options.end_at = instant_in(fields, "end_at");
+    options.jitter = seconds_in(fields, "jitter");
+    options.sequence(to_sequence(&fields["template"]))
 }
 
 /// Sets the options that workers and clients share, where they are given.
@@ -272,6 +301,7 @@ pub fn error_json(error: &Error) -> Value {
     if let Some(failure) = error.task_failure() {
         fields["status"] = failure.status.word().into();
         fields["message"] = failure.message.clone().into();
+        fields["superseded_by"] = id_json(failure.superseded_by).into();
     }
     fields
 }
@@ -290,7 +320,13 @@ pub fn info_json(task: &TaskInfo) -> Value {
         "next_run_at": task.next_run_at.map(instant_json),
         "progress": task.progress.as_ref().map(progress_json),
         "starter": task.starter.map(|id| id.to_string()), "compensating": task.compensating,
+        "sequence": task.sequence, "sequence_head": id_json(task.sequence_head),
+        "superseded_by": id_json(task.superseded_by),
     })
+}
+
+fn id_json(id: Option<u64>) -> Option<String> {
+    id.map(|id| id.to_string())
 }
 
 fn ids_json(ids: &[u64]) -> Value {
@@ -331,6 +367,7 @@ pub fn result_json(result: &TaskResult) -> Value {
         "task_id": result.id.to_string(), "status": result.status.word(),
         "content_type": result.content_type, "message": result.message,
         "output_available": result.output_available,
+        "superseded_by": id_json(result.superseded_by),
     });
     if let Some(output) = &result.output {
         sized(&mut fields, "output", output);
@@ -344,6 +381,7 @@ pub fn event_json(event: &StatusEvent) -> Value {
         "status": event.status.word(), "attempt": event.attempt, "at": instant_json(event.at),
         "message": event.message, "cursor_b64": STANDARD.encode(&event.cursor),
         "progress": event.progress.as_ref().map(progress_json),
+        "superseded_by": id_json(event.superseded_by),
     })
 }
 
@@ -362,13 +400,13 @@ pub fn detail_json(detail: &TaskDetail) -> Value {
         fields
     });
     json!({
-        "task": info_json(&detail.task), "spec": spec_json(&detail.spec),
+        "task": info_json(&detail.task), "spec": spec_json(&detail.spec, &detail.sequence),
         "attempts": attempts.collect::<Vec<_>>(), "parents": parents.collect::<Vec<_>>(),
         "children": ids_json(&detail.children), "entries": entries_json(&detail.entries),
     })
 }
 
-fn spec_json(spec: &TaskSpec) -> Value {
+fn spec_json(spec: &TaskSpec, options: &SequenceOptions) -> Value {
     let deps = spec.deps.iter().map(|dep| {
         let mut fields = target_json(&dep.target);
         fields["cond"] = dep.cond.word().into();
@@ -394,9 +432,15 @@ fn spec_json(spec: &TaskSpec) -> Value {
         "trace_context": spec.trace_context, "delay": seconds_json(spec.delay),
         "not_before": spec.not_before.map(instant_json),
         "expires_in": seconds_json(spec.expires_in),
+        "sequence": options.sequence, "supersede": options.supersede.map(Supersede::word),
+        "max_delay": seconds_json(options.max_delay),
+        "hold_on_failure": options.hold_on_failure.then_some(true),
     });
     sized(&mut fields, "payload", spec.payload.as_bytes().unwrap_or_default());
-    // What the server does not say is left out.
+    without_unset(&fields)
+}
+
+fn without_unset(fields: &Value) -> Value {
     let is_set = |value: &Value| !value.is_null() && *value != "" && *value != json!([]);
     let all = fields.as_object().cloned().unwrap_or_default();
     all.into_iter().filter(|(_, value)| is_set(value)).collect::<Map<_, _>>().into()
@@ -409,5 +453,24 @@ pub fn schedule_json(schedule: &ScheduleInfo) -> Value {
         "fold": schedule.fold.word(), "catch_up": schedule.catch_up.word(),
         "paused": schedule.paused, "next_at": schedule.next_at.map(instant_json),
         "last_task_id": schedule.last_task_id.map(|id| id.to_string()),
+    })
+}
+
+pub fn schedule_spec_json(ScheduleDetail { spec, options, .. }: &ScheduleDetail) -> Value {
+    without_unset(&json!({
+        "name": spec.name, "cron": spec.cron, "tz": spec.tz, "template": spec_json(&spec.template, &options.sequence),
+        "overlap": spec.overlap.map(Overlap::word), "gap": spec.gap.map(Gap::word),
+        "fold": spec.fold.map(Fold::word), "catch_up": spec.catch_up.map(CatchUp::word),
+        "paused": spec.paused, "every": seconds_json(options.every),
+        "start_at": options.start_at.map(instant_json), "end_at": options.end_at.map(instant_json),
+        "jitter": seconds_json(options.jitter), "both_days": options.both_days,
+    }))
+}
+
+pub fn hold_json(held: &HeldSequence) -> Value {
+    json!({
+        "pool": held.pool, "tenant": held.tenant, "sequence": held.sequence,
+        "task_id": held.task_id.to_string(), "since": instant_json(held.since),
+        "waiting": held.waiting,
     })
 }

@@ -428,8 +428,13 @@ async fn listings_read_all_pages() {
     let task = |id| proto::TaskInfo { id, status, ..Default::default() };
     for (tasks, next_after) in [(vec![task(1)], 1), (vec![], 5), (vec![task(6)], 0)] {
         let unavailable_shards = vec!["north".to_owned()];
-        let page =
-            proto::ListTasksResponse { tasks, next_after, unavailable_shards, searched: false };
+        let page = proto::ListTasksResponse {
+            by_sequence: false,
+            tasks,
+            next_after,
+            unavailable_shards,
+            searched: false,
+        };
         server.reply("list_tasks", Ok(page));
     }
     let wanted = TaskFilter { kinds: vec!["k".to_owned()], ..TaskFilter::default() };
@@ -583,6 +588,7 @@ async fn handles_name_their_tasks() {
 }
 
 mod failures;
+mod sequences;
 
 #[tokio::test]
 async fn waits_out_an_outbox_and_notices_an_ignored_search() {

@@ -481,6 +481,7 @@ fn register_of(options: &WorkerOptions, handlers: &Handlers) -> proto::Register 
         sdk: concat!("rust/", env!("CARGO_PKG_VERSION")).to_owned(),
         kinds: handlers.kinds(),
         columns: true,
+        task_columns: true,
     }
 }
 

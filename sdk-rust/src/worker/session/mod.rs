@@ -17,14 +17,15 @@ use tokio::sync::mpsc::UnboundedSender;
 use crate::attempt::outcome::{Outcome, single_message};
 use crate::attempt::running::{RunningAttempt, Stop};
 use crate::clock::Moment;
-use crate::journal::Limits;
+use crate::journal::{Limits, has_sequenced_subtask};
 use crate::options::MESSAGE_ROOM;
 use crate::outage::{self, Severity};
 use crate::proto;
+use crate::proto::report::Report;
 use crate::proto::server_message::Message as FromServer;
 use crate::proto::worker_message::Message as FromWorker;
 use crate::transport::columns::{pack_reports, unpack_leases};
-use crate::transport::convert::duration_of;
+use crate::transport::convert::{duration_of, is_sequenced};
 use crate::worker::host::SharedSession;
 
 mod heartbeat;
@@ -33,7 +34,7 @@ mod stalls;
 #[cfg(test)]
 pub(crate) use heartbeat::{BEATS_PER_TTL, PROGRESS_INTERVAL};
 
-pub(crate) const PROTOCOL_VERSION: u32 = 6;
+pub(crate) const PROTOCOL_VERSION: u32 = 7;
 /// Older servers know no batches, receipts or resume.
 pub(crate) const RECEIPTS_SINCE: u32 = 4;
 /// What a server that names none means.
@@ -46,6 +47,7 @@ const REPORT_HOLD_MAX: Duration = Duration::from_millis(250);
 const RECENT_MAX: usize = 4096;
 /// Bytes around one report in its message.
 const REPORT_ROOM: usize = 16;
+const NO_SEQUENCES: &str = "a subtask uses a sequence, which is unsupported by this server";
 /// A server whose limit is smaller is not believed: single reports need this much.
 const REPORTS_SIZE_MIN: usize = 256 * 1024;
 
@@ -209,8 +211,15 @@ impl Session {
             journal_rows: answer.max_journal_rows,
             journal_bytes: answer.max_journal_bytes,
             is_stopping: self.is_draining,
+            has_sequences: answer.sequences,
             max_bytes: self.max_message_bytes.saturating_sub(MESSAGE_ROOM),
         };
+        if !answer.sequences {
+            let unread = answer.reports_seen.saturating_add(1);
+            lost.extend(self.fail_reports(unread, |report| {
+                uses_sequences(report).then(|| NO_SEQUENCES.to_owned())
+            }));
+        }
         lost.extend(self.recover_from_stalls(answer.reports_seen));
         self.write_feeds(self.shared.feeds().connected(answer.feeds));
         self.send_again(answer.reports_seen);
@@ -428,14 +437,24 @@ impl Session {
             if !is_ours {
                 continue; // Lost, or reported already by a stop that could not wait for it.
             }
-            let is_final = outcome.is_final();
+            let mut is_final = outcome.is_final();
             if is_final {
                 self.runs.remove(&lease);
                 self.remember(lease);
             } else if run.stop() == Some(Stop::Aborted) {
                 continue;
             }
-            let report = self.sendable(&run, outcome).into_report(lease);
+            let mut report = self.sendable(&run, outcome).into_report(lease);
+            // The session may have moved to an older server since the handler's call. Without a
+            // stream, the next registration decides.
+            if uses_sequences(&report)
+                && self.send_queue.is_some()
+                && !self.shared.limits().has_sequences
+            {
+                report = Outcome::permanent(NO_SEQUENCES).into_report(lease);
+                self.abandon(&run);
+                is_final = true;
+            }
             let (size, count) = (report.encoded_len() + REPORT_ROOM, next.reports.len());
             if count > 0 && (size > left || count >= REPORTS_PER_MESSAGE_MAX) {
                 self.put_message(std::mem::take(&mut next));
@@ -449,6 +468,35 @@ impl Session {
         if !next.reports.is_empty() {
             self.put_message(next);
         }
+    }
+
+    /// Replaces each report from message `head` on that has a problem with a permanent failure.
+    /// Returns the attempts that were stopped for that.
+    fn fail_reports(
+        &mut self,
+        head: u64,
+        problem_of: impl Fn(&proto::Report) -> Option<String>,
+    ) -> Vec<Arc<RunningAttempt>> {
+        let mut stopped = Vec::new();
+        let unread = self.sent.range_mut(head..).map(|(_, sent)| sent);
+        for (report, origin) in unread.flat_map(|it| it.reports.iter_mut().zip(&mut it.origins)) {
+            let Some(text) = problem_of(report) else { continue };
+            outage::announce(Severity::Error, format_args!("task {} failed: {text}", origin.task));
+            *report = Outcome::permanent(text).into_report(origin.lease);
+            stopped.extend(origin.waiter.take());
+        }
+        stopped.retain(|run| self.abandon(run));
+        stopped
+    }
+
+    /// Stops an attempt whose record will get no receipt; false if it has ended already.
+    fn abandon(&mut self, run: &RunningAttempt) -> bool {
+        let is_held = self.runs.remove(&run.lease()).is_some();
+        if is_held {
+            self.remember(run.lease());
+            run.request_stop(Stop::Lost, "the record of a step was not delivered");
+        }
+        is_held
     }
 
     /// What a message of many parts may take.
@@ -558,6 +606,14 @@ impl Session {
 
 fn worker_message(message: FromWorker) -> proto::WorkerMessage {
     proto::WorkerMessage { message: Some(message) }
+}
+
+fn uses_sequences(report: &proto::Report) -> bool {
+    match &report.report {
+        Some(Report::Suspend(open)) => has_sequenced_subtask(open),
+        Some(Report::Record(record)) => record.compensation.as_ref().is_some_and(is_sequenced),
+        _ => false,
+    }
 }
 
 #[cfg(test)]

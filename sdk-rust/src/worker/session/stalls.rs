@@ -8,9 +8,7 @@ use std::sync::Arc;
 use prost::Message as _;
 
 use super::{Sent, Session, Stalls};
-use crate::attempt::outcome::Outcome;
-use crate::attempt::running::{RunningAttempt, Stop};
-use crate::outage::{self, Severity};
+use crate::attempt::running::RunningAttempt;
 
 /// Reports up to this size are never given up.
 pub(super) const SMALL_BYTES: usize = 64 << 10;
@@ -69,26 +67,12 @@ impl Session {
 
     /// Replaces each unread report of at least this size with a permanent failure.
     fn give_up_reports(&mut self, head: u64, size_min: usize) -> Vec<Arc<RunningAttempt>> {
-        let mut stopped = Vec::new();
-        let unread = self.sent.range_mut(head..).map(|(_, sent)| sent);
-        for (report, origin) in unread.flat_map(|it| it.reports.iter_mut().zip(&mut it.origins)) {
+        self.fail_reports(head, |report| {
             let size = report.encoded_len();
-            if size < size_min {
-                continue;
-            }
-            let text = format!(
+            (size >= size_min).then(|| format!(
                 "report of {size} bytes not delivered: the stream was cut each time it was sent; \
                  a proxy may limit the size of a request (nginx: set client_max_body_size 0)"
-            );
-            outage::announce(Severity::Error, format_args!("task {} failed: {text}", origin.task));
-            *report = Outcome::permanent(text).into_report(origin.lease);
-            stopped.extend(origin.waiter.take());
-        }
-        stopped.retain(|run| self.runs.remove(&run.lease()).is_some());
-        for run in &stopped {
-            self.remember(run.lease());
-            run.request_stop(Stop::Lost, "the record of a step was not delivered");
-        }
-        stopped
+            ))
+        })
     }
 }

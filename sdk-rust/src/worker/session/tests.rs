@@ -4,7 +4,6 @@ use tokio::sync::mpsc;
 
 use super::*;
 use crate::payload::Encoded;
-use crate::proto::report::Report;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -446,4 +445,58 @@ fn feeds_that_cut_every_stream_are_dropped() {
     bench.session.shared.feeds().add(&run, proto::Feed::Live, proto::FeedEntry::default());
     bench.session.send_feeds(at(1));
     assert_eq!([(); 3].map(|()| bench.stall(&[1]).0.len()), [1, 1, 0]);
+}
+
+/// Whether it was written before the move or after it.
+#[test]
+fn a_sequenced_subtask_is_never_sent_to_an_older_server() {
+    let spec = proto::TaskSpec { sequence: "chat".into(), ..Default::default() };
+    let what = Some(proto::journal_wait::What::Subtask(spec.clone()));
+    let waits = vec![proto::JournalWait { what, ..Default::default() }];
+    let record = proto::StepRecord { compensation: Some(spec), ..Default::default() };
+    let outcomes = [
+        Outcome::Suspended(proto::Suspend { waits, ..Default::default() }),
+        Outcome::Recorded(Box::new(record)),
+    ];
+    let mut bench = Bench::new(&proto::Registered { sequences: true, ..accepted() });
+    let runs = bench.lease(&[1, 2, 3, 4], at(0));
+    bench.session.put_reports(runs[..2].iter().cloned().zip(outcomes.clone()).collect());
+    assert!(reports_in(bench.take())[0].1.iter().all(uses_sequences));
+
+    bench.resume(&proto::Registered { adopted: vec![1, 2, 3, 4], ..accepted() }, at(1));
+    bench.session.put_reports(runs[2..].iter().cloned().zip(outcomes).collect());
+    let reports: Vec<_> = reports_in(bench.take()).into_iter().flat_map(|(_, it)| it).collect();
+    let failures: Vec<_> =
+        (1..=4).map(|lease| Outcome::permanent(NO_SEQUENCES).into_report(lease)).collect();
+    assert_eq!(reports, failures);
+    assert_eq!([runs[1].stop(), runs[3].stop()], [Some(Stop::Lost); 2]);
+}
+
+#[test]
+fn lease_columns_replace_the_shared_values() {
+    let pair = |value: &str| [("n".to_owned(), value.to_owned())].into();
+    let (names, values) = (vec!["n".into()], vec!["own".into()]);
+    let column = Some(proto::MapColumn { counts: vec![0, 1], names, values });
+    let shared = proto::Lease { kind: "k".into(), tags: pair("shared"), ..Default::default() };
+    let leases = unpack_leases(proto::LeaseColumns {
+        shared: vec![shared.clone()],
+        leases: vec![0, 0],
+        task_ids: vec![0, 0],
+        payloads: vec![Bytes::new(); 2],
+        kinds: vec![String::new(), "own".into()],
+        priorities: vec![0, 2],
+        tags: column.clone(),
+        trace_contexts: column,
+        deadlines_unix_ns: vec![0, 5],
+        ..Default::default()
+    });
+    let own = proto::Lease {
+        kind: "own".into(),
+        priority: 2,
+        tags: pair("own"),
+        trace_context: pair("own"),
+        deadline_unix_ns: Some(5),
+        ..Default::default()
+    };
+    assert_eq!(leases, [shared, own]);
 }

@@ -1,0 +1,205 @@
+//! The client's calls for schedules. A pool tells apart schedules with the same name.
+
+use std::time::SystemTime;
+
+use crate::client::Client;
+use crate::client::pages::{PageOptions, gathered, page, page_after};
+use crate::errors::{Error, Result};
+use crate::proto;
+use crate::proto::preview_recurring_request::Schedule;
+use crate::spec::{ScheduleOptions, ScheduleSpec};
+use crate::transport::calls::rpc;
+use crate::transport::convert::{
+    instant_of, is_sequenced, maybe_instant, missing, read_schedule, read_schedule_options,
+    read_schedule_spec, unix_ns, write_schedule,
+};
+use crate::views::{BackfillOutcome, Gathered, Page, ScheduleDetail, ScheduleInfo};
+
+/// Names a schedule; `"name".into()` will do unless shards have schedules of the same name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ScheduleRef {
+    /// Its name.
+    pub name: String,
+    /// Its pool.
+    pub pool: Option<String>,
+}
+
+impl From<&str> for ScheduleRef {
+    fn from(name: &str) -> Self {
+        Self { name: name.to_owned(), pool: None }
+    }
+}
+
+impl From<String> for ScheduleRef {
+    fn from(name: String) -> Self {
+        Self { name, pool: None }
+    }
+}
+
+impl Client {
+    /// Creates a schedule, or replaces the one of its name. Fails with
+    /// [`CronInvalid`](crate::ErrorReason::CronInvalid),
+    /// [`CronNeverFires`](crate::ErrorReason::CronNeverFires) or
+    /// [`ZoneUnknown`](crate::ErrorReason::ZoneUnknown).
+    pub async fn put_schedule(&self, spec: &ScheduleSpec) -> Result<()> {
+        self.put_schedule_with(spec, &ScheduleOptions::default()).await.map(drop)
+    }
+
+    /// [`put_schedule`](Self::put_schedule) with an interval, bounds or jitter, which a server that
+    /// is too old refuses as [`Unsupported`](crate::ErrorKind::Unsupported). Returns the server's
+    /// warnings about an expression that probably does not do what was meant.
+    pub async fn put_schedule_with(
+        &self,
+        spec: &ScheduleSpec,
+        options: &ScheduleOptions,
+    ) -> Result<Vec<String>> {
+        let request = write_schedule(spec, options, self.caller.options.codec.as_ref())?;
+        let name = "put_schedule";
+        if request.template.as_ref().is_some_and(is_sequenced) {
+            let answer = self.ask(name, rpc!(admin, save_recurring), request, true).await;
+            return Ok(answer.map_err(Error::for_sequences)?.warnings);
+        }
+        match self.ask(name, rpc!(admin, put_recurring), request.clone(), true).await {
+            // Servers without that call would ignore them.
+            Err(error) if error.is_unsupported() && *options == ScheduleOptions::default() => {
+                self.ask(name, rpc!(admin, add_recurring), request, true).await?;
+                Ok(Vec::new())
+            }
+            answer => Ok(answer?.warnings),
+        }
+    }
+
+    /// Removes a schedule; its tasks stay. True if it existed.
+    pub async fn remove_schedule(&self, schedule: impl Into<ScheduleRef>) -> Result<bool> {
+        let ScheduleRef { name, pool } = schedule.into();
+        let request = proto::RemoveRecurringRequest { name, pool };
+        let answer =
+            self.ask("remove_schedule", rpc!(admin, remove_recurring), request, true).await?;
+        Ok(answer.removed)
+    }
+
+    /// Returns all schedules.
+    pub async fn schedules(&self) -> Result<Gathered<ScheduleInfo>> {
+        let request = proto::Empty {};
+        let mut answer = self.ask("schedules", rpc!(admin, list_recurring), request, true).await?;
+        let mut all = gathered(answer.schedules, read_schedule, answer.unavailable_shards);
+        while let Some(request) = page_after(answer.next_after) {
+            answer = self.ask("schedules", rpc!(admin, list_recurring_page), request, true).await?;
+            all.append(gathered(answer.schedules, read_schedule, answer.unavailable_shards));
+        }
+        Ok(all)
+    }
+
+    /// Returns one page of the schedules, by name.
+    pub async fn schedules_page(&self, wanted: PageOptions) -> Result<Page<ScheduleInfo>> {
+        let answer =
+            self.ask("schedules", rpc!(admin, list_recurring_page), wanted.0, true).await?;
+        Ok(page(answer.schedules, read_schedule, answer.next_after, answer.unavailable_shards))
+    }
+
+    /// Returns all that is known about one schedule.
+    pub async fn schedule(&self, schedule: impl Into<ScheduleRef>) -> Result<ScheduleDetail> {
+        let ScheduleRef { name, pool } = schedule.into();
+        let request = proto::GetRecurringRequest { name, pool };
+        let answer = self.ask("schedule", rpc!(admin, get_recurring), request, true).await?;
+        let spec = answer.spec.unwrap_or_default();
+        Ok(ScheduleDetail {
+            schedule: read_schedule(answer.info.ok_or_else(|| missing("the schedule"))?),
+            options: read_schedule_options(&spec),
+            spec: read_schedule_spec(spec),
+            skipped: answer.skipped,
+            chain_broken: answer.chain_broken,
+        })
+    }
+
+    /// Pauses a schedule; idempotent.
+    pub async fn pause_schedule(&self, schedule: impl Into<ScheduleRef>) -> Result<()> {
+        self.set_paused(schedule.into(), true).await
+    }
+
+    /// Resumes a paused schedule.
+    pub async fn resume_schedule(&self, schedule: impl Into<ScheduleRef>) -> Result<()> {
+        self.set_paused(schedule.into(), false).await
+    }
+
+    async fn set_paused(&self, schedule: ScheduleRef, paused: bool) -> Result<()> {
+        let ScheduleRef { name, pool } = schedule;
+        let request = proto::PauseRecurringRequest { name, paused, pool };
+        self.ask("pause_schedule", rpc!(admin, pause_recurring), request, true).await?;
+        Ok(())
+    }
+
+    /// Makes an occurrence now and returns its task's id. Not retried if its outcome is unknown.
+    pub async fn trigger_schedule(&self, schedule: impl Into<ScheduleRef>) -> Result<u64> {
+        let ScheduleRef { name, pool } = schedule.into();
+        let request = proto::TriggerRecurringRequest { name, pool };
+        let answer =
+            self.ask("trigger_schedule", rpc!(admin, trigger_recurring), request, false).await?;
+        Ok(answer.task_id)
+    }
+
+    /// Makes the occurrences of a past range that have no task. Not retried if its outcome is
+    /// unknown. With `dry_run` it only counts them.
+    pub async fn backfill_schedule(
+        &self,
+        schedule: impl Into<ScheduleRef>,
+        start: SystemTime,
+        end: SystemTime,
+        dry_run: bool,
+    ) -> Result<BackfillOutcome> {
+        let ScheduleRef { name, pool } = schedule.into();
+        let request = proto::BackfillRecurringRequest {
+            name,
+            from_unix_ns: unix_ns(start)?,
+            to_unix_ns: unix_ns(end)?,
+            pool,
+            dry_run,
+        };
+        let answer = self
+            .ask("backfill_schedule", rpc!(admin, backfill_recurring), request, dry_run)
+            .await?;
+        Ok(BackfillOutcome { created: answer.created, next_at: maybe_instant(answer.next_unix_ns) })
+    }
+
+    /// Returns the next `count` instants of a schedule, at most 100.
+    pub async fn preview_schedule(
+        &self,
+        schedule: impl Into<ScheduleRef>,
+        count: u32,
+    ) -> Result<Vec<SystemTime>> {
+        let ScheduleRef { name, pool } = schedule.into();
+        self.preview(Schedule::Name(name), pool, count).await
+    }
+
+    /// Returns the next `count` instants of a schedule that need not be there, at most 100.
+    pub async fn preview_schedule_spec(
+        &self,
+        spec: &ScheduleSpec,
+        count: u32,
+    ) -> Result<Vec<SystemTime>> {
+        self.preview_schedule_with(spec, &ScheduleOptions::default(), count).await
+    }
+
+    /// [`preview_schedule_spec`](Self::preview_schedule_spec) with an interval, bounds or jitter.
+    pub async fn preview_schedule_with(
+        &self,
+        spec: &ScheduleSpec,
+        options: &ScheduleOptions,
+        count: u32,
+    ) -> Result<Vec<SystemTime>> {
+        let request = write_schedule(spec, options, self.caller.options.codec.as_ref())?;
+        self.preview(Schedule::Spec(request), None, count).await
+    }
+
+    async fn preview(
+        &self,
+        schedule: Schedule,
+        pool: Option<String>,
+        count: u32,
+    ) -> Result<Vec<SystemTime>> {
+        let request = proto::PreviewRecurringRequest { count, pool, schedule: Some(schedule) };
+        let answer =
+            self.ask("preview_schedule", rpc!(admin, preview_recurring), request, true).await?;
+        Ok(answer.at_unix_ns.into_iter().map(instant_of).collect())
+    }
+}
