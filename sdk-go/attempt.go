@@ -3,7 +3,6 @@ package cronoq
 import (
 	"context"
 	"fmt"
-	"maps"
 	"slices"
 	"time"
 
@@ -84,7 +83,7 @@ func (a *Attempt) Decode(into any) error {
 }
 
 // Tags are those of the task.
-func (a *Attempt) Tags() map[string]string { return maps.Clone(a.run.message.GetTags()) }
+func (a *Attempt) Tags() map[string]string { return a.run.tags.decode(a.run.message.GetTags()) }
 
 // Deadline is the task's soft deadline, which is not enforced; zero if it has none.
 func (a *Attempt) Deadline() time.Time { return instantPtr(a.run.message.DeadlineUnixNs) }
@@ -94,7 +93,7 @@ func (a *Attempt) Timeout() *time.Duration { return durationPtr(a.run.message.Ti
 
 // TraceContext is the W3C trace context of the submitter.
 func (a *Attempt) TraceContext() map[string]string {
-	return maps.Clone(a.run.message.GetTraceContext())
+	return a.run.traceContext.decode(a.run.message.GetTraceContext())
 }
 
 // LastProgress is the last progress that the previous attempt reported; nil if there is none.

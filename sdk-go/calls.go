@@ -54,7 +54,7 @@ type caller struct {
 	tasks      pb.TasksClient
 	admin      pb.AdminClient
 
-	lacksColumns atomic.Bool // The server has no SubmitColumns.
+	lacksColumns atomic.Bool // The server has no SubmitTasks.
 	poller       feedPoller
 
 	// life ends when the client is closed.

@@ -103,9 +103,12 @@ func (c *Client) submit(
 	if err != nil {
 		return nil, err
 	}
-	c.submits.of(task.Pool).enqueue(encoded)
+	c.submits.enqueue(poolOf(&task), encoded)
 	return c.handle(&task, encoded.member)
 }
+
+// poolOf gives both names of the default pool one queue, so that a sequence keeps its order across them.
+func poolOf(task *TaskSpec) string { return or(task.Pool, "default") }
 
 // watched notifies the program's hook, if there is one, that a submission begins; the caller calls what
 // it returns at its end.
@@ -150,7 +153,8 @@ type Submitted struct {
 
 // SubmitMany submits many tasks, each on its own: some may be refused while others are admitted. It
 // returns the outcomes in the order of the tasks. If they fit one request, those for the same pool are
-// sent together, in order. The deadline covers the whole list, and a full pool can hold up the rest of it.
+// sent together, in order. The tasks of a sequence are always admitted in order; one that is refused does
+// not stop the others. The deadline covers the whole list, and a full pool can hold up the rest of it.
 func (c *Client) SubmitMany(ctx context.Context, tasks []TaskSpec) []Submitted {
 	ctx, cancel := c.caller.within(ctx)
 	defer cancel()
@@ -181,7 +185,7 @@ func (c *Client) SubmitMany(ctx context.Context, tasks []TaskSpec) []Submitted {
 			}
 		}
 		members[index] = encoded.member
-		group.add(task.Pool, encoded)
+		group.add(poolOf(&task), encoded)
 	}
 	c.submits.flush(&group)
 	for index, waiting := range members {
@@ -358,7 +362,9 @@ func (c *Client) Decode(result TaskResult, into any) error {
 
 func decodeResult(codec Codec, result TaskResult, into any) error {
 	if result.Status != Succeeded {
-		return &TaskFailedError{TaskID: result.ID, Status: result.Status, Message: result.Message}
+		return &TaskFailedError{
+			TaskID: result.ID, Status: result.Status, Message: result.Message, SupersededBy: result.SupersededBy,
+		}
 	}
 	if result.Output == nil && !result.OutputAvailable {
 		return failure(ErrOutputUnavailable, "the output of task %d is no longer kept", result.ID)

@@ -159,7 +159,7 @@ func TestClient_ConcurrentSubmitsShareRequests(t *testing.T) {
 		callers.Go(submit)
 	}
 	for {
-		batcher := client.submits.of("")
+		batcher := client.submits.of(lane{pool: "default"})
 		batcher.mu.Lock()
 		waiting := 0
 		for _, each := range batcher.queue {

@@ -23,7 +23,8 @@ import (
 // Rules a change must keep: tasks of different pools share no request and do not wait for each other,
 // since they may be of different shards, one of which is slow or gone; a caller that gave up before its request went out is not submitted; a
 // lost request is sent again only for tasks with a key, unless nothing was executed; a task for a
-// full pool is sent again alone, as a call that parks.
+// full pool is sent again alone, as a call that parks. Requests with sequenced tasks have a lane of
+// their own in each pool; see coalesce_ordered.go.
 
 const (
 	submitsInFlight = 2
@@ -86,23 +87,36 @@ type coalescer struct {
 	caller *caller
 
 	mu     sync.Mutex
-	byPool map[string]*poolBatcher
+	byLane map[lane]*poolBatcher
 }
 
-// of returns where the submits to a pool are joined.
-func (c *coalescer) of(pool string) *poolBatcher {
+// lane names a queue of requests.
+type lane struct {
+	pool      string
+	isOrdered bool // Its requests have sequenced tasks, and are sent one at a time.
+}
+
+// enqueue puts tasks of one pool into one request.
+func (c *coalescer) enqueue(pool string, tasks ...encodedTask) {
+	isOrdered := slices.ContainsFunc(tasks, func(each encodedTask) bool { return isSequenced(each.task) })
+	// The lock keeps the batcher from being forgotten meanwhile; a second one would break the order.
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	found := c.byPool[pool]
+	c.of(lane{pool, isOrdered}).enqueue(tasks...)
+}
+
+// of returns where the submits of a lane are joined; the lock is held.
+func (c *coalescer) of(name lane) *poolBatcher {
+	found := c.byLane[name]
 	if found == nil {
-		if len(c.byPool) >= batchersKept {
-			maps.DeleteFunc(c.byPool, func(_ string, batcher *poolBatcher) bool { return batcher.isIdle() })
+		if len(c.byLane) >= batchersKept {
+			maps.DeleteFunc(c.byLane, func(_ lane, batcher *poolBatcher) bool { return batcher.isIdle() })
 		}
-		found = &poolBatcher{caller: c.caller}
-		if c.byPool == nil {
-			c.byPool = map[string]*poolBatcher{}
+		found = &poolBatcher{caller: c.caller, isOrdered: name.isOrdered}
+		if c.byLane == nil {
+			c.byLane = map[lane]*poolBatcher{}
 		}
-		c.byPool[pool] = found
+		c.byLane[name] = found
 	}
 	return found
 }
@@ -149,7 +163,7 @@ func (g *taskGroup) add(pool string, task encodedTask) {
 // flush queues a group's tasks and empties it.
 func (c *coalescer) flush(group *taskGroup) {
 	for pool, tasks := range group.byPool {
-		c.of(pool).enqueue(tasks...)
+		c.enqueue(pool, tasks...)
 	}
 	*group = taskGroup{}
 }
@@ -164,7 +178,7 @@ func (c *coalescer) hasBacklog() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	backlog := 0
-	for _, batcher := range c.byPool {
+	for _, batcher := range c.byLane {
 		backlog += batcher.backlog()
 	}
 	return backlog > fillAhead
@@ -172,7 +186,8 @@ func (c *coalescer) hasBacklog() bool {
 
 // poolBatcher joins the submits of one client to one pool into requests.
 type poolBatcher struct {
-	caller *caller
+	caller    *caller
+	isOrdered bool
 
 	mu          sync.Mutex
 	queue       []*batch
@@ -282,6 +297,9 @@ func (c *poolBatcher) maySend() bool {
 	if len(c.queue) == 0 {
 		return false
 	}
+	if c.isOrdered {
+		return c.inFlight == 0
+	}
 	isFull := len(c.queue[0].members) >= c.caller.options.MaxTasksPerBatch
 	return c.inFlight < submitsInFlight || (isFull && c.inFlight < fullSubmitsInFlight)
 }
@@ -322,6 +340,18 @@ func hasEnded(ctx context.Context) bool {
 
 // send makes a request until none of its members is left.
 func (c *poolBatcher) send(sending *batch) {
+	if c.isOrdered {
+		c.sendInOrder(sending)
+	} else {
+		c.sendUnordered(sending)
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.inFlight--
+	c.schedule()
+}
+
+func (c *poolBatcher) sendUnordered(sending *batch) {
 	series := c.caller.newDelays()
 	for len(sending.members) > 0 && !c.caller.isClosed() {
 		c.mu.Lock()
@@ -336,10 +366,6 @@ func (c *poolBatcher) send(sending *batch) {
 			break
 		}
 	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.inFlight--
-	c.schedule()
 }
 
 // try sends once, leaves in the batch what has to be sent again, and returns why.
@@ -347,7 +373,7 @@ func (c *poolBatcher) try(sending *batch) error {
 	c.mu.Lock()
 	c.dropSettled(sending)
 	for _, waiting := range sending.members {
-		waiting.mayExist = true
+		waiting.mayExist, waiting.queueFull = true, nil
 	}
 	c.mu.Unlock()
 	if len(sending.members) == 0 {
@@ -361,19 +387,30 @@ func (c *poolBatcher) try(sending *batch) error {
 	switch {
 	case err == nil:
 		return c.take(sending, answer)
+	case errors.Is(err, ErrUnsupported) && slices.ContainsFunc(sending.tasks, isSequenced):
+		c.failSequenced(sending, err)
+		return nil
 	case errors.Is(err, ErrUnsupported):
 		c.mu.Lock()
 		c.isOld, c.lastError = true, nil
 		c.mu.Unlock()
+		c.sendSingly(sending)
 		return nil
-	case errors.Is(err, ErrTooLarge) && len(sending.members) > 1:
+	case isTooLarge(err) && len(sending.members) > 1:
 		// The server's limit is below ours: only the tasks that exceed it shall fail.
+		if c.isOrdered {
+			return err
+		}
 		c.sendSingly(sending)
 		return nil
 	default:
 		c.fail(sending, err)
 		return err
 	}
+}
+
+func isTooLarge(err error) bool {
+	return errors.Is(err, ErrTooLarge) || errors.Is(err, ErrBatchTooLarge)
 }
 
 // fail settles the members of a failed request, except those that are sent again.
@@ -426,6 +463,10 @@ func (c *poolBatcher) take(sending *batch, answer *pb.SubmitManyResponse) (again
 			return false
 		}
 		err := statusError(outcomes[index].GetError(), fmt.Sprintf("tasks[%d].", index))
+		if keepsPlace(sending.tasks[index], index, err) {
+			again = c.holdBack(waiting, err, again)
+			return true
+		}
 		if errors.Is(err, ErrQueueFull) {
 			c.park(waiting, sending.tasks[index], err)
 			return false
@@ -466,20 +507,26 @@ func (c *poolBatcher) submitParked() {
 		// Not moved up: a full pool may have hundreds of thousands parked.
 		c.parked[0] = parkedTask{}
 		c.parked = c.parked[1:]
-		deadline, _ := next.member.ctx.Deadline()
-		// Such a task keeps its refusal, which its caller gets at the deadline.
-		isTooLate := next.member.queueFull != nil && time.Until(deadline) < parkMin
-		if next.member.isSettled || isTooLate {
-			c.mu.Unlock()
-			continue
-		}
-		next.member.queueFull, next.member.hasOwnCall = nil, true
 		c.mu.Unlock()
-		request := &pb.SubmitRequest{Task: next.task}
-		answer, err := call(next.member.ctx, c.caller, "submit", c.caller.tasks.Submit,
-			request, next.member.isKeyed)
-		c.settle(next.member, answer.GetId(), answer.GetDuplicate(), err)
+		c.submitAlone(next.member, next.task)
 	}
+}
+
+// submitAlone sends a task in a call that waits for room, and reports whether it was admitted.
+func (c *poolBatcher) submitAlone(waiting *member, task *pb.TaskSpec) bool {
+	deadline, _ := waiting.ctx.Deadline()
+	c.mu.Lock()
+	// Such a task keeps its refusal, which its caller gets at the deadline.
+	isTooLate := waiting.queueFull != nil && time.Until(deadline) < parkMin
+	if waiting.isSettled || isTooLate {
+		c.mu.Unlock()
+		return false
+	}
+	waiting.queueFull, waiting.hasOwnCall = nil, true
+	c.mu.Unlock()
+	answer, err := call(waiting.ctx, c.caller, "submit", c.caller.submitOne, &pb.SubmitRequest{Task: task}, waiting.isKeyed)
+	c.settle(waiting, answer.GetId(), answer.GetDuplicate(), err)
+	return err == nil
 }
 
 // backlog counts queued requests, except those that may only be waiting for the scheduler.

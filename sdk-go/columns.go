@@ -1,125 +1,67 @@
 package cronoq
 
 import (
-	"context"
+	"maps"
 
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
 )
 
-// Converts between rows and columns at the edge of the wire. Columns are several times cheaper for the
-// server; the rest of the SDK sees rows only.
+// Converts leases, reports and results between rows and columns. Columns are several times cheaper for
+// the server; the rest of the SDK sees rows only.
 
-// submitMany is the SubmitMany call, in columns where that pays.
-func (c *caller) submitMany(
-	ctx context.Context, request *pb.SubmitManyRequest, options ...grpc.CallOption,
-) (*pb.SubmitManyResponse, error) {
-	answer, err := c.submitColumns(ctx, request.GetTasks(), false, options)
-	if answer == nil && err == nil {
-		return c.tasks.SubmitMany(ctx, request, options...)
-	}
-	outcomes := make([]*pb.SubmitOutcome, len(answer.GetIds()))
-	for index, row := range unpackSubmitted(answer) {
-		outcomes[index] = &pb.SubmitOutcome{Outcome: &pb.SubmitOutcome_Response{Response: row}}
-	}
-	for _, refused := range answer.GetErrors() {
-		if outcome := cell(outcomes, int(refused.GetIndex())); outcome != nil {
-			outcome.Outcome = &pb.SubmitOutcome_Error{Error: refused.GetStatus()}
-		}
-	}
-	return &pb.SubmitManyResponse{Outcomes: outcomes}, err
+// grantedLease is a lease, with the maps that came in columns.
+type grantedLease struct {
+	message            *pb.Lease
+	tags, traceContext mapCell
 }
 
-// submitBatch is the SubmitBatch call, in columns where that pays.
-func (c *caller) submitBatch(
-	ctx context.Context, request *pb.SubmitBatchRequest, options ...grpc.CallOption,
-) (*pb.SubmitBatchResponse, error) {
-	answer, err := c.submitColumns(ctx, request.GetTasks(), true, options)
-	if answer == nil && err == nil {
-		return c.tasks.SubmitBatch(ctx, request, options...)
+func leaseRow(message *pb.Lease) grantedLease { return grantedLease{message: message} }
+
+// mapCell is one task's part of a MapColumn. Most handlers never read it, so it is no map yet.
+type mapCell struct{ names, values []string }
+
+// decode returns a new map of the entries, or a copy of the shared map if there are none.
+func (c mapCell) decode(shared map[string]string) map[string]string {
+	if len(c.names) == 0 {
+		return maps.Clone(shared)
 	}
-	return &pb.SubmitBatchResponse{Tasks: unpackSubmitted(answer)}, err
+	pairs := make(map[string]string, len(c.names))
+	for index, name := range c.names {
+		pairs[name] = c.values[index]
+	}
+	return pairs
 }
 
-// submitColumns returns neither answer nor error if the tasks have to be sent as rows.
-func (c *caller) submitColumns(
-	ctx context.Context, tasks []*pb.TaskSpec, isAtomic bool, options []grpc.CallOption,
-) (*pb.SubmitColumnsResponse, error) {
-	if len(tasks) < 2 || c.lacksColumns.Load() {
-		return nil, nil
-	}
-	request := packTasks(tasks)
-	if len(request.GetSpecs()) == len(tasks) {
-		return nil, nil
-	}
-	request.Atomic = isAtomic
-	answer, err := c.tasks.SubmitColumns(ctx, request, options...)
-	if status.Code(err) == codes.Unimplemented {
-		c.lacksColumns.Store(true)
-		return nil, nil
-	}
-	return answer, err
-}
-
-// packTasks needs exclusive access to the tasks, and leaves them as they were.
-func packTasks(tasks []*pb.TaskSpec) *pb.SubmitColumnsRequest {
-	request := &pb.SubmitColumnsRequest{}
-	indexes, hasKeys := map[string]uint32{}, false
-	var shared []byte
-	for _, task := range tasks {
-		payload, key := task.Payload, task.Key
-		task.Payload, task.Key = nil, ""
-		// writeSpec has refused what cannot be marshalled.
-		shared, _ = proto.MarshalOptions{Deterministic: true}.MarshalAppend(shared[:0], task)
-		index, isKnown := indexes[string(shared)]
-		if !isKnown {
-			index = uint32(len(request.Specs))
-			indexes[string(shared)] = index
-			request.Specs = append(request.Specs, proto.CloneOf(task))
-		}
-		task.Payload, task.Key = payload, key
-		request.SpecIndexes = append(request.SpecIndexes, index)
-		request.Payloads = append(request.Payloads, payload)
-		request.Keys = append(request.Keys, key)
-		hasKeys = hasKeys || key != ""
-	}
-	if len(request.Specs) == 1 {
-		request.SpecIndexes = nil
-	}
-	if !hasKeys {
-		request.Keys = nil
-	}
-	return request
-}
-
-func unpackSubmitted(answer *pb.SubmitColumnsResponse) []*pb.SubmitResponse {
-	rows := make([]*pb.SubmitResponse, len(answer.GetIds()))
-	for index, id := range answer.GetIds() {
-		rows[index] = &pb.SubmitResponse{Id: id}
-	}
-	for _, index := range answer.GetDuplicates() {
-		if row := cell(rows, int(index)); row != nil {
-			row.Duplicate = true
-		}
-	}
-	return rows
+func mapCells(column *pb.MapColumn) []mapCell {
+	names, values := column.GetNames(), column.GetValues()
+	return each(column.GetCounts(), func(count uint32) (next mapCell) {
+		size := min(uint(count), uint(len(names)), uint(len(values)))
+		next, names, values = mapCell{names[:size], values[:size]}, names[size:], values[size:]
+		return next
+	})
 }
 
 // unpackLeases skips incomplete rows; their leases expire at the server.
-func unpackLeases(columns *pb.LeaseColumns) []*pb.Lease {
+func unpackLeases(columns *pb.LeaseColumns) []grantedLease {
 	count := min(len(columns.GetLeases()), len(columns.GetTaskIds()), len(columns.GetPayloads()))
-	rows := make([]*pb.Lease, 0, count)
+	tags, traceContexts := mapCells(columns.GetTags()), mapCells(columns.GetTraceContexts())
+	rows := make([]grantedLease, 0, count)
 	for index := range count {
-		if shared := cell(columns.Shared, int(cell(columns.SharedIndexes, index))); shared != nil {
-			row := proto.CloneOf(shared)
-			row.Lease, row.TaskId = columns.Leases[index], columns.TaskIds[index]
-			row.Payload, row.Key = columns.Payloads[index], cell(columns.Keys, index)
-			rows = append(rows, row)
+		shared := cell(columns.Shared, int(cell(columns.SharedIndexes, index)))
+		if shared == nil {
+			continue
 		}
+		row := proto.CloneOf(shared)
+		row.Lease, row.TaskId = columns.Leases[index], columns.TaskIds[index]
+		row.Payload, row.Key = columns.Payloads[index], cell(columns.Keys, index)
+		row.Kind = or(cell(columns.Kinds, index), row.Kind)
+		row.Priority = or(cell(columns.Priorities, index), row.Priority)
+		if deadline := cell(columns.DeadlinesUnixNs, index); deadline != 0 {
+			row.DeadlineUnixNs = &deadline
+		}
+		rows = append(rows, grantedLease{row, cell(tags, index), cell(traceContexts, index)})
 	}
 	return rows
 }

@@ -32,7 +32,11 @@ func (j *journal) compensate(ctx context.Context, name string, spec *TaskSpec) e
 	if err != nil {
 		return step.fail(Permanent("compensation %q: %w", name, err))
 	}
-	if size, limit := proto.Size(task), j.attempt.host.journalLimits().maxBytes; size > limit {
+	limits := j.attempt.host.journalLimits()
+	if isSequenced(task) && !limits.hasSequences {
+		return step.fail(Permanent("compensation %q: %w: %s", name, ErrUnsupported, needsSequences))
+	}
+	if size, limit := proto.Size(task), limits.maxBytes; size > limit {
 		return step.fail(Permanent("compensation %q: too large (%d > %d)", name, size, limit))
 	}
 	return step.record(&pb.StepRecord{Compensation: task})

@@ -103,6 +103,8 @@ func writeSpec(spec *TaskSpec, codec Codec) (*pb.TaskSpec, error) {
 		NotBeforeUnixNs: unixNs(spec.NotBefore), ExpiresInS: secondsPtr(spec.ExpiresIn),
 		Resources: maps.Clone(spec.Resources), Tags: maps.Clone(spec.Tags),
 		Labels: maps.Clone(spec.Labels), TraceContext: maps.Clone(spec.TraceContext),
+		Sequence: spec.Sequence, Supersede: pb.Supersede(spec.Supersede),
+		MaxDelayS: secondsPtr(spec.MaxDelay), HoldOnFailure: spec.HoldOnFailure,
 	}
 	if spec.Payload != nil {
 		payload, contentType, err := encodeOwned(codec, spec.Payload)
@@ -152,7 +154,9 @@ func readSpec(message *pb.TaskSpec) TaskSpec {
 		Resources: message.GetResources(), Tags: message.GetTags(), Labels: message.GetLabels(),
 		Tenant: message.GetTenant(), TraceContext: message.GetTraceContext(),
 		Delay: durationPtr(message.DelayS), NotBefore: instantPtr(message.NotBeforeUnixNs),
-		ExpiresIn: durationPtr(message.ExpiresInS),
+		ExpiresIn: durationPtr(message.ExpiresInS), Sequence: message.GetSequence(),
+		Supersede: Supersede(message.GetSupersede()), MaxDelay: durationPtr(message.MaxDelayS),
+		HoldOnFailure: message.GetHoldOnFailure(),
 	}
 	if retry := message.GetRetry(); retry != nil {
 		spec.Retry = &RetryPolicy{
@@ -191,7 +195,7 @@ func readResult(message *pb.TaskResult) TaskResult {
 	return TaskResult{
 		ID: message.GetId(), Status: TaskStatus(message.GetStatus()), Output: message.Output,
 		ContentType: message.GetContentType(), Message: message.GetMessage(),
-		OutputAvailable: message.GetOutputAvailable(),
+		OutputAvailable: message.GetOutputAvailable(), SupersededBy: message.GetSupersededBy(),
 	}
 }
 
@@ -214,7 +218,8 @@ func readInfo(message *pb.TaskInfo) TaskInfo {
 		Labels: message.GetLabels(), Progress: readProgress(message.GetProgress()),
 		WaitingFor: message.GetWaitingFor(), Schedule: message.GetSchedule(),
 		Starter: message.GetStarter(), JournalRows: int(message.GetJournal()), Worker: message.GetWorker(),
-		Compensating: message.GetCompensating(),
+		Compensating: message.GetCompensating(), Sequence: message.GetSequence(),
+		SequenceHead: message.GetSequenceHead(), SupersededBy: message.GetSupersededBy(),
 	}
 }
 
@@ -224,6 +229,7 @@ func readEvent(message *pb.StatusEvent) StatusEvent {
 		Status: TaskStatus(message.GetStatus()), Attempt: int(message.GetAttempt()),
 		At: instantOf(message.GetAtUnixNs()), Message: message.GetMessage(),
 		Cursor: message.GetCursor(), Progress: readProgress(message.GetProgress()),
+		SupersededBy: message.GetSupersededBy(),
 	}
 }
 

@@ -29,7 +29,7 @@ import (
 //	  ErrTaskUnknown ErrPoolUnknown ErrDependencyUnknown ErrScheduleUnknown ErrResourceNotFound
 //	ErrConflict              the present state forbids it
 //	  ErrReservationConflict ErrWrongShard ErrKeyAmbiguous ErrKeyInUse ErrDependencyImpossible
-//	  ErrNotTerminal ErrTaskEnded ErrNotRedrivable ErrDataDamaged
+//	  ErrNotTerminal ErrTaskEnded ErrNotRedrivable ErrDataDamaged ErrPredecessorRefused
 //	ErrExhausted             a limit is reached, try later
 //	  ErrQueueFull ErrShedNone ErrTooManyRequests ErrTooManyStreams ErrRateLimited ErrMailboxFull
 //	ErrUnavailable           no server is available
@@ -89,6 +89,7 @@ var (
 	ErrTaskEnded            = under(ErrConflict, ReasonTaskEnded)
 	ErrNotRedrivable        = under(ErrConflict, ReasonNotRedrivable)
 	ErrDataDamaged          = under(ErrConflict, ReasonDataDamaged)
+	ErrPredecessorRefused   = under(ErrConflict, ReasonPredecessorRefused)
 
 	ErrExhausted       = top("limit reached; the call may succeed later")
 	ErrQueueFull       = under(ErrExhausted, ReasonQueueFull)
@@ -177,6 +178,7 @@ const (
 	ReasonMailboxFull             ErrorReason = "mailbox_full"
 	ReasonNotRedrivable           ErrorReason = "not_redrivable"
 	ReasonDataDamaged             ErrorReason = "data_damaged"
+	ReasonPredecessorRefused      ErrorReason = "predecessor_refused"
 )
 
 // byReason finds the sentinel of a reason; filled while the sentinels are made.
@@ -241,6 +243,8 @@ type TaskFailedError struct {
 	Status TaskStatus
 	// Message is what the worker or server said about it.
 	Message string
+	// SupersededBy is the task that cancelled this one by superseding it; 0 if none did.
+	SupersededBy uint64
 }
 
 // Error says which task ended how, and why.

@@ -27,11 +27,12 @@ const (
 
 // journalLimits is what the session allows at the moment.
 type journalLimits struct {
-	version    uint32
-	isStopping bool
-	maxBytes   int // Of one report.
-	rows       uint32
-	totalBytes uint64
+	version      uint32
+	hasSequences bool
+	isStopping   bool
+	maxBytes     int // Of one report.
+	rows         uint32
+	totalBytes   uint64
 	// A test driver ends the attempt after each record, to have the handler replayed.
 	suspendsAfterRecord bool
 }

@@ -52,6 +52,7 @@ func (k Kind[In, Out]) Spec(payload In, options ...TaskOptions) TaskSpec {
 		Tolerance: o.Tolerance, OnMiss: o.OnMiss, Delay: o.Delay, NotBefore: o.NotBefore, ExpiresIn: o.ExpiresIn,
 		DurationHint: o.DurationHint, Timeout: o.Timeout, Retry: o.Retry, Deps: o.Deps,
 		Resources: o.Resources, Tags: o.Tags, Labels: o.Labels, TraceContext: o.TraceContext,
+		Sequence: o.Sequence, Supersede: o.Supersede, MaxDelay: o.MaxDelay, HoldOnFailure: o.HoldOnFailure,
 	}
 }
 
@@ -93,30 +94,34 @@ func (t *Task[Out]) Result(ctx context.Context) (Out, error) { return Result[Out
 // TaskOptions are the fields of [TaskSpec], which documents them, except the kind and the payload.
 //
 // A field that is set replaces the kind's default as a whole. DeadlineIn and DeadlineAt count as one
-// field, as do StartIn and StartAt, and Delay and NotBefore.
+// field, as do StartIn and StartAt, and Delay and NotBefore. A default of HoldOnFailure cannot be unset.
 type TaskOptions struct {
-	ContentType  string
-	Pool         string
-	Priority     Priority
-	Key          string
-	DeadlineIn   *time.Duration
-	DeadlineAt   time.Time
-	StartIn      *time.Duration
-	StartAt      time.Time
-	Tolerance    *time.Duration
-	OnMiss       MissPolicy
-	DurationHint *time.Duration
-	Timeout      *time.Duration
-	Retry        *RetryPolicy
-	Deps         []Dep
-	Resources    map[string]uint32
-	Tags         map[string]string
-	Labels       map[string]string
-	Tenant       string
-	TraceContext map[string]string
-	Delay        *time.Duration
-	NotBefore    time.Time
-	ExpiresIn    *time.Duration
+	ContentType   string
+	Pool          string
+	Priority      Priority
+	Key           string
+	DeadlineIn    *time.Duration
+	DeadlineAt    time.Time
+	StartIn       *time.Duration
+	StartAt       time.Time
+	Tolerance     *time.Duration
+	OnMiss        MissPolicy
+	DurationHint  *time.Duration
+	Timeout       *time.Duration
+	Retry         *RetryPolicy
+	Deps          []Dep
+	Resources     map[string]uint32
+	Tags          map[string]string
+	Labels        map[string]string
+	Tenant        string
+	TraceContext  map[string]string
+	Delay         *time.Duration
+	NotBefore     time.Time
+	ExpiresIn     *time.Duration
+	Sequence      string
+	Supersede     Supersede
+	MaxDelay      *time.Duration
+	HoldOnFailure bool
 }
 
 // over fills the unset fields from the defaults.
@@ -127,6 +132,8 @@ func (o TaskOptions) over(d TaskOptions) TaskOptions {
 	o.Tolerance, o.ExpiresIn = or(o.Tolerance, d.Tolerance), or(o.ExpiresIn, d.ExpiresIn)
 	o.DurationHint, o.Timeout = or(o.DurationHint, d.DurationHint), or(o.Timeout, d.Timeout)
 	o.Retry = or(o.Retry, d.Retry)
+	o.Sequence, o.Supersede = or(o.Sequence, d.Sequence), or(o.Supersede, d.Supersede)
+	o.MaxDelay, o.HoldOnFailure = or(o.MaxDelay, d.MaxDelay), o.HoldOnFailure || d.HoldOnFailure
 	o.Resources, o.Tags = orMap(o.Resources, d.Resources), orMap(o.Tags, d.Tags)
 	o.Labels, o.TraceContext = orMap(o.Labels, d.Labels), orMap(o.TraceContext, d.TraceContext)
 	if o.Deps == nil {
@@ -149,7 +156,7 @@ func (o TaskOptions) clone() TaskOptions {
 	o.Resources, o.Tags, o.Deps = maps.Clone(o.Resources), maps.Clone(o.Tags), slices.Clone(o.Deps)
 	o.Labels, o.TraceContext = maps.Clone(o.Labels), maps.Clone(o.TraceContext)
 	o.DeadlineIn, o.StartIn, o.Delay = clonePtr(o.DeadlineIn), clonePtr(o.StartIn), clonePtr(o.Delay)
-	o.Tolerance, o.ExpiresIn = clonePtr(o.Tolerance), clonePtr(o.ExpiresIn)
+	o.Tolerance, o.ExpiresIn, o.MaxDelay = clonePtr(o.Tolerance), clonePtr(o.ExpiresIn), clonePtr(o.MaxDelay)
 	o.DurationHint, o.Timeout = clonePtr(o.DurationHint), clonePtr(o.Timeout)
 	if o.Retry = clonePtr(o.Retry); o.Retry != nil {
 		o.Retry.Jitter = clonePtr(o.Retry.Jitter)

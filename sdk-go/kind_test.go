@@ -50,13 +50,13 @@ func TestKind_WrongProgramsDoNotCompile(t *testing.T) {
 	t.Log(string(output))
 }
 
-// sample returns a non-zero value of a field's type, which differs for each number.
+// sample returns a non-zero value of a field's type, which differs for each number if it can.
 func sample(of reflect.Type, number int) reflect.Value {
 	name := strconv.Itoa(number)
 	for _, value := range []any{
 		name, cronoq.Priority(number), cronoq.MissPolicy(number), new(time.Duration(number)),
 		time.Unix(int64(number), 0), &cronoq.RetryPolicy{MaxAttempts: number}, []cronoq.Dep{{Target: cronoq.ByKey(name)}},
-		map[string]uint32{name: 1}, map[string]string{name: name},
+		map[string]uint32{name: 1}, map[string]string{name: name}, cronoq.Supersede(number), true,
 	} {
 		if reflect.TypeOf(value) == of {
 			return reflect.ValueOf(value)
@@ -145,6 +145,28 @@ func TestKind_OnAServer(t *testing.T) {
 		check(t, err, nil, "<nil>")
 		receipt, err := Invoice.Result(ctx, client, cronoq.ByID(id))
 		check(t, err, receipt.Text, "90000 cents")
+	})
+	t.Run("a sequence", func(t *testing.T) {
+		// docs: sequences
+		// One at a time, in this order.
+		inOrder := cronoq.TaskOptions{Sequence: "customer-7"}
+		bills := client.SubmitMany(ctx, []cronoq.TaskSpec{
+			Invoice.Spec(Order{Cents: 100}, inOrder), Invoice.Spec(Order{Cents: 200}, inOrder),
+		})
+
+		// Once, 5 s after the last change, and at most a minute after the first.
+		reindex := cronoq.NewKind[int, struct{}]("reindex", cronoq.TaskOptions{
+			Supersede: cronoq.SupersedeWaiting, Delay: new(5 * time.Second), MaxDelay: new(time.Minute),
+		})
+		task, err := reindex.Submit(ctx, client, 7, cronoq.TaskOptions{Sequence: "shop-7"})
+		// docs: end
+		check(t, err, nil, "<nil>")
+		detail, err := client.Detail(ctx, task.Ref())
+		spec := detail.Spec
+		check(t, err, []any{spec.Sequence, spec.Supersede, *spec.MaxDelay}, "[shop-7 waiting 1m0s]")
+		check(t, bills[1].Err, bills[1].Handle.Result(ctx, nil), "<nil>")
+		first, err := client.Get(ctx, bills[0].Handle.Ref())
+		check(t, err, []any{first.Sequence, first.Status}, "[customer-7 succeeded]")
 	})
 	t.Run("a cancellation keeps its reason", func(t *testing.T) {
 		task, err := Invoice.Submit(ctx, client, Order{})

@@ -35,9 +35,10 @@ func OutboxText(spec TaskSpec, codec ...Codec) (string, error) {
 
 // outboxEnums has the prefix of each enum field's names, and the default, which is left out.
 var outboxEnums = map[string]struct{ prefix, omitted string }{
-	"priority": {"PRIORITY_", "normal"},
-	"on_miss":  {"MISS_POLICY_", "run_late"},
-	"cond":     {"EDGE_COND_", "on_success"},
+	"priority":  {"PRIORITY_", "normal"},
+	"on_miss":   {"MISS_POLICY_", "run_late"},
+	"supersede": {"SUPERSEDE_", ""},
+	"cond":      {"EDGE_COND_", "on_success"},
 }
 
 // outboxWriter converts a task to the JSON of the HTTP API. err is set by a value that would abort the

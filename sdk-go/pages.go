@@ -19,6 +19,8 @@ type ListOptions struct {
 	NewestFirst bool
 	// Starter lists only the subtasks and compensations of the task with this id.
 	Starter uint64
+	// Sequence lists only the tasks in a sequence of this name.
+	Sequence string
 }
 
 // TaskPages is a listing, fetched page by page while it is read.
@@ -52,13 +54,16 @@ func (p *TaskPages) All(ctx context.Context) iter.Seq2[TaskInfo, error] {
 			Text: p.wanted.Text, Signature: p.wanted.Signature, Resource: p.wanted.Resource,
 			EndedSinceUnixNs: unixNs(p.wanted.EndedSince), EndedBeforeUnixNs: unixNs(p.wanted.EndedBefore),
 			After: p.options.After, Limit: size,
-			NewestFirst: p.options.NewestFirst, Starter: p.options.Starter,
+			NewestFirst: p.options.NewestFirst, Starter: p.options.Starter, Sequence: p.options.Sequence,
 		}
 		for {
 			tasks := p.client.caller.tasks
 			page, err := call(ctx, p.client.caller, "list", tasks.ListTasks, request, true)
 			if err == nil && p.wanted.isSearch() && !page.GetSearched() {
 				err = failure(ErrUnsupported, "list: this server cannot search")
+			}
+			if err == nil && request.Sequence != "" && !page.GetBySequence() {
+				err = failure(ErrUnsupported, "list: %s", needsSequences)
 			}
 			if err != nil {
 				yield(TaskInfo{}, err)

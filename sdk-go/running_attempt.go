@@ -36,6 +36,8 @@ type runningAttempt struct {
 	ctx       context.Context
 	cancel    context.CancelCauseFunc
 
+	tags, traceContext mapCell // In place of the message's, if the lease came in columns.
+
 	journalBatch *journalBatch // Until its journal is fetched.
 
 	// Guarded by the session's lock.

@@ -20,8 +20,12 @@ func (c *Client) PutSchedule(ctx context.Context, spec ScheduleSpec) error {
 	}
 	ctx, cancel := c.caller.within(ctx)
 	defer cancel()
-	answer, err := call(ctx, c.caller, "put schedule", c.caller.admin.PutRecurring, request, true)
-	if errors.Is(err, ErrUnsupported) && spec.isPlainCron() {
+	put, hasSequence := c.caller.admin.PutRecurring, isSequenced(request.Template)
+	if hasSequence {
+		put = c.caller.admin.SaveRecurring
+	}
+	answer, err := call(ctx, c.caller, "put schedule", put, request, true)
+	if errors.Is(err, ErrUnsupported) && spec.isPlainCron() && !hasSequence {
 		_, err = call(ctx, c.caller, "put schedule", c.caller.admin.AddRecurring, request, true)
 	}
 	for _, warning := range answer.GetWarnings() {

@@ -19,7 +19,7 @@ import (
 // so every method takes the lock; none waits for anything else.
 
 const (
-	protocolVersion   = 6
+	protocolVersion   = 7
 	receiptsSince     = 4 // Older servers know no batches, receipts or resume.
 	leaseTTLDefault   = 30 * time.Second
 	beatsPerTTL       = 3
@@ -107,6 +107,7 @@ type session struct {
 	hasProgress     bool
 	feeds           feedWriter
 	hasColumns      bool
+	hasSequences    bool
 	stalls          stalls
 }
 
@@ -151,7 +152,7 @@ func (s *session) accepted(
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.version = or(answer.GetProtocolVersion(), 1)
-	s.hasColumns = answer.GetColumns()
+	s.hasColumns, s.hasSequences = answer.GetColumns(), answer.GetSequences()
 	s.token = answer.GetSessionToken()
 	s.ttl = leaseTTLDefault
 	if answer.LeaseTtlS != nil {
@@ -242,11 +243,11 @@ func (s *session) receive(message *pb.ServerMessage, now instant) received {
 	var got received
 	switch message := message.GetMessage().(type) {
 	case *pb.ServerMessage_Leases:
-		got.begun = s.begin(message.Leases.GetLeases(), now)
+		got.begun = s.begin(each(message.Leases.GetLeases(), leaseRow), now)
 	case *pb.ServerMessage_LeaseColumns:
 		got.begun = s.begin(unpackLeases(message.LeaseColumns), now)
 	case *pb.ServerMessage_Lease:
-		got.begun = s.begin([]*pb.Lease{message.Lease}, now)
+		got.begun = s.begin([]grantedLease{leaseRow(message.Lease)}, now)
 	case *pb.ServerMessage_Receipt:
 		s.confirm(message.Receipt)
 		s.flushUnlessAhead()
@@ -263,17 +264,18 @@ func (s *session) receive(message *pb.ServerMessage, now instant) received {
 	return got
 }
 
-func (s *session) begin(leases []*pb.Lease, now instant) []*runningAttempt {
+func (s *session) begin(leases []grantedLease, now instant) []*runningAttempt {
 	var begun []*runningAttempt
 	var late []endedAttempt
-	for _, message := range leases {
-		lease := message.GetLease()
+	for _, granted := range leases {
+		lease := granted.message.GetLease()
 		_, isRunning := s.runs[lease]
 		if _, isRecent := s.recentSet[lease]; isRunning || isRecent {
 			continue // WP-12
 		}
 		s.lastLease = max(s.lastLease, lease)
-		made := newRunningAttempt(message, now, s.ttl)
+		made := newRunningAttempt(granted.message, now, s.ttl)
+		made.tags, made.traceContext = granted.tags, granted.traceContext
 		s.runs[lease] = made
 		if s.isDraining { // WP-41
 			late = append(late, endedAttempt{made, nacked{"worker is stopping"}})
@@ -405,7 +407,7 @@ func (s *session) journalLimits() journalLimits {
 	defer s.mu.Unlock()
 	return journalLimits{
 		version: s.version, isStopping: s.isDraining, maxBytes: s.maxMessageBytes - messageRoom,
-		rows: s.journalRows, totalBytes: s.journalBytes,
+		rows: s.journalRows, totalBytes: s.journalBytes, hasSequences: s.hasSequences,
 	}
 }
 
@@ -456,8 +458,11 @@ func (s *session) putReports(filled *sentReports) {
 	}
 }
 
-// writeReports packs again for each stream: the next server may read no columns.
+// writeReports packs again for each stream: the next server may read no columns, or know no sequences.
 func (s *session) writeReports(sent *sentReports) {
+	if !s.hasSequences {
+		s.refuseSequences(sent)
+	}
 	rows := each(sent.rows, func(row sentReport) *pb.Report { return row.report })
 	reports := &pb.Reports{Number: sent.number, Reports: rows}
 	if s.hasColumns {

@@ -74,6 +74,20 @@ const (
 	MissFail    MissPolicy = 3
 )
 
+// Supersede says which earlier tasks of its sequence a new task cancels.
+type Supersede int32
+
+// The choices. Zero in a TaskSpec cancels none.
+const (
+	// SupersedeWaiting cancels the task that has not started and was itself submitted with Supersede.
+	SupersedeWaiting Supersede = 1
+	// SupersedeAll also cancels the task that has started.
+	SupersedeAll Supersede = 2
+)
+
+// String returns the name in lower case.
+func (s Supersede) String() string { return word(pb.Supersede(s).String(), "SUPERSEDE_") }
+
 // BulkAction is what Bulk does to the tasks it finds.
 type BulkAction int32
 
@@ -222,6 +236,16 @@ type TaskSpec struct {
 	NotBefore time.Time
 	// ExpiresIn ends it as missed when not started by then.
 	ExpiresIn *time.Duration
+	// Sequence makes the tasks of one pool and tenant that name it run one at a time, in the order of
+	// admission. A server older than 0.5 refuses such a task with ErrUnsupported.
+	Sequence string
+	// Supersede cancels earlier tasks of the sequence; it excludes Deps. With Delay, it debounces.
+	Supersede Supersede
+	// MaxDelay bounds Delay, counted from the oldest submit in the chain of tasks that this one supersedes.
+	MaxDelay *time.Duration
+	// HoldOnFailure stops the sequence if this task fails or is dead-lettered, until the task is redriven
+	// or [Client.ReleaseSequence] is called.
+	HoldOnFailure bool
 }
 
 // TaskFilter selects tasks for a listing or bulk call. All non-empty conditions must match.

@@ -6,8 +6,6 @@ import (
 	"time"
 
 	"google.golang.org/protobuf/proto"
-
-	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
 )
 
 // A proxy that limits the size of a request cuts a stream once that much was sent on it. A worker that
@@ -111,21 +109,31 @@ func (s *session) giveUpReports(unread []*sentReports, size int) (undelivered []
 		if row.size < size {
 			continue
 		}
-		if run := s.runs[row.lease]; run != nil && row.durable != nil {
-			run.requestStop(stopLost, "a step's result could not be delivered")
-			delete(s.runs, row.lease)
-			s.remember(row.lease)
+		how := undeliveredFailure(row.size - reportRoom)
+		if run := s.replaceReport(row, how, "a step's result could not be delivered"); run != nil {
 			stopped = append(stopped, run)
 		}
-		row.report, row.durable = undeliveredReport(row.lease, row.size-reportRoom), nil
-		row.size = proto.Size(row.report) + reportRoom
 		undelivered = append(undelivered, *row)
 	}
 	return undelivered, stopped
 }
 
-func undeliveredReport(lease uint64, size int) *pb.Report {
-	return writeReport(lease, failed{isPermanent: true, message: fmt.Sprintf(
+// replaceReport puts a failure in the place of a report. If that was the record of a step, it stops the
+// attempt for the given reason, and returns it.
+func (s *session) replaceReport(row *sentReport, how failed, reason string) (stopped *runningAttempt) {
+	if run := s.runs[row.lease]; run != nil && row.durable != nil {
+		run.requestStop(stopLost, reason)
+		delete(s.runs, row.lease)
+		s.remember(row.lease)
+		stopped = run
+	}
+	row.report, row.durable = writeReport(row.lease, how), nil
+	row.size = proto.Size(row.report) + reportRoom
+	return stopped
+}
+
+func undeliveredFailure(size int) failed {
+	return failed{isPermanent: true, message: fmt.Sprintf(
 		"report of %d bytes not delivered: the stream was cut each time it was sent; a proxy may limit "+
-			"the size of a request (nginx: set client_max_body_size 0)", size)})
+			"the size of a request (nginx: set client_max_body_size 0)", size)}
 }

@@ -195,7 +195,7 @@ func TestSubmit_PastItsDeadlineIsNotExecutedEvenIfTheTimerIsLate(t *testing.T) {
 	client := newTestClient(t, admitting(), ClientOptions{})
 	ctx, fire := context.WithCancel(within(t))
 	task, _ := client.submits.encode(lateContext{ctx, time.Now()}, &TaskSpec{})
-	batcher := client.submits.of("")
+	batcher := client.submits.of(lane{})
 	task.member.batcher = batcher
 	batcher.try(&batch{tasks: []*pb.TaskSpec{task.task}, members: []*member{task.member}})
 	fire()

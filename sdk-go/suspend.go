@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"reflect"
+	"slices"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -17,7 +18,7 @@ import (
 var ErrReceiveTimeout = Permanent("timed out")
 
 // SubtaskFailedError is the recorded result of a subtask that did not succeed. A handler that returns it
-// fails its task permanently.
+// fails its task permanently. Its SupersededBy is not set; [Client.Get] has that.
 type SubtaskFailedError TaskFailedError
 
 // Error says which subtask ended how, and why.
@@ -213,6 +214,9 @@ func (j *journal) suspend(how suspended, limits journalLimits) error {
 		return j.decideLocked(Permanent("wait %q began while step %q is running; to wait in one branch "+
 			"while another works, make each branch a subtask", or(how.first, how.waits[0].Name), step))
 	}
+	if index := slices.IndexFunc(how.waits, isSequencedWait); index >= 0 && !limits.hasSequences {
+		return j.decideLocked(Permanent("%s: %w: %s", waitKey(how.waits[index].Name), ErrUnsupported, needsSequences))
+	}
 	if size := proto.Size(&pb.Suspend{Waits: how.waits}); size > limits.maxBytes {
 		return j.decideLocked(Permanent("waits too large (%d > %d)", size, limits.maxBytes))
 	}
@@ -246,7 +250,9 @@ func (w settledWait) failure() error {
 	case state == EntryTimedOut:
 		return fmt.Errorf("the wait for signal %q %w", w.message.GetSignal(), ErrReceiveTimeout)
 	case state == EntryFailed:
-		return &SubtaskFailedError{w.entry.GetTaskId(), TaskStatus(w.entry.GetStatus()), w.entry.GetMessage()}
+		return &SubtaskFailedError{
+			TaskID: w.entry.GetTaskId(), Status: TaskStatus(w.entry.GetStatus()), Message: w.entry.GetMessage(),
+		}
 	}
 	return nil
 }

@@ -66,7 +66,7 @@ func validateTask(task *pb.TaskSpec) *Error {
 	return cmp.Or(
 		validateText("kind", task.GetKind()), validateText("pool", task.GetPool()),
 		validateText("key", task.GetKey()), validateText("tenant", task.GetTenant()),
-		validateText("content_type", task.GetContentType()),
+		validateText("content_type", task.GetContentType()), validateText("sequence", task.GetSequence()),
 		validatePairs("tags", task.GetTags()), validatePairs("labels", task.GetLabels()),
 		validatePairs("trace_context", task.GetTraceContext()),
 	)

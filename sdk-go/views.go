@@ -47,6 +47,12 @@ type TaskInfo struct {
 	Worker string
 	// Compensating says that it will not succeed, and stays live until its compensations have ended.
 	Compensating bool
+	// Sequence is empty if it is in none.
+	Sequence string
+	// SequenceHead is the task at the head of its sequence, which it waits for; 0 if it waits for none.
+	SequenceHead uint64
+	// SupersededBy is the task that cancelled this one by superseding it; 0 if none did.
+	SupersededBy uint64
 }
 
 // TaskResult is how a task ended.
@@ -63,6 +69,8 @@ type TaskResult struct {
 	Message string
 	// OutputAvailable says whether the server has the output.
 	OutputAvailable bool
+	// SupersededBy is the task that cancelled this one by superseding it; 0 if none did.
+	SupersededBy uint64
 }
 
 // AttemptRecord is one attempt that did not succeed.
@@ -186,6 +194,8 @@ type StatusEvent struct {
 	// Cursor is where a watch can resume after this event; empty on old servers.
 	Cursor   []byte
 	Progress *Progress
+	// SupersededBy is the task that cancelled this one by superseding it; 0 if none did.
+	SupersededBy uint64
 }
 
 // BulkOutcome is what a bulk call did.

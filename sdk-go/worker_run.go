@@ -61,7 +61,7 @@ func newWorkerRun(
 	made.session = newSession(&pb.Register{
 		Pool: options.Pool, Slots: uint32(options.Slots), WorkerName: options.Name,
 		ProtocolVersion: protocolVersion, Labels: options.Labels, Sdk: "go/" + Version,
-		Kinds: handlers.kinds(), Columns: true,
+		Kinds: handlers.kinds(), Columns: true, TaskColumns: true,
 	}, options.MaxMessageBytes)
 	settings := reconnectSettings{
 		endpoint: connection.endpoint, hasToken: connection.token != "",
