@@ -18,7 +18,7 @@
  *     ├── ConflictError                  the present state forbids it (FAILED_PRECONDITION)
  *     │   └── ReservationConflictError · WrongShardError · KeyAmbiguousError · KeyInUseError
  *     │       · DependencyImpossibleError · NotTerminalError · TaskEndedError
- *     │       · NotRedrivableError · DataDamagedError
+ *     │       · NotRedrivableError · DataDamagedError · PredecessorRefusedError
  *     ├── ExhaustedError                 a limit is reached, try later (RESOURCE_EXHAUSTED)
  *     │   └── QueueFullError · ShedNoneError · TooManyRequestsError · TooManyStreamsError
  *     │       · RateLimitedError · MailboxFullError
@@ -91,6 +91,7 @@ export const ErrorReason = {
   MAILBOX_FULL: "mailbox_full",
   NOT_REDRIVABLE: "not_redrivable",
   DATA_DAMAGED: "data_damaged",
+  PREDECESSOR_REFUSED: "predecessor_refused",
 } as const;
 
 /** One of the reasons. */
@@ -368,6 +369,12 @@ export class DataDamagedError extends ConflictError {
   static override readonly defaultMessage: string = "The stored data is damaged.";
 }
 
+/** An earlier task of the same sequence was refused. The client sends the task again by itself. */
+export class PredecessorRefusedError extends ConflictError {
+  static override readonly defaultReason: ErrorReason = ErrorReason.PREDECESSOR_REFUSED;
+  static override readonly defaultMessage: string = "An earlier task of the sequence was refused.";
+}
+
 /** A limit is reached; the same call may pass later. */
 export class ExhaustedError extends CronoqError {
   static override readonly defaultMessage: string =
@@ -523,12 +530,15 @@ export class TaskFailedError extends CronoqError {
   readonly status: string;
   /** What its worker or the server said about it. */
   readonly taskMessage: string;
+  /** The task that cancelled it by superseding it. */
+  readonly supersededBy: bigint | undefined;
 
-  constructor(taskId: bigint, status: string, message: string) {
+  constructor(taskId: bigint, status: string, message: string, supersededBy?: bigint) {
     super(`task ${taskId} ${status}${message === "" ? "" : `: ${message}`}`);
     this.taskId = taskId;
     this.status = status;
     this.taskMessage = message;
+    this.supersededBy = supersededBy;
   }
 }
 
@@ -603,6 +613,7 @@ const BY_REASON = new Map<ErrorReason | undefined, ErrorClass>(
     MailboxFullError,
     NotRedrivableError,
     DataDamagedError,
+    PredecessorRefusedError,
   ].map((kind) => [kind.defaultReason, kind]),
 );
 

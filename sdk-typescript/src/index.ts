@@ -31,6 +31,7 @@ export type {
   ResultOptions,
   ScheduleCallOptions,
   SendSignalOptions,
+  SequenceCallOptions,
   WaitOptions,
   WatchOptions,
 } from "./client/call-options.js";
@@ -65,6 +66,7 @@ export type { Logger } from "./logger.js";
 export type {
   Backfill,
   Gathered,
+  HeldSequence,
   PoolSnapshot,
   ResourceInfo,
   ScheduleDetail,
@@ -118,6 +120,7 @@ export {
   Priority,
   type RetryPolicy,
   type ScheduleSpec,
+  Supersede,
   type Target,
   type TaskFilter,
   type TaskOptions,

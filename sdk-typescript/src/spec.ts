@@ -63,6 +63,14 @@ export const MissPolicy = { RUN_LATE: "run_late", SKIP: "skip", FAIL: "fail" } a
 /** One of the policies. */
 export type MissPolicy = (typeof MissPolicy)[keyof typeof MissPolicy];
 
+/**
+ * Which earlier tasks of its sequence a new task cancels: the one that has not started and was itself
+ * submitted with `supersede`, or also the one that has started.
+ */
+export const Supersede = { WAITING: "waiting", ALL: "all" } as const;
+/** One of the choices. */
+export type Supersede = (typeof Supersede)[keyof typeof Supersede];
+
 /** What `Client.bulk` does to the tasks it finds. */
 export const BulkAction = { CANCEL: "cancel", RETRY: "retry", DELETE: "delete" } as const;
 /** One of the actions. */
@@ -205,6 +213,17 @@ export interface TaskOptions {
   readonly notBefore?: Instant | undefined;
   /** Ends as missed when not started by then, ms. */
   readonly expiresInMs?: number | undefined;
+  /**
+   * Tasks of one pool and tenant with the same sequence run one at a time, in the order of admission.
+   * A server older than 0.5 refuses such a task with `UnsupportedError`.
+   */
+  readonly sequence?: string | undefined;
+  /** Cancels earlier tasks of the sequence; excludes `deps`. With `delayMs`, it debounces. */
+  readonly supersede?: Supersede | undefined;
+  /** Bounds `delayMs`, counted from the oldest submit in the chain of superseded tasks, ms. */
+  readonly maxDelayMs?: number | undefined;
+  /** Stops the sequence if this task fails, until it is redriven or the sequence is released. */
+  readonly holdOnFailure?: boolean | undefined;
 }
 
 /** A task to submit. */
@@ -252,6 +271,8 @@ export interface TaskFilter {
 export interface ListFilter extends TaskFilter {
   /** Subtasks and compensations of this task. */
   readonly starter?: Exclude<Target, string> | undefined;
+  /** In a sequence of this name. */
+  readonly sequence?: string | undefined;
 }
 
 /** A schedule's definition; saving it again under the same name replaces it. */

@@ -19,6 +19,7 @@ import { CONSOLE, type Logger } from "./logger.js";
 import { type Codec, JsonCodec, type Parser } from "./payloads/codecs.js";
 import type { Schema } from "./payloads/schema.js";
 import { journalOf } from "./steps/journal.js";
+import { type GrantedLease, tagsOf, traceContextOf } from "./transport/columns.js";
 import { clamped, monotonicMs } from "./util/clock.js";
 import { checkFields, type Shape } from "./util/fields.js";
 import { describeCauses, textOf, traceOf } from "./util/thrown.js";
@@ -294,10 +295,14 @@ function runIn(
 }
 
 /** A lease whose bytes are its own: a view would take the whole message along that it came with. */
-function alone({ entries, message: lease }: RunningAttempt): Lease {
+function alone({ entries, message: lease }: RunningAttempt): GrantedLease {
   const { lastProgress, payload } = lease;
   return {
     ...lease,
+    tags: tagsOf(lease),
+    tagsCell: undefined,
+    traceContext: traceContextOf(lease),
+    traceCell: undefined,
     entries: entries.map((entry) => ({ ...entry, content: new Uint8Array(entry.content) })),
     payload: new Uint8Array(payload),
     lastProgress: lastProgress && { ...lastProgress, data: new Uint8Array(lastProgress.data) },

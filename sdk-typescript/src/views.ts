@@ -46,6 +46,12 @@ export interface TaskInfo {
   readonly worker: string;
   /** Whether it will not succeed, and stays live until its compensations have ended. */
   readonly compensating?: boolean;
+  /** Empty if it is in none. */
+  readonly sequence?: string;
+  /** The task at the head of its sequence, if it waits for that. */
+  readonly sequenceHead?: bigint | undefined;
+  /** The task that cancelled this one by superseding it. */
+  readonly supersededBy?: bigint | undefined;
 }
 
 /** How a task ended. */
@@ -61,6 +67,8 @@ export interface TaskResult {
   readonly message: string;
   /** Whether the server has the output. */
   readonly outputAvailable: boolean;
+  /** The task that cancelled this one by superseding it. */
+  readonly supersededBy?: bigint | undefined;
 }
 
 /** One attempt that did not succeed. */
@@ -152,6 +160,8 @@ export interface StatusEvent {
   /** Where a watch can resume after this event; empty on old servers. */
   readonly cursor: Uint8Array;
   readonly progress: Progress | undefined;
+  /** The task that cancelled this one by superseding it. */
+  readonly supersededBy?: bigint | undefined;
 }
 
 /** What a bulk call did. */

@@ -974,6 +974,7 @@ describe("a watch", () => {
       message: "",
       cursor: Buffer.from(cursor),
       progress: undefined,
+      supersededBy: 0n,
     };
   }
 

@@ -200,6 +200,7 @@ describe("a real server", () => {
       "booked 12A\nreleased 12A\ncard declined\n[ 'book' ] [ 'confirmed' ]\nbooked 12A\n12A for sales\n",
     );
     await prints("live", "warning the cache is cold\nforty-two\n");
+    await prints("sequences", "hello\nbye\ntrue\n");
     await prints("traces", "false\n");
     await prints("testing", "tested\n");
     const stopMoving = repeat(advanceIfIdle);
@@ -208,6 +209,23 @@ describe("a real server", () => {
     } finally {
       await stopMoving();
     }
+  });
+
+  it("brings each task's own tags and trace context to a handler in a thread", async () => {
+    const maps = Array.from({ length: 20 }, (_, n) => [{ n: `${n}` }, { traceparent: `t${n}` }]);
+    const tasks = await client.submitBatch(
+      maps.map(([tags, traceContext]) => ({
+        kind: "maps",
+        payload: { act: "maps" },
+        tags,
+        traceContext,
+      })),
+    );
+    const inThread = threadHandler(new URL("./thread-handler.js", import.meta.url), { threads: 1 });
+    const worker = new Worker({ endpoint: server.endpoint, slots: 20 }).handler("maps", inThread);
+    await withWorker(worker, async () => {
+      assert.deepEqual(await Promise.all(tasks.map((task) => task.result())), maps);
+    });
   });
 
   it("runs the examples", async () => {
@@ -342,7 +360,7 @@ describe("a real server", () => {
   it("keeps intervals through a round trip, and searches schedules in pages", async () => {
     const startAt = new Date(Date.UTC(2200, 0));
     const timing = { everyMs: 5_400_000, startAt, endAt: new Date(Date.UTC(2200, 0, 1, 2)) };
-    const spec = { ...timing, name: "other", template: { kind: "tick" } };
+    const spec = { ...timing, name: "other", template: { kind: "tick", payload: 1 } };
     assert.deepEqual(await client.previewSchedule(spec), [
       new Date(Date.UTC(2200, 0)),
       new Date(Date.UTC(2200, 0, 1, 1, 30)),

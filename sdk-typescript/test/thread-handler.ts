@@ -27,6 +27,8 @@ serveThread(
           retries: 2,
         });
         return await attempt.restart({ act: "permanent" });
+      case "maps":
+        return [attempt.tags, attempt.traceContext];
       case "room":
         return attempt.payload.buffer.byteLength - attempt.payload.length;
       case "retryable":

@@ -18,6 +18,7 @@ import {
 } from "../transport/convert.js";
 import { checkFields, type Shape } from "../util/fields.js";
 import type {
+  HeldSequence,
   PoolSnapshot,
   ResourceInfo,
   ScheduleDetail,
@@ -133,6 +134,11 @@ export function readScheduleDetail(message: wire.RecurringDetail): ScheduleDetai
     skipped: Number(message.skipped),
     chainBroken: message.chainBroken,
   };
+}
+
+/** Returns a held sequence. */
+export function readHeld({ sinceUnixNs, waiting, ...rest }: wire.HeldSequence): HeldSequence {
+  return { ...rest, since: instantOf(sinceUnixNs), waiting: Number(waiting) };
 }
 
 /** Returns a connected worker. */

@@ -4,11 +4,12 @@ import { ClosedError, UnsupportedError } from "../errors.js";
 import { AdminService, PageRequest, type RecurringRequest } from "../gen/cronoq/v1/admin.js";
 import type { Instant, ScheduleSpec } from "../spec.js";
 import type { Method } from "../transport/channel.js";
-import { instantOf, maybeInstant, unixNs } from "../transport/convert.js";
+import { instantOf, isSequenced, maybeInstant, unixNs } from "../transport/convert.js";
 import { monotonicMs } from "../util/clock.js";
 import { type AnyShape, checkFields } from "../util/fields.js";
 import {
   isPlainCron,
+  readHeld,
   readPool,
   readResource,
   readSchedule,
@@ -30,11 +31,14 @@ import {
   type ResourceSize,
   SCHEDULE_OPTIONS,
   type ScheduleCallOptions,
+  SEQUENCE_OPTIONS,
+  type SequenceCallOptions,
 } from "./call-options.js";
 import { type CallPlan, Caller } from "./calls.js";
 import type {
   Backfill,
   Gathered,
+  HeldSequence,
   PoolSnapshot,
   ResourceInfo,
   ScheduleDetail,
@@ -139,13 +143,15 @@ export class AdminCalls {
    */
   async putSchedule(spec: ScheduleSpec, options: CallOptions = {}): Promise<void> {
     const request = this.#scheduleRequest(spec);
+    const hasSequence = isSequenced(request.template);
+    const put = hasSequence ? AdminService.saveRecurring : AdminService.putRecurring;
     try {
-      const { warnings } = await this.call(AdminService.putRecurring, request, options);
+      const { warnings } = await this.call(put, request, options);
       for (const warning of warnings) {
         this.caller.settings.logger.warn(`schedule '${spec.name}': ${warning}`);
       }
     } catch (error) {
-      if (!(error instanceof UnsupportedError && isPlainCron(request))) {
+      if (!(error instanceof UnsupportedError) || hasSequence || !isPlainCron(request)) {
         throw error;
       }
       await this.call(AdminService.addRecurring, request, options);
@@ -251,6 +257,26 @@ export class AdminCalls {
       shape: PREVIEW_OPTIONS,
     });
     return answer.atUnixNs.map(instantOf);
+  }
+
+  // --- sequences --------------------------------------------------------------------------------
+
+  /** Lists the held sequences that match; iterate over it with `for await`. */
+  listHeldSequences(query: PageQuery = {}): Pages<HeldSequence> {
+    return this.#pages(AdminService.listHeldSequences, query, (page) =>
+      page.sequences.map(readHeld),
+    );
+  }
+
+  /**
+   * Lets a held sequence continue without the task that failed; true if it was held. Not retried if
+   * its outcome is unknown, since the next task may hold the sequence by then.
+   */
+  async releaseSequence(sequence: string, options: SequenceCallOptions = {}): Promise<boolean> {
+    checkFields({ sequence }, { sequence: "string" });
+    const request = { sequence, pool: options.pool ?? "", tenant: options.tenant ?? "" };
+    const how = { idempotent: false, shape: SEQUENCE_OPTIONS };
+    return (await this.call(AdminService.releaseSequence, request, options, how)).released;
   }
 
   // --- pools and resources ----------------------------------------------------------------------

@@ -24,6 +24,14 @@ export interface ScheduleCallOptions extends CallOptions {
   readonly pool?: string | undefined;
 }
 
+/** Says which sequence of a name is meant. */
+export interface SequenceCallOptions extends CallOptions {
+  /** The server's default if not given. */
+  readonly pool?: string | undefined;
+  /** The credential's tenant, or none, if not given. */
+  readonly tenant?: string | undefined;
+}
+
 /** Options of a backfill. */
 export interface BackfillOptions extends ScheduleCallOptions {
   /** Count, but make nothing. */
@@ -136,6 +144,11 @@ export const SIGNAL_OPTIONS: Shape<SendSignalOptions> = {
   contentType: "string",
 };
 export const SCHEDULE_OPTIONS: Shape<ScheduleCallOptions> = { ...CALL_OPTIONS, pool: "string" };
+export const SEQUENCE_OPTIONS: Shape<SequenceCallOptions> = {
+  ...CALL_OPTIONS,
+  pool: "string",
+  tenant: "string",
+};
 export const BACKFILL_OPTIONS: Shape<BackfillOptions> = { ...SCHEDULE_OPTIONS, dryRun: "boolean" };
 export const PREVIEW_OPTIONS: Shape<PreviewOptions> = { ...SCHEDULE_OPTIONS, count: "count" };
 export const RESOURCE_SIZE: Shape<ResourceSize> = {

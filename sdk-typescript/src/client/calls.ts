@@ -16,7 +16,8 @@ import {
 } from "../errors.js";
 import type { ClientSettings } from "../options.js";
 import type { Connection, Method } from "../transport/channel.js";
-import { COLUMNS_MIN } from "../transport/columns.js";
+import { isSequenced, NEEDS_SEQUENCES } from "../transport/convert.js";
+import { COLUMNS_MIN, type SplitTask } from "../transport/submit-columns.js";
 import { addAbortCallback, removeAbortCallback } from "../util/abort.js";
 import { clamped, monotonicMs } from "../util/clock.js";
 import { textOf } from "../util/thrown.js";
@@ -124,20 +125,29 @@ export class Caller {
     });
   }
 
-  /** Submits `count` tasks in columns if that pays and the server reads them, else in rows. */
+  /**
+   * Submits tasks in columns if that pays and the server reads them, else in rows. Sequenced tasks
+   * never go in rows, and always ask again: the server may have been upgraded.
+   */
   async submitEitherWay<T>(
-    count: number,
+    tasks: readonly SplitTask[],
     inColumns: () => Promise<T>,
     inRows: () => Promise<T>,
   ): Promise<T> {
-    if (this.#hasColumns && count >= COLUMNS_MIN) {
+    const hasSequence = tasks.some(({ spec }) => isSequenced(spec));
+    if (hasSequence || (this.#hasColumns && tasks.length >= COLUMNS_MIN)) {
       try {
-        return await inColumns();
+        const answer = await inColumns();
+        this.#hasColumns = true;
+        return answer;
       } catch (error) {
-        if (!(error instanceof UnsupportedError)) {
+        if (!(error instanceof UnsupportedError) || (hasSequence && isServersOwn(error))) {
           throw error;
         }
         this.#hasColumns = false; // An older server, which executed nothing.
+        if (hasSequence) {
+          throw new UnsupportedError(NEEDS_SEQUENCES, { cause: error });
+        }
       }
     }
     return await inRows();
@@ -188,6 +198,11 @@ export class Caller {
     }
     throw outOfTime(method, lastError);
   }
+}
+
+/** True if the server refused a call that it has; for one that it lacks, gRPC answers in its place. */
+function isServersOwn(error: CronoqError): boolean {
+  return "cronoq-protocol" in error.details;
 }
 
 /** Every try sends what the caller passed, even if it changes its buffers meanwhile. */

@@ -26,7 +26,7 @@ import {
   readChunks,
   readLogs,
 } from "../feeds/reader.js";
-import { BulkAction as WireAction, TasksService } from "../gen/cronoq/v1/tasks.js";
+import { BulkAction as WireAction, SubmitMode, TasksService } from "../gen/cronoq/v1/tasks.js";
 import { type ClientOptions, clientSettings, type Submission } from "../options.js";
 import { decodeWith, type Encoded, encodeWith, type Parser } from "../payloads/codecs.js";
 import { decodeValidated } from "../payloads/schema.js";
@@ -41,7 +41,6 @@ import {
   TaskStatus,
 } from "../spec.js";
 import { Connection } from "../transport/channel.js";
-import { columnsOf, rowOf, TaskSplitter } from "../transport/columns.js";
 import {
   checkedId,
   isSearch,
@@ -56,6 +55,7 @@ import {
   writeRef,
   writeSpec,
 } from "../transport/convert.js";
+import { admittedOf, columnsOf, TaskSplitter } from "../transport/submit-columns.js";
 import { addAbortCallback, removeAbortCallback } from "../util/abort.js";
 import { checkFields } from "../util/fields.js";
 import type {
@@ -234,7 +234,8 @@ export class Client extends AdminCalls implements AsyncDisposable {
   }
 
   /**
-   * Submits many tasks, independently: some may be refused while others are admitted.
+   * Submits many tasks, independently: some may be refused while others are admitted. The tasks of a
+   * sequence are admitted in order; one that is refused does not stop the others.
    *
    * @returns Per task, in order, its handle or the error that refused it.
    */
@@ -343,19 +344,17 @@ export class Client extends AdminCalls implements AsyncDisposable {
     checkFields(options, CALL_OPTIONS);
     const plan = {
       // With a key on each, a repetition finds the tasks of the first try.
-      idempotent: split.every((task) => task.key !== ""),
+      idempotent: split.every((task) => task.spec.key !== ""),
       endsAt: this.endsAt(options.callDeadlineMs),
       signal: options.signal,
     };
-    const { submitBatch, submitColumns } = TasksService;
+    const { submitBatch, submitTasks } = TasksService;
     const admitted = await this.caller.submitEitherWay<Admitted[]>(
-      split.length,
-      async () => {
-        const response = await this.caller.call(submitColumns, columnsOf(split, true), plan);
-        const duplicates = new Set(response.duplicates);
-        return response.ids.map((id, index) => ({ id, duplicate: duplicates.has(index) }));
-      },
-      async () => (await this.caller.call(submitBatch, { tasks: split.map(rowOf) }, plan)).tasks,
+      split,
+      async () =>
+        admittedOf(await this.caller.call(submitTasks, columnsOf(split, SubmitMode.BATCH), plan)),
+      async () =>
+        (await this.caller.call(submitBatch, { tasks: split.map(({ spec }) => spec) }, plan)).tasks,
     );
     return admitted.map(
       ({ duplicate, id }, index) => new TaskHandle(this, id, tasks[index]?.key ?? "", duplicate),
@@ -661,7 +660,7 @@ export class Client extends AdminCalls implements AsyncDisposable {
 
 function outputOf(result: TaskResult): Encoded {
   if (result.status !== TaskStatus.SUCCEEDED) {
-    throw new TaskFailedError(result.id, result.status, result.message);
+    throw new TaskFailedError(result.id, result.status, result.message, result.supersededBy);
   }
   if (result.output === undefined && !result.outputAvailable) {
     throw new OutputUnavailableError(`the output of task ${result.id} is no longer kept`);

@@ -10,23 +10,28 @@
  * since they may be of different shards, one of which is slow or gone; a caller that gave up before its request went out is not submitted; a
  * lost request is sent again only for tasks with a key, unless nothing was executed; a task for a
  * full pool is sent again alone, as a call that parks.
+ *
+ * Requests with sequenced tasks have a queue of their own in each pool. One is in flight, its resends
+ * included, so no task can overtake an earlier one (SR-02 to SR-04 of docs/internals/worker-protocol.md).
  */
 
 import {
   BatchTooLargeError,
   type CronoqError,
   DeadlineError,
+  InternalError,
+  PredecessorRefusedError,
   QueueFullError,
   TooLargeError,
   UnavailableError,
   UnsupportedError,
 } from "../errors.js";
-import { type SubmitOutcome, TasksService } from "../gen/cronoq/v1/tasks.js";
+import { SubmitMode, type SubmitOutcome, TasksService } from "../gen/cronoq/v1/tasks.js";
 import { MESSAGE_ROOM } from "../options.js";
 import type { TaskSpec } from "../spec.js";
-import { columnsOf, outcomesOf, rowOf, TaskSplitter } from "../transport/columns.js";
-import { writeSpec } from "../transport/convert.js";
+import { isSequenced, writeSpec } from "../transport/convert.js";
 import { statusError } from "../transport/status.js";
+import { admittedOf, columnsOf, outcomesOf, TaskSplitter } from "../transport/submit-columns.js";
 import { addAbortCallback, removeAbortCallback } from "../util/abort.js";
 import { clamped, monotonicMs } from "../util/clock.js";
 import { BackoffSeries, type Caller, cronoqErrorOf, mayRepeat } from "./calls.js";
@@ -43,6 +48,9 @@ const PARKED_BYTES_MAX = 32 * 1024 * 1024;
 const FILL_AHEAD = 2;
 // With less time left the answer may come too late, and a known refusal would become unknown.
 const PARK_MIN_MS = 150;
+// Bounds the first resend after a refusal. Otherwise a pool that makes room for one task at a time
+// would be sent the rest of the request for each.
+const RESEND_WINDOW = 32;
 // Pools beyond which those are forgotten for which nothing is under way.
 const BATCHERS_KEPT = 64;
 
@@ -68,6 +76,22 @@ function withAdvice(error: CronoqError): CronoqError {
 class Batch {
   members: Member[] = [];
   size = 0;
+}
+
+/** Requests that wait to be sent. */
+class Lane {
+  readonly queue: Batch[] = [];
+  open: Batch | undefined;
+  inFlight = 0;
+
+  constructor(readonly isOrdered: boolean) {}
+}
+
+/** How the tasks that are left of a request go on. */
+type Resend = "now" | "after_pause" | "smaller" | "after_refusal" | "when_room";
+
+function hasSequence(member: Member): boolean {
+  return isSequenced(member.task.spec);
 }
 
 /**
@@ -114,10 +138,8 @@ export class PoolBatcher {
   readonly #sizeMax: number;
   readonly #taskSizeMax: number;
   readonly #splitter = new TaskSplitter();
-  readonly #queue: Batch[] = [];
-  #open: Batch | undefined;
+  readonly #lanes = [new Lane(false), new Lane(true)] as const;
   #isScheduled = false;
-  #inFlight = 0;
   readonly #parked: Member[] = [];
   #parkedCount = 0;
   #parkedBytes = 0;
@@ -139,7 +161,7 @@ export class PoolBatcher {
 
   /** Requests that wait to be sent. */
   get queued(): number {
-    return this.#queue.length;
+    return this.#lanes[0].queue.length + this.#lanes[1].queue.length;
   }
 
   /** Bytes of the tasks that wait for a call of their own. */
@@ -149,7 +171,11 @@ export class PoolBatcher {
 
   /** Whether nothing is in flight. */
   get isIdle(): boolean {
-    return this.#waiting.size === 0 && this.#queue.length === 0 && this.#inFlight === 0;
+    return (
+      this.#waiting.size === 0 &&
+      this.queued === 0 &&
+      this.#lanes.every((lane) => lane.inFlight === 0)
+    );
   }
 
   /** Encodes a task and starts its deadline. */
@@ -169,7 +195,11 @@ export class PoolBatcher {
   /** Puts tasks into one request: the open one if they all fit, or else a new one. */
   enqueue(members: readonly Member[]): void {
     const size = members.reduce((sum, member) => sum + member.size, 0);
-    const batch = this.#batchFor(members.length, size);
+    const batch = this.#batchFor(
+      this.#lanes[members.some(hasSequence) ? 1 : 0],
+      members.length,
+      size,
+    );
     for (const member of members) {
       batch.members.push(member);
     }
@@ -181,14 +211,14 @@ export class PoolBatcher {
     return count <= this.#countMax && size <= this.#sizeMax;
   }
 
-  #batchFor(count: number, size: number): Batch {
-    const open = this.#open;
+  #batchFor(lane: Lane, count: number, size: number): Batch {
+    const { open } = lane;
     if (open !== undefined && this.fitsRequest(open.members.length + count, open.size + size)) {
       return open;
     }
     const batch = new Batch();
-    this.#open = batch;
-    this.#queue.push(batch);
+    lane.open = batch;
+    lane.queue.push(batch);
     return batch;
   }
 
@@ -252,13 +282,16 @@ export class PoolBatcher {
 
   // --- requests ---------------------------------------------------------------------------------
 
-  get #hasRoomInFlight(): boolean {
-    const isFull = (this.#queue[0]?.members.length ?? 0) >= this.#countMax;
-    return this.#inFlight < (isFull ? FULL_IN_FLIGHT_MAX : IN_FLIGHT_MAX);
+  #maySend({ inFlight, isOrdered, queue: [next] }: Lane): boolean {
+    if (next === undefined) {
+      return false;
+    }
+    const isFull = next.members.length >= this.#countMax;
+    return inFlight < (isOrdered ? 1 : isFull ? FULL_IN_FLIGHT_MAX : IN_FLIGHT_MAX);
   }
 
   #schedule(): void {
-    if (!this.#isScheduled && this.#hasRoomInFlight) {
+    if (!this.#isScheduled && this.#lanes.some((lane) => this.#maySend(lane))) {
       this.#isScheduled = true;
       setImmediate(() => {
         this.#pump();
@@ -268,64 +301,104 @@ export class PoolBatcher {
 
   #pump(): void {
     this.#isScheduled = false;
-    while (this.#hasRoomInFlight) {
-      const batch = this.#queue.shift();
-      if (batch === undefined) {
-        break;
-      }
-      if (batch === this.#open) {
-        this.#open = undefined;
-      }
-      batch.members = batch.members.filter((member) => !member.isDone);
-      if (batch.members.length > 0) {
-        this.#inFlight += 1;
-        void this.#send(batch);
+    for (const lane of this.#lanes) {
+      while (this.#maySend(lane)) {
+        const batch = lane.queue.shift() ?? new Batch();
+        if (batch === lane.open) {
+          lane.open = undefined;
+        }
+        batch.members = batch.members.filter((member) => !member.isDone);
+        if (batch.members.length > 0) {
+          void this.#send(lane, batch);
+        }
       }
     }
     this.#onRoom();
   }
 
-  async #send(batch: Batch): Promise<void> {
+  async #send(lane: Lane, batch: Batch): Promise<void> {
+    const { members } = batch;
+    lane.inFlight += 1;
     try {
-      const backoff = new BackoffSeries(this.#caller.settings);
-      while (batch.members.length > 0) {
-        if (!this.#knowsMany) {
-          batch.members.forEach((member) => {
-            this.#park(member);
-          });
-          return;
-        }
-        const needsPause = await this.#try(batch);
-        if (needsPause && batch.members.length > 0) {
-          await this.#caller.pause(backoff.nextDelay(this.#lastError));
-        }
-      }
+      await (lane.isOrdered ? this.#sendInOrder([...members]) : this.#sendUnordered(batch));
     } catch (error) {
       // A defect: those who wait must hear of it rather than wait for ever.
-      batch.members.forEach((member) => {
+      members.forEach((member) => {
         member.fail(error);
       });
     } finally {
-      this.#inFlight -= 1;
+      lane.inFlight -= 1;
       this.#schedule();
     }
   }
 
-  /** Sends once and leaves in the batch what has to be sent again; false if that is at once. */
-  async #try(batch: Batch): Promise<boolean> {
+  async #sendUnordered(batch: Batch): Promise<void> {
+    const backoff = new BackoffSeries(this.#caller.settings);
+    while (batch.members.length > 0) {
+      const resend = this.#knowsMany ? await this.#try(batch) : "smaller";
+      if (resend === "smaller") {
+        // Each task may still fit alone.
+        for (const member of batch.members.splice(0)) {
+          this.#park(member);
+        }
+      } else if (resend === "after_pause" && batch.members.length > 0) {
+        await this.#caller.pause(backoff.nextDelay(this.#lastError));
+      }
+    }
+  }
+
+  /** Sends a request, and then what is left of it, from the front. */
+  async #sendInOrder(left: Member[]): Promise<void> {
+    const backoff = new BackoffSeries(this.#caller.settings);
+    let window = left.length;
+    while (left.length > 0) {
+      const part = new Batch();
+      part.members = left.splice(0, window);
+      const resend = await this.#try(part);
+      left.unshift(...part.members);
+      if (part.members.length === 0 || resend === "now") {
+        window = Math.min(2 * window, this.#countMax);
+      } else if (resend === "smaller") {
+        window = Math.ceil(part.members.length / 2);
+      } else if (resend === "after_pause") {
+        await this.#caller.pause(backoff.nextDelay(this.#lastError));
+      } else {
+        window = RESEND_WINDOW;
+        if (resend === "when_room") {
+          await this.#admitFirst(left);
+        }
+      }
+    }
+  }
+
+  /** Sends tasks alone, from the front, until a full pool has admitted one. */
+  async #admitFirst(left: Member[]): Promise<void> {
+    const refusal = left.find((member) => member.refusal !== undefined)?.refusal;
+    for (const member of left) {
+      member.refusal = refusal;
+    }
+    let first = left.shift();
+    while (first !== undefined && (first.isDone || !(await this.#submitOne(first)))) {
+      first = left.shift();
+    }
+  }
+
+  /** Sends once and leaves in the batch what has to be sent again. */
+  async #try(batch: Batch): Promise<Resend> {
     const now = monotonicMs();
     for (const member of batch.members) {
       if (member.endsAt <= now) {
-        this.forget(member, this.#expired(member));
+        this.forget(member, member.refusal ?? this.#expired(member));
       }
     }
     batch.members = batch.members.filter((member) => !member.isDone);
     if (batch.members.length === 0) {
-      return false;
+      return "now";
     }
     const last = batch.members.reduce((end, { endsAt }) => Math.max(end, endsAt), now);
     for (const member of batch.members) {
       member.mayExist = true;
+      member.refusal = undefined;
     }
     let outcomes: SubmitOutcome[];
     try {
@@ -333,45 +406,56 @@ export class PoolBatcher {
     } catch (thrown) {
       const error = cronoqErrorOf(thrown);
       if (error instanceof UnsupportedError) {
-        this.#knowsMany = false;
-        return false;
+        this.#unsupported(batch, error);
+        return "now";
       }
       if (error instanceof DeadlineError) {
         // What stood in the way, if anything did, says more than that the time is up.
         for (const member of batch.members.splice(0)) {
           this.forget(member, this.#expired(member));
         }
-        return true;
+        return "now";
       }
       const isTooLarge = error instanceof TooLargeError || error instanceof BatchTooLargeError;
       if (isTooLarge && batch.members.length > 1) {
-        // The server's limits are lower than this client's; each task may still fit alone.
-        for (const member of batch.members.splice(0)) {
-          this.#park(member);
-        }
-        return false;
+        // The server's limits are lower than this client's.
+        return "smaller";
       }
       this.#lastError = error instanceof UnavailableError ? error : undefined;
       const final = withAdvice(error);
       batch.members = batch.members.filter((member) => this.#keeps(member, error, final));
-      return true;
+      return "after_pause";
     }
     this.#lastError = undefined;
-    this.#settle(batch, outcomes);
-    return true;
+    return this.#settle(batch, outcomes);
+  }
+
+  /** Fails the sequenced tasks, and leaves the others for an older call. */
+  #unsupported(batch: Batch, error: UnsupportedError): void {
+    const sequenced = batch.members.filter(hasSequence);
+    for (const member of sequenced) {
+      this.forget(member, error);
+    }
+    if (sequenced.length === 0) {
+      this.#knowsMany = false;
+      for (const member of batch.members.splice(0)) {
+        this.#park(member);
+      }
+    }
   }
 
   #submitMany(batch: Batch, endsAt: number): Promise<SubmitOutcome[]> {
     const { connection } = this.#caller;
     const tasks = batch.members.map((member) => member.task);
     const bounds = { timeoutMs: endsAt - monotonicMs() };
-    const { submitColumns, submitMany } = TasksService;
+    const { submitMany, submitTasks } = TasksService;
     return this.#caller.submitEitherWay(
-      tasks.length,
+      tasks,
       async () =>
-        outcomesOf(await connection.unary(submitColumns, columnsOf(tasks, false), bounds)),
+        outcomesOf(await connection.unary(submitTasks, columnsOf(tasks, SubmitMode.MANY), bounds)),
       async () =>
-        (await connection.unary(submitMany, { tasks: tasks.map(rowOf) }, bounds)).outcomes,
+        (await connection.unary(submitMany, { tasks: tasks.map(({ spec }) => spec) }, bounds))
+          .outcomes,
     );
   }
 
@@ -386,8 +470,9 @@ export class PoolBatcher {
     return isRepeated;
   }
 
-  #settle(batch: Batch, outcomes: readonly SubmitOutcome[]): void {
+  #settle(batch: Batch, outcomes: readonly SubmitOutcome[]): Resend {
     const again: Member[] = [];
+    const needs = new Set<Resend>();
     batch.members.forEach((member, index) => {
       const outcome = outcomes[index]?.outcome;
       if (outcome?.$case === "response") {
@@ -396,14 +481,26 @@ export class PoolBatcher {
         return;
       }
       const error = statusError(outcome?.value, `tasks[${index}].`);
-      if (error instanceof QueueFullError) {
-        member.refusal = error;
+      const isFull = error instanceof QueueFullError;
+      member.refusal = isFull ? error : undefined;
+      if (
+        hasSequence(member) &&
+        (isFull || (error instanceof PredecessorRefusedError && index > 0))
+      ) {
+        member.mayExist = member.isKeyed;
+        again.push(member);
+        needs.add(isFull ? "when_room" : "after_refusal");
+      } else if (isFull) {
         this.#park(member);
       } else if (this.#keeps(member, error)) {
         again.push(member);
+        needs.add("after_pause");
       }
     });
     batch.members = again;
+    return (
+      (["after_pause", "when_room"] as const).find((need) => needs.has(need)) ?? "after_refusal"
+    );
   }
 
   // --- tasks for full pools, and servers without batches -----------------------------------
@@ -431,25 +528,34 @@ export class PoolBatcher {
     this.#parkedCount -= 1;
   }
 
-  async #submitOne(member: Member): Promise<void> {
+  /** Sends a task in a call that waits for room; true if it was admitted. */
+  async #submitOne(member: Member): Promise<boolean> {
     if (member.refusal !== undefined && member.endsAt - monotonicMs() < PARK_MIN_MS) {
       this.forget(member, member.refusal);
-      return;
+      return false;
     }
     member.refusal = undefined;
     member.mayExist = true;
+    const { task } = member;
+    // A caller that gives up takes its parked call with it.
+    const plan = { idempotent: member.isKeyed, endsAt: member.endsAt, signal: member.signal };
+    const { submit, submitTasks } = TasksService;
     try {
-      const request = { task: rowOf(member.task), wait: false };
-      const response = await this.#caller.call(TasksService.submit, request, {
-        idempotent: member.isKeyed,
-        endsAt: member.endsAt,
-        // A caller that gives up takes its parked call with it.
-        signal: member.signal,
-      });
+      const [response] = await this.#caller.submitEitherWay(
+        [task],
+        async () =>
+          admittedOf(await this.#caller.call(submitTasks, columnsOf([task], SubmitMode.ONE), plan)),
+        async () => [await this.#caller.call(submit, { task: task.spec, wait: false }, plan)],
+      );
+      if (response === undefined) {
+        throw new InternalError("the server's response has no task");
+      }
       this.#waiting.delete(member);
-      member.settle({ id: response.id, duplicate: response.duplicate });
+      member.settle(response);
+      return true;
     } catch (error) {
       this.forget(member, error);
+      return false;
     }
   }
 
@@ -519,7 +625,9 @@ export class SubmitCoalescer {
 
   /** Like `enqueue`, but leaves the queueing to a `TaskGroup`. */
   prepare(spec: TaskSpec, endsAt: number): Member {
-    return this.#batcherOf(spec.pool ?? "").prepare(spec, endsAt);
+    // Both names of the default pool share a queue, so that a sequence keeps its order across them.
+    const pool = spec.pool ?? "";
+    return this.#batcherOf(pool === "" ? "default" : pool).prepare(spec, endsAt);
   }
 
   #batcherOf(pool: string): PoolBatcher {

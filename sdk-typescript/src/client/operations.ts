@@ -173,3 +173,16 @@ export interface Backfill {
   /** Where to continue if the bound was reached. */
   readonly nextAt: Date | undefined;
 }
+
+/** A sequence that has stopped because a task with `holdOnFailure` failed. */
+export interface HeldSequence {
+  readonly sequence: string;
+  readonly pool: string;
+  readonly tenant: string;
+  /** The task that holds it. A redrive of that task lets the sequence continue with it. */
+  readonly taskId: bigint;
+  /** When that task ended. */
+  readonly since: Date;
+  /** Live tasks behind it. */
+  readonly waiting: number;
+}

@@ -1,7 +1,13 @@
 /** Turns a task into the text that `cronoq_outbox.submit` takes: the task JSON of the HTTP API. */
 
 import { InvalidFieldError } from "../errors.js";
-import { EdgeCond, MissPolicy, Priority, type RetryPolicy } from "../gen/cronoq/v1/task.js";
+import {
+  EdgeCond,
+  MissPolicy,
+  Priority,
+  type RetryPolicy,
+  Supersede,
+} from "../gen/cronoq/v1/task.js";
 import { type Codec, JsonCodec } from "../payloads/codecs.js";
 import type { TaskSpec } from "../spec.js";
 import { writeSpec } from "../transport/convert.js";
@@ -30,6 +36,8 @@ export function outboxText(spec: TaskSpec, options: OutboxOptions = {}): string 
     payloadBase64: Buffer.from(payload).toString("base64"),
     priority: enumName(Priority, task.priority, Priority.NORMAL),
     onMiss: enumName(MissPolicy, task.onMiss, MissPolicy.RUN_LATE),
+    supersede: enumName(Supersede, task.supersede, Supersede.UNSPECIFIED),
+    holdOnFailure: task.holdOnFailure || undefined,
     retry: task.retry && retryFields(task.retry),
     deps: task.deps.map(({ cond, target }) => ({
       [target?.ref?.$case ?? "id"]: target?.ref?.value,

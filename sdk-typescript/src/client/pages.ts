@@ -2,7 +2,7 @@
 
 import { UnsupportedError } from "../errors.js";
 import { type BulkResponse, type ListTasksRequest, TasksService } from "../gen/cronoq/v1/tasks.js";
-import { checkedId, isSearch, readInfo } from "../transport/convert.js";
+import { checkedId, isSearch, NEEDS_SEQUENCES, readInfo } from "../transport/convert.js";
 import { monotonicMs } from "../util/clock.js";
 import type { BulkOutcome, TaskInfo } from "../views.js";
 import type { BulkOptions } from "./call-options.js";
@@ -42,6 +42,9 @@ export class TaskPages implements AsyncIterable<TaskInfo> {
         throw new UnsupportedError(
           "this server cannot filter by text, end time, signature or resource",
         );
+      }
+      if (!page.bySequence && this.#request.sequence !== "") {
+        throw new UnsupportedError(NEEDS_SEQUENCES);
       }
       page.unavailableShards.forEach((shard) => this.unavailableShards.add(shard));
       for (const message of page.tasks) {

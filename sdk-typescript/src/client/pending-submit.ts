@@ -1,7 +1,7 @@
 /** One task on its way to the server, and whether it may have arrived. */
 
 import type { CronoqError } from "../errors.js";
-import type { SplitTask } from "../transport/columns.js";
+import type { SplitTask } from "../transport/submit-columns.js";
 
 // What a field of a message takes beside its bytes.
 const FIELD_ROOM = 6;
@@ -28,7 +28,7 @@ export class PendingSubmit<Batcher> {
 
   constructor(
     readonly batcher: Batcher,
-    public task: SplitTask,
+    readonly task: SplitTask,
     readonly isKeyed: boolean,
     readonly endsAt: number,
   ) {
@@ -48,7 +48,7 @@ export class PendingSubmit<Batcher> {
   settle(admitted: Admitted): void {
     if (!this.isDone) {
       this.isDone = true;
-      this.task = { ...this.task, payload: NO_BYTES }; // Members stay until their list is through.
+      this.task.spec.payload = NO_BYTES; // Members stay until their list is through.
       this.#resolve(admitted);
     }
   }

@@ -13,6 +13,7 @@ import type { JournalEntry } from "../gen/cronoq/v1/task.js";
 import { type JournalWait, type StepRecord, Suspend } from "../gen/cronoq/v1/workers.js";
 import { type Codec, decodeResult, NO_PAYLOAD, type Parser } from "../payloads/codecs.js";
 import { decodeValidated, type Schema } from "../payloads/schema.js";
+import { isSequencedWait, NEEDS_SEQUENCES } from "../transport/convert.js";
 import { addAbortCallback, removeAbortCallback } from "../util/abort.js";
 import { textOf } from "../util/thrown.js";
 import { type Host, JOURNALS_SINCE } from "../worker/host.js";
@@ -187,6 +188,18 @@ export class Journal implements DeliveryListener {
     }
   }
 
+  /** WP-90: fails the task unless the server reads sequence options. */
+  requireSequences(label: string): void {
+    if (!this.host.limits.hasSequences) {
+      this.#unsupported(`${label}: unsupported: ${NEEDS_SEQUENCES}`);
+    }
+  }
+
+  #unsupported(text: string): never {
+    this.decide(new Permanent(text));
+    throw new UnsupportedError(text);
+  }
+
   /** The checks that every call begins with. `since` is the protocol version that it needs. */
   begin(label: string, since = JOURNALS_SINCE): void {
     this.throwVerdict();
@@ -199,9 +212,7 @@ export class Journal implements DeliveryListener {
     if (version < since) {
       const reason =
         version < JOURNALS_SINCE ? "or its store keeps no journals" : "is older than 0.4";
-      const text = `${label}: unsupported: this server ${reason}`;
-      this.decide(new Permanent(text));
-      throw new UnsupportedError(text);
+      this.#unsupported(`${label}: unsupported: this server ${reason}`);
     }
     const outer = this.delivery.enclosing;
     if (outer !== undefined) {
@@ -339,6 +350,9 @@ export class Journal implements DeliveryListener {
     const step = this.delivery.running;
     if (step !== undefined) {
       this.fail(`${label} began while step '${step.name}' is running; ${USE_SUBTASKS}`);
+    }
+    if (waits.some(isSequencedWait)) {
+      this.requireSequences(label);
     }
     const size = Suspend.encode({ lease: 0n, waits, first }).finish().length;
     this.checkSize("waits", size);

@@ -113,7 +113,13 @@ export class FakeHost<T> implements Host {
   ) {
     this.codec = fake.codec ?? new JsonCodec();
     const stopping = new Int32Array(new SharedArrayBuffer(4));
-    this.limits = { version: WORKFLOWS_SINCE, ...JOURNAL_DEFAULTS, maxOutputBytes, stopping };
+    this.limits = {
+      version: WORKFLOWS_SINCE,
+      hasSequences: true,
+      ...JOURNAL_DEFAULTS,
+      maxOutputBytes,
+      stopping,
+    };
   }
 
   /** Runs one attempt to its end. */

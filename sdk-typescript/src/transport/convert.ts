@@ -14,6 +14,7 @@ import type {
   RedriveResponse,
   TaskFilter as WireFilter,
 } from "../gen/cronoq/v1/tasks.js";
+import type { JournalWait } from "../gen/cronoq/v1/workers.js";
 import { type Codec, encodeWith } from "../payloads/codecs.js";
 import {
   type Dep,
@@ -26,6 +27,7 @@ import {
   MissPolicy,
   Priority,
   type RetryPolicy,
+  Supersede,
   type Target,
   type TaskFilter,
   type TaskSpec,
@@ -84,6 +86,10 @@ const TASK_SPEC: Shape<Omit<TaskSpec, "spec">> = {
   delayMs: "number",
   notBefore: "any",
   expiresInMs: "number",
+  sequence: "string",
+  supersede: "string",
+  maxDelayMs: "number",
+  holdOnFailure: "boolean",
 };
 const FILTER: Shape<TaskFilter> = {
   pools: "strings",
@@ -291,7 +297,34 @@ export function writeSpec(spec: TaskSpec, codec: Codec): wire.TaskSpec {
     delayS: secondsOf(spec.delayMs, "delayMs"),
     notBeforeUnixNs: maybeNs(spec.notBefore, "notBefore"),
     expiresInS: secondsOf(spec.expiresInMs, "expiresInMs"),
+    sequence: spec.sequence ?? "",
+    supersede: numberOf(wire.Supersede, spec.supersede, "supersede"),
+    maxDelayS: secondsOf(spec.maxDelayMs, "maxDelayMs"),
+    holdOnFailure: spec.holdOnFailure ?? false,
   };
+}
+
+/** Why a sequenced task is not sent to an older server, which would ignore its order. */
+export const NEEDS_SEQUENCES = "sequences need a server of version 0.5 or newer";
+
+/** True if a task has any of the sequence options. */
+export function isSequenced(spec: wire.TaskSpec | undefined): boolean {
+  return (
+    spec !== undefined &&
+    (spec.sequence !== "" ||
+      spec.supersede !== wire.Supersede.UNSPECIFIED ||
+      spec.maxDelayS !== undefined ||
+      spec.holdOnFailure)
+  );
+}
+
+/** True if a wait starts a subtask with sequence options. */
+export function isSequencedWait({ what }: JournalWait): boolean {
+  return what?.$case === "subtask" && isSequenced(what.value);
+}
+
+function maybeId(id: bigint): bigint | undefined {
+  return id === 0n ? undefined : id;
 }
 
 /** Returns an instant as Unix nanoseconds, or undefined for none. */
@@ -348,11 +381,14 @@ export function writeFilter(wanted: TaskFilter): WireFilter {
 }
 
 /** Returns the filter of a listing as fields of its request. */
-export function writeListFilter(wanted: ListFilter): WireFilter & { starter: bigint } {
-  checkFields(wanted, { ...FILTER, starter: "any" });
-  const { starter, ...filter } = wanted;
+export function writeListFilter(
+  wanted: ListFilter,
+): WireFilter & { starter: bigint; sequence: string } {
+  checkFields(wanted, { ...FILTER, starter: "any", sequence: "string" });
+  const { sequence, starter, ...filter } = wanted;
   return {
     ...writeFilter(filter),
+    sequence: sequence ?? "",
     starter: (starter ?? undefined) === undefined ? 0n : taskIdOf(starter, "starter"),
   };
 }
@@ -386,6 +422,7 @@ export function readResult(message: wire.TaskResult): TaskResult {
     contentType: message.contentType,
     message: message.message,
     outputAvailable: message.outputAvailable,
+    supersededBy: maybeId(message.supersededBy),
   };
 }
 
@@ -417,10 +454,13 @@ export function readInfo(message: wire.TaskInfo): TaskInfo {
     progress: readProgress(message.progress),
     waitingFor: message.waitingFor,
     schedule: message.schedule,
-    starter: message.starter === 0n ? undefined : message.starter,
+    starter: maybeId(message.starter),
     journal: message.journal,
     worker: message.worker,
     compensating: message.compensating,
+    sequence: message.sequence,
+    sequenceHead: maybeId(message.sequenceHead),
+    supersededBy: maybeId(message.supersededBy),
   };
 }
 
@@ -435,6 +475,7 @@ export function readEvent(message: wire.StatusEvent): StatusEvent {
     at: instantOf(message.atUnixNs),
     message: message.message,
     cursor: message.cursor,
+    supersededBy: maybeId(message.supersededBy),
     progress: readProgress(message.progress),
   };
 }
@@ -473,6 +514,10 @@ export function readSpec(message: wire.TaskSpec): TaskSpec {
     delayMs: msOf(message.delayS),
     notBefore: maybeInstant(message.notBeforeUnixNs),
     expiresInMs: msOf(message.expiresInS),
+    sequence: message.sequence,
+    supersede: wordOf(wire.Supersede, Supersede, message.supersede),
+    maxDelayMs: msOf(message.maxDelayS),
+    holdOnFailure: message.holdOnFailure,
   };
 }
 
@@ -525,7 +570,7 @@ export function readEntry(message: wire.JournalEntry): JournalEntry {
     tries: message.tries,
     errorType: message.errorType,
     generation: message.generation,
-    taskId: message.taskId === 0n ? undefined : message.taskId,
+    taskId: maybeId(message.taskId),
     status: STATUSES[message.status],
     message: message.message,
   };

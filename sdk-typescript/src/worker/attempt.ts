@@ -9,6 +9,7 @@ import { decodeWith, encodeOutput, type Parser } from "../payloads/codecs.js";
 import { LogLevel, Priority, type TaskStatus } from "../spec.js";
 import { JournalCalls } from "../steps/calls.js";
 import { usedJournal } from "../steps/journal.js";
+import { tagsOf, traceContextOf } from "../transport/columns.js";
 import {
   checkedId,
   maybeInstant,
@@ -127,7 +128,7 @@ export class Attempt extends JournalCalls {
 
   /** Tags of the task. */
   get tags(): Readonly<Record<string, string>> {
-    return readMap(this.#run.message.tags);
+    return readMap(tagsOf(this.#run.message));
   }
 
   /** When the task should be done; it is not enforced. */
@@ -142,7 +143,7 @@ export class Attempt extends JournalCalls {
 
   /** W3C trace context of the submitter. */
   get traceContext(): Readonly<Record<string, string>> {
-    return readMap(this.#run.message.traceContext);
+    return readMap(traceContextOf(this.#run.message));
   }
 
   /** The last progress that the previous attempt reported. */

@@ -78,6 +78,7 @@ export class WorkerRun implements Listener, Host {
       sdk: `typescript/${VERSION}`,
       kinds: handlers.declaredKinds(),
       columns: true,
+      taskColumns: true,
     };
     this.session = new Session(register, settings.maxMessageBytes);
     this.session.onUndelivered = (taskId, message) => {

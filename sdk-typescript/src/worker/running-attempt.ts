@@ -1,9 +1,9 @@
 /** The state of one lease in this process: its message, its progress, its stop. */
 
 import { EntryKind, type JournalEntry } from "../gen/cronoq/v1/task.js";
-import type { Lease } from "../gen/cronoq/v1/workers.js";
 import type { Encoded } from "../payloads/codecs.js";
 import { isReplayable } from "../steps/entries.js";
+import type { GrantedLease } from "../transport/columns.js";
 import type { Progress } from "../views.js";
 import type { Failed } from "./outcome.js";
 
@@ -27,7 +27,7 @@ export class StopError extends Error {
 
 /** One lease in this process, from its arrival until its report is written. */
 export class RunningAttempt {
-  readonly message: Lease;
+  readonly message: GrantedLease;
   readonly lease: bigint;
   readonly taskId: bigint;
   readonly arrivedAt: number;
@@ -61,7 +61,7 @@ export class RunningAttempt {
   #wakers: Set<() => void> | undefined;
 
   /** `ttlMs` is the session's, for leases that name none. */
-  constructor(message: Lease, arrivedAt: number, ttlMs: number) {
+  constructor(message: GrantedLease, arrivedAt: number, ttlMs: number) {
     this.message = message;
     this.input = message;
     this.lease = message.lease;

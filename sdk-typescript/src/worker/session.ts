@@ -28,13 +28,14 @@ import { reportOf, roomOf, singleOf } from "./report.js";
 import { RunningAttempt, Stop } from "./running-attempt.js";
 import {
   giveUpLarge,
+  giveUpSequenced,
   split,
   STALLS_TO_GIVE_UP,
   STALLS_TO_SPLIT,
   type Unconfirmed,
 } from "./unconfirmed.js";
 
-export const PROTOCOL_VERSION = 6;
+export const PROTOCOL_VERSION = 7;
 export const RECEIPTS_SINCE = 4; // Older servers have no batches, receipts or resume.
 export const LEASE_TTL_MS = 30_000; // What a server that names none means.
 export const BEATS_PER_TTL = 3;
@@ -93,6 +94,7 @@ export class Session {
   #isDraining = false;
   #hasProgress = false;
   #hasColumns = false;
+  #hasSequences = false;
   #journalLimits = JOURNAL_DEFAULTS;
 
   readonly feeds = new FeedWriter();
@@ -102,7 +104,7 @@ export class Session {
   /** True while this worker receives work (WP-03). */
   isServing = false;
   sawNotLeader = false;
-  /** Called for a task whose report is replaced by a failure (WP-36). */
+  /** Called for a task whose report is replaced by a failure (WP-36, WP-90). */
   onUndelivered: ((taskId: bigint, message: string) => void) | undefined;
 
   constructor(register: Register, maxMessageBytes: number) {
@@ -112,7 +114,12 @@ export class Session {
 
   /** What the server allows of journal calls. */
   get limits(): Omit<JournalLimits, "stopping"> {
-    return { version: this.#version, maxOutputBytes: this.maxOutputBytes, ...this.#journalLimits };
+    return {
+      version: this.#version,
+      hasSequences: this.#hasSequences,
+      maxOutputBytes: this.maxOutputBytes,
+      ...this.#journalLimits,
+    };
   }
 
   /** The most that one report may carry. */
@@ -149,6 +156,7 @@ export class Session {
     };
     this.granted = answer.slots;
     this.#hasColumns = answer.columns;
+    this.#hasSequences = answer.sequences;
     this.#write = write;
     this.#confirmedAt = this.#openedAt;
     this.#beatAt = now;
@@ -216,10 +224,17 @@ export class Session {
     for (const message of messages) {
       this.#sent.set(++this.#reportNumber, message);
     }
-    const lost: RunningAttempt[] = [];
     const replaced = this.#stalls >= STALLS_TO_GIVE_UP ? giveUpLarge(messages) : [];
-    for (const [{ lease, taskId }, text] of replaced) {
+    if (replaced.length > 0) {
       this.#stalls = 0;
+    }
+    return this.#abandon(replaced);
+  }
+
+  /** Stops and returns the running attempts whose report was replaced by a failure. */
+  #abandon(replaced: readonly [Unconfirmed, string][]): RunningAttempt[] {
+    const lost: RunningAttempt[] = [];
+    for (const [{ lease, taskId }, text] of replaced) {
       this.onUndelivered?.(taskId, text);
       const run = this.#attempts.get(lease);
       if (run !== undefined) {
@@ -462,7 +477,10 @@ export class Session {
   }
 
   /** WP-71: reports are kept as rows, since the next server may not read columns. */
-  #writeReports(number: bigint, message: readonly Unconfirmed[]): void {
+  #writeReports(number: bigint, message: Unconfirmed[]): void {
+    if (this.#write !== undefined && !this.#hasSequences) {
+      this.#abandon(giveUpSequenced(message));
+    }
     const rows = message.map(({ report }) => report);
     const reports = this.#hasColumns && rows.length > 1 ? joinCompletes(rows) : rows;
     this.#write?.({ message: { $case: "reports", value: { reports, number } } });

@@ -1,6 +1,7 @@
 /** The reports that a session keeps until their receipt, and their repair after stalls (WP-36). */
 
 import { Report } from "../gen/cronoq/v1/workers.js";
+import { isSequenced, isSequencedWait, NEEDS_SEQUENCES } from "../transport/convert.js";
 import { failedPermanently, type Recorded } from "./outcome.js";
 import { reportOf } from "./report.js";
 
@@ -54,6 +55,26 @@ export function giveUpLarge(messages: readonly Unconfirmed[][]): [Unconfirmed, s
       }
     });
   }
+  return replaced;
+}
+
+/**
+ * WP-90: replaces the reports that start a sequenced task with permanent failures, for a server that
+ * would ignore the sequence. Returns the replacements with their messages.
+ */
+export function giveUpSequenced(message: Unconfirmed[]): [Unconfirmed, string][] {
+  const replaced: [Unconfirmed, string][] = [];
+  message.forEach((kept, index) => {
+    const content = kept.report.report;
+    if (
+      (content?.$case === "record" && isSequenced(content.value.compensation)) ||
+      (content?.$case === "suspend" && content.value.waits.some(isSequencedWait))
+    ) {
+      const text = `unsupported: ${NEEDS_SEQUENCES}`;
+      const report = reportOf(kept.lease, failedPermanently(text));
+      replaced.push([(message[index] = { ...kept, report, step: undefined }), text]);
+    }
+  });
   return replaced;
 }
 
