@@ -1,5 +1,5 @@
-# Tasks in columns. Peers serve SubmitTasks and SubmitColumns only with `knows`, so all other
-# scenarios with a scripted server show the fallback.
+# Tasks in columns. Peers serve SubmitTasks only with `knows`, so all other scenarios with a
+# scripted server show the fallback.
 
 - name: leases-and-reports
   title: Leases come in columns, and successes are sent again one by one to a server without them
@@ -44,10 +44,40 @@
     - reports: s
       expect: [{complete: {lease: 5, output: "5"}}, {complete: {lease: 6, output: "6"}}]
 
+- name: task-columns
+  title: An entry of a lease column replaces the shared value unless it is empty
+  levels: [performance]
+  rules: [WP-72]
+  steps:
+    - worker: {slots: 4}
+    - stream: a
+      register: {columns: true, task_columns: true}
+      accept: {columns: true}
+    - write: s
+      message:
+        lease_columns:
+          shared:
+            - {<<: *json, priority: low, tags: {shared: "yes"}, trace_context: {traceparent: shared}, deadline_unix_ns: 1900000000000000000}
+          leases: [1, 2, 3]
+          task_ids: [11, 12, 13]
+          payloads: ["1", "2", "3"]
+          kinds: [two, "", three]
+          priorities: [high, unspecified, critical]
+          tags: {counts: [2, 0, 1], names: [a, b, a], values: ["1", "", "3"]}
+          trace_contexts: {counts: [0, 0, 1], names: [traceparent], values: [own]}
+          deadlines_unix_ns: [1800000000000000000, 0, 0]
+    - fact: attempt_started
+      like: {task_id: "11", kind: two, priority: high, tags: {a: "1", b: {present: true}, shared: {absent: true}}, trace_context: {traceparent: shared}, deadline: "1800000000000000000"}
+    - fact: attempt_started
+      like: {task_id: "12", kind: one, priority: low, tags: {shared: "yes", a: {absent: true}}, deadline: "1900000000000000000"}
+    - fact: attempt_started
+      like: {task_id: "13", kind: three, priority: critical, tags: {a: "3", b: {absent: true}}, trace_context: {traceparent: own}}
+
 - name: submits-and-results
-  title: Similar tasks share a spec, and each keeps its own outcome and result
+  title: Tasks share templates, and each keeps its own options, outcome and result
   levels: [client, performance]
-  peers: {a: {knows: [SubmitColumns]}}
+  rules: [WP-73]
+  peers: {a: {knows: [SubmitTasks]}}
   steps:
     - client: {}
     - send: submit_many
@@ -55,30 +85,30 @@
         tasks: &tasks
           - {kind: work, key: "1", payload: 1}
           - {kind: work, key: "2", payload: 2, tags: {a: b}}
-          - {kind: work, key: "3", payload_b64: AA==}
-          - {kind: work, key: "4", payload: 4}
-          - {kind: work, key: "5", payload: 5}
-          - {kind: work, key: "6", payload: 6}
-          - {kind: work, key: "7", payload: 7}
-          - {kind: work, key: "8", payload: 8}
-          - {kind: work, key: "9", payload: 9}
-          - {kind: work, key: "10", payload: 10}
+          - {kind: work, key: "3", payload: 3}
+          - {kind: other, key: "4", payload: 4, priority: high}
+          - {kind: work, key: "5", payload: 5, tenant: acme, tags: {a: c, d: ""}}
+          - {kind: work, key: "6", payload: 6, resources: {gpu: 2}}
+          - {kind: work, key: "7", payload: 7, trace_context: {traceparent: t}}
+          - {kind: work, key: "8", payload: 8, delay: 1.5}
+          - {kind: work, key: "9", payload: 9, delay: 0}
+          - {kind: work, key: "10", payload_b64: AA==, timeout: 3}
       as: sent
-    - submit_columns: a
-      request: {atomic: false, specs: {size: {at_most: 4}, each: {kind: work, key: "", payload: ""}}}
+    - admit: a
+      count: 10
+      request: {templates: {size: {at_most: 5}}}
       duplicate: "2"
-      refused: "3"
+      refuse_once: {"3": invalid_field}
       tasks:
-        - {key: "1", payload: "1", content_type: application/json, tags: {absent: true}}
-        - {key: "2", payload: "2", tags: {a: b}}
-        - {key: "3", payload: {zeros: 1}, content_type: application/octet-stream}
-        - {key: "4", payload: "4", content_type: application/json, tags: {absent: true}}
-        - {key: "5", payload: "5"}
-        - {key: "6", payload: "6"}
-        - {key: "7", payload: "7"}
-        - {key: "8", payload: "8"}
-        - {key: "9", payload: "9"}
-        - {key: "10", payload: "10"}
+        - &plain {key: "1", payload: "1", kind: work, content_type: application/json, tenant: "", priority: {absent: true}, tags: {absent: true}, resources: {absent: true}, trace_context: {absent: true}, delay_s: {absent: true}, timeout_s: {absent: true}}
+        - {<<: *plain, key: "2", payload: "2", tags: {a: b}}
+        - {<<: *plain, key: "4", payload: "4", kind: other, priority: high}
+        - {<<: *plain, key: "5", payload: "5", tenant: acme, tags: {a: c, d: {present: true}}}
+        - {<<: *plain, key: "6", payload: "6", resources: {gpu: 2}}
+        - {<<: *plain, key: "7", payload: "7", trace_context: {traceparent: t}}
+        - {<<: *plain, key: "8", payload: "8", delay_s: 1.5}
+        - {<<: *plain, key: "9", payload: "9", delay_s: {present: true, at_most: 0}}
+        - {<<: *plain, key: "10", payload: {zeros: 1}, content_type: application/octet-stream, timeout_s: 3}
     - await: sent
       expect:
         outcomes: [{task_id: "1", duplicate: false}, {task_id: "2", duplicate: true}, {type: invalid_field}, {task_id: "4"}, {}, {}, {}, {}, {}, {task_id: "10"}]
@@ -102,7 +132,7 @@
       with: {tasks: *tasks}
       as: sent
     - call: a
-      method: SubmitColumns
+      method: SubmitTasks
       refuse: {code: UNIMPLEMENTED}
     - submits: a
       count: 10

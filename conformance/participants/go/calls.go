@@ -41,6 +41,10 @@ type request struct {
 	FromEntry string `json:"from_entry"`
 	FromStart bool   `json:"from_start"`
 	Starter   uint64 `json:"starter,string"`
+
+	Sequence string `json:"sequence"`
+	Pool     string `json:"pool"`
+	Tenant   string `json:"tenant"`
 }
 
 type command func(context.Context, *cronoq.Client, request) (object, error)
@@ -53,6 +57,7 @@ var commands = map[string]command{
 	"bulk": bulk, "list": list, "put_schedule": putSchedule, "get_schedule": getSchedule,
 	"remove_schedule": removeSchedule, "signal": signal, "follow": follow, "logs": logs,
 	"cancel_with": cancelWith, "redrive": redrive, "redrive_many": redriveMany,
+	"held_sequences": heldSequences, "release_sequence": releaseSequence,
 }
 
 func encodeHandle(handle *cronoq.TaskHandle) object {
@@ -234,7 +239,9 @@ func redriveMany(ctx context.Context, client *cronoq.Client, from request) (obje
 }
 
 func list(ctx context.Context, client *cronoq.Client, from request) (object, error) {
-	options := cronoq.ListOptions{PageSize: from.PageSize, NewestFirst: from.NewestFirst, Starter: from.Starter}
+	options := cronoq.ListOptions{
+		PageSize: from.PageSize, NewestFirst: from.NewestFirst, Starter: from.Starter, Sequence: from.Sequence,
+	}
 	pages := client.List(from.Filter.wanted(), options)
 	tasks := []object{}
 	for each, err := range pages.All(ctx) {
@@ -262,7 +269,7 @@ func (p *participant) watch(ctx context.Context, client *cronoq.Client, from req
 			"task_id": encodeID(event.ID), "pool": event.Pool, "key": event.Key,
 			"status": event.Status.String(), "attempt": event.Attempt,
 			"at": encodeInstant(event.At), "message": event.Message, "cursor_b64": event.Cursor,
-			"progress": encodeProgress(event.Progress),
+			"progress": encodeProgress(event.Progress), "superseded_by": encodeID(event.SupersededBy),
 		})
 	}
 	return nil
@@ -281,12 +288,38 @@ func getSchedule(ctx context.Context, client *cronoq.Client, from request) (obje
 	encoded["catch_up"] = wordOf(catchUps, found.Schedule.CatchUp)
 	encoded["next_at"] = encodeInstant(found.Schedule.NextAt)
 	encoded["tz"], encoded["last_task_id"] = found.Schedule.TZ, encodeID(found.Schedule.LastTaskID)
-	return object{"schedule": encoded}, err
+	encoded["every"] = found.Schedule.Every.Seconds()
+	spec := found.Spec
+	return object{"schedule": encoded, "spec": object{
+		"name": spec.Name, "cron": spec.Cron, "template": encodeSpec(spec.Template),
+		"every": spec.Every.Seconds(), "jitter": spec.Jitter.Seconds(), "both_days": spec.BothDays,
+		"start_at": encodeInstant(spec.StartAt), "end_at": encodeInstant(spec.EndAt),
+	}}, err
 }
 
 func removeSchedule(ctx context.Context, client *cronoq.Client, from request) (object, error) {
 	isRemoved, err := client.RemoveSchedule(ctx, cronoq.ScheduleRef{Name: from.Name})
 	return object{"changed": isRemoved}, err
+}
+
+func heldSequences(ctx context.Context, client *cronoq.Client, from request) (object, error) {
+	sequences, query := []object{}, cronoq.PageQuery{Pool: from.Pool, PageSize: from.PageSize}
+	for each, err := range client.ListHeldSequences(query).All(ctx) {
+		if err != nil {
+			return nil, err
+		}
+		sequences = append(sequences, object{
+			"sequence": each.Name, "pool": each.Pool, "tenant": each.Tenant, "task_id": encodeID(each.TaskID),
+			"since": encodeInstant(each.Since), "waiting": each.Waiting,
+		})
+	}
+	return object{"sequences": sequences}, nil
+}
+
+func releaseSequence(ctx context.Context, client *cronoq.Client, from request) (object, error) {
+	target := cronoq.SequenceRef{Name: from.Sequence, Pool: from.Pool, Tenant: from.Tenant}
+	wasHeld, err := client.ReleaseSequence(ctx, target)
+	return object{"changed": wasHeld}, err
 }
 
 func ids(texts []string) []uint64 {

@@ -228,6 +228,11 @@ type task struct {
 	Delay        *seconds          `json:"delay"`
 	NotBefore    instant           `json:"not_before"`
 	ExpiresIn    *seconds          `json:"expires_in"`
+
+	Sequence      string   `json:"sequence"`
+	Supersede     string   `json:"supersede"`
+	MaxDelay      *seconds `json:"max_delay"`
+	HoldOnFailure bool     `json:"hold_on_failure"`
 }
 
 func (t task) spec() cronoq.TaskSpec {
@@ -240,6 +245,8 @@ func (t task) spec() cronoq.TaskSpec {
 		Timeout: t.Timeout.pointer(), Resources: t.Resources, Tags: t.Tags, Labels: t.Labels,
 		Tenant: t.Tenant, TraceContext: t.TraceContext, Delay: t.Delay.pointer(),
 		NotBefore: t.NotBefore.time(), ExpiresIn: t.ExpiresIn.pointer(), Retry: t.Retry.policy(),
+		Sequence: t.Sequence, Supersede: number[cronoq.Supersede](t.Supersede),
+		MaxDelay: t.MaxDelay.pointer(), HoldOnFailure: t.HoldOnFailure,
 	}
 	for _, each := range t.Deps {
 		edge := cronoq.Dep{Target: each.ref(), Cond: conditions[each.Cond]}
@@ -278,22 +285,28 @@ func (f filter) wanted() cronoq.TaskFilter {
 }
 
 type schedule struct {
-	Name     string `json:"name"`
-	Cron     string `json:"cron"`
-	TZ       string `json:"tz"`
-	Template task   `json:"template"`
-	Overlap  string `json:"overlap"`
-	Gap      string `json:"gap"`
-	Fold     string `json:"fold"`
-	CatchUp  string `json:"catch_up"`
-	Paused   bool   `json:"paused"`
+	Name     string  `json:"name"`
+	Cron     string  `json:"cron"`
+	TZ       string  `json:"tz"`
+	Template task    `json:"template"`
+	Overlap  string  `json:"overlap"`
+	Gap      string  `json:"gap"`
+	Fold     string  `json:"fold"`
+	CatchUp  string  `json:"catch_up"`
+	Paused   bool    `json:"paused"`
+	Every    seconds `json:"every"`
+	Jitter   seconds `json:"jitter"`
+	StartAt  instant `json:"start_at"`
+	EndAt    instant `json:"end_at"`
+	BothDays bool    `json:"both_days"`
 }
 
 func (s schedule) spec() cronoq.ScheduleSpec {
 	return cronoq.ScheduleSpec{
 		Name: s.Name, Cron: s.Cron, TZ: s.TZ, Template: s.Template.spec(),
 		Overlap: overlaps[s.Overlap], Gap: gaps[s.Gap], Fold: folds[s.Fold],
-		CatchUp: catchUps[s.CatchUp], Paused: s.Paused,
+		CatchUp: catchUps[s.CatchUp], Paused: s.Paused, Every: s.Every.duration(), Jitter: s.Jitter.duration(),
+		StartAt: s.StartAt.time(), EndAt: s.EndAt.time(), BothDays: s.BothDays,
 	}
 }
 
@@ -348,7 +361,8 @@ func encodeInfo(info cronoq.TaskInfo) object {
 		"created_at": encodeInstant(info.CreatedAt), "started_at": encodeInstant(info.StartedAt),
 		"finished_at": encodeInstant(info.FinishedAt), "next_run_at": encodeInstant(info.NextRunAt),
 		"progress": encodeProgress(info.Progress), "starter": encodeID(info.Starter),
-		"compensating": info.Compensating,
+		"compensating": info.Compensating, "sequence": info.Sequence,
+		"sequence_head": encodeID(info.SequenceHead), "superseded_by": encodeID(info.SupersededBy),
 	}
 }
 
@@ -374,7 +388,11 @@ func encodeSpec(spec cronoq.TaskSpec) object {
 		"resources": spec.Resources, "tags": spec.Tags, "labels": spec.Labels,
 		"tenant": spec.Tenant, "trace_context": spec.TraceContext,
 		"delay": encodeSeconds(spec.Delay), "not_before": encodeInstant(spec.NotBefore),
-		"expires_in": encodeSeconds(spec.ExpiresIn),
+		"expires_in": encodeSeconds(spec.ExpiresIn), "sequence": spec.Sequence,
+		"max_delay": encodeSeconds(spec.MaxDelay), "hold_on_failure": spec.HoldOnFailure,
+	}
+	if spec.Supersede != 0 {
+		encoded["supersede"] = spec.Supersede.String()
 	}
 	if spec.Priority != 0 {
 		encoded["priority"] = spec.Priority.String()
@@ -411,7 +429,7 @@ func encodeResult(result cronoq.TaskResult) object {
 	encoded := object{
 		"task_id": encodeID(result.ID), "status": result.Status.String(),
 		"content_type": result.ContentType, "message": result.Message,
-		"output_available": result.OutputAvailable,
+		"output_available": result.OutputAvailable, "superseded_by": encodeID(result.SupersededBy),
 	}
 	if result.Output == nil {
 		return encoded
@@ -469,7 +487,7 @@ var kinds = map[string]error{
 	"shard_unavailable": cronoq.ErrShardUnavailable, "wait_timeout": cronoq.ErrWaitTimeout,
 	"watch_too_slow": cronoq.ErrWatchTooSlow, "cursor_unknown": cronoq.ErrCursorUnknown,
 	"ids_exhausted": cronoq.ErrIDsExhausted, "not_redrivable": cronoq.ErrNotRedrivable,
-	"data_damaged": cronoq.ErrDataDamaged,
+	"data_damaged": cronoq.ErrDataDamaged, "predecessor_refused": cronoq.ErrPredecessorRefused,
 }
 
 func nameIn(table map[string]error, err error) string {
@@ -497,6 +515,7 @@ func encodeError(err error) object {
 	}
 	if of := new(cronoq.TaskFailedError); errors.As(err, &of) {
 		encoded["message"], encoded["status"] = of.Message, of.Status.String()
+		encoded["superseded_by"] = encodeID(of.SupersededBy)
 	}
 	return encoded
 }

@@ -153,7 +153,7 @@ class ClientCalls:
 
     async def _do_list(self, fields: JsonObject) -> JsonObject:
         pages = self.client.list(
-            to_filter(fields.get("filter", {})),
+            to_filter({**fields.get("filter", {}), "sequence": fields.get("sequence", "")}),
             page_size=fields.get("page_size", 0),
             newest_first=fields.get("newest_first", False),
             starter=int(fields.get("starter", 0)),
@@ -186,10 +186,17 @@ class ClientCalls:
         await self.client.put_schedule(to_schedule(fields["schedule"]))
 
     async def _do_get_schedule(self, fields: JsonObject) -> JsonObject:
-        return {"schedule": to_json((await self.client.schedule(fields["name"])).schedule)}
+        return {**to_json(await self.client.schedule(fields["name"]))}
 
     async def _do_remove_schedule(self, fields: JsonObject) -> JsonObject:
         return {"changed": await self.client.remove_schedule(fields["name"])}
+
+    async def _do_held_sequences(self, fields: JsonObject) -> JsonObject:
+        held = await self.client.held_sequences(pool=fields.get("pool", ""))
+        return {"sequences": [to_json(each) for each in held]}
+
+    async def _do_release_sequence(self, fields: JsonObject) -> JsonObject:
+        return {"changed": await self.client.release_sequence(fields.pop("sequence"), **fields)}
 
 
 def deadline(fields: JsonObject) -> dict[str, Any]:

@@ -25,7 +25,7 @@ ENUMS: Mapping[str, type[IntEnum]] = {
     "catch_up": cronoq.CatchUp,
     "cond": cronoq.EdgeCond,
 }
-INSTANTS = ("deadline_at", "start_at", "not_before")
+INSTANTS = ("deadline_at", "start_at", "end_at", "not_before")
 
 
 def to_b64(raw: bytes) -> str:
@@ -103,6 +103,7 @@ def to_schedule(fields: JsonObject) -> cronoq.ScheduleSpec:
         name: ENUMS[name][value.upper()] if name in ENUMS else value
         for name, value in fields.items()
     }
+    arguments |= {name: to_instant(fields[name]) for name in INSTANTS if name in fields}
     return cronoq.ScheduleSpec(**{**arguments, "template": to_spec(arguments["template"])})
 
 
@@ -142,7 +143,7 @@ def struct_to_json(value: Any) -> JsonObject:
             continue
         if name == "id":
             found["task_id"] = str(field)
-        elif name in ("task_id", "starter"):
+        elif name in ("task_id", "starter", "sequence_head", "superseded_by"):
             found[name] = str(field)
         elif name in ("payload", "output") and isinstance(field, bytes):
             found |= sized(name, field)
@@ -170,6 +171,8 @@ def error_to_json(error: BaseException) -> JsonObject:
     }
     if isinstance(error, cronoq.TaskFailedError):
         found |= {"status": error.status, "message": error.task_message}
+        if error.superseded_by:
+            found["superseded_by"] = str(error.superseded_by)
     return found
 
 

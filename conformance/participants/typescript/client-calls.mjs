@@ -85,8 +85,8 @@ export function clientCommands(emit) {
         redrive_many: async (f) => toJson(await client.redriveMany(f.filter, redriving(f))),
         bulk: async ({ action, dry_run: dryRun, filter, force, limit }) =>
             toJson(await client.bulk(action, filter, { limit, dryRun, force })),
-        list: async ({ filter, newest_first: newestFirst, page_size: pageSize, starter }) => {
-            const wanted = { ...filter, starter: starter && BigInt(starter) };
+        list: async ({ filter, newest_first: newestFirst, page_size: pageSize, sequence, starter }) => {
+            const wanted = { ...filter, sequence, starter: starter && BigInt(starter) };
             const pages = client.list(wanted, { pageSize, newestFirst });
             const tasks = [];
             for await (const task of pages) {
@@ -110,8 +110,12 @@ export function clientCommands(emit) {
         },
         stop_watch: () => watching.abort(),
         put_schedule: async ({ schedule }) => await client.putSchedule(toSchedule(schedule)),
-        get_schedule: async ({ name }) => ({
-            schedule: toJson((await client.schedule(name)).schedule),
+        get_schedule: async ({ name }) => toJson(await client.schedule(name)),
+        held_sequences: async ({ page_size: pageSize, pool }) => ({
+            sequences: await collect(client.listHeldSequences({ pool, pageSize })),
+        }),
+        release_sequence: async ({ pool, sequence, tenant }) => ({
+            changed: await client.releaseSequence(sequence, { pool, tenant }),
         }),
         remove_schedule: async ({ name }) => ({ changed: await client.removeSchedule(name) }),
     };

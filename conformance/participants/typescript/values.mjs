@@ -4,11 +4,11 @@ import { CronoqError, TaskFailedError } from "../../../sdk-typescript/dist/esm/i
 
 const BYTES_SHOWN_MAX = 64 * 1024;
 const DURATIONS = new Set(
-    "deadline_in start_in tolerance duration_hint timeout delay expires_in initial_backoff max_backoff".split(
+    "deadline_in start_in tolerance duration_hint timeout delay expires_in initial_backoff max_backoff max_delay".split(
         " ",
     ),
 );
-const INSTANTS = new Set(["deadline_at", "start_at", "not_before"]);
+const INSTANTS = new Set(["deadline_at", "start_at", "end_at", "not_before"]);
 // Their keys are the user's, not names of fields.
 const PAIRS = new Set(["tags", "labels", "resources", "trace_context"]);
 
@@ -60,8 +60,9 @@ export function toSpec(fields) {
 }
 
 /** A schedule. */
-export function toSchedule({ template, catch_up: catchUp, ...fields }) {
-    return { ...fields, catchUp, template: toSpec(template) };
+export function toSchedule({ template, every, jitter, ...fields }) {
+    const timing = { everyMs: ms(every), jitterMs: ms(jitter) };
+    return { ...toSpec(fields), ...timing, template: toSpec(template) };
 }
 
 /** Options: those of a backoff, of keepalive and of TLS are groups in the SDK. */
@@ -132,7 +133,10 @@ export function errorToJson(error) {
     }
     const found = { type: line[0], family: line.at(-2) ?? line[0], message: error.message };
     found.not_executed = error.executed === false;
-    return error instanceof TaskFailedError
-        ? { ...found, details: error.details, status: error.status, message: error.taskMessage }
-        : { ...found, details: error.details };
+    found.details = error.details;
+    if (!(error instanceof TaskFailedError)) {
+        return found;
+    }
+    const { status, supersededBy, taskMessage: message } = error;
+    return { ...found, ...toJson({ status, message, supersededBy }) };
 }

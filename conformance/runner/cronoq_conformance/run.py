@@ -12,7 +12,14 @@ from time import monotonic
 
 import grpc
 
-from . import steps_participant, steps_peers, steps_scripts, steps_server, steps_workflows
+from . import (
+    steps_participant,
+    steps_peers,
+    steps_scripts,
+    steps_server,
+    steps_submits,
+    steps_workflows,
+)
 from .certificates import make_certificates
 from .fork_server import ForkServer
 from .languages import ROOT, BuildError, Language, build
@@ -27,6 +34,7 @@ VERBS: Mapping[str, Step] = {
     **steps_server.STEPS,
     **steps_peers.STEPS,
     **steps_scripts.STEPS,
+    **steps_submits.STEPS,
     **steps_workflows.STEPS,
 }
 

@@ -124,8 +124,9 @@ async def await_case(runner: Runner, name: Any, _: Fields) -> None:
 
 
 async def numbered_tasks(runner: Runner, name: Any, fields: Fields) -> None:
-    """Keeps a list of tasks with keys 1, 2 …."""
-    runner.saved[name] = [{"kind": "work", "key": str(n)} for n in range(1, fields["count"] + 1)]
+    """Keeps a list of tasks with keys 1, 2 …, and the fields of `task`."""
+    task = {"kind": "work", **fields.get("task", {})}
+    runner.saved[name] = [{**task, "key": str(n)} for n in range(1, fields["count"] + 1)]
 
 
 async def numbered_outcomes(runner: Runner, name: Any, _: Fields) -> None:
@@ -158,10 +159,12 @@ async def no_fact(runner: Runner, name: Any, fields: Fields) -> None:
 
 
 async def facts(runner: Runner, name: Any, fields: Fields) -> None:
-    """Waits for `count` facts of one kind; compares them as a list."""
+    """Waits for `count` facts of one kind; compares them as a list, and a `rising` field."""
     participant = await runner.participant(fields.get("by", "it"))
     found = [await participant.fact(name, fields.get("like", {})) for _ in range(fields["count"])]
     check(fields.get("expect", {"present": True}), found)
+    if "rising" in fields:
+        await rises(runner, [each[fields["rising"]] for each in found], {})
 
 
 async def most_running(runner: Runner, pattern: Any, fields: Fields) -> None:

@@ -1,17 +1,17 @@
-"""The steps for journals, feeds and columns, at a scripted server."""
+"""The steps for journals and feeds, at a scripted server."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any
 
-from cronoq_server._proto import task_pb2, tasks_pb2
+from cronoq_server._proto import task_pb2
 
 from .runner import Runner, Step
-from .scripted_server import make_lease, make_status
+from .scripted_server import make_lease
 from .steps_participant import ask, check, worker
 from .steps_server import lease, reports, stream
-from .wire import fill, plain
+from .wire import plain
 
 Fields = Mapping[str, Any]
 
@@ -81,33 +81,9 @@ async def feeds(runner: Runner, name: Any, fields: Fields) -> None:
         check(fields.get(kind, []), list(feed.values()))
 
 
-async def submit_columns(runner: Runner, peer: Any, fields: Fields) -> None:
-    """Answers SubmitColumns until these `tasks` have come; a task's id is its key."""
-    found: list[Any] = []
-    while len(found) < len(fields["tasks"]):
-        exchange = await runner.peers[peer].next_call("SubmitColumns")
-        request = await exchange.next()
-        check(fields.get("request", {}), request)
-        indexes = request.get("spec_indexes", [0] * len(request["payloads"]))
-        answer = fill(tasks_pb2.SubmitColumnsResponse(), {"ids": request["keys"]})
-        rows = zip(indexes, request["payloads"], request["keys"], strict=True)
-        for place, (index, payload, key) in enumerate(rows):
-            found.append({**request["specs"][index], "payload": payload, "key": key})
-            if key == fields.get("duplicate"):
-                answer.duplicates.append(place)
-            if key == fields.get("refused"):
-                answer.ids[place] = 0
-                status = make_status("INVALID_ARGUMENT", "refused", "invalid_field", {})
-                answer.errors.add(index=place, status=status)
-        await exchange.write_message(answer)
-        exchange.end({})
-    check({"unordered": fields["tasks"]}, found)
-
-
 STEPS: dict[str, Step] = {
     "script_worker": script_worker,
     "script": script,
     "barrier": barrier,
     "feeds": feeds,
-    "submit_columns": submit_columns,
 }

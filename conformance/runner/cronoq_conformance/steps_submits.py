@@ -1,0 +1,138 @@
+"""The step in which a scripted server admits the tasks of SubmitTasks requests."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Mapping
+from typing import Any
+
+from cronoq_server._proto import tasks_pb2
+
+from .matcher import abbreviate
+from .runner import Failure, Runner, Step
+from .scripted_server import make_status
+from .steps_participant import check
+
+Fields = Mapping[str, Any]
+
+COLUMNS = {
+    "payloads": "payload",
+    "keys": "key",
+    "kinds": "kind",
+    "priorities": "priority",
+    "tenants": "tenant",
+    "delays_s": "delay_s",
+    "sequences": "sequence",
+}
+MAP_COLUMNS = {"tags": "tags", "resources": "resources", "trace_contexts": "trace_context"}
+CODES = {
+    "invalid_field": "INVALID_ARGUMENT",
+    "predecessor_refused": "FAILED_PRECONDITION",
+    "queue_full": "RESOURCE_EXHAUSTED",
+    "shard_unavailable": "UNAVAILABLE",
+}
+# Long enough for a client that does not wait for an answer to send its next request.
+OVERTAKE_S = 0.1
+
+
+def _maps(column: Fields) -> list[dict[str, Any]]:
+    pairs = zip(column.get("names", ()), column.get("values", ()), strict=True)
+    return [dict(itertools.islice(pairs, count)) for count in column.get("counts", ())]
+
+
+def rows_of(request: Fields) -> list[dict[str, Any]]:
+    """Returns the tasks of a SubmitTasks request, wherever it has put each field."""
+    count = len(request["payloads"])
+    check({"size": {"at_most": count}, "each": {"key": "", "payload": ""}}, request["templates"])
+    indexes = request.get("template_indexes", [0] * count)
+    rows = [dict(request["templates"][index]) for index in indexes]
+    columns = {field: request.get(name, []) for name, field in COLUMNS.items()}
+    columns |= {field: _maps(request.get(name, {})) for name, field in MAP_COLUMNS.items()}
+    for field, column in columns.items():
+        if len(column) not in (0, len(rows)):
+            raise Failure(f"the column of {field} has {len(column)} entries for {len(rows)} tasks")
+        for row, value in zip(rows, column, strict=False):
+            if value and not (field == "priority" and value == "unspecified"):
+                row[field] = value
+    return rows
+
+
+class Admission:
+    """Decides on tasks as a scenario says. A task's id is its key.
+
+    Attributes:
+        admitted: The tasks, in the order of admission.
+        left: How many have yet to be admitted or refused for good.
+    """
+
+    def __init__(self, fields: Fields) -> None:
+        self._fields = fields
+        self._refusals = dict(fields.get("refuse_once", {}))
+        self.admitted: list[dict[str, Any]] = []
+        self.left: int = fields["count"]
+
+    def answer(self, rows: list[dict[str, Any]], mode: str) -> tasks_pb2.SubmitColumnsResponse:
+        """Returns the outcomes of one request."""
+        response = tasks_pb2.SubmitColumnsResponse()
+        stopped: set[str] = set()
+        for index, row in enumerate(rows):
+            key, sequence = row["key"], row.get("sequence", "")
+            reason = "predecessor_refused" if sequence in stopped else self._refusal(key, mode)
+            response.ids.append(0 if reason else int(key))
+            if reason:
+                stopped |= {sequence} - {""}
+                status = make_status(CODES[reason], "refused", reason, {})
+                response.errors.add(index=index, status=status)
+            else:
+                self.admitted.append(row)
+            if key == self._fields.get("duplicate"):
+                response.duplicates.append(index)
+            self.left -= reason in ("", "invalid_field")
+        return response
+
+    def _refusal(self, key: str, mode: str) -> str:
+        if mode == "one":
+            return ""
+        if key in self._fields.get("full", ()):
+            return "queue_full"
+        return str(self._refusals.pop(key, ""))
+
+
+async def admit(runner: Runner, name: Any, fields: Fields) -> None:
+    """Answers SubmitTasks until `count` tasks are decided; compares the admitted `tasks`.
+
+    The first requests end as `end_first` lists. `refuse_once` maps keys to reasons, and tasks in
+    `full` get room only in mode ONE. With `in_order`, each sequence must be admitted by rising
+    key, and no request may come while another is open.
+    """
+    peer, admission = runner.peers[name], Admission(fields)
+    endings = list(fields.get("end_first", ()))
+    while admission.left > 0:
+        exchange = await peer.next_call("SubmitTasks")
+        request = await exchange.next()
+        check(fields.get("request", {}), request)
+        rows = rows_of(request)
+        if fields.get("in_order"):
+            await asyncio.sleep(OVERTAKE_S)
+            if peer.waiting("SubmitTasks"):
+                raise Failure("two requests with sequenced tasks are in flight")
+        if endings:
+            exchange.end(endings.pop(0))
+        else:
+            await exchange.write_message(admission.answer(rows, request.get("mode", "many")))
+            exchange.end({})
+    if "tasks" in fields:
+        check({"unordered": fields["tasks"]}, admission.admitted)
+    if fields.get("in_order"):
+        _check_order(admission.admitted)
+
+
+def _check_order(admitted: list[dict[str, Any]]) -> None:
+    for sequence in {row["sequence"] for row in admitted if "sequence" in row}:
+        keys = [int(row["key"]) for row in admitted if row.get("sequence") == sequence]
+        if keys != sorted(set(keys)):
+            raise Failure(f"sequence {sequence} was admitted as {abbreviate(keys)}")
+
+
+STEPS: dict[str, Step] = {"admit": admit}

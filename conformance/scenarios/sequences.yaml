@@ -1,0 +1,333 @@
+# Sequences: what a client sends and in which order, then the whole on a real server.
+
+- name: options
+  title: Every way to submit sends the sequence options in SubmitTasks
+  levels: [client]
+  rules: [SR-01]
+  peers: &current {a: {knows: [SubmitTasks, SaveRecurring, PutRecurring]}}
+  steps:
+    - client: {}
+    - set: task
+      to: {kind: work, key: "1", sequence: s, supersede: waiting, delay: 5, max_delay: 60, hold_on_failure: true}
+    - for_each:
+        - {command: submit, given: {task: "{task}"}, mode: {not: batch}}
+        - {command: submit_many, given: {tasks: ["{task}"]}, mode: {not: batch}}
+        - {command: submit_batch, given: {tasks: ["{task}"]}, mode: batch}
+      steps:
+        - send: "{command}"
+          with: "{given}"
+          as: sent
+        - admit: a
+          count: 1
+          request: {mode: "{mode}"}
+          tasks: [{sequence: s, supersede: waiting, delay_s: 5, max_delay_s: 60, hold_on_failure: true}]
+        - await: sent
+    - send: put_schedule
+      with: {schedule: &sequenced {name: n, cron: "@daily", template: {kind: work, sequence: s, supersede: all}}}
+      as: sent
+    - call: a
+      method: SaveRecurring
+      request: {template: {sequence: s, supersede: all}}
+      answer: {}
+    - await: sent
+
+- name: order
+  title: The tasks of a sequence are admitted in order, whatever happens to their requests
+  levels: [client]
+  rules: [SR-02, SR-03, SR-04]
+  peers: *current
+  cases:
+    - {case: answered, ends: [], once: {}, full: []}
+    - {case: not-leader, ends: [{code: UNAVAILABLE, reason: not_leader}, {code: UNAVAILABLE, reason: stopping}], once: {}, full: []}
+    - {case: answer-lost, ends: [{code: UNAVAILABLE}], once: {}, full: []}
+    - {case: shard-unavailable, ends: [], once: {"2": shard_unavailable, "6": shard_unavailable}, full: []}
+    - {case: pool-full, ends: [], once: {}, full: ["2", "3", "8"]}
+    - {case: too-large, ends: [{code: INVALID_ARGUMENT, reason: too_large}], once: {}, full: []}
+  steps:
+    - client: {max_tasks_per_batch: 4}
+    - numbered_tasks: tasks
+      count: 10
+      task: {sequence: s}
+    - send: submit_many
+      with: {tasks: "{tasks}"}
+      as: sent
+    - admit: a
+      count: 10
+      in_order: true
+      end_first: "{ends}"
+      refuse_once: "{once}"
+      full: "{full}"
+    - await: sent
+    - numbered_outcomes: sent
+
+- name: refused-member
+  title: A task that is refused for good fails alone, and its successors are sent again
+  levels: [client]
+  rules: [SR-03]
+  peers: *current
+  steps:
+    - client: {}
+    - send: submit_many
+      with:
+        tasks:
+          - {kind: work, key: "1", sequence: s}
+          - {kind: work, key: "2", sequence: s}
+          - {kind: work, key: "3", sequence: t}
+          - {kind: work, key: "4", sequence: s}
+          - {kind: work, key: "5", sequence: s}
+      as: sent
+    - admit: a
+      count: 5
+      in_order: true
+      refuse_once: {"2": invalid_field}
+    - await: sent
+      expect: {outcomes: [{task_id: "1"}, {type: invalid_field}, {task_id: "3"}, {task_id: "4"}, {task_id: "5"}]}
+
+- name: later-call-waits
+  title: A later submit waits for the request in flight, but not one to another pool
+  levels: [client]
+  rules: [SR-02]
+  peers: *current
+  steps:
+    - client: {}
+    - send: submit
+      with: {task: {kind: work, key: "1", sequence: s}}
+      as: first
+    - call: a
+      method: SubmitTasks
+      as: open
+    - send: submit
+      with: {task: {kind: work, key: "2", sequence: s}}
+      as: second
+    - send: submit
+      with: {task: {kind: work, key: "3", sequence: s, pool: other}}
+      as: elsewhere
+    - admit: a
+      count: 1
+      in_order: true
+      tasks: [{key: "3"}]
+    - await: elsewhere
+    - end: open
+      code: UNAVAILABLE
+      reason: not_leader
+    - admit: a
+      count: 2
+      in_order: true
+    - await: first
+    - await: second
+
+- name: older-server
+  title: A sequence never reaches a server that would ignore it, and works once that is upgraded
+  levels: [client]
+  rules: [SR-01, SR-05]
+  peers: *current
+  steps:
+    - client: {}
+    - send: submit_many
+      with: {tasks: [{kind: work, sequence: s}, {kind: work, key: plain}]}
+      as: sent
+    - &unknown {call: a, method: SubmitTasks, refuse: {code: UNIMPLEMENTED}}
+    - call: a
+      method: SubmitMany
+      request: {tasks: [{key: plain}]}
+      answer: {outcomes: [{response: {id: 7}}]}
+    - await: sent
+      expect: {outcomes: [{type: unsupported}, {task_id: "7"}]}
+    - for_each:
+        - {command: submit, given: {task: {kind: work, sequence: s}}}
+        - {command: submit, given: {task: {kind: work, hold_on_failure: true}}}
+        - {command: submit_batch, given: {tasks: [{kind: work}, {kind: work, sequence: s}]}}
+      steps:
+        - send: "{command}"
+          with: "{given}"
+          as: sent
+        - *unknown
+        - &unsupported {await: sent, fails: {family: unsupported}}
+    - send: put_schedule
+      with: {schedule: *sequenced}
+      as: sent
+    - {call: a, method: SaveRecurring, refuse: {code: UNIMPLEMENTED}}
+    - *unsupported
+    - send: list
+      with: {sequence: s}
+      as: sent
+    - call: a
+      method: ListTasks
+      request: {sequence: s}
+      answer: {tasks: [{id: 8, status: ready}]}
+    - *unsupported
+    - send: submit
+      with: {task: {kind: work, key: "9", sequence: s}}
+      as: sent
+    - admit: a
+      count: 1
+    - await: sent
+      expect: {task_id: "9"}
+
+- name: subtasks-need-the-flag
+  title: Without Registered.sequences, a subtask or compensation in a sequence fails as unsupported
+  levels: [steps]
+  rules: [WP-90]
+  steps:
+    - script_worker: {protocol_version: 7}
+    - for_each:
+        - {n: 1, call: &subtask {op: subtask, task: {kind: part, sequence: s}}}
+        - {n: 2, call: &compensate {op: compensate, name: undo, task: {kind: undo, sequence: s}}}
+        - {n: 3, call: {op: first, name: race, calls: [{op: receive, signal: go}, *subtask]}}
+      steps:
+        - script: "{n}"
+          calls: ["{call}"]
+          reports: [{fail: {permanent: true, message: {contains: unsupported}}}]
+
+- name: subtasks-after-resuming
+  title: A sequenced subtask or compensation is not sent again to a server without the flag
+  levels: [resume, steps]
+  rules: [WP-90]
+  cases:
+    - {case: subtask, call: *subtask, report: {suspend: {waits: [{subtask: {sequence: s}}]}}}
+    - {case: compensation, call: *compensate, report: {record: {compensation: {sequence: s}}}}
+  steps:
+    - script_worker: {protocol_version: 7, sequences: true}
+    - script: 1
+      calls: ["{call}"]
+    - reports: s
+      confirm: false
+      expect: ["{report}"]
+    - end: s
+      code: UNAVAILABLE
+    - stream: a
+      accept: {protocol_version: 6, adopted: [1]}
+    - reports: s
+      expect: [{fail: {lease: 1}}]
+
+- name: full-pool
+  title: On a real server a sequence runs in order through a pool that has room for one task
+  levels: [core, client]
+  rules: [SR-04]
+  cluster: {}
+  steps:
+    - worker: {pool: blocking, slots: 4}
+    - client: {max_tasks_per_batch: 5, deadline: 30}
+    - numbered_tasks: tasks
+      count: 12
+      task: {sequence: s, pool: blocking}
+    - ask: submit_many
+      with: {tasks: "{tasks}"}
+      expect: {outcomes: {each: {task_id: {present: true}}}}
+    - facts: attempt_started
+      count: 12
+      rising: key
+
+- name: failover
+  title: A sequence that is submitted while the leader is killed keeps its order
+  levels: [resume, client]
+  rules: [SR-02]
+  cluster: {replicas: 2, store: sqlite}
+  proxies: {way: {to: [r0, r1]}}
+  seconds: 60
+  steps:
+    - client: {endpoint: "{way}", deadline: 50, max_tasks_per_batch: 2}
+    - ask: submit
+      with: {task: {kind: work, key: "0", sequence: s}}
+    - proxy: way
+      delay: 0.02
+    - numbered_tasks: tasks
+      count: 40
+      task: {sequence: s}
+    - send: submit_many
+      with: {tasks: "{tasks}"}
+      as: sent
+    - until: get
+      with: {target: {key: "3"}}
+      expect: {}
+    - kill: r0
+    - await: sent
+      expect: {outcomes: {each: {task_id: {present: true}}}}
+    - worker: {endpoint: "{r1}", slots: 4}
+    - facts: attempt_started
+      count: 41
+      rising: key
+
+- name: superseded
+  title: A superseded task names its successor in its result, error, state and event
+  levels: [core, client]
+  rules: [SR-06]
+  cluster: {}
+  steps:
+    - client: {}
+    - worker: {}
+      handlers: {quick: {act: echo}}
+    - send: watch
+      with: {pools: [default]}
+    - watch_is_on: quick
+    - ask: submit
+      with: {task: &debounced {kind: quick, sequence: s, supersede: waiting, delay: 600, max_delay: 900}}
+      as: old
+    - ask: submit
+      with: {task: *debounced}
+      as: new
+    - ask: wait
+      with: &old {target: {id: "{old.task_id}"}}
+      expect: {result: &by {status: cancelled, superseded_by: "{new.task_id}"}}
+    - ask: result
+      with: *old
+      fails: {<<: *by, type: task_failed}
+    - ask: get
+      with: *old
+      expect: {task: *by}
+    - fact: event
+      like: *by
+    - ask: detail
+      with: {target: {id: "{new.task_id}"}}
+      expect: {spec: {sequence: s, supersede: waiting, max_delay: 900}}
+
+- name: held
+  title: A failed head holds its sequence, which can be listed and released
+  levels: [core, client]
+  cluster: {}
+  steps:
+    - client: {}
+    - ask: submit_many
+      with:
+        tasks:
+          - {kind: fails, key: head, sequence: s, tenant: acme, hold_on_failure: true}
+          - {kind: works, key: next, sequence: s, tenant: acme, payload: 2}
+          - {kind: fails, key: other, sequence: t, hold_on_failure: true}
+      as: sent
+    - ask: list
+      with: {sequence: s}
+      expect: {tasks: [{key: head, sequence: s}, {key: next, status: blocked, sequence_head: "{sent.outcomes.0.task_id}"}]}
+    - worker: {}
+      handlers: {fails: {act: permanent, message: never}, works: {act: echo}}
+    - until: held_sequences
+      with: {page_size: 1}
+      expect:
+        sequences:
+          unordered:
+            - {sequence: s, pool: default, tenant: acme, task_id: "{sent.outcomes.0.task_id}", waiting: 1, since: {at_least: 1}}
+            - {sequence: t, waiting: 0}
+    - ask: release_sequence
+      with: {sequence: s}
+      expect: {changed: false}
+    - ask: release_sequence
+      with: {sequence: s, pool: default, tenant: acme}
+      expect: {changed: true}
+    - ask: result
+      with: {target: {key: next}}
+      expect: {output: 2}
+
+- name: interval-schedule
+  title: A schedule keeps its interval, bounds, jitter, day rule and sequence
+  levels: [client]
+  cluster: {}
+  steps:
+    - client: {}
+    - for_each:
+        - spec: {name: a, every: 90, jitter: 1.5, start_at: "4000000000000000000", end_at: "4100000000000000000", template: {kind: work, sequence: s, hold_on_failure: true}}
+        - spec: {name: b, cron: "1 1 1-7 * 0", both_days: true, template: {kind: work}}
+      steps:
+        - ask: put_schedule
+          with: {schedule: "{spec}"}
+        - ask: get_schedule
+          with: {name: "{spec.name}"}
+          expect: {spec: "{spec}"}
