@@ -130,7 +130,9 @@ def test_a_run_that_was_cut_short_goes_on_with_nothing_lost_and_nothing_twice(
     assert demo.returncode == 1
     assert said.endswith("demo: the tasks are safe; run it again to resume\n")
     with closing(sqlite3.connect(file)) as db:
-        (unfinished,) = db.execute("SELECT count(*) FROM cronoq_live").fetchone()
+        (unfinished,) = db.execute(
+            "SELECT count(*) FROM cronoq_all_tasks WHERE status = 'live'"
+        ).fetchone()
     assert unfinished
 
     again = run_demo(folder, *store)

@@ -5,9 +5,11 @@ from __future__ import annotations
 import itertools
 import random
 
+import msgspec
 import pytest
 from msgspec.structs import astuple, replace
 
+from cronoq_server.engine.filters import SCHEDULE_TAG
 from cronoq_server.engine.model import Status, TaskFilter
 from cronoq_server.engine.mutations import (
     JournalAppended,
@@ -23,12 +25,17 @@ from cronoq_server.stores.memory import MemoryDisk, MemoryStore
 from cronoq_server.testing.builders import EPOCH_START, batch, changed, inserted, output
 from cronoq_server.testing.store_suite import all_pages, ids, lead, opened, recovered, written
 from cronoq_server.testing.store_suite.optional import STEP
+from tests.stores.raw import as_in_view, in_view, marker
 
 __all__ = ["TestGroups", "TestGroupsAgainstAModel", "test_a_damaged_journal_is_never_shortened"]
 
 FILTERS = [
     TaskFilter(),
     TaskFilter(kinds=("b",)),
+    TaskFilter(kinds=(*"bcdefghijklmnopqrstuvwxyz",), pools=("other",)),
+    TaskFilter(schedule="nightly"),
+    TaskFilter(sequence="s", text="KEY-2"),
+    TaskFilter(starter=7),
     TaskFilter(tenants=("t", "u"), statuses=(Status.SUCCEEDED,)),
     TaskFilter(statuses=(Status.FAILED, Status.SHED)),
     TaskFilter(tags=(("n", "Word"),)),
@@ -45,6 +52,23 @@ def members(first, last, **spec):
     """Tasks that make a group."""
     return [
         inserted(n, payload=b"payload-%d" % n, priority=1 + n % 4, **spec)
+        for n in range(first, last + 1)
+    ]
+
+
+def mixed(first, last, **spec):
+    """Tasks that make a mixed group; each part of a task has a marker with its id."""
+    return [
+        inserted(
+            n,
+            payload=marker("payload", n).encode(),
+            priority=1 + n % 4,
+            kind=marker("kind", n),
+            key=marker("key", n),
+            tenant=marker("tenant", n),
+            tags=(("order", marker("tag", n)),),
+            **spec,
+        )
         for n in range(first, last + 1)
     ]
 
@@ -69,6 +93,30 @@ class TestGroups:
         await written(place, *members(100, 200), *large)
         rows = await place.select("SELECT first_id, id FROM cronoq_tasks ORDER BY id")
         assert rows == [(100, 127), (128, 200), (300, 303), (None, 304)]
+
+    async def test_unlike_tasks_share_a_row_within_the_same_bounds(self, place):
+        """Specs count towards the size, and a task that fills a row does not split the others."""
+        tags = (("note", "x" * (groups.BYTES_MAX // 5)),)
+        large = [inserted(n, key=f"é-{n}", tags=tags) for n in range(300, 305)]
+        rows = [*mixed(100, 200), *large, inserted(400, payload=bytes(groups.BYTES_MAX))]
+        rows += mixed(401, 404)
+        store, term = await written(place, *rows)
+        stored = await place.select("SELECT first_id, id FROM cronoq_tasks ORDER BY id")
+        assert stored == [(100, 127), (128, 200), (300, 303), (None, 304), (None, 400), (401, 404)]
+        assert [task.spec for task in (await recovered(store, term)).live] == [r.spec for r in rows]
+
+    async def test_the_database_narrows_within_a_mixed_group(self, place, monkeypatch):
+        """The neighbours of a match do not use up the page."""
+        monkeypatch.setattr(pages, "PAGE_S", -1)
+        store, _ = await written(place, *mixed(1, 20), *map(changed, range(1, 21)))
+        for wanted in (
+            TaskFilter(kinds=(marker("kind", 19),)),
+            TaskFilter(tenants=(marker("tenant", 19),)),
+            TaskFilter(tags=(("order", marker("tag", 19)),)),
+            TaskFilter(text=marker("KEY", 19)),
+        ):
+            page = await store.find_finished(FinishedQuery(filter=wanted, limit=2))
+            assert ids(page.tasks) == [19]
 
     @pytest.mark.parametrize("types", [("",), ("a/b",), ("a/b", ""), ("a/b", None)])
     @pytest.mark.parametrize("stride", [1, 2])
@@ -99,7 +147,7 @@ class TestGroups:
         """The row goes with the last member."""
         store, term = await written(place, *members(1, 4), *map(changed, (1, 2, 4)))
         await store.commit(term, batch(2, *map(TaskDeleted, (2, 3, 4))))
-        left = groups.pack([b"payload-1", None, b"payload-3", None])
+        left = msgspec.msgpack.encode([b"payload-1", None, b"payload-3", None])
         assert await place.select("SELECT payloads FROM cronoq_tasks") == [(left,)]
         await store.commit(term, batch(3, changed(3), TaskDeleted(1), TaskDeleted(3)))
         assert await place.select("SELECT id FROM cronoq_tasks") == []
@@ -107,7 +155,7 @@ class TestGroups:
     @pytest.mark.parametrize("column", ["spec", "payloads"])
     async def test_a_damaged_group_fails_its_live_members_only(self, place, column):
         """None runs with a payload that is not its own."""
-        store, term = await written(place, *members(1, 4), *members(5, 8, kind="b"), changed(1))
+        store, term = await written(place, *members(1, 4), *members(5, 8, at=1), changed(1))
         await place.spoil("cronoq_tasks", column, "id", 4)
         found = await recovered(store, term)
         assert ids(found.live) == [5, 6, 7, 8]
@@ -181,6 +229,10 @@ class TestGroupsAgainstAModel:
             assert await store.load_outputs(known) == await model.load_outputs(known)
             whole = sorted(await store.load_tasks(known), key=lambda t: t.task_id)
             assert whole == await model.load_tasks(known)
+            by_key = FinishedQuery(keys=("key-0", "key-1", "key-2"))
+            last = {t.spec.key: t.task_id for t in reversed(expected.finished) if t.spec.key}
+            assert sorted(ids((await store.find_finished(by_key)).tasks)) == sorted(last.values())
+            assert await in_view(place) == as_in_view([*expected.live, *expected.finished])
         for wanted in FILTERS:
             for order in (*ORDERS, {"ended_after": 25}):
                 query = FinishedQuery(filter=wanted, limit=rng.choice((7, 100)), **order)
@@ -191,8 +243,12 @@ def _submissions(rng, top, now):
     rows = []
     for _ in range(3):
         key = f"key-{rng.randrange(3)}"
+        tags = ((SCHEDULE_TAG, "nightly"), ("n", "Word"))
         spec = rng.choice(
-            [{}, {"kind": "b"}, {"tenant": "t"}, {"tags": (("n", "Word"),)}, {"key": key}]
+            [
+                *({}, {}, {"kind": "b"}, {"tenant": "t"}, {"tags": tags}, {"starter": 7}),
+                *({"key": key}, {"key": key, "sequence": "s"}, {"pool": "other", "kind": "c"}),
+            ]
         )
         first = top + rng.choice((1, 1, 2))
         top = first + rng.randrange(14)

@@ -26,8 +26,8 @@ from cronoq_server.testing.store_suite.optional import STEP
 from tests.api.conftest import reason_of, serving
 from tests.api.web import browsing
 from tests.stores.durable_suite import GARBAGE
-from tests.stores.group_suite import members
-from tests.stores.raw import dump
+from tests.stores.group_suite import members, mixed
+from tests.stores.raw import dump, marked, marker
 from tests.stores.test_postgres_tables import segments
 from tests.stores.test_sqlite import SqlitePlace
 
@@ -72,20 +72,26 @@ async def run_sql(place, statement):
 
 # What happens to task 4, which is alone in its row or the last of a group.
 DAMAGE = {
-    "spec": (False, lambda p: p.spoil("cronoq_tasks", "spec", "id", 4)),
-    "missing row": (False, lambda p: p.remove("cronoq_tasks", "id", 4)),
-    "group's spec": (True, lambda p: p.spoil("cronoq_tasks", "spec", "id", 4)),
-    "group's payloads": (True, lambda p: p.spoil("cronoq_tasks", "payloads", "id", 4)),
-    "no payloads": (True, lambda p: run_sql(p, "UPDATE cronoq_tasks SET payloads = NULL")),
-    "no priorities": (True, lambda p: run_sql(p, "UPDATE cronoq_tasks SET priorities = NULL")),
-    "no first id": (True, lambda p: run_sql(p, "UPDATE cronoq_tasks SET first_id = NULL")),
+    "spec": (members(4, 4), lambda p: p.spoil("cronoq_tasks", "spec", "id", 4)),
+    "missing row": (members(4, 4), lambda p: p.remove("cronoq_tasks", "id", 4)),
+    "group's spec": (members(1, 4), lambda p: p.spoil("cronoq_tasks", "spec", "id", 4)),
+    "group's payloads": (members(1, 4), lambda p: p.spoil("cronoq_tasks", "payloads", "id", 4)),
+    "no payloads": (members(1, 4), lambda p: run_sql(p, "UPDATE cronoq_tasks SET payloads = NULL")),
+    "no priorities": (
+        members(1, 4),
+        lambda p: run_sql(p, "UPDATE cronoq_tasks SET priorities = NULL"),
+    ),
+    "no first id": (members(1, 4), lambda p: run_sql(p, "UPDATE cronoq_tasks SET first_id = NULL")),
+    "mixed specs": (mixed(1, 4), lambda p: p.spoil("cronoq_tasks", "specs", "id", 4)),
+    "mixed offsets": (mixed(1, 4), lambda p: p.spoil("cronoq_tasks", "offsets", "id", 4)),
+    "no specs": (mixed(1, 4), lambda p: run_sql(p, "UPDATE cronoq_tasks SET specs = NULL")),
+    "no offsets": (mixed(1, 4), lambda p: run_sql(p, "UPDATE cronoq_tasks SET offsets = NULL")),
 }
 
 
 async def damaged_task(place, how, *, has_ended):
     """Stores task 4, and damages it."""
-    is_member, damage = DAMAGE[how]
-    rows = members(1, 4) if is_member else members(4, 4)
+    rows, damage = DAMAGE[how]
     await left_behind(place, *rows, *([changed(4, Status.FAILED)] if has_ended else []))
     await damage(place)
 
@@ -153,8 +159,7 @@ async def test_a_task_with_a_damaged_state_keeps_that_and_shows_its_payload(plac
     )
     await store.commit(term, batch(2, changed(1, Status.RETRYING)))
     await store.release_leadership(term)
-    table = "cronoq_live" if isinstance(place, SqlitePlace) else "cronoq_changes"
-    await place.spoil(table, "change", "id", 1)
+    await place.spoil("cronoq_changes", "change", "id", 1)
     async with served(place) as (_, web):
         detail = (await web.get("/v1/tasks/1/detail")).json()
         assert (detail["task"]["status"], detail["spec"]["payload"]) == ("failed", "mine")
@@ -243,6 +248,16 @@ async def test_a_damaged_group_is_not_rewritten_and_goes_with_its_last_member(pl
     assert await place.select("SELECT payloads FROM cronoq_tasks") == []
 
 
+async def test_the_keys_of_a_damaged_group_hold_until_their_tasks_go(place):
+    """A miss would admit a duplicate."""
+    store, term = await written(place, *mixed(1, 4), *map(changed, range(1, 5)))
+    await place.spoil("cronoq_tasks", "specs", "id", 4)
+    (found,) = (await store.find_finished(FinishedQuery(keys=(marker("key", 2),)))).tasks
+    assert (found.task_id, found.spec.key, found.damage) == (2, marker("key", 2), Damage.SPEC)
+    await store.commit(term, batch(2, *map(TaskDeleted, range(1, 5))))
+    assert marked(await dump(place)) == set()
+
+
 async def test_a_damaged_group_outlives_its_segment(postgres):
     """Its live member takes the damaged bytes along."""
     store, term = await written(postgres, *members(1, 20), *map(changed, range(2, 21)))
@@ -256,13 +271,13 @@ async def test_a_damaged_group_outlives_its_segment(postgres):
     assert GARBAGE in await dump(postgres)
 
 
-async def test_a_damaged_bitmap_loses_no_live_task(postgres):
+async def test_a_damaged_bitmap_loses_no_live_task(place):
     """Nor does it revive one that has ended or was deleted."""
     rows = [*members(1, 8), inserted(9, key="k"), changed(2), changed(3)]
-    store, term = await written(postgres, *rows)
+    store, term = await written(place, *rows)
     await store.commit(term, batch(2, TaskDeleted(3)))
     await store.release_leadership(term)
-    await postgres.execute("UPDATE cronoq_blocks SET alive = ''")
+    await run_sql(place, "UPDATE cronoq_blocks SET alive = ''")
     found = await recovered(store, await lead(store))
     assert (ids(found.live), ids(found.finished)) == ([1, *range(4, 10)], [2])
 
@@ -287,3 +302,13 @@ async def test_text_in_another_column_of_sqlite_is_damage(sqlite, column):
     assert [found.damage for found in await store.load_tasks([1, 2])] == [Damage.SPEC] * 2
     await store.commit(term, batch(2, TasksPruned(EPOCH_START, 10)))
     assert ids(await store.load_tasks([1, 2])) == [1]
+
+
+async def test_a_damaged_row_of_starts_runs_no_task_again(place):
+    """Tasks of its block fail unless they have changed since."""
+    running = [changed(n, Status.RUNNING) for n in range(1, 6)]
+    store, leadership = await written(place, *map(inserted, (1, 2, 3, 4, 5, 200)), *running)
+    await store.commit(leadership, batch(2, changed(1, Status.RETRYING)))
+    await place.spoil("cronoq_starts", "changes", "position", 1)
+    found = await recovered(store, leadership)
+    assert (ids(found.live), ids(found.finished)) == ([1, 200], [5, 4, 3, 2])

@@ -164,7 +164,9 @@ async def test_tables_of_the_first_version_are_taken_over(place: PostgresPlace) 
     await store.release_leadership(leadership)
     await store.close()
     await place.execute("ALTER TABLE cronoq_segments DROP COLUMN keys")
-    await place.execute("ALTER TABLE cronoq_tasks DROP first_id, DROP priorities, DROP payloads")
+    for column in ("first_id", "priorities", "payloads", "specs", "offsets", "names"):
+        await place.execute(f"ALTER TABLE cronoq_tasks DROP {column} CASCADE")
+    await place.execute("DROP TABLE cronoq_keys")
     await place.execute("DROP TABLE cronoq_starts, cronoq_journals, cronoq_servers, cronoq_holds")
     await place.execute("DROP INDEX cronoq_failures_by_id_1, cronoq_failures_by_position_1")
     await place.execute("DELETE FROM cronoq_schema_version WHERE version > 1")
@@ -182,16 +184,6 @@ async def test_tables_of_the_first_version_are_taken_over(place: PostgresPlace) 
         await store.commit(leadership, batch(position, TasksPruned(EPOCH_START + 1, 100)))
     assert 1 not in await segments(place)
     assert [task.change for task in (await recovered(store, leadership)).live] == running
-
-
-async def test_a_damaged_row_of_starts_runs_no_task_again(place: PostgresPlace) -> None:
-    """Tasks of its block fail unless they have changed since."""
-    running = [changed(n, Status.RUNNING) for n in range(1, 6)]
-    store, leadership = await written(place, *map(inserted, (1, 2, 3, 4, 5, 200)), *running)
-    await store.commit(leadership, batch(2, changed(1, Status.RETRYING)))
-    await place.spoil("cronoq_starts", "changes", "position", 1)
-    found = await recovered(store, leadership)
-    assert (ids(found.live), ids(found.finished)) == ([1, 200], [5, 4, 3, 2])
 
 
 async def test_what_happens_in_one_batch_is_written_once(place: PostgresPlace) -> None:

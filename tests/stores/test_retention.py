@@ -20,7 +20,7 @@ from cronoq_server.testing.builders import EPOCH_START, batch, changed, inserted
 from cronoq_server.testing.store_suite import all_pages, ids, lead, recovered
 from tests.api.conftest import serving
 from tests.api.web import browsing
-from tests.stores.raw import dump, marked, marker
+from tests.stores.raw import as_in_view, dump, in_view, marked, marker
 from tests.stores.test_postgres_tables import segments
 from tests.stores.test_sqlite import SqlitePlace
 
@@ -69,13 +69,14 @@ class Log:
         return marked(await dump(self.place))
 
     def submitted(self, numbers, *, keyed=False):
-        """New tasks; without keys they form groups."""
+        """New tasks; with keys they form mixed groups."""
         return [
             inserted(
                 n,
                 at=self.now,
                 payload=marker("payload", n).encode(),
                 key=marker("key", n) if keyed else "",
+                tags=(("tag", marker("tag", n)),) if keyed else (),
             )
             for n in numbers
         ]
@@ -122,7 +123,7 @@ async def pg(postgres):
 
 @pytest.mark.parametrize("keyed", [False, True])
 async def test_a_few_expired_tasks_leave_beside_a_live_one(log, keyed):
-    """They fill no segment, and without keys they share a row with it."""
+    """They fill no segment, and they share a row with it."""
     await log.write(*log.submitted(range(1, 9), keyed=keyed))
     await log.write(*log.retried(range(1, 9)))
     await log.write(*log.ended(range(2, 9)))
@@ -186,6 +187,8 @@ async def test_random_lifetimes_expire_in_time(log, per_hour, monkeypatch):
         assert {t.task_id: t.spec.payload for t in found} == {
             n: marker("payload", n).encode() for n in (*live, *retained)
         }
+        if not isinstance(log.place, MemoryDisk):
+            assert await in_view(log.place) == as_in_view(found)
         assert sorted(await log.store.load_outputs(range(1, top + 1))) == retained
         for wanted in (TaskFilter(), TaskFilter(pools=("default",))):
             assert await all_pages(log.store, FinishedQuery(filter=wanted, limit=70)) == retained
@@ -217,10 +220,27 @@ async def test_payloads_that_an_older_server_left_in_groups_are_erased(sqlite):
     """It deleted their ends, so that no later pruning comes across them."""
     log = await Log(sqlite, await sqlite.open()).take_over()
     await log.write(*log.submitted(range(1, 1000)))
-    sqlite.execute("DELETE FROM cronoq_live WHERE id % 100 <> 0")
+    sqlite.execute("DELETE FROM cronoq_blocks")
+    for n in range(100, 1000, 100):
+        sqlite.execute("INSERT INTO cronoq_live (id) VALUES (?)", n)
     await log.take_over()
     await log.prune(21, limit=2)
     assert await log.stored() == set(range(100, 1000, 100))
+
+
+async def test_a_running_task_keeps_only_its_own_start(sqlite):
+    """The row shrinks when its neighbours are pruned, and goes when it ends."""
+    log = await Log(sqlite, await sqlite.open()).take_over()
+    starts = [changed(n, Status.RUNNING, lease=n) for n in range(1, 101)]
+    await log.write(*log.submitted(range(1, 101)), *starts)
+    size = "SELECT sum(length(changes)) FROM cronoq_starts"
+    ((before,),) = await sqlite.select(size)
+    await log.write(*log.ended(range(2, 101)))
+    await log.prune(21)
+    assert (await sqlite.select(size))[0][0] < before / 50
+    assert [task.change for task in (await recovered(log.store, log.term)).live] == starts[:1]
+    await log.write(*log.ended([1]))
+    assert await sqlite.select(size) == [(None,)]
 
 
 # --- PostgreSQL's segments -----------------------------------------------------------------------

@@ -11,7 +11,8 @@ import stat
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -19,12 +20,11 @@ import pytest
 from cronoq_server.engine.model import MILLISECOND, SECOND
 from cronoq_server.engine.mutations import TasksPruned
 from cronoq_server.stores.base import Fenced, Unavailable, Unusable
-from cronoq_server.stores.sqlite import SqliteStore
+from cronoq_server.stores.sqlite import SqliteStore, reads
 from cronoq_server.stores.sqlite import file as sqlite_file
 from cronoq_server.stores.sqlite.file import SqliteSettings, connect, file_system_of
-from cronoq_server.stores.sqlite.reads import LIVE
 from cronoq_server.stores.sqlite.thread import DbThread, transaction
-from cronoq_server.testing.builders import EPOCH_START, batch, changed, inserted, output
+from cronoq_server.testing.builders import EPOCH_START, batch, inserted, output
 from cronoq_server.testing.store_suite import acquire, finished, ids, lead, recovered
 
 
@@ -363,15 +363,16 @@ async def test_fresh_outputs_cost_no_look_up_and_are_forgotten_with_their_tasks(
 
 
 async def test_recovery_reads_what_lives_and_not_what_ended(tmp_path: Path) -> None:
-    """The plan of the statement begins with the narrow table of the living."""
-    path = tmp_path / "cronoq.db"
-    async with store_at(path) as store:
-        leadership = await lead(store)
-        await store.commit(leadership, batch(1, inserted(1), inserted(2), changed(2)))
-    assert by_hand(path, "SELECT id FROM cronoq_live") == [(1,)]
-    plan = by_hand(path, f"EXPLAIN QUERY PLAN {LIVE} WHERE l.id BETWEEN 1 AND 9 ORDER BY l.id")
-    steps = [str(row[3]).removesuffix(" LEFT-JOIN") for row in plan]
-    assert steps == [
-        "SEARCH l USING INTEGER PRIMARY KEY (rowid>? AND rowid<?)",
-        "SEARCH t USING INTEGER PRIMARY KEY (rowid=?)",
-    ]
+    """SQLite runs about as many instructions beside many ended tasks as beside none."""
+    instructions = []
+    for ended in (0, 2000):
+        path = tmp_path / f"{ended}.db"
+        async with store_at(path) as store:
+            rows = [m for n in range(2, 2 + ended) for m in finished(n, at=n)]
+            await store.commit(await lead(store), batch(1, inserted(1), *rows, inserted(9000)))
+        with closing(sqlite3.connect(path)) as db:
+            steps: list[None] = []
+            db.set_progress_handler(partial(steps.append, None), 1)
+            assert ids(reads.live(db, [1, 9000])[0]) == [1, 9000]
+        instructions.append(len(steps))
+    assert instructions[1] < 2 * instructions[0]

@@ -18,7 +18,7 @@ therefore cached, and such tasks share their strings.
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from operator import index
 from typing import Annotated, TypeAlias
 
@@ -275,6 +275,15 @@ def read_spec(blob: bytes, payload: bytes | None, key: str | None = None) -> Tas
     return spec
 
 
+def read_record(record: bytes) -> tuple[str, bytes]:
+    """The key and the spec blob of a member of a mixed group; no blob if it is damaged."""
+    key, _, blob = record.partition(b"\0")
+    try:
+        return key.decode(), blob
+    except UnicodeDecodeError:
+        return "", b""
+
+
 def read_change(number: int, blob: bytes) -> StatusChanged | None:
     """A change of the task with this (unsigned) id; None when it cannot be read."""
     try:
@@ -332,7 +341,8 @@ class EndedColumns(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """What a lookup reads of a task that has ended; numbers as SQL holds them.
 
     `key`, `pool`, `kind` and `tenant` stand in for the spec where that cannot be read. Only a
-    member of a group has a `priority`; its payload is read separately.
+    member of a group has a `priority`; its payload is read separately. That of a mixed group has
+    its record in `spec`.
     """
 
     id: int
@@ -348,34 +358,51 @@ class EndedColumns(msgspec.Struct, frozen=True, gc=False, array_like=True):
     status: int
     change: bytes
     priority: str | None = None
+    is_record: bool = False
 
 
-WHOLE = (
-    "e.id, coalesce(t.created_at, e.at) AS created_at, t.key, coalesce(t.pool, '') AS pool, "
-    "coalesce(t.kind, '') AS kind, t.tenant, coalesce(t.spec, '') AS spec, t.payload, "
-    "e.position, e.at, e.status, e.change, "
-    "CASE WHEN t.first_id IS NULL AND t.priorities IS NULL THEN NULL "
-    "WHEN t.priorities IS NULL OR t.first_id IS NULL OR t.first_id < (e.id & -128) THEN '' "
-    "ELSE substr(t.priorities, CAST(e.id - t.first_id + 1 AS INTEGER), 1) END AS priority"
-)
-"""`EndedColumns` in SQL, from an end `e` and the row `t` of its spec, which may be missing.
+def record_sql(byte_at: Callable[[str, str], str]) -> str:
+    """SQL for the record of the end `e` in the row `t`; NULL unless that is a mixed group.
 
-A member of a damaged group has an empty priority, so that it never passes for a single task
-without a payload.
-"""
+    Args:
+        byte_at: The dialect's SQL for the byte of a blob at an index from 0, as a number.
+    """
+    index = "CAST(e.id - t.first_id AS INTEGER) * 2"
+    high, low, next_high, next_low = (byte_at("t.offsets", f"{index} + {n}") for n in range(4))
+    start, end = f"({high} * 256 + {low})", f"({next_high} * 256 + {next_low})"
+    return (
+        "CASE WHEN t.offsets IS NULL THEN NULL WHEN t.first_id < (e.id & -128) THEN '' "
+        f"WHEN {index} + 4 <= length(t.offsets) "
+        f"THEN substr(t.specs, {start} + 1, abs({end} - {start})) ELSE '' END"
+    )
 
-SLIM = WHOLE.replace("t.payload", "NULL")
+
+def ended_sql(record: str, *, payload: str = "NULL", key: str = "t.key") -> str:
+    """`EndedColumns` in SQL, from an end `e` and the row `t` of its spec, which may be missing.
+
+    A member of a damaged group has an empty priority, so that it never passes for a single task
+    without a payload.
+    """
+    return (
+        f"e.id, coalesce(t.created_at, e.at) AS created_at, {key}, coalesce(t.pool, '') AS pool, "
+        f"coalesce(t.kind, '') AS kind, t.tenant, coalesce({record}, t.spec, '') AS spec, "
+        f"{payload} AS payload, e.position, e.at, e.status, e.change, "
+        "CASE WHEN t.first_id IS NULL AND t.priorities IS NULL THEN NULL "
+        "WHEN t.priorities IS NULL OR t.first_id IS NULL OR t.first_id < (e.id & -128) THEN '' "
+        "ELSE substr(t.priorities, CAST(e.id - t.first_id + 1 AS INTEGER), 1) END AS priority, "
+        "t.offsets IS NOT NULL AS is_record"
+    )
 
 
 def read_ended(columns: EndedColumns) -> StoredTask:
     """A task that has ended; what cannot be read of it is filled in from its columns."""
     task_id = unsigned(columns.id)
-    spec = read_spec(columns.spec, columns.payload, columns.key)
+    key, blob = read_record(columns.spec) if columns.is_record else ("", columns.spec)
+    key = columns.key or key
+    spec = read_spec(blob, columns.payload, key)
     is_intact = spec is not None
     if spec is None:
-        spec = TaskSpec(
-            columns.pool, columns.kind, key=columns.key or "", tenant=columns.tenant or ""
-        )
+        spec = TaskSpec(columns.pool, columns.kind, key=key, tenant=columns.tenant or "")
     if columns.priority is not None:
         is_intact = is_intact and columns.priority in PRIORITY_OF_DIGIT
         spec = replace(spec, priority=PRIORITY_OF_DIGIT.get(columns.priority, spec.priority))

@@ -2,29 +2,37 @@
 
 Rules a change must keep:
 
-1. Members have consecutive ids within one block and no key, and differ only in payload and
-   priority. What a filter asks of a spec therefore holds for all of them or for none.
+1. Members have consecutive ids within one block, and one instant of arrival.
 2. The row has the id of the last member. The row of any task is the first one at or after its id,
    provided that its `first_id`, or else its `id`, is not above the task's.
-3. The row says nothing about a member's state. The payload of a member that was pruned or deleted
-   is replaced by nil.
-4. A damaged row is never rewritten. It goes with its last member.
+3. If the members differ only in payload and priority, they share `spec`. Otherwise the group is
+   mixed: `specs` has a record for each member, which is its key, a NUL and its spec. `offsets` has
+   the bounds of the records as 16-bit numbers, so that SQL can cut one out.
+4. `names` repeats the keys, and the pools, kinds and tenants that differ, as JSON for the SQL view.
+5. The row says nothing about a member's state. A member that was pruned or deleted is erased: its
+   payload becomes nil, its record empty, and its names null.
+6. A damaged row is never rewritten. It goes with its last member.
 """
 
 from __future__ import annotations
 
+import struct
+from bisect import bisect_right
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import accumulate, pairwise, repeat
+from operator import add, attrgetter
 from typing import Any, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
-from cronoq_server.engine.model import FIRST_TERMINAL, Instant
+from cronoq_server.engine.model import FIRST_TERMINAL, Instant, Priority, TaskSpec
 from cronoq_server.engine.mutations import Damage, StoredTask, TaskInserted
 from cronoq_server.stores.base import Rejected
 from cronoq_server.stores.codec import (
     PRIORITY_OF_DIGIT,
     read_change,
+    read_record,
     read_spec,
     signed,
     task_row,
@@ -36,52 +44,108 @@ BLOCK_MASK = 127
 
 MEMBERS_MIN = 4
 BYTES_MAX = 32 * 1024
-"""Payload bytes in a group: the most that reading or deleting one member has to touch."""
+"""Bytes of payloads and records in a group: about what reading or deleting one member touches."""
 
 _PART = 500
+_NORMAL = int(Priority.NORMAL)
 
 SPEC_COLUMNS = ("id", "created_at", "key", "pool", "kind", "tenant", "schedule", "spec")
-GROUP_COLUMNS = (*SPEC_COLUMNS, "first_id", "priorities", "payloads")
+ERASED_COLUMNS = ("payloads", "specs", "offsets", "names")
+GROUP_COLUMNS = (*SPEC_COLUMNS, "first_id", "priorities", *ERASED_COLUMNS)
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_payloads = msgspec.msgpack.Decoder(list[bytes | None]).decode
+_decode_names = msgspec.json.Decoder(dict[str, list[str | None]]).decode
 
 
-def split(inserted: Sequence[TaskInserted]) -> tuple[list[TaskInserted], list[tuple[Any, ...]]]:
-    """The tasks that need a row each, and rows of `GROUP_COLUMNS` for the others."""
-    singles: list[TaskInserted] = []
-    groups: list[tuple[Any, ...]] = []
+class NewRows:
+    """New tasks, divided into rows.
+
+    Attributes:
+        singles: The tasks that need a row each.
+        groups: Rows of `GROUP_COLUMNS` for the others.
+        keys: For each group with keys, its first (signed) id and the key of each member.
+    """
+
+    def __init__(self, inserted: Sequence[TaskInserted]) -> None:
+        self.singles: list[TaskInserted] = []
+        self.groups: list[tuple[Any, ...]] = []
+        self.keys: list[tuple[int, list[str]]] = []
+        for run in _runs(inserted):
+            if len(run) < MEMBERS_MIN:
+                self.singles += run
+            else:
+                self._add_run(run)
+
+    def _add_run(self, run: Sequence[TaskInserted]) -> None:
+        """Cuts a run into groups of at most `BYTES_MAX`."""
+        specs = [row.spec for row in run]
+        payloads, keys = [spec.payload for spec in specs], [spec.key for spec in specs]
+        bare = [replace(spec, payload=b"", key="", priority=_NORMAL) for spec in specs]
+        sizes: Iterable[int] = map(len, payloads)
+        records: list[bytes] = []
+        if any(keys) or bare.count(bare[0]) < len(bare):
+            parts = zip(map(str.encode, keys), map(_encode, bare), strict=True)
+            records = list(map(b"\0".join, parts))
+            sizes = map(add, sizes, map(len, records))
+        totals, start = list(accumulate(sizes, initial=0)), 0
+        while start < len(run):
+            end = bisect_right(totals, totals[start] + BYTES_MAX, start) - 1
+            if end - start < MEMBERS_MIN:
+                self.singles.append(run[start])
+                start += 1
+                continue
+            part, start = slice(start, end), end
+            first = signed(run[part.start].task_id)
+            digits = bytes([spec.priority for spec in specs[part]]).hex()[1::2]
+            members = (first, digits, _encode(payloads[part]))
+            if not records:
+                self.groups.append((*task_row(run[end - 1])[:-1], *members, None, None, None))
+                continue
+            shared, names = _names(specs[part])
+            if any(own := keys[part]):
+                names["key"] = own
+                self.keys.append((first, own))
+            head = (first + len(digits) - 1, run[0].created_at, None, *shared, None, b"")
+            self.groups.append((*head, *members, *_packed(records[part]), _as_json(names)))
+
+
+def _runs(inserted: Sequence[TaskInserted]) -> Iterator[Sequence[TaskInserted]]:
+    """Consecutive ids within one block that arrived together."""
     start = 0
     while start < len(inserted):
-        end = start + 1 if inserted[start].spec.key else _end_of_group(inserted, start)
-        members = inserted[start:end]
+        first = inserted[start]
+        at, offset = first.created_at, first.task_id - start
+        end = min(len(inserted), (first.task_id | BLOCK_MASK) + 1 - offset)
+        for index in range(start + 1, end):
+            row = inserted[index]
+            if row.task_id != offset + index or row.created_at != at:
+                end = index
+                break
+        yield inserted[start:end]
         start = end
-        if len(members) < MEMBERS_MIN:
-            singles += members
-            continue
-        digits = bytes([row.spec.priority for row in members]).hex()[1::2]
-        payloads = _encode([row.spec.payload for row in members])
-        groups.append((*task_row(members[-1])[:-1], signed(members[0].task_id), digits, payloads))
-    return singles, groups
 
 
-def _end_of_group(inserted: Sequence[TaskInserted], start: int) -> int:
-    first = inserted[start]
-    model, created_at, offset = first.spec, first.created_at, first.task_id - start
-    payload, priority = model.payload, model.priority
-    size = len(payload)
-    end = min(len(inserted), (first.task_id | BLOCK_MASK) + 1 - offset)
-    for index in range(start + 1, end):
-        row = inserted[index]
-        size += len(row.spec.payload)
-        if (
-            size > BYTES_MAX
-            or row.task_id != offset + index
-            or row.created_at != created_at
-            or replace(row.spec, payload=payload, priority=priority) != model
-        ):
-            return index
-    return end
+def _names(specs: list[TaskSpec]) -> tuple[tuple[str, str, str | None], dict[str, list[str]]]:
+    """The columns `pool`, `kind` and `tenant`, empty where members differ; and those values."""
+    shared: list[str] = []
+    differing: dict[str, list[str]] = {}
+    for field in ("pool", "kind", "tenant"):
+        values = list(map(attrgetter(field), specs))
+        if values.count(values[0]) < len(values):
+            differing[field] = values
+        shared.append("" if field in differing else values[0])
+    return (shared[0], shared[1], shared[2] or None), differing
+
+
+def _packed(records: list[bytes]) -> tuple[bytes, bytes]:
+    """The columns `specs` and `offsets`."""
+    bounds = accumulate(map(len, records), initial=0)
+    return b"".join(records), struct.pack(f">{len(records) + 1}H", *bounds)
+
+
+def _as_json(names: Mapping[str, Sequence[str | None]]) -> str:
+    return msgspec.json.encode(names).decode()
 
 
 def new_ids(inserted: Sequence[TaskInserted]) -> set[int]:
@@ -100,9 +164,13 @@ def duplicate(task_id: int) -> Rejected:
 def spans(numbers: Iterable[int]) -> list[tuple[int, int]]:
     """The lowest and the highest of these signed ids in each block."""
     ordered = sorted(numbers)
-    lowest = {number | BLOCK_MASK: number for number in reversed(ordered)}
-    highest = {number | BLOCK_MASK: number for number in ordered}
-    return [(lowest[block], number) for block, number in highest.items()]
+    found: list[tuple[int, int]] = []
+    start = 0
+    while start < len(ordered):
+        end = bisect_right(ordered, ordered[start] | BLOCK_MASK, start)
+        found.append((ordered[start], ordered[end - 1]))
+        start = end
+    return found
 
 
 def in_parts(numbers: Iterable[int]) -> Iterator[list[int]]:
@@ -112,8 +180,24 @@ def in_parts(numbers: Iterable[int]) -> Iterator[list[int]]:
         yield ordered[start : start + _PART]
 
 
+Member = tuple[int, str, bytes | None, bytes | None]
+"""Signed id, priority digit, payload (None if erased), and the record in a mixed group."""
+
+
+class Erasure(NamedTuple):
+    """What erasing some members does to a group.
+
+    Attributes:
+        columns: The new values of `ERASED_COLUMNS`; None if no member is left.
+        keys: The keys of the erased members, by id.
+    """
+
+    columns: tuple[bytes, bytes | None, bytes | None, str | None] | None
+    keys: dict[int, str]
+
+
 class Group(NamedTuple):
-    """A group's row as it is read; ids are signed."""
+    """A group's row as it is read; ids are signed. Only erasing needs `names`."""
 
     id: int
     first_id: int
@@ -121,47 +205,88 @@ class Group(NamedTuple):
     spec: bytes
     priorities: str
     payloads: bytes
+    specs: bytes | None = None
+    offsets: bytes | None = None
+    names: str | None = None
 
-    def members(self, wanted: Collection[int]) -> list[tuple[int, str, bytes | None]]:
-        """Id, priority digit and payload of the wanted members; nothing if the row is damaged."""
-        payloads, first = self._unpacked(), self.first_id
-        numbers = self.among(wanted) if payloads else ()
-        return [(n, self.priorities[n - first], payloads[n - first]) for n in numbers]
+    def members(self, wanted: Collection[int]) -> list[Member]:
+        """The wanted members; nothing if the row is damaged."""
+        (payloads, records), first, digits = self._unpacked(), self.first_id, self.priorities
+        if not payloads:
+            return []
+        every = zip(
+            range(first, self.id + 1), digits, payloads, records or repeat(None), strict=False
+        )
+        return [member for member in every if member[0] in wanted]
 
-    def payloads_without(self, deleted: Collection[int]) -> bytes | None:
-        """The `payloads` column once these members are deleted; None if the row is damaged."""
-        payloads = enumerate(self._unpacked(), self.first_id)
-        left = [None if number in deleted else payload for number, payload in payloads]
-        return pack(left) if left else None
+    def specs_of(self, wanted: Collection[int]) -> dict[int, TaskSpec]:
+        """The whole specs of the wanted members, except for erased and unreadable ones."""
+        found: dict[int, TaskSpec] = {}
+        key, model = "", read_spec(self.spec, None)
+        for number, digit, payload, record in self.members(wanted):
+            if record is not None:
+                key, blob = read_record(record)
+                model = read_spec(blob, None)
+            priority = PRIORITY_OF_DIGIT.get(digit)
+            if model is not None and payload is not None and priority is not None:
+                found[number] = replace(model, payload=payload, priority=priority, key=key)
+        return found
 
-    def payloads_of(self, remaining: Collection[int]) -> bytes | None:
-        """The `payloads` column once only these members remain; None if the row is damaged."""
-        payloads = self._unpacked()
+    def without(self, erased: Collection[int]) -> Erasure | None:
+        """Erases those of these ids that are members; None if the row is damaged."""
+        payloads, records = self._unpacked()
         if not payloads:
             return None
-        return pack([p if n in remaining else None for n, p in enumerate(payloads, self.first_id)])
+        indexes = [number - self.first_id for number in self.among(erased)]
+        named = indexes if records else ()
+        keys = {self.first_id + i: key for i in named if (key := read_record(records[i])[0])}
+        for index in indexes:
+            payloads[index] = None
+        if payloads.count(None) == len(payloads):
+            return Erasure(None, keys)
+        if not records:
+            return Erasure((_encode(payloads), None, None, None), keys)
+        try:
+            names = _decode_names(self.names or "")
+        except (msgspec.DecodeError, TypeError):  # only the view reads them
+            names = {}
+        names = {field: values for field, values in names.items() if len(values) == len(records)}
+        for index in indexes:
+            records[index] = b""
+            for values in names.values():
+                values[index] = None
+        return Erasure((_encode(payloads), *_packed(records), _as_json(names)), keys)
 
-    def _unpacked(self) -> list[bytes | None]:
+    def _unpacked(self) -> tuple[list[bytes | None], list[bytes]]:
+        """Payloads and any records of all members; no payloads if the row is damaged."""
         try:
             payloads = _decode_payloads(self.payloads)
-            is_whole = (
-                len(range(self.first_id, self.id + 1)) == len(self.priorities) == len(payloads)
-            )
-        except (msgspec.DecodeError, TypeError, OverflowError):
-            return []
-        return payloads if is_whole else []
+            count = len(range(self.first_id, self.id + 1))
+            if not count == len(self.priorities) == len(payloads):
+                return [], []
+            if self.spec and not self.offsets:
+                return payloads, []
+            specs = self.specs or b""
+            bounds = struct.unpack(f">{count + 1}H", self.offsets or b"")
+        except (msgspec.DecodeError, struct.error, TypeError, OverflowError):
+            return [], []
+        if bounds[-1] != len(specs):
+            return [], []
+        return payloads, [specs[start:end] for start, end in pairwise(bounds)]
 
     def among(self, wanted: Collection[int]) -> list[int]:
         """Those of these ids that are members."""
-        numbers = range(max(self.first_id, self.id & ~BLOCK_MASK), self.id + 1)
+        numbers = self.ids()
         if len(wanted) < len(numbers):
             return sorted([number for number in wanted if number in numbers])
         return [number for number in numbers if number in wanted]
 
+    def ids(self) -> range:
+        """The ids of all members, erased or not."""
+        return range(max(self.first_id, self.id & ~BLOCK_MASK), self.id + 1)
 
-def pack(payloads: list[bytes | None]) -> bytes:
-    """The `payloads` column."""
-    return _encode(payloads)
+
+READ_COLUMNS = Group._fields[:-1]
 
 
 def read_live_members(
@@ -170,19 +295,16 @@ def read_live_members(
     """The members that `changes` names, by signed id; unreadable ones are left out."""
     found: dict[int, StoredTask] = {}
     for group in groups:
-        model, created_at = read_spec(group.spec, None), group.created_at
-        if model is None or type(created_at) is not int:
+        created_at = group.created_at
+        if type(created_at) is not int:
             continue
         wrap = unsigned(group.id) - group.id
-        for number, digit, payload in group.members(changes):
-            if payload is None or digit not in PRIORITY_OF_DIGIT:
-                continue
+        for number, spec in group.specs_of(changes).items():
             blob, change = changes[number], None
             if blob is not None:
                 change = read_change(number + wrap, blob)
                 if change is None or change.status >= FIRST_TERMINAL:
                     continue
-            spec = replace(model, payload=payload, priority=PRIORITY_OF_DIGIT[digit])
             found[number] = StoredTask(number + wrap, created_at, spec, change)
     return found
 
@@ -193,7 +315,7 @@ def with_payloads(
     """Adds the payloads of the tasks that are `members` (signed), or marks them as damaged."""
     found = {signed(task.task_id): task for task in tasks}
     wanted = set(members)
-    payloads = {n: payload for group in groups for n, _, payload in group.members(wanted)}
+    payloads = {n: payload for group in groups for n, _, payload, _ in group.members(wanted)}
     for number in wanted:
         task, payload = found[number], payloads.get(number)
         if payload is None:

@@ -5,7 +5,7 @@ own, so that other lookups get their turn. A window is read in one of two ways:
 
 - along the ends, or the index of failures, looking up each one's spec;
 - where nearly all ids have ended, along the specs, looking up the ends of those that match. That is
-  a sequential read which decides on a whole group at once, so the window is larger.
+  a sequential read which can rule out a whole group at once, so the window is larger.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from typing import Any, Self, TypeAlias
 import msgspec
 from msgspec.structs import replace
 
-from cronoq_server.engine.filters import fold_case, literal_part, passes
+from cronoq_server.engine.filters import SCHEDULE_TAG, fold_case, literal_part, passes
 from cronoq_server.engine.model import Status, TaskFilter
 from cronoq_server.engine.mutations import StoredTask
 from cronoq_server.stores.base import LOOKED_AT_MAX, FinishedPage, FinishedQuery
-from cronoq_server.stores.codec import SLIM, UNREADABLE, id_spans, signed, unsigned
+from cronoq_server.stores.codec import UNREADABLE, ended_sql, id_spans, signed, unsigned
 from cronoq_server.stores.groups import BLOCK_MASK
 from cronoq_server.stores.recovery import OUT_OF_ORDER
 
@@ -33,13 +33,14 @@ SAMPLE = 2000
 """Ends in a window that looks up each one's spec; they also show how densely ids have ended."""
 
 SPEC_WINDOW = 10_000
-"""Ids in a window that is read along the specs; tasks with keys have a row each."""
+"""Ids in a window that is read along the specs; tasks submitted alone have a row each."""
 
 PAGE_S = 0.02
 """How long further windows are read for a page that is not full."""
 
-_TAGS_MAX = 16
-"""Tags that SQL compares; `fill` checks the rest. SQLite limits an expression's depth to 1000."""
+_VALUES_MAX = 16
+"""Tags or names that SQL looks for in a blob, as SQLite limits an expression's depth to 1000.
+`fill` checks the rest."""
 
 _IDS_PER_END_MAX = 4
 _LOWEST, _HIGHEST = -(1 << 63), (1 << 63) - 1
@@ -58,6 +59,9 @@ class Statement(ABC):
 
     task_of_end: str
     """Joins `t` to `e`."""
+
+    record: str
+    """The record of `e` if `t` is a mixed group, else NULL."""
 
     def __init__(self) -> None:
         self.sql = ""
@@ -195,13 +199,14 @@ class Window:
             # The plus keeps SQLite from searching by this range instead of the group's.
             f"+e.id BETWEEN {s.bind(low)} AND {s.bind(high)}",
             *s.unpruned(),
+            *_spec_conditions(s, self._wanted, "t.specs", in_messages=False),
             *_conditions(s, self._wanted, in_messages=False),
         ]
         return self._select(s, f"cronoq_tasks t {s.ends_of_task()}", where, self._order("t.id"))
 
     def _select(self, s: Statement, source: str, where: list[str], order: str) -> Statement:
         return s.with_sql(
-            f"SELECT {SLIM} FROM {source} WHERE {' AND '.join(where)} "
+            f"SELECT {ended_sql(s.record)} FROM {source} WHERE {' AND '.join(where)} "
             f"ORDER BY {order} LIMIT {s.bind(self._query.limit + 1)}"
         )
 
@@ -225,37 +230,57 @@ class Window:
 
 def _conditions(s: Statement, wanted: TaskFilter, *, in_messages: bool) -> list[str]:
     """The filter except for its keys, which choose the source."""
-    parts: list[tuple[str, Sequence[Any]]] = [
-        ("t.pool", wanted.pools),
-        ("t.kind", wanted.kinds),
-        ("t.tenant", wanted.tenants),
-        ("t.schedule", [wanted.schedule] if wanted.schedule else []),
-        ("e.status", wanted.statuses),
-    ]
-    found = [s.among(column, values) for column, values in parts if values]
-    found += [s.contains("t.spec", _encode(pair)) for pair in wanted.tags[:_TAGS_MAX]]
-    if wanted.resource:
-        found.append(s.contains("t.spec", wanted.resource.encode()))
-    if wanted.sequence:
-        found.append(s.contains("t.spec", _encode("sequence") + _encode(wanted.sequence)))
+    found = [s.among("e.status", wanted.statuses)] if wanted.statuses else []
     if (literal := literal_part(wanted)) not in UNREADABLE:  # that message is not always stored
         found.append(s.contains("e.change", literal.encode()))
     if wanted.ended_since is not None:
         found.append(f"e.at >= {s.bind(wanted.ended_since)}")
     if wanted.ended_before is not None:
         found.append(f"e.at < {s.bind(wanted.ended_before)}")
+    return found + _spec_conditions(s, wanted, s.record, in_messages=in_messages)
+
+
+def _spec_conditions(
+    s: Statement, wanted: TaskFilter, records: str, *, in_messages: bool
+) -> list[str]:
+    """What a filter asks of a spec; in a mixed group, of `records`: one member's, or all."""
+    found: list[str] = []
+    for field, values in (
+        ("pool", wanted.pools),
+        ("kind", wanted.kinds),
+        ("tenant", wanted.tenants),
+    ):
+        if values:
+            some = values if len(values) <= _VALUES_MAX else ()
+            named = " OR ".join(s.contains(records, _encode(field) + _encode(v)) for v in some)
+            found.append(_by_layout(s.among(f"t.{field}", values), named or "TRUE"))
+    if wanted.schedule:
+        tagged = s.contains(records, _encode((SCHEDULE_TAG, wanted.schedule)))
+        found.append(_by_layout(s.among("t.schedule", [wanted.schedule]), tagged))
+    parts = [_encode(pair) for pair in wanted.tags[:_VALUES_MAX]]
+    if wanted.resource:
+        parts.append(wanted.resource.encode())
+    if wanted.sequence:
+        parts.append(_encode("sequence") + _encode(wanted.sequence))
+    if wanted.starter:
+        parts.append(_encode("starter") + _encode(wanted.starter))
+    found += [s.contains(f"coalesce({records}, t.spec)", part) for part in parts]
     if wanted.text:
         part = fold_case(wanted.text)
         has_tags = s.contains("t.spec", _encode("tags"))
-        places = [
-            s.mentions("t.key", part),
-            s.mentions("t.kind", part),
-            f"{has_tags} AND {s.mentions('t.spec', part, is_blob=True)}",
-        ]
+        in_columns = (
+            f"{s.mentions('t.key', part)} OR {s.mentions('t.kind', part)} "
+            f"OR {has_tags} AND {s.mentions('t.spec', part, is_blob=True)}"
+        )
+        places = [_by_layout(in_columns, s.mentions(records, part, is_blob=True))]
         if in_messages:
             places.append(f"e.{FAILURE} AND {s.mentions('e.change', part, is_blob=True)}")
         found.append(f"({' OR '.join(places)})")
     return found
+
+
+def _by_layout(plain: str, mixed: str) -> str:
+    return f"CASE WHEN t.offsets IS NULL THEN {plain} ELSE {mixed} END"
 
 
 def _cut(tasks: list[StoredTask], query: FinishedQuery) -> FinishedPage:

@@ -8,11 +8,13 @@ those of admission or wider, so anything ever admitted is valid.
 from __future__ import annotations
 
 from math import isfinite
+from operator import attrgetter
 
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from cronoq_server.engine.model import (
     YEAR,
+    Dependency,
     EdgeCondition,
     EntryKind,
     EntryState,
@@ -49,41 +51,39 @@ def is_instant(instant: int | None) -> bool:
 
 
 def is_valid_spec(spec: TaskSpec) -> bool:
-    """Whether a stored spec is valid."""
+    """Whether a stored spec is valid. Recovery asks this of every task with a spec of its own."""
+    for length in filter(None, _durations(spec)):
+        if not 0 <= length <= YEAR:
+            return False
+    if not all(map(is_instant, filter(None, _instants(spec)))):
+        return False
     return (
-        1 <= spec.priority <= len(Priority)
-        and 1 <= spec.on_miss <= len(MissPolicy)
+        spec.priority in _PRIORITIES
+        and spec.on_miss in _MISS_POLICIES
+        and spec.supersede in _SUPERSEDES
         and bool(spec.pool)
         and spec.starter >= 0
-        and 0 <= spec.supersede < len(Supersede)
-        and (
-            spec.inherited is None
-            or (is_instant(spec.inherited.created_at) and is_instant(spec.inherited.ready_at))
-        )
-        and _are_durations(spec)
-        and is_instant(spec.deadline_at)
-        and is_instant(spec.start_at)
-        and is_instant(spec.not_before)
+        and (spec.inherited is None or all(map(is_instant, astuple(spec.inherited))))
         and (spec.retry is None or _is_policy(spec.retry))
-        and all(0 < amount < 1 << 32 for _, amount in spec.resources)
-        and all(
-            edge.condition in _CONDITIONS
-            and (isinstance(edge.target, str) or 0 < edge.target < ID_BOUND)
-            for edge in spec.dependencies
-        )
+        and (not spec.resources or all(0 < amount < 1 << 32 for _, amount in spec.resources))
+        and (not spec.dependencies or all(map(_is_edge, spec.dependencies)))
     )
 
 
+_PRIORITIES = frozenset(Priority)
+_MISS_POLICIES = frozenset(MissPolicy)
+_SUPERSEDES = frozenset(Supersede)
 _CONDITIONS = frozenset(EdgeCondition)
+_instants = attrgetter("deadline_at", "start_at", "not_before")
+_durations = attrgetter(
+    *("deadline_in", "start_in", "tolerance", "duration_hint"),
+    *("timeout", "delay", "expires_in", "max_delay"),
+)
 
 
-def _are_durations(spec: TaskSpec) -> bool:
-    return all(
-        length is None or 0 <= length <= YEAR
-        for length in (
-            *(spec.deadline_in, spec.start_in, spec.tolerance, spec.duration_hint),
-            *(spec.timeout, spec.delay, spec.expires_in, spec.max_delay),
-        )
+def _is_edge(edge: Dependency) -> bool:
+    return edge.condition in _CONDITIONS and (
+        isinstance(edge.target, str) or 0 < edge.target < ID_BOUND
     )
 
 

@@ -1,101 +1,21 @@
 """The leader's in-memory index of its PostgreSQL tables: row locations and live tasks.
 
-Tasks are stored in segments, tables that are filled one after the other and dropped as a whole. The
-set of live tasks is kept as bitmaps over blocks of ids, so that a new leader goes straight to the
-live rows however many others there are. Both are written in the transaction that changes them; this
-copy follows when the transaction is known to have been committed.
+Tasks are stored in segments, tables that are filled one after the other and dropped as a whole.
+Segments and live bitmaps are written in the transaction that changes them; this copy follows when
+the transaction is known to have been committed.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right, insort
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 
 from cronoq_server.engine.model import Duration, Instant
+from cronoq_server.stores.blocks import Blocks
 from cronoq_server.stores.postgres.keys import KeyFilter, that_may_hold
-
-_BITS = 10
-BLOCK = 1 << _BITS
-"""Ids in a block."""
-
-_MASK = BLOCK - 1
 
 STRAGGLERS = 0
 """The segment of stragglers: tasks moved out of old segments so that those can be dropped."""
-
-
-class Blocks:
-    """The set of live (unsigned) ids, as a bitmap per block."""
-
-    def __init__(self, rows: Iterable[tuple[int, bytes]] = ()) -> None:
-        """Takes the blocks as they are stored."""
-        self._alive = {block: int.from_bytes(bits, "little") for block, bits in rows}
-
-    def __len__(self) -> int:
-        """How many ids are live."""
-        return sum(bits.bit_count() for bits in self._alive.values())
-
-    def between(self, low: int, high: int, altered: dict[int, int]) -> Blocks:
-        """The ids from `low` up to below `high` that are live once these changes are applied."""
-        part = Blocks()
-        for block, bits in (self._alive | altered).items():
-            first = block << _BITS
-            if low - BLOCK < first < high:
-                below, above = max(0, low - first), min(BLOCK, high - first)
-                part._alive[block] = bits & ((1 << above) - (1 << below))
-        return part
-
-    def not_alive(self, ids: Sequence[int]) -> list[int]:
-        """Those of these sorted ids that do not live."""
-        alive = self._alive
-        if all(alive.get(block, 0) & bits == bits for block, bits in _bitmaps(ids)):
-            return []
-        return [i for i in ids if not alive.get(i >> _BITS, 0) >> (i & _MASK) & 1]
-
-    def altered(self, born: Iterable[int], died: Iterable[int]) -> dict[int, int]:
-        """The blocks that change when the given ids are added and then the ended ones removed."""
-        alive = self._alive
-        found = {block: alive.get(block, 0) | bits for block, bits in _bitmaps(sorted(born))}
-        for block, bits in _bitmaps(sorted(died)):
-            found[block] = found.get(block, alive.get(block, 0)) & ~bits
-        return {block: bits for block, bits in found.items() if bits != alive.get(block, 0)}
-
-    def apply(self, altered: dict[int, int]) -> None:
-        """Applies the committed changes."""
-        alive = self._alive
-        for block, bits in altered.items():
-            if bits:
-                alive[block] = bits
-            else:
-                alive.pop(block, None)
-
-    def ids(self, low: int = 0, high: int = 1 << 64) -> Iterator[int]:
-        """The living ones from `low` up to below `high`, in order."""
-        for block in sorted(self._alive):
-            first = block << _BITS
-            if first >= high or first + BLOCK <= low:
-                continue
-            digits = enumerate(reversed(f"{self._alive[block]:b}"), first)
-            yield from [i for i, digit in digits if digit == "1" and low <= i < high]
-
-
-def _bitmaps(ids: Sequence[int]) -> Iterator[tuple[int, int]]:
-    """Blocks and bits of these ids, which are sorted and distinct."""
-    start = 0
-    while start < len(ids):
-        first = ids[start]
-        end = bisect_right(ids, first | _MASK, start)
-        if ids[end - 1] - first == end - start - 1:
-            bits = ((1 << end - start) - 1) << (first & _MASK)
-        else:
-            bits = sum([1 << (i & _MASK) for i in ids[start:end]])
-        yield first >> _BITS, bits
-        start = end
-
-
-def block_bytes(bits: int) -> bytes:
-    """A block as it is stored."""
-    return bits.to_bytes(BLOCK // 8, "little")
 
 
 class Segments:
@@ -106,6 +26,7 @@ class Segments:
         filters: Which keys segments may hold, as far as that is known.
         unread: Segments whose filters are stored and were not read yet.
         with_starts: Segments that have a partition of `cronoq_starts`.
+        takes_keys: Whether the newest segment has a partition of `cronoq_keys`.
         paused_until: When to try again to drop a segment, as a value of `TasksPruned.before`.
     """
 
@@ -115,6 +36,8 @@ class Segments:
         stragglers: Iterable[int] = (),
         unread: Iterable[int] = (),
         with_starts: Iterable[int] = (),
+        *,
+        takes_keys: bool = True,
     ) -> None:
         """Takes (first id, segment) pairs, stragglers, and segments whose filters are stored."""
         self._firsts = sorted(rows)
@@ -122,6 +45,7 @@ class Segments:
         self.filters: dict[int, KeyFilter] = {}
         self.unread = dict.fromkeys(unread)
         self.with_starts = set(with_starts)
+        self.takes_keys = takes_keys
         self.paused_until: dict[int, Instant] = {}
 
     def __len__(self) -> int:
@@ -168,6 +92,7 @@ class Segments:
         insort(self._firsts, (first_id, segment))
         self.filters[segment] = keys
         self.with_starts.add(segment)
+        self.takes_keys = True
 
     def drop(self, segment: int) -> None:
         """Removes a dropped segment."""

@@ -26,7 +26,13 @@ async def begin_segment(db: Connection, segment: int, first_id: int) -> None:
             f"CHECK (segment = {segment}), PRIMARY KEY ({primary}))",
             f"ALTER TABLE {parent} ATTACH PARTITION {parent}_{segment} FOR VALUES IN ({segment})",
         ]
+    keys = f"cronoq_keys_{segment}"
     statements += [
+        f"CREATE TABLE {keys} (LIKE cronoq_keys, CHECK (segment = {segment}))",
+        f"ALTER TABLE cronoq_keys ATTACH PARTITION {keys} FOR VALUES IN ({segment})",
+        # No primary key: the longest key fills an index entry. A publication needs an identity.
+        f"CREATE INDEX ON {keys} (key)",
+        f"ALTER TABLE {keys} REPLICA IDENTITY FULL",
         f"CREATE INDEX ON cronoq_tasks_{segment} (key) WHERE key IS NOT NULL",
         f"CREATE INDEX ON cronoq_ends_{segment} (position, id)",
         _failure_indexes(segment),
@@ -37,7 +43,7 @@ async def begin_segment(db: Connection, segment: int, first_id: int) -> None:
 
 async def drop_segment(db: Connection, segment: int) -> bool:
     """Drops a segment; False if it is being read, so that it is retried later."""
-    tables = ", ".join(f"{parent}_{segment}" for parent in _PRIMARY_KEYS)
+    tables = ", ".join(f"{parent}_{segment}" for parent in (*_PRIMARY_KEYS, "cronoq_keys"))
     await db.execute("SAVEPOINT dropping; SET LOCAL lock_timeout = '100ms'")
     try:
         await db.execute(

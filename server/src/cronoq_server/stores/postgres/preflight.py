@@ -19,14 +19,14 @@ _PRIVILEGES = {
     **{
         f"cronoq_{name}": _READ_WRITE
         for name in (
-            *("blocks", "changes", "ends", "holds", "journals", "paused_pools"),
+            *("blocks", "changes", "ends", "holds", "journals", "keys", "paused_pools"),
             *("resized", "schedules", "segments", "starts", "tasks"),
         )
     },
 }
 _TABLES = """
 SELECT c.relname, pg_get_userbyid(c.relowner), pg_has_role(c.relowner, 'USAGE'),
-    c.relname ~ '^cronoq_(tasks|changes|starts|ends)(_[0-9]+)?$',
+    c.relname ~ '^cronoq_(tasks|keys|changes|starts|ends)(_[0-9]+)?$',
     ARRAY(SELECT p FROM unnest($2::text[]) p WHERE NOT has_table_privilege(c.oid, p))
 FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
 WHERE n.oid = to_regnamespace($1) AND c.relkind IN ('r', 'p') AND c.relname LIKE 'cronoq%'

@@ -7,7 +7,6 @@ statement sees one state of the database, so most lookups need no transaction.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -19,33 +18,36 @@ from cronoq_server.engine.mutations import (
 )
 from cronoq_server.stores import leader_row
 from cronoq_server.stores.base import FinishedPage, FinishedQuery, Forgotten
+from cronoq_server.stores.blocks import Blocks, bounds, is_whole, rebuilt
 from cronoq_server.stores.codec import (
-    SLIM,
-    WHOLE,
     EndedColumns,
+    ended_sql,
     read_ended,
     read_live,
+    record_sql,
     signed,
     signed_list,
     unsigned,
 )
-from cronoq_server.stores.groups import BLOCK_MASK, Group, read_live_members, spans, with_payloads
+from cronoq_server.stores.groups import (
+    BLOCK_MASK,
+    READ_COLUMNS,
+    Group,
+    read_live_members,
+    spans,
+    with_payloads,
+)
 from cronoq_server.stores.journals import ROWS_AT_ONCE, read_journal
 from cronoq_server.stores.pages import Statement, Window
-from cronoq_server.stores.postgres.changes import last_changes
 from cronoq_server.stores.postgres.keys import KeyFilter
 from cronoq_server.stores.postgres.ledger import (
-    BLOCK,
     STRAGGLERS,
-    Blocks,
     Ledger,
     Segments,
-    block_bytes,
 )
 from cronoq_server.stores.postgres.session import ID_RANGES, Connection, id_ranges, transaction
-from cronoq_server.stores.recovery import QUARANTINED, read_settings
-
-log = logging.getLogger(__name__)
+from cronoq_server.stores.recovery import read_settings
+from cronoq_server.stores.starts import latest
 
 CHUNK = 1000
 """Tasks per read."""
@@ -66,6 +68,11 @@ Statistics lag behind these fast-growing tables and could cause sequential scans
 reason, joins use `LATERAL … LIMIT 1`, which the planner cannot reorder.
 """
 
+_RECORD = record_sql(lambda blob, index: f"get_byte({blob}, {index})")
+SLIM = ended_sql(_RECORD)
+_WHOLE = ended_sql(_RECORD, payload="t.payload")
+_WITH_KEY = ended_sql(_RECORD, key="w.key")
+
 _SELECT_END = "SELECT segment, id, position, at, status, change, content_type, output"
 _END = f"""CROSS JOIN LATERAL (
     {_SELECT_END} FROM cronoq_ends WHERE segment = w.segment AND id = w.id LIMIT 1
@@ -77,7 +84,8 @@ _END_OR_MOVED = f"""CROSS JOIN LATERAL (
 ) e"""
 """The ledger learns only after the commit that an end has moved to the stragglers."""
 _TASK = """JOIN LATERAL (
-    SELECT id, first_id, created_at, key, pool, kind, tenant, schedule, spec, payload, priorities
+    SELECT id, first_id, created_at, key, pool, kind, tenant, schedule, spec, payload, priorities,
+        specs, offsets
     FROM cronoq_tasks WHERE segment = w.segment AND id >= w.id ORDER BY id LIMIT 1
 ) t ON coalesce(t.first_id, t.id) <= w.id"""
 _TASK_OF_END = _TASK.replace("w.", "e.")
@@ -91,9 +99,10 @@ _BY_ID = f"{_NAMED} LEFT {_TASK_OF_END} WHERE {_EXEMPT}"
 """An end whose spec row is missing is found too: its children must learn how it ended."""
 
 _KEYED = """(
-    SELECT k.segment, k.id FROM unnest({}::integer[], {}::text[]) AS p (segment, key)
+    SELECT k.segment, k.id, p.key FROM unnest({}::integer[], {}::text[]) AS p (segment, key)
     CROSS JOIN LATERAL (
-        SELECT segment, id FROM cronoq_tasks WHERE segment = p.segment AND key = p.key OFFSET 0
+        SELECT segment, id FROM cronoq_tasks WHERE segment = p.segment AND key = p.key UNION ALL
+        SELECT segment, id FROM cronoq_keys WHERE segment = p.segment AND key = p.key OFFSET 0
     ) k
 ) w"""
 _FILTERS_READ = 8
@@ -144,8 +153,8 @@ async def named(db: Connection, segments: Segments, query: FinishedQuery) -> Fin
     if query.keys:
         await read_filters(db, segments)
         rows = await db.fetch(
-            f"SELECT {SLIM} FROM {_KEYED.format('$1', '$2')} {_END} CROSS JOIN cronoq_leader l "
-            f"{_TASK} WHERE {_EXEMPT} ORDER BY e.position, e.id",
+            f"SELECT {_WITH_KEY} FROM {_KEYED.format('$1', '$2')} {_END} "
+            f"CROSS JOIN cronoq_leader l {_TASK} WHERE {_EXEMPT} ORDER BY e.position, e.id",
             *segments.that_may_hold(query.keys),
         )
         newest = {task.spec.key: task for task in _ended(rows)}
@@ -169,7 +178,7 @@ async def read_filters(db: Connection, segments: Segments) -> None:
 async def tasks(db: Connection, segments: Segments, ids: Sequence[int]) -> list[StoredTask]:
     """Tasks with their payloads, whether they are live or have ended."""
     where = places(segments, dict.fromkeys(ids))
-    rows = await db.fetch(f"SELECT {WHOLE}, e.segment FROM {_BY_ID}", *where)
+    rows = await db.fetch(f"SELECT {_WHOLE}, e.segment FROM {_BY_ID}", *where)
     found = _ended([row[:-1] for row in rows])
     members: dict[int, list[int]] = {}
     for row in rows:
@@ -196,18 +205,39 @@ async def stored(db: Connection, segments: Segments, ids: Iterable[int]) -> list
     return [unsigned(number) for (number,) in rows]
 
 
-async def groups(db: Connection, segment: int, numbers: Iterable[int]) -> list[Group]:
+async def groups(
+    db: Connection, segment: int, numbers: Iterable[int], columns: Sequence[str] = READ_COLUMNS
+) -> list[Group]:
     """At least the groups of these (signed) ids."""
-    bounds = spans(numbers)
+    ranges = spans(numbers)
     rows = await db.fetch(
         "SELECT t.* FROM unnest($2::bigint[], $3::bigint[]) s (low, high) CROSS JOIN LATERAL ("
-        f"SELECT {', '.join(Group._fields)} FROM cronoq_tasks WHERE segment = $1 "
+        f"SELECT {', '.join(columns)} FROM cronoq_tasks WHERE segment = $1 "
         f"AND id BETWEEN s.low AND (s.high | {BLOCK_MASK}) AND first_id <= s.high OFFSET 0) t",
         segment,
-        [low for low, _ in bounds],
-        [high for _, high in bounds],
+        [low for low, _ in ranges],
+        [high for _, high in ranges],
     )
     return [Group(*row) for row in rows]
+
+
+async def last_changes(
+    db: Connection, segment: int, numbers: list[int]
+) -> dict[int, tuple[int, bytes]]:
+    """Position and blob of the last change of those of these (signed) ids that have one."""
+    changes = await db.fetch(
+        f"SELECT c.* FROM {ID_RANGES} CROSS JOIN LATERAL ("
+        "SELECT DISTINCT ON (id) id, position, change FROM cronoq_changes WHERE segment = $1 "
+        "AND id BETWEEN w.low AND w.high ORDER BY id DESC, position DESC) c",
+        segment,
+        *id_ranges(numbers),
+    )
+    starts = await db.fetch(
+        "SELECT block, position, changes FROM cronoq_starts WHERE segment = $1 AND block = ANY($2)",
+        segment,
+        [low | BLOCK_MASK for low, _ in spans(numbers)],
+    )
+    return latest(numbers, changes, starts)
 
 
 # --- recovery ------------------------------------------------------------------------------------
@@ -219,12 +249,13 @@ async def ledger(db: Connection) -> Ledger:
         leader = leader_row.required(await db.fetchrow("SELECT * FROM cronoq_leader"))
         segments = await db.fetch(
             "SELECT first_id, segment, keys IS NOT NULL AS has_keys, "
-            "to_regclass('cronoq_starts_' || segment) IS NOT NULL AS has_starts "
+            "to_regclass('cronoq_starts_' || segment) IS NOT NULL AS has_starts, "
+            "to_regclass('cronoq_keys_' || segment) IS NOT NULL AS takes_keys "
             "FROM cronoq_segments ORDER BY segment"
         )
         stragglers = await db.fetch(f"SELECT id FROM cronoq_tasks_{STRAGGLERS}")
         blocks = [
-            (block, bits if len(bits) == BLOCK // 8 else await _rebuilt_block(db, block))
+            (block, bits if is_whole(bits) else await _rebuilt_block(db, block))
             for block, bits in await db.fetch("SELECT block, alive FROM cronoq_blocks")
         ]
         since = await db.fetchval(
@@ -242,6 +273,7 @@ async def ledger(db: Connection) -> Ledger:
             (unsigned(number) for (number,) in stragglers),
             (row["segment"] for row in segments if row["has_keys"]),
             (row["segment"] for row in segments if row["has_starts"]),
+            takes_keys=not segments or segments[-1]["takes_keys"],
         ),
         Blocks(blocks),
         since or 0,
@@ -249,21 +281,11 @@ async def ledger(db: Connection) -> Ledger:
 
 
 async def _rebuilt_block(db: Connection, block: int) -> bytes:
-    """A damaged bitmap of live tasks, derived from the tables: stored tasks without an end."""
-    log.error("the bitmap of live tasks %d is damaged and was rebuilt", block, extra=QUARANTINED)
-    low = signed(block * BLOCK)
-    bounds = (low, low + BLOCK - 1)
-    stored: set[int] = set()
-    select = f"SELECT {', '.join(Group._fields)} FROM cronoq_tasks WHERE id BETWEEN $1 AND $2"
-    for row in await db.fetch(select, *bounds):
-        if row["first_id"] is None:
-            stored.add(row["id"])
-        else:
-            group, ids = Group(*row), range(low, low + BLOCK)
-            erased = {number for number, _, payload in group.members(ids) if payload is None}
-            stored.update(set(group.among(ids)) - erased)
-    ended = await db.fetch("SELECT id FROM cronoq_ends WHERE id BETWEEN $1 AND $2", *bounds)
-    return block_bytes(sum(1 << number - low for number in stored - {n for (n,) in ended}))
+    within = "WHERE id BETWEEN $1 AND $2"
+    columns = ", ".join(READ_COLUMNS)
+    rows = await db.fetch(f"SELECT {columns} FROM cronoq_tasks {within}", *bounds(block))
+    ended = await db.fetch(f"SELECT id FROM cronoq_ends {within}", *bounds(block))
+    return rebuilt(block, [Group(*row) for row in rows], [number for (number,) in ended])
 
 
 async def settings(db: Connection) -> RecoveredChunk:
@@ -333,6 +355,7 @@ async def ends_before(
 
 class _Statement(Statement):
     task_of_end = _TASK_OF_END
+    record = _RECORD
 
     def __init__(self, segments: Segments, mark: tuple[int, int]) -> None:
         super().__init__()

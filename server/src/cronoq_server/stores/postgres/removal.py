@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from cronoq_server.stores.codec import unsigned
-from cronoq_server.stores.groups import GROUP_COLUMNS, SPEC_COLUMNS, Group, in_parts, pack
-from cronoq_server.stores.postgres.changes import last_changes
-from cronoq_server.stores.postgres.ledger import BLOCK, STRAGGLERS, Blocks
-from cronoq_server.stores.postgres.reads import groups
+from typing import Any
+
+from cronoq_server.engine.mutations import TaskInserted
+from cronoq_server.stores.blocks import BLOCK, Blocks
+from cronoq_server.stores.codec import task_row, unsigned
+from cronoq_server.stores.groups import ERASED_COLUMNS, SPEC_COLUMNS, Group, in_parts
+from cronoq_server.stores.postgres.ledger import STRAGGLERS
+from cronoq_server.stores.postgres.reads import groups, last_changes
 from cronoq_server.stores.postgres.session import Connection, id_array
 
 _LISTED = "id = ANY($1::text::bigint[])"
@@ -22,7 +25,7 @@ async def delete_ends(db: Connection, segment: int, numbers: list[int]) -> list[
 
 
 async def delete_rows(db: Connection, segment: int, numbers: list[int]) -> None:
-    """Deletes specs, payloads and changes of tasks whose ends were deleted."""
+    """Deletes specs, keys, payloads and changes of tasks whose ends were deleted."""
     if not numbers:
         return
     listed = id_array(numbers)
@@ -37,23 +40,45 @@ async def delete_rows(db: Connection, segment: int, numbers: list[int]) -> None:
 
 
 async def _erase_members(db: Connection, segment: int, members: set[int]) -> None:
-    """Erases payloads from groups, whose rows go with their last members."""
+    """Erases members from groups, whose rows go with their last members."""
     spent: list[int] = []
-    altered: list[tuple[int, bytes]] = []
-    for group in await groups(db, segment, members):
-        payloads = group.payloads_without(members)
-        if payloads is None:
+    altered: list[tuple[Any, ...]] = []
+    keys: dict[int, str] = {}
+    for group in await groups(db, segment, members, Group._fields):
+        erasure = group.without(members)
+        if erasure is None:
+            await _delete_unknown_keys(db, segment, group.among(members))
             if not await _has_members(db, segment, group):
                 spent.append(group.id)
-        elif payloads == pack([None] * len(group.priorities)):
+            continue
+        keys |= erasure.keys
+        if erasure.columns is None:
             spent.append(group.id)
-        elif payloads != group.payloads:
-            altered.append((group.id, payloads))
+        elif erasure.columns[0] != group.payloads:
+            altered.append((group.id, *erasure.columns))
     table = f"cronoq_tasks_{segment}"
     if spent:
         await db.execute(f"DELETE FROM {table} WHERE {_LISTED}", id_array(spent))
     if altered:
-        await db.executemany(f"UPDATE {table} SET payloads = $2 WHERE id = $1", altered)
+        columns = ", ".join(ERASED_COLUMNS)
+        await db.executemany(
+            f"UPDATE {table} SET ({columns}) = ($2, $3, $4, $5) WHERE id = $1", altered
+        )
+    if keys:
+        await db.execute(
+            f"DELETE FROM cronoq_keys_{segment} WHERE ctid = ANY(ARRAY(SELECT k.ctid "
+            "FROM unnest($1::text::bigint[], $2::text[]) w (id, key) CROSS JOIN LATERAL ("
+            f"SELECT ctid FROM cronoq_keys_{segment} WHERE key = w.key AND id = w.id OFFSET 0) k))",
+            id_array(list(keys)),
+            list(keys.values()),
+        )
+
+
+async def _delete_unknown_keys(db: Connection, segment: int, numbers: list[int]) -> None:
+    """Deletes the keys of members of a damaged group, by reading the whole partition."""
+    await db.execute(
+        "DELETE FROM cronoq_keys WHERE segment = $1 AND id = ANY($2)", segment, numbers
+    )
 
 
 async def _has_members(db: Connection, segment: int, group: Group) -> bool:
@@ -94,16 +119,26 @@ async def move_to_stragglers(db: Connection, segment: int, numbers: list[int]) -
 
 
 async def _copy_members(db: Connection, segment: int, wanted: set[int]) -> None:
-    """Makes each member a group of one; that of a damaged group keeps the damaged payloads."""
-    rows: list[tuple[int, str, bytes, int]] = []
+    """Gives each member a row of its own; one that cannot be read takes its group's bytes along."""
+    whole: list[tuple[Any, ...]] = []
+    damaged: list[tuple[int, int]] = []
     for group in await groups(db, segment, wanted):
-        if members := group.members(wanted):
-            rows += [(n, digit, pack([payload]), group.id) for n, digit, payload in members]
-        else:  # without a priority it stays recognizable as damaged
-            rows += [(n, "", group.payloads, group.id) for n in group.among(wanted)]
+        specs = group.specs_of(wanted)
+        for number in group.among(wanted):
+            if (spec := specs.get(number)) is None:
+                damaged.append((number, group.id))
+            else:
+                whole.append(task_row(TaskInserted(unsigned(number), group.created_at, spec)))
+    into = f"INSERT INTO cronoq_tasks_{STRAGGLERS} (segment, {', '.join(SPEC_COLUMNS)}"
     await db.executemany(
-        f"INSERT INTO cronoq_tasks_{STRAGGLERS} (segment, {', '.join(GROUP_COLUMNS)}) "
-        f"SELECT {STRAGGLERS}, $1::bigint, {', '.join(SPEC_COLUMNS[1:])}, $1, $2, $3 "
-        f"FROM cronoq_tasks_{segment} WHERE id = $4 ON CONFLICT DO NOTHING",
-        rows,
+        f"{into}, payload) VALUES ({STRAGGLERS}, $1, $2, $3, $4, $5, $6, $7, $8, $9) "
+        "ON CONFLICT DO NOTHING",
+        whole,
     )
+    if damaged:  # without a priority it stays recognizable as damaged
+        await db.executemany(
+            f"{into}, first_id, priorities, payloads, specs) SELECT {STRAGGLERS}, $1::bigint, "
+            f"{', '.join(SPEC_COLUMNS[1:])}, $1, '', payloads, specs "
+            f"FROM cronoq_tasks_{segment} WHERE id = $2 ON CONFLICT DO NOTHING",
+            damaged,
+        )

@@ -24,6 +24,7 @@ from cronoq_server.engine.mutations import (
     TaskInserted,
 )
 from cronoq_server.stores.base import Batch, Rejected
+from cronoq_server.stores.blocks import block_bytes
 from cronoq_server.stores.codec import (
     encode_change,
     encode_schedule,
@@ -32,14 +33,14 @@ from cronoq_server.stores.codec import (
     task_row,
     unsigned,
 )
-from cronoq_server.stores.groups import GROUP_COLUMNS, SPEC_COLUMNS, duplicate, new_ids, split
+from cronoq_server.stores.groups import GROUP_COLUMNS, SPEC_COLUMNS, NewRows, duplicate, new_ids
 from cronoq_server.stores.journals import begun, journal_rows
 from cronoq_server.stores.postgres import reads
-from cronoq_server.stores.postgres.changes import change_rows
 from cronoq_server.stores.postgres.keys import KeyFilter
-from cronoq_server.stores.postgres.ledger import Ledger, block_bytes
+from cronoq_server.stores.postgres.ledger import Ledger
 from cronoq_server.stores.postgres.partitions import begin_segment
 from cronoq_server.stores.postgres.session import Connection, id_array
+from cronoq_server.stores.starts import change_rows
 
 SEGMENTS_WANTED = 64
 """Segments grow so that there are about this many at most: pages and unknown keys visit each."""
@@ -53,6 +54,7 @@ _COPY_MIN = 16
 
 _TASKS = ("segment", *SPEC_COLUMNS, "payload", "change")
 _GROUPS = ("segment", *GROUP_COLUMNS)
+_KEYS = ("segment", "id", "key")
 _STARTS = ("segment", "block", "position", "changes")
 _CHANGES = ("segment", "id", "position", "change")
 _ENDS = ("segment", "id", "position", "at", "status", "change", "content_type", "output")
@@ -83,6 +85,7 @@ class Plan:
         self.top = max(ledger.top, batch.high_water)
         self.tasks: list[tuple[Any, ...]] = []
         self.groups: list[tuple[Any, ...]] = []
+        self.keys: list[tuple[Any, ...]] = []
         self.starts: list[tuple[Any, ...]] = []
         self.changes: list[tuple[Any, ...]] = []
         self.ends: list[tuple[Any, ...]] = []
@@ -97,15 +100,15 @@ class Plan:
         self._inserts(inserted, changed)
         for segment, live in self._live.items():
             has_starts = segment > ledger.segments.newest or segment in ledger.segments.with_starts
-            singles, starts = change_rows(live, segment, batch.position, has_starts=has_starts)
-            self.changes += singles
-            self.starts += starts
+            singles, starts = change_rows(live, batch.position, has_starts=has_starts)
+            self.changes += [(segment, *row) for row in singles]
+            self.starts += [(segment, *row) for row in starts]
         self.altered = ledger.blocks.altered([*self._new, *self.returned], self._died)
 
     def _new_segment(self, first: TaskInserted) -> tuple[int, int, KeyFilter] | None:
-        """Begins a segment if the newest is full, or too old to be dropped in time."""
+        """Begins a segment if the newest is full, of an older format, or too old."""
         ledger, expected = self._ledger, self.segment_rows
-        if ledger.segments.newest and ledger.rows < expected:
+        if ledger.segments.newest and ledger.segments.takes_keys and ledger.rows < expected:
             is_old = 0 < ledger.segment_span <= first.created_at - ledger.segment_since
             if not is_old or ledger.rows < expected // _EARLY_ROWS_DIVISOR:
                 return None
@@ -116,11 +119,14 @@ class Plan:
         """Plans new tasks and their changes; a row of its own holds that of a live task."""
         segments = self._ledger.segments
         segment = self.begins[0] if self.begins else segments.newest
-        singles, groups = split(inserted)
+        new = NewRows(inserted)
+        singles = new.singles
         keys = self.begins[2] if self.begins else segments.filters.get(segment)
         if keys is not None:
-            keys.add(row.spec.key for row in singles if row.spec.key)
-        self.groups = [(segment, *group) for group in groups]
+            keys.add([row.spec.key for row in inserted if row.spec.key])
+        self.groups = [(segment, *group) for group in new.groups]
+        for first, own in new.keys:
+            self.keys += [(segment, number, key) for number, key in enumerate(own, first) if key]
         left = self._new.intersection(changed)
         for row in singles:
             change = changed.get(row.task_id)
@@ -151,6 +157,7 @@ class Plan:
         tables = (
             ("cronoq_tasks", _TASKS, self.tasks),
             ("cronoq_tasks", _GROUPS, self.groups),
+            ("cronoq_keys", _KEYS, self.keys),
             ("cronoq_starts", _STARTS, self.starts),
             ("cronoq_changes", _CHANGES, self.changes),
             ("cronoq_ends", _ENDS, self.ends),

@@ -11,8 +11,8 @@ from functools import lru_cache
 from itertools import count
 from typing import Any, TypeAlias
 
+from cronoq_server.stores.blocks import block_bytes
 from cronoq_server.stores.codec import signed
-from cronoq_server.stores.postgres.ledger import block_bytes
 from cronoq_server.stores.postgres.rows import Plan
 from cronoq_server.stores.postgres.session import Connection, commit
 
@@ -29,8 +29,8 @@ _TYPES = {
     for kind, columns in (
         ("integer", "segment status"),
         ("bigint", "id first_id block position created_at at"),
-        ("text", "key pool kind tenant schedule priorities content_type"),
-        ("bytea", "spec payload payloads change changes output alive"),
+        ("text", "key pool kind tenant schedule priorities names content_type"),
+        ("bytea", "spec payload payloads specs offsets change changes output alive"),
     )
     for column in columns.split()
 }

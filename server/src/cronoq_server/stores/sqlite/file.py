@@ -37,6 +37,7 @@ VERSION_MIN = (3, 35)
 _PERMANENT_OS_ERRORS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ELOOP, errno.ENAMETOOLONG)
 _PERMANENT_ERRORS = (sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_READONLY)
 _CHECKPOINT_PAGES = 4000
+_TRUNCATE_WAIT_MS = 50
 _JOURNAL_BYTES = 64 * 1024 * 1024
 _CACHE_KIB = 64 * 1024
 _STATEMENTS_CACHED = 256
@@ -100,11 +101,24 @@ def _open_writer(settings: SqliteSettings) -> sqlite3.Connection:
         db.execute(f"PRAGMA fullfsync = {'ON' if settings.full_sync else 'OFF'}")  # for macOS
         db.execute(f"PRAGMA wal_autocheckpoint = {_CHECKPOINT_PAGES}")
         db.execute(f"PRAGMA journal_size_limit = {_JOURNAL_BYTES}")
+        db.execute("PRAGMA secure_delete = ON")  # overwrites deleted rows with zeros
         _migrate(db)
     except (sqlite3.Error, Unusable):
         db.close()
         raise
     return db
+
+
+def truncate_log(db: sqlite3.Connection, settings: SqliteSettings) -> bool:
+    """Checkpoints and empties the write-ahead log; False if a reader or an error prevented it."""
+    db.execute(f"PRAGMA busy_timeout = {_TRUNCATE_WAIT_MS}")
+    try:
+        ((is_busy, _, _),) = db.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+    except sqlite3.OperationalError:
+        return False
+    finally:
+        db.execute(f"PRAGMA busy_timeout = {settings.busy_timeout // MILLISECOND}")
+    return not is_busy
 
 
 def connect_reader(settings: SqliteSettings) -> sqlite3.Connection:

@@ -1,4 +1,4 @@
-"""Deletes finished tasks from a SQLite file, and erases their payloads from groups that remain."""
+"""Deletes finished tasks from a SQLite file, and erases them from groups that remain."""
 
 from __future__ import annotations
 
@@ -6,24 +6,23 @@ import sqlite3
 from collections.abc import Iterable
 from itertools import chain, takewhile
 from operator import itemgetter
+from typing import Any
 
 import msgspec
 
 from cronoq_server.engine.model import Instant
 from cronoq_server.engine.mutations import Mutation, TaskDeleted, TasksPruned
 from cronoq_server.stores.codec import signed_list, unsigned
-from cronoq_server.stores.groups import Group, in_parts
+from cronoq_server.stores.groups import ERASED_COLUMNS, Group, in_parts
+from cronoq_server.stores.sqlite import live
 from cronoq_server.stores.sqlite.sql import IDS, IN_SPANS, id_list, span_list
 
-_MEMBERS = "FROM cronoq_{} m WHERE m.id BETWEEN t.first_id AND t.id"
-_ENDED, _LIVE = _MEMBERS.format("ends"), _MEMBERS.format("live")
-
 # One row of JSON, because SQLite releases the GIL for each row.
-_INCOMPLETE_GROUPS = (
-    "SELECT json_group_array(json_array(t.id, t.first_id, CAST(t.priorities AS TEXT), "
-    f"hex(t.payloads), json((SELECT json_group_array(m.id) {_ENDED})), "
-    f"json((SELECT json_group_array(m.id) {_LIVE})))) FROM {IN_SPANS} "
-    f"WHERE (SELECT count(*) {_ENDED}) + (SELECT count(*) {_LIVE}) <= t.id - t.first_id"
+_GROUPS = (
+    "SELECT json_group_array(json_array(t.id, t.first_id, hex(t.spec), CAST(t.priorities AS TEXT), "
+    "hex(t.payloads), hex(t.specs), hex(t.offsets), CAST(t.names AS TEXT), "
+    "json((SELECT json_group_array(e.id) FROM cronoq_ends e "
+    f"WHERE e.id BETWEEN t.first_id AND t.id)))) FROM {IN_SPANS}"
 )
 
 _UPDATES_MAX = 250
@@ -102,29 +101,60 @@ class Pruning:
             f"DELETE FROM cronoq_tasks WHERE id IN {IDS} AND first_id IS NULL", ids
         )
         if singles.rowcount < len(numbers):
-            db.execute(
-                f"DELETE FROM cronoq_tasks WHERE id IN (SELECT t.id FROM {IN_SPANS} "
-                f"WHERE NOT EXISTS (SELECT 1 {_ENDED}) AND NOT EXISTS (SELECT 1 {_LIVE}))",
-                (span_list(numbers),),
-            )
             _erase_members(db, numbers)
+        live.trim_starts(db, numbers)
         self.gone += map(unsigned, numbers)
 
 
 def _erase_members(db: sqlite3.Connection, numbers: Iterable[int]) -> None:
-    """In the groups of these ids, erases the payloads of members that neither live nor ended."""
+    """In the groups of these ids, erases the members that neither live nor have ended."""
     for part in in_parts(numbers):
-        (text,) = db.execute(_INCOMPLETE_GROUPS, (span_list(part),)).fetchone()
-        altered: list[tuple[int, bytes]] = []
-        for last, first, priorities, payloads, ended, live in msgspec.json.decode(text):
-            group = Group(last, first, 0, b"", priorities, bytes.fromhex(payloads))
-            left = group.payloads_of({*ended, *live})
-            if left is not None and left != group.payloads:
-                altered.append((last, left))
-        for start in range(0, len(altered), _UPDATES_MAX):
-            rows = altered[start : start + _UPDATES_MAX]
-            db.execute(
-                "UPDATE cronoq_tasks SET payloads = v.column2 "
-                f"FROM (VALUES {','.join(['(?,?)'] * len(rows))}) v WHERE id = v.column1",
-                list(chain.from_iterable(rows)),
-            )
+        spent: list[int] = []
+        altered: list[tuple[Any, ...]] = []
+        keys: list[str] = []
+        erased: list[int] = []
+        has_unknown_keys = False
+        for group, gone in _incomplete_groups(db, part):
+            erased += gone
+            erasure = group.without(gone)
+            if erasure is None:
+                has_unknown_keys = True
+                spent += [group.id] if len(gone) == len(group.ids()) else []
+                continue
+            keys += erasure.keys.values()
+            if erasure.columns is None:
+                spent.append(group.id)
+            elif erasure.columns[0] != group.payloads:
+                altered.append((group.id, *erasure.columns))
+        if spent:
+            db.execute(f"DELETE FROM cronoq_tasks WHERE id IN {IDS}", (id_list(spent),))
+        _update_groups(db, altered)
+        of_members = f"DELETE FROM cronoq_keys WHERE +id IN {IDS}"
+        if has_unknown_keys:  # reads the whole table
+            db.execute(of_members, (id_list(erased),))
+        elif keys:
+            listed = msgspec.json.encode(keys).decode()
+            db.execute(f"{of_members} AND key IN {IDS}", (id_list(erased), listed))
+
+
+def _incomplete_groups(db: sqlite3.Connection, numbers: list[int]) -> list[tuple[Group, set[int]]]:
+    """The groups of these ids, each with its members that neither live nor have ended."""
+    (text,) = db.execute(_GROUPS, (span_list(numbers),)).fetchone()
+    found: list[tuple[Group, set[int]]] = []
+    for last, first, spec, digits, *blobs, names, ended in msgspec.json.decode(text):
+        payloads, specs, offsets = map(bytes.fromhex, blobs)
+        group = Group(last, first, 0, bytes.fromhex(spec), digits, payloads, specs, offsets, names)
+        found.append((group, set(group.ids()).difference(ended)))
+    alive = set(live.among(db, [number for _, unended in found for number in unended]))
+    return [(group, gone) for group, unended in found if (gone := unended - alive)]
+
+
+def _update_groups(db: sqlite3.Connection, altered: list[tuple[Any, ...]]) -> None:
+    for start in range(0, len(altered), _UPDATES_MAX):
+        rows = altered[start : start + _UPDATES_MAX]
+        db.execute(
+            f"UPDATE cronoq_tasks SET ({', '.join(ERASED_COLUMNS)}) = "
+            "(v.column2, v.column3, v.column4, v.column5) "
+            f"FROM (VALUES {','.join(['(?,?,?,?,?)'] * len(rows))}) v WHERE id = v.column1",
+            list(chain.from_iterable(rows)),
+        )

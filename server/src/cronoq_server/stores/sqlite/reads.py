@@ -26,11 +26,11 @@ from cronoq_server.engine.mutations import (
 )
 from cronoq_server.stores.base import FinishedPage, FinishedQuery, Forgotten
 from cronoq_server.stores.codec import (
-    SLIM,
-    WHOLE,
     EndedColumns,
+    ended_sql,
     read_ended,
     read_live,
+    record_sql,
     signed,
     signed_list,
     unsigned,
@@ -39,7 +39,8 @@ from cronoq_server.stores.groups import read_live_members, with_payloads
 from cronoq_server.stores.journals import ROWS_AT_ONCE, read_journal
 from cronoq_server.stores.pages import FAILURE, Statement, Window
 from cronoq_server.stores.recovery import read_settings
-from cronoq_server.stores.sqlite.sql import IDS, SALVAGED, groups, id_list, task_of
+from cronoq_server.stores.sqlite.live import among, last_changes
+from cronoq_server.stores.sqlite.sql import IDS, SALVAGED, by_ids, groups, id_list, task_of
 
 CHUNK = 1000
 """Tasks per read."""
@@ -47,6 +48,19 @@ CHUNK = 1000
 CHUNK_BYTES = 16 * 1024 * 1024
 """Bytes of payloads after which a chunk of tasks is full."""
 
+_BYTES = f"x'{bytes(range(256)).hex()}'"
+_RECORD = record_sql(lambda blob, index: f"(instr({_BYTES}, substr({blob}, {index} + 1, 1)) - 1)")
+SLIM = ended_sql(_RECORD)
+_WHOLE = ended_sql(_RECORD, payload="t.payload")
+_WITH_KEY = ended_sql(_RECORD, key="k.key")
+
+_KEYED = (
+    "(SELECT n.id, n.key FROM json_each({0}) j CROSS JOIN cronoq_tasks n "
+    "INDEXED BY cronoq_tasks_by_key ON n.key = j.value UNION ALL "
+    "SELECT n.id, n.key FROM json_each({0}) j CROSS JOIN cronoq_keys n ON n.key = j.value) k "
+    "CROSS JOIN cronoq_ends e ON e.id = k.id"
+)
+"""The ends of the tasks whose keys a parameter lists, each once."""
 _TASK_OF_END = task_of("e.id")
 _ENDED = f"SELECT {SLIM} FROM cronoq_ends e {_TASK_OF_END}"
 _BY_ID = f"cronoq_ends e {_TASK_OF_END.replace('CROSS', 'LEFT')} WHERE e.id IN {IDS}"
@@ -54,7 +68,7 @@ _BY_ID = f"cronoq_ends e {_TASK_OF_END.replace('CROSS', 'LEFT')} WHERE e.id IN {
 _AS_JSON = (
     "SELECT json_group_array(json_array(id, created_at, CAST(key AS TEXT), CAST(pool AS TEXT), "
     "CAST(kind AS TEXT), CAST(tenant AS TEXT), hex(spec), position, at, status, hex(change), "
-    "CAST(priority AS TEXT)))"
+    "CAST(priority AS TEXT), is_record))"
 )
 
 
@@ -73,6 +87,7 @@ class _Slim(msgspec.Struct, array_like=True, gc=False):
     status: int
     change: str
     priority: str | None
+    is_record: int
 
 
 _slim = msgspec.json.Decoder(list[_Slim]).decode
@@ -88,6 +103,7 @@ def _ended(db: sqlite3.Connection, select: str, values: Sequence[Any]) -> list[S
                 *(bytes.fromhex(row.spec), None, row.position, row.at, row.status),
                 bytes.fromhex(row.change),
                 row.priority,
+                bool(row.is_record),
             )
             for row in _slim(text)
         ]
@@ -158,51 +174,40 @@ def named(db: sqlite3.Connection, query: FinishedQuery) -> FinishedPage:
 
 def by_keys(db: sqlite3.Connection, keys: Sequence[str]) -> list[StoredTask]:
     """Finished tasks with these keys, the last ended ones last."""
-    select = (
-        f"SELECT {SLIM} FROM cronoq_tasks t CROSS JOIN cronoq_ends e ON e.id = t.id "
-        f"WHERE t.key IN {IDS}"
-    )
-    found = _ended(db, select, (msgspec.json.encode(keys).decode(),))
+    select = f"SELECT {_WITH_KEY} FROM {_KEYED.format('?1')} {_TASK_OF_END}"
+    found = _ended(db, select, (_key_list(keys),))
     return sorted(found, key=lambda task: (task.position, signed(task.task_id)))
+
+
+def _key_list(keys: Sequence[str]) -> str:
+    return msgspec.json.encode(set(keys)).decode()
 
 
 def tasks(db: sqlite3.Connection, ids: Sequence[int]) -> list[StoredTask]:
     """Tasks with their payloads, whether they are live or have ended."""
     numbers = id_list(signed_list(ids))
-    select = f"SELECT {WHOLE} FROM {_BY_ID}"
+    select = f"SELECT {_WHOLE} FROM {_BY_ID}"
     ended = [_typed(EndedColumns(*row)) for row in db.execute(select, (numbers,))]
     found = [read_ended(each) for each in ended]
     if members := [row.id for row in ended if row.priority is not None]:
         found = with_payloads(found, members, groups(db, members))
     if len(found) == len(ids):
         return found
-    rows = db.execute(f"{LIVE} WHERE l.id IN {IDS}", (numbers,)).fetchall()
-    return found + _live_tasks(db, rows)[0]
+    rest = among(db, signed_list(ids))
+    while rest:
+        some, _, count = live(db, rest)
+        found += some
+        rest = rest[count:]
+    return found
 
 
 # --- recovery ------------------------------------------------------------------------------------
 
-LIVE = (
-    "SELECT l.id, t.created_at, t.key, CAST(t.spec AS BLOB), CAST(t.payload AS BLOB), "
-    "CAST(l.change AS BLOB) FROM cronoq_live l LEFT JOIN cronoq_tasks t ON t.id = l.id "
-    "AND t.first_id IS NULL AND t.priorities IS NULL AND typeof(t.created_at) = 'integer'"
+_SINGLES = (
+    "SELECT id, created_at, key, CAST(spec AS BLOB), CAST(payload AS BLOB) FROM cronoq_tasks "
+    "WHERE id {} AND first_id IS NULL AND priorities IS NULL AND typeof(created_at) = 'integer' "
+    "ORDER BY id"
 )
-"""Reads only live tasks; members of groups come without a spec."""
-
-
-def _live_tasks(db: sqlite3.Connection, rows: list[Any]) -> tuple[list[StoredTask], list[int]]:
-    """Tasks from rows of `LIVE`, and the ids of those that cannot be read."""
-    changes = {row[0]: row[5] for row in rows if row[3] is None}
-    members = read_live_members(groups(db, changes), changes) if changes else {}
-    found: list[StoredTask] = []
-    broken: list[int] = []
-    for row in rows:
-        task = members.get(row[0]) if row[3] is None else read_live(*row)
-        if task is None:
-            broken.append(unsigned(row[0]))
-        else:
-            found.append(task)
-    return found, broken
 
 
 def settings(db: sqlite3.Connection) -> RecoveredChunk:
@@ -215,24 +220,31 @@ def settings(db: sqlite3.Connection) -> RecoveredChunk:
     )
 
 
-def live(
-    db: sqlite3.Connection, low: int, high: int
-) -> tuple[list[StoredTask], list[int], int | None]:
-    """Live tasks with (signed) ids in a span, in order.
+def live(db: sqlite3.Connection, numbers: list[int]) -> tuple[list[StoredTask], list[int], int]:
+    """The first of these live tasks, whose signed ids ascend, up to `CHUNK_BYTES`.
 
     Returns:
-        The tasks; ids of those that cannot be read; where the rest begins, None = nothing is left.
+        The tasks in order; ids of those that cannot be read; how many ids that covers.
     """
-    rows: list[Any] = []
+    singles: list[Any] = []
     size = 0
-    select = f"{LIVE} WHERE l.id BETWEEN ? AND ? ORDER BY l.id LIMIT {CHUNK}"
-    with closing(db.execute(select, (low, high))) as cursor:
+    with closing(by_ids(db, _SINGLES, numbers)) as cursor:
         for row in cursor:
-            rows.append(row)
+            singles.append(row)
             if row[4] and (size := size + len(row[4])) >= CHUNK_BYTES:
+                numbers = numbers[: numbers.index(row[0]) + 1]
                 break
-    goes_on = (len(rows) == CHUNK or size >= CHUNK_BYTES) and rows[-1][0] < high
-    return *_live_tasks(db, rows), rows[-1][0] + 1 if goes_on else None
+    changes = last_changes(db, numbers)
+    found = {
+        number: read_live(number, at, key, spec, payload, changes.pop(number))
+        for number, at, key, spec, payload in singles
+    }
+    if changes:
+        found |= read_live_members(groups(db, changes), changes)
+    read = [task for task in map(found.get, numbers) if task is not None]
+    if len(read) == len(numbers):
+        return read, [], len(numbers)
+    return read, [unsigned(n) for n in numbers if found.get(n) is None], len(numbers)
 
 
 def ends_before(
@@ -255,6 +267,7 @@ def ends_before(
 
 class _Statement(Statement):
     task_of_end = _TASK_OF_END
+    record = _RECORD
 
     def bind(self, value: Any) -> str:
         self.values.append(value)
@@ -278,10 +291,7 @@ class _Statement(Statement):
 
     def ends(self, keys: Sequence[str], failures_by: str) -> str:
         if keys:
-            return (
-                "cronoq_tasks k INDEXED BY cronoq_tasks_by_key CROSS JOIN cronoq_ends e "
-                f"ON e.id = k.id AND {self.among('k.key', keys)}"
-            )
+            return _KEYED.format(self.bind(_key_list(keys)))
         if failures_by:
             return f"cronoq_ends e INDEXED BY cronoq_failures_by_{failures_by}"
         return "cronoq_ends e"

@@ -1,8 +1,6 @@
 """How a batch becomes rows of a SQLite file.
 
-A task has a spec row, often its group's, and a row when it ends. While it lives, a narrow row
-holds its last change, so that recovery reads what lives and nothing else. Submitted and dispatched
-in one batch it is one change fewer, submitted and ended in one batch it never is among the live.
+A task has a spec row, often its group's, and a row when it ends. `live` keeps it in between.
 
 Rows go in many at a time: every statement releases the GIL once, and gets it back from a busy event
 loop only after a while. `sqlite3` binds int, str and bytearray directly and searches for an adapter
@@ -13,8 +11,6 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterable, Sequence
-from functools import lru_cache
-from itertools import chain
 from operator import itemgetter
 from typing import Any, assert_never
 
@@ -37,6 +33,7 @@ from cronoq_server.engine.mutations import (
     TasksPruned,
 )
 from cronoq_server.stores.base import Batch, Rejected
+from cronoq_server.stores.blocks import Blocks
 from cronoq_server.stores.codec import (
     encode_change,
     encode_schedule,
@@ -46,12 +43,10 @@ from cronoq_server.stores.codec import (
     task_row,
     unsigned,
 )
-from cronoq_server.stores.groups import GROUP_COLUMNS, SPEC_COLUMNS, duplicate, new_ids, split
+from cronoq_server.stores.groups import GROUP_COLUMNS, SPEC_COLUMNS, NewRows, duplicate, new_ids
 from cronoq_server.stores.journals import begun, journal_rows
-from cronoq_server.stores.sqlite.sql import IDS, id_list, task_of
-
-ROWS_MAX = 1024
-"""Rows written by one statement."""
+from cronoq_server.stores.sqlite import live
+from cronoq_server.stores.sqlite.sql import IDS, by_ids, id_list, insert, insert_values, task_of
 
 _RUN_MIN = 64
 """This many similar ends get their own statement, which binds shared values once."""
@@ -64,7 +59,11 @@ _INTO_TASKS = (
     "nullif(column7, 0), column8, nullif(column9, 0)"
 )
 _INTO_GROUPS = f"INSERT OR FAIL INTO cronoq_tasks ({', '.join(GROUP_COLUMNS)}) SELECT *"
-_INTO_LIVE = "INSERT OR REPLACE INTO cronoq_live (id, change) SELECT *"
+_INTO_KEYS = (
+    "INSERT OR FAIL INTO cronoq_keys (key, id) SELECT j.value, t.first_id + j.key "
+    f"FROM cronoq_tasks t CROSS JOIN json_each(t.names, '$.key') j WHERE t.id IN {IDS} "
+    "AND j.value <> ''"
+)
 _INTO_JOURNALS = "INSERT OR REPLACE INTO cronoq_journals (id, number, entry) SELECT *"
 _DROP_JOURNALS = f"DELETE FROM cronoq_journals WHERE id IN {IDS}"
 _INTO_ENDS = (
@@ -77,8 +76,11 @@ _INTO_LIKE_ENDS = (
 )
 
 
-def write_batch(db: sqlite3.Connection, batch: Batch, top: int) -> None:
+def write_batch(db: sqlite3.Connection, batch: Batch, top: int, blocks: Blocks) -> dict[int, int]:
     """Writes a batch, except for deletions, in the open transaction; no stored id is above `top`.
+
+    Returns:
+        The blocks of live tasks that changed.
 
     Raises:
         Rejected: It inserts an existing task, or changes a missing one.
@@ -90,7 +92,13 @@ def write_batch(db: sqlite3.Connection, batch: Batch, top: int) -> None:
         raise duplicate(unsigned(min(known)))
     _write_specs(db, inserted)
     outputs = dict(batch.outputs)
-    _write_changes(db, new, changed, outputs, batch.position)
+    if returned := blocks.not_alive(sorted(changed.keys() - new)):
+        _take_back(db, signed_list(returned))
+    ends = [change for change in changed.values() if change.status >= FIRST_TERMINAL]
+    living = [change for change in changed.values() if change.status < FIRST_TERMINAL]
+    live.write_changes(db, living, batch.position)
+    altered = live.write_blocks(db, blocks, [*new, *returned], [end.task_id for end in ends])
+    _write_ends(db, ends, outputs, batch.position)
     for task_id, output in outputs.items():
         db.execute(
             "UPDATE cronoq_ends SET content_type = ?, output = ? WHERE id = ?",
@@ -99,41 +107,22 @@ def write_batch(db: sqlite3.Connection, batch: Batch, top: int) -> None:
     if batch.journal:
         if first := begun(batch.journal):
             db.execute(_DROP_JOURNALS, (id_list(first),))
-        _insert(db, _INTO_JOURNALS, journal_rows(batch.journal))
+        insert(db, _INTO_JOURNALS, journal_rows(batch.journal))
     for mutation in batch.others:
         _write_other(db, mutation)
+    return altered
 
 
 def _write_specs(db: sqlite3.Connection, inserted: Sequence[TaskInserted]) -> None:
-    singles, grouped = split(inserted)
+    new = NewRows(inserted)
     rows = []
-    for number, at, key, pool, kind, tenant, schedule, spec, payload in map(task_row, singles):
+    for number, at, key, pool, kind, tenant, schedule, spec, payload in map(task_row, new.singles):
         blob, content = bytearray(spec), bytearray(payload) if payload else 0
         rows.append((number, at, key or 0, pool, kind, tenant or 0, schedule or 0, blob, content))
-    _insert(db, _INTO_TASKS, rows)
-    _insert(db, _INTO_GROUPS, grouped)
-
-
-def _write_changes(
-    db: sqlite3.Connection,
-    new: set[int],
-    changed: dict[int, StatusChanged],
-    outputs: dict[int, OutputStored],
-    position: int,
-) -> None:
-    """Writes where tasks stand now; takes the outputs that it has written out of `outputs`."""
-    living = [i for i, change in changed.items() if change.status < FIRST_TERMINAL]
-    ends = [change for change in changed.values() if change.status >= FIRST_TERMINAL]
-    if waiting := sorted(new.difference(changed)):
-        db.execute(
-            "INSERT OR FAIL INTO cronoq_live (id) SELECT value FROM json_each(?)",
-            (id_list(signed_list(waiting)),),
-        )
-    living.sort()
-    _reopen(db, signed_list([i for i in living if i not in new]))
-    _drop_live(db, signed_list([end.task_id for end in ends if end.task_id not in new]))
-    _insert_blobs(db, _INTO_LIVE, living, [encode_change(changed[i]) for i in living])
-    _write_ends(db, ends, outputs, position)
+    insert(db, _INTO_TASKS, rows)
+    insert(db, _INTO_GROUPS, new.groups)
+    if new.keys:
+        db.execute(_INTO_KEYS, (id_list(first + len(keys) - 1 for first, keys in new.keys),))
 
 
 def _write_ends(
@@ -151,7 +140,10 @@ def _write_ends(
             types = {output.content_type for output in stored}
             if len(stored) == len(ids) and len(types) == 1:
                 shared = (position, at, status, blob, types.pop() or None)
-                _insert_blobs(db, _INTO_LIKE_ENDS, ids, [each.output for each in stored], shared)
+                values: list[Any] = [None] * (2 * len(ids))
+                values[::2] = signed_list(ids)
+                values[1::2] = [bytearray(each.output) for each in stored]
+                insert_values(db, _INTO_LIKE_ENDS, values, 2, shared)
                 continue
         for task_id, output in zip(ids, found, strict=True):
             if output is None:
@@ -160,37 +152,13 @@ def _write_ends(
                 media, content = output.content_type, bytearray(output.output)
                 rows.append((signed(task_id), position, at, status, blob, media, content))
     rows.sort(key=itemgetter(0))
-    _insert(db, _INTO_ENDS, rows)
+    insert(db, _INTO_ENDS, rows)
 
 
-def _reopen(db: sqlite3.Connection, moved: list[int]) -> None:
-    """Removes the old end rows of live tasks that were redriven."""
-    if not moved:
-        return
-    missing = len(moved) - _by_ids(db, "SELECT count(*) FROM cronoq_live", moved).fetchone()[0]
-    if missing and _drop_ends(db, moved) != missing:
-        raise _unknown(db, moved)
-
-
-def _drop_live(db: sqlite3.Connection, ended: list[int]) -> None:
-    """Removes the live rows of ended tasks; one redriven in this batch has an end row instead."""
-    if not ended:
-        return
-    missing = len(ended) - _by_ids(db, "DELETE FROM cronoq_live", ended).rowcount
-    if missing and _drop_ends(db, ended) != missing:
-        raise _unknown(db, ended)
-
-
-def _drop_ends(db: sqlite3.Connection, numbers: list[int]) -> int:
-    return _by_ids(db, "DELETE FROM cronoq_ends", numbers).rowcount
-
-
-def _by_ids(db: sqlite3.Connection, statement: str, numbers: list[int]) -> sqlite3.Cursor:
-    """Runs a statement on distinct (signed) ids; consecutive ones need no search each."""
-    low, high = min(numbers), max(numbers)
-    if high - low + 1 == len(numbers):
-        return db.execute(f"{statement} WHERE id BETWEEN ? AND ?", (low, high))
-    return db.execute(f"{statement} WHERE id IN {IDS}", (id_list(numbers),))
+def _take_back(db: sqlite3.Connection, returned: list[int]) -> None:
+    """Removes the ends of tasks that live again, or have ended again since."""
+    if by_ids(db, "DELETE FROM cronoq_ends WHERE id {}", returned).rowcount != len(returned):
+        raise _unknown(db, returned)
 
 
 def _stored(db: sqlite3.Connection, numbers: Iterable[int]) -> set[int]:
@@ -203,52 +171,6 @@ def _unknown(db: sqlite3.Connection, ids: list[int]) -> Rejected:
     known = _stored(db, ids)
     task_id = unsigned(next((i for i in ids if i not in known), ids[0]))
     return Rejected(f"task {task_id} does not exist", "StatusChanged", task_id, "task_id")
-
-
-def _insert(db: sqlite3.Connection, into: str, rows: Sequence[tuple[Any, ...]]) -> None:
-    if rows:
-        _insert_values(db, into, list(chain.from_iterable(rows)), len(rows[0]))
-
-
-def _insert_blobs(
-    db: sqlite3.Connection,
-    into: str,
-    ids: list[int],
-    blobs: list[bytes],
-    shared: tuple[Any, ...] = (),
-) -> None:
-    """Inserts rows of an id and a blob."""
-    values: list[Any] = [None] * (2 * len(ids))
-    values[::2] = signed_list(ids)
-    values[1::2] = map(bytearray, blobs)
-    _insert_values(db, into, values, 2, shared)
-
-
-def _insert_values(
-    db: sqlite3.Connection, into: str, values: list[Any], width: int, shared: tuple[Any, ...] = ()
-) -> None:
-    """Inserts rows of `width` values each; `shared` are the parameters of `into` itself.
-
-    Statements come in few sizes, so that they stay prepared. Rows of empty strings pad a statement
-    to its size, and are skipped.
-    """
-    for start in range(0, len(values), ROWS_MAX * width):
-        part = values[start : start + ROWS_MAX * width]
-        size = _size(len(part) // width)
-        part += [""] * (size * width - len(part))
-        db.execute(_statement(into, width, size), (*shared, *part))
-
-
-@lru_cache(maxsize=256)
-def _statement(into: str, width: int, size: int) -> str:
-    row = f"({','.join('?' * width)})"
-    return f"{into} FROM (VALUES {','.join([row] * size)}) WHERE column1 <> ''"
-
-
-def _size(count: int) -> int:
-    """Rounds up to a statement size: four sizes per doubling, so that little padding is needed."""
-    step = 1 << max(0, (count - 1).bit_length() - 3)
-    return -(-count // step) * step
 
 
 # What happens seldom.

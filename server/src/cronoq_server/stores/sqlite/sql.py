@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from functools import lru_cache
+from itertools import chain
+from typing import Any
 
 import msgspec
 
 from cronoq_server.stores.groups import BLOCK_MASK, Group, spans
+
+ROWS_MAX = 1024
+"""Rows written by one statement."""
 
 IDS = "(SELECT value FROM json_each(?))"
 """A list of numbers, given as one JSON text."""
@@ -16,6 +22,17 @@ IDS = "(SELECT value FROM json_each(?))"
 def id_list(ids: Iterable[int]) -> str:
     """The parameter for `IDS`."""
     return msgspec.json.encode(list(ids)).decode()
+
+
+def by_ids(db: sqlite3.Connection, statement: str, numbers: list[int]) -> sqlite3.Cursor:
+    """Runs a statement whose `{}` stands for these distinct (signed) ids.
+
+    Consecutive ones need no search each.
+    """
+    low, high = min(numbers), max(numbers)
+    if high - low + 1 == len(numbers):
+        return db.execute(statement.format("BETWEEN ? AND ?"), (low, high))
+    return db.execute(statement.format(f"IN {IDS}"), (id_list(numbers),))
 
 
 def task_of(number: str) -> str:
@@ -43,11 +60,46 @@ def span_list(numbers: Iterable[int]) -> str:
     return msgspec.json.encode(spans(numbers)).decode()
 
 
+GROUP = (
+    "t.id, t.first_id, t.created_at, CAST(t.spec AS BLOB), t.priorities, t.payloads, "
+    "CAST(t.specs AS BLOB), t.offsets"
+)
+
+
 def groups(db: sqlite3.Connection, numbers: Iterable[int]) -> list[Group]:
     """At least the groups of these (signed) ids."""
-    rows = db.execute(
-        "SELECT t.id, t.first_id, t.created_at, CAST(t.spec AS BLOB), t.priorities, t.payloads "
-        f"FROM {IN_SPANS}",
-        (span_list(numbers),),
-    )
+    rows = db.execute(f"SELECT {GROUP} FROM {IN_SPANS}", (span_list(numbers),))
     return [Group(*row) for row in rows]
+
+
+def insert(db: sqlite3.Connection, into: str, rows: Sequence[tuple[Any, ...]]) -> None:
+    """Inserts rows with `into`, which selects from them as `column1` and so on."""
+    if rows:
+        insert_values(db, into, list(chain.from_iterable(rows)), len(rows[0]))
+
+
+def insert_values(
+    db: sqlite3.Connection, into: str, values: list[Any], width: int, shared: tuple[Any, ...] = ()
+) -> None:
+    """Inserts rows of `width` values each; `shared` are the parameters of `into` itself.
+
+    Statements come in few sizes, so that they stay prepared. Rows of empty strings pad a statement
+    to its size, and are skipped.
+    """
+    for start in range(0, len(values), ROWS_MAX * width):
+        part = values[start : start + ROWS_MAX * width]
+        size = _size(len(part) // width)
+        part += [""] * (size * width - len(part))
+        db.execute(_statement(into, width, size), (*shared, *part))
+
+
+@lru_cache(maxsize=256)
+def _statement(into: str, width: int, size: int) -> str:
+    row = f"({','.join('?' * width)})"
+    return f"{into} FROM (VALUES {','.join([row] * size)}) WHERE column1 <> ''"
+
+
+def _size(count: int) -> int:
+    """Rounds up to a statement size: four sizes per doubling, so that little padding is needed."""
+    step = 1 << max(0, (count - 1).bit_length() - 3)
+    return -(-count // step) * step

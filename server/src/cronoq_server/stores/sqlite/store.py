@@ -10,8 +10,8 @@ Rules a change must keep:
 3. A lease that expired and was not taken continues under the same epoch.
 4. Nothing is committed to a file that is no longer at its path.
 
-What may take a lease, how rows look, how a file is opened: `lease`, `rows`, `pruning`,
-`reads`, `file`.
+What may take a lease, how rows look, how a file is opened: `lease`, `rows`, `live`,
+`pruning`, `reads`, `file`.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from cronoq_server.engine.mutations import (
     Output,
     RecoveredChunk,
     StoredTask,
+    TaskDeleted,
     TasksPruned,
 )
 from cronoq_server.stores import leader_row
@@ -47,14 +48,16 @@ from cronoq_server.stores.base import (
     Unavailable,
     Unusable,
 )
-from cronoq_server.stores.codec import encode_change, id_spans, quarantined, signed, unsigned
+from cronoq_server.stores.blocks import Blocks
+from cronoq_server.stores.codec import encode_change, quarantined, signed, signed_list, unsigned
 from cronoq_server.stores.output_cache import CACHE_BYTES, OutputCache
 from cronoq_server.stores.pages import fill
 from cronoq_server.stores.recovery import QUARANTINED, Parents, ended_within
-from cronoq_server.stores.sqlite import reads
+from cronoq_server.stores.sqlite import live, reads
 from cronoq_server.stores.sqlite.file import (
     SqliteSettings,
     schema_version,
+    truncate_log,
 )
 from cronoq_server.stores.sqlite.guard import FileGuard, FileMoved, JournalLost
 from cronoq_server.stores.sqlite.lease import (
@@ -68,7 +71,7 @@ from cronoq_server.stores.sqlite.lease import (
 from cronoq_server.stores.sqlite.pruning import Pruning
 from cronoq_server.stores.sqlite.rows import write_batch
 from cronoq_server.stores.sqlite.servers import report_server
-from cronoq_server.stores.sqlite.sql import IDS, SALVAGED, id_list
+from cronoq_server.stores.sqlite.sql import SALVAGED
 from cronoq_server.stores.sqlite.thread import DbThread, transaction
 
 log = logging.getLogger(__name__)
@@ -80,13 +83,19 @@ Q = TypeVar("Q")
 class SqliteLeadership:
     """One term on a file."""
 
-    def __init__(self, store: SqliteStore, row: tuple[int, int, int | None], holder: str) -> None:
+    def __init__(
+        self, store: SqliteStore, row: tuple[int, int, int | None], holder: str, blocks: Blocks
+    ) -> None:
         self.epoch, self.position, highest = row
         self.high_water = 0 if highest is None else unsigned(highest)
         self.holder = holder
         self.top = self.high_water
+        self.blocks = blocks
+        self.blocks_position = self.position
         self.unchecked = range(0) if highest is None else range(-(1 << 63), highest + 1)
         self.renewed_at: Instant = 0
+        self.truncated_at: Instant = 0
+        self.has_deleted = True  # an earlier leader may have
         self._store = store
 
     async def check(self) -> None:
@@ -190,8 +199,9 @@ class SqliteStore:
                     since,
                 ),
             ).fetchone()
-        term = SqliteLeadership(self, row, holder)
-        term.renewed_at = clock.mono()
+            blocks = live.take_over(db)
+        term = SqliteLeadership(self, row, holder, blocks)
+        term.renewed_at = term.truncated_at = clock.mono()
         return term
 
     async def check(self, term: SqliteLeadership) -> None:
@@ -207,6 +217,14 @@ class SqliteStore:
         with self._guarded_transaction(db, term):
             self._fence(db, term)
         term.renewed_at = began
+        self._erase_from_log(db, term)
+
+    def _erase_from_log(self, db: sqlite3.Connection, term: SqliteLeadership) -> None:
+        """Empties the log after a deletion, at most once per renewal: it holds the old pages."""
+        now = self._clock.mono()
+        if term.has_deleted and now - term.truncated_at >= self._settings.lease_renew:
+            term.truncated_at = now
+            term.has_deleted = not truncate_log(db, self._settings)
 
     @contextmanager
     def _guarded_transaction(
@@ -269,12 +287,16 @@ class SqliteStore:
     ) -> list[int] | None:
         began = self._clock.mono()
         top = max(term.top, batch.high_water)
+        term.has_deleted |= any(isinstance(mutation, TaskDeleted) for mutation in batch.others)
         try:
             with self._guarded_transaction(db, term):
-                if not self._claim(db, term, batch.position, top):
+                is_new = self._claim(db, term, batch.position, top)
+                if term.blocks_position < batch.position - is_new:  # a commit seemed to fail
+                    term.blocks, term.blocks_position = live.take_over(db), batch.position - is_new
+                if not is_new:
                     term.top = top
                     return None
-                write_batch(db, batch, term.top)
+                altered = write_batch(db, batch, term.top, term.blocks)
                 pruning = Pruning(db, term.unchecked)
                 pruning.run(batch.others)
         except sqlite3.IntegrityError as error:
@@ -282,10 +304,13 @@ class SqliteStore:
         except (sqlite3.DataError, OverflowError, UnicodeError) as error:
             raise Rejected(f"a value does not fit: {error}", "Batch") from error
         term.top = top
+        term.blocks.apply(altered)
+        term.blocks_position = batch.position
         term.renewed_at = began
         term.unchecked = pruning.unchecked
         if any(isinstance(mutation, TasksPruned) for mutation in batch.others):
             self._has_more_to_prune = pruning.is_behind
+        self._erase_from_log(db, term)
         return pruning.gone
 
     def has_more_to_prune(self) -> bool:
@@ -330,9 +355,9 @@ class SqliteStore:
         term = _term(leadership)
         yield await self._read(term, reads.settings)
         parents = Parents()
-        async for live in self._live(term):
-            parents.note(live)
-            yield RecoveredChunk(live=tuple(live))
+        async for tasks in self._live(term):
+            parents.note(tasks)
+            yield RecoveredChunk(live=tuple(tasks))
         for query in parents.queries():
             page = await self._read(term, partial(reads.named, query=query))
             yield RecoveredChunk(parents=tuple(page.tasks))
@@ -345,13 +370,13 @@ class SqliteStore:
                 return
 
     async def _live(self, term: SqliteLeadership) -> AsyncIterator[list[StoredTask]]:
-        for span in id_spans(0, newest_first=False):
-            low: int | None = span[0]
-            while low is not None:
-                tasks, broken, low = await self._read(
-                    term, partial(reads.live, low=low, high=span[1])
-                )
+        for low in (0, 1 << 63):  # within each half, signed ids ascend too
+            ids, start = list(term.blocks.ids(low, low + (1 << 63))), 0
+            while start < len(ids):
+                numbers = signed_list(ids[start : start + reads.CHUNK])
+                tasks, broken, count = await self._read(term, partial(reads.live, numbers=numbers))
                 await self._quarantine(term, broken)
+                start += count
                 yield tasks
 
     async def _read(self, term: SqliteLeadership, work: Callable[[sqlite3.Connection], T]) -> T:
@@ -375,19 +400,25 @@ class SqliteStore:
             with self._guarded_transaction(db, term):
                 self._fence(db, term)
                 (position,) = db.execute("SELECT position FROM cronoq_leader").fetchone()
-                for task_id in ids:
-                    change = quarantined(task_id, at)
-                    blob = encode_change(change)
+                for number, last in live.last_changes(db, signed_list(ids)).items():
+                    change = quarantined(unsigned(number), at)
                     db.execute(
                         "INSERT OR REPLACE INTO cronoq_ends "
                         "(id, position, at, status, change, content_type, output) "
-                        "SELECT id, ?, ?, ?, ?, ?, change FROM cronoq_live WHERE id = ?",
+                        "VALUES (?, ?, ?, ?, ?, ?, ?)",
                         # It belongs to the next batch: no reader can have passed that yet.
-                        (position + 1, at, change.status, blob, SALVAGED, signed(task_id)),
+                        (
+                            number,
+                            position + 1,
+                            at,
+                            change.status,
+                            encode_change(change),
+                            SALVAGED,
+                            last,
+                        ),
                     )
-                db.execute(
-                    f"DELETE FROM cronoq_live WHERE id IN {IDS}", (id_list(map(signed, ids)),)
-                )
+                altered = live.write_blocks(db, term.blocks, (), ids)
+            term.blocks.apply(altered)
 
         await self._writer.run(end)
 

@@ -1,13 +1,13 @@
 """Changes of live tasks: a row each, except for first attempts that start together.
 
 Those share a row of `cronoq_starts` for each block of ids. They hold nothing that a user wrote, so
-deleting a task leaves them alone. Of all changes of a task, that of the highest position counts.
+deleting a task need not touch them. Of all changes of a task, that of the highest position counts.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import TypeAlias
 
 import msgspec
@@ -16,10 +16,9 @@ from cronoq_server.engine.model import Status
 from cronoq_server.engine.mutations import StatusChanged
 from cronoq_server.stores.codec import encode_change, signed
 from cronoq_server.stores.groups import BLOCK_MASK, MEMBERS_MIN
-from cronoq_server.stores.postgres.session import ID_RANGES, Connection, id_ranges
 
-Row: TypeAlias = tuple[int, int, int, bytes]
-"""Segment, signed id (of a task, or the last of a block), position, blob."""
+Row: TypeAlias = tuple[int, int, bytes]
+"""Signed id (of a task, or the last of a block), position, blob."""
 
 _RUNNING = int(Status.RUNNING)
 _encode = msgspec.msgpack.Encoder().encode
@@ -27,7 +26,7 @@ _decode_starts = msgspec.msgpack.Decoder(dict[int, bytes]).decode
 
 
 def change_rows(
-    changes: Iterable[StatusChanged], segment: int, position: int, *, has_starts: bool
+    changes: Iterable[StatusChanged], position: int, *, has_starts: bool = True
 ) -> tuple[list[Row], list[Row]]:
     """Rows of `cronoq_changes` and of `cronoq_starts`."""
     singles: list[Row] = []
@@ -41,35 +40,24 @@ def change_rows(
         ):
             blocks[task_id | BLOCK_MASK][task_id & BLOCK_MASK] = blob
         else:
-            singles.append((segment, signed(task_id), position, blob))
+            singles.append((signed(task_id), position, blob))
     starts: list[Row] = []
     for block, by_offset in blocks.items():
         if has_starts and len(by_offset) >= MEMBERS_MIN:
-            starts.append((segment, signed(block), position, _encode(by_offset)))
+            starts.append((signed(block), position, _encode(by_offset)))
         else:
             first = signed(block) - BLOCK_MASK
-            singles += [(segment, first + n, position, blob) for n, blob in by_offset.items()]
+            singles += [(first + n, position, blob) for n, blob in by_offset.items()]
     return singles, starts
 
 
-async def last_changes(
-    db: Connection, segment: int, numbers: list[int]
+def latest(
+    numbers: Iterable[int], changes: Iterable[Row], starts: Iterable[Row]
 ) -> dict[int, tuple[int, bytes]]:
-    """Position and blob of the last change of those of these (signed) ids that have one."""
-    rows = await db.fetch(
-        f"SELECT c.* FROM {ID_RANGES} CROSS JOIN LATERAL ("
-        "SELECT DISTINCT ON (id) id, position, change FROM cronoq_changes WHERE segment = $1 "
-        "AND id BETWEEN w.low AND w.high ORDER BY id DESC, position DESC) c",
-        segment,
-        *id_ranges(numbers),
-    )
-    last = {number: (position, blob) for number, position, blob in rows}
+    """Position and blob of the last change of these (signed) ids, from the last row of each."""
+    last = {number: (position, blob) for number, position, blob in changes}
     wanted = set(numbers)
-    for block, position, packed in await db.fetch(
-        "SELECT block, position, changes FROM cronoq_starts WHERE segment = $1 AND block = ANY($2)",
-        segment,
-        list({number | BLOCK_MASK for number in numbers}),
-    ):
+    for block, position, packed in starts:
         try:
             by_offset = _decode_starts(packed)
         except msgspec.DecodeError:  # any of them may have started: none must pass for waiting
@@ -79,3 +67,13 @@ async def last_changes(
             if number in wanted and (number not in last or last[number][0] < position):
                 last[number] = (position, blob)
     return last
+
+
+def starts_of(block: int, packed: bytes, live: Collection[int]) -> bytes | None:
+    """A row's blob with only the starts of these (signed) ids; None if it has none of them."""
+    try:
+        by_offset = _decode_starts(packed)
+    except msgspec.DecodeError:
+        return packed
+    left = {n: blob for n, blob in by_offset.items() if block - BLOCK_MASK + n in live}
+    return _encode(left) if left else None
