@@ -278,8 +278,8 @@ def _fill_seldom(message: task_pb2.TaskSpec, spec: TaskSpec) -> None:
 
 
 def _fill_sequence(message: task_pb2.TaskSpec, spec: TaskSpec) -> None:
-    if spec.sequence != "":  # An id of 0 must be refused like any other number, not run unordered.
-        message.sequence = "" if spec.sequence is None else spec.sequence
+    if spec.sequence not in ("", None):  # The id 0 is refused like any number, not run unordered.
+        message.sequence = spec.sequence
     if spec.supersede is not None:
         message.supersede = _SUPERSEDES[spec.supersede]
     if spec.max_delay is not None:
