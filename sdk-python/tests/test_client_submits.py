@@ -562,6 +562,7 @@ async def test_a_lost_batch_is_sent_again_only_if_all_have_keys(
 async def test_a_list_keeps_no_payload_that_is_admitted(server) -> None:
     """So a generator's memory does not grow with its length."""
     count, size, held = 100, 200_000, []
+    gc.collect()  # The tracebacks of earlier tests hold members too.
 
     def specs():
         for _ in range(count):
