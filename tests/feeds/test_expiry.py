@@ -1,6 +1,7 @@
 """Logs leave the disk with their tasks."""
 
 import asyncio
+import random
 
 import asyncpg
 import pytest
@@ -8,12 +9,18 @@ import pytest
 from cronoq_server import config
 from cronoq_server._proto import tasks_pb2
 from cronoq_server.feeds import expiry
-from cronoq_server.feeds.sqlite import directory_of
+from cronoq_server.feeds.sqlite import SqliteVolumes, directory_of
 from tests.api.conftest import serving
 from tests.feeds.test_storing import database, file_store, store  # noqa: F401 (fixtures)
 from tests.feeds.writer import LIVE, LOG, block, read_all, running
 
 # ruff: noqa: F811 (fixtures)
+
+
+@pytest.fixture(autouse=True)
+def _scrub_at_once(monkeypatch):
+    monkeypatch.setattr(expiry, "SCRUB_AFTER_S", 0)
+    monkeypatch.setattr(expiry, "SCRUB_PAUSE_FACTOR", 0)
 
 
 async def stored_bytes(store):
@@ -66,6 +73,22 @@ async def test_a_deleted_task_loses_its_logs_even_if_they_are_resent(store):
         _, writer = await running(edge)
         await writer.send(block(task, LOG, 1, ["card-4111"]))
         assert b"card-4111" not in await stored_bytes(store)
+
+
+async def test_no_copy_of_a_short_log_stays_in_a_page(tmp_path):
+    """Deleting rows moves their neighbours between pages, which leaves copies behind."""
+    path, chance = tmp_path / "q.db", random.Random(1)
+    volumes = SqliteVolumes(str(path), 0)
+    texts = {task: b"gone" if task % 3 else b"stays" for task in range(3000)}
+    await volumes.insert(1, [(n, "", 1, 1, 1, t * chance.randint(5, 90)) for n, t in texts.items()])
+    gone = [task for task, text in texts.items() if text == b"gone"]
+    chance.shuffle(gone)
+    for start in range(0, len(gone), 100):
+        await volumes.erase([1], gone[start : start + 100])
+    await volumes.scrub(1)
+    stored = _files(path)
+    await volumes.close()
+    assert (stored.count(b"gonegone"), b"stays" in stored) == (0, True)
 
 
 async def test_logs_expire_with_their_task(store, monkeypatch):

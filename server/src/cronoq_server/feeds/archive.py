@@ -71,6 +71,9 @@ class Volumes(Protocol):
     async def erase(self, volumes: Sequence[int], tasks: Sequence[int]) -> None:
         """Deletes all rows of these stored ids."""
 
+    async def scrub(self, volume: int) -> None:
+        """Removes what `erase` may have left of rows in a volume's unused space, if it can."""
+
     async def drop(self, volume: int) -> None:
         """Removes a volume."""
 
@@ -162,6 +165,13 @@ class Archive:
         async with self._operation():
             if self._sizes:
                 await self._volumes.erase([*self._sizes], [stored_id(one) for one in ids])
+
+    async def scrub(self) -> None:
+        """Scrubs the volumes one by one, so that reads and writes can pass between."""
+        for volume in list(self._sizes):
+            async with self._operation():
+                if volume in self._sizes:
+                    await self._volumes.scrub(volume)
 
     async def tasks_after(self, task_id: int, limit: int) -> list[int]:
         """The next ids of tasks that have logs."""

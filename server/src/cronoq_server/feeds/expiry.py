@@ -20,6 +20,11 @@ STEP_EVERY_S = 0.2
 
 FIRST_SWEEP_AFTER_S = 10.0
 RETRY_AFTER_S = 1.0
+SCRUB_AFTER_S = 1.0
+"""Deletions come in runs, and one scrub serves them all."""
+
+SCRUB_PAUSE_FACTOR: Final = 50
+"""A scrub rewrites whole volumes, so a pause this many times as long follows it."""
 
 log = logging.getLogger(__name__)
 
@@ -58,6 +63,7 @@ class Expiry:
         self._tasks = tasks
         self._deleted: set[int] = set()
         self._has_deleted = asyncio.Event()
+        self._has_erased = asyncio.Event()
 
     def erase_soon(self, ids: Iterable[int]) -> None:
         """Has the logs of deleted tasks erased."""
@@ -72,6 +78,7 @@ class Expiry:
                 some = ids[start : start + TASKS_PER_STEP]
                 await self._archive.erase(some)
                 self._deleted.difference_update(some)
+                self._has_erased.set()
 
     async def keep_erasing(self) -> NoReturn:
         """Runs `erase_deleted` whenever there is work."""
@@ -84,6 +91,23 @@ class Expiry:
                 _report(error)
                 self._has_deleted.set()
                 await asyncio.sleep(RETRY_AFTER_S)
+
+    async def keep_scrubbing(self) -> NoReturn:
+        """Scrubs the archive after rows were erased."""
+        loop = asyncio.get_running_loop()
+        while True:
+            await self._has_erased.wait()
+            await asyncio.sleep(SCRUB_AFTER_S)
+            self._has_erased.clear()
+            began = loop.time()
+            try:
+                await self._archive.scrub()
+                pause_s = SCRUB_PAUSE_FACTOR * (loop.time() - began)
+            except StoreError as error:
+                _report(error)
+                self._has_erased.set()
+                pause_s = self._tasks.sweep_every_s
+            await asyncio.sleep(pause_s)
 
     async def keep_sweeping(self) -> NoReturn:
         """Sweeps soon after the leadership has begun, and then regularly."""
@@ -100,6 +124,7 @@ class Expiry:
         while ids := await self._archive.tasks_after(after, TASKS_PER_STEP):
             if missing := await self._tasks.missing(ids):
                 await self._archive.erase(sorted(missing))
+                self._has_erased.set()
             after = ids[-1]
             await asyncio.sleep(STEP_EVERY_S)
         await self._archive.drop_empty()

@@ -75,6 +75,9 @@ class PostgresVolumes:
         """See `Volumes.erase`."""
         await self.query(volumes, "DELETE FROM {table} WHERE task = ANY($1::int8[])", tasks)
 
+    async def scrub(self, volume: int) -> None:
+        """Leaves dead tuples to autovacuum."""
+
     async def drop(self, volume: int) -> None:
         """See `Volumes.drop`; does not wait for a running `pg_dump`."""
         sql = f"BEGIN; SET LOCAL lock_timeout = 100; DROP TABLE IF EXISTS {TABLE}{volume}; COMMIT"

@@ -116,8 +116,8 @@ class Feeds:
         if volumes is not None and self._archive is not None:
             loops.append(self._keep_storing(volumes, self._archive))
         if archive is not None and known is not None:  # also for logs of an earlier configuration
-            self._expiry = Expiry(archive, known)
-            loops += [self._expiry.keep_erasing(), self._expiry.keep_sweeping()]
+            expiry = self._expiry = Expiry(archive, known)
+            loops += [expiry.keep_erasing(), expiry.keep_scrubbing(), expiry.keep_sweeping()]
         running = [asyncio.create_task(loop, name="feeds") for loop in loops]
         for task in running:
             task.add_done_callback(on_done)

@@ -37,7 +37,7 @@ class SqliteVolumes:
         self._stale_above: int | None = high_water
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="cronoq-logs")
         self._connections: dict[int, sqlite3.Connection] = {}
-        self._unflushed: set[int] = set()
+        self._erased: set[int] = set()
         self._is_used = False
 
     async def prepare(self) -> None:
@@ -62,8 +62,12 @@ class SqliteVolumes:
         )
 
     async def erase(self, volumes: Sequence[int], tasks: Sequence[int]) -> None:
-        """See `Volumes.erase`; the bytes leave the files."""
+        """See `Volumes.erase`."""
         await self._run(lambda: self._erase(volumes, tasks))
+
+    async def scrub(self, volume: int) -> None:
+        """See `Volumes.scrub`."""
+        await self._run(lambda: self._scrub(volume))
 
     async def drop(self, volume: int) -> None:
         """See `Volumes.drop`."""
@@ -115,13 +119,20 @@ class SqliteVolumes:
         sql = f"DELETE FROM blocks WHERE task IN ({','.join(map(str, tasks))})"
         for volume in volumes:
             if self._open(volume).execute(sql).rowcount:
-                self._unflushed.add(volume)
-        for volume in self._unflushed.intersection(volumes):
-            # The write-ahead log still has the pages as they were written.
-            is_busy, _, _ = self._open(volume).execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
-            if is_busy:
-                raise OSError(f"another process is reading volume {volume}")
-            self._unflushed.remove(volume)
+                self._erased.add(volume)
+
+    def _scrub(self, volume: int) -> None:
+        """Rewrites the file: even with `secure_delete`, balancing pages leaves copies of rows."""
+        if volume not in self._erased:
+            return
+        if shutil.disk_usage(self._directory).free < FREE_BYTES_MIN + 2 * self._size(volume):
+            raise OSError(f"too little of the disk is free to rewrite volume {volume}")
+        db = self._open(volume)
+        db.execute("VACUUM")
+        is_busy, _, _ = db.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+        if is_busy:
+            raise OSError(f"another process is reading volume {volume}")
+        self._erased.remove(volume)
 
     def _open(self, volume: int) -> sqlite3.Connection:
         if volume not in self._connections:
