@@ -52,6 +52,7 @@ def task_filter(
     resource: Annotated[
         str | None, typer.Option(help="Needs this resource, or NAME:VALUE.")
     ] = None,
+    sequence: Annotated[str | None, typer.Option(help="In a sequence of this name.")] = None,
 ) -> TaskFilter:
     """The filter that these options describe."""
     return TaskFilter(
@@ -67,20 +68,24 @@ def task_filter(
         ended_before=None if before is None else moment(before, "--before"),
         signature=signature or "",
         resource=resource or "",
+        sequence=sequence or "",
     )
 
 
 def with_filter(command: Callable[..., None]) -> Callable[..., None]:
     """Replaces a command's parameter `chosen` by the options of `task_filter`."""
-    options = inspect.signature(task_filter, eval_str=True).parameters
+    options = dict(inspect.signature(task_filter, eval_str=True).parameters)
     own = inspect.signature(command, eval_str=True).parameters
+    is_change = "yes" in own
+    if is_change:
+        del options["sequence"]  # only listings have this condition
     parameters = [*(one for one in own.values() if one.name != "chosen"), *options.values()]
 
     def run(**given: Any) -> None:
-        # An unset shell variable must not widen a change; those are the commands with --yes.
+        # An unset shell variable must not widen a change.
         # Scripts for the first release may pass --schedule '', which was its default.
         empty = [name for name in options if given[name] == "" and name != "schedule"]
-        if empty and "yes" in own:
+        if empty and is_change:
             raise typer.BadParameter(f"--{empty[0]} is empty")
         chosen = task_filter(**{name: given.pop(name) for name in options})
         command(chosen=chosen, **given)

@@ -7,17 +7,25 @@ import json
 import sys
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, cast, get_args
 
 import msgspec
 import typer
 
 from cronoq._codec.payload import BYTES_TYPE, JSON_TYPE
-from cronoq.spec import NO_PAYLOAD
+from cronoq.spec import NO_PAYLOAD, Supersede
 
 Encoding = Annotated[
     str | None, typer.Option(help="Encoding of the input, unless it is UTF-8, UTF-16 or UTF-32.")
 ]
+InSequence = Annotated[
+    str, typer.Option(help="Tasks with the same sequence run one at a time, in order.")
+]
+Supersedes = Annotated[
+    str | None,
+    typer.Option(help="waiting: cancel its sequence's waiting task; all: the started one too."),
+]
+Holds = Annotated[bool, typer.Option(help="Stop its sequence if it fails.")]
 ENCODING_HINT = "name its encoding, such as --encoding windows-1252"
 
 
@@ -121,6 +129,13 @@ def words(enum: type[Any], given: str, option: str) -> Any:
     except KeyError:
         known = ", ".join(member.name.lower() for member in enum)
         raise typer.BadParameter(f"{option}: must be one of {known}, not {given!r}") from None
+
+
+def supersede_of(given: str | None) -> Supersede | None:
+    """The value of `--supersede`."""
+    if given is not None and given not in get_args(Supersede):
+        raise typer.BadParameter(f"--supersede: must be waiting or all, not {given!r}")
+    return cast("Supersede | None", given)
 
 
 def instant(text: str, option: str) -> datetime:

@@ -166,11 +166,16 @@ def _show(output: Output, number: int, outcome: TaskHandle | CronoqError) -> Non
 
 async def _wait(client: Client, output: Output, ids: list[int]) -> bool:
     counts: collections.Counter[TaskStatus] = collections.Counter()
+    superseded = 0
     for first in range(0, len(ids), BATCH_SIZE):
         for result in await client.wait_many(ids[first : first + BATCH_SIZE]):
+            if result.superseded_by:
+                superseded += 1
+                continue
             counts[result.status] += 1
             if result.status is not TaskStatus.SUCCEEDED:
                 output.warn(f"{result.id} {result.status.name.lower()}: {result.message}")
     if not output.as_json:
-        output.say(", ".join(f"{count} {of.name.lower()}" for of, count in sorted(counts.items())))
-    return counts[TaskStatus.SUCCEEDED] == len(ids)
+        ends = [f"{count} {of.name.lower()}" for of, count in sorted(counts.items())]
+        output.say(", ".join([*ends, f"{superseded} superseded"] if superseded else ends))
+    return counts[TaskStatus.SUCCEEDED] + superseded == len(ids)

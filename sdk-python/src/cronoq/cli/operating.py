@@ -13,10 +13,19 @@ import typer
 from cronoq.client import Client
 from cronoq.errors import CronoqError
 from cronoq.operations import PoolSnapshot, ResourceInfo, ScheduleInfo, WorkerInfo
-from cronoq.spec import NO_PAYLOAD, CatchUp, Fold, Gap, Overlap, ScheduleSpec, TaskSpec
+from cronoq.spec import CatchUp, Fold, Gap, Overlap, ScheduleSpec, TaskSpec
 
 from .filters import UNITS
-from .inputs import Encoding, instant, payload_of, words
+from .inputs import (
+    Encoding,
+    Holds,
+    InSequence,
+    Supersedes,
+    instant,
+    payload_of,
+    supersede_of,
+    words,
+)
 from .root import FAILED, app, session
 from .show import duration
 
@@ -118,13 +127,17 @@ def put_schedule(
     end: Annotated[str | None, typer.Option(help="Nothing after this time, ISO 8601.")] = None,
     jitter: Annotated[str | None, typer.Option(help="Longest delay, such as 30s.")] = None,
     both_days: Annotated[bool, typer.Option(help="A day must match both day fields.")] = False,
+    sequence: InSequence = "",
+    supersede: Supersedes = None,
+    hold_on_failure: Holds = False,
 ) -> None:
     """Create or replace a schedule."""
     here = session(context)
     value, content_type = payload_of(payload, file, encoding=encoding)
     template = TaskSpec(
-        kind=kind, payload=value, content_type=content_type, pool=pool
-    ) if value is not NO_PAYLOAD else TaskSpec(kind=kind, pool=pool)  # fmt: skip
+        kind=kind, payload=value, content_type=content_type, pool=pool,
+        sequence=sequence, supersede=supersede_of(supersede), hold_on_failure=hold_on_failure,
+    )  # fmt: skip
     every = _seconds(cron.removeprefix("@every"), "@every") if cron.startswith("@every") else None
     spec = ScheduleSpec(
         name=name, cron=cron if every is None else "", template=template, tz=tz, paused=paused,

@@ -251,6 +251,8 @@ IDS = frozenset(
         "children",
         "deps",
         "starter",
+        "sequence_head",
+        "superseded_by",
         "redriven_subtasks",
         "cancelled_subtasks",
     }

@@ -25,7 +25,18 @@ from cronoq.spec import (
 from cronoq.views import TaskDetail, TaskInfo, TaskResult
 
 from .filters import Pool, with_filter
-from .inputs import Encoding, amounts, pairs, payload_of, target, words
+from .inputs import (
+    Encoding,
+    Holds,
+    InSequence,
+    Supersedes,
+    amounts,
+    pairs,
+    payload_of,
+    supersede_of,
+    target,
+    words,
+)
 from .ndjson import open_lines, submit_lines
 from .root import FAILED, UNAVAILABLE, app, session
 from .show import (
@@ -78,6 +89,12 @@ def submit(
     delay: Annotated[float | None, typer.Option(help="Seconds before it may run.")] = None,
     timeout: Annotated[float | None, typer.Option(help="Seconds for one attempt.")] = None,
     attempts: Annotated[int | None, typer.Option(help="Total attempts.")] = None,
+    sequence: InSequence = "",
+    supersede: Supersedes = None,
+    max_delay: Annotated[
+        float | None, typer.Option(help="Bounds --delay, from the oldest submit it supersedes.")
+    ] = None,
+    hold_on_failure: Holds = False,
     wait: Annotated[bool, typer.Option(help="Wait for its end and show the output.")] = False,
 ) -> None:
     """Submit a task, or many: `cronoq submit - < tasks.ndjson`.
@@ -102,6 +119,8 @@ def submit(
         labels=pairs(label, "--label"), resources=amounts(resource),
         deps=[target(one) for one in after or ()], tenant=tenant, delay=delay, timeout=timeout,
         retry=None if attempts is None else RetryPolicy(max_attempts=attempts),
+        sequence=sequence, supersede=supersede_of(supersede), max_delay=max_delay,
+        hold_on_failure=hold_on_failure,
     )  # fmt: skip
 
     async def work(client: Client) -> int:
@@ -186,7 +205,10 @@ def _options(spec: TaskSpec) -> dict[str, object]:
     return {
         name: value
         for name, value in msgspec.structs.asdict(spec).items()
-        if name not in shown and value not in (None, "", {}) and value is not MissPolicy.RUN_LATE
+        if name not in shown
+        and value not in (None, "", {})
+        and value is not False
+        and value is not MissPolicy.RUN_LATE
     }
 
 
@@ -219,6 +241,7 @@ def _about(output: Output, task: TaskInfo, outlook: Sequence[str] = ()) -> None:
             ("next run", task.next_run_at), ("message", task.message), ("tenant", task.tenant),
             ("schedule", task.schedule), ("tags", task.tags), ("labels", task.labels),
             ("worker", task.worker), ("subtask of", task.starter or None),
+            ("sequence", task.sequence), ("superseded by", task.superseded_by or None),
             ("compensating", task.compensating or None),
             ("waits for", task.waiting_for), ("queue", outlook),
         )
