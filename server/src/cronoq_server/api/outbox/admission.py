@@ -20,12 +20,12 @@ from cronoq_server.engine import (
     SECOND,
     Duration,
     ErrorReason,
+    Inherited,
     Instant,
     Refusal,
     SubmitMode,
     TaskSpec,
 )
-from cronoq_server.engine.model import Inherited
 from cronoq_server.outbox.database import Row
 from cronoq_server.outbox.relay import Rejection
 from cronoq_server.runtime.refusals import Refused
