@@ -123,7 +123,7 @@ groups:
       - alert: CronoqTasksDie
         expr: >-
           sum by (namespace, release, shard) (rate(cronoq_tasks_finished_total{status=~"failed|dead_lettered"}[15m]))
-          / sum by (namespace, release, shard) (rate(cronoq_tasks_finished_total[15m])) > 0.05
+          / sum by (namespace, release, shard) (rate(cronoq_tasks_finished_total{status!="cancelled"}[15m])) > 0.05
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -135,6 +135,13 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A compensation failed, so an effect of its task may not have been undone
+
+      - alert: CronoqSequenceHeld
+        expr: max by (namespace, release, shard, pool) (cronoq_sequences_held) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Pool {{ $labels.pool }} has {{ $value }} held sequences
 
       - alert: CronoqOutboxDown
         expr: max by (namespace, release, shard, outbox) (cronoq_outbox_up) == 0
