@@ -12,7 +12,7 @@ import (
 
 // PutSchedule creates a schedule, or replaces the one of its name. It fails with ErrCronInvalid,
 // ErrCronNeverFires or ErrZoneUnknown, and with ErrUnsupported if the server is too old for one of the
-// fields. Warnings about the expression go to the client's Logger, and stay in [ScheduleInfo].
+// fields. Warnings about the expression go to the client's Logger, and stay in [ScheduleDetail].
 func (c *Client) PutSchedule(ctx context.Context, spec ScheduleSpec) error {
 	request, err := c.writeSchedule(&spec)
 	if err != nil {
@@ -25,7 +25,11 @@ func (c *Client) PutSchedule(ctx context.Context, spec ScheduleSpec) error {
 		put = c.caller.admin.SaveRecurring
 	}
 	answer, err := call(ctx, c.caller, "put schedule", put, request, true)
-	if errors.Is(err, ErrUnsupported) && spec.isPlainCron() && !hasSequence {
+	// With a reason, it is the refusal of a server that has the call.
+	if refused, _ := errors.AsType[*Error](err); errors.Is(err, ErrUnsupported) && refused.Reason == "" {
+		if hasSequence || !spec.isPlainCron() {
+			return failure(ErrUnsupported, "put schedule: this server is too old for one of the fields of %q", spec.Name)
+		}
 		_, err = call(ctx, c.caller, "put schedule", c.caller.admin.AddRecurring, request, true)
 	}
 	for _, warning := range answer.GetWarnings() {
@@ -93,7 +97,7 @@ func (c *Client) Schedule(ctx context.Context, target ScheduleRef) (ScheduleDeta
 			Every: durationOf(spec.GetEveryS()), Jitter: durationOf(spec.GetJitterS()), BothDays: spec.GetBothDays(),
 			StartAt: instantPtr(spec.StartUnixNs), EndAt: instantPtr(spec.EndUnixNs),
 		},
-		Skipped: answer.GetSkipped(), ChainBroken: answer.GetChainBroken(),
+		Skipped: answer.GetSkipped(), ChainBroken: answer.GetChainBroken(), Warnings: answer.GetInfo().GetWarnings(),
 	}, nil
 }
 
@@ -193,6 +197,5 @@ func readSchedule(schedule *pb.RecurringInfo) ScheduleInfo {
 		Fold: or(Fold(schedule.GetFold()), FoldFirst), CatchUp: or(CatchUp(schedule.GetCatchUp()), CatchUpLatest),
 		SkippedAt: instantPtr(schedule.SkippedUnixNs), SkipReason: schedule.GetSkipReason(),
 		Quarantined: schedule.GetQuarantined(), Every: durationOf(schedule.GetEveryS()),
-		Warnings: schedule.GetWarnings(),
 	}
 }

@@ -59,7 +59,7 @@ func warnOfSchedule(ctx context.Context, t *testing.T, endpoint string) {
 			t.Fatal(err)
 		}
 		detail, err := client.Schedule(ctx, ScheduleRef{Name: spec.Name})
-		if err != nil || detail.Spec.BothDays != bothDays || (len(detail.Schedule.Warnings) == 0) != bothDays {
+		if err != nil || detail.Spec.BothDays != bothDays || (len(detail.Warnings) == 0) != bothDays {
 			t.Fatalf("%+v, %v", detail, err)
 		}
 		if strings.Contains(log.String(), "schedule=first-sunday") == bothDays {

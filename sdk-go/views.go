@@ -358,8 +358,6 @@ type ScheduleInfo struct {
 	Quarantined bool
 	// Every is its interval; zero if it has a cron expression.
 	Every time.Duration
-	// Warnings are notes on an expression that probably does not do what was meant.
-	Warnings []string
 }
 
 // ScheduleDetail is all that is known about a schedule. The payload in its template is bytes.
@@ -370,6 +368,8 @@ type ScheduleDetail struct {
 	Skipped uint64
 	// ChainBroken says whether a chain waits for the schedule to be put again.
 	ChainBroken bool
+	// Warnings are notes on an expression that probably does not do what was meant.
+	Warnings []string
 }
 
 // Backfill is what a backfill did.

@@ -34,7 +34,7 @@ import {
   SEQUENCE_OPTIONS,
   type SequenceCallOptions,
 } from "./call-options.js";
-import { type CallPlan, Caller } from "./calls.js";
+import { type CallPlan, Caller, isServersOwn } from "./calls.js";
 import type {
   Backfill,
   Gathered,
@@ -151,8 +151,12 @@ export class AdminCalls {
         this.caller.settings.logger.warn(`schedule '${spec.name}': ${warning}`);
       }
     } catch (error) {
-      if (!(error instanceof UnsupportedError) || hasSequence || !isPlainCron(request)) {
+      if (!(error instanceof UnsupportedError) || isServersOwn(error)) {
         throw error;
+      }
+      if (hasSequence || !isPlainCron(request)) {
+        const text = `this server is too old for one of the fields of schedule '${spec.name}'`;
+        throw new UnsupportedError(text, { cause: error });
       }
       await this.call(AdminService.addRecurring, request, options);
     }

@@ -201,7 +201,7 @@ export class Caller {
 }
 
 /** True if the server refused a call that it has; for one that it lacks, gRPC answers in its place. */
-function isServersOwn(error: CronoqError): boolean {
+export function isServersOwn(error: CronoqError): boolean {
   return "cronoq-protocol" in error.details;
 }
 
