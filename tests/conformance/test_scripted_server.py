@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import grpc
 import pytest
 from cronoq_conformance import steps_server as steps
+from cronoq_conformance import steps_submits
 from cronoq_conformance.certificates import make_certificates
 from cronoq_conformance.cluster import SECRET, Cluster, ShardedCluster
 from cronoq_conformance.scripted_server import Peer
@@ -38,7 +39,7 @@ async def observe(endpoint, client):
 
 async def scripted(client, *script):
     """Returns what a client observes while these scenario steps run at a scripted peer."""
-    async with started(Peer()) as peer, asyncio.TaskGroup() as group:
+    async with started(Peer(knows=["SubmitTasks"])) as peer, asyncio.TaskGroup() as group:
         observed = group.create_task(observe(peer.endpoint, client))
         scenario = SimpleNamespace(peers={"a": peer}, exchanges={}, saved={})
         for step, argument, fields in script:
@@ -92,6 +93,19 @@ async def test_errors_of_calls_and_streams(tmp_path):
                 return error.task.id, summary(error.status)
         raise AssertionError("the wait ended without an error")
 
+    async def submit_sequences(channel):
+        tasks = {
+            "templates": [{"sequence": "s"}, {"sequence": "s", "timeout_s": -1}],
+            "template_indexes": [0, 1, 0, 0],
+            "payloads": [""] * 4,
+            "keys": ["1", "2", "3", "4"],
+            "sequences": ["", "", "t", ""],
+        }
+        request = fill(tasks_pb2.SubmitTasksRequest(), tasks)
+        answer = await tasks_pb2_grpc.TasksStub(channel).SubmitTasks(request)
+        return list(map(bool, answer.ids)), [(e.index, summary(e.status)) for e in answer.errors]
+
+    second_invalid = {"count": 3, "refuse_once": {"2": "invalid_field"}}
     unknown = {"code": "NOT_FOUND", "reason": "task_unknown"}
     no_pool = {"code": "NOT_FOUND", "reason": "pool_unknown"}
     standing_by = {"code": "UNAVAILABLE", "reason": "not_leader"}
@@ -102,6 +116,7 @@ async def test_errors_of_calls_and_streams(tmp_path):
             (standby, register, (steps.refuse, "a", standing_by)),
             (leader, get, (steps.call, "a", {"method": "Get", "refuse": unknown})),
             (leader, submit, (steps.submit_many_outcomes, "a", {"outcomes": [no_pool]})),
+            (leader, submit_sequences, (steps_submits.admit, "a", second_invalid)),
             (
                 leader,
                 wait,
@@ -157,7 +172,8 @@ async def test_session(tmp_path):
         real = await observe(cluster.endpoint, submit_and_work)
     assert real == await scripted(
         session,
-        (steps.stream, "a", {"accept": {"feeds": True, "columns": True}}),  # Off by default.
+        # The flags are off by default.
+        (steps.stream, "a", {"accept": {"feeds": True, "columns": True, "sequences": True}}),
         (steps.lease, "s", {"leases": [{"lease": 1}]}),
         (steps.reports, "s", {"expect": [{"complete": {"lease": 1}}]}),
     )
