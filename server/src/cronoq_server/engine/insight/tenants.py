@@ -10,6 +10,8 @@ WINDOW: Duration = 300 * SECOND
 IDLE_MAX = 1000
 """Tenants without live tasks that a pool remembers."""
 
+_COUNTS = len(Status) + 1
+
 
 class TenantUsage:
     """One tenant in one pool: tasks by status, and the slot time of ended attempts."""
@@ -17,7 +19,7 @@ class TenantUsage:
     __slots__ = ("_current", "_previous", "_window", "counts", "live", "used")
 
     def __init__(self) -> None:
-        self.counts = [0] * (len(Status) + 1)
+        self.counts = [0] * _COUNTS
         self.live = 0
         self.used: Duration = 0
         self._window = self._current = self._previous = 0

@@ -206,7 +206,8 @@ class FifoQueue:
         self.live = len(living)
         for index, task in enumerate(living):
             self._put(task, index)
-        self._mask()
+        if self.masked:
+            self._mask()
 
     def _reset(self) -> None:
         self.tasks = []
@@ -215,7 +216,8 @@ class FifoQueue:
         self._last_id = 0
         if not self.back:
             self._gate = None
-        self._mask()
+        if self.masked:
+            self._mask()
 
     def _chop(self) -> None:
         # Whole blocks only, so that the masks keep their borders.
@@ -233,13 +235,11 @@ class FifoQueue:
         del self._m3[(length + 32767) >> 15 :]
 
     def _mask(self) -> None:
-        if self.masked:
-            self._m1 = []
-            for start in range(0, len(self.tasks), 32):
-                self._m1.append(self._union_of(self.tasks[start : start + 32]))
-            self._m2 = _fold(self._m1)
-            self._m3 = _fold(self._m2)
-            self._tighten_root()
+        starts = range(0, len(self.tasks), 32)
+        self._m1 = [self._union_of(self.tasks[start : start + 32]) for start in starts]
+        self._m2 = _fold(self._m1)
+        self._m3 = _fold(self._m2)
+        self._tighten_root()
 
     def _mark(self, index: int, bit: int) -> None:
         at = index >> 5

@@ -28,6 +28,7 @@ STEP_TIMERS_MAX = 2000
 """Timers of each clock that one step handles; the rest wait for the next."""
 
 _READY = Status.READY
+_DUE = TimerKind.DUE
 _BECAME_READY = Cause.BECAME_READY
 
 
@@ -150,13 +151,18 @@ def wake(unit: UnitOfWork) -> bool:
     now, state = unit.now, unit.state
     if not (state.timers.wall.has_due(now.wall) or state.timers.mono.has_due(now.mono)):
         return True
+    last_mono = state.timers.last_mono
+    due: dict[int, Task] = {}  # consecutive tasks whose delays are over
     for at, kind, task in islice(state.timers.wall.due(now.wall), STEP_TIMERS_MAX):
+        if due and kind != _DUE:
+            all_became_ready(unit, list(due.values()))
+            due.clear()
         if isinstance(task, str):
             unit.due_schedules.append(task)
-        elif kind == TimerKind.DUE:
+        elif kind == _DUE:
             # The due instant counts, not the step's; but queue order must not go back in time.
-            since = now.mono - min(now.wall - at, now.mono - state.timers.last_mono)
-            became_ready(unit, task, since)
+            task.since = max(now.mono - (now.wall - at), last_mono)
+            due[task.id] = task
         elif kind == TimerKind.WAIT_LIMIT:
             expire_waits(unit, task)
         elif kind == TimerKind.MISS:
@@ -165,6 +171,7 @@ def wake(unit: UnitOfWork) -> bool:
             hold(unit, task)
         else:
             finish(unit, task, Cause.MISSED, "expired: it had not started in time")
+    all_became_ready(unit, list(due.values()))
     for at, kind, owner in islice(state.timers.mono.due(now.mono), STEP_TIMERS_MAX):
         if isinstance(owner, int):
             if kind == TimerKind.PARK:
@@ -173,7 +180,7 @@ def wake(unit: UnitOfWork) -> bool:
                 _wait_over(unit, owner)
         elif kind == TimerKind.BACKOFF:
             owner.retry_at = None
-            became_ready(unit, owner, max(at, state.timers.last_mono))
+            became_ready(unit, owner, max(at, last_mono))
         elif kind == TimerKind.AWAIT:
             missing = next(
                 (e.target for e in owner.spec.dependencies if e.target in state.graph.awaited), "?"
