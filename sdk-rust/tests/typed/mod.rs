@@ -81,3 +81,13 @@ async fn a_definition_is_used_by_the_driver() -> cronoq::Result<()> {
     assert_eq!(run_task_of(invoice, Invoice(1), script).await?.value::<String>()?, "9 cents");
     Ok(())
 }
+
+/// Released programs rely on inference here, which a generic parameter would take away.
+#[tokio::test]
+async fn submits_infer_their_specs() -> cronoq::Result<()> {
+    let Some(bench) = Bench::new().await else { return Ok(()) };
+    bench.client.submit(Price(1).into()).await?;
+    assert!(bench.client.submit_many([]).await.is_empty());
+    bench.end().await;
+    Ok(())
+}
