@@ -2,6 +2,7 @@
 
 from tests.api.test_http_sequences import hold
 from tests.api.web import browsing
+from tests.cli.test_cli import Terminal
 
 
 async def test_holds_of_other_shards(cluster):
@@ -22,3 +23,12 @@ async def test_holds_of_other_shards(cluster):
         for name in {"sequence": "s"}, {"sequence": "s", "pool": "llm"}:
             assert (await web.post("/v1/held-sequences/release", json=name)).json()["released"]
         assert await listed() == [heads[1]]
+
+
+async def test_the_command_does_not_vouch_for_a_missing_shard(cluster, capsys):
+    """That shard may have holds."""
+    me = Terminal(cluster.edges["web"], capsys)
+    assert await me.type("sequences") == "no sequence is held\n"
+    await cluster.stop("gpu")
+    assert await me.type("sequences") == ""
+    assert "gpu" in me.errors

@@ -31,7 +31,7 @@ def show(
     elif found:
         rows = [(h.sequence, h.pool, h.tenant, str(h.task_id), h.since, h.waiting) for h in found]
         here.output.table(("sequence", "pool", "tenant", "held by", "since", "waiting"), rows)
-    else:
+    elif not found.unavailable_shards:
         here.output.say("no sequence is held")
     here.output.missing(found.unavailable_shards)
 
