@@ -75,19 +75,21 @@ async def test_a_deleted_task_loses_its_logs_even_if_they_are_resent(store):
         assert b"card-4111" not in await stored_bytes(store)
 
 
-async def test_no_copy_of_a_short_log_stays_in_a_page(tmp_path):
-    """Deleting rows moves their neighbours between pages, which leaves copies behind."""
+async def test_a_volume_is_rewritten_after_an_erasure(tmp_path):
+    """Deleting rows moves their neighbours between pages, which can leave copies behind."""
     path, chance = tmp_path / "q.db", random.Random(1)
-    volumes = SqliteVolumes(str(path), 0)
+    volumes = SqliteVolumes(str(path), high_water=(1 << 64) - 1)
     texts = {task: b"gone" if task % 3 else b"stays" for task in range(3000)}
     await volumes.insert(1, [(n, "", 1, 1, 1, t * chance.randint(5, 90)) for n, t in texts.items()])
     gone = [task for task, text in texts.items() if text == b"gone"]
     chance.shuffle(gone)
     for start in range(0, len(gone), 100):
         await volumes.erase([1], gone[start : start + 100])
+    before = await volumes.sizes()
     await volumes.scrub(1)
-    stored = _files(path)
+    stored, after = _files(path), await volumes.sizes()
     await volumes.close()
+    assert after[1] < before[1] * 0.7
     assert (stored.count(b"gonegone"), b"stays" in stored) == (0, True)
 
 
