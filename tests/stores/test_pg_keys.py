@@ -51,4 +51,4 @@ def test_what_is_not_known_may_be_there() -> None:
     small.add(["a"])
     large.add(["b"])
     segments = [(1, small), (2, None), (3, large)]
-    assert that_may_hold(["a", "b", "c"], segments) == ([2, 1, 2, 3, 2], ["a", "a", "b", "b", "c"])
+    assert that_may_hold(["a", "b", "c"], segments) == ([1, 2, 2, 2, 3], ["a", "a", "b", "c", "b"])

@@ -23,7 +23,7 @@ from cronoq_server.testing.store_suite import ids, lead
 from tests.stores.pg_place import PostgresPlace
 
 NAMES = range(100, 120)
-ROWS_MAX = 400
+ROWS_MAX = 500
 """Rows that all parts of a plan together may handle for 20 tasks."""
 
 

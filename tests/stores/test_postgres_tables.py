@@ -201,3 +201,20 @@ async def test_what_happens_in_one_batch_is_written_once(place: PostgresPlace) -
         for table in ("tasks", "changes", "ends")
     ]
     assert counts == [3, 0, 1]
+
+
+async def test_the_keys_of_stragglers_are_found(place: PostgresPlace) -> None:
+    """After their segment is dropped, by the leader that moved them and by the next."""
+    store, leadership = await written(
+        place, *(inserted(n, key=f"key-{n}") for n in range(1, 21)), *map(changed, range(2, 21))
+    )
+    await store.commit(leadership, batch(2, inserted(21)))
+    for position in (3, 4):
+        await store.commit(leadership, batch(position, TasksPruned(EPOCH_START + 1, 100)))
+    await store.commit(leadership, batch(5, changed(1)))
+    assert await segments(place) == [0, 2]
+    for _ in range(2):
+        found = await store.find_finished(FinishedQuery(keys=("key-1", "key-2")))
+        assert ids(found.tasks) == [1]
+        await store.release_leadership(leadership)
+        leadership = await lead(store)

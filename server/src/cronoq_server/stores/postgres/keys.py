@@ -2,6 +2,7 @@
 
 Each key sets two bits. The leader that starts a segment builds its filter, and stores it when the
 next segment starts. A segment that spans a leader change has no filter and is always searched.
+The filter of the stragglers is built by each leader.
 
 Rules a change must keep:
 
@@ -49,10 +50,21 @@ class KeyFilter:
     def add(self, keys: Iterable[str]) -> None:
         """Notes keys."""
         bits, shift = self.bits, self.shift
-        for key in keys:
-            for number in _mixed(key):
-                place = number >> shift
-                bits[place >> 3] |= 1 << (place & 7)
+        for first in _hashes(keys):
+            place = first >> shift
+            bits[place >> 3] |= 1 << (place & 7)
+            place = (first * _SPREAD & _WRAP) >> shift
+            bits[place >> 3] |= 1 << (place & 7)
+
+    def may_hold(self, keys: Sequence[str], hashes: list[int]) -> list[str]:
+        """Those of these keys whose bits are set."""
+        bits, shift = self.bits, self.shift
+        return [
+            key
+            for key, first in zip(keys, hashes, strict=True)
+            if bits[(place := first >> shift) >> 3] >> (place & 7) & 1
+            and bits[(place := (first * _SPREAD & _WRAP) >> shift) >> 3] >> (place & 7) & 1
+        ]
 
     def stored(self) -> bytes:
         """As it is stored."""
@@ -70,26 +82,16 @@ def that_may_hold(
     """
     places: list[int] = []
     names: list[str] = []
-    blind = [segment for segment, seen in segments if seen is None]
-    filters = [(segment, seen.bits, seen.shift) for segment, seen in segments if seen is not None]
-    for key in keys:
-        found = list(blind)
-        first, second = _mixed(key)
-        known, at, bit = -1, 0, 0
-        for segment, bits, shift in filters:
-            if shift != known:
-                known, at, bit = shift, first >> shift >> 3, 1 << (first >> shift & 7)
-            if bits[at] & bit:
-                place = second >> shift
-                if bits[place >> 3] >> (place & 7) & 1:
-                    found.append(segment)
-        places += found
-        names += [key] * len(found)
+    wanted = list(keys)
+    hashes = _hashes(wanted)
+    for segment, seen in segments:
+        found = wanted if seen is None else seen.may_hold(wanted, hashes)
+        places += [segment] * len(found)
+        names += found
     return places, names
 
 
-def _mixed(key: str) -> tuple[int, int]:
-    """Two numbers of 64 bits, whose highest bits are the places of the key's bits."""
+def _hashes(keys: Iterable[str]) -> list[int]:
+    """For each key a number whose highest bits are the place of its first bit."""
     # The checksum alone is linear: keys that differ in a number would fall into patterns.
-    first = zlib.crc32(key.encode()) * _SPREAD & _WRAP
-    return first, first * _SPREAD & _WRAP
+    return [checksum * _SPREAD & _WRAP for checksum in map(zlib.crc32, map(str.encode, keys))]

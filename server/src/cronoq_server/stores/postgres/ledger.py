@@ -17,6 +17,9 @@ from cronoq_server.stores.postgres.keys import KeyFilter, that_may_hold
 STRAGGLERS = 0
 """The segment of stragglers: tasks moved out of old segments so that those can be dropped."""
 
+_STRAGGLERS_EXPECTED = 500_000
+"""Keys that may move in one term before their filter has many false positives."""
+
 
 class Segments:
     """Which segment each (unsigned) id is in.
@@ -33,16 +36,18 @@ class Segments:
     def __init__(
         self,
         rows: Iterable[tuple[int, int]] = (),
-        stragglers: Iterable[int] = (),
+        stragglers: Iterable[tuple[int, str | None]] = (),
         unread: Iterable[int] = (),
         with_starts: Iterable[int] = (),
         *,
         takes_keys: bool = True,
     ) -> None:
-        """Takes (first id, segment) pairs, stragglers, and segments whose filters are stored."""
+        """Takes (first id, segment) pairs, and each straggler's id and key."""
         self._firsts = sorted(rows)
-        self.stragglers = set(stragglers)
+        keys = dict(stragglers)
+        self.stragglers = set(keys)
         self.filters: dict[int, KeyFilter] = {}
+        self.add_straggler_keys([key for key in keys.values() if key])
         self.unread = dict.fromkeys(unread)
         self.with_starts = set(with_starts)
         self.takes_keys = takes_keys
@@ -84,8 +89,16 @@ class Segments:
 
     def that_may_hold(self, keys: Iterable[str]) -> tuple[list[int], list[str]]:
         """Pairs of a segment and a key that it may hold, as parallel lists."""
-        known = [STRAGGLERS, *(segment for _, segment in self._firsts)]
+        known = [STRAGGLERS] if STRAGGLERS in self.filters else []
+        known += [segment for _, segment in self._firsts]
         return that_may_hold(keys, [(segment, self.filters.get(segment)) for segment in known])
+
+    def add_straggler_keys(self, keys: list[str]) -> None:
+        """Notes the keys of tasks that move to the stragglers, before that is committed."""
+        if keys:
+            if STRAGGLERS not in self.filters:
+                self.filters[STRAGGLERS] = KeyFilter.for_rows(len(keys) + _STRAGGLERS_EXPECTED)
+            self.filters[STRAGGLERS].add(keys)
 
     def begin(self, segment: int, first_id: int, keys: KeyFilter) -> None:
         """A new segment takes ids from this one on."""

@@ -217,7 +217,8 @@ class Pruning:
         return sorted(staying) if len(staying) <= most else None
 
     async def _move(self, segment: int, numbers: list[int]) -> None:
-        await move_to_stragglers(self._db, segment, numbers)
+        keys = await move_to_stragglers(self._db, segment, numbers)
+        self._ledger.segments.add_straggler_keys(keys)
         self._moved.update(map(unsigned, numbers))
         self._moved_from.add(segment)
 

@@ -145,17 +145,18 @@ async def journal(db: Connection, task_id: int) -> list[JournalEntry]:
 
 
 async def named(db: Connection, segments: Segments, query: FinishedQuery) -> FinishedPage:
-    """Finished tasks by id and by key, each once."""
+    """Finished tasks by id and by key, each once; it needs no transaction."""
     found: dict[int, StoredTask] = {}
     if query.ids:
         rows = await db.fetch(f"SELECT {SLIM} FROM {_BY_ID}", *places(segments, query.ids))
         found = {task.task_id: task for task in _ended(rows)}
     if query.keys:
         await read_filters(db, segments)
+    if (candidates := segments.that_may_hold(query.keys))[0]:
         rows = await db.fetch(
             f"SELECT {_WITH_KEY} FROM {_KEYED.format('$1', '$2')} {_END} "
             f"CROSS JOIN cronoq_leader l {_TASK} WHERE {_EXEMPT} ORDER BY e.position, e.id",
-            *segments.that_may_hold(query.keys),
+            *candidates,
         )
         newest = {task.spec.key: task for task in _ended(rows)}
         found |= {task.task_id: task for task in newest.values()}
@@ -253,7 +254,7 @@ async def ledger(db: Connection) -> Ledger:
             "to_regclass('cronoq_keys_' || segment) IS NOT NULL AS takes_keys "
             "FROM cronoq_segments ORDER BY segment"
         )
-        stragglers = await db.fetch(f"SELECT id FROM cronoq_tasks_{STRAGGLERS}")
+        stragglers = await db.fetch(f"SELECT id, key FROM cronoq_tasks_{STRAGGLERS}")
         blocks = [
             (block, bits if is_whole(bits) else await _rebuilt_block(db, block))
             for block, bits in await db.fetch("SELECT block, alive FROM cronoq_blocks")
@@ -270,7 +271,7 @@ async def ledger(db: Connection) -> Ledger:
         (leader["pruned_position"], leader["pruned_id"]),
         Segments(
             ((unsigned(first), segment) for first, segment, *_ in segments),
-            (unsigned(number) for (number,) in stragglers),
+            ((unsigned(number), key) for number, key in stragglers),
             (row["segment"] for row in segments if row["has_keys"]),
             (row["segment"] for row in segments if row["has_starts"]),
             takes_keys=not segments or segments[-1]["takes_keys"],

@@ -93,8 +93,8 @@ async def _has_members(db: Connection, segment: int, group: Group) -> bool:
     return ended is not None or any(Blocks(rows).ids(unsigned(group.first_id), last + 1))
 
 
-async def move_to_stragglers(db: Connection, segment: int, numbers: list[int]) -> None:
-    """Copies tasks to the stragglers' segment, and moves the ends of those that have ended."""
+async def move_to_stragglers(db: Connection, segment: int, numbers: list[int]) -> list[str]:
+    """Copies tasks to the stragglers' segment, and moves their ends; returns their keys."""
     listed = id_array(numbers)
     columns = ", ".join((*SPEC_COLUMNS, "payload", "change", "priorities", "payloads"))
     await db.execute(
@@ -116,6 +116,8 @@ async def move_to_stragglers(db: Connection, segment: int, numbers: list[int]) -
         f"SELECT {STRAGGLERS}, {_END_COLUMNS} FROM moved",
         listed,
     )
+    rows = await db.fetch(f"SELECT key FROM cronoq_tasks_{STRAGGLERS} WHERE {_LISTED}", listed)
+    return [key for (key,) in rows if key]
 
 
 async def _copy_members(db: Connection, segment: int, wanted: set[int]) -> None:

@@ -19,7 +19,7 @@ import asyncio
 import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from typing import Any, TypeVar
 
@@ -529,7 +529,7 @@ class PostgresStore:
     async def find_finished(self, query: FinishedQuery) -> FinishedPage:
         """See `Store.find_finished`."""
         if query.ids or query.keys:
-            return await self._look_up(partial(reads.named, query=query))
+            return await self._look_up(partial(reads.named, query=query), is_snapshot=False)
         return await fill(query, lambda rest: self._look_up(partial(reads.page, query=rest)))
 
     async def load_journal(self, task_id: int) -> list[JournalEntry]:
@@ -540,13 +540,13 @@ class PostgresStore:
         """See `Store.load_tasks`."""
         return await self._look_up(partial(reads.tasks, ids=ids))
 
-    async def _look_up(self, work: Callable[..., Awaitable[T]]) -> T:
+    async def _look_up(self, work: Callable[..., Awaitable[T]], *, is_snapshot: bool = True) -> T:
         """Runs a read that needs the ledger's row locations."""
 
         async def look(db: Connection) -> T:
             if self._segments is None:
                 self._segments = (await reads.ledger(db)).segments
-            async with transaction(db, reads.ONE_STATE):
+            async with transaction(db, reads.ONE_STATE) if is_snapshot else nullcontext():
                 return await work(db, segments=self._segments)
 
         return await self._reader.run(look)
