@@ -21,6 +21,7 @@ BLOCK = 1 << _BITS
 """Ids in a block."""
 
 _MASK = BLOCK - 1
+_FULL = (1 << BLOCK) - 1
 
 
 class Blocks:
@@ -78,6 +79,9 @@ class Blocks:
             first = block << _BITS
             if first >= high or first + BLOCK <= low:
                 continue
+            if self._alive[block] == _FULL:  # a backlog
+                yield from range(max(low, first), min(high, first + BLOCK))
+                continue
             digits = enumerate(reversed(f"{self._alive[block]:b}"), first)
             yield from [i for i, digit in digits if digit == "1" and low <= i < high]
 
@@ -120,6 +124,6 @@ def rebuilt(block: int, rows: Iterable[Group], ended: Iterable[int]) -> bytes:
         if first is None:  # a task with a row of its own
             stored.add(row.id)
         else:
-            erased = {number for number, _, payload, _ in row.members(row.ids()) if payload is None}
+            erased = {number for number, payload in row.payloads_by_id().items() if payload is None}
             stored.update(set(row.ids()) - erased)
     return block_bytes(sum(1 << (number & _MASK) for number in stored.difference(ended)))

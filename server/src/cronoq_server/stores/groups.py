@@ -180,10 +180,6 @@ def in_parts(numbers: Iterable[int]) -> Iterator[list[int]]:
         yield ordered[start : start + _PART]
 
 
-Member = tuple[int, str, bytes | None, bytes | None]
-"""Signed id, priority digit, payload (None if erased), and the record in a mixed group."""
-
-
 class Erasure(NamedTuple):
     """What erasing some members does to a group.
 
@@ -209,26 +205,32 @@ class Group(NamedTuple):
     offsets: bytes | None = None
     names: str | None = None
 
-    def members(self, wanted: Collection[int]) -> list[Member]:
-        """The wanted members; nothing if the row is damaged."""
-        (payloads, records), first, digits = self._unpacked(), self.first_id, self.priorities
-        if not payloads:
-            return []
-        every = zip(
-            range(first, self.id + 1), digits, payloads, records or repeat(None), strict=False
-        )
-        return [member for member in every if member[0] in wanted]
+    def payloads_by_id(self) -> dict[int, bytes | None]:
+        """The payload of each member, None if it was erased; nothing if the row is damaged."""
+        return dict(enumerate(self._unpacked()[0], self.first_id))
 
     def specs_of(self, wanted: Collection[int]) -> dict[int, TaskSpec]:
         """The whole specs of the wanted members, except for erased and unreadable ones."""
         found: dict[int, TaskSpec] = {}
-        key, model = "", read_spec(self.spec, None)
-        for number, digit, payload, record in self.members(wanted):
-            if record is not None:
+        payloads, records = self._unpacked()
+        if not payloads or not PRIORITY_OF_DIGIT.keys() >= set(self.priorities):
+            return found
+        key, blob, last = "", self.spec, None
+        model: TaskSpec | None = None
+        for number, priority, payload, record in zip(
+            range(self.first_id, self.id + 1),
+            map(PRIORITY_OF_DIGIT.get, self.priorities),
+            payloads,
+            records or repeat(b""),
+            strict=False,
+        ):
+            if payload is None or number not in wanted:
+                continue
+            if records:
                 key, blob = read_record(record)
-                model = read_spec(blob, None)
-            priority = PRIORITY_OF_DIGIT.get(digit)
-            if model is not None and payload is not None and priority is not None:
+            if blob != last:
+                model, last = read_spec(blob, None), blob
+            if model is not None:
                 found[number] = replace(model, payload=payload, priority=priority, key=key)
         return found
 
@@ -315,7 +317,7 @@ def with_payloads(
     """Adds the payloads of the tasks that are `members` (signed), or marks them as damaged."""
     found = {signed(task.task_id): task for task in tasks}
     wanted = set(members)
-    payloads = {n: payload for group in groups for n, _, payload, _ in group.members(wanted)}
+    payloads = {n: p for group in groups for n, p in group.payloads_by_id().items() if n in wanted}
     for number in wanted:
         task, payload = found[number], payloads.get(number)
         if payload is None:

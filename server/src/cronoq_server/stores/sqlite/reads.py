@@ -241,7 +241,7 @@ def live(db: sqlite3.Connection, numbers: list[int]) -> tuple[list[StoredTask], 
     }
     if changes:
         found |= read_live_members(groups(db, changes), changes)
-    read = [task for task in map(found.get, numbers) if task is not None]
+    read = list(filter(None, map(found.get, numbers)))
     if len(read) == len(numbers):
         return read, [], len(numbers)
     return read, [unsigned(n) for n in numbers if found.get(n) is None], len(numbers)
