@@ -38,7 +38,8 @@ class Running:
 class World:
     """Both structures, and what the engine would know about them."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, *, limits_tenants: bool = False) -> None:
+        self.limits_tenants = limits_tenants  # nearly all tasks need one value, their tenant's
         self.rng = random.Random(seed)
         rng = self.rng
         self.tick = rng.choice((1, SECOND))  # whole seconds make scores equal now and then
@@ -51,7 +52,7 @@ class World:
         self.planned: dict[int, tuple[WaitingTask, RefTask]] = {}  # held, not pushed yet
         self.sizes: dict[int, int] = {}  # slots of each session
         self.reference = Reference()
-        self.has_fair = rng.random() < 0.4
+        self.has_fair = rng.random() < 0.4 or limits_tenants
         self.has_labels = rng.random() < 0.6
         self.has_kinds = rng.random() < 0.4
         self.has_deadlines = rng.random() < 0.5
@@ -67,9 +68,10 @@ class World:
     def _make_resources(self) -> Resources:
         rng = self.rng
         rules = []
-        for at in range(0 if self.is_plain else rng.choice((0, 1, 1, 2, 4))):
+        count = 0 if self.is_plain else rng.choice((0, 1, 1, 2, 4))
+        for at in range(1 if self.limits_tenants else count):
             name = f"r{at}"
-            per_value = rng.random() < 0.35
+            per_value = rng.random() < 0.35 or self.limits_tenants
             if rng.random() < 0.7:
                 rules.append(ResourceRules(name, rng.randint(1, 4), per_value=per_value))
             else:
@@ -176,6 +178,9 @@ class World:
             rng.choice(("t1", "t2", "t3", "")),
             expected=rng.choice((0, SECOND, 7 * SECOND, 300 * SECOND, 4000 * SECOND)),
         )
+        if self.limits_tenants and rng.random() < 0.95:
+            value = {"t1": "x", "t2": "y"}.get(plain.tenant, "z")
+            needs = plain.needs = {f"r0:{value}": 1}
         if self.has_deadlines and rng.random() < 0.5:
             furthest = 60 if self.are_deadlines_close else 1200
             plain.latest = self.now + rng.randint(-50, furthest) * SECOND

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from cronoq_server.engine.placement import fifo_queue
 from tests.engine.placement_world import World
 
 SEEDS = int(os.environ.get("CRONOQ_PLACEMENT_SEEDS", "150"))
@@ -31,6 +32,14 @@ def test_starts_are_those_of_the_definition(first: int) -> None:
             raise
         starts += len(world.started)
     assert starts > 20 * BATCH
+
+
+@pytest.mark.parametrize("uniform_max", [2, fifo_queue.UNIFORM_MAX])
+def test_tenants_with_their_own_limits(uniform_max: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Their queues are plain lists until a task differs or they grow long; the order holds."""
+    monkeypatch.setattr(fifo_queue, "UNIFORM_MAX", uniform_max)
+    for seed in range(SEEDS // 8):
+        World(seed, limits_tenants=True).run_events(120)
 
 
 def test_starts_do_not_depend_on_the_hash_seed() -> None:
