@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from cronoq_server.backup import _copy_file
 from cronoq_server.engine.model import Status
 from cronoq_server.engine.mutations import TaskDeleted
 from cronoq_server.stores.base import FinishedQuery
@@ -135,3 +136,12 @@ async def test_a_reader_only_postpones_the_erasure(sqlite):
         assert 2 in marked(await files(log))
         await log.write(TaskDeleted(3))
     assert marked(await files(log)) == {1, 4}
+
+
+async def test_a_backup_has_no_stale_duplicates(sqlite, tmp_path):
+    """After a restore, they would outlive the deletion of their tasks."""
+    await sqlite.write(*mixed(1, 600), *sqlite.ended(range(1, 601)))
+    _copy_file(Path(sqlite.place.settings.path), tmp_path / "backup.db")
+    content = (tmp_path / "backup.db").read_bytes()
+    assert content.count(b"<output:") == 600
+    assert content.count(b"<key:") == without_gaps(content).count(b"<key:")

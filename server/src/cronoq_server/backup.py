@@ -79,6 +79,8 @@ def _copy_file(source: Path, target: Path) -> None:
     """Copies one snapshot, without free pages, and checks the copy."""
     target.touch(mode=0o600, exist_ok=False)
     with closing(open_existing(source)) as db:
+        # Otherwise the copy has stale duplicates of rows, which a later deletion would not erase.
+        db.execute("PRAGMA secure_delete = ON")
         db.execute("VACUUM INTO ?", (str(target.absolute()),))
     with closing(open_existing(target)) as db:
         (verdict,) = db.execute("PRAGMA integrity_check(1)").fetchone()
