@@ -7,6 +7,7 @@ from collections import Counter
 from cronoq_server.engine.core.records import Attempt, HeldPermits, Task
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.engine import Engine
+from cronoq_server.engine.memory.table import Memory
 from cronoq_server.engine.model import PENDING, Status
 from cronoq_server.engine.placement.waiting import OUT, STARTED
 
@@ -26,6 +27,21 @@ def check(engine: Engine) -> None:
     _check_journals(state)
     _check_guardians(state)
     _check_sequences(state)
+    check_memory(state)
+
+
+def check_memory(state: State) -> None:
+    """The account of memory is what the records weigh now."""
+    fresh = Memory(state.calls, state.steps)
+    fresh.add_tasks(list(state.tasks.live.values()))
+    fresh.add_finished(list(state.tasks.finished.values()))
+    for event in state.calls.parked.values():
+        fresh.add_parked(event.specs)
+    for task_id, length in state.memory.evicted.items():
+        assert not state.tasks.live[task_id].spec.payload
+        fresh.note_evicted(task_id, length)
+    memory = state.memory
+    assert (memory.live, memory.finished, memory.used) == (fresh.live, fresh.finished, fresh.used)
 
 
 def _check_counts(state: State) -> None:

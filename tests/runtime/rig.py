@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 from typing import Any, TypeVar
 
 from cronoq_server.engine.core.timers import NEVER
-from cronoq_server.engine.effects import Admitted, Dispatch, Done, Effect, Lease, Reply
+from cronoq_server.engine.effects import Admitted, Dispatch, Done, Effect, Lease, MemoryView, Reply
 from cronoq_server.engine.engine import Engine, Step
 from cronoq_server.engine.events import Cancel, Event, Get, Submit
 from cronoq_server.engine.model import SECOND, Now, TaskSpec
@@ -97,6 +97,13 @@ class ScriptedEngine(Engine):
     def orphans(self) -> list[Any]:
         """It has no configuration to miss anything."""
         return []
+
+    def memory(self) -> MemoryView:
+        """It holds nothing."""
+        return MemoryView(0, 1, 0)
+
+    def payload_room(self) -> None:
+        """It keeps every payload."""
 
     def close(self) -> None:
         """Remembers it."""

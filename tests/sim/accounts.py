@@ -22,7 +22,9 @@ from tests.engine.invariants import has_turn, permits_of_aborted
 
 if TYPE_CHECKING:
     from cronoq_server.engine.engine import Engine, Step
-    from tests.sim.oracle import Known
+    from tests.engine.invariants import check_memory
+from tests.engine.invariants import check_memory
+from tests.sim.oracle import Known
 
 EVERY = 20
 """All live tasks are counted after every so many steps."""
@@ -137,6 +139,7 @@ class Accounts:
         self._check_shares(started, now)
         if self._steps % EVERY == 0:
             self._count_all()
+            check_memory(self._state)
             self._check_timers(now)
 
     def _check_ids(self, step: Step) -> None:

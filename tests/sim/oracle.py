@@ -447,6 +447,8 @@ class Handlers:
             known.broken("nothing is dispatched before it is durable", f"{who}: no such task")
         elif history.attempt(lease.task_id) < lease.attempt:
             known.broken("nothing is dispatched before it is durable", f"{who}: not written")
+        elif lease.spec.payload != history.rows[lease.task_id].spec.payload:
+            known.broken("a worker gets the payload that was submitted", who)
 
     def ran(self, worker: str, lease: effects.Lease) -> None:
         """A worker has begun to run an attempt."""

@@ -105,9 +105,11 @@ class DistantStore:
         rng: random.Random,
         committed: Callable[[Term, Batch], None],
         remembers: bool,
+        has_slow_reads: bool = False,
     ) -> None:
         self.is_cut = False
         self._inner = MemoryStore(disk, remembers=remembers)
+        self._has_slow_reads = has_slow_reads
         self._disk = disk
         self._machine = machine
         self._timeline: Timeline = machine.timeline
@@ -219,6 +221,11 @@ class DistantStore:
     async def load_tasks(self, ids: Sequence[int]) -> list[StoredTask]:
         """See `Store.load_tasks`."""
         await self._travel()
+        if self._has_slow_reads and self._rng.random() < 0.03:
+            # Commits go on meanwhile, as when a search occupies the store's reader.
+            done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self._timeline.after(self._rng.randrange(8 * SECOND), lambda: self._answer(done, None))
+            await done
         return await self._inner.load_tasks(ids)
 
     async def load_journal(self, task_id: int) -> list[JournalEntry]:

@@ -44,6 +44,9 @@ CRONS = (
     "30 */3 * * * *",
     "0 * * * *",
 )
+EVICTIONS_EVERY = 7
+"""Worlds whose seeds are multiples of this evict payloads."""
+
 SEQUENCES_EVERY = 7
 ZONES = ("UTC", "Europe/Berlin", "Australia/Lord_Howe")
 
@@ -89,6 +92,7 @@ class Draw:
         }
         # Not drawn, so that the seeds in regressions.txt keep their worlds.
         self.has["sequences"] = seed % SEQUENCES_EVERY == 0
+        self.has["evictions"] = seed % EVICTIONS_EVERY == 0
         self.length: Duration = rng.randrange(60, 150) * SECOND
         self.tasks = rng.randrange(440, 520)
         self.remembers = rng.random() < 0.5
@@ -118,6 +122,7 @@ class Draw:
             store_remembers=self.remembers,
             catch_up_max=rng.choice((3, 100)),
             backfill_max=rng.choice((5, 100)),
+            payload_budget=rng.choice((0, 30_000)) if self.has["evictions"] else None,
         )
 
     def _pools(self) -> tuple[PoolSettings, ...]:
@@ -214,12 +219,18 @@ class Draw:
         return TaskSpec(
             pool,
             given.pop("kind", "default"),
-            payload=b"x" * rng.randrange(8),
+            payload=self._payload(),
             priority=rng.choice((1, 2, 3, 3, 3, 4, 4)),
             key=key or "",
             tags=(("batch", str(rng.randrange(3))),) if rng.random() < 0.2 else (),
             **given,
         )
+
+    def _payload(self) -> bytes:
+        payload = b"x" * self.rng.randrange(8)
+        if self.has["evictions"] and self.rng.random() < 0.6:
+            return payload + self.rng.randbytes(8) * 200
+        return payload
 
     def _time(self, given: dict[str, Any]) -> None:
         rng = self.rng
@@ -286,7 +297,7 @@ class Draw:
         rng = self.rng
         if not self.has["dependencies"] or rng.random() > 0.35:
             # A member with parents could close a cycle through several sequences.
-            return self._in_sequence(spec, f"sequence-{len(spec.payload)}", tuple(Supersede))
+            return self._in_sequence(spec, f"sequence-{len(spec.payload) % 8}", tuple(Supersede))
         edges = []
         for _ in range(rng.choice((1, 1, 2, 3))):
             draw = rng.random()

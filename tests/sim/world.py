@@ -121,7 +121,13 @@ class Process:
         self.links: dict[object, Callable[[], None]] = {}
         self.clock = ProcessClock(machine)
         self.store = DistantStore(
-            world.disk, machine, world.store_faults, world.rng, world.committed, world.remembers
+            world.disk,
+            machine,
+            world.store_faults,
+            world.rng,
+            world.committed,
+            world.remembers,
+            has_slow_reads=world.settings.payload_budget is not None,
         )
         rng = world.rng
         settings = ReplicaSettings(

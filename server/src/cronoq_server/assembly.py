@@ -10,6 +10,7 @@ import socket
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from cronoq_server import process_memory
 from cronoq_server.api.messages.read import RECEIVE_MARGIN
 from cronoq_server.api.services.servers import Servers
 from cronoq_server.api.wiring import Api, build_api
@@ -24,6 +25,7 @@ from cronoq_server.engine import (
     ResourceSettings,
     RetryPolicy,
 )
+from cronoq_server.engine.model import FAR_FUTURE_PERCENT
 from cronoq_server.ha import ReplicaSettings, TermSettings
 from cronoq_server.runtime import Driver, DriverSettings, PruneSettings, Webhook
 from cronoq_server.sharding import Router, Shard, Topology
@@ -228,6 +230,9 @@ def term_settings(config: Config) -> TermSettings:
 def engine_settings(config: Config, leadership: Leadership, store: Store) -> EngineSettings:
     """The engine's settings for one leadership."""
     limits = config.limits
+    memory = limits.max_memory_bytes or process_memory.default_limit(
+        process_memory.available_bytes()
+    )
     return EngineSettings(
         pools=tuple(pool_settings(pool) for pool in config.pools),
         resources=tuple(resource_settings(resource) for resource in config.resources),
@@ -249,15 +254,20 @@ def engine_settings(config: Config, leadership: Leadership, store: Store) -> Eng
         max_journal_bytes=limits.max_journal_bytes,
         max_waits=limits.max_waits,
         max_unread_signals=limits.max_unread_signals,
+        max_memory_bytes=memory,
+        payload_budget=memory // 4 if store.capabilities.survives_restart else None,
     )
 
 
 def pool_settings(pool: PoolConfig) -> PoolSettings:
     """One pool's rules."""
+    # A bound that the operator chose is theirs to fill.
+    is_default = pool.max_pending == PoolConfig(name=pool.name).max_pending
     return PoolSettings(
         name=pool.name,
         max=pool.max,
         max_pending=pool.max_pending,
+        max_far_future=pool.max_pending * FAR_FUTURE_PERCENT // 100 if is_default else None,
         overflow=Overflow(pool.overflow),
         lease_ttl=nanoseconds(pool.lease_ttl_s),
         retry=RetryPolicy(

@@ -110,6 +110,9 @@ FAMILIES: Final = (
     _gauge("feed_readers", "Reads of logs and live output that are waiting."),
     _gauge("tasks_pending", "Tasks that have not ended and do not run.", "pool", "priority"),
     _gauge("tasks_running", "Tasks with an attempt under way."),
+    _gauge("memory_used_bytes", "Estimated memory of tasks, finished records and waiting calls."),
+    _gauge("memory_limit_bytes", "`limits.max_memory_bytes`, at which submits are refused."),
+    _gauge("payloads_evicted", "Unfinished tasks whose payloads only the store holds."),
     _gauge("oldest_ready_seconds", "Age of the task that has been ready for longest.", "pool"),
     _counter("tasks_submitted", "Tasks admitted."),
     _counter("tasks_dispatched", "Attempts handed to workers.", "pool"),
@@ -351,6 +354,10 @@ def _of_driver(driver: Driver) -> Iterator[Metric]:
 def _of_tasks(view: SnapshotView) -> Iterator[Metric]:
     totals = view.totals
     yield _single("tasks_running", view.running)
+    if view.memory is not None:
+        yield _single("memory_used_bytes", view.memory.used)
+        yield _single("memory_limit_bytes", view.memory.limit)
+        yield _single("payloads_evicted", view.memory.evicted)
     yield _single("tasks_submitted", totals.submitted)
     ends = ("succeeded", "failed", "dead_lettered", "cancelled", "skipped", "missed", "shed")
     yield _many("tasks_finished", [((end,), getattr(totals, end)) for end in ends])

@@ -141,6 +141,7 @@ class LimitsConfig:
 
     max_tasks_per_batch: int = rules.entry(rules.whole(1, 10_000), 1000)
     max_pending_total: int = rules.entry(rules.whole(1, 1_000_000_000), 10_000_000)
+    max_memory_bytes: int | None = rules.entry(rules.whole(16 * MIB, 1 << 50), None)
     max_message_bytes: int = rules.entry(rules.whole(256 * KIB, 1024 * MIB), 4 * MIB)
     max_http_body_bytes: int = rules.entry(rules.whole(1, 1024 * MIB), 4 * MIB)
     max_key_len: int = rules.entry(rules.whole(1, 4096), 256)

@@ -112,7 +112,10 @@ class ParentView(msgspec.Struct, frozen=True, gc=False):
 
 
 class TaskDetail(msgspec.Struct, frozen=True, gc=False):
-    """A task with its past attempts, its parents, its first 100 children and its journal."""
+    """A task with its past attempts, its parents, its first 100 children and its journal.
+
+    `evicted_bytes` is as in `Lease`.
+    """
 
     view: TaskView
     attempts: tuple[PastAttempt, ...]
@@ -120,6 +123,7 @@ class TaskDetail(msgspec.Struct, frozen=True, gc=False):
     children: tuple[int, ...]
     journal: tuple[JournalEntry, ...] = ()
     queue: QueuePosition | None = None
+    evicted_bytes: int = 0
 
 
 class JournalView(msgspec.Struct, frozen=True, gc=False):
@@ -366,8 +370,16 @@ class TotalsView(msgspec.Struct, frozen=True, gc=False):
     superseded: int = 0
 
 
+class MemoryView(msgspec.Struct, frozen=True, gc=False):
+    """Bytes that count against the limit, that limit, and payloads that only the store has."""
+
+    used: int
+    limit: int
+    evicted: int
+
+
 class SnapshotView(msgspec.Struct, frozen=True, gc=False):
-    """Counts of all pools that the caller may see."""
+    """Counts of all pools that the caller may see; `memory` only if those are all."""
 
     pools: tuple[PoolView, ...]
     live_tasks: int
@@ -375,6 +387,7 @@ class SnapshotView(msgspec.Struct, frozen=True, gc=False):
     pending: int
     totals: TotalsView
     workers_connected: int
+    memory: MemoryView | None = None
 
 
 class TenantView(msgspec.Struct, frozen=True, gc=False):
@@ -477,6 +490,7 @@ class Lease(msgspec.Struct, frozen=True, gc=False):
     `waited` says for how long the task had been ready, nanoseconds. `journal_rows` is 0 unless a
     handler has written to the journal. `entries` are all its steps and waits, or none: then the
     worker fetches them. `last_attempt` is set if the budget has no attempt after this one.
+    `evicted_bytes` is the length of a payload that only the store has, and `spec` lacks.
     """
 
     lease: int
@@ -493,6 +507,7 @@ class Lease(msgspec.Struct, frozen=True, gc=False):
     journal_bytes: int = 0
     generation: int = 0
     last_attempt: LastAttempt | None = None
+    evicted_bytes: int = 0
 
 
 class Dispatch(msgspec.Struct, frozen=True, gc=False):

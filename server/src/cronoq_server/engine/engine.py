@@ -21,8 +21,9 @@ from cronoq_server.engine.core.policies import Random
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.timers import NEVER
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
-from cronoq_server.engine.effects import Effect
+from cronoq_server.engine.effects import Effect, MemoryView
 from cronoq_server.engine.insight import load, queries, views
+from cronoq_server.engine.memory import limits, payloads
 from cronoq_server.engine.model import SECOND, EngineSettings, Now
 from cronoq_server.engine.mutations import Mutation, RecoveredChunk
 from cronoq_server.engine.schedules import recurring
@@ -86,6 +87,7 @@ class Engine:
             events.HeartbeatsRead: attempts.heartbeats,
             events.Released: attempts.released,
             events.Unsent: attempts.unsent,
+            events.PayloadsMissing: payloads.payloads_missing,
             events.WorkerJoined: sessions.joined,
             events.WorkerLost: sessions.lost,
             events.SlotsSet: sessions.slots_set,
@@ -188,7 +190,18 @@ class Engine:
     @property
     def remembers_more(self) -> bool:
         """Whether it has room for more ended tasks."""
-        return len(self._state.tasks.finished) < self._state.settings.finished_max
+        state = self._state
+        most = min(state.settings.finished_max, limits.finished_that_fit(state))
+        return len(state.tasks.finished) < most
+
+    def memory(self) -> MemoryView:
+        """What its tables take."""
+        return views.memory_view(self._state)
+
+    def payload_room(self) -> int | None:
+        """Bytes that are left of the budget for payloads; None = it keeps them all."""
+        budget = self._state.settings.payload_budget
+        return None if budget is None else max(0, budget - self._state.memory.live)
 
     def holds_sequence(self, task_id: int) -> bool:
         """Whether a task holds its sequence, which keeps it from being pruned."""
@@ -251,6 +264,9 @@ class Engine:
         if unit.attempts:
             state.workers.hold_until_released(self._number, unit.attempts)
         mutations = unit.mutations()
+        if state.settings.payload_budget is not None:
+            state.memory.evict_far_future(unit.now.wall)
+        state.memory.evict(state.settings.payload_budget, state.tasks.live)
         retention.forget_expired(state, unit.now.mono)
         step = Step(self._number, mutations, unit.all_effects(), self._wake_at(unit))
         state.timers.stepped(unit.now.mono)

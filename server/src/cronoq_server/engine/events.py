@@ -624,7 +624,14 @@ class Released(msgspec.Struct, frozen=True, gc=False):
 
 
 class Unsent(msgspec.Struct, frozen=True, gc=False):
-    """These leases could not be handed over: the session was gone."""
+    """These leases could not be handed over: the session was gone, or a payload was not read."""
+
+    session: int
+    leases: tuple[int, ...]
+
+
+class PayloadsMissing(msgspec.Struct, frozen=True, gc=False):
+    """These leases were not handed over: the store has lost their evicted payloads."""
 
     session: int
     leases: tuple[int, ...]
@@ -713,6 +720,7 @@ Event: TypeAlias = (
     | SlotsSet
     | Released
     | Unsent
+    | PayloadsMissing
     | Prune
     | ClockSet
     | DispatchStopped

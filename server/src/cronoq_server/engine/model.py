@@ -446,6 +446,10 @@ class AutoscaleSettings(msgspec.Struct, frozen=True):
     max_step_down: int = 1
 
 
+FAR_FUTURE_PERCENT = 90
+"""Share of a limit that tasks may use which start more than an hour later."""
+
+
 class PoolSettings(msgspec.Struct, frozen=True):
     """One pool's rules; defaults as in the configuration reference.
 
@@ -464,6 +468,8 @@ class PoolSettings(msgspec.Struct, frozen=True):
         reservable_fraction: Share of `max` that fixed starts may book at any instant.
         max_hold: How long before a fixed start a slot is kept free for it, nanoseconds.
         autoscale: How its wanted number of slots is computed.
+        max_far_future: Most pending tasks, not counting ready ones, up to which it takes tasks that
+            start more than an hour later; None = no bound of its own.
     """
 
     name: str
@@ -480,6 +486,7 @@ class PoolSettings(msgspec.Struct, frozen=True):
     reservable_fraction: float = 0.5
     max_hold: Duration = 10 * SECOND
     autoscale: AutoscaleSettings = AutoscaleSettings()
+    max_far_future: int | None = None
 
 
 class ResourceSettings(msgspec.Struct, frozen=True):
@@ -517,6 +524,9 @@ class EngineSettings(msgspec.Struct, frozen=True):
         max_waits: Most waits of one suspension.
         max_unread_signals: Most signals that one task has not received yet.
         store_holds: Whether the store keeps the holds of sequences.
+        max_memory_bytes: Bytes of tasks and calls from which on submits are refused.
+        payload_budget: Bytes of live tasks beyond which new ones leave large payloads to the
+            store; None = every payload stays, as the store is in memory too.
     """
 
     pools: tuple[PoolSettings, ...]
@@ -539,3 +549,5 @@ class EngineSettings(msgspec.Struct, frozen=True):
     max_waits: int = 1000
     max_unread_signals: int = 100
     store_holds: bool = True
+    max_memory_bytes: int = 1 << 50
+    payload_budget: int | None = None

@@ -22,6 +22,9 @@ from cronoq_server.engine.model import (
     TaskSpec,
 )
 
+SMALL_PAYLOAD_BYTES = 1024
+"""A payload up to this size always stays with its live task in memory."""
+
 
 class TaskInserted(msgspec.Struct, frozen=True, gc=False):
     """A task was admitted.
@@ -407,6 +410,7 @@ class StoredTask(msgspec.Struct, frozen=True, gc=False):
         change: Its last written change; None = it never ran.
         position: Position of the batch that ended it; 0 = it has not ended.
         damage: A `Damage`. A damaged task must never run again.
+        omitted_bytes: The length of the payload, if recovery left it out.
     """
 
     task_id: int
@@ -415,6 +419,7 @@ class StoredTask(msgspec.Struct, frozen=True, gc=False):
     change: StatusChanged | None = None
     position: int = 0
     damage: int = 0
+    omitted_bytes: int = 0
 
 
 class Output(msgspec.Struct, frozen=True, gc=False):

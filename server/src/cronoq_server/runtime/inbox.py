@@ -277,12 +277,13 @@ class Inbox:
     Attributes:
         wakeup: Set whenever something arrives; the driver waits for it.
         loader: Loads bytes that answers lack.
+        clock: The leadership's clock.
     """
 
     def __init__(self, clock: Clock, loader: Loader, queued_max: int = 100_000) -> None:
         self.wakeup = asyncio.Event()
         self.loader = loader
-        self._clock = clock
+        self.clock = clock
         self._queued_max = queued_max
         self._queue: deque[Event] = deque()
         self._asked = 0
@@ -356,7 +357,7 @@ class Inbox:
             raise Refused(self._refusal)
         if self._asked >= self._queued_max:
             raise Refused(TOO_MANY)
-        return self._clock.now().mono
+        return self.clock.now().mono
 
     def post(self, call: _Call | ResultStream, build: Callable[[int], Event]) -> int:
         """Queues the event of a call that has been admitted; returns its number.

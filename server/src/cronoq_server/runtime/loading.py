@@ -1,14 +1,14 @@
 """Completes the engine's answers with data that only the store holds.
 
-The engine keeps no outputs, and of finished tasks at most a slim entry. Where an answer says
-`FromStore`, `PartPage`, `unknown` or `fetch`, it is completed here: after its commit, on the way to
-its caller, so that a slow look-up delays no other call.
+The engine keeps no outputs, not every payload, and of finished tasks at most a slim entry. Where an
+answer says `FromStore`, `PartPage`, `unknown`, `fetch` or `evicted_bytes`, it is completed here:
+after its commit, on the way to its caller, so that a slow look-up delays no other call.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import cast
 
 from msgspec.structs import replace
@@ -82,7 +82,8 @@ class Loader:
         if type(answer) is PartPage:
             return await self._page(answer)
         if type(answer) is TaskDetail:
-            return await self._with_journal(await self._with_parents(answer))
+            detail = await self._with_evicted_payload(answer)
+            return await self._with_journal(await self._with_parents(detail))
         if type(answer) is JournalView and not answer.entries:
             return await self._journal(answer)
         return answer
@@ -108,6 +109,21 @@ class Loader:
                 )
             filled.append(result)
         return filled
+
+    async def payloads(self, lengths: Mapping[int, int]) -> dict[int, bytes]:
+        """Evicted payloads of these lengths, by task id; damaged and missing ones are left out."""
+        found: dict[int, bytes] = {}
+        # A miss fails a task, so it is confirmed: pruning may have moved the row during the read.
+        for _ in range(2):
+            if wanted := [task_id for task_id in lengths if task_id not in found]:
+                try:
+                    tasks = await self._store.load_tasks(wanted)
+                except Unavailable as error:
+                    raise unreachable(error) from error
+                for task in tasks:
+                    if len(task.spec.payload) == lengths[task.task_id]:
+                        found[task.task_id] = task.spec.payload
+        return found
 
     async def ends_of(
         self, targets: Sequence[TaskRef], scope: Scope
@@ -229,6 +245,16 @@ class Loader:
             for p in detail.parents
         )
         return replace(detail, parents=parents)
+
+    async def _with_evicted_payload(self, detail: TaskDetail) -> TaskDetail:
+        if not detail.evicted_bytes:
+            return detail
+        view = detail.view
+        found = await self.payloads({view.task_id: detail.evicted_bytes})
+        if not found:
+            raise _damaged("payload", view.task_id)
+        spec = replace(view.spec, payload=found[view.task_id])
+        return replace(detail, view=replace(view, spec=spec), evicted_bytes=0)
 
     async def _with_payload(self, task: StoredTask) -> StoredTask:
         try:

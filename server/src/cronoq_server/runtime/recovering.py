@@ -84,8 +84,21 @@ class Recovering:
                 extra={"action": "config_orphans", "tasks": orphan.tasks},
             )
 
+    def _warn_of_memory(self) -> None:
+        """Logs that what was recovered leaves no room for submits."""
+        memory = self._engine.memory()
+        if memory.used >= memory.limit:
+            log.warning(
+                "the stored backlog takes %d bytes, and limits.max_memory_bytes is %d: submits are "
+                "refused until enough tasks have ended",
+                memory.used,
+                memory.limit,
+                extra={"action": "memory_full", "tasks": self.live},
+            )
+
     def go_on(self, ring: Callable[[], None]) -> None:
         """Begins to read what was left for later; `ring` is called when there is something."""
+        self._warn_of_memory()
         self._ring = ring
         self._read()
 

@@ -10,6 +10,8 @@ Rules a change must keep:
    session is lost, so that they are offered again within the same attempt.
 5. A lease that ends while it is queued goes back likewise, with its abort: the worker receives
    neither. So what is queued are leases and aborts of as many attempts as there are slots.
+6. Leases leave in order, also while one waits for its evicted payload: a worker that has read a
+   later lease would be taken to have lost it. Only receipts and aborts pass it.
 
 The transport handles the wire format and detects broken streams.
 """
@@ -23,6 +25,7 @@ from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
 import msgspec
+from msgspec.structs import replace
 
 from cronoq_server.engine.effects import (
     CancelAttempt,
@@ -30,12 +33,14 @@ from cronoq_server.engine.effects import (
     Dropped,
     Effect,
     Joined,
+    Lease,
     NotJoined,
     Receipt,
 )
 from cronoq_server.engine.events import (
     AttemptsReported,
     HeartbeatsRead,
+    PayloadsMissing,
     Report,
     SlotsSet,
     Unsent,
@@ -44,6 +49,7 @@ from cronoq_server.engine.events import (
 )
 from cronoq_server.engine.model import Refusal
 from cronoq_server.runtime.inbox import Inbox
+from cronoq_server.runtime.payloads import PayloadReader
 from cronoq_server.runtime.refusals import Refused
 
 log = logging.getLogger(__name__)
@@ -84,6 +90,7 @@ class Session:
         "_leases_queued",
         "_name",
         "_over",
+        "_payloads",
         "_pool",
         "_queue",
         "_receipt",
@@ -105,6 +112,7 @@ class Session:
         self._sessions = sessions
         self._inbox = inbox
         self._queue: list[Outbound] = []
+        self._payloads = PayloadReader(inbox.loader, inbox.clock, self._wake)
         self._receipt: Receipt | None = None
         self._joined = False
         self._expiry_logged: int | None = None  # the last heartbeat before that warning
@@ -118,19 +126,33 @@ class Session:
         self._waiter: asyncio.Future[None] | None = None
 
     async def outbound(self) -> list[Outbound]:
-        """Waits until there is something to send and takes all of it, in order.
+        """Waits until there is something to send and takes all that is complete, in order.
 
         The stream ends after `Dropped`, `NotJoined` or a `ShutdownNotice` with `not_leader`.
         Called by one task only.
         """
-        while not self._queue and self._receipt is None:
+        while not (taken := self._take()) and self._receipt is None:
             self._waiter = asyncio.get_running_loop().create_future()
             await self._waiter
-        taken, self._queue = self._queue, []
         if self._receipt is not None:
             taken.append(self._receipt)
             self._receipt = None
-        self._leases_queued = self._aborts_queued = 0
+        return taken
+
+    def _take(self) -> list[Outbound]:
+        """Takes what may leave now."""
+        if not self._payloads:
+            taken, self._queue = self._queue, []
+            self._leases_queued = self._aborts_queued = 0
+            return taken
+        payloads: dict[int, bytes] = {}
+        while self._payloads and not payloads and (read := self._payloads.poll()) is not None:
+            payloads = read.payloads
+            self._withdraw(read.failed, Unsent)
+            self._withdraw(read.missing, PayloadsMissing)
+        taken, self._queue = _complete(self._queue, payloads)
+        self._leases_queued -= sum(len(leases_of(effect)) for effect in taken)
+        self._aborts_queued = 0
         return taken
 
     async def room(self) -> None:
@@ -191,6 +213,7 @@ class Session:
         leases = [lease for effect in self._queue for lease in leases_of(effect)]
         leases += unsent
         self._queue.clear()
+        self._payloads.close()
         if leases:
             self._inbox.tell(Unsent(self.number, tuple(leases)))
         self._inbox.tell(WorkerLost(self.number, clean))
@@ -203,6 +226,7 @@ class Session:
             if self._leases_queued > self._slots:
                 self._cut_off(effect)
                 return
+            self._payloads.add(effect.leases)  # type: ignore[union-attr]
         elif kind is CancelAttempt:
             self._warn_of_expiry(effect)  # type: ignore[arg-type]
             effect = self._cancel_out(effect)  # type: ignore[arg-type]
@@ -244,6 +268,15 @@ class Session:
         unsent = tuple(lease for lease, _ in effect.aborts if lease in queued)
         if not unsent:
             return effect
+        self._withdraw(unsent, Unsent)
+        aborts = tuple(abort for abort in effect.aborts if abort[0] not in unsent)
+        return CancelAttempt(effect.session, aborts)
+
+    def _withdraw(self, leases: tuple[int, ...], why: type[Unsent | PayloadsMissing]) -> None:
+        """Takes leases out of the queue, and tells the engine."""
+        if not leases:
+            return
+        unsent = set(leases)
         queue: list[Outbound] = []
         for each in self._queue:
             if isinstance(each, Dispatch):
@@ -254,14 +287,18 @@ class Session:
                 queue.append(each)
         self._queue = queue
         self._leases_queued -= len(unsent)
-        self._inbox.tell(Unsent(self.number, unsent))
-        aborts = tuple(abort for abort in effect.aborts if abort[0] not in unsent)
-        return CancelAttempt(effect.session, aborts)
+        self._payloads.discard(leases)
+        self._inbox.tell(why(self.number, leases))
+        self._wake()  # what waited behind them may leave
 
     def end(self, *last: Outbound) -> None:
         """Sends these and nothing after them; the engine hears no more of this session."""
         self._over = True
         self._sessions.remove(self)
+        if self._payloads:
+            # The worker does not name these leases when it resumes, so they are offered again.
+            self._payloads.close()
+            self._queue, _ = _complete(self._queue, {})
         self._queue += last
         self._wake()
 
@@ -288,6 +325,31 @@ def leases_of(effect: Outbound) -> list[int]:
     if isinstance(effect, Dispatch):
         return [lease.lease for lease in effect.leases]
     return []
+
+
+def _complete(
+    queue: list[Outbound], payloads: dict[int, bytes]
+) -> tuple[list[Outbound], list[Outbound]]:
+    """Adds payloads, by lease, and splits a queue at the first lease that still lacks its own."""
+    ready: list[Outbound] = []
+    waiting: list[Outbound] = []
+    for effect in queue:
+        if waiting or not isinstance(effect, Dispatch):
+            (waiting if waiting and not isinstance(effect, CancelAttempt) else ready).append(effect)
+            continue
+        whole: list[Lease] = []
+        for lease in effect.leases:
+            if not lease.evicted_bytes:
+                whole.append(lease)
+            elif lease.lease in payloads:
+                spec = replace(lease.spec, payload=payloads[lease.lease])
+                whole.append(replace(lease, spec=spec, evicted_bytes=0))
+            else:
+                waiting.append(Dispatch(effect.session, effect.leases[len(whole) :]))
+                break
+        if whole:
+            ready.append(Dispatch(effect.session, whole))
+    return ready, waiting
 
 
 class Sessions:

@@ -53,6 +53,7 @@ class FaultyStore:
         attempts: Positions of all commits that were tried, in order.
         checks: How many checks were made.
         committed: Positions of the batches that were written, in order.
+        loads: Ids of all reads of whole tasks, in order.
         searches: Keys of all look-ups of finished tasks, in order.
     """
 
@@ -76,6 +77,7 @@ class FaultyStore:
         self.checks = 0
         self.committed: list[int] = []
         self.searches: list[tuple[str, ...]] = []
+        self.loads: list[tuple[int, ...]] = []
         self._inner = inner
         self._script = deque(script)
         self._rng = None if seed is None else random.Random(seed)
@@ -84,7 +86,9 @@ class FaultyStore:
         self._way_out = asyncio.Event()
         self._search_gate = asyncio.Event()
         self._recovery_gate = asyncio.Event()
-        self._search_faults = 0
+        self._load_gate = asyncio.Event()
+        self._load_gate.set()
+        self._search_faults = self._load_faults = 0
         self._searches_to_hold: int | None = None
         self._way_in.set()
         self._way_out.set()
@@ -112,8 +116,17 @@ class FaultyStore:
         """The next so many look-ups are `Unavailable`."""
         self._search_faults = count
 
+    def hold_loads(self) -> None:
+        """From now on reads of whole tasks wait, until `let_go`."""
+        self._load_gate.clear()
+
+    def fail_loads(self, count: int) -> None:
+        """The next so many reads of whole tasks are `Unavailable`."""
+        self._load_faults = count
+
     def let_go(self) -> None:
         """Lets everything pass again."""
+        self._load_gate.set()
         self._way_in.set()
         self._way_out.set()
         self._search_gate.set()
@@ -209,6 +222,11 @@ class FaultyStore:
 
     async def load_tasks(self, ids: Sequence[int]) -> list[StoredTask]:
         """See `Store.load_tasks`."""
+        self.loads.append(tuple(ids))
+        await self._load_gate.wait()
+        if self._load_faults:
+            self._load_faults -= 1
+            raise Unavailable("a failed read, on purpose")
         return await self._inner.load_tasks(ids)
 
     async def close(self) -> None:

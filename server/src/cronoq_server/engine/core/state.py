@@ -21,6 +21,7 @@ from cronoq_server.engine.core.timers import TimerHeap, Timers
 from cronoq_server.engine.core.totals import Totals
 from cronoq_server.engine.dependencies.graph import Graph
 from cronoq_server.engine.filters import SCHEDULE_TAG, is_compensation
+from cronoq_server.engine.memory.table import Memory
 from cronoq_server.engine.model import (
     FIRST_TERMINAL,
     EngineSettings,
@@ -76,6 +77,7 @@ class State:
         self.schedules: Final = Schedules()
         self.starts: Final = Starts()
         self.calls: Final = Calls()
+        self.memory: Final = Memory(self.calls, self.steps)
         self.timers: Final = Timers(TimerHeap(self._wall_alive), TimerHeap(self._mono_alive))
         self.totals: Final = Totals()
         self.sheddable: Final = _Sheddable(self.tasks, self.steps)
@@ -94,12 +96,15 @@ class State:
         self._settings = settings
 
     def adopt(self, task: Task) -> None:
-        """`adopt_all` for one task."""
+        """Puts a redriven task into the tables."""
+        if (ended := self.tasks.finished.get(task.id)) is not None:
+            self.memory.remove_finished(ended)
         self.adopt_all((task,))
 
     def adopt_all(self, tasks: Sequence[Task]) -> None:
         """Puts tasks into the tables."""
         self.tasks.add_all(tasks)
+        self.memory.add_tasks(tasks)
         for index, task_ids in self._shedding_indexes(tasks):
             index.add_all(task_ids)
         for task in tasks:
@@ -112,6 +117,8 @@ class State:
         """Takes ended tasks out of the tables of live ones."""
         listed = self._shedding_indexes(tasks)
         self.tasks.end_all(records)
+        self.memory.remove_tasks(tasks)
+        self.memory.add_finished(records)
         for index, task_ids in listed:
             index.all_left(task_ids)
         for task in tasks if self.schedules.live else ():

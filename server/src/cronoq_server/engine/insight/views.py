@@ -15,6 +15,7 @@ from cronoq_server.engine.core.records import CHILDREN_SHOWN, Pool, Session, Tas
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.totals import Total
 from cronoq_server.engine.effects import (
+    MemoryView,
     Page,
     ParentView,
     PartPage,
@@ -205,6 +206,7 @@ def task_detail(state: State, task: Task) -> TaskDetail:
         task.history,
         parent_views(state, task.spec),
         tuple(sorted(state.graph.child_ids.get(task.id, ()))),
+        evicted_bytes=state.memory.evicted.get(task.id, 0),
     )
 
 
@@ -257,8 +259,20 @@ def snapshot(state: State, scope: Scope, now: Now) -> SnapshotView:
     running = sum(pool.counts[Status.RUNNING] for pool in pools)
     pending = sum(pool.pending for pool in pools)
     return SnapshotView(
-        views, running + pending, running, pending, _totals(state, pools, scope), len(sessions)
+        views,
+        running + pending,
+        running,
+        pending,
+        _totals(state, pools, scope),
+        len(sessions),
+        memory_view(state) if scope is None else None,
     )
+
+
+def memory_view(state: State) -> MemoryView:
+    """What the tables take."""
+    memory = state.memory
+    return MemoryView(memory.used, state.settings.max_memory_bytes, len(memory.evicted))
 
 
 def _pool_view(state: State, pool: Pool, sessions: list[Session], now: Now) -> PoolView:

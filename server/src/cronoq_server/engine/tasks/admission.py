@@ -23,6 +23,8 @@ from cronoq_server.engine.dependencies.linking import key_arrived, link
 from cronoq_server.engine.dependencies.planning import PlannedTask
 from cronoq_server.engine.effects import Admitted
 from cronoq_server.engine.events import Found, Submit, SubmitMode
+from cronoq_server.engine.memory.limits import is_full, memory_refusal, takes_far_future
+from cronoq_server.engine.memory.table import weigh_specs
 from cronoq_server.engine.model import (
     Overflow,
     Refusal,
@@ -117,6 +119,8 @@ def _count_simple(
 
     Such a task is valid and new, has no edges, fits its queue and overtakes no refused task.
     """
+    if is_full(state):
+        return 0
     room = min(state.settings.max_pending_total - state.capacity.pending, state.ids.left())
     end = min(len(specs), start + max(0, room))
     taken, awaited = state.tasks.keys, state.graph.awaited
@@ -124,11 +128,15 @@ def _count_simple(
     valid_resources: set[tuple[tuple[str, int], ...]] = set()
     rooms: dict[str | None, int] = {}
     pool_name: str | None = None  # `room` is what is left in this pool
+    is_tight = False
     for index in range(start, end):
         spec = specs[index]
         if spec.pool != pool_name:
             rooms[pool_name], pool_name = room, spec.pool
             room = rooms[pool_name] if pool_name in rooms else _room_in(state, pool_name)
+            is_tight = not takes_far_future(state, pool_name, end - start)
+        if is_tight and (spec.delay is not None or spec.not_before is not None):
+            return index - start
         room -= 1
         if room < 0 or spec.dependencies or spec.start_at is not None or spec.start_in is not None:
             return index - start
@@ -176,6 +184,9 @@ def _enter(
     if isinstance(validated, Refusal):
         return validated
     known, plan = validated
+    counted = weigh_specs(specs) if was_parked else 0
+    if refusal := memory_refusal(unit.state, plan, unit.now.wall, counted):
+        return refusal
     booked = book_all(unit, plan)
     if isinstance(booked, Refusal):
         return booked
@@ -202,6 +213,7 @@ def _park(unit: UnitOfWork, event: Submit, pool: Pool) -> None:
         return
     pool.parked.append(event.call)
     state.calls.park(event)
+    state.memory.add_parked(event.specs)
     if len(pool.parked) > PARKED_GONE_MIN + 2 * len(state.calls.parked):
         # Otherwise abandoned calls would stay as long as the waiting call ahead of them.
         pool.parked = deque(call for call in pool.parked if call in state.calls.parked)

@@ -56,8 +56,11 @@ class Restoration:
                 state.capacity.keep_orphan(stored.spec)
         tasks = make_tasks(state, chunk.live, 0)
         state.adopt_all(tasks)
+        state.memory.evict(state.settings.payload_budget, state.tasks.live)
         self._live += tasks
         for stored in chunk.live:
+            if stored.omitted_bytes:
+                state.memory.note_evicted(stored.task_id, stored.omitted_bytes)
             if stored.change is None and not stored.spec.starter:
                 continue
             task = _live_task(state, stored)
@@ -131,6 +134,8 @@ class Restoration:
         all_became_ready(unit, ready)
         for task, change in started:
             _go_on(unit, task, change)
+        if unit.state.settings.payload_budget is not None:
+            unit.state.memory.evict_far_future(wall, live)
         for task_id, unsatisfiable_reason in unsatisfiable.items():
             skipped = unit.state.tasks.live.get(task_id)
             if skipped is not None and skipped.status == Status.BLOCKED:
@@ -155,6 +160,7 @@ def remember_more(unit: UnitOfWork, tasks: Iterable[StoredTask]) -> None:
         if ended is None:
             continue
         state.tasks.remember_older(ended)
+        state.memory.add_finished((ended,))
         show_as_child(state, stored)
 
 
@@ -177,7 +183,7 @@ def _live_task(state: State, stored: StoredTask) -> Task:
         task.started_at = change.started_at
         task.message = change.message
         task.progress = change.progress
-        task.history = change.history
+        state.memory.set_history(task, change.history)
         task.put_back = change.put_back
         if change.superseded_by:
             state.sequences.supersede(task.id, change.superseded_by)
@@ -192,6 +198,7 @@ def _remember(unit: UnitOfWork, stored: StoredTask) -> None:
     ended = None if stored.task_id in state.tasks.finished else _slim(unit, stored)
     if ended is not None:
         state.tasks.remember(ended)
+        state.memory.add_finished((ended,))
 
 
 def _slim(unit: UnitOfWork, stored: StoredTask) -> Finished | None:

@@ -7,6 +7,7 @@ from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.effects import Done
 from cronoq_server.engine.events import Prune, Submit
+from cronoq_server.engine.memory.limits import finished_that_fit
 from cronoq_server.engine.model import Instant
 from cronoq_server.engine.mutations import TasksPruned
 
@@ -14,7 +15,8 @@ from cronoq_server.engine.mutations import TasksPruned
 def forget_expired(state: State, mono: Instant) -> None:
     """Forgets the finished tasks beyond retention that no live child or parked call names."""
     settings, named = state.settings, state.calls.named
-    for ended in state.tasks.take_expired(mono - settings.key_retention, settings.finished_max):
+    most = min(settings.finished_max, finished_that_fit(state))
+    for ended in state.tasks.take_expired(mono - settings.key_retention, most):
         if ended.task_id in state.graph.pinned:
             state.graph.mark_expired(ended.task_id)
         elif not (named and (ended.task_id in named or ended.key in named)):
@@ -24,6 +26,7 @@ def forget_expired(state: State, mono: Instant) -> None:
 def forget_task(state: State, ended: Finished) -> None:
     """Removes a finished task from memory."""
     state.tasks.forget(ended)
+    state.memory.remove_finished(ended)
     if state.graph.child_ids:
         state.graph.forget(ended.task_id)
 
@@ -31,7 +34,10 @@ def forget_task(state: State, ended: Finished) -> None:
 def unpark_call(state: State, call: int) -> Submit | None:
     """Removes a parked call, and lets the tasks that it named expire; None if it is not parked."""
     event = state.calls.parked.get(call)
-    for name in () if event is None else state.calls.unpark(call):
+    if event is None:
+        return None
+    state.memory.remove_parked(event.specs)
+    for name in state.calls.unpark(call):
         task_id = state.tasks.keys.get(name, 0) if isinstance(name, str) else name
         state.tasks.retain_anew(task_id, state.timers.last_mono)
     return event

@@ -94,7 +94,7 @@ def _start(unit: UnitOfWork, started: list[tuple[Task, int]]) -> None:
     sessions, wall, mono = state.workers.sessions, unit.now.wall, unit.now.mono
     pools, changed = state.capacity.pools, unit.changed
     dispatches, attempts, journals = unit.dispatches, unit.attempts, state.steps.journals
-    leases = state.workers.take_leases(len(started))
+    leases, evicted = state.workers.take_leases(len(started)), state.memory.evicted
     for (task, number), lease in zip(started, leases, strict=True):
         if task.offers is not None and task.offers.same_attempt:
             task.offers.same_attempt = False
@@ -144,6 +144,7 @@ def _start(unit: UnitOfWork, started: list[tuple[Task, int]]) -> None:
             journal_bytes,
             generation,
             last_attempt(state, task) if task.attempt >= task.attempts_max else None,
+            evicted.get(task.id, 0) if evicted else 0,
         )
         offers = dispatches.get(number)
         if offers is None:
@@ -297,7 +298,7 @@ def record_attempt(
     """Adds the last attempt, which did not succeed, to its task's history."""
     now = unit.now.wall
     past = PastAttempt(task.attempt, worker, task.started_at or 0, now, outcome, message)
-    task.history = (*task.history[-(HISTORY_MAX - 1) :], past)
+    unit.state.memory.set_history(task, (*task.history[-(HISTORY_MAX - 1) :], past))
 
 
 def end_from_outside(

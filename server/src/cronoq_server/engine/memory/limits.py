@@ -1,0 +1,97 @@
+"""What the byte limit refuses, and the room that far-future tasks leave for today's work.
+
+A call is checked against what was used before it, so the limit may be passed by one call. Nothing
+here parks or sheds: a parked call takes memory itself, and a shed task leaves a record.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import Final
+
+from cronoq_server.engine.core.records import Pool
+from cronoq_server.engine.core.state import State
+from cronoq_server.engine.dependencies.planning import PlannedTask
+from cronoq_server.engine.memory.table import FAR_FUTURE
+from cronoq_server.engine.model import (
+    FAR_FUTURE_PERCENT,
+    ErrorReason,
+    Instant,
+    Refusal,
+    Status,
+    TaskSpec,
+)
+from cronoq_server.engine.schedules.starts import start_of
+from cronoq_server.engine.sequences.superseding import replacing
+
+FINISHED_PERCENT: Final = 25
+"""Share of the limit beyond which finished records are forgotten early; they must not fill it."""
+
+_FAR = "tasks that start more than an hour later"
+
+
+def is_full(state: State) -> bool:
+    """Whether the byte limit is reached."""
+    return state.memory.used >= state.settings.max_memory_bytes
+
+
+def finished_that_fit(state: State) -> int:
+    """How many finished records of the present mean size fit their share."""
+    share = state.settings.max_memory_bytes * FINISHED_PERCENT // 100
+    size = state.memory.finished
+    return share * len(state.tasks.finished) // size if size else share
+
+
+def takes_far_future(state: State, pool_name: str, count: int) -> bool:
+    """Whether so many more far-future tasks leave room for others, in memory and in their pool."""
+    pool = state.capacity.pools.get(pool_name)
+    return pool is not None and _has_far_bytes(state, 0) and _has_far_room(pool, count)
+
+
+def memory_refusal(
+    state: State, plan: Sequence[PlannedTask], wall: Instant, counted: int = 0
+) -> Refusal | None:
+    """Why there is no room for these new tasks; `counted` is their weight as a parked call."""
+    exempt = replacing(state, plan)
+    specs = [planned.spec for planned in plan if planned.index not in exempt]
+    limit = state.settings.max_memory_bytes
+    if specs and state.memory.used - counted >= limit:
+        return _refusal(f"the server's memory for tasks is full (limits.max_memory_bytes {limit})")
+    for name, count in Counter(spec.pool for spec in specs if _is_far(spec, wall)).items():
+        pool = state.capacity.pools[name]
+        if not _has_far_bytes(state, counted):
+            return _refusal(
+                f"no memory is left for {_FAR} "
+                f"({FAR_FUTURE_PERCENT} % of limits.max_memory_bytes {limit})"
+            )
+        if not _has_far_room(pool, count):
+            return _refusal(
+                f"pool {name!r} has no room for more {_FAR} "
+                f"({FAR_FUTURE_PERCENT} % of the default max_pending {pool.settings.max_pending})"
+            )
+    return None
+
+
+def _refusal(message: str) -> Refusal:
+    return Refusal(ErrorReason.QUEUE_FULL, message)
+
+
+def _has_far_bytes(state: State, counted: int) -> bool:
+    used = state.memory.used - counted
+    return used * 100 < state.settings.max_memory_bytes * FAR_FUTURE_PERCENT
+
+
+def _has_far_room(pool: Pool, count: int) -> bool:
+    """Ready tasks do not count: they make room by themselves."""
+    most = pool.settings.max_far_future
+    return most is None or pool.pending - pool.counts[Status.READY] + count <= most
+
+
+def _is_far(spec: TaskSpec, wall: Instant) -> bool:
+    due = start_of(spec, wall)
+    if due is None:
+        due = wall + (spec.delay or 0) if spec.not_before is None else spec.not_before
+        if spec.max_delay is not None:
+            due = min(due, wall + spec.max_delay)
+    return due > wall + FAR_FUTURE

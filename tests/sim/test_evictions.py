@@ -1,0 +1,43 @@
+"""Simulated worlds whose payloads are left to a store with failed and slow reads."""
+
+from __future__ import annotations
+
+from cronoq_server.runtime import sessions
+from tests.sim import mutants
+from tests.sim.scenario import simulate
+from tests.sim.workload import EVICTIONS_EVERY
+
+
+def evicting(number):
+    """The outcome of one of these worlds."""
+    return simulate(number * EVICTIONS_EVERY)
+
+
+def test_no_invariant_is_broken_although_reads_fail_and_are_slow(caplog):
+    """Both kinds of fault occur."""
+    caplog.set_level("WARNING")
+    assert [outcome.violations for outcome in map(evicting, (1, 2)) if outcome.violations] == []
+    reasons = {record.args[0] for record in caplog.records if record.name.endswith(".payloads")}
+    assert len(reasons) > 1
+
+
+def test_oracle_sees_a_lease_without_its_payload():
+    """Every lease is compared with what was stored."""
+
+    def mutant(patch):
+        patch(sessions, "_complete", lambda queue, _payloads: (queue, []))
+
+    caught = mutants.catch(mutant, 1, 3, evicting)
+    assert caught.violations[0].invariant == "a worker gets the payload that was submitted"
+
+
+def test_oracle_sees_a_lease_that_overtakes_a_read():
+    """Its worker would read leases out of order, and get one twice."""
+    complete = sessions._complete
+
+    def overtaking(queue, payloads):
+        parts = [complete([effect], payloads) for effect in queue]
+        return [e for ready, _ in parts for e in ready], [e for _, rest in parts for e in rest]
+
+    caught = mutants.catch(lambda patch: patch(sessions, "_complete", overtaking), 1, 8, evicting)
+    assert caught.violations[0].invariant == "leases rise"
