@@ -1,7 +1,7 @@
 """Draws the documentation's pictures as SVG.
 
 They are text that is generated and compared like the other generated pages: no drawing program, no
-script in the browser. The picture of a task's life is drawn from the engine's table.
+script in the browser. The picture of a task's life is tested against the engine's table.
 """
 
 from __future__ import annotations
@@ -165,68 +165,77 @@ def overview() -> str:
     return svg("Clients, servers, workers and a store", 855, 330, parts())
 
 
-# Where the statuses stand that a task can leave; the rest are ends.
+# The statuses in which a task waits share a frame. An arrow to or from the frame stands for the
+# transitions of any of them, so that no arrows cross.
+WAITING = (Status.BLOCKED, Status.SCHEDULED, Status.RETRYING, Status.READY)
 PLACES = {
-    Status.BLOCKED: (20, 20),
-    Status.SCHEDULED: (20, 200),
-    Status.READY: (280, 110),
-    Status.RUNNING: (520, 110),
-    Status.RETRYING: (400, 250),
+    Status.BLOCKED: (40, 50),
+    Status.SCHEDULED: (40, 105),
+    Status.RETRYING: (40, 160),
+    Status.READY: (260, 105),
+    Status.RUNNING: (540, 105),
+    Status.SUCCEEDED: (790, 40),
+    Status.FAILED: (790, 105),
+    Status.DEAD_LETTERED: (790, 170),
+    Status.SKIPPED: (20, 280),
+    Status.MISSED: (155, 280),
+    Status.SHED: (290, 280),
+    Status.CANCELLED: (540, 280),
 }
-ENDS_X, BOX_WIDTH = 800, 180
+
+
+class Move(NamedTuple):
+    """An arrow from any of some statuses to any of others, and where its label is."""
+
+    before: tuple[Status, ...]
+    after: tuple[Status, ...]
+    line: tuple[int, int, int, int]
+    label: tuple[int, int, str] | None = None
+
+
+MOVES = (
+    Move((Status.BLOCKED,), (Status.READY,), (160, 67, 260, 112)),
+    Move((Status.SCHEDULED,), (Status.READY,), (160, 122, 260, 122)),
+    Move((Status.RETRYING,), (Status.READY,), (160, 177, 260, 132)),
+    Move((Status.READY,), (Status.RUNNING,), (380, 116, 540, 116), (475, 108, "gets a slot")),
+    Move((Status.RUNNING,), WAITING, (540, 130, 410, 130), (475, 148, "waits or retries")),
+    Move((Status.RUNNING,), (Status.SUCCEEDED,), (660, 110, 790, 57), (708, 72, "returns")),
+    Move((Status.RUNNING,), (Status.FAILED,), (660, 122, 790, 122), (738, 114, "fails for good")),
+    Move(
+        (Status.RUNNING,),
+        (Status.DEAD_LETTERED,),
+        (660, 134, 790, 187),
+        (695, 184, "no attempts left"),
+    ),
+    Move((Status.RUNNING,), (Status.CANCELLED,), (600, 139, 600, 280)),
+    Move(WAITING, (Status.CANCELLED,), (410, 200, 560, 280)),
+    Move(WAITING, (Status.SKIPPED,), (80, 214, 80, 280), (80, 332, "unmet dependency")),
+    Move(WAITING, (Status.MISSED,), (215, 214, 215, 280), (215, 332, "not started in time")),
+    Move(WAITING, (Status.SHED,), (350, 214, 350, 280), (350, 332, "the queue is full")),
+)
 
 
 def task_lifecycle() -> str:
-    """Return the statuses and how they follow, drawn from the engine's table."""
-    pairs = {(before, after) for (before, _), after in lifecycle.TRANSITIONS.items() if before}
-    ends = [status for status in Status if status not in {before for before, _ in pairs}]
-    if set(PLACES) | set(ends) != set(Status):
-        raise LookupError("a status has no place in the picture")
-
-    def words(status: Status) -> tuple[str, ...]:
-        name = status.name.lower()
-        if status is Status.RUNNING:
-            return (name,)
-        exits = [end.name.lower() for end in ends if (status, end) in pairs]
-        halves = [exits[i : i + 2] for i in range(0, len(exits), 2)]
-        return (name, *(("or: " if not n else "") + ", ".join(h) for n, h in enumerate(halves)))
+    """Return the statuses and the usual paths between them."""
+    live = {before for before, _ in lifecycle.TRANSITIONS}
+    quiet = f'fill="{QUIET}" font-size="12"'
 
     def parts() -> Iterator[str]:
-        boxes = {
-            status: Box(x, y, BOX_WIDTH, 28 + LINE * (len(words(status)) - 1), words(status))
-            for status, (x, y) in PLACES.items()
-        }
-        for number, end in enumerate(ends):
-            boxes[end] = Box(ENDS_X, 20 + 44 * number, 130, 30, (end.name.lower(),), True)
-        for one in boxes.values():
-            yield from box(one)
-        for before, after in sorted(pairs):
-            if after in PLACES or before is Status.RUNNING:
-                aside = 8 if (after, before) in pairs else 0
-                yield from arrow(*_between(boxes[before], boxes[after], aside))
+        yield (
+            f'<rect x="20" y="16" width="390" height="198" rx="8" fill="none" stroke="{QUIET}"'
+            ' stroke-dasharray="4 4"/>'
+        )
+        yield text(40, 37, "waiting: a submitted task starts here", quiet, "start")
+        for status in Status:
+            yield from box(
+                Box(*PLACES[status], 120, 34, (status.name.lower(),), status not in live)
+            )
+        for move in MOVES:
+            yield from arrow(*move.line)
+            if move.label:
+                yield text(*move.label, quiet)
 
-    return svg("The life of a task", 950, 350, parts())
-
-
-def _between(one: Box, other: Box, aside: int) -> tuple[float, float, float, float]:
-    """From the border of a box to that of another, along the line through their middles.
-
-    There and back are two lines, each `aside` of the middle.
-    """
-    (x1, y1), (x2, y2) = ((b.x + b.width / 2, b.y + b.height / 2) for b in (one, other))
-    aside = aside if (x1, y1) < (x2, y2) else -aside
-    out, into = _cut(one, x2 - x1, y2 - y1), _cut(other, x1 - x2, y1 - y2)
-    if abs(y2 - y1) < abs(x2 - x1):
-        return x1 + out[0], y1 + out[1] + aside, x2 + into[0], y2 + into[1] + aside
-    return x1 + out[0] + aside, y1 + out[1], x2 + into[0] + aside, y2 + into[1]
-
-
-def _cut(one: Box, dx: float, dy: float) -> tuple[float, float]:
-    scale = min(
-        one.width / 2 / abs(dx) if dx else float("inf"),
-        one.height / 2 / abs(dy) if dy else float("inf"),
-    )
-    return dx * scale, dy * scale
+    return svg("The life of a task", 930, 350, parts())
 
 
 PICTURES = {

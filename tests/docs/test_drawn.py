@@ -48,10 +48,12 @@ def test_pictures_are_well_formed_and_titled(name: str) -> None:
 
 
 def test_the_picture_of_a_life_has_every_status() -> None:
-    """All statuses are in it, and an arrow for each pair of those that tasks go through."""
+    """An arrow leads to each status, and the engine makes every move that is drawn."""
     drawn = pictures.task_lifecycle()
     for status in Status:
         assert f">{status.name.lower()}<" in drawn
-    pairs = {(before, after) for (before, _), after in TRANSITIONS.items() if before}
-    arrows = [p for p in pairs if p[1] in pictures.PLACES or p[0] is Status.RUNNING]
-    assert drawn.count('marker-end="url(#tip)"') == len(arrows)
+    assert {status for move in pictures.MOVES for status in move.after} == set(Status)
+    pairs = {(before, after) for (before, _), after in TRANSITIONS.items()}
+    for move in pictures.MOVES:
+        for after in move.after:
+            assert any((before, after) in pairs for before in move.before), move
