@@ -89,6 +89,18 @@ def test_every_page_is_there(built: dict[Path, Page], site: Path) -> None:
     assert built[site / "guide/retries.html"].links == ["../tasks.html#retries"]
 
 
+def test_llms_txt_leads_to_the_markdown_of_every_page(site: Path) -> None:
+    """Each entry names a file of the site, which has the page without its test marks."""
+    listed = re.findall(r"^- \[.+?\]\((\S+)\): .", (site / "llms.txt").read_text("utf-8"), re.M)
+    index = navigation((ROOT / "docs/index.md").read_text("utf-8"))[1:]
+    pages = [page for section in index for pages in section.values() for page in pages]
+    assert listed == [path for page in pages for path in page.values()]
+    assert all((site / path).read_text("utf-8").startswith(("# ", "<!--")) for path in listed)
+    tutorial = (site / "getting-started.md").read_text("utf-8")
+    assert "cronoq dev shop:app" in tutorial
+    assert "<!-- tested" not in tutorial
+
+
 def test_nothing_is_fetched_from_elsewhere(built: dict[Path, Page], site: Path) -> None:
     """No font, script, picture or style of another host: the site works without a network."""
     away = {url for page in built.values() for url in page.fetched if urlsplit(url).netloc}
