@@ -2,7 +2,7 @@
 # It works without a network: no fonts, scripts or pictures from elsewhere (tests/docs/test_site.py).
 
 site_name: cronoq
-site_description: A durable task queue
+site_description: A durable task queue and scheduler, with SDKs for Python, Go, TypeScript and Rust.
 docs_dir: docs
 site_dir: build/site
 use_directory_urls: false
@@ -91,11 +91,11 @@ extra:
     spec/engine.md: internals/engine.md
     spec/faults-across-hosts.md: internals/testing.md#network-faults
     spec/fuzzing.md: internals/testing.md#fuzzing
-    spec/outcomes.md: dependencies.md
+    spec/outcomes.md: reference/dispatch-rules.md
     spec/redirect-and-reconnect.md: internals/worker-protocol.md#connecting
     spec/regressions.md: internals/testing.md#known-failure-modes
-    spec/routing.md: shards.md#routing
-    spec/schedules.md: schedules.md
+    spec/routing.md: reference/roles-and-routing.md#routing
+    spec/schedules.md: reference/schedule-rules.md
     spec/simulator.md: internals/testing.md#simulator
     spec/store-contract.md: internals/stores.md
     spec/task-lifecycle.md: internals/engine.md#transitions

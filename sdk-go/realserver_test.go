@@ -159,7 +159,7 @@ func runQuickstart(t *testing.T, endpoint string) {
 	}
 }
 
-// runFirstSteps runs what docs/getting-started.md shows.
+// runFirstSteps runs what docs/tasks.md shows.
 func runFirstSteps(t *testing.T, endpoint string) {
 	output, err := exec.Command("go", "run", "./examples/first_steps", endpoint).Output()
 	if err != nil || string(output) != "Ada owes 12.50\nsucceeded in attempt 3\ntrue true\n30\n" {

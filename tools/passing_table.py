@@ -1,7 +1,7 @@
 """Describes how each operation behaves when it is sent to another shard's server.
 
 Rows are the operations that the permission matrix has, columns the ways to show who one is; every
-cell is what the router says. `docs/security.md` prints it, and a test makes the calls.
+cell is what the router says. The reference prints it, and a test makes the calls.
 """
 
 from __future__ import annotations

@@ -1,13 +1,8 @@
-"""Extracts the programs from the documentation and runs them.
-
-The quickstart runs word for word, but for the port. ``tools/release`` does that with the
-installed packages, ``tests/docs`` with the checkout, along with all other pages.
-"""
+"""Runs a Python program of a README against a server, word for word but for the port."""
 
 from __future__ import annotations
 
 import contextlib
-import re
 import subprocess
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -18,16 +13,6 @@ EXPECTED_OUTPUT = "hello world\n"
 READY = "serving gRPC on "
 RUN_TIMEOUT_S = 60
 STOP_TIMEOUT_S = 60
-
-_PYTHON_BLOCK = re.compile(r"^```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
-
-
-def read_quickstart() -> str:
-    """Return the first Python block of the README."""
-    block = _PYTHON_BLOCK.search((ROOT / "README.md").read_text(encoding="utf-8"))
-    if block is None:
-        raise ValueError("README.md has no Python block")
-    return block.group(1)
 
 
 @contextlib.contextmanager

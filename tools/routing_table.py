@@ -1,6 +1,6 @@
 """Records the router's decision for every kind of call.
 
-The table of `docs/shards.md` comes from here, so that it can't say what the router does not.
+The table in the reference comes from here, so that it can't say what the router does not.
 """
 
 from __future__ import annotations

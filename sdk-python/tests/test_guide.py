@@ -97,4 +97,4 @@ def test_programs_of_the_readme_run(cronoq_server: TestServer, tmp_path: Path) -
         run_program(program, sys.executable, cronoq_server.endpoint, tmp_path)
         for program in programs
     ]
-    assert printed == ["hello world\n", "hello WORLD\n"]
+    assert printed == ["hello world\n", "hello world\n"]

@@ -1,4 +1,4 @@
-//! What docs/getting-started.md shows: a worker and a client in one program.
+//! What docs/tasks.md shows: a worker and a client in one program.
 //!
 //! Run it with `cargo run --example first_steps -- 127.0.0.1:7070`.
 
@@ -47,7 +47,6 @@ async fn sum(attempt: Attempt, _nothing: ()) -> Result<u64, HandlerError> {
 #[tokio::main]
 async fn main() -> cronoq::Result<()> {
     let endpoint = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:7070".to_owned());
-    // docs: worker
     let options = WorkerOptions { endpoint: endpoint.clone(), slots: 8, ..Default::default() };
     let mut worker = Worker::new(options)?;
     worker
@@ -56,10 +55,7 @@ async fn main() -> cronoq::Result<()> {
         .handler("square", square)?
         .handler("sum", sum)?;
     worker.start()?; // or worker.run_forever().await, until SIGTERM or Ctrl-C
-    // docs: end
-    // docs: client
     let client = Client::new(ClientOptions { endpoint, ..Default::default() })?;
-    // docs: end
 
     // docs: payload
     let order = Order { customer: "Ada".to_owned(), cents: 1250 };

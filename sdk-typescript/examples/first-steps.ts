@@ -1,5 +1,5 @@
 /**
- * What docs/getting-started.md shows: a worker and a client in one program.
+ * What docs/tasks.md shows: a worker and a client in one program.
  *
  *     node first-steps.js [ENDPOINT]
  */
@@ -9,9 +9,7 @@ import { z } from "zod";
 
 const endpoint = process.argv[2] ?? "127.0.0.1:7070";
 
-// docs: worker
 const worker = new Worker({ endpoint, slots: 8 });
-// docs: end
 
 // docs: payload
 const Order = z.object({ customer: z.string(), cents: z.number().int() });
@@ -41,13 +39,9 @@ worker.handler("sum", async (_, attempt) => {
 });
 // docs: end
 
-// docs: worker
 worker.start(); // or: await worker.runForever(), until SIGTERM or Ctrl-C
-// docs: end
 
-// docs: client
 const client = new Client({ endpoint });
-// docs: end
 
 // docs: payload
 const billed = await client.submit(invoice, { customer: "Ada", cents: 1250 });

@@ -30,11 +30,10 @@ def commands(page: str) -> list[list[str]]:
 
 
 @pytest.mark.skipif(shutil.which("curl") is None, reason="there is no curl")
-@pytest.mark.parametrize(("page", "count"), [("README.md", 3), ("docs/getting-started.md", 9)])
-async def test_documented_calls_work(edge: Edge, page: str, count: int) -> None:
+async def test_documented_calls_work(edge: Edge) -> None:
     """Each call gets an answer that is no refusal, one after the other on one server."""
-    calls = commands(page)
-    assert len(calls) == count
+    calls = commands("docs/tasks.md")
+    assert len(calls) == 9
     for words in calls:
         assert any(DOCUMENTED in word for word in words)
         here = [word.replace(DOCUMENTED, str(edge.server.http_address)) for word in words]

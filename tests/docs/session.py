@@ -129,7 +129,7 @@ class Session:
         way, _, file = name.partition(" ")
         if way == "in":
             text = framed((FRAMES / file).read_text(encoding="utf-8"), text)
-        if GRPC.split(":")[0] in text:
+        if GRPC.split(":")[0] in text or "App(" in text:
             self._ensure_server()
         program = self._save(file if way == "as" else "program.py", self._here(text))
         done = self._do([sys.executable, "-W", "error", program.name])

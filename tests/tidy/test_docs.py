@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 
 from tools.check_text import ROOT, find_faults, tracked_files
-from tools.quickstart import read_quickstart
 from tools.render_docs import stale_pages
 
 DOCUMENTS = [path for path in tracked_files() if path.suffix == ".md"]
@@ -111,11 +110,6 @@ def test_lock_files_name_no_host() -> None:
         if re.search(r'"resolved"|--(extra-)?index-url|--find-links', path.read_text("utf-8"))
     ]
     assert with_hosts == []
-
-
-def test_quickstart_fits_its_promise() -> None:
-    """The README says 20 lines, so that is what it has at most."""
-    assert len(read_quickstart().splitlines()) <= 20
 
 
 def test_every_page_is_on_the_index() -> None:

@@ -1,7 +1,8 @@
-"""Runs the commands of docs/install.md outside the checkout, then each SDK's quickstart.
+"""Installs each package outside the checkout, in both ways of docs/install.md, and uses it.
 
-Every command runs as the page gives it, in a new project. Download and build caches are shared with
-the SDKs' own tests.
+The installation from git is part of the tutorial, which is then followed to its end. The one from a
+built file runs the first program of the SDK's README. Every command runs as its page gives it, in a
+new project. Download and build caches are shared with the SDKs' own tests.
 """
 
 from __future__ import annotations
@@ -11,20 +12,22 @@ import shutil
 import sys
 import sysconfig
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from tools.quickstart import (
-    EXPECTED_OUTPUT,
-    README_ADDRESS,
-    ROOT,
-    read_quickstart,
-    run_program,
-    serving,
-)
+from tools.quickstart import EXPECTED_OUTPUT, README_ADDRESS, ROOT, run_program, serving
+from tools.release import tutorial
 from tools.release.places import Failed, run
 
 PAGE = ROOT / "docs/install.md"
 SECTIONS = {"python": "Server, Python SDK", "go": "Go", "npm": "TypeScript", "crate": "Rust"}
+LANGUAGES = {"python": "Python", "go": "Go", "npm": "TypeScript", "crate": "Rust"}
+BUILD_SETTINGS = {
+    "npm_config_audit": "false",
+    "npm_config_prefer_offline": "true",
+    # With the SDK's profile and locked versions, Rust's dependencies are already compiled.
+    "CARGO_PROFILE_DEV_DEBUG": "line-tables-only",
+}
 FIXTURE_TEST = "def test_fixture(cronoq_server):\n    cronoq_server.advance_blocking(60)\n"
 MANIFEST = """\
 [package]
@@ -35,9 +38,6 @@ edition = "2024"
 [dependencies]
 serde = { version = "1", features = ["derive"] }
 tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
-
-[profile.dev]
-debug = "line-tables-only"
 """
 
 
@@ -60,7 +60,7 @@ def read_block(folder: str, language: str, address: str = README_ADDRESS) -> str
 
 
 def check(place: Path, repo: Path, dist: Path, names: Sequence[str], *, isolated: bool) -> None:
-    """Install each named package both ways and run its quickstart.
+    """Install each named package both ways and use it.
 
     Args:
         place: An empty directory for the projects.
@@ -69,37 +69,70 @@ def check(place: Path, repo: Path, dist: Path, names: Sequence[str], *, isolated
         names: Keys of `SECTIONS`.
         isolated: Whether Python dependencies are installed afresh, instead of borrowed from here.
     """
-    env = {"REPO": repo.as_uri(), "DIST": str(dist)}
+    env = {"REPO": repo.as_uri(), "DIST": str(dist), **BUILD_SETTINGS}
     sdks = {"go": _go, "npm": _npm, "crate": _crate}
-    with serving([sys.executable, "-m", "cronoq_server"], place) as address:
-        for name in names:
-            for number, script in enumerate(commands(name)):
-                project = place / f"{name}-{number}" / "project"
-                project.mkdir(parents=True)
-                if name == "python":
-                    output = _python(project, script, env, isolated=isolated)
-                else:
-                    output = sdks[name](project, script, env, address)
-                if output != EXPECTED_OUTPUT:
-                    raise Failed(f"{name}: expected {EXPECTED_OUTPUT!r}, got {output!r}")
+
+    def check_package(name: str, address: str) -> None:
+        from_git, from_file = commands(name)
+        first, second = (place / f"{name}-{way}" / "project" for way in ("git", "file"))
+        first.mkdir(parents=True)
+        second.mkdir(parents=True)
+        _tutorial(name, first, from_git, env, isolated=isolated)
+        if name == "python":
+            output = _python(second, from_file, env, isolated=isolated)
+        else:
+            output = sdks[name](second, from_file, env, address)
+        if output != EXPECTED_OUTPUT:
+            raise Failed(f"{name}: expected {EXPECTED_OUTPUT!r}, got {output!r}")
+
+    # The tutorial mostly waits, so two packages are checked at once.
+    with (
+        serving([sys.executable, "-m", "cronoq_server"], place) as address,
+        ThreadPoolExecutor(2) as threads,
+    ):
+        for checked in [threads.submit(check_package, name, address) for name in names]:
+            checked.result()
+
+
+def _tutorial(
+    name: str, project: Path, from_git: str, env: dict[str, str], *, isolated: bool
+) -> None:
+    """Follow the tutorial. Only Python's reader installs the server; the others use this one."""
+    language = LANGUAGES[name]
+    heading = "Install the server" if name == "python" else "Write the program"
+    script = tutorial.script(heading, language)
+    if from_git not in script:
+        raise Failed(f"{tutorial.PAGE.name} and {PAGE.name} install {name} differently")
+    if name == "python":
+        _shell(script, project, env | _make_venv(project, isolated=isolated))
+    if name == "crate":
+        shutil.copy(ROOT / "sdk-rust/Cargo.lock", project)
+    tutorial.follow(language, project, env)
 
 
 def _shell(script: str, project: Path, env: dict[str, str]) -> None:
     run("bash", "-euo", "pipefail", "-c", script.strip(), cwd=project, env=env)
 
 
-def _python(project: Path, script: str, env: dict[str, str], *, isolated: bool) -> str:
+def _make_venv(project: Path, *, isolated: bool) -> dict[str, str]:
+    """Create the project's `venv`, and return the variables with which pip installs into it."""
     venv = project / "venv"
-    python = str(venv / "bin/python")
     run(sys.executable, "-m", "venv", "--without-pip", str(venv), cwd=project)
-    env = env | {"PIP_PYTHON": python, "PIP_DISABLE_PIP_VERSION_CHECK": "1"}
+    env = {"PIP_PYTHON": str(venv / "bin/python"), "PIP_DISABLE_PIP_VERSION_CHECK": "1"}
     if not isolated:
         _borrow_dependencies(venv)
         env["PIP_NO_BUILD_ISOLATION"] = "0"  # pip reads 0 as "no isolation"
+    return env
+
+
+def _python(project: Path, script: str, env: dict[str, str], *, isolated: bool) -> str:
+    venv = project / "venv"
+    python = str(venv / "bin/python")
+    env = env | _make_venv(project, isolated=isolated)
     _shell(script, project, env)
     run(str(venv / "bin/cronoq"), "--help", cwd=project)
     with serving([str(venv / "bin/cronoq-server")], project) as address:
-        output = run_program(read_quickstart(), python, address, project)
+        output = run_program(read_block("sdk-python", "python"), python, address, project)
     if isolated:
         (project / "test_fixture.py").write_text(FIXTURE_TEST, "utf-8")
         run("pip", "install", "pytest", cwd=project, env=env)
@@ -128,15 +161,13 @@ def _go(project: Path, script: str, env: dict[str, str], address: str) -> str:
 def _npm(project: Path, script: str, env: dict[str, str], address: str) -> str:
     (project / "package.json").write_text('{"private": true, "type": "module"}', "utf-8")
     (project / "main.js").write_text(read_block("sdk-typescript", "ts", address), "utf-8")
-    quick = {"npm_config_audit": "false", "npm_config_prefer_offline": "true"}
-    _shell(script, project, env | quick)
+    _shell(script, project, env)
     return run("node", "main.js", cwd=project)
 
 
 def _crate(project: Path, script: str, env: dict[str, str], address: str) -> str:
     (project / "src").mkdir()
     (project / "src/main.rs").write_text(read_block("sdk-rust", "rust,no_run", address), "utf-8")
-    # With the SDK's profile and locked versions, the dependencies are already compiled.
     (project / "Cargo.toml").write_text(MANIFEST, "utf-8")
     shutil.copy(ROOT / "sdk-rust/Cargo.lock", project)
     _shell(script, project, env)

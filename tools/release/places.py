@@ -28,6 +28,11 @@ def need(program: str) -> str:
     return found
 
 
+def environment(added: Mapping[str, str]) -> dict[str, str]:
+    """Return this process's variables and more, without the checkout on Python's path."""
+    return {name: value for name, value in os.environ.items() if name != "PYTHONPATH"} | {**added}
+
+
 def run(*command: str, cwd: Path, env: Mapping[str, str] | None = None) -> str:
     """Run a command and return its standard output.
 
@@ -40,12 +45,10 @@ def run(*command: str, cwd: Path, env: Mapping[str, str] | None = None) -> str:
         Failed: It exited with another code than 0; has all that it said.
     """
     print("$", *command, flush=True)
-    # The checkout must not be importable: it is the installed packages that are tried.
-    inherited = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
     done = subprocess.run(
         command,
         cwd=cwd,
-        env={**inherited, **(env or {})},
+        env=environment(env or {}),
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,

@@ -33,7 +33,7 @@ from .report import (
     skipped,
     stale,
     table,
-    with_table,
+    with_summary,
     write_junit,
 )
 from .run import VERBS, run_all
@@ -137,7 +137,7 @@ def run(options: argparse.Namespace, scenarios: list[Scenario], languages: list[
         write_junit(outcomes, Path(options.junit))
     if options.write_page:
         PAGE.write_text(page(outcomes, names), encoding="utf-8")
-        written = with_table(README.read_text(encoding="utf-8"), outcomes, names)
+        written = with_summary(README.read_text(encoding="utf-8"), outcomes, names)
         README.write_text(written, encoding="utf-8")
     if options.json:
         print(as_json(outcomes))

@@ -1,4 +1,4 @@
-// Command first_steps is what docs/getting-started.md shows: a worker and a client in one program.
+// Command first_steps is what docs/tasks.md shows: a worker and a client in one program.
 //
 //	go run ./examples/first_steps [ENDPOINT]
 package main
@@ -70,7 +70,6 @@ func main() {
 	if len(os.Args) > 1 {
 		endpoint = os.Args[1]
 	}
-	// docs: worker
 	worker, err := cronoq.NewWorker(cronoq.WorkerOptions{Endpoint: endpoint, Slots: 8})
 	if err != nil {
 		log.Fatal(err)
@@ -82,13 +81,10 @@ func main() {
 	if err := worker.Start(); err != nil { // or worker.RunForever(), until SIGTERM or Ctrl-C
 		log.Fatal(err)
 	}
-	// docs: end
-	// docs: client
 	client, err := cronoq.NewClient(cronoq.ClientOptions{Endpoint: endpoint})
 	if err != nil {
 		log.Fatal(err)
 	}
-	// docs: end
 	ctx := context.Background()
 	for _, step := range []func(context.Context, *cronoq.Client) error{typed, tried, keyed, joined} {
 		if err := step(ctx, client); err != nil {

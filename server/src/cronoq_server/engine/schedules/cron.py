@@ -8,7 +8,8 @@ Rules a change must keep:
    months gone by, never with the occurrences in them.
 4. Every range of instants includes both ends.
 
-Rules by number are in docs/schedules.md: clock changes SC-20 to SC-28, catching up SC-40 on.
+Rules by number are in docs/reference/schedule-rules.md: clock changes SC-20 to SC-28,
+catching up SC-40 on.
 This module does not know what an occurrence creates, nor what may overlap.
 """
 

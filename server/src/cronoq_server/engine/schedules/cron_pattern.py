@@ -11,7 +11,7 @@ Rules a change must keep:
 3. Every search terminates: what can never match is refused, and what can match does so within
    40 years (29 February on a given weekday, across 2100).
 
-The dialect is written down in docs/schedules.md, rules SC-01 to SC-13.
+The dialect is written down in docs/reference/schedule-rules.md, rules SC-01 to SC-13.
 """
 
 from __future__ import annotations
