@@ -477,7 +477,7 @@ async def test_reader_that_does_not_read_is_cut_off(
     line.writer.transport.pause_reading()  # type: ignore[attr-defined]
     for _ in range(5):
         line.send("GET", "/v1/task-by-key/detail?key=k")
-    await until(lambda: edge.server.http_connections == 0)
+    await until(lambda: not edge.server._http._gateway._state.connections)
     line.close()
 
 

@@ -200,11 +200,6 @@ class Server:
         """Where it serves HTTP; with the real port once it runs."""
         return self._http.address
 
-    @property
-    def http_connections(self) -> int:
-        """How many connections there are over HTTP."""
-        return self._http.connections
-
     def _process_gauges(self) -> dict[str, float]:
         """The metrics that standbys report as well."""
         expiry = math.inf if self.certificates is None else self.certificates.expires_at

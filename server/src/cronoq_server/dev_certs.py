@@ -122,13 +122,12 @@ def write(folder: Path, name: str, certificate: x509.Certificate, key: object) -
             opened.write(content)
 
 
-def make(folder: Path, server_names: Sequence[str], client_name: str = CLIENT_NAME) -> list[Path]:
+def make(folder: Path, server_names: Sequence[str]) -> list[Path]:
     """Makes a CA, a server's and a client's certificate, and returns the files.
 
     Args:
         folder: Where; created if missing.
         server_names: Names of the server besides those of this machine.
-        client_name: The DNS name in the client's certificate.
 
     Raises:
         OSError: They can't be written there, or one of them already exists.
@@ -143,7 +142,7 @@ def make(folder: Path, server_names: Sequence[str], client_name: str = CLIENT_NA
     names = list(dict.fromkeys([*server_names, *own]))
     write(folder, "ca", authority.certificate, authority.key)
     write(folder, "server", *authority.issue(names, for_server=True))
-    write(folder, "client", *authority.issue([client_name], for_server=False))
+    write(folder, "client", *authority.issue([CLIENT_NAME], for_server=False))
     return wanted
 
 

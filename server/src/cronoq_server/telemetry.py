@@ -2,7 +2,7 @@
 
 Rules a change must keep:
 
-1. The message is for people, the action for machines; every action is in `ACTIONS`.
+1. The message is for people, the action (`extra={"action": …}`) for machines.
 2. INFO is for start, stop, changes of role and what operators change; single decisions are DEBUG.
 3. No payload, no output, no token, no key ever enters a log line.
 """
@@ -18,65 +18,6 @@ import threading
 import time
 from collections.abc import Callable
 from typing import Any
-
-ACTIONS = frozenset(
-    {
-        "call_failed",
-        "certificate_refused",
-        "certificate_reloaded",
-        "change_made",
-        "clock_set_back",
-        "config_orphans",
-        "config_refused",
-        "ends_read",
-        "feed_block_dropped",
-        "feed_storing_paused",
-        "feed_storing_resumed",
-        "feed_volume_kept",
-        "journal_nearly_full",
-        "leadership_acquired",
-        "leadership_lost",
-        "leadership_released",
-        "leases_expired",
-        "limit_lowered",
-        "listener_changed",
-        "memory_store_used",
-        "old_session_remains",
-        "outbox_down",
-        "outbox_rows_refused",
-        "outbox_up",
-        "peer_changed",
-        "peer_unconnectable",
-        "pooler_avoided",
-        "recovery_finished",
-        "recovery_started",
-        "reload_refused",
-        "restart_required",
-        "row_quarantined",
-        "scaler_failed",
-        "server_ready",
-        "server_report_failed",
-        "server_stalled",
-        "server_starting",
-        "server_stopped",
-        "server_stopping",
-        "settings_reloaded",
-        "store_late",
-        "store_migration",
-        "store_published",
-        "store_recovered",
-        "store_rejected",
-        "stream_refused",
-        "stream_revoked",
-        "test_clock_used",
-        "tokens_unencrypted",
-        "variable_ignored",
-        "worker_cut_off",
-        "worker_joined",
-        "worker_lost",
-    }
-)
-"""Everything that `extra={"action": …}` may say."""
 
 LINES_MAX = 10_000
 """Lines kept for a sink that does not take them; beyond that they are dropped and counted."""

@@ -8,14 +8,11 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Iterable
-from typing import Final
 from urllib.parse import urlsplit
 
 import msgspec
 
 from cronoq_server.engine.ids import shard_of
-
-NUMBER_MAX: Final = 255
 
 
 class Shard(msgspec.Struct):

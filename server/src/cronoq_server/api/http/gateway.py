@@ -255,11 +255,6 @@ class HttpServer:
         """Where the gateway is; with the real port once it has started."""
         return self._gateway.address
 
-    @property
-    def connections(self) -> int:
-        """How many connections the gateway has."""
-        return self._gateway.connections
-
     def replace_limits(self, limits: LimitsConfig) -> None:
         """Applies new limits on bodies and connections."""
         self._middleware.body_bytes_max = limits.max_http_body_bytes

@@ -26,9 +26,7 @@ from cronoq_server.api.http.names import (
 )
 from cronoq_server.api.messages.validators import UINT32_MAX
 
-Text: TypeAlias = str
 Uint32: TypeAlias = Annotated[int, Meta(ge=0, le=UINT32_MAX)]
-Seconds: TypeAlias = Annotated[float, Meta(ge=0, description="Seconds, at most a year.")]
 
 
 class Request(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
