@@ -248,7 +248,7 @@ def test_task_columns_are_read_like_rows(fault_rate, monkeypatch):
         tasks = random_tasks(rng, fault_rate)
         rows = tasks_pb2.SubmitManyRequest(tasks=tasks)
         specs = Columns(as_columns(rng, tasks), reader).specs(reader)
-        assert specs == reader.read_many(rows.tasks, rows.ByteSize())
+        assert specs == reader.read_many(rows.tasks)
         seen |= set(map(type, specs))
     assert len(seen) == (2 if fault_rate else 1)
 

@@ -6,8 +6,6 @@ import math
 from collections.abc import Callable
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.api.messages import write
@@ -53,7 +51,7 @@ def many(*changes: Change, reader: SpecReader = READER) -> list[TaskSpec | Refus
     request = tasks_pb2.SubmitManyRequest()
     for change in changes:
         change(request.tasks.add())
-    return reader.read_many(request.tasks, request.ByteSize())
+    return reader.read_many(request.tasks)
 
 
 def test_empty_spec_takes_the_defaults() -> None:
@@ -133,37 +131,6 @@ def test_spec_looks_the_same_on_the_way_out() -> None:
     expected = full_message()
     expected.deps[1].cond = task_pb2.EDGE_COND_ON_SUCCESS
     assert shown == expected
-
-
-words = st.text(st.characters(codec="utf-8", exclude_categories=["Cc"]), max_size=150)
-
-
-@given(
-    st.lists(
-        st.tuples(st.binary(max_size=300), words, words, st.integers(0, 4), st.booleans()),
-        min_size=1,
-        max_size=5,
-    )
-)
-def test_plain_way_reads_what_the_long_way_reads(
-    tasks: list[tuple[bytes, str, str, int, bool]],
-) -> None:
-    """The quick reading of common fields never misses one that it does not look at."""
-    request = tasks_pb2.SubmitManyRequest()
-    for payload, kind, key, priority, is_special in tasks:
-        message = request.tasks.add(payload=payload, kind=kind, key=key)
-        message.priority = priority  # type: ignore[assignment]
-        if is_special:
-            message.timeout_s = 0
-    one_by_one = [READER.read(message) for message in request.tasks]
-    assert READER.read_many(request.tasks, request.ByteSize()) == one_by_one
-
-
-@pytest.mark.parametrize("length", [0, 1, 127, 128, 16_380, 16_384, 70_000, 2_097_152, 2_100_000])
-def test_plain_way_knows_every_length(length: int) -> None:
-    """Payloads of all encodings' lengths are read alike by both ways."""
-    change: Change = lambda m: setattr(m, "payload", b"x" * length)  # noqa: E731
-    assert many(change) == [read(change)]
 
 
 CASES: list[tuple[str, Change, ErrorReason, str]] = [
@@ -404,7 +371,7 @@ def test_batch_fails_as_a_whole_and_names_the_index() -> None:
     request.tasks.add()
     request.tasks.add(key="a\0")
     with pytest.raises(Refused) as caught:
-        READER.read_batch(request.tasks, request.ByteSize())
+        READER.read_batch(request.tasks)
     assert ("index", "1") in caught.value.refusal.details
 
     request = tasks_pb2.SubmitBatchRequest()
@@ -412,7 +379,7 @@ def test_batch_fails_as_a_whole_and_names_the_index() -> None:
         member = request.tasks.add()
         member.deps.extend(task_pb2.Dep(target=task_pb2.TaskRef(id=n + 1)) for n in range(100))
     with pytest.raises(Refused, match="5100 deps, the limit is 5000"):
-        READER.read_batch(request.tasks, request.ByteSize())
+        READER.read_batch(request.tasks)
 
 
 def test_many_kinds_do_not_pile_up() -> None:

@@ -1,16 +1,11 @@
 """Validates requests about tasks and reads them into the engine's values.
 
-A submit of many tasks is the hottest input of the server, so there are two paths. The fast path
-reads the six common fields of each task and adds up what they would take on the wire; if the sum is
-the size of the whole request, no task has set anything else and nothing else need be looked at.
-Otherwise each task is read field by field, only those that are set.
-
 The engine, not this module, checks that pools, keys and resources exist.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from google.protobuf.message import Message
@@ -39,9 +34,6 @@ RESERVED_BYTES = 64 * 1024
 
 DEFAULT_KIND = "default"
 DEFAULT_POOL = "default"
-DEFAULT_PRIORITY = 3
-WORDS_KEPT = 4096
-"""Distinct kinds, pools and media types that are remembered as checked."""
 
 NAMES_MAX = 1000
 """Most entries of one list in a filter."""
@@ -57,27 +49,6 @@ _BY_DESCRIPTOR = {
 }
 
 
-class _Words(dict[str, tuple[str, int]]):
-    """A cache of validated, interned strings and their sizes on the wire.
-
-    A miss validates and adds the string.
-    """
-
-    def __init__(self, check: Callable[[str], str], default: str) -> None:
-        super().__init__()
-        self._check = check
-        self._default = default
-        self[""] = (default, 0)
-
-    def __missing__(self, text: str) -> tuple[str, int]:
-        if len(self) >= WORDS_KEPT:
-            self.clear()
-            self[""] = (self._default, 0)
-        entry = (self._check(text), _field_size(len(text.encode())))
-        self[text] = entry
-        return entry
-
-
 class SpecReader:
     """Reads task specs, references and filters under one server's limits.
 
@@ -91,9 +62,6 @@ class SpecReader:
         self.task_bytes_max = limits.max_message_bytes - RESERVED_BYTES
         self.limits = limits
         self.default_pool = pools[0] if len(pools) == 1 else DEFAULT_POOL
-        self._kinds = _Words(lambda text: validators.word(text, "kind"), DEFAULT_KIND)
-        self._pools = _Words(lambda text: validators.name(text, "pool"), self.default_pool)
-        self._types = _Words(lambda text: validators.word(text, "content_type"), "")
 
     def replace_limits(self, limits: LimitsConfig) -> None:
         """Applies new limits, except the message size."""
@@ -233,29 +201,6 @@ class SpecReader:
             values[attribute] = read(value, name, limits)
         return TaskSpec(**values)
 
-    def read_batch(self, messages: Sequence[task_pb2.TaskSpec], size: int) -> list[TaskSpec]:
-        """Reads the members of a batch, all or none.
-
-        Args:
-            messages: The specs.
-            size: Bytes of the request that holds nothing but them.
-
-        Raises:
-            Refused: One of them is invalid, or all together do; the index is in the details.
-        """
-        specs = []
-        for index, spec in enumerate(self.read_many(messages, size)):
-            if isinstance(spec, Refusal):
-                raise Refused(
-                    validators.at_index(self._refusal(messages[index], f"tasks[{index}]"), index)
-                )
-            specs.append(spec)
-        edges = sum(len(spec.dependencies) for spec in specs)
-        if edges > self.limits.max_deps_per_batch:
-            limit = self.limits.max_deps_per_batch
-            raise validators.invalid("tasks", f"have {edges} deps, the limit is {limit}", limit)
-        return specs
-
     def check_count(self, count: int) -> None:
         """Checks that a request may have so many tasks.
 
@@ -274,25 +219,32 @@ class SpecReader:
                 )
             )
 
-    def read_many(
-        self, messages: Sequence[task_pb2.TaskSpec], size: int
-    ) -> list[TaskSpec | Refusal]:
-        """Reads independent specs; an invalid one is replaced by its refusal.
+    def read_batch(self, messages: Sequence[task_pb2.TaskSpec]) -> list[TaskSpec]:
+        """Reads the members of a batch, all or none.
 
-        Args:
-            messages: The specs.
-            size: Bytes of the request that holds nothing but them.
+        Raises:
+            Refused: One of them is invalid, or all together are; the index is in the details.
+        """
+        self.check_count(len(messages))
+        specs = []
+        for index, message in enumerate(messages):
+            try:
+                specs.append(self.read(message, f"tasks[{index}]"))
+            except Refused as refused:
+                raise Refused(validators.at_index(refused.refusal, index)) from refused
+        edges = sum(len(spec.dependencies) for spec in specs)
+        if edges > self.limits.max_deps_per_batch:
+            limit = self.limits.max_deps_per_batch
+            raise validators.invalid("tasks", f"have {edges} deps, the limit is {limit}", limit)
+        return specs
+
+    def read_many(self, messages: Sequence[task_pb2.TaskSpec]) -> list[TaskSpec | Refusal]:
+        """Reads independent specs; an invalid one is replaced by its refusal.
 
         Raises:
             Refused: There are none or too many.
         """
         self.check_count(len(messages))
-        try:
-            plain = self._read_plain(messages, size)
-        except Refused:  # reading one by one tells which it was
-            plain = None
-        if plain is not None:
-            return plain
         return [self._read_or_refuse(message, index) for index, message in enumerate(messages)]
 
     def _read_or_refuse(self, message: task_pb2.TaskSpec, index: int) -> TaskSpec | Refusal:
@@ -300,51 +252,6 @@ class SpecReader:
             return self.read(message)
         except Refused as refused:
             return validators.at_index(refused.refusal, index)
-
-    def _refusal(self, message: task_pb2.TaskSpec, name: str) -> Refusal:
-        """The refusal of an invalid spec, naming its index in the batch."""
-        try:
-            self.read(message, name)
-        except Refused as refused:
-            return refused.refusal
-        raise AssertionError("a spec is refused each time or never")
-
-    def _read_plain(
-        self, messages: Iterable[task_pb2.TaskSpec], size: int
-    ) -> list[TaskSpec | Refusal] | None:
-        """Reads specs that set nothing but the common fields; None if one might have."""
-        specs: list[TaskSpec | Refusal] = []
-        kinds, pools, types = self._kinds, self._pools, self._types
-        key_max = min(self.limits.max_key_len, 127)
-        most, total = self.task_bytes_max, 0
-        for message in messages:
-            kind, taken = kinds[message.kind]
-            pool, pool_size = pools[message.pool]
-            content_type, type_size = types[message.content_type]
-            taken += pool_size + type_size
-            if payload := message.payload:
-                length = len(payload)
-                taken += length + (2 if length < 128 else 3 if length < 16_384 else 4)
-                if length >= 2_097_152:
-                    taken += _field_size(length) - length - 4
-            if key := message.key:
-                if not key.isascii() or "\0" in key or len(key) > key_max:
-                    return None
-                taken += len(key) + 2
-            priority: int = message.priority
-            if priority:
-                if not 0 < priority < 5:
-                    return None
-                taken += 2
-            else:
-                priority = DEFAULT_PRIORITY
-            if taken > most:
-                return None
-            total += taken + (2 if taken < 128 else 3 if taken < 16_384 else 4)
-            if taken >= 2_097_152:
-                total += _field_size(taken) - taken - 4
-            specs.append(TaskSpec(pool, kind, payload, content_type, priority, key))
-        return specs if total == size else None
 
 
 def is_search(request: tasks_pb2.ListTasksRequest | tasks_pb2.TaskFilter) -> bool:
@@ -372,12 +279,3 @@ def read_wait(seconds: float | None, field: str, most_s: float) -> int:
     """
     most = round(most_s * SECOND)
     return most if seconds is None else min(most, validators.duration(seconds, field))
-
-
-def _field_size(length: int) -> int:
-    """Bytes on the wire of a text or bytes field of this length, with a tag of one byte."""
-    return 1 + _varint_size(length) + length if length else 0
-
-
-def _varint_size(number: int) -> int:
-    return max(1, (number.bit_length() + 6) // 7)

@@ -53,18 +53,16 @@ _MAP_COLUMNS = {"tags": "tags", "resources": "resources", "trace_contexts": "tra
 class Submission:
     """Tasks that are not validated yet, since their shard does that."""
 
-    def __init__(self, mode: SubmitMode, tasks: Sequence[task_pb2.TaskSpec], size: int = 0) -> None:
-        """`size` is that of a request with nothing but these tasks; a single task needs none."""
+    def __init__(self, mode: SubmitMode, tasks: Sequence[task_pb2.TaskSpec]) -> None:
         self.mode = mode
         self.tasks = tasks
-        self._size = size
 
     def specs(self, reader: SpecReader) -> Specs:
         """Validates the tasks; an invalid one refuses the request unless the mode is `MANY`."""
         if self.mode is SubmitMode.ONE:
             return [reader.read(self.tasks[0])]
         read = reader.read_many if self.mode is SubmitMode.MANY else reader.read_batch
-        return read(self.tasks, self._size)
+        return read(self.tasks)
 
     def in_rows(self) -> Submission:
         """The same submission with one message for each task."""
@@ -163,7 +161,7 @@ class Columns(Submission):
         tasks = rows.tasks[:]
         for column in self._columns.values():
             column.fill(tasks)
-        return Submission(self.mode, tasks, rows.ByteSize())
+        return Submission(self.mode, tasks)
 
     def more_resources(self) -> Collection[str]:
         """See `Submission.more_resources`."""

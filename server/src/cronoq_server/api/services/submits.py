@@ -69,7 +69,7 @@ class SubmitCalls:
     ) -> tasks_pb2.SubmitBatchResponse:
         """Admits all tasks or none."""
         self.reader.check_count(len(request.tasks))
-        tasks = Submission(SubmitMode.BATCH, request.tasks, request.ByteSize())
+        tasks = Submission(SubmitMode.BATCH, request.tasks)
         return submission.batch_response(await self.admit(tasks))
 
     async def submit_many(
@@ -77,7 +77,7 @@ class SubmitCalls:
     ) -> tasks_pb2.SubmitManyResponse:
         """Admits or refuses each task on its own."""
         self.reader.check_count(len(request.tasks))
-        tasks = Submission(SubmitMode.MANY, request.tasks, request.ByteSize())
+        tasks = Submission(SubmitMode.MANY, request.tasks)
         return submission.many_response(await self.admit(tasks))
 
     async def submit_columns(

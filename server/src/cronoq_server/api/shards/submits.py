@@ -112,9 +112,7 @@ async def _admit_each(
         return await method.local(request)
 
     async def local(part: tasks_pb2.SubmitManyRequest) -> tasks_pb2.SubmitManyResponse:
-        return many_response(
-            await method.local(Submission(SubmitMode.MANY, part.tasks, part.ByteSize()))
-        )
+        return many_response(await method.local(Submission(SubmitMode.MANY, part.tasks)))
 
     async def submit_part(name: str, indexes: list[int]) -> None:
         part = tasks_pb2.SubmitManyRequest(tasks=[tasks[index] for index in indexes])
