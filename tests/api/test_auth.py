@@ -21,7 +21,7 @@ from cronoq_server.api.access.auth import (
     Operation,
     Principal,
     Role,
-    may,
+    require,
     require_labels,
 )
 from cronoq_server.engine import ErrorReason
@@ -93,7 +93,9 @@ async def submit(edge: Edge, by: str, **fields: Any) -> int:
 def test_nobody_is_asked_where_there_are_no_credentials() -> None:
     """Whoever calls such a server may do everything."""
     assert authenticator("").identify("Bearer whatever") == ANONYMOUS
-    assert all(may(ANONYMOUS, operation, "any") for operation in Operation)
+    assert ANONYMOUS.may_use("any")
+    for operation in Operation:
+        require(ANONYMOUS, operation)
 
 
 def test_token_is_known_by_text_variable_or_digest(monkeypatch: pytest.MonkeyPatch) -> None:

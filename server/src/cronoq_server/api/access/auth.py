@@ -18,7 +18,7 @@ import asyncio
 import hashlib
 import hmac
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from enum import StrEnum
 from typing import Final
@@ -164,7 +164,8 @@ class Principal(msgspec.Struct, frozen=True):
 
     def may_start_subtask_in(self, pool: str) -> bool:
         """Whether its workers may start subtasks in a pool that they do not serve."""
-        return pool in self.subtask_pools or may(self, Operation.SUBMIT, pool)
+        may_submit = Operation.SUBMIT in PERMISSIONS[self.role]
+        return pool in self.subtask_pools or (may_submit and self.may_use(pool))
 
 
 ANONYMOUS: Final = Principal("anonymous")
@@ -176,26 +177,6 @@ UNAUTHENTICATED: Final = Refusal(
 )
 
 
-class Hold:
-    """A stream that stays open while its caller's credential is valid.
-
-    Attributes:
-        who: Whose it is.
-        is_revoked: Whether the credential was revoked.
-    """
-
-    def __init__(self, who: Principal, end: Callable[[], object]) -> None:
-        self.who = who
-        self.is_revoked = False
-        self._end = end
-
-    def revoke(self) -> None:
-        """Ends the stream, once."""
-        if not self.is_revoked:
-            self.is_revoked = True
-            self._end()
-
-
 class Authenticator:
     """Holds the current credentials; `replace` swaps them atomically."""
 
@@ -203,7 +184,7 @@ class Authenticator:
         self._tokens: tuple[tuple[bytes, Principal], ...] = ()
         self._certificates: dict[str, Principal] = {}
         self._is_on = False
-        self._held: set[Hold] = set()
+        self._streams: dict[object, tuple[Principal, asyncio.Task[object]]] = {}
         self.replace(config)
 
     @property
@@ -228,40 +209,29 @@ class Authenticator:
         self._is_on = config.is_on
         known = [principal for _, principal in self._tokens]
         known += self._certificates.values()
-        for hold in self._held:
-            if hold.who not in (known if self._is_on else [ANONYMOUS]):
-                hold.revoke()
-
-    @contextmanager
-    def holding(self, who: Principal, end: Callable[[], object]) -> Iterator[Hold]:
-        """Registers a stream, so that it ends when its credential is revoked.
-
-        Args:
-            who: Whose stream.
-            end: Ends it; called at most once.
-        """
-        hold = Hold(who, end)
-        self._held.add(hold)
-        try:
-            yield hold
-        finally:
-            self._held.discard(hold)
+        for stream, (who, task) in list(self._streams.items()):
+            if who not in (known if self._is_on else [ANONYMOUS]):
+                del self._streams[stream]
+                task.cancel()
 
     @contextmanager
     def until_revoked(self, who: Principal) -> Iterator[None]:
         """Guards the stream that the current task serves; a revocation raises `Refused` in it."""
         task = asyncio.current_task()
         assert task is not None
-        with self.holding(who, task.cancel) as hold:
-            try:
-                yield
-            except asyncio.CancelledError:
-                if not hold.is_revoked:
-                    raise
-                task.uncancel()
-                extra = {"action": "stream_revoked", "who": who.name}
-                log.info("a stream of %s ended: its credential was revoked", who.name, extra=extra)
-                raise Refused(UNAUTHENTICATED) from None
+        stream = object()
+        self._streams[stream] = who, task
+        try:
+            yield
+        except asyncio.CancelledError:
+            if stream in self._streams:  # cancelled for another reason
+                raise
+            task.uncancel()
+            extra = {"action": "stream_revoked", "who": who.name}
+            log.info("a stream of %s ended: its credential was revoked", who.name, extra=extra)
+            raise Refused(UNAUTHENTICATED) from None
+        finally:
+            self._streams.pop(stream, None)
 
     def identify(
         self, authorization: str | None, certificate_names: Iterable[str] = ()
@@ -324,42 +294,21 @@ def _principal(credential: TokenConfig | CertConfig, name: str) -> Principal:
     )
 
 
-def may(who: Principal, operation: Operation, pool: str | None = None) -> bool:
-    """Whether a caller may perform an operation, in general or in one pool."""
-    return denial(who, operation, pool) is None
-
-
-def require(who: Principal, operation: Operation, *pools: str) -> None:
-    """Checks that a caller may do something, in every pool that is named.
+def require(who: Principal, operation: Operation) -> None:
+    """Checks that a caller may perform an operation.
 
     Raises:
-        Refused: The role is not enough, or one of the pools is not theirs.
-    """
-    for pool in pools or (None,):
-        refusal = denial(who, operation, pool)
-        if refusal is not None:
-            raise Refused(refusal)
-
-
-def denial(who: Principal, operation: Operation, pool: str | None = None) -> Refusal | None:
-    """Why a caller may not do something; None = they may.
-
-    Whether the pool exists does not matter here, and must not.
+        Refused: The role is not enough, or the operation affects pools that are not theirs.
     """
     if operation not in PERMISSIONS[who.role]:
         text = f"the role {who.role} may not {operation}"
-        return Refusal(ErrorReason.ROLE_NOT_ALLOWED, text, (("role", str(who.role)),))
+        raise Refused(Refusal(ErrorReason.ROLE_NOT_ALLOWED, text, (("role", str(who.role)),)))
     if who.hide_contents and operation is Operation.READ_FEED:
         text = f"this credential has hide_contents, and may not {operation}"
-        return Refusal(ErrorReason.ROLE_NOT_ALLOWED, text, (("role", str(who.role)),))
-    if who.pools is None:
-        return None
-    if pool is not None and pool not in who.pools:
-        return pool_not_allowed(pool)
-    if operation in SHARED:
+        raise Refused(Refusal(ErrorReason.ROLE_NOT_ALLOWED, text, (("role", str(who.role)),)))
+    if who.pools is not None and operation in SHARED:
         text = f"this credential is limited to some pools, and may not {operation} of all"
-        return Refusal(ErrorReason.POOL_NOT_ALLOWED, text)
-    return None
+        raise Refused(Refusal(ErrorReason.POOL_NOT_ALLOWED, text))
 
 
 def require_pools(who: Principal, *pools: str) -> None:
