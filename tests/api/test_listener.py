@@ -34,7 +34,7 @@ async def closed(reader: asyncio.StreamReader) -> None:
 @pytest.fixture
 async def listener() -> AsyncIterator[Listener]:
     """A listener of a server without services."""
-    made = Listener(claim(LOOPBACK), LimitsConfig(), list)
+    made = Listener(claim(LOOPBACK), LimitsConfig(), ())
     yield made
     await made.close(0)
 
@@ -159,7 +159,7 @@ async def test_closed_connections_of_another_listener_do_not_block_the_port() ->
         address = Address(*earlier.getsockname())
         with socket.create_connection(address):
             earlier.accept()[0].close()
-    listener = Listener(claim(address), LimitsConfig(), list)
+    listener = Listener(claim(address), LimitsConfig(), ())
     await listener.lead()
     await listener.close(0)
 
@@ -167,7 +167,7 @@ async def test_closed_connections_of_another_listener_do_not_block_the_port() ->
 async def test_calls_that_queued_up_are_answered_before_a_stop(monkeypatch) -> None:
     """They come while the event loop is blocked, as it is during a takeover."""
     monkeypatch.setattr("cronoq_server.api.grpc.listener.QUIET_S", 0.5)
-    listener = Listener(claim(LOOPBACK), LimitsConfig(), list)
+    listener = Listener(claim(LOOPBACK), LimitsConfig(), ())
     await listener.lead()
     with grpc.insecure_channel(str(listener.address)) as channel:
         check = channel.unary_unary("/grpc.health.v1.Health/Check")

@@ -10,10 +10,10 @@ from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.api.grpc.servicer import (
     LARGE_BYTES,
     MEMBERS_MAX,
-    Malformed,
     end_of_fields,
     parser,
 )
+from cronoq_server.engine import Refusal
 
 MANY = b"\x0a\x00" * (LARGE_BYTES + MEMBERS_MAX)
 parse = parser(tasks_pb2.SubmitBatchRequest)
@@ -46,7 +46,7 @@ def test_fields_of_nonsense_end_somewhere(seed: int) -> None:
     assert 0 <= end_of_fields(content, 100) <= len(content)
     assert end_of_fields(content, 100_000) == len(content)
     large = content * (LARGE_BYTES // len(content) + 2)
-    assert isinstance(parse(large), tasks_pb2.SubmitBatchRequest | Malformed)
+    assert isinstance(parse(large), tasks_pb2.SubmitBatchRequest | Refusal)
 
 
 def test_groups_hide_no_members() -> None:

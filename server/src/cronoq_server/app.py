@@ -174,7 +174,7 @@ class Server:
         self._listener = Listener(
             self.address,
             config.limits,
-            lambda: handlers,
+            handlers,
             certificates=self.certificates,
             services=names,
         )

@@ -66,7 +66,7 @@ class Api(NamedTuple):
     def replace_limits(self, limits: LimitsConfig) -> None:
         """Applies other limits from now on."""
         self.engine.replace_limits(limits)
-        self.reader.replace_limits(limits)
+        self.reader.limits = limits
 
     def add_pools(self, owners: Topology) -> None:
         """Accepts the pools that a reload has added; the default pool stays."""

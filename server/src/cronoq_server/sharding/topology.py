@@ -6,12 +6,12 @@ there is one with no name that owns everything, so that callers need not ask whe
 
 from __future__ import annotations
 
-import ipaddress
 from collections.abc import Iterable
 from urllib.parse import urlsplit
 
 import msgspec
 
+from cronoq_server.config import Address
 from cronoq_server.engine.ids import shard_of
 
 
@@ -45,7 +45,7 @@ class Shard(msgspec.Struct):
     @property
     def is_local(self) -> bool:
         """Whether calls to it stay on this machine."""
-        return is_loopback(urlsplit(self.endpoint).hostname or "")
+        return Address(urlsplit(self.endpoint).hostname or "", 0).is_loopback
 
     def last_id(self) -> int:
         """The highest id that a task of it can have."""
@@ -54,16 +54,6 @@ class Shard(msgspec.Struct):
     def is_open_to(self, pools: frozenset[str] | None) -> bool:
         """Whether a caller limited to these pools (None = all) may use any pool of this shard."""
         return pools is None or not self.pools.isdisjoint(pools)
-
-
-def is_loopback(host: str) -> bool:
-    """Whether a host name or address means this machine."""
-    if host == "localhost":
-        return True
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return False
 
 
 class Topology:

@@ -16,7 +16,7 @@ import asyncio
 import errno
 import logging
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import grpc
@@ -93,7 +93,7 @@ class Listener:
         self,
         address: Address,
         limits: LimitsConfig,
-        handlers: Callable[[], list[grpc.GenericRpcHandler]],
+        handlers: Sequence[grpc.GenericRpcHandler],
         *,
         certificates: Certificates | None = None,
         services: Sequence[str] = SERVICES,
@@ -103,7 +103,7 @@ class Listener:
         Args:
             address: As `claim` gave it.
             limits: Message sizes and keepalive.
-            handlers: Makes the handlers of a leader.
+            handlers: The handlers of a leader.
             certificates: The server's TLS certificates; None = connections are not encrypted.
             services: Names of the services that the handlers offer.
         """
@@ -174,7 +174,7 @@ class Listener:
         server = grpc.aio.server(handlers=(arrivals,), options=self._options(leading=leading))
         if leading:
             reflection = reflection_handlers((*self._services, health.SERVICE_NAME))
-            server.add_generic_rpc_handlers((*self._handlers(), *reflection))
+            server.add_generic_rpc_handlers((*self._handlers, *reflection))
         else:
             server.add_generic_rpc_handlers((StandbyHandler(),))
         return server

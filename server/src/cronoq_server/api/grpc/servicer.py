@@ -10,7 +10,6 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, TypeAlias
 
 import grpc
-import msgspec
 from google.protobuf import message_factory
 from google.protobuf.descriptor import FileDescriptor, MethodDescriptor
 from google.protobuf.message import DecodeError, Message
@@ -51,17 +50,7 @@ SUBMITTING = (Operation.SUBMIT, Operation.PUT_SCHEDULE)
 """Operations for which a key or a name in use is one of a pool that the caller may not use."""
 
 
-class Malformed(msgspec.Struct, frozen=True):
-    """Stands for a request that is not what it should be.
-
-    Attributes:
-        expected: The name of the message that was expected.
-    """
-
-    expected: str
-
-
-Parse: TypeAlias = Callable[[bytes], Message | Malformed]
+Parse: TypeAlias = Callable[[bytes], Message | Refusal]
 
 
 def bodies_of(backend: Backend) -> dict[Rpc, Body]:
@@ -124,15 +113,17 @@ def _method(
 
 
 def parser(message: type[Message]) -> Parse:
-    """Parses messages; invalid bytes become `Malformed`, so that the caller gets a clear error."""
+    """Parses messages; invalid bytes become a refusal, so that the caller gets a clear error."""
     from_string = message.FromString
-    malformed = Malformed(message.DESCRIPTOR.full_name)
+    name = message.DESCRIPTOR.full_name
+    text = f"the message is not a valid {name} (strings must be UTF-8)"
+    malformed = Refusal(ErrorReason.INVALID_FIELD, text, (("message", name),))
     fields = message.DESCRIPTOR.fields_by_name
     fields_per_member = 0
     if "payloads" in fields or "tasks" in fields:
         fields_per_member = sum(field.is_repeated for field in fields.values())
 
-    def parse(content: bytes) -> Message | Malformed:
+    def parse(content: bytes) -> Message | Refusal:
         if fields_per_member and len(content) > LARGE_BYTES:
             content = content[: end_of_fields(content, fields_per_member * (MEMBERS_MAX + 1))]
         try:
@@ -200,8 +191,8 @@ def _guarded(
             current.set(call_context)
             audit.origin.set(context.peer())
             message = request if method.client_streaming else parse(request)
-            if isinstance(message, Malformed):
-                raise Refused(malformed(message))
+            if isinstance(message, Refusal):
+                raise Refused(message)
             answer = await serve(message, context)
             if call_context.missing:
                 context.set_trailing_metadata((*PROTOCOL_METADATA, *missing_metadata()))
@@ -258,9 +249,3 @@ def _call_context(who: Principal, context: Context, shard: str) -> CallContext:
             text = f"the endpoint of shard {value!r} leads to a server that does not belong to it"
             raise Refused(Refusal(ErrorReason.SHARD_UNAVAILABLE, f"{text}; nothing was executed"))
     return CallContext(who, authorization, context.time_remaining(), forwarded=forwarded)
-
-
-def malformed(request: Malformed) -> Refusal:
-    """Why a message that can't be read is refused."""
-    text = f"the message is not a valid {request.expected} (strings must be UTF-8)"
-    return Refusal(ErrorReason.INVALID_FIELD, text, (("message", request.expected),))

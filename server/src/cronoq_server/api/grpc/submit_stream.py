@@ -19,9 +19,9 @@ from cronoq_server.api.access.auth import Authenticator, Operation, require
 from cronoq_server.api.backend import Backend
 from cronoq_server.api.call_context import CallContext, call_context, current
 from cronoq_server.api.engine_client import EngineClient
-from cronoq_server.api.grpc.servicer import Context, Malformed, identify, malformed
+from cronoq_server.api.grpc.servicer import Context, identify
 from cronoq_server.api.messages import validators
-from cronoq_server.engine import SECOND
+from cronoq_server.engine import SECOND, Refusal
 from cronoq_server.runtime.refusals import Refused
 
 LIFETIME_S = 5.0
@@ -52,8 +52,8 @@ class SubmitStreams:
                 return
             who = identify(authenticator, context)
             require(who, Operation.SUBMIT)
-            if isinstance(request, Malformed):
-                raise Refused(malformed(request))
+            if isinstance(request, Refusal):
+                raise Refused(request)
             left_s = validators.duration(request.timeout_s, "timeout_s") / SECOND or None
             current.set(
                 CallContext(who, opening.authorization, left_s, forwarded=opening.forwarded)

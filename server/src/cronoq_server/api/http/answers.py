@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import re
 import zlib
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -31,6 +32,7 @@ RETRY_LATER: Final = {429: b"1", 503: b"1"}
 
 _SHARD_HEADERS: Final = {"shard": b"cronoq-shard", "endpoint": b"cronoq-shard-endpoint"}
 _HEADER_SAFE: Final = re.compile(r"[\x21-\x7e]{1,512}")
+_gzip = partial(zlib.compress, level=GZIP_LEVEL, wbits=zlib.MAX_WBITS | 16)
 _encode = msgspec.json.Encoder().encode
 
 Headers = list[tuple[bytes, bytes]]
@@ -96,9 +98,9 @@ async def finish(reply: Reply, accepts_gzip: bool) -> Reply:
     body = reply.body
     if accepts_gzip and len(body) >= GZIP_MIN and not _is_packed(reply):
         if len(body) >= IN_THREAD_MIN:
-            body = await asyncio.to_thread(pack, body)
+            body = await asyncio.to_thread(_gzip, body)
         else:
-            body = pack(body)
+            body = _gzip(body)
         reply.body = body
         reply.add(b"content-encoding", b"gzip")
         reply.add(b"vary", b"accept-encoding")
@@ -117,9 +119,3 @@ COMMON: Final[Headers] = [
 
 def _is_packed(reply: Reply) -> bool:
     return any(name == b"content-encoding" for name, _ in reply.raw_headers)
-
-
-def pack(body: bytes | memoryview) -> bytes:
-    """Compresses a body."""
-    packer = zlib.compressobj(GZIP_LEVEL, zlib.DEFLATED, zlib.MAX_WBITS | 16)
-    return packer.compress(body) + packer.flush()

@@ -70,7 +70,11 @@ class _Direct(StarletteRoute):
         self._endpoint = endpoint
 
     async def _serve(self, scope: Any, receive: Any, send: Any) -> None:
-        response = await self._endpoint(Request(scope, receive, send))
+        request = Request(scope, receive, send)
+        try:
+            response = await self._endpoint(request)
+        except Refused as refused:
+            response = await _finish(answers.refusal(refused.refusal), request)
         await response(scope, receive, send)
 
 
@@ -116,39 +120,27 @@ def application(
         return await _finish(answers.json(await asyncio.to_thread(describe)), request)
 
     async def scrape(request: Request) -> Response:
-        try:
-            require(request.scope[WHO], Operation.METRICS)
-        except Refused as refused:
-            return await _finish(answers.refusal(refused.refusal), request)
+        require(request.scope[WHO], Operation.METRICS)
         accept = request.scope[HEADERS].get("accept", "")
         media, body = await metrics(accept, request.scope[WHO].pools)
         reply = Reply(body, headers=[(b"content-type", media.encode())])
         return await _finish(reply, request)
 
+    async def profile(profiler: Profiler, request: Request) -> Response:
+        require(request.scope[WHO], Operation.PROFILE)
+        text = await profiler.take(read_seconds(request.scope["query_string"]))
+        media = (b"content-type", b"text/plain; charset=utf-8")
+        return await _finish(Reply(text.encode(), headers=[media]), request)
+
     _add(app, OPENAPI, "GET", openapi)
     _add(app, METRICS, "GET", scrape)
     if profiler is not None:
-        _add(app, PROFILE, "GET", _profiling(profiler))
+        _add(app, PROFILE, "GET", functools.partial(profile, profiler))
     app.openapi = describe  # type: ignore[method-assign]
     app.router.routes.extend(further)
     app.add_exception_handler(HTTPException, _not_served)
     app.add_exception_handler(Exception, _failed)
     return app
-
-
-def _profiling(profiler: Profiler) -> Endpoint:
-    """Serves profiles."""
-
-    async def serve(request: Request) -> Response:
-        try:
-            require(request.scope[WHO], Operation.PROFILE)
-            text = await profiler.take(read_seconds(request.scope["query_string"]))
-        except Refused as refused:
-            return await _finish(answers.refusal(refused.refusal), request)
-        media = (b"content-type", b"text/plain; charset=utf-8")
-        return await _finish(Reply(text.encode(), headers=[media]), request)
-
-    return serve
 
 
 def _add(app: FastAPI, path: str, method: str, serve: Endpoint) -> None:

@@ -7,7 +7,6 @@ refused; the caller is authenticated; only then is the body read, within its lim
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import zlib
 from collections.abc import Awaitable, Callable, Iterable, Mapping, MutableMapping
 from functools import lru_cache
@@ -21,7 +20,7 @@ from cronoq_server.api.http import answers
 from cronoq_server.api.http.answers import Reply
 from cronoq_server.api.http.connection import CERTIFICATE_NAMES
 from cronoq_server.api.messages import validators
-from cronoq_server.config import MIB, Config
+from cronoq_server.config import MIB, Address, Config
 from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.ha import Replica
 from cronoq_server.runtime.refusals import NOT_LEADER, STOPPING, Refused
@@ -56,7 +55,6 @@ TOO_MUCH_HELD: Final = Refusal(
 CLOSE: Final = (b"connection", b"close")
 PROBES: Final = ("/healthz", "/readyz")
 METRICS: Final = "/metrics"
-LOCAL_NAMES: Final = frozenset({"localhost"})
 
 
 class Middleware:
@@ -260,13 +258,7 @@ def _is_local(host: str) -> bool:
     name, colon, port = host.rpartition(":")
     if not colon or not port.isdecimal():
         name = host
-    name = name.strip("[]").lower()
-    if name in LOCAL_NAMES:
-        return True
-    try:
-        return ipaddress.ip_address(name).is_loopback
-    except ValueError:
-        return False
+    return Address(name.strip("[]").lower(), 0).is_loopback
 
 
 def _is_local_origin(origin: str) -> bool:

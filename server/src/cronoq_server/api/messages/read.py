@@ -63,10 +63,6 @@ class SpecReader:
         self.limits = limits
         self.default_pool = pools[0] if len(pools) == 1 else DEFAULT_POOL
 
-    def replace_limits(self, limits: LimitsConfig) -> None:
-        """Applies new limits, except the message size."""
-        self.limits = limits
-
     def pool(self, text: str, field: str = "pool") -> str:
         """The pool that a caller means; empty is the default one.
 
@@ -98,10 +94,7 @@ class SpecReader:
             Refused: A name, status or tag is invalid.
         """
         for field in ("pools", "statuses", "kinds", "keys", "tags", "tenants"):
-            count = len(getattr(request, field))
-            if count > NAMES_MAX:
-                text = f"has {count} entries, the limit is {NAMES_MAX}"
-                raise validators.invalid(field, text, NAMES_MAX)
+            validators.count(getattr(request, field), field, NAMES_MAX)
         return TaskFilter(
             pools=tuple(validators.name(pool, "pools") for pool in request.pools),
             statuses=tuple(

@@ -78,10 +78,6 @@ def fill_reference(target: task_pb2.TaskRef, ref: TaskRef) -> None:
         target.id = ref
 
 
-def _read_retry(value: task_pb2.RetryPolicy, field: str, _limits: LimitsConfig) -> RetryPolicy:
-    return read_retry_policy(value, field)
-
-
 def read_retry_policy(value: task_pb2.RetryPolicy, field: str) -> RetryPolicy:
     """Validates the retry policy of a task or a step."""
     multiplier = value.multiplier
@@ -101,9 +97,7 @@ def read_retry_policy(value: task_pb2.RetryPolicy, field: str) -> RetryPolicy:
 def _read_dependencies(
     value: Sequence[task_pb2.Dep], field: str, limits: LimitsConfig
 ) -> tuple[Dependency, ...]:
-    limit = limits.max_deps
-    if len(value) > limit:
-        raise validators.invalid(field, f"has {len(value)} entries, the limit is {limit}", limit)
+    validators.count(value, field, limits.max_deps)
     edges = []
     for index, edge in enumerate(value):
         at = f"{field}[{index}]"
@@ -116,23 +110,17 @@ def _read_dependencies(
 def _read_resources(
     value: Mapping[str, int], field: str, limits: LimitsConfig
 ) -> tuple[tuple[str, int], ...]:
-    limit = limits.max_resources
-    if len(value) > limit:
-        raise validators.invalid(field, f"has {len(value)} entries, the limit is {limit}", limit)
+    validators.count(value, field, limits.max_resources)
     amounts = []
     for entry in sorted(value):
         at = f"{field}[{validators.shown(entry)}]"
         validators.resource(entry, at)
-        if value[entry] < 1:
-            raise validators.invalid(at, "must be at least 1", 1)
-        amounts.append((entry, value[entry]))
+        amounts.append((entry, validators.at_least_one(value[entry], at)))
     return tuple(amounts)
 
 
 def _read_trace(value: Mapping[str, str], field: str, _limits: LimitsConfig) -> Pairs:
-    if len(value) > validators.TRACE_ENTRIES_MAX:
-        limit = validators.TRACE_ENTRIES_MAX
-        raise validators.invalid(field, f"has {len(value)} entries, the limit is {limit}", limit)
+    validators.count(value, field, validators.TRACE_ENTRIES_MAX)
     return tuple(
         (
             validators.word(entry, field),
@@ -195,7 +183,7 @@ PAIRS: Final = FieldType(
 )
 AMOUNTS: Final = FieldType(_read_resources, _write_map)
 TRACE: Final = FieldType(_read_trace, _write_map)
-RETRY: Final = FieldType(_read_retry, _write_retry)
+RETRY: Final = FieldType(lambda value, field, _: read_retry_policy(value, field), _write_retry)
 DEPENDENCIES: Final = FieldType(_read_dependencies, _write_dependencies)
 
 FIELDS: Final = {

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence, Sized
 
 from google.protobuf.message import Message
 
@@ -93,6 +93,16 @@ def too_large(field: str, size: int, limit: int) -> Refused:
             (("field", field), ("size", str(size)), ("limit", str(limit))),
         )
     )
+
+
+def count(values: Sized, field: str, limit: int) -> None:
+    """Checks the length of a list or map.
+
+    Raises:
+        Refused: It has more than `limit` entries.
+    """
+    if len(values) > limit:
+        raise invalid(field, f"has {len(values)} entries, the limit is {limit}", limit)
 
 
 def name(text: str, field: str) -> str:
@@ -191,8 +201,7 @@ def pairs(entries: Mapping[str, str], field: str, limit: int) -> Pairs:
     Raises:
         Refused: There are too many, or a name or value is invalid.
     """
-    if len(entries) > limit:
-        raise invalid(field, f"has {len(entries)} entries, the limit is {limit}", limit)
+    count(entries, field, limit)
     checked = []
     for entry in sorted(entries):
         value = entries[entry]

@@ -99,9 +99,7 @@ def read_register(
     Raises:
         Refused: A name, label or kind is invalid.
     """
-    if len(message.kinds) > KINDS_MAX:
-        text = f"has {len(message.kinds)} entries, the limit is {KINDS_MAX}"
-        raise validators.invalid("register.kinds", text, KINDS_MAX)
+    validators.count(message.kinds, "register.kinds", KINDS_MAX)
     version = min(PROTOCOL, message.protocol_version or UNSTATED_VERSION)
     resume = None
     if version >= BATCHES_SINCE and message.HasField("resume"):
