@@ -477,7 +477,7 @@ async def test_reader_that_does_not_read_is_cut_off(
     line.writer.transport.pause_reading()  # type: ignore[attr-defined]
     for _ in range(5):
         line.send("GET", "/v1/task-by-key/detail?key=k")
-    await until(lambda: not edge.server._http._gateway._state.connections)
+    await until(lambda: edge.server._http._gateway.connections == 0)
     line.close()
 
 
@@ -535,7 +535,7 @@ async def test_figures_and_probes_have_an_address_of_their_own() -> None:
     """What `metrics_addr` serves needs no credential, and is nothing else."""
     stage = Stage()
 
-    async def metrics(accept: str) -> tuple[str, bytes]:
+    async def metrics(accept: str, _pools: frozenset[str] | None) -> tuple[str, bytes]:
         return "text/plain", accept.encode()
 
     listener = HttpListener(LOOPBACK, LimitsConfig(), Probes(stage, metrics))

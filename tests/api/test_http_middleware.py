@@ -294,7 +294,7 @@ async def test_every_answer_says_who_answers(web: httpx.AsyncClient) -> None:
     """Protocol, no caching, no guessing of types: on answers and refusals."""
     for path in ("/v1/pools", "/v1/tasks/1", "/nowhere"):
         headers = (await web.get(path)).headers
-        assert headers["cronoq-protocol"] == "6"
+        assert headers["cronoq-protocol"] == "7"
         assert headers["cache-control"] == "no-store"
         assert headers["x-content-type-options"] == "nosniff"
         assert "server" not in headers

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from cronoq_server._proto import task_pb2, tasks_pb2
-from cronoq_server.api.messages import write
+from cronoq_server.api.messages import task_fields, write
 from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.config import LimitsConfig
 from cronoq_server.engine import (
@@ -389,4 +389,4 @@ def test_many_kinds_do_not_pile_up() -> None:
         kinds = [f"kind-{n}" for n in range(start, start + 1000)]
         specs = many(*[lambda m, k=k: setattr(m, "kind", k) for k in kinds], reader=reader)
         assert [spec.kind for spec in specs if isinstance(spec, TaskSpec)] == kinds
-    assert len(reader._kinds) <= 4097
+    assert task_fields._word.cache_info().currsize <= 4096

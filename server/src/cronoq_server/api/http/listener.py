@@ -62,6 +62,11 @@ class HttpListener:
         self._state = Connections(limits.max_concurrent_streams, limits.keepalive_interval_s)
         self._server: asyncio.Server | None = None
 
+    @property
+    def connections(self) -> int:
+        """How many connections are open."""
+        return len(self._state.connections)
+
     def bound(self, most: int) -> None:
         """Applies a new connection limit."""
         self._state.most = most
