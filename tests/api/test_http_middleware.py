@@ -274,14 +274,23 @@ async def test_head_is_get_without_a_body(web: httpx.AsyncClient) -> None:
         ({"key": 1}, "key: expected a string, got a whole number"),
         ({"delay_s": True}, "delay_s: expected a number, got true or false"),
         ({"nothing": 1}, "nothing: is not known"),
+        ({"retry": {"nothing": 1}}, "retry.nothing: is not known"),
+        ({"deps": [{"cond": 1}]}, "deps[0].cond: expected a string, got a whole number"),
+        ({"tags": {"a": 1}}, "tags: expected a string, got a whole number"),
     ],
 )
 async def test_refusals_speak_of_json(
     web: httpx.AsyncClient, body: dict[str, object], said: str
 ) -> None:
-    """Types are told in words, whatever the server is written in."""
-    answer = await web.post("/v1/tasks", json=body)
-    assert answer.json()["error"]["message"] == said
+    """Pins msgspec's wording, the only source of the field's name and of the expected type."""
+    error = (await web.post("/v1/tasks", json=body)).json()["error"]
+    assert (error["field"], error["message"]) == (said.partition(":")[0], said)
+
+
+async def test_a_missing_field_is_named(web: httpx.AsyncClient) -> None:
+    """Pins msgspec's wording for a required field."""
+    error = (await web.post("/v1/batches", json={})).json()["error"]
+    assert (error["field"], error["message"]) == ("tasks", "tasks: must be given")
 
 
 async def test_queries_know_what_they_may_say(web: httpx.AsyncClient) -> None:

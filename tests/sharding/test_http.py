@@ -175,7 +175,7 @@ async def test_another_shards_refusals_have_the_names_of_the_json(cluster):
 
 
 async def test_a_batch_too_large_to_forward_is_too_large(shards):
-    """It is no missing shard, which callers would try again."""
+    """Pins gRPC's "larger than max"; without it, callers would retry a "missing" shard."""
     async with web(await shards("[limits]\nmax_message_bytes = 262144\n"), "cpu") as client:
         tasks = [{"pool": "llm", "payload_text": "x" * 100_000}] * 30
         assert refused(await client.post("/v1/batches", json={"tasks": tasks}))[1] == "too_large"

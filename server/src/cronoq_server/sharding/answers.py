@@ -51,7 +51,8 @@ def refusal_of(error: grpc.aio.AioRpcError, shard: Shard) -> Refusal:
     elif error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED and "larger than max" in str(
         error.details()
     ):
-        # gRPC itself refused it; trying again would not help.
+        # gRPC itself refused it, so a retry would not help. Only the wording, which a test pins,
+        # distinguishes this from an overloaded peer or proxy.
         message = f"the message exceeds max_message_bytes on the way to shard {shard.name!r}"
         return Refusal(ErrorReason.TOO_LARGE, message)
     else:

@@ -42,6 +42,7 @@ MESSAGE_MAX: Final = 400
 """Maximum length of a validation message, in characters."""
 
 _TASK: Final = msgspec.json.Decoder(NewTask)
+# msgspec reports the path and the cause only in its message, so tests pin that wording.
 _AT: Final = re.compile(r"(.*?)(?: - at `(?:key in )?\$\.?(.*)`)?", re.DOTALL)
 _QUOTED_FIELD: Final = re.compile(r"(?:unknown|required) field `(.*)`")
 _TYPES: Final = re.compile(r"`((?:(?:int|float|str|bool|object|array|null)(?: \| )?)+)`")
