@@ -22,6 +22,8 @@ WORKER_OPTIONS = {
     "connect_timeout": 2,
     "drain_timeout": 5,
 }
+# A JVM's first handshake takes seconds on a busy machine.
+TLS_CONNECT_TIMEOUT_S = 8
 CLIENT_OPTIONS = {
     "endpoint": "{a}",
     "backoff_initial": 0.02,
@@ -59,7 +61,8 @@ def options(
 ) -> dict[str, Any]:
     """Returns the options of a worker or client; null takes one away."""
     tls = runner.tls_options() if fields.get("tls", True) else {}
-    merged = {**defaults, **tls, **(overrides or {})}
+    timeout = {"connect_timeout": TLS_CONNECT_TIMEOUT_S} if tls else {}
+    merged = {**defaults, **tls, **timeout, **(overrides or {})}
     return {name: runner.resolve(value) for name, value in merged.items() if value is not None}
 
 
