@@ -29,7 +29,7 @@ def keys_of(section: dataclasses.Field[object]) -> Iterator[str]:
             yield from keys_of(entry)
 
 
-def test_nothing_said_means_one_pool_on_loopback() -> None:
+def test_empty_configuration_means_one_pool_on_loopback() -> None:
     """An empty file is the configuration that the server has without one."""
     parsed = config.parse("")
     assert parsed == config.Config()
@@ -38,7 +38,7 @@ def test_nothing_said_means_one_pool_on_loopback() -> None:
     assert parsed.store.kind == "memory"
 
 
-def test_example_says_the_defaults() -> None:
+def test_example_has_the_defaults() -> None:
     """The example file names every key that has a default, with that default."""
     text = EXAMPLE.read_text()
     assert config.parse(text) == config.Config()
@@ -188,9 +188,9 @@ def test_other_stores_are_refused_by_name(capsys: pytest.CaptureFixture[str]) ->
     """A store that this version does not have is an error, not a fallback."""
     for text in ("sqlite:", "sqlite", "oracle://scott:tiger@host", "postgres:x"):
         assert cli.main(["--check", "--store", text]) == cli.WRONG_CONFIG
-        told = capsys.readouterr().err
-        assert "--store: must be memory" in told
-        assert "tiger" not in told
+        reported = capsys.readouterr().err
+        assert "--store: must be memory" in reported
+        assert "tiger" not in reported
 
 
 def test_store_of_the_command_line_wins(tmp_path: Path) -> None:
@@ -352,7 +352,7 @@ def test_effective_configuration_is_printed(
     assert {"max_list = 8", "max_tags = 6", 'http_addr = "127.0.0.1:9"'} <= set(shown)
 
 
-def test_credentials_make_listening_beyond_loopback_right(tmp_path: Path) -> None:
+def test_credentials_allow_listening_beyond_loopback(tmp_path: Path) -> None:
     """Where everybody is asked who they are, nothing else needs to be said."""
     path = tmp_path / "cronoq.toml"
     path.write_text("[[auth.tokens]]\ntoken = '0123456789abcdef'\nrole = 'admin'\n")

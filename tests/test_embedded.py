@@ -205,7 +205,7 @@ async def test_tasks_are_found_cancelled_and_listed() -> None:
 async def test_cancelled_attempt_ends_its_function() -> None:
     """A coroutine is cancelled, a thread is told; the slots of both are free again."""
     began, ended = asyncio.Event(), asyncio.Event()
-    told = threading.Event()
+    reported = threading.Event()
     loop = asyncio.get_running_loop()
 
     async def endless() -> None:
@@ -218,7 +218,7 @@ async def test_cancelled_attempt_ends_its_function() -> None:
     def stubborn(_value: object, attempt: Attempt) -> None:
         loop.call_soon_threadsafe(began.set)
         while not attempt.is_cancelled:
-            told.wait(0.001)
+            reported.wait(0.001)
 
     handlers: dict[str, Any] = {"endless": endless, "stubborn": stubborn, "next": lambda: "ran"}
     async with Scheduler(pools=[Pool("default", handlers)]) as scheduler:
@@ -378,7 +378,7 @@ async def test_running_functions_may_end_within_the_grace_time() -> None:
     assert ended == [1]
 
 
-async def test_mistakes_are_told_before_anything_begins(tmp_path: Path) -> None:
+async def test_mistakes_are_reported_before_the_start(tmp_path: Path) -> None:
     """Wrong settings name their place; an unusable store ends the entry."""
     with pytest.raises(ConfigError, match=r"pools\[0\]\.max_pendin: unknown key"):
         Scheduler(pools=[Pool("default", options={"max_pendin": 3})], store=MemoryStore())
@@ -400,7 +400,7 @@ async def test_mistakes_are_told_before_anything_begins(tmp_path: Path) -> None:
         ({"pools": ["default"]}, r"pools\[0\]: must be a Pool, not str"),
     ],
 )
-def test_things_of_another_kind_are_named(given: dict[str, Any], said: str) -> None:
+def test_arguments_of_the_wrong_type_are_named(given: dict[str, Any], said: str) -> None:
     """What was meant is said where it was given, not later by something else."""
     with pytest.raises(TypeError, match=said):
         Scheduler(**{"pools": [Pool("default")], **given})

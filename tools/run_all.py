@@ -1,4 +1,4 @@
-"""Decides what a full check of the repository consists of, in which order, and how it is summed up.
+"""Runs the full check of the repository: its parts, their order, and the summary.
 
 Rules a change must keep:
 

@@ -1,4 +1,4 @@
-"""Certificates that tests make for themselves: a CA, and what it signed, in a folder."""
+"""Test certificates: a CA and the certificates that it signed, in a folder."""
 
 from __future__ import annotations
 

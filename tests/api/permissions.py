@@ -1,4 +1,4 @@
-"""The cells of the permission table: which call is made about what, and how it must end.
+"""The cells of the permission table: each call, its target, and its expected outcome.
 
 A cell is a credential, a method and a target pool. Expectations come from the matrix that the
 server itself goes by, and from which pool a call is about; nothing is written down per cell. A

@@ -1,4 +1,4 @@
-"""What operators call: pools, resources, schedules, and tasks by the page."""
+"""The operators' calls: pools, resources, schedules and bulk actions."""
 
 from __future__ import annotations
 
@@ -207,7 +207,7 @@ async def test_backfill_makes_a_past_range_once(edge: Edge) -> None:
     assert "future" in (await reason(edge.admin.BackfillRecurring(request)))[1]
 
 
-async def test_ended_task_is_put_back(edge: Edge) -> None:
+async def test_ended_task_is_redriven(edge: Edge) -> None:
     """A failed task runs again under a rising attempt number; a live one can't be put back."""
     task_id = await edge.submit(payload=b"again")
     worker = await edge.worker()

@@ -1,4 +1,4 @@
-"""A server's life over a store that fails: serving, standing by, recovering, giving up."""
+"""A server's lifecycle with a failing store: serving, standing by, recovering and exiting."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ async def test_a_leadership_leaves_nothing_in_memory() -> None:
         assert driver() is None
 
 
-async def test_late_store_is_told_and_outlived() -> None:
+async def test_slow_store_is_reported_and_survived() -> None:
     """Callers hear that the store is late, new ones at once; afterwards all is as before."""
     store, clock = faulty(), ManualClock()
     async with serving(QUICK, store=store, clock=clock) as edge:
@@ -142,7 +142,7 @@ async def test_lost_answer_of_a_commit_doubles_nothing() -> None:
 
 
 @pytest.mark.regression("R36")
-async def test_a_defect_beside_the_driver_ends_the_server(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_failed_background_task_stops_the_server(monkeypatch: pytest.MonkeyPatch) -> None:
     """A loop that only watches may not die unseen while the server goes on without it."""
 
     def broken(_history: History, *_given: object) -> None:

@@ -1,4 +1,4 @@
-"""Credentials: who is let in as whom, and what tenants, labels and rates bound."""
+"""Authentication, and the limits of a credential: tenants, labels and rates."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ async def submit(edge: Edge, by: str, **fields: Any) -> int:
     return int((await edge.tasks.Submit(request, **as_(by))).id)
 
 
-def test_nobody_is_asked_where_there_are_no_credentials() -> None:
+def test_everything_is_allowed_without_authentication() -> None:
     """Whoever calls such a server may do everything."""
     assert authenticator("").identify("Bearer whatever") == ANONYMOUS
     assert ANONYMOUS.may_use("any")
@@ -122,7 +122,7 @@ def test_only_the_whole_token_counts() -> None:
     assert refused(known, f"Bearer {WEB}\udcff")
 
 
-def test_time_tells_nothing_of_tokens(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tokens_are_compared_in_constant_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every token is compared, as a digest and in constant time, wherever the right one stands."""
     known = authenticator(PARTIES)
     compared: list[tuple[int, int]] = []
@@ -140,7 +140,7 @@ def test_time_tells_nothing_of_tokens(monkeypatch: pytest.MonkeyPatch) -> None:
         assert compared == [(32, 32)] * PARTIES.count("token =")
 
 
-def test_wrong_token_is_not_made_up_for_by_a_certificate() -> None:
+def test_wrong_token_is_refused_despite_a_valid_certificate() -> None:
     """A certificate says who calls only where no token does."""
     known = Authenticator(
         config.AuthConfig(
@@ -182,7 +182,7 @@ def test_wrong_token_is_not_made_up_for_by_a_certificate() -> None:
         ),
     ],
 )
-def test_wrong_credential_is_a_mistake_that_tells_no_token(
+def test_invalid_credential_is_reported_without_its_token(
     text: str, path: str, word: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each has its path and rule; the token itself is in no message."""
@@ -195,7 +195,7 @@ def test_wrong_credential_is_a_mistake_that_tells_no_token(
         assert secret not in str(caught.value)
 
 
-def test_labels_are_held_against_the_credential() -> None:
+def test_labels_are_checked_against_the_credential() -> None:
     """A worker may claim some of what its credential has, and nothing else."""
     who = Principal("w", Role.WORKER, labels={"gpu": frozenset({"a100", "h100"})})
     require_labels(who, ())
@@ -258,9 +258,9 @@ async def test_client_of_a_tenant_has_that_tenant_only(edge: Edge) -> None:
     ends = edge.tasks.WaitMany(
         tasks_pb2.WaitManyRequest(ids=[own, other], keys=["k-none"]), **as_(ACME)
     )
-    told = [message async for message in ends]
-    assert [result.id for message in told for result in message.results] == [own]
-    assert [error.task for message in told for error in message.errors] == [
+    reported = [message async for message in ends]
+    assert [result.id for message in reported for result in message.results] == [own]
+    assert [error.task for message in reported for error in message.errors] == [
         task_pb2.TaskRef(id=other),
         task_pb2.TaskRef(key="k-none"),
     ]
@@ -341,7 +341,7 @@ async def test_submits_of_one_credential_are_counted_on_their_own() -> None:
         assert await submit(edge, ACME)
 
 
-async def test_changes_by_operators_leave_a_line(
+async def test_changes_by_operators_are_audited(
     edge: Edge, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Who, what, to what and from where; reads and daily work leave none, payloads nowhere."""

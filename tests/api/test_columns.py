@@ -1,4 +1,4 @@
-"""Columns say the same as rows: on submit, in leases, in reports and in results."""
+"""Columns are equivalent to rows in submits, leases, reports and results."""
 
 import math
 import random

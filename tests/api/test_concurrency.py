@@ -1,4 +1,4 @@
-"""How many callers are let in at a time."""
+"""Limits on concurrent calls."""
 
 from __future__ import annotations
 
@@ -24,26 +24,26 @@ LIMITS = LimitsConfig(max_concurrent_requests=1, max_waiters=1, max_concurrent_s
 )
 def test_one_too_many_is_refused(place: str, reason: ErrorReason) -> None:
     """Each kind has a bound of its own, and leaving makes room again."""
-    door = concurrency.ConcurrencyLimiter(LIMITS)
-    with getattr(door, place)():
+    limiter = concurrency.ConcurrencyLimiter(LIMITS)
+    with getattr(limiter, place)():
         with pytest.raises(Refused) as caught:
-            getattr(door, place)().__enter__()
+            getattr(limiter, place)().__enter__()
         assert caught.value.refusal.reason is reason
-    with getattr(door, place)():
+    with getattr(limiter, place)():
         pass
 
 
 async def test_parked_submit_becomes_a_waiter(monkeypatch: pytest.MonkeyPatch) -> None:
     """A submit that gets no answer leaves its place to short calls, if waiters have room."""
     monkeypatch.setattr(concurrency, "PARKED_AFTER_S", 0)
-    door = concurrency.ConcurrencyLimiter(LIMITS)
-    with door.request(may_park=True):
-        assert (door.inside("requests"), door.inside("waiters")) == (1, 0)
+    limiter = concurrency.ConcurrencyLimiter(LIMITS)
+    with limiter.request(may_park=True):
+        assert (limiter.inside("requests"), limiter.inside("waiters")) == (1, 0)
         await asyncio.sleep(0)
         await asyncio.sleep(0)
-        assert (door.inside("requests"), door.inside("waiters")) == (0, 1)
-        with door.request(may_park=True):
+        assert (limiter.inside("requests"), limiter.inside("waiters")) == (0, 1)
+        with limiter.request(may_park=True):
             await asyncio.sleep(0)
             await asyncio.sleep(0)
-            assert (door.inside("requests"), door.inside("waiters")) == (1, 1)
-    assert (door.inside("requests"), door.inside("waiters")) == (0, 0)
+            assert (limiter.inside("requests"), limiter.inside("waiters")) == (1, 1)
+    assert (limiter.inside("requests"), limiter.inside("waiters")) == (0, 0)

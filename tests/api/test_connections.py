@@ -1,4 +1,4 @@
-"""Connections that misuse the port, in raw frames: what becomes of them and of others."""
+"""Misbehaving connections, in raw frames, and their effect on other clients."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ async def test_connection_without_calls_is_closed() -> None:
 
 
 @pytest.mark.regression("R13")
-async def test_connection_that_only_pings_is_told_to_stop(edge: Edge) -> None:
+async def test_connection_that_only_pings_gets_a_goaway(edge: Edge) -> None:
     """R13: pings without margin end that connection, with the reason, and nobody else's."""
     watch = edge.tasks.Watch(tasks_pb2.WatchRequest(bookmarks=True))
     await watch.read()

@@ -1,4 +1,4 @@
-"""How answers look on the wire, and that no message grows beyond the limit."""
+"""The wire form of responses, and the limit on message size."""
 
 from __future__ import annotations
 
@@ -135,7 +135,7 @@ def test_outcomes_keep_the_order_of_the_request() -> None:
     assert shown == ["bad", (11, False), (12, True), "bad", "full"]
 
 
-def test_filter_is_read_as_it_was_said() -> None:
+def test_filter_is_converted_field_by_field() -> None:
     """All parts of a filter reach the engine."""
     request = tasks_pb2.ListTasksRequest(
         pools=["a"],

@@ -1,4 +1,4 @@
-"""How refusals look outside."""
+"""The statuses and details of errors."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_foreign_key_is_denied_when_submitting_only() -> None:
     assert submitting.grpc is grpc.StatusCode.PERMISSION_DENIED
 
 
-def test_long_facts_are_cut() -> None:
+def test_long_details_are_truncated() -> None:
     """Trailing metadata is small, so neither message nor details may be long."""
     refusal = Refusal(ErrorReason.CYCLE, "x" * 100_000, (("path", "y" * 100_000),))
     assert errors.to_status(refusal).ByteSize() < 2048

@@ -1,4 +1,4 @@
-"""What goes over a worker's stream in both framings, and what is made of a worker's words."""
+"""Worker stream messages in both framings, and the sanitizing of reports."""
 
 from __future__ import annotations
 
@@ -190,7 +190,7 @@ def test_poisonous_reports_are_cleaned_one_by_one() -> None:
 
 
 @pytest.mark.parametrize("excess", [-1, 0, 1])
-def test_oversize_output_fails_for_good(excess: int) -> None:
+def test_oversize_output_fails_permanently(excess: int) -> None:
     """An output over the limit is a permanent failure that names both sizes."""
     limit = LIMITS.max_message_bytes - 65_536
     message = workers_pb2.Complete(lease=1, output=b"x" * (limit + excess))
@@ -216,7 +216,7 @@ def test_progress_is_bounded() -> None:
 
 
 @pytest.mark.parametrize(("said", "spoken"), [(0, 3), (2, 2), (3, 3), (4, 4), (5, 5), (9, 7)])
-def test_lower_version_is_spoken(said: int, spoken: int) -> None:
+def test_lower_protocol_version_is_used(said: int, spoken: int) -> None:
     """A session speaks what both sides know; resume belongs to version 4."""
     message = workers_pb2.Register(slots=1, protocol_version=said)
     message.resume.session_token = b"t"

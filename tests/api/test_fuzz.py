@@ -1,4 +1,4 @@
-"""Requests that mean little or nothing, a short form of the campaign of the same name."""
+"""Malformed and meaningless requests: a short form of the fuzz campaign."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ CASES = 2000
 
 
 @pytest.mark.parametrize("seed", [1])
-async def test_nonsense_is_answered_and_spoils_nothing(
+async def test_invalid_requests_are_answered_and_do_no_harm(
     seed: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     """No call ends as a defect, nothing is logged as one, and sense is understood beside it."""

@@ -218,7 +218,7 @@ async def test_cancel_is_true_whoever_did_it(edge: Edge) -> None:
     assert (await edge.tasks.Cancel(request)).cancelled
 
 
-async def test_wait_many_tells_every_task_once(edge: Edge) -> None:
+async def test_wait_many_reports_every_task_once(edge: Edge) -> None:
     """Results by id and key, unknown ones as errors, unfinished ones as errors at the end."""
     done, open_ = await edge.submit(kind="a", key="done"), await edge.submit(kind="b")
     worker = await edge.worker(kinds=["a"])
@@ -440,7 +440,7 @@ async def test_too_many_callers_are_refused(serve: Serve) -> None:
     await worker.close()
 
 
-async def test_health_is_told(edge: Edge) -> None:
+async def test_health_is_reported(edge: Edge) -> None:
     """The standard health service says that the leader serves."""
     stub: Any = health_pb2_grpc.HealthStub(edge.channel)
     for name in ("", "cronoq.v1.Tasks"):

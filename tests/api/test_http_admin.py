@@ -1,4 +1,4 @@
-"""What operators get over HTTP: schedules, pools, resources, workers, figures."""
+"""The operators' HTTP routes: schedules, pools, resources, workers and statistics."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ async def put(web: httpx.AsyncClient, name: str = "nightly", **fields: Any) -> N
 async def test_schedule_is_put_shown_and_removed(web: httpx.AsyncClient) -> None:
     """A schedule shows as it was put, with its next occurrence, until it is removed."""
     await put(web, overlap="queue", catch_up="all", paused=True)
-    told = (await web.get("/v1/schedules/nightly")).json()
-    assert told["template"] == {
+    reported = (await web.get("/v1/schedules/nightly")).json()
+    assert reported["template"] == {
         "kind": "report",
         "pool": "default",
         "payload": {"of": "day"},
@@ -51,9 +51,9 @@ async def test_schedule_is_put_shown_and_removed(web: httpx.AsyncClient) -> None
         "on_miss": "run_late",
         "timeout_s": 60.0,
     }
-    schedule = told["schedule"]
+    schedule = reported["schedule"]
     assert (schedule["overlap"], schedule["catch_up"], schedule["paused"]) == ("queue", "all", True)
-    assert (told["skipped"], told["chain_broken"]) == (0, False)
+    assert (reported["skipped"], reported["chain_broken"]) == (0, False)
     listed = (await web.get("/v1/schedules")).json()
     assert listed == {"schedules": [schedule], "unavailable_shards": []}
     await put(web, cron="0 3 * * *")
@@ -69,8 +69,8 @@ async def test_schedule_is_paused_resumed_and_triggered(web: httpx.AsyncClient) 
     await put(web)
     for verb, paused in (("pause", True), ("resume", False)):
         assert (await web.post(f"/v1/schedules/nightly/{verb}")).status_code == 204
-        told = (await web.get("/v1/schedules/nightly?pool=default")).json()
-        assert told["schedule"]["paused"] is paused
+        reported = (await web.get("/v1/schedules/nightly?pool=default")).json()
+        assert reported["schedule"]["paused"] is paused
     answer = await web.post("/v1/schedules/nightly/trigger")
     assert answer.status_code == 201
     task = (await web.get(answer.headers["location"])).json()

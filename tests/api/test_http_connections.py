@@ -1,4 +1,4 @@
-"""Connections over HTTP: how long they may be silent, slow or idle, and what follows the role."""
+"""HTTP connections: timeouts, limits, and changes of role."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ async def stage() -> AsyncIterator[Stage]:
     await made.close()
 
 
-async def test_role_is_told_to_probes(stage: Stage) -> None:
+async def test_probes_report_the_role(stage: Stage) -> None:
     """Alive whatever the role; ready only while it leads; each answer ends its connection."""
     for is_leading in (False, True):
         for path, status in (("/healthz", 200), ("/readyz", 200 if is_leading else 503)):
@@ -223,7 +223,7 @@ async def test_idle_connection_is_reaped() -> None:
     await stage.close()
 
 
-async def test_requests_in_line_are_answered_in_order(stage: Stage) -> None:
+async def test_pipelined_requests_are_answered_in_order(stage: Stage) -> None:
     """Requests that are sent without waiting get their answers one by one, on one connection."""
     stage.lead()
     line = await stage.line()
@@ -330,7 +330,7 @@ async def test_upgrade_with_a_large_body_after_continue(stage: Stage) -> None:
 
 
 @pytest.mark.parametrize("extra", [-1, 0, 1])
-async def test_head_has_a_largest_size(stage: Stage, extra: int) -> None:
+async def test_head_size_is_limited(stage: Stage, extra: int) -> None:
     """A head of the limit is read, one more byte is refused, even if it never ends."""
     stage.lead()
     line = await stage.line()
@@ -351,7 +351,7 @@ async def test_head_has_a_largest_size(stage: Stage, extra: int) -> None:
 
 @pytest.mark.parametrize("extra", [-1, 0, 1])
 @pytest.mark.parametrize("is_chunked", [False, True])
-async def test_body_has_a_largest_size(stage: Stage, extra: int, is_chunked: bool) -> None:
+async def test_body_size_is_limited(stage: Stage, extra: int, is_chunked: bool) -> None:
     """A body of the limit is read; a larger one is refused, however it comes."""
     stage.lead()
     stage.middleware.body_bytes_max = most = 100_000
@@ -371,7 +371,7 @@ async def test_body_has_a_largest_size(stage: Stage, extra: int, is_chunked: boo
     line.close()
 
 
-async def test_large_body_is_refused_by_what_it_says_of_itself(stage: Stage) -> None:
+async def test_large_body_is_refused_by_its_content_length(stage: Stage) -> None:
     """Nothing of a body that is announced as too large is waited for."""
     stage.lead()
     line = await stage.line()
@@ -379,7 +379,7 @@ async def test_large_body_is_refused_by_what_it_says_of_itself(stage: Stage) -> 
     assert (await line.answer()).status == 413
 
 
-async def test_body_is_asked_for_when_the_caller_waits_for_that(stage: Stage) -> None:
+async def test_expect_100_continue_is_honoured(stage: Stage) -> None:
     """`Expect: 100-continue` is answered before the body, and then by the answer."""
     stage.lead()
     line = await stage.line()
@@ -401,7 +401,7 @@ async def test_slow_body_is_given_up(stage: Stage, monkeypatch: pytest.MonkeyPat
     assert await line.ended() == b""
 
 
-async def test_bodies_that_are_arriving_have_a_bound_together(
+async def test_total_size_of_incoming_bodies_is_limited(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What is held of bodies never exceeds the bound; who is too much comes later, and can."""
@@ -557,7 +557,7 @@ async def test_figures_and_probes_have_an_address_of_their_own() -> None:
     await close_lines()
 
 
-async def test_shutdown_keeps_order() -> None:
+async def test_shutdown_is_graceful() -> None:
     """Until the last attempt has reported calls are answered; then nobody is."""
     async with serving(grace_s=30) as edge:
         worker = await edge.worker()
@@ -603,7 +603,7 @@ async def test_a_standby_that_cannot_take_over_says_so_without_the_cause(stage):
     assert b"password" not in answer.body
 
 
-async def test_null_in_place_of_a_text_is_named(edge: Edge) -> None:
+async def test_null_in_place_of_a_string_is_named(edge: Edge) -> None:
     """The message says what it got."""
     line = await Line.open(edge.server.http_address)
     line.send("POST", "/v1/tasks", submission(key=None))

@@ -1,4 +1,4 @@
-"""Who is let in over HTTP, and in what dress: hosts, credentials, types, compression."""
+"""HTTP authentication and headers: hosts, credentials, content types and compression."""
 
 from __future__ import annotations
 
@@ -84,18 +84,20 @@ async def test_foreign_pages_change_nothing(
 @pytest.mark.parametrize(
     "authorization", [None, "", TOKEN, f"Basic {TOKEN}", "Bearer x", f"Bearer {TOKEN}x"]
 )
-async def test_unknown_callers_hear_all_the_same(serve: Serve, authorization: str | None) -> None:
+async def test_unauthenticated_callers_get_the_same_error(
+    serve: Serve, authorization: str | None
+) -> None:
     """Whatever is wrong with a credential, the answer is one, byte for byte, whatever is asked."""
     edge = await serve(CREDENTIALS)
     headers = {} if authorization is None else {"authorization": authorization}
     async with browsing(edge, **headers) as web:
-        told = set()
+        reported = set()
         for path in ("/v1/tasks/1", "/v1/pools", "/openapi.json", "/metrics", "/nowhere"):
             answer = await web.get(path)
             assert refused(answer)[:2] == (401, "unauthenticated")
             assert answer.headers["www-authenticate"].startswith("Bearer")
-            told.add(answer.content)
-        assert len(told) == 1
+            reported.add(answer.content)
+        assert len(reported) == 1
         assert (await web.get("/readyz")).status_code == 200
 
 
@@ -129,7 +131,7 @@ async def test_roles_and_pools_hold_over_http(serve: Serve) -> None:
         assert refused(await web.get("/v1/tasks"))[:2] == (403, "role_not_allowed")
 
 
-async def test_task_in_a_foreign_pool_is_like_none(serve: Serve) -> None:
+async def test_task_in_a_foreign_pool_looks_unknown(serve: Serve) -> None:
     """Byte for byte: a task that is hidden looks as one that is not there."""
     edge = await serve(
         CREDENTIALS + '[[auth.tokens]]\ntoken = "all-pools-of-sixteen"\nrole = "admin"\n'
@@ -207,7 +209,7 @@ async def test_body_that_unpacks_to_nonsense_is_refused(
 
 
 @pytest.mark.parametrize("extra", [-1, 0, 1])
-def test_unpacked_body_has_a_largest_size(extra: int) -> None:
+def test_decompressed_size_is_limited(extra: int) -> None:
     """A body of the limit is unpacked, one more byte is too much."""
     body = gzip.compress(b"x" * (1000 + extra))
     if extra < 1:
@@ -279,7 +281,7 @@ async def test_head_is_get_without_a_body(web: httpx.AsyncClient) -> None:
         ({"tags": {"a": 1}}, "tags: expected a string, got a whole number"),
     ],
 )
-async def test_refusals_speak_of_json(
+async def test_errors_use_json_type_names(
     web: httpx.AsyncClient, body: dict[str, object], said: str
 ) -> None:
     """Pins msgspec's wording, the only source of the field's name and of the expected type."""
@@ -293,13 +295,13 @@ async def test_a_missing_field_is_named(web: httpx.AsyncClient) -> None:
     assert (error["field"], error["message"]) == ("tasks", "tasks: must be given")
 
 
-async def test_queries_know_what_they_may_say(web: httpx.AsyncClient) -> None:
+async def test_unknown_query_parameters_are_refused(web: httpx.AsyncClient) -> None:
     """A part that no route knows is refused on each of them."""
     for path in ("/v1/pools", "/v1/schedules", "/v1/snapshot", "/v1/tasks/1", "/v1/workers"):
         assert refused(await web.get(f"{path}?verbose=1")) == (400, "invalid_field", "verbose")
 
 
-async def test_every_answer_says_who_answers(web: httpx.AsyncClient) -> None:
+async def test_every_response_has_the_common_headers(web: httpx.AsyncClient) -> None:
     """Protocol, no caching, no guessing of types: on answers and refusals."""
     for path in ("/v1/pools", "/v1/tasks/1", "/nowhere"):
         headers = (await web.get(path)).headers
@@ -310,7 +312,7 @@ async def test_every_answer_says_who_answers(web: httpx.AsyncClient) -> None:
         assert headers["date"]
 
 
-async def test_defect_tells_nothing(
+async def test_internal_error_reveals_nothing(
     edge: Edge,
     web: httpx.AsyncClient,
     monkeypatch: pytest.MonkeyPatch,

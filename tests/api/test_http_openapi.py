@@ -1,4 +1,4 @@
-"""The document of the gateway: it is whole, it is true, and nothing that it allows breaks it."""
+"""The OpenAPI document is complete and accurate, and no request that it allows causes an error 500."""
 
 from __future__ import annotations
 
@@ -44,16 +44,16 @@ def references(value: Any) -> Iterator[str]:
             yield from references(part)
 
 
-async def test_document_is_whole(web: httpx.AsyncClient, routes: list[Route]) -> None:
+async def test_document_is_complete(web: httpx.AsyncClient, routes: list[Route]) -> None:
     """Every route is in it, with an answer and the refusals of all; every reference leads on."""
     document = (await web.get("/openapi.json")).json()
-    told = {
+    reported = {
         (method.upper(), path)
         for path, methods in document["paths"].items()
         for method in methods
         if path.startswith("/v1/")
     }
-    assert told == {(route.method, route.path) for route in routes}
+    assert reported == {(route.method, route.path) for route in routes}
     operations = [one for methods in document["paths"].values() for one in methods.values()]
     assert len({one["operationId"] for one in operations}) == len(operations)
     for reference in references(document):
@@ -119,7 +119,7 @@ def test_every_reason_has_its_status_in_json(reason: ErrorReason) -> None:
         (names.ActionName, names.ACTIONS),
     ],
 )
-def test_words_are_those_of_the_engine(words: Any, numbers: dict[str, int]) -> None:
+def test_enum_names_match_the_engine(words: Any, numbers: dict[str, int]) -> None:
     """Each enumeration has all of its words, and they lead to its numbers and back."""
     assert list(get_args(words)) == list(numbers)
 
@@ -133,7 +133,7 @@ def test_body_of_a_task_knows_every_field_of_the_contract() -> None:
     assert fields <= known
 
 
-async def test_nothing_that_the_document_says_breaks_the_server(
+async def test_no_documented_request_breaks_the_server(
     serve: Serve, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Calls that it allows or forbids end in an answer that it tells of, and never in a defect."""

@@ -123,8 +123,8 @@ def reason(answer: Answer) -> str:
     """How a call ended: its reason, or OK; of several outcomes the first."""
     if answer.status == 204 or not answer.content:
         return "OK"
-    told = httpx.Response(200, content=answer.content.splitlines()[0])
-    body = told.json() if dict(answer.headers)["content-type"] != "text/plain" else {}
+    reported = httpx.Response(200, content=answer.content.splitlines()[0])
+    body = reported.json() if dict(answer.headers)["content-type"] != "text/plain" else {}
     body = body["tasks"][0] if isinstance(body.get("tasks"), list) and body["tasks"] else body
     error = body.get("error") or {}
     return str(error.get("reason", "ok")).upper()
@@ -195,12 +195,12 @@ async def test_strangers_can_not_tell_anything_over_http(
 ) -> None:
     """All routes, and paths that are none: one answer for whoever has no credential."""
     full, empty, _ = servers
-    told = set()
+    reported = set()
     for web in (full, empty):
         for pool in ("other", "nowhere"):
             for request in requests(SECRET._replace(pool=pool)).values():
-                told.add(await ask(web, request, token))
+                reported.add(await ask(web, request, token))
         for path in ("/nowhere", "/v1/tasks/x", "/v1/tasks?limit=x", "/openapi.json", "/metrics"):
-            told.add(await ask(web, Request("GET", path), token))
-    (answer,) = told
+            reported.add(await ask(web, Request("GET", path), token))
+    (answer,) = reported
     assert (answer.status, reason(answer)) == (401, "UNAUTHENTICATED")

@@ -1,4 +1,4 @@
-"""What goes on for a while over HTTP: events, results of many, and how they end."""
+"""HTTP streams of events and results, and how they end."""
 
 from __future__ import annotations
 
@@ -30,33 +30,33 @@ async def cancel(web: httpx.AsyncClient, task_id: str) -> None:
     assert (await web.post(f"/v1/tasks/{task_id}/cancel")).json() == {"cancelled": True}
 
 
-async def test_watch_tells_ends_with_cursors(web: httpx.AsyncClient) -> None:
+async def test_watch_reports_ends_with_cursors(web: httpx.AsyncClient) -> None:
     """A first bookmark says from where; every end comes with the cursor behind it."""
     async with watching(web) as watch:
         first = await watch.next()
-        assert (first.kind, first.told) == ("bookmark", {})
+        assert (first.kind, first.reported) == ("bookmark", {})
         assert first.cursor
         task_id = await submit(web, key="k")
         await cancel(web, task_id)
         event = await watch.status()
         assert event.kind == "status"
         assert event.cursor != first.cursor
-        told = event.told
-        assert (told["id"], told["key"], told["status"]) == (task_id, "k", "cancelled")
-        assert told["at_unix_ns"].isdecimal()
+        reported = event.reported
+        assert (reported["id"], reported["key"], reported["status"]) == (task_id, "k", "cancelled")
+        assert reported["at_unix_ns"].isdecimal()
 
 
-async def test_watch_tells_all_transitions_if_asked(web: httpx.AsyncClient) -> None:
+async def test_watch_reports_all_transitions_if_asked(web: httpx.AsyncClient) -> None:
     """Every change of the tasks that are named is told, and of no other."""
     wanted, other = await submit(web), await submit(web)
     async with watching(web, f"all_transitions=true&id={wanted}") as watch:
         await watch.next()
         await cancel(web, other)
         await cancel(web, wanted)
-        told = [(await watch.status()).told]
-        while told[-1]["status"] != "cancelled":
-            told.append((await watch.status()).told)
-        assert {one["id"] for one in told} == {wanted}
+        reported = [(await watch.status()).reported]
+        while reported[-1]["status"] != "cancelled":
+            reported.append((await watch.status()).reported)
+        assert {one["id"] for one in reported} == {wanted}
 
 
 async def test_watch_goes_on_behind_the_last_event(edge: Edge, web: httpx.AsyncClient) -> None:
@@ -70,18 +70,18 @@ async def test_watch_goes_on_behind_the_last_event(edge: Edge, web: httpx.AsyncC
     for task_id in ids[1:3]:
         await cancel(web, task_id)
     async with watching(web, "pool=default", last.cursor) as watch:
-        assert [(await watch.status()).told["id"] for _ in range(2)] == ids[1:3]
+        assert [(await watch.status()).reported["id"] for _ in range(2)] == ids[1:3]
         await cancel(web, ids[3])
-        assert (await watch.status()).told["id"] == ids[3]
+        assert (await watch.status()).reported["id"] == ids[3]
     async with watching(web, f"pool=default&after_cursor={last.cursor}") as watch:
-        assert [(await watch.status()).told["id"] for _ in range(3)] == ids[1:]
+        assert [(await watch.status()).reported["id"] for _ in range(3)] == ids[1:]
 
 
-async def test_ended_task_is_told_at_once(web: httpx.AsyncClient) -> None:
+async def test_ended_task_is_reported_at_once(web: httpx.AsyncClient) -> None:
     """Whoever watches a task by key that has ended hears so."""
     await cancel(web, await submit(web, key="k"))
     async with watching(web, "key=k") as watch:
-        assert (await watch.status()).told["status"] == "cancelled"
+        assert (await watch.status()).reported["status"] == "cancelled"
 
 
 async def test_watch_without_events_has_bookmarks(
@@ -117,7 +117,7 @@ async def test_unknown_cursor_ends_the_stream(web: httpx.AsyncClient) -> None:
     async with watching(web, cursor="AAAA") as watch:
         event = await watch.next()
         assert event.kind == "error"
-        error = event.told["error"]
+        error = event.reported["error"]
         assert (error["code"], error["reason"]) == (410, "cursor_unknown")
         assert await watch.ended()
 
@@ -129,7 +129,7 @@ async def test_shutdown_ends_the_stream_with_its_reason(edge: Edge, web: httpx.A
         edge.server.stop()
         event = await watch.status()
         assert event.kind == "error"
-        assert event.told["error"]["reason"] in ("stopping", "not_leader")
+        assert event.reported["error"]["reason"] in ("stopping", "not_leader")
         assert await watch.ended()
 
 
@@ -183,7 +183,7 @@ async def test_results_of_many_come_as_they_come(web: httpx.AsyncClient) -> None
     assert open_
 
 
-async def test_line_breaks_of_others_break_no_line(edge: Edge, web: httpx.AsyncClient) -> None:
+async def test_line_breaks_in_outputs_split_no_line(edge: Edge, web: httpx.AsyncClient) -> None:
     """JSON with line breaks between its tokens stays within its event, and within its line."""
     task_id = await submit(web)
     worker = await edge.worker()
@@ -196,8 +196,8 @@ async def test_line_breaks_of_others_break_no_line(edge: Edge, web: httpx.AsyncC
         complete = {"lease": lease.lease, "output": pretty, "content_type": "application/json"}
         await worker.say(reports={"number": 1, "reports": [{"complete": complete}]})
         event = await watch.status()
-        assert (event.kind, event.told["status"]) == ("status", "succeeded")
-        assert event.told["progress"]["data"] == {"a": 1.5}
+        assert (event.kind, event.reported["status"]) == ("status", "succeeded")
+        assert event.reported["progress"]["data"] == {"a": 1.5}
     (line,) = (await web.post("/v1/waits", json={"ids": [task_id]})).text.splitlines()
     assert json.loads(line)["result"]["output"] == {"a": 1.5}
     shown = await web.get(f"/v1/tasks/{task_id}/wait")
@@ -205,7 +205,7 @@ async def test_line_breaks_of_others_break_no_line(edge: Edge, web: httpx.AsyncC
     await worker.close()
 
 
-async def test_wait_for_many_is_refused_for_what_it_says(web: httpx.AsyncClient) -> None:
+async def test_invalid_wait_for_many_is_refused(web: httpx.AsyncClient) -> None:
     """Ids that are none are refused before anything is waited for; nothing to wait for is done."""
     assert refused(await web.post("/v1/waits", json={"ids": ["1", "x"]}))[2] == "ids[1]"
     assert refused(await web.post("/v1/waits", json={"keys": "k"}))[2] == "keys"
@@ -223,13 +223,13 @@ async def test_revoked_credential_ends_its_watch(serve: Serve) -> None:
         edge.server.reload(parse(ANY_PORT + token.format(kept)))
         while (event := await watch.next()).kind == "bookmark":
             pass
-        assert (event.kind, event.told["error"]["reason"]) == ("error", "unauthenticated")
+        assert (event.kind, event.reported["error"]["reason"]) == ("error", "unauthenticated")
         assert await watch.ended()
         refusal = await web.get("/v1/watch")
         assert refusal.status_code == 401
 
 
-def test_pieces_are_few_and_not_long() -> None:
+def test_writes_are_joined_up_to_a_size() -> None:
     """Small parts travel together, large ones alone; nothing is lost or moved."""
     parts = [b"a" * 10, b"b" * streams.PIECE_BYTES, b"c", b"d" * (streams.PIECE_BYTES - 1), b"e"]
     made = list(streams.pieces(parts))
@@ -250,7 +250,7 @@ async def test_a_cursor_of_an_earlier_memory_store_is_refused_and_reset(web, ser
         await later.post("/v1/tasks", json={})
         async with watching(later, f"after_cursor={cursor}") as watch:
             error = await watch.next()
-        assert error.told["error"]["reason"] == "cursor_unknown"
+        assert error.reported["error"]["reason"] == "cursor_unknown"
         async with watching(later, f"after_cursor={cursor}", error.cursor) as watch:
             assert (await watch.next()).kind == "bookmark"
         answer = await later.get("/v1/watch", headers={"last-event-id": cursor})

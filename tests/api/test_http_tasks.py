@@ -1,4 +1,4 @@
-"""What submitters get over HTTP: each route's answer and its refusals."""
+"""The HTTP routes of tasks: their responses and errors."""
 
 from __future__ import annotations
 
@@ -58,11 +58,11 @@ async def test_submitted_task_is_there(web: httpx.AsyncClient) -> None:
     """A submit answers with the id as text and where the task is found; get shows it."""
     answer = await web.post("/v1/tasks", json={"kind": "greet", "payload": {"to": "world"}})
     assert answer.status_code == 201
-    told = answer.json()
-    assert told == {"id": told["id"], "duplicate": False}
-    assert answer.headers["location"] == f"/v1/tasks/{told['id']}"
+    reported = answer.json()
+    assert reported == {"id": reported["id"], "duplicate": False}
+    assert answer.headers["location"] == f"/v1/tasks/{reported['id']}"
     shown = (await web.get(answer.headers["location"])).json()
-    assert (shown["id"], shown["status"], shown["kind"]) == (told["id"], "ready", "greet")
+    assert (shown["id"], shown["status"], shown["kind"]) == (reported["id"], "ready", "greet")
     assert shown["created_unix_ns"].isdecimal()
 
 
@@ -121,7 +121,7 @@ async def test_payload_comes_back_in_the_form_of_its_type(
     sent: dict[str, Any],
     kept: bytes | None,
     content_type: str,
-    told: dict[str, Any],
+    reported: dict[str, Any],
 ) -> None:
     """JSON, text and bytes are kept byte for byte and told as what their type says they are."""
     raw = json.dumps({"kind": "k", **sent}, ensure_ascii=False).encode()
@@ -130,7 +130,7 @@ async def test_payload_comes_back_in_the_form_of_its_type(
     )
     task_id = answer.json()["id"]
     spec = (await web.get(f"/v1/tasks/{task_id}/detail")).json()["spec"]
-    assert {name: spec[name] for name in spec if name.startswith("payload")} == told
+    assert {name: spec[name] for name in spec if name.startswith("payload")} == reported
     assert spec.get("content_type", "") == content_type
     lease = (await (await edge.worker()).leases(1))[0]
     if kept is None:
@@ -207,9 +207,9 @@ async def test_submit_may_wait_for_the_end(edge: Edge, web: httpx.AsyncClient) -
     """With `wait` the answer has the result; without an end in time, a 504 names the task."""
     waiting = asyncio.create_task(web.post("/v1/tasks?wait=true", json={}))
     await finish(edge, b'{"n": 1}', "application/json")
-    told = (await waiting).json()
-    assert told["result"]["status"] == "succeeded"
-    assert told["result"]["output"] == {"n": 1}
+    reported = (await waiting).json()
+    assert reported["result"]["status"] == "succeeded"
+    assert reported["result"]["output"] == {"n": 1}
     late = await web.post("/v1/tasks?wait=true&wait_timeout_s=0", json={})
     assert refused(late)[:2] == (504, "wait_timeout")
     admitted = (await web.get(late.headers["location"])).json()
@@ -221,9 +221,9 @@ async def test_atomic_batch_is_all_or_nothing(web: httpx.AsyncClient) -> None:
     tasks = [{"key": "b", "deps": [{"key": "a"}]}, {"key": "a"}, {"key": "c"}]
     answer = await web.post("/v1/batches", json={"tasks": tasks})
     assert answer.status_code == 200
-    told = answer.json()["tasks"]
-    assert [member["duplicate"] for member in told] == [False] * 3
-    ids = [int(member["id"]) for member in told]
+    reported = answer.json()["tasks"]
+    assert [member["duplicate"] for member in reported] == [False] * 3
+    ids = [int(member["id"]) for member in reported]
     assert ids == sorted(ids)
     tasks = [{"key": "d"}, {"key": "e", "priority": "low", "timeout_s": -1}]
     answer = await web.post("/v1/batches", json={"tasks": tasks})
@@ -232,7 +232,7 @@ async def test_atomic_batch_is_all_or_nothing(web: httpx.AsyncClient) -> None:
     assert (await web.get("/v1/task-by-key?key=d")).status_code == 404
 
 
-async def test_members_of_a_loose_batch_stand_on_their_own(web: httpx.AsyncClient) -> None:
+async def test_members_of_a_non_atomic_batch_are_independent(web: httpx.AsyncClient) -> None:
     """Each member has an id or an error of its own, in the order of the body."""
     tasks = [{"key": "a"}, {"timeout_s": -1}, {"pool": "x"}, {"key": "a"}]
     answer = await web.post("/v1/batches", json={"tasks": tasks, "atomic": False})
@@ -244,7 +244,7 @@ async def test_members_of_a_loose_batch_stand_on_their_own(web: httpx.AsyncClien
 
 
 @pytest.mark.parametrize("extra", [0, 1])
-async def test_batch_has_a_largest_size(serve: Serve, extra: int) -> None:
+async def test_batch_size_is_limited(serve: Serve, extra: int) -> None:
     """A batch of the limit passes, one more is refused; none at all, too."""
     edge = await serve("[limits]\nmax_tasks_per_batch = 3\n")
     async with browsing(edge) as web:
@@ -360,7 +360,7 @@ async def test_task_without_output_has_no_content(web: httpx.AsyncClient) -> Non
     assert answer.headers["cronoq-status"] == "cancelled"
 
 
-async def test_task_is_cancelled_put_back_and_forgotten(web: httpx.AsyncClient) -> None:
+async def test_task_is_cancelled_redriven_and_deleted(web: httpx.AsyncClient) -> None:
     """The changes of one task, by id and by key, and what they are refused for."""
     task_id = await submit(web, key="k")
     assert refused(await web.post(f"/v1/tasks/{task_id}/retry"))[:2] == (409, "not_terminal")
@@ -472,8 +472,8 @@ async def test_bulk_goes_page_by_page(web: httpx.AsyncClient) -> None:
         await submit(web, kind="k")
     await submit(web)
     order: dict[str, Any] = {"action": "cancel", "filter": {"kinds": ["k"]}}
-    told = (await web.post("/v1/bulk", json={**order, "dry_run": True})).json()
-    assert (told["matched"], told["changed"], told["next_after"]) == (3, 0, None)
+    reported = (await web.post("/v1/bulk", json={**order, "dry_run": True})).json()
+    assert (reported["matched"], reported["changed"], reported["next_after"]) == (3, 0, None)
     first = (await web.post("/v1/bulk", json={**order, "limit": 2})).json()
     assert (first["matched"], first["changed"]) == (2, 2)
     rest = (await web.post("/v1/bulk", json={**order, "after": first["next_after"]})).json()
@@ -484,7 +484,7 @@ async def test_bulk_goes_page_by_page(web: httpx.AsyncClient) -> None:
     assert refused(await web.post("/v1/bulk", json={}))[2] == "action"
 
 
-async def test_detail_tells_everything(edge: Edge, web: httpx.AsyncClient) -> None:
+async def test_detail_is_complete(edge: Edge, web: httpx.AsyncClient) -> None:
     """Spec, attempts and edges of a task, with what was asked for in the words of the body."""
     parent = await submit(web, key="p")
     spec: dict[str, Any] = {
@@ -516,10 +516,10 @@ async def test_detail_tells_everything(edge: Edge, web: httpx.AsyncClient) -> No
         "expires_in_s": 1e6,
     }
     child = await submit(web, **spec)
-    told = (await web.get(f"/v1/tasks/{child}/detail")).json()
-    assert told["spec"] == spec
-    assert told["task"]["status"] == "blocked"
-    assert told["parents"] == [
+    reported = (await web.get(f"/v1/tasks/{child}/detail")).json()
+    assert reported["spec"] == spec
+    assert reported["task"]["status"] == "blocked"
+    assert reported["parents"] == [
         {"id": parent, "cond": "on_complete", "status": "ready"},
         {"key": "p", "cond": "on_success", "status": "ready"},
     ]
@@ -539,7 +539,7 @@ async def test_progress_is_shown_as_what_it_is(edge: Edge, web: httpx.AsyncClien
     task_id = await submit(web)
     worker = await edge.worker()
     (lease,) = await worker.leases(1)
-    told = []
+    reported = []
     for number, data in enumerate((b'{"done": 3}', b"half", b"\xff"), 1):
         progress = task_pb2.Progress(data=data, fraction=0.5)
         beat = {"lease": lease.lease, "progress": progress}
@@ -553,8 +553,8 @@ async def test_progress_is_shown_as_what_it_is(edge: Edge, web: httpx.AsyncClien
         )
         while (await worker.hear("receipt")).heartbeats < number:
             pass
-        told.append((await web.get(f"/v1/tasks/{task_id}")).json()["progress"])
-    assert told == [
+        reported.append((await web.get(f"/v1/tasks/{task_id}")).json()["progress"])
+    assert reported == [
         {"fraction": 0.5, "data": {"done": 3}},
         {"fraction": 0.5, "data_text": "half"},
         {"fraction": 0.5, "data_base64": base64.b64encode(b"\xff").decode()},
@@ -597,7 +597,7 @@ async def test_a_batch_of_far_too_many_is_counted_but_not_read(web: httpx.AsyncC
     assert refused(answer) == (400, "invalid_field", "tasks[1]")
 
 
-async def test_a_long_name_of_a_field_is_not_told_back_in_full(web: httpx.AsyncClient) -> None:
+async def test_a_long_field_name_is_truncated_in_the_error(web: httpx.AsyncClient) -> None:
     """Its beginning and its end are."""
     answer = await web.post("/v1/tasks", json={"a" * 100_000 + "z": 1})
     code, reason, field = refused(answer)
@@ -607,7 +607,7 @@ async def test_a_long_name_of_a_field_is_not_told_back_in_full(web: httpx.AsyncC
     assert len(answer.content) < 1500
 
 
-async def test_an_unreadable_member_of_a_loose_batch_fails_alone(web):
+async def test_an_invalid_member_of_a_non_atomic_batch_fails_alone(web):
     """Each refusal has the index in the whole batch, whichever stage refused it."""
     tasks = [{"kind": 1}, {"deps": [{"id": 0}]}, {}, {"kind": "\n"}, {"pool": "nowhere"}]
     outcomes = (await web.post("/v1/batches", json={"tasks": tasks, "atomic": False})).json()

@@ -1,4 +1,4 @@
-"""Every limit of the server: what is just within it passes, what is just beyond it does not.
+"""Every limit of the server accepts values at the limit and refuses those above it.
 
 Limits that bound what one message may hold are one table; each of the others, which need time to
 pass or callers to stay, has a test of its own. Limits of the engine's and the runtime's own buffers

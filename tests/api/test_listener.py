@@ -1,4 +1,4 @@
-"""Where a server listens: who else may, and how leader and standby differ."""
+"""The gRPC listener: port conflicts, and its behaviour as leader and as standby."""
 
 from __future__ import annotations
 

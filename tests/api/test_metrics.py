@@ -1,4 +1,4 @@
-"""The metrics tell what the leader does, in a form that Prometheus reads."""
+"""The metrics reflect the leader's activity, in Prometheus' format."""
 
 from __future__ import annotations
 
@@ -85,16 +85,16 @@ async def test_a_scrape_follows_tasks_through_their_lives(serve: Callable[[str],
     assert after["cronoq_commit_mutations_sum", ()] >= 6
 
 
-async def test_every_family_is_told_and_none_that_is_not_described(
+async def test_exported_families_are_the_described_ones(
     serve: Callable[[str], Any],
 ) -> None:
     """The list of families and a leader's scrape agree, name for name and label for label."""
     edge = await serve(CONFIG)
     _, body = await edge.server.metrics.render()
-    told = {f.name: f for f in parse(body.decode()) if f.name.startswith("cronoq_")}
-    assert set(told) == {f"cronoq_{family.name}" for family in FAMILIES}
+    reported = {f.name: f for f in parse(body.decode()) if f.name.startswith("cronoq_")}
+    assert set(reported) == {f"cronoq_{family.name}" for family in FAMILIES}
     for family in FAMILIES:
-        found = told[f"cronoq_{family.name}"]
+        found = reported[f"cronoq_{family.name}"]
         assert found.type == family.kind, family.name
         for sample in found.samples:
             assert set(sample.labels) - {"le"} == set(family.labels), family.name
@@ -144,18 +144,18 @@ async def test_a_leader_whose_store_does_not_answer_says_so() -> None:
     async with serving(text, store=store) as edge:
         store.hold()
         lost = asyncio.ensure_future(edge.submit())
-        told = await scrape(edge.server.metrics)  # begun before anybody knows of it
-        assert ("cronoq_store_up", ()) in told
+        reported = await scrape(edge.server.metrics)  # begun before anybody knows of it
+        assert ("cronoq_store_up", ()) in reported
         with pytest.raises(grpc.aio.AioRpcError):
             await lost
-        told = await scrape(edge.server.metrics)
-        assert (told["cronoq_leader", ()], told["cronoq_store_up", ()]) == (0, 0)
-        assert ("cronoq_tasks_running", ()) not in told
+        reported = await scrape(edge.server.metrics)
+        assert (reported["cronoq_leader", ()], reported["cronoq_store_up", ()]) == (0, 0)
+        assert ("cronoq_tasks_running", ()) not in reported
         store.let_go()
         await until(lambda: edge.server.leader().ready and edge.server.leader().store_answers)
-        told = await scrape(edge.server.metrics)
-        assert (told["cronoq_leader", ()], told["cronoq_store_up", ()]) == (1, 1)
-        assert ("cronoq_tasks_running", ()) in told
+        reported = await scrape(edge.server.metrics)
+        assert (reported["cronoq_leader", ()], reported["cronoq_store_up", ()]) == (1, 1)
+        assert ("cronoq_tasks_running", ()) in reported
 
 
 async def test_a_standby_says_that_it_does_not_lead() -> None:
@@ -164,10 +164,10 @@ async def test_a_standby_says_that_it_does_not_lead() -> None:
     def nobody() -> Any:
         raise Refused(NOT_LEADER)
 
-    told = await scrape(Metrics("1.2.3", nobody, lambda: False))
-    names = {name for name, _ in told if name.startswith("cronoq_")}
+    reported = await scrape(Metrics("1.2.3", nobody, lambda: False))
+    names = {name for name, _ in reported if name.startswith("cronoq_")}
     assert names == {"cronoq_info", "cronoq_leader"}
-    assert told["cronoq_leader", ()] == 0
+    assert reported["cronoq_leader", ()] == 0
 
 
 async def test_what_callers_choose_never_becomes_a_label(serve: Callable[[str], Any]) -> None:

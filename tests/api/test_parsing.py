@@ -1,4 +1,4 @@
-"""Messages are parsed as far as it takes to know what they are worth."""
+"""Oversized messages are parsed only far enough to refuse them."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ def test_a_large_batch_within_the_limit_is_parsed_whole() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_fields_of_nonsense_end_somewhere(seed: int) -> None:
-    """Within the message, and the parser judges what they are."""
+def test_scanning_random_bytes_terminates(seed: int) -> None:
+    """The scan ends within the message, and the parser decides whether it is valid."""
     content = random.Random(seed).randbytes(5000)
     assert 0 <= end_of_fields(content, 100) <= len(content)
     assert end_of_fields(content, 100_000) == len(content)

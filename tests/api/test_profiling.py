@@ -1,4 +1,4 @@
-"""Profiles are taken where they were asked for in the configuration, for admins, within bounds."""
+"""Profiling needs the setting and the admin role, and is bounded."""
 
 from __future__ import annotations
 
@@ -54,12 +54,12 @@ async def test_what_is_out_of_bounds_is_refused(query: str) -> None:
 async def test_only_admins_may_take_profiles() -> None:
     """Others hear what they hear of anything that their role is not for."""
     async with serving(ON + ROLES) as edge, browsing(edge) as web:
-        told = {}
+        reported = {}
         for role in ("admin", "metrics"):
             headers = {"authorization": f"Bearer {role}-0123456789abcdef"}
-            told[role] = await web.get(f"{PATH}?seconds=0.1", headers=headers)
-        assert told["admin"].status_code == 200
-        assert refused(told["metrics"])[:2] == (403, "role_not_allowed")
+            reported[role] = await web.get(f"{PATH}?seconds=0.1", headers=headers)
+        assert reported["admin"].status_code == 200
+        assert refused(reported["metrics"])[:2] == (403, "role_not_allowed")
         assert (await web.get(PATH)).status_code == 401
 
 

@@ -1,4 +1,4 @@
-"""Which task specs get in, and how precisely the others are refused."""
+"""Validation of task specs, and the precision of its errors."""
 
 from __future__ import annotations
 

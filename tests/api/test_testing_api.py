@@ -1,4 +1,4 @@
-"""A server whose time a test moves, by the process and by the calls that any language can make."""
+"""The test clock, controlled in process and through the `Testing` service."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ async def test_timeout_of_an_attempt_passes_in_no_time(still: Edge) -> None:
 
 
 @pytest.mark.parametrize("seconds", [0.0, -1.0, math.nan, 1e9])
-async def test_nonsense_moves_nothing(still: Edge, seconds: float) -> None:
+async def test_invalid_advance_is_refused(still: Edge, seconds: float) -> None:
     """Time goes forward, and by a year at most."""
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await clock_of(still).Advance(testing_pb2.AdvanceRequest(seconds=seconds))

@@ -1,4 +1,4 @@
-"""Encrypted connections: who gets through, who does not, and what a new certificate changes."""
+"""TLS: client authentication and certificate rotation."""
 
 from __future__ import annotations
 
@@ -200,9 +200,9 @@ async def test_development_certificates_work(
     """What `dev-certs` makes and says is enough for a server and a client."""
     folder = tmp_path / "certs"
     assert cli.main(["dev-certs", str(folder)]) == cli.OK
-    told = capsys.readouterr().out
+    reported = capsys.readouterr().out
     assert (folder / "client-key.pem").stat().st_mode & 0o077 == 0
-    text = told[told.index("[server.tls]") :]
+    text = reported[reported.index("[server.tls]") :]
     roots = (folder / "ca.pem").read_bytes()
     pair = [(folder / f"client{part}.pem").read_bytes() for part in ("-key", "")]
     credentials = grpc.ssl_channel_credentials(roots, *pair)

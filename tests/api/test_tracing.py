@@ -1,4 +1,4 @@
-"""A task that comes within a trace is followed there; others leave nothing."""
+"""Tasks with a trace context get spans, and others do not."""
 
 from __future__ import annotations
 

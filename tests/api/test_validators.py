@@ -1,4 +1,4 @@
-"""Which texts are storable, and what becomes of those that are not."""
+"""Validation and sanitizing of strings and numbers for the stores."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_long_text_is_cut_and_marked() -> None:
     assert cleaned.endswith("(1000000 characters, cut)")
 
 
-def test_wish_for_the_next_attempt_is_bounded() -> None:
+def test_requested_retry_delay_is_bounded() -> None:
     """At most a day; what is no duration is no wish."""
     assert validators.clean_delay(1.5) == 1_500_000_000
     assert validators.clean_delay(1e300) == 24 * HOUR

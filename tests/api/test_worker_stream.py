@@ -1,4 +1,4 @@
-"""A worker's stream: who may speak, what breaks it, and what a resumed session goes on with."""
+"""A worker's stream: registration, protocol errors and resumption."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def resume_of(worker: WireWorker, *leases: workers_pb2.Lease) -> workers_pb2.Res
     )
 
 
-async def test_registered_comes_first_and_says_the_rules(edge: Edge) -> None:
+async def test_registered_comes_first_and_has_the_settings(edge: Edge) -> None:
     """A worker learns its session, slots, version, token and the message limit."""
     worker = await edge.worker(slots=20_000)
     registered = worker.registered
@@ -314,7 +314,7 @@ async def test_forged_token_adopts_nothing(edge: Edge) -> None:
     await worker.close()
 
 
-async def test_resume_ends_the_stream_that_still_stands(edge: Edge) -> None:
+async def test_resume_ends_the_previous_stream(edge: Edge) -> None:
     """Two streams never hold one session: the older one is closed."""
     await edge.submit()
     worker = await edge.worker()
@@ -440,7 +440,7 @@ async def test_unknown_kind_waits_until_somebody_serves_it(edge: Edge) -> None:
 
 
 @pytest.mark.regression("R17")
-async def test_one_poisonous_report_spoils_no_other(edge: Edge) -> None:
+async def test_one_invalid_report_affects_no_other(edge: Edge) -> None:
     """A hundred reports in one message, one full of NUL: all of them count."""
     ids = [await edge.submit() for _ in range(100)]
     worker = await edge.worker(slots=100)

@@ -1,4 +1,4 @@
-"""How tests speak HTTP: by an ordinary client, and byte by byte where it matters."""
+"""HTTP clients for tests: an ordinary one, and one that sends raw bytes."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Event(NamedTuple):
 
     kind: str
     cursor: str
-    told: Any
+    reported: Any
 
 
 class Watch:

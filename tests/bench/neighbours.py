@@ -68,7 +68,7 @@ async def main() -> None:
     async with asyncio.TaskGroup() as group:
         for server in every_server(entry, ports):
             serving = asyncio.Event()
-            group.create_task(server.run(lambda _, told=serving: told.set()))  # type: ignore[misc]
+            group.create_task(server.run(lambda _, reported=serving: reported.set()))  # type: ignore[misc]
             await serving.wait()
         for number, port in enumerate(ports, start=2):
             await fill(number, port)

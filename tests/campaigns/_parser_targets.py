@@ -111,7 +111,7 @@ def _walk(calendar: Calendar, begin: int) -> None:
 
 
 def values(content: bytes) -> None:
-    """Durations, instants, ids, names and messages, as each door reads them."""
+    """Durations, instants, ids, names and messages, as each transport reads them."""
     _numbers(content[:8].ljust(8, b"\0"))
     text = readable(content[8:])
     if text is None:

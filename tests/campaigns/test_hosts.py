@@ -1,4 +1,4 @@
-"""The campaign of faults between hosts: a short form of it, and what its parts owe."""
+"""A short form of the hosts campaign, and tests of its parts."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_what_is_no_rule_is_refused() -> None:
         Wire({}, random.Random(1)).rule('{"a>b": {"losss": 1}}')
 
 
-def test_without_go_it_says_so(
+def test_missing_go_is_reported(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The history checker needs it."""

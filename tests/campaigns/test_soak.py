@@ -51,7 +51,7 @@ def test_memory_of_two_processes_is_no_slope() -> None:
         growth([*samples(40), Sample(1801, 90, 20, pid=2)])
 
 
-def test_a_look_at_a_process_sees_it_or_its_absence() -> None:
+def test_a_sample_shows_a_process_or_its_absence() -> None:
     """This process has memory and files; one that is gone has none."""
     seen = look(os.getpid(), 1.0)
     assert seen is not None
@@ -72,7 +72,7 @@ def test_recovery_is_measured_from_the_end_of_the_fault() -> None:
     assert recovered_s(mixed, 40, 42, 45) is None
 
 
-def test_what_did_not_stay_as_it_was_is_named() -> None:
+def test_unstable_figures_are_named() -> None:
     """A verdict says who has grown and after which fault tasks stayed slow."""
     growths = {"server0": growth(samples(40, files=40)), "go": growth(samples(0))}
     injected = {"fault": "leader-killed", "at_s": 20.0, "next_s": 14.0, "load_average": 3.0}

@@ -302,7 +302,7 @@ async def test_schedules_pools_and_resources(terminal: Terminal) -> None:
     assert (await terminal.ask("workers")) == []
 
 
-async def test_watching_tells_ends(terminal: Terminal) -> None:
+async def test_watching_reports_ends(terminal: Terminal) -> None:
     """One line per event, until there were as many as asked for; past ends come at once."""
     first = (await terminal.ask("submit", "x"))["id"]
     await terminal.finish(b"")
@@ -335,7 +335,7 @@ async def test_mistakes_have_codes_and_reasons(
     assert said in terminal.errors
 
 
-async def test_a_server_that_is_not_there_is_said_so(capsys: pytest.CaptureFixture[str]) -> None:
+async def test_an_unreachable_server_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
     """Within the deadline, with a code of its own."""
     words = ["--endpoint", "127.0.0.1:1", "--deadline", "0.3", "snapshot"]
     assert await asyncio.to_thread(cli.run, words) == cli.UNAVAILABLE
@@ -357,7 +357,7 @@ async def test_a_server_that_is_not_there_is_said_so(capsys: pytest.CaptureFixtu
         (("resources", "set", "gpu", "--burst", "-1"), "--burst"),
     ],
 )
-async def test_what_no_server_can_be_asked_is_said_so(
+async def test_an_invalid_request_is_reported_locally(
     capsys: pytest.CaptureFixture[str], words: tuple[str, ...], said: str
 ) -> None:
     """In a line for people, not in a trace for programmers."""

@@ -1,4 +1,4 @@
-"""A server with a console, a browser that looks at it, and what the pages are held against."""
+"""A server with a console, a browser, and the checks that apply to every page."""
 
 from __future__ import annotations
 

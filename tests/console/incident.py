@@ -1,4 +1,4 @@
-"""A bad night, made with real clients and workers: five things are wrong at once."""
+"""An incident made with real clients and workers: five problems at once."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The console shows what is, does what it is told, and lets nobody's text run as code."""
+"""The console shows the server's state, performs actions, and never executes user content."""
 
 from __future__ import annotations
 

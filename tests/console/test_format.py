@@ -1,4 +1,4 @@
-"""How figures are written in the console: short, and never another figure."""
+"""Number formatting in the console."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What somebody on call does, in a real browser. CRONOQ_SCREENSHOTS names a folder for pictures."""
+"""On-call scenarios in a real browser. CRONOQ_SCREENSHOTS names a folder for screenshots."""
 
 from __future__ import annotations
 
@@ -245,7 +245,7 @@ async def test_the_overview_admits_a_hung_server_and_then_shows_ongoing_trouble(
         await expect(me.main.get_by_role("alert")).to_have_count(0)
 
 
-async def test_the_overview_tells_a_lost_worker(visit) -> None:
+async def test_the_overview_shows_a_lost_worker(visit) -> None:
     """A worker without a connection is in no list, but its attempts still count as running."""
     tab = await visit("[[pools]]\nname = 'default'\nlease_ttl_s = 3600")
     me, worker = Operator(tab, "desktop"), await tab.edge.worker(slots=1)

@@ -167,7 +167,7 @@ def test_compose_holds_no_secret() -> None:
     assert all(is_required for _, is_required in secrets)
 
 
-def test_there_is_time_to_stop_in_order() -> None:
+def test_there_is_time_to_stop_gracefully() -> None:
     """Whoever stops a server waits longer than attempts may take to report."""
     grace = compose_config().server.shutdown_grace_s
     unit = Unit()["Service"]

@@ -174,7 +174,7 @@ def test_readiness_asks_whether_the_process_lives(documents: list[dict[str, Any]
 
 
 @pytest.mark.parametrize("grace", [0, 30, 600])
-def test_pods_have_time_to_stop_in_order(grace: int) -> None:
+def test_pods_have_time_to_stop_gracefully(grace: int) -> None:
     """More than running attempts may take to report, whatever that is set to."""
     documents = render(*BASE, f"--set=shutdownGraceSeconds={grace}")
     ((pod, container),) = pods(documents)
@@ -462,7 +462,7 @@ def test_values_that_cannot_work_are_refused(arguments: list[str], message: str)
     assert any(part in failure.value.stderr for part in message.split("|")), failure.value.stderr
 
 
-def test_without_go_the_reason_is_said(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_missing_go_is_named(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """Rather than a chart that nobody looked at."""
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(helm.HelmMissing, match="install Go"):

@@ -78,7 +78,7 @@ async def is_known(configuration: str, cursor: str, *ids: int) -> tuple[str, lis
         there = [number for number in ids if (await web.get(f"/v1/tasks/{number}")).is_success]
         async with watching(web, cursor=cursor) as watch:
             event = await watch.next()
-        return event.told["error"]["reason"] if event.kind == "error" else event.kind, there
+        return event.reported["error"]["reason"] if event.kind == "error" else event.kind, there
 
 
 async def test_sqlite_back_up_and_restore(tmp_path: Path) -> None:

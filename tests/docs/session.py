@@ -178,7 +178,9 @@ class Session:
             ((command, _),) = commands_of(text)
         process = self._spawn(command)
         self._running.append(process)
-        self._await("/v1/workers", lambda told: count_workers(told) >= len(self._running), process)
+        self._await(
+            "/v1/workers", lambda reported: count_workers(reported) >= len(self._running), process
+        )
 
     def _spawn(self, command: str) -> subprocess.Popen[bytes]:
         log = (self.folder / ".log").open("ab")

@@ -1,4 +1,4 @@
-"""The demo as people run it: on a folder of its own, and everything that can go wrong with it."""
+"""The demo on a temporary folder, and its failure modes."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def test_every_file_of_a_folder_is_counted_through_a_tree_of_sums(tmp_path: Path
     assert demo.stderr == ""
 
 
-def test_a_store_that_lasts_can_be_used_again(tmp_path: Path) -> None:
+def test_a_durable_store_can_be_used_again(tmp_path: Path) -> None:
     """Nothing of an earlier run is taken for this one's."""
     folder = tmp_path / "folder"
     folder.mkdir()

@@ -55,5 +55,5 @@ async def test_watch_resumes_at_the_next_leader(tmp_path: Path, number: signal.S
             seen: set[str] = set()
             while not seen >= set(ids[1:]):
                 event = await watch.status()
-                assert event.told["status"] == "cancelled"
-                seen.add(event.told["id"])
+                assert event.reported["status"] == "cancelled"
+                seen.add(event.reported["id"])

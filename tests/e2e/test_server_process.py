@@ -50,7 +50,7 @@ async def running_attempt(channel: grpc.aio.Channel) -> tuple[int, Any, int]:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-async def test_signal_ends_the_server_in_order(number: signal.Signals) -> None:
+async def test_signal_stops_the_server_gracefully(number: signal.Signals) -> None:
     """An idle server exits 0, and its log has said what it did in JSON lines."""
     async with serving() as (process, address):
         process.send_signal(number)

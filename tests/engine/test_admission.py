@@ -226,7 +226,7 @@ def test_resource_must_exist_and_be_large_enough() -> None:
 # --- bounds --------------------------------------------------------------------------------------
 
 
-def test_batch_beyond_the_bound_is_refused_for_good() -> None:
+def test_batch_beyond_the_bound_is_refused_permanently() -> None:
     """EN-19: what can never fit is not a full queue but a bad call."""
     world = World(PoolSettings("default", max_pending=2), max_pending_total=2)
     specs = [spec() for _ in range(3)]
@@ -321,7 +321,7 @@ def test_parked_calls_get_in_by_order_of_arrival() -> None:
     assert single.call in world.replies
 
 
-def test_newcomer_does_not_overtake_who_is_parked() -> None:
+def test_new_call_does_not_overtake_parked_ones() -> None:
     """EN-20: room that a parked batch waits for is not taken by whoever comes later."""
     world = _full_world(2)
     pair = world.submission(spec(), spec(), patience=60 * SECOND)
@@ -346,7 +346,7 @@ def test_parked_call_is_refused_at_its_deadline() -> None:
     assert world.snapshot().totals.submitted == 1
 
 
-def test_call_without_patience_is_refused_at_once() -> None:
+def test_call_with_a_zero_timeout_is_refused_at_once() -> None:
     """EN-20: a deadline that has passed parks nobody."""
     refused(_full_world().submit(spec(), patience=0), ErrorReason.QUEUE_FULL)
 
@@ -396,7 +396,7 @@ def test_callers_that_gave_up_behind_a_patient_one_are_not_kept(how: str) -> Non
 
 
 @pytest.mark.parametrize("how", ["deadline", "forgotten"])
-def test_who_stood_behind_a_large_batch_gets_in_when_it_goes(how: str) -> None:
+def test_call_behind_a_large_batch_is_admitted_when_that_leaves(how: str) -> None:
     """EN-20: the room that a batch was waiting for is there for the next one at once."""
     world = _full_world(2)
     pair = world.submission(spec(), spec(), patience=5 * SECOND)

@@ -949,7 +949,7 @@ def test_idle_session_that_breaks_is_forgotten() -> None:
 
 
 @pytest.mark.regression("R4")
-def test_worker_of_the_same_name_is_somebody_else() -> None:
+def test_worker_of_the_same_name_is_another_session() -> None:
     """EN-62: killed and started again at once, a worker waits out the old one's lease."""
     world, session, task = running()
     world.lose(session)

@@ -1,4 +1,4 @@
-"""Decides whether schedules are due when they should be, above all where clocks change.
+"""Due instants of cron schedules, especially around clock changes.
 
 `./justw campaign engine` walks all of 2024 to 2030 in every zone, not only the days around the
 changes of two years.

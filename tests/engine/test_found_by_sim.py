@@ -1,4 +1,4 @@
-"""Faults that the simulator found, each as the shortest way to see it."""
+"""Minimal reproductions of bugs that the simulator found."""
 
 from __future__ import annotations
 

@@ -13,14 +13,14 @@ from tests.engine.workloads import Workload, everything_ends
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_random_life_keeps_every_invariant_and_ends(seed: int) -> None:
+def test_random_workload_keeps_every_invariant_and_ends(seed: int) -> None:
     """EN-06, EN-40, EN-60, EN-90: counts, slots, numbers, indexes and permits never drift."""
     _live(Workload(seed), 150)
 
 
 @settings(max_examples=30)
 @given(st.randoms(use_true_random=False))
-def test_short_life_that_fails_is_made_shorter(rng: random.Random) -> None:
+def test_failing_workload_is_shrunk(rng: random.Random) -> None:
     """EN-06, EN-40, EN-60, EN-90: the same, from draws that can be shrunk to what matters."""
     _live(Workload(rng), 25)
 

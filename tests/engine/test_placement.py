@@ -500,7 +500,7 @@ class TestResources:
             desk.finish(number)
         assert desk.run() == [(large, 1)]
 
-    def test_who_has_no_slot_holds_up_nobody(self) -> None:
+    def test_task_without_a_slot_blocks_no_other(self) -> None:
         """A task without a suitable free slot claims nothing."""
         desk = Desk(resources=[ResourceRules("r", 2)])
         desk.worker(1, 9)
@@ -508,7 +508,7 @@ class TestResources:
         small = desk.push(needs={"r": 1})
         assert desk.run() == [(small, 1)]
 
-    def test_more_than_there_can_be_holds_up_nobody(self) -> None:
+    def test_request_above_capacity_blocks_no_other(self) -> None:
         """After a resource shrank, what asks for too much waits aside until it grows again."""
         desk = Desk(resources=[ResourceRules("r", 3)])
         desk.worker(1, 9)

@@ -1,4 +1,4 @@
-"""The placement starts what its definition starts, in random worlds.
+"""Placement agrees with its reference implementation on random workloads.
 
 `./justw campaign engine` runs more of them.
 """

@@ -1,4 +1,4 @@
-"""Rows, tournaments and turns answer like their plain definitions."""
+"""Queues, tournament trees and fair queueing agree with naive models."""
 
 from __future__ import annotations
 

@@ -342,7 +342,7 @@ def test_monotonic_clock_that_goes_back_is_a_bug() -> None:
 # --- waking --------------------------------------------------------------------------------------
 
 
-def test_idle_engine_sleeps_for_ever() -> None:
+def test_idle_engine_sets_no_wake_up() -> None:
     """EN-05: nothing waits for time, so nobody has to wake it."""
     world = World()
     world.join()

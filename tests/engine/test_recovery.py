@@ -270,7 +270,7 @@ def test_parents_are_known_to_an_attempt_after_a_failover() -> None:
 # --- waiting -------------------------------------------------------------------------------------
 
 
-def test_order_of_the_line_survives() -> None:
+def test_queue_order_survives() -> None:
     """EN-94: class, then the instant of readiness, then id, as if nobody had died."""
     world = World()
     session = world.join(slots=3)
@@ -343,7 +343,7 @@ def test_start_that_passed_while_nobody_led_follows_its_policy(
     assert world.status(task) == status
 
 
-def test_start_is_no_more_for_a_task_that_had_an_attempt() -> None:
+def test_fixed_start_is_dropped_after_an_attempt() -> None:
     """EN-92: it is retried like any other, however late."""
     world = World()
     world.join()

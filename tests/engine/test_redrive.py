@@ -412,7 +412,7 @@ def test_task_of_a_pool_or_resource_that_is_gone_is_refused() -> None:
 # --- delete --------------------------------------------------------------------------------------
 
 
-def test_deleted_task_is_gone_for_good() -> None:
+def test_deletion_is_permanent() -> None:
     """EN-115: its key is free, nothing of it is found, nothing comes back."""
     world, task = ended(Status.FAILED)
     late = redrive_of(world, task)

@@ -48,7 +48,7 @@ class TestBuckets:
             assert account.available == min(10 * NANO, mono * rate // NANO)
 
     @given(rate=st.integers(1, 5 * NANO), elapsed=st.integers(0, NANO), amount=st.integers(1, 10))
-    def test_the_instant_of_relief_is_exact(self, rate: int, elapsed: int, amount: int) -> None:
+    def test_the_instant_of_refill_is_exact(self, rate: int, elapsed: int, amount: int) -> None:
         """At that nanosecond the amount is there, one before it is not."""
         _, account = bucket(rate, 10)
         account.available = 0

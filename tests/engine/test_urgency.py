@@ -1,4 +1,4 @@
-"""How urgent a waiting task is, to the unit."""
+"""Exact urgency scores of waiting tasks."""
 
 from __future__ import annotations
 

@@ -77,12 +77,12 @@ async def test_a_deleted_task_loses_its_logs_even_if_they_are_resent(store):
 
 async def test_a_volume_is_rewritten_after_an_erasure(tmp_path):
     """Deleting rows moves their neighbours between pages, which can leave copies behind."""
-    path, chance = tmp_path / "q.db", random.Random(1)
+    path, rng = tmp_path / "q.db", random.Random(1)
     volumes = SqliteVolumes(str(path), high_water=(1 << 64) - 1)
     texts = {task: b"gone" if task % 3 else b"stays" for task in range(3000)}
-    await volumes.insert(1, [(n, "", 1, 1, 1, t * chance.randint(5, 90)) for n, t in texts.items()])
+    await volumes.insert(1, [(n, "", 1, 1, 1, t * rng.randint(5, 90)) for n, t in texts.items()])
     gone = [task for task, text in texts.items() if text == b"gone"]
-    chance.shuffle(gone)
+    rng.shuffle(gone)
     for start in range(0, len(gone), 100):
         await volumes.erase([1], gone[start : start + 100])
     before = await volumes.sizes()

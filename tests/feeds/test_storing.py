@@ -41,23 +41,23 @@ def store(request, file_store):
 @pytest.mark.parametrize("store", ["memory", "sqlite", "postgres"], indirect=True)
 async def test_resent_and_dropped_lines_are_read_once_and_in_order(store):
     """Wherever the border between stored and unstored lines lies."""
-    chance, expected = random.Random(7), []
+    rng, expected = random.Random(7), []
     async with serving(store) as edge:
         task, writer = await running(edge)
         for attempt in (1, 2, 4):
             start, last = 1, 0
             for _ in range(15):
-                if chance.random() < 0.2:
-                    expected.append(gap := chance.randint(1, 3))
+                if rng.random() < 0.2:
+                    expected.append(gap := rng.randint(1, 3))
                     last += gap
                     start = last + 1
-                first, new = max(start, last + 1 - chance.randint(0, 4)), chance.randint(1, 4)
+                first, new = max(start, last + 1 - rng.randint(0, 4)), rng.randint(1, 4)
                 last += new
                 lines = [f"{attempt}-{number}" for number in range(first, last + 1)]
                 expected += lines[-new:]
                 sent = block(task, LOG, first, lines, attempt=attempt)
-                await writer.send(sent, sent, until=chance.choice(["feeds", "feeds_read"]))
-            assert await read_all(edge, task, max_bytes=chance.choice([1, 70])) == expected
+                await writer.send(sent, sent, until=rng.choice(["feeds", "feeds_read"]))
+            assert await read_all(edge, task, max_bytes=rng.choice([1, 70])) == expected
         assert await read_all(edge, task) == expected
         lines = [one for one in expected if isinstance(one, str)]
         for count in (1, 9, 50, 1000):
@@ -104,8 +104,8 @@ async def test_the_next_leader_has_the_newest_mebibyte_and_the_error(store):
 
 async def test_the_oldest_volumes_are_dropped(store):
     """The rest stays within `total_bytes`."""
-    chance = random.Random(1)  # PostgreSQL compresses
-    lines = [chance.randbytes(50_000).hex() for _ in range(16)]
+    rng = random.Random(1)  # PostgreSQL compresses
+    lines = [rng.randbytes(50_000).hex() for _ in range(16)]
     limits = "[feeds]\ntotal_bytes = 800_000\nfeed_bytes = 9_000_000"
     async with serving(store + limits) as edge:
         task, writer = await running(edge)

@@ -1,4 +1,4 @@
-"""Everything that parses, given all that fuzzers ever found worth keeping, and fresh damage.
+"""Every parser, on the fuzzing corpus and on new mutations of it.
 
 The campaign `parsers` is the long form; this one takes the same inputs every time.
 """
@@ -34,23 +34,23 @@ def test_kept_and_damaged_inputs_break_nothing(name: str) -> None:
 
 def test_shared_endpoints_are_what_this_sdk_makes_of_them() -> None:
     """The other languages are held against the file, this one made it."""
-    told = json.loads(vectors.PATH.read_text(encoding="utf-8"))["vectors"]
-    assert told == [vectors.vector(text) for text in vectors.committed()]
+    reported = json.loads(vectors.PATH.read_text(encoding="utf-8"))["vectors"]
+    assert reported == [vectors.vector(text) for text in vectors.committed()]
 
 
 def test_shared_payloads_are_what_this_sdk_makes_of_them() -> None:
     """Also where another release of zlib would pack them in other bytes."""
-    told = json.loads(sdk.PAYLOADS.read_text(encoding="utf-8"))["vectors"]
-    assert len(told) == len(sdk.payload_vectors())
-    for one in told:
+    reported = json.loads(sdk.PAYLOADS.read_text(encoding="utf-8"))["vectors"]
+    assert len(reported) == len(sdk.payload_vectors())
+    for one in reported:
         packed = base64.b64decode(one["payload"])
         assert sdk.payload_vector(one["codec"], one["content_type"], packed) == one
 
 
 def test_shared_statuses_are_what_this_sdk_makes_of_them() -> None:
     """The other languages are held against the file, this one made it."""
-    told = json.loads(sdk.ERRORS.read_text(encoding="utf-8"))["vectors"]
-    assert told == sdk.error_vectors()
+    reported = json.loads(sdk.ERRORS.read_text(encoding="utf-8"))["vectors"]
+    assert reported == sdk.error_vectors()
 
 
 SOURCES = {"go": "*_test.go", "node": "test/*.test.ts", "cargo": "src/*.rs"}
@@ -80,7 +80,7 @@ def test_targets_of_other_languages_are_there(name: str) -> None:
     assert wanted
 
 
-def test_other_languages_are_told_how_long_and_from_where(
+def test_other_languages_get_duration_and_corpus(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The time, the seed and newly made endpoints; the exit code says whether all was well."""

@@ -1,4 +1,4 @@
-"""Clocks: a wall that people set, alarms on either reading, and the manual clock of tests."""
+"""Clocks: wall clock adjustments, alarms on either clock, and the manual clock."""
 
 from __future__ import annotations
 

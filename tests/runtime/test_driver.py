@@ -329,7 +329,7 @@ class _Stubborn(FaultyStore):
 class TestLateStore:
     """A store that is late for longer than the commit timeout turns callers away."""
 
-    async def test_who_waited_too_long_is_refused(self) -> None:
+    async def test_call_that_waited_too_long_is_refused(self) -> None:
         """Since their call arrived; the outcome is unknown."""
         async with scripted(commit_timeout=seconds(10)) as rig:
             rig.store.hold()

@@ -1,4 +1,4 @@
-"""When old tasks are let go: in small steps, all of them, and none that is young."""
+"""Old finished tasks are pruned completely and in small steps; recent ones are kept."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ async def test_parents_of_waiting_tasks_stay_and_hide_nobody(
     await node.stop()
 
 
-async def test_live_tasks_are_never_let_go(clock: ManualClock) -> None:
+async def test_live_tasks_are_never_pruned(clock: ManualClock) -> None:
     """However old, a task that has not ended stays."""
     disk = MemoryDisk()
     node = await started(disk, clock)
@@ -106,7 +106,7 @@ async def test_live_tasks_are_never_let_go(clock: ManualClock) -> None:
     await node.stop()
 
 
-async def test_failed_look_is_made_again(clock: ManualClock) -> None:
+async def test_failed_search_is_retried(clock: ManualClock) -> None:
     """A store that can't be searched for a while does not end the pruning."""
     disk = MemoryDisk()
     ended(disk, 30, lambda number: EPOCH_START + number * SECOND)

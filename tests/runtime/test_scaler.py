@@ -69,7 +69,7 @@ def scalers(receiver: Receiver, clock: ManualClock) -> Scalers:
     return Scalers([HOOK], clock, httpx.MockTransport(receiver))
 
 
-async def test_wish_is_posted_with_its_token(receiver: Receiver) -> None:
+async def test_desired_slots_are_posted_with_the_token(receiver: Receiver) -> None:
     """The webhook learns pool and number, under the configured token."""
     async with scalers(receiver, ManualClock()) as notifier:
         notifier.want("gpu", 3)
@@ -79,7 +79,7 @@ async def test_wish_is_posted_with_its_token(receiver: Receiver) -> None:
         answer.set_result(204)
 
 
-async def test_only_newest_wish_follows_a_slow_answer(receiver: Receiver) -> None:
+async def test_only_the_newest_value_follows_a_slow_answer(receiver: Receiver) -> None:
     """While a request is out wishes replace each other, and requests never overlap."""
     async with scalers(receiver, ManualClock()) as notifier:
         notifier.want("gpu", 1)
@@ -96,7 +96,7 @@ async def test_only_newest_wish_follows_a_slow_answer(receiver: Receiver) -> Non
 
 
 @pytest.mark.parametrize("status", [0, 400, 500])
-async def test_failure_is_tried_again_with_the_newest_wish(receiver: Receiver, status: int) -> None:
+async def test_failure_is_retried_with_the_newest_value(receiver: Receiver, status: int) -> None:
     """A webhook that fails gets what is wanted by then, after a pause."""
     clock = ManualClock()
     async with scalers(receiver, clock) as notifier:

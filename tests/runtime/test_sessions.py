@@ -253,7 +253,7 @@ class TestEnds:
         desk.dispatch(1)
         assert len(await done(desk.session.outbound())) == 1
 
-    async def test_when_the_server_leads_no_more_streams_end(self) -> None:
+    async def test_streams_end_when_leadership_is_lost(self) -> None:
         """After the notice comes nothing."""
         desk = Desk()
         await joined(desk)

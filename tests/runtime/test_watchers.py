@@ -572,7 +572,7 @@ class TestEngineIsTold:
             await post.clock.advance(LINGER)
             assert post.unwatched() == 1
 
-    async def test_a_refused_watch_was_none(self) -> None:
+    async def test_a_refused_watch_is_not_counted(self) -> None:
         """The refusal is raised."""
         async with leader() as post:
             post.inbox.refuse_new(NOT_LEADER)

@@ -1,4 +1,4 @@
-"""Attempts that are cut short: whatever a store makes of it, they are repeated or given up."""
+"""Commits that time out are retried or abandoned, whatever the store did with them."""
 
 from __future__ import annotations
 

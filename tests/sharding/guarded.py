@@ -1,4 +1,4 @@
-"""Two shards with every credential, over every kind of connection; and what a cell must hear."""
+"""Two shards with every credential and kind of connection, and each cell's expected outcome."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A configuration with shards is held against all its rules at once, before anything starts."""
+"""A sharded configuration is validated completely before the server starts."""
 
 from __future__ import annotations
 
@@ -152,9 +152,7 @@ def test_a_shard_whose_name_makes_no_schema_is_refused() -> None:
     assert "cronoq_Two.2" in found["shards[1].name"]
 
 
-def test_a_server_must_be_told_its_shard(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_a_server_needs_its_shard_name(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Serving needs one; checking the file that all servers share does not."""
     file = tmp_path / "cronoq.toml"
     file.write_text(BASE)

@@ -1,4 +1,4 @@
-"""Passing a call on never grants more than its caller's own credential."""
+"""Forwarding never grants more than the caller's own credential."""
 
 from __future__ import annotations
 

@@ -84,20 +84,20 @@ async def test_snapshots_add_up(cluster: Cluster) -> None:
     await worker.close()
 
 
-async def test_one_watch_tells_of_all_shards_and_resumes(cluster: Cluster) -> None:
+async def test_one_watch_covers_all_shards_and_resumes(cluster: Cluster) -> None:
     """Ends come from everywhere, and what happened in between is told after a reconnect."""
     edge = cluster.edges["cpu"]
     first = {await edge.submit(pool=pool) for pool in ("default", "llm")}
     watch = edge.tasks.WatchBatches(tasks_pb2.WatchRequest(bookmarks=True))
-    told: dict[int, int] = {}
+    reported: dict[int, int] = {}
     message = await watch.read()  # the bookmark that says that all shards are watched
     cursor = message.cursor
     for pool in ("default", "llm"):
         await finish_one(cluster, pool, b"")
-    while set(told) < first:
+    while set(reported) < first:
         message = await watch.read()
         cursor = message.cursor or cursor
-        told |= {event.id: event.status for event in message.events}
+        reported |= {event.id: event.status for event in message.events}
     watch.cancel()
     second = {await edge.submit(pool=pool) for pool in ("site", "llm")}
     for pool in ("site", "llm"):

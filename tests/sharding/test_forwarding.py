@@ -45,9 +45,7 @@ async def finish_one(cluster: Cluster, pool: str, output: bytes) -> None:
 
 
 @pytest.mark.parametrize(("server", "pool"), EVERYWHERE)
-async def test_a_task_lives_its_life_through_any_server(
-    cluster: Cluster, server: str, pool: str
-) -> None:
+async def test_task_lifecycle_through_any_server(cluster: Cluster, server: str, pool: str) -> None:
     """Submit, look, wait, read, retry and delete from a server that may not own it."""
     edge = cluster.edges[server]
     request = tasks_pb2.SubmitRequest(task=spec(pool, key="k", payload=b"p", tags={"a": "b"}))
@@ -69,7 +67,7 @@ async def test_a_task_lives_its_life_through_any_server(
     assert (code, reason) == (grpc.StatusCode.NOT_FOUND, "TASK_UNKNOWN")
 
 
-async def test_what_is_told_of_a_task_does_not_depend_on_the_server(cluster: Cluster) -> None:
+async def test_every_server_shows_a_task_alike(cluster: Cluster) -> None:
     """Byte for byte: the answer that was passed on is the owner's."""
     task = spec(
         "llm",
@@ -89,9 +87,9 @@ async def test_what_is_told_of_a_task_does_not_depend_on_the_server(cluster: Clu
         trace_context={"traceparent": "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"},
     )
     answer = await cluster.edges["cpu"].tasks.Submit(tasks_pb2.SubmitRequest(task=task))
-    told = [await cluster.edges[name].tasks.Describe(get(by_id(answer.id))) for name in SHARDS]
-    assert told[0] == told[1] == told[2]
-    assert told[0].spec == task
+    reported = [await cluster.edges[name].tasks.Describe(get(by_id(answer.id))) for name in SHARDS]
+    assert reported[0] == reported[1] == reported[2]
+    assert reported[0].spec == task
 
 
 async def test_batches_stay_whole_and_many_are_split(cluster: Cluster) -> None:
@@ -165,7 +163,7 @@ async def test_cancelling_by_key_finds_the_task_in_any_shard(cluster: Cluster) -
     assert (code, reason) == (grpc.StatusCode.NOT_FOUND, "TASK_UNKNOWN")
 
 
-async def test_a_call_that_claims_to_be_forwarded_is_not_passed_on(cluster: Cluster) -> None:
+async def test_a_call_marked_as_forwarded_is_not_forwarded(cluster: Cluster) -> None:
     """Forging the mark gains nothing but a refusal with directions."""
     mark = (("cronoq-forwarded", "web"),)
     request = tasks_pb2.SubmitRequest(task=spec("llm"))
@@ -209,7 +207,7 @@ async def test_schedules_go_to_the_shard_of_their_pool(cluster: Cluster) -> None
     assert removed.removed
 
 
-async def test_a_task_with_as_many_tags_as_may_be_is_told_by_every_server(
+async def test_every_server_shows_a_task_with_the_most_tags(
     cluster: Cluster,
 ) -> None:
     """A schedule adds tags of its own to those that its template has."""
@@ -218,11 +216,11 @@ async def test_a_task_with_as_many_tags_as_may_be_is_told_by_every_server(
     await cluster.edges["cpu"].admin.AddRecurring(request)
     trigger = admin_pb2.TriggerRecurringRequest(name="full")
     task_id = (await cluster.edges["cpu"].admin.TriggerRecurring(trigger)).task_id
-    told = [await edge.tasks.Describe(get(by_id(task_id))) for edge in cluster.edges.values()]
-    for detail in told:
+    reported = [await edge.tasks.Describe(get(by_id(task_id))) for edge in cluster.edges.values()]
+    for detail in reported:
         detail.ClearField("queue")  # it has waited longer with each call
-    assert told == [told[0]] * len(told)
-    assert len(told[0].spec.tags) > 32
+    assert reported == [reported[0]] * len(reported)
+    assert len(reported[0].spec.tags) > 32
 
 
 async def test_a_schedule_name_in_two_shards_needs_its_pool(cluster: Cluster) -> None:
@@ -269,7 +267,7 @@ async def test_a_schedule_is_not_put_into_a_second_shard(cluster):
     assert len((await edge.admin.ListRecurring(task_pb2.Empty())).schedules) == 1
 
 
-async def test_a_forwarded_submit_that_waits_in_vain_names_its_task(cluster):
+async def test_a_forwarded_submit_whose_wait_times_out_names_its_task(cluster):
     """The caller's deadline does not lose the id."""
     edge = cluster.edges["cpu"]
     request = tasks_pb2.SubmitRequest(task=spec("llm"), wait=True)

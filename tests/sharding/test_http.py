@@ -33,7 +33,7 @@ async def submit(client: httpx.AsyncClient, **fields: Any) -> int:
 
 
 @pytest.mark.parametrize("name", SHARDS)
-async def test_a_task_lives_its_life_over_any_shards_http(cluster: Cluster, name: str) -> None:
+async def test_task_lifecycle_over_any_shards_http(cluster: Cluster, name: str) -> None:
     """Submit, look, wait, read, delete, by id and by key."""
     async with web(cluster, name) as client:
         task_id = await submit(client, pool="llm", key="k", payload={"a": 1})
@@ -89,8 +89,8 @@ async def test_answers_name_the_missing_shard(cluster: Cluster) -> None:
         for path in ("tasks", "snapshot", "pools", "workers", "schedules", "resources"):
             assert (await client.get(f"/v1/{path}")).json()["unavailable_shards"] == ["gpu"], path
         for path in ("", "/detail"):
-            told = (await client.get(f"/v1/task-by-key{path}?key=kept")).json()
-            assert told["unavailable_shards"] == ["gpu"]
+            reported = (await client.get(f"/v1/task-by-key{path}?key=kept")).json()
+            assert reported["unavailable_shards"] == ["gpu"]
         assert (await client.get(f"/v1/tasks/{kept}")).status_code == 200
         for answer in (
             await client.get(f"/v1/tasks/{lost}"),
@@ -162,7 +162,7 @@ async def test_every_read_names_a_missing_shard(cluster):
         assert output.headers["cronoq-unavailable-shards"] == "web"
         assert (await client.get("/v1/schedules/s")).json()["unavailable_shards"] == ["web"]
         async with watching(client) as watch:
-            assert (await watch.next()).told == {"unavailable_shards": ["web"]}
+            assert (await watch.next()).reported == {"unavailable_shards": ["web"]}
 
 
 async def test_another_shards_refusals_have_the_names_of_the_json(cluster):

@@ -1,4 +1,4 @@
-"""Streams of several shards as one never leave their reader waiting for one that broke."""
+"""A merged stream ends when one of its shards' streams fails."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def test_a_watch_without_a_shard_ends_when_that_one_is_back() -> None:
     """What was told before it stays told; the reader hears why, and begins anew."""
     back: asyncio.Future[Refusal] = asyncio.get_running_loop().create_future()
 
-    async def told() -> AsyncGenerator[StatusEvents, None]:
+    async def reported() -> AsyncGenerator[StatusEvents, None]:
         yield StatusEvents(cursor=b"a")
         await asyncio.Event().wait()
 
@@ -41,7 +41,7 @@ async def test_a_watch_without_a_shard_ends_when_that_one_is_back() -> None:
 
     merged = MergedWatch(b"", 4096, bookmarks=True)
     merged.end_with(returned)
-    merged.add(1, told())
+    merged.add(1, reported())
     batches = merged.batches()
     assert (await anext(batches)).cursor
     back.set_result(Refusal(ErrorReason.SHARD_UNAVAILABLE, "it answers again"))
@@ -62,7 +62,7 @@ async def test_a_watch_of_shards_that_can_not_be_asked_begins_all_the_same() -> 
 async def test_a_defect_in_one_wait_reaches_the_reader() -> None:
     """What the others had to tell before it is told."""
 
-    async def told() -> AsyncGenerator[Results, None]:
+    async def reported() -> AsyncGenerator[Results, None]:
         yield Results(0, [])
 
     async def broken() -> AsyncGenerator[Results, None]:
@@ -72,7 +72,7 @@ async def test_a_defect_in_one_wait_reaches_the_reader() -> None:
     heard = []
 
     async def hear() -> None:
-        async for results in interleaved([told(), broken()]):
+        async for results in interleaved([reported(), broken()]):
             heard.append(results)
 
     with pytest.raises(ZeroDivisionError):

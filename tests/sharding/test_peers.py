@@ -1,4 +1,4 @@
-"""Whether a peer is found to lead does not depend on the way to it, or on who answers first."""
+"""Probes find a peer's leader, whatever the route and whichever replica answers first."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ async def test_a_leader_is_found_behind_a_balancer_that_knows_no_roles() -> None
             assert not peer.stands_by
 
 
-async def test_standbys_alone_are_told_from_nobody() -> None:
+async def test_standbys_are_distinguished_from_no_answer() -> None:
     """Both do not answer as a leader; who reads the table wants to know which it is."""
     async with answering(NOT_SERVING) as port, peer_at(f"127.0.0.1:{port}") as peer:
         await peer.probe()

@@ -67,7 +67,7 @@ def test_what_is_the_servers_own_is_answered_there(subject: Subject, caller: Cal
 
 
 @pytest.mark.parametrize(("safe", "open_http"), SINGLES)
-def test_one_shards_matter_is_passed_on_with_the_callers_token(
+def test_call_about_one_shard_is_forwarded_with_the_callers_token(
     safe: Subject, open_http: Subject
 ) -> None:
     """Encrypted it may go anywhere; in the open only where that is allowed."""
@@ -78,7 +78,7 @@ def test_one_shards_matter_is_passed_on_with_the_callers_token(
 
 
 @pytest.mark.parametrize(("safe", "open_http"), SINGLES)
-def test_a_certificate_can_not_be_passed_on(safe: Subject, open_http: Subject) -> None:
+def test_a_certificate_cannot_be_forwarded(safe: Subject, open_http: Subject) -> None:
     """Its holder is told where to go, whatever the server is allowed."""
     for subject, shard in ((safe, GPU), (open_http, WEB)):
         refused = router(insecure=True).decide(subject, CERTIFICATE)
@@ -86,7 +86,7 @@ def test_a_certificate_can_not_be_passed_on(safe: Subject, open_http: Subject) -
 
 
 @pytest.mark.parametrize(("subject", "_other"), SINGLES)
-def test_what_was_passed_on_goes_no_further(subject: Subject, _other: Subject) -> None:
+def test_a_forwarded_call_goes_no_further(subject: Subject, _other: Subject) -> None:
     """Two servers whose tables differ refuse each other's calls instead of playing them back."""
     assert router().decide(subject, PASSED_ON) == Refuse(ErrorReason.WRONG_SHARD, (GPU,))
 
@@ -158,7 +158,7 @@ def test_nothing_is_said_about_shards_that_the_caller_may_not_use(
 
 @pytest.mark.parametrize("subject", SUBJECTS)
 @pytest.mark.parametrize("credential", Credential)
-def test_a_call_that_was_passed_on_is_never_passed_on_again(
+def test_a_forwarded_call_is_never_forwarded_again(
     subject: Subject, credential: Credential
 ) -> None:
     """Whatever it is about: answered here or refused."""

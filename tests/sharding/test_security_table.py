@@ -101,10 +101,10 @@ async def test_a_token_is_good_for_the_same_at_any_shard(pair: Guarded) -> None:
     for method in methods():
         async for who, pool, target in Cells(pair, method):
             way = Grpc(pair.edges[ELSEWHERE[pool]])
-            told = heard(who, method, pool, token_caller)
+            reported = heard(who, method, pool, token_caller)
             ended = await way.call(method, who.token, target)
-            assert ended == told.here, (method, who, pool)
-            assert ended != "OK" or told.there == "OK"
+            assert ended == reported.here, (method, who, pool)
+            assert ended != "OK" or reported.there == "OK"
 
 
 async def test_a_token_is_good_for_the_same_at_any_shard_over_http(pair: Guarded) -> None:
@@ -116,9 +116,9 @@ async def test_a_token_is_good_for_the_same_at_any_shard_over_http(pair: Guarded
     for method in OFFERED:
         async for who, pool, target in Cells(pair, method):
             answer = await ask(webs[ELSEWHERE[pool]], requests(target)[method], who.token)
-            told = heard(who, method, pool, token_caller)
-            assert reason(answer) == told.here, (method, who, pool, answer)
-            assert told.here != "OK" or told.there == "OK"
+            reported = heard(who, method, pool, token_caller)
+            assert reason(answer) == reported.here, (method, who, pool, answer)
+            assert reported.here != "OK" or reported.there == "OK"
 
 
 async def test_a_forged_mark_gains_nothing(pair: Guarded) -> None:
@@ -126,10 +126,10 @@ async def test_a_forged_mark_gains_nothing(pair: Guarded) -> None:
     for method in methods():
         async for who, pool, target in Cells(pair, method):
             way = Forging(pair.edges[ELSEWHERE[pool]])
-            told = heard(who, method, pool, forging_caller)
+            reported = heard(who, method, pool, forging_caller)
             ended = await way.call(method, who.token, target)
-            assert ended == told.here, (method, who, pool)
-            assert ended != "OK" or told.there == "OK"
+            assert ended == reported.here, (method, who, pool)
+            assert ended != "OK" or reported.there == "OK"
 
 
 @pytest.mark.parametrize("forges", [False, True])
@@ -144,10 +144,10 @@ async def test_a_certificate_is_good_for_its_own_server(mtls: Guarded, forges: b
     caller = forging_caller if forges else certificate_caller
     for method in methods():
         async for who, pool, target in Cells(mtls, method):
-            told = heard(who, method, pool, caller)
+            reported = heard(who, method, pool, caller)
             ended = await kind(edges[who, ELSEWHERE[pool]]).call(method, None, target)
-            assert ended == told.here, (method, who, pool)
-            assert ended != "OK" or told.there == "OK"
+            assert ended == reported.here, (method, who, pool)
+            assert ended != "OK" or reported.there == "OK"
 
 
 async def test_a_certificate_is_good_for_its_own_server_over_http(mtls: Guarded) -> None:
@@ -161,8 +161,8 @@ async def test_a_certificate_is_good_for_its_own_server_over_http(mtls: Guarded)
         async for who, pool, target in Cells(mtls, method):
             web = webs[who, ELSEWHERE[pool]]
             answer = await ask(web, requests(target)[method], None)
-            told = heard(who, method, pool, certificate_caller)
-            assert reason(answer) == told.here, (method, who, pool, answer)
+            reported = heard(who, method, pool, certificate_caller)
+            assert reason(answer) == reported.here, (method, who, pool, answer)
 
 
 async def test_ids_are_no_way_around(mtls: Guarded) -> None:

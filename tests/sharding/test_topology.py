@@ -1,4 +1,4 @@
-"""Which shard owns what follows from one table."""
+"""The topology maps pools, resources and ids to shards."""
 
 from __future__ import annotations
 

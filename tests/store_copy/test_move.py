@@ -107,9 +107,9 @@ async def test_many_pages_of_mixed_tasks_arrive(move: Move, monkeypatch: Any) ->
     """Ends out of order, gaps from pruning and deletion, a hold, and a deleted highest id."""
     monkeypatch.setattr(tasks, "TASKS_PER_READ", 7)
     monkeypatch.setattr(tasks, "BATCH_ROWS", 40)
-    chance = random.Random(5)
+    rng = random.Random(5)
     inserts: list[Mutation] = [new(n, payload=b"%d" % n) for n in range(1, 301)]
-    ended = chance.sample(range(1, 300), 200)
+    ended = rng.sample(range(1, 300), 200)
     ends: list[list[Mutation]] = [
         [end(n, 20 * at, Status.SUCCEEDED), OutputStored(n, b"out %d" % n, "")]
         for at, n in enumerate(ended)

@@ -1,4 +1,4 @@
-"""The exported suite's assertions explain themselves like those of any test; and one server."""
+"""Assertion rewriting for the exported suite, and a shared PostgreSQL server."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Columns and blobs: numbers keep their order, blobs outlive the build that wrote them."""
+"""Columns and blobs: numbers keep their order, and blobs stay readable across versions."""
 
 from __future__ import annotations
 

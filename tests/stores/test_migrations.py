@@ -1,4 +1,4 @@
-"""Tables come to this build's form by numbered steps, once, and never from a newer form."""
+"""Migrations are numbered, applied once, and refuse a newer format."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_only_what_is_missing_is_applied(dialect: str) -> None:
 
 
 @pytest.mark.parametrize("dialect", DIALECTS)
-def test_a_newer_form_is_refused_by_its_number(dialect: str) -> None:
+def test_a_newer_format_is_refused_by_its_number(dialect: str) -> None:
     """A guess could destroy what a newer build wrote."""
     newer = len(steps(dialect)) + 1
     with pytest.raises(Unusable, match=f"version {newer}.*newer build"):
@@ -93,7 +93,7 @@ async def test_many_openers_of_one_file_apply_each_step_once(tmp_path: Path) -> 
         await store.close()
 
 
-async def test_a_newer_file_is_refused_at_the_door_and_before_leading(tmp_path: Path) -> None:
+async def test_a_newer_file_is_refused_on_opening_and_before_leading(tmp_path: Path) -> None:
     """By who opens it now, and by who opened it before it became newer; a leader works on."""
     path = tmp_path / "cronoq.db"
     settings = SqliteSettings(str(path))

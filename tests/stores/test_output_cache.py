@@ -1,4 +1,4 @@
-"""Outputs beside a durable store: the newest, up to so many bytes, as long as their tasks."""
+"""The output cache keeps the newest outputs within its size, until their tasks are deleted."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A filter of keys never denies one that was noted, and lets few others past."""
+"""The Bloom filter of keys has no false negatives and few false positives."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ PLACES = [141, 546]
 
 
 @given(st.lists(st.text(max_size=30), max_size=200), st.integers(1, 300))
-def test_what_was_noted_may_be_there(keys: list[str], rows: int) -> None:
+def test_added_keys_are_always_found(keys: list[str], rows: int) -> None:
     """Whatever the keys, and if there are more of them than were expected."""
     made = KeyFilter.for_rows(rows)
     made.add(keys)
@@ -30,7 +30,7 @@ def test_it_reads_the_same_in_another_process() -> None:
 
 
 @pytest.mark.parametrize("form", ["{}", "order-{:08}", "{}/daily", "a long name before it {}"])
-def test_few_strange_keys_get_past_it(form: str) -> None:
+def test_false_positives_are_rare(form: str) -> None:
     """Also where keys differ by a number only."""
     made = KeyFilter.for_rows(20_000)
     made.add(form.format(n) for n in range(20_000))

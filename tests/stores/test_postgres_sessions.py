@@ -130,7 +130,7 @@ async def test_a_silent_lock_session_ends_the_term(place: PostgresPlace, cluster
 
 
 @pytest.mark.regression("R1")
-async def test_all_who_ask_over_a_dead_lock_session_hear_that_the_term_is_over(
+async def test_every_call_on_a_dead_lock_session_is_fenced(
     place: PostgresPlace, cluster: Cluster
 ) -> None:
     """Several ask at once: whoever waited while another found the session dead is fenced too."""

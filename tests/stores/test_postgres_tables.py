@@ -50,7 +50,7 @@ async def test_many_openers_of_one_schema_apply_each_step_once(place: PostgresPl
     assert [version for (version,) in rows] == [step.version for step in steps("postgres")]
 
 
-async def test_a_newer_schema_is_refused_at_the_door_and_before_leading(
+async def test_a_newer_schema_is_refused_on_opening_and_before_leading(
     place: PostgresPlace,
 ) -> None:
     """By who connects now, and by who did before it became newer; a leader works on."""
@@ -148,7 +148,7 @@ async def test_a_segment_that_is_read_from_is_dropped_another_time(place: Postgr
     assert len(await segments(place)) == len(before) - 1
 
 
-async def test_nothing_of_the_living_is_left_in_the_bitmaps_when_all_has_ended(
+async def test_bitmaps_are_empty_when_all_tasks_have_ended(
     place: PostgresPlace,
 ) -> None:
     """A block without a living task has no row."""

@@ -1,4 +1,4 @@
-"""A restored store gives out no id again, and knows that its past was another one."""
+"""A restored store reuses no id, and refuses cursors from before the restore."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The SQLite file itself: who may read it, where it may lie, and who leads when a holder dies."""
+"""The SQLite file: permissions, file systems, and takeover when a leader dies."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ async def test_a_directory_that_is_not_there_is_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("fault", "kind"), [(errno.EMFILE, Unavailable), (errno.EACCES, Unusable)])
-async def test_what_the_system_refuses_is_a_word_of_the_store(
+async def test_system_errors_become_store_errors(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: int, kind: type[Exception]
 ) -> None:
     """Whoever asks for leadership understands nothing else, and would end the process."""

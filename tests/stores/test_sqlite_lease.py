@@ -1,4 +1,4 @@
-"""When a lease may be taken: only by who can be sure, or has watched for long enough."""
+"""A lease is taken over only if its holder is known to be gone, or has been silent long enough."""
 
 from __future__ import annotations
 
@@ -134,7 +134,7 @@ def wait_until_defunct(pid: int) -> None:
 
 
 @linux_only
-def test_a_process_that_has_ended_unheard_is_gone() -> None:
+def test_a_zombie_process_is_gone() -> None:
     """Its parent may never ask; it can write no more."""
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as killed:
         holder = as_process(killed.pid)

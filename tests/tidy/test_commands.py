@@ -1,4 +1,4 @@
-"""Decides that the full check is full: no test file, recipe or script is left out of it."""
+"""The full check covers every test file, recipe and script."""
 
 import os
 import re

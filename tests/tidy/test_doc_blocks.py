@@ -33,7 +33,7 @@ def name_of(page: Path) -> str:
     return page.relative_to(ROOT).as_posix()
 
 
-def test_every_block_has_a_fate() -> None:
+def test_every_block_is_marked() -> None:
     """A block that is neither run nor marked as something to look at would rot unseen."""
     assert ALL
     assert [str(block) for block in ALL if not block.fate] == []

@@ -55,7 +55,7 @@ def files_below(place: Path) -> Iterator[Path]:
 
 @pytest.mark.parametrize("place", gen.GENERATED, ids=str)
 def test_generated_files_say_so(place: Path) -> None:
-    """Who opens a generated file reads first that editing it is in vain."""
+    """A generated file begins with a warning not to edit it."""
     files = list(files_below(place))
     assert files
     for file in files:

@@ -1,4 +1,4 @@
-"""What `cronoq-server shards` prints: who owns what, and who leads it."""
+"""The output of `cronoq-server shards`: each shard's pools, resources and leader."""
 
 from __future__ import annotations
 

@@ -193,7 +193,7 @@ def _fill_with_enum_values(message: task_pb2.TaskSpec, spec: TaskSpec) -> None:
 def _fill_fields(message: task_pb2.TaskSpec, spec: TaskSpec) -> None:
     _fill_often(message, spec)
     _fill_times(message, spec)
-    _fill_seldom(message, spec)
+    _fill_rare_options(message, spec)
     _fill_sequence(message, spec)
 
 
@@ -256,7 +256,7 @@ def _fill_times(message: task_pb2.TaskSpec, spec: TaskSpec) -> None:
         message.expires_in_s = seconds(spec.expires_in)
 
 
-def _fill_seldom(message: task_pb2.TaskSpec, spec: TaskSpec) -> None:
+def _fill_rare_options(message: task_pb2.TaskSpec, spec: TaskSpec) -> None:
     if spec.tolerance is not None:
         message.tolerance_s = seconds(spec.tolerance)
     if spec.on_miss is not None:

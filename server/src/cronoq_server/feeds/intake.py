@@ -1,4 +1,4 @@
-"""Takes the `Feeds` messages of one worker stream, and knows what its receipts say of them."""
+"""Reads the `Feeds` messages of one worker stream, and tracks their receipts."""
 
 from __future__ import annotations
 

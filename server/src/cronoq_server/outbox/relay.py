@@ -239,7 +239,7 @@ class Relay:
             if (why := rejected.get(row.id)) is None:
                 continue
             if row.id in names and first_rejected.setdefault(names[row.id], row.id) != row.id:
-                continue  # it has not been judged on its own
+                continue  # it has not been validated on its own
             if why.refusal.reason in _FULL:
                 full.append(row)
             else:

@@ -1,1 +1,1 @@
-"""Authentication, authorization, tenancy, rate and concurrency limits, and the audit log."""
+"""Authentication, authorization, rate and concurrency limits, and the audit log."""

@@ -1,1 +1,1 @@
-"""Outboxes in the API: admission of their rows, their keys in calls, and the operators' calls."""
+"""Outboxes in the API: admission of their rows, and their keys in calls."""

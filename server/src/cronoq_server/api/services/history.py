@@ -100,7 +100,7 @@ class History:
         return self._samples[-1] if self._samples else None
 
     async def run(self, driver: Driver) -> NoReturn:
-        """Samples a leadership until it is cancelled; a leader that ends is asked in vain."""
+        """Samples a leadership until it is cancelled; a sample fails if the leader is ending."""
         self._commits = driver.meters.commit_time.spread()
         self.leading_since = driver.clock.now().wall
         while True:

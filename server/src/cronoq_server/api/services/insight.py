@@ -1,4 +1,4 @@
-"""The calls that answer "what is wrong?": failure groups, load, history and servers."""
+"""The diagnostic calls: failure groups, load, history and servers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Finds the shards that a call concerns and asks them: what every routing rule is made of.
+"""Finds the shards that a call concerns and calls them; the routing rules are built on this.
 
 A request that names nothing valid, or a pool that its caller may not use, goes to the server's own
 shard. That refuses it as a server without shards would, so the caller learns nothing of others.

@@ -59,7 +59,7 @@ class Graph:
         self._awaited.setdefault(key, {}).setdefault(child.id, []).append((child, condition))
         self._awaiting[child.id] = self._awaiting.get(child.id, 0) + 1
 
-    def key_came(self, child: Task) -> None:
+    def count_down_awaiting(self, child: Task) -> None:
         """Counts down an edge that `take_awaiting` returned."""
         self._awaiting[child.id] -= 1
         if not self._awaiting[child.id]:

@@ -6,7 +6,7 @@ from cronoq_server.engine.core.lifecycle import Cause
 from cronoq_server.engine.core.records import Task, TimerKind
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.dependencies.planning import PlannedTask
-from cronoq_server.engine.dependencies.resolution import edge_holds, impossible, pin_parents
+from cronoq_server.engine.dependencies.resolution import edge_holds, pin_parents, skip_message
 from cronoq_server.engine.model import FIRST_TERMINAL, Status
 from cronoq_server.engine.tasks.ending import finish
 
@@ -35,7 +35,7 @@ def key_arrived(unit: UnitOfWork, parent: Task) -> None:
     for child, condition in state.graph.take_awaiting(parent.spec.key):
         if child.status != Status.BLOCKED:
             continue  # it ended with one of the others
-        state.graph.key_came(child)
+        state.graph.count_down_awaiting(child)
         if child.id not in state.graph.awaiting:
             state.timers.mono.disarmed()
         if parent.status < FIRST_TERMINAL:
@@ -46,5 +46,5 @@ def key_arrived(unit: UnitOfWork, parent: Task) -> None:
             if not child.unmet:
                 unit.unblocked.append(child)
         else:
-            why = impossible(parent.id, condition, parent.status)
+            why = skip_message(parent.id, condition, parent.status)
             finish(unit, child, Cause.PARENT_IMPOSSIBLE, why)

@@ -6,7 +6,7 @@ import msgspec
 
 from cronoq_server.engine.core.records import Finished
 from cronoq_server.engine.core.state import State
-from cronoq_server.engine.dependencies.resolution import edge_holds, impossible
+from cronoq_server.engine.dependencies.resolution import edge_holds, skip_message
 from cronoq_server.engine.events import Found, Submit
 from cronoq_server.engine.ids import shard_of
 from cronoq_server.engine.model import ErrorReason, Refusal, TaskRef, TaskSpec, no_task_with
@@ -76,7 +76,7 @@ def plan_edges(
             task_id = found[target].task_id
         planned.parents.append(task_id)
         if status and not edge_holds(condition, status):
-            planned.unsatisfiable_reason = planned.unsatisfiable_reason or impossible(
+            planned.unsatisfiable_reason = planned.unsatisfiable_reason or skip_message(
                 task_id, condition, status
             )
     return planned
@@ -153,7 +153,7 @@ def plan_batch_edges(
                 status = _ended_status(state, edge.key, existing, found)
                 planned.edges[at] = OpenEdge(-len(specs) - 1, edge.condition)
                 if status and not edge_holds(edge.condition, status):
-                    planned.unsatisfiable_reason = planned.unsatisfiable_reason or impossible(
+                    planned.unsatisfiable_reason = planned.unsatisfiable_reason or skip_message(
                         existing, edge.condition, status
                     )
             planned.parents.append(existing)

@@ -20,7 +20,7 @@ def edge_holds(condition: int, parent_status: int) -> bool:
     return parent_status == Status.SUCCEEDED
 
 
-def impossible(parent: int, condition: int, status: int) -> str:
+def skip_message(parent: int, condition: int, status: int) -> str:
     """The message that explains why a child is skipped."""
     return (
         f"dependency on task {parent} ({EdgeCondition(condition).name.lower()}) can no longer "
@@ -48,7 +48,7 @@ def parent_ended(unit: UnitOfWork, parent: Task) -> list[tuple[Task, str]]:
             if not child.unmet:
                 unit.unblocked.append(child)
         else:
-            skipped.append((child, impossible(parent.id, condition, status)))
+            skipped.append((child, skip_message(parent.id, condition, status)))
     return skipped
 
 

@@ -9,9 +9,9 @@ from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.dependencies.resolution import (
     ahead_of,
     edge_holds,
-    impossible,
     pin_parents,
     queue_behind,
+    skip_message,
 )
 from cronoq_server.engine.events import Found
 from cronoq_server.engine.model import ErrorReason, Refusal, Status
@@ -62,7 +62,7 @@ def restore_edges(
             state.graph.add_edge(parent, task, condition)
             task.unmet += 1
         elif change is None and ended is not None and not edge_holds(condition, ended.status):
-            unsatisfiable_reason = unsatisfiable_reason or impossible(
+            unsatisfiable_reason = unsatisfiable_reason or skip_message(
                 parent, condition, ended.status
             )
     pin_parents(state, task, tuple(parents))

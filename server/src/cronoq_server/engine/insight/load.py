@@ -1,4 +1,4 @@
-"""Answers who causes the load: the busiest tenants and resource values."""
+"""Reports the busiest tenants and resource values."""
 
 from __future__ import annotations
 

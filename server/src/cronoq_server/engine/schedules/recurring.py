@@ -28,7 +28,7 @@ from cronoq_server.engine.core.records import Task, TimerKind
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.dependencies.linking import key_arrived
-from cronoq_server.engine.dependencies.resolution import edge_holds, impossible, pin_parents
+from cronoq_server.engine.dependencies.resolution import edge_holds, pin_parents, skip_message
 from cronoq_server.engine.effects import Backfilled, Done, ScheduleView, Triggered
 from cronoq_server.engine.events import (
     BackfillSchedule,
@@ -489,7 +489,7 @@ def _place(unit: UnitOfWork, task: Task, parent: int, behind: EdgeCondition | No
     if edge_holds(behind, status):
         settle(unit, task)
     else:
-        _skip(unit, task, impossible(parent, behind, status))
+        _skip(unit, task, skip_message(parent, behind, status))
 
 
 def _skip(unit: UnitOfWork, task: Task, why: str) -> None:
