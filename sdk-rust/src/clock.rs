@@ -10,7 +10,7 @@ pub(crate) type Moment = Duration;
 /// For waits, which have no deadline of their own.
 pub(crate) const FOREVER: Duration = Duration::from_secs(365 * 86_400);
 
-/// When a time that begins now is over.
+/// The instant at which a duration that starts now ends.
 pub(crate) fn end_of(time: Duration) -> Instant {
     Instant::now() + time.min(FOREVER)
 }

@@ -98,7 +98,7 @@ macro_rules! reasons {
                 match self { $(Self::$name => ErrorKind::$kind,)* }
             }
 
-            /// What is said when the server says nothing.
+            /// The default message, if the server gives none.
             pub(crate) const fn text(self) -> &'static str {
                 match self { $(Self::$name => $text,)* }
             }
@@ -383,7 +383,7 @@ impl Error {
         self.0.kind == ErrorKind::Unavailable
     }
 
-    /// True when time was up.
+    /// True if the call timed out.
     #[must_use]
     pub fn is_deadline(&self) -> bool {
         self.0.kind == ErrorKind::Deadline

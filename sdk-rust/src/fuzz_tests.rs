@@ -1,4 +1,4 @@
-//! Properties of everything that the SDK parses, each held against a rule of its own, and the
+//! Properties of everything that the SDK parses, each checked against its own oracle, and the
 //! vectors that all SDKs share. Some hundreds of cases, or as many as fit in `CRONOQ_FUZZ_S`
 //! seconds, made from `CRONOQ_FUZZ_SEED`.
 
@@ -26,7 +26,7 @@ use crate::transport::endpoint::{parse_configured, parse_redirect};
 
 const CASES: u32 = 300;
 
-/// Holds a property, or panics with the smallest case that breaks it.
+/// Checks a property, or panics with the smallest case that breaks it.
 fn hold<S: Strategy>(
     name: &str,
     strategy: &S,
@@ -37,7 +37,7 @@ fn hold<S: Strategy>(
     let begin = number("CRONOQ_FUZZ_SEED").unwrap_or(1);
     let mut cases = 0u64;
     for round in 0u64.. {
-        // A runner counts the cases that it has had: one that goes on would try no more.
+        // A runner counts its cases, so a reused one would not run any.
         let mut seed = [0; 32];
         seed[..8].copy_from_slice(&begin.to_le_bytes());
         seed[8..16].copy_from_slice(&round.to_le_bytes());
@@ -87,7 +87,7 @@ fn damaged(kept: Vec<Vec<u8>>) -> impl Strategy<Value = Vec<u8>> {
 
 // --- endpoints -------------------------------------------------------------------------------------
 
-/// What a text means by the rule (RR-13), and whether it is loopback (RR-15).
+/// What a string means by the rule (RR-13), and whether it is loopback (RR-15).
 fn ruled(text: &str, ports: [u32; 2]) -> Option<(String, bool)> {
     let lower = text.to_ascii_lowercase();
     let (scheme, rest) = lower.split_once("://")?;
@@ -202,7 +202,7 @@ const PARTS: [&str; 36] = [
     "[::1]",
 ];
 
-/// Any text is an endpoint by the rule, or refused by it.
+/// Any string is parsed or refused as the rule specifies.
 // Covers R15.
 #[test]
 fn endpoints() {

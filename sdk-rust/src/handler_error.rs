@@ -145,7 +145,7 @@ pub(crate) fn report_wrapped(ending: impl FnOnce() -> Ending) -> bool {
 /// Joins the messages of an error and its sources.
 fn describe(error: &(dyn StdError + 'static)) -> String {
     let mut message = error.to_string();
-    // Our own errors say all that is for people in their message.
+    // The message of our own errors is already complete.
     let mut cause = if error.is::<Error>() { None } else { error.source() };
     while let Some(inner) = cause {
         let text = inner.to_string();
@@ -200,7 +200,7 @@ impl fmt::Display for HandlerError {
     }
 }
 
-/// What a panic said.
+/// The message of a panic.
 pub(crate) fn text_of(thrown: &(dyn Any + Send)) -> &str {
     let borrowed = thrown.downcast_ref::<&'static str>().copied();
     borrowed.or_else(|| thrown.downcast_ref::<String>().map(String::as_str)).unwrap_or("no text")

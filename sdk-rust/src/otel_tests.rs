@@ -33,7 +33,7 @@ async fn traced(fails: bool) -> Vec<SpanData> {
     exporter.get_finished_spans().unwrap()
 }
 
-/// Submits as one does, through a hook, and tells its span.
+/// Submits through the hook, and returns the span.
 fn submitted(operation: &'static str, ids: &[u64], error: Option<&crate::Error>) -> SpanData {
     let exporter = exporter();
     let own = [("traceparent".to_owned(), TRACE_PARENT.to_owned())].into();
@@ -72,7 +72,7 @@ fn submissions_are_spans() {
     assert!(matches!(failed.status, Status::Error { .. }));
 }
 
-/// An attempt is a trace of its own, linked to its submitter's; how it failed is told. A submission is
+/// An attempt is a trace of its own, linked to its submitter's; it records a failure. A submission is
 /// a span, whose context goes along. The globals are shared, so this is one test.
 #[tokio::test]
 async fn submissions_are_spans_and_attempts_are_linked_to_them() {

@@ -10,7 +10,7 @@ thread_local! {
     static STATE: Cell<u64> = Cell::new(RandomState::new().hash_one(std::process::id()));
 }
 
-/// A fraction in [0, 1), even over it.
+/// A fraction that is uniformly distributed in [0, 1).
 pub(crate) fn fraction() -> f64 {
     // SplitMix64: each state gives one well mixed number.
     let state = STATE.get().wrapping_add(0x9e37_79b9_7f4a_7c15);

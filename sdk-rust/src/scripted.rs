@@ -1,6 +1,6 @@
-//! Plays a cronoq server from a script: each test decides every answer, and when it is given.
+//! A scripted cronoq server: each test decides every answer, and when it is given.
 //!
-//! Knows no rules of its own: what a test does not script is answered with UNIMPLEMENTED, as an old
+//! It has no logic of its own: what a test does not script is answered with UNIMPLEMENTED, as an old
 //! server would.
 
 use std::any::Any;
@@ -26,10 +26,10 @@ use crate::proto;
 use crate::proto::server_message::Message as FromServer;
 use crate::proto::worker_message::Message as FromWorker;
 
-/// No answer takes this long; it only keeps a wrong program from waiting for ever.
+/// No answer takes this long; it only keeps a failing test from hanging.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Waits for a fact, and fails the test when it does not come.
+/// Waits for a condition, and fails the test on a timeout.
 pub(crate) async fn soon<T>(fact: impl Future<Output = T>) -> T {
     tokio::time::timeout(PATIENCE, fact).await.expect("the fact does not come")
 }
@@ -56,7 +56,7 @@ fn prost_types_any(type_url: String, value: Vec<u8>) -> prost_types::Any {
     prost_types::Any { type_url, value }
 }
 
-/// A redirect as a server tells it.
+/// A redirect as a server sends it.
 pub(crate) fn redirect(endpoint: &str) -> Status {
     let mut status = Status::failed_precondition("wrong shard");
     status.metadata_mut().insert("cronoq-shard-endpoint", endpoint.parse().unwrap());
@@ -138,7 +138,7 @@ impl WorkStream {
         found
     }
 
-    /// Ends the stream with a status, or in order.
+    /// Ends the stream with a status, or cleanly.
     pub(crate) fn end(&mut self, status: Option<Status>) {
         let outbound = self.outbound.take().expect("the stream has ended");
         if let Some(status) = status {
@@ -284,13 +284,13 @@ impl ScriptedServer {
         self.address.to_string()
     }
 
-    /// Answers the next call of a method so.
+    /// Sets the answer to the next call of a method.
     pub(crate) fn reply<A: Send + 'static>(&self, method: &'static str, answer: Result<A, Status>) {
         let mut script = self.service.script();
         script.replies.entry(method).or_default().push_back(Box::new(answer));
     }
 
-    /// The requests of a method so far, each told once.
+    /// The requests of a method so far; each is returned once.
     pub(crate) fn requests<Q: 'static>(&self, method: &'static str) -> Vec<Q> {
         let requests = self.service.script().requests.remove(method).unwrap_or_default();
         let typed =
@@ -298,7 +298,7 @@ impl ScriptedServer {
         requests.into_iter().map(typed).collect()
     }
 
-    /// Refuses the next stream so, before any other is handed out.
+    /// Refuses the next stream with this status, before any other is handed out.
     pub(crate) fn refuse_stream(&self, status: Status) {
         self.service.script().refusals.push_back(status);
     }
@@ -311,13 +311,13 @@ impl ScriptedServer {
 
 pub(crate) type Many<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// A stream of answers that ends with a status, or in order.
+/// A stream of answers that ends with a status, or cleanly.
 pub(crate) fn many<T: Send + 'static>(items: Vec<T>, end: Option<Status>) -> Many<T> {
     let items = items.into_iter().map(Ok).chain(end.map(Err));
     Box::pin(futures_util::stream::iter(items.collect::<Vec<_>>()))
 }
 
-/// A stream of answers that goes on for ever.
+/// A stream of answers that never ends.
 pub(crate) fn endless<T: Send + 'static>(items: Vec<T>) -> Many<T> {
     Box::pin(many(items, None).chain(futures_util::stream::pending()))
 }

@@ -57,9 +57,9 @@ pub struct TaskInfo {
     pub tags: BTreeMap<String, String>,
     /// Labels that its worker must have.
     pub labels: BTreeMap<String, String>,
-    /// What its handler said last.
+    /// Its handler's latest progress.
     pub progress: Option<Progress>,
-    /// What it waits for, for people.
+    /// Human-readable reasons why it waits.
     pub waiting_for: Vec<String>,
     /// The schedule that made it, empty if none did.
     pub schedule: String,
@@ -265,7 +265,7 @@ pub struct StatusEvent {
     pub message: String,
     /// Where a watch can resume after this event; empty on old servers.
     pub cursor: Vec<u8>,
-    /// What its handler said last.
+    /// Its handler's latest progress.
     pub progress: Option<Progress>,
     /// The task that cancelled it by superseding it.
     pub superseded_by: Option<u64>,

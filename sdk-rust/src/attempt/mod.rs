@@ -365,7 +365,7 @@ fn borrowed(pairs: &std::collections::HashMap<String, String>) -> BTreeMap<&str,
     pairs.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect()
 }
 
-/// What a function comes to: an encoded value, a value that cannot be encoded, or an error.
+/// A function's result: an encoded value, a value that cannot be encoded, or an error.
 pub(crate) type Returned = Result<Result<Encoded>, HandlerError>;
 
 /// The step whose function is running.

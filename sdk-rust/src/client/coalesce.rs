@@ -12,7 +12,7 @@
 //! that parks.
 //!
 //! Requests with sequenced tasks have a queue of their own. One of them is in flight per pool, until
-//! each of its sequenced tasks is admitted, refused for good or given up, so none is overtaken.
+//! each of its sequenced tasks is admitted, refused permanently or abandoned, so none is overtaken.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -40,7 +40,7 @@ const PARKED_MAX: usize = 64;
 /// Tasks in the first request after a refusal in a sequence; it doubles while all are admitted.
 /// Resending all of them each time would take quadratic time at a full pool.
 const RESEND_WINDOW: usize = 32;
-/// Pools beyond which those are forgotten for which nothing is in flight.
+/// Above this many pools, those with nothing in flight are dropped.
 const BATCHERS_KEPT: usize = 64;
 /// Bytes around one task in its request.
 const TASK_ROOM: usize = 8;
@@ -336,7 +336,7 @@ impl PoolBatcher {
         if has_work && !self.is_scheduled.swap(true, Ordering::AcqRel) {
             let scheduled = Scheduled(Arc::clone(self));
             self.caller.spawn(async move {
-                // Whoever is about to submit gets a chance to come along.
+                // Yield, so that concurrent submits can join the request.
                 tokio::task::yield_now().await;
                 let batcher = Arc::clone(&scheduled.0);
                 drop(scheduled);
@@ -346,7 +346,7 @@ impl PoolBatcher {
     }
 
     fn pump(self: &Arc<Self>) {
-        // Flights begin without the lock: one whose runtime is ending is over at once.
+        // Spawn without the lock: a runtime that is shutting down drops the task at once.
         let flights = self.next_flights();
         for (flight, batch) in flights {
             self.caller.spawn(async move { flight.send(batch).await });
@@ -555,12 +555,12 @@ fn fail(entries: Vec<(Member, proto::TaskSpec)>, error: &Error) -> Vec<(Member, 
     again
 }
 
-/// The next look at the queue. One that never comes, since its runtime has ended, bars no other.
+/// A scheduled flush of the queue. If its runtime ends first, another can be scheduled.
 struct Scheduled(Arc<PoolBatcher>);
 
 impl Drop for Scheduled {
     fn drop(&mut self) {
-        // Without the lock, which who schedules holds: a runtime that is ending drops this at once.
+        // Must not lock: a runtime that is shutting down drops this while the spawner has the lock.
         self.0.is_scheduled.store(false, Ordering::Release);
     }
 }

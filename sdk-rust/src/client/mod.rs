@@ -123,7 +123,7 @@ impl TaskHandle {
     }
 }
 
-/// A submission that the program's hook was told of.
+/// A submission that was reported to the program's hook.
 struct HookedSubmission {
     submission: Submission,
     ended: OnSubmitted,
@@ -214,7 +214,7 @@ impl Client {
         Ok(self.handle(task.spec.key, admitted))
     }
 
-    /// Tells the program's hook, if there is one, that a submission begins.
+    /// Calls the program's hook, if there is one, at the start of a submission.
     fn hooked(
         &self,
         operation: &'static str,

@@ -15,7 +15,7 @@ const PARK_MIN: Duration = Duration::from_millis(100);
 /// A task's id, and whether its key was known.
 pub(crate) type Admitted = (u64, bool);
 
-/// How far a task has come, which decides what its caller is told at the deadline.
+/// A task's progress, which determines its caller's error at the deadline.
 #[derive(Default)]
 pub(crate) enum Stage {
     #[default]
@@ -24,7 +24,7 @@ pub(crate) enum Stage {
     MayExist,
     /// The pool was full, and the task has not been sent again.
     Refused(Error),
-    /// The caller has been told, so the task must not be sent any more.
+    /// The caller has its error, so the task must no longer be sent.
     Expired,
 }
 

@@ -33,7 +33,7 @@ const SINGLE_MAX: usize = 256;
 
 type Reply = oneshot::Sender<Result<TaskResult>>;
 
-/// One open stream and what it still owes.
+/// One open stream and its unanswered waits.
 struct Stream {
     targets: HashSet<u64>,
     replaced: CancellationToken,
@@ -63,7 +63,7 @@ impl State {
         fresh
     }
 
-    /// Tells everyone who waits for a task.
+    /// Notifies all waiters of a task.
     fn settle(&mut self, target: u64, outcome: &Result<TaskResult>) {
         for (_, reply) in self.waiting.remove(&target).unwrap_or_default() {
             // The caller may have given up.
@@ -80,12 +80,12 @@ pub(crate) struct SharedWaits {
     is_scheduled: AtomicBool,
 }
 
-/// The next look at what is fresh. One that never comes, since its runtime has ended, bars no other.
+/// A scheduled flush of the new waits. If its runtime ends first, another can be scheduled.
 struct Scheduled(Arc<SharedWaits>);
 
 impl Drop for Scheduled {
     fn drop(&mut self) {
-        // Without the lock, which who schedules holds: a runtime that is ending drops this at once.
+        // Must not lock: a runtime that is shutting down drops this while the spawner has the lock.
         self.0.is_scheduled.store(false, Ordering::Release);
     }
 }
@@ -168,7 +168,7 @@ impl SharedWaits {
     }
 
     async fn open_fresh(self: Arc<Self>, scheduled: Scheduled) {
-        // Whoever is about to wait gets a chance to come along.
+        // Yield, so that concurrent waits can join the stream.
         tokio::task::yield_now().await;
         let gathering = {
             let state = self.state();
@@ -213,7 +213,7 @@ impl SharedWaits {
         }
     }
 
-    /// Keeps a stream open until it owes nothing.
+    /// Keeps a stream open until all its waits are answered.
     async fn follow(self: &Arc<Self>, number: u64) {
         let mut delays = Delays::new(&self.caller.options);
         loop {

@@ -39,7 +39,7 @@ pub struct WatchOptions {
 /// Changes of tasks, forever, over as many streams as it takes.
 ///
 /// Terminal events are delivered at least once; other transitions may be missed across a
-/// reconnection. It ends after an error that no new stream can mend.
+/// reconnection. It ends after an error that no new stream can fix.
 pub struct Watch(BoxStream<'static, Result<StatusEvent>>);
 
 impl Watch {
@@ -145,7 +145,7 @@ impl Watching {
         }
     }
 
-    /// Reads one message. A stream that ends does so for its server's reasons, as a break would.
+    /// Reads one message. The end of a stream is treated like a broken connection.
     async fn fill(&mut self) -> Result<()> {
         let stream = match &mut self.stream {
             Some(stream) => stream,

@@ -1,4 +1,4 @@
-//! Values and bytes, there and back.
+//! Round trips of values and bytes.
 
 use serde::{Deserialize, Serialize};
 

@@ -112,7 +112,7 @@ impl Drop for TestServer {
 }
 
 fn end(child: &mut Child) {
-    // It may have ended by itself, which is as good.
+    // It may have exited already.
     let _ = child.kill();
     let _ = child.wait();
 }
@@ -131,7 +131,7 @@ async fn endpoint_in(
             if let Some((_, address)) = line.split_once("serving gRPC on ")
                 && let Some(found) = found.take()
             {
-                // Whoever asked may have given up.
+                // The receiver may have been dropped.
                 let _ = found.send(address.trim().to_owned());
             }
         }

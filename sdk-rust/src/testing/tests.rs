@@ -1,4 +1,4 @@
-//! The helpers for tests, tried by tests.
+//! Tests of the test helpers.
 
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::*;
 use crate::{ErrorKind, Payload, TaskStatus};
 
-/// Every end of a handler is told as what it is.
+/// Every outcome of a handler is reported correctly.
 #[tokio::test]
 async fn outcomes_are_reported() {
     let handler = |attempt: Attempt, how: String| async move {
@@ -34,7 +34,7 @@ async fn outcomes_are_reported() {
     assert!(wrong.is_permanent);
 }
 
-/// A handler under test sees what it is told, and its progress is heard.
+/// A handler under test sees the fake attempt, and its progress is recorded.
 #[tokio::test]
 async fn attempts_are_what_the_test_says() {
     let handler = |attempt: Attempt, (): ()| -> Result<u64, HandlerError> {

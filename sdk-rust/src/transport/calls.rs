@@ -74,7 +74,7 @@ pub(crate) type Answered<A> = BoxFuture<'static, Result<Response<A>, Status>>;
 /// will: where nothing was executed nothing is overloaded, and the leader is one connection away.
 const NOT_LEADER_FAILURES: u32 = 1;
 
-/// The delays of one row of failures: full jitter, growing to a bound.
+/// The delays of consecutive failures: full jitter, growing to a bound.
 pub(crate) struct Delays {
     bounds: Backoff,
     failures: u32,
@@ -85,7 +85,7 @@ impl Delays {
         Self { bounds: options.backoff.capped(), failures: 0 }
     }
 
-    /// The next delay, after a call that failed with this if it did.
+    /// The next delay, given the error of the last call, if any.
     pub(crate) fn next(&mut self, error: Option<&Error>) -> Duration {
         let reason = error.and_then(Error::reason);
         if reason.is_some_and(ErrorReason::means_not_executed) {
@@ -285,7 +285,7 @@ impl<A> Answers<A> {
     }
 }
 
-/// What to say when the deadline passes: what stood in the way, if anything did.
+/// The error at the deadline, with the cause of the delay, if any.
 pub(crate) fn out_of_time(name: &str, last_error: Option<&Error>) -> Error {
     match last_error {
         None => Error::new(ErrorKind::Deadline, format!("{name}: the deadline passed")),

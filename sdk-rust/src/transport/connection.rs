@@ -149,7 +149,7 @@ fn one_connection(
     }
 }
 
-/// Whether the peer has said anything.
+/// Whether the peer has sent anything.
 #[derive(Default)]
 struct FirstByte {
     has_come: AtomicBool,
@@ -169,7 +169,7 @@ impl FirstByte {
     }
 }
 
-/// A socket that tells of the first bytes, or of the end, that its peer sends.
+/// A socket that signals the first bytes from its peer, or the end of the stream.
 struct FirstByteStream {
     socket: TcpStream,
     first_byte: Option<Arc<FirstByte>>,
@@ -363,7 +363,7 @@ const LEAVE_AFTER: Duration = Duration::from_millis(100);
 
 type Dialling = Shared<BoxFuture<'static, Result<Live>>>;
 
-/// A client's way to its server: one connection, made when it is needed and again when it broke.
+/// A client's connection to its server, opened on demand and reopened when it breaks.
 pub(crate) struct Connection {
     options: ConnectOptions,
     pub(crate) credential: Option<AsciiMetadataValue>,
@@ -425,7 +425,7 @@ impl Connection {
 
     fn begin_dial(self: &Arc<Self>, number: u64) -> Dialling {
         let connection = Arc::clone(self);
-        // As a task: it ends with its runtime, where a future that another one goes on with panics.
+        // Spawned, so that it ends with its runtime; polling it from another runtime would panic.
         let task = tokio::spawn(async move {
             let dialling = dial(&connection.options, &connection.options.endpoint);
             let dialled = if_slow(dialling, SLOW_CONNECT, || connection.log_failure(NO_ANSWER_YET))
@@ -461,7 +461,7 @@ impl Connection {
         }
     }
 
-    /// Gives up a connection whose server does not lead: behind the same address somebody else may.
+    /// Gives up a connection whose server does not lead: another one at the same address may.
     pub(crate) fn leave(&self, standby: &Live) {
         if standby.made_at.elapsed() >= LEAVE_AFTER {
             self.broke(standby);

@@ -1,4 +1,4 @@
-//! Specs on the wire, there and back.
+//! Round trips of specs through their wire form.
 
 use super::*;
 use crate::payload::JsonCodec;
@@ -79,7 +79,7 @@ fn durations_from_the_wire_cannot_break_anything() {
     }
 }
 
-/// A status of tomorrow is an error that names it, not a wrong status.
+/// An unknown status is an error that names it, not a wrong status.
 #[test]
 fn unknown_statuses_are_errors() {
     assert_eq!(read_status(6).unwrap(), TaskStatus::Succeeded);

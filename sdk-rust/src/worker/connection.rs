@@ -1,6 +1,6 @@
 //! Runs a session over gRPC streams, following the reconnect policy.
 //!
-//! One place at a time: waiting, opening a stream, reading one, or over. Each stream has a
+//! It is in one state at a time: waiting, opening, reading, or closed. Each stream has a
 //! connection of its own (RR-08, RR-09).
 
 use std::sync::Arc;
@@ -26,11 +26,11 @@ use crate::worker::fetch::Fetcher;
 use crate::worker::reconnect::Event;
 use crate::worker::session::SendQueue;
 
-/// What came of the connection's present place.
+/// An event of the connection's current state.
 pub(crate) enum ConnectionEvent {
     /// The wait is over.
     Elapsed,
-    /// The server said something.
+    /// The server sent a message.
     Message(Box<proto::ServerMessage>),
     /// The stream ended, or there was no connection.
     Ended(Event),
@@ -55,7 +55,7 @@ struct Stream {
     initial: MetadataMap,
 }
 
-/// One worker's way to its servers.
+/// One worker's connection to its servers.
 pub(crate) struct WorkerConnection {
     options: ConnectOptions,
     epoch: Instant,

@@ -25,7 +25,7 @@ use crate::handler_error::{Ending, HandlerError, text_of};
 use crate::journal::entries::Entries;
 use crate::payload::{self, Encoded};
 
-/// What a handler comes to: an encoded value, a value that cannot be encoded, or another end.
+/// A handler's result: an encoded value, a value that cannot be encoded, or another end.
 type Ended = Result<Result<Encoded>, HandlerError>;
 
 /// Decodes an attempt's payload and returns what is left to do with it.
@@ -115,7 +115,7 @@ impl Next {
 ///
 /// A closure `|attempt, next| async move { next.run().await }` is one.
 pub trait Interceptor: Send + Sync + 'static {
-    /// Does what is to be done before, runs `next`, does what is to be done after.
+    /// Wraps the rest of the chain, which `next` runs.
     fn around(&self, attempt: Attempt, next: Next) -> BoxFuture<'static, Result<(), HandlerError>>;
 }
 
@@ -282,7 +282,7 @@ fn meaning_of(run: &RunningAttempt, ended: Ended) -> Outcome {
     after_stop(run, outcome)
 }
 
-/// What a failure comes to when the lease had run out: a retryable one, whatever it was (WP-24).
+/// Makes any failure retryable if the lease had expired (WP-24).
 fn after_stop(run: &RunningAttempt, outcome: Outcome) -> Outcome {
     match run.stop() {
         Some(Stop::Expired) => Outcome::retryable(Stop::Expired.text()),

@@ -74,7 +74,7 @@ impl Host for WorkerHost {
     }
 
     fn record(&self, run: &Arc<RunningAttempt>, record: proto::StepRecord) {
-        // A worker that is over has told its attempts to stop.
+        // A stopped worker has cancelled its attempts.
         let _ = self.reports.send((Arc::clone(run), Outcome::Recorded(Box::new(record))));
     }
 

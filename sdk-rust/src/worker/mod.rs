@@ -60,11 +60,11 @@ impl Running {
     }
 
     fn order(&self, command: Command) {
-        // A worker that is over takes no orders.
+        // A stopped worker takes no commands.
         let _ = self.commands.send(command);
     }
 
-    /// Waits for a fact about the worker; true unless it is over before.
+    /// Waits for a condition on the worker; false if it stops first.
     async fn until(&self, is_true: impl FnMut(&State) -> bool) -> Option<State> {
         let mut state = self.state.clone();
         state.wait_for(is_true).await.ok().map(|state| state.clone())
@@ -305,7 +305,7 @@ impl RuntimeGuard {
 
 impl Drop for RuntimeGuard {
     fn drop(&mut self) {
-        // Nobody is left to run handlers; a worker that is over takes no orders.
+        // No runtime is left for handlers; a stopped worker ignores the command.
         let _ = self.0.send(Command::Abandon);
     }
 }

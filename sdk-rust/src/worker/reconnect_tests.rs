@@ -1,4 +1,4 @@
-//! Plays `conformance/vectors/reconnect.json`, and holds the constants to `defaults.toml`.
+//! Runs `conformance/vectors/reconnect.json`, and compares the constants with `defaults.toml`.
 
 use std::path::{Path, PathBuf};
 

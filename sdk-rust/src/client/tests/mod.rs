@@ -132,7 +132,7 @@ async fn tasks_carry_the_trace_context() {
     assert_eq!(seen, ["present", "own"]);
 }
 
-/// A program is told as a submission begins, when it can give its tasks a trace context, and as it
+/// The hook is called as a submission begins, when it can give its tasks a trace context, and as it
 /// ends, however it does.
 #[tokio::test]
 async fn the_hook_sees_submissions_begin_and_end() {
@@ -204,7 +204,7 @@ async fn requests_are_split_by_count_and_size() {
     assert_eq!(huge.reason(), Some(ErrorReason::TooLarge));
 }
 
-/// Each task has an outcome of its own, whose text knows nothing of the request it shared.
+/// Each task has an outcome of its own, whose message does not mention the shared request.
 #[tokio::test]
 async fn outcomes_are_each_callers_own() {
     let server = ScriptedServer::start().await;
@@ -277,7 +277,7 @@ async fn old_servers_get_single_submits_and_waits() {
     assert_eq!(detail.kind(), ErrorKind::Unsupported);
 }
 
-/// A call ends at its deadline, and tells what stood in the way.
+/// A call ends at its deadline, and reports the cause of the delay.
 #[tokio::test]
 async fn calls_end_at_their_deadline() {
     // A connected socket's port refuses connections, and no other test can take it.
@@ -478,7 +478,7 @@ async fn dropped_submits_are_not_sent() {
     assert_eq!(tasks.iter().map(|task| task.kind.as_str()).collect::<Vec<_>>(), ["kept"]);
 }
 
-/// A connection that broke is made anew for the next call, which the break does not touch.
+/// A broken connection is reopened for the next call, which is not affected.
 #[tokio::test]
 async fn broken_connections_are_made_anew() {
     // On a runtime of its own, which takes the connections with it.
@@ -495,7 +495,7 @@ async fn broken_connections_are_made_anew() {
     assert!(soon(client.cancel(1)).await.unwrap());
 }
 
-/// A runtime that ends takes along what it was about to send, and its connections, not the client.
+/// The client survives the end of a runtime; its unsent requests and connections do not.
 #[test]
 fn a_client_outlives_the_runtimes_it_is_used_on() {
     let home = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
@@ -521,7 +521,7 @@ fn a_client_outlives_the_runtimes_it_is_used_on() {
     });
 }
 
-/// A dial that its runtime did not live to end is begun anew on the next.
+/// A dial that was interrupted by the end of its runtime is restarted on the next one.
 #[test]
 fn a_dial_ends_with_its_runtime() {
     let home = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
@@ -548,7 +548,7 @@ fn a_dial_ends_with_its_runtime() {
     assert!(home.block_on(soon(client.cancel(1))).unwrap());
 }
 
-/// Those whose time is up are told so alike, the first and those after it.
+/// All callers whose deadline has passed get the same error, not only the first.
 #[tokio::test]
 async fn submits_without_an_answer_run_out_of_time() {
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -561,7 +561,7 @@ async fn submits_without_an_answer_run_out_of_time() {
     }
 }
 
-/// The longest time there is means for ever, and no time is too long to be added to the present.
+/// The maximum duration means no limit, and no duration overflows an instant.
 #[tokio::test]
 async fn times_may_be_as_long_as_there_are() {
     let server = ScriptedServer::start().await;
@@ -576,7 +576,7 @@ async fn times_may_be_as_long_as_there_are() {
     assert_eq!(soon(client.wait_within(1, longest)).await.unwrap().id, 1);
 }
 
-/// Dependencies are named by whatever names a task.
+/// Any task reference can name a dependency.
 #[tokio::test]
 async fn handles_name_their_tasks() {
     let server = ScriptedServer::start().await;

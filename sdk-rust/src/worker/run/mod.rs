@@ -50,7 +50,7 @@ pub(crate) enum Command {
     Abandon,
 }
 
-/// What a worker tells the outside.
+/// The observable state of a worker.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct State {
     pub(crate) is_ready: bool,
@@ -177,7 +177,7 @@ impl WorkerRun {
             tokio::select! {
                 event = self.connection.next() => self.on_connection(event),
                 _ = self.ends.recv_many(&mut ended, ENDS_MAX) => {
-                    // What ends at this very moment comes along.
+                    // Include the handlers that end at the same time.
                     tokio::task::yield_now().await;
                     self.take_more_ends(&mut ended);
                     self.on_ended(std::mem::take(&mut ended));
@@ -240,7 +240,7 @@ impl WorkerRun {
         if !self.session.is_registered {
             match message.message {
                 Some(FromServer::Registered(answer)) => self.on_registered(&answer),
-                // A refusal may come with word of who leads (RR-07); nothing else has a meaning yet.
+                // A refusal may name the leader (RR-07); nothing else has a meaning yet.
                 Some(FromServer::Shutdown(_)) => {
                     self.session.receive(message, self.now());
                 }
@@ -267,7 +267,7 @@ impl WorkerRun {
         let Some(send_queue) = self.connection.send_queue() else { return };
         self.policy.decide(Event::Registered, now);
         let lost = self.session.registered(answer, send_queue, now);
-        // Whoever hears of the connection finds the worker ready.
+        // The worker is ready before the hook is called.
         self.publish();
         let endpoint = self.connection.endpoint();
         self.slow_at = None;
@@ -376,7 +376,7 @@ impl WorkerRun {
         // No heartbeat will renew their leases, so the tasks will run elsewhere.
         let lost = self.session.stop_attempts(Stop::Lost);
         self.told_to_stop(lost);
-        // No server takes what handlers come to, so a stop has nothing to wait for.
+        // No server accepts the handlers' results, so a stop has nothing to wait for.
         let now = self.now();
         self.shorten(now);
     }
@@ -515,7 +515,7 @@ impl SlotGuard {
 
     fn report(&mut self, outcome: Outcome) {
         if let Some((run, ends)) = self.0.take() {
-            // A worker that is over wants no more ends.
+            // A stopped worker ignores further outcomes.
             let _ = ends.send((run, outcome));
         }
     }

@@ -35,7 +35,7 @@ mod stalls;
 pub(crate) use heartbeat::{BEATS_PER_TTL, PROGRESS_INTERVAL};
 
 pub(crate) const PROTOCOL_VERSION: u32 = 7;
-/// Older servers know no batches, receipts or resume.
+/// Older servers have no batches, receipts or resume.
 pub(crate) const RECEIPTS_SINCE: u32 = 4;
 /// What a server that names none means.
 pub(crate) const LEASE_TTL_DEFAULT: Duration = Duration::from_secs(30);
@@ -259,7 +259,7 @@ impl Session {
         self.last_lease = 0;
     }
 
-    /// WP-33: everything the server has not read; it tells stale reports by itself.
+    /// WP-33: everything the server has not read; it detects stale reports itself.
     fn send_again(&mut self, seen: u64) {
         if self.version < RECEIPTS_SINCE {
             self.sent.clear();
@@ -285,7 +285,7 @@ impl Session {
 
     fn write(&self, message: proto::WorkerMessage) {
         if let Some(send_queue) = &self.send_queue {
-            // A stream that has just ended takes nothing; its end is heard elsewhere.
+            // A send to a stream that has just ended fails; its end is handled elsewhere.
             let _ = send_queue.send(message);
         }
     }
@@ -506,7 +506,7 @@ impl Session {
 
     fn sendable(&self, run: &RunningAttempt, outcome: Outcome) -> Outcome {
         if run.stop() == Some(Stop::Aborted) {
-            // WP-16: whatever it came to, the task is cancelled.
+            // WP-16: whatever its result, the task is cancelled.
             return Outcome::Cancelled { reason: String::new() };
         }
         match outcome {
@@ -538,7 +538,7 @@ impl Session {
 
     fn put_message(&mut self, sent: Sent) {
         if self.version < RECEIPTS_SINCE {
-            // Forgotten once written: an old server knows no resume.
+            // Forgotten once written: an old server cannot resume.
             sent.reports
                 .into_iter()
                 .filter_map(single_message)

@@ -1,4 +1,4 @@
-//! What a session says and believes, by a clock of the test's own.
+//! A session's messages and state, on a manual clock.
 
 use tokio::sync::mpsc;
 
@@ -53,7 +53,7 @@ impl Bench {
         );
     }
 
-    /// Breaks the stream and registers again with this answer; tells what was lost.
+    /// Breaks the stream and registers again with this answer; returns what was lost.
     fn resume(
         &mut self,
         answer: &proto::Registered,
@@ -214,7 +214,7 @@ fn outputs_too_large_fail_for_good() {
     assert!(matches!(&reported[1], Report::Fail(fail) if fail.permanent && fail.message == text));
 }
 
-/// An aborted lease is reported as cancelled, whatever its handler came to (WP-15, WP-16).
+/// An aborted lease is reported as cancelled, whatever its handler returned (WP-15, WP-16).
 #[test]
 fn aborted_leases_end_as_cancelled() {
     let mut bench = Bench::open();
@@ -262,7 +262,7 @@ fn a_resume_names_running_and_finished_leases() {
     assert!(reports_in(bench.take()).is_empty());
 }
 
-/// A server that began anew holds no lease of old reports, and may use old numbers (WP-34).
+/// A restarted server holds no lease of old reports, and may use old numbers (WP-34).
 #[test]
 fn a_restarted_server_gets_no_reports_of_old_leases() {
     let mut bench = Bench::open();
@@ -364,7 +364,7 @@ fn old_servers_get_single_messages() {
     assert_eq!(lost, [2]);
 }
 
-/// Word of a shutdown ends readiness, and says whether another server leads (WP-03, WP-45).
+/// A shutdown notice ends readiness, and says whether another server leads (WP-03, WP-45).
 #[test]
 fn a_shutdown_ends_readiness() {
     let mut bench = Bench::open();

@@ -42,7 +42,7 @@ fn echoing(server: &ScriptedServer) -> Worker {
     worker
 }
 
-/// A worker whose handler tells that it began and waits until it is told to stop or to go on.
+/// A worker whose handler signals its start, and waits until it is cancelled or released.
 fn blocking_until(
     options: WorkerOptions,
     go_on: Arc<Notify>,
@@ -149,7 +149,7 @@ async fn ends_are_reported_as_what_they_are() {
     stopped(&worker, stream).await;
 }
 
-/// A payload that is not what the handler takes fails for good, and the worker lives on (WP-14, R18).
+/// A payload that is not what the handler takes fails permanently; the worker survives (WP-14, R18).
 // Covers R18.
 #[tokio::test]
 async fn payloads_that_do_not_fit_fail_for_good() {
@@ -410,7 +410,7 @@ async fn a_stop_lets_handlers_finish() {
     tokio::join!(soon(worker.stop()), soon(worker.stop()), serve);
 }
 
-/// The hooks hear of a stream that begins and of its end, in order or not.
+/// The hooks are called when a stream begins and when it ends, cleanly or not.
 #[tokio::test]
 async fn hooks_hear_of_every_stream_and_its_end() {
     let mut server = ScriptedServer::start().await;
@@ -490,7 +490,7 @@ async fn handlers_that_do_not_end_are_reported_without_them() {
     soon(token.cancelled()).await;
 }
 
-/// Tells when it is dropped.
+/// Signals when it is dropped.
 #[derive(Default)]
 struct CancelledOnDrop(crate::CancellationToken);
 
@@ -500,7 +500,7 @@ impl Drop for CancelledOnDrop {
     }
 }
 
-/// Redirects are followed at once, told to the hook, and back again after three in a row (RR-09,
+/// Redirects are followed at once, passed to the hook, and back again after three in a row (RR-09,
 /// RR-10, RR-16, R15).
 // Covers R15.
 #[tokio::test]
@@ -559,7 +559,7 @@ async fn fatal_codes_end_the_worker() {
     assert!(!worker.is_ready());
 }
 
-/// Standbys, ends in order and servers that are away are reasons to come again (RR-03, RR-06, R14).
+/// The worker reconnects after a standby, a clean end and an unreachable server (RR-03, RR-06, R14).
 // Covers R14.
 #[tokio::test]
 async fn other_ends_are_reasons_to_come_again() {
@@ -599,7 +599,7 @@ async fn a_silent_listener_is_given_up() {
     assert_eq!(error.executed(), Some(false));
 }
 
-/// Progress goes out with heartbeats, and the last word of the attempt before comes with the lease
+/// Progress goes out with heartbeats, and the previous attempt's last progress comes with the lease
 /// (WP-25).
 #[tokio::test]
 async fn progress_is_reported_and_passed_on() {
@@ -715,7 +715,7 @@ async fn tls_files_are_read_for_each_connection() {
     for name in ["client.pem", "client.key"] {
         std::fs::copy(folder.join(name), own.join(name)).unwrap();
     }
-    // Not there yet: that is a reason to come again.
+    // The files are missing, so the worker retries.
     let files = TlsOptions {
         ca: Some(own.join("ca.pem")),
         cert: Some(own.join("client.pem")),
