@@ -1,4 +1,4 @@
-"""The OpenAPI document is complete and accurate, and no request that it allows causes an error 500."""
+"""The OpenAPI document is complete and accurate, and no request it allows breaks the server."""
 
 from __future__ import annotations
 

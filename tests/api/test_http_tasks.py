@@ -88,7 +88,7 @@ async def test_key_in_the_header_may_be_any_text(web: httpx.AsyncClient) -> None
 
 
 @pytest.mark.parametrize(
-    ("sent", "kept", "content_type", "told"),
+    ("sent", "kept", "content_type", "reported"),
     [
         ({"payload": {"a": [1, "ü"]}}, None, "application/json", {"payload": {"a": [1, "ü"]}}),
         ({"payload": None}, b"null", "application/json", {"payload": None}),
