@@ -79,6 +79,13 @@ def test_recovery_loads_the_live_tasks():
     assert row["peak_mb"] >= row["rss_mb"] > 0
 
 
+@pytest.mark.parametrize("store", ["sqlite", "postgres"])
+def test_memory_drains_evicted_payloads_after_a_failover(store):
+    """The benchmark itself verifies every result."""
+    (row,) = result_of(f"memory --stores {store} --tasks 400 --limit-mb 17")["rows"]
+    assert 0 < row["evicted"] < row["verified"] == 400
+
+
 def test_shards_are_measured_alone_and_together():
     """Throughput on three routes, and three reads for each cluster size."""
     result = result_of("shards --tasks 400 --rounds 1 --calls 2 --shards-max 2")

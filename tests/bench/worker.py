@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 import time
+import zlib
 
 import cronoq
 from tests.bench.workloads import KINDS, MARK_BYTES
@@ -18,6 +19,11 @@ WORKING = "working for "
 async def mark(payload: bytes) -> bytes:
     """Returns the payload's unique prefix."""
     return payload[:MARK_BYTES]
+
+
+async def checksum(payload: bytes) -> int:
+    """Returns the CRC-32 of the whole payload."""
+    return zlib.crc32(payload)
 
 
 async def stamp() -> int:
@@ -35,6 +41,7 @@ def main() -> None:
     )
     for kind in ("mark", *KINDS):
         worker.handler(kind)(mark)
+    worker.handler("checksum")(checksum)
     worker.handler("stamp")(stamp)
     worker.run_forever()
 

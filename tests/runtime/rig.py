@@ -102,9 +102,6 @@ class ScriptedEngine(Engine):
         """It holds nothing."""
         return MemoryView(0, 1, 0)
 
-    def payload_room(self) -> None:
-        """It keeps every payload."""
-
     def close(self) -> None:
         """Remembers it."""
         self.closed = True

@@ -9,7 +9,15 @@ import pytest
 from msgspec.structs import replace
 
 from cronoq_server.engine.effects import CancelAttempt, Dispatch, Lease, Receipt
-from cronoq_server.engine.events import Cancel, Failed, Get, HeartbeatsRead, Redrive, SubmitMode
+from cronoq_server.engine.events import (
+    Cancel,
+    Failed,
+    Get,
+    HeartbeatsRead,
+    Redrive,
+    SnapshotQuery,
+    SubmitMode,
+)
 from cronoq_server.engine.memory.payloads import MISSING
 from cronoq_server.engine.model import ErrorReason, Status
 from cronoq_server.runtime import Outbound, Refused, Session, ShutdownNotice
@@ -173,6 +181,21 @@ async def test_describing_and_redriving_find_the_payload() -> None:
             worker.session.set_slots(1)
             await settle()
             assert worker.payloads == [A, A]
+
+
+async def test_submits_do_not_pile_up_behind_a_slow_store() -> None:
+    """Their payloads are bounded before the engine counts them; reads are still taken."""
+    async with real(submitted_bytes_max=len(A)) as rig:
+        rig.store.hold()
+        first = rig.submit(task(payload=A))
+        await settle()
+        with pytest.raises(Refused) as refused:
+            await add(rig, B)
+        assert refused.value.refusal.reason == ErrorReason.QUEUE_FULL
+        listing = rig.ask(SnapshotQuery)
+        rig.store.let_go()
+        await done(asyncio.gather(first, listing))
+        await add(rig, B)
 
 
 async def test_a_backlog_above_the_limit_starts_with_a_warning(

@@ -23,7 +23,7 @@ from cronoq_server.engine.mutations import (
     TaskInserted,
     TasksPruned,
 )
-from cronoq_server.stores.base import FinishedQuery, Rejected, Store, Unusable
+from cronoq_server.stores.base import FinishedQuery, PayloadStore, Rejected, Store, Unusable
 from cronoq_server.stores.codec import UNREADABLE
 from cronoq_server.stores.memory import MemoryDisk, MemoryStore
 from cronoq_server.testing.builders import EPOCH_START, batch, changed, inserted, output, task
@@ -42,6 +42,7 @@ __all__ = [
     "TestAgainstAModel",
     "TestIdentity",
     "TestNul",
+    "TestOmittedPayloads",
     "TestQuarantine",
     "TestServers",
     "TestUnfitValues",
@@ -173,6 +174,26 @@ class TestServers:
         seen = await leader.report_server("a", b"")
         assert [(name, report) for name, _, report in seen] == [("a", b""), ("host/b:1", b"new")]
         assert [name for name, _, _ in await standby.report_server("host/b:1", None)] == ["a"]
+
+
+class TestOmittedPayloads:
+    """Recovery reads only the payloads that the engine would keep."""
+
+    @pytest.mark.parametrize(("room", "omitted"), [(0, [0, 1025, 50_000]), (1 << 30, [0, 0, 0])])
+    async def test_their_lengths_come_instead(
+        self, place: SqlPlace, room: int, omitted: list[int]
+    ) -> None:
+        """Also of a task that has started, and of a payload that the database compresses."""
+        payloads = [b"a" * 1024, b"\0" * 1025, b"c" * 50_000]
+        rows = [inserted(n, payload=payload) for n, payload in enumerate(payloads, 1)]
+        store, leadership = await written(place, *rows, changed(2, Status.RUNNING))
+        assert isinstance(store, PayloadStore)
+        chunks = store.recover_within(leadership, 0, lambda: room)
+        live = [found async for chunk in chunks for found in chunk.live]
+        assert [found.omitted_bytes for found in live] == omitted
+        kept = [b"" if length else whole for whole, length in zip(payloads, omitted, strict=True)]
+        assert [found.spec.payload for found in live] == kept
+        assert [found.spec.payload for found in await store.load_tasks([1, 2, 3])] == payloads
 
 
 class TestNul:

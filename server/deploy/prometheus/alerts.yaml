@@ -68,6 +68,13 @@ groups:
         annotations:
           summary: The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}
 
+      - alert: CronoqMemoryRunsOut
+        expr: cronoq_memory_used_bytes / cronoq_memory_limit_bytes > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its memory for tasks"
+
       - alert: CronoqFilesRunOut
         expr: process_open_fds{job="cronoq"} / process_max_fds{job="cronoq"} > 0.8
         for: 5m

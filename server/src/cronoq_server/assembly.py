@@ -39,7 +39,8 @@ from cronoq_server.sharding.peers import (
     open_channel,
 )
 from cronoq_server.stores import StoreSettings
-from cronoq_server.stores.base import Leadership, Store
+from cronoq_server.stores.base import Leadership, PayloadStore, Store
+from cronoq_server.stores.memory_disk import PAYLOADS_MAX
 from cronoq_server.stores.pg_session import PostgresSettings
 from cronoq_server.stores.sqlite_file import SqliteSettings
 
@@ -80,6 +81,7 @@ def store_settings(config: Config) -> StoreSettings:
         kind=store.kind,
         finished_max=config.limits.finished_max,
         cache_bytes=config.outputs.cache_bytes,
+        payloads_max=min(PAYLOADS_MAX, memory_limit(config) // 4),
         sqlite=sqlite,
         postgres=postgres_settings(config) if store.kind == "postgres" else None,
     )
@@ -227,12 +229,16 @@ def term_settings(config: Config) -> TermSettings:
     return TermSettings(poll, keepalive=None)
 
 
+def memory_limit(config: Config) -> int:
+    """`limits.max_memory_bytes`, or its default for this process."""
+    given = config.limits.max_memory_bytes
+    return given or process_memory.default_limit(process_memory.available_bytes())
+
+
 def engine_settings(config: Config, leadership: Leadership, store: Store) -> EngineSettings:
     """The engine's settings for one leadership."""
     limits = config.limits
-    memory = limits.max_memory_bytes or process_memory.default_limit(
-        process_memory.available_bytes()
-    )
+    memory = memory_limit(config)
     return EngineSettings(
         pools=tuple(pool_settings(pool) for pool in config.pools),
         resources=tuple(resource_settings(resource) for resource in config.resources),
@@ -255,7 +261,7 @@ def engine_settings(config: Config, leadership: Leadership, store: Store) -> Eng
         max_waits=limits.max_waits,
         max_unread_signals=limits.max_unread_signals,
         max_memory_bytes=memory,
-        payload_budget=memory // 4 if store.capabilities.survives_restart else None,
+        payload_budget=memory // 4 if isinstance(store, PayloadStore) else None,
     )
 
 
@@ -320,4 +326,5 @@ def driver_settings(config: Config) -> DriverSettings:
         batch_bytes_max=limits.max_message_bytes,
         queued_max=limits.max_queued_reports,
         watch_buffer=limits.watch_buffer,
+        submitted_bytes_max=memory_limit(config) // 2,
     )

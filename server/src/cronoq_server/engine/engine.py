@@ -198,10 +198,10 @@ class Engine:
         """What its tables take."""
         return views.memory_view(self._state)
 
-    def payload_room(self) -> int | None:
-        """Bytes that are left of the budget for payloads; None = it keeps them all."""
+    def payload_room(self) -> int:
+        """Bytes that are left of the budget for payloads."""
         budget = self._state.settings.payload_budget
-        return None if budget is None else max(0, budget - self._state.memory.live)
+        return 1 << 62 if budget is None else max(0, budget - self._state.memory.live)
 
     def holds_sequence(self, task_id: int) -> bool:
         """Whether a task holds its sequence, which keeps it from being pruned."""

@@ -89,6 +89,8 @@ class DriverSettings(msgspec.Struct, frozen=True):
         queued_max: Most tasks in calls that wait for a step, and most reports that do.
         unreleased_max: With this many effects and events waiting for the store no step is made.
         watch_buffer: Most events that wait for one watcher.
+        submitted_bytes_max: With this many bytes of payloads in unanswered submits, further ones
+            are refused.
     """
 
     commit_timeout: Duration = 30 * SECOND
@@ -99,6 +101,7 @@ class DriverSettings(msgspec.Struct, frozen=True):
     queued_max: int = 100_000
     unreleased_max: int = 100_000
     watch_buffer: int = 10_000
+    submitted_bytes_max: int = 1 << 50
 
 
 class _UnreleasedStep(msgspec.Struct, frozen=True):
@@ -137,7 +140,10 @@ class Driver:
         self.leadership = leadership
         self.meters = Meters()
         self.inbox = Inbox(
-            clock, Loader(store, self._relatives, self._enqueue), settings.queued_max
+            clock,
+            Loader(store, self._relatives, self._enqueue),
+            settings.queued_max,
+            settings.submitted_bytes_max,
         )
         self.sessions = Sessions(self.inbox)
         self.watchers = Watchers(

@@ -45,7 +45,7 @@ from cronoq_server.engine.events import (
 from cronoq_server.engine.model import Duration, ErrorReason, Instant, Refusal, TaskRef
 from cronoq_server.runtime.clock import Clock
 from cronoq_server.runtime.loading import Loader
-from cronoq_server.runtime.refusals import TOO_MANY, UNKNOWN_OUTCOME
+from cronoq_server.runtime.refusals import TOO_MANY, TOO_MANY_BYTES, UNKNOWN_OUTCOME
 from cronoq_server.runtime.refusals import Refused as Refused
 
 CALLS: Final = frozenset(
@@ -280,12 +280,20 @@ class Inbox:
         clock: The leadership's clock.
     """
 
-    def __init__(self, clock: Clock, loader: Loader, queued_max: int = 100_000) -> None:
+    def __init__(
+        self,
+        clock: Clock,
+        loader: Loader,
+        queued_max: int = 100_000,
+        submitted_bytes_max: int = sys.maxsize,
+    ) -> None:
         self.wakeup = asyncio.Event()
         self.loader = loader
         self.clock = clock
         self._queued_max = queued_max
         self._queue: deque[Event] = deque()
+        self._submitted_bytes_max = submitted_bytes_max
+        self._submitted_bytes = 0
         self._asked = 0
         self._event_weight = 0
         self._reports = 0
@@ -328,12 +336,25 @@ class Inbox:
             Refused: The engine, the store or the end of this leadership refused it.
         """
         call = _Call(self._admit())
-        number = self.post(call, build)
+        size = 0
+
+        def weighed(number: int) -> Event:
+            nonlocal size
+            event = build(number)
+            size = size_of(event) if type(event) is Submit else 0
+            if size and self._submitted_bytes >= self._submitted_bytes_max:
+                raise Refused(TOO_MANY_BYTES)
+            return event
+
+        number = self.post(call, weighed)
+        self._submitted_bytes += size
         try:
             answer = await call.future
         except asyncio.CancelledError:
             self.forget(number)
             raise
+        finally:
+            self._submitted_bytes -= size
         if type(answer) is Refusal:
             raise Refused(answer)
         return answer
@@ -368,8 +389,9 @@ class Inbox:
         if self._refusal is not None:
             raise Refused(self._refusal)
         self._number = number = self._number + 1
+        event = build(number)
         self._calls[number] = call
-        self.tell(build(number))
+        self.tell(event)
         return number
 
     def tell(self, event: Event) -> None:

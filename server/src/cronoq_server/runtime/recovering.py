@@ -20,7 +20,7 @@ from cronoq_server.engine.engine import Engine
 from cronoq_server.engine.events import EndsRead
 from cronoq_server.engine.model import Instant
 from cronoq_server.engine.mutations import RecoveredChunk
-from cronoq_server.stores.base import Leadership, Store, Unavailable
+from cronoq_server.stores.base import Leadership, PayloadStore, Store, Unavailable
 
 log = logging.getLogger(__name__)
 
@@ -61,7 +61,11 @@ class Recovering:
             Unavailable: The store can't be read.
             Fenced: Another leadership has begun.
         """
-        self._rest = self._store.recover(self._leadership, horizon)
+        store, term = self._store, self._leadership
+        if isinstance(store, PayloadStore):
+            self._rest = store.recover_within(term, horizon, self._engine.payload_room)
+        else:
+            self._rest = store.recover(term, horizon)
         may_wait = self._store.capabilities.remembers
         async for chunk in self._rest:
             self._engine.load(chunk)

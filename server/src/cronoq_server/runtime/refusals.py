@@ -26,6 +26,10 @@ CURSOR_UNKNOWN = Refusal(
 NOT_LEADER = Refusal(ErrorReason.NOT_LEADER, "this server does not lead; nothing was executed")
 STOPPING = Refusal(ErrorReason.STOPPING, "the server stops; nothing was executed")
 STORE_LATE = Refusal(ErrorReason.STORE_UNAVAILABLE, "the store does not answer in time")
+TOO_MANY_BYTES = Refusal(
+    ErrorReason.QUEUE_FULL,
+    "submits that await their answers take half of limits.max_memory_bytes",
+)
 TOO_MANY = Refusal(ErrorReason.TOO_MANY_REQUESTS, "the server has too many calls waiting")
 UNKNOWN_OUTCOME = Refusal(
     ErrorReason.STORE_UNAVAILABLE,

@@ -10,6 +10,7 @@ import msgspec
 from cronoq_server.engine.ids import EPOCH_MAX
 from cronoq_server.stores.base import HISTORY_BITS, Store
 from cronoq_server.stores.memory import MemoryDisk, MemoryStore
+from cronoq_server.stores.memory_disk import PAYLOADS_MAX
 from cronoq_server.stores.postgres import PostgresStore
 from cronoq_server.stores.postgres.session import PostgresSettings
 from cronoq_server.stores.sqlite import SqliteStore
@@ -26,6 +27,7 @@ class StoreSettings(msgspec.Struct, frozen=True):
             the newest in the others.
         sqlite: Where a SQLite store is and how it behaves.
         postgres: Where a PostgreSQL store is and how it behaves.
+        payloads_max: Bytes of payloads and journals of finished tasks that the memory store keeps.
     """
 
     kind: str = "memory"
@@ -33,6 +35,7 @@ class StoreSettings(msgspec.Struct, frozen=True):
     cache_bytes: int = 64 * 1024 * 1024
     sqlite: SqliteSettings | None = None
     postgres: PostgresSettings | None = None
+    payloads_max: int = PAYLOADS_MAX
 
 
 def open_store(settings: StoreSettings) -> Store:
@@ -43,7 +46,7 @@ def open_store(settings: StoreSettings) -> Store:
     """
     match settings:
         case StoreSettings(kind="memory"):
-            disk = MemoryDisk(settings.finished_max, settings.cache_bytes)
+            disk = MemoryDisk(settings.finished_max, settings.cache_bytes, settings.payloads_max)
             disk.epoch = _epoch_of_this_process()
             # A history of its own, so that a watch cursor of an earlier process is refused.
             disk.position = (1 + secrets.randbelow(2**22)) << HISTORY_BITS

@@ -20,7 +20,7 @@ Stores know the engine's values and mutations; they know nothing of how it decid
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Protocol, TypeAlias, runtime_checkable
 
 import msgspec
@@ -378,6 +378,20 @@ class JournalStore(Store, Protocol):
         Raises:
             Unreadable: A row is damaged, or missing before the last one.
             Unavailable: The store can't be reached.
+        """
+
+
+@runtime_checkable
+class PayloadStore(Protocol):
+    """A store to which the engine leaves large payloads of live tasks, until `load_tasks`."""
+
+    def recover_within(
+        self, leadership: Leadership, horizon: Instant, room: Callable[[], int]
+    ) -> AsyncIterator[RecoveredChunk]:
+        """Like `Store.recover`, but it may leave out payloads above `SMALL_PAYLOAD_BYTES`.
+
+        `room` says how many more bytes of them the engine would keep. A task whose payload is left
+        out has `omitted_bytes`.
         """
 
 

@@ -316,6 +316,10 @@ def read_change(number: int, blob: bytes) -> StatusChanged | None:
     )
 
 
+PAYLOAD_BYTES_MAX = (1 << 31) - 1
+"""No stored payload is longer."""
+
+
 def read_live(
     number: int,
     created_at: Instant,
@@ -323,6 +327,7 @@ def read_live(
     spec: bytes,
     payload: bytes | None,
     change: bytes | None,
+    omitted_bytes: int = 0,
 ) -> StoredTask | None:
     """A task that has not ended, from its columns; None when one of them cannot be read."""
     task_id = number if number >= 0 else number + _WRAP
@@ -330,11 +335,11 @@ def read_live(
     if read is None:
         return None
     if change is None:
-        return StoredTask(task_id, created_at, read)
+        return StoredTask(task_id, created_at, read, None, 0, 0, omitted_bytes)
     last = read_change(task_id, change)
     if last is None or last.status >= FIRST_TERMINAL:
         return None
-    return StoredTask(task_id, created_at, read, last)
+    return StoredTask(task_id, created_at, read, last, 0, 0, omitted_bytes)
 
 
 class EndedColumns(msgspec.Struct, frozen=True, gc=False, array_like=True):

@@ -9,9 +9,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterat
 from typing import TypeVar
 
 from cronoq_server.engine.model import SECOND, Instant
-from cronoq_server.engine.mutations import Hold, RecoveredChunk, StoredTask
+from cronoq_server.engine.mutations import SMALL_PAYLOAD_BYTES, Hold, RecoveredChunk, StoredTask
 from cronoq_server.stores.base import FinishedQuery
-from cronoq_server.stores.codec import decode_resized, read_schedule, unsigned
+from cronoq_server.stores.codec import PAYLOAD_BYTES_MAX, decode_resized, read_schedule, unsigned
 
 log = logging.getLogger(__name__)
 
@@ -48,6 +48,11 @@ def read_settings(
         resized=tuple(size for size in sizes.values() if size is not None),
         holds=tuple(Hold(unsigned(row[0]), *row[1:]) for row in holds),
     )
+
+
+def largest_payload(room: int) -> int:
+    """The length up to which recovery reads a payload, if it may take so many bytes."""
+    return max(SMALL_PAYLOAD_BYTES, min(room, PAYLOAD_BYTES_MAX))
 
 
 class Parents:

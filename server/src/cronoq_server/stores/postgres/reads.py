@@ -20,6 +20,7 @@ from cronoq_server.stores import leader_row
 from cronoq_server.stores.base import FinishedPage, FinishedQuery, Forgotten
 from cronoq_server.stores.blocks import Blocks, bounds, is_whole, rebuilt
 from cronoq_server.stores.codec import (
+    PAYLOAD_BYTES_MAX,
     EndedColumns,
     ended_sql,
     read_ended,
@@ -300,10 +301,11 @@ async def settings(db: Connection) -> RecoveredChunk:
 
 
 async def live(
-    db: Connection, segments: Segments, ids: Sequence[int]
+    db: Connection, segments: Segments, ids: Sequence[int], largest: int = PAYLOAD_BYTES_MAX
 ) -> tuple[list[StoredTask], list[int]]:
     """These live tasks in order of their ids; and ids of those that cannot be read.
 
+    Payloads above `largest` are left out, except for those in groups.
     Each segment is queried separately: routing a million rows to their tables is too slow.
     """
     found: dict[int, StoredTask] = {}
@@ -311,18 +313,23 @@ async def live(
         numbers = signed_list(some)
         singles = await db.fetch(
             f"SELECT t.* FROM {ID_RANGES} CROSS JOIN LATERAL ("
-            "SELECT id, created_at, key, spec, payload, change FROM cronoq_tasks "
+            "SELECT id, created_at, key, spec, change, "
+            "CASE WHEN octet_length(payload) <= $4 THEN payload END, "
+            "CASE WHEN octet_length(payload) > $4 THEN octet_length(payload) ELSE 0 END "
+            "FROM cronoq_tasks "
             "WHERE segment = $1 AND id BETWEEN w.low AND w.high AND first_id IS NULL "
             "AND priorities IS NULL OFFSET 0) t",
             segment,
             *id_ranges(numbers),
+            largest,
         )
         changes: dict[int, bytes | None] = dict.fromkeys(numbers)
         for number, (_, blob) in (await last_changes(db, segment, numbers)).items():
             changes[number] = blob
-        for number, at, key, spec, payload, first in singles:
+        for number, at, key, spec, first, payload, omitted in singles:
             last = changes.pop(number, None)
-            task = read_live(number, at, key, spec, payload, first if last is None else last)
+            change = first if last is None else last
+            task = read_live(number, at, key, spec, payload, change, omitted)
             if task is not None:
                 found[number] = task
         if changes:

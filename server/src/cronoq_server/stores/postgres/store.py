@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, nullcontext
@@ -95,6 +96,7 @@ from cronoq_server.stores.recovery import (
     QUARANTINED,
     Parents,
     ended_within,
+    largest_payload,
     read_ahead,
     read_overlapped,
 )
@@ -455,15 +457,19 @@ class PostgresStore:
 
     # --- recovery --------------------------------------------------------------------------------
 
-    async def recover(
-        self, leadership: Leadership, horizon: Instant
-    ) -> AsyncIterator[RecoveredChunk]:
+    def recover(self, leadership: Leadership, horizon: Instant) -> AsyncIterator[RecoveredChunk]:
         """See `Store.recover`."""
+        return self.recover_within(leadership, horizon, lambda: sys.maxsize)
+
+    async def recover_within(
+        self, leadership: Leadership, horizon: Instant, room: Callable[[], int]
+    ) -> AsyncIterator[RecoveredChunk]:
+        """See `PayloadStore.recover_within`."""
         term = _term(leadership)
         segments = term.ledger.segments
         yield await self._read(term, reads.settings)
         parents = Parents()
-        async for live, unreadable in self._live(term):
+        async for live, unreadable in self._live(term, room):
             await self._quarantine(term, unreadable)
             parents.note(live)
             yield RecoveredChunk(live=tuple(live))
@@ -480,14 +486,18 @@ class PostgresStore:
         async for finished in read_ahead(ends, _NEWEST):
             yield RecoveredChunk(finished=finished)
 
-    def _live(self, term: PostgresLeadership) -> AsyncIterator[tuple[list[StoredTask], list[int]]]:
+    def _live(
+        self, term: PostgresLeadership, room: Callable[[], int]
+    ) -> AsyncIterator[tuple[list[StoredTask], list[int]]]:
         """Yields chunks of live tasks in order, each with the ids that cannot be decoded."""
         segments = term.ledger.segments
         ids = list(term.ledger.blocks.ids())
 
         async def some(start: int) -> tuple[list[StoredTask], list[int]]:
             part = ids[start : start + reads.CHUNK]
-            return await self._read(term, partial(reads.live, segments=segments, ids=part))
+            largest = largest_payload(room() // (len(part) * reads.CHUNKS_AT_ONCE))
+            read = partial(reads.live, segments=segments, ids=part, largest=largest)
+            return await self._read(term, read)
 
         return read_overlapped(some, range(0, len(ids), reads.CHUNK), reads.CHUNKS_AT_ONCE)
 

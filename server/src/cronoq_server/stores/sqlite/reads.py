@@ -26,6 +26,7 @@ from cronoq_server.engine.mutations import (
 )
 from cronoq_server.stores.base import FinishedPage, FinishedQuery, Forgotten
 from cronoq_server.stores.codec import (
+    PAYLOAD_BYTES_MAX,
     EndedColumns,
     ended_sql,
     read_ended,
@@ -203,11 +204,17 @@ def tasks(db: sqlite3.Connection, ids: Sequence[int]) -> list[StoredTask]:
 
 # --- recovery ------------------------------------------------------------------------------------
 
-_SINGLES = (
-    "SELECT id, created_at, key, CAST(spec AS BLOB), CAST(payload AS BLOB) FROM cronoq_tasks "
-    "WHERE id {} AND first_id IS NULL AND priorities IS NULL AND typeof(created_at) = 'integer' "
-    "ORDER BY id"
-)
+
+def _singles(largest: int) -> str:
+    """Selects rows with their payload, or with its length if that is above `largest`."""
+    is_large = f"length(payload) > {largest} AND typeof(payload) = 'blob'"
+    return (
+        "SELECT id, created_at, key, CAST(spec AS BLOB), "
+        f"CASE WHEN {is_large} THEN NULL ELSE CAST(payload AS BLOB) END, "
+        f"CASE WHEN {is_large} THEN length(payload) ELSE 0 END FROM cronoq_tasks "
+        "WHERE id {} AND first_id IS NULL AND priorities IS NULL "
+        "AND typeof(created_at) = 'integer' ORDER BY id"
+    )
 
 
 def settings(db: sqlite3.Connection) -> RecoveredChunk:
@@ -220,15 +227,19 @@ def settings(db: sqlite3.Connection) -> RecoveredChunk:
     )
 
 
-def live(db: sqlite3.Connection, numbers: list[int]) -> tuple[list[StoredTask], list[int], int]:
+def live(
+    db: sqlite3.Connection, numbers: list[int], largest: int = PAYLOAD_BYTES_MAX
+) -> tuple[list[StoredTask], list[int], int]:
     """The first of these live tasks, whose signed ids ascend, up to `CHUNK_BYTES`.
+
+    Payloads above `largest` are left out, except for those in groups.
 
     Returns:
         The tasks in order; ids of those that cannot be read; how many ids that covers.
     """
     singles: list[Any] = []
     size = 0
-    with closing(by_ids(db, _SINGLES, numbers)) as cursor:
+    with closing(by_ids(db, _singles(largest), numbers)) as cursor:
         for row in cursor:
             singles.append(row)
             if row[4] and (size := size + len(row[4])) >= CHUNK_BYTES:
@@ -236,8 +247,8 @@ def live(db: sqlite3.Connection, numbers: list[int]) -> tuple[list[StoredTask], 
                 break
     changes = last_changes(db, numbers)
     found = {
-        number: read_live(number, at, key, spec, payload, changes.pop(number))
-        for number, at, key, spec, payload in singles
+        number: read_live(number, at, key, spec, payload, changes.pop(number), omitted)
+        for number, at, key, spec, payload, omitted in singles
     }
     if changes:
         found |= read_live_members(groups(db, changes), changes)

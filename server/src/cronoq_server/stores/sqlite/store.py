@@ -2,7 +2,7 @@
 
 Rules a change must keep:
 
-1. The event loop never waits for the file. One thread writes and another reads, each with its own
+1. The event loop never waits for the file. One thread writes and two read, each with its own
    connection; commits are one transaction.
 2. The first statement of every writing transaction is one UPDATE of the leader row that matches
    epoch and holder, and for a commit the position before: it takes the write lock, renews the
@@ -19,6 +19,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import sqlite3
+import sys
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -52,7 +53,7 @@ from cronoq_server.stores.blocks import Blocks
 from cronoq_server.stores.codec import encode_change, quarantined, signed, signed_list, unsigned
 from cronoq_server.stores.output_cache import CACHE_BYTES, OutputCache
 from cronoq_server.stores.pages import fill
-from cronoq_server.stores.recovery import QUARANTINED, Parents, ended_within
+from cronoq_server.stores.recovery import QUARANTINED, Parents, ended_within, largest_payload
 from cronoq_server.stores.sqlite import live, reads
 from cronoq_server.stores.sqlite.file import (
     SqliteSettings,
@@ -135,6 +136,7 @@ class SqliteStore:
         self._has_worked = False
         self._writer = DbThread("cronoq-sqlite-writer", self._guard.connect_writer)
         self._reader = DbThread("cronoq-sqlite-reader", self._guard.connect_reader)
+        self._loader = DbThread("cronoq-sqlite-loader", self._guard.connect_reader)
         self._observer = LeaseObserver(settings.lease_ttl, settings.lock_poll)
         self._cache = OutputCache(cache_bytes)
         self._has_more_to_prune = False
@@ -348,14 +350,18 @@ class SqliteStore:
 
     # --- recovery --------------------------------------------------------------------------------
 
-    async def recover(
-        self, leadership: Leadership, horizon: Instant
-    ) -> AsyncIterator[RecoveredChunk]:
+    def recover(self, leadership: Leadership, horizon: Instant) -> AsyncIterator[RecoveredChunk]:
         """See `Store.recover`."""
+        return self.recover_within(leadership, horizon, lambda: sys.maxsize)
+
+    async def recover_within(
+        self, leadership: Leadership, horizon: Instant, room: Callable[[], int]
+    ) -> AsyncIterator[RecoveredChunk]:
+        """See `PayloadStore.recover_within`."""
         term = _term(leadership)
         yield await self._read(term, reads.settings)
         parents = Parents()
-        async for tasks in self._live(term):
+        async for tasks in self._live(term, room):
             parents.note(tasks)
             yield RecoveredChunk(live=tuple(tasks))
         for query in parents.queries():
@@ -369,12 +375,15 @@ class SqliteStore:
             if not goes_on:
                 return
 
-    async def _live(self, term: SqliteLeadership) -> AsyncIterator[list[StoredTask]]:
+    async def _live(
+        self, term: SqliteLeadership, room: Callable[[], int]
+    ) -> AsyncIterator[list[StoredTask]]:
         for low in (0, 1 << 63):  # within each half, signed ids ascend too
             ids, start = list(term.blocks.ids(low, low + (1 << 63))), 0
             while start < len(ids):
                 numbers = signed_list(ids[start : start + reads.CHUNK])
-                tasks, broken, count = await self._read(term, partial(reads.live, numbers=numbers))
+                read = partial(reads.live, numbers=numbers, largest=largest_payload(room()))
+                tasks, broken, count = await self._read(term, read)
                 await self._quarantine(term, broken)
                 start += count
                 yield tasks
@@ -442,17 +451,11 @@ class SqliteStore:
         return await self._reader.run(lambda db: reads.journal(db, task_id))
 
     async def load_tasks(self, ids: Sequence[int]) -> list[StoredTask]:
-        """See `Store.load_tasks`."""
-        return await self._look_up(reads.tasks, ids)
+        """See `Store.load_tasks`; leases wait for this, so it does not queue behind searches."""
+        return await self._loader.run(_in_snapshot(reads.tasks, ids))
 
     async def _look_up(self, read: Callable[[sqlite3.Connection, Q], T], wanted: Q) -> T:
-        """Reads from one snapshot."""
-
-        def look(db: sqlite3.Connection) -> T:
-            with transaction(db, "DEFERRED"):
-                return read(db, wanted)
-
-        return await self._reader.run(look)
+        return await self._reader.run(_in_snapshot(read, wanted))
 
     async def report_server(self, name: str, report: bytes | None) -> list[ServerReport]:
         """See `ServerRegistry.report_server`."""
@@ -465,8 +468,19 @@ class SqliteStore:
 
     async def close(self) -> None:
         """See `Store.close`; a lease that was not released runs out, or dies with the process."""
+        await self._loader.close()
         await self._reader.close()
         await self._writer.close()
+
+
+def _in_snapshot(
+    read: Callable[[sqlite3.Connection, Q], T], wanted: Q
+) -> Callable[[sqlite3.Connection], T]:
+    def look(db: sqlite3.Connection) -> T:
+        with transaction(db, "DEFERRED"):
+            return read(db, wanted)
+
+    return look
 
 
 def _term(leadership: Leadership) -> SqliteLeadership:
