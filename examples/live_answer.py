@@ -13,7 +13,6 @@ import logging
 import secrets
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Annotated
 
@@ -25,8 +24,7 @@ import cronoq
 
 endpoint = sys.argv[1] if len(sys.argv) > 1 else "127.0.0.1:7070"
 port = int(sys.argv[2]) if len(sys.argv) > 2 else 8000
-client = cronoq.Client(endpoint=endpoint)
-worker = cronoq.Worker(endpoint=endpoint, slots=100)
+app = cronoq.App(endpoint, slots=100)
 log = logging.getLogger("answers")
 
 
@@ -42,7 +40,7 @@ async def model(question: str) -> AsyncIterator[str]:
 
 
 # docs: handler
-@worker.handler("answer")
+@app.task
 async def answer(question: str, task: cronoq.Attempt) -> str:
     """Emits each token, and returns the whole text as the task's output."""
     text = ""
@@ -58,10 +56,10 @@ async def answer(question: str, task: cronoq.Attempt) -> str:
 async def events(key: str, after: str) -> AsyncIterator[str]:
     """The chunks as server-sent events, then the output: it is complete whatever was missed."""
     try:
-        async for chunk in client.follow(key, str, after=after):
+        async for chunk in app.client.follow(key, str, after=after):
             piece = json.dumps({"first": chunk.first, "text": chunk.value})
             yield f"id: {chunk.position}\ndata: {piece}\n\n"
-        text = await client.result(key, str)
+        text = await app.client.result(key, str)
     except cronoq.CronoqError as error:
         log.warning("no answer: %s", error)
         text = "There is no answer. Please ask again."
@@ -69,31 +67,24 @@ async def events(key: str, after: str) -> AsyncIterator[str]:
     # docs: end
 
 
-@asynccontextmanager
-async def lifespan(_: FastAPI) -> AsyncIterator[None]:
-    """Runs the worker for as long as the web server."""
-    async with client, worker:
-        yield
+web = FastAPI(lifespan=app.worker_lifespan)
 
 
-app = FastAPI(lifespan=lifespan)
-
-
-@app.get("/")
+@web.get("/")
 async def page() -> FileResponse:
     """The page."""
     return FileResponse(Path(__file__).with_suffix(".html"))
 
 
-@app.post("/answers")
+@web.post("/answers")
 async def ask(question: Annotated[str, Body(embed=True, max_length=2000)]) -> str:
     """Submits a question under a name that, unlike a task id, nobody else can guess."""
     name = secrets.token_hex(16)
-    await client.submit("answer", question, key=f"answer-{name}")
+    await answer.options(key=f"answer-{name}").submit(question)
     return name
 
 
-@app.get("/answers/{name}")
+@web.get("/answers/{name}")
 async def follow(name: str, last_event_id: Annotated[str, Header()] = "") -> StreamingResponse:
     """Streams an answer; a browser that reconnects says where it was."""
     return StreamingResponse(
@@ -108,4 +99,4 @@ if __name__ == "__main__":
     # docs: capture
     logging.getLogger().addHandler(cronoq.LogHandler())
     # docs: end
-    uvicorn.run(app, port=port, ws="none")
+    uvicorn.run(web, port=port, ws="none")

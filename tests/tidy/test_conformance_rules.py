@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from cronoq_conformance.languages import read_languages
 from cronoq_conformance.mutants import read_mutants
-from cronoq_conformance.report import read_known, stale
+from cronoq_conformance.report import Outcome, read_known, stale, with_summary
 from cronoq_conformance.run import VERBS
 from cronoq_conformance.scenario import LEVELS, Scenario, read_scenarios
 
@@ -59,6 +59,16 @@ def test_scenarios_need_the_levels_of_their_rules(scenarios: list[Scenario]) -> 
     for scenario in scenarios:
         needed = {levels[rule] for rule in scenario.rules} - {"core"}
         assert needed <= scenario.levels, scenario.full_name
+
+
+def test_the_readme_gets_one_line_of_totals(scenarios: list[Scenario]) -> None:
+    """`--write-page` replaces that line, counts failures, and leaves the rest alone."""
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+    outcomes = [Outcome(scenarios[0], "go", "", 0), Outcome(scenarios[1], "go", "timed out", 0)]
+    written = with_summary(readme, outcomes, ["go"])
+    lines = zip(readme.splitlines(), written.splitlines(), strict=True)
+    (changed,) = [new for old, new in lines if old != new]
+    assert changed.endswith("(conformance/RESULTS.md): go 1/2.")
 
 
 def test_lists_of_known_failures_are_not_stale(scenarios: list[Scenario]) -> None:

@@ -23,7 +23,7 @@ from tools.site_hooks import TAB, TABS
 
 PAGE = ROOT / "docs/getting-started.md"
 TIMEOUT_S = 900  # the first start of a worker compiles it
-LEASE_S = 5
+LEASE_S = 10
 
 
 def blocks(heading: str, language: str) -> list[tuple[str, str]]:

@@ -75,7 +75,10 @@ class Children:
 @app.command()
 def dev(
     context: typer.Context,
-    worker: Annotated[str, typer.Argument(help="module:name of a Worker; name is `worker`.")],
+    worker: Annotated[
+        str,
+        typer.Argument(help="module:name of an App or a Worker; the default name is `worker`."),
+    ],
     store: Annotated[str, typer.Option(help="memory or sqlite:PATH.")] = "sqlite:cronoq-dev.db",
     server: Annotated[bool, typer.Option(help="Start a server as well.")] = True,
     reload: Annotated[bool, typer.Option(help="Restart the worker when code changes.")] = True,
