@@ -141,17 +141,17 @@ bench *args:
 package *args:
     @python -m tools.release package "$@"
 
-# Run the commands of docs/install.md outside the checkout, then the quickstarts (python, go, npm, crate)
+# Install each package outside the checkout, and follow the tutorial (python, go, npm, crate)
 [no-exit-message]
 install-check *args:
     @python -m tools.release install "$@"
 
-# Build all packages, install each in a clean place, run its quickstart; SBOMs go into dist (--write, PART …)
+# Build all packages, install each in a clean place, follow the tutorial; SBOMs go into dist (--write, PART …)
 [no-exit-message]
 release-check *args:
     python -m tools.release check "$@"
 
-# Write the generated pages, build the site into build/site, check it: links resolve, examples run
+# Write the generated pages, build the site and llms.txt into build/site, check it: links resolve, examples run
 [no-exit-message]
 docs:
     python -m tools.render_docs
