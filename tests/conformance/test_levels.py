@@ -47,6 +47,15 @@ def test_declared_levels_apply_to_a_program_in_the_callers_directory(tmp_path):
     done = conformance(tmp_path, "--run", f"{PYTHON} 'my participant.py'", "--match", "drain/[ow]*")
     assert done.returncode == 1
     assert done.stdout.endswith("external: 2 skipped (2 need resume)\n0 passed, 3 failed\n")
+    assert done.stderr.count(" s)\n  step 1 ") == done.stderr.count("FAILED") >= 3
+
+
+def test_list_marks_scenarios_of_certain_languages(tmp_path):
+    """An external participant never runs these, so its author need not implement them."""
+    done = conformance(tmp_path, "list", "--match", "work/heartbeats-while")
+    computing, blocked = done.stdout.splitlines()
+    assert "only" not in computing
+    assert blocked.endswith("; only python, go, rust)")
 
 
 @pytest.mark.parametrize(

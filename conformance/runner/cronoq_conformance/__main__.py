@@ -59,7 +59,11 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         type=level_list,
         help=f"only these levels, separated by commas: {', '.join(LEVELS)}",
     )
-    parser.add_argument("--match", default="*", help="only scenarios that match: group/name*")
+    parser.add_argument(
+        "--match",
+        default="*",
+        help="only scenarios whose group/name has this text or pattern",
+    )
     parser.add_argument("--json", action="store_true", help="print JSON")
     parser.add_argument("--junit", "--junitxml", metavar="FILE", help="write a JUnit report")
     parser.add_argument("--jobs", type=int, default=JOBS, help=f"how many at once ({JOBS})")
@@ -115,10 +119,12 @@ def explain(scenarios: Sequence[Scenario], rule: str | None) -> int:
 
 
 def print_outcome(outcome: Outcome) -> None:
-    """Prints one outcome as it comes."""
+    """Prints one outcome as it comes, with the failed step in case the run is interrupted."""
     word = "ok    " if outcome.is_expected else "FAILED"
     name = f"{outcome.scenario.full_name} [{outcome.language}]"
     print(f"{word} {name} ({outcome.seconds:.1f} s)", file=sys.stderr, flush=True)
+    if outcome.failure and not outcome.is_expected:
+        print(f"  {outcome.failure.splitlines()[0]}", file=sys.stderr, flush=True)
 
 
 def run(options: argparse.Namespace, scenarios: list[Scenario], languages: list[Language]) -> int:
@@ -161,7 +167,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         for scenario in selected(scenarios, options.match):
             if scenario.levels <= set(options.level):
                 marks = [level for level in LEVELS if level in scenario.levels] + [*scenario.rules]
-                print(f"{scenario.full_name}: {scenario.title} ({', '.join(marks)})")
+                only = f"; only {', '.join(scenario.languages)}" if scenario.languages else ""
+                print(f"{scenario.full_name}: {scenario.title} ({', '.join(marks)}{only})")
         return 0
     languages = [options.run] if options.run else read_languages(examples=True)
     unknown = set(options.lang or ()) - {language.name for language in languages}
