@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from cronoq.cli.dev import stamps
 from tests.ports import free_port
 
 MODULE = """
@@ -67,3 +68,11 @@ def test_server_and_worker_end_with_the_command(tmp_path: Path, number: int, twi
         said += running.stdout.readlines()
         assert running.wait() == (130 if twice else 0), said
     assert not accepts(port)
+
+
+def test_virtual_environments_are_not_watched(tmp_path: Path) -> None:
+    """Their thousands of files would be read twice a second."""
+    for name in ("shop.py", "lib/mail.py", "venv/pyvenv.cfg", "venv/lib/package.py"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).touch()
+    assert set(stamps(tmp_path)) == {tmp_path / "shop.py", tmp_path / "lib/mail.py"}

@@ -30,9 +30,12 @@ getattr(importlib.import_module(name), attribute or "worker").run_forever()
 
 
 def stamps(folder: Path) -> dict[Path, int]:
-    """When each Python file below a folder was written last."""
+    """When each Python file below a folder was written last, except in virtual environments."""
     found: dict[Path, int] = {}
     for root, folders, files in os.walk(folder):
+        if "pyvenv.cfg" in files and Path(root) != folder:
+            folders.clear()
+            continue
         folders[:] = [name for name in folders if not name.startswith((".", "__"))]
         for name in files:
             if name.endswith(".py"):
