@@ -53,7 +53,7 @@ def test_shared_statuses_are_what_this_sdk_makes_of_them() -> None:
     assert reported == sdk.error_vectors()
 
 
-SOURCES = {"go": "*_test.go", "node": "test/*.test.ts", "cargo": "src/*.rs"}
+SOURCES = {"go": "*_test.go", "node": "test/*.test.ts", "cargo": "src/**/*.rs"}
 """Where the targets of a language stand, by the program that runs them."""
 
 
