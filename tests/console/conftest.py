@@ -116,6 +116,12 @@ class Visit:
             if one["impact"] in ("serious", "critical")
         ]
 
+    async def open_task(self, task_id: int) -> None:
+        """Goes to a task's page and waits until it shows that task."""
+        await self.page.goto(f"http://{self.edge.server.http_address}/#/task/{task_id}")
+        await expect(self.page.locator(".crumbs")).to_contain_text(str(task_id))
+        await self.page.locator("h1 .badge").wait_for()
+
     async def go(self, place: str, heading: str) -> None:
         """Goes to a page and waits for its heading."""
         await self.page.goto(f"http://{self.edge.server.http_address}/#/{place}")

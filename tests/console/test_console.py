@@ -95,7 +95,8 @@ async def test_no_text_runs_and_no_page_has_barriers(
     """Every field that users control is shown as text, on every page, in both themes."""
     tab: Visit = await visit(CONFIG, color_scheme=scheme)
     tasks = await evil_tasks(tab)
-    places = [*PLACES, *((f"task/{task_id}", "Task") for task_id in tasks.values())]
+    titles = {"parent": "onerror", "child": "child", "broken": "broken"}
+    places = [*PLACES, *((f"task/{tasks[name]}", title) for name, title in titles.items())]
     for place, heading in places:
         await tab.go(place, heading)
         if place not in ("tenants", "resources", "servers"):
@@ -110,12 +111,12 @@ async def test_characters_that_reorder_text_are_shown_as_escapes(visit: Callable
     tab: Visit = await visit()
     name = "invoice\u202efdp.exe"
     task = await tab.edge.submit(kind=name, key=name, tags={"a": name}, payload=name.encode())
-    for place, heading in (("tasks", "Tasks"), (f"task/{task}", "Task")):
+    for place, heading in (("tasks", "Tasks"), (f"task/{task}", "invoice")):
         await tab.go(place, heading)
         await expect(tab.page.locator("main")).to_contain_text("a=invoice\\u202efdp.exe")
         assert "\u202e" not in await tab.page.locator("main").inner_text() + await tab.page.title()
     await tab.page.get_by_role("link", name="invoice\\u202efdp.exe", exact=True).click()
-    await expect(tab.page.get_by_role("link", name=str(task))).to_be_visible()
+    await expect(tab.page.get_by_title(str(task))).to_be_visible()
 
 
 async def test_an_interval_schedule_shows_its_interval(visit: Callable[..., Any]) -> None:
@@ -180,13 +181,13 @@ async def test_what_is_asked_about_one_task_is_not_done_to_another(
     """The question goes with its page, and so does what the page told of its task."""
     tab: Visit = await visit()
     first, second = [await tab.edge.submit(kind=kind) for kind in ("first", "second")]
-    await tab.go(f"task/{first}", str(first))
+    await tab.go(f"task/{first}", "first")
     await tab.page.evaluate(f"location.hash = '#/task/{second}'")
-    await tab.page.get_by_role("heading", name=str(second)).wait_for()
+    await tab.page.get_by_role("heading", name="second").wait_for()
     await tab.page.get_by_role("button", name="Cancel").click()
     await expect(tab.page.get_by_role("dialog")).to_be_visible()
     await tab.page.go_back()
-    await tab.page.get_by_role("heading", name=str(first)).wait_for()
+    await tab.page.get_by_role("heading", name="first").wait_for()
     await expect(tab.page.get_by_role("dialog")).to_be_hidden()
 
 
@@ -288,8 +289,10 @@ async def test_a_viewer_sees_tasks_without_contents_or_actions(visit: Callable[.
         await tab.go(place, heading)
         if place.startswith("schedules"):
             await page.get_by_role("heading", name="Next occurrences").wait_for()
-        await expect(actions).to_have_count(0)
-    await tab.go(f"task/{task_id}", "Task")
+        if place == "tasks":
+            await page.get_by_title(str(task_id)).wait_for()
+        await expect(actions.or_(page.get_by_role("checkbox"))).to_have_count(0)
+    await tab.go(f"task/{task_id}", "order-7")
     await expect(page.get_by_role("main")).to_contain_text("order-7")
     await expect(page.get_by_role("main")).to_contain_text("hides payloads")
     await expect(page.get_by_role("main")).not_to_contain_text("card-4111")
@@ -339,9 +342,13 @@ async def test_no_page_is_wider_than_a_phone(visit: Callable[..., Any]) -> None:
     """Tables scroll within their frames; nothing else moves sideways."""
     tab: Visit = await visit(CONFIG, viewport={"width": 390, "height": 844})
     tasks = await evil_tasks(tab)
-    for place, heading in [*PLACES, (f"task/{tasks['child']}", "Task")]:
+    for place, heading in [
+        *PLACES,
+        (f"task/{tasks['child']}", "child"),
+        (f"task/{tasks['parent']}", "onerror"),
+    ]:
         await tab.go(place, heading)
-        if place in ("", "resources"):
+        if place in ("", "tasks", "workers", "resources"):
             await tab.page.locator("tbody tr").first.wait_for()
         width = await tab.page.evaluate("document.documentElement.scrollWidth")
         assert width <= 390, place

@@ -69,7 +69,7 @@ async def test_a_superseded_task_is_no_failure(visit):
         old, new = await client.submit(spec), await client.submit(spec)
     await me.begin()
     await me.sees("debounced", "Nothing needs attention")
-    await tab.go(f"task/{old.id}", "Task")
+    await tab.open_task(old.id)
     await me.sees("superseded", "has taken its place", "Supersedesthe waiting task")
     await expect(page.locator("h1 .badge")).to_have_text("superseded")
     await expect(page.get_by_role("region", name="Error")).to_have_count(0)

@@ -18,7 +18,7 @@ async def test_a_task_is_redriven_from_an_entry_after_a_preview(visit, axe, devi
     page, me = tab.page, Operator(tab, device)
     async with shop_of(tab.edge) as shop:
         order = await shop.failed_order()
-        await tab.go(f"task/{order}", "Task")
+        await tab.open_task(order)
         await me.sees("steps", "2 tries", "decision/approved won", "decision/late lost")
         bars = page.locator(".journal li").filter(has_text="step ").locator(".span")
         charge, ship = [float((await one.get_attribute("x2"))[:-1]) for one in await bars.all()]
@@ -40,7 +40,7 @@ async def test_a_task_is_redriven_from_an_entry_after_a_preview(visit, axe, devi
         assert shop.ran == {"charge": 2, "invoice": 2, "ship": 2}
 
         await page.get_by_role("link", name="All its subtasks").click()
-        await expect(page.locator("td[data-label=Kind]")).to_have_text(["effect", "effect"])
+        await expect(page.locator("td[data-label=Task] b")).to_have_text(["effect", "effect"])
         await expect(page.get_by_role("button", name="Delete all")).to_be_disabled()
     assert not tab.complaints
 
@@ -51,7 +51,7 @@ async def test_compensations_are_repaired_or_skipped(visit, axe):
     page, me = tab.page, Operator(tab, "desktop")
     async with shop_of(tab.edge) as shop:
         failed, stuck = await shop.failed_trip(), await shop.stuck_trip()
-        await tab.go(f"task/{failed}", "Task")
+        await tab.open_task(failed)
         alarm = page.get_by_role("region", name="Failed compensations")
         await expect(alarm.get_by_role("button")).to_be_visible()
         await me.sees("compensated", "1 compensation failed", "refund is refused")
@@ -64,7 +64,7 @@ async def test_compensations_are_repaired_or_skipped(visit, axe):
         await alarm.get_by_role("button", name="Redrive").click()
         await expect(alarm).to_contain_text("succeeded")
 
-        await tab.go(f"task/{stuck}", "Task")
+        await tab.open_task(stuck)
         await me.sees("compensating", "Compensating", "refund running", "release registered")
         await page.get_by_role("button", name="Force cancel").click()
         await page.get_by_role("dialog").get_by_role("button", name="Force cancel").click()

@@ -139,7 +139,7 @@ async def test_a_signal_wakes_a_task_and_its_log_goes_on(visit, axe: str) -> Non
     repaired.set()
     async with working(tab.edge, repaired) as client:
         order = await client.submit("order", 7)
-        await tab.go(f"task/{order.id}", "Task")
+        await tab.open_task(order.id)
         log = page.get_by_role("log", name="Log")
         await page.get_by_label("Payload (JSON").fill("{by")
         await page.get_by_role("button", name="Send signal approved").click()

@@ -44,7 +44,7 @@ function useFailures(hours, pool) {
 
 function Item({ level = "warn", label, href, title, children }) {
   return html`<li><span class=${`badge ${level}`}>${label}</span><div>
-    ${href ? html`<${Link} href=${href}>${title}<//>` : title}<div class="dim">${children}</div></div></li>`;
+    ${href ? html`<${Link} kind="title" href=${href}>${title}<//>` : title}<div class="dim">${children}</div></div></li>`;
 }
 
 function Failure({ group, since, pool, isRetrying, isPartial }) {
@@ -55,7 +55,7 @@ function Failure({ group, since, pool, isRetrying, isPartial }) {
   return html`<${Item} level=${isRetrying ? "warn" : "bad"} label=${`${count(group.count)}${isPartial ? "+" : ""} ${isRetrying ? "retrying" : "failed"}`} href=${to.tasks(filter)} title=${title}>
     since <${Time} ns=${group.first_unix_ns}/>${isPartial && " or earlier"}, last <${Time} ns=${group.last_unix_ns} relative/>
     ${tenants.length > 0 && (tenants[0][1] === group.count ? " · only tenant" : ` · ${counted(tenants.length, "tenant")}:`)}
-    ${tenants.slice(0, 3).map(([tenant, tasks]) => html` <${Link} href=${to.tasks({ ...filter, tenant })}>${tenant}<//> (${count(tasks)})`)}
+    ${tenants.slice(0, 3).map(([tenant, tasks]) => html` <span class="name"><${Link} href=${to.tasks({ ...filter, tenant })}>${tenant}<//> (${count(tasks)})</span>`)}
     ${tenants.length > 0 && without > 0 && ` · ${count(without)} without a tenant`}
   <//>`;
 }

@@ -52,7 +52,7 @@ export function Bulk({ filter, description, disabled, done }) {
   const { verb, past, effect, left } = ACTIONS[job?.action ?? "retry"];
   const changing = job?.busy && !job.counting;
   return html`<div class="row" role="group" aria-label="All matching tasks">
-    ${Object.entries(ACTIONS).map(([action, one]) => html`<button class=${action === "retry" ? "" : "danger"} disabled=${disabled} onClick=${() => { run(action); box.current.showModal(); }}>${one.verb} all…</button>`)}
+    ${Object.entries(ACTIONS).map(([action, one]) => html`<button class="quiet" disabled=${disabled} onClick=${() => { run(action); box.current.showModal(); }}>${one.verb} all…</button>`)}
     <dialog ref=${box} aria-labelledby="bulk-title" onClose=${stop}>
       <h2 id="bulk-title">${verb} all matching tasks</h2>
       ${job && (description ? html`<p class="note">${description}</p>` : html`<p class="note warn">No filter is set: this covers every task.</p>`)}

@@ -5,10 +5,10 @@ import { count, millis, nanos, rate, seconds, words } from "./format.js";
 import { usePoll } from "./hooks.js";
 import { Choice, Time, Trouble } from "./parts.js";
 
-const COLORS = ["#3d6fe0", "#d9822b", "#2a9d6f", "#b04fc4", "#c94f4f", "#5a8a9e", "#8a7a2b", "#6b6bd6"];
+const COLORS = ["#4a7cf0", "#e08a1e", "#22a06b", "#b05fd0", "#e0524a", "#5a8a9e", "#8a7a2b", "#6b6bd6"];
 const STATUS_COLORS = { succeeded: 2, failed: 4, dead_lettered: 3, cancelled: 5, skipped: 6, missed: 1, shed: 7 };
 const SPANS = [[600, "10 minutes"], [3600, "1 hour"], [21_600, "6 hours"], [86_400, "24 hours"]];
-const HEIGHT = 180;
+const HEIGHT = 132;
 const clock = new Intl.DateTimeFormat(undefined, { hour: "2-digit", minute: "2-digit", hourCycle: "h23" });
 const sum = (values) => values.reduce((a, b) => a + b, 0);
 
@@ -29,24 +29,31 @@ function lines(pools) {
   return { at, ended, started: byPool("started"), wait: byPool("wait_s"), pending: byPool("pending") };
 }
 
-export function Charts({ pool }) {
+// Returns the seconds that charts cover, and the control that sets them.
+export function usePeriod() {
   const [span, setSpan] = useState(3600);
+  return [span, html`<${Choice} label="Charts" value=${span} options=${SPANS} onChange=${setSpan}/>`];
+}
+
+export function Charts({ pool, span }) {
   const [view, error] = usePoll(`/v1/history?span_s=${span}`, 5000);
   const data = useMemo(() => lines((view?.pools ?? []).filter((one) => !pool || one.pool === pool)), [view, pool]);
-  return html`
-    <div class="head"><h2>History</h2><${Choice} label="Period" value=${span} options=${SPANS} onChange=${setSpan}/></div>
+  return html`<section class="history" aria-label="History">
+    <h2 class="unseen">History</h2>
     <${Trouble} error=${error}/>
-    ${view && !(data.at.at(-1) - data.at[0] > 0.95 * span) && html`<p class="dim">
-      ${data.at.length ? html`Recorded since about <${Time} ns=${nanos(data.at[0] * 1000)}/>.` : "Nothing is recorded yet."} Charts and totals start again after a restart or failover.</p>`}
-    <div class="grid">
+    <div class="grid charts">
       <${Chart} title="Attempts started" at=${data.at} series=${data.started} format=${rate}/>
       <${Chart} title="Tasks ended" at=${data.at} series=${data.ended} format=${rate}/>
       <${Chart} title="Mean wait before a start" at=${data.at} series=${data.wait} format=${seconds}/>
       <${Chart} title="Backlog" at=${data.at} series=${data.pending} format=${count}/>
-    </div>`;
+    </div>
+    ${view && !(data.at.at(-1) - data.at[0] > 0.95 * span) && html`<p class="dim">
+      ${data.at.length ? html`Recorded since about <${Time} ns=${nanos(data.at[0] * 1000)}/>.` : "Nothing is recorded yet."} Charts and totals start again after a restart or failover.</p>`}
+  </section>`;
 }
 
-const shade = (name) => getComputedStyle(document.documentElement).getPropertyValue(name).trim();
+// An axis is as wide as its longest label.
+const axisWidth = (_, labels) => 10 + 6.5 * Math.max(2, ...(labels ?? []).map((text) => text.length));
 
 function Chart({ title, at, series, format }) {
   const place = useRef(null);
@@ -55,10 +62,12 @@ function Chart({ title, at, series, format }) {
   const data = [at, ...series.map((one) => one.values)];
   useEffect(() => {
     const box = place.current;
-    const axis = { stroke: () => shade("--dim"), grid: { stroke: () => shade("--line"), width: 1 }, ticks: { show: false } };
+    const style = getComputedStyle(box);
+    const axis = { stroke: () => style.color, font: `11px ${style.fontFamily}`, gap: 4, grid: { stroke: () => style.borderTopColor, width: 1 }, ticks: { show: false } };
     const chart = new uPlot({
       width: box.clientWidth || 400,
       height: HEIGHT,
+      padding: [8, 16, 0, 0],
       cursor: { drag: { x: false, y: false }, y: false },
       legend: { show: false },
       hooks: { setCursor: [(self) => setPointed(self.cursor.idx)] },
@@ -67,24 +76,31 @@ function Chart({ title, at, series, format }) {
         y: { range: (_, low, high) => [0, high > 0 ? high * 1.1 : 1] },
       },
       axes: [
-        { ...axis, size: 28, space: 70, incrs: [60, 120, 300, 600, 1800, 3600, 7200, 14_400, 43_200], values: (_, ticks) => ticks.map((tick) => clock.format(tick * 1000)) },
-        { ...axis, size: 64, values: (_, ticks) => ticks.map(format) },
+        { ...axis, grid: { show: false }, size: 24, space: 48, incrs: [60, 120, 300, 600, 1200, 1800, 3600, 7200, 14_400, 28_800, 43_200, 86_400], values: (_, ticks) => ticks.map((tick) => clock.format(tick * 1000)) },
+        { ...axis, size: axisWidth, space: 28, values: (_, ticks) => ticks.map(format) },
       ],
-      series: [{}, ...series.map((one) => ({ stroke: one.color, width: 2, points: { show: (self) => self.data[0].length < 3 } }))],
+      series: [{}, ...series.map((one) => ({ stroke: one.color, fill: `${one.color}1a`, width: 1.5, points: { show: (self) => self.data[0].length < 3 } }))],
     }, data, box);
     plot.current = chart;
     const watch = new ResizeObserver(() => chart.setSize({ width: box.clientWidth, height: HEIGHT }));
     const redraw = () => chart.redraw();
     watch.observe(box);
+    const scheme = matchMedia("(prefers-color-scheme: dark)");
+    scheme.addEventListener("change", redraw);
     window.addEventListener("cronoq-theme", redraw);
-    return () => { watch.disconnect(); window.removeEventListener("cronoq-theme", redraw); chart.destroy(); };
+    return () => {
+      watch.disconnect();
+      scheme.removeEventListener("change", redraw);
+      window.removeEventListener("cronoq-theme", redraw);
+      chart.destroy();
+    };
   }, [series.map((one) => one.label).join("\n")]);
   useEffect(() => { plot.current.setData(data); }, [series]);
   const summary = series.map((one) => `${one.label} now ${format(one.values.at(-1) ?? 0)}, at most ${format(Math.max(0, ...one.values))}`).join("; ");
   return html`<section class="card">
     <h3>${title} ${at[pointed] && html`<span class="dim">at ${clock.format(at[pointed] * 1000)}</span>`}</h3>
     <div class="chart" ref=${place} role="img" aria-label=${`${title}: ${summary || "no data"}`}></div>
-    <div class="legend" aria-hidden="true">${series.map((one) => html`<span key=${one.label}>
+    <div class="legend" aria-hidden="true">${series.map((one) => html`<span class="name" key=${one.label}>
       <i ref=${(element) => { if (element) element.style.background = one.color; }}></i>${one.label} <b>${format(one.values.at(pointed ?? -1) ?? 0)}</b></span>`)}</div>
   </section>`;
 }

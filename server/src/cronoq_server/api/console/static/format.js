@@ -48,6 +48,15 @@ export function between(from, to) {
   return from === undefined || to === undefined ? "–" : seconds(Math.max(0, millis(to) - millis(from)) / 1000);
 }
 
+// How long a task's last attempt ran, or has run. Each wait of a task with steps ends an attempt,
+// so such a task is measured from its creation.
+export function duration(task) {
+  const from = task.journal ? task.created_unix_ns : task.started_unix_ns;
+  const until = task.finished_unix_ns ?? ((task.journal || task.status === "running") && nanos(Date.now()));
+  if (!from || !until) return null;
+  return millis(until) > millis(from) ? between(from, until) : "< 1 ms";
+}
+
 export function rate(value) {
   return value >= 100 ? `${whole.format(Math.round(value))}/s` : `${rounded(value, 2)}/s`;
 }

@@ -1,6 +1,6 @@
 // Addresses of pages, and links that turn into plain text where the visitor's role has no access.
 import { createContext, useContext } from "./lib/preact.js";
-import { html } from "./markup.js";
+import { html, visible } from "./markup.js";
 import { query } from "./api.js";
 
 export const Allowed = createContext([]);
@@ -21,13 +21,13 @@ export const to = {
   resource: (text) => `#/resources${query({ text })}`,
 };
 
-export function Link({ href, label, children }) {
+export function Link({ href, label, kind, title, children }) {
   const page = href.slice(2).split(/[/?]/)[0];
-  return useContext(Allowed).includes(page) ? html`<a href=${href} aria-label=${label}>${children}</a>` : html`<span>${children}</span>`;
+  return useContext(Allowed).includes(page) ? html`<a class=${kind} href=${href} aria-label=${label} title=${title}>${children}</a>` : html`<span class=${kind} title=${title}>${children}</span>`;
 }
 
 // A name as a link to its page; `of` is a key of `to`, or "kind".
 export function Named({ of, name, pool }) {
   if (!name) return null;
-  return html`<${Link} href=${of === "kind" ? to.tasks({ kind: name }) : to[of](name, pool)}>${name}<//>`;
+  return html`<${Link} kind="name" title=${visible(name)} href=${of === "kind" ? to.tasks({ kind: name }) : to[of](name, pool)}>${name}<//>`;
 }

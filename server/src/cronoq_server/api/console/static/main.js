@@ -4,6 +4,7 @@ import { render, useEffect, useState } from "./lib/preact.js";
 import { html } from "./markup.js";
 import { call, session } from "./api.js";
 import { RETRY_MS } from "./hooks.js";
+import { Icon } from "./icons.js";
 import { Who } from "./roles.js";
 import { Allowed } from "./links.js";
 import { Pool } from "./pages/pool.js";
@@ -65,6 +66,12 @@ function Theme() {
     ? document.documentElement.dataset.theme === "dark"
     : matchMedia("(prefers-color-scheme: dark)").matches;
   const [on, setOn] = useState(dark());
+  useEffect(() => {
+    const scheme = matchMedia("(prefers-color-scheme: dark)");
+    const follow = () => setOn(dark());
+    scheme.addEventListener("change", follow);
+    return () => scheme.removeEventListener("change", follow);
+  }, []);
   function turn() {
     const theme = on ? "light" : "dark";
     document.documentElement.dataset.theme = theme;
@@ -72,7 +79,7 @@ function Theme() {
     setOn(!on);
     window.dispatchEvent(new Event("cronoq-theme"));
   }
-  return html`<button onClick=${turn} aria-label=${on ? "Use the light theme" : "Use the dark theme"}>${on ? "☀" : "☾"}</button>`;
+  return html`<button class="quiet" onClick=${turn} aria-label=${on ? "Use the light theme" : "Use the dark theme"}><${Icon} name=${on ? "light" : "dark"}/></button>`;
 }
 
 function Console({ server, onLeave }) {
@@ -98,10 +105,12 @@ function Console({ server, onLeave }) {
       <a class="brand" href="#/"><img src="console/icon.svg" alt=""/>cronoq</a>
       <button class="menu" aria-expanded=${String(menu)} aria-controls="pages" onClick=${() => setMenu(!menu)}>Menu</button>
       <nav id="pages" class=${menu ? "open" : ""} aria-label="Pages" onClick=${() => setMenu(false)}>${pages.filter((one) => one.title).map((one) => html`
-        <a key=${one.path} href=${`#/${one.path}`} aria-current=${one.path === (current.under ?? current.path) ? "page" : undefined} title=${`g ${one.letter}`}>${one.title}</a>`)}</nav>
-      <span class="dim hide-small">${server.shards.find((shard) => shard.own)?.name ?? ""} ${server.version}</span>
-      <${Theme}/>
-      ${server.who.asked && html`<button onClick=${onLeave}>Log out<span class="hide-small"> ${server.who.name}</span></button>`}
+        <a key=${one.path} href=${`#/${one.path}`} aria-current=${one.path === (current.under ?? current.path) ? "page" : undefined} title=${`g ${one.letter}`}><${Icon} name=${one.title}/>${one.title}</a>`)}</nav>
+      <div class="session">
+        <span class="dim small hide-small">${server.shards.find((shard) => shard.own)?.name ?? ""} ${server.version}</span>
+        <${Theme}/>
+        ${server.who.asked && html`<button class="quiet" onClick=${onLeave}>Log out<span class="hide-small"> ${server.who.name}</span></button>`}
+      </div>
     </header>
     <main id="content" tabindex="-1"><${Allowed.Provider} value=${pages.map((one) => one.path)}><${Who.Provider} value=${server.who}>
       <${current.page} key=${at.parts.join("/")} who=${server.who} parts=${at.parts} values=${at.values}/><//><//></main>`;

@@ -11,9 +11,9 @@ const WARN = new Set(["retrying", "missed", "shed", "cancelled", "skipped"]);
 
 // A superseded task is cancelled, but nothing went wrong.
 export function Status({ of, isSuperseded }) {
-  if (isSuperseded) return html`<span class="badge">superseded</span>`;
-  const kind = GOOD.has(of) ? "good" : BAD.has(of) ? "bad" : WARN.has(of) ? "warn" : "";
-  return html`<span class=${`badge ${kind}`}>${of.replace("_", " ")}</span>`;
+  if (isSuperseded) return html`<span class="badge status">superseded</span>`;
+  const kind = GOOD.has(of) ? "good" : BAD.has(of) ? "bad" : WARN.has(of) ? "warn" : of === "running" ? "active" : "";
+  return html`<span class=${`badge status ${kind}`}>${of.replace("_", " ")}</span>`;
 }
 
 // An instant in the reader's zone, with the exact one on hover.
@@ -34,7 +34,7 @@ export function Missing({ shards }) {
 // Links to the next page of a listing and back to its first; `filter` is the page's query.
 export function Pager({ path, filter, next }) {
   const link = (after, text) => html`<a href=${`#/${path}${query({ ...filter, after })}`}>${text}</a>`;
-  return (filter.after || next) && html`<p class="row">${filter.after && link("", "First page")} ${next && link(next, "Next page")}</p>`;
+  return (filter.after || next) && html`<p class="pager">${filter.after && link("", "First page")} ${next && link(next, "Next page")}</p>`;
 }
 
 // A button that does something once, says what came of it, and asks first if that is wise.
@@ -67,9 +67,10 @@ export function Act({ label, of, ask, kind = "", path, method = "POST", body, do
   `;
 }
 
+// How much of a capacity is in use: a full bar always means that nothing is left.
 export function Meter({ value, of, label }) {
   const share = of > 0 ? Math.min(1, value / of) : 0;
-  return html`<div class="meter" role="img" aria-label=${label}>
+  return html`<div class=${share === 1 ? "meter full" : "meter"} role="img" aria-label=${label}>
     <svg viewBox="0 0 100 1" preserveAspectRatio="none" aria-hidden="true"><rect width=${share * 100} height="1"/></svg>
   </div>`;
 }

@@ -1,16 +1,16 @@
-// The tables that several pages show. On a phone, each row becomes a block with labelled cells.
-import { html } from "./markup.js";
-import { attemptOf, count, lacks, pairs, seconds } from "./format.js";
+// The tables that several pages show.
+import { html, visible } from "./markup.js";
+import { attemptOf, count, duration, lacks, pairs, seconds } from "./format.js";
 import { headline } from "./frames.js";
 import { Link, Named, PENDING, to } from "./links.js";
 import { Act, Meter, Status, Time } from "./parts.js";
 
-// `columns` are [heading, cell(row), class]; `rows` is absent while they load.
+// `columns` are [name, cell(row), class, heading if not the name]; `rows` is absent while they load.
 export function Table({ label, columns, rows, id, empty }) {
   if (!rows?.length) return html`<p class="dim">${rows ? empty : "Loading…"}</p>`;
   const shown = columns.filter(Boolean);
   return html`<div class="wide" tabindex="0" role="group" aria-label=${label}><table aria-label=${label}>
-    <thead><tr>${shown.map(([name, , kind]) => html`<th scope="col" class=${kind}>${name}</th>`)}</tr></thead>
+    <thead><tr>${shown.map(([name, , kind, heading]) => html`<th scope="col" class=${kind}>${heading ?? name}</th>`)}</tr></thead>
     <tbody>${rows.map((row) => html`<tr key=${id(row)}>${shown.map(([name, cell, kind]) => html`<td class=${kind} data-label=${name}>${cell(row)}</td>`)}</tr>`)}</tbody>
   </table></div>`;
 }
@@ -25,9 +25,9 @@ export const isUnserved = (reasons = []) => reasons.some((reason) => /^(label |k
 export const pending = (pool) => Object.values(pool.pending_by_class).reduce((a, b) => a + b, 0);
 
 export function Tags({ tags, pool }) {
-  const badge = (href, text) => html` <span class="badge tag"><${Link} href=${href}>${text}<//></span>`;
+  const badge = (href, text) => html` <span class="badge tag" title=${visible(text)}><${Link} href=${href}>${text}<//></span>`;
   return Object.entries(tags ?? {}).filter(([name]) => name !== "cronoq.recurring").map(([name, value]) => (
-    name === "cronoq.schedule" ? badge(to.schedule(value, pool), `schedule ${value}`) : badge(to.tasks({ tag: `${name}=${value}` }), pairs({ [name]: value }))));
+    name === "cronoq.schedule" ? badge(to.schedule(value, pool), `schedule ${value}`) : badge(to.tasks({ tag: `${name}=${value}` }), pairs({ [name]: value })[0])));
 }
 
 function note(task) {
@@ -36,23 +36,29 @@ function note(task) {
   return lacks(task.waiting_for) || (task.message && headline(task.message));
 }
 
-export function TaskTable({ page, label = "Tasks" }) {
+function Summary({ task }) {
+  const text = note(task);
+  return html`<a href=${to.task(task.id)} title=${task.id}><b class="name">${task.kind}</b> <span class=${task.key ? "name" : "name dim"} title=${task.key && visible(task.key)}>${task.key ?? `#${task.id}`}</span></a>
+    <${Tags} tags=${task.tags} pool=${task.pool}/>${text && html`<div class="dim small">${text}</div>`}`;
+}
+
+// `first` is a column to put before the others.
+export function TaskTable({ page, label = "Tasks", first }) {
   const any = (field) => page?.tasks.some((task) => task[field]);
   const progress = page?.searching && html`<p class="dim" role="progressbar" aria-label="Search">Searching…
     ${page.scanned > 0 && ` ${count(page.tasks.length)} found in about ${count(Number(page.scanned.toPrecision(2)))} tasks so far.`}</p>`;
   if (progress && !page.tasks.length) return progress;
   return html`${progress}<${Table} label=${label} rows=${page?.tasks} id=${(task) => task.id} empty="No tasks." columns=${[
-    ["Id", (task) => html`<a href=${to.task(task.id)} title=${task.id}>${task.id}</a>`, "mono short bare"],
+    first,
+    ["Task", (task) => html`<${Summary} task=${task}/>`, "text lead bare"],
     ["Status", (task) => html`<${Status} of=${task.status} isSuperseded=${task.superseded_by}/>${task.compensating && html` <span class="badge warn">compensating</span>`}`, "bare"],
-    ["Kind", (task) => html`<${Named} of="kind" name=${task.kind}/>`, "text bare"],
     ["Pool", (task) => html`<${Named} of="pool" name=${task.pool}/>`],
     any("tenant") && ["Tenant", (task) => html`<${Named} of="tenant" name=${task.tenant}/>`, "text"],
-    any("sequence") && ["Sequence", (task) => task.sequence && html`<${Link} href=${to.sequence(task)}>${task.sequence}<//>`, "text"],
-    (any("key") || any("tags")) && ["Key and tags", (task) => html`${task.key}<${Tags} tags=${task.tags} pool=${task.pool}/>`, "text bare"],
+    any("sequence") && ["Sequence", (task) => task.sequence && html`<${Link} kind="name" href=${to.sequence(task)}>${task.sequence}<//>`, "text"],
     ["Attempt", (task) => attemptOf(task, "/"), "number hide-small"],
+    ["Duration", duration, "number"],
     ["Created", (task) => html`<${Time} ns=${task.created_unix_ns}/>`, "short"],
-    any("finished_unix_ns") && ["Ended", (task) => html`<${Time} ns=${task.finished_unix_ns}/>`, "short"],
-    ["Message", note, "text bare whole"],
+    any("finished_unix_ns") && ["Ended", (task) => html`<${Time} ns=${task.finished_unix_ns}/>`, "short hide-small"],
   ]}/>`;
 }
 
@@ -60,7 +66,7 @@ export function PoolTable({ pools, who, changed }) {
   const state = (pool) => (pool.paused ? "paused" : !pool.capacity ? "no workers" : isUnserved(pool.waiting_for) ? "worker missing" : "running");
   return html`<${Table} label="Pools" rows=${pools} id=${(pool) => pool.name} empty="No such pool." columns=${[
     ["Pool", (pool) => html`<${Named} of="pool" name=${pool.name}/>`, "bare"],
-    ["State", (pool) => html`<span class=${`badge ${state(pool) === "running" ? "good" : "warn"}`}>${state(pool)}</span>`, "bare"],
+    ["State", (pool) => html`<span class=${`badge status ${state(pool) === "running" ? "good" : "warn"}`}>${state(pool)}</span>`, "bare"],
     ["Pending", (pool) => html`<${Counted} value=${pending(pool)} what=${`pending in ${pool.name}`} filter=${{ pool: pool.name, status: PENDING }}/>`, "number"],
     ["Slots", (pool) => html`<${Slots} busy=${pool.busy} of=${pool.capacity}/>${pool.held > 0 && html`<div class="dim">${pool.held} held for fixed starts</div>`}`],
     ["Wanted", (pool) => count(pool.desired), "number hide-small"],
@@ -79,7 +85,7 @@ export function TenantTable({ tenants, most }) {
   const rows = tenants && [...tenants].sort((a, b) => b.pending + b.running - a.pending - a.running || b.recent_s - a.recent_s).slice(0, most);
   const tasks = (field, status) => (one) => html`<${Counted} value=${one[field]} what=${`${field} of ${one.tenant}`} filter=${{ tenant: one.tenant, pool: one.pool, status }}/>`;
   return html`<${Table} label="Tenants" rows=${rows} id=${(one) => `${one.pool}/${one.tenant}`} empty="No tenant found. Tasks are counted here if they are submitted with a tenant." columns=${[
-    ["Tenant", (one) => html`<${Link} href=${to.tasks({ tenant: one.tenant })}>${one.tenant}<//>`, "text bare"],
+    ["Tenant", (one) => html`<${Link} kind="name" href=${to.tasks({ tenant: one.tenant })}>${one.tenant}<//>`, "text bare"],
     ["Pool", (one) => html`<${Named} of="pool" name=${one.pool}/>`],
     ["Pending", tasks("pending", PENDING), "number"],
     ["Running", tasks("running", "running"), "number"],
@@ -93,12 +99,12 @@ export function TenantTable({ tenants, most }) {
 export function WorkerTable({ workers }) {
   return html`<${Table} label="Workers" rows=${workers} id=${(one) => `${one.pool}/${one.id}`} empty="No such worker is connected." columns=${[
     ["Name", (one) => html`<${Named} of="worker" name=${one.name} pool=${one.pool}/>`, "text bare"],
-    ["State", (one) => html`<span class=${`badge ${one.unresponsive ? "bad" : one.busy ? "good" : ""}`}>${one.unresponsive ? "unresponsive" : one.busy ? "working" : "idle"}</span>`, "bare"],
+    ["State", (one) => html`<span class=${`badge status ${one.unresponsive ? "bad" : one.busy ? "good" : ""}`}>${one.unresponsive ? "unresponsive" : one.busy ? "working" : "idle"}</span>`, "bare"],
     ["Pool", (one) => html`<${Named} of="pool" name=${one.pool}/>`],
     ["Slots", (one) => html`<${Slots} busy=${one.busy} of=${one.slots}/>`],
-    ["Labels", (one) => pairs(one.labels).join(", ") || null, "text"],
-    ["Kinds", (one) => (one.kinds.length ? one.kinds.map((kind) => html`<${Named} of="kind" name=${kind}/>${" "}`) : "any"), "text"],
-    ["SDK", (one) => one.sdk, "text"],
+    ["Labels", (one) => pairs(one.labels).map((text) => html`<span class="badge tag" title=${visible(text)}>${text}</span>${" "}`), "text"],
+    ["Kinds", (one) => (one.kinds.length ? one.kinds.map((kind) => html`<span class="badge tag"><${Named} of="kind" name=${kind}/></span>${" "}`) : "any"), "text"],
+    ["SDK", (one) => one.sdk && html`<span class="name" title=${visible(one.sdk)}>${one.sdk}</span>`],
     ["Connected", (one) => html`<${Time} ns=${one.connected_unix_ns} relative/>`, "short"],
   ]}/>`;
 }

@@ -1,7 +1,7 @@
 // One pool: what is wrong with it, what its workers run, and what waits longest.
 import { html } from "../markup.js";
 import { Attention } from "../attention.js";
-import { Charts } from "../charts.js";
+import { Charts, usePeriod } from "../charts.js";
 import { useListing, usePoll, useTasks, useTitle } from "../hooks.js";
 import { Link, to } from "../links.js";
 import { Missing, Pager, Trouble } from "../parts.js";
@@ -14,18 +14,21 @@ export function Pool({ who, values }) {
   const [workers] = useListing("workers", { pool: name }, 3000);
   const [load] = usePoll("/v1/load?limit=1", 5000);
   const pools = view?.pools.filter((one) => one.name === name);
+  const [span, period] = usePeriod();
   useTitle(`Pool ${name}`);
   return html`
-    <h1>Pool ${name}</h1>
+    <div class="head"><h1>Pool ${name}</h1>${period}</div>
     <${Trouble} error=${error}/>
     <${Missing} shards=${view?.unavailable_shards}/>
     <section class="card"><${PoolTable} pools=${pools} who=${who} changed=${again}/></section>
     ${pools?.length > 0 && html`
-      <${Attention} who=${who} values=${values} pools=${pools} unserved=${load?.unserved} pool=${name}/>
+      <div class="lookout">
+        <${Charts} pool=${name} span=${span}/>
+        <${Attention} who=${who} values=${values} pools=${pools} unserved=${load?.unserved} pool=${name}/>
+      </div>
       <section class="card"><h2>Workers</h2><${WorkerTable} workers=${workers?.workers}/>
         <${Pager} path="workers" filter=${{ pool: name }} next=${workers?.next_after}/></section>
-      ${seesAll(who) && ["running", "ready"].map((status) => html`<${Oldest} filter=${{ pool: name, status }}/>`)}
-      <${Charts} pool=${name}/>`}`;
+      ${seesAll(who) && ["running", "ready"].map((status) => html`<${Oldest} filter=${{ pool: name, status }}/>`)}`}`;
 }
 
 function Oldest({ filter }) {

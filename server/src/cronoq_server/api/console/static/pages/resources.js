@@ -1,6 +1,6 @@
 // Limits that tasks share, and resizing them: whole, or one value at a time.
 import { useRef, useState } from "../lib/preact.js";
-import { html } from "../markup.js";
+import { html, visible } from "../markup.js";
 import { call, query } from "../api.js";
 import { isSum } from "../attention.js";
 import { count } from "../format.js";
@@ -13,9 +13,10 @@ const VALUES_SHOWN = 100;
 
 function use(one) {
   if (one.isSum) return one.kind === "semaphore" ? `${count(one.held)} over all values` : null;
-  const [value, of, unit] = one.kind === "semaphore" ? [one.held, one.permits, "permits"] : [one.tokens.toFixed(1), one.burst, "tokens left"];
+  // Only whole tokens can be taken, so a bucket with less than one is used up.
+  const [value, of, unit] = one.kind === "semaphore" ? [one.held, one.permits, "permits"] : [one.burst - Math.max(0, Math.floor(one.tokens)), one.burst, "tokens"];
   const holders = one.kind === "semaphore" && html`<${Counted} value=${value} what=${`held of ${one.name}`} filter=${{ resource: one.name, status: "running" }}/>`;
-  return html`${holders || value} of ${of} ${unit}<${Meter} value=${value} of=${of} label=${`${value} of ${of} ${unit}`}/>`;
+  return html`${holders || value} of ${of} ${unit}<${Meter} value=${value} of=${of} label=${`${value} of ${of} ${unit} in use`}/>`;
 }
 
 export function Resources({ who, values }) {
@@ -31,8 +32,8 @@ export function Resources({ who, values }) {
     <${Missing} shards=${view?.unavailable_shards}/>
     <section class="card">
       <${Table} label="Resources" rows=${rows} id=${(one) => one.name} empty=${text ? "No resource matches." : "No resources are configured."} columns=${[
-        ["Name", (one) => html`${one.name} ${one.overridden && html`<span class="badge warn">resized</span>`} ${one.isSum && html`<span class="badge">per value</span>`}`, "text bare whole"],
-        ["Now", use],
+        ["Name", (one) => html`<span class="name" title=${visible(one.name)}>${one.name}</span> ${one.overridden && html`<span class="badge warn">resized</span>`} ${one.isSum && html`<span class="badge">per value</span>`}`, "text bare whole"],
+        ["In use", use, "whole"],
         ["Size", (one) => `${one.kind === "semaphore" ? count(one.permits) : `${one.rate}/s, burst ${one.burst}`}${one.isSum ? " each" : ""}`, "number"],
         ["Waiting", (one) => html`<${Counted} value=${one.waiting} what=${`waiting for ${one.name}`} filter=${{ resource: one.name, status: "ready" }}/>`, "number"],
         who.role === "admin" && !who.pools && ["Actions", (one) => html`<${Resize} of=${one} done=${again}/>`, "bare actions"],

@@ -1,13 +1,13 @@
 // Schedules: when they are due, in their own zone, and what can be done to them.
 
-import { useEffect, useState } from "../lib/preact.js";
+import { useEffect, useRef, useState } from "../lib/preact.js";
 import { html } from "../markup.js";
 import { call, query } from "../api.js";
 import { missed } from "../attention.js";
 import { count, millis, nanos, words } from "../format.js";
-import { useListing, usePoll, useTasks, useTitle } from "../hooks.js";
+import { useListing, useLoad, usePoll, useTasks, useTitle } from "../hooks.js";
 import { Named, to } from "../links.js";
-import { Act, Find, Missing, Pager, Time, Trouble } from "../parts.js";
+import { Act, Find, Missing, Pager, Status, Time, Trouble } from "../parts.js";
 import { Table, TaskTable } from "../tables.js";
 import { mayChange, seesAll, useWho } from "../roles.js";
 
@@ -15,14 +15,47 @@ const NEXT = 6;
 
 function state(one) {
   const [level, text] = one.quarantined ? ["bad", "quarantined"] : one.paused ? ["warn", "paused"] : ["good", "on"];
-  return html`<span class=${`badge ${level}`}>${text}</span>`;
+  return html`<span class=${`badge status ${level}`}>${text}</span>`;
 }
 
 // An interval is shown in the largest unit that keeps it exact.
 function when(one) {
-  if (!one.every_s) return html`<code>${one.cron}</code> ${one.tz}`;
+  if (!one.every_s) return html`<code>${one.cron}</code> <span class="dim small">${one.tz}</span>`;
   const [size, unit] = [[86_400, "d"], [3600, "h"], [60, "min"]].find(([each]) => one.every_s % each === 0) ?? [1, "s"];
   return `every ${one.every_s / size} ${unit}`;
+}
+
+const GONE = {};
+
+// The tasks of the schedules' last occurrences, by id. One that has succeeded or is gone is read once.
+function useLastRuns(schedules = [], mayRead) {
+  const known = useRef(new Map());
+  const ids = mayRead ? schedules.map((one) => one.last_task_id).filter(Boolean) : [];
+  const latest = useRef(ids);
+  latest.current = ids;
+  // Busy schedules change ids all the time; as a key, they would restart a long load before its end.
+  useLoad(ids.length > 0 && schedules.map((one) => `${one.pool}/${one.name}`).join(), async (signal, showPartial) => {
+    for (const id of known.current.keys()) if (!latest.current.includes(id)) known.current.delete(id);
+    for (const id of latest.current) {
+      const task = known.current.get(id);
+      if (task === GONE || task?.status === "succeeded") continue;
+      known.current.set(id, await call(`/v1/tasks/${id}`, { signal }).catch((error) => {
+        if (error.status === 404) return GONE;
+        throw error;
+      }));
+      if (known.current.size % 20 === 0) showPartial({});
+    }
+    return {};
+  }, 2000);
+  return known.current;
+}
+
+function LastRun({ id, task }) {
+  if (!id) return html`<span class="dim">none yet</span>`;
+  if (task === GONE) return html`<span class="dim">no longer kept</span>`;
+  if (!task) return html`<${Named} of="task" name=${id}/>`;
+  return html`<a href=${to.task(id)}><${Status} of=${task.status} isSuperseded=${task.superseded_by}/> <span class="dim">
+    <${Time} ns=${task.finished_unix_ns ?? task.started_unix_ns ?? task.created_unix_ns} relative/></span></a>`;
 }
 
 export function Schedules({ who, values }) {
@@ -31,6 +64,7 @@ export function Schedules({ who, values }) {
   const filter = { open, pool, text: values.get("text") ?? "", after: values.get("after") };
   const [view, error, again] = useListing("schedules", { pool, text: open || filter.text, after: filter.after }, 5000);
   const rows = view?.schedules.filter((one) => !open || one.name === open);
+  const lastRuns = useLastRuns(rows, seesAll(who));
   const why = open && rows?.length > 0 && missed(rows[0], 0);
   const title = open ? `Schedule ${open}` : "Schedules";
   useTitle(title);
@@ -44,13 +78,13 @@ export function Schedules({ who, values }) {
     <section class="card"><${Table} label="Schedules" rows=${rows} id=${(one) => `${one.pool}/${one.name}`} empty="No schedules." columns=${[
       ["Name", (one) => html`<${Named} of="schedule" name=${one.name} pool=${one.pool}/>`, "text bare"],
       ["State", state, "bare"],
+      ["Last run", (one) => html`<${LastRun} id=${one.last_task_id} task=${lastRuns.get(one.last_task_id)}/>`, "whole"],
       ["When", when, "bare"],
       ["Pool", (one) => html`<${Named} of="pool" name=${one.pool}/>`],
       ["Kind", (one) => html`<${Named} of="kind" name=${one.kind}/>`, "text"],
-      ["Overlap", (one) => !one.quarantined && words(one.overlap)],
+      ["Overlap", (one) => !one.quarantined && words(one.overlap), "hide-small"],
       ["Next", (one) => (one.next_unix_ns ? html`<${Time} ns=${one.next_unix_ns}/>` : "never again"), "short"],
-      ["Last task", (one) => html`<${Named} of="task" name=${one.last_task_id}/>`],
-      ["Last skipped", (one) => html`<${Time} ns=${one.skipped_unix_ns}/>`, "short"],
+      rows?.some((one) => one.skipped_unix_ns) && ["Last skipped", (one) => html`<${Time} ns=${one.skipped_unix_ns}/>`, "short"],
     ]}/><${Pager} path="schedules" filter=${filter} next=${view?.next_after}/></section>
     ${open && seesAll(who) && !rows?.[0]?.quarantined && html`
       <${Recent} filter=${{ schedule: open, pool }}/>

@@ -3,7 +3,7 @@ import { useState } from "../lib/preact.js";
 import { html } from "../markup.js";
 import { Compensations } from "../compensation.js";
 import { Content, Copy, Traceback, textOf } from "../content.js";
-import { attemptOf, between, counted, lacks, nanos, pairs, seconds, words } from "../format.js";
+import { attemptOf, between, counted, duration, lacks, nanos, pairs, seconds, words } from "../format.js";
 import { exceptions } from "../frames.js";
 import { usePoll, useTitle } from "../hooks.js";
 import { Journal } from "../journal.js";
@@ -22,12 +22,12 @@ export function Task({ parts, who }) {
   const [from, setFrom] = useState(null);
   useTitle(detail ? `${detail.task.kind} ${detail.task.key ?? id}` : `Task ${id}`, detail && words(detail.task.status));
   if (error?.reason === "data_damaged") return html`<${Damaged} id=${id} error=${error}/>`;
-  if (!detail) return html`<h1>Task <span class="mono">${id}</span></h1><${Trouble} error=${error}/>`;
+  if (!detail) return html`<${Title} id=${id}/><${Trouble} error=${error}/>`;
   const { task, spec, parents, children, entries = [] } = detail;
   const ended = ENDED.includes(task.status);
   const showLog = !who.tenant && !who.hide_contents && ((number) => { setAttempt(number); document.getElementById("log").focus(); });
   return html`
-    <div class="head"><h1>Task <span class="mono">${task.id}</span> <${Status} of=${task.status} isSuperseded=${task.superseded_by}/></h1><div class="row">
+    <div class="head"><${Title} id=${task.id} task=${task}/><div class="row">
       ${task.journal && mayChange(who) ? html`<button disabled=${!isRedrivable(task)} onClick=${() => setFrom({})}>Redrive</button>`
         : html`<${Act} label="Redrive" disabled=${!isRedrivable(task)} path=${`/v1/tasks/${task.id}/retry`} done=${again}/>`}
       <${Act} label="Cancel" kind="danger" disabled=${ended || task.compensating} path=${`/v1/tasks/${task.id}/cancel`} done=${again}
@@ -52,6 +52,11 @@ export function Task({ parts, who }) {
     ${parents.length + children.length > 0 && html`<section class="card graph"><h2>Dependencies</h2><${Graph} task=${task} parents=${parents} children=${children}/></section>`}`;
 }
 
+function Title({ id, task }) {
+  return html`<div><p class="crumbs"><a href="#/tasks">Tasks</a> / <span class="mono">${id}</span></p>
+    <h1>${task?.kind || "Task"} ${task && html`<span class="key">${task.key}</span> <${Status} of=${task.status} isSuperseded=${task.superseded_by}/>`}</h1></div>`;
+}
+
 function Delete({ task }) {
   return html`<${Act} label="Delete" kind="danger" method="DELETE" disabled=${!ENDED.includes(task.status)} path=${`/v1/tasks/${task.id}`}
     done=${() => { location.hash = "#/tasks"; }} ask=${`The task and its output are deleted.${task.sequence ? " If it holds its sequence, that goes on." : ""}`}/>`;
@@ -61,7 +66,7 @@ function Delete({ task }) {
 function Damaged({ id, error }) {
   const [task] = usePoll(`/v1/tasks/${encodeURIComponent(id)}`, 0);
   return html`
-    <div class="head"><h1>Task <span class="mono">${id}</span> ${task && html`<${Status} of=${task.status}/>`}</h1>${task && html`<${Delete} task=${task}/>`}</div>
+    <div class="head"><${Title} id=${id} task=${task}/>${task && html`<${Delete} task=${task}/>`}</div>
     <${Trouble} error=${error}/>
     ${task?.message && html`<${Failure} task=${task} attempts=${[]}/>`}`;
 }
@@ -134,6 +139,7 @@ function About({ task, spec }) {
     Created: time(task.created_unix_ns),
     Started: time(task.started_unix_ns),
     Ended: time(task.finished_unix_ns),
+    Duration: duration(task),
     Tags: pairs(task.tags).length && html`<${Tags} tags=${task.tags}/>`,
     Labels: pairs(task.labels).join(", "),
     Resources: pairs(spec.resources).length && Object.entries(spec.resources).map(([name, amount]) => html`<div>${amount} of ${named("resource", name)}</div>`),

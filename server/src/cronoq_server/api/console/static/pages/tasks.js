@@ -8,6 +8,8 @@ import { usePoll, useTasks, useTitle } from "../hooks.js";
 import { ENDED, PENDING, to } from "../links.js";
 import { Missing, Trouble } from "../parts.js";
 import { TaskTable } from "../tables.js";
+import { SelectionActions, selectColumn, useSelection } from "../selection.js";
+import { StatusTabs, tabOf, useCounts } from "../tabs.js";
 import { mayChange, seesAll } from "../roles.js";
 
 const STATUSES = [...PENDING, "running", ...ENDED];
@@ -39,8 +41,13 @@ export function Tasks({ who, values }) {
   const given = Object.fromEntries(FIELDS.map((field) => [field, values.getAll(field).filter(Boolean)]));
   const after = values.get("after");
   const [listing, filter] = requests(given);
-  const [page, error, again] = useTasks({ ...listing, after, newest_first: true }, LIMIT, after ? 0 : 3000);
+  const [livePage, error, listAgain] = useTasks({ ...listing, after, newest_first: true }, LIMIT, after ? 0 : 3000);
+  const [counts, , countAgain] = useCounts(listing, who);
+  const again = () => { listAgain(); countAgain(); };
+  const selection = useSelection(to.tasks({ ...given, after }), livePage);
+  const { page } = selection;
   const active = FIELDS.filter((field) => given[field].length).map((field) => [field, described(field, given[field])]);
+  const chips = active.filter(([field]) => field !== "status" || !tabOf(given.status));
   // Bulk changes wait until the filter in effect is the one on the screen. They cannot filter by starter or sequence.
   const unknown = [...values.keys()].filter((name) => name !== "after" && !FIELDS.includes(name));
   const [isEdited, setEdited] = useState(false);
@@ -49,20 +56,22 @@ export function Tasks({ who, values }) {
   return html`
     <div class="head"><h1>Tasks</h1>${mayChange(who) && html`<${Bulk} key=${to.tasks(given)} filter=${filter} done=${again}
       description=${active.map(([, text]) => text).join("; ")} disabled=${isEdited || unknown.length > 0 || given.starter.length + given.sequence.length > 0}/>`}</div>
+    <${StatusTabs} given=${given} counts=${counts}/>
     <${Search} key=${to.tasks(given)} given=${given} who=${who} tasks=${page?.tasks ?? []} setEdited=${setEdited}/>
     ${isEdited && html`<p class="dim">The changed filter is not applied yet.</p>`}
     ${unknown.length > 0 && html`<p class="note warn">Unknown in the address, and ignored: ${unknown.join(", ")}. Filters are ${FIELDS.join(", ")}.</p>`}
-    ${active.length > 0 && html`<p class="chips">${active.map(([field, text]) => html`
-      <a class="badge tag" href=${to.tasks({ ...given, [field]: [] })} aria-label=${`Remove filter ${text}`}>${text} ×</a>`)}<a href="#/tasks">Clear</a></p>`}
+    ${chips.length > 0 && html`<p class="chips">${chips.map(([field, text]) => html`
+      <a class="badge tag" href=${to.tasks({ ...given, [field]: [] })} aria-label=${`Remove filter ${text}`}><span class="name">${text}</span> ×</a>`)}<a href="#/tasks">Clear</a></p>`}
     <${Trouble} error=${error}/>
     <${Missing} shards=${page?.unavailable_shards}/>
     ${!(error && !page?.tasks.length) && html`<section class="card">
-      <${TaskTable} page=${page}/>
+      <${TaskTable} page=${page} first=${mayChange(who) && !page?.searching && selectColumn(selection)}/>
       <div class="pager">
         ${after && html`<a href=${to.tasks(given)}>Newest</a>`}
         ${!page?.searching && page?.next_after && html`<a href=${to.tasks({ ...given, after: page.next_after })}>Older</a>`}
       </div>
-    </section>`}`;
+    </section>`}
+    <${SelectionActions} key=${`selection${to.tasks({ ...given, after })}`} selection=${selection} done=${again}/>`;
 }
 
 // Names to offer for each field: the server's if the role may ask, and those of the tasks shown.
@@ -93,7 +102,7 @@ function Search({ given, who, tasks, setEdited }) {
     <div class="row tight">
       <input class="grow" type="search" name="text" aria-label="Search" placeholder="Part of a key, kind, tag or message, or #id" defaultValue=${given.text[0] ?? ""}/>
       <button type="button" aria-expanded=${String(open)} aria-controls="filters" onClick=${() => setOpen(!open)}>Filters</button>
-      <button class="main">Search</button>
+      <button>Search</button>
     </div>
     <div class="card" id="filters" hidden=${!open}>
       <fieldset><legend>Status</legend>${STATUSES.map((status) => html`

@@ -1,0 +1,92 @@
+// Selecting rows of the task list, and acting on exactly those tasks.
+import { useEffect, useRef, useState } from "./lib/preact.js";
+import { html } from "./markup.js";
+import { call } from "./api.js";
+import { counted } from "./format.js";
+import { ENDED, isRedrivable } from "./links.js";
+
+const ACTIONS = [
+  { verb: "Redrive", past: "redriven", kind: "", method: "POST", suffix: "/retry", flag: "retried", appliesTo: isRedrivable,
+    effect: "They run again. A task with steps continues where it stopped." },
+  { verb: "Cancel", past: "cancelled", kind: "danger", method: "POST", suffix: "/cancel", flag: "cancelled", appliesTo: (task) => !ENDED.includes(task.status) && !task.compensating,
+    effect: "They end, after their compensations if they have any. Running handlers are told to stop." },
+  { verb: "Delete", past: "deleted", kind: "danger", method: "DELETE", suffix: "", flag: "deleted", appliesTo: (task) => ENDED.includes(task.status),
+    effect: "They are deleted with their outputs. This cannot be undone." },
+];
+
+// While rows are selected, `page` stays as it was, so that no row moves away under the pointer.
+// A new `key` drops the selection.
+export function useSelection(key, livePage) {
+  const [state, setState] = useState(null);
+  const clear = () => setState(null);
+  useEffect(() => clear, [key]);
+  const { page, ids } = state?.key === key ? state : { page: livePage, ids: [] };
+  function set(tasks, isSelected) {
+    const changed = tasks.map((task) => task.id);
+    const next = [...ids.filter((id) => !changed.includes(id)), ...(isSelected ? changed : [])];
+    setState(next.length ? { key, page, ids: next } : null);
+  }
+  return { page, tasks: page?.tasks.filter((task) => ids.includes(task.id)) ?? [], set, clear };
+}
+
+// The table's column of check boxes.
+export function selectColumn({ page, tasks, set }) {
+  const isAll = tasks.length === page?.tasks.length;
+  const all = html`<label><input type="checkbox" checked=${isAll} indeterminate=${tasks.length > 0 && !isAll}
+    onChange=${() => set(page.tasks, !isAll)}/><span class="unseen">Select all on this page</span></label>`;
+  return ["Select", (task) => html`<input type="checkbox" aria-label=${`Select task ${task.id}`} checked=${tasks.includes(task)}
+    onChange=${({ target }) => set([task], target.checked)}/>`, "select bare", all];
+}
+
+export function SelectionActions({ selection, done }) {
+  const [job, setJob] = useState(null);
+  const box = useRef(null);
+  const isOpen = useRef(false);
+  useEffect(() => () => { isOpen.current = false; }, []);
+  useEffect(() => {
+    isOpen.current = Boolean(job);
+    box.current?.showModal();
+  }, [Boolean(job)]);
+
+  async function run() {
+    const { action, tasks } = job;
+    const result = { changed: 0, problems: [], isBusy: true };
+    const show = () => setJob((shown) => (shown?.tasks === tasks ? { action, tasks, ...result } : shown));
+    for (const task of tasks) {
+      if (!isOpen.current) break;
+      show();
+      try {
+        const response = await call(`/v1/tasks/${task.id}${action.suffix}`, { method: action.method });
+        if (response[action.flag] === false) result.problems.push([task, "Its status has changed."]);
+        else result.changed += 1;
+      } catch (error) {
+        result.problems.push([task, error.message]);
+      }
+    }
+    result.isBusy = false;
+    show();
+    selection.clear();
+    done();
+  }
+
+  const hasBegun = Boolean(job?.problems);
+  return html`
+    ${selection.tasks.length > 0 && html`<div class="row selection" role="group" aria-label="Selected tasks">
+      <b>${selection.tasks.length} selected</b>
+      ${ACTIONS.map((action) => {
+        const tasks = selection.tasks.filter(action.appliesTo);
+        return tasks.length > 0 && html`<button key=${action.verb} class=${action.kind} onClick=${() => setJob({ action, tasks })}>${action.verb} ${tasks.length}</button>`;
+      })}
+      <button class="quiet" onClick=${selection.clear}>Clear</button>
+    </div>`}
+    ${job && html`<dialog ref=${box} aria-labelledby="selection-title" onClose=${() => setJob(null)}>
+      <h2 id="selection-title">${job.action.verb} selected tasks</h2>
+      <p>${job.action.effect}</p>
+      <p role="status"><b>${hasBegun && `${job.changed} of ${counted(job.tasks.length, "task")} ${job.action.past}.`}</b></p>
+      ${job.problems?.map(([task, message]) => html`<p class="note warn"><b>${task.kind}</b> ${task.key ?? `#${task.id}`}: ${message}</p>`)}
+      <div class="row">
+        ${!hasBegun && html`<button key="go" class=${job.action.kind || "main"} onClick=${run}>${job.action.verb} ${counted(job.tasks.length, "task")}</button>`}
+        <button key="close" autofocus onClick=${() => box.current.close()}>${job.isBusy ? "Stop" : "Close"}</button>
+      </div>
+    </dialog>`}`;
+}

@@ -1,0 +1,63 @@
+// The task list's tabs: each is a group of statuses, with how many tasks of the filter it has.
+import { html } from "./markup.js";
+import { call, query } from "./api.js";
+import { count } from "./format.js";
+import { useLoad } from "./hooks.js";
+import { FAILURES, PENDING, to } from "./links.js";
+import { seesAll } from "./roles.js";
+import { pending } from "./tables.js";
+
+const TABS = { Pending: PENDING, Running: ["running"], Succeeded: ["succeeded"], Failed: FAILURES, Cancelled: ["cancelled", "skipped"] };
+
+// Counting scans tasks, so it is bounded; a count that stops early is shown as a lower bound.
+const COUNT_MAX = 1000;
+const PAGES_MAX = 3;
+
+const sum = (values) => values.reduce((a, b) => a + b, 0);
+
+// This listing takes any status, and returns the sizes of groups instead of the tasks.
+async function scan(filter, signal) {
+  let [total, after, isMissing] = [0, null, false];
+  for (let pages = 0; pages < PAGES_MAX && total < COUNT_MAX; pages += 1) {
+    const page = await call(`/v1/failures${query({ ...filter, after, limit: COUNT_MAX - total, newest_first: true })}`, { signal });
+    total += sum(page.groups.map((group) => group.count));
+    isMissing ||= page.unavailable_shards?.length > 0;
+    after = page.next_after;
+    if (!after) break;
+  }
+  return { total, isPartial: isMissing || Boolean(after) };
+}
+
+// Pools know their backlog, however large it is.
+async function backlog(names, signal) {
+  const view = await call("/v1/pools", { signal });
+  const pools = view.pools.filter((one) => !names.length || names.includes(one.name));
+  return { total: sum(pools.map(pending)), isPartial: view.unavailable_shards?.length > 0 };
+}
+
+// Returns [counts by tab, error, reload] for a listing's query, whatever statuses that names.
+export function useCounts(listing, who) {
+  const filter = { ...listing, status: null };
+  const isWholePools = seesAll(who) && !who.tenant && !query({ ...filter, pool: null });
+  return useLoad(`counts${query(filter)}`, async (signal) => {
+    const counts = {};
+    for (const [name, status] of Object.entries(TABS)) {
+      counts[name] = await (status === PENDING && isWholePools ? backlog(filter.pool, signal) : scan({ ...filter, status }, signal));
+    }
+    const all = Object.values(counts);
+    return { ...counts, All: { total: sum(all.map((one) => one.total)), isPartial: all.some((one) => one.isPartial) } };
+  }, 5000);
+}
+
+const ALL_TABS = Object.entries({ All: [], ...TABS });
+
+// The tab that has exactly these statuses, if there is one.
+export const tabOf = (statuses) => ALL_TABS.find(([, own]) => String([...own].sort()) === String([...statuses].sort()))?.[0];
+
+export function StatusTabs({ given, counts }) {
+  return html`<div class="tabs" role="group" aria-label="Tasks by status">${ALL_TABS.map(([name, status]) => {
+    const { total, isPartial } = counts?.[name] ?? { isPartial: true };
+    return html`<a key=${name} href=${to.tasks({ ...given, status })} aria-current=${name === tabOf(given.status) ? "true" : undefined}>
+      ${name} ${(total > 0 || !isPartial) && html`<span class=${`badge ${status === FAILURES && total ? "bad" : ""}`}>${count(total)}${isPartial && "+"}</span>`}</a>`;
+  })}</div>`;
+}

@@ -1,0 +1,125 @@
+"""What the lists tell at a glance, and acting on selected rows."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+
+import pytest
+from playwright.async_api import expect
+
+from cronoq import ScheduleSpec, TaskSpec, TaskStatus
+from tests.console.incident import working
+from tests.console.test_stories import DEVICES, Operator
+
+
+async def test_tabs_count_the_tasks_of_the_filter(visit):
+    """A backlog is counted in full; a scan stops at its bound and says so."""
+    tab = await visit()
+    page = tab.page
+    tabs = page.get_by_role("group", name="Tasks by status").get_by_role("link")
+    async with working(tab.edge, asyncio.Event()) as client:
+        await client.submit_many([TaskSpec("later", delay=3600)] * 1005)
+        await client.wait((await client.submit("invoice", -1, key="inv-1")).id)
+        await tab.go("tasks", "Tasks")
+        await expect(tabs).to_have_text(
+            ["All 1,006", "Pending 1,005", "Running 0", "Succeeded 0", "Failed 1", "Cancelled 0"]
+        )
+        await tab.go("tasks?kind=later", "Tasks")
+        await expect(tabs).to_contain_text(["All 1,000+", "Pending 1,000+", "Failed 0"])
+
+        await tab.go("tasks?text=inv", "Tasks")
+        await tabs.filter(has_text="Failed 1").click()
+        await expect(page).to_have_url(re.compile("text=inv&status=failed"))
+        await expect(page.locator(".tabs [aria-current]")).to_have_text("Failed 1")
+        await expect(page.locator("td[data-label=Duration]")).to_have_text(re.compile(r"\d m?s$"))
+        await page.get_by_role("link", name="invoice inv-1").click()
+        await expect(page.locator("h1")).to_have_text("invoice inv-1 failed")
+    assert not tab.complaints
+
+
+@pytest.mark.parametrize("device", DEVICES)
+async def test_an_action_changes_the_selected_tasks_that_it_applies_to(visit, axe, device):
+    """A task that has changed since it was selected is reported; a new one is left alone."""
+    tab, repaired = await visit(**DEVICES[device]), asyncio.Event()
+    page, me = tab.page, Operator(tab, device)
+    bar, dialog = page.get_by_role("group", name="Selected tasks"), page.get_by_role("dialog")
+    async with working(tab.edge, repaired) as client:
+        waiting = await client.submit_batch([TaskSpec(kind, key=f"job-{kind}") for kind in "abc"])
+        failed, kept = await client.submit_batch([TaskSpec("invoice", -1)] * 2)
+        await client.wait_many([failed.id, kept.id])
+
+        async def select(*tasks) -> None:
+            for task in tasks:
+                await page.get_by_label(f"Select task {task.id}").press("Space")
+
+        await tab.go("tasks", "Tasks")
+        await select(*waiting[:2], failed)
+        await expect(bar.get_by_role("button")).to_have_text(
+            ["Redrive 1", "Cancel 2", "Delete 1", "Clear"]
+        )
+        await me.sees("selected", "3 selected")
+        assert not await tab.barriers(axe)
+        worker = await tab.edge.worker(kinds=["b"])
+        await worker.complete(1, *await worker.leases(1))
+        await client.wait(waiting[1].id)
+        await bar.get_by_role("button", name="Cancel").click()
+        await dialog.get_by_role("button", name="Cancel 2 tasks").click()
+        await me.sees("selection-done", "1 of 2 tasks cancelled", "job-b: Its status has changed")
+        await dialog.get_by_role("button", name="Close").click()
+        await expect(bar).to_be_hidden()
+        assert (await client.get(waiting[2].id)).status == TaskStatus.READY
+
+        await select(failed)
+        await bar.get_by_role("button", name="Redrive").click()
+        await dialog.get_by_role("button", name="Redrive 1 task").click()
+        await dialog.get_by_text("1 of 1 task redriven").wait_for()
+        await dialog.get_by_role("button", name="Close").click()
+        await client.wait(failed.id)
+        assert [(await client.get(one.id)).attempt for one in (failed, kept)] == [2, 1]
+
+        await tab.go("tasks?text=job-", "Tasks")
+        await expect(page.locator("tbody tr")).to_have_count(3)
+        await page.get_by_label("Select all on this page").check()
+        late = await client.submit("d", key="job-d")
+        await client.cancel(late.id)
+        await bar.get_by_role("button", name="Delete 2").click()
+        await dialog.get_by_role("button", name="Delete 2 tasks").click()
+        await dialog.get_by_text("2 of 2 tasks deleted").wait_for()
+        assert {one.id async for one in client.list()} == {
+            waiting[2].id,
+            failed.id,
+            kept.id,
+            late.id,
+        }
+    assert not tab.complaints
+
+
+async def test_a_schedule_shows_how_its_last_run_ended(visit):
+    """One that has never run says so."""
+    tab, repaired = await visit(), asyncio.Event()
+    repaired.set()
+    async with working(tab.edge, repaired) as client:
+        for name, number in (("bad", -1), ("good", 1), ("new", 1)):
+            template = TaskSpec("invoice", number)
+            await client.put_schedule(ScheduleSpec(name=name, cron="@yearly", template=template))
+        await client.wait_many([await client.trigger_schedule(name) for name in ("bad", "good")])
+        await tab.go("schedules", "Schedules")
+        cells = tab.page.locator("td[data-label='Last run']")
+        await expect(cells).to_contain_text(["failed", "succeeded", "none yet"])
+    assert not tab.complaints
+
+
+async def test_a_full_bar_means_that_nothing_is_left(visit):
+    """For a bucket as for a semaphore."""
+    bucket = "kind = 'token_bucket'\nrate = 0.0001\nburst = 2"
+    sizes = {"a": "permits = 2", "b": "permits = 2", "c": bucket, "d": bucket}
+    tab = await visit(
+        "".join(f"[[resources]]\nname = '{name}'\n{size}\n" for name, size in sizes.items())
+    )
+    await tab.edge.submit(resources={"a": 2, "c": 2})
+    await (await tab.edge.worker()).leases(1)
+    await tab.go("resources", "Resources")
+    bars = tab.page.locator(".meter rect")
+    await expect(bars).to_have_count(4)
+    assert [await bar.get_attribute("width") for bar in await bars.all()] == ["100", "0"] * 2
