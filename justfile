@@ -158,6 +158,11 @@ docs:
     NO_MKDOCS_2_WARNING=1 mkdocs build --strict --quiet
     python -m pytest tests/tidy/test_docs.py tests/tidy/test_doc_blocks.py tests/docs
 
+# Take the manual's screenshots of the console (--all FOLDER: every page, in each theme and size)
+[no-exit-message]
+screenshots *args:
+    @python -m tools.screenshots "$@"
+
 # Regenerate the lock files from the pyproject files (--upgrade: to the newest versions)
 lock *args: && (lock-frameworks "newest" "3.12" "--extra cli --extra pydantic-ai" args) (lock-frameworks "oldest" "3.11" "--extra cli" args)
     uv pip compile --quiet --system-certs --universal --python-version 3.11 --generate-hashes \
