@@ -195,6 +195,16 @@ class TestOmittedPayloads:
         assert [found.spec.payload for found in live] == kept
         assert [found.spec.payload for found in await store.load_tasks([1, 2, 3])] == payloads
 
+    async def test_a_quick_read_returns_exact_bytes_or_nothing(self, place: SqlPlace) -> None:
+        """Members of a group and unknown ids are left out."""
+        rng = random.Random(1)
+        payloads = {n: rng.randbytes(40_000 if n < 4 else 2000) for n in range(1, 9)}
+        rows = [inserted(n, payload=payload) for n, payload in payloads.items()]
+        store, _ = await written(place, *rows)
+        assert isinstance(store, PayloadStore)
+        assert await store.load_payloads([3, 1, 8, 99]) == {1: payloads[1], 3: payloads[3]}
+        assert await store.load_payloads([99]) == {}
+
 
 class TestNul:
     """NUL is no character of a message: U+FFFD takes its place, in every store alike."""

@@ -43,6 +43,7 @@ from cronoq_server.stores.base import (
     FinishedPage,
     FinishedQuery,
     JournalStore,
+    PayloadStore,
     Store,
     Unavailable,
     Unreadable,
@@ -114,16 +115,21 @@ class Loader:
         """Evicted payloads of these lengths, by task id; damaged and missing ones are left out."""
         found: dict[int, bytes] = {}
         # A miss fails a task, so it is confirmed: pruning may have moved the row during the read.
-        for _ in range(2):
+        for read in (self._quick_payloads, self._task_payloads, self._task_payloads):
             if wanted := [task_id for task_id in lengths if task_id not in found]:
                 try:
-                    tasks = await self._store.load_tasks(wanted)
+                    some = await read(wanted)
                 except Unavailable as error:
                     raise unreachable(error) from error
-                for task in tasks:
-                    if len(task.spec.payload) == lengths[task.task_id]:
-                        found[task.task_id] = task.spec.payload
+                found |= {i: payload for i, payload in some.items() if len(payload) == lengths[i]}
         return found
+
+    async def _quick_payloads(self, ids: list[int]) -> dict[int, bytes]:
+        store = self._store
+        return await store.load_payloads(ids) if isinstance(store, PayloadStore) else {}
+
+    async def _task_payloads(self, ids: list[int]) -> dict[int, bytes]:
+        return {task.task_id: task.spec.payload for task in await self._store.load_tasks(ids)}
 
     async def ends_of(
         self, targets: Sequence[TaskRef], scope: Scope

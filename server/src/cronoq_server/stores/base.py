@@ -383,7 +383,7 @@ class JournalStore(Store, Protocol):
 
 @runtime_checkable
 class PayloadStore(Protocol):
-    """A store to which the engine leaves large payloads of live tasks, until `load_tasks`."""
+    """A store to which the engine leaves large payloads of live tasks, until they start."""
 
     def recover_within(
         self, leadership: Leadership, horizon: Instant, room: Callable[[], int]
@@ -392,6 +392,13 @@ class PayloadStore(Protocol):
 
         `room` says how many more bytes of them the engine would keep. A task whose payload is left
         out has `omitted_bytes`.
+        """
+
+    async def load_payloads(self, ids: Sequence[int]) -> dict[int, bytes]:
+        """Those payloads that one cheap read finds, by id; `load_tasks` is asked for the others.
+
+        Raises:
+            Unavailable: The store can't be reached.
         """
 
 

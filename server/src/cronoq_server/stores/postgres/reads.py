@@ -201,6 +201,16 @@ async def tasks(db: Connection, segments: Segments, ids: Sequence[int]) -> list[
     return found + (await live(db, segments, others))[0]
 
 
+async def payloads(db: Connection, segments: Segments, ids: Sequence[int]) -> dict[int, bytes]:
+    """The payloads of those tasks that have a row of their own."""
+    rows = await db.fetch(
+        f"SELECT w.id, t.payload FROM {_IDS} CROSS JOIN LATERAL ("
+        "SELECT payload FROM cronoq_tasks WHERE segment = w.segment AND id = w.id LIMIT 1) t",
+        *places(segments, ids),
+    )
+    return {unsigned(number): payload for number, payload in rows if payload is not None}
+
+
 async def stored(db: Connection, segments: Segments, ids: Iterable[int]) -> list[int]:
     """Those of these ids that have a spec."""
     rows = await db.fetch(f"SELECT w.id FROM {_IDS} {_TASK}", *places(segments, ids))

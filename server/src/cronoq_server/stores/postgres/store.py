@@ -550,6 +550,12 @@ class PostgresStore:
         """See `Store.load_tasks`."""
         return await self._look_up(partial(reads.tasks, ids=ids))
 
+    async def load_payloads(self, ids: Sequence[int]) -> dict[int, bytes]:
+        """See `PayloadStore.load_payloads`."""
+        if (segments := self._segments) is None:
+            return {}
+        return await self._reader.run(lambda db: reads.payloads(db, segments, ids))
+
     async def _look_up(self, work: Callable[..., Awaitable[T]], *, is_snapshot: bool = True) -> T:
         """Runs a read that needs the ledger's row locations."""
 

@@ -184,6 +184,22 @@ def _key_list(keys: Sequence[str]) -> str:
     return msgspec.json.encode(set(keys)).decode()
 
 
+def payloads(db: sqlite3.Connection, ids: Sequence[int]) -> dict[int, bytes]:
+    """The payloads of those tasks that have a row of their own, read as one row."""
+    places, joined = db.execute(
+        "SELECT json_group_array(json_array(id, length(payload))), "
+        f"CAST(group_concat(payload, '') AS BLOB) FROM cronoq_tasks WHERE id IN {IDS} "
+        "AND typeof(payload) = 'blob' AND CAST('a' AS BLOB) = x'61'",  # UTF-16 would convert them
+        (id_list(signed_list(ids)),),
+    ).fetchone()
+    found, end = {}, 0
+    for number, length in msgspec.json.decode(places) if joined else ():
+        found[unsigned(number)] = joined[end : end + length]
+        end += length
+    # Older versions of SQLite end the concatenation at a NUL.
+    return found if end == len(joined or b"") else {}
+
+
 def tasks(db: sqlite3.Connection, ids: Sequence[int]) -> list[StoredTask]:
     """Tasks with their payloads, whether they are live or have ended."""
     numbers = id_list(signed_list(ids))

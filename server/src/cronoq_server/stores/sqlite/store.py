@@ -454,6 +454,10 @@ class SqliteStore:
         """See `Store.load_tasks`; leases wait for this, so it does not queue behind searches."""
         return await self._loader.run(_in_snapshot(reads.tasks, ids))
 
+    async def load_payloads(self, ids: Sequence[int]) -> dict[int, bytes]:
+        """See `PayloadStore.load_payloads`."""
+        return await self._loader.run(partial(reads.payloads, ids=ids))
+
     async def _look_up(self, read: Callable[[sqlite3.Connection, Q], T], wanted: Q) -> T:
         return await self._reader.run(_in_snapshot(read, wanted))
 
