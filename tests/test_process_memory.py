@@ -30,12 +30,12 @@ def test_the_tightest_cgroup_counts(tmp_path: Path, cgroup: str, files: dict[str
 
 
 def test_a_resource_limit_counts() -> None:
-    """As `ulimit -d` sets it."""
+    """As `ulimit -d` sets it, less what the stacks of threads take of it."""
     program = (
         "import resource; from cronoq_server.process_memory import available_bytes; "
         f"resource.setrlimit(resource.RLIMIT_DATA, ({300 * MIB}, -1)); print(available_bytes())"
     )
-    assert int(subprocess.check_output([sys.executable, "-c", program])) == 300 * MIB
+    assert int(subprocess.check_output([sys.executable, "-c", program])) == 204 * MIB
 
 
 def test_the_default_leaves_room_for_the_server_itself() -> None:

@@ -13,6 +13,9 @@ MIB: Final = 1024 * 1024
 RESERVED_BYTES: Final = 128 * MIB
 """What a server takes without any task: the interpreter, gRPC and the store's connections."""
 
+STACKS_BYTES: Final = 96 * MIB
+"""Resource limits also count what is only mapped, such as the stacks of a dozen threads."""
+
 LIMIT_MIN: Final = 16 * MIB
 ASSUMED_BYTES: Final = 8192 * MIB
 
@@ -30,7 +33,8 @@ def available_bytes(root: Path = Path("/")) -> int:
 
     machine = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     soft = [resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA)]
-    return min([machine, *_cgroup_limits(root), *(n for n in soft if n != resource.RLIM_INFINITY)])
+    mapped = [limit - STACKS_BYTES for limit in soft if limit != resource.RLIM_INFINITY]
+    return min([machine, *_cgroup_limits(root), *mapped])
 
 
 def _cgroup_limits(root: Path) -> Iterator[int]:

@@ -50,6 +50,12 @@ class FileGuard:
         self._verify_database()
         return connect_reader(self._settings)
 
+    def connect_loader(self) -> sqlite3.Connection:
+        """Opens the file for payloads, which are read once and so get little cache."""
+        db = self.connect_reader()
+        db.execute("PRAGMA cache_size = -2048")
+        return db
+
     def verify(self) -> None:
         """Raises `FileMoved` or `JournalLost`; call it while the writer's connection is open."""
         self._verify_database()

@@ -136,7 +136,7 @@ class SqliteStore:
         self._has_worked = False
         self._writer = DbThread("cronoq-sqlite-writer", self._guard.connect_writer)
         self._reader = DbThread("cronoq-sqlite-reader", self._guard.connect_reader)
-        self._loader = DbThread("cronoq-sqlite-loader", self._guard.connect_reader)
+        self._loader = DbThread("cronoq-sqlite-loader", self._guard.connect_loader)
         self._observer = LeaseObserver(settings.lease_ttl, settings.lock_poll)
         self._cache = OutputCache(cache_bytes)
         self._has_more_to_prune = False
