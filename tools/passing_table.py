@@ -16,7 +16,6 @@ from cronoq_server.sharding import (
     Credential,
     OnAll,
     OnName,
-    OnOwn,
     OnPool,
     OnResource,
     OnTask,
@@ -33,6 +32,8 @@ About = Callable[[str], Subject]
 _BY_KEY: Final[About] = lambda _: OnName(changes=False)  # noqa: E731
 _CHANGED_BY_KEY: Final[About] = lambda _: OnName(changes=True)  # noqa: E731
 _EVERYWHERE: Final[About] = lambda _: OnAll()  # noqa: E731
+_LOCAL: Final[About] = lambda _: OnPool(min(OWN.pools))  # noqa: E731
+"""Calls that are never routed end like those about the server's own pool."""
 
 ABOUT: Final[Mapping[Operation, About]] = {
     Operation.SUBMIT: OnPool,
@@ -49,9 +50,9 @@ ABOUT: Final[Mapping[Operation, About]] = {
     Operation.WATCH: _EVERYWHERE,
     Operation.READ_FEED: _BY_KEY,
     Operation.WORK: OnWork,
-    Operation.GET_OUTPUT: lambda _: OnOwn(),
+    Operation.GET_OUTPUT: _LOCAL,
     Operation.SNAPSHOT: _EVERYWHERE,
-    Operation.METRICS: lambda _: OnOwn(),
+    Operation.METRICS: _LOCAL,
     Operation.LIST_WORKERS: _EVERYWHERE,
     Operation.LIST_POOLS: _EVERYWHERE,
     Operation.LIST_RESOURCES: _EVERYWHERE,
@@ -65,9 +66,9 @@ ABOUT: Final[Mapping[Operation, About]] = {
     Operation.BACKFILL_SCHEDULE: _CHANGED_BY_KEY,
     Operation.PAUSE_POOL: OnPool,
     Operation.SET_RESOURCE: lambda _: OnResource("rb"),
-    Operation.OUTBOXES: lambda _: OnOwn(),
-    Operation.PROFILE: lambda _: OnOwn(),
-    Operation.MOVE_CLOCK: lambda _: OnOwn(),
+    Operation.OUTBOXES: _LOCAL,
+    Operation.PROFILE: _LOCAL,
+    Operation.MOVE_CLOCK: _LOCAL,
 }
 
 ALSO_BY_ID: Final = (

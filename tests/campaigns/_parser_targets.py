@@ -106,7 +106,7 @@ def _walk(calendar: Calendar, begin: int) -> None:
     end = due[-1] + 1
     assert calendar.between(begin + 1, end, 100) == due
     assert calendar.count(begin + 1, end) == len(due)
-    assert calendar.latest_at_or_before(due[-1], begin) == due[-1]
+    assert calendar.latest(begin, due[-1], 1) == due[-1:]
     assert calendar.latest(begin + 1, end, 3) == due[-3:]
 
 

@@ -10,6 +10,7 @@ from cronoq_server.engine.engine import Engine
 from cronoq_server.engine.memory.table import Memory
 from cronoq_server.engine.model import PENDING, Status
 from cronoq_server.engine.placement.waiting import OUT, STARTED
+from tests.engine.placement_world import queued
 
 
 def check(engine: Engine) -> None:
@@ -181,7 +182,7 @@ def _check_lines(state: State) -> None:
         else:
             assert task.p_at == OUT
     for name in state.capacity.pools:
-        assert state.placement.count(name) == tuple(ready[name, p] for p in (1, 2, 3, 4))
+        assert queued(state.placement, name) == tuple(ready[name, p] for p in (1, 2, 3, 4))
 
 
 def permits_of_aborted(state: State) -> Counter[str]:

@@ -26,6 +26,17 @@ LABELS = ("gpu", "eu", "big")
 KINDS = ("a", "b", "c")
 
 
+def queued(placement: Placement, pool: str) -> tuple[int, ...]:
+    """How many tasks wait in each class, critical first."""
+    return tuple(map(len, placement.queues_of(pool)[1:5]))
+
+
+def held_by(placement: Placement, task: WaitingTask) -> int | None:
+    """The session that keeps a slot for a task, if any."""
+    session = placement._pools[task.demand.pool].holds.session_for(task)
+    return None if session is None else session.number
+
+
 @dataclass
 class Running:
     """A started task, as the engine would keep it."""
@@ -395,7 +406,7 @@ class World:
     def _follow_holds(self) -> None:
         pairs = {**self.planned, **self.waiting}
         session_of = {
-            task.id: self.fast.held_by(pairs[task.id][0]) for task, _ in self.reference.holds
+            task.id: held_by(self.fast, pairs[task.id][0]) for task, _ in self.reference.holds
         }
         self.reference.keep(session_of)
         for task, session in self.reference.holds:
@@ -423,4 +434,4 @@ class World:
         for pool in self.pools:
             mine = [plain for _, plain in self.waiting.values() if plain.pool == pool]
             counts = tuple(sum(1 for t in mine if t.priority == p) for p in (1, 2, 3, 4))
-            assert self.fast.count(pool) == counts, pool
+            assert queued(self.fast, pool) == counts, pool

@@ -326,8 +326,6 @@ def test_counts_and_look_backs_agree_with_a_list(
     instants = calendar.between(start, end, 10**6)
     assert len(instants) == calendar.count(start, end)
     assert instants[-limit:] == calendar.latest(start, end, limit)
-    latest = instants[-1] if instants else None
-    assert latest == calendar.latest_at_or_before(end, start)
 
 
 @settings(max_examples=50)
@@ -336,5 +334,5 @@ def test_looking_back_finds_where_looking_ahead_came_from(calendar: Calendar, af
     """The latest instant before the next is the latest before now."""
     ahead = calendar.next_after(after)
     assert ahead is not None
-    assert ahead == calendar.latest_at_or_before(ahead, 0)
-    assert calendar.latest_at_or_before(ahead - 1, 0) == calendar.latest_at_or_before(after, 0)
+    assert [ahead] == calendar.latest(0, ahead, 1)
+    assert calendar.latest(0, ahead - 1, 1) == calendar.latest(0, after, 1)

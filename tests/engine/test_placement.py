@@ -18,6 +18,7 @@ from cronoq_server.engine.placement.holds import Hold
 from cronoq_server.engine.placement.kinetic import Tournament
 from cronoq_server.engine.placement.resources import NANO, ResourceRules, Resources
 from cronoq_server.engine.placement.task_queue import TaskQueue
+from tests.engine.placement_world import held_by, queued
 
 if TYPE_CHECKING:
     from _typeshed import TraceFunction
@@ -375,7 +376,7 @@ class TestWaiting:
             desk.placement.withdraw(desk.tasks[number])
         desk.worker(1, 20)
         assert desk.run(600) == []
-        assert desk.placement.count("p") == (0, 0, 0, 0)
+        assert queued(desk.placement, "p") == (0, 0, 0, 0)
 
     def test_reasons_name_what_is_lacking(self) -> None:
         """Resource, label, worker: in words."""
@@ -394,18 +395,15 @@ class TestWaiting:
         assert reason(desk.tasks[desk.push(needs={"r": 1})]) == ("resource r",)
 
     def test_counts_and_victims_of_a_full_queue(self) -> None:
-        """The newest of the lowest class below the newcomer's, and the longest waiting low one."""
+        """The count of each class, and its longest waiting task."""
         desk = Desk()
         old_low, new_low = desk.push(LOW), desk.push(LOW)
-        normal, high = desk.push(NORMAL), desk.push(HIGH)
+        _, high = desk.push(NORMAL), desk.push(HIGH)
         placement, tasks = desk.placement, desk.tasks
-        assert placement.count("p") == (0, 1, 1, 2)
-        assert placement.newest_of_lowest_class("p", HIGH) is tasks[new_low]
+        assert queued(placement, "p") == (0, 1, 1, 2)
         assert placement.longest_waiting("p", LOW) is tasks[old_low]
         for number in (old_low, new_low):
             placement.withdraw(tasks[number])
-        assert placement.newest_of_lowest_class("p", HIGH) is tasks[normal]
-        assert placement.newest_of_lowest_class("p", NORMAL) is None
         assert placement.longest_waiting("p", LOW) is None
         assert placement.longest_waiting("p", HIGH) is tasks[high]
 
@@ -619,7 +617,7 @@ class TestHolds:
         desk.worker(1, 1)
         fixed = desk.task(LOW)
         desk.placement.hold(fixed)
-        assert desk.placement.held_by(fixed) == 1
+        assert held_by(desk.placement, fixed) == 1
         assert desk.placement.held("p") == 1
         other = desk.push(CRITICAL)
         assert desk.run() == []
@@ -637,13 +635,13 @@ class TestHolds:
         busy = desk.push()
         assert desk.run() == [(busy, 1)]
         desk.placement.hold(fixed)
-        assert desk.placement.held_by(fixed) is None
+        assert held_by(desk.placement, fixed) is None
         desk.worker(2, 1)
         desk.placement.slots(1, 1)
-        assert desk.placement.held_by(fixed) == 1
+        assert held_by(desk.placement, fixed) == 1
         desk.worker(3, 1, labels=("gpu", "eu"))
         desk.placement.session_left(1)
-        assert desk.placement.held_by(fixed) == 3
+        assert held_by(desk.placement, fixed) == 3
         desk.placement.push(fixed, desk.now)
         assert desk.run() == [(fixed.id, 3)]
 

@@ -104,10 +104,9 @@ class RowMachine(RuleBasedStateMachine):
 
     @invariant()
     def ends_agree(self) -> None:
-        """Length, first, last and first per gate are those of the sorted list."""
+        """Length, first and first per gate are those of the sorted list."""
         assert len(self.row) == len(self.tasks)
         assert self.row.oldest_fifo() is min(self.tasks, key=place, default=None)
-        assert self.row.newest_fifo() is max(self.tasks, key=place, default=None)
         for gate in GATES:
             mine = [task for task in self.tasks if task.demand.gate is gate]
             assert self.first(gate.bit) is min(mine, key=place, default=None)

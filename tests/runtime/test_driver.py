@@ -806,20 +806,22 @@ async def test_every_effect_of_the_engine_is_known() -> None:
     async with scripted() as rig:
         delivery = rig.driver._delivery
         for kind in get_args(Effect):
-            assert delivery.handles(kind), kind
+            assert kind in delivery._handlers
 
 
 async def test_desired_slots_of_a_pool_are_reported_once_durable() -> None:
     """To whoever scales it."""
     async with scripted() as rig:
+        desired: dict[str, int] = {}
+        rig.driver.on_scaled(desired.__setitem__)
         rig.store.hold()
         rig.scripted.extra = [Scaled("default", 7)]
         call = rig.submit()
         await settle()
-        assert rig.driver.desired_slots == {}
+        assert desired == {}
         rig.store.let_go()
         await done(call)
-        assert rig.driver.desired_slots == {"default": 7}
+        assert desired == {"default": 7}
 
 
 async def test_a_receipt_is_an_effect_like_any_other() -> None:

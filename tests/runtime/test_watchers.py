@@ -482,7 +482,7 @@ class TestBounds:
         for position in range(1, 100):
             ring.advance(position)
             ring.add([event(position), event(position)])
-            assert 2 * min(position, 5) <= ring.end - ring.start <= 20
+            assert 2 * min(position, 5) <= ring.end - ring._first <= 20
 
 
 class TestBookmarks:

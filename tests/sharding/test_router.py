@@ -17,7 +17,6 @@ from cronoq_server.sharding import (
     Forward,
     OnAll,
     OnName,
-    OnOwn,
     OnPool,
     OnResource,
     OnTask,
@@ -45,7 +44,6 @@ SINGLES: list[tuple[Subject, Subject]] = [
 ]
 SPREADS: list[Subject] = [OnAll(), OnName(changes=False), OnName(changes=True)]
 OWN: list[Subject] = [
-    OnOwn(),
     OnPool("default"),
     OnTask(pack(1, 1, 1)),
     OnResource("api"),

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from cronoq_server.engine.engine import Engine, Step
     from tests.engine.invariants import check_memory
 from tests.engine.invariants import check_memory
+from tests.engine.placement_world import queued
 from tests.sim.oracle import Known
 
 EVERY = 20
@@ -268,7 +269,7 @@ class Accounts:
             if not pool.settings.fair_share:
                 continue
             mine = sorted((x.lease, x) for _, x in started if x.spec.pool == name)
-            count = (state.placement.count(name), len(state.tasks.live))
+            count = (queued(state.placement, name), len(state.tasks.live))
             if not mine and self._counts.get(name) == count:
                 continue
             self._counts[name] = count
@@ -403,8 +404,10 @@ class Accounts:
                     )
             if pool.pending != sum(counts.get((name, status), 0) for status in PENDING):
                 self._broken("counts are equal", f"{name}: pending {pool.pending}")
-            if state.placement.count(name) != tuple(lined.get((name, p), 0) for p in (1, 2, 3, 4)):
-                self._broken("counts are equal", f"{name}: {state.placement.count(name)} in line")
+            if queued(state.placement, name) != tuple(
+                lined.get((name, p), 0) for p in (1, 2, 3, 4)
+            ):
+                self._broken("counts are equal", f"{name}: {queued(state.placement, name)} in line")
             if pool.bookings.total != booked.get(name, 0):
                 self._broken("nothing booked leaks", f"{name}: {pool.bookings.total} booked")
             if not pool.paused and state.workers.may_dispatch:

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from enum import StrEnum
 
 import msgspec
@@ -197,11 +197,6 @@ class Driver:
     def commits_in_flight(self) -> int:
         """How many batches are on their way to the store: none or one."""
         return int(self._writer.committing)
-
-    @property
-    def desired_slots(self) -> Mapping[str, int]:
-        """Each pool's latest desired slots."""
-        return self._delivery.desired
 
     def leases(self) -> list[int]:
         """See `Engine.leases`."""

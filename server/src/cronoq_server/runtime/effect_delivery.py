@@ -37,11 +37,10 @@ class EffectDelivery:
     """Routes effects to their receivers.
 
     Attributes:
-        desired: Each pool's latest desired slots.
-        on_scaled: Called when those change.
+        on_scaled: Called when a pool's desired slots change.
     """
 
-    __slots__ = ("_handlers", "desired", "on_scaled")
+    __slots__ = ("_handlers", "on_scaled")
 
     def __init__(
         self,
@@ -50,7 +49,6 @@ class EffectDelivery:
         watchers: Watchers,
         read_journal: Callable[[ReadJournal], None],
     ) -> None:
-        self.desired: dict[str, int] = {}
         self.on_scaled: Callable[[str, int], object] | None = None
 
         def to_session(effect: Any) -> None:
@@ -73,7 +71,6 @@ class EffectDelivery:
         }
 
     def _scaled(self, effect: Scaled) -> None:
-        self.desired[effect.pool] = effect.desired
         if self.on_scaled is not None:
             self.on_scaled(effect.pool, effect.desired)
 
@@ -86,10 +83,6 @@ class EffectDelivery:
             callback(effect)
 
         self._handlers[Dispatch] = both
-
-    def handles(self, kind: type) -> bool:
-        """Whether effects of this type can be performed."""
-        return kind in self._handlers
 
     def release(self, effects: Iterable[Effect]) -> bool:
         """Performs a step's effects; true if leases went out with them."""

@@ -39,11 +39,6 @@ class Ring:
         """The number that the next event will get."""
         return self._first + len(self._entries)
 
-    @property
-    def start(self) -> int:
-        """The number of the oldest event kept."""
-        return self._first
-
     def advance(self, position: int) -> None:
         """Notes that a batch is durable, whether or not it publishes anything."""
         if position != self.position:

@@ -93,11 +93,7 @@ class OnWork(msgspec.Struct, frozen=True):
     pool: str
 
 
-class OnOwn(msgspec.Struct, frozen=True):
-    """What only the server that is asked can know: a lease, a preview of an expression."""
-
-
-Subject: TypeAlias = OnPool | OnTask | OnName | OnResource | OnAll | OnWork | OnOwn
+Subject: TypeAlias = OnPool | OnTask | OnName | OnResource | OnAll | OnWork
 
 
 # Where it goes.
@@ -182,8 +178,6 @@ class Router:
         if not self.topology.is_sharded:
             return LOCAL
         match subject:
-            case OnOwn():
-                return LOCAL
             case OnPool(pool):
                 return self._single(self.topology.of_pool(pool), caller)
             case OnTask(task_id):

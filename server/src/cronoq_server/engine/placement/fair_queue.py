@@ -236,12 +236,6 @@ class FairQueue:
             entry.key = key
             self._activate(entry)
 
-    def newest(self) -> WaitingTask | None:
-        """Returns the task of any tenant that became ready last."""
-        found = [entry.queue.newest() for block in self._blocks for entry in block.entries]
-        tasks = [task for task in found if task is not None]
-        return max(tasks, key=lambda task: (task.since, task.id)) if tasks else None
-
     def oldest(self) -> WaitingTask | None:
         """Returns the task of any tenant that waits longest."""
         found = [entry.queue.oldest() for block in self._blocks for entry in block.entries]

@@ -128,19 +128,6 @@ class FifoQueue:
         elif len(tasks) > 5 * live + _SLACK:
             self._rebuild([task for task in tasks if task is not None])
 
-    def newest_fifo(self) -> WaitingTask | None:
-        """Returns the last task in order."""
-        tasks = self.tasks
-        while tasks and tasks[-1] is None:
-            tasks.pop()
-        self._trim(len(tasks))
-        found = tasks[-1] if self.live else None
-        if self.back:
-            last = self.back[-1][2]
-            if found is None or place_of(last) > place_of(found):
-                return last
-        return found
-
     def oldest_fifo(self) -> WaitingTask | None:
         """Returns the first task in order, whether it may run or not."""
         found = self.tasks[self.head] if self.live else None
@@ -228,11 +215,6 @@ class FifoQueue:
         del self._m3[:blocks]
         self.base += blocks << 15
         self.head -= blocks << 15
-
-    def _trim(self, length: int) -> None:
-        del self._m1[(length + 31) >> 5 :]
-        del self._m2[(length + 1023) >> 10 :]
-        del self._m3[(length + 32767) >> 15 :]
 
     def _mask(self) -> None:
         starts = range(0, len(self.tasks), 32)

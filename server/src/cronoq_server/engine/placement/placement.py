@@ -27,8 +27,6 @@ from cronoq_server.engine.placement.waiting import OUT, STARTED, URGENT, Waiting
 from cronoq_server.engine.placement.window_timers import WindowTimers
 from cronoq_server.engine.placement.worker_index import Session
 
-__all__ = ["Demand", "Placement", "PoolRules", "WaitingTask"]
-
 SLOTS_HELD = "the free slots are held for fixed starts"
 
 
@@ -315,17 +313,7 @@ class Placement:
         """Returns how many slots of a pool are kept for fixed starts now."""
         return self._by_name[pool_name].holds.held
 
-    def held_by(self, task: WaitingTask) -> int | None:
-        """Returns the session that keeps a slot for a task now, None if there is none."""
-        session = self._pools[task.demand.pool].holds.session_for(task)
-        return None if session is None else session.number
-
     # Questions
-
-    def count(self, pool_name: str) -> tuple[int, int, int, int]:
-        """Returns how many tasks wait in each class, critical first."""
-        queues = self._by_name[pool_name].queues
-        return len(queues[1]), len(queues[2]), len(queues[3]), len(queues[4])
 
     def queues_of(self, pool_name: str) -> Sequence[Queue]:
         """Returns the queues of a pool by priority, for reading."""
@@ -346,14 +334,6 @@ class Placement:
         if not workers.members or not demand.is_possible or demand.fits & workers.connected:
             return ()
         return tuple(_lacking_worker(pool, demand))
-
-    def newest_of_lowest_class(self, pool_name: str, above: int) -> WaitingTask | None:
-        """Returns the newest waiting task of the lowest class below class `above`."""
-        queues = self._by_name[pool_name].queues
-        for priority in range(4, above, -1):
-            if len(queues[priority]):
-                return queues[priority].newest()
-        return None
 
     def longest_waiting(self, pool_name: str, priority: int) -> WaitingTask | None:
         """Returns the task of a class that waits longest."""

@@ -175,12 +175,6 @@ class TaskQueue(FifoQueue):
             tasks += group.tasks()
         return tasks
 
-    def newest(self) -> WaitingTask | None:
-        """Returns the task that became ready last."""
-        fifo = self.newest_fifo()
-        found = [fifo] if fifo is not None else []
-        return max([*found, *self.urgent_tasks()], key=place_of, default=None)
-
     def oldest(self) -> WaitingTask | None:
         """Returns the task that waits longest, whether it may run or not."""
         fifo = self.oldest_fifo()

@@ -69,14 +69,12 @@ class Calendar:
     """The instants at which one expression is due in one zone.
 
     Attributes:
-        expression: As it was given.
         pattern: The wall times it matches.
         zone: The time zone.
         gap: What happens to wall times that do not exist.
         fold: What happens to wall times that exist twice.
     """
 
-    expression: str
     pattern: Pattern
     zone: Zone
     gap: Gap
@@ -99,11 +97,6 @@ class Calendar:
             found.append(instant)
             instant = self.next_after(instant)
         return found
-
-    def latest_at_or_before(self, instant: Instant, not_before: Instant) -> Instant | None:
-        """Return the last due instant from `not_before` to `instant`, or None."""
-        latest = self.latest(not_before, instant, 1)
-        return latest[0] if latest else None
 
     def latest(self, start: Instant, end: Instant, limit: int) -> list[Instant]:
         """Return the due instants from `start` to `end`, the last `limit` of them, in order.
@@ -243,7 +236,7 @@ def parse(
     if place is None:
         message = f"tz: {zone!r} is not the name of a time zone in the IANA database"
         return Refusal(ErrorReason.ZONE_UNKNOWN, message, (("field", "tz"),))
-    return Calendar(expression, replace(pattern, both_days=both_days), place, gap, fold)
+    return Calendar(replace(pattern, both_days=both_days), place, gap, fold)
 
 
 @dataclass(frozen=True, slots=True)
