@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable
+from contextlib import aclosing
 
 import httpx
 import pytest
@@ -64,9 +65,11 @@ def receiver() -> Receiver:
     return Receiver()
 
 
-def scalers(receiver: Receiver, clock: ManualClock) -> Scalers:
+def scalers(receiver: Receiver, clock: ManualClock) -> aclosing[Scalers]:
     """Scalers whose network is the receiver."""
-    return Scalers([HOOK], clock, httpx.MockTransport(receiver))
+    made = Scalers(clock, httpx.MockTransport(receiver))
+    made.add([HOOK])
+    return aclosing(made)
 
 
 async def test_desired_slots_are_posted_with_the_token(receiver: Receiver) -> None:
@@ -129,7 +132,8 @@ async def test_webhook_that_can_not_even_be_asked_fails_like_any_other(
     """The failure is reported each time, and the hook keeps running."""
     clock = Pauses()
     mock = httpx.MockTransport(receiver) if transport else None
-    async with Scalers([hook], clock, mock) as notifier:
+    async with aclosing(Scalers(clock, mock)) as notifier:
+        notifier.add([hook])
         notifier.want("gpu", 1)
         for seconds in (1, 2, 4):
             await asyncio.wait_for(clock.begun.get(), 10)

@@ -81,7 +81,7 @@ class Cluster:
         for name, server in self.servers.items():
             assert server.peers is not None
             others = {shard for shard in SHARDS if shard != name}
-            while set(server.peers.missing()) != others & set(silent):
+            while server.peers.answering() != {one: one not in silent for one in others}:
                 await server.peers.probe()
 
     async def close(self) -> None:

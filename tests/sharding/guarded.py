@@ -84,7 +84,7 @@ class Guarded:
             self._servers[name] = await self._stack.enter_async_context(running(self._text(name)))
         for name, server in self._servers.items():
             assert server.peers is not None
-            while server.peers.missing():
+            while not all(server.peers.answering().values()):
                 await server.peers.probe()
             self.edges[name] = await self.edge(name, "nobody.example")
 

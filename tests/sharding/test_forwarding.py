@@ -298,7 +298,7 @@ async def test_an_endpoint_that_leads_to_another_shard_is_not_believed(shards, m
     while not peers.answering()["gpu"]:
         await peers.probe()
     await peers.probe()
-    assert peers.missing() == ["web"]
+    assert peers.answering() == {"gpu": True, "web": False}
     task_id = await edge.submit(pool="llm")
     peers._peers["web"].answers = True
     page = await edge.tasks.ListTasks(tasks_pb2.ListTasksRequest())

@@ -97,10 +97,10 @@ async def test_probes_go_on_while_a_certificates_file_is_gone(tmp_path: Path) ->
     place.ca.unlink()
     for _ in range(2):
         await peers.probe()
-        assert peers.missing() == ["far"]
+        assert peers.answering() == {"far": False}
     place.ca.write_bytes(content)
     await peers.probe()
-    assert peers.missing() == ["far"]
+    assert peers.answering() == {"far": False}
     await peers.of(shard).close()
 
 

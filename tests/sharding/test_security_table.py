@@ -232,7 +232,7 @@ async def test_no_token_leaves_on_plain_http_to_another_host(is_allowed: bool) -
         stack.push_async_callback(server.stop, 0)
         one = await stack.enter_async_context(running(_beside(port, is_allowed)))
         assert one.peers is not None
-        while one.peers.missing():
+        while not all(one.peers.answering().values()):
             await one.peers.probe()
         channel = await stack.enter_async_context(grpc.aio.insecure_channel(str(one.address)))
         web = await stack.enter_async_context(
@@ -285,7 +285,7 @@ async def test_servers_that_take_each_other_for_an_owner_end_the_call() -> None:
             servers[name] = await stack.enter_async_context(running(text))
         for server in servers.values():
             assert server.peers is not None
-            while server.peers.missing():
+            while not all(server.peers.answering().values()):
                 await server.peers.probe()
         target = str(servers["one"].address)
         edge = Edge(

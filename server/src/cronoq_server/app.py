@@ -16,7 +16,7 @@ import ssl
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -65,6 +65,7 @@ from cronoq_server.runtime import (
     tune_gc,
     unfreeze_gc,
 )
+from cronoq_server.runtime.clock import cancel_and_wait
 from cronoq_server.runtime.manual_clock import ManualClock
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.stores import open_store
@@ -322,7 +323,7 @@ class Server:
         finally:
             self._replica.stop()
             for task in background:
-                await _end(task)
+                await cancel_and_wait(task)
             self.api.submit_streams.end_all()
             await asyncio.gather(
                 self._listener.close(CLOSE_GRACE_S), self._http.close(CLOSE_GRACE_S)
@@ -341,9 +342,10 @@ class Server:
                 driver.on_dispatched(lambda sent: tracing.dispatched(sent, driver.clock.now().wall))
             sampling = asyncio.create_task(self.history.run(driver), name="history")
             sampling.add_done_callback(self._stop_for)
-            stack.push_async_callback(_end, sampling)
-            scalers = Scalers(webhooks(localized(self._config)), self._clock)
-            self._scalers = await stack.enter_async_context(scalers)
+            stack.push_async_callback(cancel_and_wait, sampling)
+            self._scalers = scalers = Scalers(self._clock)
+            stack.push_async_callback(scalers.aclose)
+            scalers.add(webhooks(localized(self._config)))
             stack.callback(setattr, self, "_scalers", None)
             driver.on_scaled(scalers.want)
             if self._config is not self._config_of_engine:  # reloaded during recovery
@@ -421,11 +423,6 @@ class Server:
                 "the memory store keeps nothing: a restart loses the queue",
                 extra={"action": "memory_store_used"},
             )
-
-
-async def _end(task: asyncio.Task[NoReturn]) -> None:
-    task.cancel()
-    await asyncio.wait({task})
 
 
 def run(

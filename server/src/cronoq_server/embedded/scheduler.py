@@ -80,7 +80,7 @@ from cronoq_server.runtime import (
     SystemRandom,
     WatchFilter,
 )
-from cronoq_server.runtime.clock import after, within
+from cronoq_server.runtime.clock import after, cancel_and_wait, within
 from cronoq_server.runtime.manual_clock import ManualClock
 from cronoq_server.stores import open_store
 from cronoq_server.stores.base import Leadership, Store
@@ -266,9 +266,7 @@ class Scheduler:
                 yield
         finally:
             self._leads.clear()
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_and_wait(*tasks)
 
     async def stand_by(self) -> None:
         """See `Stage.stand_by`."""

@@ -26,6 +26,7 @@ from cronoq_server.feeds.expiry import Expiry, KnownTasks
 from cronoq_server.feeds.memory import Memory
 from cronoq_server.feeds.readers import Readers
 from cronoq_server.feeds.throttle import Budget
+from cronoq_server.runtime.clock import cancel_and_wait
 from cronoq_server.runtime.refusals import unreachable
 from cronoq_server.stores.base import StoreError
 
@@ -125,9 +126,7 @@ class Feeds:
             yield
         finally:
             if volumes is not None:
-                for task in running:
-                    task.cancel()
-                await asyncio.gather(*running, return_exceptions=True)
+                await cancel_and_wait(*running)
                 await self._finish(volumes)
             self._reset(FeedsConfig(enabled=False), None)
 

@@ -28,7 +28,7 @@ import msgspec
 from cronoq_server.engine.engine import Engine
 from cronoq_server.engine.model import MILLISECOND, SECOND, Duration
 from cronoq_server.ha.leadership import Candidate, Keeper, TermSettings, pause
-from cronoq_server.runtime.clock import Clock, after, within
+from cronoq_server.runtime.clock import Clock, after, cancel_and_wait, within
 from cronoq_server.runtime.driver import LAST_COMMIT, Driver, DriverSettings, Ending
 from cronoq_server.runtime.pruner import Pruner, PruneSettings
 from cronoq_server.runtime.refusals import NOT_LEADER, STOPPING, Refused
@@ -194,7 +194,7 @@ class Replica:
             return await self._serve(driver, keeping)
         finally:
             self._keeper = None
-            await _end(keeping)
+            await cancel_and_wait(keeping)
 
     # --- recovering ------------------------------------------------------------------------------
 
@@ -227,7 +227,7 @@ class Replica:
             log.error("recovery failed: %s", error, extra={"action": "store_rejected"})
             return Ending.REJECTED
         finally:
-            await _end(recovering, asked_to_stop)
+            await cancel_and_wait(recovering, asked_to_stop)
         self._say_leading(driver, self._clock.now().mono - began)
         return None
 
@@ -280,7 +280,7 @@ class Replica:
                 return await running
         finally:
             self._driver = None
-            await _end(running, pruning, stopping)
+            await cancel_and_wait(running, pruning, stopping)
 
     async def _watch(
         self, driver: Driver, running: asyncio.Task[Ending], *companions: asyncio.Task[NoReturn]
@@ -298,10 +298,3 @@ class Replica:
         await self._stopping.wait()
         log.info("shutting down", extra={"action": "server_stopping"})
         await driver.stop(self._settings.grace)
-
-
-async def _end(*tasks: asyncio.Task[object]) -> None:
-    """Cancels tasks and waits for them; their errors are handled elsewhere."""
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)

@@ -68,6 +68,13 @@ def after(now: Now, delay: Duration) -> Now:
     return Now(NEVER, now.mono + delay)
 
 
+async def cancel_and_wait(*tasks: asyncio.Future[Any]) -> None:
+    """Cancels tasks and waits for their end; their errors are not raised."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
 async def within(clock: Clock, at: Now, work: Coroutine[Any, Any, object]) -> bool:
     """Runs `work`, cancelling it at `at`; returns whether it finished."""
     task = asyncio.ensure_future(work)

@@ -38,7 +38,7 @@ from cronoq_server.engine.model import BulkAction, Instant, TaskRef
 from cronoq_server.engine.mutations import StoredTask
 from cronoq_server.engine.sequences.options import SequenceId, sequence_of
 from cronoq_server.engine.tasks.redrive import REDRIVABLE
-from cronoq_server.runtime.clock import Clock, after
+from cronoq_server.runtime.clock import Clock, after, cancel_and_wait
 from cronoq_server.runtime.histories import ROWS_AT_ONCE, HistoryLoader, load_rows
 from cronoq_server.runtime.inbox import Inbox
 from cronoq_server.runtime.writer import BACKOFF_MAX, BACKOFF_MIN
@@ -341,9 +341,7 @@ class Lookups:
         self._lines = _Lines()
         self._pages.clear()
         self._query = None
-        for task in running:
-            task.cancel()
-        await asyncio.gather(*running, return_exceptions=True)
+        await cancel_and_wait(*running)
 
 
 def _query(names: Iterable[TaskRef]) -> FinishedQuery:

@@ -13,13 +13,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
-from types import TracebackType
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from cronoq_server.engine.model import SECOND, Duration
-from cronoq_server.runtime.clock import Clock, after
+from cronoq_server.runtime.clock import Clock, after, cancel_and_wait
 
 if TYPE_CHECKING:
     import httpx
@@ -50,16 +49,10 @@ class Webhook(msgspec.Struct, frozen=True):
 
 
 class Scalers:
-    """The webhooks of one leadership; an asynchronous context that ends their requests."""
+    """The webhooks of one leadership."""
 
-    def __init__(
-        self,
-        webhooks: Sequence[Webhook],
-        clock: Clock,
-        transport: httpx.AsyncBaseTransport | None = None,
-    ) -> None:
+    def __init__(self, clock: Clock, transport: httpx.AsyncBaseTransport | None = None) -> None:
         """Args: `transport` replaces the network, for tests."""
-        self._webhooks = webhooks
         self._clock = clock
         self._transport = transport
         self._client: httpx.AsyncClient | None = None
@@ -85,19 +78,9 @@ class Scalers:
         if line is not None:
             line.want(desired)
 
-    async def __aenter__(self) -> Scalers:
-        self.add(self._webhooks)
-        return self
-
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+    async def aclose(self) -> None:
+        """Ends all requests."""
+        await cancel_and_wait(*self._tasks)
         if self._client is not None:
             await self._client.aclose()
 

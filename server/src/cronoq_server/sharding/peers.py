@@ -346,10 +346,6 @@ class Peers:
         """The shards by name, and whether each answered its last probe."""
         return {name: peer.answers for name, peer in self._peers.items()}
 
-    def missing(self) -> list[str]:
-        """The shards that did not."""
-        return [name for name, peer in self._peers.items() if not peer.answers]
-
     async def probe(self) -> None:
         """Asks every shard once."""
         await asyncio.gather(*(peer.probe() for peer in self._peers.values()))

@@ -175,8 +175,6 @@ class Router:
             subject: What it is about; the caller is known to be allowed what it names.
             caller: Who calls.
         """
-        if not self.topology.is_sharded:
-            return LOCAL
         match subject:
             case OnPool(pool):
                 return self._single(self.topology.of_pool(pool), caller)

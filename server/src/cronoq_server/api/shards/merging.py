@@ -17,6 +17,7 @@ import msgspec
 
 from cronoq_server._proto import tasks_pb2
 from cronoq_server.engine import Refusal
+from cronoq_server.runtime.clock import cancel_and_wait
 from cronoq_server.runtime.refusals import CURSOR_UNKNOWN, Refused
 
 AHEAD: Final = 4
@@ -142,9 +143,7 @@ async def interleaved(streams: Sequence[AsyncGenerator[T, None]]) -> AsyncGenera
             else:
                 yield found[0]
     finally:
-        for task in pumps:
-            task.cancel()
-        await asyncio.gather(*pumps, return_exceptions=True)
+        await cancel_and_wait(*pumps)
 
 
 def _write(cursors: dict[int, bytes]) -> bytes:
