@@ -394,9 +394,9 @@ async def test_mistakes_are_reported_before_the_start(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("given", "said"),
     [
-        ({"store": "q.db"}, "a name alone says too little"),
-        ({"store": Path("q.db")}, "a name alone says too little"),
-        ({"store": 7}, "int is no store, it has no acquire_leadership and no commit"),
+        ({"store": "q.db"}, "a name is not enough"),
+        ({"store": Path("q.db")}, "a name is not enough"),
+        ({"store": 7}, "int is not a store, it lacks acquire_leadership and no commit"),
         ({"pools": ["default"]}, r"pools\[0\]: must be a Pool, not str"),
     ],
 )

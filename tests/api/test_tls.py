@@ -209,7 +209,7 @@ async def test_development_certificates_work(
     async with serving(text) as plain, connected(plain, credentials) as edge:
         assert await code_of(edge) is grpc.StatusCode.OK
     assert cli.main(["dev-certs", str(folder)]) == cli.FAILED
-    assert "is there already" in capsys.readouterr().err
+    assert "already exists" in capsys.readouterr().err
     with pytest.raises(FileExistsError):
         dev_certs.make(folder, [])
 

@@ -130,7 +130,7 @@ class World:
             (self.submit, 10),
             (self.end, 9),
             (self.nack, 2),
-            (self.forgive, 1),
+            (self.lift_exclusions, 1),
             (self.withdraw, 1),
             (self.join, 0.5),
             (self.leave, 0.4),
@@ -242,13 +242,13 @@ class World:
         self.reference.push(plain)
         self.waiting[plain.id] = (running.fast, plain)
 
-    def forgive(self) -> None:
+    def lift_exclusions(self) -> None:
         """A task may go to sessions that refused it again: to all of them, or to the first."""
         avoiding = [pair for pair in self.waiting.values() if pair[1].excluding]
         if avoiding:
             fast, plain = self.rng.choice(avoiding)
             plain.excluding = self.rng.choice(((), plain.excluding[1:]))
-            self.fast.forgive(fast, plain.excluding)
+            self.fast.lift_exclusions(fast, plain.excluding)
 
     def withdraw(self) -> None:
         """A waiting task is cancelled."""

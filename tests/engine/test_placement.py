@@ -284,7 +284,7 @@ class TestWorkers:
         desk.worker(2, 0)
         assert desk.run() == [(other, 1)]
         desk.placement.slots(1, 1)
-        desk.placement.forgive(desk.tasks[refused])
+        desk.placement.lift_exclusions(desk.tasks[refused])
         assert desk.run() == [(refused, 1)]
 
     def test_a_refused_task_goes_to_another_session_at_once(self) -> None:
@@ -309,7 +309,7 @@ class TestWorkers:
         desk.placement.slots(1, 1)
         desk.worker(2, 1)
         assert desk.run() == []
-        desk.placement.forgive(desk.tasks[refused], (1,))
+        desk.placement.lift_exclusions(desk.tasks[refused], (1,))
         assert desk.run() == [(refused, 2)]
 
     def test_sets_of_sessions_beyond_the_most_are_cut_to_the_last(self) -> None:

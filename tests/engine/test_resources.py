@@ -232,7 +232,7 @@ def test_accounts_never_leak(seed: int) -> None:
             placement.withdraw(task)
             placement.release(task.demand)
         for number in [n for n in waiting if rng.random() < 0.2]:
-            placement.forgive(waiting[number])
+            placement.lift_exclusions(waiting[number])
         for task, session in placement.run(now):
             del waiting[task.id]
             running[task.id] = (task, session)

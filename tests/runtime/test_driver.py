@@ -571,7 +571,7 @@ class TestEndings:
             assert await refusal(call) is ErrorReason.STORE_UNAVAILABLE
             assert await done(rig.running) is Ending.FENCED
             notices = await done(session.outbound())
-            assert ShutdownNotice("this server leads no more", True) in notices
+            assert ShutdownNotice("this server lost leadership", True) in notices
             assert rig.scripted.closed
             assert not is_ready(rig)
 

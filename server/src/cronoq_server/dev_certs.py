@@ -136,7 +136,7 @@ def make(folder: Path, server_names: Sequence[str]) -> list[Path]:
     wanted = [folder / f"{name}{part}.pem" for name in ("ca", "server", "client") for part in PARTS]
     for file in wanted:
         if file.exists():
-            raise FileExistsError(f"{file} is there already")
+            raise FileExistsError(f"{file} already exists")
     authority = Authority()
     own = ["localhost", "127.0.0.1", "::1", socket.gethostname()]
     names = list(dict.fromkeys([*server_names, *own]))

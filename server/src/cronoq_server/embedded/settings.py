@@ -64,15 +64,13 @@ class PostgresStore:
 def check_types(pools: Sequence[object], store: object) -> None:
     """Rejects pools and stores of the wrong type, naming the argument."""
     if isinstance(store, str | Path):
-        text = "store: a name alone says too little; give SqliteStore(path) or PostgresStore(url)"
+        text = "store: a name is not enough; give SqliteStore(path) or PostgresStore(url)"
         raise TypeError(text)
     if store is not None and not isinstance(store, MemoryStore | SqliteStore | PostgresStore):
         missing = [name for name in ("acquire_leadership", "commit") if not hasattr(store, name)]
         if missing:
-            text = (
-                f"store: {type(store).__name__} is no store, it has no {' and no '.join(missing)}"
-            )
-            raise TypeError(text)
+            kind = type(store).__name__
+            raise TypeError(f"store: {kind} is not a store, it lacks {' and '.join(missing)}")
     for index, pool in enumerate(pools):
         if not isinstance(pool, Pool):
             raise TypeError(f"pools[{index}]: must be a Pool, not {type(pool).__name__}")

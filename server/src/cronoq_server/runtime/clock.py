@@ -127,7 +127,7 @@ class SteadyWall:
         self._wall = raw
         self.set_backs += 1
         log.warning(
-            "the wall clock was set back by %d s: the new time is taken",
+            "the wall clock was set back by %d s: using the new time",
             behind // SECOND,
             extra={"action": "clock_set_back"},
         )
@@ -136,7 +136,7 @@ class SteadyWall:
         if self._slow_from is None:
             self._slow_from = (self._wall, self._mono)
             log.warning(
-                "the wall clock was set back by %d ms: going on at half speed until it catches up",
+                "the wall clock was set back by %d ms: running at half speed until it catches up",
                 behind // 1_000_000,
                 extra={"action": "clock_set_back"},
             )

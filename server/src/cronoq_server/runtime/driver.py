@@ -531,7 +531,7 @@ class Driver:
         if self._alarm is not None:
             self._alarm.cancel()
         if ending is not Ending.STOPPED:
-            self.sessions.shutdown("this server leads no more", not_leader=True)
+            self.sessions.shutdown("this server lost leadership", not_leader=True)
         try:
             await self._writer.abandon()
             await self._lookups.abandon()
@@ -556,12 +556,12 @@ class Driver:
                 extra={"action": "leadership_lost"},
             )
         else:
-            log.info("the leadership was given back", extra={"action": "leadership_released"})
+            log.info("leadership was released", extra={"action": "leadership_released"})
 
 
 def _log_rejected(error: Rejected) -> None:
     log.error(
-        "the store refused a batch for good: %s",
+        "the store rejected a batch permanently: %s",
         str(error),
         extra={
             "action": "store_rejected",

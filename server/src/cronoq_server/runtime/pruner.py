@@ -66,7 +66,7 @@ class Pruner:
                 else:
                     await self._catch_up_by_pages()
             except (Refused, StoreError) as error:
-                log.debug("old tasks are let go later: %s", error)
+                log.debug("pruning is postponed: %s", error)
 
     async def _catch_up(self, store: PruneProgress) -> None:
         """Makes steps until the store has nothing left to do."""

@@ -133,7 +133,7 @@ class Recovering:
         if chunk is None or not self._engine.remembers_more:
             self._rest = None
             log.info(
-                "all that ended lately was read, %d tasks",
+                "loaded %d recently ended tasks",
                 self.ended,
                 extra={"action": "ends_read", "tasks": self.ended},
             )

@@ -21,7 +21,7 @@ class Refused(Exception):
 
 
 CURSOR_UNKNOWN = Refusal(
-    ErrorReason.CURSOR_UNKNOWN, "this cursor is not from here, or lies too far back"
+    ErrorReason.CURSOR_UNKNOWN, "this cursor is from another store, or too old"
 )
 NOT_LEADER = Refusal(ErrorReason.NOT_LEADER, "this server does not lead; nothing was executed")
 STOPPING = Refusal(ErrorReason.STOPPING, "the server stops; nothing was executed")

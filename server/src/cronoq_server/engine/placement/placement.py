@@ -210,14 +210,14 @@ class Placement:
     ) -> None:
         """Requeues a task at its old position, `task.since`.
 
-        The sessions in `excluding`, most recent last, do not get it until `forgive` is called.
+        The sessions in `excluding`, most recent last, do not get it until `lift_exclusions`.
         """
         if excluding:
             pool = self._pools[task.demand.pool]
             task.p_via = pool.gates.variant(task.demand, excluding)
         self.push(task, now, latest_start, expected_ns)
 
-    def forgive(self, task: WaitingTask, excluding: Sequence[int] = ()) -> None:
+    def lift_exclusions(self, task: WaitingTask, excluding: Sequence[int] = ()) -> None:
         """Lifts a task's session exclusions, except for the given sessions."""
         if _via(task).excluding not in (NOBODY, HOLDER):
             pool = self._pools[task.demand.pool]

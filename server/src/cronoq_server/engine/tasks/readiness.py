@@ -189,7 +189,7 @@ def wake(unit: UnitOfWork) -> bool:
             finish(unit, owner, Cause.PARENT_IMPOSSIBLE, message)
         elif owner.status == Status.READY:
             extend_exclusions(unit, owner)
-            state.placement.forgive(owner, owner.excluded(now.mono))
+            state.placement.lift_exclusions(owner, owner.excluded(now.mono))
     return state.timers.wall.next() > now.wall
 
 

@@ -204,15 +204,13 @@ def _refusal(state: State, stored: StoredTask, end: StatusChanged) -> Refusal | 
     ended = state.tasks.finished.get(stored.task_id)
     if ended is not None and is_outdated(end, ended):
         return Refusal(
-            ErrorReason.NOT_TERMINAL, f"task {stored.task_id} was put back and ended meanwhile"
+            ErrorReason.NOT_TERMINAL, f"task {stored.task_id} was redriven and has ended since"
         )
     lacking = resources_refusal(state, spec)
     if lacking is not None and lacking.reason == ErrorReason.RESOURCE_UNKNOWN:
         return lacking
     if spec.key and state.tasks.keys.get(spec.key, stored.task_id) in state.tasks.live:
-        return Refusal(
-            ErrorReason.KEY_IN_USE, f"key: {spec.key!r} is the key of another task that lives"
-        )
+        return Refusal(ErrorReason.KEY_IN_USE, f"key: {spec.key!r} is the key of another live task")
     return None
 
 

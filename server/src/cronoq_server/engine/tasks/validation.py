@@ -156,6 +156,6 @@ def resources_refusal(state: State, spec: TaskSpec) -> Refusal | None:
         if amount > capacity:
             return Refusal(
                 ErrorReason.RESOURCE_EXCEEDS_CAPACITY,
-                f"resources: {amount} of {name!r} can never be there, it holds {capacity}",
+                f"resources: {amount} of {name!r} exceeds its capacity of {capacity}",
             )
     return None

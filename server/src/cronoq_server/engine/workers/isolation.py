@@ -82,5 +82,5 @@ def admit_next(unit: UnitOfWork, session: Session) -> None:
         task = session.turned_away.popleft()
         if task.status == Status.READY and task.refusals:
             task.refused(session.number, unit.now.mono)
-            unit.state.placement.forgive(task, task.excluded(unit.now.mono))
+            unit.state.placement.lift_exclusions(task, task.excluded(unit.now.mono))
             return
