@@ -396,7 +396,7 @@ async def test_mistakes_are_reported_before_the_start(tmp_path: Path) -> None:
     [
         ({"store": "q.db"}, "a name is not enough"),
         ({"store": Path("q.db")}, "a name is not enough"),
-        ({"store": 7}, "int is not a store, it lacks acquire_leadership and no commit"),
+        ({"store": 7}, "int is not a store, it lacks acquire_leadership and commit"),
         ({"pools": ["default"]}, r"pools\[0\]: must be a Pool, not str"),
     ],
 )
