@@ -11,6 +11,7 @@ Result = dict[str, Any]
 COLUMNS = (
     ("application", "through_bulk_per_s"),
     ("identical", "through_identical_per_s"),
+    ("sequenced", "through_sequenced_per_s"),
     ("production", "through_production_per_s"),
     ("single submits", "through_single_per_s"),
 )

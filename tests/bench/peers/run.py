@@ -34,8 +34,8 @@ from tools.prerequisites import NotInstalled
 FULL = Sizes(seconds=1.0, idle=100)
 QUICK = Sizes(seconds=0.5, idle=30)
 GIVE_UP = 2
-OWN_WORKLOADS = ("production",)
-"""Workloads whose options no peer has in its free edition."""
+OWN_WORKLOADS = ("sequenced", "production")
+"""Workloads that only cronoq runs, because few peers have their options."""
 
 
 @dataclasses.dataclass(slots=True)
