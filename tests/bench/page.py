@@ -96,6 +96,19 @@ def _recovery() -> str:
     return _table([head, *rows])
 
 
+def _memory() -> str:
+    rows = _load("memory")["rows"]
+    figures = {
+        "peak_mb": "peak memory, MB",
+        "failover_s": "from the kill until the next answer, s",
+        "drained_per_s": "drained, tasks/s",
+        "fitting_per_s": "the same from memory, without a cap",
+    }
+    head = ("", *(NAMES[row["store"]] for row in rows))
+    cells = ((what, *(_cell(row[name]) for row in rows)) for name, what in figures.items())
+    return _table([head, *cells])
+
+
 def _celery() -> str:
     titles = {
         "celery": "Celery's worker, Redis",
@@ -112,7 +125,7 @@ def _celery() -> str:
 def _machine() -> str:
     """Describes the run, and every commit if the results are not all of one."""
     stored = (*saved(BY_WORKLOAD), *saved("e2e"), *saved("recovery"))
-    results = [*stored, *map(_load, ("peers", "celery", "steps"))]
+    results = [*stored, *map(_load, ("peers", "celery", "steps", "memory"))]
     commits = ", ".join(sorted({f"`{result['commit']}`" for result in results}))
     first = results[0]
     return (
@@ -255,6 +268,7 @@ PAGES: dict[Path, Mapping[str, Callable[[], str]]] = {
         "celery": _celery,
         "steps": _steps,
         "recovery": _recovery,
+        "memory": _memory,
     },
     RELIABILITY: {"failover": _failover, "faults": _faults, "shards": _shards},
 }
