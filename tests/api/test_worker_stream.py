@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import Any
 
@@ -62,14 +63,16 @@ async def end_of(stream: Any) -> tuple[grpc.StatusCode, str, str]:
     return caught.value.code(), reason, caught.value.details() or ""
 
 
-async def until(edge: Edge, task_id: int, status: int) -> None:
-    """Returns when a task has reached a status."""
+@contextlib.asynccontextmanager
+async def reaching(edge: Edge, task_id: int, status: int) -> AsyncIterator[None]:
+    """Waits after the block until a task has had a status, however briefly."""
     watch = edge.tasks.Watch(
         tasks_pb2.WatchRequest(ids=[task_id], all_transitions=True, bookmarks=True)
     )
     await watch.read()
-    while await edge.status(task_id) != status:
-        await watch.read()
+    yield
+    while (await watch.read()).status != status:
+        pass
     watch.cancel()
 
 
@@ -213,8 +216,8 @@ async def test_version_3_gets_single_messages(edge: Edge) -> None:
     fourth = await edge.submit(kind="d")
     message = await old.stream.read()
     assert message.lease.task_id == fourth
-    old.stream.cancel()
-    await until(edge, fourth, RETRYING)
+    async with reaching(edge, fourth, RETRYING):
+        old.stream.cancel()
 
 
 async def test_version_3_may_nack_and_cancel(edge: Edge) -> None:
@@ -241,8 +244,8 @@ async def test_half_close_is_a_clean_end(edge: Edge) -> None:
     task_id = await edge.submit()
     worker = await edge.worker()
     await worker.leases(1)
-    await worker.close()
-    await until(edge, task_id, RETRYING)
+    async with reaching(edge, task_id, RETRYING):
+        await worker.close()
     assert await sessions(edge) == 0
 
 

@@ -37,6 +37,7 @@ VERSION_MIN = (3, 35)
 _PERMANENT_OS_ERRORS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ELOOP, errno.ENAMETOOLONG)
 _PERMANENT_ERRORS = (sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_READONLY)
 _CHECKPOINT_PAGES = 4000
+_SWITCH_RETRY_S = 0.01
 _TRUNCATE_WAIT_MS = 50
 _JOURNAL_BYTES = 64 * 1024 * 1024
 _CACHE_KIB = 64 * 1024
@@ -94,8 +95,7 @@ def _open_writer(settings: SqliteSettings) -> sqlite3.Connection:
     path = settings.path
     db = _open(settings, "")
     try:
-        (mode,) = db.execute("PRAGMA journal_mode = WAL").fetchone()
-        if mode != "wal":
+        if _switch_to_wal(db, settings) != "wal":
             raise Unusable(f"{path}: this file system does not support SQLite's WAL journal")
         db.execute(f"PRAGMA synchronous = {'FULL' if settings.full_sync else 'NORMAL'}")
         db.execute(f"PRAGMA fullfsync = {'ON' if settings.full_sync else 'OFF'}")  # for macOS
@@ -107,6 +107,18 @@ def _open_writer(settings: SqliteSettings) -> sqlite3.Connection:
         db.close()
         raise
     return db
+
+
+def _switch_to_wal(db: sqlite3.Connection, settings: SqliteSettings) -> str:
+    """Returns the journal mode. If two openers switch a new file, SQLite refuses one at once."""
+    deadline = time.monotonic() + settings.busy_timeout / SECOND
+    while True:
+        try:
+            return str(db.execute("PRAGMA journal_mode = WAL").fetchone()[0])
+        except sqlite3.OperationalError as error:
+            if error.sqlite_errorcode != sqlite3.SQLITE_BUSY or time.monotonic() >= deadline:
+                raise
+        time.sleep(_SWITCH_RETRY_S)
 
 
 def truncate_log(db: sqlite3.Connection, settings: SqliteSettings) -> bool:
