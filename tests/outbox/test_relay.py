@@ -7,6 +7,7 @@ import time
 import pytest
 
 from cronoq import Client, TaskStatus
+from cronoq_server.engine.memory import limits
 from cronoq_server.outbox import relay
 from cronoq_server.runtime.manual_clock import ManualClock
 from tests.api.conftest import serving
@@ -89,6 +90,21 @@ async def test_full_pool_keeps_its_rows_and_their_children(shop, monkeypatch):
         await client.cancel(blocker)
         await shop.drained()
         assert (await task_keys(client))[2:] == [parent, child]
+
+
+async def test_far_future_rows_without_room_let_others_pass(shop, monkeypatch):
+    """They outlast the grace period, and are admitted once there is room."""
+    monkeypatch.setattr(relay, "GRACE_S", 0)
+    monkeypatch.setattr(relay, "BATCH_MAX", 10)
+    monkeypatch.setattr(limits, "FAR_FUTURE_PERCENT", 0)
+    reminders = await shop.submit_many(30, delay_s=86_400)
+    today = await shop.submit()
+    async with relaying(shop.outbox()) as (_, client):
+        await shop.drained(left=30)
+        assert await task_keys(client) == [today]
+        monkeypatch.setattr(limits, "FAR_FUTURE_PERCENT", 90)
+        await shop.drained()
+        assert set(await task_keys(client)) == {today, *reminders}
 
 
 async def test_deferred_rows_do_not_starve_those_behind(shop, monkeypatch):

@@ -64,11 +64,14 @@ def catch(
 ) -> Outcome | None:
     """The outcome of the first seed that breaks an invariant under a mutant; None = it got away."""
     logging.disable(logging.CRITICAL)
-    with patched(mutant):
-        for seed in range(first, first + within):
-            outcome = player(seed)
-            if outcome.violations:
-                return outcome
+    try:
+        with patched(mutant):
+            for seed in range(first, first + within):
+                outcome = player(seed)
+                if outcome.violations:
+                    return outcome
+    finally:
+        logging.disable(logging.NOTSET)
     return None
 
 

@@ -101,6 +101,7 @@ from cronoq_server.engine.filters import SCHEDULE_TAG
 from cronoq_server.engine.insight.quality import Spread
 from cronoq_server.engine.insight.signature import headline, signature
 from cronoq_server.engine.model import (
+    FAR_FUTURE_DETAIL,
     MILLISECOND,
     SECOND,
     YEAR,
@@ -147,6 +148,7 @@ from cronoq_server.engine.sequences.options import (
 )
 
 __all__ = [
+    "FAR_FUTURE_DETAIL",
     "EVERY_MIN",
     "MILLISECOND",
     "NEVER",

@@ -446,6 +446,9 @@ class AutoscaleSettings(msgspec.Struct, frozen=True):
     max_step_down: int = 1
 
 
+FAR_FUTURE_DETAIL = ("limit", "far_future")
+"""Marks a `queue_full` that only far-future tasks get."""
+
 FAR_FUTURE_PERCENT = 90
 """Share of a limit that tasks may use which start more than an hour later."""
 

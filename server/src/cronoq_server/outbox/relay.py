@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple, NoReturn, Protocol
 
 from cronoq_server.config import OutboxConfig
-from cronoq_server.engine import SECOND, Duration, ErrorReason, Refusal
+from cronoq_server.engine import FAR_FUTURE_DETAIL, SECOND, Duration, ErrorReason, Refusal
 from cronoq_server.outbox.database import Database, Head, OutboxError, Position, Row
 from cronoq_server.outbox.sequences import Listing, Name, sequences_of
 from cronoq_server.runtime.refusals import Refused
@@ -240,7 +240,8 @@ class Relay:
                 continue
             if row.id in names and first_rejected.setdefault(names[row.id], row.id) != row.id:
                 continue  # it has not been validated on its own
-            if why.refusal.reason in _FULL:
+            # A far-future row is deferred instead, so that today's work can pass it.
+            if why.refusal.reason in _FULL and FAR_FUTURE_DETAIL not in why.refusal.details:
                 full.append(row)
             else:
                 others.append((row, why))
@@ -290,7 +291,8 @@ class Relay:
             if any(self._may_come(waiting[key], row) for key in keys if key in waiting):
                 queue.deferred[row.id] = now
             since = queue.deferred.setdefault(row.id, now)
-            if refusal.reason not in _UNKNOWN or now - since > GRACE_S:
+            is_retried = refusal.reason in _UNKNOWN and now - since <= GRACE_S
+            if not is_retried and refusal.reason not in _FULL:
                 refused.append((row, refusal))
         if refused:
             await self._database.refuse(refused)

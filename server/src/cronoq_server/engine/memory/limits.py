@@ -15,6 +15,7 @@ from cronoq_server.engine.core.state import State
 from cronoq_server.engine.dependencies.planning import PlannedTask
 from cronoq_server.engine.memory.table import FAR_FUTURE
 from cronoq_server.engine.model import (
+    FAR_FUTURE_DETAIL,
     FAR_FUTURE_PERCENT,
     ErrorReason,
     Instant,
@@ -57,24 +58,25 @@ def memory_refusal(
     specs = [planned.spec for planned in plan if planned.index not in exempt]
     limit = state.settings.max_memory_bytes
     if specs and state.memory.used - counted >= limit:
-        return _refusal(f"the server's memory for tasks is full (limits.max_memory_bytes {limit})")
+        message = f"the server's memory for tasks is full (limits.max_memory_bytes {limit})"
+        return Refusal(ErrorReason.QUEUE_FULL, message)
     for name, count in Counter(spec.pool for spec in specs if _is_far(spec, wall)).items():
         pool = state.capacity.pools[name]
         if not _has_far_bytes(state, counted):
-            return _refusal(
+            return _far_refusal(
                 f"no memory is left for {_FAR} "
                 f"({FAR_FUTURE_PERCENT} % of limits.max_memory_bytes {limit})"
             )
         if not _has_far_room(pool, count):
-            return _refusal(
+            return _far_refusal(
                 f"pool {name!r} has no room for more {_FAR} "
                 f"({FAR_FUTURE_PERCENT} % of the default max_pending {pool.settings.max_pending})"
             )
     return None
 
 
-def _refusal(message: str) -> Refusal:
-    return Refusal(ErrorReason.QUEUE_FULL, message)
+def _far_refusal(message: str) -> Refusal:
+    return Refusal(ErrorReason.QUEUE_FULL, message, (FAR_FUTURE_DETAIL,))
 
 
 def _has_far_bytes(state: State, counted: int) -> bool:
