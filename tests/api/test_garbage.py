@@ -60,7 +60,7 @@ async def settle(edge: Edge) -> None:
 async def hang_up(edge: Edge, line: Line) -> None:
     """Closes a connection, and waits until the server has noticed."""
     line.close()
-    await until(lambda: not edge.server._http.connections)
+    await until(lambda: not edge.server._http._gateway.connections)
     await settle(edge)
 
 

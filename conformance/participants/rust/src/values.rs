@@ -434,7 +434,7 @@ fn spec_json(spec: &TaskSpec, options: &SequenceOptions) -> Value {
         "expires_in": seconds_json(spec.expires_in),
         "sequence": options.sequence, "supersede": options.supersede.map(Supersede::word),
         "max_delay": seconds_json(options.max_delay),
-        "hold_on_failure": options.hold_on_failure.then_some(true),
+        "hold_on_failure": options.hold_on_failure,
     });
     sized(&mut fields, "payload", spec.payload.as_bytes().unwrap_or_default());
     without_unset(&fields)
