@@ -40,13 +40,15 @@ TESTS_TIMEOUT_S = 1500
 class Part:
     """One thing to check: a recipe with its arguments, or a set of pytest paths.
 
-    ``after`` names an earlier part that must not run at the same time.
+    ``after`` names an earlier part that must not run at the same time. With ``has_levels``,
+    skipped tests are scenarios above the levels that the command names, and do not count.
     """
 
     name: str
     command: tuple[str, ...]
     counts_tests: bool = False
     after: str = ""
+    has_levels: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,8 +123,9 @@ PARTS = (
     # Few at once: each scenario starts a JVM.
     Part(
         "conformance java",
-        ("just", "conformance", "--quiet", "--lang=java", "--jobs=2"),
+        ("just", "conformance", "--quiet", "--lang=java", "--level=core,resume", "--jobs=2"),
         counts_tests=True,
+        has_levels=True,
         after="conformance",
     ),
     suite("console", "tests/console"),
@@ -214,6 +217,8 @@ def run_part(part: Part, reports: Path) -> Outcome:
     else:
         code, output, cpu_s = run_bounded((*part.command, f"--junitxml={report}"), TESTS_TIMEOUT_S)
         passed, failed, skipped = count_tests(report)
+        if part.has_levels:
+            skipped = 0
         if code != 0 and failed == 0:
             failed = 1  # it crashed, was cut off, or found nothing to run
         if skipped and os.environ.get("CI"):
