@@ -162,7 +162,7 @@ def warmed(peer: Running, sizes: Sizes, workload: str = "application") -> float:
     return through(peer, sizes.jobs(rate / 2), workload)
 
 
-def turn(peer: Running, sizes: Sizes, known: dict[str, Any]) -> dict[str, Any]:
+def turn(peer: Running, sizes: Sizes, known: dict[str, Any], *, is_ours: bool) -> dict[str, Any]:
     """Measures everything once; `known` are the figures of the turn before, if there was one."""
     warm = warmed(peer, sizes)
     bulk_rate = known.get("through_bulk_per_s", warm)
@@ -176,6 +176,8 @@ def turn(peer: Running, sizes: Sizes, known: dict[str, Any]) -> dict[str, Any]:
     used = tree_cpu_seconds(*peer.everything) - before
     found["cpu_s_per_1000"] = round(used / count * 1000, 4)
     found["memory_mb"] = round(tree_memory_mb(*peer.broker, *peer.workers), 1)
+    if is_ours:
+        found["through_sequenced_per_s"] = round(through(peer, count, "sequenced"), 1)
     submit, drain = _submitted(peer, count, "application")
     found |= {"submit_bulk_per_s": round(submit, 1), "drain_per_s": round(drain, 1)}
     count = sizes.jobs(single_rate)

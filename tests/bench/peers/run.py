@@ -34,8 +34,6 @@ from tools.prerequisites import NotInstalled
 FULL = Sizes(seconds=1.0, idle=100)
 QUICK = Sizes(seconds=0.5, idle=30)
 GIVE_UP = 2
-OWN_WORKLOADS = ("sequenced", "production")
-"""Workloads that only cronoq runs, because few peers have their options."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -100,14 +98,14 @@ def installed(peers: Sequence[Peer]) -> list[Entry]:
 def take_turn(entry: Entry, cluster: Cluster | None, sizes: Sizes) -> None:
     """One turn of one peer; a failure is noted down."""
     known = entry.rounds[-1] if entry.rounds else {}
+    is_ours = entry.peer.broker.startswith("ours:")
     try:
         with running(entry.peer, entry.setting, cluster) as system:
             entry.versions = system.versions
-            found = turn(system, sizes, known)
-        if entry.peer.broker.startswith("ours:"):
-            for workload in OWN_WORKLOADS:
-                rate = attempt(entry.peer, entry.setting, cluster, sizes, workload)
-                found[f"through_{workload}_per_s"] = round(rate, 1)
+            found = turn(system, sizes, known, is_ours=is_ours)
+        if is_ours:  # It needs workers in another pool.
+            rate = attempt(entry.peer, entry.setting, cluster, sizes, "production")
+            found["through_production_per_s"] = round(rate, 1)
     except PeerFailed as error:
         entry.errors.append(str(error))
         log(f"{entry.peer.title}: {error}")
