@@ -223,7 +223,9 @@ def run_part(part: Part, reports: Path) -> Outcome:
             failed = 1  # it crashed, was cut off, or found nothing to run
         if skipped and os.environ.get("CI"):
             failed += skipped  # in CI everything that tests need is expected to be there
-    failures = (from_report(report) or from_output(output)) if failed else []
+    failures = []
+    if failed:
+        failures = from_report(report, with_skipped=not part.has_levels) or from_output(output)
     return Outcome(passed, failed, skipped, time.monotonic() - begun, cpu_s, output, failures)
 
 

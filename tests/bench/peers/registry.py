@@ -221,7 +221,7 @@ PEERS = (
         bulk="InsertMany; InsertManyFast for identical tasks",
         keeps="status and output, recorded with the task",
         durable="fsync and synchronous_commit on",
-        options="kinds, priorities, unique jobs, tags",
+        options="kinds, priorities, UniqueOpts, tags",
     ),
     Peer(
         name="graphile-worker",
@@ -237,7 +237,7 @@ PEERS = (
         bulk="addJobs",
         keeps="nothing, ended tasks are deleted",
         durable="fsync and synchronous_commit on",
-        options="kinds, priorities, job keys, flags",
+        options="kinds, priorities, jobKey, flags",
     ),
     Peer(
         name="bullmq",
@@ -253,7 +253,7 @@ PEERS = (
         bulk="addBulk",
         keeps="return value",
         durable="appendfsync always; stalled tasks are started again",
-        options="kinds, priorities, job ids",
+        options="kinds, priorities, jobId",
     ),
 )
 BY_NAME = {peer.name: peer for peer in PEERS}
