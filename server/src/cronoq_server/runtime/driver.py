@@ -206,9 +206,9 @@ class Driver:
         """Registers `tell` to be called with a pool and its desired slots when they change."""
         self._delivery.on_scaled = tell
 
-    def on_deleted(self, tell: Callable[[list[int]], object]) -> None:
-        """Registers `tell` to be called with the ids of deleted tasks once that is durable."""
-        self._writer.on_deleted = tell
+    def on_deleted(self, callback: Callable[[list[int]], object]) -> None:
+        """Registers a callback for the ids of tasks whose deletion is durable."""
+        self._writer.on_deleted = callback
 
     def on_dispatched(self, tell: Callable[[Dispatch], object]) -> None:
         """Registers the one callback that is called with every dispatch as it is sent."""

@@ -32,7 +32,7 @@ class Writer:
     Attributes:
         begun: Mono instant at which the present work began.
         failing: Whether the last attempt was not confirmed.
-        on_deleted: Is told the ids of the tasks that a durable batch has deleted.
+        on_deleted: Receives the ids of the tasks that a durable batch has deleted.
     """
 
     def __init__(

@@ -36,7 +36,7 @@ from cronoq_server.stores.base import (
 from cronoq_server.stores.codec import signed, unsigned
 
 Progress: TypeAlias = Callable[[str, int, int | None], object]
-"""Is told what is counted, the count so far, and the total if it is known."""
+"""Receives what is counted, the count so far, and the total if it is known."""
 
 TASKS_PER_READ: Final = 100
 """Bounds memory: a payload's size is not known before it is read."""
