@@ -172,6 +172,8 @@ class Lookups:
         return entering
 
     def _is_held(self, event: Event) -> bool:
+        if type(event) is Submit and any(self._engine.wants(replace(event, specs=event.specs[:1]))):
+            return True  # The first new key settles it, without a search for the others.
         if type(event) in LOOKED_UP:
             return any(self._engine.wants(event)) or self._is_behind(event)
         return isinstance(event, Bulk) and event.action is not BulkAction.CANCEL
@@ -283,12 +285,10 @@ class Lookups:
             again: list[tuple[int, Any]] = []
             for event in asked:
                 ids, keys = self._engine.wants(event)
-                is_partial = type(event) is Redrive and event.call not in histories
-                is_answered = names.issuperset((*ids, *keys)) and not self._is_behind(event)
-                if is_answered and not (
-                    is_partial and any(name in found for name in (*ids, *keys))
-                ):
-                    mine = {name: found[name] for name in (*ids, *keys) if name in found}
+                wanted = (*ids, *keys)
+                mine = {name: found[name] for name in wanted if name in found} if found else {}
+                is_partial = mine and type(event) is Redrive and event.call not in histories
+                if names.issuperset(wanted) and not (is_partial or self._is_behind(event)):
                     if type(event) is Redrive:
                         mine = {name: t for name, t in mine.items() if self._is_retained(t)}
                         mine = _with_parents(mine, found)

@@ -7,6 +7,7 @@ Effects are gathered per receiver, so that one session or call gets one effect p
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 
 from cronoq_server.engine.core.lifecycle import Cause, next_status
@@ -74,6 +75,7 @@ class UnitOfWork:
         guardians: For those, the task whose compensation waits for them, if any.
         forced: Tasks whose compensations are skipped.
         expired: Sessions that let a lease expire.
+        results: For each waiting call, those of its tasks that ended in this step.
         closed_journals: The journals of tasks that ended in this step.
     """
 
@@ -121,8 +123,8 @@ class UnitOfWork:
         self.outputs: list[OutputStored] = []
         self.effects: list[Effect] = []
         self.replies: list[Effect] = []
-        self.results: dict[int, list[Result]] = {}
-        self.dispatches: dict[int, list[Lease]] = {}
+        self.results: defaultdict[int, list[Result]] = defaultdict(list)
+        self.dispatches: defaultdict[int, list[Lease]] = defaultdict(list)
         self.attempts: list[Attempt] = []
         self.aborts: dict[int, list[tuple[int, str]]] = {}
         self.receipts: dict[int, Session] = {}
@@ -233,14 +235,6 @@ class UnitOfWork:
     def refuse(self, call: int, reason: ErrorReason, message: str, details: Pairs = ()) -> None:
         """Refuses a call."""
         self.replies.append(Reply(call, Refusal(reason, message, details)))
-
-    def add_result(self, call: int, result: Result) -> None:
-        """Adds a result for a waiting call."""
-        results = self.results.get(call)
-        if results is None:
-            self.results[call] = [result]
-        else:
-            results.append(result)
 
     def abort(self, session: Session, lease: int, reason: str) -> None:
         """Tells a worker to stop a handler."""

@@ -7,6 +7,8 @@ the loader asks the store after the commit.
 
 from __future__ import annotations
 
+from itertools import filterfalse
+
 import msgspec
 
 from cronoq_server.engine.core.records import Finished, Task, TimerKind
@@ -123,11 +125,10 @@ def wait(unit: UnitOfWork, event: Wait) -> None:
     live: dict[int, None] = {}
     ended: dict[int, Finished] = {}
     unknown: list[TaskRef] = []
-    named: tuple[TaskRef, ...] = (*event.ids, *event.keys)
-    for target in dict.fromkeys(named):
-        if event.scope is None and type(target) is int and target in state.tasks.live:
-            live[target] = None
-            continue
+    if event.scope is None:
+        live = dict.fromkeys(filter(state.tasks.live.__contains__, event.ids))
+    others: tuple[TaskRef, ...] = (*filterfalse(live.__contains__, event.ids), *event.keys)
+    for target in dict.fromkeys(others):
         found = state.tasks.resolve(target, event.scope)
         if isinstance(found, Task):
             live[found.id] = None

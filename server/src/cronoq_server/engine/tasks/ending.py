@@ -118,6 +118,7 @@ def _end_all(
         records = [with_superseder(unit, ended) for ended in records]
     state.retire_all(tasks, records)
     steps, waiters, children = state.steps, state.calls.waiters, state.graph.children
+    results, newcomers = unit.results, unit.superseded
     skipped: list[tuple[Task, str]] = []
     for task, output in zip(tasks, outputs, strict=True):
         task_id = task.id
@@ -131,7 +132,12 @@ def _end_all(
             elif task_id in steps.awaited:
                 awaited_ended(unit, task_id)
         if task_id in waiters:
-            _answer_waiters(unit, task, output)
+            if output is None:
+                result = Result(task_id, status, message, superseded_by=newcomers.get(task_id, 0))
+            else:
+                result = Result(task_id, status, message, output.output, output.content_type)
+            for call in state.calls.take_waiters(task_id):
+                results[call].append(result)
         if task.spec.dependencies:
             child_ended(unit, task)
         if task_id in children:
@@ -148,16 +154,6 @@ def _end_occurrence(unit: UnitOfWork, task: Task, cause: Cause) -> None:
     if stored.spec.overlap == Overlap.QUEUE_ON_SUCCESS and 0 < stored.first_task <= task.id:
         schedule.stored = replace(stored, chain_broken=True)
         unit.saved[task.schedule] = schedule
-
-
-def _answer_waiters(unit: UnitOfWork, task: Task, output: OutputStored | None) -> None:
-    if output is None:
-        newcomer = unit.superseded.get(task.id, 0)
-        result = Result(task.id, task.status, task.message, superseded_by=newcomer)
-    else:
-        result = Result(task.id, task.status, task.message, output.output, output.content_type)
-    for call in unit.state.calls.take_waiters(task.id):
-        unit.add_result(call, result)
 
 
 def refuse_unknown(unit: UnitOfWork, call: int, target: int | str) -> None:

@@ -26,13 +26,16 @@ def wants(state: State, event: Submit) -> tuple[list[int], list[str]]:
     """Ids and keys of a submit that the engine does not hold: the store may know them."""
     ids: list[int] = []
     keys: list[str] = []
+    known = state.tasks.keys
     for spec in event.specs:
-        if spec.key and spec.key not in state.tasks.keys:
-            keys.append(spec.key)
+        if (key := spec.key) and key not in known:
+            keys.append(key)
+        if not spec.dependencies:
+            continue
         for edge in spec.dependencies:
             target = edge.target
             if isinstance(target, str):
-                if target not in state.tasks.keys:
+                if target not in known:
                     keys.append(target)
             elif target not in state.tasks.live and target not in state.tasks.finished:
                 ids.append(target)

@@ -146,11 +146,7 @@ def _start(unit: UnitOfWork, started: list[tuple[Task, int]]) -> None:
             last_attempt(state, task) if task.attempt >= task.attempts_max else None,
             evicted.get(task.id, 0) if evicted else 0,
         )
-        offers = dispatches.get(number)
-        if offers is None:
-            dispatches[number] = [offer]
-        else:
-            offers.append(offer)
+        dispatches[number].append(offer)
     if state.starts.held:
         for task, _ in started:
             state.starts.unhold(task)
