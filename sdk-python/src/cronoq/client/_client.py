@@ -153,6 +153,11 @@ def _time_limit(timeout: Seconds | None) -> asyncio.Timeout:
     return asyncio.timeout(None if timeout is None else checked_seconds("timeout", timeout))
 
 
+def _id_or_key(target: Target) -> int | str:
+    target = enum_values(target)
+    return target if isinstance(target, str) else task_id_of(target)
+
+
 class _Shared:
     """What the callers of one event loop share."""
 
@@ -452,8 +457,9 @@ class Client:
         outage = self._caller.connection.reachability.outage
         return WaitTimeoutError(f"{text} as far as is known: {outage}" if outage else text)
 
-    async def _ids_of(self, targets: Sequence[Target]) -> list[int]:
-        keys = list({one for one in targets if isinstance(one, str)})
+    async def _ids_of(self, targets: Iterable[Target]) -> list[int]:
+        named = [one.id if type(one) is TaskHandle else _id_or_key(one) for one in targets]
+        keys = list({one for one in named if isinstance(one, str)})
         found: dict[Any, int] = {}
 
         async def look_up() -> None:
@@ -467,9 +473,7 @@ class Client:
         finally:
             for lookup in lookups:
                 lookup.cancel()
-        if found:
-            targets = [found[one] if isinstance(one, str) else one for one in targets]
-        return [one.id if type(one) is TaskHandle else task_id_of(one) for one in targets]
+        return [found[one] if isinstance(one, str) else one for one in named]
 
     async def wait_many(
         self, targets: Iterable[Target], *, timeout: Seconds | None = None
@@ -482,7 +486,7 @@ class Client:
         """
         try:
             async with _time_limit(timeout):
-                ids = await self._ids_of([*map(enum_values, one_or_many(targets))])
+                ids = await self._ids_of(one_or_many(targets))
                 return await self._here().waits.wait(ids)
         except TimeoutError as error:
             if isinstance(error, CronoqError):

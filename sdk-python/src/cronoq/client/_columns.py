@@ -36,12 +36,10 @@ _WITHOUT_OWN: dict[str, Any] = {name: getattr(TaskSpec(), name) for name in (*_O
 _NO_MAP: dict[str, Any] = {}
 NOTHING: Own = ("", 0, "", _NO_MAP, _NO_MAP, _NO_MAP, 0.0, "")
 _INTEGERS = (Priority, int)
-_FIELDS = TaskSpec.__struct_fields__
-_read_own = itemgetter(*map(_FIELDS.index, _OWN))
 _read_shared = itemgetter(
     *(
         at
-        for at, name in enumerate(_FIELDS)
+        for at, name in enumerate(TaskSpec.__struct_fields__)
         if name not in (*_OWN, "key", "payload", "labels", "deps")
     )
 )
@@ -114,12 +112,12 @@ class SpecEncoder:
             raise InvalidFieldError(f"expected a TaskSpec, got {type(spec).__name__}")
         payload, media = encode_payload(spec.payload, self._codec)
         try:
-            key, values = spec.key, astuple(spec)
-            own, size = _check(key, _read_own(values))
+            key = spec.key
+            own, size = _check(spec)
             # A delay of 0 differs from none, which a column cannot say.
             delay = None if own[6] else spec.delay
             labels = tuple(spec.labels.items()) if spec.labels else None
-            shared = (_read_shared(values), media, delay, labels)
+            shared = (_read_shared(astuple(spec)), media, delay, labels)
             template = None if spec.deps else self._known.get(shared)
         except (TypeError, ValueError, AttributeError, OverflowError):
             # An enum, say, or a mistake. Filling a message converts the one and names the other.
@@ -151,42 +149,44 @@ class SpecEncoder:
         return message
 
 
-def _check(key: str, values: tuple[Any, ...]) -> tuple[Own, int]:
-    """Returns the entries for the values of `_OWN`, and a bound of their bytes and the key's.
+def _check(spec: TaskSpec) -> tuple[Own, int]:
+    """Returns the entries for the fields of `_OWN`, and a bound of their bytes and the key's.
 
     Maps are copied, since the caller may change its own between submits.
 
     Raises:
         TypeError, ValueError: A value is not plainly valid.
     """
-    kind, priority, tenant, tags, resources, trace_context, delay, sequence = values
-    text, entries = "".join((key, kind, tenant, sequence)), 0
-    if tags:
-        tags = dict(tags)
+    text, entries = "".join((spec.key, spec.kind, spec.tenant, spec.sequence)), 0
+    tags = trace_context = resources = _NO_MAP
+    if spec.tags:
+        tags = dict(spec.tags)
         text += "".join([*tags, *tags.values()])
         entries += len(tags)
-    if trace_context:
-        trace_context = dict(trace_context)
+    if spec.trace_context:
+        trace_context = dict(spec.trace_context)
         text += "".join([*trace_context, *trace_context.values()])
         entries += len(trace_context)
-    if resources:
-        resources = dict(resources)
+    if spec.resources:
+        resources = dict(spec.resources)
         text += "".join(resources)
         entries += len(resources)
         for amount in resources.values():
             if type(amount) is not int or not 0 < amount < 1 << 32:
                 raise ValueError(amount)
+    priority = spec.priority
     if priority is not None and (type(priority) not in _INTEGERS or not 0 < priority < 5):
         raise ValueError(priority)
+    delay_s = 0.0 if spec.delay is None else seconds(spec.delay)
     own = (
-        kind,
+        spec.kind,
         priority or 0,
-        tenant,
-        tags or _NO_MAP,
-        resources or _NO_MAP,
-        trace_context or _NO_MAP,
-        0.0 if delay is None else seconds(delay),
-        sequence,
+        spec.tenant,
+        tags,
+        resources,
+        trace_context,
+        delay_s,
+        spec.sequence,
     )
     return own, (len(text) if text.isascii() else len(text.encode())) + ENTRY_ROOM * entries
 

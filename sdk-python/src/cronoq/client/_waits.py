@@ -125,7 +125,7 @@ class SharedWaits:
 
     def _take_fresh(self) -> set[int]:
         fresh, self._fresh = self._fresh, set()
-        return {target for target in fresh if target in self._waiting}
+        return self._waiting.keys() & fresh
 
     def _join_smallest(self) -> None:
         self._timer = None
@@ -187,13 +187,13 @@ class SharedWaits:
     def _still_owed(self, stream: _Stream) -> bool:
         if stream.is_replaced:
             return False
-        stream.targets = {target for target in stream.targets if target in self._waiting}
+        stream.targets = self._waiting.keys() & stream.targets
         return bool(stream.targets)
 
     async def _read(self, stream: _Stream, backoff: BackoffSeries) -> bool:
         """Reads one stream to its end; True if the next should back off."""
         request = tasks_pb2.WaitManyRequest(timeout_s=self._slice, columns=True)
-        request.ids.extend(stream.targets)
+        request.ids.extend(list(stream.targets))
         channel = self._caller.connection.channel()
         stream.call = channel.stream(WAIT_MANY, request, self._slice + SLICE_ROOM_S)
         has_failed_part = False
