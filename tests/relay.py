@@ -52,13 +52,16 @@ class Relay:
 
     def __init__(
         self,
-        ports: Sequence[int],
+        ports: Sequence[int | str],
         *,
         requests: Link | None = None,
         responses: Link | None = None,
-        affects: Callable[[int, int], bool] = lambda _client_port, _relay_port: True,
+        affects: Callable[[int, int], bool] | None = None,
     ) -> None:
-        """`ports` may grow later. Only connections that `affects` selects suffer faults."""
+        """`ports` are on loopback, or else `host:port`, and may grow later.
+
+        With `affects`, only connections that it selects by client and relay port suffer faults.
+        """
         self.port = 0
         self.requests = requests or Link()
         self.responses = responses or Link()
@@ -111,12 +114,17 @@ class Relay:
             connection.cancel()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        affected = self._affects(writer.get_extra_info("peername")[1], self.port)
-        requests, responses = (self.requests, self.responses) if affected else (Link(), Link())
+        requests, responses = self.requests, self.responses
+        # In a thread: a stalled loop makes connects time out, and each retry would stall it again.
+        ends = (writer.get_extra_info("peername")[1], self.port)
+        if self._affects and not await asyncio.to_thread(self._affects, *ends):
+            requests, responses = Link(), Link()
         for _ in self._ports:
-            port = self._ports[next(self._turns) % len(self._ports)]
+            host, _, port = str(self._ports[next(self._turns) % len(self._ports)]).rpartition(":")
             with contextlib.suppress(OSError):
-                server_reader, server_writer = await asyncio.open_connection("127.0.0.1", port)
+                server_reader, server_writer = await asyncio.open_connection(
+                    host or "127.0.0.1", port
+                )
                 break
         else:
             return

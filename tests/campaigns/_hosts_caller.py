@@ -212,7 +212,7 @@ async def watch(caller: Caller) -> None:
     """Records every watch event, reopening the stream when it breaks."""
     while True:
         began = now()
-        stream = caller.stub.Watch(tasks_pb2.WatchRequest(all_transitions=True))
+        stream = caller.stub.Watch(tasks_pb2.WatchRequest(pools=[POOL], all_transitions=True))
         with contextlib.suppress(grpc.aio.AioRpcError):
             async for event in stream:
                 seen = {"id": event.id, "status": STATUSES[event.status], "attempt": event.attempt}

@@ -12,11 +12,10 @@ import sys
 import tempfile
 import time
 from asyncio.subprocess import PIPE, Process
+from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
-
-import msgspec
 
 from tests.campaigns._hosts_caller import POOL
 from tests.campaigns._hosts_faults import (
@@ -31,12 +30,15 @@ from tests.campaigns._hosts_faults import (
 from tests.campaigns._hosts_network import Network, NotPermitted
 from tests.campaigns._hosts_relays import Relays
 from tests.e2e.audit import Audit, PostgresAudit, SqliteAudit, check
+from tests.e2e.features.load import Settings
+from tests.e2e.features.process import Features, features, install_outbox, server_config
 from tests.e2e.replicas import Group, ReplicaProcess
 from tests.processes import ROOT
 from tests.stores.pg import Cluster
 
 STORES = ("postgres", "sqlite")
 SCHEMA = "hosts"
+SQLITE_FILE = "q.db"
 SERVERS = {"postgres": 3, "sqlite": 2}
 WORKER_COUNT = 2
 SLOTS = 16
@@ -54,11 +56,11 @@ HAS_CLOCKS = CLOCKS.exists()
 
 STORE = {
     "postgres": (
-        'kind = "postgres"\nurl = "postgresql://cronoq@{place}/postgres"\nschema = "hosts"\n'
+        'kind = "postgres"\nurl = "{url}"\nschema = "hosts"\n'
         "lock_poll_s = 0.1\nkeepalive_s = 0.3\nsession_timeout_s = 2\ncommit_timeout_s = 3\n"
     ),
     "sqlite": (
-        'kind = "sqlite"\npath = "{place}"\nlock_poll_s = 0.1\nlease_ttl_s = 2\n'
+        'kind = "sqlite"\npath = "{path}"\nlock_poll_s = 0.1\nlease_ttl_s = 2\n'
         "lease_renew_s = 0.4\ncommit_timeout_s = 3\n"
     ),
 }
@@ -90,14 +92,6 @@ class HostCluster(Cluster):
     def _launch(self, arguments: list[str]) -> None:
         everywhere = ("-c", "listen_addresses=*") if self._wrapper else ()
         super()._launch([*arguments, *everywhere])
-
-
-class Episode(msgspec.Struct, frozen=True):
-    """One injected fault: how long it lasted, and how long the recovery took after that."""
-
-    fault: str
-    lasted_s: float
-    recovered_s: float
 
 
 class Callers:
@@ -160,14 +154,19 @@ class Runner:
         self._rng = random.Random(seed)
         self._stack = AsyncExitStack()
         self._workers: list[Process] = []
-        self.episodes: list[Episode] = []
+        self.injected: list[str] = []
+        self.features: Counter[str] = Counter()
 
     async def run(self, count: int, names: list[str]) -> int:
         """Injects this many faults, and returns the number of terms in the audit log."""
         async with self._stack:
-            place, audit = await self._create_store()
-            context = await self._serve(place)
+            cluster = await self._start_database()
+            context = await self._serve(cluster)
+            audit: Audit = PostgresAudit(cluster.url, SCHEMA)
+            if self._store == "sqlite":
+                audit = SqliteAudit(self._folder / SQLITE_FILE)
             await audit.begin()
+            beside = await self._begin_features(context, cluster)
             callers = await self._begin_load(context)
             kinds = self._kinds(context, names)
             try:
@@ -175,6 +174,7 @@ class Runner:
                 for number in range(count):
                     await self._inject(kinds[number % len(kinds)], context, callers)
                 await callers.finish()
+                self.features = await beside.check()
                 for worker in self._workers:
                     assert worker.returncode is None, "a worker has ended"
                 terms = check(await audit.rows())
@@ -200,30 +200,31 @@ class Runner:
         self._rng.shuffle(kinds)
         return kinds
 
-    async def _create_store(self) -> tuple[str, Audit]:
-        if self._store == "sqlite":
-            path = self._folder / "q.db"
-            return str(path), SqliteAudit(path)
+    async def _start_database(self) -> Cluster:
+        """Starts the database, which has the outbox even if it is not the store."""
         directory = self._folder / "database"
         directory.mkdir()
         cluster = HostCluster(directory, self._net.wrapper(DATABASE))
         await asyncio.to_thread(cluster.make)
         self._stack.callback(cluster.stop)
         await asyncio.to_thread(cluster.start)
-        return str(cluster.port), PostgresAudit(cluster.url, SCHEMA)
+        await install_outbox(cluster.url)
+        return cluster
 
-    async def _serve(self, place: str) -> FaultContext:
+    async def _database_url(self, host: str, cluster: Cluster) -> str:
+        address = await self._net.endpoint(host, DATABASE, cluster.port)
+        return f"postgresql://cronoq@{address}/postgres"
+
+    async def _serve(self, cluster: Cluster) -> FaultContext:
         servers, homes, clocks = [], [], []
         for number in range(SERVERS[self._store]):
             home = f"server{number}" if self._store == "postgres" else "server0"
-            where = place
-            if self._store == "postgres":
-                where = await self._net.endpoint(home, DATABASE, int(place))
+            url = await self._database_url(home, cluster)
             server = ReplicaProcess(
                 self._folder,
                 f"server-{number}",
-                STORE[self._store].format(place=where),
-                POOLS,
+                STORE[self._store].format(url=url, path=self._folder / SQLITE_FILE),
+                POOLS + server_config(url),
                 host=self._net.addresses[home],
             )
             server.wrapper = self._net.wrapper(home)
@@ -237,6 +238,17 @@ class Runner:
             homes.append(home)
         group = Group(servers)
         return FaultContext(self._net, group, homes, clocks, self._workers, self._rng, [])
+
+    async def _begin_features(self, context: FaultContext, cluster: Cluster) -> Features:
+        servers, metrics = [], []
+        for home, server in zip(context.homes, context.group.servers, strict=True):
+            servers.append(await self._net.endpoint(WORKERS, home, server.port))
+            http = await self._net.endpoint(WORKERS, home, server.http_port)
+            metrics.append(f"http://{http}/metrics")
+        settings = Settings(
+            servers, metrics, await self._database_url(WORKERS, cluster), self._seed
+        )
+        return await self._stack.enter_async_context(features(settings, self._net.wrapper(WORKERS)))
 
     async def _begin_load(self, context: FaultContext) -> Callers:
         ends = list(zip(context.homes, context.group.servers, strict=True))
@@ -286,7 +298,7 @@ class Runner:
         lasted_s = healed - began
         await callers.advance(ADVANCE)
         recovered_s = time.monotonic() - healed
-        self.episodes.append(Episode(fault.name, round(lasted_s, 2), round(recovered_s, 2)))
+        self.injected.append(fault.name)
         print(f"  {fault.name}: {lasted_s:.1f} s, goes on after {recovered_s:.1f} s", flush=True)
 
     async def _heal(self, context: FaultContext) -> None:

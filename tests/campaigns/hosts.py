@@ -2,8 +2,8 @@
 
 `./justw campaign hosts [--store S] [--episodes N] [--parts N] [--seed S] [--only FAULT] [--save]`
 puts the database, servers, clients and workers into network namespaces, and injects faults under
-load. It checks their history against a model of a task, and the database's audit log. The checker
-needs Go; without root, relays replace the namespaces.
+load. It checks their history against a model of a task, the database's audit log, and the features'
+load. The checker needs Go; without root, relays replace the namespaces.
 """
 
 from __future__ import annotations
@@ -15,19 +15,15 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import time
+import traceback
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
-from tests.bench.environment import RESULTS, describe, save
-from tests.campaigns import _page
 from tests.campaigns._hosts_faults import FAULTS
 from tests.campaigns._hosts_network import has_netem
 from tests.campaigns._hosts_runner import STORES, Runner, create_hosts, public_folder
+from tests.campaigns._summary import Summary, add_save_option
 
-RESULT = "hosts"
 CHECKER = Path(__file__).parent / "history"
 
 BROKEN = (AssertionError, TimeoutError, RuntimeError)
@@ -52,14 +48,14 @@ def build_checker(folder: Path) -> Path:
 
 
 async def run_part(
-    store: str, seed: str, options: argparse.Namespace, program: Path
-) -> dict[str, Any]:
-    """Runs and checks one part."""
+    store: str, seed: str, options: argparse.Namespace, program: Path, summary: Summary
+) -> None:
+    """Runs and checks one part, and adds it to the summary."""
     with public_folder() as folder:
         async with create_hosts(relays=options.relays) as net:
-            run_scenario = Runner(store, folder, seed, net)
+            runner = Runner(store, folder, seed, net)
             try:
-                terms = await run_scenario.run(options.episodes, options.only or [])
+                terms = await runner.run(options.episodes, options.only or [])
                 verdict = await asyncio.to_thread(explain, program, folder)
             except BROKEN:
                 if options.keep:
@@ -70,13 +66,8 @@ async def run_part(
                         dirs_exist_ok=True,
                     )
                 raise
-            kind = "namespaces" if net.knows_packets else "relays"
-    episodes = msgspec.to_builtins(run_scenario.episodes)
-    return (
-        {"store": store, "seed": seed, "hosts": kind, "terms": terms}
-        | verdict
-        | {"episodes": episodes}
-    )
+    summary.faults.update(runner.injected)
+    summary.counts.update(runner.features, terms=terms, **verdict)
 
 
 def explain(program: Path, folder: Path) -> dict[str, Any]:
@@ -85,15 +76,7 @@ def explain(program: Path, folder: Path) -> dict[str, Any]:
     done = subprocess.run((str(program), *files), capture_output=True, text=True)
     assert done.returncode == 0, f"{done.stdout}{done.stderr}"
     found = json.loads(done.stdout)
-    return {name: found[name] for name in ("operations", "tasks", "acknowledged")}
-
-
-def keep(part: dict[str, Any], head: dict[str, Any]) -> None:
-    """Adds a part to those that the page shows."""
-    path = RESULTS / f"{RESULT}.json"
-    parts = json.loads(path.read_text())["parts"] if path.exists() else []
-    of = {name: head[name] for name in ("commit", "load_average", "at")}
-    save(head | {"parts": [*parts, of | part]}, RESULT)
+    return {"operations": found["operations"], "tasks": found["acknowledged"]}
 
 
 def read(arguments: list[str]) -> argparse.Namespace:
@@ -108,47 +91,26 @@ def read(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--only", choices=[fault.name for fault in FAULTS], action="append")
     parser.add_argument("--relays", action="store_true", help="do without namespaces")
     parser.add_argument("--keep", type=Path, help="where to save the histories of a failed run")
-    parser.add_argument("--save", action="store_true", help="keep the figures for the page")
-    parser.add_argument("--table", action="store_true", help="only write the tables of the page")
+    add_save_option(parser)
     return parser.parse_args(arguments)
 
 
 def main(arguments: list[str]) -> int:
     """Returns 1 if an invariant was violated, and 2 if the campaign could not run."""
     options = read(arguments)
-    if options.table:
-        _page.write()
-        return 0
     with tempfile.TemporaryDirectory() as name:
         try:
             program = build_checker(Path(name))
         except NoGo as reason:
             print(reason, file=sys.stderr)
             return 2
-        head = describe("faults-across-hosts")
+        summary = Summary("hosts", options.store)
         if not options.relays and not has_netem():
             print("this kernel has no netem; a wire spoils packets in its place", flush=True)
-        held = sum(
-            show_part(str(options.seed + number), options, program, head)
-            for number in range(options.parts)
-        )
-    is_ok = held == options.parts
-    print(f"{'ok' if is_ok else 'BROKEN'}: {held} of {options.parts} parts held")
-    return 0 if is_ok else 1
-
-
-def show_part(seed: str, options: argparse.Namespace, program: Path, head: dict[str, Any]) -> bool:
-    """Runs a part, prints its result, and returns whether it passed."""
-    began = time.monotonic()
-    try:
-        part = asyncio.run(run_part(options.store, seed, options, program))
-    except BROKEN as error:
-        notes = "\n".join(getattr(error, "__notes__", ()))
-        print(f"BROKEN: seed {seed}: {type(error).__name__} {error}\n{notes}", flush=True)
-        return False
-    took_s = round(time.monotonic() - began)
-    shown = {name: value for name, value in part.items() if name != "episodes"}
-    print({**shown, "episodes": len(part["episodes"]), "took_s": took_s}, flush=True)
-    if options.save:
-        keep(part, head)
-    return True
+        for seed in map(str, range(options.seed, options.seed + options.parts)):
+            try:
+                asyncio.run(run_part(options.store, seed, options, program, summary))
+            except BROKEN:
+                summary.failures += 1
+                print(f"BROKEN: seed {seed}\n{traceback.format_exc()}", flush=True)
+    return summary.finish(saves=options.save)

@@ -1,15 +1,15 @@
 """A soak test: sustained load and faults, with checks on what must stay stable.
 
-`./justw campaign soak [--minutes N] [--seed S] [--rate R] [--every S] [--save NAME]` runs three
-servers on PostgreSQL, a worker of each SDK and a steady load, with random faults. Memory and open
-files must stay flat, no task may be stuck, and the p99 must recover soon after each fault.
+`./justw campaign soak [--minutes N] [--seed S] [--rate R] [--every S] [--save]` runs three servers
+on PostgreSQL, a worker of each SDK, a steady load and the features' load, with random faults.
+Memory and open files must stay flat, no task may be stuck, and the p99 must recover soon after each
+fault.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import json
 import os
 import random
 import signal
@@ -29,19 +29,16 @@ from cronoq_conformance.run import environment
 
 import cronoq
 from cronoq_server._proto import admin_pb2_grpc, task_pb2
-from tests.bench.environment import RESULTS, describe, save
-from tests.bench.picture import Axes, Line, draw
 from tests.campaigns._soak_measure import (
     WINDOW_S,
     Growth,
     Sample,
     Took,
-    began_within,
     growth,
     look,
-    p99,
     recovered_s,
 )
+from tests.campaigns._summary import Summary, add_save_option
 from tests.e2e.audit import check
 from tests.e2e.backend import SHORT, PostgresBackend, Waits, postgres_backend
 from tests.e2e.faults import (
@@ -53,6 +50,8 @@ from tests.e2e.faults import (
     pause_leader,
     restart_database,
 )
+from tests.e2e.features.load import Settings
+from tests.e2e.features.process import Features, features, install_outbox, server_config
 from tests.e2e.replicas import Group, ReplicaProcess
 from tests.relay import Relay
 from tests.stores.pg import running_cluster
@@ -68,7 +67,7 @@ LOOK_S = 5.0
 RECOVERED_S = 10.0
 REST_S = RECOVERED_S + WINDOW_S
 KEEPS = "retention_s = 60\nkeep_finished_s = 120\nprune_interval_s = 10\n"
-FURTHER = "\n[limits]\nkey_retention_s = 60\n"
+LIMITS = "key_retention_s = 60\n"
 
 
 class Injected(msgspec.Struct, frozen=True):
@@ -193,6 +192,7 @@ class Run:
         self._workers: dict[str, Participant] = {}
         self.samples: dict[str, list[Sample]] = {}
         self.injected: list[Injected] = []
+        self.features: Counter[str] = Counter()
         self.tasks: list[Took] = []
 
     def _at(self) -> float:
@@ -201,12 +201,14 @@ class Run:
     async def run_scenario(self, backend: PostgresBackend, folder: Path) -> int:
         """Runs the soak test, and returns the number of terms."""
         async with self._stack:
-            context, balancer, load = await self._begin(backend, folder)
+            context, balancer, load, beside = await self._begin(backend, folder)
             looking = asyncio.create_task(self._look(context.group))
             try:
                 await load.advance(1)
                 await self._inject_repeatedly(context, balancer, load)
+                looking.cancel()  # the features' backlog, which now runs, is no steady load
                 await load.finish()
+                self.features = await beside.check()
                 await self._nothing_is_left(context.group)
                 terms = check(await backend.audit.rows())
             except (AssertionError, TimeoutError) as error:
@@ -223,10 +225,12 @@ class Run:
 
     async def _begin(
         self, backend: PostgresBackend, folder: Path
-    ) -> tuple[FaultContext, Relay, Load]:
+    ) -> tuple[FaultContext, Relay, Load, Features]:
+        await install_outbox(outbox := backend.cluster.tcp_url)
+        further = server_config(outbox, LIMITS)
         servers = []
         for number in range(SERVERS):
-            server = ReplicaProcess(folder, f"server-{number}", backend.store + KEEPS, FURTHER)
+            server = ReplicaProcess(folder, f"server-{number}", backend.store + KEEPS, further)
             self._stack.push_async_callback(server.kill)
             await server.start()
             servers.append(server)
@@ -241,20 +245,25 @@ class Run:
             handlers = {name: {"act": "complete", "quiet": True}}
             await worker.send("start_worker", {"options": options, "handlers": handlers})
             await worker.fact("connected", {})
+        metrics = [server.metrics_url for server in servers]
+        settings = Settings([balancer.address], metrics, outbox, str(self._options.seed))
+        beside = await self._stack.enter_async_context(features(settings))
         self._began = time.monotonic()
         load = Load(balancer.address, self._options.rate, list(self._workers), self._began)
         await self._stack.enter_async_context(load.open())
         waits = SHORT if self._options.short else Waits()
-        return FaultContext(backend, Group(servers), load, waits), balancer, load
+        return FaultContext(backend, Group(servers), load, waits), balancer, load, beside
 
     async def _inject_repeatedly(self, context: FaultContext, balancer: Relay, load: Load) -> None:
         until_s = self._options.minutes * 60
         next_s, rested_s = self._options.every, 0.0
         rest_s = 0 if self._options.short else REST_S
+        order: list[str] = []
         while next_s < until_s - rest_s:
             await asyncio.sleep(max(0.0, next_s - self._at()))
             load.look_for_errors()
-            name = self._rng.choice(NAMES)
+            order = order or self._rng.sample(NAMES, len(NAMES))
+            name = order.pop()
             injected_s, busy = self._at(), round(os.getloadavg()[0], 1)
             async with asyncio.timeout(DEADLINE_S):
                 name = await inject(name, context, balancer)
@@ -338,41 +347,6 @@ def problems_of(growths: dict[str, Growth], recoveries: list[dict[str, Any]]) ->
     return problems
 
 
-def per_minute(tasks: list[Took], minutes: float) -> list[dict[str, Any]]:
-    """How many tasks began in each minute, and their p99 in seconds."""
-    found = []
-    for minute in range(int(minutes)):
-        span = (minute * 60, minute * 60 + 60)
-        count = len(began_within(tasks, *span))
-        found.append({"minute": minute, "tasks": count, "p99_s": p99(tasks, *span)})
-    return found
-
-
-def sparse(samples: list[Sample]) -> list[Sample]:
-    """At most 120 of them, evenly spread."""
-    return samples[:: max(1, len(samples) // 120)]
-
-
-def picture(run: Run, minutes: float, name: str) -> None:
-    """Draws memory, files and p99 over time."""
-    memory = [
-        Line(name, [s.at_s / 60 for s in sparse(seen)], [s.mib for s in sparse(seen)])
-        for name, seen in run.samples.items()
-    ]
-    files = [
-        Line(name, [s.at_s / 60 for s in sparse(seen)], [float(s.files) for s in sparse(seen)])
-        for name, seen in run.samples.items()
-    ]
-    minutely = [each for each in per_minute(run.tasks, minutes) if each["p99_s"] is not None]
-    slow = Line("p99", [each["minute"] for each in minutely], [each["p99_s"] for each in minutely])
-    parts = [
-        Axes("minutes", "resident memory, MiB", False, memory),
-        Axes("minutes", "open files", False, files),
-        Axes("minutes", "p99 from submit to end, s (faults included)", False, [slow]),
-    ]
-    draw("Load and faults for long", parts, RESULTS / f"{name}.png")
-
-
 def read(arguments: Sequence[str]) -> argparse.Namespace:
     """Reads the command line."""
     parser = argparse.ArgumentParser(prog="./justw campaign soak", description=__doc__)
@@ -384,7 +358,7 @@ def read(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument(
         "--short", action="store_true", help="short timeouts, and no checks of time or memory"
     )
-    parser.add_argument("--save", metavar="NAME", help="keep figures and picture under this name")
+    add_save_option(parser)
     return parser.parse_args(arguments)
 
 
@@ -403,32 +377,17 @@ async def run_scenario(options: argparse.Namespace) -> tuple[Run, int]:
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Returns 1 if an invariant was violated or something did not stay stable."""
+    """Returns 1 if something did not stay stable; a violated invariant raises."""
     options = read(arguments)
-    head = describe("soak")
+    summary = Summary("soak", "postgres")
     run, terms = asyncio.run(run_scenario(options))
     recoveries = run.recoveries()
     growths = {} if options.short else run.growths()
     problems = [] if options.short else problems_of(growths, recoveries)
-    outcome = {
-        "minutes": options.minutes,
-        "seed": options.seed,
-        "rate": options.rate,
-        "tasks": len(run.tasks),
-        "longest_s": max(task.took_s for task in run.tasks),
-        "terms": terms,
-        "faults": dict(Counter(each["fault"] for each in recoveries)),
-        "growth": msgspec.to_builtins(growths),
-        "problems": problems,
-    }
-    print(json.dumps(head | outcome, indent=2), flush=True)
-    if options.save:
-        series = {name: msgspec.to_builtins(sparse(seen)) for name, seen in run.samples.items()}
-        minutely = per_minute(run.tasks, options.minutes)
-        save(
-            head | outcome | {"injected": recoveries, "per_minute": minutely, "samples": series},
-            options.save,
-        )
-        picture(run, options.minutes, options.save)
-    print(f"{'BROKEN' if problems else 'ok'}: {len(run.tasks)} tasks, {len(recoveries)} faults")
-    return 1 if problems else 0
+    for line in (*recoveries, *growths.items(), *problems):
+        print(line)
+    summary.failures = len(problems)
+    summary.faults.update(each.fault for each in run.injected)
+    minutes = round(options.minutes)
+    summary.counts.update(run.features, tasks=len(run.tasks), terms=terms, minutes=minutes)
+    return summary.finish(saves=options.save)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.campaigns import _page, hosts
+from tests.campaigns import hosts
 from tests.campaigns._hosts_runner import STORES
 from tests.campaigns._hosts_wire import Rule, Wire
 
@@ -88,9 +88,3 @@ def test_a_fault_between_hosts_violates_no_invariant(
     printed = capsys.readouterr().out
     assert code == 0, printed
     assert f"  {fault}: " in printed
-
-
-def test_the_page_shows_the_results_beside_it() -> None:
-    """A table that somebody typed would not be what was measured."""
-    page = _page.PAGE.read_text(encoding="utf-8")
-    assert _page.render(page) == page

@@ -88,4 +88,4 @@ def test_nothing_is_stuck_after_a_short_run(capsys: pytest.CaptureFixture[str]) 
     """Load, faults and one language's worker for a few seconds: every task comes to its end."""
     arguments = ["--short", "--minutes", "0.2", "--every", "5", "--rate", "20"]
     assert soak.main([*arguments, "--lang", "python"]) == 0
-    assert re.search(r"^ok: [1-9]\d* tasks, [1-9] faults$", capsys.readouterr().out, re.MULTILINE)
+    assert re.search(r"^ok: [1-9] faults, .* [1-9]\d* tasks", capsys.readouterr().out, re.MULTILINE)

@@ -24,6 +24,7 @@ DEADLINE_S = 300.0
 """Calls are retried for longer than any fault lasts, so none may fail."""
 SCHEDULE = "every-second"
 OCCURRENCES = cronoq.TaskFilter(schedule=SCHEDULE)
+OWN = cronoq.TaskFilter(kinds=("work", "tick"))
 
 
 class Load:
@@ -62,7 +63,7 @@ class Load:
         for book in self._books:
             await self._start_worker(book)
         self._watching = asyncio.create_task(self._watch())
-        while not self.seen:  # the watch may not stand yet
+        while not self.seen.keys() & self.acknowledged.keys():  # the watch may not stand yet
             await (await self._submit_one()).wait()
         self._unwatched = set(self.acknowledged)
         await self.client.put_schedule(
@@ -161,7 +162,7 @@ class Load:
         await self.settle()
         occurrences = [info async for info in self.client.list(OCCURRENCES)]
         await self.client.wait_many([info.id for info in occurrences])
-        everything = [info async for info in self.client.list()]
+        everything = [info async for info in self.client.list(OWN)]
         ticks = [info for info in everything if info.kind == "tick"]
         assert Counter(info.key for info in ticks) == Counter(info.key for info in occurrences)
         self._check_schedule(ticks)

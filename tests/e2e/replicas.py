@@ -137,6 +137,11 @@ class ReplicaProcess:
         return f"port {self.port}:\n{''.join(self._lines[-LOG_TAIL_LINES:])}"
 
     @property
+    def metrics_url(self) -> str:
+        """Where it serves its metrics, if that is on loopback and without TLS."""
+        return f"http://127.0.0.1:{self.http_port}/metrics"
+
+    @property
     def is_up(self) -> bool:
         """Whether the process runs."""
         return self._process is not None and self._process.returncode is None
@@ -214,11 +219,11 @@ async def first_that(
 
 @asynccontextmanager
 async def replicas(
-    directory: Path, store: str, count: int = 2
+    directory: Path, store: str, count: int = 2, further: str = ""
 ) -> AsyncIterator[tuple[Relay, Group]]:
     """Replicas over one store, the first of which leads, behind a balancer."""
     async with AsyncExitStack() as stack:
-        servers = [ReplicaProcess(directory, f"server-{n}", store) for n in range(count)]
+        servers = [ReplicaProcess(directory, f"server-{n}", store, further) for n in range(count)]
         for server in servers:
             stack.push_async_callback(server.kill)
             await server.start()

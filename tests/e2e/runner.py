@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import random
 import time
+from collections import Counter
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,8 @@ import msgspec
 from tests.e2e.audit import check
 from tests.e2e.backend import Waits, postgres_backend, sqlite_backend
 from tests.e2e.faults import Backend, Fault, FaultContext
+from tests.e2e.features.load import Settings
+from tests.e2e.features.process import features, install_outbox, server_config
 from tests.e2e.load import Load
 from tests.e2e.replicas import replicas
 from tests.stores.pg import Cluster
@@ -30,6 +33,7 @@ class Scenario(msgspec.Struct, frozen=True):
 
     It happens `times` times, with at most `between` submits in between and at least `submits` in
     all. Callers `pause` between submits. One fault and its recovery may take `timeout` seconds.
+    With `features`, that load runs too, and needs a cluster for its outbox.
     """
 
     times: int
@@ -39,13 +43,14 @@ class Scenario(msgspec.Struct, frozen=True):
     pause: float = 0.03
     timeout: float = 120.0
     workers: int = 1
+    features: bool = False
 
 
 class Report(msgspec.Struct, frozen=True):
     """The outcome of a scenario.
 
     `connects` counts the connections in the busiest second, and `silences` has the longest time
-    without an acknowledgement after each fault, in seconds.
+    without an acknowledgement after each fault, in seconds. `features` has that load's counts.
     """
 
     fault: str
@@ -56,9 +61,10 @@ class Report(msgspec.Struct, frozen=True):
     terms: int
     connects: int
     silences: list[float]
+    features: Counter[str]
 
     def summary(self) -> dict[str, Any]:
-        """The figures that a campaign saves."""
+        """The figures that a campaign prints."""
         ordered = sorted(self.silences)
         kept = {name: getattr(self, name) for name in self.__struct_fields__ if name != "silences"}
         return kept | {
@@ -98,9 +104,19 @@ async def run_scenario(
                     lossy=fault.lossy,
                 )
             )
-        started = replicas(directory, backend.store, backend.replicas)
+        outbox = ""
+        if scenario.features:
+            assert cluster is not None
+            await install_outbox(outbox := cluster.tcp_url)
+        further = server_config(outbox) if outbox else ""
+        started = replicas(directory, backend.store, backend.replicas, further)
         balancer, group = await stack.enter_async_context(started)
         await backend.audit.begin()
+        beside = None
+        if outbox:
+            metrics = [server.metrics_url for server in group.servers]
+            settings = Settings([balancer.address], metrics, outbox, str(rng.random()))
+            beside = await stack.enter_async_context(features(settings))
         load = Load(balancer.address, directory, pause=scenario.pause, workers=scenario.workers)
         await stack.enter_async_context(load)
         context = FaultContext(backend, group, load, scenario.waits)
@@ -111,9 +127,11 @@ async def run_scenario(
             async with asyncio.timeout(scenario.timeout):
                 await load.advance(max(0, scenario.submits - len(load.acknowledged)))
                 occurrences = await load.check()
+            used = await beside.check() if beside else Counter()
             terms = check(await backend.audit.rows())
             assert all(server.is_up for server in group.servers), "a server has ended by itself"
-            assert balancer.busiest_second() <= CONNECTS_MAX * (1 + scenario.workers)
+            parties = 1 + scenario.workers + 2 * scenario.features
+            assert balancer.busiest_second() <= CONNECTS_MAX * parties
         except (AssertionError, TimeoutError) as error:
             for server in group.servers:
                 error.add_note(server.log_tail())
@@ -121,7 +139,7 @@ async def run_scenario(
         connects = balancer.busiest_second()
         tasks = len(load.acknowledged)
         return Report(
-            fault.name, store, scenario.times, tasks, occurrences, terms, connects, silences
+            fault.name, store, scenario.times, tasks, occurrences, terms, connects, silences, used
         )
 
 

@@ -83,9 +83,12 @@ def store_lines(directory: Path, database: str | None, further: str = "") -> str
 
 @asynccontextmanager
 async def sharded(
-    directory: Path, store: str, *, peer_timeout: float = 2.0
+    directory: Path, store: str, *, peer_timeout: float = 2.0, further: str = ""
 ) -> AsyncIterator[Cluster]:
-    """Starts all servers; the first replica of each shard leads. `peer_timeout` is in seconds."""
+    """Starts all servers; the first replica of each shard leads.
+
+    `peer_timeout` is in seconds, and `further` has more tables of the configuration.
+    """
     certificates = make_certificates(directory)
     groups: dict[str, Group] = {name: Group([]) for name in SHARDS}
     ports: dict[str, list[int]] = {name: [] for name in SHARDS}
@@ -98,7 +101,7 @@ async def sharded(
             for name in SHARDS
         }
         front = await stack.enter_async_context(Relay(everywhere))
-        further = settings(gateways, certificates)
+        further = settings(gateways, certificates) + further
         further += f"[sharding]\npeer_timeout_s = {peer_timeout}\n"
 
         async def start(name: str) -> None:

@@ -18,7 +18,7 @@ from typing import TypeVar
 import cronoq
 from cronoq.errors import NotFoundError
 from tests.e2e.sharded.cluster import POOLS, Cluster
-from tests.e2e.sharded.record import FRONT, MARKER, SPANS, Call, Record
+from tests.e2e.sharded.record import FRONT, SPANS, Call, Record
 
 T = TypeVar("T")
 
@@ -227,7 +227,7 @@ class Load:
             assert result.status is cronoq.TaskStatus.SUCCEEDED, f"{task} ended as {result}"
             assert client.decode(result) == task.number, f"{task} ended as {result}"
         pages = client.list()
-        there = {info.id: info async for info in pages if info.kind != MARKER}
+        there = {info.id: info async for info in pages if info.kind in (*KINDS, NEVER)}
         assert not pages.unavailable_shards
         numbers = Counter(int(info.tags["number"]) for info in there.values())
         twice = [number for number, count in numbers.items() if count > 1]

@@ -12,7 +12,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from tests.e2e.sharded.cluster import SHARDS, sharded
+from tests.e2e.features.load import Settings
+from tests.e2e.features.process import features, install_outbox, server_config
+from tests.e2e.sharded.cluster import SHARDS, TOKENS, Cluster, sharded
 from tests.e2e.sharded.faults import FAULTS, Fault, FaultContext
 from tests.e2e.sharded.load import Load
 from tests.e2e.sharded.record import NEVER_YET, Record, quantile
@@ -28,18 +30,17 @@ SHARE = 0.1
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """The faults to inject, for `seconds` or for `rounds` of all; times are in seconds.
+    """The faults to inject, in `rounds` of all; times are in seconds.
 
     `per_s` is the call rate, by default a tenth of the capacity. One fault and its recovery may
     take `timeout_s`. `delay_s` should be at least about `peer_timeout_s`. For the other fields,
     see `FaultContext`, `Load` and `Views.check`.
     """
 
-    seconds: float = 160.0
     quiet_s: float = 20.0
     between_s: float = 2.0
     per_s: float | None = None
-    rounds: int = 0
+    rounds: int = 1
     faults: tuple[Fault, ...] = FAULTS
     outage_s: float = 20.0
     hold_s: float = 8.0
@@ -60,9 +61,10 @@ class Report:
     views: int
     capacity: float
     per_s: float
+    features: Counter[str]
 
     def summary(self) -> dict[str, Any]:
-        """The figures that a campaign saves."""
+        """The figures that a campaign prints."""
         record = self.record
         disruptions = [one for one in record.disruptions if one.undone < NEVER_YET]
         latencies = record.latencies()
@@ -104,18 +106,28 @@ async def run_scenario(
     seed: int,
     *,
     log: Callable[[str], object] = str,
+    outbox: str = "",
 ) -> Report:
-    """Runs a scenario in an empty directory; `commands` start each pool's worker."""
+    """Runs a scenario in an empty directory; `commands` start each pool's worker.
+
+    With the URL of a database for an `outbox`, the features' load runs too, in every shard.
+    """
     rng = random.Random(seed)
+    if outbox:
+        await install_outbox(outbox)
+    further = server_config(outbox) if outbox else ""
     async with AsyncExitStack() as stack:
         cluster = await stack.enter_async_context(
-            sharded(directory, store, peer_timeout=scenario.peer_timeout_s)
+            sharded(directory, store, peer_timeout=scenario.peer_timeout_s, further=further)
         )
         try:
             log("all servers run")
             async with asyncio.timeout(scenario.timeout_s):
                 working = await stack.enter_async_context(workers(cluster, commands, rng))
             log("all workers have found their shards")
+            beside = None
+            if outbox:
+                beside = await stack.enter_async_context(features(_settings(cluster, outbox, seed)))
             load = await stack.enter_async_context(
                 Load(
                     cluster,
@@ -142,6 +154,7 @@ async def run_scenario(
             async with asyncio.timeout(scenario.timeout_s):
                 await running
                 await load.check()
+            used = await beside.check() if beside else Counter()
             working.check()
             views.check(on_time=scenario.on_time)
             unexcused = load.record.unexcused()
@@ -151,7 +164,16 @@ async def run_scenario(
         except (AssertionError, TimeoutError, RuntimeError) as error:
             error.add_note(cluster.log_tail())
             raise
-        return Report(load.record, len(load.acknowledged), len(views.seen), capacity, per_s)
+        return Report(load.record, len(load.acknowledged), len(views.seen), capacity, per_s, used)
+
+
+def _settings(cluster: Cluster, outbox: str, seed: int) -> Settings:
+    servers = [server for group in cluster.groups.values() for server in group.servers]
+    metrics = [f"https://127.0.0.1:{server.http_port}/metrics" for server in servers]
+    pools = [pools[0] for _, pools in SHARDS.values()]
+    return Settings(
+        [cluster.front.address], metrics, outbox, str(seed), pools, TOKENS, str(cluster.ca)
+    )
 
 
 async def _end(task: asyncio.Task[None]) -> None:
@@ -163,19 +185,13 @@ async def _inject(
     context: FaultContext, scenario: Scenario, rng: random.Random, log: Callable[[str], object]
 ) -> None:
     await asyncio.sleep(scenario.quiet_s)
-    ends_at = time.monotonic() + scenario.seconds
-    finished = 0
-    order: list[Fault] = []
-    while (
-        finished < scenario.rounds * len(scenario.faults)
-        if scenario.rounds
-        else time.monotonic() < ends_at
-    ):
-        order = order or rng.sample(scenario.faults, len(scenario.faults))
-        fault, shard = order.pop(), rng.choice(list(SHARDS))
+    count = len(scenario.faults)
+    for fault in [
+        one for _ in range(scenario.rounds) for one in rng.sample(scenario.faults, count)
+    ]:
+        shard = rng.choice(list(SHARDS))
         began = time.monotonic()
         async with asyncio.timeout(scenario.timeout_s):
             await fault(context, shard)
         log(f"{context.record.disruptions[-1].kind}: {shard}, {time.monotonic() - began:.1f} s")
-        finished += 1
         await asyncio.sleep(scenario.between_s)
