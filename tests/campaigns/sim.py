@@ -1,33 +1,43 @@
-"""A long simulator campaign: 10 000 seeds, with one line of output per thousand."""
+"""A long simulator campaign: every kind of world, the seeds that once failed, and all mutants.
+
+One seed in seven of the plain worlds evicts payloads.
+"""
 
 from __future__ import annotations
 
 import argparse
 
-from tests.sim.__main__ import main as simulate
-
-PART = 1000
+from tests.campaigns._summary import Summary, add_save_option
+from tests.sim import mutants
+from tests.sim.__main__ import CATCH_WITHIN, SHARD_REGRESSIONS, regressions, simulate_all, worlds
+from tests.sim.trace import report
 
 
 def main(arguments: list[str]) -> int:
-    """Simulates the seeds in parts; 1 if any part found a violation."""
-    parser = argparse.ArgumentParser(prog="campaign sim")
+    """Returns 1 if a seed violated an invariant, or a mutant was not caught."""
+    parser = argparse.ArgumentParser(prog="./justw campaign sim", description=__doc__)
     parser.add_argument("--seed", type=int, default=1, help="the first seed")
-    parser.add_argument("--seeds", type=int, default=10_000, help="how many")
+    parser.add_argument("--seeds", type=int, default=2500, help="of each kind of world")
     parser.add_argument("--processes", type=int, default=2)
-    parser.add_argument("--shards", type=int, default=0, help="simulate worlds of this many shards")
-    parser.add_argument("--journals", action="store_true", help="worlds with steps and waits")
-    parser.add_argument("--sequences", action="store_true", help="those worlds, with sequences")
-    wanted = parser.parse_args(arguments)
-    code = 0
-    for first in range(wanted.seed, wanted.seed + wanted.seeds, PART):
-        seeds = min(PART, wanted.seed + wanted.seeds - first)
-        part = [f"--seed={first}", f"--seeds={seeds}", f"--processes={wanted.processes}"]
-        if wanted.shards:
-            part.append(f"--shards={wanted.shards}")
-        if wanted.journals:
-            part.append("--journals")
-        if wanted.sequences:
-            part.append("--sequences")
-        code |= simulate(part)
-    return code
+    add_save_option(parser)
+    given = parser.parse_args(arguments)
+    summary, hours = Summary("sim"), 0.0
+    for flags, (player, bugs), earlier in (
+        ("", worlds(), regressions()),
+        (" --journals", worlds(journals=True), []),
+        (" --sequences", worlds(sequences=True), []),
+        (" --shards 3", worlds(shards=3), regressions(SHARD_REGRESSIONS)),
+    ):
+        seeds = sorted({*earlier, *range(given.seed, given.seed + given.seeds)})
+        print(f"./justw sim{flags}: {len(seeds)} seeds", flush=True)
+        for outcome in simulate_all(seeds, given.processes, player):
+            hours += outcome.hours
+            summary.counts.update(seeds=1, tasks=outcome.tasks)
+            summary.faults.update(outcome.faults)
+            if outcome.violations:
+                summary.failures += 1
+                print(report(outcome, flags), flush=True)
+        summary.counts["mutants"] += len(bugs)
+        summary.failures += mutants.hunt(1, CATCH_WITHIN, "", bugs, player)
+    summary.counts["hours"] = round(hours)
+    return summary.finish(saves=given.save)

@@ -43,6 +43,19 @@ def regressions(path: Path = REGRESSIONS) -> list[int]:
     return [int(line.split()[0]) for line in lines if line[:1].isdigit()]
 
 
+def worlds(
+    *, journals: bool = False, sequences: bool = False, shards: int = 0
+) -> tuple[Callable[[int], Outcome], dict[str, mutants.Mutant]]:
+    """What simulates a seed of one kind of world, and its mutants."""
+    if journals:
+        return journal_scenario.simulate, journal_mutants.MUTANTS
+    if sequences:
+        return sequence_scenario.simulate, sequence_mutants.MUTANTS
+    if shards:
+        return partial(shard_scenario.simulate_quietly, count=shards), shard_mutants.MUTANTS
+    return simulate_quietly, mutants.MUTANTS
+
+
 def simulate_all(
     seeds: Iterable[int], processes: int, player: Callable[[int], Outcome] = simulate_quietly
 ) -> Iterator[Outcome]:
@@ -58,14 +71,9 @@ def simulate_all(
 def main(arguments: list[str]) -> int:
     """Simulates what the command line says; 1 if anything was broken."""
     given = _parser().parse_args(arguments)
-    player, which, flags = simulate_quietly, mutants.MUTANTS, ""
-    if given.journals:
-        player, which, flags = journal_scenario.simulate, journal_mutants.MUTANTS, " --journals"
-    elif given.sequences:
-        player, which, flags = sequence_scenario.simulate, sequence_mutants.MUTANTS, " --sequences"
-    elif given.shards:
-        player = partial(shard_scenario.simulate_quietly, count=given.shards)
-        which, flags = shard_mutants.MUTANTS, f" --shards {given.shards}"
+    player, which = worlds(journals=given.journals, sequences=given.sequences, shards=given.shards)
+    flags = " --journals" * given.journals + " --sequences" * given.sequences
+    flags += f" --shards {given.shards}" if given.shards else ""
     if given.mutants:
         return mutants.hunt(given.seed, CATCH_WITHIN, given.only, which, player)
     path = SHARD_REGRESSIONS if given.shards else REGRESSIONS

@@ -7,6 +7,7 @@ again. `hunt` runs seeds under each until one breaks an invariant.
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, TypeAlias
@@ -75,6 +76,11 @@ def catch(
     return None
 
 
+def is_stale(caught: Outcome) -> bool:
+    """Whether a mutant failed only because it no longer fits the code that it patches."""
+    return bool(re.search(r"\b(TypeError|AttributeError)\b", caught.violations[0].text))
+
+
 def hunt(
     first: int,
     within: int,
@@ -90,6 +96,9 @@ def hunt(
         if caught is None:
             free += 1
             print(f"{name}: NOT CAUGHT within {within} seeds", flush=True)
+        elif is_stale(caught):
+            free += 1
+            print(f"{name}: STALE: {caught.violations[0].text}", flush=True)
         else:
             invariant = caught.violations[0].invariant
             text = caught.violations[0].text.splitlines()[-1][:120]

@@ -173,7 +173,7 @@ def permits_lost_at_failover(patch: Patch) -> None:
 
 def permits_freed_at_abort(patch: Patch) -> None:
     """A handler that was told to stop loses its permits while it still runs."""
-    patch(attempts, "hold_permits", lambda _unit, _task: None)
+    patch(attempts, "hold_permits", lambda _unit, _task, **_: None)
 
 
 def undelivered_lease_counted(patch: Patch) -> None:
