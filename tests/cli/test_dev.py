@@ -70,6 +70,30 @@ def test_server_and_worker_end_with_the_command(tmp_path: Path, number: int, twi
     assert not accepts(port)
 
 
+def test_a_dead_worker_is_reported_once_and_returns_with_a_change(tmp_path: Path) -> None:
+    """Otherwise tasks would wait, and nothing would say why."""
+    module = tmp_path / "hello.py"
+    module.write_text("import os\nos.kill(os.getpid(), 9)\n")
+    command = [sys.executable, "-m", "cronoq.cli", "--endpoint", f"127.0.0.1:{free_port()}"]
+    with subprocess.Popen(
+        [*command, "dev", "hello:app", "--no-server"],
+        cwd=tmp_path,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+    ) as running:
+        assert running.stdout is not None
+        try:
+            assert "killed by signal 9" in running.stdout.readline()
+            changed = tmp_path / "hello.new"
+            changed.write_text("raise SystemExit(3)\n")
+            changed.replace(module)
+            assert "code has changed" in running.stdout.readline()
+            assert "exited with code 3" in running.stdout.readline()
+        finally:
+            running.terminate()
+
+
 def test_virtual_environments_are_not_watched(tmp_path: Path) -> None:
     """Their thousands of files would be read twice a second."""
     for name in ("shop.py", "lib/mail.py", "venv/pyvenv.cfg", "venv/lib/package.py"):

@@ -126,8 +126,11 @@ def dev(
                 here.output.say("code has changed: starting the worker again")
                 children.stop(working)
                 working = None
-            elif working.poll() is not None and not reload:
-                raise typer.Exit(working.returncode)
+            elif working.returncode is None and (code := working.poll()) is not None:
+                if not reload:
+                    raise typer.Exit(code)
+                end = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
+                here.output.warn(f"the worker {end}; save a file to start it again")
         here.output.warn("stopping; press Ctrl-C again to kill the worker and the server")
     finally:
         children.stop(working)
