@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
 
 from cronoq_server.stores.codec import signed
 from cronoq_server.stores.groups import Group
@@ -74,16 +75,19 @@ class Blocks:
                 alive.pop(block, None)
 
     def ids(self, low: int = 0, high: int = 1 << 64) -> Iterator[int]:
-        """The living ones from `low` up to below `high`, in order."""
-        for block in sorted(self._alive):
-            first = block << _BITS
-            if first >= high or first + BLOCK <= low:
-                continue
-            if self._alive[block] == _FULL:  # a backlog
-                yield from range(max(low, first), min(high, first + BLOCK))
-                continue
-            digits = enumerate(reversed(f"{self._alive[block]:b}"), first)
-            yield from [i for i, digit in digits if digit == "1" and low <= i < high]
+        """Those that live now, from `low` up to below `high`, in order."""
+        blocks = sorted(self._alive.items())
+        return chain.from_iterable(_ids(block, bits, low, high) for block, bits in blocks)
+
+
+def _ids(block: int, bits: int, low: int, high: int) -> Iterable[int]:
+    first = block << _BITS
+    if first >= high or first + BLOCK <= low:
+        return ()
+    if bits == _FULL:  # a backlog
+        return range(max(low, first), min(high, first + BLOCK))
+    digits = enumerate(reversed(f"{bits:b}"), first)
+    return [i for i, digit in digits if digit == "1" and low <= i < high]
 
 
 def _bitmaps(ids: Sequence[int]) -> Iterator[tuple[int, int]]:

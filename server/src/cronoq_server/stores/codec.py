@@ -17,14 +17,14 @@ therefore cached, and such tasks share their strings.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterable
 from operator import index
+from sys import intern
 from typing import Annotated, TypeAlias
 
 import msgspec
 from msgspec import Meta
-from msgspec.structs import replace
+from msgspec.structs import force_setattr, replace
 
 from cronoq_server.engine.filters import SCHEDULE_TAG
 from cronoq_server.engine.model import (
@@ -259,13 +259,11 @@ def read_spec(blob: bytes, payload: bytes | None, key: str | None = None) -> Tas
             return None
         if not is_valid_spec(spec):
             return None
-        spec = replace(
-            spec,
-            pool=sys.intern(spec.pool),
-            kind=sys.intern(spec.kind),
-            tenant=sys.intern(spec.tenant),
-            content_type=sys.intern(spec.content_type),
-        )
+        force_setattr(spec, "pool", intern(spec.pool))
+        force_setattr(spec, "kind", intern(spec.kind))
+        force_setattr(spec, "content_type", intern(spec.content_type))
+        if spec.tenant:
+            force_setattr(spec, "tenant", intern(spec.tenant))
         if len(blob) <= _SEEN_BYTES:
             if len(_seen) >= _SEEN_MAX:
                 _seen.clear()

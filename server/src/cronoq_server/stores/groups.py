@@ -17,9 +17,9 @@ Rules a change must keep:
 from __future__ import annotations
 
 import struct
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from itertools import accumulate, pairwise, repeat
+from itertools import accumulate, compress, pairwise, repeat
 from operator import add, attrgetter
 from typing import Any, NamedTuple
 
@@ -209,30 +209,39 @@ class Group(NamedTuple):
         """The payload of each member, None if it was erased; nothing if the row is damaged."""
         return dict(enumerate(self._unpacked()[0], self.first_id))
 
-    def specs_of(self, wanted: Collection[int]) -> dict[int, TaskSpec]:
-        """The whole specs of the wanted members, except for erased and unreadable ones."""
-        found: dict[int, TaskSpec] = {}
+    def specs_of(self, wanted: Sequence[int]) -> tuple[Sequence[int], list[TaskSpec]]:
+        """The members among these ascending ids, except for erased and unreadable ones.
+
+        Returns:
+            Their ids, and their whole specs.
+        """
         payloads, records = self._unpacked()
         if not payloads or not PRIORITY_OF_DIGIT.keys() >= set(self.priorities):
-            return found
-        key, blob, last = "", self.spec, None
+            return [], []
+        numbers = wanted[bisect_left(wanted, self.first_id) : bisect_right(wanted, self.id)]
+        priorities = map(PRIORITY_OF_DIGIT.get, self.priorities)
+        members: Iterable[tuple[int | None, bytes | None, bytes]]
+        members = zip(priorities, payloads, records or repeat(b""), strict=False)
+        if len(numbers) < len(payloads):
+            every = list(members)
+            members = [every[number - self.first_id] for number in numbers]
+        specs: list[TaskSpec | None] = []
+        key, blob, last = b"", self.spec, None
         model: TaskSpec | None = None
-        for number, priority, payload, record in zip(
-            range(self.first_id, self.id + 1),
-            map(PRIORITY_OF_DIGIT.get, self.priorities),
-            payloads,
-            records or repeat(b""),
-            strict=False,
-        ):
-            if payload is None or number not in wanted:
-                continue
+        for priority, payload, record in members:
             if records:
-                key, blob = read_record(record)
+                key, _, blob = record.partition(b"\0")
             if blob != last:
                 model, last = read_spec(blob, None), blob
-            if model is not None:
-                found[number] = replace(model, payload=payload, priority=priority, key=key)
-        return found
+            if model is None or payload is None:
+                specs.append(None)
+                continue
+            try:
+                specs.append(replace(model, payload=payload, priority=priority, key=key.decode()))
+            except UnicodeDecodeError:
+                specs.append(None)
+        whole = list(filter(None, specs))
+        return numbers if len(whole) == len(specs) else list(compress(numbers, specs)), whole
 
     def without(self, erased: Collection[int]) -> Erasure | None:
         """Erases those of these ids that are members; None if the row is damaged."""
@@ -292,23 +301,28 @@ READ_COLUMNS = Group._fields[:-1]
 
 
 def read_live_members(
-    groups: Iterable[Group], changes: Mapping[int, bytes | None]
-) -> dict[int, StoredTask]:
-    """The members that `changes` names, by signed id; unreadable ones are left out."""
-    found: dict[int, StoredTask] = {}
+    groups: Iterable[Group], numbers: Sequence[int], changes: Mapping[int, bytes]
+) -> list[StoredTask]:
+    """The readable members among these ascending (signed) ids, each with its change if any."""
+    found: list[StoredTask] = []
     for group in groups:
-        created_at = group.created_at
-        if type(created_at) is not int:
-            continue
-        wrap = unsigned(group.id) - group.id
-        for number, spec in group.specs_of(changes).items():
-            blob, change = changes[number], None
-            if blob is not None:
-                change = read_change(number + wrap, blob)
-                if change is None or change.status >= FIRST_TERMINAL:
-                    continue
-            found[number] = StoredTask(number + wrap, created_at, spec, change)
-    return found
+        if type(group.created_at) is int:
+            members, specs = group.specs_of(numbers)
+            ids = members if group.id >= 0 else map(unsigned, members)
+            found += map(StoredTask, ids, repeat(group.created_at), specs)
+    if not changes:
+        return found
+    return list(filter(None, [_changed(t, changes.get(signed(t.task_id))) for t in found]))
+
+
+def _changed(task: StoredTask, blob: bytes | None) -> StoredTask | None:
+    """A live task with its last change; None if that is unreadable."""
+    if blob is None:
+        return task
+    change = read_change(task.task_id, blob)
+    if change is None or change.status >= FIRST_TERMINAL:
+        return None
+    return StoredTask(task.task_id, task.created_at, task.spec, change)
 
 
 def with_payloads(

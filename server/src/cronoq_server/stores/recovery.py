@@ -6,7 +6,9 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
-from typing import TypeVar
+from itertools import islice
+from operator import attrgetter
+from typing import Any, TypeVar
 
 from cronoq_server.engine.model import SECOND, Instant
 from cronoq_server.engine.mutations import SMALL_PAYLOAD_BYTES, Hold, RecoveredChunk, StoredTask
@@ -19,6 +21,8 @@ QUARANTINED = {"action": "row_quarantined"}
 
 T = TypeVar("T")
 P = TypeVar("P")
+
+_task_id = attrgetter("task_id")
 
 _NAMES = 1000
 """Parents per lookup."""
@@ -55,6 +59,28 @@ def largest_payload(room: int) -> int:
     return max(SMALL_PAYLOAD_BYTES, min(room, PAYLOAD_BYTES_MAX))
 
 
+def in_chunks(ids: Iterator[int], size: int) -> Iterator[list[int]]:
+    """Lists of `size` ids, and the rest; a list of all would add to the peak of memory."""
+    while chunk := list(islice(ids, size)):
+        yield chunk
+
+
+def others(numbers: list[int], rows: Iterable[Sequence[Any]]) -> list[int]:
+    """Those of these ids with which none of the rows begins."""
+    own = {row[0] for row in rows}
+    return [number for number in numbers if number not in own] if own else numbers
+
+
+def in_order(
+    found: Iterable[StoredTask | None], ids: Sequence[int]
+) -> tuple[list[StoredTask], list[int]]:
+    """The tasks that could be read, by id; and the others of these (signed or unsigned) ids."""
+    tasks = sorted(filter(None, found), key=_task_id)
+    if len(tasks) == len(ids):
+        return tasks, []
+    return tasks, sorted(set(map(unsigned, ids)).difference(map(_task_id, tasks)))
+
+
 class Parents:
     """The tasks that live ones depend on, gathered while the live ones pass by."""
 
@@ -64,8 +90,8 @@ class Parents:
 
     def note(self, live: Iterable[StoredTask]) -> None:
         """Records the parents of these tasks."""
-        for task in live:
-            for edge in task.spec.dependencies:
+        for edges in [task.spec.dependencies for task in live if task.spec.dependencies]:
+            for edge in edges:
                 if isinstance(edge.target, int):
                     self._ids.add(edge.target)
                 else:

@@ -52,11 +52,11 @@ def change_rows(
 
 
 def latest(
-    numbers: Iterable[int], changes: Iterable[Row], starts: Iterable[Row]
+    numbers: Iterable[int], changes: Iterable[Row], starts: Collection[Row]
 ) -> dict[int, tuple[int, bytes]]:
     """Position and blob of the last change of these (signed) ids, from the last row of each."""
     last = {number: (position, blob) for number, position, blob in changes}
-    wanted = set(numbers)
+    wanted = set(numbers if starts else ())
     for block, position, packed in starts:
         try:
             by_offset = _decode_starts(packed)

@@ -8,7 +8,6 @@ those of admission or wider, so anything ever admitted is valid.
 from __future__ import annotations
 
 from math import isfinite
-from operator import attrgetter
 
 from msgspec.structs import astuple, replace
 
@@ -52,11 +51,22 @@ def is_instant(instant: int | None) -> bool:
 
 def is_valid_spec(spec: TaskSpec) -> bool:
     """Whether a stored spec is valid. Recovery asks this of every task with a spec of its own."""
-    for length in filter(None, _durations(spec)):
-        if not 0 <= length <= YEAR:
+    durations = (
+        spec.deadline_in,
+        spec.start_in,
+        spec.tolerance,
+        spec.duration_hint,
+        spec.timeout,
+        spec.delay,
+        spec.expires_in,
+        spec.max_delay,
+    )
+    for length in durations:
+        if length is not None and not 0 <= length <= YEAR:
             return False
-    if not all(map(is_instant, filter(None, _instants(spec)))):
-        return False
+    for instant in (spec.deadline_at, spec.start_at, spec.not_before):
+        if instant is not None and not is_instant(instant):
+            return False
     return (
         spec.priority in _PRIORITIES
         and spec.on_miss in _MISS_POLICIES
@@ -74,11 +84,6 @@ _PRIORITIES = frozenset(Priority)
 _MISS_POLICIES = frozenset(MissPolicy)
 _SUPERSEDES = frozenset(Supersede)
 _CONDITIONS = frozenset(EdgeCondition)
-_instants = attrgetter("deadline_at", "start_at", "not_before")
-_durations = attrgetter(
-    *("deadline_in", "start_in", "tolerance", "duration_hint"),
-    *("timeout", "delay", "expires_in", "max_delay"),
-)
 
 
 def _is_edge(edge: Dependency) -> bool:

@@ -8,7 +8,7 @@ part of its step's mutations, and committed before anything is served.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
 from cronoq_server.engine.capacity.changes import restore_capacity
 from cronoq_server.engine.core.lifecycle import Cause
@@ -29,6 +29,9 @@ from cronoq_server.engine.tasks.ending import finish
 from cronoq_server.engine.tasks.readiness import all_became_ready, became_ready, settle
 from cronoq_server.engine.workers.takeover import take_over
 
+_AT_ONCE = 256
+"""Tasks whose status is set together: few enough to stay in the CPU's cache between the passes."""
+
 
 class Restoration:
     """Loads recovered chunks one by one, then derives every task's status.
@@ -36,11 +39,10 @@ class Restoration:
     Rows are not kept, so recovery does not hold each task in memory twice.
     """
 
-    __slots__ = ("_changes", "_ended", "_live", "_redrive_ids", "_settings", "_state", "_subtasks")
-
     def __init__(self, state: State) -> None:
         self._state = state
         self._live: list[Task] = []
+        self._tied: list[Task] = []  # those with dependencies or in a sequence
         self._changes: dict[int, StatusChanged] = {}
         self._subtasks: list[int] = []
         self._ended: list[StoredTask] = []
@@ -58,12 +60,16 @@ class Restoration:
         state.adopt_all(tasks)
         state.memory.evict(state.settings.payload_budget, state.tasks.live)
         self._live += tasks
-        for stored in chunk.live:
+        for stored, task in zip(chunk.live, tasks, strict=True):
             if stored.omitted_bytes:
                 state.memory.note_evicted(stored.task_id, stored.omitted_bytes)
-            if stored.change is None and not stored.spec.starter:
+            spec = stored.spec
+            if spec.dependencies or spec.sequence:
+                self._tied.append(task)
+            if stored.change is not None:
+                _apply(state, task, stored.change)
+            elif not spec.starter:
                 continue
-            task = _live_task(state, stored)
             if stored.spec.starter and not task.put_back:
                 self._subtasks.append(stored.task_id)
             if stored.change is not None and not _was_only_signalled(stored.change):
@@ -99,7 +105,7 @@ class Restoration:
 
     def settle(self, unit: UnitOfWork) -> None:
         """Derives the status of everything that was loaded."""
-        restore_sequences(unit.state, self._settings, self._live)
+        restore_sequences(unit.state, self._settings, self._tied)
         self._restore_guardians(unit)
         restore_capacity(unit, self._settings)
         restore_schedules(unit, self._settings)
@@ -107,20 +113,36 @@ class Restoration:
             _remember(unit, stored)
         for stored in self._ended:
             show_as_child(unit.state, stored)
-        live, last = self._live, self._changes.get
         unsatisfiable: dict[int, str] = {}
-        for task in live:
+        for task in self._tied:
             if task.spec.dependencies:
-                unsatisfiable_reason = restore_edges(unit, task, last(task.id), self._redrive_ids)
+                change = self._changes.get(task.id)
+                unsatisfiable_reason = restore_edges(unit, task, change, self._redrive_ids)
                 if unsatisfiable_reason is not None:
                     unsatisfiable[task.id] = unsatisfiable_reason
         # All children are linked before the first parent can end.
         started: list[tuple[Task, StatusChanged]] = []
+        for start in range(0, len(self._live), _AT_ONCE):
+            started += self._place_all(unit, self._live[start : start + _AT_ONCE], unsatisfiable)
+        for task, change in started:
+            _go_on(unit, task, change)
+        if unit.state.settings.payload_budget is not None:
+            unit.state.memory.evict_far_future(unit.now.wall, self._live)
+        for task_id, unsatisfiable_reason in unsatisfiable.items():
+            skipped = unit.state.tasks.live.get(task_id)
+            if skipped is not None and skipped.status == Status.BLOCKED:
+                finish(unit, skipped, Cause.PARENT_IMPOSSIBLE, unsatisfiable_reason)
+
+    def _place_all(
+        self, unit: UnitOfWork, tasks: list[Task], skipped: Container[int]
+    ) -> list[tuple[Task, StatusChanged]]:
+        """Sets the status of those that have not started, and returns the others."""
+        started: list[tuple[Task, StatusChanged]] = []
         ready: list[Task] = []
-        wall, mono = unit.now.wall, unit.now.mono
+        changes, wall, mono = self._changes, unit.now.wall, unit.now.mono
         created_at, since = wall, mono
-        for task in live:
-            change = last(task.id)
+        for task in tasks:
+            change = changes.get(task.id) if changes else None
             waits = task.due_at is not None or task.expires_at is not None or task.spec.dependencies
             if change is None and not waits and task.created_at <= wall:
                 if task.created_at != created_at:  # those submitted together share one int
@@ -130,16 +152,9 @@ class Restoration:
             elif change is not None and has_started(change):
                 started.append((task, change))
             else:
-                _place(unit, task, change, task.id in unsatisfiable, self._redrive_ids)
+                _place(unit, task, change, task.id in skipped, self._redrive_ids)
         all_became_ready(unit, ready)
-        for task, change in started:
-            _go_on(unit, task, change)
-        if unit.state.settings.payload_budget is not None:
-            unit.state.memory.evict_far_future(wall, live)
-        for task_id, unsatisfiable_reason in unsatisfiable.items():
-            skipped = unit.state.tasks.live.get(task_id)
-            if skipped is not None and skipped.status == Status.BLOCKED:
-                finish(unit, skipped, Cause.PARENT_IMPOSSIBLE, unsatisfiable_reason)
+        return started
 
 
 def remember_more(unit: UnitOfWork, tasks: Iterable[StoredTask]) -> None:
@@ -174,22 +189,19 @@ def _ended_at(stored: StoredTask) -> tuple[int, int]:
     return stored.change.at, stored.task_id
 
 
-def _live_task(state: State, stored: StoredTask) -> Task:
-    """An adopted task, with everything that its rows say; its status is decided later."""
-    task, change = state.tasks.live[stored.task_id], stored.change
-    if change is not None:
-        task.attempt = change.attempt
-        task.attempts_max = change.attempts_max
-        task.started_at = change.started_at
-        task.message = change.message
-        task.progress = change.progress
-        state.memory.set_history(task, change.history)
-        task.put_back = change.put_back
-        if change.superseded_by:
-            state.sequences.supersede(task.id, change.superseded_by)
-        if change.journal is not None:
-            state.restore_journal(task, change.journal)
-    return task
+def _apply(state: State, task: Task, change: StatusChanged) -> None:
+    """Gives an adopted task everything that its last change says, except for its status."""
+    task.attempt = change.attempt
+    task.attempts_max = change.attempts_max
+    task.started_at = change.started_at
+    task.message = change.message
+    task.progress = change.progress
+    state.memory.set_history(task, change.history)
+    task.put_back = change.put_back
+    if change.superseded_by:
+        state.sequences.supersede(task.id, change.superseded_by)
+    if change.journal is not None:
+        state.restore_journal(task, change.journal)
 
 
 def _remember(unit: UnitOfWork, stored: StoredTask) -> None:

@@ -47,7 +47,7 @@ from cronoq_server.stores.postgres.ledger import (
     Segments,
 )
 from cronoq_server.stores.postgres.session import ID_RANGES, Connection, id_ranges, transaction
-from cronoq_server.stores.recovery import read_settings
+from cronoq_server.stores.recovery import in_order, others, read_settings
 from cronoq_server.stores.starts import latest
 
 CHUNK = 1000
@@ -197,8 +197,8 @@ async def tasks(db: Connection, segments: Segments, ids: Sequence[int]) -> list[
         *where,
     )
     ended = {task.task_id for task in found}
-    others = [unsigned(number) for (number,) in rows if unsigned(number) not in ended]
-    return found + (await live(db, segments, others))[0]
+    rest = [unsigned(number) for (number,) in rows if unsigned(number) not in ended]
+    return found + (await live(db, segments, rest))[0]
 
 
 async def payloads(db: Connection, segments: Segments, ids: Sequence[int]) -> dict[int, bytes]:
@@ -318,9 +318,9 @@ async def live(
     Payloads above `largest` are left out, except for those in groups.
     Each segment is queried separately: routing a million rows to their tables is too slow.
     """
-    found: dict[int, StoredTask] = {}
+    found: list[StoredTask | None] = []
     for segment, some in segments.by_segment(ids).items():
-        numbers = signed_list(some)
+        numbers = sorted(signed_list(some))
         singles = await db.fetch(
             f"SELECT t.* FROM {ID_RANGES} CROSS JOIN LATERAL ("
             "SELECT id, created_at, key, spec, change, "
@@ -333,21 +333,15 @@ async def live(
             *id_ranges(numbers),
             largest,
         )
-        changes: dict[int, bytes | None] = dict.fromkeys(numbers)
-        for number, (_, blob) in (await last_changes(db, segment, numbers)).items():
-            changes[number] = blob
-        for number, at, key, spec, first, payload, omitted in singles:
-            last = changes.pop(number, None)
-            change = first if last is None else last
-            task = read_live(number, at, key, spec, payload, change, omitted)
-            if task is not None:
-                found[number] = task
-        if changes:
-            found |= read_live_members(await groups(db, segment, list(changes)), changes)
-    numbers = signed_list(ids)
-    read = [found[number] for number in numbers if number in found]
-    broken = [unsigned(n) for n in numbers if n not in found] if len(read) < len(numbers) else []
-    return read, broken
+        changes = {n: blob for n, (_, blob) in (await last_changes(db, segment, numbers)).items()}
+        found += [
+            read_live(number, at, key, spec, payload, changes.get(number, first), omitted)
+            for number, at, key, spec, first, payload, omitted in singles
+        ]
+        if len(singles) < len(numbers):
+            members = others(numbers, singles)
+            found += read_live_members(await groups(db, segment, members), members, changes)
+    return in_order(found, ids)
 
 
 async def ends_before(

@@ -103,7 +103,7 @@ async def move_to_stragglers(db: Connection, segment: int, numbers: list[int]) -
         listed,
     )
     for part in in_parts(numbers):
-        await _copy_members(db, segment, set(part))
+        await _copy_members(db, segment, part)
     changes = await last_changes(db, segment, numbers)
     await db.executemany(
         f"INSERT INTO cronoq_changes_{STRAGGLERS} (segment, id, position, change) "
@@ -120,13 +120,17 @@ async def move_to_stragglers(db: Connection, segment: int, numbers: list[int]) -
     return [key for (key,) in rows if key]
 
 
-async def _copy_members(db: Connection, segment: int, wanted: set[int]) -> None:
-    """Gives each member a row of its own; one that cannot be read takes its group's bytes along."""
+async def _copy_members(db: Connection, segment: int, wanted: list[int]) -> None:
+    """Gives each member a row of its own; one that cannot be read takes its group's bytes along.
+
+    The ids ascend.
+    """
     whole: list[tuple[Any, ...]] = []
     damaged: list[tuple[int, int]] = []
+    listed = set(wanted)
     for group in await groups(db, segment, wanted):
-        specs = group.specs_of(wanted)
-        for number in group.among(wanted):
+        specs = dict(zip(*group.specs_of(wanted), strict=True))
+        for number in group.among(listed):
             if (spec := specs.get(number)) is None:
                 damaged.append((number, group.id))
             else:

@@ -131,13 +131,14 @@ def id_array(numbers: list[int]) -> str:
 
 
 def id_ranges(numbers: list[int]) -> tuple[str, str]:
-    """The firsts and the lasts of consecutive ids, as `id_array`s.
+    """The firsts and the lasts of the consecutive ones among distinct ids, as `id_array`s.
 
     A backlog has long ranges, and scanning one costs half as much as finding each of its ids.
     """
-    wanted = set(numbers)
-    if wanted and max(wanted) - min(wanted) + 1 == len(wanted):
-        return id_array([min(wanted)]), id_array([max(wanted)])
+    ordered = sorted(numbers)
+    if ordered and ordered[-1] - ordered[0] + 1 == len(ordered):
+        return id_array(ordered[:1]), id_array(ordered[-1:])
+    wanted = set(ordered)
     firsts = sorted(number for number in wanted if number - 1 not in wanted)
     lasts = sorted(number for number in wanted if number + 1 not in wanted)
     return id_array(firsts), id_array(lasts)

@@ -96,6 +96,7 @@ from cronoq_server.stores.recovery import (
     QUARANTINED,
     Parents,
     ended_within,
+    in_chunks,
     largest_payload,
     read_ahead,
     read_overlapped,
@@ -491,15 +492,14 @@ class PostgresStore:
     ) -> AsyncIterator[tuple[list[StoredTask], list[int]]]:
         """Yields chunks of live tasks in order, each with the ids that cannot be decoded."""
         segments = term.ledger.segments
-        ids = list(term.ledger.blocks.ids())
+        chunks = in_chunks(term.ledger.blocks.ids(), reads.CHUNK)
 
-        async def some(start: int) -> tuple[list[StoredTask], list[int]]:
-            part = ids[start : start + reads.CHUNK]
+        async def some(part: list[int]) -> tuple[list[StoredTask], list[int]]:
             largest = largest_payload(room() // (len(part) * reads.CHUNKS_AT_ONCE))
             read = partial(reads.live, segments=segments, ids=part, largest=largest)
             return await self._read(term, read)
 
-        return read_overlapped(some, range(0, len(ids), reads.CHUNK), reads.CHUNKS_AT_ONCE)
+        return read_overlapped(some, chunks, reads.CHUNKS_AT_ONCE)
 
     async def _read(
         self, term: PostgresLeadership, work: Callable[[Connection], Awaitable[T]]

@@ -51,7 +51,7 @@ class FileGuard:
         return connect_reader(self._settings)
 
     def connect_loader(self) -> sqlite3.Connection:
-        """Opens the file for payloads, which are read once and so get little cache."""
+        """Opens the file for live tasks and payloads, which are read once: little cache."""
         db = self.connect_reader()
         db.execute("PRAGMA cache_size = -2048")
         return db

@@ -80,8 +80,8 @@ def write_blocks(
     return altered
 
 
-def last_changes(db: sqlite3.Connection, numbers: list[int]) -> dict[int, bytes | None]:
-    """The last change of each of these live (signed) ids; None if it has none."""
+def last_changes(db: sqlite3.Connection, numbers: list[int]) -> dict[int, bytes]:
+    """The last change of those of these live (signed) ids that have one."""
     changes = by_ids(
         db,
         "SELECT id, CAST(position AS INTEGER), CAST(change AS BLOB) FROM cronoq_changes "
@@ -92,11 +92,8 @@ def last_changes(db: sqlite3.Connection, numbers: list[int]) -> dict[int, bytes 
         "SELECT block, CAST(position AS INTEGER), CAST(changes AS BLOB) FROM cronoq_starts "
         f"WHERE block IN {IDS}",
         (_start_blocks(numbers),),
-    )
-    found: dict[int, bytes | None] = dict.fromkeys(numbers)
-    for number, (_, blob) in latest(numbers, changes, starts).items():
-        found[number] = blob
-    return found
+    ).fetchall()
+    return {number: blob for number, (_, blob) in latest(numbers, changes, starts).items()}
 
 
 def trim_starts(db: sqlite3.Connection, removed: list[int]) -> None:

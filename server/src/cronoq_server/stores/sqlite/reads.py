@@ -39,7 +39,7 @@ from cronoq_server.stores.codec import (
 from cronoq_server.stores.groups import read_live_members, with_payloads
 from cronoq_server.stores.journals import ROWS_AT_ONCE, read_journal
 from cronoq_server.stores.pages import FAILURE, Statement, Window
-from cronoq_server.stores.recovery import read_settings
+from cronoq_server.stores.recovery import in_order, others, read_settings
 from cronoq_server.stores.sqlite.live import among, last_changes
 from cronoq_server.stores.sqlite.sql import IDS, SALVAGED, by_ids, groups, id_list, task_of
 
@@ -262,16 +262,14 @@ def live(
                 numbers = numbers[: numbers.index(row[0]) + 1]
                 break
     changes = last_changes(db, numbers)
-    found = {
-        number: read_live(number, at, key, spec, payload, changes.pop(number), omitted)
+    found = [
+        read_live(number, at, key, spec, payload, changes.get(number), omitted)
         for number, at, key, spec, payload, omitted in singles
-    }
-    if changes:
-        found |= read_live_members(groups(db, changes), changes)
-    read = list(filter(None, map(found.get, numbers)))
-    if len(read) == len(numbers):
-        return read, [], len(numbers)
-    return read, [unsigned(n) for n in numbers if found.get(n) is None], len(numbers)
+    ]
+    if len(singles) < len(numbers):
+        members = others(numbers, singles)
+        found += read_live_members(groups(db, members), members, changes)
+    return *in_order(found, numbers), len(numbers)
 
 
 def ends_before(

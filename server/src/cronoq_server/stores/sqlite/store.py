@@ -53,7 +53,13 @@ from cronoq_server.stores.blocks import Blocks
 from cronoq_server.stores.codec import encode_change, quarantined, signed, signed_list, unsigned
 from cronoq_server.stores.output_cache import CACHE_BYTES, OutputCache
 from cronoq_server.stores.pages import fill
-from cronoq_server.stores.recovery import QUARANTINED, Parents, ended_within, largest_payload
+from cronoq_server.stores.recovery import (
+    QUARANTINED,
+    Parents,
+    ended_within,
+    in_chunks,
+    largest_payload,
+)
 from cronoq_server.stores.sqlite import live, reads
 from cronoq_server.stores.sqlite.file import (
     SqliteSettings,
@@ -73,7 +79,7 @@ from cronoq_server.stores.sqlite.pruning import Pruning
 from cronoq_server.stores.sqlite.rows import write_batch
 from cronoq_server.stores.sqlite.servers import report_server
 from cronoq_server.stores.sqlite.sql import SALVAGED
-from cronoq_server.stores.sqlite.thread import DbThread, transaction
+from cronoq_server.stores.sqlite.thread import DbThread, Work, transaction
 
 log = logging.getLogger(__name__)
 
@@ -111,6 +117,16 @@ class SqliteLeadership:
         """
         row = db.execute("SELECT epoch, holder FROM cronoq_leader").fetchone()
         leader_row.check_holder(row, self.epoch, self.holder)
+
+    def checked(self, read: Work[T]) -> Work[T]:
+        """Wraps a read in a transaction in which the term holds."""
+
+        def look(db: sqlite3.Connection) -> T:
+            with transaction(db, "DEFERRED"):
+                self.assert_holds(db)
+                return read(db)
+
+        return look
 
 
 class SqliteStore:
@@ -379,24 +395,18 @@ class SqliteStore:
         self, term: SqliteLeadership, room: Callable[[], int]
     ) -> AsyncIterator[list[StoredTask]]:
         for low in (0, 1 << 63):  # within each half, signed ids ascend too
-            ids, start = list(term.blocks.ids(low, low + (1 << 63))), 0
-            while start < len(ids):
-                numbers = signed_list(ids[start : start + reads.CHUNK])
-                read = partial(reads.live, numbers=numbers, largest=largest_payload(room()))
-                tasks, broken, count = await self._read(term, read)
-                await self._quarantine(term, broken)
-                start += count
-                yield tasks
+            for ids in in_chunks(term.blocks.ids(low, low + (1 << 63)), reads.CHUNK):
+                numbers = signed_list(ids) if low else ids
+                while numbers:
+                    read = partial(reads.live, numbers=numbers, largest=largest_payload(room()))
+                    # Each page is read once, so it would only fill the reader's large cache.
+                    tasks, broken, count = await self._loader.run(term.checked(read))
+                    await self._quarantine(term, broken)
+                    numbers = numbers[count:]
+                    yield tasks
 
     async def _read(self, term: SqliteLeadership, work: Callable[[sqlite3.Connection], T]) -> T:
-        """Reads under a term that holds."""
-
-        def checked(db: sqlite3.Connection) -> T:
-            with transaction(db, "DEFERRED"):
-                term.assert_holds(db)
-                return work(db)
-
-        return await self._reader.run(checked)
+        return await self._reader.run(term.checked(work))
 
     async def _quarantine(self, term: SqliteLeadership, ids: list[int]) -> None:
         """Quarantines live tasks that cannot be read: they end as failed, and keep their data."""
@@ -409,7 +419,9 @@ class SqliteStore:
             with self._guarded_transaction(db, term):
                 self._fence(db, term)
                 (position,) = db.execute("SELECT position FROM cronoq_leader").fetchone()
-                for number, last in live.last_changes(db, signed_list(ids)).items():
+                numbers = signed_list(ids)
+                last = live.last_changes(db, numbers)
+                for number in numbers:
                     change = quarantined(unsigned(number), at)
                     db.execute(
                         "INSERT OR REPLACE INTO cronoq_ends "
@@ -423,7 +435,7 @@ class SqliteStore:
                             change.status,
                             encode_change(change),
                             SALVAGED,
-                            last,
+                            last.get(number),
                         ),
                     )
                 altered = live.write_blocks(db, term.blocks, (), ids)
