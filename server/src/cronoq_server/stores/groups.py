@@ -20,7 +20,7 @@ import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate, compress, pairwise, repeat
-from operator import add, attrgetter
+from operator import add
 from typing import Any, NamedTuple
 
 import msgspec
@@ -130,8 +130,11 @@ def _names(specs: list[TaskSpec]) -> tuple[tuple[str, str, str | None], dict[str
     """The columns `pool`, `kind` and `tenant`, empty where members differ; and those values."""
     shared: list[str] = []
     differing: dict[str, list[str]] = {}
-    for field in ("pool", "kind", "tenant"):
-        values = list(map(attrgetter(field), specs))
+    for field, values in (
+        ("pool", [spec.pool for spec in specs]),
+        ("kind", [spec.kind for spec in specs]),
+        ("tenant", [spec.tenant for spec in specs]),
+    ):
         if values.count(values[0]) < len(values):
             differing[field] = values
         shared.append("" if field in differing else values[0])

@@ -17,7 +17,7 @@ from cronoq_server.stores.starts import change_rows, latest, starts_of
 _INTO_BLOCKS = "INSERT OR REPLACE INTO cronoq_blocks (block, alive) SELECT *"
 _INTO_CHANGES = "INSERT OR REPLACE INTO cronoq_changes (id, position, change) SELECT *"
 _INTO_STARTS = "INSERT OR FAIL INTO cronoq_starts (block, position, changes) SELECT *"
-_DROP_STARTS = f"DELETE FROM cronoq_starts WHERE block IN {IDS}"
+_DROP_STARTS = "DELETE FROM cronoq_starts WHERE block {}"
 _BLOCKS = "SELECT block, CAST(alive AS BLOB) FROM cronoq_blocks"
 _PART = (1 << BLOCK_MASK + 1) - 1
 """As many bits as a row of starts has ids."""
@@ -68,15 +68,16 @@ def write_blocks(
     insert(db, _INTO_BLOCKS, [(n, block_bytes(bits)) for n, bits in altered.items() if bits])
     if empty := [block for block, bits in altered.items() if not bits]:
         by_ids(db, "DELETE FROM cronoq_blocks WHERE block {}", empty)
-    if died:
-        by_ids(db, "DELETE FROM cronoq_changes WHERE id {}", signed_list(died))
+    if not died:
+        return altered
+    by_ids(db, "DELETE FROM cronoq_changes WHERE id {}", signed_list(died))
     if spent := [
         signed(block * BLOCK + shift + BLOCK_MASK)
         for block, bits in altered.items()
         for shift in range(0, BLOCK, BLOCK_MASK + 1)
         if blocks.bits(block) >> shift & _PART and not bits >> shift & _PART
     ]:
-        db.execute(_DROP_STARTS, (id_list(spent),))
+        by_ids(db, _DROP_STARTS, spent)
     return altered
 
 
@@ -106,7 +107,7 @@ def trim_starts(db: sqlite3.Connection, removed: list[int]) -> None:
     if rows := msgspec.json.decode(text):
         blocks = {block for block, _, _ in rows}
         alive = set(among(db, [block - n for block in blocks for n in range(BLOCK_MASK + 1)]))
-        db.execute(_DROP_STARTS, (id_list(blocks),))
+        by_ids(db, _DROP_STARTS, list(blocks))
         left = [(n, at, starts_of(n, bytes.fromhex(blob), alive)) for n, at, blob in rows]
         insert(db, _INTO_STARTS, [row for row in left if row[2] is not None])
 

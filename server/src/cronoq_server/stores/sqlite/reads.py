@@ -1,7 +1,7 @@
 """The read queries of the SQLite store.
 
-Every function works within one transaction of a reading connection. Where many rows are read in
-order, callers come back for more, so that no reader holds up the journal for long.
+Every function but `named` works within one transaction of a reading connection. Where many rows are
+read in order, callers come back for more, so that no reader holds up the journal for long.
 
 Ended tasks are read as one row that holds them all as JSON: for each row SQLite releases the GIL,
 and a thread gets it back from a busy event loop only after five milliseconds. Live tasks are read
@@ -159,7 +159,7 @@ def journal(db: sqlite3.Connection, task_id: int) -> list[JournalEntry]:
 
 
 def named(db: sqlite3.Connection, query: FinishedQuery) -> FinishedPage:
-    """Finished tasks by id and by key, each once."""
+    """Finished tasks by id and by key, each once; it needs no transaction."""
     found: dict[int, StoredTask] = {}
     if query.ids:
         wanted = (id_list(signed_list(query.ids)),)

@@ -90,15 +90,18 @@ def write_batch(db: sqlite3.Connection, batch: Batch, top: int, blocks: Blocks) 
     new = new_ids(inserted)
     if new and min(new) <= top and (known := _stored(db, map(signed, new))):
         raise duplicate(unsigned(min(known)))
-    _write_specs(db, inserted)
+    if inserted:
+        _write_specs(db, inserted)
     outputs = dict(batch.outputs)
     if returned := blocks.not_alive(sorted(changed.keys() - new)):
         _take_back(db, signed_list(returned))
     ends = [change for change in changed.values() if change.status >= FIRST_TERMINAL]
-    living = [change for change in changed.values() if change.status < FIRST_TERMINAL]
-    live.write_changes(db, living, batch.position)
+    if len(ends) < len(changed):
+        living = [change for change in changed.values() if change.status < FIRST_TERMINAL]
+        live.write_changes(db, living, batch.position)
     altered = live.write_blocks(db, blocks, [*new, *returned], [end.task_id for end in ends])
-    _write_ends(db, ends, outputs, batch.position)
+    if ends:
+        _write_ends(db, ends, outputs, batch.position)
     for task_id, output in outputs.items():
         db.execute(
             "UPDATE cronoq_ends SET content_type = ?, output = ? WHERE id = ?",
@@ -134,6 +137,7 @@ def _write_ends(
     rows: list[tuple[int, int, Instant, int, bytearray, str, bytearray | int]] = []
     for end, ids in like_changes(ends):
         at, status, blob = end.at, int(end.status), bytearray(encode_change(end))
+        ids.sort()  # neighbours share a page, and an index is cheapest to append to
         found = [outputs.pop(task_id, None) for task_id in ids]
         if len(ids) >= _RUN_MIN:
             stored = [output for output in found if output is not None]

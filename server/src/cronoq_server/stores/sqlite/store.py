@@ -455,7 +455,7 @@ class SqliteStore:
     async def find_finished(self, query: FinishedQuery) -> FinishedPage:
         """See `Store.find_finished`."""
         if query.ids or query.keys:
-            return await self._look_up(reads.named, query)
+            return await self._reader.run(partial(reads.named, query=query))
         return await fill(query, partial(self._look_up, reads.page))
 
     async def load_journal(self, task_id: int) -> list[JournalEntry]:
