@@ -87,6 +87,20 @@ async def test_a_row_without_a_utf8_form_is_refused(encoded, field, caplog):
     assert "is down" not in caplog.text
 
 
+async def test_a_row_whose_refusal_quotes_a_nul_is_refused(shop):
+    """PostgreSQL's text cannot hold that character. Only a row written by hand has it."""
+    await shop.admin.execute(
+        "INSERT INTO cronoq_outbox.tasks VALUES (txid_current(), 0, now(), '', 'bad', '', $1)",
+        r'{"a\u0000b": 1}',
+    )
+    after = await shop.submit()
+    async with relaying(shop.outbox()) as (_, client):
+        await shop.drained()
+        assert await task_keys(client) == [after]
+        [refused] = (await client.outboxes())[0].refused_rows
+        assert r"a\x00b" in refused.message
+
+
 async def test_a_connection_that_is_closed_between_prepare_and_execute(shop, monkeypatch):
     """A reload closes the connection for look-ups at any moment."""
     key, database = await shop.submit(), Database(shop.url("relay"), 60)

@@ -242,8 +242,7 @@ class Database:
             _REFUSE,
             *_identities([row for row, _ in refusals]),
             [refusal.reason.name.lower() for _, refusal in refusals],
-            # Every database encoding holds ASCII.
-            [why.message.encode("ascii", "backslashreplace").decode() for _, why in refusals],
+            [_escaped(why.message) for _, why in refusals],
         )
 
     async def find(self, keys: Collection[str]) -> list[Entry]:
@@ -394,6 +393,11 @@ def _explained(error: Exception) -> str:
     if isinstance(error, asyncpg.InvalidSchemaNameError | asyncpg.InsufficientPrivilegeError):
         return f"{error}: see `cronoq-server outbox-sql --relay ROLE`"
     return str(error) or type(error).__name__
+
+
+def _escaped(message: str) -> str:
+    """A message that may quote its row, in what every database encoding holds: ASCII but NUL."""
+    return message.encode("ascii", "backslashreplace").decode().replace("\0", r"\x00")
 
 
 def _identities(rows: Sequence[Row]) -> tuple[list[str], list[str]]:
