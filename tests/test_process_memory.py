@@ -41,3 +41,16 @@ def test_a_resource_limit_counts() -> None:
 def test_the_default_leaves_room_for_the_server_itself() -> None:
     """A tiny process still takes tasks."""
     assert [default_limit(size * MIB) // MIB for size in (64, 512, 4096)] == [16, 192, 1984]
+
+
+def test_a_server_serves_under_a_limit_on_address_space(tmp_path: Path) -> None:
+    """As `ulimit -v` sets it; with a heap for each thread, gRPC could not start its own."""
+    limited = ["sh", "-c", 'ulimit -v 400000 2>/dev/null; exec "$@"', "sh", sys.executable]
+    ports = ["--grpc-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0"]
+    command = [*limited, "-m", "cronoq_server", "--store", "sqlite:queue.db", *ports]
+    with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True) as server:
+        try:
+            assert server.stdout is not None
+            assert server.stdout.readline().startswith("serving")
+        finally:
+            server.kill()

@@ -39,6 +39,7 @@ from cronoq_server.config import (
     StoreConfig,
     ignored_variables,
     load,
+    localized,
     parse,
     parse_address,
     rules,
@@ -46,6 +47,7 @@ from cronoq_server.config import (
     to_toml,
 )
 from cronoq_server.outbox.schema import install_sql, remove_sql
+from cronoq_server.process_memory import fit_address_space
 
 OK = 0
 FAILED = 1
@@ -247,6 +249,11 @@ def _store(store: StoreConfig, text: str, flag: str = "--store") -> StoreConfig:
 
 
 def _serve(config: Config, reread: Callable[[], Config], *, test_clock: bool) -> int:
+    fit_address_space()
+    if (path := localized(config).store.path) is not None:
+        # A rewrite builds a copy there, and a container's /tmp is often memory. SQLite reads the
+        # variable when it is imported.
+        os.environ.setdefault("SQLITE_TMPDIR", os.path.dirname(os.path.realpath(path)))
     # Imports create many objects and little garbage, so collecting only delays the start.
     gc.disable()
     from cronoq_server import app

@@ -16,6 +16,12 @@ RESERVED_BYTES: Final = 128 * MIB
 STACKS_BYTES: Final = 96 * MIB
 """Resource limits also count what is only mapped, such as the stacks of a dozen threads."""
 
+LIBRARIES_BYTES: Final = 64 * MIB
+"""The limit on address space counts the code of shared libraries too."""
+
+M_ARENA_MAX: Final = -8
+"""The option of glibc's `mallopt`."""
+
 LIMIT_MIN: Final = 16 * MIB
 ASSUMED_BYTES: Final = 8192 * MIB
 
@@ -32,9 +38,32 @@ def available_bytes(root: Path = Path("/")) -> int:
     import resource
 
     machine = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    soft = [resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA)]
-    mapped = [limit - STACKS_BYTES for limit in soft if limit != resource.RLIM_INFINITY]
+    unused = {
+        resource.RLIMIT_AS: STACKS_BYTES + LIBRARIES_BYTES,
+        resource.RLIMIT_DATA: STACKS_BYTES,
+    }
+    mapped = [
+        limit - unused[kind]
+        for kind in unused
+        if (limit := resource.getrlimit(kind)[0]) != resource.RLIM_INFINITY
+    ]
     return min([machine, *_cgroup_limits(root), *mapped])
+
+
+def fit_address_space() -> None:
+    """Under `ulimit -v`, has all threads share one heap. Call it before any thread starts.
+
+    glibc otherwise maps 64 MiB for each thread, and a server maps 900 MiB before its first task.
+    """
+    if sys.platform != "linux":
+        return
+    import resource
+
+    if resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
+        import ctypes
+
+        if mallopt := getattr(ctypes.CDLL(None), "mallopt", None):  # other C libraries lack it
+            mallopt(M_ARENA_MAX, 1)
 
 
 def _cgroup_limits(root: Path) -> Iterator[int]:
