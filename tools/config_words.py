@@ -135,6 +135,7 @@ WORDS = {
     "feeds.feed_bytes": "how much of one attempt's log, or live output, is kept; the newest stays",
     "feeds.memory_bytes": "memory for all live output, and for log lines that are not stored",
     "feeds.total_bytes": "disk space for all logs, oldest out first; 0 keeps them in memory only",
+    "feeds.keep_s": "how long a stored log line is kept, even if its task stays",
     "sharding.peer_timeout_s": "how long reaching another shard, or its part in a read, may take",
     "outboxes.name": "its name in logs, metrics and `cronoq outbox`; at most 16 outboxes",
     "outboxes.url": "the application's database, `postgres://…`",

@@ -67,6 +67,7 @@ ABOUT: Final[Mapping[Operation, About]] = {
     Operation.PAUSE_POOL: OnPool,
     Operation.SET_RESOURCE: lambda _: OnResource("rb"),
     Operation.OUTBOXES: _LOCAL,
+    Operation.SCRUB: _EVERYWHERE,
     Operation.PROFILE: _LOCAL,
     Operation.MOVE_CLOCK: _LOCAL,
 }

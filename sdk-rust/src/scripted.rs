@@ -426,6 +426,7 @@ script! {
     save_recurring(RecurringRequest) -> proto::PutRecurringResponse;
     list_held_sequences(PageRequest) -> proto::ListHeldSequencesResponse;
     release_sequence(ReleaseSequenceRequest) -> proto::ReleaseSequenceResponse;
+    scrub(ScrubRequest) -> proto::ScrubResponse;
     remove_recurring(RemoveRecurringRequest) -> proto::RemoveRecurringResponse;
     list_workers(Empty) -> proto::ListWorkersResponse;
     list_recurring(Empty) -> proto::ListRecurringResponse;

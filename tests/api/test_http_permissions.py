@@ -94,6 +94,7 @@ def requests(target: Target) -> dict[str, Request]:
         "ReleaseSequence": Request(
             "POST", "/v1/held-sequences/release", {"pool": target.pool, "sequence": "s"}
         ),
+        "Scrub": Request("POST", "/v1/scrub", {}),
         "SetResource": Request("PUT", "/v1/resources/gpu", {"permits": 2}),
     }
 

@@ -101,6 +101,7 @@ def request(method: str, target: Target) -> Any:
         "PausePool": lambda: admin_pb2.PausePoolRequest(pool=target.pool),
         "ResumePool": lambda: admin_pb2.ResumePoolRequest(pool=target.pool),
         "ListHeldSequences": lambda: admin_pb2.PageRequest(pool=target.pool),
+        "Scrub": admin_pb2.ScrubRequest,
         "ReleaseSequence": lambda: admin_pb2.ReleaseSequenceRequest(pool=target.pool, sequence="s"),
         "SetResource": lambda: admin_pb2.SetResourceRequest(name="gpu", permits=2),
     }

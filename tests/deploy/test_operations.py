@@ -93,10 +93,11 @@ async def test_sqlite_back_up_and_restore(tmp_path: Path) -> None:
         assert (await shell(back_up, tmp_path)).split()[0] == "backup.db"
         with pytest.raises(AssertionError, match=r"backup\.db exists"):
             await shell(back_up, tmp_path)
+    (volume,) = (tmp_path / "queue.db-logs").glob("*.db")
     assert backup_modes(tmp_path) == {
         "backup.db": 0o600,
         "backup.db-logs": 0o700,
-        "1.db": 0o600,
+        volume.name: 0o600,
     }
     lost = await visit(configuration)
     assert await is_known(configuration, lost.cursor, kept, lost.task_id) == (

@@ -1,4 +1,4 @@
-"""Logs leave the disk with their tasks."""
+"""Logs leave the disk with their tasks, and by age."""
 
 import asyncio
 import random
@@ -7,9 +7,13 @@ import asyncpg
 import pytest
 
 from cronoq_server import config
-from cronoq_server._proto import tasks_pb2
+from cronoq_server._proto import admin_pb2, tasks_pb2
+from cronoq_server.assembly import store_settings
 from cronoq_server.feeds import expiry
+from cronoq_server.feeds.archive import Archive, stored_id
+from cronoq_server.feeds.blocks import Block
 from cronoq_server.feeds.sqlite import SqliteVolumes, directory_of
+from cronoq_server.feeds.volumes import volumes_of
 from tests.api.conftest import serving
 from tests.feeds.test_storing import database, file_store, store  # noqa: F401 (fixtures)
 from tests.feeds.writer import LIVE, LOG, block, read_all, running
@@ -24,13 +28,16 @@ def _scrub_at_once(monkeypatch):
 
 
 async def stored_bytes(store):
-    """Every byte of SQLite's log files, or every row of PostgreSQL's log table."""
+    """Every byte of SQLite's log files, or every row of PostgreSQL's log tables."""
     settings = config.parse(store).store
     if settings.kind == "sqlite":
         return await asyncio.to_thread(_files, settings.path)
     connection = await asyncpg.connect(settings.url)
     try:
-        rows = await connection.fetch(f"SELECT entries FROM {settings.schema}.cronoq_logs_1")
+        tables = "SELECT tablename FROM pg_tables WHERE schemaname = $1 AND tablename ~ '_logs_'"
+        rows = []
+        for (table,) in await connection.fetch(tables, settings.schema):
+            rows += await connection.fetch(f"SELECT entries FROM {settings.schema}.{table}")
     finally:
         await connection.close()
     return b"".join(entries for (entries,) in rows)
@@ -94,7 +101,7 @@ async def test_a_volume_is_rewritten_after_an_erasure(tmp_path):
 
 
 async def test_logs_expire_with_their_task(store, monkeypatch):
-    """A live task keeps its logs, however old."""
+    """A live task keeps its logs."""
     monkeypatch.setattr(expiry, "FIRST_SWEEP_AFTER_S", 0)
     monkeypatch.setattr(expiry, "STEP_EVERY_S", 0)
     brief = "keep_finished_s = 0.1\nretention_s = 0\nprune_interval_s = 0.02\n"
@@ -121,3 +128,50 @@ async def test_the_next_leader_finds_logs_that_were_left(file_store, monkeypatch
     async with serving(f"{file_store}retention_s = 0\n[limits]\nkey_retention_s = 0\n{feeds}"):
         await until_gone(file_store, b"card-4111")
         assert b"stays" in await stored_bytes(file_store)
+
+
+async def test_a_scrub_finds_the_logs_that_wait_for_a_sweep(store, monkeypatch):
+    """No command can name the task that they belonged to."""
+    monkeypatch.setattr(expiry, "FIRST_SWEEP_AFTER_S", 3600)
+    monkeypatch.setattr(expiry.Expiry, "erase_soon", lambda *_: None)
+    async with serving(store) as edge:
+        task, writer = await logged(edge, "card-4111")
+        await writer.complete()
+        await edge.tasks.Delete(tasks_pb2.DeleteRequest(task={"id": task}))
+        assert b"card-4111" in await stored_bytes(store)
+        assert list((await edge.admin.Scrub(admin_pb2.ScrubRequest())).left) == []
+        assert b"card-4111" not in await stored_bytes(store)
+
+
+async def test_the_logs_of_a_live_task_expire(store, monkeypatch):
+    """The task is still running."""
+    monkeypatch.setattr(expiry, "FIRST_SWEEP_AFTER_S", 0)
+    async with serving(f"{store}prune_interval_s = 0.05\n[feeds]\nkeep_s = 0.1\n") as edge:
+        task, _ = await logged(edge, "card-4111")
+        async with asyncio.timeout(30):
+            while await read_all(edge, task):  # noqa: ASYNC110 (expiry announces nothing)
+                await asyncio.sleep(0.05)
+        await until_gone(store, b"card-4111")
+
+
+async def test_lines_are_kept_for_their_time_and_an_eighth_more(store):
+    """Those of an older server count from the upgrade, also over restarts."""
+    day, start = 86400, 1_800_000_000
+    async with serving(store):
+        pass  # creates the schema
+    settings, now = config.parse(f"{store}[feeds]\nkeep_s = {8 * day}\n"), start
+    volumes = volumes_of(store_settings(config.localized(settings)), high_water=99)
+    await volumes.insert(1, [(stored_id(1), "", 1, 1, 1, b"line")])
+    kept = {}
+    for days in range(14):
+        now = start + days * day
+        archive = Archive(volumes, settings.feeds, lambda: now)  # noqa: B023 (used at once)
+        await archive.drop_expired()
+        await archive.drop_empty()
+        if days in (2, 3, 4):
+            await archive.append([((days, ""), Block(1, 1, 1, b"line"))])
+        kept |= dict.fromkeys(await archive.tasks_after(0, 10), days)
+    sizes = await volumes.sizes()
+    await volumes.close()
+    assert kept == {1: 8, 2: 10, 3: 10, 4: 12}
+    assert sizes == {}

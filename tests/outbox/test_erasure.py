@@ -152,3 +152,19 @@ async def test_an_unclear_selection_is_refused(options, capsys):
         await client.submit("job", key="kept")
         await me.type("erase", *options, "--yes")
         assert (me.code, await task_keys(client)) == (2, ["kept"])
+
+
+async def test_a_subtask_whose_starter_is_gone_is_named(nested):
+    """No tag says whose it is, unless it has the tag with another value."""
+    me, client = nested
+    await client.submit("nest", 1, tags=ACME)
+    root, subtask = await all_asleep(client, 2)
+    await client.cancel(root, force=True)
+    await client.delete(root)
+    for mode in ("--dry-run", "--yes"):
+        report = await me.ask("erase", "--tag", "customer=acme", mode)
+        assert (me.code, [line.split(":")[0] for line in report["left"]]) == (
+            1,
+            [f"task {subtask}"],
+        )
+    assert (await me.ask("erase", "--tag", "depth=7", "--yes"))["left"] == []

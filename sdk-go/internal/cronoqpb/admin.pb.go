@@ -4114,6 +4114,107 @@ func (x *ReleaseSequenceResponse) GetReleased() bool {
 	return false
 }
 
+// How much to scrub.
+type ScrubRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Only delete logs, and rewrite no file.
+	SkipRewrite   bool `protobuf:"varint,1,opt,name=skip_rewrite,json=skipRewrite,proto3" json:"skip_rewrite,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ScrubRequest) Reset() {
+	*x = ScrubRequest{}
+	mi := &file_cronoq_v1_admin_proto_msgTypes[48]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ScrubRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ScrubRequest) ProtoMessage() {}
+
+func (x *ScrubRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_admin_proto_msgTypes[48]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ScrubRequest.ProtoReflect.Descriptor instead.
+func (*ScrubRequest) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{48}
+}
+
+func (x *ScrubRequest) GetSkipRewrite() bool {
+	if x != nil {
+		return x.SkipRewrite
+	}
+	return false
+}
+
+// Outcome of a scrub.
+type ScrubResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// For people: each place that may still hold deleted data, with the reason. Empty: none does.
+	Left []string `protobuf:"bytes,1,rep,name=left,proto3" json:"left,omitempty"`
+	// Names of shards that are missing. Empty: none are.
+	UnavailableShards []string `protobuf:"bytes,2,rep,name=unavailable_shards,json=unavailableShards,proto3" json:"unavailable_shards,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
+}
+
+func (x *ScrubResponse) Reset() {
+	*x = ScrubResponse{}
+	mi := &file_cronoq_v1_admin_proto_msgTypes[49]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ScrubResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ScrubResponse) ProtoMessage() {}
+
+func (x *ScrubResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_admin_proto_msgTypes[49]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ScrubResponse.ProtoReflect.Descriptor instead.
+func (*ScrubResponse) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{49}
+}
+
+func (x *ScrubResponse) GetLeft() []string {
+	if x != nil {
+		return x.Left
+	}
+	return nil
+}
+
+func (x *ScrubResponse) GetUnavailableShards() []string {
+	if x != nil {
+		return x.UnavailableShards
+	}
+	return nil
+}
+
 var File_cronoq_v1_admin_proto protoreflect.FileDescriptor
 
 const file_cronoq_v1_admin_proto_rawDesc = "" +
@@ -4458,7 +4559,12 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x1a\n" +
 	"\bsequence\x18\x03 \x01(\tR\bsequence\"5\n" +
 	"\x17ReleaseSequenceResponse\x12\x1a\n" +
-	"\breleased\x18\x01 \x01(\bR\breleased*x\n" +
+	"\breleased\x18\x01 \x01(\bR\breleased\"1\n" +
+	"\fScrubRequest\x12!\n" +
+	"\fskip_rewrite\x18\x01 \x01(\bR\vskipRewrite\"R\n" +
+	"\rScrubResponse\x12\x12\n" +
+	"\x04left\x18\x01 \x03(\tR\x04left\x12-\n" +
+	"\x12unavailable_shards\x18\x02 \x03(\tR\x11unavailableShards*x\n" +
 	"\aOverlap\x12\x17\n" +
 	"\x13OVERLAP_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fOVERLAP_SKIP\x10\x01\x12\x11\n" +
@@ -4479,7 +4585,7 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\x14CATCH_UP_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fCATCH_UP_LATEST\x10\x01\x12\x11\n" +
 	"\rCATCH_UP_NONE\x10\x02\x12\x10\n" +
-	"\fCATCH_UP_ALL\x10\x032\xdc\x0f\n" +
+	"\fCATCH_UP_ALL\x10\x032\x98\x10\n" +
 	"\x05Admin\x129\n" +
 	"\bSnapshot\x12\x10.cronoq.v1.Empty\x1a\x1b.cronoq.v1.SnapshotResponse\x12=\n" +
 	"\fAddRecurring\x12\x1b.cronoq.v1.RecurringRequest\x1a\x10.cronoq.v1.Empty\x12L\n" +
@@ -4510,7 +4616,8 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\vListServers\x12\x10.cronoq.v1.Empty\x1a\x1e.cronoq.v1.ListServersResponse\x12M\n" +
 	"\rSaveRecurring\x12\x1b.cronoq.v1.RecurringRequest\x1a\x1f.cronoq.v1.PutRecurringResponse\x12Q\n" +
 	"\x11ListHeldSequences\x12\x16.cronoq.v1.PageRequest\x1a$.cronoq.v1.ListHeldSequencesResponse\x12X\n" +
-	"\x0fReleaseSequence\x12!.cronoq.v1.ReleaseSequenceRequest\x1a\".cronoq.v1.ReleaseSequenceResponseB_\n" +
+	"\x0fReleaseSequence\x12!.cronoq.v1.ReleaseSequenceRequest\x1a\".cronoq.v1.ReleaseSequenceResponse\x12:\n" +
+	"\x05Scrub\x12\x17.cronoq.v1.ScrubRequest\x1a\x18.cronoq.v1.ScrubResponseB_\n" +
 	"\x13io.github.cronoq.v1B\n" +
 	"AdminProtoP\x01Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
 
@@ -4527,7 +4634,7 @@ func file_cronoq_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_cronoq_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_cronoq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 52)
+var file_cronoq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 54)
 var file_cronoq_v1_admin_proto_goTypes = []any{
 	(Overlap)(0),                      // 0: cronoq.v1.Overlap
 	(Gap)(0),                          // 1: cronoq.v1.Gap
@@ -4581,20 +4688,22 @@ var file_cronoq_v1_admin_proto_goTypes = []any{
 	(*ListHeldSequencesResponse)(nil), // 49: cronoq.v1.ListHeldSequencesResponse
 	(*ReleaseSequenceRequest)(nil),    // 50: cronoq.v1.ReleaseSequenceRequest
 	(*ReleaseSequenceResponse)(nil),   // 51: cronoq.v1.ReleaseSequenceResponse
-	nil,                               // 52: cronoq.v1.WorkerGroup.LabelsEntry
-	nil,                               // 53: cronoq.v1.WorkerInfo.LabelsEntry
-	nil,                               // 54: cronoq.v1.OutboxRowFilter.TagsEntry
-	nil,                               // 55: cronoq.v1.HistoryPoint.EndedEntry
-	(*TaskSpec)(nil),                  // 56: cronoq.v1.TaskSpec
-	(*Empty)(nil),                     // 57: cronoq.v1.Empty
+	(*ScrubRequest)(nil),              // 52: cronoq.v1.ScrubRequest
+	(*ScrubResponse)(nil),             // 53: cronoq.v1.ScrubResponse
+	nil,                               // 54: cronoq.v1.WorkerGroup.LabelsEntry
+	nil,                               // 55: cronoq.v1.WorkerInfo.LabelsEntry
+	nil,                               // 56: cronoq.v1.OutboxRowFilter.TagsEntry
+	nil,                               // 57: cronoq.v1.HistoryPoint.EndedEntry
+	(*TaskSpec)(nil),                  // 58: cronoq.v1.TaskSpec
+	(*Empty)(nil),                     // 59: cronoq.v1.Empty
 }
 var file_cronoq_v1_admin_proto_depIdxs = []int32{
 	5,  // 0: cronoq.v1.PoolSnapshot.groups:type_name -> cronoq.v1.WorkerGroup
-	52, // 1: cronoq.v1.WorkerGroup.labels:type_name -> cronoq.v1.WorkerGroup.LabelsEntry
+	54, // 1: cronoq.v1.WorkerGroup.labels:type_name -> cronoq.v1.WorkerGroup.LabelsEntry
 	4,  // 2: cronoq.v1.SnapshotResponse.pools:type_name -> cronoq.v1.PoolSnapshot
 	6,  // 3: cronoq.v1.SnapshotResponse.totals:type_name -> cronoq.v1.Totals
 	8,  // 4: cronoq.v1.SnapshotResponse.resources:type_name -> cronoq.v1.Resource
-	56, // 5: cronoq.v1.RecurringRequest.template:type_name -> cronoq.v1.TaskSpec
+	58, // 5: cronoq.v1.RecurringRequest.template:type_name -> cronoq.v1.TaskSpec
 	0,  // 6: cronoq.v1.RecurringRequest.overlap:type_name -> cronoq.v1.Overlap
 	1,  // 7: cronoq.v1.RecurringRequest.gap:type_name -> cronoq.v1.Gap
 	2,  // 8: cronoq.v1.RecurringRequest.fold:type_name -> cronoq.v1.Fold
@@ -4604,7 +4713,7 @@ var file_cronoq_v1_admin_proto_depIdxs = []int32{
 	9,  // 12: cronoq.v1.PreviewRecurringRequest.spec:type_name -> cronoq.v1.RecurringRequest
 	4,  // 13: cronoq.v1.ListPoolsResponse.pools:type_name -> cronoq.v1.PoolSnapshot
 	8,  // 14: cronoq.v1.ListResourcesResponse.resources:type_name -> cronoq.v1.Resource
-	53, // 15: cronoq.v1.WorkerInfo.labels:type_name -> cronoq.v1.WorkerInfo.LabelsEntry
+	55, // 15: cronoq.v1.WorkerInfo.labels:type_name -> cronoq.v1.WorkerInfo.LabelsEntry
 	28, // 16: cronoq.v1.ListWorkersResponse.workers:type_name -> cronoq.v1.WorkerInfo
 	0,  // 17: cronoq.v1.RecurringInfo.overlap:type_name -> cronoq.v1.Overlap
 	1,  // 18: cronoq.v1.RecurringInfo.gap:type_name -> cronoq.v1.Gap
@@ -4614,71 +4723,73 @@ var file_cronoq_v1_admin_proto_depIdxs = []int32{
 	32, // 22: cronoq.v1.OutboxInfo.refused_rows:type_name -> cronoq.v1.RefusedRow
 	33, // 23: cronoq.v1.ListOutboxesResponse.outboxes:type_name -> cronoq.v1.OutboxInfo
 	36, // 24: cronoq.v1.RefusedRowsRequest.matching:type_name -> cronoq.v1.OutboxRowFilter
-	54, // 25: cronoq.v1.OutboxRowFilter.tags:type_name -> cronoq.v1.OutboxRowFilter.TagsEntry
+	56, // 25: cronoq.v1.OutboxRowFilter.tags:type_name -> cronoq.v1.OutboxRowFilter.TagsEntry
 	39, // 26: cronoq.v1.GetLoadResponse.tenants:type_name -> cronoq.v1.TenantLoad
 	8,  // 27: cronoq.v1.GetLoadResponse.resources:type_name -> cronoq.v1.Resource
 	41, // 28: cronoq.v1.GetLoadResponse.unserved:type_name -> cronoq.v1.UnservedTasks
-	55, // 29: cronoq.v1.HistoryPoint.ended:type_name -> cronoq.v1.HistoryPoint.EndedEntry
+	57, // 29: cronoq.v1.HistoryPoint.ended:type_name -> cronoq.v1.HistoryPoint.EndedEntry
 	43, // 30: cronoq.v1.PoolHistory.points:type_name -> cronoq.v1.HistoryPoint
 	44, // 31: cronoq.v1.GetHistoryResponse.pools:type_name -> cronoq.v1.PoolHistory
 	46, // 32: cronoq.v1.ListServersResponse.servers:type_name -> cronoq.v1.ServerInfo
 	48, // 33: cronoq.v1.ListHeldSequencesResponse.sequences:type_name -> cronoq.v1.HeldSequence
-	57, // 34: cronoq.v1.Admin.Snapshot:input_type -> cronoq.v1.Empty
+	59, // 34: cronoq.v1.Admin.Snapshot:input_type -> cronoq.v1.Empty
 	9,  // 35: cronoq.v1.Admin.AddRecurring:input_type -> cronoq.v1.RecurringRequest
 	9,  // 36: cronoq.v1.Admin.PutRecurring:input_type -> cronoq.v1.RecurringRequest
 	11, // 37: cronoq.v1.Admin.RemoveRecurring:input_type -> cronoq.v1.RemoveRecurringRequest
-	57, // 38: cronoq.v1.Admin.ListWorkers:input_type -> cronoq.v1.Empty
+	59, // 38: cronoq.v1.Admin.ListWorkers:input_type -> cronoq.v1.Empty
 	27, // 39: cronoq.v1.Admin.ListWorkersPage:input_type -> cronoq.v1.PageRequest
-	57, // 40: cronoq.v1.Admin.ListRecurring:input_type -> cronoq.v1.Empty
+	59, // 40: cronoq.v1.Admin.ListRecurring:input_type -> cronoq.v1.Empty
 	27, // 41: cronoq.v1.Admin.ListRecurringPage:input_type -> cronoq.v1.PageRequest
 	13, // 42: cronoq.v1.Admin.GetRecurring:input_type -> cronoq.v1.GetRecurringRequest
 	15, // 43: cronoq.v1.Admin.PauseRecurring:input_type -> cronoq.v1.PauseRecurringRequest
 	16, // 44: cronoq.v1.Admin.TriggerRecurring:input_type -> cronoq.v1.TriggerRecurringRequest
 	18, // 45: cronoq.v1.Admin.BackfillRecurring:input_type -> cronoq.v1.BackfillRecurringRequest
 	20, // 46: cronoq.v1.Admin.PreviewRecurring:input_type -> cronoq.v1.PreviewRecurringRequest
-	57, // 47: cronoq.v1.Admin.ListPools:input_type -> cronoq.v1.Empty
+	59, // 47: cronoq.v1.Admin.ListPools:input_type -> cronoq.v1.Empty
 	22, // 48: cronoq.v1.Admin.PausePool:input_type -> cronoq.v1.PausePoolRequest
 	23, // 49: cronoq.v1.Admin.ResumePool:input_type -> cronoq.v1.ResumePoolRequest
-	57, // 50: cronoq.v1.Admin.ListResources:input_type -> cronoq.v1.Empty
+	59, // 50: cronoq.v1.Admin.ListResources:input_type -> cronoq.v1.Empty
 	24, // 51: cronoq.v1.Admin.SetResource:input_type -> cronoq.v1.SetResourceRequest
-	57, // 52: cronoq.v1.Admin.ListOutboxes:input_type -> cronoq.v1.Empty
+	59, // 52: cronoq.v1.Admin.ListOutboxes:input_type -> cronoq.v1.Empty
 	35, // 53: cronoq.v1.Admin.RetryOutbox:input_type -> cronoq.v1.RefusedRowsRequest
 	35, // 54: cronoq.v1.Admin.DropOutbox:input_type -> cronoq.v1.RefusedRowsRequest
 	38, // 55: cronoq.v1.Admin.GetLoad:input_type -> cronoq.v1.GetLoadRequest
 	42, // 56: cronoq.v1.Admin.GetHistory:input_type -> cronoq.v1.GetHistoryRequest
-	57, // 57: cronoq.v1.Admin.ListServers:input_type -> cronoq.v1.Empty
+	59, // 57: cronoq.v1.Admin.ListServers:input_type -> cronoq.v1.Empty
 	9,  // 58: cronoq.v1.Admin.SaveRecurring:input_type -> cronoq.v1.RecurringRequest
 	27, // 59: cronoq.v1.Admin.ListHeldSequences:input_type -> cronoq.v1.PageRequest
 	50, // 60: cronoq.v1.Admin.ReleaseSequence:input_type -> cronoq.v1.ReleaseSequenceRequest
-	7,  // 61: cronoq.v1.Admin.Snapshot:output_type -> cronoq.v1.SnapshotResponse
-	57, // 62: cronoq.v1.Admin.AddRecurring:output_type -> cronoq.v1.Empty
-	10, // 63: cronoq.v1.Admin.PutRecurring:output_type -> cronoq.v1.PutRecurringResponse
-	12, // 64: cronoq.v1.Admin.RemoveRecurring:output_type -> cronoq.v1.RemoveRecurringResponse
-	29, // 65: cronoq.v1.Admin.ListWorkers:output_type -> cronoq.v1.ListWorkersResponse
-	29, // 66: cronoq.v1.Admin.ListWorkersPage:output_type -> cronoq.v1.ListWorkersResponse
-	31, // 67: cronoq.v1.Admin.ListRecurring:output_type -> cronoq.v1.ListRecurringResponse
-	31, // 68: cronoq.v1.Admin.ListRecurringPage:output_type -> cronoq.v1.ListRecurringResponse
-	14, // 69: cronoq.v1.Admin.GetRecurring:output_type -> cronoq.v1.RecurringDetail
-	57, // 70: cronoq.v1.Admin.PauseRecurring:output_type -> cronoq.v1.Empty
-	17, // 71: cronoq.v1.Admin.TriggerRecurring:output_type -> cronoq.v1.TriggerRecurringResponse
-	19, // 72: cronoq.v1.Admin.BackfillRecurring:output_type -> cronoq.v1.BackfillRecurringResponse
-	21, // 73: cronoq.v1.Admin.PreviewRecurring:output_type -> cronoq.v1.PreviewRecurringResponse
-	25, // 74: cronoq.v1.Admin.ListPools:output_type -> cronoq.v1.ListPoolsResponse
-	57, // 75: cronoq.v1.Admin.PausePool:output_type -> cronoq.v1.Empty
-	57, // 76: cronoq.v1.Admin.ResumePool:output_type -> cronoq.v1.Empty
-	26, // 77: cronoq.v1.Admin.ListResources:output_type -> cronoq.v1.ListResourcesResponse
-	8,  // 78: cronoq.v1.Admin.SetResource:output_type -> cronoq.v1.Resource
-	34, // 79: cronoq.v1.Admin.ListOutboxes:output_type -> cronoq.v1.ListOutboxesResponse
-	37, // 80: cronoq.v1.Admin.RetryOutbox:output_type -> cronoq.v1.RefusedRowsResponse
-	37, // 81: cronoq.v1.Admin.DropOutbox:output_type -> cronoq.v1.RefusedRowsResponse
-	40, // 82: cronoq.v1.Admin.GetLoad:output_type -> cronoq.v1.GetLoadResponse
-	45, // 83: cronoq.v1.Admin.GetHistory:output_type -> cronoq.v1.GetHistoryResponse
-	47, // 84: cronoq.v1.Admin.ListServers:output_type -> cronoq.v1.ListServersResponse
-	10, // 85: cronoq.v1.Admin.SaveRecurring:output_type -> cronoq.v1.PutRecurringResponse
-	49, // 86: cronoq.v1.Admin.ListHeldSequences:output_type -> cronoq.v1.ListHeldSequencesResponse
-	51, // 87: cronoq.v1.Admin.ReleaseSequence:output_type -> cronoq.v1.ReleaseSequenceResponse
-	61, // [61:88] is the sub-list for method output_type
-	34, // [34:61] is the sub-list for method input_type
+	52, // 61: cronoq.v1.Admin.Scrub:input_type -> cronoq.v1.ScrubRequest
+	7,  // 62: cronoq.v1.Admin.Snapshot:output_type -> cronoq.v1.SnapshotResponse
+	59, // 63: cronoq.v1.Admin.AddRecurring:output_type -> cronoq.v1.Empty
+	10, // 64: cronoq.v1.Admin.PutRecurring:output_type -> cronoq.v1.PutRecurringResponse
+	12, // 65: cronoq.v1.Admin.RemoveRecurring:output_type -> cronoq.v1.RemoveRecurringResponse
+	29, // 66: cronoq.v1.Admin.ListWorkers:output_type -> cronoq.v1.ListWorkersResponse
+	29, // 67: cronoq.v1.Admin.ListWorkersPage:output_type -> cronoq.v1.ListWorkersResponse
+	31, // 68: cronoq.v1.Admin.ListRecurring:output_type -> cronoq.v1.ListRecurringResponse
+	31, // 69: cronoq.v1.Admin.ListRecurringPage:output_type -> cronoq.v1.ListRecurringResponse
+	14, // 70: cronoq.v1.Admin.GetRecurring:output_type -> cronoq.v1.RecurringDetail
+	59, // 71: cronoq.v1.Admin.PauseRecurring:output_type -> cronoq.v1.Empty
+	17, // 72: cronoq.v1.Admin.TriggerRecurring:output_type -> cronoq.v1.TriggerRecurringResponse
+	19, // 73: cronoq.v1.Admin.BackfillRecurring:output_type -> cronoq.v1.BackfillRecurringResponse
+	21, // 74: cronoq.v1.Admin.PreviewRecurring:output_type -> cronoq.v1.PreviewRecurringResponse
+	25, // 75: cronoq.v1.Admin.ListPools:output_type -> cronoq.v1.ListPoolsResponse
+	59, // 76: cronoq.v1.Admin.PausePool:output_type -> cronoq.v1.Empty
+	59, // 77: cronoq.v1.Admin.ResumePool:output_type -> cronoq.v1.Empty
+	26, // 78: cronoq.v1.Admin.ListResources:output_type -> cronoq.v1.ListResourcesResponse
+	8,  // 79: cronoq.v1.Admin.SetResource:output_type -> cronoq.v1.Resource
+	34, // 80: cronoq.v1.Admin.ListOutboxes:output_type -> cronoq.v1.ListOutboxesResponse
+	37, // 81: cronoq.v1.Admin.RetryOutbox:output_type -> cronoq.v1.RefusedRowsResponse
+	37, // 82: cronoq.v1.Admin.DropOutbox:output_type -> cronoq.v1.RefusedRowsResponse
+	40, // 83: cronoq.v1.Admin.GetLoad:output_type -> cronoq.v1.GetLoadResponse
+	45, // 84: cronoq.v1.Admin.GetHistory:output_type -> cronoq.v1.GetHistoryResponse
+	47, // 85: cronoq.v1.Admin.ListServers:output_type -> cronoq.v1.ListServersResponse
+	10, // 86: cronoq.v1.Admin.SaveRecurring:output_type -> cronoq.v1.PutRecurringResponse
+	49, // 87: cronoq.v1.Admin.ListHeldSequences:output_type -> cronoq.v1.ListHeldSequencesResponse
+	51, // 88: cronoq.v1.Admin.ReleaseSequence:output_type -> cronoq.v1.ReleaseSequenceResponse
+	53, // 89: cronoq.v1.Admin.Scrub:output_type -> cronoq.v1.ScrubResponse
+	62, // [62:90] is the sub-list for method output_type
+	34, // [34:62] is the sub-list for method input_type
 	34, // [34:34] is the sub-list for extension type_name
 	34, // [34:34] is the sub-list for extension extendee
 	0,  // [0:34] is the sub-list for field type_name
@@ -4709,7 +4820,7 @@ func file_cronoq_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cronoq_v1_admin_proto_rawDesc), len(file_cronoq_v1_admin_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   52,
+			NumMessages:   54,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -53,6 +53,7 @@ const (
 	Admin_SaveRecurring_FullMethodName     = "/cronoq.v1.Admin/SaveRecurring"
 	Admin_ListHeldSequences_FullMethodName = "/cronoq.v1.Admin/ListHeldSequences"
 	Admin_ReleaseSequence_FullMethodName   = "/cronoq.v1.Admin/ReleaseSequence"
+	Admin_Scrub_FullMethodName             = "/cronoq.v1.Admin/Scrub"
 )
 
 // AdminClient is the client API for Admin service.
@@ -117,6 +118,10 @@ type AdminClient interface {
 	ListHeldSequences(ctx context.Context, in *PageRequest, opts ...grpc.CallOption) (*ListHeldSequencesResponse, error)
 	// Lets a held sequence continue without the task that failed.
 	ReleaseSequence(ctx context.Context, in *ReleaseSequenceRequest, opts ...grpc.CallOption) (*ReleaseSequenceResponse, error)
+	// Removes from the disk what deleted and expired tasks have left: their logs, and on SQLite all
+	// stale bytes, by rewriting the files. Other calls wait while the store's file is rewritten. It can
+	// take minutes, and may be repeated.
+	Scrub(ctx context.Context, in *ScrubRequest, opts ...grpc.CallOption) (*ScrubResponse, error)
 }
 
 type adminClient struct {
@@ -397,6 +402,16 @@ func (c *adminClient) ReleaseSequence(ctx context.Context, in *ReleaseSequenceRe
 	return out, nil
 }
 
+func (c *adminClient) Scrub(ctx context.Context, in *ScrubRequest, opts ...grpc.CallOption) (*ScrubResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ScrubResponse)
+	err := c.cc.Invoke(ctx, Admin_Scrub_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // AdminServer is the server API for Admin service.
 // All implementations must embed UnimplementedAdminServer
 // for forward compatibility.
@@ -459,6 +474,10 @@ type AdminServer interface {
 	ListHeldSequences(context.Context, *PageRequest) (*ListHeldSequencesResponse, error)
 	// Lets a held sequence continue without the task that failed.
 	ReleaseSequence(context.Context, *ReleaseSequenceRequest) (*ReleaseSequenceResponse, error)
+	// Removes from the disk what deleted and expired tasks have left: their logs, and on SQLite all
+	// stale bytes, by rewriting the files. Other calls wait while the store's file is rewritten. It can
+	// take minutes, and may be repeated.
+	Scrub(context.Context, *ScrubRequest) (*ScrubResponse, error)
 	mustEmbedUnimplementedAdminServer()
 }
 
@@ -549,6 +568,9 @@ func (UnimplementedAdminServer) ListHeldSequences(context.Context, *PageRequest)
 }
 func (UnimplementedAdminServer) ReleaseSequence(context.Context, *ReleaseSequenceRequest) (*ReleaseSequenceResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReleaseSequence not implemented")
+}
+func (UnimplementedAdminServer) Scrub(context.Context, *ScrubRequest) (*ScrubResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Scrub not implemented")
 }
 func (UnimplementedAdminServer) mustEmbedUnimplementedAdminServer() {}
 func (UnimplementedAdminServer) testEmbeddedByValue()               {}
@@ -1057,6 +1079,24 @@ func _Admin_ReleaseSequence_Handler(srv interface{}, ctx context.Context, dec fu
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Admin_Scrub_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ScrubRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).Scrub(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_Scrub_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).Scrub(ctx, req.(*ScrubRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Admin_ServiceDesc is the grpc.ServiceDesc for Admin service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -1171,6 +1211,10 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ReleaseSequence",
 			Handler:    _Admin_ReleaseSequence_Handler,
+		},
+		{
+			MethodName: "Scrub",
+			Handler:    _Admin_Scrub_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -765,6 +765,14 @@ class Client:
             )
         )
 
+    def scrub(self, *, rewrite: bool = True, call_deadline: Seconds | None = 3600) -> Gathered[str]:
+        """Removes from the servers' disks what deleted and expired tasks have left.
+
+        That is their logs and, with `rewrite`, stale bytes in SQLite files; other calls wait while
+        the store's file is rewritten. Returns a line for each place that may still hold some.
+        """
+        return self._thread.run(self._client.scrub(rewrite=rewrite, call_deadline=call_deadline))
+
     def failures(
         self, wanted: TaskFilter | None = None, *, call_deadline: Seconds | None = None
     ) -> Gathered[FailureGroup]:

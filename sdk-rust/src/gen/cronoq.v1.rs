@@ -1817,6 +1817,23 @@ pub struct ReleaseSequenceResponse {
     #[prost(bool, tag="1")]
     pub released: bool,
 }
+/// How much to scrub.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ScrubRequest {
+    /// Only delete logs, and rewrite no file.
+    #[prost(bool, tag="1")]
+    pub skip_rewrite: bool,
+}
+/// Outcome of a scrub.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ScrubResponse {
+    /// For people: each place that may still hold deleted data, with the reason. Empty: none does.
+    #[prost(string, repeated, tag="1")]
+    pub left: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Names of shards that are missing. Empty: none are.
+    #[prost(string, repeated, tag="2")]
+    pub unavailable_shards: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
 /// What happens while occurrences of a schedule overlap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]

@@ -16,6 +16,7 @@ import ssl
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -69,7 +70,7 @@ from cronoq_server.runtime.clock import cancel_and_wait
 from cronoq_server.runtime.manual_clock import ManualClock
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.stores import open_store
-from cronoq_server.stores.base import Leadership, Store, StoreError
+from cronoq_server.stores.base import FileStore, Leadership, Store, StoreError
 from cronoq_server.telemetry import configure
 
 if TYPE_CHECKING:
@@ -363,6 +364,11 @@ class Server:
                 self._config.feeds, volumes, self._stop_for, since, known
             )
             await stack.enter_async_context(feeds)
+            rewrite = None
+            if isinstance(self._store, FileStore):
+                timeout_s = self._config.store.commit_timeout_s
+                rewrite = partial(self._store.rewrite, self._leadership, timeout_s)
+            await stack.enter_async_context(self.api.backend.scrubbing.leading(rewrite))
             metadata = leader_metadata(self._config, self._leadership.epoch, self.address)
             await self._listener.lead(metadata)
             self._http.lead()

@@ -207,9 +207,9 @@ def replica_settings(config: Config) -> ReplicaSettings:
 
 
 def log_sweep_interval_s(config: Config) -> float:
-    """The pause between two searches for the logs of pruned tasks: an hour by default."""
-    store = config.store
-    return max(store.prune_interval_s, min(3600.0, store.keep_finished_s / 10))
+    """The pause between two searches for logs that have expired: an hour by default."""
+    kept_s = min(config.store.keep_finished_s, config.feeds.keep_s)
+    return max(config.store.prune_interval_s, min(3600.0, kept_s / 10))
 
 
 def term_settings(config: Config) -> TermSettings:

@@ -172,6 +172,11 @@ class AdminStub(object):
                 request_serializer=cronoq_dot_v1_dot_admin__pb2.ReleaseSequenceRequest.SerializeToString,
                 response_deserializer=cronoq_dot_v1_dot_admin__pb2.ReleaseSequenceResponse.FromString,
                 _registered_method=True)
+        self.Scrub = channel.unary_unary(
+                '/cronoq.v1.Admin/Scrub',
+                request_serializer=cronoq_dot_v1_dot_admin__pb2.ScrubRequest.SerializeToString,
+                response_deserializer=cronoq_dot_v1_dot_admin__pb2.ScrubResponse.FromString,
+                _registered_method=True)
 
 
 class AdminServicer(object):
@@ -369,6 +374,15 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Scrub(self, request, context):
+        """Removes from the disk what deleted and expired tasks have left: their logs, and on SQLite all
+        stale bytes, by rewriting the files. Other calls wait while the store's file is rewritten. It can
+        take minutes, and may be repeated.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdminServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -506,6 +520,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.ReleaseSequence,
                     request_deserializer=cronoq_dot_v1_dot_admin__pb2.ReleaseSequenceRequest.FromString,
                     response_serializer=cronoq_dot_v1_dot_admin__pb2.ReleaseSequenceResponse.SerializeToString,
+            ),
+            'Scrub': grpc.unary_unary_rpc_method_handler(
+                    servicer.Scrub,
+                    request_deserializer=cronoq_dot_v1_dot_admin__pb2.ScrubRequest.FromString,
+                    response_serializer=cronoq_dot_v1_dot_admin__pb2.ScrubResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -1238,6 +1257,33 @@ class Admin(object):
             '/cronoq.v1.Admin/ReleaseSequence',
             cronoq_dot_v1_dot_admin__pb2.ReleaseSequenceRequest.SerializeToString,
             cronoq_dot_v1_dot_admin__pb2.ReleaseSequenceResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Scrub(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/cronoq.v1.Admin/Scrub',
+            cronoq_dot_v1_dot_admin__pb2.ScrubRequest.SerializeToString,
+            cronoq_dot_v1_dot_admin__pb2.ScrubResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -21,6 +21,7 @@ from cronoq.errors import (
     NotFoundError,
     NotTerminalError,
     PermissionDeniedError,
+    UnsupportedError,
 )
 from cronoq.spec import TaskFilter
 
@@ -41,6 +42,9 @@ def erase(
         list[str] | None, typer.Option(metavar="NAME=VALUE", help="Everything with all of these.")
     ] = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only count.")] = False,
+    rewrite: Annotated[
+        bool, typer.Option(help="Rewrite SQLite files, so that no byte remains; calls wait for it.")
+    ] = True,
     yes: Yes = False,
 ) -> None:
     """Erase a customer: cancel and delete tasks with their subtasks, schedules and outbox rows."""
@@ -63,7 +67,9 @@ def erase(
                 raise typer.Exit(WRONG)
             typer.confirm(f"{found}. Erase them?", abort=True, err=True)
     if not dry_run:
-        report = run(Erasure.erase)
+        report = run(lambda erasure: erasure.erase(rewrite=rewrite))
+    if report.warning:
+        output.error(report.warning)
     if output.as_json:
         output.value({**report.counts, "left": report.left})
     else:
@@ -99,6 +105,7 @@ class Report(NamedTuple):
 
     counts: Counter[str]
     left: list[str]
+    warning: str
 
 
 class _Task(NamedTuple):
@@ -114,6 +121,8 @@ class Erasure:
         self._customer = customer
         self._counts = Counter(tasks=0, live=0, schedules=0, outbox_rows=0)
         self._left: dict[str, str] = {}  # of the current round, by what is left
+        self._on_disk: list[str] = []
+        self._warning = ""
 
     async def count(self) -> Report:
         """Changes nothing."""
@@ -121,9 +130,10 @@ class Erasure:
         await self._outbox_rows(dry_run=True)
         tasks = await self._find_tasks()
         self._counts.update(tasks=len(tasks), live=sum(task.is_live for task in tasks.values()))
+        await self._name_orphans()
         return self._report()
 
-    async def erase(self) -> Report:
+    async def erase(self, *, rewrite: bool) -> Report:
         """Repeats until a round changes nothing: sources of new tasks first, then the tasks."""
         starters: set[int] = set()
         for _ in range(ROUNDS_MAX):
@@ -142,10 +152,13 @@ class Erasure:
         else:
             self._left["new tasks"] = "they keep arriving; stop whatever submits them"
         await _for_each(self._name_starter, sorted(starters))
+        await self._name_orphans()
+        await self._scrub(rewrite=rewrite)
         return self._report()
 
     def _report(self) -> Report:
-        return Report(self._counts, [f"{what}: {why}" for what, why in self._left.items()])
+        left = [f"{what}: {why}" for what, why in self._left.items()]
+        return Report(self._counts, [*self._on_disk, *left], self._warning)
 
     def _note_shards(self, names: Sequence[str]) -> None:
         self._left.update({f"shard {name}": "it does not answer" for name in names})
@@ -237,6 +250,41 @@ class Erasure:
         with suppress(NotFoundError):
             await self._client.get(task_id)
             self._left[f"task {task_id}"] = "its journal may hold the results of erased subtasks"
+
+    async def _name_orphans(self) -> None:
+        """Names subtasks that tags cannot find: they inherit none, and their starter is gone."""
+        tenant, tags = self._customer
+        if not tags:
+            return
+        seen: set[int] = set()
+        orphans: dict[int, list[int]] = {}
+        async for task in self._client.list(TaskFilter(tenants=[tenant] if tenant else [])):
+            if task.journal:
+                seen.add(task.id)
+            is_foreign = any(task.tags.get(name, value) != value for name, value in tags.items())
+            is_unknown = not is_foreign and not tags.keys() <= task.tags.keys()
+            if task.starter and task.starter not in seen and is_unknown:
+                orphans.setdefault(task.starter, []).append(task.id)
+
+        async def name(starter: int) -> None:
+            try:
+                await self._client.get(starter)
+            except NotFoundError:
+                why = f"its starter {starter} is gone, so its owner is unknown"
+                self._left.update({f"task {task_id}": why for task_id in orphans[starter]})
+
+        await _for_each(name, sorted(orphans))
+
+    async def _scrub(self, *, rewrite: bool) -> None:
+        try:
+            left = await self._client.scrub(rewrite=rewrite)
+        except UnsupportedError:
+            self._warning = "this server is too old to scrub: a SQLite file may keep stale bytes"
+        except CronoqError as error:
+            self._left["logs and stale bytes"] = str(error)
+        else:
+            self._on_disk += left
+            self._note_shards(left.unavailable_shards)
 
 
 async def _for_each(call: Callable[[int], Awaitable[None]], ids: Sequence[int]) -> None:

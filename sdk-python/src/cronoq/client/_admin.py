@@ -50,6 +50,7 @@ LIST_FAILURES = Method("Tasks", "ListFailures", tasks_pb2.ListFailuresResponse)
 LIST_SERVERS = Method("Admin", "ListServers", admin_pb2.ListServersResponse)
 LIST_HELD_SEQUENCES = Method("Admin", "ListHeldSequences", admin_pb2.ListHeldSequencesResponse)
 RELEASE_SEQUENCE = Method("Admin", "ReleaseSequence", admin_pb2.ReleaseSequenceResponse)
+SCRUB = Method("Admin", "Scrub", admin_pb2.ScrubResponse)
 
 TENANTS_MAX = 1000
 LOAD_ENTRIES_MAX = 1000

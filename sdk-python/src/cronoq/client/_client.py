@@ -1193,6 +1193,20 @@ class Client:
         )
         return answer.changed
 
+    async def scrub(
+        self, *, rewrite: bool = True, call_deadline: Seconds | None = 3600
+    ) -> Gathered[str]:
+        """Removes from the servers' disks what deleted and expired tasks have left.
+
+        That is their logs and, with `rewrite`, stale bytes in SQLite files; other calls wait while
+        the store's file is rewritten. Returns a line for each place that may still hold some.
+        """
+        request = admin_pb2.ScrubRequest(skip_rewrite=not rewrite)
+        answer = await self._caller.call(
+            _admin.SCRUB, request, idempotent=True, ends_at=self._ends_at(call_deadline)
+        )
+        return Gathered(answer.left, answer.unavailable_shards)
+
     async def failures(
         self, wanted: TaskFilter | None = None, *, call_deadline: Seconds | None = None
     ) -> Gathered[FailureGroup]:

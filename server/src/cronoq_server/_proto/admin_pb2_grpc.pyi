@@ -79,6 +79,11 @@ class AdminStub:
     """Lists one page of the sequences that a failed task holds."""
     ReleaseSequence: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReleaseSequenceRequest, _admin_pb2.ReleaseSequenceResponse]
     """Lets a held sequence continue without the task that failed."""
+    Scrub: _aio.UnaryUnaryMultiCallable[_admin_pb2.ScrubRequest, _admin_pb2.ScrubResponse]
+    """Removes from the disk what deleted and expired tasks have left: their logs, and on SQLite all
+    stale bytes, by rewriting the files. Other calls wait while the store's file is rewritten. It can
+    take minutes, and may be repeated.
+    """
 
 class AdminServicer:
     """Inspects and manages pools, workers, schedules and resources."""
@@ -275,5 +280,15 @@ class AdminServicer:
         context: _aio.ServicerContext[_admin_pb2.ReleaseSequenceRequest, _admin_pb2.ReleaseSequenceResponse],
     ) -> _abc.Awaitable[_admin_pb2.ReleaseSequenceResponse]:
         """Lets a held sequence continue without the task that failed."""
+
+    def Scrub(
+        self,
+        request: _admin_pb2.ScrubRequest,
+        context: _aio.ServicerContext[_admin_pb2.ScrubRequest, _admin_pb2.ScrubResponse],
+    ) -> _abc.Awaitable[_admin_pb2.ScrubResponse]:
+        """Removes from the disk what deleted and expired tasks have left: their logs, and on SQLite all
+        stale bytes, by rewriting the files. Other calls wait while the store's file is rewritten. It can
+        take minutes, and may be repeated.
+        """
 
 def add_AdminServicer_to_server(servicer: AdminServicer, server: _aio.Server) -> None: ...

@@ -19,6 +19,7 @@ from cronoq_server.api.services.feeds import FeedCalls
 from cronoq_server.api.services.insight import InsightCalls
 from cronoq_server.api.services.operators import OperatorCalls
 from cronoq_server.api.services.outboxes import OutboxCalls
+from cronoq_server.api.services.scrubbing import ScrubCalls
 from cronoq_server.api.services.submits import Admission
 from cronoq_server.api.services.tasks import TaskCalls
 from cronoq_server.api.shards.client import ShardClient
@@ -66,6 +67,7 @@ class Backend:
     operators: OperatorCalls
     insight: InsightCalls
     outboxes: OutboxCalls
+    scrubbing: ScrubCalls
     shards: ShardClient | None
     functions: dict[Rpc, Callable[[Any], Any]] = field(default_factory=dict)
 

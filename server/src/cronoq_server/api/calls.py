@@ -229,6 +229,12 @@ DROP_OUTBOX = Call[admin_pb2.RefusedRowsRequest, admin_pb2.RefusedRowsResponse](
     routing.local,
 )
 
+# Erasure
+
+SCRUB = Call[admin_pb2.ScrubRequest, admin_pb2.ScrubResponse](
+    "Scrub", Operation.SCRUB, lambda b: b.scrubbing.scrub, routing.scrub
+)
+
 # Sequences
 
 

@@ -26,6 +26,7 @@ from cronoq_server.api.services.insight import InsightCalls
 from cronoq_server.api.services.operators import OperatorCalls
 from cronoq_server.api.services.outboxes import OutboxCalls
 from cronoq_server.api.services.redaction import redacting_call, redacting_stream
+from cronoq_server.api.services.scrubbing import ScrubCalls
 from cronoq_server.api.services.servers import Servers
 from cronoq_server.api.services.submits import Admission
 from cronoq_server.api.services.tasks import TaskCalls
@@ -126,6 +127,7 @@ def build_api(
         operators,
         InsightCalls(engine, servers),
         OutboxCalls(outboxes, engine),
+        ScrubCalls(engine, feeds),
         shards,
     )
     backend = _redacting(OutboxTaskCalls(inner, lookup, engine).backend())

@@ -258,6 +258,7 @@ class FeedsConfig:
     feed_bytes: int = rules.entry(rules.whole(KIB, 64 * MIB), MIB)
     memory_bytes: int = rules.entry(rules.whole(MIB, 1 << 40), 64 * MIB)
     total_bytes: int = rules.entry(rules.whole(0, 1 << 44), 1024 * MIB)
+    keep_s: float = rules.entry(rules.seconds(above_zero=True), 30 * 86400.0)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,13 +1,18 @@
 """Stored logs: rows of blocks in a few volumes, of which the oldest is dropped whole.
 
 Writing a row twice changes nothing, so writes are simply repeated and need no fencing.
+
+Rows have no time. A volume's number is the Unix second until which it takes rows, so it expires as
+a whole too. Servers before 0.5.1 counted volumes from 1.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Sequence
+import math
+import time
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Final, Protocol, TypeAlias
 
@@ -16,7 +21,10 @@ from cronoq_server.feeds.blocks import Block, Extent, Key, Position, joined
 from cronoq_server.stores.base import StoreError, Unavailable
 
 VOLUMES: Final = 8
-"""Parts that `total_bytes` is divided into."""
+"""Parts that `total_bytes` and `keep_s` are divided into."""
+
+DATED_FROM: Final = 1_000_000_000
+"""A lower number of a volume is a count, not a time."""
 
 VOLUME_BYTES_MIN: Final = 128 * 1024
 ROWS_PER_READ: Final = 1000
@@ -84,7 +92,10 @@ class Volumes(Protocol):
 class Archive:
     """Writes, trims and reads stored logs, one operation at a time. Methods raise `StoreError`."""
 
-    def __init__(self, volumes: Volumes, config: FeedsConfig) -> None:
+    def __init__(
+        self, volumes: Volumes, config: FeedsConfig, now: Callable[[], float] = time.time
+    ) -> None:
+        self._now = now
         self._volumes = volumes
         self._config = config
         self._lock = asyncio.Lock()
@@ -117,13 +128,32 @@ class Archive:
         ]
         full = max(VOLUME_BYTES_MIN, self._config.total_bytes // VOLUMES)
         async with self._operation():
-            volume = max(self._sizes, default=1)
-            if self._sizes.get(volume, 0) >= full:
-                volume += 1
+            volume = max(self._sizes, default=0)
+            if volume < self._now() or self._sizes[volume] >= full:
+                volume = self._next_volume()
             self._sizes[volume] = await self._volumes.insert(volume, rows)
             await self._drop_oldest()
         for key, attempt in self._grown(blocks):
             await self._trim(key, attempt)
+
+    def _next_volume(self) -> int:
+        closes_at = math.ceil(self._now() + self._config.keep_s / VOLUMES)
+        return max(closes_at, max(self._sizes, default=0) + 1)
+
+    async def drop_expired(self) -> None:
+        """Drops the volumes whose rows are all older than `keep_s`."""
+        async with self._operation():
+            if self._sizes and max(self._sizes) < DATED_FROM:
+                volume = self._next_volume()  # dates the others, which take no rows from now on
+                self._sizes[volume] = await self._volumes.insert(volume, [])
+            first_dated = self._first_dated()
+            for volume in sorted(self._sizes):
+                if max(volume, first_dated) + self._config.keep_s <= self._now():
+                    await self._volumes.drop(volume)
+                    del self._sizes[volume]
+
+    def _first_dated(self) -> int:
+        return min((volume for volume in self._sizes if volume >= DATED_FROM), default=0)
 
     async def _drop_oldest(self) -> None:
         while len(self._sizes) > 1 and self.size > self._config.total_bytes:
@@ -185,6 +215,8 @@ class Archive:
         """Drops full volumes whose rows have all been erased."""
         async with self._operation():
             for volume in sorted(self._sizes)[:-1]:
+                if volume == self._first_dated() and min(self._sizes) < DATED_FROM:
+                    continue  # it dates those before it
                 if not await self._volumes.query([volume], _TASKS, stored_id(0), 1):
                     await self._volumes.drop(volume)
                     del self._sizes[volume]

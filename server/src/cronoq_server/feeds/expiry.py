@@ -1,4 +1,4 @@
-"""Removes the stored logs of tasks that no longer exist.
+"""Removes the stored logs of tasks that no longer exist, and those older than `feeds.keep_s`.
 
 A deleted task's logs go at once. A sweep finds the rest: those of pruned tasks, and of tasks whose
 leader failed between deleting them and their logs.
@@ -114,19 +114,27 @@ class Expiry:
         await asyncio.sleep(FIRST_SWEEP_AFTER_S)
         while True:
             try:
-                await self._sweep()
+                await self._sweep(STEP_EVERY_S)
             except StoreError as error:
                 _report(error)
             await asyncio.sleep(self._tasks.sweep_every_s)
 
-    async def _sweep(self) -> None:
+    async def scrub(self, *, rewrite: bool) -> None:
+        """Does at once all that the loops would do later. Raises `StoreError`."""
+        await self.erase_deleted()
+        await self._sweep(0)
+        if rewrite:
+            await self._archive.scrub()
+
+    async def _sweep(self, pause_s: float) -> None:
+        await self._archive.drop_expired()
         after = 0
         while ids := await self._archive.tasks_after(after, TASKS_PER_STEP):
             if missing := await self._tasks.missing(ids):
                 await self._archive.erase(sorted(missing))
                 self._has_erased.set()
             after = ids[-1]
-            await asyncio.sleep(STEP_EVERY_S)
+            await asyncio.sleep(pause_s)
         await self._archive.drop_empty()
 
 

@@ -55,7 +55,8 @@ class PostgresVolumes:
                 columns = COLUMNS.format(bytes="bytea")
                 await connection.execute(f"CREATE TABLE IF NOT EXISTS {table} {columns}")
                 self._newest = volume
-            await connection.execute(_INSERT.format(table=table), *zip(*rows, strict=True))
+            if rows:
+                await connection.execute(_INSERT.format(table=table), *zip(*rows, strict=True))
             return int(await connection.fetchval(f"SELECT pg_total_relation_size('{table}')"))
 
         return await self._connection.run(work)

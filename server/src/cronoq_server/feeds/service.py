@@ -159,6 +159,11 @@ class Feeds:
         if self._expiry is not None:
             self._expiry.erase_soon(ids)
 
+    async def scrub(self, *, rewrite: bool) -> None:
+        """Removes the stored logs of all tasks that no longer exist. Raises `StoreError`."""
+        if self._expiry is not None:
+            await self._expiry.scrub(rewrite=rewrite)
+
     def store_soon(self, confirm: Callable[[int], None], number: int) -> None:
         """Has the log lines added so far stored, and then `confirm` called with `number`."""
         self.unconfirmed[confirm] = number

@@ -13,6 +13,7 @@ from typing import Any, Final, TypeVar
 
 from cronoq_server.feeds.archive import COLUMNS, Row, stored_id
 from cronoq_server.stores.base import Unavailable
+from cronoq_server.stores.sqlite.vacuum import vacuum
 
 T = TypeVar("T")
 
@@ -37,7 +38,7 @@ class SqliteVolumes:
         self._stale_above: int | None = high_water
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="cronoq-logs")
         self._connections: dict[int, sqlite3.Connection] = {}
-        self._erased: set[int] = set()
+        self._scrubbed: set[int] = set()  # of the others, an earlier leader may have deleted rows
         self._is_used = False
 
     async def prepare(self) -> None:
@@ -57,9 +58,7 @@ class SqliteVolumes:
         """See `Volumes.query`."""
         sql = sql.format(table="blocks")
         named = {str(number): value for number, value in enumerate(arguments, 1)}
-        return await self._run(
-            lambda: [row for volume in volumes for row in self._open(volume).execute(sql, named)]
-        )
+        return await self._run(lambda: self._query(volumes, sql, named))
 
     async def erase(self, volumes: Sequence[int], tasks: Sequence[int]) -> None:
         """See `Volumes.erase`."""
@@ -116,23 +115,26 @@ class SqliteVolumes:
         return self._size(volume)
 
     def _erase(self, volumes: Sequence[int], tasks: Sequence[int]) -> None:
-        sql = f"DELETE FROM blocks WHERE task IN ({','.join(map(str, tasks))})"
+        self._query(volumes, f"DELETE FROM blocks WHERE task IN ({','.join(map(str, tasks))})", {})
+
+    def _query(self, volumes: Sequence[int], sql: str, named: dict[str, object]) -> list[Any]:
+        rows: list[Any] = []
         for volume in volumes:
-            if self._open(volume).execute(sql).rowcount:
-                self._erased.add(volume)
+            cursor = self._open(volume).execute(sql, named)
+            rows += cursor
+            if cursor.rowcount > 0:
+                self._scrubbed.discard(volume)
+        return rows
 
     def _scrub(self, volume: int) -> None:
-        """Rewrites the file: even with `secure_delete`, balancing pages leaves copies of rows."""
-        if volume not in self._erased:
+        if volume in self._scrubbed:
             return
-        if shutil.disk_usage(self._directory).free < FREE_BYTES_MIN + 2 * self._size(volume):
-            raise OSError(f"too little of the disk is free to rewrite volume {volume}")
         db = self._open(volume)
-        db.execute("VACUUM")
+        vacuum(db, self._directory / f"{volume}.db")
         is_busy, _, _ = db.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
         if is_busy:
             raise OSError(f"another process is reading volume {volume}")
-        self._erased.remove(volume)
+        self._scrubbed.add(volume)
 
     def _open(self, volume: int) -> sqlite3.Connection:
         if volume not in self._connections:
@@ -147,6 +149,7 @@ class SqliteVolumes:
         return self._connections[volume]
 
     def _drop(self, volume: int) -> None:
+        self._scrubbed.discard(volume)
         if volume in self._connections:
             self._connections.pop(volume).close()
         for suffix in ("db-wal", "db-shm", "db"):

@@ -410,6 +410,19 @@ class PruneProgress(Protocol):
         """Whether the last `TasksPruned` left work that another one would do at once."""
 
 
+@runtime_checkable
+class FileStore(Protocol):
+    """A store whose file can keep bytes of deleted rows until it is rewritten."""
+
+    async def rewrite(self, leadership: Leadership, commit_timeout_s: float) -> None:
+        """Leaves no byte of what was deleted before; commits wait, but less than their timeout.
+
+        Raises:
+            Unavailable: It cannot be done now, for the reason given; the store stays usable.
+            Fenced: Another term has begun.
+        """
+
+
 ServerReport: TypeAlias = tuple[str, float, bytes]
 """A server's name, the age of its report in seconds, and the report."""
 

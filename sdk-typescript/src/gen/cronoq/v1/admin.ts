@@ -797,6 +797,20 @@ export interface ReleaseSequenceResponse {
   released: boolean;
 }
 
+/** How much to scrub. */
+export interface ScrubRequest {
+  /** Only delete logs, and rewrite no file. */
+  skipRewrite: boolean;
+}
+
+/** Outcome of a scrub. */
+export interface ScrubResponse {
+  /** For people: each place that may still hold deleted data, with the reason. Empty: none does. */
+  left: string[];
+  /** Names of shards that are missing. Empty: none are. */
+  unavailableShards: string[];
+}
+
 function createBasePoolSnapshot(): PoolSnapshot {
   return {
     name: "",
@@ -6289,6 +6303,128 @@ export const ReleaseSequenceResponse: MessageFns<ReleaseSequenceResponse> = {
   },
 };
 
+function createBaseScrubRequest(): ScrubRequest {
+  return { skipRewrite: false };
+}
+
+export const ScrubRequest: MessageFns<ScrubRequest> = {
+  encode(message: ScrubRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.skipRewrite !== false) {
+      writer.uint32(8).bool(message.skipRewrite);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): ScrubRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseScrubRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.skipRewrite = reader.bool();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<ScrubRequest>): ScrubRequest {
+    return ScrubRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<ScrubRequest>): ScrubRequest {
+    const message = createBaseScrubRequest();
+    message.skipRewrite = object.skipRewrite ?? false;
+    return message;
+  },
+};
+
+function createBaseScrubResponse(): ScrubResponse {
+  return { left: [], unavailableShards: [] };
+}
+
+export const ScrubResponse: MessageFns<ScrubResponse> = {
+  encode(message: ScrubResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    for (const v of message.left) {
+      writer.uint32(10).string(v!);
+    }
+    for (const v of message.unavailableShards) {
+      writer.uint32(18).string(v!);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): ScrubResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseScrubResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.left.push(reader.string());
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.unavailableShards.push(reader.string());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<ScrubResponse>): ScrubResponse {
+    return ScrubResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<ScrubResponse>): ScrubResponse {
+    const message = createBaseScrubResponse();
+    message.left = object.left?.map((e) => e) || [];
+    message.unavailableShards = object.unavailableShards?.map((e) => e) || [];
+    return message;
+  },
+};
+
 /** Inspects and manages pools, workers, schedules and resources. */
 export type AdminService = typeof AdminService;
 export const AdminService = {
@@ -6586,6 +6722,20 @@ export const AdminService = {
       Buffer.from(ReleaseSequenceResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): ReleaseSequenceResponse => ReleaseSequenceResponse.decode(value),
   },
+  /**
+   * Removes from the disk what deleted and expired tasks have left: their logs, and on SQLite all
+   * stale bytes, by rewriting the files. Other calls wait while the store's file is rewritten. It can
+   * take minutes, and may be repeated.
+   */
+  scrub: {
+    path: "/cronoq.v1.Admin/Scrub" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: ScrubRequest): Buffer => Buffer.from(ScrubRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): ScrubRequest => ScrubRequest.decode(value),
+    responseSerialize: (value: ScrubResponse): Buffer => Buffer.from(ScrubResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): ScrubResponse => ScrubResponse.decode(value),
+  },
 } as const;
 
 export interface AdminServer extends UntypedServiceImplementation {
@@ -6649,6 +6799,12 @@ export interface AdminServer extends UntypedServiceImplementation {
   listHeldSequences: handleUnaryCall<PageRequest, ListHeldSequencesResponse>;
   /** Lets a held sequence continue without the task that failed. */
   releaseSequence: handleUnaryCall<ReleaseSequenceRequest, ReleaseSequenceResponse>;
+  /**
+   * Removes from the disk what deleted and expired tasks have left: their logs, and on SQLite all
+   * stale bytes, by rewriting the files. Other calls wait while the store's file is rewritten. It can
+   * take minutes, and may be repeated.
+   */
+  scrub: handleUnaryCall<ScrubRequest, ScrubResponse>;
 }
 
 export interface AdminClient extends Client {
@@ -7086,6 +7242,26 @@ export interface AdminClient extends Client {
     metadata: Metadata,
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: ReleaseSequenceResponse) => void,
+  ): ClientUnaryCall;
+  /**
+   * Removes from the disk what deleted and expired tasks have left: their logs, and on SQLite all
+   * stale bytes, by rewriting the files. Other calls wait while the store's file is rewritten. It can
+   * take minutes, and may be repeated.
+   */
+  scrub(
+    request: ScrubRequest,
+    callback: (error: ServiceError | null, response: ScrubResponse) => void,
+  ): ClientUnaryCall;
+  scrub(
+    request: ScrubRequest,
+    metadata: Metadata,
+    callback: (error: ServiceError | null, response: ScrubResponse) => void,
+  ): ClientUnaryCall;
+  scrub(
+    request: ScrubRequest,
+    metadata: Metadata,
+    options: Partial<CallOptions>,
+    callback: (error: ServiceError | null, response: ScrubResponse) => void,
   ): ClientUnaryCall;
 }
 

@@ -78,6 +78,7 @@ class Operation(StrEnum):
     PAUSE_POOL = "pause or resume a pool"
     SET_RESOURCE = "resize a resource"
     OUTBOXES = "inspect outboxes, retry or drop refused rows"
+    SCRUB = "scrub deleted data from the disk"
     PROFILE = "take a profile of the process"
     MOVE_CLOCK = "move the test clock"
 
@@ -130,7 +131,7 @@ PERMISSIONS: Final[Mapping[Role, frozenset[Operation]]] = {
 }
 """The permission matrix, from which the documentation's table and the tests are generated."""
 
-SHARED: Final = frozenset({Operation.SET_RESOURCE, Operation.OUTBOXES})
+SHARED: Final = frozenset({Operation.SET_RESOURCE, Operation.OUTBOXES, Operation.SCRUB})
 """Operations that affect all pools, and so need a credential without a pool restriction."""
 
 

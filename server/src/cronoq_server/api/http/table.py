@@ -5,6 +5,7 @@ from cronoq_server.api.http import (
     admin_routes,
     insight_routes,
     redrive_routes,
+    scrub_routes,
     sequence_routes,
     streams,
     task_routes,
@@ -17,4 +18,10 @@ def all_routes(backend: Backend) -> list[Route]:
     """Every route of tasks and operators."""
     tasks = [*task_routes.ROUTES, *redrive_routes.ROUTES, *feed_routes(backend), *streams.ROUTES]
     operators = [*admin_routes.SCHEDULES, *admin_routes.CAPACITY, *admin_routes.OUTBOXES]
-    return [*tasks, *sequence_routes.ROUTES, *operators, *insight_routes.ROUTES]
+    return [
+        *tasks,
+        *sequence_routes.ROUTES,
+        *operators,
+        *scrub_routes.ROUTES,
+        *insight_routes.ROUTES,
+    ]

@@ -211,6 +211,25 @@ async def summed(
     return cast("Response", total)
 
 
+async def scrub(
+    shards: ShardClient,
+    method: Unary[admin_pb2.ScrubRequest, admin_pb2.ScrubResponse],
+    request: admin_pb2.ScrubRequest,
+) -> admin_pb2.ScrubResponse:
+    """One shard after the other, since they may share a disk, for as long as the caller waits."""
+    left: list[str] = []
+    for shard in shards.fan_out(OnAll()).ask:
+        try:
+            if shard is shards.own:
+                part = await method.local(request)
+            else:
+                part = await shards.remotes[shard.name].ask(method, request, None)
+        except Refused as refused:
+            part = admin_pb2.ScrubResponse(left=[refused.refusal.message])
+        left += (f"shard {shard.name}: {line}" for line in part.left)
+    return admin_pb2.ScrubResponse(left=left, unavailable_shards=missing_shards())
+
+
 def fitted(fit: Callable[[Response, int], None]) -> Rule[Request, Response]:
     """Like `summed`; `fit` cuts the sum to the size of one message."""
 

@@ -26,8 +26,8 @@ class FileGuard:
     """Opens a store's connections, always to the file that the first one found."""
 
     def __init__(self, settings: SqliteSettings) -> None:
-        self._path = Path(settings.path).absolute()  # an embedding program may change directory
-        self._settings = replace(settings, path=str(self._path))
+        self.path = Path(settings.path).absolute()  # an embedding program may change directory
+        self._settings = replace(settings, path=str(self.path))
         self._database: tuple[int, int] | None = None
         self._journals: dict[Path, tuple[int, int] | None] = {}
 
@@ -40,9 +40,9 @@ class FileGuard:
             if self._database is None:
                 raise
             raise Unavailable(str(error)) from error
-        self._database = self._database or _inode(self._path)
+        self._database = self._database or _inode(self.path)
         # SQLite removes the journals with the last connection, so these may be new ones.
-        self._journals = {path: _inode(path) for path in journal_paths(self._path)}
+        self._journals = {path: _inode(path) for path in journal_paths(self.path)}
         return db
 
     def connect_reader(self) -> sqlite3.Connection:
@@ -68,9 +68,9 @@ class FileGuard:
         return any(_inode(path) not in (None, inode) for path, inode in self._journals.items())
 
     def _verify_database(self) -> None:
-        if self._database is not None and _inode(self._path) != self._database:
+        if self._database is not None and _inode(self.path) != self._database:
             raise FileMoved(
-                f"{self._path} was moved, deleted or replaced while in use: "
+                f"{self.path} was moved, deleted or replaced while in use: "
                 "move it back, or restart the server to use another file"
             )
 

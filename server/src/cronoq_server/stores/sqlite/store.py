@@ -20,12 +20,13 @@ import asyncio
 import logging
 import sqlite3
 import sys
+import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TypeVar
 
-from cronoq_server.engine.model import Instant
+from cronoq_server.engine.model import SECOND, Duration, Instant
 from cronoq_server.engine.mutations import (
     JournalEntry,
     Output,
@@ -80,8 +81,11 @@ from cronoq_server.stores.sqlite.rows import write_batch
 from cronoq_server.stores.sqlite.servers import report_server
 from cronoq_server.stores.sqlite.sql import SALVAGED
 from cronoq_server.stores.sqlite.thread import DbThread, Work, transaction
+from cronoq_server.stores.sqlite.vacuum import vacuum
 
 log = logging.getLogger(__name__)
+
+TRUNCATE_RETRY_S = 0.1
 
 T = TypeVar("T")
 Q = TypeVar("Q")
@@ -286,6 +290,39 @@ class SqliteStore:
                 _release(db, term)
 
         await self._writer.run(release)
+
+    # --- rewriting -------------------------------------------------------------------------------
+
+    async def rewrite(self, leadership: Leadership, commit_timeout_s: float) -> None:
+        """See `FileStore.rewrite`."""
+        term, settings = _term(leadership), self._settings
+        await self._writer.run(lambda db: self._rewrite(db, term, commit_timeout_s))
+        ends_at = time.monotonic() + settings.busy_timeout / SECOND
+        while not await self._writer.run(partial(truncate_log, settings=settings)):
+            if time.monotonic() >= ends_at:
+                raise Unavailable(
+                    f"{settings.path} keeps its old pages while a reader, such as a backup, has "
+                    "a transaction open: try again when that has ended"
+                )
+            await asyncio.sleep(TRUNCATE_RETRY_S)
+
+    def _rewrite(self, db: sqlite3.Connection, term: SqliteLeadership, within_s: float) -> None:
+        """Lengthens the lease meanwhile: it cannot be renewed, and a standby would take it."""
+        ttl = self._settings.lease_ttl
+        self._set_lease(db, term, ttl + round(2 * within_s * SECOND))
+        try:
+            term.has_deleted = True
+            vacuum(db, self._guard.path, within_s)
+        finally:
+            self._set_lease(db, term, ttl)
+
+    def _set_lease(self, db: sqlite3.Connection, term: SqliteLeadership, ttl: Duration) -> None:
+        with self._guarded_transaction(db, term):
+            self._fence(db, term)
+            db.execute(
+                "UPDATE cronoq_leader SET expires_at = ?, process = ?",
+                (self._clock.wall() + ttl, encode_holder(ttl)),
+            )
 
     # --- commits ---------------------------------------------------------------------------------
 

@@ -1,0 +1,156 @@
+"""`cronoq erase` leaves no byte of a customer in the files of a running SQLite server."""
+
+import asyncio
+import random
+import sqlite3
+import subprocess
+import sys
+import threading
+from contextlib import closing
+
+import pytest
+
+from cronoq import Client, TaskSpec
+from cronoq_server._proto import admin_pb2
+from cronoq_server.engine import SECOND
+from cronoq_server.stores.base import TimeBase
+from cronoq_server.stores.sqlite import store as sqlite_store
+from cronoq_server.stores.sqlite import vacuum
+from cronoq_server.stores.sqlite.file import SqliteSettings
+from tests.api.conftest import serving
+from tests.cli.test_cli import Terminal
+from tests.feeds.writer import LOG, Writer, block
+from tests.sharding.conftest import sharded
+
+ERASE = ("erase", "--tenant", "acme", "--yes")
+
+
+def store_in(folder):
+    """The configuration of a SQLite store."""
+    return f"[store]\nkind = 'sqlite'\npath = '{folder}/q.db'\nfull_sync = false\n"
+
+
+def matches(folder, files, text):
+    """Counts in another process: closing a file here would release the server's locks on it."""
+    program = (
+        "import pathlib, sys; files = pathlib.Path(sys.argv[1]).rglob(sys.argv[2]);"
+        "print(sum(f.read_bytes().count(sys.argv[3].encode()) for f in files if f.is_file()))"
+    )
+    return int(subprocess.check_output([sys.executable, "-S", "-c", program, folder, files, text]))
+
+
+async def work_for_three_customers(edge, client):
+    """Keys in random order make SQLite balance the pages of their index."""
+    rng, specs = random.Random(1), []
+    for _ in range(600):
+        tenant = rng.choice(["acme", "acme", "globex", "initech"])
+        key = f"{rng.getrandbits(32):08x}-{tenant * rng.randint(1, 30)}"
+        specs.append(TaskSpec("job", tenant * rng.randint(1, 60), tenant=tenant, key=key))
+    handles = await client.submit_batch(specs)
+    tenants = {handle.id: spec.tenant for handle, spec in zip(handles, specs, strict=True)}
+    writer = Writer(await edge.worker(slots=400))
+    leases = await writer.worker.leases(400)
+    await client.pause_pool("default")
+    rng.shuffle(leases)
+    await writer.send(*(block(one.task_id, LOG, 1, [tenants[one.task_id] * 20]) for one in leases))
+    for number, lease in enumerate(leases, 1):
+        output = tenants[lease.task_id] * rng.randint(1, 60)
+        await writer.worker.complete(number, lease, output=output.encode())
+    await writer.worker.receipt(len(leases))
+    await writer.worker.close()
+
+
+async def test_no_byte_is_left_when_the_command_returns(tmp_path, capsys):
+    """Deleting alone leaves some, even after a checkpoint."""
+    async with serving(store_in(tmp_path)) as edge, Client(str(edge.server.address)) as client:
+        me = Terminal(edge, capsys)
+        await work_for_three_customers(edge, client)
+        await me.type(*ERASE, "--no-rewrite")
+        assert me.code == 0
+        with closing(sqlite3.connect(tmp_path / "q.db")) as db:
+            db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+        assert matches(tmp_path, "q.db", "acme") > 0
+        others = [task.id async for task in client.list()]
+        assert (await me.ask(*ERASE))["left"] == []
+        assert matches(tmp_path, "*.db*", "acme") == 0
+        assert matches(tmp_path, "*.db*", "globex") > 0
+        assert [task.id async for task in client.list()] == others
+
+
+async def test_submits_wait_and_a_standby_keeps_off(tmp_path, monkeypatch):
+    """The lease is not renewed meanwhile, and has its usual length again afterwards."""
+    began, may_end = threading.Event(), threading.Event()
+
+    def slow_vacuum(*arguments):
+        began.set()
+        may_end.wait(30)
+        vacuum.vacuum(*arguments)
+
+    monkeypatch.setattr(sqlite_store, "vacuum", slow_vacuum)
+    clock = sqlite_store.SystemLeaseClock()
+    standby = sqlite_store.SqliteStore(SqliteSettings(f"{tmp_path}/q.db"), clock=clock)
+
+    async def leads_after(seconds):
+        for mono in (0, seconds * SECOND):
+            monkeypatch.setattr(clock, "mono", lambda mono=mono: mono)
+            term = await standby.acquire_leadership("standby", 0, TimeBase())
+        return term is not None
+
+    async with serving(store_in(tmp_path)) as edge:
+        scrub = asyncio.ensure_future(edge.admin.Scrub(admin_pb2.ScrubRequest()))
+        await asyncio.to_thread(began.wait, 30)
+        submit = asyncio.ensure_future(edge.submit())
+        try:
+            assert not await leads_after(40)
+        finally:
+            may_end.set()
+            await standby.close()
+        assert list((await scrub).left) == []
+        assert await submit
+        with closing(sqlite3.connect(tmp_path / "q.db")) as db:
+            lease = sqlite_store.read_lease(db)
+        assert (lease.epoch, lease.ttl) == (1, 10 * SECOND)
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "advice"),
+    [
+        ("SPARE_BYTES", 1 << 60, "of free disk space"),
+        ("BYTES_PER_S", 1, "can wait for a rewrite of only"),
+        ("BUILD_SHARE", 0, "takes too long"),
+    ],
+)
+async def test_a_rewrite_that_cannot_be_done_is_named(
+    tmp_path, capsys, monkeypatch, name, value, advice
+):
+    """The tasks are deleted all the same, and the server goes on."""
+    async with serving(store_in(tmp_path)) as edge:
+        me = Terminal(edge, capsys)
+        await edge.submit(tenant="acme")
+        monkeypatch.setattr(vacuum, name, value)
+        report = await me.ask(*ERASE)
+        assert (me.code, report["tasks"], len(report["left"])) == (1, 1, 1)
+        assert advice in report["left"][0]
+        assert await edge.submit()
+        monkeypatch.undo()
+        assert (await me.ask(*ERASE))["left"] == []
+
+
+async def test_a_reader_that_keeps_old_pages_is_named(tmp_path, capsys):
+    """Its snapshot is from before the erasure."""
+    async with serving(f"{store_in(tmp_path)}busy_timeout_s = 0.2\n") as edge:
+        me = Terminal(edge, capsys)
+        await edge.submit(tenant="acme")
+        with closing(sqlite3.connect(tmp_path / "q.db")) as db:
+            db.executescript("BEGIN; SELECT count(*) FROM cronoq_tasks")
+            (left,) = (await me.ask(*ERASE))["left"]
+        assert "a transaction open" in left
+
+
+async def test_every_shard_rewrites_its_file(tmp_path, capsys, monkeypatch):
+    """What is left is named with its shard."""
+    monkeypatch.setattr(vacuum, "BYTES_PER_S", 1)
+    async with sharded(store_in(tmp_path).replace("q.db", "{shard}.db")) as cluster:
+        report = await Terminal(cluster.edges["web"], capsys).ask(*ERASE)
+        named = [line.split(":")[0] for line in report["left"]]
+        assert sorted(named) == sorted(f"shard {name}" for name in cluster.servers)
