@@ -23,9 +23,7 @@ GATES = [Gate(index, 0, NOBODY, ()) for index in range(6)]
 
 def demand(gate: int, tenant: str = "") -> Demand:
     """A demand behind one of the gates."""
-    made = Demand(0, ((), "", (), tenant, NOBODY), ())
-    made.gate = GATES[gate]
-    return made
+    return Demand(GATES[gate], tenant=tenant)
 
 
 DEMANDS = [demand(gate) for gate in range(len(GATES))]

@@ -13,13 +13,18 @@ Rules a change must keep:
   `must_remask` says that the masks of all queues are stale.
 - Demands nobody uses are kept for a while, then dropped with their gates, so that kinds and
   values seen once do not pile up.
+- Demands with the same resources are *siblings*, and share what follows from those. Kinds times
+  tenants make so many demands that they come and go all the time, so a further one must be cheap.
 - Nothing here refers to a task, because tasks refer to demands.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import TypeAlias
+
+import msgspec
 
 from cronoq_server.engine.placement.resources import Needs, Resource, Resources
 from cronoq_server.engine.placement.unions import UnionTree
@@ -39,48 +44,9 @@ HOLDER: Excluded = (-1,)
 
 _NO_LABELS: frozenset[str] = frozenset()
 
-_Key: TypeAlias = tuple[tuple[str, ...], str, tuple[tuple[str, int], ...], str, Excluded]
-
-
-class Demand:
-    """What a task asks for. The engine holds it from admission until the task's end.
-
-    `fits` has the bits of the profiles that may run it; none if it asks for more of a resource than
-    there can be. `private` are the accounts it wants that were made by first use, of which
-    `shut_accounts` are closed. `excluding` are the excluded sessions, or `HOLDER` if only the
-    session that holds a slot for the task may have it.
-    """
-
-    __slots__ = ("arrived", "excluding", "fits", "gate", "is_possible", "key", "kind", "labels",
-                 "needs", "pool", "private", "refs", "shut_accounts", "tenant",
-                 "waiting")  # fmt: skip
-
-    gate: Gate
-
-    def __init__(self, pool: int, key: _Key, needs: Needs) -> None:
-        self.pool = pool
-        self.key = key
-        self.labels = frozenset(key[0]) if key[0] else _NO_LABELS
-        self.kind = key[1]
-        self.tenant = key[3]
-        self.excluding = key[4]
-        self.needs = needs
-        self.fits = 0
-        self.refs = 0
-        # Counted for the autoscaler, and only if it wants resources:
-        self.waiting = 0
-        self.arrived = 0  # since the last sample
-        self.is_possible = True
-        self.private: tuple[Resource, ...] = ()
-        self.shut_accounts = 0
-        for account, _ in needs:
-            if account.template is not None:
-                self.private += (account,)
-                self.shut_accounts += account.closed
-
-    def share(self) -> None:
-        """Counts one more user of a demand that is in use, as looking it up again would."""
-        self.refs += 1
+_Amounts: TypeAlias = tuple[tuple[str, int], ...]
+_Key: TypeAlias = tuple[tuple[str, ...], str, _Amounts, str, Excluded]
+"""Labels, kind, resources, tenant and excluded sessions."""
 
 
 class Gate:
@@ -99,9 +65,46 @@ class Gate:
         self.demands = 0
 
 
-SHADOW = Demand(-1, ((), "", (), "", NOBODY), ())
+class Demand(msgspec.Struct, gc=False, eq=False):
+    """What a task asks for. The engine holds it from admission until the task's end.
+
+    Attributes:
+        excluding: The excluded sessions, or `HOLDER` if only the session that holds a slot for the
+            task may have it.
+        private: The accounts it wants that were made by first use.
+        shut_accounts: How many of those are closed.
+        is_possible: False if it asks for more of a resource than there can be.
+        waiting: Its waiting tasks; counted for the autoscaler, and only if it wants resources.
+        arrived: Likewise, those that began to wait since the last sample.
+    """
+
+    gate: Gate
+    pool: int = -1
+    key: _Key = ((), "", (), "", NOBODY)
+    labels: frozenset[str] = _NO_LABELS
+    kind: str = ""
+    tenant: str = ""
+    excluding: Excluded = NOBODY
+    needs: Needs = ()
+    private: tuple[Resource, ...] = ()
+    shut_accounts: int = 0
+    is_possible: bool = True
+    refs: int = 0
+    waiting: int = 0
+    arrived: int = 0
+
+    @property
+    def fits(self) -> int:
+        """The bits of the profiles that may run it; none if it is not possible."""
+        return self.gate.fits
+
+    def share(self) -> None:
+        """Counts one more user of a demand that is in use, as looking it up again would."""
+        self.refs += 1
+
+
+SHADOW = Demand(Gate(0, 0, NOBODY, ()))
 """Stands in for the demand of a task that waits behind another one that asks for the same."""
-SHADOW.gate = Gate(0, 0, NOBODY, ())
 SHADOW.gate.bit = 0
 
 
@@ -117,7 +120,8 @@ class Gates:
         self._gates: dict[tuple[int, Excluded, tuple[Resource, ...]], Gate] = {}
         self._spare: list[int] = []
         self._excluding: list[Gate] = []  # gates that pass sessions over
-        self._private: dict[Resource, list[Demand]] = {}
+        self._siblings: dict[_Amounts, list[Demand]] = {}
+        self._private: dict[Resource, list[list[Demand]]] = {}  # the siblings that want each
         self._places: dict[Resource, int] = {}  # of shared accounts in the next three
         self._account_bits: list[int] = []  # gates behind each account
         self._account_spare: list[int] = []
@@ -190,23 +194,33 @@ class Gates:
         """Drops the demands nobody uses, and gates and accounts with them."""
         for demand in [each for each in self._demands.values() if not each.refs]:
             del self._demands[demand.key]
-            self._leave(demand)
-            self._resources.unneed(demand.needs)
+            demand.gate.demands -= 1
+            if not demand.gate.demands:
+                self._drop_gate(demand.gate)
         self._idle = 0
+        left: list[Resource] = []
+        for siblings in list(self._siblings.values()):
+            first = siblings[0]
+            siblings[:] = [each for each in siblings if each.refs]
+            if not siblings:
+                del self._siblings[first.key[2]]
+                self._resources.unneed(first.needs)
+                left += first.private
+        for account in dict.fromkeys(left):
+            if users := list(filter(None, self._private[account])):
+                self._private[account] = users
+            else:
+                del self._private[account]
+                self._forget(account)
 
     def admit_profile(self, profile: Profile) -> None:
         """Links a new profile to the demands that it can serve."""
-        fitting: dict[Gate, list[Demand]] = {}
-        for demand in self._demands.values():
-            if self._suits(demand, profile):
-                fitting.setdefault(demand.gate, []).append(demand)
-        if any(len(demands) < gate.demands for gate, demands in fitting.items()):
+        fitting = Counter(each.gate for each in self if self._suits(each, profile))
+        if any(count < gate.demands for gate, count in fitting.items()):
             self.refit()
             return
-        for gate, demands in fitting.items():
+        for gate in fitting:
             del self._gates[(gate.fits, gate.excluding, gate.accounts)]
-            for demand in demands:
-                demand.fits |= profile.bit
             gate.fits |= profile.bit
             self._gates[(gate.fits, gate.excluding, gate.accounts)] = gate
             if gate.excluding == NOBODY:
@@ -226,13 +240,14 @@ class Gates:
         self._spare = []
         self._excluding = []
         for demand in self._demands.values():
-            self._enter(demand)
+            demand.is_possible = _is_possible(demand.needs)
+            self._enter(demand, demand.gate.accounts)
         self.must_remask = True
         self.refresh()
 
     def check_sizes(self) -> None:
         """Looks again at which demands ask for more than their accounts can ever hold."""
-        if any(_is_possible(demand) != demand.is_possible for demand in self._demands.values()):
+        if any(_is_possible(each.needs) != each.is_possible for each in self):
             self.refit()
 
     def set_closed(self, account: Resource, closed: bool) -> list[Demand]:
@@ -247,40 +262,64 @@ class Gates:
             self.refresh()
             return []
         changed = []
-        for demand in self._private[account]:
-            before = demand.shut_accounts
-            demand.shut_accounts = before + 1 if closed else before - 1
-            if not before or not demand.shut_accounts:
-                changed.append(demand)
+        for siblings in self._private[account]:
+            before = siblings[0].shut_accounts
+            after = before + 1 if closed else before - 1
+            for demand in siblings:
+                demand.shut_accounts = after
+            if not before or not after:
+                changed += siblings
         return changed
 
     def _make(self, key: _Key) -> Demand:
-        demand = Demand(self._pool, key, self._resources.needs(key[2]))
-        self._demands[key] = demand
-        for account in demand.private:
-            if account not in self._private:
-                self._private[account] = []
-                account.pools += (self._pool,)
-            self._private[account].append(demand)
-        self._enter(demand)
+        labels, kind, amounts, tenant, excluding = key
+        siblings = self._siblings.get(amounts)
+        if siblings is None:
+            needs = self._resources.needs(amounts)
+            private = tuple([account for account, _ in needs if account.template is not None])
+            shared = tuple([account for account, _ in needs if account.template is None])
+            shut, is_possible = sum([account.closed for account in private]), _is_possible(needs)
+            siblings = self._siblings[amounts] = []
+            for account in private:
+                if account in self._private:
+                    self._private[account].append(siblings)
+                else:
+                    self._private[account] = [siblings]
+                    account.pools += (self._pool,)
+        else:
+            first = siblings[0]
+            if tenant == first.tenant:  # equal objects would be as many more cache misses
+                tenant = first.tenant
+            key = (labels, kind, first.key[2], tenant, excluding)
+            needs, private, shared = first.needs, first.private, first.gate.accounts
+            shut, is_possible = first.shut_accounts, first.is_possible
+        demand = self._demands[key] = Demand(
+            SHADOW.gate,
+            self._pool,
+            key,
+            frozenset(labels) if labels else _NO_LABELS,
+            kind,
+            tenant,
+            excluding,
+            needs,
+            private,
+            shut,
+            is_possible,
+        )
+        siblings.append(demand)
+        self._enter(demand, shared)
         return demand
 
-    def _enter(self, demand: Demand) -> None:
-        demand.is_possible = _is_possible(demand)
-        if not demand.is_possible:
-            fits = 0
-        elif demand.excluding == HOLDER:
-            fits = HELD_BIT
+    def _enter(self, demand: Demand, shared: tuple[Resource, ...]) -> None:
+        """Puts a demand behind its gate, given its shared accounts."""
+        excluding = demand.excluding
+        if excluding == HOLDER:
+            fits, excluding = HELD_BIT, NOBODY
         else:
             fits = self._workers.fitting(demand.labels, demand.kind)
-        demand.fits = fits
-        accounts = tuple([account for account, _ in demand.needs if account.template is None])
-        excluding = NOBODY if demand.excluding == HOLDER else demand.excluding
-        gate = self._gates.get((fits, excluding, accounts))
-        if gate is None:
-            gate = self._make_gate(fits, excluding, accounts)
+        traits = (fits if demand.is_possible else 0, excluding, shared)
+        gate = demand.gate = self._gates.get(traits) or self._make_gate(*traits)
         gate.demands += 1
-        demand.gate = gate
 
     def _make_gate(self, fits: int, excluding: Excluded, accounts: tuple[Resource, ...]) -> Gate:
         self._connected = 0
@@ -300,21 +339,13 @@ class Gates:
         self.refresh()
         return gate
 
-    def _leave(self, demand: Demand) -> None:
-        for account in demand.private:
-            self._private[account].remove(demand)
-            if not self._private[account]:
-                del self._private[account]
-                self._forget(account)
-        gate = demand.gate
-        gate.demands -= 1
-        if not gate.demands:
-            del self._gates[(gate.fits, gate.excluding, gate.accounts)]
-            self._drop_bits(gate)
-            self._spare.append(gate.index)
-            if gate.excluding != NOBODY:
-                self._excluding.remove(gate)
-            self.refresh()
+    def _drop_gate(self, gate: Gate) -> None:
+        del self._gates[(gate.fits, gate.excluding, gate.accounts)]
+        self._drop_bits(gate)
+        self._spare.append(gate.index)
+        if gate.excluding != NOBODY:
+            self._excluding.remove(gate)
+        self.refresh()
 
     def _drop_bits(self, gate: Gate) -> None:
         self._connected = 0
@@ -357,8 +388,8 @@ class Gates:
         )
 
 
-def _is_possible(demand: Demand) -> bool:
-    return not [account for account, amount in demand.needs if amount > account.capacity]
+def _is_possible(needs: Needs) -> bool:
+    return not [account for account, amount in needs if amount > account.capacity]
 
 
 def _bits_of(mask: int) -> Iterator[int]:
