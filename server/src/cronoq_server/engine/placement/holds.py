@@ -76,7 +76,7 @@ class Holds:
             self._waiting.remove(hold)
             return False
         session.held -= 1
-        return self._workers.set_free(session, session.available - session.held)
+        return self._workers.set_free(session, session.free + 1)
 
     def consume(self, task: WaitingTask) -> Session:
         """Ends a hold whose slot its task takes now."""
@@ -84,7 +84,6 @@ class Holds:
         session = hold.session
         assert session is not None
         session.held -= 1
-        session.available -= 1
         return session
 
     def serve(self) -> list[WaitingTask]:
@@ -97,7 +96,6 @@ class Holds:
                 if demand.fits & self._workers.free:
                     session = self._workers.take(demand.fits)
                     session.held += 1
-                    session.available += 1
                     hold.session = session
                     served.append(hold.task)
                 else:

@@ -45,10 +45,9 @@ class ResourceRules(msgspec.Struct, frozen=True):
 class Resource:
     """One account. Amounts are in permits, or in nano-tokens for a bucket.
 
-    `one` is the size of a whole permit or token in these amounts; `held` counts what running
-    attempts have of a semaphore; `waiting` how many waiting tasks want some; `pools` numbers the
-    pools whose tasks may want some; `closed` says that placement starts no task that needs it for
-    now.
+    `one` is the size of a whole permit or token in these amounts; `waiting` counts the waiting
+    tasks that want some; `pools` numbers the pools whose tasks may want some; `closed` says that
+    placement starts no task that needs it for now.
     """
 
     __slots__ = (
@@ -56,7 +55,6 @@ class Resource:
         "capacity",
         "claimed",
         "closed",
-        "held",
         "is_bucket",
         "name",
         "one",
@@ -78,13 +76,17 @@ class Resource:
         self.rate = rules.rate
         self.rest = 0
         self.refilled_at = mono
-        self.held = 0
         self.waiting = 0
         self.refs = 0
         self.template = template
         self.pools: tuple[int, ...] = ()
         self.claimed = False
         self.closed = False
+
+    @property
+    def held(self) -> int:
+        """What running attempts have of a semaphore."""
+        return 0 if self.is_bucket else self.capacity - self.available
 
     def refill(self, mono: int) -> None:
         """Adds what a bucket has gained since the last refill, up to its burst."""
@@ -204,15 +206,12 @@ class Resources:
         for account, amount in needs:
             account.available -= amount
             assert account.available >= 0, account.name
-            if not account.is_bucket:
-                account.held += amount
 
     def occupy(self, needs: Needs) -> None:
         """Takes permits for a handler that already runs, even beyond a semaphore's size."""
         for account, amount in needs:
             if not account.is_bucket:
                 account.available -= amount
-                account.held += amount
                 self.touched.append(account)
 
     def give(self, needs: Needs) -> None:
@@ -220,10 +219,10 @@ class Resources:
         for account, amount in needs:
             if account.is_bucket:
                 continue
-            account.held -= amount
-            assert account.held >= 0, account.name
             account.available += amount
-            self.touched.append(account)
+            assert account.available <= account.capacity, account.name
+            if account.closed:
+                self.touched.append(account)
 
     def advance(self, mono: int) -> None:
         """Notes the monotonic time; new buckets count from here, unused full ones are dropped."""
@@ -281,8 +280,8 @@ class Resources:
 
     def _resize_account(self, account: Resource, rules: ResourceRules, mono: int) -> None:
         if rules.permits is not None:
-            account.capacity = rules.permits
             account.available = rules.permits - account.held
+            account.capacity = rules.permits
         else:
             account.refill(mono)
             account.rate = rules.rate

@@ -37,17 +37,15 @@ They do not count as versatility, or upgraded workers would get work only when t
 class Session:
     """One worker's connection: how many slots are free, and how many of them are held back.
 
-    `available` counts all free slots, `free` those that anybody may use, and `held` those kept for
-    a task.
+    `free` counts the free slots that anybody may use, and `held` those kept for a task.
     """
 
-    __slots__ = ("available", "free", "held", "is_queued", "number", "pool", "profile")
+    __slots__ = ("free", "held", "is_queued", "number", "pool", "profile")
 
     def __init__(self, number: int, pool: int, profile: Profile) -> None:
         self.number = number
         self.pool = pool
         self.profile = profile
-        self.available = 0
         self.free = 0
         self.held = 0
         self.is_queued = False
@@ -232,7 +230,6 @@ class WorkerIndex:
         session = queue[0]
         if not session.free or session.number in excluding:
             session = profile.next_session(excluding)
-        session.available -= 1
         if session.free > 1:
             session.free -= 1
         else:
