@@ -89,13 +89,11 @@ def _check_clocks(state: State, held: list[Attempt]) -> None:
                 ticking[node.lease] = node
             node = node.after
     assert ticking == {a.lease: a for a in held if a.released}
-    timed = 0
-    for timeouts in state.workers.timeout_lists.values():
-        node = timeouts._head
-        while node is not None:
-            timed += 1
-            node = node.after
-    assert timed == sum(a.timeout is not None for a in held)
+    armed = {lease for *_, lease in state.workers.timeouts._heap}
+    assert state.workers.timed.keys() <= armed & ticking.keys()
+    for attempt in ticking.values():
+        if not state.workers.sessions[attempt.task.session].is_recovered:
+            assert (attempt.lease in state.workers.timed) == (attempt.task.spec.timeout is not None)
 
 
 def _check_sessions(state: State) -> None:

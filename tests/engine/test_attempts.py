@@ -284,13 +284,13 @@ def test_last_attempt_that_times_out_is_dead_lettered() -> None:
 
 
 def test_many_different_timeouts_leave_nothing_behind() -> None:
-    """EN-43: a list per length lives only as long as an attempt in it."""
+    """EN-43: the timers of attempts that have ended are dropped."""
     world, session, _ = running(timeout=SECOND)
     for number in range(50):
         world.complete(session)
         world.add(spec(timeout=SECOND + number))
     world.complete(session)
-    assert not world.engine._state.workers.timeout_lists
+    assert not world.engine._state.workers.timeouts
 
 
 # --- reports -------------------------------------------------------------------------------------

@@ -9,7 +9,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from cronoq_server.engine.placement import WaitingTask, fifo_queue
+from cronoq_server.engine.placement import WaitingTask, fair_queue, fifo_queue
 from cronoq_server.engine.placement.fair_queue import COST_MIN, IDLE_MAX, FairQueue
 from cronoq_server.engine.placement.fifo_queue import FifoQueue
 from cronoq_server.engine.placement.gates import NOBODY, Demand, Gate
@@ -236,8 +236,10 @@ def test_finals_know_the_best_behind_open_gates(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_turns_go_to_the_least_tag(seed: int) -> None:
+def test_turns_go_to_the_least_tag(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The next task is that of the tenant with the least (tag, appearance) behind an open gate."""
+    if seed % 2:
+        monkeypatch.setattr(fair_queue, "BLOCK_MAX", 2)  # blocks split and empty all the time
     rng = random.Random(seed)
     weights = {f"t{at}": at % 4 + 1 for at in range(80)}
     turns = FairQueue(weights, 1)
@@ -289,11 +291,26 @@ def test_turns_do_not_remember_every_tenant_that_ever_came() -> None:
         task = WaitingTask(number, 3, number, demand(0, f"once-{number}"))
         turns.push(task)
         turns.start(task)
-    assert len(turns.task_queues()) <= IDLE_MAX + 1
+    assert len(turns._idle) <= IDLE_MAX
+
+
+def test_turns_remember_who_used_most_while_many_tenants_pass() -> None:
+    """A crowd of tenants that come once does not clear another tenant's account."""
+    turns = FairQueue({}, 1)
+    for number, name in enumerate(["heavy", *(f"once-{each}" for each in range(3 * IDLE_MAX))]):
+        task = WaitingTask(number, 3, number, demand(0, name))
+        turns.push(task)
+        turns.start(task)
+        turns.settle(task, 60 * SECOND if name == "heavy" else SECOND)
+    heavy = WaitingTask(1, 3, 1, demand(0, "heavy"))
+    newcomer = WaitingTask(2, 3, 2, demand(0, "new"))
+    turns.push(heavy)
+    turns.push(newcomer)
+    assert turns.first(1, 0) is newcomer
 
 
 def test_turns_forget_tenants_whose_tasks_are_cancelled_though_they_came_back() -> None:
-    """Who was pushed out of the list of idle ones while waiting again is listed anew."""
+    """Who waited again while idle tenants were forgotten counts as idle again later."""
     turns = FairQueue({}, 1)
     turns.push(WaitingTask(0, 3, 0, demand(1, "blocked")))
 
@@ -313,4 +330,4 @@ def test_turns_forget_tenants_whose_tasks_are_cancelled_though_they_came_back() 
             ran(f"once-{number}-{each}")
         for task in again:
             turns.remove(task)
-    assert len(turns.task_queues()) <= IDLE_MAX + 1
+    assert len(turns._idle) <= IDLE_MAX

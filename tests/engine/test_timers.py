@@ -117,7 +117,6 @@ class ExpiryAgainstDict(RuleBasedStateMachine):
     def looks_like_the_model(self) -> None:
         """Order, ends and links agree."""
         assert self.expiries.next() == next(iter(self.due.values()), NEVER)
-        assert self.expiries.is_empty == (not self.due)
         chain = []
         node = self.expiries._head
         before = None

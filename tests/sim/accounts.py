@@ -443,9 +443,8 @@ class Accounts:
         for leases in state.workers.lease_lists.values():
             if leases.next() + state.workers.stalled <= now.mono:
                 self._broken("what is due happens", "a lease has expired")
-        for timeouts in state.workers.timeout_lists.values():
-            if timeouts.next() <= now.mono:
-                self._broken("what is due happens", "a timeout is over")
+        if state.workers.timeouts.next() <= now.mono:
+            self._broken("what is due happens", "a timeout is over")
 
     def _check_idle(self, pool: str) -> None:
         """No slot stays empty while a task waits that fits it and wants nothing else."""
@@ -493,7 +492,7 @@ class Accounts:
             "holds": sum(state.placement.held(name) for name in state.capacity.pools),
             "permits": sum(a.held for a in state.capacity.resources.all() if not a.is_bucket),
             "lease clocks": sum(x._head is not None for x in state.workers.lease_lists.values()),
-            "timeouts": sum(x._head is not None for x in state.workers.timeout_lists.values()),
+            "timeouts": len(state.workers.timed),
         }
         for what, count in left.items():
             if count:

@@ -282,11 +282,7 @@ class Engine:
             if due != NEVER:
                 # While leases are out the engine is woken often enough to notice a pause.
                 mono = min(mono, due + state.workers.stalled, unit.now.mono + LISTENING_GAP)
-        for timeouts in state.workers.timeout_lists.values():
-            mono = min(mono, timeouts.next())
-        if state.workers.late_timeouts:
-            mono = min(mono, state.workers.late_timeouts.next())
-        mono = min(mono, changes.next_sample(state))
+        mono = min(mono, state.workers.timeouts.next(), changes.next_sample(state))
         if state.workers.may_dispatch:
             # Else nothing could be started then, and asking for it again and again would never end.
             change = state.placement.next_change()

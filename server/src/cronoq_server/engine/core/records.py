@@ -150,20 +150,12 @@ class Attempt(Node, gc=False, eq=False, kw_only=True):
         task: Its task.
         began: Mono instant of dispatch.
         released: Whether it has gone out, so that its clocks run.
-        timeout: Its place in the list of timeouts, if it has one.
     """
 
     lease: int
     task: Task
     began: Instant
     released: bool = False
-    timeout: Timeout | None = None
-
-
-class Timeout(Node, gc=False, eq=False, kw_only=True):
-    """The timeout of one attempt."""
-
-    attempt: Attempt
 
 
 class HeldPermits(Node, gc=False, eq=False, kw_only=True):
@@ -409,3 +401,4 @@ class TimerKind(IntEnum):
     SCHEDULE = 10
     TIMEOUT = 11
     WAIT_LIMIT = 12
+    LATE_TIMEOUT = 13  # taken over from another leader, or put off once already

@@ -1,8 +1,8 @@
 """Timers: heaps for one-shot instants, linked lists for renewable deadlines.
 
-`TimerHeap` keeps instants that come once (starts, backoffs, expiries). Entries are not removed
+`TimerHeap` keeps instants that come once (starts, backoffs, timeouts). Entries are not removed
 when their task leaves; their owner counts them as dead, and the heap is rebuilt when half of it
-is. `ExpiryList` keeps deadlines of one length that are renewed all the time (leases, timeouts):
+is. `ExpiryList` keeps deadlines of one length that are renewed all the time (leases):
 a linked list whose order is the order of renewal, so that renewing is moving to the tail and the
 next to expire is the head; no garbage, whatever the rate.
 """
@@ -161,11 +161,6 @@ class ExpiryList:
         """The first node, if it is due; the caller removes it."""
         head = self._head
         return head if head is not None and head.at <= now else None
-
-    @property
-    def is_empty(self) -> bool:
-        """Whether no node is in it."""
-        return self._head is None
 
     def next(self) -> int:
         """When the first one is due, or NEVER."""

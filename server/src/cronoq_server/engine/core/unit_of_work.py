@@ -173,11 +173,14 @@ class UnitOfWork:
         pool.counts[after] += len(tasks)
         change = _PENDING[after] - _PENDING[before]
         by_class = pool.pending_by_class
+        tenants = []
         for task in tasks:
             task.status = after
             by_class[task.priority] += change
             if task.spec.tenant:
-                pool.tenants.moved(task.spec.tenant, before, after)
+                tenants.append(task.spec.tenant)
+        if tenants:
+            pool.tenants.moved(tenants, before, after)
         if change:
             if change < 0:
                 self.room_made = True

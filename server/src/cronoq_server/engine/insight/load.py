@@ -12,7 +12,7 @@ from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.effects import LoadView, TenantView, UnservedView
 from cronoq_server.engine.events import GetLoad
 from cronoq_server.engine.insight.tenants import TenantUsage
-from cronoq_server.engine.model import Instant, Status
+from cronoq_server.engine.model import Instant
 
 KINDS_MAX = 200
 UNSERVED_MAX = 20
@@ -39,15 +39,14 @@ def get_load(unit: UnitOfWork, event: GetLoad) -> None:
 
 
 def _tenant_view(tenant: str, pool: str, usage: TenantUsage, mono: Instant) -> TenantView:
-    counts = usage.counts
     return TenantView(
         tenant,
         pool,
-        usage.live - counts[Status.RUNNING],
-        counts[Status.READY],
-        counts[Status.RUNNING],
-        counts[Status.SUCCEEDED],
-        counts[Status.FAILED] + counts[Status.DEAD_LETTERED],
+        usage.live - usage.running,
+        usage.ready,
+        usage.running,
+        usage.succeeded,
+        usage.failed,
         usage.used,
         usage.recent(mono),
     )

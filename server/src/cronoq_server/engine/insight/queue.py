@@ -120,7 +120,7 @@ def crowded_out(state: State, task: Task) -> tuple[str, ...]:
     name = task.spec.pool
     pool = state.capacity.pools[name]
     running = pool.counts[Status.RUNNING]
-    own = pool.tenants.usage[task.spec.tenant].counts[Status.RUNNING]
+    own = pool.tenants.usage[task.spec.tenant].running
     if running < pool.granted or 2 * own >= running:
         return ()
     if pool.settings.fair_share:

@@ -147,10 +147,9 @@ class Placement:
         """Sets how many slots of a session are free now, held ones included."""
         found = self._sessions[session]
         pool = self._pools[found.pool]
-        lost = pool.holds.lose(found, free) if found.held > free else []
-        if free > found.available:
+        if free > found.free + found.held:
             self._dispatcher.touch(pool)
-        found.available = free
+        lost = pool.holds.lose(found, free) if found.held > free else []
         if pool.workers.set_free(found, free - found.held):
             pool.gates.refresh()
         if pool.holds.by_task:
@@ -266,9 +265,11 @@ class Placement:
             if task.demand.needs:
                 self.resources.give(task.demand.needs)
 
-    def settle(self, task: WaitingTask, used_ns: int) -> None:
-        """Charges the tenant of an ended attempt in a fair pool for the slot time it used."""
-        self._pools[task.demand.pool].fair_queues[task.priority].settle(task, used_ns)
+    def settle(self, pool_name: str, tasks: Sequence[WaitingTask], used_ns: Sequence[int]) -> None:
+        """Charges the tenants of ended attempts in a fair pool for the slot time that each used."""
+        queues = self._by_name[pool_name].fair_queues
+        for task, used in zip(tasks, used_ns, strict=True):
+            queues[task.priority].settle(task, used)
 
     def run(self, now: int) -> list[tuple[WaitingTask, int]]:
         """Starts what can start now.

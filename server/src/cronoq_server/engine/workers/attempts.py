@@ -29,7 +29,6 @@ from cronoq_server.engine.core.records import (
     HeldPermits,
     Session,
     Task,
-    Timeout,
     TimerKind,
 )
 from cronoq_server.engine.core.totals import Total
@@ -63,6 +62,7 @@ STALL_GRACE = SECOND // 2
 LEADER_LOST = "the server that led this attempt was lost"
 
 _STARTED = Cause.STARTED
+_TIMEOUT = TimerKind.TIMEOUT
 _GIVEN_BACK = Cause.GIVEN_BACK
 
 
@@ -179,7 +179,7 @@ def released(unit: UnitOfWork, event: Released) -> None:
         attempt.released = True
         pools[task.spec.pool].leases.renew(attempt, now)
         if task.spec.timeout is not None:
-            workers.start_timeout(attempt, task.spec.timeout, unit.now.mono)
+            workers.start_timeout(attempt, unit.now.mono + task.spec.timeout, _TIMEOUT)
 
 
 def unsent(unit: UnitOfWork, event: Unsent) -> None:
@@ -268,21 +268,24 @@ def end_attempts(unit: UnitOfWork, session: Session, attempts: Sequence[Attempt]
     """
     state, mono = unit.state, unit.now.mono
     pool = state.capacity.pools[session.pool]
-    leases, is_fair = session.leases, pool.settings.fair_share
+    tasks = [attempt.task for attempt in attempts]
+    times = [mono - attempt.began for attempt in attempts]
+    leases, charges = session.leases, []
     for attempt in attempts:
         task = attempt.task
         del leases[attempt.lease]
         task.lease = task.session = 0
         if task.spec.tenant:
-            pool.tenants.usage[task.spec.tenant].charge(mono - attempt.began, mono)
-        if is_fair:
-            state.placement.settle(task, mono - attempt.began)
+            charges.append((task.spec.tenant, mono - attempt.began))
         if attempt.released:
             pool.leases.remove(attempt)
-            if attempt.timeout is not None:
-                state.workers.end_timeout(attempt)
-    pool.quality.ran.count_all([mono - attempt.began for attempt in attempts])
-    tasks = [attempt.task for attempt in attempts]
+    if charges:
+        pool.tenants.charge(charges, mono)
+    if state.workers.timed:
+        state.workers.end_timeouts(attempts)
+    if pool.settings.fair_share:
+        state.placement.settle(session.pool, tasks, times)
+    pool.quality.ran.count_all(times)
     state.placement.finished(*tasks)
     unit.touched[session.number] = session
     return tasks
@@ -387,23 +390,13 @@ def expire(unit: UnitOfWork) -> None:
             else:
                 assert isinstance(node, Attempt)
                 _lease_expired(unit, node)
-    for timeouts in list(state.workers.timeout_lists.values()):
-        while (node := timeouts.first_due(unit.now.mono)) is not None:
-            assert isinstance(node, Timeout)
-            if unit.now.mono - node.at > STALLED_AFTER:
-                _await_report(unit, node)
-            else:
-                _timed_out(unit, node.attempt)
-    if state.workers.late_timeouts:
-        for _, _, attempt in state.workers.late_timeouts.due(unit.now.mono):
-            _timed_out(unit, attempt)
-
-
-def _await_report(unit: UnitOfWork, timeout: Timeout) -> None:
-    """The leader stalled past a timeout, so a report that came in time may still be unread."""
-    attempt = timeout.attempt
-    unit.state.workers.end_timeout(attempt)
-    unit.state.workers.late_timeouts.arm(unit.now.mono + STALL_GRACE, TimerKind.TIMEOUT, attempt)
+    workers, mono = state.workers, unit.now.mono
+    for at, kind, lease in workers.timeouts.due(mono) if workers.timed else ():
+        if kind == _TIMEOUT and mono - at > STALLED_AFTER:
+            # The leader stalled past it, so a report that came in time may still be unread.
+            workers.start_timeout(workers.timed[lease], mono + STALL_GRACE, TimerKind.LATE_TIMEOUT)
+        else:
+            _timed_out(unit, workers.timed[lease])
 
 
 def _lease_expired(unit: UnitOfWork, attempt: Attempt) -> None:

@@ -51,7 +51,7 @@ def admit(unit: UnitOfWork, placed: list[tuple[Task, int]]) -> list[tuple[Task, 
 def _turn_away(unit: UnitOfWork, session: Session, task: Task) -> None:
     state = unit.state
     if state.capacity.pools[task.spec.pool].settings.fair_share:
-        state.placement.settle(task, 0)
+        state.placement.settle(task.spec.pool, (task,), (0,))
     state.placement.finished(task)
     _exclude(unit, session, task)
     session.turned_away.append(task)

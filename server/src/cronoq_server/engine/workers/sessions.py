@@ -140,7 +140,7 @@ def _resume_timeout(unit: UnitOfWork, attempt: Attempt) -> None:
     timeout = attempt.task.spec.timeout
     if timeout is not None:
         at = max(attempt.began + timeout, unit.now.mono + REPORT_GRACE)
-        unit.state.workers.late_timeouts.arm(at, TimerKind.TIMEOUT, attempt)
+        unit.state.workers.start_timeout(attempt, at, TimerKind.LATE_TIMEOUT)
 
 
 def _resume_aborted(unit: UnitOfWork, old: Session, session: Session, named: set[int]) -> list[int]:

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 from cronoq_server.engine import ids
-from cronoq_server.engine.core.records import Attempt, Session, Timeout
+from cronoq_server.engine.core.records import Attempt, Session, TimerKind
 from cronoq_server.engine.core.timers import ExpiryList, TimerHeap
 from cronoq_server.engine.model import Duration, Instant
 
@@ -19,15 +19,16 @@ class Workers:
         sessions: By number; one without a stream stays while it holds anything.
         holders: The number of each session that can be resumed, by `Session.holder`.
         lease_lists: Lease deadlines by TTL; pools with the same TTL share a list.
-        timeout_lists: The timeouts of running attempts, by length.
-        late_timeouts: Those of odd lengths: taken over from another leader, or put off.
+        timed: The attempts whose timeouts run, by lease.
+        timeouts: When those are over. Entries name leases, so that stale ones keep no task alive.
     """
 
     def __init__(self, epoch: int) -> None:
         self._sessions: dict[int, Session] = {}
         self._holders: dict[bytes, int] = {}
         self._lease_lists: dict[Duration, ExpiryList] = {}
-        self._timeout_lists: dict[Duration, ExpiryList] = {}
+        timed: dict[int, Attempt] = {}
+        self._timed = timed
         self._unreleased: deque[tuple[int, list[Attempt]]] = deque()
         self._last_lease = ids.lease_base(epoch)
         self._stalled: Duration = 0
@@ -35,8 +36,8 @@ class Workers:
         self.sessions: Final[Mapping[int, Session]] = self._sessions
         self.holders: Final[Mapping[bytes, int]] = self._holders
         self.lease_lists: Final[Mapping[Duration, ExpiryList]] = self._lease_lists
-        self.timeout_lists: Final[Mapping[Duration, ExpiryList]] = self._timeout_lists
-        self.late_timeouts: Final[TimerHeap[Attempt]] = TimerHeap(_still_runs)
+        self.timed: Final[Mapping[int, Attempt]] = timed
+        self.timeouts: Final[TimerHeap[int]] = TimerHeap(lambda _at, _kind, lease: lease in timed)
 
     def add(self, session: Session) -> None:
         """Adds a session."""
@@ -76,22 +77,18 @@ class Workers:
         """The list of lease deadlines for this TTL."""
         return self._lease_lists.setdefault(ttl, ExpiryList(ttl))
 
-    def start_timeout(self, attempt: Attempt, length: Duration, mono: Instant) -> None:
-        """Starts the timeout of an attempt."""
-        timeouts = self._timeout_lists.get(length)
-        if timeouts is None:
-            timeouts = self._timeout_lists[length] = ExpiryList(length)
-        attempt.timeout = Timeout(attempt=attempt)
-        timeouts.renew(attempt.timeout, mono)
+    def start_timeout(self, attempt: Attempt, at: Instant, kind: TimerKind) -> None:
+        """Has an attempt time out at a monotonic instant."""
+        self._timed[attempt.lease] = attempt
+        self.timeouts.arm(at, kind, attempt.lease)
 
-    def end_timeout(self, attempt: Attempt) -> None:
-        """Stops the running timeout of an attempt."""
-        assert attempt.timeout is not None
-        timeouts = self._timeout_lists[attempt.task.spec.timeout or 0]
-        timeouts.remove(attempt.timeout)
-        attempt.timeout = None
-        if timeouts.is_empty:
-            del self._timeout_lists[timeouts.length]
+    def end_timeouts(self, attempts: Iterable[Attempt]) -> None:
+        """Stops the timeouts of those attempts that have one."""
+        timed = self._timed
+        before = len(timed)
+        for attempt in attempts:
+            timed.pop(attempt.lease, None)
+        self.timeouts.disarmed(before - len(timed))
 
     @property
     def stalled(self) -> Duration:
@@ -122,16 +119,10 @@ class Workers:
 
     def close(self) -> None:
         """Cuts the links between attempts, their tasks and their deadlines."""
-        for expiries in (*self._lease_lists.values(), *self._timeout_lists.values()):
+        for expiries in self._lease_lists.values():
             expiries.clear()
         for session in self._sessions.values():
-            for attempt in session.leases.values():
-                attempt.timeout = None
             session.leases.clear()
         self._sessions.clear()
         self._unreleased.clear()
-        self.late_timeouts.clear()
-
-
-def _still_runs(_at: int, _kind: int, attempt: Attempt) -> bool:
-    return attempt.task.lease == attempt.lease
+        self._timed.clear()
