@@ -261,6 +261,7 @@ async def test_task_columns_that_do_not_fit_together_are_refused(edge):
         ("template_indexes", {"template_indexes": [0]}),
         ("tags.counts", {"tags": {"counts": [0]}}),
         ("tags", {"tags": {"counts": [1, 1], "names": ["a"], "values": ["b"]}}),
+        ("tags", {"tags": {"counts": [1, 0], "names": ["a"], "values": []}}),
         ("resources", {"resources": {"names": ["a"], "values": [1]}}),
         ("mode", {"mode": 9}),
         ("payloads", {"mode": tasks_pb2.SUBMIT_MODE_ONE}),

@@ -80,7 +80,8 @@ class Maps(Column):
     def __init__(self, field: str, column: task_pb2.MapColumn | task_pb2.AmountColumn) -> None:
         """Raises `Refused` if the arrays do not fit together."""
         super().__init__(field, column.counts)
-        if not len(column.names) == len(column.values) == (total := sum(self.values)):
+        total = sum(self.values)
+        if not len(column.names) == len(column.values) == total:
             raise validators.invalid(field, f"must have {total} names and values")
         self.names = column.names[:]
         self._entry_values: Sequence[Any] = column.values[:]
