@@ -11,14 +11,13 @@ import asyncio
 import contextlib
 import os
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
-from datetime import datetime
 from types import TracebackType
 from typing import Any, Self, TypeVar, Unpack, overload
 
 import msgspec
 
 from cronoq._codec.payload import Codec
-from cronoq._proto import admin_pb2, task_pb2, tasks_pb2
+from cronoq._proto import tasks_pb2
 from cronoq.errors import (
     ClosedError,
     CronoqError,
@@ -28,20 +27,6 @@ from cronoq.errors import (
     WaitTimeoutError,
 )
 from cronoq.feeds._reader import Chunk, LogLine, read_chunks, read_logs
-from cronoq.insight import FailureGroup, ServerInfo, TenantLoad
-from cronoq.operations import (
-    Backfill,
-    Gathered,
-    HeldSequence,
-    OutboxInfo,
-    PoolSnapshot,
-    ResourceInfo,
-    ScheduleDetail,
-    ScheduleInfo,
-    Snapshot,
-    Totals,
-    WorkerInfo,
-)
 from cronoq.options import (
     FOREVER_S,
     Backoff,
@@ -57,7 +42,6 @@ from cronoq.spec import (
     NO_PAYLOAD,
     BulkAction,
     HasId,
-    ScheduleSpec,
     Target,
     TaskFilter,
     TaskOptions,
@@ -67,20 +51,17 @@ from cronoq.spec import (
 )
 from cronoq.transport import _calls
 from cronoq.transport._calls import Caller
-from cronoq.transport._connection import Connection, Method
+from cronoq.transport._connection import Connection
 from cronoq.transport._convert import (
     enum_values,
     fill_filter,
     fill_ref,
-    fill_spec,
-    instant_of,
     make_spec,
     one_or_many,
     read_detail,
     read_info,
     read_redrive,
     task_id_of,
-    unix_ns,
 )
 from cronoq.transport._endpoint import parse_configured
 from cronoq.views import (
@@ -93,9 +74,9 @@ from cronoq.views import (
     TaskResult,
 )
 
-from . import _admin
 from ._coalesce import Member, SubmitCoalescer
 from ._columns import EncodedTask, as_columns, as_rows
+from ._operations import Operations
 from ._pages import TaskPages, run_bulk
 from ._waits import SharedWaits
 from ._watch import watch_events
@@ -172,7 +153,7 @@ class _Shared:
         await self.waits.close()
 
 
-class Client:
+class Client(Operations):
     """A client of one cronoq server (or of the balancer in front of several).
 
     Use it as an async context manager, or call `close` at the end. All methods raise `CronoqError`
@@ -219,9 +200,7 @@ class Client:
             on_submit=on_submit,
         )
         parsed = parse_configured(endpoint, tls=tls is not None)
-        self._caller = Caller(self.options, Connection(self.options, parsed))
-        self._deadline = checked_seconds("deadline", deadline)
-        self._is_closed = False
+        super().__init__(Caller(self.options, Connection(self.options, parsed)), deadline)
         self._shared: dict[asyncio.AbstractEventLoop, _Shared] = {}
 
     def __repr__(self) -> str:
@@ -257,12 +236,6 @@ class Client:
                 del self._shared[gone]
             shared = self._shared[loop] = _Shared(self._caller, loop)
         return shared
-
-    def _ends_at(self, deadline: Seconds | None) -> float:
-        if self._is_closed:
-            raise ClosedError("the client is closed")
-        length = self._deadline if deadline is None else checked_seconds("call_deadline", deadline)
-        return asyncio.get_running_loop().time() + length
 
     # --- submitting -------------------------------------------------------------------------------
 
@@ -822,440 +795,3 @@ class Client:
             bookmarks=True,
         )
         return watch_events(self._caller, request)
-
-    # --- operating --------------------------------------------------------------------------------
-
-    async def _all_pages(
-        self,
-        first: Method[_admin.Page],
-        further: Method[_admin.Page],
-        call_deadline: Seconds | None,
-    ) -> _admin.Page:
-        """Merges the pages of a listing; the deadline applies to each."""
-        whole = await self._caller.call(
-            first, task_pb2.Empty(), idempotent=True, ends_at=self._ends_at(call_deadline)
-        )
-        while whole.next_after:
-            request, whole.next_after = admin_pb2.PageRequest(after=whole.next_after), ""
-            ends_at = self._ends_at(call_deadline)
-            whole.MergeFrom(
-                await self._caller.call(further, request, idempotent=True, ends_at=ends_at)
-            )
-        whole.unavailable_shards[:] = dict.fromkeys(whole.unavailable_shards)
-        return whole
-
-    async def snapshot(self, *, call_deadline: Seconds | None = None) -> Snapshot:
-        """Returns pools, totals and resources at a point in time."""
-        ends_at = self._ends_at(call_deadline)
-        answer = await self._caller.call(
-            _admin.SNAPSHOT, task_pb2.Empty(), idempotent=True, ends_at=ends_at
-        )
-        return Snapshot(
-            pools=[_admin.read_pool(pool) for pool in answer.pools],
-            live_tasks=answer.live_tasks,
-            running=answer.running,
-            pending=answer.pending,
-            totals=_admin.copied(Totals, answer.totals),
-            workers_connected=answer.workers_connected,
-            unavailable_shards=tuple(answer.unavailable_shards),
-            resources=[_admin.copied(ResourceInfo, resource) for resource in answer.resources],
-            values_omitted=answer.values_omitted,
-        )
-
-    async def workers(self, *, call_deadline: Seconds | None = None) -> Gathered[WorkerInfo]:
-        """Returns the connected workers."""
-        answer = await self._all_pages(_admin.LIST_WORKERS, _admin.LIST_WORKERS_PAGE, call_deadline)
-        workers = [
-            WorkerInfo(
-                id=worker.id,
-                name=worker.name,
-                pool=worker.pool,
-                labels=dict(worker.labels),
-                slots=worker.slots,
-                busy=worker.busy,
-                connected_at=instant_of(worker.connected_unix_ns),
-                sdk=worker.sdk,
-                kinds=tuple(worker.kinds),
-                unresponsive=worker.unresponsive,
-            )
-            for worker in answer.workers
-        ]
-        return Gathered(workers, answer.unavailable_shards)
-
-    async def put_schedule(
-        self, spec: ScheduleSpec, *, call_deadline: Seconds | None = None
-    ) -> None:
-        """Creates a schedule, or replaces the one of its name.
-
-        Raises:
-            CronInvalidError: The expression is malformed.
-            CronNeverFiresError: It has no occurrences.
-            ZoneUnknownError: The time zone is not known.
-            UnsupportedError: The server is too old for intervals, bounds, jitter, `both_days` or a
-                sequence.
-        """
-        request = self._schedule_request(spec)
-        ends_at = self._ends_at(call_deadline)
-        method = _admin.put_method(spec, request.template)
-        if method is _admin.SAVE_RECURRING:
-            await self._caller.call_for_sequence(method, request, idempotent=True, ends_at=ends_at)
-        else:
-            await self._caller.call(method, request, idempotent=True, ends_at=ends_at)
-
-    def _schedule_request(self, spec: ScheduleSpec) -> admin_pb2.RecurringRequest:
-        request = admin_pb2.RecurringRequest(
-            name=spec.name, cron=spec.cron, tz=spec.tz, paused=spec.paused
-        )
-        fill_spec(request.template, spec.template, self._caller.options.codec)
-        _admin.fill_timing(request, spec)
-        for field in ("overlap", "gap", "fold", "catch_up"):
-            value = getattr(spec, field)
-            if value is not None:
-                setattr(request, field, value)
-        return request
-
-    async def remove_schedule(
-        self, name: str, *, pool: str | None = None, call_deadline: Seconds | None = None
-    ) -> bool:
-        """Removes a schedule and keeps its tasks. True if it existed."""
-        request = admin_pb2.RemoveRecurringRequest(name=name, pool=pool)
-        ends_at = self._ends_at(call_deadline)
-        answer = await self._caller.call(
-            _admin.REMOVE_RECURRING, request, idempotent=True, ends_at=ends_at
-        )
-        return answer.removed
-
-    async def schedules(self, *, call_deadline: Seconds | None = None) -> Gathered[ScheduleInfo]:
-        """Returns all schedules."""
-        answer = await self._all_pages(
-            _admin.LIST_RECURRING, _admin.LIST_RECURRING_PAGE, call_deadline
-        )
-        return Gathered(map(_admin.read_schedule, answer.schedules), answer.unavailable_shards)
-
-    async def schedule(
-        self, name: str, *, pool: str | None = None, call_deadline: Seconds | None = None
-    ) -> ScheduleDetail:
-        """Returns all that is known about one schedule.
-
-        Raises:
-            ScheduleUnknownError: There is none of that name.
-        """
-        request = admin_pb2.GetRecurringRequest(name=name, pool=pool)
-        ends_at = self._ends_at(call_deadline)
-        answer = await self._caller.call(
-            _admin.GET_RECURRING, request, idempotent=True, ends_at=ends_at
-        )
-        return ScheduleDetail(
-            schedule=_admin.read_schedule(answer.info),
-            spec=_admin.read_schedule_spec(answer.spec),
-            skipped=answer.skipped,
-            chain_broken=answer.chain_broken,
-        )
-
-    async def pause_schedule(
-        self, name: str, *, pool: str | None = None, call_deadline: Seconds | None = None
-    ) -> None:
-        """Pauses a schedule; idempotent."""
-        await self._set_paused(name, pool, True, call_deadline)
-
-    async def resume_schedule(
-        self, name: str, *, pool: str | None = None, call_deadline: Seconds | None = None
-    ) -> None:
-        """Resumes a paused schedule."""
-        await self._set_paused(name, pool, False, call_deadline)
-
-    async def _set_paused(
-        self, name: str, pool: str | None, paused: bool, call_deadline: Seconds | None
-    ) -> None:
-        request = admin_pb2.PauseRecurringRequest(name=name, paused=paused, pool=pool)
-        ends_at = self._ends_at(call_deadline)
-        await self._caller.call(_admin.PAUSE_RECURRING, request, idempotent=True, ends_at=ends_at)
-
-    async def trigger_schedule(
-        self, name: str, *, pool: str | None = None, call_deadline: Seconds | None = None
-    ) -> int:
-        """Creates an occurrence now and returns its task's id.
-
-        Not retried if its outcome is unknown.
-        """
-        request = admin_pb2.TriggerRecurringRequest(name=name, pool=pool)
-        ends_at = self._ends_at(call_deadline)
-        answer = await self._caller.call(
-            _admin.TRIGGER_RECURRING, request, idempotent=False, ends_at=ends_at
-        )
-        return answer.task_id
-
-    async def backfill_schedule(
-        self,
-        name: str,
-        start: datetime,
-        end: datetime,
-        *,
-        pool: str | None = None,
-        dry_run: bool = False,
-        call_deadline: Seconds | None = None,
-    ) -> Backfill:
-        """Creates the missing occurrences of a past range.
-
-        Not retried if its outcome is unknown.
-        """
-        request = admin_pb2.BackfillRecurringRequest(
-            name=name,
-            from_unix_ns=unix_ns(start),
-            to_unix_ns=unix_ns(end),
-            pool=pool,
-            dry_run=dry_run,
-        )
-        ends_at = self._ends_at(call_deadline)
-        answer = await self._caller.call(
-            _admin.BACKFILL_RECURRING, request, idempotent=dry_run, ends_at=ends_at
-        )
-        has_more = answer.HasField("next_unix_ns")
-        next_at = instant_of(answer.next_unix_ns) if has_more else None
-        return Backfill(created=answer.created, next_at=next_at)
-
-    async def preview_schedule(
-        self,
-        schedule: str | ScheduleSpec,
-        *,
-        count: int = 10,
-        pool: str | None = None,
-        call_deadline: Seconds | None = None,
-    ) -> Sequence[datetime]:
-        """Returns the next occurrences of a stored or proposed schedule.
-
-        Args:
-            schedule: Name of a stored schedule, or a spec.
-            count: How many, at most 100.
-            pool: Disambiguates schedules with the same name.
-            call_deadline: Deadline for this call, seconds.
-        """
-        request = admin_pb2.PreviewRecurringRequest(count=count, pool=pool)
-        if isinstance(schedule, str):
-            request.name = schedule
-        else:
-            request.spec.CopyFrom(self._schedule_request(schedule))
-        ends_at = self._ends_at(call_deadline)
-        answer = await self._caller.call(
-            _admin.PREVIEW_RECURRING, request, idempotent=True, ends_at=ends_at
-        )
-        return [instant_of(at) for at in answer.at_unix_ns]
-
-    async def pools(self, *, call_deadline: Seconds | None = None) -> Gathered[PoolSnapshot]:
-        """Returns the pools at a point in time."""
-        ends_at = self._ends_at(call_deadline)
-        answer = await self._caller.call(
-            _admin.LIST_POOLS, task_pb2.Empty(), idempotent=True, ends_at=ends_at
-        )
-        return Gathered(map(_admin.read_pool, answer.pools), answer.unavailable_shards)
-
-    async def pause_pool(self, pool: str, *, call_deadline: Seconds | None = None) -> None:
-        """Stops a pool from starting attempts; running ones continue."""
-        request = admin_pb2.PausePoolRequest(pool=pool)
-        ends_at = self._ends_at(call_deadline)
-        await self._caller.call(_admin.PAUSE_POOL, request, idempotent=True, ends_at=ends_at)
-
-    async def resume_pool(self, pool: str, *, call_deadline: Seconds | None = None) -> None:
-        """Starts attempts in a pool again."""
-        request = admin_pb2.ResumePoolRequest(pool=pool)
-        ends_at = self._ends_at(call_deadline)
-        await self._caller.call(_admin.RESUME_POOL, request, idempotent=True, ends_at=ends_at)
-
-    async def held_sequences(
-        self, *, pool: str = "", text: str = "", call_deadline: Seconds | None = None
-    ) -> Gathered[HeldSequence]:
-        """Returns the sequences that a failed task holds.
-
-        Args:
-            pool: Only those of this pool.
-            text: Only those whose name contains this, in any case.
-            call_deadline: Deadline for each page that is read.
-        """
-        request = admin_pb2.PageRequest(pool=pool, text=text)
-        whole = admin_pb2.ListHeldSequencesResponse()
-        while True:
-            ends_at = self._ends_at(call_deadline)
-            page = await self._caller.call_for_sequence(
-                _admin.LIST_HELD_SEQUENCES, request, idempotent=True, ends_at=ends_at
-            )
-            whole.MergeFrom(page)
-            request.after = page.next_after
-            if not page.next_after:
-                missing = sorted(set(whole.unavailable_shards))
-                return Gathered(map(_admin.read_held, whole.sequences), missing)
-
-    async def release_sequence(
-        self, name: str, *, pool: str = "", tenant: str = "", call_deadline: Seconds | None = None
-    ) -> bool:
-        """Lets a held sequence continue without the task that failed; False if it was not held."""
-        request = admin_pb2.ReleaseSequenceRequest(pool=pool, tenant=tenant, sequence=name)
-        ends_at = self._ends_at(call_deadline)
-        # A repetition could release the hold of the next task that fails.
-        answer = await self._caller.call_for_sequence(
-            _admin.RELEASE_SEQUENCE, request, idempotent=False, ends_at=ends_at
-        )
-        return answer.released
-
-    async def resources(
-        self, text: str = "", *, call_deadline: Seconds | None = None
-    ) -> Gathered[ResourceInfo]:
-        """Returns the resources with their busiest values; `text` finds others by their name."""
-        ends_at = self._ends_at(call_deadline)
-        if text:
-            request = admin_pb2.GetLoadRequest(text=text, limit=_admin.LOAD_ENTRIES_MAX)
-            load = await self._caller.call(
-                _admin.GET_LOAD, request, idempotent=True, ends_at=ends_at
-            )
-            found = [_admin.copied(ResourceInfo, resource) for resource in load.resources]
-            return Gathered(found, load.unavailable_shards)
-        answer = await self._caller.call(
-            _admin.LIST_RESOURCES, task_pb2.Empty(), idempotent=True, ends_at=ends_at
-        )
-        resources = [_admin.copied(ResourceInfo, resource) for resource in answer.resources]
-        return Gathered(resources, answer.unavailable_shards, answer.values_omitted)
-
-    async def set_resource(
-        self,
-        name: str,
-        *,
-        permits: int | None = None,
-        rate: float | None = None,
-        burst: int | None = None,
-        restore: bool = False,
-        call_deadline: Seconds | None = None,
-    ) -> ResourceInfo:
-        """Changes the size of a resource until its configured size changes.
-
-        Args:
-            name: Which one; `name:value` is one value of it.
-            permits: Of a semaphore.
-            rate: Of a token bucket, per second.
-            burst: Of a token bucket.
-            restore: Go back to the configured size instead.
-            call_deadline: Deadline for this call, seconds.
-        """
-        request = admin_pb2.SetResourceRequest(
-            name=name, permits=permits, rate=rate, burst=burst, restore=restore
-        )
-        ends_at = self._ends_at(call_deadline)
-        answer = await self._caller.call(
-            _admin.SET_RESOURCE, request, idempotent=True, ends_at=ends_at
-        )
-        return _admin.copied(ResourceInfo, answer)
-
-    async def outboxes(self, *, call_deadline: Seconds | None = None) -> Sequence[OutboxInfo]:
-        """Returns the configured outboxes with their waiting and refused rows."""
-        answer = await self._caller.call(
-            _admin.LIST_OUTBOXES,
-            task_pb2.Empty(),
-            idempotent=True,
-            ends_at=self._ends_at(call_deadline),
-        )
-        return [_admin.read_outbox(outbox) for outbox in answer.outboxes]
-
-    async def retry_outbox(
-        self, name: str, keys: Sequence[str] | None, *, call_deadline: Seconds | None = None
-    ) -> int:
-        """Requeues an outbox's refused rows with these keys (None = all); returns how many."""
-        request, ends_at = _admin.refused_rows(name, keys), self._ends_at(call_deadline)
-        answer = await self._caller.call(
-            _admin.RETRY_OUTBOX, request, idempotent=False, ends_at=ends_at
-        )
-        return answer.changed
-
-    async def drop_outbox(
-        self, name: str, keys: Sequence[str] | None, *, call_deadline: Seconds | None = None
-    ) -> int:
-        """Deletes an outbox's refused rows with these keys (None = all); returns how many."""
-        request, ends_at = _admin.refused_rows(name, keys), self._ends_at(call_deadline)
-        answer = await self._caller.call(
-            _admin.DROP_OUTBOX, request, idempotent=False, ends_at=ends_at
-        )
-        return answer.changed
-
-    async def erase_outbox_rows(
-        self,
-        name: str,
-        *,
-        tenant: str = "",
-        tags: Mapping[str, str] | None = None,
-        dry_run: bool = False,
-        call_deadline: Seconds | None = None,
-    ) -> int:
-        """Deletes an outbox's waiting and refused rows with this tenant and these tags.
-
-        Returns how many there were; `dry_run` only counts them.
-        """
-        matching = admin_pb2.OutboxRowFilter(tenant=tenant, tags=tags, dry_run=dry_run)
-        request = admin_pb2.RefusedRowsRequest(name=name, matching=matching)
-        answer = await self._caller.call(
-            _admin.DROP_OUTBOX, request, idempotent=True, ends_at=self._ends_at(call_deadline)
-        )
-        return answer.changed
-
-    async def scrub(
-        self, *, rewrite: bool = True, call_deadline: Seconds | None = 3600
-    ) -> Gathered[str]:
-        """Removes from the servers' disks what deleted and expired tasks have left.
-
-        That is their logs and, with `rewrite`, stale bytes in SQLite files; other calls wait while
-        the store's file is rewritten. Returns a line for each place that may still hold some.
-        """
-        request = admin_pb2.ScrubRequest(skip_rewrite=not rewrite)
-        answer = await self._caller.call(
-            _admin.SCRUB, request, idempotent=True, ends_at=self._ends_at(call_deadline)
-        )
-        return Gathered(answer.left, answer.unavailable_shards)
-
-    async def failures(
-        self, wanted: TaskFilter | None = None, *, call_deadline: Seconds | None = None
-    ) -> Gathered[FailureGroup]:
-        """Groups the tasks of a filter by kind and error, the largest group first.
-
-        Without statuses these are the failed, dead-lettered, missed and shed ones. The deadline
-        applies to each page that is read.
-        """
-        request = tasks_pb2.ListTasksRequest()
-        fill_filter(request, wanted or TaskFilter())
-        groups: dict[tuple[str, str], tasks_pb2.FailureGroup] = {}
-        missing: set[str] = set()
-        while True:
-            ends_at = self._ends_at(call_deadline)
-            page = await self._caller.call(
-                _admin.LIST_FAILURES, request, idempotent=True, ends_at=ends_at
-            )
-            if request.sequence and not page.by_sequence:
-                raise _calls.no_sequences()
-            for group in page.groups:
-                known = groups.setdefault((group.kind, group.signature), group)
-                if known is not group:
-                    _admin.add_group(known, group)
-            missing.update(page.unavailable_shards)
-            request.after = page.next_after
-            if not page.next_after:
-                largest = sorted(groups.values(), key=lambda group: -group.count)
-                return Gathered(map(_admin.read_failure_group, largest), sorted(missing))
-
-    async def tenants(
-        self, text: str = "", *, limit: int = 50, call_deadline: Seconds | None = None
-    ) -> Gathered[TenantLoad]:
-        """Returns the tenants with the most live tasks among those whose name contains `text`."""
-        if not 1 <= limit <= _admin.TENANTS_MAX:
-            message = f"limit: must be from 1 to {_admin.TENANTS_MAX}"
-            raise InvalidFieldError(message, details={"field": "limit"})
-        request = admin_pb2.GetLoadRequest(text=text, limit=limit)
-        ends_at = self._ends_at(call_deadline)
-        answer = await self._caller.call(_admin.GET_LOAD, request, idempotent=True, ends_at=ends_at)
-        found = [_admin.copied(TenantLoad, one) for one in answer.tenants]
-        found.sort(key=lambda one: (-one.pending - one.running, -one.recent_s))
-        return Gathered(found[:limit], answer.unavailable_shards)
-
-    async def servers(self, *, call_deadline: Seconds | None = None) -> Gathered[ServerInfo]:
-        """Returns the leaders and their standbys."""
-        answer = await self._caller.call(
-            _admin.LIST_SERVERS,
-            task_pb2.Empty(),
-            idempotent=True,
-            ends_at=self._ends_at(call_deadline),
-        )
-        return Gathered(map(_admin.read_server, answer.servers), answer.unavailable_shards)
