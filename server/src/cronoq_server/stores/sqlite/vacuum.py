@@ -23,10 +23,10 @@ MB: Final = 1_000_000
 SPARE_BYTES: Final = 64 * MB
 """Disk space that a rewrite leaves to commits."""
 
-BYTES_PER_S: Final = 25 * MB
-"""The rate that a slow disk reaches; a rewrite writes everything three times."""
+BYTES_PER_S: Final = 15 * MB
+"""The rate that a busy machine reaches; a rewrite writes everything three times."""
 
-BUILD_SHARE: Final = 0.25
+BUILD_SHARE: Final = 1 / 6
 """Of the time allowed, for the first of those writes: only that one can be abandoned."""
 
 _PROGRESS_INSTRUCTIONS: Final = 200
