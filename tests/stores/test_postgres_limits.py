@@ -1,5 +1,6 @@
 """What a database cannot hold is refused early, and never retried."""
 
+import asyncio
 import base64
 import random
 import subprocess
@@ -11,8 +12,8 @@ from cronoq import Client
 from cronoq.errors import InvalidFieldError
 from cronoq_server.config import MIB, parse, within_store_limits
 from cronoq_server.engine.model import YEAR
-from cronoq_server.stores.base import Rejected, Unusable
-from cronoq_server.stores.postgres import session
+from cronoq_server.stores.base import FinishedQuery, Rejected, Unusable
+from cronoq_server.stores.postgres import reads, session
 from cronoq_server.testing.builders import batch, inserted
 from cronoq_server.testing.store_suite import acquire, ids, lead, recovered
 from tests.api.conftest import ANY_PORT, serving
@@ -137,3 +138,28 @@ async def test_a_publication_of_all_tables_is_warned_of(postgres, database, capl
     await db.close()
     await acquire(postgres.open_with(url=url))
     assert "publication everything includes" in caplog.text
+
+
+async def test_slow_searches_leave_a_connection_to_payloads(postgres, monkeypatch):
+    """However many there are, and also if the reads have to queue themselves."""
+    store = postgres.open_with()
+    term = await lead(store)
+    await store.commit(term, batch(1, inserted(1, payload=b"x" * 2000)))
+    began, may_end, page = asyncio.Queue(), asyncio.Event(), reads.page
+
+    async def slow_page(*arguments, **keywords):
+        began.put_nowait(None)
+        await may_end.wait()
+        return await page(*arguments, **keywords)
+
+    monkeypatch.setattr(reads, "page", slow_page)
+    searches = asyncio.gather(*(store.find_finished(FinishedQuery()) for _ in range(6)))
+    try:
+        async with asyncio.timeout(30):
+            await began.get()
+            loaded = await asyncio.gather(*(store.load_tasks([1]) for _ in range(6)))
+            assert await store.load_payloads([1]) == {1: b"x" * 2000}
+    finally:
+        may_end.set()
+        await searches
+    assert [len(tasks) for tasks in loaded] == [1] * 6

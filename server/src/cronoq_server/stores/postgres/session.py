@@ -17,6 +17,7 @@ import hashlib
 import os
 import socket
 import ssl
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any, NamedTuple, TypeAlias, TypeVar
@@ -475,15 +476,16 @@ class ManagedConnection:
 
 
 class ConnectionPool:
-    """A pool of connections, opened on demand."""
+    """A pool of connections, opened on demand; of several, slow work leaves one to the rest."""
 
     def __init__(self, open_connection: Callable[[], Awaitable[Connection]], count: int) -> None:
         assert count > 0, count
         self._connections = [ManagedConnection(open_connection) for _ in range(count)]
+        self._slow: Counter[ManagedConnection] = Counter()  # running and queued
         self._turn = 0
         self._is_refused = False
 
-    async def run(self, work: Callable[[Connection], Awaitable[T]]) -> T:
+    async def run(self, work: Callable[[Connection], Awaitable[T]], *, is_slow: bool = False) -> T:
         """Runs an operation on the first free connection, or round-robin if all are busy.
 
         If the database has no room for another connection, those that are open are shared until
@@ -493,21 +495,34 @@ class ConnectionPool:
             self._is_refused = False
         try:
             try:
-                return await self._next().run(work)
+                return await self._run(work, is_slow)
             except TooManyConnections:
                 if not any(connection.is_open for connection in self._connections):
                     raise
                 self._is_refused = True
-                return await self._next().run(work)
+                return await self._run(work, is_slow)
         except Unusable as error:
             if any(connection.has_worked for connection in self._connections):
                 raise Unavailable(str(error)) from error
             raise
 
-    def _next(self) -> ManagedConnection:
+    async def _run(self, work: Callable[[Connection], Awaitable[T]], is_slow: bool) -> T:
+        connection = self._next(is_slow)
+        self._slow[connection] += is_slow
+        try:
+            return await connection.run(work)
+        finally:
+            self._slow[connection] -= is_slow
+
+    def _next(self, is_slow: bool) -> ManagedConnection:
         usable = self._connections
         if self._is_refused:
             usable = [connection for connection in usable if connection.is_open] or usable
+        quick = [connection for connection in usable if not self._slow[connection]]
+        if not is_slow:
+            usable = quick or usable
+        elif len(quick) == 1:
+            usable = [connection for connection in usable if connection not in quick] or usable
         for connection in usable:
             if not connection.is_busy:
                 return connection

@@ -540,7 +540,9 @@ class PostgresStore:
         """See `Store.find_finished`."""
         if query.ids or query.keys:
             return await self._look_up(partial(reads.named, query=query), is_snapshot=False)
-        return await fill(query, lambda rest: self._look_up(partial(reads.page, query=rest)))
+        return await fill(
+            query, lambda rest: self._look_up(partial(reads.page, query=rest), is_slow=True)
+        )
 
     async def load_journal(self, task_id: int) -> list[JournalEntry]:
         """See `JournalStore.load_journal`."""
@@ -556,7 +558,9 @@ class PostgresStore:
             return {}
         return await self._reader.run(lambda db: reads.payloads(db, segments, ids))
 
-    async def _look_up(self, work: Callable[..., Awaitable[T]], *, is_snapshot: bool = True) -> T:
+    async def _look_up(
+        self, work: Callable[..., Awaitable[T]], *, is_snapshot: bool = True, is_slow: bool = False
+    ) -> T:
         """Runs a read that needs the ledger's row locations."""
 
         async def look(db: Connection) -> T:
@@ -565,7 +569,7 @@ class PostgresStore:
             async with transaction(db, reads.ONE_STATE) if is_snapshot else nullcontext():
                 return await work(db, segments=self._segments)
 
-        return await self._reader.run(look)
+        return await self._reader.run(look, is_slow=is_slow)
 
     async def report_server(self, name: str, report: bytes | None) -> list[ServerReport]:
         """See `ServerRegistry.report_server`."""
