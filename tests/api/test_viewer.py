@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
 
 import grpc
 import pytest
 
+from cronoq.cli.app import run
 from cronoq_server import config
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
 from cronoq_server.api import calls
@@ -162,3 +164,13 @@ def test_only_viewers_can_hide_contents() -> None:
     """Other roles would ignore it."""
     with pytest.raises(config.ConfigError, match="hide_contents"):
         config.parse(TOKENS.replace("'viewer'", "'client'"))
+
+
+async def test_the_command_says_that_an_output_is_hidden(
+    edge: Edge, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The SDKs wait for results in columns, which need an output for each task."""
+    target = ["--endpoint", str(edge.server.address), "--token", "token-of-the-hidden"]
+    assert await asyncio.to_thread(run, [*target, "wait", "key:done"]) == 0
+    assert await asyncio.to_thread(run, [*target, "output", "key:done"]) == 1
+    assert "may not see it" in " ".join(capsys.readouterr().err.split())

@@ -309,6 +309,19 @@ def test_shards_know_each_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     assert config.server.shutdown_grace_s == 120
 
 
+def test_hide_contents_reaches_the_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only for the credential that has it."""
+    viewers = [
+        f"--set=auth.tokens[{n}].name=v{n},auth.tokens[{n}].role=viewer,"
+        f"auth.tokens[{n}].value={TOKEN}{n},auth.tokens[{n}].hideContents={hides}"
+        for n, hides in ((1, "true"), (2, "false"))
+    ]
+    documents = render(*BASE, *viewers)
+    ((_, container),) = pods(documents)
+    tokens = read_config(documents, container, tmp_path, monkeypatch).auth.tokens
+    assert [token.name for token in tokens if token.hide_contents] == ["v1"]
+
+
 def test_secrets_are_in_secrets_alone() -> None:
     """A password or token that values hold is in no other document, and one of yours is named."""
     documents = render(f"--values={CHART / 'ci/keda-values.yaml'}")

@@ -288,6 +288,9 @@ def output(context: typer.Context, task: TaskName) -> None:
     if result.status is not GOOD:
         here.output.error(f"{result.status.name.lower()}: {result.message}")
         raise typer.Exit(FAILED)
+    if not result.output_available:
+        here.output.error("the output is no longer kept, or this credential may not see it")
+        raise typer.Exit(FAILED)
     if here.output.as_json:
         here.output.value({"content_type": result.content_type, "output": result.output})
     else:

@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from google.protobuf.message import Message
 
-from cronoq_server._proto import task_pb2
+from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.api.call_context import caller
 from cronoq_server.api.services import Messages
 
@@ -22,6 +22,13 @@ M = TypeVar("M", bound=Message)
 
 def redact(message: M) -> M:
     """Clears the contents in a message, at any depth."""
+    if isinstance(message, tasks_pb2.TaskResults):  # columns cannot say that an output is absent
+        for columns in message.succeeded:
+            message.results.extend(
+                task_pb2.TaskResult(id=task_id, status=task_pb2.TASK_STATUS_SUCCEEDED)
+                for task_id in columns.ids
+            )
+        message.ClearField("succeeded")
     for field, value in message.ListFields():
         is_content = field.type == field.TYPE_BYTES and field.name != "cursor"
         if is_content or field.name == "output_available":
