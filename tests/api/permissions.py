@@ -49,7 +49,7 @@ NAMES_SCHEDULE = frozenset(
 )
 UNKNOWN_POOL_IS_EMPTY = frozenset(
     {"ListTasks", "ListFailures", "Bulk", "RedriveMany", "Watch", "WatchBatches"}
-    | {"ListHeldSequences", "ReleaseSequence"}
+    | {"ListHeldSequences"}
 )
 """Methods that look for tasks in a pool: in one that is not there, they find none."""
 

@@ -7,6 +7,7 @@ from itertools import islice
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.effects import Done, HoldView
 from cronoq_server.engine.events import ListHolds, ReleaseSequence
+from cronoq_server.engine.model import ErrorReason
 from cronoq_server.engine.mutations import HoldRemoved
 
 
@@ -28,6 +29,9 @@ def release(unit: UnitOfWork, event: ReleaseSequence) -> None:
     """Lets a held sequence go on. A head that was redriven meanwhile keeps its place."""
     sequence = unit.state.sequences.find(event.pool, event.tenant, event.sequence)
     hold = sequence.hold if sequence is not None and sequence.is_held else None
+    if hold is None and not unit.state.capacity.has_pool(event.pool):
+        unit.refuse(event.call, ErrorReason.POOL_UNKNOWN, f"pool: there is no pool {event.pool!r}")
+        return
     if hold is None or (event.scope is not None and hold.pool not in event.scope):
         unit.reply(event.call, Done(False))
         return
