@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
+import json
 from pathlib import Path
 
 import pytest
@@ -118,19 +120,41 @@ async def test_an_added_pool_has_its_rules_at_once() -> None:
         assert (await edge.tasks.Get(tasks_pb2.GetRequest(task=unnamed))).pool == "a"
 
 
-async def test_a_pool_that_is_added_back_keeps_its_pause_or_waits_with_its_tasks(
-    tmp_path: Path,
-) -> None:
-    """Its tasks were recovered without its rules, which only a restart can give them."""
+async def test_a_pool_that_is_added_back_keeps_its_pause_and_its_tasks(tmp_path: Path) -> None:
+    """They were recovered without its rules."""
     store = f"[store]\nkind = 'sqlite'\npath = '{tmp_path}/queue.db'\n{BASE}"
     paused, busy = "[[pools]]\nname = 'paused'\n", "[[pools]]\nname = 'busy'\n"
     async with serving(store + paused + busy) as edge:
         await edge.admin.PausePool(admin_pb2.PausePoolRequest(pool="paused"))
-        await edge.submit(pool="busy")
+        await edge.submit(pool="paused")
+        waiting = await edge.submit(pool="busy")
     async with serving(store) as edge:
-        assert edge.server.reload(config.parse(ANY_PORT + store + paused + busy)) == ("pools",)
+        assert edge.server.reload(config.parse(ANY_PORT + store + paused + busy)) == ()
         pools = (await edge.admin.ListPools(task_pb2.Empty())).pools
         assert [pool.name for pool in pools if pool.paused] == ["paused"]
+        (lease,) = await (await edge.worker(pool="busy")).leases(1)
+        assert lease.task_id == waiting
+
+
+async def test_an_added_pool_calls_its_webhook() -> None:
+    """Its autoscaler begins with the reload."""
+    requests: asyncio.Queue[bytes] = asyncio.Queue()
+
+    async def receive(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        requests.put_nowait(await reader.readuntil(b"}"))
+        writer.write(b"HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n")
+        writer.close()
+
+    async with await asyncio.start_server(receive, "127.0.0.1", 0) as hook, serving(BASE) as edge:
+        url = f"http://127.0.0.1:{hook.sockets[0].getsockname()[1]}/"
+        added = f"[[pools]]\nname = 'b'\nautoscale.interval_s = 0.1\nscaler.webhook = '{url}'\n"
+        assert edge.server.reload(config.parse(ANY_PORT + BASE + added)) == ()
+        await edge.submit(pool="b")
+        async with asyncio.timeout(30):
+            while not (posted := json.loads(await requests.get()))["desired"]:
+                pass
+        assert posted["pool"] == "b"
 
 
 async def test_a_pool_that_is_added_to_a_shard_is_reached_through_the_others() -> None:

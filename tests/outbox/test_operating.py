@@ -60,3 +60,15 @@ async def test_refused_rows_are_shown_retried_and_dropped(shop, capsys):
         assert await task_keys(client) == [kept]
         reload("")
         assert await client.outboxes() == []
+
+
+async def test_rows_reach_a_pool_that_a_reload_adds(shop):
+    """They were being retried, since their pool was unknown."""
+    (key,) = await shop.submit_many(1, pool="new")
+    known = await shop.submit()
+    async with relaying(POOLS + shop.outbox()) as (edge, client):
+        await shop.drained(left=1)
+        added = f"{ANY_PORT}{POOLS}[[pools]]\nname = 'new'\n{shop.outbox()}"
+        assert edge.server.reload(config.parse(added)) == ()
+        await shop.drained()
+        assert sorted(await task_keys(client)) == sorted([key, known])

@@ -262,9 +262,7 @@ class Server:
             ConfigError: It would remove all credentials; nothing has changed.
             OSError: A file is gone since it was checked; nothing has changed.
         """
-        engine = self._current_engine
-        unconfigured = frozenset() if engine is None else engine.unconfigured_pools()
-        config, taken, waiting = plan(self._config, within_store_limits(read), unconfigured)
+        config, taken, waiting = plan(self._config, within_store_limits(read))
         if self.certificates is not None:
             self.certificates.replace(config.server.tls)
         self.authenticator.replace(config.auth)

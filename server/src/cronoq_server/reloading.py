@@ -40,13 +40,12 @@ class Plan(NamedTuple):
     waiting: tuple[str, ...]
 
 
-def plan(now: Config, read: Config, unconfigured: frozenset[str] = frozenset()) -> Plan:
+def plan(now: Config, read: Config) -> Plan:
     """Decides what to take of a configuration.
 
     Args:
         now: The configuration in effect.
         read: The new one.
-        unconfigured: Pools whose tasks were recovered without their rules, so adding them waits.
 
     Raises:
         ConfigError: It would turn authentication off, as an empty or half-written file would.
@@ -57,7 +56,7 @@ def plan(now: Config, read: Config, unconfigured: frozenset[str] = frozenset()) 
             "keep or add one, or restart the server to turn authentication off"
         )
         raise ConfigError("reload", [Problem("auth", message)])
-    grown = _with_new_pools(now, read, unconfigured)
+    grown = _with_new_pools(now, read)
     waiting = tuple(path for path in _changes(grown, read, "") if not _is_live(path, now, read))
     server = dataclasses.replace(
         now.server,
@@ -76,10 +75,10 @@ def plan(now: Config, read: Config, unconfigured: frozenset[str] = frozenset()) 
     return Plan(taken, tuple(_changes(now, taken, "")), waiting)
 
 
-def _with_new_pools(now: Config, read: Config, unconfigured: frozenset[str]) -> Config:
+def _with_new_pools(now: Config, read: Config) -> Config:
     """Adds the pools that can be added, also to their shards."""
     known = {pool.name: pool for pool in now.pools}
-    new = {pool.name for pool in read.pools} - known.keys() - unconfigured
+    new = {pool.name for pool in read.pools} - known.keys()
     pools_of = {shard.name: shard.pools for shard in read.shards}
     shards = tuple(
         dataclasses.replace(one, pools=one.pools | (pools_of.get(one.name, frozenset()) & new))

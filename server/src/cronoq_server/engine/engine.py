@@ -221,11 +221,6 @@ class Engine:
         """Whether a task is in memory, live or finished."""
         return task_id in self._state.tasks.live or task_id in self._state.tasks.finished
 
-    def unconfigured_pools(self) -> frozenset[str]:
-        """Pools that it knows only from recovered tasks; a reload cannot configure them."""
-        pools = self._state.capacity.pools
-        return frozenset(name for name, pool in pools.items() if not pool.configured)
-
     def close(self) -> None:
         """Drops all state, so that records that the garbage collector does not track are freed."""
         self._restoration = None

@@ -13,6 +13,7 @@ from typing import Final
 
 import msgspec
 
+from cronoq_server.engine.capacity.adding import add_pool
 from cronoq_server.engine.capacity.table import resource_rules
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.timers import NEVER
@@ -25,14 +26,13 @@ from cronoq_server.engine.events import (
     Scope,
     SetPoolPaused,
 )
-from cronoq_server.engine.model import ErrorReason, Overflow, Priority, Status
+from cronoq_server.engine.model import ErrorReason, Status
 from cronoq_server.engine.mutations import (
     PoolPaused,
     RecoveredChunk,
     ResourceResized,
 )
 from cronoq_server.engine.placement import Resource, ResourceRules
-from cronoq_server.engine.tasks.index import IdIndex
 
 ENDED: Final = (-1, -1, -1)
 """Stored in place of the configured size where a resize has ended: no configuration has it."""
@@ -109,11 +109,9 @@ def reconfigure(unit: UnitOfWork, event: Reconfigured) -> None:
     stays as it was until the next leadership.
     """
     state, settings = unit.state, unit.state.settings
-    added = [pool for pool in event.settings.pools if pool.name not in state.capacity.pools]
-    for rules_of_pool in added:
-        pool = state.capacity.add_pool(rules_of_pool)
-        if rules_of_pool.overflow in (Overflow.SHED_LOWEST, Overflow.SHED_OLDEST):
-            pool.by_class = tuple(IdIndex(state.sheddable) for _ in range(len(Priority) + 1))
+    added = [pool for pool in event.settings.pools if not state.capacity.has_pool(pool.name)]
+    for pool in added:
+        add_pool(unit, pool)
     reloaded = msgspec.structs.replace(
         event.settings,
         pools=(*settings.pools, *added),

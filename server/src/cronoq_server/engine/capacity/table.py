@@ -64,25 +64,35 @@ class Capacity:
 
     def add_pool(self, settings: PoolSettings) -> Pool:
         """Adds a pool that is not in the table."""
-        pool = self._pools[settings.name] = Pool(settings, self._leases(settings.lease_ttl))
-        self.placement.add_pool(_pool_rules(settings))
+        pool = self._create(settings)
         if settings.name in self._dormant_pauses:
             self.restore_pause(settings.name)
         return pool
+
+    def _create(self, settings: PoolSettings) -> Pool:
+        pool = self._pools[settings.name] = Pool(settings, self._leases(settings.lease_ttl))
+        self.placement.add_pool(_pool_rules(settings))
+        return pool
+
+    def configure_orphan(self, settings: PoolSettings) -> None:
+        """Gives a pool that only recovered tasks name its rules; none of them may be queued."""
+        self._pools[settings.name].configure(settings, self._leases(settings.lease_ttl))
+        self.placement.set_rules(_pool_rules(settings))
+        if settings.name in self._dormant_pauses:
+            self.restore_pause(settings.name)
 
     def restore_pause(self, name: str) -> None:
         """Applies a stored pause, now or when a reload adds its pool."""
         if self.has_pool(name):
             self._pools[name].paused = True
             self.placement.set_paused(name, paused=True)
-        elif name not in self._pools:
+        else:
             self._dormant_pauses.add(name)
 
     def keep_orphan(self, spec: TaskSpec) -> None:
         """Makes room for a recovered task whose pool or resources are no longer configured."""
         if spec.pool not in self._pools:
-            self._dormant_pauses.discard(spec.pool)
-            self.add_pool(PoolSettings(spec.pool)).configured = False
+            self._create(PoolSettings(spec.pool)).configured = False
         for name, _ in spec.resources:
             if self.resources.rules_of(name) is None:
                 self._orphans[name] = None

@@ -363,14 +363,11 @@ class Pool:
     )
 
     def __init__(self, settings: PoolSettings, leases: ExpiryList) -> None:
-        self.settings = settings
-        self.leases = leases
-        self.retry = effective_retry(settings.retry, DEFAULT_RETRY)
+        self.configure(settings, leases)
         self.by_class: tuple[IdIndex, ...] = ()
         self.bookings = Bookings()
         self.quality = Quality()
         self.tenants = Tenants()
-        self.autoscaler = Autoscaler(settings.autoscale, settings.max, 0)
         self.arrived = 0
         self.mean: int | None = None
         self.pending = 0
@@ -381,9 +378,16 @@ class Pool:
         self.counts = [0] * (len(Status) + 1)
         self.granted = 0
         self.paused = False
-        self.configured = True
         self.parked: deque[int] = deque()
         self.means: dict[str, int] = {}
+
+    def configure(self, settings: PoolSettings, leases: ExpiryList) -> None:
+        """Takes the rules of the configuration."""
+        self.settings = settings
+        self.leases = leases
+        self.retry = effective_retry(settings.retry, DEFAULT_RETRY)
+        self.autoscaler = Autoscaler(settings.autoscale, settings.max, 0)
+        self.configured = True
 
 
 class TimerKind(IntEnum):

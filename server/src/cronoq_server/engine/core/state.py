@@ -16,7 +16,7 @@ from typing import Final
 from cronoq_server.engine import ids
 from cronoq_server.engine.capacity.table import Capacity
 from cronoq_server.engine.core.policies import Random
-from cronoq_server.engine.core.records import Finished, Task, TimerKind
+from cronoq_server.engine.core.records import Finished, Pool, Task, TimerKind
 from cronoq_server.engine.core.timers import TimerHeap, Timers
 from cronoq_server.engine.core.totals import Totals
 from cronoq_server.engine.dependencies.graph import Graph
@@ -24,6 +24,7 @@ from cronoq_server.engine.filters import SCHEDULE_TAG, is_compensation
 from cronoq_server.engine.memory.table import Memory
 from cronoq_server.engine.model import (
     FIRST_TERMINAL,
+    PENDING,
     EngineSettings,
     Overflow,
     Priority,
@@ -81,10 +82,9 @@ class State:
         self.timers: Final = Timers(TimerHeap(self._wall_alive), TimerHeap(self._mono_alive))
         self.totals: Final = Totals()
         self.sheddable: Final = _Sheddable(self.tasks, self.steps)
+        self._sheds = False
         for pool in self.capacity.pools.values():
-            if pool.settings.overflow in (Overflow.SHED_LOWEST, Overflow.SHED_OLDEST):
-                pool.by_class = tuple(IdIndex(self.sheddable) for _ in range(len(Priority) + 1))
-        self._sheds = any(pool.by_class for pool in self.capacity.pools.values())
+            self.index_sheddable(pool, ())
 
     @property
     def settings(self) -> EngineSettings:
@@ -125,6 +125,18 @@ class State:
             if task.id in self.schedules.live:
                 self.schedules.remove_occurrence(task)
         self.placement.release(*[task.demand for task in tasks])
+
+    def index_sheddable(self, pool: Pool, tasks: Sequence[Task]) -> None:
+        """Begins to list what a newly configured pool may shed; `tasks` are all its live ones."""
+        if pool.settings.overflow not in (Overflow.SHED_LOWEST, Overflow.SHED_OLDEST):
+            return
+        self._sheds = True
+        pool.by_class = tuple(IdIndex(self.sheddable) for _ in range(len(Priority) + 1))
+        for index, task_ids in self._shedding_indexes(tasks):
+            index.add_all(task_ids)
+        for task in tasks:
+            if task.status in PENDING and task.id not in self.sheddable:
+                pool.protected_by_class[task.priority] += 1
 
     def _shedding_indexes(self, tasks: Sequence[Task]) -> list[tuple[IdIndex, list[int]]]:
         """The ids of those live tasks that may be shed, sorted, with the index that lists them."""
@@ -177,12 +189,19 @@ class State:
             return journal
         listed = self._shedding_indexes((task,))
         journal.used, journal.extended = True, extended
-        label = EXTENDED_LABEL if extended else JOURNAL_LABEL
-        before, task.demand = task.demand, self.demand(task.spec, (label,))
-        self.placement.release(before)
+        self.renew_demand(task)
         for index, task_ids in listed:
             index.all_left(task_ids)
         return journal
+
+    def renew_demand(self, task: Task) -> None:
+        """Derives the demand of a task that is not queued again, from its spec and journal."""
+        journal = self.steps.journals.get(task.id)
+        labels: tuple[str, ...] = ()
+        if journal is not None and journal.used:
+            labels = (EXTENDED_LABEL if journal.extended else JOURNAL_LABEL,)
+        before, task.demand = task.demand, self.demand(task.spec, labels)
+        self.placement.release(before)
 
     def restore_journal(self, task: Task, stored: JournalState) -> Journal:
         """Gives an adopted task its stored journal back, before its status is decided."""

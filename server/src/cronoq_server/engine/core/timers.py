@@ -123,6 +123,12 @@ class ExpiryList:
         self._head: Node | None = None
         self._tail: Node | None = None
 
+    def __iter__(self) -> Iterator[Node]:
+        node = self._head
+        while node is not None:
+            yield node
+            node = node.after
+
     def renew(self, node: Node, now: int) -> None:
         """Puts `node` at the tail, due `length` from `now`; it may be in the list already."""
         at = now + self.length

@@ -51,6 +51,10 @@ class Placement:
         self._pools.append(pool)
         self._by_name[rules.name] = pool
 
+    def set_rules(self, rules: PoolRules) -> None:
+        """Replaces the rules of a pool in which nothing is queued; demands must be made anew."""
+        self._by_name[rules.name].set_rules(rules)
+
     def set_paused(self, pool_name: str, paused: bool) -> None:
         """Pauses or resumes a pool; what waits keeps its place."""
         pool = self._by_name[pool_name]

@@ -68,13 +68,17 @@ class PoolQueues:
 
     def __init__(self, index: int, rules: PoolRules, resources: Resources) -> None:
         self.index = index
-        self.rules = rules
         self.paused = rules.paused
         self.workers = WorkerIndex()
         self.gates = Gates(index, self.workers, resources)
         self.holds = Holds(self.workers)
         self.is_dirty = False
         self.has_waiters = False
+        self.set_rules(rules)
+
+    def set_rules(self, rules: PoolRules) -> None:
+        """Builds empty queues for these rules."""
+        self.rules = rules
         # By priority; the first of each is never used. Without fair share there are no turns.
         self.fair_queues: list[FairQueue] = []
         if rules.fair_share:
