@@ -11,8 +11,7 @@
  * lost request is sent again only for tasks with a key, unless nothing was executed; a task for a
  * full pool is sent again alone, as a call that parks.
  *
- * Requests with sequenced tasks have a queue of their own in each pool. One is in flight, its resends
- * included, so no task can overtake an earlier one (SR-02 to SR-04 of docs/internals/worker-protocol.md).
+ * Requests with sequenced tasks have a queue of their own in each pool; see sequence-order.ts.
  */
 
 import {
@@ -20,7 +19,6 @@ import {
   type CronoqError,
   DeadlineError,
   InternalError,
-  PredecessorRefusedError,
   QueueFullError,
   TooLargeError,
   UnavailableError,
@@ -29,13 +27,14 @@ import {
 import { SubmitMode, type SubmitOutcome, TasksService } from "../gen/cronoq/v1/tasks.js";
 import { MESSAGE_ROOM } from "../options.js";
 import type { TaskSpec } from "../spec.js";
-import { isSequenced, writeSpec } from "../transport/convert.js";
+import { writeSpec } from "../transport/convert.js";
 import { statusError } from "../transport/status.js";
 import { admittedOf, columnsOf, outcomesOf, TaskSplitter } from "../transport/submit-columns.js";
 import { addAbortCallback, removeAbortCallback } from "../util/abort.js";
 import { clamped, monotonicMs } from "../util/clock.js";
 import { BackoffSeries, type Caller, cronoqErrorOf, mayRepeat } from "./calls.js";
-import { PendingSubmit } from "./pending-submit.js";
+import { type Part, PendingSubmit, type Resend } from "./pending-submit.js";
+import { hasSequence, orderedResend, sendInOrder } from "./sequence-order.js";
 
 export const IN_FLIGHT_MAX = 2;
 /** Full requests gain nothing from waiting, and more of them keep a server busy during its commits. */
@@ -48,9 +47,6 @@ const PARKED_BYTES_MAX = 32 * 1024 * 1024;
 const FILL_AHEAD = 2;
 // With less time left the answer may come too late, and a known refusal would become unknown.
 const PARK_MIN_MS = 150;
-// Bounds the first resend after a refusal. Otherwise a pool that makes room for one task at a time
-// would be sent the rest of the request for each.
-const RESEND_WINDOW = 32;
 // Pools beyond which those are forgotten for which nothing is under way.
 const BATCHERS_KEPT = 64;
 
@@ -85,13 +81,6 @@ class Lane {
   inFlight = 0;
 
   constructor(readonly isOrdered: boolean) {}
-}
-
-/** How the tasks that are left of a request go on. */
-type Resend = "now" | "after_pause" | "smaller" | "after_refusal" | "when_room";
-
-function hasSequence(member: Member): boolean {
-  return isSequenced(member.task.spec);
 }
 
 /**
@@ -320,7 +309,7 @@ export class PoolBatcher {
     const { members } = batch;
     lane.inFlight += 1;
     try {
-      await (lane.isOrdered ? this.#sendInOrder([...members]) : this.#sendUnordered(batch));
+      await (lane.isOrdered ? this.#sendInOrder(members) : this.#sendUnordered(batch));
     } catch (error) {
       // A defect: those who wait must hear of it rather than wait for ever.
       members.forEach((member) => {
@@ -347,44 +336,18 @@ export class PoolBatcher {
     }
   }
 
-  /** Sends a request, and then what is left of it, from the front. */
-  async #sendInOrder(left: Member[]): Promise<void> {
+  #sendInOrder(members: readonly Member[]): Promise<void> {
     const backoff = new BackoffSeries(this.#caller.settings);
-    let window = left.length;
-    while (left.length > 0) {
-      const part = new Batch();
-      part.members = left.splice(0, window);
-      const resend = await this.#try(part);
-      left.unshift(...part.members);
-      if (part.members.length === 0 || resend === "now") {
-        window = Math.min(2 * window, this.#countMax);
-      } else if (resend === "smaller") {
-        window = Math.ceil(part.members.length / 2);
-      } else if (resend === "after_pause") {
-        await this.#caller.pause(backoff.nextDelay(this.#lastError));
-      } else {
-        window = RESEND_WINDOW;
-        if (resend === "when_room") {
-          await this.#admitFirst(left);
-        }
-      }
-    }
-  }
-
-  /** Sends tasks alone, from the front, until a full pool has admitted one. */
-  async #admitFirst(left: Member[]): Promise<void> {
-    const refusal = left.find((member) => member.refusal !== undefined)?.refusal;
-    for (const member of left) {
-      member.refusal = refusal;
-    }
-    let first = left.shift();
-    while (first !== undefined && (first.isDone || !(await this.#submitOne(first)))) {
-      first = left.shift();
-    }
+    return sendInOrder(members, {
+      countMax: this.#countMax,
+      send: (part) => this.#try(part),
+      sendAlone: (member) => this.#submitOne(member),
+      pause: () => this.#caller.pause(backoff.nextDelay(this.#lastError)),
+    });
   }
 
   /** Sends once and leaves in the batch what has to be sent again. */
-  async #try(batch: Batch): Promise<Resend> {
+  async #try(batch: Part<Member>): Promise<Resend> {
     const now = monotonicMs();
     for (const member of batch.members) {
       if (member.endsAt <= now) {
@@ -431,7 +394,7 @@ export class PoolBatcher {
   }
 
   /** Fails the sequenced tasks, and leaves the others for an older call. */
-  #unsupported(batch: Batch, error: UnsupportedError): void {
+  #unsupported(batch: Part<Member>, error: UnsupportedError): void {
     const sequenced = batch.members.filter(hasSequence);
     for (const member of sequenced) {
       this.forget(member, error);
@@ -444,7 +407,7 @@ export class PoolBatcher {
     }
   }
 
-  #submitMany(batch: Batch, endsAt: number): Promise<SubmitOutcome[]> {
+  #submitMany(batch: Part<Member>, endsAt: number): Promise<SubmitOutcome[]> {
     const { connection } = this.#caller;
     const tasks = batch.members.map((member) => member.task);
     const bounds = { timeoutMs: endsAt - monotonicMs() };
@@ -470,7 +433,7 @@ export class PoolBatcher {
     return isRepeated;
   }
 
-  #settle(batch: Batch, outcomes: readonly SubmitOutcome[]): Resend {
+  #settle(batch: Part<Member>, outcomes: readonly SubmitOutcome[]): Resend {
     const again: Member[] = [];
     const needs = new Set<Resend>();
     batch.members.forEach((member, index) => {
@@ -483,13 +446,11 @@ export class PoolBatcher {
       const error = statusError(outcome?.value, `tasks[${index}].`);
       const isFull = error instanceof QueueFullError;
       member.refusal = isFull ? error : undefined;
-      if (
-        hasSequence(member) &&
-        (isFull || (error instanceof PredecessorRefusedError && index > 0))
-      ) {
+      const inOrder = orderedResend(member, error, index);
+      if (inOrder !== undefined) {
         member.mayExist = member.isKeyed;
         again.push(member);
-        needs.add(isFull ? "when_room" : "after_refusal");
+        needs.add(inOrder);
       } else if (isFull) {
         this.#park(member);
       } else if (this.#keeps(member, error)) {

@@ -13,6 +13,14 @@ export interface Admitted {
   readonly duplicate: boolean;
 }
 
+/** The tasks of one request. After a try, it has those that must be sent again. */
+export interface Part<Member> {
+  members: Member[];
+}
+
+/** How the tasks that are left of a request go on. */
+export type Resend = "now" | "after_pause" | "smaller" | "after_refusal" | "when_room";
+
 /** One caller's place in a request. */
 export class PendingSubmit<Batcher> {
   readonly promise: Promise<Admitted>;
