@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import itertools
 from collections.abc import Mapping
 from typing import Any
@@ -11,8 +10,8 @@ from cronoq_server._proto import tasks_pb2
 
 from .matcher import abbreviate
 from .runner import Failure, Runner, Step
-from .scripted_server import make_status
-from .steps_participant import check
+from .scripted_server import Peer, make_status
+from .steps_participant import answer_of, check
 
 Fields = Mapping[str, Any]
 
@@ -32,8 +31,6 @@ CODES = {
     "queue_full": "RESOURCE_EXHAUSTED",
     "shard_unavailable": "UNAVAILABLE",
 }
-# Long enough for a client that does not wait for an answer to send its next request.
-OVERTAKE_S = 0.1
 
 
 def _maps(column: Fields) -> list[dict[str, Any]]:
@@ -114,7 +111,7 @@ async def admit(runner: Runner, name: Any, fields: Fields) -> None:
         check(fields.get("request", {}), request)
         rows = rows_of(request)
         if fields.get("in_order"):
-            await asyncio.sleep(OVERTAKE_S)
+            await _round_trip(runner, peer)
             if peer.waiting("SubmitTasks"):
                 raise Failure("two requests with sequenced tasks are in flight")
         if endings:
@@ -126,6 +123,17 @@ async def admit(runner: Runner, name: Any, fields: Fields) -> None:
         check({"unordered": fields["tasks"]}, admission.admitted)
     if fields.get("in_order"):
         _check_order(admission.admitted)
+
+
+async def _round_trip(runner: Runner, peer: Peer) -> None:
+    """Has the client make one more call, which arrives behind the requests that it has sent."""
+    participant = await runner.participant()
+    answer = participant.send("get", {"target": {"id": "1"}})
+    exchange = await peer.next_call("Get")
+    await exchange.next()
+    await exchange.write({"id": 1, "status": "ready"})
+    exchange.end({})
+    await answer_of(runner, answer, {})
 
 
 def _check_order(admitted: list[dict[str, Any]]) -> None:
