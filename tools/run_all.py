@@ -41,8 +41,7 @@ class Part:
     """One thing to check: a recipe with its arguments, or a set of pytest paths.
 
     ``after`` names an earlier part that must not run at the same time. With ``has_levels``,
-    skipped tests are scenarios above the levels that the command names, and do not count. A part
-    that ``is_flaky`` runs again after a failure, which is printed all the same.
+    skipped tests are scenarios above the levels that the command names, and do not count.
     """
 
     name: str
@@ -50,7 +49,6 @@ class Part:
     counts_tests: bool = False
     after: str = ""
     has_levels: bool = False
-    is_flaky: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +126,6 @@ PARTS = (
         ("just", "conformance", "--quiet", "--lang=java", "--level=core,resume", "--jobs=2"),
         counts_tests=True,
         has_levels=True,
-        is_flaky=True,  # About one scenario in a thousand fails; the cause is unknown.
         after="conformance",
     ),
     suite("console", "tests/console"),
@@ -236,11 +233,7 @@ def run_after(earlier: Future[Outcome] | None, part: Part, reports: Path) -> Out
     """Run a part once an earlier one, if there is one, has ended."""
     if earlier is not None:
         wait([earlier])
-    outcome = run_part(part, reports)
-    if outcome.failed and part.is_flaky:
-        print(f"{part.name} runs again after:", *outcome.failures, sep="\n  ", flush=True)
-        return run_part(part, reports)
-    return outcome
+    return run_part(part, reports)
 
 
 def announce(part: Part, outcome: Outcome) -> None:

@@ -7,7 +7,7 @@ import java.util.Deque;
 final class Reconnect {
   private final Options options;
   private final Endpoint configured;
-  private final Deque<Double> starts = new ArrayDeque<>();
+  private final Deque<Double> ends = new ArrayDeque<>();
   private double bound;
   private int redirects;
   Endpoint target;
@@ -17,11 +17,6 @@ final class Reconnect {
     this.options = options;
     target = configured = Endpoint.of(options);
     resetBackoff();
-  }
-
-  void started(double now) {
-    if (redirects == 0) starts.add(now);
-    if (starts.size() > 4) starts.remove();
   }
 
   void registered() {
@@ -59,8 +54,10 @@ final class Reconnect {
       notBefore += Math.random() * bound;
       bound = Math.min(2 * bound, options.backoffMax);
     }
-    if (starts.size() == 4) {
-      notBefore = Math.max(notBefore, starts.peek() + 10 * options.backoffInitial);
+    // Counted from their ends: a JVM's first try reaches the server long after its start.
+    ends.add(now);
+    if (ends.size() == 4) {
+      notBefore = Math.max(notBefore, ends.remove() + 10 * options.backoffInitial);
     }
   }
 }

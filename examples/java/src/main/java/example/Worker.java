@@ -96,7 +96,6 @@ public final class Worker {
   }
 
   private void connect() {
-    reconnect.started(now());
     try {
       channel = reconnect.target.open(options);
       stream = new Stream();
