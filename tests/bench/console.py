@@ -1,14 +1,17 @@
 """Measures what the console and `cronoq top` cost a busy server.
 
-A thousand tasks a second flow through a server that holds a million. Each page's calls are timed
-against a target of 100 ms. Unless `--rounds` is 0, periods with no viewer, one, five and `top` then
-alternate, so that noise affects all alike. First paint is that of the task list in a new tab.
+The server holds a million tasks. First it is idle, and a browser opens each page and stays on it:
+the server's CPU time is then the page's. A page's costliest call bounds how long it can hold up
+dispatch. Unless `--rounds` is 0, a thousand tasks a second then flow, and periods with no viewer,
+one, five and `top` alternate, so that noise affects all alike. First paint is that of the task list
+in a new tab.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import re
 import statistics
 import sys
 import time
@@ -23,7 +26,7 @@ from cronoq.cli.connection import Target
 from cronoq.cli.root import Session
 from cronoq.cli.show import Output
 from cronoq.cli.top import Top
-from tests.bench.console_calls import RESOURCES, fill, time_pages
+from tests.bench.console_calls import RESOURCES, cost_of_page, fill
 from tests.bench.environment import command_line, describe, print_result
 from tests.bench.system import CONFIG
 from tests.bench.worker import WORKING
@@ -42,6 +45,10 @@ TIMEOUT_MS: Final = 120_000
 """A machine with much else to do is slow to draw."""
 
 ROWS: Final = "main tbody tr"
+PAGE_ROW: Final = (
+    "opens in {opening_ms} ms and {opening_calls} calls; then {core_percent} % of a core and "
+    "{calls_per_minute} calls a minute; at most {costliest_call_ms} ms ({costliest_call})"
+)
 
 
 async def flow(address: str, rate: int) -> None:
@@ -121,13 +128,30 @@ async def first_paint(browser: Browser, load: Load) -> tuple[float, float]:
     return painted, listed
 
 
-async def measure(load: Load, pages: list[str], options: argparse.Namespace) -> dict[str, Any]:
+@asynccontextmanager
+async def launched() -> AsyncIterator[Browser]:
+    """A headless browser."""
+    async with async_playwright() as player:
+        browser = await player.chromium.launch(executable_path=locate("chromium"), args=SWITCHES)
+        yield browser
+        await browser.close()
+
+
+async def measure_pages(load: Load, pages: list[str], stay_s: float) -> dict[str, Any]:
+    """The cost of each page, by its address."""
+    async with launched() as browser:
+        return {
+            f"#/{page}": await cost_of_page(
+                browser, f"http://{load.http}/#/{page}", load.pid, stay_s
+            )
+            for page in pages
+        }
+
+
+async def measure(load: Load, options: argparse.Namespace) -> dict[str, Any]:
     """Takes turns with and without viewers, and returns medians."""
     found: dict[str, list[tuple[float, float]]] = {"0": [], "1": [], str(TABS): [], "top": []}
-    async with async_playwright() as player:
-        path = locate("chromium")
-        browser = await player.chromium.launch(executable_path=path, args=SWITCHES)
-        calls = await time_pages(browser, load.http, pages)
+    async with launched() as browser:
         for _ in range(options.rounds):
             for tabs in (0, 1, TABS):
                 async with viewers(browser, load, tabs):
@@ -135,14 +159,10 @@ async def measure(load: Load, pages: list[str], options: argparse.Namespace) -> 
             async with top(load):
                 found["top"].append(await load.window(options.seconds))
         paints = [await first_paint(browser, load) for _ in range(options.rounds * 2)]
-        await browser.close()
-    if not options.rounds:
-        return calls
     middle = {name: statistics.median(spent for spent, _ in each) for name, each in found.items()}
     rates = {name: statistics.median(rate for _, rate in each) for name, each in found.items()}
     rest = middle["0"]
     return {
-        **calls,
         "tasks_per_s": {name: round(rate) for name, rate in rates.items()},
         "server_core_percent": {name: round(value, 1) for name, value in middle.items()},
         "percent_per_tab": round((middle[str(TABS)] - rest) / TABS, 2),
@@ -161,13 +181,18 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
             store = stack.enter_context(running_cluster(fsync=True)).url
         pid, grpc, port = stack.enter_context(running_server(CONFIG + RESOURCES, store=store))
         pages = asyncio.run(fill(grpc, options.backlog, mostly_ended=options.mostly_ended))
+        load = Load(grpc, f"127.0.0.1:{port}", pid)
+        pages = [page for page in pages if re.search(options.pages, page)]
+        result = {"pages": asyncio.run(measure_pages(load, pages, options.stay))}
+        if not options.rounds:
+            return result
         worker = ("tests.bench.worker", grpc, "200", "default")
         stack.enter_context(started(worker, WORKING))
         rate = str(options.rate)
         stack.enter_context(
             started(("tests.bench.console", "--flow", grpc, "--rate", rate), FLOWING)
         )
-        return asyncio.run(measure(Load(grpc, f"127.0.0.1:{port}", pid), pages, options))
+        return result | asyncio.run(measure(load, options))
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -176,6 +201,8 @@ def main(arguments: Sequence[str]) -> int:
     parser.add_argument("--rate", type=int, default=1000, help="tasks a second that flow")
     parser.add_argument("--backlog", type=int, default=1_000_000, help="tasks held")
     parser.add_argument("--mostly-ended", action="store_true", help="90 %% instead of 10, keyed")
+    parser.add_argument("--pages", default="", help="only those that match this expression")
+    parser.add_argument("--stay", type=float, default=300.0, help="seconds on a page's own clock")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=20.0, help="of each window")
     parser.add_argument("--store", default="sqlite", help="memory, sqlite, postgres or a URL")
@@ -183,17 +210,11 @@ def main(arguments: Sequence[str]) -> int:
     options = parser.parse_args(arguments)
     if options.flow:
         asyncio.run(flow(options.flow, options.rate))
-    names = ("store", "rate", "backlog", "mostly_ended", "seconds")
+    names = ("store", "rate", "backlog", "mostly_ended", "stay", "seconds")
     asked = {name: getattr(options, name) for name in names}
     result = {**describe("console"), **asked, **run(options)}
-    rows = [
-        (name, str(value))
-        for name, value in result.items()
-        if not isinstance(value, dict) or "#/" not in value
-    ]
-    for page, calls in result["call_ms"].items():
-        times = ", ".join(f"{name} {ms} ms" for name, ms in calls.items())
-        rows.append((page, f"{times}; complete after {result['complete_s'][page]} s"))
+    rows = [(name, str(value)) for name, value in result.items() if name != "pages"]
+    rows += [(page, PAGE_ROW.format(**cost)) for page, cost in result["pages"].items()]
     print_result(result, rows, as_json=options.json)
     return 0
 
