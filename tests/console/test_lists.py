@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from urllib.parse import parse_qs, urlsplit
 
 import pytest
 from playwright.async_api import expect
@@ -123,3 +124,34 @@ async def test_a_full_bar_means_that_nothing_is_left(visit):
     bars = tab.page.locator(".meter rect")
     await expect(bars).to_have_count(4)
     assert [await bar.get_attribute("width") for bar in await bars.all()] == ["100", "0"] * 2
+
+
+async def test_a_long_search_is_seldom_repeated(visit):
+    """Neither polling nor a return to the tab scans again soon, but the button does."""
+    tab = await visit()
+    page, searches = tab.page, []
+    await page.clock.install()
+
+    async def list_in_many_pages(route) -> None:
+        after = int(parse_qs(urlsplit(route.request.url).query).get("after", ["0"])[0])
+        if not after:
+            searches.append(route.request.url)
+        cursor = str(after + 1) if after < 99 else None
+        await route.fulfill(json={"tasks": [], "next_after": cursor, "unavailable_shards": []})
+
+    await page.route(re.compile(r"/v1/tasks\?"), list_in_many_pages)
+    await tab.go("tasks?text=rare", "Tasks")
+    again = page.get_by_role("button", name="Search again")
+    await again.wait_for()
+    await page.clock.fast_forward(200_000)
+    # The counts are cheap here, so they are reloaded; a search would have begun before they end.
+    async with page.expect_response(re.compile("/v1/failures.*cancelled")):
+        await page.evaluate("document.dispatchEvent(new Event('visibilitychange'))")
+    assert len(searches) == 1
+
+    async with page.expect_response(re.compile("after=99")):
+        await page.clock.fast_forward(300_000)
+    assert len(searches) == 2
+    async with page.expect_response(re.compile("after=99")):
+        await again.click()
+    assert not tab.complaints

@@ -2,7 +2,7 @@
 import { html } from "./markup.js";
 import { call, query } from "./api.js";
 import { count, counted, lacks, millis, nanos, seconds } from "./format.js";
-import { useLoad, usePoll } from "./hooks.js";
+import { REST_PER_PAGE_MS, useLoad, usePoll } from "./hooks.js";
 import { FAILURES, Link, PENDING, to } from "./links.js";
 import { Choice, Time, Trouble } from "./parts.js";
 import { HoldActions } from "./sequences.js";
@@ -12,6 +12,8 @@ import { seesAll } from "./roles.js";
 const PERIODS = [[1, "1 hour"], [6, "6 hours"], [24, "24 hours"], [168, "7 days"]];
 const LONG_WAIT_S = 60;
 const FAILURES_MAX = 50_000;
+// However many failures there are, a new cause shows within two minutes.
+const FAILURES_REST_MAX_MS = 120_000;
 const SHOWN = 6;
 const LISTED = 200;
 const TAKEOVER_SHOWN_MS = 3_600_000;
@@ -27,17 +29,19 @@ function merge(groups, one) {
 }
 
 function useFailures(hours, pool) {
-  return useLoad(hours && `${hours}/${pool}`, async (signal, showPartial) => {
+  return useLoad(hours && `${hours}/${pool}`, async (signal, showPartial, defer) => {
     const since = new Date(Math.floor(Date.now() / 60_000 - hours * 60) * 60_000).toISOString();
     const groups = new Map();
-    let [after, total, result] = [null, 0, null];
+    let [after, total, pages, result] = [null, 0, 0, null];
     do {
       const page = await call(`/v1/failures${query({ pool, after, limit: 500, newest_first: true, ended_since_unix_ns: nanos(since) })}`, { signal });
       for (const one of page.groups) { merge(groups, one); total += one.count; }
       after = page.next_after;
+      pages += 1;
       result = { since, total, more: Boolean(after), groups: [...groups.values()].sort((a, b) => b.count - a.count) };
       showPartial(result);
     } while (after && total < FAILURES_MAX);
+    defer(Math.min(FAILURES_REST_MAX_MS, (pages - 1) * REST_PER_PAGE_MS));
     return result;
   }, 10_000);
 }

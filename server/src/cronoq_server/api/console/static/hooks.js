@@ -8,9 +8,12 @@ const REST_FACTOR = 10;
 const REST_MAX_MS = 120_000;
 const POLL_REST_MAX_MS = 5000;
 export const RETRY_MS = 2000;
+// A page that ends at one of the server's bounds costs it about 30 ms: under 1 % of this time.
+export const REST_PER_PAGE_MS = 5000;
 
-// Runs `load(signal, showPartial)` again and again, never two at a time and not while the tab is
-// hidden. Returns [value, error, reload]. A new key drops the old value; a false one loads nothing.
+// Runs `load(signal, showPartial, defer)` again and again, never two at a time and not while the tab
+// is hidden. With `defer(ms)` a costly load puts off its next run, though not a reload.
+// Returns [value, error, reload]. A new key drops the old value; a false one loads nothing.
 export function useLoad(key, load, everyMs, restMaxMs = REST_MAX_MS) {
   const [state, setState] = useState({});
   const again = useRef(() => {});
@@ -19,19 +22,22 @@ export function useLoad(key, load, everyMs, restMaxMs = REST_MAX_MS) {
     let control = null;
     let timer = 0;
     let loaded = false;
+    let deferredUntil = 0;
     const stop = () => { clearTimeout(timer); control?.abort(); };
     async function run() {
       stop();
+      deferredUntil = 0;
       if (document.hidden && loaded) return;
       control = new AbortController();
       const { signal } = control;
       const show = (value) => { if (!signal.aborted) setState({ key, value }); };
       const began = performance.now();
-      let rest = everyMs;
+      let [rest, deferred] = [everyMs, 0];
       try {
-        show(await load(signal, loaded ? () => {} : show));
+        show(await load(signal, loaded ? () => {} : show, (ms) => { deferred += ms; }));
         loaded = true;
-        rest &&= Math.max(everyMs, Math.min(restMaxMs, REST_FACTOR * (performance.now() - began)));
+        deferredUntil = Date.now() + deferred;
+        rest &&= Math.max(everyMs, deferred, Math.min(restMaxMs, REST_FACTOR * (performance.now() - began)));
       } catch (error) {
         if (error.isTransient) rest = RETRY_MS;
         if (!signal.aborted) setState((old) => ({ key, value: old.key === key ? old.value : null, error }));
@@ -40,7 +46,8 @@ export function useLoad(key, load, everyMs, restMaxMs = REST_MAX_MS) {
     }
     again.current = run;
     run();
-    const refresh = () => { if (loaded) run(); }; // a long first load goes on in the background
+    // A long first load goes on in the background.
+    const refresh = () => { if (loaded && Date.now() >= deferredUntil) run(); };
     document.addEventListener("visibilitychange", refresh);
     return () => { stop(); document.removeEventListener("visibilitychange", refresh); };
   }, [key, everyMs]);
@@ -67,19 +74,21 @@ function idsBetween(from, to) {
 
 // Up to `limit` tasks. Pages may be short or empty, so their cursors are followed until it is full.
 export function useTasks(filter, limit, everyMs) {
-  return useLoad(filter && `tasks${query(filter)}`, async (signal, showPartial) => {
-    let found = { tasks: [], next_after: filter.after, unavailable_shards: [], scanned: 0 };
+  return useLoad(filter && `tasks${query(filter)}`, async (signal, showPartial, defer) => {
+    let found = { tasks: [], next_after: filter.after, unavailable_shards: [], scanned: 0, pages: 0 };
     do {
       showPartial({ ...found, searching: true });
       const page = await call(`/v1/tasks${query({ ...filter, after: found.next_after, limit: limit - found.tasks.length })}`, { signal });
       found = {
         tasks: [...found.tasks, ...page.tasks],
         next_after: page.next_after,
+        pages: found.pages + 1,
         scanned: found.scanned + idsBetween(found.next_after, page.next_after),
         unavailable_shards: [...new Set([...found.unavailable_shards, ...page.unavailable_shards])],
       };
     } while (found.next_after && found.tasks.length < limit);
-    return found;
+    defer((found.pages - 1) * REST_PER_PAGE_MS);
+    return { ...found, at: Date.now() };
   }, everyMs);
 }
 

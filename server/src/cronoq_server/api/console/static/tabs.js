@@ -2,7 +2,7 @@
 import { html } from "./markup.js";
 import { call, query } from "./api.js";
 import { count } from "./format.js";
-import { useLoad } from "./hooks.js";
+import { REST_PER_PAGE_MS, useLoad } from "./hooks.js";
 import { FAILURES, PENDING, to } from "./links.js";
 import { seesAll } from "./roles.js";
 import { pending } from "./tables.js";
@@ -12,18 +12,21 @@ const TABS = { Pending: PENDING, Running: ["running"], Succeeded: ["succeeded"],
 // Counting scans tasks, so it is bounded; a count that stops early is shown as a lower bound.
 const COUNT_MAX = 1000;
 const PAGES_MAX = 3;
+// Dispatch waits while the server writes a page.
+const PAGE_SIZE = 500;
 
 const sum = (values) => values.reduce((a, b) => a + b, 0);
 
 // This listing takes any status, and returns the sizes of groups instead of the tasks.
-async function scan(filter, signal) {
+async function scan(filter, signal, defer) {
   let [total, after, isMissing] = [0, null, false];
   for (let pages = 0; pages < PAGES_MAX && total < COUNT_MAX; pages += 1) {
-    const page = await call(`/v1/failures${query({ ...filter, after, limit: COUNT_MAX - total, newest_first: true })}`, { signal });
+    const page = await call(`/v1/failures${query({ ...filter, after, limit: Math.min(PAGE_SIZE, COUNT_MAX - total), newest_first: true })}`, { signal });
     total += sum(page.groups.map((group) => group.count));
     isMissing ||= page.unavailable_shards?.length > 0;
     after = page.next_after;
     if (!after) break;
+    defer(REST_PER_PAGE_MS);
   }
   return { total, isPartial: isMissing || Boolean(after) };
 }
@@ -39,10 +42,10 @@ async function backlog(names, signal) {
 export function useCounts(listing, who) {
   const filter = { ...listing, status: null };
   const isWholePools = seesAll(who) && !who.tenant && !query({ ...filter, pool: null });
-  return useLoad(`counts${query(filter)}`, async (signal) => {
+  return useLoad(`counts${query(filter)}`, async (signal, _, defer) => {
     const counts = {};
     for (const [name, status] of Object.entries(TABS)) {
-      counts[name] = await (status === PENDING && isWholePools ? backlog(filter.pool, signal) : scan({ ...filter, status }, signal));
+      counts[name] = await (status === PENDING && isWholePools ? backlog(filter.pool, signal) : scan({ ...filter, status }, signal, defer));
     }
     const all = Object.values(counts);
     return { ...counts, All: { total: sum(all.map((one) => one.total)), isPartial: all.some((one) => one.isPartial) } };

@@ -26,6 +26,7 @@ function when(one) {
 }
 
 const GONE = {};
+const REST_PER_READ_MS = 100;
 
 // The tasks of the schedules' last occurrences, by id. One that has succeeded or is gone is read once.
 function useLastRuns(schedules = [], mayRead) {
@@ -34,7 +35,7 @@ function useLastRuns(schedules = [], mayRead) {
   const latest = useRef(ids);
   latest.current = ids;
   // Busy schedules change ids all the time; as a key, they would restart a long load before its end.
-  useLoad(ids.length > 0 && schedules.map((one) => `${one.pool}/${one.name}`).join(), async (signal, showPartial) => {
+  useLoad(ids.length > 0 && schedules.map((one) => `${one.pool}/${one.name}`).join(), async (signal, showPartial, defer) => {
     for (const id of known.current.keys()) if (!latest.current.includes(id)) known.current.delete(id);
     for (const id of latest.current) {
       const task = known.current.get(id);
@@ -43,6 +44,7 @@ function useLastRuns(schedules = [], mayRead) {
         if (error.status === 404) return GONE;
         throw error;
       }));
+      defer(REST_PER_READ_MS);
       if (known.current.size % 20 === 0) showPartial({});
     }
     return {};
@@ -87,12 +89,14 @@ export function Schedules({ who, values }) {
       rows?.some((one) => one.skipped_unix_ns) && ["Last skipped", (one) => html`<${Time} ns=${one.skipped_unix_ns}/>`, "short"],
     ]}/><${Pager} path="schedules" filter=${filter} next=${view?.next_after}/></section>
     ${open && seesAll(who) && !rows?.[0]?.quarantined && html`
-      <${Recent} filter=${{ schedule: open, pool }}/>
+      <${Recent} filter=${{ schedule: open, pool }} last=${rows?.[0]?.last_task_id}/>
       <${Schedule} key=${`${pool}/${open}`} name=${open} pool=${pool} changed=${again}/>`}`;
 }
 
-function Recent({ filter }) {
-  const [page, error] = useTasks({ ...filter, newest_first: true }, 5, 5000);
+function Recent({ filter, last }) {
+  const [page, error, again] = useTasks({ ...filter, newest_first: true }, 5, 5000);
+  // Finding rare occurrences is a long search, which is seldom repeated; a new one must not wait for that.
+  useEffect(() => { if (page?.pages > 1 && !page.searching) again(); }, [last]);
   return html`<section class="card"><div class="head"><h2>Latest occurrences</h2><a href=${to.tasks(filter)}>All its tasks</a></div>
     <${Trouble} error=${error}/><${TaskTable} page=${page}/></section>`;
 }

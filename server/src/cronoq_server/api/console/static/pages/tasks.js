@@ -6,7 +6,7 @@ import { Bulk } from "../bulk.js";
 import { instant, nanos, words } from "../format.js";
 import { usePoll, useTasks, useTitle } from "../hooks.js";
 import { ENDED, PENDING, to } from "../links.js";
-import { Missing, Trouble } from "../parts.js";
+import { Missing, Time, Trouble } from "../parts.js";
 import { TaskTable } from "../tables.js";
 import { SelectionActions, selectColumn, useSelection } from "../selection.js";
 import { StatusTabs, tabOf, useCounts } from "../tabs.js";
@@ -18,6 +18,7 @@ const SINGLES = { sequence: "Sequence", schedule: "Schedule", resource: "Resourc
 const TIMES = { since: "Ended since", before: "Ended before" };
 const FIELDS = ["text", ...Object.keys(LISTS), "signature", "status", ...Object.keys(SINGLES), ...Object.keys(TIMES)];
 const LIMIT = 50;
+const LONG_SEARCH_PAGES = 3;
 
 const isTime = (text) => !Number.isNaN(Date.parse(text));
 const forInput = (text) => new Date(Date.parse(text) - new Date(text).getTimezoneOffset() * 60_000).toISOString().slice(0, 16);
@@ -64,6 +65,8 @@ export function Tasks({ who, values }) {
       <a class="badge tag" href=${to.tasks({ ...given, [field]: [] })} aria-label=${`Remove filter ${text}`}><span class="name">${text}</span> ×</a>`)}<a href="#/tasks">Clear</a></p>`}
     <${Trouble} error=${error}/>
     <${Missing} shards=${page?.unavailable_shards}/>
+    ${!page?.searching && page?.pages >= LONG_SEARCH_PAGES && html`<p class="dim">
+      This long search is seldom repeated. It last ran at <${Time} ns=${nanos(page.at)}/>. <button onClick=${again}>Search again</button></p>`}
     ${!(error && !page?.tasks.length) && html`<section class="card">
       <${TaskTable} page=${page} first=${mayChange(who) && !page?.searching && selectColumn(selection)}/>
       <div class="pager">
