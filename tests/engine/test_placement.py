@@ -687,6 +687,16 @@ class TestBounds:
         assert len(list(desk.placement._pools[0].gates)) <= IDLE_DEMANDS_MAX + 1
         assert len(desk.placement.resources.all()) <= IDLE_DEMANDS_MAX + 1
 
+    def test_kinds_wait_as_one_for_a_value_until_a_worker_tells_them_apart(self) -> None:
+        """A permit that returns exposes one task, however many kinds wait for it."""
+        desk = Desk(resources=[ResourceRules("c", 1, per_value=True)])
+        desk.worker(1, 0)
+        desk.push(needs={"c:other": 1})
+        numbers = [desk.push(kind=f"k{at}", needs={"c:one": 1}) for at in range(12)]
+        assert [n for n in numbers if desk.tasks[n].p_via is None] == numbers[:1]
+        desk.worker(2, 1, kinds=("k7",))
+        assert desk.run() == [(numbers[7], 2)]
+
     def test_a_placement_that_is_dropped_is_freed(self) -> None:
         """No cycle leads through the tasks, which the garbage collector does not track."""
 

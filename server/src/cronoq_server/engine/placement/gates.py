@@ -21,7 +21,7 @@ Rules a change must keep:
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import TypeAlias
 
 import msgspec
@@ -104,7 +104,7 @@ class Demand(msgspec.Struct, gc=False, eq=False):
 
 
 SHADOW = Demand(Gate(0, 0, NOBODY, ()))
-"""Stands in for the demand of a task that waits behind another one that asks for the same."""
+"""Stands in for the demand of a task that waits behind another one of its group."""
 SHADOW.gate.bit = 0
 
 
@@ -250,26 +250,29 @@ class Gates:
         if any(_is_possible(each.needs) != each.is_possible for each in self):
             self.refit()
 
-    def set_closed(self, account: Resource, closed: bool) -> list[Demand]:
+    def set_closed(self, account: Resource, closed: bool) -> Iterable[Demand]:
         """Shuts or opens the gates of all demands that want some of an account.
 
         Returns:
-            If the account is private, the demands that queues must show or hide now.
+            If the account is private, one demand of each group and tenant that queues must show or
+            hide now; see `task_queue`.
         """
         if account.template is None:
             place = self._places[account]
             self._shut.set(place, self._account_bits[place] if closed else 0)
             self.refresh()
             return []
-        changed = []
+        changed = {}
         for siblings in self._private[account]:
             before = siblings[0].shut_accounts
             after = before + 1 if closed else before - 1
+            gate = tenant = None
             for demand in siblings:
                 demand.shut_accounts = after
-            if not before or not after:
-                changed += siblings
-        return changed
+                if not (before and after) and (demand.gate is not gate or demand.tenant != tenant):
+                    gate, tenant = demand.gate, demand.tenant
+                    changed[gate, demand.private, tenant] = demand
+        return changed.values()
 
     def _make(self, key: _Key) -> Demand:
         labels, kind, amounts, tenant, excluding = key

@@ -5,9 +5,9 @@ Most tasks are served in FIFO order (`fifo_queue`). There are two special cases:
 - A task near its deadline is *urgent*. Its rank changes with time, so it is kept in a tournament
   per gate; `kinetic.Finals` compares the winners.
 - A task that needs a private account (`name:value`) is in the FIFO queue, but *shadowed* by the
-  first task with the same demand. Only that one exposes its gate, and only while none of their
-  private accounts is closed, so a million values need no gates of their own. Urgent tasks of such a
-  demand have their own tournament, nested in the gate's.
+  first task of its *group*: those with the same gate and private accounts, of whatever kind. Only
+  that one exposes its gate, and only while none of the accounts is closed, so a million values need
+  no gates of their own. A group's urgent tasks have their own tournament, nested in the gate's.
 
 A uniform queue, such as that of a tenant with its own limit, needs neither: it hides its `root`
 while one of its private accounts is closed.
@@ -18,54 +18,48 @@ task that wants a private account is what it asks for, whatever its `p_via` show
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, insort
+from typing import Any, TypeAlias
 
 from cronoq_server.engine.placement.fifo_queue import FifoQueue, place_of
 from cronoq_server.engine.placement.gates import SHADOW, Demand, Gate
 from cronoq_server.engine.placement.kinetic import Finals, Tournament
+from cronoq_server.engine.placement.resources import Resource
 from cronoq_server.engine.placement.urgency import score
 from cronoq_server.engine.placement.waiting import OUT, URGENT, WaitingTask
 
 _DONE_MAX = 64
 
+_GroupKey: TypeAlias = tuple[Gate, tuple[Resource, ...]]
 
-class _DemandGroup:
-    """The tasks of one demand in one FIFO queue, in order; what is before `head` has left."""
 
-    __slots__ = ("_head", "_keys", "_tasks")
+class _Group:
+    """The tasks of one group in one FIFO queue, in order; what is before `head` has left."""
 
-    def __init__(self) -> None:
-        self._keys: list[tuple[int, int]] = []
-        self._tasks: list[WaitingTask | None] = []
-        self._head = 0
+    __slots__ = ("head", "tasks")
 
-    @property
-    def first(self) -> WaitingTask | None:
-        """The first task, None if there is none."""
-        return self._tasks[self._head] if self._head < len(self._tasks) else None
+    def __init__(self, first: WaitingTask) -> None:
+        self.tasks: list[Any] = [first]
+        self.head = 0
 
     def add(self, task: WaitingTask) -> None:
         """Adds a task at its place."""
-        key = place_of(task)
-        at = len(self._keys)
-        if at > self._head and key < self._keys[-1]:
-            at = bisect_left(self._keys, key, lo=self._head)
-        self._keys.insert(at, key)
-        self._tasks.insert(at, task)
+        if place_of(task) > place_of(self.tasks[-1]):
+            self.tasks.append(task)
+        else:
+            insort(self.tasks, task, lo=self.head, key=place_of)
 
     def drop(self, task: WaitingTask) -> None:
-        """Takes a task out."""
-        at = bisect_left(self._keys, place_of(task), lo=self._head)
-        if at != self._head:
-            del self._keys[at]
-            del self._tasks[at]
+        """Takes out a task that is not the only one."""
+        tasks = self.tasks
+        if tasks[self.head] is not task:
+            del tasks[bisect_left(tasks, place_of(task), lo=self.head, key=place_of)]
             return
-        self._tasks[at] = None
-        self._head += 1
-        if self._head > _DONE_MAX and 2 * self._head > len(self._keys):
-            del self._keys[: self._head]
-            del self._tasks[: self._head]
-            self._head = 0
+        tasks[self.head] = None
+        self.head += 1
+        if self.head > _DONE_MAX and 2 * self.head > len(tasks):
+            del tasks[: self.head]
+            self.head = 0
 
 
 class TaskQueue(FifoQueue):
@@ -78,8 +72,8 @@ class TaskQueue(FifoQueue):
         self.urgent: dict[Gate, Tournament] = {}
         self._urgent_live = 0
         self._finals: Finals | None = None  # of what is in `urgent`
-        self._groups: dict[Demand, _DemandGroup] = {}
-        self._urgent_groups: dict[Demand, Tournament] = {}
+        self._groups: dict[_GroupKey, _Group] = {}
+        self._urgent_groups: dict[_GroupKey, Tournament] = {}
 
     def __len__(self) -> int:
         return self.live + len(self.back) + self._urgent_live
@@ -111,9 +105,9 @@ class TaskQueue(FifoQueue):
             self._enter_tournament((task.p_via or task.demand).gate, task)
             return
         task.p_via = None if real is task.demand else real
-        group = self._urgent_groups.get(real)
+        group = self._urgent_groups.get((real.gate, real.private))
         if group is None:
-            group = self._urgent_groups[real] = Tournament()
+            group = self._urgent_groups[real.gate, real.private] = Tournament()
             group.add(task)
             if not real.shut_accounts:
                 self._enter_tournament(real.gate, group)
@@ -134,21 +128,24 @@ class TaskQueue(FifoQueue):
         if real is None:
             self._leave_tournament((task.p_via or task.demand).gate, task)
             return
-        group = self._urgent_groups[real]
+        group = self._urgent_groups[real.gate, real.private]
         if len(group) == 1:
             if not real.shut_accounts:
                 self._leave_tournament(real.gate, group)
-            del self._urgent_groups[real]
+            del self._urgent_groups[real.gate, real.private]
         group.remove(task)
 
     def show(self, demand: Demand) -> None:
-        """Called when the private accounts of a demand were shut or opened."""
-        if self._gate is not None and demand.private == self._private:
-            self.root = 0 if demand.shut_accounts else self._gate.bit
-        group = self._groups.get(demand)
-        if group is not None and group.first is not None:
-            self._light(group.first, demand)
-        urgent = self._urgent_groups.get(demand)
+        """Called once for a demand's group when its private accounts were shut or opened."""
+        if not self.masked:
+            if self._gate is not None and demand.private == self._private:
+                self.root = 0 if demand.shut_accounts else self._gate.bit
+            return
+        key = (demand.gate, demand.private)
+        group = self._groups.get(key)
+        if group is not None:
+            self._light(group.tasks[group.head])
+        urgent = self._urgent_groups.get(key) if self._urgent_groups else None
         if urgent is not None:
             if demand.shut_accounts:
                 self._leave_tournament(demand.gate, urgent)
@@ -183,10 +180,8 @@ class TaskQueue(FifoQueue):
 
     def remask(self) -> None:
         """Builds the masks anew, because gates changed or a task differs from the others."""
-        if not self.masked and self._private:
-            for each in (*(entry[2] for entry in self.back), *self.tasks):
-                if each is not None and each.p_real is not None:
-                    self._join_group(each, each.p_real)
+        if self._groups or self._private:
+            self._regroup()
         urgent = self.urgent_tasks()
         for task in urgent:
             assert task.p_window is not None
@@ -208,32 +203,53 @@ class TaskQueue(FifoQueue):
         elif task.p_real.shut_accounts:
             self.root = 0
 
-    def _join_group(self, task: WaitingTask, real: Demand) -> None:
-        group = self._groups.get(real)
-        if group is None:
-            group = self._groups[real] = _DemandGroup()
-        before = group.first
-        group.add(task)
+    def _regroup(self) -> None:
+        self._groups = {}
+        known: dict[Demand, _Group] = {}
+        for task in self.tasks:
+            if task is None or task.p_real is None:
+                continue
+            group = known.get(task.p_real)
+            if group is None:
+                known[task.p_real] = self._join_group(task, task.p_real)
+            else:
+                group.tasks.append(task)
+                task.p_via = SHADOW
+        for _, _, task in self.back:
+            if task.p_real is not None:
+                self._join_group(task, task.p_real)
+
+    def _join_group(self, task: WaitingTask, real: Demand) -> _Group:
+        key = (real.gate, real.private)
+        group = self._groups.get(key)
         task.p_via = SHADOW
-        if group.first is task:
-            if before is not None:
-                before.p_via = SHADOW
-            if not real.shut_accounts:
-                task.p_via = None if real is task.demand else real
+        if group is None:
+            group = self._groups[key] = _Group(task)
+        else:
+            group.add(task)
+            if group.tasks[group.head] is not task:
+                return group
+            group.tasks[group.head + 1].p_via = SHADOW
+        if not real.shut_accounts:
+            task.p_via = None if real is task.demand else real
+        return group
 
     def _leave_group(self, task: WaitingTask, real: Demand) -> None:
-        group = self._groups[real]
-        was_first = group.first is task
-        group.drop(task)
+        key = (real.gate, real.private)
+        group = self._groups[key]
         task.p_via = None if real is task.demand else real
-        following = group.first
-        if following is None:
-            del self._groups[real]
-        elif was_first:
-            self._light(following, real)
+        if group.head + 1 == len(group.tasks):
+            del self._groups[key]
+            return
+        was_first = group.tasks[group.head] is task
+        group.drop(task)
+        if was_first:
+            self._light(group.tasks[group.head])
 
-    def _light(self, task: WaitingTask, real: Demand) -> None:
+    def _light(self, task: WaitingTask) -> None:
         """Shows the gate of the first task of a group, or hides it."""
+        real = task.p_real
+        assert real is not None
         if real.shut_accounts:
             task.p_via = SHADOW
         else:
