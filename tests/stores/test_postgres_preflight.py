@@ -9,6 +9,7 @@ from contextlib import suppress
 import pytest
 
 from cronoq_server.stores.base import Fenced, Unavailable, Unusable
+from cronoq_server.stores.blocks import BLOCK
 from cronoq_server.stores.postgres import reads
 from cronoq_server.stores.postgres import session as pg_session
 from cronoq_server.stores.postgres.session import quoted
@@ -112,15 +113,16 @@ async def test_recovery_needs_no_more_connections_than_leading(
     postgres: PostgresPlace, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After a failover, dead sessions may fill the database's limit."""
-    monkeypatch.setattr(reads, "CHUNK", 7)
+    monkeypatch.setattr(reads, "LIVE_CHUNK", 7)
     store = postgres.open_with(url=url)
     term = await lead(store)
-    ended = {3, 4, 7, 8, 20, 21, 49}
+    numbers = range(1, 12 * BLOCK, BLOCK // 4)
+    ended = numbers[2::7]
     await store.commit(
-        term, batch(1, *(inserted(n, key=f"k{n}") for n in range(1, 51)), *map(changed, ended))
+        term, batch(1, *(inserted(n, key=f"k{n}") for n in numbers), *map(changed, ended))
     )
     await postgres.execute("ALTER ROLE app CONNECTION LIMIT 1")
-    assert ids((await recovered(store, term)).live) == [n for n in range(1, 51) if n not in ended]
+    assert ids((await recovered(store, term)).live) == [n for n in numbers if n not in ended]
 
 
 async def test_a_new_leader_has_its_writer_before_it_reads(

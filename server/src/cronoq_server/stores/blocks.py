@@ -76,11 +76,25 @@ class Blocks:
 
     def ids(self, low: int = 0, high: int = 1 << 64) -> Iterator[int]:
         """Those that live now, from `low` up to below `high`, in order."""
-        blocks = sorted(self._alive.items())
-        return chain.from_iterable(_ids(block, bits, low, high) for block, bits in blocks)
+        return chain.from_iterable(self.chunks(BLOCK, low, high))
+
+    def chunks(self, size: int, low: int = 0, high: int = 1 << 64) -> Iterator[list[int]]:
+        """`ids` in lists of at most `size`, or of one block.
+
+        No block is split, so that no group of tasks is read twice.
+        """
+        chunk: list[int] = []
+        for block, bits in sorted(self._alive.items()):
+            ids = _ids(block, bits, low, high)
+            if chunk and len(chunk) + len(ids) > size:
+                yield chunk
+                chunk = []
+            chunk += ids
+        if chunk:
+            yield chunk
 
 
-def _ids(block: int, bits: int, low: int, high: int) -> Iterable[int]:
+def _ids(block: int, bits: int, low: int, high: int) -> Sequence[int]:
     first = block << _BITS
     if first >= high or first + BLOCK <= low:
         return ()

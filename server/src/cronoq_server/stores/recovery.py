@@ -6,7 +6,6 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
-from itertools import islice
 from operator import attrgetter
 from typing import Any, TypeVar
 
@@ -57,12 +56,6 @@ def read_settings(
 def largest_payload(room: int) -> int:
     """The length up to which recovery reads a payload, if it may take so many bytes."""
     return max(SMALL_PAYLOAD_BYTES, min(room, PAYLOAD_BYTES_MAX))
-
-
-def in_chunks(ids: Iterator[int], size: int) -> Iterator[list[int]]:
-    """Lists of `size` ids, and the rest; a list of all would add to the peak of memory."""
-    while chunk := list(islice(ids, size)):
-        yield chunk
 
 
 def others(numbers: list[int], rows: Iterable[Sequence[Any]]) -> list[int]:

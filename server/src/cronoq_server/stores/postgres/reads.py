@@ -18,7 +18,7 @@ from cronoq_server.engine.mutations import (
 )
 from cronoq_server.stores import leader_row
 from cronoq_server.stores.base import FinishedPage, FinishedQuery, Forgotten
-from cronoq_server.stores.blocks import Blocks, bounds, is_whole, rebuilt
+from cronoq_server.stores.blocks import BLOCK, Blocks, bounds, is_whole, rebuilt
 from cronoq_server.stores.codec import (
     PAYLOAD_BYTES_MAX,
     EndedColumns,
@@ -51,10 +51,13 @@ from cronoq_server.stores.recovery import in_order, others, read_settings
 from cronoq_server.stores.starts import latest
 
 CHUNK = 1000
-"""Tasks per read."""
+"""Ended tasks per read."""
+
+LIVE_CHUNK = 2 * BLOCK
+"""Live tasks per read."""
 
 CHUNKS_AT_ONCE = 3
-"""A chunk takes four round trips, during which recovery works on the others."""
+"""A chunk takes five round trips, during which recovery works on the others."""
 
 ONE_STATE = "ISOLATION LEVEL REPEATABLE READ READ ONLY"
 """Mode of a transaction whose statements all see the same."""

@@ -96,7 +96,6 @@ from cronoq_server.stores.recovery import (
     QUARANTINED,
     Parents,
     ended_within,
-    in_chunks,
     largest_payload,
     read_ahead,
     read_overlapped,
@@ -492,7 +491,7 @@ class PostgresStore:
     ) -> AsyncIterator[tuple[list[StoredTask], list[int]]]:
         """Yields chunks of live tasks in order, each with the ids that cannot be decoded."""
         segments = term.ledger.segments
-        chunks = in_chunks(term.ledger.blocks.ids(), reads.CHUNK)
+        chunks = term.ledger.blocks.chunks(reads.LIVE_CHUNK)
 
         async def some(part: list[int]) -> tuple[list[StoredTask], list[int]]:
             largest = largest_payload(room() // (len(part) * reads.CHUNKS_AT_ONCE))

@@ -25,6 +25,7 @@ from cronoq_server.engine.mutations import (
     StoredTask,
 )
 from cronoq_server.stores.base import FinishedPage, FinishedQuery, Forgotten
+from cronoq_server.stores.blocks import BLOCK
 from cronoq_server.stores.codec import (
     PAYLOAD_BYTES_MAX,
     EndedColumns,
@@ -44,7 +45,10 @@ from cronoq_server.stores.sqlite.live import among, last_changes
 from cronoq_server.stores.sqlite.sql import IDS, SALVAGED, by_ids, groups, id_list, task_of
 
 CHUNK = 1000
-"""Tasks per read."""
+"""Ended tasks per read."""
+
+LIVE_CHUNK = BLOCK
+"""Live tasks per read."""
 
 CHUNK_BYTES = 16 * 1024 * 1024
 """Bytes of payloads after which a chunk of tasks is full."""

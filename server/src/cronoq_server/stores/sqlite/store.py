@@ -58,7 +58,6 @@ from cronoq_server.stores.recovery import (
     QUARANTINED,
     Parents,
     ended_within,
-    in_chunks,
     largest_payload,
 )
 from cronoq_server.stores.sqlite import live, reads
@@ -353,7 +352,8 @@ class SqliteStore:
                     return None
                 altered = write_batch(db, batch, term.top, term.blocks)
                 pruning = Pruning(db, term.unchecked)
-                pruning.run(batch.others)
+                if batch.others:
+                    pruning.run(batch.others)
         except sqlite3.IntegrityError as error:
             raise Rejected(f"a constraint of the file forbids it: {error}", "Batch") from error
         except (sqlite3.DataError, OverflowError, UnicodeError) as error:
@@ -432,7 +432,7 @@ class SqliteStore:
         self, term: SqliteLeadership, room: Callable[[], int]
     ) -> AsyncIterator[list[StoredTask]]:
         for low in (0, 1 << 63):  # within each half, signed ids ascend too
-            for ids in in_chunks(term.blocks.ids(low, low + (1 << 63)), reads.CHUNK):
+            for ids in term.blocks.chunks(reads.LIVE_CHUNK, low, low + (1 << 63)):
                 numbers = signed_list(ids) if low else ids
                 while numbers:
                     read = partial(reads.live, numbers=numbers, largest=largest_payload(room()))
