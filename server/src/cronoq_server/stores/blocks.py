@@ -22,6 +22,7 @@ BLOCK = 1 << _BITS
 """Ids in a block."""
 
 _MASK = BLOCK - 1
+_ONE = ord("1")
 _FULL = (1 << BLOCK) - 1
 
 
@@ -113,7 +114,11 @@ def _bitmaps(ids: Sequence[int]) -> Iterator[tuple[int, int]]:
         if ids[end - 1] - first == end - start - 1:
             bits = ((1 << end - start) - 1) << (first & _MASK)
         else:
-            bits = sum([1 << (i & _MASK) for i in ids[start:end]])
+            # A sum would allocate two large numbers for each id.
+            digits, last = bytearray(b"0" * BLOCK), first | _MASK
+            for i in ids[start:end]:
+                digits[last - i] = _ONE
+            bits = int(digits, 2)
         yield first >> _BITS, bits
         start = end
 
