@@ -1,3 +1,3 @@
 /** The package version; a test checks it against package.json. */
 
-export const VERSION = "0.5.0";
+export const VERSION = "0.5.1";

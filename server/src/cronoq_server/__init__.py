@@ -27,7 +27,7 @@ if TYPE_CHECKING:
         TaskOptions,
     )
 
-__version__ = "0.5.0"
+__version__ = "0.5.1"
 
 __all__ = [
     "Attempt",
