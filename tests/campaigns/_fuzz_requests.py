@@ -73,8 +73,25 @@ class Requests:
             contents.append(self._corrupted(content) if is_spoilt else content)
         return method, contents
 
+    def mutate(self, message: Message) -> None:
+        """Changes one field of a message, or of a message within it."""
+        rng = self._rng
+        inner = [
+            one
+            for entry, value in message.ListFields()
+            if entry.message_type is not None and not entry.message_type.GetOptions().map_entry
+            for one in (value if entry.is_repeated else [value])
+        ]
+        if inner and rng.random() < 0.7:
+            self.mutate(rng.choice(inner))
+        elif fields := list(message.DESCRIPTOR.fields):
+            entry = rng.choice(fields)
+            if rng.random() < 0.5:
+                message.ClearField(entry.name)
+            self._fill(message, entry, 2)
+
     def _register(self) -> Message:
-        register = workers_pb2.Register(protocol_version=self._rng.randrange(6), slots=2)
+        register = workers_pb2.Register(protocol_version=self._rng.randrange(9), slots=2)
         return workers_pb2.WorkerMessage(register=register)
 
     def _message(self, descriptor: Descriptor, depth: int) -> Message:

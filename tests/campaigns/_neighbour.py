@@ -1,7 +1,7 @@
 """A well-behaved client that is timed during a fuzzing run.
 
 `python -m tests.campaigns._neighbour ADDRESS [CALLS]` submits and gets tasks that many times, or
-until its input ends, and prints its p99 in seconds.
+until its input ends. It prints an empty line after its first round, and at last its p99 in seconds.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ async def work(address: str, calls: int, ends: asyncio.Event) -> list[float]:
     async with grpc.aio.insecure_channel(address) as channel:
         tasks: Any = tasks_pb2_grpc.TasksStub(channel)
         for number in range(calls):
-            if ends.is_set():
+            if took_s and ends.is_set():
                 break
             began = time.perf_counter()
             spec = task_pb2.TaskSpec(pool="quiet", key=f"neighbour-{number % 50}")
@@ -33,6 +33,8 @@ async def work(address: str, calls: int, ends: asyncio.Event) -> list[float]:
             info = await tasks.Get(tasks_pb2.GetRequest(task=ref))
             assert info.id == response.id
             took_s.append(time.perf_counter() - began)
+            if number == 0:
+                print(flush=True)
             await asyncio.sleep(PAUSE_S)
     return took_s
 

@@ -1,8 +1,9 @@
 """Fuzzes a server process, and checks its health and the effect on other clients.
 
-`./justw campaign fuzz [--cases N] [--seed S] [--silent N] [--only PART]` fails if a call ends as
-INTERNAL or UNKNOWN, the log has an error, memory grows in the second half, or a well-behaved client
-is slowed down.
+`./justw campaign fuzz [--store S] [--cases N] [--seed S] [--silent N] [--only PART]` fails if a
+call ends as INTERNAL or UNKNOWN, the log has an error, memory grows in the second half, a
+well-behaved client is slowed down, or a new server cannot start on what was stored. A backlog fills
+the payload budget, so large payloads are evicted.
 
 Load alone slows that client, so each part first runs with valid requests as a control. The client's
 p99 may be at most twice as high during the fuzzing.
@@ -16,6 +17,7 @@ import contextlib
 import json
 import os
 import random
+import re
 import resource
 import sys
 import tempfile
@@ -26,11 +28,19 @@ from pathlib import Path
 from typing import Any
 
 import grpc
+import requests
 from schemathesis.generation import GenerationMode
 
+from cronoq_server._proto import task_pb2, tasks_pb2, tasks_pb2_grpc
+from tests.campaigns._fuzz_handlers import Fuzzer, cancel_all
 from tests.campaigns._fuzz_requests import METHODS, Method, Requests
-from tests.campaigns._http_cases import attack_bytes, attack_routes
+from tests.campaigns._fuzz_rows import attack_outbox
+from tests.campaigns._http_cases import Findings, attack_bytes, attack_routes
+from tests.campaigns._summary import Summary, add_save_option
+from tests.e2e.features.load import BACKLOG, BACKLOG_BYTES
+from tests.e2e.features.process import install_outbox
 from tests.processes import resident_bytes, running_server
+from tests.stores.pg import running_cluster
 
 CONFIG = """
 [server]
@@ -40,12 +50,13 @@ log_level = "info"
 shutdown_grace_s = 1
 [limits]
 max_message_bytes = 1_048_576
+max_memory_bytes = 16_777_216
 max_pending_total = 2000
 max_wait_s = 0.05
 finished_max = 1000
-key_retention_s = 5
+key_retention_s = 60
 [store]
-retention_s = 5
+retention_s = 60
 [outputs]
 cache_bytes = 1_000_000
 [[pools]]
@@ -53,10 +64,18 @@ name = "default"
 overflow = "reject"
 [[pools]]
 name = "quiet"
+[[pools]]
+name = "steps"
+overflow = "reject"
+lease_ttl_s = 1
+[[pools]]
+name = "rows"
 [[resources]]
 name = "gpu"
 permits = 2
 """
+OUTBOX = '[[outboxes]]\nname = "s1"\nurl = "{url}"\n'
+"""Its name is one of the words of random requests."""
 MIB = 1024 * 1024
 TIMEOUT_S = 5.0
 """How long an answer may take: a busy server is late, one that hangs does not answer."""
@@ -75,16 +94,22 @@ FORBIDDEN = (grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN)
 
 @dataclass
 class Server:
-    """The server under test: its addresses, its pid (0 for this process) and its log."""
+    """The server under test: its addresses, its pid, its log, and its outbox's database."""
 
     grpc: str
     http: str
     pid: int
     log: Path
+    database: str
 
     def memory(self) -> int:
         """Bytes that it has in memory."""
         return resident_bytes(self.pid)
+
+    def evicted(self) -> int:
+        """How many payloads only its store has, by its metrics."""
+        text = requests.get(f"http://{self.http}/metrics", timeout=4 * TIMEOUT_S).text
+        return int(float(re.findall(r"^cronoq_payloads_evicted\S* (\S+)$", text, re.M)[0]))
 
     def logged_errors(self) -> list[str]:
         """The errors in its log."""
@@ -101,10 +126,16 @@ class Server:
 
 @dataclass
 class Report:
-    """Counts of how calls ended, and the faults that were found."""
+    """Counts of how calls ended and of the features that they reached, and the faults found."""
 
     ends: Counter[str] = field(default_factory=Counter)
     faults: list[str] = field(default_factory=list)
+    used: Counter[str] = field(default_factory=Counter)
+
+    def add(self, part: str, found: Findings) -> None:
+        """Takes what a part has found."""
+        self.ends += Counter({f"{part} {end}": count for end, count in found.ends.items()})
+        self.faults += [f"{part} {fault}" for fault in found.faults]
 
     def count(self, method: Method, code: grpc.StatusCode, content: bytes, text: str) -> None:
         """Notes how a call ended."""
@@ -229,7 +260,10 @@ class Neighbour:
         """Begins to work, so many times or until it is asked for its figure."""
         pipe = asyncio.subprocess.PIPE
         command = (sys.executable, "-m", "tests.campaigns._neighbour", address, *calls)
-        return cls(await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe))
+        process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe)
+        assert process.stdout is not None
+        await process.stdout.readline()
+        return cls(process)
 
     async def p99_s(self) -> float:
         """Stops it, and returns its p99."""
@@ -238,14 +272,16 @@ class Neighbour:
 
 
 @contextlib.asynccontextmanager
-async def server_process() -> AsyncIterator[Server]:
-    """A server of its own process."""
+async def server_process(store: str = "", database: str = "") -> AsyncIterator[Server]:
+    """A server of its own process, by default on the memory store and without an outbox."""
+    config = CONFIG + (OUTBOX.format(url=database) if database else "")
     environment = os.environ | {"GRPC_VERBOSITY": "NONE"}
     with (
         tempfile.NamedTemporaryFile(prefix="cronoq-fuzz-") as log,
-        running_server(CONFIG, stderr=log, env=environment) as server,
+        running_server(config, store=store, stderr=log, env=environment) as server,
     ):
-        yield Server(server.address, f"127.0.0.1:{server.http_port}", server.pid, Path(log.name))
+        http = f"127.0.0.1:{server.http_port}"
+        yield Server(server.address, http, server.pid, Path(log.name), database)
 
 
 Part = Callable[[Server, int, int, Report, bool], Awaitable[None]]
@@ -268,21 +304,48 @@ async def _http(server: Server, cases: int, seed: int, report: Report, corrupts:
         await asyncio.to_thread(attack_routes, server.http, some, seed, modes),
         await asyncio.to_thread(attack_bytes, server.http, some, seed, breaks=corrupts),
     ):
-        report.ends += Counter({f"HTTP {end}": count for end, count in found.ends.items()})
-        report.faults += [f"HTTP {fault}" for fault in found.faults]
+        report.add("HTTP", found)
 
 
-PARTS: dict[str, Part] = {"calls": _calls, "connections": _connections, "http": _http}
+async def _handlers(server: Server, cases: int, seed: int, report: Report, corrupts: bool) -> None:
+    async with grpc.aio.insecure_channel(server.grpc) as channel:
+        fuzzer = Fuzzer(channel, seed, corrupts=corrupts)
+        await fuzzer.run(cases)
+    report.add("handlers", fuzzer.findings)
+    report.used.update(fuzzer.used)
+
+
+async def _outbox(server: Server, cases: int, seed: int, report: Report, corrupts: bool) -> None:
+    async with grpc.aio.insecure_channel(server.grpc) as channel:
+        found = await attack_outbox(server.database, channel, cases, seed, corrupts=corrupts)
+    report.add("outbox", found)
+    report.used.update(admitted_rows=found.ends["admitted"], refused_rows=found.ends["refused"])
+
+
+PARTS: dict[str, Part] = {
+    "calls": _calls,
+    "connections": _connections,
+    "http": _http,
+    "outbox": _outbox,
+    "handlers": _handlers,
+}
 """The parts; each gets the server, a case count, a seed, the report, and whether to corrupt."""
 
 CONTROL_SHARE = 8
 """The control has one valid case for this many fuzzed ones."""
 
 
-async def run(parts: Sequence[str], cases: int, seed: int, silent: int) -> Report:
+USES = {"handlers": ("journals", "sequenced"), "outbox": ("admitted_rows", "refused_rows")}
+"""What a part must have reached."""
+
+
+async def run(
+    parts: Sequence[str], cases: int, seed: int, silent: int, store: str, database: str
+) -> Report:
     """Runs the parts in two halves, and checks the outcome."""
     report = Report()
-    async with server_process() as server:
+    await install_outbox(database)
+    async with server_process(store, database) as server:
         calm_s = await (await Neighbour.start(server.grpc, "200")).p99_s()
         print(f"p99 of a client beside: {calm_s * 1e3:.1f} ms with nobody else there", flush=True)
         memory = []
@@ -290,13 +353,30 @@ async def run(parts: Sequence[str], cases: int, seed: int, silent: int) -> Repor
             for half in range(2):
                 for part in parts:
                     some = cases // len(parts) // 2
-                    seen = await beside(server, part, some // CONTROL_SHARE, seed, Report(), False)
-                    slowed = await beside(server, part, some, seed * 2 + half, report, True)
+                    await fill_budget(server)
+                    report.used["evicted"] = max(report.used["evicted"], server.evicted())
+                    own, control = 4 * seed + 2 * half, Report(faults=report.faults)
+                    seen = await beside(server, part, some // CONTROL_SHARE, own, control, False)
+                    slowed = await beside(server, part, some, own + 1, report, True)
                     check_neighbour(report, part, seen, slowed)
                 memory.append(server.memory())
         check_memory(report, memory)
         report.faults += server.logged_errors()
+    async with server_process(store, database) as server:
+        await fill_budget(server)
+        report.faults += server.logged_errors()
+    wanted = ["evicted", *(name for part in parts for name in USES.get(part, ()))]
+    report.faults += [f"not exercised: {name}" for name in wanted if not report.used[name]]
     return report
+
+
+async def fill_budget(server: Server) -> None:
+    """Replaces all waiting tasks by a backlog that is larger than the payload budget."""
+    async with grpc.aio.insecure_channel(server.grpc) as channel:
+        await cancel_all(channel)
+        spec = task_pb2.TaskSpec(pool="quiet", kind="backlog", payload=bytes(BACKLOG_BYTES))
+        for _ in range(BACKLOG):
+            await tasks_pb2_grpc.TasksStub(channel).Submit(tasks_pb2.SubmitRequest(task=spec))
 
 
 async def beside(
@@ -329,19 +409,26 @@ def check_memory(report: Report, memory: Sequence[int]) -> None:
 def main(arguments: Sequence[str]) -> int:
     """Runs the campaign and returns 1 if it found anything."""
     parser = argparse.ArgumentParser(prog="fuzz", description=__doc__)
+    parser.add_argument("--store", choices=("sqlite", "postgres"), default="sqlite")
     parser.add_argument("--cases", type=int, default=100_000)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--silent", type=int, default=10_000, help="connections that say nothing")
     parser.add_argument("--only", choices=sorted(PARTS), action="append")
+    add_save_option(parser)
     given = parser.parse_args(arguments)
-    parts = given.only or sorted(PARTS)
+    parts = given.only or list(PARTS)
     print(
         f"{given.cases} cases of {', '.join(parts)} with seed {given.seed}, {len(METHODS)} methods"
     )
-    report = asyncio.run(run(parts, given.cases, given.seed, given.silent))
+    summary = Summary("fuzz", given.store)
+    with running_cluster() as cluster, tempfile.TemporaryDirectory(prefix="cronoq-fuzz-") as folder:
+        url = cluster.tcp_url
+        store = url if given.store == "postgres" else f"sqlite:{folder}/store.sqlite3"
+        report = asyncio.run(run(parts, given.cases, given.seed, given.silent, store, url))
     for end, count in report.ends.most_common():
         print(f"{count:8} {end}")
     for fault in report.faults[:20]:
         print(f"FAULT {fault}")
-    print(f"{len(report.faults)} faults")
-    return int(bool(report.faults))
+    summary.failures = len(report.faults)
+    summary.counts.update(report.used, cases=report.ends.total(), silent=given.silent)
+    return summary.finish(saves=given.save)
