@@ -49,7 +49,12 @@ RETRY = cronoq.RetryPolicy(max_attempts=50, initial_backoff=0.02, max_backoff=0.
 LIVE = [status for status in cronoq.TaskStatus if not status.is_terminal]
 
 TRANSIENT = (errors.UnavailableError, errors.DeadlineError)
-DATABASE_ERRORS = (asyncpg.PostgresError, asyncpg.InterfaceError, OSError)
+DATABASE_ERRORS = (
+    asyncpg.PostgresError,
+    asyncpg.InterfaceError,
+    asyncpg.InternalClientError,  # of a connection that the database ended while it was idle
+    OSError,
+)
 
 
 class Settings(msgspec.Struct, frozen=True):
