@@ -21,7 +21,7 @@ from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2, workers_pb2
 from cronoq_server._proto.admin_pb2_grpc import AdminStub
 from cronoq_server._proto.tasks_pb2_grpc import TasksStub
 from cronoq_server._proto.workers_pb2_grpc import WorkersStub
-from tests.campaigns._fuzz_requests import Requests
+from tests.campaigns._fuzz_requests import WRITTEN_TOO_LATE, Requests
 from tests.campaigns._http_cases import Findings
 
 M = TypeVar("M", bound=Message)
@@ -104,7 +104,7 @@ class Fuzzer:
 
     def _failed(self, error: grpc.aio.AioRpcError, request: object) -> None:
         self.findings.ends[error.code().name] += 1
-        if error.code() in FORBIDDEN:
+        if error.code() in FORBIDDEN and error.details() != WRITTEN_TOO_LATE:
             self.findings.faults.append(f"{error.code().name} {error.details()}: {request!r:.300}")
 
     def _spec(self) -> task_pb2.TaskSpec:

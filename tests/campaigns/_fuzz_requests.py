@@ -29,6 +29,9 @@ LONG = (*INTEGERS, 2**53, 2**63 - 1, 1 << 48, (1 << 48) + 1, (1 << 56) + 3)
 REALS = (0.0, -0.0, 1.0, 0.001, -1.0, 1e-300, 1e300, 31_622_400.0, 31_622_401.0)
 ODD_REALS = (float("nan"), float("inf"), float("-inf"))
 
+WRITTEN_TOO_LATE = "Internal error from Core"
+"""What the client's own library says, with INTERNAL, of a write to a call that has ended before."""
+
 
 class Method(NamedTuple):
     """A gRPC method: its path, its request type, and whether it streams."""

@@ -33,7 +33,7 @@ from schemathesis.generation import GenerationMode
 
 from cronoq_server._proto import task_pb2, tasks_pb2, tasks_pb2_grpc
 from tests.campaigns._fuzz_handlers import Fuzzer, cancel_all
-from tests.campaigns._fuzz_requests import METHODS, Method, Requests
+from tests.campaigns._fuzz_requests import METHODS, WRITTEN_TOO_LATE, Method, Requests
 from tests.campaigns._fuzz_rows import attack_outbox
 from tests.campaigns._http_cases import Findings, attack_bytes, attack_routes
 from tests.campaigns._summary import Summary, add_save_option
@@ -85,9 +85,6 @@ GROWTH_BYTES = 64 * MIB
 
 SLOWED_FLOOR_S = 0.25
 """A p99 below this counts as undisturbed, whatever it was before."""
-
-WRITTEN_TOO_LATE = "Internal error from Core"
-"""What the client's own library says, with INTERNAL, of a write to a call that has ended before."""
 
 FORBIDDEN = (grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN)
 

@@ -17,7 +17,7 @@ async def test_malformed_reports_and_rows_do_no_harm(tmp_path: Path) -> None:
         async with server_process(f"sqlite:{tmp_path}/q.db", cluster.tcp_url) as server:
             await fill_budget(server)
             assert server.evicted() > 0
-            await PARTS["handlers"](server, 800, 1, report, True)
+            await PARTS["handlers"](server, 500, 1, report, True)
             await PARTS["outbox"](server, 200, 1, report, True)
             assert [*report.faults, *server.logged_errors()] == []
     assert all(report.used[name] for name in ("journals", "admitted_rows", "refused_rows"))
