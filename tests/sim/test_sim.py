@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.sim import mutants
-from tests.sim.__main__ import main, regressions
+from tests.sim.__main__ import main, regressions, worlds
 from tests.sim.scenario import simulate
 
 SEEDS = 60
@@ -60,6 +60,14 @@ def test_same_seed_is_the_same_world_whatever_the_hash_seed() -> None:
     }
 
     assert len(digests) == 1
+
+
+def test_every_mutant_finds_what_it_patches() -> None:
+    """Only the campaign runs them all, so a renamed function would go unnoticed until then."""
+    for _, bugs in (worlds(), worlds(journals=True), worlds(sequences=True), worlds(shards=3)):
+        for mutant in bugs.values():
+            with mutants.patched(mutant):
+                pass
 
 
 @pytest.mark.regression("R20")

@@ -90,15 +90,16 @@ def token_changed_by_resume(patch: Patch) -> None:
 
 def overlap_guard_lost_at_failover(patch: Patch) -> None:
     """A recovered task is no longer known as an occurrence of its schedule."""
-    live_task = recovery._live_task
+    take = recovery.Restoration.take
 
-    def forget(state: Any, stored: Any) -> Any:
-        task = live_task(state, stored)
-        if task.schedule:
-            state.schedules.remove_occurrence(task)
-        return task
+    def forget(self: Any, chunk: Any) -> None:
+        take(self, chunk)
+        for stored in chunk.live:
+            task = self._state.tasks.live[stored.task_id]
+            if task.schedule:
+                self._state.schedules.remove_occurrence(task)
 
-    patch(recovery, "_live_task", forget)
+    patch(recovery.Restoration, "take", forget)
 
 
 def dependency_edge_missed(patch: Patch) -> None:
