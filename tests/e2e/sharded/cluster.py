@@ -126,8 +126,9 @@ def is_from_other_shard(groups: Mapping[str, Group], own: str, *ports: int) -> b
     Clients, workers and servers share one address per shard, and only servers suffer its faults.
     """
     # psutil parses the machine's whole socket table per process, which stalls the event loop.
-    table = Path("/proc/net/tcp6").read_text() + Path("/proc/net/tcp").read_text()
-    row = re.search(r":{:04X} \w+:{:04X}(?: +\S+){{6}} +([1-9]\d*) ".format(*ports), table)
+    pattern = r":{:04X} \w+:{:04X}(?: +\S+){{6}} +([1-9]\d*) ".format(*ports)
+    tables = (Path("/proc/net", name).read_text() for name in ("tcp6", "tcp"))
+    row = next(filter(None, (re.search(pattern, table) for table in tables)), None)
     if row is None:
         return False
     others = (s for name, group in groups.items() if name != own for s in group.servers if s.is_up)
