@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from statistics import median_low
@@ -34,10 +35,13 @@ def _grouped(number: float) -> str:
     return f"{number:,.0f}".replace(",", " ")
 
 
-def _origin(result: Result) -> str:
+def _origin(results: Sequence[Result]) -> str:
+    """Describes the run, and every commit if the results are not all of one."""
+    commits = ", ".join(sorted({f"`{result['commit']}`" for result in results}))
+    first = results[0]
     return (
-        f"Commit `{result['commit']}`, CPython {result['python']}, {result['cpu_count']} cores, "
-        f"load average {result['load_average']} as it began, {result['at'][:10]}."
+        f"Measured on {first['at'][:10]} at commit {commits}, with CPython {first['python']} on "
+        f"{first['cpu_count']} cores."
     )
 
 
@@ -123,15 +127,8 @@ def _celery() -> str:
 
 
 def _machine() -> str:
-    """Describes the run, and every commit if the results are not all of one."""
     stored = (*saved(BY_WORKLOAD), *saved("e2e"), *saved("recovery"))
-    results = [*stored, *map(_load, ("peers", "celery", "steps", "memory"))]
-    commits = ", ".join(sorted({f"`{result['commit']}`" for result in results}))
-    first = results[0]
-    return (
-        f"Measured on {first['at'][:10]} at commit {commits}, with CPython {first['python']} on "
-        f"{first['cpu_count']} cores."
-    )
+    return _origin([*stored, *map(_load, ("peers", "celery", "steps", "memory"))])
 
 
 def _cell(figure: float | None) -> str:
@@ -155,102 +152,95 @@ def _steps() -> str:
     return _table([("system", *columns.values()), *rows])
 
 
-def _faults() -> str:
-    result = _load("faults")
-    rows: list[tuple[object, ...]] = [
-        (
-            "fault",
-            "store",
-            "times",
-            "tasks acknowledged",
-            "occurrences",
-            "leaderships",
-            "silence, s: median / longest",
-        )
-    ]
-    for row in result["rows"]:
-        silence = f"{row['silence_median_s']:.1f} / {row['silence_longest_s']:.1f}"
-        name, tasks = row["fault"].replace("-", " "), _grouped(row["tasks"])
-        rows.append(
-            (
-                name,
-                NAMES[row["store"]],
-                row["injections"],
-                tasks,
-                row["occurrences"],
-                row["terms"],
-                silence,
-            )
-        )
-    tasks = _grouped(sum(row["tasks"] for row in result["rows"]))
-    strikes = sum(row["injections"] for row in result["rows"])
-    note = f"{strikes} faults, {tasks} acknowledged tasks: none lost, none ended or begun twice."
-    return f"{_table(rows)}\n\n{note}\n\n{_origin(result)}"
+CAMPAIGNS = {
+    "failover": (
+        "{faults} ({kinds} kinds): leaders killed, stopped or paused; full disks; a database that "
+        "crashes, stalls, turns read-only or loses an answer",
+        "{tasks} tasks",
+        "each acknowledged task succeeds once; no stale write; no gap in a schedule or a watch",
+    ),
+    "hosts": (
+        "{faults} ({kinds} kinds): partitions, also one-way; lost, late, doubled and reordered "
+        "packets; clock jumps",
+        "{operations} operations on {tasks} tasks",
+        "the history is linearizable; no stale write",
+    ),
+    "shards": (
+        "{faults} ({kinds} kinds): one of three shards loses its leader or all replicas, is slow "
+        "or is cut off",
+        "{tasks} tasks",
+        "no task is lost or doubled; healthy shards stay fast; answers name the missing shards",
+    ),
+    "soak": (
+        "{faults} ({kinds} kinds) in servers, the database and connections",
+        "{minutes} minutes, {tasks} tasks",
+        "memory and open files stay flat; latency recovers within 10 s; no task is stuck",
+    ),
+    "fuzz": (
+        "malformed gRPC, HTTP, column submits, reports of steps and outbox rows, with eviction on",
+        "{cases} cases",
+        "no internal error; other clients and rows go on; a new server starts on the store",
+    ),
+    "sim": (
+        "{faults} ({kinds} kinds), with steps, sequences, evictions and shards, but no outbox",
+        "{seeds} seeds, {hours} simulated hours",
+        "the model's invariants; {mutants} injected bugs must be caught",
+    ),
+}
+"""The faults, size and checks of each campaign, with the names of the figures that it saves."""
 
 
-def _shards() -> str:
-    result = _load("shards")
-    rows: list[tuple[object, ...]] = [
-        (
-            "store",
-            "faults",
-            "tasks acknowledged",
-            "answers over all shards",
-            "undisturbed, ms: p50 / p99",
-            "others disrupted, ms: p50 / p99",
-        )
-    ]
-    notes = []
-    for store, of in result["stores"].items():
-        for row in of["rows"]:
-            quiet, others = row["undisturbed_ms"], row["others_disrupted_ms"]
-            rows.append(
-                (
-                    NAMES[store],
-                    sum(row["disruptions"].values()),
-                    _grouped(row["acknowledged"]),
-                    _grouped(row["answers_over_all"]),
-                    f"{quiet['p50']:.0f} / {quiet['p99']:.0f}",
-                    f"{others['p50']:.0f} / {others['p99']:.0f}",
-                )
-            )
-        verdict = of["verdict"]
-        notes.append(
-            f"{NAMES[store]}, {verdict['runs']} runs of {of['minutes']:g} minutes: the middle p99 "
-            f"is {verdict['others_disrupted_p99_ms']:.0f} ms, at most "
-            f"{verdict['at_most_ms']:.0f} ms. "
-            + _origin(of | {name: result[name] for name in ("python", "cpu_count")})
-        )
-    return "\n\n".join([_table(rows), *notes])
+def _summaries(campaign: str) -> list[Result]:
+    return [_load(path.stem) for path in sorted(RESULTS.glob(f"campaign-{campaign}*.json"))]
+
+
+def _sums(results: Sequence[Result], field: str) -> Counter[str]:
+    return sum((Counter(result[field]) for result in results), Counter())
+
+
+def _campaign(name: str) -> tuple[str, ...]:
+    results = _summaries(name)
+    if not results:
+        return (f"`{name}`", "", "", "", "not run")
+    faults = _sums(results, "faults")
+    sums = {**_sums(results, "counts"), "faults": faults.total(), "kinds": len(faults)}
+    figures = defaultdict(int, {key: _grouped(count) for key, count in sums.items()})
+    injected, size, checked = (text.format_map(figures) for text in CAMPAIGNS[name])
+    if stores := [NAMES[result["store"]] for result in results if result["store"]]:
+        size += f" on {' and '.join(stores)}"
+    failures = sum(result["failures"] for result in results)
+    return (f"`{name}`", injected, size, checked, f"{failures} failed" if failures else "passed")
+
+
+def _campaigns() -> str:
+    head = ("campaign", "faults", "size", "what was checked", "result")
+    results = [result for name in CAMPAIGNS for result in _summaries(name)]
+    beside = [result for result in results if "committed_rows" in result["counts"]]
+    used = defaultdict(int, {key: _grouped(n) for key, n in _sums(beside, "counts").items()})
+    features = (
+        "Beside these tasks, the first four campaigns ran {steps} durable steps, {sequenced} tasks "
+        "in sequences, and {committed_rows} committed and {rolled_back_rows} rolled-back outbox "
+        "rows, while payloads were evicted."
+    ).format_map(used)
+    return "\n\n".join([_table([head, *map(_campaign, CAMPAIGNS)]), features, _origin(results)])
 
 
 def _failover() -> str:
     result = _load("failover")
-    rows: list[tuple[object, ...]] = [
-        (
-            "the leader was",
-            "store",
-            "next one ready, s",
-            "submit acknowledged, s",
-            "quietest round",
-            "longest",
-            "at most",
+
+    def seconds(how: str) -> str:
+        return " and ".join(
+            f"{ways[how]['submit_median_s']:.1f} s on {NAMES[store]}"
+            for store, ways in result["stores"].items()
         )
-    ]
-    for store, ways in result["stores"].items():
-        for how, way in ways.items():
-            at_most = {"stopped": "ready: 1", "killed": "acknowledged: 2"}[how]
-            submits = sorted(row["submit_s"] for row in way["rounds"])
-            seconds = (way["ready_median_s"], way["submit_median_s"], submits[0], submits[-1])
-            rows.append((how, NAMES[store], *(f"{figure:.2f}" for figure in seconds), at_most))
-    pending, finished = _grouped(result["pending"]), _grouped(result["finished"])
+
     rounds = len(next(iter(result["stores"].values()))["killed"]["rounds"])
-    note = (
-        f"Medians of {rounds} rounds; {pending} tasks pending, {finished} finished within the "
-        "hour. What it takes is a dozen short steps in turn in three processes: on a busy machine "
-        "each of them waits for its turn, so look at the load average."
+    return (
+        f"After the leader is killed, a new submit is acknowledged in {seconds('killed')}; after a "
+        f"handover, in {seconds('stopped')}. These are medians of {rounds} rounds, with "
+        f"{_grouped(result['pending'])} waiting and {_grouped(result['finished'])} finished tasks. "
+        f"{_origin([result])}"
     )
-    return f"{_table(rows)}\n\n{note}\n\n{_origin(result)}"
 
 
 def _peers() -> str:
@@ -270,7 +260,7 @@ PAGES: dict[Path, Mapping[str, Callable[[], str]]] = {
         "recovery": _recovery,
         "memory": _memory,
     },
-    RELIABILITY: {"failover": _failover, "faults": _faults, "shards": _shards},
+    RELIABILITY: {"campaigns": _campaigns, "failover": _failover},
 }
 
 

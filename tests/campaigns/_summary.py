@@ -25,7 +25,7 @@ class Summary:
 
     def __init__(self, campaign: str, store: str = "") -> None:
         self._name = "-".join(filter(None, ("campaign", campaign, store)))
-        self._head = describe(self._name)
+        self._head = describe(self._name) | {"store": store}
         self.counts: Counter[str] = Counter()
         self.faults: Counter[str] = Counter()
         self.failures = 0
