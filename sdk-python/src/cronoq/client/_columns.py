@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from datetime import timezone
 from itertools import chain
 from operator import itemgetter
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 from msgspec.structs import astuple, replace
@@ -26,15 +26,11 @@ TEMPLATES_KEPT = 1024
 TASK_ROOM = 48  # Bytes of tags, lengths and numbers of one task, at most.
 ENTRY_ROOM = 24  # The same for one entry of a map.
 
-Own: TypeAlias = tuple[str, int, str, dict[str, str], dict[str, int], dict[str, str], float, str]
-"""The values of `_OWN`; an empty one leaves the template's."""
-
 Rows = TypeVar("Rows", tasks_pb2.SubmitManyRequest, tasks_pb2.SubmitBatchRequest)
 
 _OWN = ("kind", "priority", "tenant", "tags", "resources", "trace_context", "delay", "sequence")
 _WITHOUT_OWN: dict[str, Any] = {name: getattr(TaskSpec(), name) for name in (*_OWN, "key")}
 _NO_MAP: dict[str, Any] = {}
-NOTHING: Own = ("", 0, "", _NO_MAP, _NO_MAP, _NO_MAP, 0.0, "")
 _INTEGERS = (Priority, int)
 _read_shared = itemgetter(
     *(
@@ -43,6 +39,22 @@ _read_shared = itemgetter(
         if name not in (*_OWN, "key", "payload", "labels", "deps")
     )
 )
+
+
+class Own(msgspec.Struct, eq=False, gc=False):
+    """A task's values for the fields of `_OWN`; an empty one leaves the template's."""
+
+    kind: str
+    priority: int
+    tenant: str
+    tags: dict[str, str]
+    resources: dict[str, int]
+    trace_context: dict[str, str]
+    delay_s: float
+    sequence: str
+
+
+NOTHING = Own("", 0, "", _NO_MAP, _NO_MAP, _NO_MAP, 0.0, "")
 
 
 class Template(msgspec.Struct, eq=False, gc=False):
@@ -73,30 +85,30 @@ class EncodedTask(msgspec.Struct, eq=False):
     def sequence(self) -> tuple[str, str]:
         """Its tenant and the name of its sequence."""
         shared = self.template.message
-        return self.own[2] or shared.tenant, self.own[7] or shared.sequence
+        return self.own.tenant or shared.tenant, self.own.sequence or shared.sequence
 
     def fill(self, message: task_pb2.TaskSpec) -> None:
         """Puts the whole task into a message."""
-        kind, priority, tenant, tags, resources, trace_context, delay_s, sequence = self.own
+        own = self.own
         message.CopyFrom(self.template.message)
         message.payload = self.payload
         message.key = self.key
-        if kind:
-            message.kind = kind
-        if priority:
-            message.priority = priority  # type: ignore[assignment]
-        if tenant:
-            message.tenant = tenant
-        if tags:
-            message.tags.update(tags)
-        if resources:
-            message.resources.update(resources)
-        if trace_context:
-            message.trace_context.update(trace_context)
-        if delay_s:
-            message.delay_s = delay_s
-        if sequence:
-            message.sequence = sequence
+        if own.kind:
+            message.kind = own.kind
+        if own.priority:
+            message.priority = own.priority  # type: ignore[assignment]
+        if own.tenant:
+            message.tenant = own.tenant
+        if own.tags:
+            message.tags.update(own.tags)
+        if own.resources:
+            message.resources.update(own.resources)
+        if own.trace_context:
+            message.trace_context.update(own.trace_context)
+        if own.delay_s:
+            message.delay_s = own.delay_s
+        if own.sequence:
+            message.sequence = own.sequence
 
 
 class SpecEncoder:
@@ -115,7 +127,7 @@ class SpecEncoder:
             key = spec.key
             own, size = _check(spec)
             # A delay of 0 differs from none, which a column cannot say.
-            delay = None if own[6] else spec.delay
+            delay = None if own.delay_s else spec.delay
             labels = tuple(spec.labels.items()) if spec.labels else None
             shared = (_read_shared(astuple(spec)), media, delay, labels)
             template = None if spec.deps else self._known.get(shared)
@@ -133,7 +145,7 @@ class SpecEncoder:
                     self._known.clear()
                 self._known[shared] = template
         size += template.size + len(payload) + TASK_ROOM
-        return template, payload, key, own, size, template.is_sequenced or own[7] != ""
+        return template, payload, key, own, size, template.is_sequenced or own.sequence != ""
 
     def _message(
         self, spec: TaskSpec, media: str, whole: TaskSpec | None = None
@@ -178,7 +190,7 @@ def _check(spec: TaskSpec) -> tuple[Own, int]:
     if priority is not None and (type(priority) not in _INTEGERS or not 0 < priority < 5):
         raise ValueError(priority)
     delay_s = 0.0 if spec.delay is None else seconds(spec.delay)
-    own = (
+    own = Own(
         spec.kind,
         priority or 0,
         spec.tenant,
@@ -215,23 +227,21 @@ def as_columns(
         payloads=[task.payload for task in tasks],
         mode=mode,
     )
-    kinds, priorities, tenants, tags, resources, trace_contexts, delays, sequences = zip(
-        *[task.own for task in tasks], strict=True
-    )
+    owns = [task.own for task in tasks]
     for name, values in (
         ("keys", [task.key for task in tasks]),
-        ("kinds", kinds),
-        ("priorities", priorities),
-        ("tenants", tenants),
-        ("delays_s", delays),
-        ("sequences", sequences),
+        ("kinds", [own.kind for own in owns]),
+        ("priorities", [own.priority for own in owns]),
+        ("tenants", [own.tenant for own in owns]),
+        ("delays_s", [own.delay_s for own in owns]),
+        ("sequences", [own.sequence for own in owns]),
     ):
         if any(values):
             getattr(request, name).extend(values)
     for name, maps in (
-        ("tags", tags),
-        ("resources", resources),
-        ("trace_contexts", trace_contexts),
+        ("tags", [own.tags for own in owns]),
+        ("resources", [own.resources for own in owns]),
+        ("trace_contexts", [own.trace_context for own in owns]),
     ):
         if any(maps):
             column = getattr(request, name)
