@@ -1,8 +1,8 @@
 """Polls each shard's view of all shards, and checks it.
 
 Each shard has one marker task. A cluster-wide answer contains it or names the shard as missing;
-both only while the shard is going down. Once all servers have noticed a disruption, answers name
-exactly the shards that it hides.
+both only if it took several calls, and the shard was lost in between. Once all servers have noticed
+a disruption, answers name exactly the shards that it hides.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ MARKERS = cronoq.TaskFilter(kinds=[MARKER])
 FAR_S = 3600.0
 
 
-Coverage = tuple[Iterable[str], list[str]]
-"""The shards that an answer names as missing, and the pools that it covers."""
+Coverage = tuple[Iterable[str], list[str], bool]
+"""The shards that an answer names as missing, its pools, and whether it took several calls."""
 
 Ask = Callable[[cronoq.Client], Coroutine[None, None, Coverage]]
 
@@ -39,6 +39,7 @@ class View:
     ended: float
     named: frozenset[str]
     present: frozenset[str]
+    is_split: bool
 
 
 class Views:
@@ -77,14 +78,14 @@ class Views:
         while True:
             began, error = time.monotonic(), ""
             try:
-                named, pools = await ask(client)
+                named, pools, is_split = await ask(client)
             except cronoq.CronoqError as failed:
                 error = f"{type(failed).__name__}: {failed}"
             ended = time.monotonic()
             self._record.calls.append(Call(what, entry, entry, began, ended, error))
             if not error:
                 present = frozenset(POOLS[pool] for pool in pools)
-                view = View(what, entry, began, ended, frozenset(named), present)
+                view = View(what, entry, began, ended, frozenset(named), present, is_split)
                 async with self._more:
                     self.seen.append(view)
                     self._latest[what, entry] = view
@@ -94,11 +95,13 @@ class Views:
     async def _list(self, client: cronoq.Client) -> Coverage:
         pages = client.list(MARKERS)
         found = [info.pool async for info in pages]
-        return pages.unavailable_shards, found
+        # A busy server ends a page early, even one with a single marker.
+        return pages.unavailable_shards, found, pages.scanned > 0
 
     async def _snapshot(self, client: cronoq.Client) -> Coverage:
         found = await client.snapshot()
-        return found.unavailable_shards, [pool.name for pool in found.pools]
+        # A snapshot asks twice, for pools and for resources.
+        return found.unavailable_shards, [pool.name for pool in found.pools], True
 
     def forget(self) -> None:
         """Forgets what was seen so far."""
@@ -133,8 +136,7 @@ class Views:
             there = self._record.during(view.began, view.ended)
             summary = f"{view} while {[one.kind for one in there] or 'all was well'}"
             assert view.named | view.present == SHARDS.keys(), f"lacks a shard unsaid: {summary}"
-            # A snapshot asks twice, for pools and for resources: a shard may be lost in between.
-            is_half = view.what == "snapshot" and there
+            is_half = view.is_split and there
             assert is_half or not view.named & view.present, f"names one that it has: {summary}"
             if not on_time:
                 continue
