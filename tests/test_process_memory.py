@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-from cronoq_server.process_memory import MIB, available_bytes, default_limit
+from cronoq_server.process_memory import MIB, MemoryGauge, available_bytes, default_limit
 
 
 @pytest.mark.parametrize(
@@ -54,3 +55,56 @@ def test_a_server_serves_under_a_limit_on_address_space(tmp_path: Path) -> None:
             assert server.stdout.readline().startswith("serving")
         finally:
             server.kill()
+
+
+def write_cgroup(root: Path, version: int, files: dict[str, object], free_swap: int = 0) -> None:
+    """A process of 100 MiB in a cgroup whose parent has these files; sizes are in MiB."""
+    folder = "sys/fs/cgroup/pod" if version == 2 else "sys/fs/cgroup/memory/pod"
+    contents = {
+        "proc/self/statm": f"0 {100 * MIB // os.sysconf('SC_PAGE_SIZE')} 0 0 0 0 0",
+        "proc/self/cgroup": "0::/pod/server" if version == 2 else "4:memory:/pod/server",
+        "proc/meminfo": f"SwapFree:   {free_swap * 1024} kB",
+    }
+    limit = "memory.max" if version == 2 else "memory.limit_in_bytes"
+    for name, value in (files | {limit: 512}).items():
+        rows = value.items() if isinstance(value, dict) else [("", value)]
+        contents[f"{folder}/{name}"] = "\n".join(f"{key} {size * MIB}" for key, size in rows)
+    for name, text in contents.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(f"{text}\n")
+
+
+UNIFIED = {"active_anon": 100, "inactive_anon": 200, "sock": 10, "inactive_file": 150}
+LEGACY = {"total_active_anon": 300, "total_unevictable": 10, "total_inactive_file": 150}
+
+
+@pytest.mark.parametrize(
+    ("version", "files", "free_swap", "others"),
+    [
+        (2, {"memory.stat": UNIFIED}, 0, 210),
+        (2, {"memory.stat": UNIFIED | {"slab_reclaimable": 40, "slab_unreclaimable": 2}}, 0, 212),
+        (2, {"memory.stat": UNIFIED}, 900, 10),
+        (2, {"memory.stat": UNIFIED, "server/memory.swap.max": 0}, 900, 210),
+        (2, {"memory.stat": UNIFIED, "memory.swap.max": 80, "memory.swap.current": 30}, 900, 160),
+        (2, {}, 0, 0),
+        (1, {"memory.stat": LEGACY | {"active_anon": 7}}, 0, 210),
+        (1, {"memory.stat": LEGACY | {"hierarchical_memsw_limit": 562}}, 900, 160),
+        (1, {"memory.stat": LEGACY, "memory.swappiness": 0}, 900, 210),
+    ],
+)
+def test_what_a_cgroup_cannot_reclaim_from_others_comes_off_the_cap(
+    tmp_path: Path, version: int, files: dict[str, object], free_swap: int, others: int
+) -> None:
+    """Cached files do not count, nor does what swap can take."""
+    write_cgroup(tmp_path, version, files, free_swap)
+    assert MemoryGauge(tmp_path)() == (100 * MIB, (512 - others) * MIB, others * MIB)
+
+
+def test_the_cap_follows_others_and_stays_at_what_the_process_has(tmp_path: Path) -> None:
+    """A cgroup can be above its limit for a moment."""
+    now = [0.0]
+    gauge = MemoryGauge(tmp_path, lambda: now[0])
+    for anon, cap in ((100, 512), (600, 100), (200, 412)):
+        write_cgroup(tmp_path, 2, {"memory.stat": {"active_anon": anon}})
+        now[0] += 1
+        assert gauge() == (100 * MIB, cap * MIB, (anon - 100) * MIB)

@@ -116,6 +116,17 @@ def test_memory_that_the_process_keeps_is_used_again() -> None:
     assert isinstance(world.submit(spec()), Refusal)
 
 
+def test_no_task_is_admitted_while_others_leave_the_process_no_room() -> None:
+    """A task whose payload is evicted weighs little, but would still fill a store on a tmpfs."""
+    world = World(max_memory_bytes=1 << 40)
+    world.step(events.MemoryRead(CAP, CAP))
+    refusal = world.submit(spec())
+    assert isinstance(refusal, Refusal)
+    assert refusal.reason == ErrorReason.QUEUE_FULL
+    world.step(events.MemoryRead(CAP, 2 * CAP))
+    world.add(spec())
+
+
 def test_calls_that_add_tasks_are_refused_beyond_the_ceiling() -> None:
     """A redrive and a first signal wait for room; a cancel makes it."""
     world = World()

@@ -75,7 +75,7 @@ async def test_recovery_reads_long_histories_in_small_chunks(tmp_path: Path) -> 
         assert sum(sizes) == 1000 < reads.LIVE_CHUNK
         assert max(sizes) < 500
         engine = Engine(EngineSettings((PoolSettings("default"),)), Highest())
-        recovering = Recovering(engine, store, term, lambda: (990_000, 1_000_000))
+        recovering = Recovering(engine, store, term, lambda: (990_000, 1_000_000, 0))
         with pytest.raises(Unusable, match="cronoq-server cancel"):
             await recovering.load(0)
         await recovering.abandon()
@@ -95,7 +95,7 @@ async def test_reported_subtasks_stop_the_reading_of_streams() -> None:
 
 def test_readings_are_spaced_and_pressure_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     """Steps come far more often than memory needs to be read."""
-    watch = MemoryWatch(lambda: (90, 100))
+    watch = MemoryWatch(lambda: (90, 100, 0))
     readings = [watch.read(mono) for mono in (0, 1, SECOND)]
     assert readings == [events.MemoryRead(90, 100), None, events.MemoryRead(90, 100)]
     assert [vars(record)["action"] for record in caplog.records] == ["memory_pressure"]
@@ -113,4 +113,13 @@ def test_the_gauge_compares_resident_pages_with_the_cgroup(tmp_path: Path) -> No
     for name, text in files.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
-    assert MemoryGauge(tmp_path)() == (600 * page, 1000 * page)
+    assert MemoryGauge(tmp_path)() == (600 * page, 1000 * page, 0)
+
+
+@pytest.mark.parametrize(
+    ("gauged", "cap"),
+    [((100, 400, 80), 390), ((100, 120, 400), 100), ((100, 1 << 30, 1 << 40), 960 << 20)],
+)
+def test_others_in_the_cgroup_are_left_room_to_grow(gauged: tuple[int, int, int], cap: int) -> None:
+    """A store on a tmpfs grows with each commit, also after submits are refused."""
+    assert MemoryWatch(lambda: gauged).read(0) == events.MemoryRead(100, cap)

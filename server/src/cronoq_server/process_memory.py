@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import math
 import os
 import sys
 import time
-from collections.abc import Iterator
-from pathlib import Path, PurePosixPath
+from collections.abc import Callable
+from pathlib import Path
 from typing import Final
+
+from cronoq_server import cgroups
 
 MIB: Final = 1024 * 1024
 
@@ -28,6 +31,9 @@ ASSUMED_BYTES: Final = 8192 * MIB
 
 CAPS_VALID_S: Final = 10.0
 """A container can be resized while it runs."""
+
+OTHERS_VALID_S: Final = 0.25
+"""The kernel sums `memory.stat` over all CPUs and descendants, which can take milliseconds."""
 
 _MAPPED, _RESIDENT, _SHARED, _DATA = 0, 1, 2, 5
 """Fields of /proc/self/statm."""
@@ -54,43 +60,58 @@ def available_bytes(root: Path = Path("/")) -> int:
         for kind in unused
         if (limit := resource.getrlimit(kind)[0]) != resource.RLIM_INFINITY
     ]
-    return min([machine, *_cgroup_limits(root), *mapped])
+    return min([machine, *(group.limit for group in cgroups.limiting(root)), *mapped])
 
 
 class MemoryGauge:
-    """Reads how much of its tightest cap this process takes."""
+    """Reads how much of its tightest cap this process takes.
 
-    def __init__(self, root: Path = Path("/")) -> None:
+    What a cgroup charges to others comes off the cap, and is not added to what is taken. So a
+    small server has no pressure in a large cgroup that others fill to 90 %.
+    """
+
+    def __init__(self, root: Path = Path("/"), clock: Callable[[], float] = time.monotonic) -> None:
         self._root = root
+        self._clock = clock
         self._statm = str(root / "proc/self/statm")
         self._caps: list[tuple[int, int]] = []
-        self._caps_until = 0.0
+        self._cgroups: list[cgroups.Cgroup] = []
+        self._others: list[int] = []
+        self._caps_until = self._others_until = -math.inf
 
-    def __call__(self) -> tuple[int, int] | None:
-        """Bytes taken and allowed; None on a system without Linux's /proc."""
+    def __call__(self) -> tuple[int, int, int] | None:
+        """Bytes taken, left to this process, and charged to others; None without Linux's /proc."""
         try:
             with open(self._statm, "rb", buffering=0) as file:
                 pages = [int(field) for field in file.read(256).split()]
         except OSError:
             return None
-        if time.monotonic() >= self._caps_until:
-            self._caps, self._caps_until = self._read_caps(), time.monotonic() + CAPS_VALID_S
         # Pages of files, such as the code of libraries, can be reclaimed.
         pages[_RESIDENT] -= pages[_SHARED]
-        page = os.sysconf("SC_PAGE_SIZE")
-        readings = [(pages[field] * page, cap) for field, cap in self._caps]
+        page, now = os.sysconf("SC_PAGE_SIZE"), self._clock()
+        own = pages[_RESIDENT] * page
+        if now >= self._caps_until:
+            self._read_caps()
+            self._caps_until, self._others_until = now + CAPS_VALID_S, now
+        if self._cgroups and now >= self._others_until:
+            swap = cgroups.free_swap_bytes(self._root)
+            self._others = [group.charged_to_others(own, swap) for group in self._cgroups]
+            self._others_until = now + OTHERS_VALID_S
+        readings = [(pages[field] * page, cap, 0) for field, cap in self._caps]
+        for group, others in zip(self._cgroups, self._others, strict=False):
+            readings.append((own, max(min(own, group.limit), group.limit - others), others))
         return max(readings, key=lambda reading: reading[0] / max(1, reading[1]))
 
-    def _read_caps(self) -> list[tuple[int, int]]:
-        """Each cap, with the field of statm that it bounds."""
+    def _read_caps(self) -> None:
+        """Finds the cgroups that matter, and each other cap with its field of statm."""
         import resource
 
         machine = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-        caps = [(_RESIDENT, min([machine, *_cgroup_limits(self._root)]))]
+        self._cgroups = [group for group in cgroups.limiting(self._root) if group.limit < machine]
+        self._caps = [(_RESIDENT, machine)]
         for field, kind in (_MAPPED, resource.RLIMIT_AS), (_DATA, resource.RLIMIT_DATA):
             if (limit := resource.getrlimit(kind)[0]) != resource.RLIM_INFINITY:
-                caps.append((field, limit))
-        return caps
+                self._caps.append((field, limit))
 
 
 def fit_address_space() -> None:
@@ -107,28 +128,3 @@ def fit_address_space() -> None:
 
         if mallopt := getattr(ctypes.CDLL(None), "mallopt", None):  # other C libraries lack it
             mallopt(M_ARENA_MAX, 1)
-
-
-def _cgroup_limits(root: Path) -> Iterator[int]:
-    """The limits of this process's cgroup and its ancestors, of version 1 or 2."""
-    for line in _read(root / "proc/self/cgroup").splitlines():
-        _, controllers, name = line.split(":", 2)
-        if not controllers:
-            mount, files = root / "sys/fs/cgroup", ["memory.max", "memory.high"]
-        elif "memory" in controllers.split(","):
-            mount, files = root / "sys/fs/cgroup/memory", ["memory.limit_in_bytes"]
-        else:
-            continue
-        # A container may see its own cgroup at the mount point, whatever its name is.
-        group = PurePosixPath(name.lstrip("/"))
-        for folder in (group, *group.parents):
-            for file in files:
-                if (text := _read(mount / folder / file).strip()).isdigit():
-                    yield int(text)
-
-
-def _read(path: Path) -> str:
-    try:
-        return path.read_text(errors="replace")
-    except OSError:
-        return ""

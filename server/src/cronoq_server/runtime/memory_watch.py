@@ -12,11 +12,15 @@ from cronoq_server.engine.model import MILLISECOND, SECOND, Duration, Instant
 
 log = logging.getLogger(__name__)
 
-Gauge: TypeAlias = Callable[[], tuple[int, int] | None]
-"""Returns the bytes that the process takes and may take; None if the system does not say."""
+Gauge: TypeAlias = Callable[[], tuple[int, int, int] | None]
+"""Returns the bytes that the process takes, that it may take, and that its cgroup charges to
+others; None if the system does not say."""
 
 READ_EVERY: Final[Duration] = 50 * MILLISECOND
 LOGGED_EVERY: Final[Duration] = 60 * SECOND
+
+RESERVE_MAX: Final = 64 * 1024 * 1024
+"""Others, such as a store on a tmpfs, are left room to grow by an eighth, up to this much."""
 
 
 class MemoryWatch:
@@ -34,15 +38,17 @@ class MemoryWatch:
         self._read_at = mono
         if (reading := self._gauge()) is None:
             return None
-        taken, cap = reading
+        taken, cap, others = reading
+        cap = max(min(taken, cap), cap - min(others // 8, RESERVE_MAX))
         is_due = self._logged_at is None or mono >= self._logged_at + LOGGED_EVERY
         if 100 * taken >= HIGH_PERCENT * cap and is_due:
             self._logged_at = mono
             log.warning(
-                "the process takes %d of the %d bytes that it may: it evicts what it can, and "
-                "refuses submits that would make it grow",
+                "the process takes %d of the %d bytes that it may, and the rest of its cgroup %d: "
+                "it evicts what it can, and refuses submits that would make it grow",
                 taken,
                 cap,
+                others,
                 extra={"action": "memory_pressure"},
             )
         return MemoryRead(taken, cap)

@@ -88,13 +88,15 @@ class Recovering:
     def _check_room(self) -> None:
         if self._gauge is None or (reading := self._gauge()) is None:
             return
-        taken, cap = reading
+        taken, cap, others = reading
         # An embedded scheduler's host may be large by itself.
         if 100 * taken >= GIVE_UP_PERCENT * cap and 4 * self._engine.memory().used >= cap:
+            beside = f", beside {others} of other processes and tmpfs files" if others else ""
             raise Unusable(
                 f"its backlog does not fit in memory: after {self.live} unfinished tasks the "
-                f"process takes {taken} of the {cap} bytes that it may. Give it more, or see what "
-                "is there with `cronoq-server cancel --all --dry-run` and cancel some of it"
+                f"process takes {taken} of the {cap} bytes that it may{beside}. Give it more, or "
+                "see what is there with `cronoq-server cancel --all --dry-run` and cancel some "
+                "of it"
             )
 
     def warn_of_orphans(self) -> None:

@@ -49,8 +49,8 @@ def ceiling(state: State) -> int:
 
 
 def is_full(state: State) -> bool:
-    """Whether the byte limit is reached."""
-    return state.memory.used >= limit(state)
+    """Whether the byte limit is reached, or the real memory is used up."""
+    return state.memory.used >= limit(state) or state.memory.pressure.is_exhausted
 
 
 def is_overdrawn(state: State) -> bool:
@@ -87,7 +87,9 @@ def full_refusal(state: State) -> Refusal:
 def _named(state: State) -> str:
     configured, pressure = state.settings.max_memory_bytes, state.memory.pressure
     named = f"limits.max_memory_bytes {configured}"
-    if pressure.limit < configured:
+    if pressure.is_exhausted:
+        named += f", but the process has no room beyond the {pressure.taken} bytes that it takes"
+    elif pressure.limit < configured:
         named += f", lowered to {pressure.limit} as the process nears its cap of {pressure.cap}"
     return named
 
@@ -113,7 +115,8 @@ def memory_refusal(
     """Why there is no room for these new tasks; `counted` is their weight as a parked call."""
     exempt = replacing(state, plan)
     specs = [planned.spec for planned in plan if planned.index not in exempt]
-    if specs and state.memory.used - counted >= limit(state):
+    is_exhausted = state.memory.pressure.is_exhausted
+    if specs and (is_exhausted or state.memory.used - counted >= limit(state)):
         return full_refusal(state)
     for name, count in Counter(spec.pool for spec in specs if _is_far(spec, wall)).items():
         pool = state.capacity.pools[name]

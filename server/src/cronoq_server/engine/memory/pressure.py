@@ -37,13 +37,14 @@ class Pressure:
     Attributes:
         limit: The estimate from which submits are refused.
         is_high: Whether the process has reached `HIGH_PERCENT` of its cap.
+        is_exhausted: Whether it has reached the cap itself, as when others fill its cgroup.
         taken: Bytes that the process takes; 0 = unknown.
         cap: Bytes that it may take; 0 = unknown.
     """
 
     def __init__(self) -> None:
         self.limit = UNBOUNDED
-        self.is_high = False
+        self.is_high = self.is_exhausted = False
         self.taken = self.cap = 0
         self._peak = 0
         self._held = 0
@@ -57,6 +58,7 @@ class Pressure:
         self._peak = max(self._peak, taken)
         self.taken, self.cap = taken, cap
         self.is_high = 100 * taken >= HIGH_PERCENT * cap
+        self.is_exhausted = taken >= cap
         self.limit = self.bound(HIGH_PERCENT) * 4 // 5
 
     def bound(self, percent: int) -> int:

@@ -1,0 +1,103 @@
+"""The memory limits of this process's cgroups, and what they charge that cannot be reclaimed.
+
+Both versions keep anonymous memory, shared memory and files on a tmpfs on the `anon` lists of
+`memory.stat`; only swap can take those. Cached files and lazily freed pages are on the `file`
+lists, which the kernel empties before it kills anything. Version 2 also charges socket buffers to
+the limit. Version 1 counts those apart, and does not say which kernel memory is reclaimable.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path, PurePosixPath
+from typing import Final, NamedTuple
+
+_SWAPPABLE: Final = ("active_anon", "inactive_anon")
+_PINNED: Final = (
+    "unevictable",
+    "sock",
+    "slab_unreclaimable",
+    "kernel_stack",
+    "pagetables",
+    "percpu",
+)
+
+
+class Cgroup(NamedTuple):
+    """A cgroup that limits this process's memory.
+
+    Attributes:
+        folder: Its directory.
+        limit: In bytes.
+        is_unified: Whether it is of version 2.
+        chain: The directories of the process's own cgroup and of all ancestors.
+    """
+
+    folder: Path
+    limit: int
+    is_unified: bool
+    chain: tuple[Path, ...]
+
+    def charged_to_others(self, own: int, free_swap: int) -> int:
+        """Bytes that the kernel cannot reclaim, beyond the `own` anonymous ones of this process."""
+        stat, prefix = _table(self.folder / "memory.stat"), "" if self.is_unified else "total_"
+        swappable, pinned = (
+            sum(stat.get(prefix + name, 0) for name in names) for names in (_SWAPPABLE, _PINNED)
+        )
+        swapped = min(max(0, swappable - own), self._swap_room(stat, free_swap))
+        return max(0, swappable + pinned - own - swapped)
+
+    def _swap_room(self, stat: dict[str, int], free_swap: int) -> int:
+        if not free_swap:
+            return 0
+        rooms = [free_swap]
+        if self.is_unified:
+            for folder in self.chain:
+                if (most := _number(folder / "memory.swap.max")) is not None:
+                    rooms.append(most - (_number(folder / "memory.swap.current") or 0))
+        elif _number(self.folder / "memory.swappiness") == 0:
+            return 0
+        elif (both := stat.get("hierarchical_memsw_limit")) is not None:
+            rooms.append(both - self.limit - stat.get("total_swap", 0))
+        return max(0, min(rooms))
+
+
+def limiting(root: Path) -> Iterator[Cgroup]:
+    """Those of this process's cgroup and its ancestors that have a limit."""
+    for line in _read(root / "proc/self/cgroup").splitlines():
+        _, controllers, name = line.split(":", 2)
+        if not controllers:
+            mount, files = root / "sys/fs/cgroup", ["memory.max", "memory.high"]
+        elif "memory" in controllers.split(","):
+            mount, files = root / "sys/fs/cgroup/memory", ["memory.limit_in_bytes"]
+        else:
+            continue
+        # A container may see its own cgroup at the mount point, whatever its name is.
+        group = PurePosixPath(name.lstrip("/"))
+        chain = tuple(mount / folder for folder in (group, *group.parents))
+        for folder in chain:
+            if limits := [n for file in files if (n := _number(folder / file)) is not None]:
+                yield Cgroup(folder, min(limits), not controllers, chain)
+
+
+def free_swap_bytes(root: Path) -> int:
+    """The machine's unused swap space."""
+    return _table(root / "proc/meminfo").get("SwapFree:", 0) * 1024
+
+
+def _table(path: Path) -> dict[str, int]:
+    rows = (line.split() for line in _read(path).splitlines())
+    return {row[0]: int(row[1]) for row in rows if len(row) > 1 and row[1].isdecimal()}
+
+
+def _number(path: Path) -> int | None:
+    """None for a missing file, and for `max`."""
+    text = _read(path).strip()
+    return int(text) if text.isdecimal() else None
+
+
+def _read(path: Path) -> str:
+    try:
+        return path.read_text(errors="replace")
+    except OSError:
+        return ""
