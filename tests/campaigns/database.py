@@ -110,6 +110,18 @@ async def restore(run: Run) -> None:
     await run.databases.recover(run.copy, "before")
 
 
+async def restore_snapshot_unwitnessed(run: Run) -> None:
+    """A snapshot replaces the primary on the same timeline, and every server is restarted."""
+    snapshot = await run.databases.base_backup()
+    await _lose_a_change_of_leader(run)
+    servers = [server for group in run.groups for server in group.servers]
+    for server in servers:
+        await server.kill()
+    await run.databases.replace_by(snapshot)
+    for server in servers:
+        await server.start()
+
+
 class Fault(NamedTuple):
     """One kind of failover; `copy` is `synchronous`, `asynchronous` or `backup`.
 
@@ -122,6 +134,7 @@ class Fault(NamedTuple):
     is_witnessed: bool = True
     failing: int = 1
     steady: int = 0
+    cause: str = "timeline 1 to 2"
 
 
 FAULTS = {
@@ -132,6 +145,9 @@ FAULTS = {
     "old-primary": Fault(promote_beside_primary, "asynchronous"),
     "old-primary-listed": Fault(promote_beside_primary, "asynchronous", lists_hosts=True),
     "restore": Fault(restore, "backup"),
+    "snapshot-all-restarted": Fault(
+        restore_snapshot_unwitnessed, "backup", is_witnessed=False, cause="from a snapshot"
+    ),
     "shards-synchronous": Fault(promote, "synchronous", failing=2),
     "shards-lagging": Fault(promote_lagging, "asynchronous", failing=2),
     "one-shard-old-primary": Fault(promote_beside_primary, "asynchronous", steady=1),
@@ -183,7 +199,7 @@ async def run_fault(
             fork = await _check_records(fault, made.primary, lost)
             allowed = 0 if is_lossless else fault.failing
             assert load.lost_watches <= allowed, "a watch was refused without need"
-            await _check_notices(deployed, 0 if is_lossless else fault.failing)
+            await _check_notices(deployed, 0 if is_lossless else fault.failing, fault.cause)
             assert all(one.is_up for one in deployed.processes), "a server has ended by itself"
         except BaseException as error:
             for server in deployed.processes:
@@ -224,7 +240,7 @@ async def _check_record(fault: Fault, primary: Cluster, schema: str, lost: list[
     return fork
 
 
-async def _check_notices(deployed: Servers, losses: int) -> None:
+async def _check_notices(deployed: Servers, losses: int, cause: str) -> None:
     """Log, metric and `servers --check` tell of a loss in each of the first shards, and only so."""
     for index, group in enumerate(deployed.groups):
         leader = await group.leader()
@@ -253,7 +269,7 @@ async def _check_notices(deployed: Servers, losses: int) -> None:
     process = await asyncio.create_subprocess_exec(*command, stdout=PIPE, stderr=PIPE)
     _, warnings = await process.communicate()
     assert process.returncode == bool(losses), warnings
-    assert warnings.count(b"timeline 1 to 2") == losses, warnings
+    assert warnings.count(cause.encode()) == losses, warnings
 
 
 def main(arguments: list[str]) -> int:

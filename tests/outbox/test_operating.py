@@ -62,8 +62,8 @@ async def test_refused_rows_are_shown_retried_and_dropped(shop, capsys):
         assert await client.outboxes() == []
 
 
-async def test_rows_reach_a_pool_that_a_reload_adds(shop):
-    """They were being retried, since their pool was unknown."""
+async def test_rows_reach_a_pool_that_a_reload_adds(shop, caplog):
+    """They were being retried, since their pool was unknown. The memory store is warned of."""
     (key,) = await shop.submit_many(1, pool="new")
     known = await shop.submit()
     async with relaying(POOLS + shop.outbox()) as (edge, client):
@@ -72,3 +72,4 @@ async def test_rows_reach_a_pool_that_a_reload_adds(shop):
         assert edge.server.reload(config.parse(added)) == ()
         await shop.drained()
         assert sorted(await task_keys(client)) == sorted([key, known])
+    assert "outbox_not_durable" in [vars(record).get("action") for record in caplog.records]

@@ -120,6 +120,13 @@ class Databases:
         self.primary = replica
         self.route_to(replica)
 
+    async def replace_by(self, snapshot: Cluster) -> None:
+        """Replaces the primary by a base backup as it is, which keeps the timeline."""
+        await self.crash()
+        await asyncio.to_thread(snapshot.start)
+        self.primary = snapshot
+        self.route_to(snapshot)
+
     async def recover(self, backup: Cluster, restore_point: str) -> None:
         """Replaces the primary by a point-in-time recovery of a base backup."""
         await ask(self.primary, "SELECT pg_switch_wal()")

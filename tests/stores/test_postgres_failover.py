@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+import signal
 from collections.abc import AsyncIterator
 from contextlib import closing
 
 import pytest
 
-from cronoq_server.engine.model import MILLISECOND
+from cronoq_server.engine.model import MILLISECOND, SECOND
 from cronoq_server.outbox.database import Database
 from cronoq_server.stores.base import Fenced, Leadership, Store, Unavailable
 from cronoq_server.stores.forks import lineage_of
@@ -195,3 +197,65 @@ async def test_a_loss_is_suspected_if_replication_became_asynchronous_during_the
     fresh = quick(place, url)
     await lead(fresh)
     assert [fork.is_doubtful for fork in fresh.forks] == [True]
+
+
+async def test_a_restart_is_told_from_a_snapshot_without_any_former_server(
+    made: Databases, place: PostgresPlace
+) -> None:
+    """A standby that has watched also vouches for a crash, though it did not lead."""
+    url = url_of(made.address.port)
+    await lead(place.open_with(url=url))
+    await asyncio.to_thread(made.primary.stop)
+    await asyncio.to_thread(made.primary.start)
+    restarted, standby = place.open_with(url=url), place.open_with(url=url)
+    await lead(restarted)
+    assert await acquire(standby) is None
+    await made.crash()
+    await asyncio.to_thread(made.primary.start)
+    term = await lead(standby)
+    assert [fork.loss for fork in standby.forks] == ["", ""]
+
+    snapshot = await made.base_backup()
+    await submit(standby, term, range(1))
+    await made.replace_by(snapshot)
+    fresh = place.open_with(url=url)
+    await lead(fresh)
+    assert [bool(fork.loss) for fork in fresh.forks] == [False, False, True]
+    assert "snapshot" in fresh.forks[-1].loss
+
+
+async def test_synchronous_replication_does_not_vouch_for_a_point_in_time_recovery(
+    made: Databases, place: PostgresPlace
+) -> None:
+    """No server remembers the term."""
+    backup = await made.base_backup()
+    await made.replica(is_synchronous=True)
+    url = url_of(made.address.port)
+    store = place.open_with(url=url)
+    term = await lead(store)
+    await ask(made.primary, "SELECT pg_create_restore_point('before')")
+    await submit(store, term, range(1))
+    await made.recover(backup, "before")
+    fresh = place.open_with(url=url)
+    await lead(fresh)
+    assert [fork.is_doubtful for fork in fresh.forks] == [True]
+
+
+async def test_nobody_leads_while_two_listed_primaries_cannot_be_put_in_order(
+    made: Databases, place: PostgresPlace
+) -> None:
+    """They have one timeline, as all do where it is withheld. One host may be listed twice."""
+    twin = await made.base_backup()
+    url = url_of(made.primary.port, made.address.port, twin.port)
+    store = place.open_with(url=url, keepalive=3600 * SECOND)
+    term = await lead(store)
+    await asyncio.to_thread(twin.start)
+    await store._survey(60)  # as the leader's probe does
+    with pytest.raises(Fenced, match="several hosts"):
+        await term.check()
+    await until(made.primary, "count(*) = 0 FROM pg_locks WHERE locktype = 'advisory'")
+    with pytest.raises(Unavailable, match="several hosts"):
+        await acquire(store)
+    await until(made.primary, "count(*) = 0 FROM pg_locks WHERE locktype = 'advisory'")
+    await asyncio.to_thread(twin.stop, signal.SIGQUIT)
+    await lead(store)

@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from cronoq_server.stores.postgres import forks, hosts
+from cronoq_server.stores.postgres.arrival import Arrival
 from cronoq_server.stores.postgres.forks import Origin
 from cronoq_server.stores.postgres.hosts import Instance, NotPrimary, Route
 from cronoq_server.stores.postgres.url import parse_url
@@ -55,4 +56,49 @@ def test_synchronous_replication_does_not_vouch_for_a_restored_dump(
     before = Origin(Instance("same", 1, "1"), 10, is_synchronous=True)
     here = Origin(Instance(system, timeline, "2"), table_id, is_synchronous=True)
     row = {"origin": msgspec.json.encode(before), "holder": holder}
-    assert forks._cause(row, here, lacks_commits=False)[1] == is_doubtful
+    found = forks._cause(row, here, Arrival("", 1.0), watched=None, lacks_commits=False)
+    assert found[1] == is_doubtful
+
+
+@pytest.mark.parametrize(
+    ("timeline", "arrival", "facts", "is_doubtful"),
+    [
+        pytest.param(1, Arrival("kept", None), "led", False, id="restart"),
+        pytest.param(1, Arrival("reset", None), "led synchronous", True, id="snapshot"),
+        pytest.param(1, Arrival("reset", None), "", True, id="snapshot without a leader"),
+        pytest.param(1, Arrival("", None), "led", True, id="statistics withheld"),
+        pytest.param(1, Arrival("reset", None), "led watched", False, id="crash"),
+        pytest.param(2, Arrival("reset", None), "led synchronous", True, id="recovery"),
+        pytest.param(2, Arrival("reset", None), "", True, id="recovery without a leader"),
+        pytest.param(2, Arrival("reset", None), "led watched", True, id="restarted replica"),
+        pytest.param(2, Arrival("reset", 40), "led synchronous", False, id="synchronous"),
+        pytest.param(2, Arrival("reset", 900), "led synchronous", True, id="standby was away"),
+        pytest.param(2, Arrival("reset", 900), "led synchronous watched", False, id="slow"),
+        pytest.param(2, Arrival("reset", 900), "", False, id="planned switch"),
+        pytest.param(1, Arrival("reset", 40), "led watched", True, id="same timeline number"),
+    ],
+)
+def test_a_loss_is_suspected_unless_it_can_be_ruled_out(
+    timeline: int, arrival: Arrival, facts: str, is_doubtful: bool
+) -> None:
+    """By how the primary came by its data, or by a server that watched the last term."""
+    old = Instance("same", 1, "1")
+    kept = "kept" if arrival.statistics_since else ""
+    before = Origin(old, 10, "synchronous" in facts, statistics_since=kept)
+    here = Origin(Instance("same", timeline, "2"), 10, False, 0, arrival.statistics_since)
+    row = {"origin": msgspec.json.encode(before), "holder": "leader" if "led" in facts else None}
+    watched = old if "watched" in facts else None
+    assert forks._cause(row, here, arrival, watched=watched, lacks_commits=False)[1] == is_doubtful
+
+
+async def test_ignored_parameters_are_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    """One whose value holds anyway is not named."""
+    target = parse_url("postgresql://db/db?load_balance_hosts=random&client_encoding=UTF8")
+    route = Route()
+
+    async def attempt(_: str) -> hosts.Reached:
+        return hosts.Reached(None, Instance("", 0, ""))
+
+    for _ in range(2):
+        await route.connect(target, attempt)
+    assert [record.args for record in caplog.records] == [("load_balance_hosts",)]

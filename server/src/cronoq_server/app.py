@@ -168,7 +168,7 @@ class Server:
             forks=lambda: getattr(self._store, "forks", ()),
         )
         self.api, self.peers = api_of(config, self.leader, servers=self._servers, tracing=tracing)
-        self.api.outboxes.configure(config.outboxes)
+        self._configure_outboxes(config)
         self._webhooks = Webhooks(endpoints_of(own.pools), config.limits)
         self.metrics = Metrics(
             __version__,
@@ -298,7 +298,7 @@ class Server:
             log.warning(text, default, DEFAULT_POOL, extra={"action": "default_pool_kept"})
         self._servers.reloaded(config, waiting)
         self._warn_of_missing_pools()
-        self.api.outboxes.configure(config.outboxes)
+        self._configure_outboxes(config)
         log.info(
             "settings read again; changed: %s",
             ", ".join(taken) or "nothing",
@@ -439,6 +439,15 @@ class Server:
         settings = engine_settings(localized(self._config), self._leadership, self._store)
         with contextlib.suppress(Refused):  # nobody leads
             self.leader().inbox.tell(Reconfigured(settings))
+
+    def _configure_outboxes(self, config: Config) -> None:
+        self.api.outboxes.configure(config.outboxes)
+        if config.outboxes and config.store.kind == "memory":
+            log.warning(
+                "outbox rows are deleted once their tasks are in the memory store, so a restart "
+                "loses those tasks: use a SQLite or PostgreSQL store",
+                extra={"action": "outbox_not_durable"},
+            )
 
     def _warn_of_missing_pools(self) -> None:
         """Only the leader knows which pools are declared; any other name may be misspelled."""

@@ -3,7 +3,8 @@
 Two sources say so. The leader row names the instance on which the last term began, which works even
 if every server was restarted. And each server remembers how far the store had come, as a `Witness`;
 only that can prove a loss. The server that knows most need not be the next leader, so standbys add
-what they know to the fork's row.
+what they know to the fork's row. Where no server remembers, `arrival` tells whether a loss can be
+ruled out.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from cronoq_server.stores import forks, leader_row
 from cronoq_server.stores.base import history_of
 from cronoq_server.stores.codec import signed, unsigned
 from cronoq_server.stores.forks import Fork, Lineage, Marks
+from cronoq_server.stores.postgres.arrival import FAILOVER_MAX_S, Arrival, read_arrival
 from cronoq_server.stores.postgres.hosts import Instance
 from cronoq_server.stores.postgres.session import Connection
 
@@ -49,12 +51,14 @@ class Origin(msgspec.Struct, frozen=True):
         table_id: The OID of the leader table, which the restore of a dump changes.
         is_synchronous: Whether commits waited for a standby, when the leader last looked.
         ids_ahead: How far the term's first id was ahead of the clock's, after a recent fork.
+        statistics_since: See `Arrival`.
     """
 
     instance: Instance
     table_id: int
     is_synchronous: bool
     ids_ahead: int = 0
+    statistics_since: str = ""
 
     def is_copy_of(self, other: Origin) -> bool:
         """Whether something other than physical replication lies between the two."""
@@ -102,6 +106,7 @@ class Witness:
         self._terms: deque[SeenTerm] = deque(maxlen=_TERMS_REMEMBERED)
         self._highest = Marks(0, 0, 0)
         self._logged: dict[int, str] = {}
+        self._watched: Instance | None = None
 
     async def begin_term(
         self, db: Connection, instance: Instance, shard: int | None, holder: str, now: Instant
@@ -110,7 +115,8 @@ class Witness:
         row = leader_row.required(await db.fetchrow(f"{_ROW} FOR UPDATE"))
         known = await read_forks(db)
         marks = kept = _marks(row)
-        here = Origin(instance, row["table_id"], row["is_synchronous"])
+        arrival = await read_arrival(db)
+        here = _origin(instance, row, arrival)
         issued = issued_until(row, shard, now) or ids.pack(shard, kept.epoch + 1, 1)
         taken = _taken(row)
         first_id = max(issued, taken + 1)
@@ -118,7 +124,9 @@ class Witness:
             gap_end = forks.clock_id(shard, unsigned(row["first_id"]), row["since"], now)
             first_id = max(first_id, min(gap_end, taken + forks.IDS_PER_S))
         lacks_commits = bool(self._lost(Lineage(forks=known), kept.position))
-        cause, is_doubtful = _cause(row, here, lacks_commits=lacks_commits)
+        cause, is_doubtful = _cause(
+            row, here, arrival, watched=self._watched, lacks_commits=lacks_commits
+        )
         if cause:
             marks = forks.forked(replace(kept, high_water=taken), self._highest_marks(), issued)
             marks = replace(marks, epoch=marks.epoch + self._terms_behind(now))
@@ -139,7 +147,7 @@ class Witness:
         term = SeenTerm(marks.epoch + 1, now, first_id, _latest(known), kept.position, 0, True)
         return term, Lineage(first_id, known)
 
-    def lead(self, term: SeenTerm, lineage: Lineage, position: int) -> None:
+    def lead(self, term: SeenTerm, lineage: Lineage, position: int, instance: Instance) -> None:
         """Notes a term of this server, which begins at `position` and updates `term` itself."""
         if lineage.forks and (fork := lineage.forks[-1]).at == term.since:
             log.warning(
@@ -150,13 +158,16 @@ class Witness:
             )
         self._forget_lost(lineage, position)
         self._terms.append(term)
+        self._watched = instance
         self.learn(lineage.forks)
 
-    async def observe(self, db: Connection, *, reads_forks: bool) -> None:
+    async def observe(self, db: Connection, *, instance: Instance, reads_forks: bool) -> None:
         """A standby's look at the store; records a loss that the leader did not know of."""
         row = await db.fetchrow(_ROW)
         if row is None:
             return
+        if (noted := _noted_origin(row)) is not None and noted.instance == instance:
+            self._watched = instance
         marks, name = _marks(row), (row["epoch"], row["since"])
         term = next((one for one in reversed(self._terms) if (one.epoch, one.since) == name), None)
         if term is None or reads_forks:
@@ -241,30 +252,39 @@ class Witness:
                 log.log(level, "%s", fork.loss, extra={"action": action, "tasks": fork.lost_tasks})
 
 
-def _cause(row: Any, here: Origin, *, lacks_commits: bool) -> tuple[str, bool]:
-    """Why a fork is needed, if one is, and whether a loss is to be expected."""
-    if row["origin"] is not None:
-        before = msgspec.json.decode(row["origin"], type=Origin)
-        if move := before.move_to(here):
-            is_replicated = before.is_synchronous and not here.is_copy_of(before)
-            # A leader that stopped in order left no holder, and the copy has that last write.
-            return move, not is_replicated and row["holder"] is not None
-        if before.instance != here.instance:
-            # A restored disk snapshot looks the same, and so does a failover without timelines.
-            return "the database was restarted or replaced", False
-    return "the database went back in time" if lacks_commits else "", False
+def _cause(
+    row: Any, here: Origin, arrival: Arrival, *, watched: Instance | None, lacks_commits: bool
+) -> tuple[str, bool]:
+    """Why a fork is needed, if one is, and whether a loss cannot be ruled out.
+
+    A server that `watched` the last term would have noticed a restore, though not the last moments
+    that an asynchronous standby lacks.
+    """
+    before = row["origin"] and msgspec.json.decode(row["origin"], type=Origin)
+    move = before and before.move_to(here)
+    if not before or not (move or before.instance != here.instance):
+        return "the database went back in time" if lacks_commits else "", False
+    # A leader that stopped in order left no holder, and the new primary has that last write.
+    was_led, was_watched = row["holder"] is not None, watched == before.instance
+    if here.is_copy_of(before):
+        return move, was_led
+    cause = move or "the database was restarted or replaced"
+    if not move and here.statistics_since and here.statistics_since == before.statistics_since:
+        return cause, False
+    may_lag = was_led and not before.is_synchronous
+    if arrival.streamed_ago_s is not None:
+        was_away = was_led and arrival.streamed_ago_s > FAILOVER_MAX_S
+        return cause, may_lag or (was_away and not was_watched)
+    if was_watched:
+        return cause, may_lag and bool(move)
+    return move or "the database recovered from a crash or from a snapshot", True
 
 
 async def has_replication_changed(db: Connection) -> bool:
     """Whether `synchronous_standby_names` was set or cleared since the leader row noted it."""
     row = await db.fetchrow(_ROW)
-    if row is None or row["origin"] is None:
-        return False
-    try:
-        noted = msgspec.json.decode(row["origin"], type=Origin)
-    except msgspec.DecodeError:  # damage that the running term can do without
-        return False
-    return noted.is_synchronous != bool(row["is_synchronous"])
+    noted = _noted_origin(row)
+    return noted is not None and noted.is_synchronous != bool(row["is_synchronous"])
 
 
 async def record_replication(db: Connection, term: SeenTerm) -> None:
@@ -285,6 +305,21 @@ def _taken(row: Any) -> int:
     return max(unsigned(row["high_water"] or 0), unsigned(row["first_id"] or 1) - 1)
 
 
+def _origin(instance: Instance, row: Any, arrival: Arrival) -> Origin:
+    since = arrival.statistics_since
+    return Origin(instance, row["table_id"], row["is_synchronous"], statistics_since=since)
+
+
+def _noted_origin(row: Any) -> Origin | None:
+    """None also if it is damaged, since a running term can do without it."""
+    if row is None or row["origin"] is None:
+        return None
+    try:
+        return msgspec.json.decode(row["origin"], type=Origin)
+    except msgspec.DecodeError:
+        return None
+
+
 def _origin_text(origin: Origin, first_id: int, issued: int) -> str:
     """A lead of more than two forks is no margin, so the clock goes on from there."""
     ahead = min(first_id - issued, 2 * forks.FORK_IDS) if issued else 0
@@ -300,7 +335,7 @@ async def write_raise(
         after = forks.raised(replace(before, high_water=_taken(row)), shard, above, issued)
     else:
         after = forks.first_raise(before, shard, above, row["since"] or now, now)
-    here = Origin(instance, row["table_id"], row["is_synchronous"])
+    here = _origin(instance, row, await read_arrival(db))
     await db.execute(
         "UPDATE cronoq_leader SET epoch = $1, position = $2, high_water = $3, first_id = $3, "
         "since = $4, origin = $5, holder = NULL",

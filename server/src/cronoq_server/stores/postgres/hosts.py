@@ -12,6 +12,7 @@ Rules a change must keep:
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -22,6 +23,8 @@ import asyncpg
 from cronoq_server.stores.base import Unavailable
 from cronoq_server.stores.postgres.url import Target
 
+log = logging.getLogger(__name__)
+
 HEAD_START_S: Final = 1.0
 
 _STATE: Final = (
@@ -31,7 +34,7 @@ _STATE: Final = (
 _SYSTEM: Final = "SELECT system_identifier FROM pg_control_system()"
 # `pg_control_checkpoint` shows the old timeline until the first checkpoint after a promotion.
 _TIMELINE: Final = "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)"
-_WITHHELD: Final = (
+WITHHELD: Final = (
     asyncpg.InsufficientPrivilegeError,
     asyncpg.UndefinedFunctionError,
     asyncpg.FeatureNotSupportedError,
@@ -77,13 +80,16 @@ class Route:
 
     Attributes:
         superseded: Instances of which a later timeline was seen.
+        rivals: Writable instances that the last survey could not put in order, if several.
         stores: For each open store, the instance on which its last term began.
     """
 
     def __init__(self) -> None:
         self.superseded: set[Instance] = set()
+        self.rivals: frozenset[Instance] = frozenset()
         self.stores: WeakKeyDictionary[object, Instance] = WeakKeyDictionary()
         self._preferred = 0
+        self._reported: set[str] = set()
         self._newest: dict[str, Instance] = {}
 
     async def identify(self, connection: Any, target: Target) -> Instance:
@@ -127,6 +133,10 @@ class Route:
 
         If none is, raises the most telling of their errors.
         """
+        if news := [name for name in target.ignored if name not in self._reported]:
+            self._reported.update(news)
+            text = "these parameters of a PostgreSQL URL have no effect: %s"
+            log.warning(text, ", ".join(news), extra={"action": "url_parameter_ignored"})
         waiting = sorted(range(len(target.dsns)), key=lambda host: host != self._preferred)
         if len(waiting) == 1:
             return await attempt(target.dsns[0])
@@ -172,6 +182,8 @@ class Route:
         if found:
             own = [pair for pair in found if pair[0].system == found[0][0].system]
             latest, host = max(own, key=lambda pair: pair[0].timeline)
+            tied = frozenset(one for one, _ in own if one.timeline == latest.timeline)
+            self.rivals = tied if len(tied) > 1 else frozenset()
             if latest not in self.superseded:
                 self._preferred, self._newest[latest.system] = host, latest
                 self.superseded.update(one for one, _ in own if 0 < one.timeline < latest.timeline)
@@ -206,7 +218,7 @@ def _abandon(attempts: Iterable[asyncio.Future[Reached]]) -> None:
 
 async def _value(connection: Any, query: str) -> str:
     """A value that some hosted databases withhold; empty if so."""
-    with suppress(*_WITHHELD):
+    with suppress(*WITHHELD):
         return (await _row(connection, query))[0]
     return ""
 

@@ -123,6 +123,10 @@ T = TypeVar("T")
 _POLLS_PER_PREFLIGHT = 10
 _KEEPALIVES_PER_PROBE = 3
 _MOVED = "a new connection has reached another database"
+_RIVALS = (
+    "several hosts of the URL are writable, and their timelines do not tell which is the later "
+    "primary: stop the former one, or remove it from the URL"
+)
 _NEWEST = ((1 << 63) - 1, (1 << 63) - 1)
 
 
@@ -274,7 +278,11 @@ class PostgresStore:
                 async with self._time_limit():
                     if is_due:
                         await session.run(partial(check_compatible, shard=settings.shard))
-                    await session.run(partial(self._witness.observe, reads_forks=is_due))
+                    await session.run(
+                        lambda db: self._witness.observe(
+                            db, instance=session.instance, reads_forks=is_due
+                        )
+                    )
             except Unusable as error:  # ends a running standby only when its turn comes
                 raise Misconfigured(str(error)) from error
             return None
@@ -366,6 +374,8 @@ class PostgresStore:
         await self._writer.run(check_writable)
         if (instance := session.instance) != self._instance or not session.is_held:
             raise Unavailable(_MOVED)
+        if instance in self._route.rivals:
+            raise Unavailable(_RIVALS)
         async with self._time_limit():
             await session.run(begin)
         seen, lineage = begun[0]
@@ -376,7 +386,7 @@ class PostgresStore:
         ledger = await self._reader.run(reads.ledger)
         if instance != self._instance:
             raise Unavailable(_MOVED)
-        self._witness.lead(seen, lineage, ledger.position)
+        self._witness.lead(seen, lineage, ledger.position, instance)
         self._route.stores[self] = instance
         return PostgresLeadership(self, seen, lineage, holder, ledger)
 
@@ -428,6 +438,9 @@ class PostgresStore:
     def _assert_current(self, term: PostgresLeadership) -> None:
         if term is self._term and self._instance in self._route.superseded:
             term.end = _MOVED  # another part of the server, such as an outbox, has found it
+            self._lose(term)
+        if term is self._term and self._instance in self._route.rivals:
+            term.end = _RIVALS
             self._lose(term)
         if term is not self._term or not self._session.is_held:
             raise Fenced(f"epoch {term.epoch} is over: {term.end}")

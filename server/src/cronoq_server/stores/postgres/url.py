@@ -26,6 +26,15 @@ _IGNORED = (
     *("client_encoding", "fallback_application_name", "gssdelegation", "load_balance_hosts"),
     *("max_protocol_version", "sslcompression", "sslsni"),
 )
+_REPORTED = {
+    "application_name": (),
+    "client_encoding": ("auto", "unicode", "utf-8", "utf8"),
+    "load_balance_hosts": ("disable",),
+    "sslcompression": ("0",),
+    "sslsni": ("1",),
+}
+"""Ignored parameters that a user may count on, with the values that hold anyway."""
+
 _UNSUPPORTED = {
     "gssencmode": ("disable", "prefer"),
     "min_protocol_version": ("3.0",),
@@ -56,6 +65,7 @@ class Target(NamedTuple):
         tls_files: Certificates and keys that the URL names.
         wants_channel_binding: Whether certificate verification stands in for channel binding.
         place: Its hosts and database, without credentials and options.
+        ignored: The names of its parameters that would have had an effect in psql.
     """
 
     dsns: list[str]
@@ -65,6 +75,7 @@ class Target(NamedTuple):
     tls_files: list[str]
     wants_channel_binding: bool
     place: str = ""
+    ignored: tuple[str, ...] = ()
 
 
 def parse_url(url: str) -> Target:
@@ -74,6 +85,11 @@ def parse_url(url: str) -> Target:
         ValueError: It is malformed, or demands something that is not supported.
     """
     params = _parameters(url)
+    ignored = tuple(
+        name
+        for name, held in _REPORTED.items()
+        if name in params and params[name].lower() not in held
+    )
     for name in _IGNORED:
         params.pop(name, None)
     for name, harmless in _UNSUPPORTED.items():
@@ -88,7 +104,7 @@ def parse_url(url: str) -> Target:
     addresses = _addresses(params)
     dsns = [f"postgresql://?{urlencode(params | address)}" for address in addresses]
     place = repr((addresses, params.get("dbname")))
-    return Target(dsns, timeout, keepalives, tcp, files, wants_binding, place)
+    return Target(dsns, timeout, keepalives, tcp, files, wants_binding, place, ignored)
 
 
 def _parameters(url: str) -> dict[str, str]:
