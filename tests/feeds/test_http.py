@@ -36,6 +36,23 @@ async def test_pages_and_filters(edge, web):
     assert await page("last=3") == ("cde", "2-2", False, "succeeded")
 
 
+async def test_last_counts_the_lines_of_a_level(edge, web):
+    """The last errors are found behind any number of other lines."""
+    task, writer = await running(edge)
+    await writer.send(block(task, LOG, 1, "ab", level=4), block(task, LOG, 3, "xyz"))
+    await writer.retry()
+    await writer.send(block(task, LOG, 1, "c", attempt=2, level=4))
+    await writer.send(block(task, LOG, 2, "xyz", attempt=2))
+
+    async def texts(query):
+        got = (await web.get(f"/v1/tasks/{task}/log?level=error&{query}")).json()
+        return "".join(one["text"] for one in got["entries"])
+
+    assert [await texts(f"last={last}") for last in (1, 2, 3, 4)] == ["c", "bc", "abc", "abc"]
+    assert await texts("last=1&attempt=1") == "b"
+    assert await texts("last=5&attempt=2") == "c"
+
+
 async def test_refusals(edge, web):
     """They name the field, and come before a stream's headers."""
     task = await edge.submit()

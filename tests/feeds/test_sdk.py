@@ -68,6 +68,10 @@ async def test_the_command(edge, capsys):
     assert await positions("--attempt", "1", "--follow") == ["1-3", "1-4"]
     assert await positions("--last", "2") == ["1-4", "2-1"]
     assert await positions("--level", "WARNING") == ["2-1"]
+    await writer.send(block(task, LOG, 2, "d", attempt=2, level=4))
+    await writer.send(block(task, LOG, 3, "ef", attempt=2))
+    assert await positions("--level", "error", "--last", "1") == ["2-2"]
+    assert await positions("--level", "error", "--last", "3") == ["2-1", "2-2"]
     following = asyncio.create_task(terminal.type("logs", "key:k", "--live", "-f"))
     async with cronoq.Client(endpoint=terminal.endpoint) as client:
         await client.cancel(task)

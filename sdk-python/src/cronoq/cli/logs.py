@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import enum
+from collections import deque
 from collections.abc import AsyncIterator
 from typing import Annotated, Any
 
@@ -75,6 +76,9 @@ def logs(
             caller = Caller(lenient, client._caller.connection)
             found = await _show_chunks(here.output, read_chunks(caller, task_id, Any, **options))
         else:
+            if last and lowest is not Level.DEBUG:
+                whole = client.logs(task_id, attempt=attempt or 0)
+                options.update(last=0, after=await _before_last(whole, lowest, last))
             found = await _show_lines(here.output, client.logs(task_id, **options), lowest)
         info = await client.get(task_id)
         if not found and not here.output.as_json:
@@ -85,6 +89,15 @@ def logs(
         return info.status
 
     raise typer.Exit(FAILED if here.run(work) > TaskStatus.SUCCEEDED else 0)
+
+
+async def _before_last(lines: AsyncIterator[LogLine], lowest: Level, count: int) -> str:
+    """The position before the last lines of at least this level; empty = the start."""
+    positions = deque([""], count + 1)
+    async for line in lines:
+        if Level[line.level.upper()] >= lowest:
+            positions.append(line.position)
+    return positions[0]
 
 
 async def _show_lines(output: Output, lines: AsyncIterator[LogLine], lowest: Level) -> bool:

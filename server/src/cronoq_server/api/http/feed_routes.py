@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -171,6 +172,9 @@ async def _serve(pollers: Pollers, call: HttpCall) -> Response:
         cursor.seek(last_id, "last-event-id")
     elif query.after:
         cursor.seek(query.after, "after")
+    elif query.last and isinstance(query, LogQuery) and query.level != "debug":
+        whole = _Cursor(call.backend, task, replace(query, last=0))
+        cursor.seek(await _before_last(whole, query.last), "last")
     wanted = query.format or _accepted(call.headers.get("accept", "").lower())
     if wanted == "json":
         if query.follow:
@@ -181,6 +185,16 @@ async def _serve(pollers: Pollers, call: HttpCall) -> Response:
     return _FeedStream(
         form.media, partial(_stream, call, pollers, cursor, form, first, follow=follow)
     )
+
+
+async def _before_last(cursor: _Cursor, count: int) -> str:
+    """The position before the last entries that a cursor lets through; they may lie anywhere."""
+    positions = deque(["0-0"], count + 1)
+    while True:
+        positions.extend(entry.position for entry in await cursor.read(0))
+        if not cursor.has_more:
+            return positions[0]
+        await asyncio.sleep(0)
 
 
 def _accepted(accept: str) -> str:
