@@ -43,7 +43,7 @@ class Rig:
             self._may_begin.set()
             await self.scheduler.result(self.tasks[7])
             await self.clock.advance()
-            assert await self.statuses() == [Status.RUNNING] * 3
+            assert await self.statuses() == [Status.READY] * 3
             assert self.started == [(number, 1) for number in range(9)]
             yield
 
@@ -58,13 +58,14 @@ class Rig:
         return self.started[9:]
 
 
-@pytest.mark.parametrize(("seconds", "status"), [(0.9, Status.RUNNING), (1.1, Status.READY)])
-async def test_the_wait_costs_no_timeout_and_no_attempt(seconds: float, status: Status) -> None:
+@pytest.mark.parametrize(("seconds", "is_held"), [(0.9, True), (1.1, False)])
+async def test_the_wait_costs_no_timeout_and_no_attempt(seconds: float, is_held: bool) -> None:
     """After a second the tasks are given back, and keep their order."""
     rig = Rig()
     async with rig.blocked():
         await rig.clock.advance(seconds=seconds)
-        assert await rig.statuses() == [status] * 3
+        assert await rig.statuses() == [Status.READY] * 3
+        assert bool((await rig.scheduler.get(rig.tasks[9])).worker) == is_held
         assert await rig.finish() == [(9, 1), (10, 1), (11, 1)]
 
 

@@ -159,10 +159,11 @@ class Ledger:
             assert before is not None
             assert change.attempts_max > before.attempt, "a redriven task has a budget"
             assert change.put_back > before.put_back, "each redrive has a number of its own"
-        elif change.journal is None:
+        elif change.journal is None and not _undoes_start(before, change):
             assert change.status in WRITTEN, "derived statuses are never written"
         if before is not None:
-            assert change.attempt >= before.attempt, "attempt numbers rise"
+            may_be_undone = before.status == Status.RUNNING and not change.history
+            assert change.attempt >= before.attempt - may_be_undone, "attempt numbers rise"
         assert change.attempt <= change.attempts_max, "a budget is kept"
         assert len(self.journals.get(task_id, ())) == (change.journal.rows if change.journal else 0)
         self.changes[task_id] = change
@@ -220,3 +221,9 @@ class Ledger:
             RecoveredChunk(live=tuple(live[half:]), parents=tuple(map(self.stored, needed))),
             RecoveredChunk(finished=tuple(map(self.stored, recent))),
         ]
+
+
+def _undoes_start(before: StatusChanged | None, change: StatusChanged) -> bool:
+    """Whether a change takes back the first lease of a task."""
+    was_first = before is not None and (before.status, before.attempt) == (Status.RUNNING, 1)
+    return was_first and (change.status, change.attempt) == (Status.READY, 0)

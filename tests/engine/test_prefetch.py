@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from cronoq_server.engine import events
+from cronoq_server.engine.effects import Publish
 from cronoq_server.engine.events import CancelledByWorker, Completed, Nacked, SlotsSet
 from cronoq_server.engine.insight.views import PREFETCHED
 from cronoq_server.engine.model import (
@@ -57,6 +58,11 @@ class Ahead(World):
     def held(self, session: int = 0) -> list[int]:
         """The tasks of a session's leases, in order."""
         return [lease.task_id for lease in self.out.get(session or self.worker, {}).values()]
+
+    def give_back(self, task: int) -> None:
+        """The worker gives back a task's lease."""
+        (lease,) = [one.lease for one in self.out[self.worker].values() if one.task_id == task]
+        self.report(self.worker, Nacked(lease, "", unstarted=True))
 
     def come_back(self, held: dict[int, Any], slots: int = 1) -> None:
         """The worker resumes its session, and names these leases."""
@@ -251,16 +257,142 @@ def test_nothing_goes_ahead_between_the_pages_of_a_bulk_cancel():
     assert world.held() == ids[:1]
 
 
-def test_a_reschedule_by_filter_counts_the_waiting_tasks_that_it_cannot_move():
-    """EN-400: they may yet be given back, and then run at the old time."""
-    world, _, _ = with_one_waiting()
-    ready = world.add(spec("waits"))
-    wanted = TaskFilter(kinds=("waits",), statuses=(Status.READY, Status.SCHEDULED))
-    result = world.ask(
-        events.Bulk(world.call(), wanted, BulkAction.RESCHEDULE, 10, change=Rescheduling(SECOND))
+@pytest.mark.parametrize("comes_back", [False, True])
+def test_a_reschedule_with_a_search_in_the_store_does_not_pass_a_waiting_task(comes_back):
+    """EN-400: it is counted, or moved if it was given back during the look-up."""
+    world, _, waiting = with_one_waiting()
+    world.add(spec("waits"))
+    wanted = TaskFilter(text="wait", statuses=(Status.READY,))
+    event = events.Bulk(
+        world.call(), wanted, BulkAction.RESCHEDULE, 10, change=Rescheduling(SECOND)
     )
-    assert (result.matched, result.changed, result.refused_by_cause) == (2, 1, (("running", 1),))
-    assert world.status(ready) == Status.SCHEDULED
+    views, following = world.engine.cancel_candidates(event)
+    if comes_back:
+        world.give_back(waiting)
+    selected = tuple(view.task_id for view in views)
+    world.step(replace(event, selected=selected, found_next=following))
+    world.advance(2 * SECOND)
+    result = world.replies[event.call]
+    assert (result.matched, result.changed, result.refused) == (2, 1 + comes_back, 1 - comes_back)
+
+
+def give_back_around_a_failover(world: Ahead, task: int, failover: str) -> None:
+    """Gives a task back, with a failover "before" or "after" that, or "never"."""
+    if failover == "before":
+        held = dict(world.out[world.worker])
+        world.crash()
+        world.come_back(held)
+    world.give_back(task)
+    if failover == "after":
+        world.crash()
+
+
+FAILOVERS = pytest.mark.parametrize("failover", ["never", "before", "after"])
+
+
+@FAILOVERS
+def test_a_task_that_was_given_back_looks_like_one_that_was_never_leased(failover):
+    """EN-406: also once it is postponed, and its first run is attempt 1."""
+    world, _, waiting = with_one_waiting()
+    twin, lease = world.add(spec("waits")), world.lease_of(waiting).lease
+    give_back_around_a_failover(world, waiting, failover)
+    assert replace(world.view(waiting), task_id=twin) == world.view(twin)
+    for task in (waiting, twin):
+        world.ask(events.Reschedule(world.call(), task, Rescheduling(SECOND)))
+    assert replace(world.view(waiting), task_id=twin) == world.view(twin)
+    assert (world.status(waiting), world.view(waiting).attempt) == (Status.SCHEDULED, 0)
+    world.advance(SECOND)
+    again = next(iter(world.out[world.join()].values()))
+    assert (again.task_id, again.attempt, again.lease > lease) == (waiting, 1, True)
+
+
+@FAILOVERS
+def test_a_task_that_was_given_back_is_not_superseded_as_a_running_one(failover):
+    """EN-406."""
+    world, _, waiting = with_one_waiting(sequence="s")
+    give_back_around_a_failover(world, waiting, failover)
+    newcomer = world.add(spec(sequence="s", supersede=Supersede.ALL))
+    assert (world.status(waiting), world.status(newcomer)) == (Status.READY, Status.BLOCKED)
+
+
+@FAILOVERS
+def test_a_resumed_task_that_was_given_back_keeps_the_attempt_that_it_had(failover):
+    """EN-406."""
+    world = Ahead()
+    (task,), started_at = world.held(), world.wall
+    world.add(spec(priority=1))
+    world.advance(MILLISECOND)
+    world.report(world.worker, events.Suspended(world.lease(world.worker).lease, ()))
+    give_back_around_a_failover(world, task, failover)
+    view = world.view(task)
+    assert (view.status, view.attempt) == (Status.READY, 1)
+    if failover != "before":  # the row of the lease has replaced that instant
+        assert view.started_at == started_at
+    assert world.lease(world.join()).attempt == 2
+
+
+def test_a_redriven_task_that_was_given_back_keeps_its_place_after_a_failover():
+    """EN-406."""
+    world = Ahead()
+    task = world.add(spec())
+    world.cancel(task)
+    world.ask(events.Redrive(world.call(), task, found=world.ledger.find([task], [])))
+    world.advance(MILLISECOND)
+    world.add(spec(priority=1), spec())
+    world.finish()
+    world.advance(MILLISECOND)
+    give_back_around_a_failover(world, task, "after")
+    assert world.view(task).attempt == 0
+    assert world.held(world.join()) == [task]
+
+
+@pytest.mark.parametrize("failover", [False, True])
+def test_a_lease_ahead_that_never_arrived_leaves_its_task_unstarted(failover):
+    """EN-406."""
+    world, running, waiting = with_one_waiting()
+    arrived = world.lease_of(running)
+    if failover:
+        world.crash()
+    world.come_back({arrived.lease: arrived})
+    assert (world.status(waiting), world.view(waiting).attempt) == (Status.READY, 0)
+
+
+@FAILOVERS
+def test_a_task_that_a_stopping_worker_gave_back_still_expires(failover):
+    """EN-406: it was leased for a free slot."""
+    world = Ahead()
+    task = world.add(spec(expires_in=SECOND))
+    world.finish()
+    if failover == "before":
+        held = dict(world.out[world.worker])
+        world.crash()
+        world.come_back(held)
+    world.step(SlotsSet(world.worker, 0))
+    world.give_back(task)
+    if failover == "after":
+        world.crash()
+    world.advance(SECOND)
+    assert (world.status(task), world.ledger.changes[task].attempt) == (Status.MISSED, 0)
+
+
+def test_a_give_back_does_not_forget_the_rejections_of_an_attempt():
+    """EN-406: its handler has run under that number."""
+    world, _, waiting = with_one_waiting()
+    world.report(world.worker, Nacked(world.lease_of(waiting).lease, "not now"))
+    world.advance(5 * SECOND)
+    world.add(spec(priority=1), spec(priority=1))
+    world.finish()
+    world.finish()
+    world.give_back(waiting)
+    task = world.engine._state.tasks.live[waiting]
+    assert (task.attempt, task.same_attempt, task.offers.nacks) == (1, True, 1)
+
+
+def test_a_task_that_was_given_back_may_still_go_to_an_older_worker():
+    """EN-406: only a first attempt that runs decides on the keys of its steps."""
+    world, _, waiting = with_one_waiting(step_key_prefix="sabc")
+    world.give_back(waiting)
+    assert world.held(world.join(protocol=7)) == [waiting]
 
 
 def test_a_give_back_uses_no_attempt_or_rejection_and_keeps_the_place():
@@ -324,7 +456,7 @@ def test_the_wait_counts_against_neither_the_timeout_nor_the_run_time():
     fair = PoolSettings("default", fair_share=True)
     world, _, waiting = with_one_waiting(fair, timeout=100 * MILLISECOND, tenant="t")
     view = world.view(waiting)
-    assert (view.status, view.started_at, view.waiting_for) == (Status.RUNNING, None, (PREFETCHED,))
+    assert (view.status, view.started_at, view.waiting_for) == (Status.READY, None, (PREFETCHED,))
     world.advance(900 * MILLISECOND)
     world.finish()
     view = world.view(waiting)
@@ -387,7 +519,7 @@ def test_a_resumed_session_keeps_its_line():
     world.lose(world.worker)
     world.come_back(dict(world.out[world.worker]))
     world.advance(SECOND // 2)
-    assert (world.listed(), world.status(waiting)) == ((1, 1, 1), Status.RUNNING)
+    assert (world.listed(), world.status(waiting)) == ((1, 1, 1), Status.READY)
 
 
 def test_a_new_leader_allows_for_the_wait_in_a_timeout():
@@ -430,3 +562,114 @@ def test_a_starved_task_collects_its_resources_behind_a_worker_that_is_never_fre
         world.finish(session=user)
     world.finish(len(world.held()))
     assert big in world.held()
+
+
+def test_a_start_that_is_not_yet_committed_is_not_undone():
+    """EN-406: callers may be shown its attempt, and the commit keeps only the last change."""
+    world = Ahead()
+    running, waiting = world.add(spec(), spec())
+    world.releases = False
+    world.finish()
+    arrived = world.lease_of(running)
+    world.come_back({arrived.lease: arrived})
+    assert (world.status(waiting), world.ledger.changes[waiting].attempt) == (Status.READY, 1)
+
+
+READY = TaskFilter(statuses=(Status.READY,))
+
+
+def test_views_filters_and_counts_take_a_waiting_task_for_ready():
+    """EN-410."""
+    world, running, waiting = with_one_waiting(tenant="t")
+    view = world.view(waiting)
+    assert (view.status, view.attempt) == (Status.READY, 0)
+    for status, task in ((Status.READY, waiting), (Status.RUNNING, running)):
+        wanted = TaskFilter(statuses=(status,))
+        page = world.ask(events.ListTasks(world.call(), wanted, after=0, limit=10))
+        assert [each.task_id for each in page.live] == [task]
+        dry = world.ask(events.Bulk(world.call(), wanted, BulkAction.CANCEL, 10, dry_run=True))
+        assert (dry.matched, world.snapshot().pools[0].by_status[status]) == (1, 1)
+    assert sum(world.snapshot().pools[0].pending_by_class) == 1
+    assert world.ask(events.Reschedule(world.call(), waiting, Rescheduling(SECOND), True)).changed
+
+
+def test_watchers_hear_of_a_waiting_task_when_it_starts():
+    """EN-410."""
+    world = Ahead()
+    running, waiting = world.add(spec(), spec())
+    world.step(events.Watch(world.call(), (), ()))
+    for task in (running, waiting):
+        report = Completed(world.out[1].pop(next(iter(world.out[1]))).lease, b"", "")
+        step = world.step(events.AttemptsReported(1, [report], 0))
+        (published,) = (each for each in step.effects if isinstance(each, Publish))
+        assert [one.task_id for one in published.events if one.status == Status.RUNNING] == [task]
+
+
+def test_a_waiting_task_is_not_superseded_as_a_running_one():
+    """EN-410."""
+    world, _, waiting = with_one_waiting(sequence="s")
+    world.add(spec(sequence="s", supersede=Supersede.ALL))
+    assert world.status(waiting) == Status.READY
+
+
+def test_a_bulk_cancel_of_ready_tasks_cancels_one_that_is_given_back():
+    """EN-411: before a free slot can take it."""
+    world, running, waiting = with_one_waiting()
+    queued, call = world.add(spec()), world.call()
+    assert world.ask(events.Bulk(call, READY, BulkAction.CANCEL, 10)) is None
+    assert world.status(queued) == Status.CANCELLED
+    other = world.join()
+    world.give_back(waiting)
+    assert (world.replies[call].matched, world.replies[call].changed) == (2, 2)
+    end = world.ledger.changes[waiting]
+    assert (end.status, end.attempt, end.history) == (Status.CANCELLED, 0, ())
+    assert (world.held(), world.held(other)) == ([running], [])
+
+
+def test_a_bulk_cancel_of_ready_tasks_interrupts_no_handler():
+    """EN-411: the report that started it was on its way."""
+    world, _, waiting = with_one_waiting()
+    call = world.call()
+    world.step(events.Bulk(call, READY, BulkAction.CANCEL, 10))
+    world.finish()
+    assert (world.replies[call].matched, world.status(waiting)) == (0, Status.RUNNING)
+
+
+def test_a_silent_worker_holds_calls_up_for_two_seconds():
+    """EN-411."""
+    world, _, waiting = with_one_waiting()
+    move, cancel = world.call(), world.call()
+    world.step(events.Reschedule(move, waiting, Rescheduling(SECOND)))
+    world.step(events.Bulk(cancel, READY, BulkAction.CANCEL, 10))
+    world.advance(2 * SECOND)
+    assert world.replies[move].details == (("cause", "running"),)
+    assert (world.replies[cancel].changed, world.status(waiting)) == (1, Status.CANCELLED)
+
+
+@pytest.mark.parametrize("in_bulk", [False, True])
+@pytest.mark.parametrize("comes_back", [False, True])
+def test_a_reschedule_moves_a_waiting_task_unless_it_starts(in_bulk, comes_back):
+    """EN-411."""
+    world, _, waiting = with_one_waiting()
+    call, change = world.call(), Rescheduling(SECOND)
+    bulk = events.Bulk(call, READY, BulkAction.RESCHEDULE, 10, change=change)
+    assert world.ask(bulk if in_bulk else events.Reschedule(call, waiting, change)) is None
+    if comes_back:
+        world.give_back(waiting)
+        assert (world.replies[call].changed, world.status(waiting)) == (1, Status.SCHEDULED)
+    else:
+        world.finish(2)
+        answer = world.replies[call]
+        assert answer.refused_by_cause == (("running", 1),) if in_bulk else answer.details
+
+
+@pytest.mark.parametrize("kind", ["", "waits", "other"])
+def test_a_pause_is_answered_once_nothing_of_it_can_start(kind):
+    """EN-411."""
+    world, running, waiting = with_one_waiting()
+    call = world.call()
+    of_kind = events.SetKindPaused(call, "default", kind, True)
+    answer = world.ask(of_kind if kind else events.SetPoolPaused(call, "default", True))
+    assert (answer is None) == (kind != "other")
+    world.give_back(waiting)
+    assert (world.replies[call].changed, world.held()) == (True, [running])

@@ -572,8 +572,7 @@ def test_a_long_wait_in_the_worker_stops_only_a_task_revoked_there(is_reserved, 
     (task,) = tasks_of(result)
     payload = client.detail(task).spec.payload
     if is_reserved:
-        for name in ("_cancel", "_cancel_unless_started"):
-            monkeypatch.setattr(f"cronoq.celery._revoking.{name}", lambda *_: False)
+        monkeypatch.setattr("cronoq.celery._revoking._cancel", lambda *_: False)
     result.revoke()
     attempt = SimpleNamespace(payload=payload, key=task.key, number=1, is_cancelled=False)
     if is_reserved:

@@ -58,6 +58,7 @@ class History:
         self.redriven: dict[int, int] = {}
         self.inserted_at: dict[int, int] = {}
         self.turns: dict[int, list[tuple[int, int]]] = {}
+        self._highest: dict[int, int] = {}
 
     def write(self, epoch: int, batch: Batch) -> None:
         """Takes over a batch that the database has just accepted."""
@@ -98,6 +99,7 @@ class History:
             self.turns[task_id].append((self.position, 0))
             self.live[task_id] = None
         self.changes[task_id] = change
+        self._highest[task_id] = max(change.attempt, self.attempt(task_id))
         if change.status >= FIRST_TERMINAL:
             self.ends.setdefault(task_id, []).append((self.position, change.status))
             self.turns.setdefault(task_id, []).append((self.position, change.status))
@@ -137,9 +139,8 @@ class History:
         return 0 if change is None else change.status
 
     def attempt(self, task_id: int) -> int:
-        """The last written attempt number."""
-        change = self.changes.get(task_id)
-        return 0 if change is None else change.attempt
+        """The highest written attempt number; a give-back may have lowered the last one."""
+        return self._highest.get(task_id, 0)
 
     def has_ended(self, task_id: int, status: int | None = None) -> bool:
         """Whether a task ever ended, or ever ended so."""

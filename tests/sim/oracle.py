@@ -204,7 +204,12 @@ class Transitions:
             allowed += is_skipped and (change.task_id, had) in known.nacked
         if change.task_id in known.asked_postpone and all(p.number != had for p in change.history):
             allowed += change.attempts_max == allowed + 1  # an attempt that was given back
-        if change.attempt < had:
+        was_only_leased = (
+            before is not None
+            and before.status == Status.RUNNING
+            and (change.task_id, had) not in known.started
+        )
+        if change.attempt < had - was_only_leased:
             return "attempt numbers rise"
         if change.attempt > had + 1:
             return "attempts are counted one by one"

@@ -11,10 +11,20 @@ from typing import NamedTuple
 
 from cronoq_server.engine.core.records import Session, Task
 from cronoq_server.engine.core.state import State
-from cronoq_server.engine.effects import Dispatch, Lease
+from cronoq_server.engine.effects import Dispatch, Lease, Reply
 from cronoq_server.engine.engine import Step
-from cronoq_server.engine.events import AttemptsReported, Event, Nacked, Recorded
-from cronoq_server.engine.model import SECOND, Instant, Now, Status
+from cronoq_server.engine.events import (
+    AttemptsReported,
+    Bulk,
+    Event,
+    Nacked,
+    Recorded,
+    SetKindPaused,
+    SetPoolPaused,
+)
+from cronoq_server.engine.filters import passes
+from cronoq_server.engine.model import SECOND, BulkAction, Instant, Now, Status, TaskFilter
+from cronoq_server.engine.mutations import StatusChanged, TaskInserted
 from cronoq_server.engine.placement.urgency import rank_of
 
 FREE_SLOT = "a free slot comes first"
@@ -23,10 +33,14 @@ ORDER = "leases go ahead in the queue's order"
 NEVER_AHEAD = "some tasks are never leased ahead"
 NO_ROOM = "some sessions get nothing ahead"
 GIVE_BACK = "a give-back costs nothing"
+NOT_STARTED = "a task that was given back has not started"
 NOT_RUNNING = "waiting in a worker is not running"
+STOPPED = "what a pause or a cancel of ready tasks selects does not start after the answer"
 
 WINDOW = SECOND // 10
 BYTES_MAX = 16 << 20
+ONE_PAGE = 1000
+"""A bulk call with this limit reaches all tasks of a world."""
 
 
 def has_prefetch(seed: int) -> bool:
@@ -44,11 +58,13 @@ class _Sent(NamedTuple):
 
     task: Task
     kept: tuple[int, ...]
+    attempt_before: int | None  # None unless the lease is known to have begun a new attempt
 
 
 def _kept(task: Task) -> tuple[int, ...]:
     nacks = task.offers.nacks if task.offers else 0
-    return task.attempt, task.attempts_max, task.since, len(task.history), nacks
+    number = task.attempt + (task.status == Status.READY and not task.same_attempt)
+    return number, task.attempts_max, task.since, len(task.history), nacks
 
 
 def _fits(state: State, session: Session, task: Task) -> bool:
@@ -74,12 +90,16 @@ class PrefetchOracle:
         self._finishes: defaultdict[int, list[Instant]] = defaultdict(list)
         self._sent: dict[int, _Sent] = {}
         self._waiting: set[int] = set()
+        self._stops: dict[int, tuple[Instant, set[int]]] = {}  # waiting leases by call
+        self._written: dict[int, int] = {}  # attempt numbers by task, before the current step
 
     def stepped(self, state: State, happened: Sequence[Event], step: Step, now: Now) -> None:
         """Looks at a step's reports, and at the leases that it sends ahead."""
         for event in happened:
             if type(event) is AttemptsReported:
                 self._reported(event, now)
+            elif self._waiting:
+                self._note_stop(event, now)
         if self._sent:
             self._check_clocks(state, now)
         for effect in step.effects:
@@ -87,22 +107,50 @@ class PrefetchOracle:
                 session = state.workers.sessions[effect.session]
                 if ahead := [each for each in effect.leases if each.lease in session.waiting]:
                     self._sent_ahead(state, session, ahead, now)
+            elif type(effect) is Reply and effect.call in self._stops:
+                asked_at, leases = self._stops.pop(effect.call)
+                if (left := leases & self._waiting) and now.mono < asked_at + 2 * SECOND:
+                    self._broken(STOPPED, f"leases {sorted(left)} still wait")
+        for row in step.mutations:
+            if type(row) is TaskInserted:
+                self._written[row.task_id] = 0
+            elif type(row) is StatusChanged:
+                self._written[row.task_id] = row.attempt
+
+    def _note_stop(self, event: Event, now: Now) -> None:
+        """Notes the waiting leases that a call must keep from starting after its answer."""
+        if type(event) is SetPoolPaused and event.paused:
+            wanted = TaskFilter(pools=(event.pool,))
+        elif type(event) is SetKindPaused and event.paused:
+            wanted = TaskFilter(pools=(event.pool,), kinds=(event.name,))
+        elif type(event) is Bulk and event.action == BulkAction.CANCEL and event.limit >= ONE_PAGE:
+            wanted = event.filter
+        else:
+            return
+        waiting = ((lease, self._sent[lease].task) for lease in self._waiting)
+        if leases := {lease for lease, task in waiting if passes(task.spec, Status.READY, wanted)}:
+            self._count("call met a waiting lease")
+            self._stops[event.call] = (now.mono, leases)
 
     def _reported(self, event: AttemptsReported, now: Now) -> None:
         for report in event.reports:
             if not isinstance(report, Nacked | Recorded):
                 self._finishes[event.session].append(now.mono)
             elif type(report) is Nacked and report.unstarted and report.lease in self._sent:
-                task, kept = self._sent[report.lease]
+                task, kept, before = self._sent[report.lease]
                 if task.status not in (Status.READY, Status.RUNNING):
                     continue  # cancelled or rescheduled in the same step
                 self._count("lease given back")
                 if _kept(task) != kept or any(event.session == s for s, _ in task.refusals):
                     self._broken(GIVE_BACK, f"{task.id}: {kept} -> {_kept(task)}, {task.offers}")
+                if before is not None and task.status == Status.READY:
+                    self._count("start undone")
+                    if (task.attempt, task.started_at is not None) != (before, before > 0):
+                        self._broken(NOT_STARTED, f"{task.id}: {before} -> {task.attempt}")
 
     def _check_clocks(self, state: State, now: Now) -> None:
         """A lease waits only while all slots are taken, and its run time begins after that."""
-        for lease, (task, _) in list(self._sent.items()):
+        for lease, (task, *_) in list(self._sent.items()):
             if task.lease != lease:
                 del self._sent[lease]
                 self._waiting.discard(lease)
@@ -129,7 +177,9 @@ class PrefetchOracle:
         for lease in leases:
             task = state.tasks.live[lease.task_id]
             self._count("leased ahead")
-            self._sent[lease.lease] = _Sent(task, _kept(task))
+            before = lease.attempt - 1
+            is_new = self._written.get(task.id) == before
+            self._sent[lease.lease] = _Sent(task, _kept(task), before if is_new else None)
             self._waiting.add(lease.lease)
             self._check_task(task, lease)
             self._check_free_slots(state, task, ready)

@@ -36,7 +36,7 @@ from cronoq_server.runtime.driver import DriverSettings
 from tests.sim.callers import Callers, Watcher
 from tests.sim.kinds import NEW, OLD
 from tests.sim.oracle import Violation
-from tests.sim.prefetch import in_burst
+from tests.sim.prefetch import ONE_PAGE, in_burst
 from tests.sim.virtual_time import Stalled, VirtualLoop
 from tests.sim.worker import Behaviour, Worker
 from tests.sim.workload import KINDS, LABELS, Draw
@@ -296,6 +296,8 @@ class Scenario:
         if has["bulk"]:
             for _ in range(rng.randrange(1, 4)):
                 self._later(self._bulk)
+            for _ in range(4 * has["prefetch"]):
+                self._later(self._cancel_ready)
         if has["schedules"]:
             self._plan_schedules()
         if has["operators"]:
@@ -303,6 +305,13 @@ class Scenario:
         if has["declarations"]:
             for _ in range(6):
                 self._later(self._pause_kind, holds_up=True)
+
+    async def _cancel_ready(self) -> None:
+        self.world.known.bulk = True
+        wanted = TaskFilter(statuses=(Status.READY,))
+        await self.callers.operate(
+            lambda call: events.Bulk(call, wanted, BulkAction.CANCEL, ONE_PAGE)
+        )
 
     async def _redrive(self) -> None:
         """Sometimes two people redrive the same task."""

@@ -112,8 +112,8 @@ def _suspension_ignored(patch: Patch) -> None:
     """A suspended task is moved like any other."""
     obstacle = rescheduling._obstacle
 
-    def faulty(unit: Any, task: Any, change: Any) -> Any:
-        found = obstacle(unit, task, change)
+    def faulty(unit: Any, task: Any, change: Any, *, dry_run: bool) -> Any:
+        found = obstacle(unit, task, change, dry_run=dry_run)
         return None if found and found[0] == "suspended" else found
 
     patch(rescheduling, "_obstacle", faulty)

@@ -11,7 +11,13 @@ from tests.sim.scenario import simulate
 
 SEEDS = list(filter(has_prefetch, range(300)))
 
-RARE = ("holds-ignored", "grant-ignored", "wait-counts-against-timeout")
+RARE = (
+    "waiting-counts-as-running",
+    "pause-answers-at-once",
+    "holds-ignored",
+    "grant-ignored",
+    "wait-counts-against-timeout",
+)
 """These take several worlds each, so only `./justw sim --mutants` runs them."""
 
 
@@ -24,7 +30,7 @@ def test_leases_go_ahead_and_come_back():
 
 @pytest.mark.parametrize("name", [name for name in BREAKS if name not in RARE])
 def test_mutant_breaks_its_invariant(name):
-    """SM-140 to SM-144: the check of each rule can fail."""
+    """SM-140 to SM-145: the check of each rule can fail."""
     mutant, invariant = BREAKS[name]
     caught = mutants.catch(mutant, 0, len(SEEDS), lambda index: simulate(SEEDS[index]))
 

@@ -8,7 +8,8 @@ from cronoq_server.engine.core.records import Pace, TimerKind
 from cronoq_server.engine.placement import ahead
 from cronoq_server.engine.placement.gates import Gates
 from cronoq_server.engine.placement.holds import Holds
-from cronoq_server.engine.workers import prefetch, reports
+from cronoq_server.engine.workers import attempts, prefetch, reports
+from cronoq_server.engine.workers.table import Workers
 from tests.sim import prefetch as rules
 
 if TYPE_CHECKING:
@@ -77,6 +78,11 @@ def give_back_is_a_rejection(patch: Patch) -> None:
     patch(reports, "_unstarted", rejected)
 
 
+def give_back_stays_started(patch: Patch) -> None:
+    """A task that was given back keeps the number of the attempt that never ran."""
+    patch(attempts, "undo_start", lambda *_: False)
+
+
 def wait_counts_as_run_time(patch: Patch) -> None:
     """A start does not move the beginning of the attempt."""
     start = prefetch._start
@@ -104,6 +110,16 @@ def wait_counts_against_timeout(patch: Patch) -> None:
     patch(prefetch, "_start", from_lease)
 
 
+def waiting_counts_as_running(patch: Patch) -> None:
+    """Filters take a prefetched task for running."""
+    patch(Workers, "shown_status", lambda _workers, task: task.status)
+
+
+def pause_answers_at_once(patch: Patch) -> None:
+    """A pause does not look at what workers hold."""
+    patch(Workers, "prefetched", lambda *_: [])
+
+
 BREAKS: dict[str, tuple[Mutant, str]] = {
     "permits-taken-from-a-free-slot": (permits_taken_from_a_free_slot, rules.FREE_SLOT),
     "finishes-never-forgotten": (finishes_never_forgotten, rules.NO_HOARDING),
@@ -113,6 +129,9 @@ BREAKS: dict[str, tuple[Mutant, str]] = {
     "holds-ignored": (holds_ignored, rules.NO_ROOM),
     "grant-ignored": (grant_ignored, rules.NO_ROOM),
     "give-back-is-a-rejection": (give_back_is_a_rejection, rules.GIVE_BACK),
+    "give-back-stays-started": (give_back_stays_started, rules.NOT_STARTED),
+    "waiting-counts-as-running": (waiting_counts_as_running, rules.STOPPED),
+    "pause-answers-at-once": (pause_answers_at_once, rules.STOPPED),
     "wait-counts-as-run-time": (wait_counts_as_run_time, rules.NOT_RUNNING),
     "wait-counts-against-timeout": (wait_counts_against_timeout, rules.NOT_RUNNING),
 }

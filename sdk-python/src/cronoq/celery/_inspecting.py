@@ -8,7 +8,9 @@ import re
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from datetime import UTC, datetime
+from itertools import islice
 from typing import Any
 
 from kombu import Exchange, Queue
@@ -129,14 +131,16 @@ class _Nodes:
         return {session.pool for session in self.sessions[node]}
 
     def _running(self, node: str, task_id: str | None = None) -> list[TaskInfo]:
-        return [task for task in self._leased(node, task_id) if not is_reserved(task)]
+        return self._leased(node, TaskStatus.RUNNING, task_id)
 
     def _reserved(self, node: str, task_id: str | None = None) -> list[TaskInfo]:
-        return [task for task in self._leased(node, task_id) if is_reserved(task)]
+        if not any(session.prefetch for session in self.sessions[node]):
+            return []
+        return self._leased(node, TaskStatus.READY, task_id)
 
-    def _leased(self, node: str, task_id: str | None) -> list[TaskInfo]:
+    def _leased(self, node: str, status: TaskStatus, task_id: str | None) -> list[TaskInfo]:
         names = {session.name for session in self.sessions[node]}
-        return [task for task in self._list(TaskStatus.RUNNING, task_id) if task.worker in names]
+        return [task for task in self._list(status, task_id) if task.worker in names]
 
     def _scheduled(self, node: str, task_id: str | None = None) -> list[TaskInfo]:
         """The server holds them, so each is shown once, at the first node that serves its pool."""
@@ -151,7 +155,8 @@ class _Nodes:
             pools = sorted({pool for node in self.sessions for pool in self._pools(node)})
             tags = None if task_id is None else {ID_TAG: task_id}
             wanted = TaskFilter(pools=pools, statuses=[status], tags=tags)
-            self._listings[status, task_id] = _list_tasks(self._broker.client, wanted)
+            find = _list_reserved if status is TaskStatus.READY else _list_tasks
+            self._listings[status, task_id] = find(self._broker.client, wanted)
         return self._listings[status, task_id]
 
     def _requests(
@@ -206,6 +211,16 @@ def _list_workers(broker: Broker, timeout_s: float) -> Gathered[WorkerInfo]:
             f"cronoq: {error}; to inspect workers, set the transport option inspect_token to a "
             "token with the role metrics"
         ) from error
+
+
+def _list_reserved(client: Client, wanted: TaskFilter) -> list[TaskInfo]:
+    """Looks only at the oldest ready tasks of each pool, since a backlog has no bound."""
+    return [
+        task
+        for pool in wanted.pools
+        for task in islice(client.list(replace(wanted, pools=[pool])), TASKS_MAX)
+        if is_reserved(task) and ID_TAG in task.tags
+    ]
 
 
 def _list_tasks(client: Client, wanted: TaskFilter) -> list[TaskInfo]:

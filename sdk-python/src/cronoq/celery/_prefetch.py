@@ -21,7 +21,7 @@ AT_MOST_ONCE = (
 
 def is_reserved(task: TaskInfo) -> bool:
     """Returns whether a task only waits in a worker."""
-    return task.status is TaskStatus.RUNNING and task.started_at is None
+    return task.status is TaskStatus.READY and bool(task.worker)
 
 
 def at_most_once_tasks(app: Any) -> list[str]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import logging
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -14,8 +13,7 @@ from kombu.exceptions import ContentDisallowed, DecodeError
 
 from cronoq import Attempt, BulkAction, TaskFilter, TaskInfo, TaskStatus
 from cronoq.blocking import Client
-from cronoq.errors import CronoqError, TaskUnknownError
-from cronoq.worker._waiting import WAIT_MAX_S
+from cronoq.errors import CronoqError
 
 from ._marks import is_key_taken, leave_marks
 from ._messages import ID_TAG, read_message, read_request
@@ -30,9 +28,6 @@ logger = logging.getLogger("cronoq.celery")
 
 WAITING = (TaskStatus.SCHEDULED, TaskStatus.READY, TaskStatus.RETRYING)
 _LIVE = (*WAITING, TaskStatus.RUNNING)
-_POLL_S = 0.05
-# By then a worker has started a prefetched task or given it back, and the server has heard of it.
-_RESERVED_MAX_S = WAIT_MAX_S + 2
 # A task that was reserved for longer costs a look for its mark. In a steady flow the server sends
 # work for 0.1 s, so only a task behind an unusually slow one waits this long.
 _UNCHECKED_WAIT_S = 0.15
@@ -80,24 +75,13 @@ def revoke(
 
     `on_end` gets the request of each task that has ended by this.
     """
-    leased = [
-        (task_id, task)
-        for task_id in task_ids
-        for task in while_leased(
-            functools.partial(_revoke, app, client, task_id, on_end, terminate=terminate)
-        )
-    ]
-    # Last, since this waits. A reserved task that starts meanwhile finds its mark.
-    for task_id, task in leased:
-        if while_leased(functools.partial(_cancel_unless_started, client, task)):
-            while_leased(functools.partial(_record, app, client, task, task_id, on_end))
+    for task_id in task_ids:
+        while_leased(functools.partial(_revoke, app, client, task_id, on_end, terminate=terminate))
 
 
 def _revoke(
     app: Any, client: Client, task_id: str, on_end: Callable[[Any], None], *, terminate: bool
-) -> list[TaskInfo]:
-    """Returns the tasks that it could not cancel, and that may not have started."""
-    leased: list[TaskInfo] = []
+) -> None:
     has_backend = not isinstance(app.backend, DisabledBackend)
     if has_backend:
         # The id's own state would not do: a running task overwrites it.
@@ -105,12 +89,14 @@ def _revoke(
     live = TaskFilter(tags={ID_TAG: task_id}, statuses=_LIVE)
 
     def cancel(task: TaskInfo) -> None:
+        # The cancel waits until a reserved task is given back. If it starts, it finds this mark.
+        is_marked = is_reserved(task) and not terminate
+        if is_marked:
+            _mark_reserved(client, task, task_id)
         if _cancel(client, task, _LIVE if terminate else WAITING):
             _record(app, client, task, task_id, on_end)
-        elif not terminate:
-            leased.append(task)
-            if task.started_at is None:
-                _mark_reserved(client, task, task_id)
+        elif not (terminate or is_marked) and task.started_at is None:
+            _mark_reserved(client, task, task_id)
 
     tasks = {task.id: task for task in client.list(live)}
     for task in tasks.values():  # Before the marks, which need room in the queue.
@@ -123,7 +109,6 @@ def _revoke(
             cancel(task)
     if not tasks and has_backend and app.backend.get_state(task_id) == states.PENDING:
         app.backend.mark_as_revoked(task_id, "revoked")
-    return leased
 
 
 def _mark_reserved(client: Client, task: TaskInfo, task_id: str) -> None:
@@ -139,25 +124,6 @@ def _cancel(client: Client, task: TaskInfo, statuses: tuple[TaskStatus, ...]) ->
     # The status is checked again by the server, since the task may have started meanwhile.
     wanted = TaskFilter(keys=[task.key], pools=[task.pool], statuses=statuses)
     return bool(client.bulk(BulkAction.CANCEL, wanted).changed)
-
-
-def _cancel_unless_started(client: Client, task: TaskInfo) -> bool:
-    """Waits until a prefetched task has started or is given back.
-
-    The server hears of a start late, so a cancel could interrupt the function.
-    """
-    ends_at = time.monotonic() + _RESERVED_MAX_S
-    while not _cancel(client, task, WAITING):
-        try:
-            task = client.get(task.id)
-        except TaskUnknownError:
-            return False
-        if not is_reserved(task) and task.status not in WAITING:
-            return False
-        if time.monotonic() >= ends_at:  # Its worker is gone, or frozen.
-            return _cancel(client, task, _LIVE)
-        time.sleep(_POLL_S)
-    return True
 
 
 def revoke_ahead(app: Any, client: Client, task_id: str) -> None:
@@ -187,7 +153,7 @@ def _mark(
 def _record(
     app: Any, client: Client, task: TaskInfo, task_id: str, on_end: Callable[[Any], None]
 ) -> None:
-    is_terminated = task.status is TaskStatus.RUNNING and not is_reserved(task)
+    is_terminated = task.status is TaskStatus.RUNNING
     try:
         request = read_request(read_message(client.detail(task.id).spec.payload, app), app)
     except (ContentDisallowed, DecodeError):  # This process may lack the worker's serializers.

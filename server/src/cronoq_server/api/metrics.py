@@ -154,7 +154,7 @@ FAMILIES: Final = (
     _gauge("slots", "Slots of connected workers.", "pool"),
     _gauge("slots_busy", "Slots with an attempt in them.", "pool"),
     _gauge("slots_stuck", "Slots whose aborted attempt has not ended.", "pool"),
-    _gauge("tasks_prefetched", "Running tasks that only wait in a worker for a slot.", "pool"),
+    _gauge("tasks_prefetched", "Ready tasks that wait in a worker for a slot.", "pool"),
     _gauge("slots_held", "Slots kept free for a fixed start.", "pool"),
     _gauge("slots_desired", "Slots that the pool wants, for an autoscaler.", "pool"),
     _gauge("reservations", "Fixed starts in the pool's calendar.", "pool"),

@@ -74,6 +74,7 @@ from cronoq_server.engine.tasks import (
     admission,
     bulk,
     cancellation,
+    deciding,
     deletion,
     readiness,
     recovery,
@@ -236,6 +237,8 @@ class Engine:
         if unit.abandoned:
             cancellation.cancel_abandoned(unit)
         attempts.expire(unit)
+        if state.workers.undecided:
+            deciding.decide(unit)
         if state.kinds.outdated:
             declaring.replace_outdated(unit)
         return self._finish(unit)
@@ -383,6 +386,8 @@ class Engine:
         if state.workers.expects_idle_heartbeats:  # Otherwise idle time would count as a pause.
             mono = min(mono, unit.now.mono + LISTENING_GAP)
         mono = min(mono, state.workers.timeouts.next(), changes.next_sample(state))
+        if state.workers.undecided:
+            mono = min(mono, state.workers.undecided[0].until)
         if state.kinds.outdated:
             mono = min(mono, state.kinds.next_replacement())
         if state.workers.may_dispatch:

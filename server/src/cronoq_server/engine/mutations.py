@@ -240,9 +240,9 @@ class StatusChanged(msgspec.Struct, frozen=True, gc=False):
 
     Attributes:
         task_id: The task.
-        status: `RUNNING`, `RETRYING`, a terminal status, or `READY` after a redrive, a suspension
-            or a signal (it is live, and its exact status is derived).
-        attempt: Number of the last attempt started.
+        status: `RUNNING`, `RETRYING`, a terminal status, or `READY` after a redrive, a suspension,
+            a signal or a give-back (it is live, and its exact status is derived).
+        attempt: Number of the last attempt started. A give-back lowers it by one.
         attempts_max: Highest attempt number its budget allows.
         at: Wall instant of the change.
         started_at: Wall instant at which its last attempt started, or None.

@@ -36,6 +36,7 @@ from cronoq_server.engine.mutations import (
     ResourceResized,
 )
 from cronoq_server.engine.placement import Resource, ResourceRules
+from cronoq_server.engine.workers.undecided import answer_after
 
 ENDED: Final = (-1, -1, -1)
 """Stored in place of the configured size where a resize has ended: no configuration has it."""
@@ -52,7 +53,8 @@ def set_pool_paused(unit: UnitOfWork, event: SetPoolPaused) -> None:
         pool.paused = event.paused
         unit.state.placement.set_paused(event.pool, event.paused)
         unit.others.append(PoolPaused(event.pool, event.paused))
-    unit.reply(event.call, Done(True))
+    prefetched = unit.state.workers.prefetched(event.pool) if event.paused else ()
+    answer_after(unit, event, Done(True), prefetched)
 
 
 def resize_resource(unit: UnitOfWork, event: ResizeResource) -> None:

@@ -49,6 +49,9 @@ class Offers(msgspec.Struct, gc=False, eq=False):
 
     Attributes:
         same_attempt: Its next start goes on with the attempt number it has.
+        is_repeat: Its last lease went on with the number of an earlier one.
+        started_before: Its `started_at` before the last lease, if it has a journal and that lease
+            went to a worker that prefetches.
         nacks: How often this attempt was refused.
         refusals: Sessions excluded after a nack, most recent last, each with the monotonic instant
             at which the exclusion ends.
@@ -56,6 +59,8 @@ class Offers(msgspec.Struct, gc=False, eq=False):
     """
 
     same_attempt: bool = False
+    is_repeat: bool = False
+    started_before: Instant | None = None
     nacks: int = 0
     refusals: tuple[tuple[int, Instant], ...] = ()
     last_lost: int = 0

@@ -349,7 +349,9 @@ class UnitOfWork:
                 holder = sessions[task.session].holder
             elif status < _RUNNING:
                 # What is derived from spec and parents is not written: a redrive says only that
-                # the task lives again, and an attempt given back is a retry without `retry_at`.
+                # the task lives again, and an open attempt is a retry without `retry_at`.
+                if status == Status.READY and stored is None and not task.same_attempt:
+                    at -= self.now.mono - task.since  # a start was undone: it keeps its place
                 status = Status.RETRYING if task.same_attempt else _LIVES_AGAIN
             elif child_ids and status >= FIRST_TERMINAL:
                 children = tuple(child_ids.get(task.id, ()))

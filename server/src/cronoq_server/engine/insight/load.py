@@ -20,7 +20,7 @@ DEMANDS_MAX = 5000
 
 
 def get_load(unit: UnitOfWork, event: GetLoad) -> None:
-    """Looks at every tenant and resource value in use, and at no task."""
+    """Looks at every tenant and resource value in use, and at no task but prefetched ones."""
     state, mono, text = unit.state, unit.now.mono, event.text.lower()
     pools = [name for name in state.capacity.pools if event.scope is None or name in event.scope]
     matching = (
@@ -30,7 +30,13 @@ def get_load(unit: UnitOfWork, event: GetLoad) -> None:
         if text in tenant.lower()
     )
     busiest = nlargest(event.limit, matching, key=lambda one: (one[2].live, one[2].recent(mono)))
-    tenants = tuple(_tenant_view(*one, mono) for one in busiest)
+    ahead = Counter(
+        (task.spec.tenant, pool)
+        for pool in pools
+        if state.capacity.pools[pool].ahead
+        for task in state.workers.prefetched(pool)
+    )
+    tenants = tuple(_tenant_view(*one, ahead[one[:2]], mono) for one in busiest)
     kinds = sorted({kind for pool in pools for kind in _kinds(state, pool)})
     state.capacity.resources.advance(mono)
     resources = resource_views(state, event.scope, text, event.limit)
@@ -38,13 +44,15 @@ def get_load(unit: UnitOfWork, event: GetLoad) -> None:
     unit.reply(event.call, LoadView(tenants, resources, tuple(kinds), unserved))
 
 
-def _tenant_view(tenant: str, pool: str, usage: TenantUsage, mono: Instant) -> TenantView:
+def _tenant_view(
+    tenant: str, pool: str, usage: TenantUsage, ahead: int, mono: Instant
+) -> TenantView:
     return TenantView(
         tenant=tenant,
         pool=pool,
-        pending=usage.live - usage.running,
-        ready=usage.ready,
-        running=usage.running,
+        pending=usage.live - usage.running + ahead,
+        ready=usage.ready + ahead,
+        running=usage.running - ahead,
         succeeded=usage.succeeded,
         failed=usage.failed,
         used=usage.used,

@@ -73,14 +73,15 @@ _PLAIN_WORDS = {
 def task_view(state: State, task: Task, lacks: tuple[str, ...] | None = None) -> TaskView:
     """A live task; `lacks` is its `waiting_for`, if the caller knows that."""
     journal = state.steps.journals.get(task.id)
+    is_ahead = task.lease and state.workers.is_prefetched(task)
     return TaskView(
         task_id=task.id,
         spec=task.spec,
-        status=task.status,
-        attempt=task.attempt,
+        status=Status.READY if is_ahead else task.status,
+        attempt=state.workers.shown_attempt(task) if is_ahead else task.attempt,
         attempts_max=task.attempts_max,
         created_at=task.created_at,
-        started_at=None if task.lease and _is_ahead(state, task) else task.started_at,
+        started_at=None if is_ahead else task.started_at,
         finished_at=None,
         message=task.message,
         has_output=False,
@@ -95,18 +96,13 @@ def task_view(state: State, task: Task, lacks: tuple[str, ...] | None = None) ->
     )
 
 
-def _is_ahead(state: State, task: Task) -> bool:
-    """Whether a running task only waits in its worker."""
-    return task.lease in state.workers.sessions[task.session].waiting
-
-
 def waiting_for(
     state: State, task: Task, silent: dict[str, SilentWorkers] | None = None
 ) -> tuple[str, ...]:
     """What a task lacks before it can run, in words. `silent` is a cache for one page, by pool."""
     if task.status == Status.RUNNING:
         trouble = _worker_trouble(state, state.workers.sessions[task.session])
-        return trouble or ((PREFETCHED,) if _is_ahead(state, task) else ())
+        return trouble or ((PREFETCHED,) if state.workers.is_prefetched(task) else ())
     if missing := _unconfigured(state, task.spec):
         return tuple(f"{name} is not in the configuration" for name in missing)
     if task.status == Status.READY:
@@ -166,7 +162,8 @@ def _suspended_for(state: State, task: Task, journal: Journal) -> list[str]:
     subtasks = [wait.subtask for wait in waits if wait.subtask]
     found = []
     if len(subtasks) > WAITS_LISTED_MAX:
-        running = sum(state.tasks.live[each].status == Status.RUNNING for each in subtasks)
+        shown = state.workers.shown_status
+        running = sum(shown(state.tasks.live[each]) == Status.RUNNING for each in subtasks)
         found.append(f"{len(subtasks)} subtasks, {running} running")
         waits = [wait for wait in waits if not wait.subtask]
     found += map(_describe, waits[:WAITS_LISTED_MAX])
@@ -237,7 +234,7 @@ def _status_of(state: State, target: TaskRef) -> int:
     task_id = state.tasks.keys.get(target, 0) if isinstance(target, str) else target
     live = state.tasks.live.get(task_id)
     if live is not None:
-        return live.status
+        return state.workers.shown_status(live)
     ended = state.tasks.finished.get(task_id)
     return ended.status if ended is not None else 0
 
@@ -305,8 +302,8 @@ def snapshot(state: State, scope: Scope, now: Now) -> SnapshotView:
         _pool_view(state, pool, [s for s in sessions if s.pool == pool.settings.name], now)
         for pool in pools
     )
-    running = sum(pool.counts[Status.RUNNING] for pool in pools)
-    pending = sum(pool.pending for pool in pools)
+    running = sum(pool.counts[Status.RUNNING] - pool.ahead for pool in pools)
+    pending = sum(pool.pending + pool.ahead for pool in pools)
     return SnapshotView(
         views,
         running + pending,
@@ -328,6 +325,11 @@ def _pool_view(state: State, pool: Pool, sessions: list[Session], now: Now) -> P
         stuck += sum(lease not in session.waiting for lease in session.stuck)
     counts = pool.counts
     name = pool.settings.name
+    by_status, by_class = list(counts), list(pool.pending_by_class)
+    by_status[Status.READY] += pool.ahead
+    by_status[Status.RUNNING] -= pool.ahead
+    for prefetched in state.workers.prefetched(name) if pool.ahead else ():
+        by_class[prefetched.priority] += 1
     since = [
         (task.since, task.id)
         for priority in (1, 2, 3, 4)
@@ -346,7 +348,7 @@ def _pool_view(state: State, pool: Pool, sessions: list[Session], now: Now) -> P
         capacity=capacity,
         busy=busy,
         stuck=stuck,
-        pending_by_class=tuple(pool.pending_by_class[1:]),
+        pending_by_class=tuple(by_class[1:]),
         workers_connected=len(sessions),
         dispatched=pool.dispatched,
         succeeded=counts[Status.SUCCEEDED],
@@ -370,7 +372,7 @@ def _pool_view(state: State, pool: Pool, sessions: list[Session], now: Now) -> P
         lagged=quality.lagged.spread(),
         suspended=pool.suspended,
         woke=quality.woke.spread(),
-        by_status=tuple(counts),
+        by_status=tuple(by_status),
         waiting_for=waiting_for(state, state.tasks.live[min(since)[1]]) if since else (),
         unresponsive=gone + sum(_is_unresponsive(state, s, lease_now) for s in sessions),
         workers_disconnected=gone,
@@ -534,7 +536,8 @@ def scan(
             return found, last
         looked_at += 1
         last = task_id
-        if may_pass(task.spec, task.status, wanted, task.message):
+        status = state.workers.shown_status(task) if task.lease else task.status
+        if may_pass(task.spec, status, wanted, task.message):
             found.append(task)
     return found, 0
 
@@ -543,6 +546,8 @@ def _candidates(state: State, wanted: TaskFilter, after: int, newest_first: bool
     """Candidate ids for a filter, from a cursor on, in the page's order."""
     pools = [name for name in state.capacity.pools if not wanted.pools or name in wanted.pools]
     live = [s for s in range(1, FIRST_TERMINAL) if not wanted.statuses or s in wanted.statuses]
+    if Status.READY in live and Status.RUNNING not in live:
+        live += [Status.RUNNING] * any(state.capacity.pools[name].ahead for name in pools)
     count = sum(state.capacity.pools[name].counts[status] for name in pools for status in live)
     if not count or wanted.ended_since is not None or wanted.ended_before is not None:
         return ()

@@ -12,6 +12,7 @@ from cronoq_server.engine.kinds.declaring import pool_refusal, store_refusal
 from cronoq_server.engine.model import ErrorReason, Refusal, Status
 from cronoq_server.engine.mutations import DeclarationsChanged, PausedKind
 from cronoq_server.engine.schedules.starts import book_again
+from cronoq_server.engine.workers.undecided import answer_after
 
 PAUSED_MAX: Final = 10_000
 
@@ -37,7 +38,8 @@ def set_paused(unit: UnitOfWork, event: SetKindPaused) -> None:
         else:
             _restore_bookings(state, pool, name)
             unit.others.append(DeclarationsChanged(removed=(row.key,)))
-    unit.reply(event.call, Done(True))
+    prefetched = state.workers.prefetched(pool) if event.paused else ()
+    answer_after(unit, event, Done(True), (task for task in prefetched if task.spec.kind == name))
 
 
 def _release_bookings(state: State, pool: str, name: str) -> None:

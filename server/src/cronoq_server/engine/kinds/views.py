@@ -35,6 +35,8 @@ class _Usage:
             for demand in state.placement.demands(pool):
                 if demand.waiting:
                     self.waiting[demand.kind] += demand.waiting
+            if state.capacity.pools[pool].ahead:
+                self.waiting.update(task.spec.kind for task in state.workers.prefetched(pool))
 
 
 def list_kinds(unit: UnitOfWork, event: ListKinds) -> None:

@@ -85,7 +85,9 @@ def _superseded_by(state: State, spec: TaskSpec) -> tuple[list[Task], Task | Non
         for task in candidates.values()
         if task.spec.supersede and not (task.attempt or task.put_back or _is_spared(state, task))
     ]
-    return waiting, head if head and head.attempt and not _is_spared(state, head) else None
+    if head is None or not state.workers.shown_attempt(head) or _is_spared(state, head):
+        return waiting, None
+    return waiting, head
 
 
 def _is_spared(state: State, task: Task) -> bool:

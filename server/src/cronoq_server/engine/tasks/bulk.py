@@ -20,23 +20,22 @@ from cronoq_server.engine.tasks.cancellation import cancel_abandoned, cancel_tas
 from cronoq_server.engine.tasks.deletion import delete_stored
 from cronoq_server.engine.tasks.fences import Fence
 from cronoq_server.engine.tasks.redrive import REDRIVABLE, is_outdated, redrive_stored
-from cronoq_server.engine.tasks.rescheduling import reschedule_page
+from cronoq_server.engine.tasks.rescheduling import must_come_back, reschedule_page, store_refusal
 from cronoq_server.engine.tasks.retention import forget_task
 from cronoq_server.engine.tasks.selection import keep_fence, lift_fence
 from cronoq_server.engine.trees.branches import owned_work
+from cronoq_server.engine.workers.undecided import answer_after
 from cronoq_server.engine.workers.withholding import withhold
 
 
 def bulk(unit: UnitOfWork, event: Bulk) -> None:
     """Applies an action to one page."""
     if event.action == BulkAction.CANCEL:
-        unit.reply(event.call, _cancel_page(unit, event))
+        answer_after(unit, event, *_cancel_page(unit, event))
     elif event.action == BulkAction.DELETE:
         unit.reply(event.call, _delete_page(unit, event))
     elif event.action == BulkAction.RESCHEDULE:
-        tasks, following = candidates(unit.state, event)
-        tasks += _prefetched(unit.state, event, following)
-        unit.reply(event.call, reschedule_page(unit, event, tasks, following))
+        _reschedule(unit, event)
     else:
         unit.reply(event.call, _redrive_page(unit, event))
 
@@ -48,29 +47,23 @@ def candidates(state: State, event: Bulk) -> tuple[list[Task], int]:
         return scan(state, wanted, event.after, event.limit, newest_first=False)
     ids = event.selected[: event.limit]
     live = [state.tasks.live[task_id] for task_id in ids if task_id in state.tasks.live]
-    found = [task for task in live if may_pass(task.spec, task.status, wanted, task.message)]
+    shown = state.workers.shown_status
+    found = [task for task in live if may_pass(task.spec, shown(task), wanted, task.message)]
     return found, ids[-1] if len(ids) < len(event.selected) else event.found_next
 
 
-def _prefetched(state: State, event: Bulk, following: int) -> list[Task]:
-    """The tasks within a page that would be selected if they did not wait in a worker.
-
-    They may have started, so a reschedule cannot move them. But it must not pass them in silence.
-    """
-    wanted = within(event.filter, event.scope)
-    if event.selected is not None or not wanted.statuses or Status.RUNNING in wanted.statuses:
-        return []
-    return [
-        task
-        for session in state.workers.sessions.values()
-        for lease in session.waiting
-        if lease in session.leases
-        and event.after < (task := session.leases[lease].task).id <= (following or task.id)
-        and passes(task.spec, Status.READY, wanted)
-    ]
+def _reschedule(unit: UnitOfWork, event: Bulk) -> None:
+    if refusal := store_refusal(unit.state):
+        unit.reply(event.call, refusal)
+        return
+    tasks, following = candidates(unit.state, event)
+    later = {task.id: task for task in tasks if must_come_back(unit, event, task)}
+    now = [task for task in tasks if task.id not in later]
+    answer_after(unit, event, reschedule_page(unit, event, now, following), later.values())
 
 
-def _cancel_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
+def _cancel_page(unit: UnitOfWork, event: Bulk) -> tuple[BulkResult, list[Task]]:
+    """Also returns the prefetched tasks that may be cancelled only if they have not started."""
     wanted = within(event.filter, event.scope)
     found, following = candidates(unit.state, event)
     if not event.force:
@@ -81,7 +74,11 @@ def _cancel_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
         # It changes nothing, so each task is counted on one page: its own, or else the first.
         below = owned_work(state, wanted) if event.force and not event.after else []
         others = sum(not passes(task.spec, task.status, wanted) for task in below)
-        return BulkResult(len(found) + others, 0, following)
+        return BulkResult(len(found) + others, 0, following), []
+    later: list[Task] = []
+    if wanted.statuses and Status.RUNNING not in wanted.statuses:
+        later = [task for task in found if task.lease]
+        found = [task for task in found if not task.lease]
     if event.force:
         found = list({task.id: task for task in (*found, *owned_work(state, wanted))}.values())
     fence = state.fences.find(wanted, event.force)
@@ -99,7 +96,7 @@ def _cancel_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
         lift_fence(unit, fence)
     else:
         _await_next_page(unit, fence)
-    return BulkResult(len(found), len(found), following)
+    return BulkResult(len(found), len(found), following), later
 
 
 def _await_next_page(unit: UnitOfWork, fence: Fence) -> None:

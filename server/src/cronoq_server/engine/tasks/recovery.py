@@ -82,13 +82,13 @@ class Restoration:
             spec = stored.spec
             if spec.dependencies or spec.sequence:
                 self._tied.append(task)
-            if stored.change is not None:
+            if stored.change is not None and not _is_undone(stored.change):
                 _apply(state, task, stored.change)
             elif not spec.starter:
                 continue
             if spec.starter:
                 self._subtasks.append(task)
-            if stored.change is not None and not _has_only_journal(stored.change):
+            if stored.change is not None and not _is_as_submitted(stored.change):
                 changes[stored.task_id] = stored.change
                 if stored.change.put_back:
                     self._record_redrive(stored.task_id, stored.change.put_back)
@@ -189,9 +189,14 @@ def remember_more(unit: UnitOfWork, tasks: Iterable[StoredTask]) -> None:
         show_as_child(state, stored)
 
 
-def _has_only_journal(change: StatusChanged) -> bool:
-    """Whether a task was only signalled or rescheduled since its submit."""
-    return change.journal is not None and not change.attempt and not change.put_back
+def _is_as_submitted(change: StatusChanged) -> bool:
+    """Whether a task was only signalled, rescheduled or given back since its submit."""
+    return not change.attempt and not change.put_back
+
+
+def _is_undone(change: StatusChanged) -> bool:
+    """Whether a change only replaces that of a lease which was given back."""
+    return change.journal is None and _is_as_submitted(change)
 
 
 def _ended_at(stored: StoredTask) -> tuple[int, int]:

@@ -23,11 +23,19 @@ from cronoq_server.engine.effects import BulkResult, Done, FromStore, Wanted
 from cronoq_server.engine.events import Bulk, Reschedule
 from cronoq_server.engine.insight.queries import is_hidden
 from cronoq_server.engine.insight.views import waiting_for
-from cronoq_server.engine.model import ErrorReason, Instant, Refusal, Rescheduling, Status
+from cronoq_server.engine.model import (
+    FIRST_TERMINAL,
+    ErrorReason,
+    Instant,
+    Refusal,
+    Rescheduling,
+    Status,
+)
 from cronoq_server.engine.sequences.views import waiting_in_sequence
 from cronoq_server.engine.tasks.ending import refuse_unknown
 from cronoq_server.engine.tasks.readiness import became_ready, enqueue_ready
 from cronoq_server.engine.workers.aborted import move_retry
+from cronoq_server.engine.workers.undecided import answer_after
 
 _UNSUPPORTED = Refusal(
     ErrorReason.UNSUPPORTED, "rescheduling needs a store that keeps the state of journals"
@@ -44,29 +52,49 @@ def reschedule(unit: UnitOfWork, event: Reschedule) -> None:
         # As for a signal, the store tells an ended task from an unknown one.
         target = event.target if task is None else task.task_id
         unit.reply(event.call, FromStore(target, Wanted.SIGNAL, event.scope))
-    elif not state.settings.store_journals:
-        unit.reply(event.call, _UNSUPPORTED)
-    elif obstacle := _obstacle(unit, task, event.change):
+    elif refusal := store_refusal(state):
+        unit.reply(event.call, refusal)
+    elif must_come_back(unit, event, task):
+        answer_after(unit, event, Done(False), (task,))
+    else:
+        unit.reply(event.call, reschedule_live(unit, event, task))
+
+
+def store_refusal(state: State) -> Refusal | None:
+    """Why no task can be rescheduled, if that is so."""
+    return None if state.settings.store_journals else _UNSUPPORTED
+
+
+def must_come_back(unit: UnitOfWork, event: Bulk | Reschedule, task: Task) -> bool:
+    """Whether a call would change a task that waits in a worker."""
+    assert event.change is not None
+    return (
+        not event.dry_run
+        and unit.state.workers.is_prefetched(task)
+        and _apply(unit, task, event.change, dry_run=True)
+    )
+
+
+def reschedule_live(unit: UnitOfWork, event: Reschedule, task: Task) -> Done | Refusal:
+    """Reschedules a task that was live when the call came."""
+    if obstacle := _obstacle(unit, task, event.change, dry_run=event.dry_run):
         cause, words = obstacle
         message = f"task {task.id} {words}"
-        unit.refuse(event.call, ErrorReason.NOT_RESCHEDULABLE, message, (("cause", cause),))
-    else:
-        enqueue_ready(unit)
-        unit.reply(event.call, Done(_apply(unit, task, event.change, dry_run=event.dry_run)))
+        return Refusal(ErrorReason.NOT_RESCHEDULABLE, message, (("cause", cause),))
+    enqueue_ready(unit)
+    return Done(_apply(unit, task, event.change, dry_run=event.dry_run))
 
 
 def reschedule_page(
     unit: UnitOfWork, event: Bulk, tasks: Sequence[Task], following: int
-) -> BulkResult | Refusal:
+) -> BulkResult:
     """Reschedules those tasks of a page that can be, and counts the others."""
     assert event.change is not None
-    if not unit.state.settings.store_journals:
-        return _UNSUPPORTED
     enqueue_ready(unit)
     causes: Counter[str] = Counter()
     changed = 0
     for task in tasks:
-        if obstacle := _obstacle(unit, task, event.change):
+        if obstacle := _obstacle(unit, task, event.change, dry_run=event.dry_run):
             causes[obstacle[0]] += 1
         else:
             changed += _apply(unit, task, event.change, dry_run=event.dry_run)
@@ -87,11 +115,18 @@ def _start(change: Rescheduling, wall: Instant) -> Instant | None:
     return None if change.not_before is None else max(wall, change.not_before)
 
 
-def _obstacle(unit: UnitOfWork, task: Task, change: Rescheduling) -> tuple[str, str] | None:
+def _obstacle(
+    unit: UnitOfWork, task: Task, change: Rescheduling, *, dry_run: bool
+) -> tuple[str, str] | None:
     """The cause for which a live task cannot take a change, and the same in words."""
     state, wall = unit.state, unit.now.wall
-    if task.status == Status.RUNNING:
+    if state.workers.is_prefetched(task):
+        if not dry_run and _apply(unit, task, change, dry_run=True):
+            return "running", "may be running: its worker has not given it back"
+    elif task.status == Status.RUNNING:
         return "running", "is running"
+    elif task.status >= FIRST_TERMINAL:
+        return "running", "has ended while the call waited for its worker"
     start = _start(change, wall)
     if start is None:
         return None
@@ -125,7 +160,7 @@ def _waits_for(state: State, task: Task) -> str:
 def _apply(unit: UnitOfWork, task: Task, change: Rescheduling, *, dry_run: bool) -> bool:
     """Makes a change that has no obstacle; returns whether there is anything to change."""
     start = _start(change, unit.now.wall)
-    if task.status == Status.READY and start == unit.now.wall:
+    if unit.state.workers.shown_status(task) == Status.READY and start == unit.now.wall:
         start = None
     is_other_class = change.priority not in (0, task.priority)
     if dry_run or (start is None and not is_other_class):

@@ -55,6 +55,7 @@ from cronoq_server.engine.workers.aborted import (
     renew_permits,
 )
 from cronoq_server.engine.workers.numbering import skip_past
+from cronoq_server.engine.workers.unstarted import undo_start
 
 EXCLUDE_AFTER_ABORT = SECOND
 """How long a retry is kept for other workers than the one that may be frozen."""
@@ -94,7 +95,9 @@ def dispatch(unit: UnitOfWork) -> None:
         if not unit.touched:  # else a task was turned away, and its slot is free again
             break
     if unit.finishers and (selected := prefetch.select(unit)):
+        published = len(unit.events)
         _start(unit, selected, is_ahead=True)
+        del unit.events[published:]  # watchers hear of each when it gets its slot
         prefetch.sent_ahead(unit, unit.attempts[-len(selected) :])
 
 
@@ -109,13 +112,13 @@ def _start(unit: UnitOfWork, started: list[tuple[Task, int]], *, is_ahead: bool 
     for (task, number), lease in zip(started, leases, strict=True):
         is_first = not task.attempt
         if task.offers is not None and task.offers.same_attempt:
-            task.offers.same_attempt = False
+            task.offers.same_attempt, task.offers.is_repeat = False, True
         else:
             if is_first and (task.expires_at is not None or task.miss_at is not None):
                 state.disarm(task)
             task.attempt += 1
             if task.offers is not None:
-                task.offers.nacks = 0
+                task.offers.nacks, task.offers.is_repeat = 0, False
             if task.miss_at is not None:
                 state.capacity.pools[task.spec.pool].quality.starts.count(
                     int(wall <= task.miss_at), 1
@@ -128,7 +131,6 @@ def _start(unit: UnitOfWork, started: list[tuple[Task, int]], *, is_ahead: bool 
         attempts.append(attempt)
         task.lease = lease
         task.session = number
-        task.started_at = wall
         task.retry_at = None
         task.message = ""
         changed[task.id] = task
@@ -148,6 +150,9 @@ def _start(unit: UnitOfWork, started: list[tuple[Task, int]], *, is_ahead: bool 
             if journal.woke:
                 journal.woke = False
                 pool.quality.woke.count(waited)
+            if session.prefetch and not is_first:
+                task.own_offers().started_before = task.started_at
+        task.started_at = wall
         offer = Lease(
             lease,
             task.id,
@@ -290,11 +295,20 @@ def retry_after_wait(unit: UnitOfWork, task: Task, message: str, wait: Duration)
     state.timers.mono.arm(task.since, TimerKind.BACKOFF, task)
 
 
-def give_back(unit: UnitOfWork, session: Session, attempt: Attempt) -> None:
-    """An attempt that never ran: its task takes its old place, with the same attempt number."""
+def give_back(
+    unit: UnitOfWork, session: Session, attempt: Attempt, *, is_refused: bool = False
+) -> None:
+    """An attempt that never ran: its task takes its old place, and gets the same number again.
+
+    With `is_refused`, its handler may have been called.
+    """
     task = attempt.task
+    # A commit keeps only a task's last change. If it had both start and give-back, a caller could
+    # be shown an attempt that the store never held.
+    may_undo = session.prefetch and attempt.released and not is_refused
     end_attempt(unit, session, attempt)
-    task.own_offers().same_attempt = True
+    if not (may_undo and undo_start(unit, task)):
+        task.own_offers().same_attempt = True
     unit.transition(task, _GIVEN_BACK)
     unit.changed[task.id] = task  # or the next leader would take the attempt for running
     unit.requeue(task)

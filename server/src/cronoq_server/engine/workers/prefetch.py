@@ -11,13 +11,14 @@ start. For a worker with one slot:
 | starts 3, reports 2 | starts the timeout and run time of 3, and sends 4 and 5 | 3 | 4, 5 |
 | | aborts 4, which stays in line: the worker may have started it | 3 | 4, 5 |
 | drops 4, reports it | forgets 4 | 3 | 5 |
-| gives back 5 after 1 s | returns its task to its old place, with the same attempt number | 3 | |
+| gives back 5 after 1 s | returns its task to its old place, as if never leased | 3 | |
 
 If 2, 3 and 4 are reported in one step, 6 ms after 2 began, the engine sees run times of 6, 0 and
 0 ms. Sums per kind and tenant are right on average, since a long attempt is the most likely to
 span two steps. But percentiles and moving means would fall to 0, so attempts of one kind share
 their time: 2 ms each.
 
+Callers see the task of a waiting lease as ready; `undecided` has what that means for their calls.
 `placement/ahead.py` selects the tasks; this module says which sessions and tasks qualify.
 """
 
@@ -38,7 +39,7 @@ from cronoq_server.engine.events import (
     Report,
     WorkerJoined,
 )
-from cronoq_server.engine.model import SECOND, Duration, Instant, Status
+from cronoq_server.engine.model import SECOND, Duration, Instant, Status, TaskSpec
 
 PREFETCH_PROTOCOL = 8
 PREFETCH_MAX = 10_000
@@ -103,12 +104,15 @@ def may_wait(task: Task) -> bool:
     attempt, it must be the first one that the task loses, and not the last one that it has.
     """
     spec, offers = task.spec, task.offers
-    if task.history or spec.supersede or spec.expires_in is not None:
-        return False
-    if spec.start_at is not None or spec.start_in is not None:
+    if task.history or spec.supersede or spec.expires_in is not None or has_fixed_start(spec):
         return False
     number = task.attempt if offers is not None and offers.same_attempt else task.attempt + 1
     return number < task.attempts_max
+
+
+def has_fixed_start(spec: TaskSpec) -> bool:
+    """Whether a task was submitted with a fixed start."""
+    return spec.start_at is not None or spec.start_in is not None
 
 
 def sent_ahead(unit: UnitOfWork, attempts: Iterable[Attempt]) -> None:
@@ -221,6 +225,9 @@ def _start(unit: UnitOfWork, session: Session, leases: Iterable[int]) -> None:
         waits = [mono - task.since for task in tasks]
         pool.quality.count_waits(waits)
         state.tally.started(tasks, waits, wall)
+        if state.calls.watches:
+            for task in tasks:
+                unit.publish(task)
 
 
 def leave_line(unit: UnitOfWork, session: Session, attempts: Iterable[Attempt]) -> list[Duration]:

@@ -242,7 +242,7 @@ def _step_backoff(unit: UnitOfWork, task: Task, retry: StepRetry) -> Duration:
 def _unstarted(unit: UnitOfWork, session: Session, attempt: Attempt) -> None:
     """A lease that only waited, also if the engine took it for started."""
     attempt.began = unit.now.mono
-    if attempt.task.attempt == 1:
+    if attempt.task.attempt == 1:  # also where the attempt stays open
         attempt.task.started_at = None
     give_back(unit, session, attempt)
 
@@ -260,5 +260,5 @@ def _nacked(unit: UnitOfWork, session: Session, attempt: Attempt, report: Nacked
     task.refused(session.number, excluded_until)
     if attempt.may_have_written:
         skip_past(task, task.attempt)
-    give_back(unit, session, attempt)
+    give_back(unit, session, attempt, is_refused=True)
     unit.state.timers.mono.arm(excluded_until, TimerKind.EXCLUSION, task)

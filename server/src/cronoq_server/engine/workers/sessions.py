@@ -123,6 +123,8 @@ def _resume(unit: UnitOfWork, session: Session, event: WorkerJoined) -> tuple[in
     # The token stays: if this answer is lost as well, the worker comes back with the one it has.
     session.token = resume.token
     session.reports_seen = old.reports_seen
+    if old.is_recovered:  # the store does not have it, and `give_back` depends on it
+        old.prefetch = session.prefetch
     named = set(resume.leases)
     adopted = []
     for lease in list(old.leases):

@@ -3,14 +3,34 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
+import msgspec
+
 from cronoq_server.engine import ids
-from cronoq_server.engine.core.records import Attempt, HeldPermits, Session, TimerKind
+from cronoq_server.engine.core.records import Attempt, HeldPermits, Session, Task, TimerKind
 from cronoq_server.engine.core.timers import ExpiryList, TimerHeap
-from cronoq_server.engine.model import Duration, Instant
+from cronoq_server.engine.effects import Answer
+from cronoq_server.engine.events import Bulk, Reschedule, SetKindPaused, SetPoolPaused
+from cronoq_server.engine.model import Duration, Instant, Status
 from cronoq_server.engine.workers.lost import LostWorkers
+
+
+class UndecidedCall(msgspec.Struct, eq=False):
+    """A call that waits for prefetched tasks; see `undecided`.
+
+    Attributes:
+        event: The call.
+        answer: Its answer without those tasks.
+        leases: The tasks that still wait in their workers, by lease.
+        until: Mono instant at which it stops waiting.
+    """
+
+    event: Bulk | Reschedule | SetKindPaused | SetPoolPaused
+    answer: Answer
+    leases: dict[int, Task]
+    until: Instant
 
 
 class Workers:
@@ -22,6 +42,7 @@ class Workers:
         lease_lists: Lease deadlines by TTL; pools with the same TTL share a list.
         aborted_early: What is held for each lease that was aborted before it had gone out.
         lost: The workers whose connections broke lately.
+        undecided: The calls that wait for prefetched tasks, oldest first.
         timed: The attempts whose timeouts run, by lease.
         timeouts: When those are over. Entries name leases, so that stale ones keep no task alive.
     """
@@ -43,6 +64,8 @@ class Workers:
         self.holders: Final[Mapping[bytes, int]] = self._holders
         self.lease_lists: Final[Mapping[Duration, ExpiryList]] = self._lease_lists
         self.aborted_early: Final[Mapping[int, HeldPermits]] = self._aborted_early
+        self._undecided: list[UndecidedCall] = []
+        self.undecided: Final[Sequence[UndecidedCall]] = self._undecided
         self.lost: Final = LostWorkers()
         self.timed: Final[Mapping[int, Attempt]] = timed
         self.timeouts: Final[TimerHeap[int]] = TimerHeap(lambda _at, _kind, lease: lease in timed)
@@ -80,6 +103,37 @@ class Workers:
     def attempt_of(self, lease: int) -> Attempt | None:
         """The attempt that holds a lease, in whichever session."""
         return next((s.leases[lease] for s in self._sessions.values() if lease in s.leases), None)
+
+    def is_prefetched(self, task: Task) -> bool:
+        """Whether a task has a lease that only waits in its worker."""
+        return bool(task.lease) and task.lease in self._sessions[task.session].waiting
+
+    def shown_status(self, task: Task) -> int:
+        """A task's status for callers and their filters, to whom a prefetched one is ready."""
+        return Status.READY if task.lease and self.is_prefetched(task) else task.status
+
+    def shown_attempt(self, task: Task) -> int:
+        """The number of a task's last attempt, leaving out one that only waits in its worker."""
+        is_repeat = task.offers is not None and task.offers.is_repeat
+        return task.attempt - (self.is_prefetched(task) and not is_repeat)
+
+    def prefetched(self, pool: str) -> list[Task]:
+        """The tasks that wait in the workers of a pool."""
+        return [
+            session.leases[lease].task
+            for session in self._sessions.values()
+            if session.pool == pool
+            for lease in session.waiting
+            if lease in session.leases
+        ]
+
+    def add_undecided(self, call: UndecidedCall) -> None:
+        """Keeps a call that cannot be answered yet."""
+        self._undecided.append(call)
+
+    def remove_undecided(self, call: UndecidedCall) -> None:
+        """Forgets a call that is answered."""
+        self._undecided.remove(call)
 
     def take_leases(self, count: int) -> range:
         """The ids of the next leases."""
@@ -162,3 +216,4 @@ class Workers:
         self._unreleased.clear()
         self._aborted_early.clear()
         self._timed.clear()
+        self._undecided.clear()

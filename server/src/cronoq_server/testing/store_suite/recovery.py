@@ -75,6 +75,17 @@ class TestRecovery:
         (task,) = (await recovered(store, leadership)).live
         assert task.change == change
 
+    async def test_a_start_can_be_taken_back(self, place: Place) -> None:
+        """The last change counts, although a give-back has a lower attempt number."""
+        task_ids = range(1, 41)
+        store, leadership = await written(place, *map(inserted, task_ids))
+        starts = [changed(i, Status.RUNNING, attempt=1) for i in task_ids]
+        await store.commit(leadership, batch(2, *starts))
+        undone = changed(2, Status.READY, attempt=0, started_at=None)
+        await store.commit(leadership, batch(3, undone))
+        live = (await recovered(store, leadership)).live
+        assert [task.change for task in live] == [starts[0], undone, *starts[2:]]
+
     async def test_live_tasks_come_in_order_of_their_ids(self, place: Place) -> None:
         """However many there are, and whatever became of those between them."""
         store, leadership = await opened(place)

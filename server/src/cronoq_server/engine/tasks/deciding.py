@@ -1,0 +1,71 @@
+"""Completes the calls that wait for prefetched tasks; see `workers/undecided.py`."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from msgspec.structs import replace
+
+from cronoq_server.engine.core.records import Task
+from cronoq_server.engine.core.unit_of_work import UnitOfWork
+from cronoq_server.engine.effects import Answer, BulkResult
+from cronoq_server.engine.events import Bulk, Reschedule
+from cronoq_server.engine.model import FIRST_TERMINAL, BulkAction, Status
+from cronoq_server.engine.tasks.cancellation import cancel_abandoned, cancel_task
+from cronoq_server.engine.tasks.rescheduling import reschedule_live, reschedule_page
+from cronoq_server.engine.workers.prefetch import fill_slots
+from cronoq_server.engine.workers.table import UndecidedCall
+
+
+def decide(unit: UnitOfWork) -> None:
+    """Runs before the step's dispatch, so that a task that was given back is not leased again."""
+    workers = unit.state.workers
+    for session in unit.touched.values():
+        if session.connected and session.waiting:
+            fill_slots(unit, session)
+    for call in list(workers.undecided):
+        is_over = call.until <= unit.now.mono
+        decided = [
+            lease
+            for lease, task in call.leases.items()
+            if is_over or task.lease != lease or not workers.is_prefetched(task)
+        ]
+        if decided:
+            call.answer = _apply(unit, call, [call.leases.pop(lease) for lease in decided])
+        if not call.leases:
+            workers.remove_undecided(call)
+            unit.reply(call.event.call, call.answer)
+
+
+def _apply(unit: UnitOfWork, call: UndecidedCall, tasks: list[Task]) -> Answer:
+    """Does a call's work for some of its tasks; returns its answer so far."""
+    event, answer = call.event, call.answer
+    if isinstance(event, Reschedule):
+        return reschedule_live(unit, event, tasks[0])
+    if not isinstance(event, Bulk):
+        return answer
+    assert isinstance(answer, BulkResult)
+    if event.action == BulkAction.CANCEL:
+        count = _cancel(unit, event, tasks)
+        return replace(answer, matched=answer.matched + count, changed=answer.changed + count)
+    more = reschedule_page(unit, event, tasks, 0)
+    causes = Counter(dict(answer.refused_by_cause)) + Counter(dict(more.refused_by_cause))
+    return replace(
+        answer,
+        matched=answer.matched + more.matched,
+        changed=answer.changed + more.changed,
+        refused=answer.refused + more.refused,
+        unchanged=answer.unchanged + more.unchanged,
+        refused_by_cause=tuple(sorted(causes.items())),
+    )
+
+
+def _cancel(unit: UnitOfWork, event: Bulk, tasks: list[Task]) -> int:
+    """Cancels the tasks that have not started, and counts them."""
+    shown_status = unit.state.workers.shown_status
+    unstarted = [task for task in tasks if shown_status(task) == Status.READY]
+    for task in unstarted:
+        if task.status < FIRST_TERMINAL:
+            cancel_task(unit, task, force=event.force)
+    cancel_abandoned(unit)
+    return len(unstarted)
