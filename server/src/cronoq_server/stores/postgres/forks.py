@@ -260,9 +260,9 @@ def _cause(
     A server that `watched` the last term would have noticed a restore, though not the last moments
     that an asynchronous standby lacks.
     """
-    before = row["origin"] and msgspec.json.decode(row["origin"], type=Origin)
-    move = before and before.move_to(here)
-    if not before or not (move or before.instance != here.instance):
+    before = here if row["origin"] is None else msgspec.json.decode(row["origin"], type=Origin)
+    move = before.move_to(here)
+    if not move and before.instance == here.instance:
         return "the database went back in time" if lacks_commits else "", False
     # A leader that stopped in order left no holder, and the new primary has that last write.
     was_led, was_watched = row["holder"] is not None, watched == before.instance
