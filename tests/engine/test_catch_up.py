@@ -110,7 +110,7 @@ def test_expiries_are_spread_over_steps_and_nothing_expired_starts() -> None:
 def test_occurrence_is_skipped_while_memory_is_overdrawn() -> None:
     """SC-51: a schedule without a worker does not fill the server for ever."""
     world = World(max_memory_bytes=50_000)
-    put(world, overlap=Overlap.ALLOW)
+    put(world, overlap=Overlap.ALLOW, catch_up=CatchUp.NONE)
     world.advance(TO_MINUTE + 199 * MINUTE)
 
     assert 0 < stored(world).skipped == 200 - len(occurrences(world))

@@ -17,10 +17,12 @@ from cronoq_server.engine.model import (
     ErrorReason,
     Refusal,
     RetryPolicy,
+    ScheduleSpec,
     Status,
     TaskFilter,
 )
 from cronoq_server.engine.mutations import ABRIDGED
+from cronoq_server.engine.schedules.cron import CatchUp
 from cronoq_server.engine.workers.isolation import is_suspect
 from tests.engine.harness import World, spec
 from tests.engine.journals import receive, sleep, subtask
@@ -142,6 +144,28 @@ def test_calls_that_add_tasks_are_refused_beyond_the_ceiling() -> None:
     world.step(*[events.Cancel(world.call(), task) for task in ids[1:]])
     answer = world.ask(events.Signal(world.call(), ids[0], "go", b"", ""))
     assert isinstance(answer, effects.Done)
+
+
+@pytest.mark.parametrize(
+    ("catch_up", "minutes"), [(CatchUp.LATEST, [3]), (CatchUp.ALL, [1, 2, 3]), (CatchUp.NONE, [])]
+)
+def test_a_schedule_catches_up_once_there_is_memory(catch_up: CatchUp, minutes: list[int]) -> None:
+    """SC-51: what came due beyond the ceiling is missed, also across a change of leader."""
+    world = World()
+    ids = world.add(*[spec()] * 30)
+    every_minute = ScheduleSpec("tick", "", spec(), every=60 * SECOND, catch_up=catch_up)
+    began = world.now.wall
+    world.ask(events.PutSchedule(world.call(), every_minute, None))
+    for _ in range(2):
+        world.crash(max_memory_bytes=10_000)
+        world.advance(105 * SECOND)
+    assert list(world.ledger.rows) == ids
+    world.step(*[events.Cancel(world.call(), task) for task in ids])
+    world.advance(SECOND)
+    starts = [row.spec.start_at for row in world.ledger.rows.values() if row.spec.start_at]
+    assert starts == [began + 60 * SECOND * minute for minute in minutes]
+    view = world.ask(events.GetSchedule(world.call(), "tick"))
+    assert view.stored.skipped == 3 - len(minutes)
 
 
 class Trees:

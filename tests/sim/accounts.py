@@ -12,6 +12,7 @@ from cronoq_server.engine.capacity.table import WEIGHT_ONE
 from cronoq_server.engine.core.records import Attempt, Task
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.effects import Dispatch, Lease, Reply
+from cronoq_server.engine.memory.limits import is_overdrawn
 from cronoq_server.engine.model import PENDING, ErrorReason, Now, Refusal, Status
 from cronoq_server.engine.mutations import ScheduleSaved, StatusChanged, TaskInserted
 from cronoq_server.engine.placement.fair_queue import COST_MIN
@@ -474,6 +475,8 @@ class Accounts:
         for name, schedule in (
             state.schedules.by_name.items() if not state.workers.is_stopping else ()
         ):
+            if name in state.schedules.held and (wakes_at_once or is_overdrawn(state)):
+                continue
             at = None if wakes_at_once and name in changed else schedule.due_at
             if at is not None and at <= now.wall and state.settings.catch_up_max > CUT:
                 self._broken("what is due happens", f"schedule {name}, at {at}")

@@ -227,7 +227,7 @@ class Engine:
         self._keep_time(now)
         unit = UnitOfWork(state, now, happened)
         unit.may_dispatch = readiness.wake(unit)
-        if unit.due_schedules or state.schedules.has_due:
+        if unit.due_schedules or state.schedules.has_due or state.schedules.held:
             recurring.fire_due(unit)
         handlers = self._handlers
         for event in happened:

@@ -85,7 +85,9 @@ STEP_OCCURRENCES_MAX = 500
 CLOCK_SKEW_MAX = 5 * SECOND
 """A predecessor's clock that was ahead by no more than this is simply waited for."""
 
-_SKIPPED_AS_MISSED = "it was paused or no server was leading, and catch_up left it out"
+_SKIPPED_AS_MISSED = (
+    "it was paused, memory was full or no server was leading, and catch_up left it out"
+)
 _SKIPPED_FOR_OVERLAP = "the previous occurrence had not ended, and overlap is skip"
 _SKIPPED_FOR_MEMORY = "the server has no memory for more tasks"
 
@@ -294,6 +296,8 @@ def fire_due(unit: UnitOfWork) -> None:
         is_late = wall > (stored.next_at or 0) + tolerance_of(stored.spec.template)
         state.schedules.enqueue(name, wall, is_late=is_late)
     unit.due_schedules.clear()
+    if _has_room_for_held(state):
+        state.schedules.release_held()
     budget = STEP_OCCURRENCES_MAX
     while budget > 0 and has_backlog(state):
         name, seen_at = state.schedules.take_due(wall)
@@ -301,15 +305,21 @@ def fire_due(unit: UnitOfWork) -> None:
         if schedule is None or schedule.timetable is None or schedule.due_at is None:
             continue
         as_of = min(seen_at, wall)
-        if schedule.due_at <= as_of:
-            budget -= 1 + _fire(unit, schedule, schedule.timetable, as_of)
-        else:
+        if schedule.due_at > as_of:
             arm(state, schedule)  # the clock was set back, or it was put anew
+        elif schedule.stored.spec.catch_up != CatchUp.NONE and is_overdrawn(state):
+            state.schedules.hold(name)  # it catches up once there is room
+        else:
+            budget -= 1 + _fire(unit, schedule, schedule.timetable, as_of)
 
 
 def has_backlog(state: State) -> bool:
     """Whether schedules that are due wait for another step."""
-    return state.schedules.has_due and not state.workers.is_stopping
+    return (state.schedules.has_due or _has_room_for_held(state)) and not state.workers.is_stopping
+
+
+def _has_room_for_held(state: State) -> bool:
+    return bool(state.schedules.held) and not is_overdrawn(state)
 
 
 def _fire(unit: UnitOfWork, schedule: Schedule, times: Timetable, as_of: Instant) -> int:
@@ -338,7 +348,7 @@ def _fire(unit: UnitOfWork, schedule: Schedule, times: Timetable, as_of: Instant
         if skips and unit.state.schedules.occurrences.get(spec.name):
             skipped, reason = skipped + 1, _SKIPPED_FOR_OVERLAP
             continue
-        if is_overdrawn(unit.state):
+        if spec.catch_up == CatchUp.NONE and is_overdrawn(unit.state):
             skipped, reason = skipped + 1, _SKIPPED_FOR_MEMORY
             continue
         prefix = occurrence_prefix(unit.state, stored, nominal)

@@ -42,6 +42,7 @@ class Schedules:
         by_name: All schedules.
         occurrences: The ids of each schedule's live tasks, oldest first.
         live: The ids of all of those.
+        held: Names of those that are due, and wait for memory.
     """
 
     def __init__(self) -> None:
@@ -50,6 +51,8 @@ class Schedules:
         self._live: dict[int, None] = {}
         self._due: deque[tuple[str, Instant]] = deque()
         self._late: deque[str] = deque()
+        self._held: dict[str, None] = {}
+        self.held: Final[Mapping[str, None]] = self._held
         self.by_name: Final[Mapping[str, Schedule]] = self._by_name
         self.occurrences: Final[Mapping[str, Reversible[int]]] = self._occurrences
         self.live: Final[Mapping[int, None]] = self._live
@@ -61,6 +64,7 @@ class Schedules:
     def remove(self, name: str) -> None:
         """Removes a schedule; its occurrences stay."""
         del self._by_name[name]
+        self._held.pop(name, None)
 
     def add_occurrence(self, task: Task) -> None:
         """Notes a live task of the schedule that it names."""
@@ -79,6 +83,15 @@ class Schedules:
             self._late.append(name)
         else:
             self._due.append((name, wall))
+
+    def hold(self, name: str) -> None:
+        """Sets aside a due schedule until `release_held`."""
+        self._held[name] = None
+
+    def release_held(self) -> None:
+        """Queues the schedules that were set aside."""
+        self._late.extend(self._held)
+        self._held.clear()
 
     @property
     def has_due(self) -> bool:
