@@ -94,8 +94,8 @@ var (
 	// ErrTaskEnded: A signal or a reschedule for a task that has ended. It wraps ErrConflict.
 	ErrTaskEnded = under(ErrConflict, ReasonTaskEnded)
 	// ErrNotRedrivable: The task cannot be redriven this way. Metadata `cause` is `compensated`,
-	// `lost`, `forgotten`, `several_winners`, `subtask_gone`, `starter_gone`, `superseded` or
-	// `damaged`, and `task_id` names the task that prevents it. It wraps ErrConflict.
+	// `stale_compensation`, `lost`, `forgotten`, `several_winners`, `subtask_gone`, `starter_gone`,
+	// `superseded` or `damaged`, and `task_id` names the task that prevents it. It wraps ErrConflict.
 	ErrNotRedrivable = under(ErrConflict, ReasonNotRedrivable)
 	// ErrDataDamaged: The answer needs stored data that is damaged. It is left as it is. It wraps
 	// ErrConflict.

@@ -260,6 +260,56 @@ def test_compensated_task_is_redriven_only_from_before_its_first_registration(re
         assert (answer.reason, dict(answer.details)["cause"]) == ("not_redrivable", "compensated")
 
 
+def skipped_refund(content_type="application/json", key_owner=None):
+    """A task that registered a refund for its step `a`, and was then cancelled by force."""
+    world = start()
+    key = f'"{key_owner or world.task}-0-af63dc4c8601ec8c"'
+    register(world, "refund", payload=key.encode(), content_type=content_type)
+    for name in ("authorize", "a", "ship"):
+        world.record(name)
+    world.ask(events.Cancel(world.call(), world.task, force=True))
+    handlers_return(world)
+    return world
+
+
+@pytest.mark.parametrize(
+    ("content_type", "entry", "is_allowed"),
+    [
+        ("application/json", "authorize", False),
+        ("application/json", "a", False),
+        ("application/json", "ship", True),
+        ("application/json;transform=vault", "authorize", False),
+        ("application/json;transform=vault", "ship", True),
+    ],
+)
+def test_going_back_keeps_no_compensation_with_a_key_that_changes(content_type, entry, is_allowed):
+    """EN-181."""
+    world = skipped_refund(content_type)
+
+    answer = world.redrive(Rewind(entry))
+
+    if is_allowed:
+        assert answer.warnings == ()
+        world.give_up()
+        assert run_all(world) == ["refund"]
+    else:
+        assert dict(answer.details)["cause"] == "stale_compensation"
+        assert world.status(world.task) == Status.CANCELLED
+
+
+def test_key_of_another_task_does_not_prevent_going_back():
+    """EN-181."""
+    assert skipped_refund(key_owner="sabc").redrive(Rewind("a")).changed
+
+
+@pytest.mark.parametrize("rewind", [Rewind("refund"), Rewind()])
+def test_going_back_warns_of_the_skipped_compensations_that_it_forgets(rewind):
+    """Nothing else will undo their effects."""
+    (warning,) = skipped_refund().redrive(rewind).warnings
+
+    assert warning.endswith("yourself: 'refund'")
+
+
 def test_starter_of_a_compensated_subtask_is_not_redriven():
     """EN-181."""
     world = start()

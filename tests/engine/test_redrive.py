@@ -289,6 +289,18 @@ def test_skipped_children_stay_skipped() -> None:
     assert world.status(child) == Status.RUNNING
 
 
+@pytest.mark.parametrize("by_key", [True, False])
+def test_untaken_branch_is_not_redriven_once_its_parent_is_pruned(by_key: bool) -> None:
+    """EN-112: a refund must not run for a parent that succeeded."""
+    world = World(key_retention=SECOND, store_remembers=False)
+    parent = world.add(spec(key="p"))
+    edges = after("p" if by_key else parent, on=EdgeCondition.ON_FAILURE)
+    child = world.add(spec(dependencies=edges))
+    world.complete(world.join())
+    world.leap(20 * SECOND)
+    refused(redrive(world, child), ErrorReason.DEPENDENCY_UNKNOWN)
+
+
 def test_past_start_is_dropped_and_a_future_one_is_kept() -> None:
     """EN-113: also over a failover; a task that had an attempt has no start any more."""
     world = World()

@@ -153,8 +153,8 @@ const (
 	// RESOURCE_EXHAUSTED, 429: the task has too many unread signals, or its journal is full.
 	ErrorReason_ERROR_REASON_MAILBOX_FULL ErrorReason = 47
 	// FAILED_PRECONDITION, 409: the task cannot be redriven this way. Metadata `cause` is
-	// `compensated`, `lost`, `forgotten`, `several_winners`, `subtask_gone`, `starter_gone`,
-	// `superseded` or `damaged`, and `task_id` names the task that prevents it.
+	// `compensated`, `stale_compensation`, `lost`, `forgotten`, `several_winners`, `subtask_gone`,
+	// `starter_gone`, `superseded` or `damaged`, and `task_id` names the task that prevents it.
 	ErrorReason_ERROR_REASON_NOT_REDRIVABLE ErrorReason = 48
 	// FAILED_PRECONDITION, 409: the answer needs stored data that is damaged. It is left as it is.
 	ErrorReason_ERROR_REASON_DATA_DAMAGED ErrorReason = 49

@@ -2797,8 +2797,8 @@ pub enum ErrorReason {
     /// RESOURCE_EXHAUSTED, 429: the task has too many unread signals, or its journal is full.
     MailboxFull = 47,
     /// FAILED_PRECONDITION, 409: the task cannot be redriven this way. Metadata `cause` is
-    /// `compensated`, `lost`, `forgotten`, `several_winners`, `subtask_gone`, `starter_gone`,
-    /// `superseded` or `damaged`, and `task_id` names the task that prevents it.
+    /// `compensated`, `stale_compensation`, `lost`, `forgotten`, `several_winners`, `subtask_gone`,
+    /// `starter_gone`, `superseded` or `damaged`, and `task_id` names the task that prevents it.
     NotRedrivable = 48,
     /// FAILED_PRECONDITION, 409: the answer needs stored data that is damaged. It is left as it is.
     DataDamaged = 49,

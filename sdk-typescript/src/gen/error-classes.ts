@@ -244,7 +244,7 @@ export class TaskEndedError extends ConflictError {
   static override readonly defaultMessage: string = "A signal or a reschedule for a task that has ended.";
 }
 
-/** The task cannot be redriven this way. Metadata `cause` is `compensated`, `lost`, `forgotten`, `several_winners`, `subtask_gone`, `starter_gone`, `superseded` or `damaged`, and `task_id` names the task that prevents it. */
+/** The task cannot be redriven this way. Metadata `cause` is `compensated`, `stale_compensation`, `lost`, `forgotten`, `several_winners`, `subtask_gone`, `starter_gone`, `superseded` or `damaged`, and `task_id` names the task that prevents it. */
 export class NotRedrivableError extends ConflictError {
   static override readonly errorName: string = "NotRedrivableError";
   static override readonly defaultReason: ErrorReason = "not_redrivable";

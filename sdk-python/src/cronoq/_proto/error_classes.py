@@ -211,8 +211,9 @@ class TaskEndedError(ConflictError):
 class NotRedrivableError(ConflictError):
     """The task cannot be redriven this way.
 
-    Metadata `cause` is `compensated`, `lost`, `forgotten`, `several_winners`, `subtask_gone`,
-    `starter_gone`, `superseded` or `damaged`, and `task_id` names the task that prevents it.
+    Metadata `cause` is `compensated`, `stale_compensation`, `lost`, `forgotten`, `several_winners`,
+    `subtask_gone`, `starter_gone`, `superseded` or `damaged`, and `task_id` names the task that
+    prevents it.
     """
 
     default_reason = ErrorReason.NOT_REDRIVABLE

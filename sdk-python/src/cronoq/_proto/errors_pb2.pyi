@@ -150,8 +150,8 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """RESOURCE_EXHAUSTED, 429: the task has too many unread signals, or its journal is full."""
     ERROR_REASON_NOT_REDRIVABLE: _ErrorReason.ValueType  # 48
     """FAILED_PRECONDITION, 409: the task cannot be redriven this way. Metadata `cause` is
-    `compensated`, `lost`, `forgotten`, `several_winners`, `subtask_gone`, `starter_gone`,
-    `superseded` or `damaged`, and `task_id` names the task that prevents it.
+    `compensated`, `stale_compensation`, `lost`, `forgotten`, `several_winners`, `subtask_gone`,
+    `starter_gone`, `superseded` or `damaged`, and `task_id` names the task that prevents it.
     """
     ERROR_REASON_DATA_DAMAGED: _ErrorReason.ValueType  # 49
     """FAILED_PRECONDITION, 409: the answer needs stored data that is damaged. It is left as it is."""
@@ -273,8 +273,8 @@ ERROR_REASON_MAILBOX_FULL: ErrorReason.ValueType  # 47
 """RESOURCE_EXHAUSTED, 429: the task has too many unread signals, or its journal is full."""
 ERROR_REASON_NOT_REDRIVABLE: ErrorReason.ValueType  # 48
 """FAILED_PRECONDITION, 409: the task cannot be redriven this way. Metadata `cause` is
-`compensated`, `lost`, `forgotten`, `several_winners`, `subtask_gone`, `starter_gone`,
-`superseded` or `damaged`, and `task_id` names the task that prevents it.
+`compensated`, `stale_compensation`, `lost`, `forgotten`, `several_winners`, `subtask_gone`,
+`starter_gone`, `superseded` or `damaged`, and `task_id` names the task that prevents it.
 """
 ERROR_REASON_DATA_DAMAGED: ErrorReason.ValueType  # 49
 """FAILED_PRECONDITION, 409: the answer needs stored data that is damaged. It is left as it is."""

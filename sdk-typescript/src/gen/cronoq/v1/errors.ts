@@ -147,8 +147,8 @@ export enum ErrorReason {
   MAILBOX_FULL = 47,
   /**
    * NOT_REDRIVABLE - FAILED_PRECONDITION, 409: the task cannot be redriven this way. Metadata `cause` is
-   * `compensated`, `lost`, `forgotten`, `several_winners`, `subtask_gone`, `starter_gone`,
-   * `superseded` or `damaged`, and `task_id` names the task that prevents it.
+   * `compensated`, `stale_compensation`, `lost`, `forgotten`, `several_winners`, `subtask_gone`,
+   * `starter_gone`, `superseded` or `damaged`, and `task_id` names the task that prevents it.
    */
   NOT_REDRIVABLE = 48,
   /** DATA_DAMAGED - FAILED_PRECONDITION, 409: the answer needs stored data that is damaged. It is left as it is. */

@@ -14,7 +14,7 @@ from cronoq_server.engine.dependencies.resolution import (
     skip_message,
 )
 from cronoq_server.engine.events import Found
-from cronoq_server.engine.model import ErrorReason, Refusal, Status
+from cronoq_server.engine.model import EdgeCondition, ErrorReason, Refusal, Status
 from cronoq_server.engine.mutations import StatusChanged, StoredTask
 
 
@@ -132,20 +132,23 @@ def check_edges(
     """Looks at a task's edges again: which parents still live, which are known."""
     live: list[tuple[int, int]] = []
     parents: dict[int, None] = {}
+    was_skipped = stored.change is not None and stored.change.status == Status.SKIPPED
     for edge in stored.spec.dependencies:
         target = edge.target
         known = found.get(target) if found else None
         parent = state.tasks.keys.get(target) if isinstance(target, str) else target
         if parent is None and known is not None:
             parent = known.task_id
-        if parent is None or parent == stored.task_id:
+        if parent == stored.task_id:
             continue
-        if parent in state.tasks.live:
+        if parent is not None and parent in state.tasks.live:
             live.append((parent, edge.condition))
             parents[parent] = None
             continue
-        status = _ended_status(state, parent, known)
-        if not status:
+        if parent is None or not (status := _ended_status(state, parent, known)):
+            if was_skipped and edge.condition == EdgeCondition.ON_FAILURE:
+                message = f"dependencies: task {target!r} is not stored, and may not have failed"
+                return Refusal(ErrorReason.DEPENDENCY_UNKNOWN, message)
             continue
         parents[parent] = None
         if not edge_holds(edge.condition, status):

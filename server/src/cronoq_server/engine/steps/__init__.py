@@ -68,6 +68,7 @@ calls) as the one before it; see `budget`.
 | `closing`, `compensation` | the end of a task with a journal |
 | `restart` | begins a new journal |
 | `repair`, `reopening`, `deferral` | what a redrive forgets and reopens, and when it goes on |
+| `registrations` | whether the compensations that it keeps still fit |
 
 The worker's half is written once per SDK; Python's begins at `cronoq/steps/_journal.py`.
 """

@@ -35,7 +35,8 @@ class Repair(msgspec.Struct, frozen=True):
 
     Attributes:
         forgotten: The steps, waits and compensations that are forgotten, oldest first.
-        rows: Their rows and those of the dropped signals, for the marker.
+        kept: The others, likewise.
+        rows: The rows of the forgotten entries and of the dropped signals, for the marker.
         reopened: Forgotten waits that open again at once, because they keep their subtasks.
         dropped: The signals that forgotten receives had taken.
         resendable: Digests of the ids of dropped signals that may be used again.
@@ -46,6 +47,7 @@ class Repair(msgspec.Struct, frozen=True):
     """
 
     forgotten: tuple[JournalEntry, ...] = ()
+    kept: tuple[JournalEntry, ...] = ()
     rows: tuple[int, ...] = ()
     reopened: tuple[JournalEntry, ...] = ()
     dropped: tuple[JournalEntry, ...] = ()
@@ -102,6 +104,7 @@ def plan_repair(
     has_failure = any(entry.state in _FAILURES for entry in calls.values())
     return Repair(
         forgotten=tuple(calls[key] for key in keys),
+        kept=tuple(e for key, e in calls.items() if key not in named and key not in unnamed),
         rows=(*(journal.rows[key] for key in keys), *taken),
         reopened=_reopened([calls[key] for key in keys if key in unnamed]),
         dropped=tuple(entries[row] for row in taken),

@@ -30,6 +30,7 @@ from cronoq_server.engine.sequences.turns import take_turn
 from cronoq_server.engine.steps.compensation import is_compensating
 from cronoq_server.engine.steps.deferral import enter
 from cronoq_server.engine.steps.keys import restore_keys
+from cronoq_server.engine.steps.registrations import skipped_warning, stale_key_refusal
 from cronoq_server.engine.steps.reopening import contenders, reopen_journal, reopen_waits, winners
 from cronoq_server.engine.steps.repair import Repair, changed_meanwhile, not_redrivable, plan_repair
 from cronoq_server.engine.steps.suspension import suspend
@@ -114,6 +115,7 @@ def redrive_stored(
     if isinstance(plans, Refusal):
         return plans
     repair, journal = plans[0].repair, plans[0].end.journal
+    warnings = ("" if lineage is None else lineage.warning, skipped_warning(repair.forgotten))
     answer = Redriven(
         changed=True,
         forgotten=repair.forgotten,
@@ -125,7 +127,7 @@ def redrive_stored(
         ),
         repeats_failure=any(plan.repair.repeats_failure for plan in plans),
         starter_waits=lineage is not None and lineage.role == Role.NONE,
-        warnings=(lineage.warning,) if lineage is not None and lineage.warning else (),
+        warnings=tuple(filter(None, warnings)),
     )
     if not dry_run:
         if lineage is not None:
@@ -206,6 +208,8 @@ def _plan(
     repair = plan_repair(end, rows, rewind)
     if isinstance(repair, Refusal):
         return repair
+    if rewind and repair.compensations and (stale := stale_key_refusal(stored, repair.kept)):
+        return stale
     edges = check_edges(state, stored, found)
     if isinstance(edges, Refusal):
         return edges
