@@ -35,7 +35,7 @@ from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 
 import cronoq
-from cronoq.pydantic_ai import CronoqDurability, _deps, _snapshots
+from cronoq.pydantic_ai import CronoqDurability, _deps, _foreign, _snapshots
 from cronoq.testing import run_task
 
 CASES = []
@@ -651,6 +651,79 @@ async def items_that_the_handler_holds(world):
     return guests, deps
 
 
+@case
+async def nested_items_that_the_handler_holds(world):
+    """A tool changes them deep inside a list, and moves them to other places."""
+
+    async def add(ctx: RunContext, item: str) -> str:
+        rows = ctx.deps["rows"]
+        rows[0][0].visits += 1
+        rows[1]["guests"].insert(0, Guest(item))
+        rows[1]["guests"][-1].visits += 2
+        ctx.deps["served"].append(ctx.deps["waiting"].pop())
+        ctx.deps["served"][-1].visits += 3
+        ctx.deps[item] = (rows[0].pop(),)
+        return item
+
+    guests = ann, bob, eve, joe, kim, lee = [Guest(name) for name in "abejkl"]
+    rows = [[ann, bob, eve], {"guests": [joe]}]
+    deps = {"rows": rows, "waiting": [kim, lee], "served": []}
+    await world.agent(adding("tea"), adding("jam"), "$", tools=[add]).run("go", deps=deps)
+    for guest in guests:
+        guest.visits += 100
+    return guests, deps
+
+
+class Shop:
+    """Private data beside a private client, which the first call may create."""
+
+    def __init__(self, client):
+        self._client, self._token = client, None
+        self._count, self._items = 0, []
+
+    def add(self, item):
+        """Returns all that it knows."""
+        if self._token is None:
+            self._client, self._token = self._client or queue.Queue(), "token"
+        self._client.put(item)
+        self._count += 1
+        self._items.append(item)
+        return [self._count, *self._items]
+
+
+@case
+async def private_data_beside_a_private_client(world):
+    """It is restored, except for what was first set together with the client."""
+
+    async def add(ctx: RunContext, item: str) -> list:
+        return [shop.add(item) for shop in ctx.deps.values()]
+
+    shops = {"connected": Shop(queue.Queue()), "lazy": Shop(None)}
+    await world.agent(adding("tea"), adding("jam"), "$", tools=[add]).run("go", deps=shops)
+    return [shop.add("oil") for shop in shops.values()]
+
+
+@case
+async def runs_with_their_own_ids(world):
+    """A new one after a replayed one causes no warning."""
+    agent = world.agent("$")
+    return [(await agent.run(name, run_id=name)).output for name in ("x", "y")]
+
+
+async def warnings_of(function):
+    """Returns what the adapter logs in a durable run."""
+    _foreign.warn_once.cache_clear()
+    # `run_task` asserts that a replay reaches every step, which a worker does not.
+    with mock.patch.object(_foreign, "_logger") as logger, contextlib.suppress(AssertionError):
+        await durably(function)
+    return [call.args[1] for call in logger.warning.call_args_list]
+
+
+async def random_run_id(world):
+    """Must cause a warning. The id repeats in the end, so that the task does."""
+    return (await world.agent("$").run("go", run_id=str(min(world.book(), 2)))).output
+
+
 class Uncopyable:
     """Refuses to be pickled."""
 
@@ -885,7 +958,9 @@ async def main():
         *CHANGES_TO_REFUSE,
     )
     refused = {one.__name__: (await durably(one))[0] for one in refusals}
-    json.dump({"compared": outcomes, "refused": refused}, sys.stdout)
+    doubtful = (random_run_id, runs_with_their_own_ids, private_data_beside_a_private_client)
+    warned = [await warnings_of(one) for one in doubtful]
+    json.dump({"compared": outcomes, "refused": refused, "warned": warned}, sys.stdout)
 
 
 if __name__ == "__main__":

@@ -355,6 +355,10 @@ def test_an_agent_behaves_as_it_does_without_the_adapter():
     for message in found["refused"].values():
         assert message.startswith("FAILED")
         assert "cannot be recorded" in message
+    (random_id,), own_ids, (private,) = found["warned"]
+    assert "another run_id" in random_id
+    assert own_ids == []
+    assert private.startswith("Shop._token")
 
 
 async def test_what_cannot_be_recorded_fails_at_once(client, play):

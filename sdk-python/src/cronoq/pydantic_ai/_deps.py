@@ -133,7 +133,7 @@ class DepsLog:
             for change in await record(name, None):
                 is_same_start = before.at(change["path"]).digest() == change["before"]
                 is_due = is_same_start and self._digest(change["path"]) != change["after"]
-                if is_due and not _restoring.apply(self._deps, change):
+                if is_due and not _restoring.apply(self._deps, change, before):
                     raise _unrecordable(name, change["path"])
         elif node.parallel:
             _require_same_as_before(node, now)
@@ -332,10 +332,13 @@ class DepsLog:
     def _apply_pending(self) -> None:
         if self._running or not self._pending:
             return  # They would become part of that call's changes.
-        self._observe()
+        start = self._observe()
         pending, self._pending = sorted(self._pending, key=lambda one: one.order), []
         made: set[tuple[Any, ...]] = set()
+        order = pending[0].order
         for one in pending:
+            if one.order != order:
+                start, order = self._snapshot(), one.order
             path = one.change["path"]
             if tuple(path) not in made and self._digest(path) != one.change["before"]:
                 # A checksum of another process may differ although the object does not.
@@ -343,7 +346,7 @@ class DepsLog:
                 if is_foreign and self._digest(path) != one.change["after"]:
                     raise _unrecordable(one.name, path)
                 self._pending.append(one)
-            elif _restoring.apply(self._deps, one.change):
+            elif _restoring.apply(self._deps, one.change, start):
                 made.add(tuple(path))
                 self._made.append(one)
             else:

@@ -31,6 +31,7 @@ LOCKS = (type(threading.Lock()), type(threading.RLock()), asyncio.Lock, threadin
 RUN_PACKAGES = ("cronoq", "pydantic_ai")
 """What belongs to the run or the attempt is replayed with it."""
 _SLOW_S = 0.1
+_INSTALLED = ("site-packages", "dist-packages")
 
 _CLIENT_METHODS = (
     *("close", "aclose", "disconnect", "dispose", "shutdown"),
@@ -112,6 +113,14 @@ def is_hidden(value: Any) -> bool:
     return not (is_known or _is_client(type(value)) or _is_of_python(value))
 
 
+def is_of_library(value: Any) -> bool:
+    """Whether the class of an object is of the standard library or of an installed package."""
+    module = type(value).__module__
+    file = getattr(sys.modules.get(module), "__file__", None) or ""
+    is_standard = module.partition(".")[0] in sys.stdlib_module_names
+    return is_standard or any(folder in file for folder in _INSTALLED)
+
+
 def _is_of_python(value: Any) -> bool:
     """A native class that only its module can instantiate has no `__new__` either."""
     has_attributes = hasattr(value, "__dict__") or hasattr(value, "__slots__")
@@ -179,6 +188,7 @@ class _LenientPickler(pickle.Pickler):
         found = {name: getattr(value, name, None) for name in contents.attributes or ()}
         private = [one for name, one in found.items() if name.startswith("_")]
         hides = any(_is_client(type(one)) and not isinstance(one, LOCKS) for one in private)
+        hides = hides and is_of_library(value)
         attributes = [one for name, one in found.items() if not (hides and name.startswith("_"))]
         # As a state, they are written after the object is in the memo, which ends cycles.
         return list, (), [contents.state, contents.arguments, attributes]

@@ -7,11 +7,25 @@ from collections import deque
 from typing import Any
 
 from . import _values
-from ._snapshots import ABSENT, COLLECTIONS, SCALARS, Change, Snapshot, digest_at, find, snapshot
+from ._snapshots import (
+    ABSENT,
+    COLLECTIONS,
+    SCALARS,
+    Change,
+    Snapshot,
+    digest_at,
+    find,
+    members_of,
+    snapshot,
+    snapshot_in,
+)
 
 
-def apply(deps: Any, change: Change) -> bool:
-    """Makes a change; returns False if that is impossible."""
+def apply(deps: Any, change: Change, start: Snapshot) -> bool:
+    """Makes a change; returns False if that is impossible.
+
+    `start` is `deps` before the first change of the same record, which may have moved an object.
+    """
     path, is_removal = change["path"], "removed" in change
     if "state" in change:
         # The digest tells whether that was enough: an array keeps its numbers outside its state.
@@ -20,55 +34,75 @@ def apply(deps: Any, change: Change) -> bool:
         return bool(digest_at(deps, path) == change["after"])
     if "value" not in change and not is_removal:
         return False
-    value = None if is_removal else _values.load(change["value"])
     owner, present = find(deps, path[:-1]), find(deps, path)
-    if "kept" in change:
-        value = _with_kept(deps, change, value)
-    if change["in_place"] and isinstance(present, dict | set | list | deque):
-        # Others may hold the same container, or the items that it has kept.
-        if isinstance(present, list | deque) and isinstance(value, list | deque):
-            held = set(map(id, value))
-            for index, (item, loaded) in enumerate(zip(present, list(value), strict=False)):
-                if id(item) not in held and snapshot(item).text == snapshot(loaded).text:
-                    value[index] = item
-        _refill(present, value)
+    originals = {
+        tuple(place): start.at(source).value
+        for place, source, *digests in change.get("origins", ())
+        # Parallel calls may have put another object there.
+        if start.at(source).digest() in digests
+    }
+    is_in_place = change["in_place"] and isinstance(present, dict | set | list | deque)
+    if is_in_place:
+        originals[tuple(path)] = present
     elif not path or owner is ABSENT:
         return False
-    else:
-        try:
-            _set(owner, path[-1], ABSENT if is_removal else value)
-        except (AttributeError, TypeError, ValueError):  # It is frozen, or a tuple.
-            return False
+    try:
+        value = ABSENT
+        if not is_removal:
+            loaded = snapshot_in(deps, _values.load(change["value"]))
+            value = _Rebuilder(deps, originals).rebuilt(loaded, tuple(path), ABSENT)
+        if value is not present:
+            _set(owner, path[-1], value)
+    except (AttributeError, IndexError, TypeError, ValueError):  # It is frozen, or a tuple.
+        return False
     return "shared" not in change or _share(deps, change["shared"])
 
 
-def _with_kept(deps: Any, change: Change, loaded: Any) -> Any:
-    """Returns a loaded sequence with the objects that the present one has for its items."""
-    present, items = snapshot(deps).at(change["path"]), list(loaded)
-    for source, index, *digests in change["kept"]:
-        # Parallel calls may have put another object there.
-        if (item := present.at([source])).digest() in digests:
-            items[index] = _overwritten(item.value, items[index])
-    return _refill(loaded, items)
+class _Rebuilder:
+    """Gives the objects that `deps` had before a change the state of their loaded copies."""
+
+    def __init__(self, deps: Any, originals: dict[tuple[Any, ...], Any]) -> None:
+        self._deps = deps
+        self._originals = originals
+        self._placed = set(map(id, originals.values()))
+
+    def rebuilt(self, copy: Snapshot, path: tuple[Any, ...], unmoved: Any) -> Any:
+        """Returns the object for a path; `unmoved` is an equal one that is there, or `ABSENT`."""
+        if isinstance(copy.value, SCALARS):
+            return copy.value if unmoved is ABSENT else unmoved
+        target = self._originals.get(path, ABSENT)
+        if target is ABSENT and unmoved is not ABSENT and id(unmoved) not in self._placed:
+            return unmoved
+        is_original = type(target) is type(copy.value)
+        old = snapshot_in(self._deps, target) if is_original else copy
+        if is_original and old.text == copy.text:
+            return target
+        members = {}
+        for key, part in members_of(copy).items():
+            there = old.at([key])
+            is_equal = is_original and there.text == part.text
+            members[key] = self.rebuilt(part, (*path, key), there.value if is_equal else ABSENT)
+        return _with_members(old, copy, members)
 
 
-def _overwritten(item: Any, loaded: Any) -> Any:
-    """Gives an object the state of a copy; returns the copy if that is impossible."""
-    old, new = snapshot(item), snapshot(loaded)
-    if old.text == new.text:
-        return item
-    if type(item) is not type(loaded) or isinstance(item, (*SCALARS, tuple, frozenset)):
-        return loaded
-    if old.parts is None or new.parts is None:
-        return _refill(item, loaded) if isinstance(item, COLLECTIONS) else loaded
-    try:
-        for key in {**old.parts, **new.parts}:
-            was, now = old.at([key]).value, new.at([key]).value
-            if (part := ABSENT if now is ABSENT else _overwritten(was, now)) is not was:
-                _set(item, key, part)
-    except (AttributeError, ValueError):  # It is frozen.
-        return loaded
-    return item
+def _with_members(old: Snapshot, copy: Snapshot, members: dict[Any, Any]) -> Any:
+    """Returns the object of `old` with these members, in the order that `copy` has."""
+    if isinstance(copy.value, dict):
+        # The pairs of a dict without `parts` are sorted.
+        pairs = members if copy.parts is not None else dict(members.values())
+        keys = {key: key for key in pairs}
+        return _refill(old.value, [(keys[key], pairs[key]) for key in copy.value])
+    if isinstance(copy.value, COLLECTIONS):
+        return _refill(old.value, members.values())
+    if copy.parts is None:
+        return copy.value
+    for key in members_of(old) | members:
+        if (member := members.get(key, ABSENT)) is not old.at([key]).value:
+            try:
+                _set(old.value, key, member)
+            except (AttributeError, ValueError):  # It is frozen.
+                object.__setattr__(old.value, key, member)
+    return old.value
 
 
 def _refill(container: Any, members: Any) -> Any:
@@ -97,21 +131,11 @@ def _share(deps: Any, shared: list[list[Any]]) -> bool:
     def linked(taken: Snapshot, path: tuple[Any, ...]) -> Any:
         if path in originals or path not in on_the_way:
             return originals.get(path, taken.value)
-        parts = taken.parts if taken.parts is not None else dict(enumerate(taken.items))
+        parts = members_of(taken)
         members = {key: linked(part, (*path, key)) for key, part in parts.items()}
-        replaced = [key for key, part in parts.items() if members[key] is not part.value]
-        if taken.parts is None and replaced:
-            if isinstance(taken.value, dict):  # The pairs are sorted, and it must keep its order.
-                pairs = dict(members.values())
-                keys = {key: key for key in pairs}
-                return _refill(taken.value, [(keys[key], pairs[key]) for key in taken.value])
-            return _refill(taken.value, members.values())
-        for key in replaced:
-            try:
-                _set(taken.value, key, members[key])
-            except (AttributeError, ValueError):  # It is frozen, but gets an equal value.
-                object.__setattr__(taken.value, str(key), members[key])
-        return taken.value
+        if all(members[key] is part.value for key, part in parts.items()):
+            return taken.value
+        return _with_members(taken, taken, members)
 
     try:
         return bool(linked(whole, ()) is deps)

@@ -1,8 +1,8 @@
 """Finds what has changed in an agent's `deps`; `_restoring` makes the same changes to a copy.
 
 It looks into containers, dataclasses, Pydantic models and classes from the package of `deps`, and
-into other objects unless they are clients; see `_foreign`. An object's private attributes count
-only if all of them are data or locks: a flag beside a connection would be wrong without it. A
+into other objects unless they are clients; see `_foreign`. A library's object that has a private
+client keeps all of its private attributes for that; for other objects, see `_beside_client`. A
 change names its place by a path of keys and attributes, and the values there by digests:
 
     {"path": ["cart", "items"], "before": "9c1d…", "after": "04be…", "value": ["list", ["tea"]]}
@@ -33,8 +33,8 @@ from . import _foreign, _values
 Change: TypeAlias = dict[str, Any]
 """It has no `value` if that cannot be recorded, and `in_place` if the same object changed. A
 foreign object may have the `state` for its `__setstate__` instead. `shared` has the objects in the
-value that are also elsewhere in `deps`: their path, the other path, and their digests. `kept` has
-the items that a list or tuple had before: their index then and now, and their digests. A change to
+value that are also elsewhere in `deps`: their path, the other path, and their digests. `origins`
+has those that `deps` had before: their path now and then, and their digests. A change to
 an object that is compared by its checksum has the `process` that computed that."""
 
 VALUE_BYTES_MAX = 128 * 1024
@@ -60,6 +60,7 @@ class Snapshot(NamedTuple):
         items: Those of a tuple, or of a list or deque, which changes as a whole. Those of a set,
             and the pairs of a dict with other keys than strings and integers, are sorted.
         has_checksum: Whether it holds a large object, whose `text` may differ between processes.
+        has_client: Whether a private attribute in `parts` is not data.
     """
 
     value: Any
@@ -69,6 +70,7 @@ class Snapshot(NamedTuple):
     hides: bool = False
     items: Sequence[Snapshot] = ()
     has_checksum: bool = False
+    has_client: bool = False
 
     def digest(self) -> str:
         """A short form of `text`."""
@@ -87,6 +89,7 @@ class Snapshot(NamedTuple):
 
 
 _NOTHING = Snapshot(ABSENT, "absent")
+_Homes: TypeAlias = dict[int, tuple[list[Any], Snapshot]]
 
 
 def process_id() -> str:
@@ -105,6 +108,11 @@ def _package_of(value: Any) -> str:
 def snapshot(deps: Any) -> Snapshot:
     """Takes a snapshot."""
     return _Walk(_package_of(deps), {}).take(deps, 0)
+
+
+def snapshot_in(deps: Any, value: Any) -> Snapshot:
+    """Takes the snapshot that a value would have inside `deps`."""
+    return _Walk(_package_of(deps), {}).take(value, 0)
 
 
 class _TooLargeError(Exception):
@@ -166,13 +174,16 @@ class _Walk:
     def _with_parts(self, value: Any, found: dict[Any, Any], depth: int) -> Snapshot:
         parts = {key: self.take(one, depth) for key, one in found.items()}
         is_data = all(one.is_data for one in parts.values())
-        hides = any(_is_private(value, key) and not one.is_data for key, one in parts.items())
+        has_client = any(_is_private(value, key) and not one.is_data for key, one in parts.items())
+        hides = has_client and _package_of(value) != self.package and _foreign.is_of_library(value)
         if hides:
             parts = {key: one for key, one in parts.items() if not _is_private(value, key)}
         texts = sorted(f"{key!r}:{one.text}" for key, one in parts.items())
         text = type(value).__name__ + _digest(",".join(texts))
         has_checksum = any(one.has_checksum for one in parts.values())
-        return Snapshot(value, text, parts, is_data, hides, has_checksum=has_checksum)
+        return Snapshot(
+            value, text, parts, is_data, hides, (), has_checksum, has_client and not hides
+        )
 
     def _with_members(self, value: Any, members: list[Any], depth: int) -> Snapshot:
         taken = [self.take(one, depth) for one in members]
@@ -256,6 +267,9 @@ def changed(
         for key in {**old.parts, **new.parts}:
             if (old.hides or new.hides) and _is_private(new.value, key):
                 continue
+            if (old.has_client or new.has_client) and _is_private(new.value, key):
+                yield from _beside_client(old, new, key, path)
+                continue
             was, now = old.parts.get(key, _NOTHING), new.parts.get(key, _NOTHING)
             yield from changed(was, now, (*path, key))
     elif old.value is new.value and isinstance(new.value, tuple) and old.items and new.items:
@@ -265,6 +279,29 @@ def changed(
         yield list(path), old, new
 
 
+def _beside_client(
+    old: Snapshot, new: Snapshot, key: Any, path: tuple[Any, ...]
+) -> Iterator[tuple[list[Any], Snapshot, Snapshot]]:
+    """The changes of a private attribute, without those that may describe the object's client.
+
+    A replay does not connect, so it must not set `_is_open`, nor a `_token` that was first set
+    together with the connection.
+    """
+    pairs = [(old.at([name]), new.at([name])) for name in members_of(old) | members_of(new)]
+    is_replaced = any(was.value is not now.value and not now.is_data for was, now in pairs)
+    for place, was, now in changed(old.at([key]), new.at([key]), (*path, key)):
+        is_data = was.is_data and now.is_data
+        is_first = is_replaced and (was.value is None or was.value is ABSENT)
+        is_flag = isinstance(now.value, bool) and len(place) == len(path) + 1
+        if is_data and not (is_first or is_flag):
+            yield place, was, now
+        elif is_data or now.items:
+            _foreign.warn_once(
+                f"{type(new.value).__name__}.{key} in deps may describe the private client beside "
+                "it, so a replay does not restore it; if it is the agent's data, make it public"
+            )
+
+
 def differences(old: Snapshot, new: Snapshot) -> Iterator[Change]:
     """The changes that lead from one snapshot to a later one."""
     found = list(changed(old, new))
@@ -272,6 +309,7 @@ def differences(old: Snapshot, new: Snapshot) -> Iterator[Change]:
         return
     homes: dict[int, list[Any]] = {}
     list(_repeated(new, [], homes, {tuple(path) for path, _, _ in found}))
+    earlier = _first_places(old)
     for path, was, now in found:
         change: Change = {"path": path, "before": was.digest(), "after": now.digest()}
         if was.has_checksum or now.has_checksum:
@@ -281,27 +319,50 @@ def differences(old: Snapshot, new: Snapshot) -> Iterator[Change]:
             contents = None if now.has_checksum else _foreign.contents_of(now.value)
             yield change | (_recorded(contents.state, "state") if contents else {})
         else:
+            if origins := list(_origins(now, path, earlier, set(homes), is_in_place=True)):
+                change["origins"] = origins
             if shared := [
                 [place, home, old.at(home).digest(), one.digest()]
                 for place, home, one in _repeated(now, path, homes, set())
             ]:
                 change["shared"] = shared
-            if kept := list(_kept(was, now)):
-                change["kept"] = kept
             yield change | {"in_place": is_same_object} | _recorded(now.value, "value")
 
 
-def _kept(was: Snapshot, now: Snapshot) -> Iterator[list[Any]]:
-    """The mutable items of a sequence that have moved or changed; others may hold them too."""
-    if not all(isinstance(one.value, list | tuple | deque) for one in (was, now)):
+def _origins(
+    now: Snapshot, path: list[Any], earlier: _Homes, seen: set[int], *, is_in_place: bool
+) -> Iterator[list[Any]]:
+    """The mutable objects in a value that were in `deps` before; the handler may hold them too.
+
+    One that is unchanged, and at its old place in a container that is too, needs no entry.
+    """
+    if isinstance(now.value, SCALARS) or id(now.value) in seen:
         return
-    earlier = {id(one.value): index for index, one in enumerate(was.items)}
-    for index, one in enumerate(now.items):
-        if isinstance(one.value, (*SCALARS, tuple, frozenset)) or id(one.value) not in earlier:
-            continue
-        before = was.items[source := earlier[id(one.value)]]
-        if was.value is not now.value or source != index or before.text != one.text:
-            yield [source, index, before.digest(), one.digest()]
+    source, was = earlier.get(id(now.value), (None, _NOTHING))
+    if not isinstance(now.value, tuple | frozenset):
+        seen.add(id(now.value))
+    is_same, stays = was.text == now.text, is_in_place and source == path
+    if source is not None and not (is_same and stays):
+        yield [path, source, was.digest(), now.digest()]
+    if not is_same:
+        for key, part in members_of(now).items():
+            yield from _origins(part, [*path, key], earlier, seen, is_in_place=stays)
+
+
+def members_of(taken: Snapshot) -> dict[Any, Snapshot]:
+    """The parts or the items of a value, by their key in a path."""
+    return taken.parts if taken.parts is not None else dict(enumerate(taken.items))
+
+
+def _first_places(whole: Snapshot) -> _Homes:
+    """The shortest path of each object, by its id."""
+    found: _Homes = {}
+    pending: list[tuple[list[Any], Snapshot]] = [([], whole)]
+    for path, taken in pending:
+        if not isinstance(taken.value, SCALARS) and id(taken.value) not in found:
+            found[id(taken.value)] = path, taken
+            pending += (([*path, key], part) for key, part in members_of(taken).items())
+    return found
 
 
 def _repeated(
