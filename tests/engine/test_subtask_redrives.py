@@ -271,3 +271,21 @@ def test_subtask_that_is_redriven_alone_waits_for_the_turn_of_its_starter():
 
     assert sorted(world.running()) == [ahead, later]
     assert world.view(child).waiting_for == (f"the turn of its starter, task {world.task}",)
+
+
+def test_a_compensation_that_ends_cancels_what_was_redriven_further_below_it():
+    """EN-238: the direct starter has ended, so the compensation is the nearest live one."""
+    world = Trees()
+    world.task = world.add(spec())
+    world.registers(world.task)
+    world.give_up()
+    undo = world.compensation()
+    middle = world.starts(undo)
+    below = world.starts(middle)
+    world.end(below, failure="down")
+    world.end(middle, failure="down")
+    assert world.redrive(task=below).changed
+
+    world.end(undo)
+
+    assert world.ledger.changes[below].status == Status.CANCELLED

@@ -6,6 +6,7 @@ The engine keeps no closed journal entries, so this reads the starters' rows fro
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import takewhile
 
 import msgspec
 
@@ -86,7 +87,10 @@ def plan_lineage(state: State, subtask: StoredTask, histories: Histories) -> Lin
         return Lineage(starters, Role.NONE)
     whose = f"its starter, task {subtask.spec.starter},"
     if subtask.spec.starter not in state.tasks.live:
-        role = Role.UNDOING if is_undoing else Role.REDRIVEN
+        # A compensation that still lives cancels what was redriven below it, like any starter.
+        ended = takewhile(lambda each: each.stored.task_id not in state.tasks.live, starters)
+        line = (subtask, *(each.stored for each in ended))
+        role = Role.UNDOING if any(is_compensation(each.spec) for each in line) else Role.REDRIVEN
         return Lineage(starters, role, f"{whose} has ended and will not see the result")
     warning = f"{whose} has received the failure and will not see the result"
     if is_compensation(subtask.spec):
