@@ -9,10 +9,11 @@ from typing import Any
 
 import pytest
 
+from cronoq import Client, ScheduleSpec, TaskSpec
 from cronoq_server import config as configuration
 from cronoq_server._proto import admin_pb2, attention_pb2, task_pb2, tasks_pb2
 from cronoq_server.api import calls
-from cronoq_server.api.attention import alerts, survey
+from cronoq_server.api.attention import alerter, alerts, survey
 from cronoq_server.api.attention.alerter import Alerter
 from cronoq_server.api.attention.conditions import Condition, Item
 from cronoq_server.config import AlertsConfig, ConfigError
@@ -38,13 +39,15 @@ class Watch:
     def __init__(self, edge: Edge, clock: ManualClock, settings: str = "") -> None:
         self.edge, self.clock = edge, clock
         config = configuration.parse(POOLS + ALERTS + settings)
-        surveying = calls.survey(edge.server.api.backend)
-        self._alerter = Alerter(surveying, lambda: config, dict, clock.now())
+        backend = edge.server.api.backend
+        figures = backend.figures.recorder
+        assert figures is not None
+        self.alerter = Alerter(calls.survey(backend), lambda: config, dict, clock.now(), figures)
 
     async def after(self, seconds: float) -> list[dict[str, Any]]:
         """Lets time pass, checks, and returns the payloads of all tasks in the alert pool."""
         self.clock.stand_still(round(seconds * SECOND))
-        await self._alerter.check()
+        await self.alerter.check()
         return await payloads(self.edge)
 
     async def states(self, seconds: float) -> list[str]:
@@ -202,6 +205,47 @@ async def test_an_erasure_deletes_alerts_that_quote_and_names_undelivered_ones(
         assert b"Annabel" not in (tmp_path / name).read_bytes()
 
 
+async def test_an_erasure_leaves_no_name_of_a_schedule_in_alerts() -> None:
+    """Its open alert clears at once, without the name. That of another schedule stays open."""
+    clock = ManualClock()
+    async with (
+        serving(POOLS + PATIENT, clock=clock) as edge,
+        Client(str(edge.server.address)) as client,
+    ):
+        watch = Watch(edge, clock, "after_s = 0\nclear_after_s = 0\ndetails = false")
+        for name in ("annabel", "other"):
+            await client.put_schedule(
+                ScheduleSpec(name=name, cron="* * * * *", template=TaskSpec("job"))
+            )
+            await client.pause_schedule(name)
+        assert "annabel" in json.dumps(await watch.after(120))
+        for task in [task async for task in client.list()]:
+            await cancel(edge, task.id)
+        await client.remove_schedule("annabel")
+        assert await watch.alerter.delete_quoting() == []
+        (cleared,) = await watch.after(60)
+        assert cleared["alert"]["state"] == "cleared"
+        assert "annabel" not in json.dumps(cleared)
+        await client.remove_schedule("other")
+        assert (await watch.after(0))[-1]["alert"]["name"] == "other"
+        (left,) = await watch.alerter.delete_quoting()
+        assert "has not been delivered" in left
+
+
+async def test_many_failures_of_one_kind_hide_no_other_kind(monkeypatch) -> None:
+    """A kind whose failed task was deleted gets no alert."""
+    monkeypatch.setattr(alerter, "FAILURES_MAX", 2)
+    clock = ManualClock()
+    async with serving(POOLS + PATIENT, clock=clock) as edge:
+        for kind in ("deleted", "rare", "storm", "storm", "storm"):
+            await edge.submit(kind=kind)
+            await fail(edge, "default", "broken")
+        action = tasks_pb2.BULK_ACTION_DELETE
+        await edge.tasks.Bulk(tasks_pb2.BulkRequest(action=action, filter={"kinds": ["deleted"]}))
+        fired = await Watch(edge, clock, "after_s = 0").after(1)
+        assert sorted(one["alert"]["kind"] for one in fired) == ["rare", "storm"]
+
+
 async def test_a_server_checks_by_itself_and_any_worker_gets_the_alert(tmp_path: Path) -> None:
     """The first check of a leader is at once."""
     text = f"{POOLS}[store]\nkind = 'sqlite'\npath = '{tmp_path}/q.db'\n"
@@ -271,6 +315,7 @@ SHARD = "[[shards]]\nname = 's{0}'\nnumber = {0}\npools = ['{1}']\nendpoint = 'h
         (ALERTS, "there is no pool 'alerts'"),
         (POOLS + "[alerts]\npool = 'default'", "must not be the default pool"),
         ("[[pools]]\nname = 'alerts'\n" + ALERTS, "must not be the default pool"),
+        (POOLS + ALERTS + "after_s = 900", r"window_s.*at least after_s \+ 20"),
         (POOLS + ALERTS + "ignore = ['pool_late']", "must be one of"),
         (POOLS + ALERTS + SHARD.format(1, "default") + SHARD.format(2, "alerts"), "an alert_pool"),
         (

@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from cronoq_server.engine.core.timers import NEVER
+from cronoq_server.engine.marks import NO_MARKS
 from tests.engine.harness import MONO_ZERO, WALL_ZERO, Taken
 
 _INSTANTS = {"at", "created_at", "due_at", "deadline_at", "started_at", "ended_at", "finished_at"}
@@ -88,6 +89,8 @@ def struct(value: msgspec.Struct) -> str:
         if field.default is not msgspec.NODEFAULT and content == field.default:
             continue
         if (type(value).__name__, field.name) == ("Lease", "created_at"):  # as in `TaskInserted`
+            continue
+        if field.name == "starter_marks" and content == NO_MARKS:
             continue
         parts.append(f"{field.name}={_value(field.name, content)}")
     return f"{type(value).__name__}({' '.join(parts)})"

@@ -2,13 +2,18 @@
 
 from types import SimpleNamespace
 
+import pytest
+
 from cronoq_server.config import FiguresConfig
-from cronoq_server.engine.insight.tally import TENANT, UNKNOWN_STARTER, Tally
-from cronoq_server.engine.model import Outcome
+from cronoq_server.engine.insight.signature import signature
+from cronoq_server.engine.insight.tally import Fate, Tally
+from cronoq_server.engine.marks import INHERITED_MAX, TENANT, UNKNOWN, inherited_marks, mark, split
+from cronoq_server.engine.memory.histories import Abridger
+from cronoq_server.engine.model import SECOND, Outcome, PastAttempt, Status
 from cronoq_server.figures import intervals
 from cronoq_server.figures.archive import Archive, Window
 from cronoq_server.figures.intervals import ERASED, Errors, Hits
-from cronoq_server.figures.owners import Customer, marks_of
+from cronoq_server.figures.owners import Customer
 from cronoq_server.figures.rows import MemoryRows
 from tests.engine.harness import spec
 
@@ -16,10 +21,10 @@ TAG = ("customer", "7")
 
 
 async def signatures_after(customer, errors, existing=()):
-    """Stores errors, each with a tenant and owners, and erases."""
+    """Stores errors, each with a tenant and marks, and erases."""
     archive, left = Archive(MemoryRows(), FiguresConfig()), set()
     for task_id, (text, tenant, owners) in enumerate(errors):
-        hits = Hits(1, first_at=1, examples=[task_id], marks={task_id: marks_of(owners)})
+        hits = Hits(1, first_at=1, examples=[task_id], marks={task_id: owners})
         archive.errors[0].count(("pool", "kind", text), tenant, hits)
 
     async def missing(ids):
@@ -30,28 +35,57 @@ async def signatures_after(customer, errors, existing=()):
     return {text for _, _, text in left}
 
 
-def test_an_error_of_a_subtask_has_the_tags_of_all_its_starters():
-    """One that has ended is noted as unknown."""
-    live = {
-        1: SimpleNamespace(spec=spec(tags=(TAG,), tenant="eu")),
-        2: SimpleNamespace(spec=spec(starter=1)),
-    }
-    tally = Tally(live)
+def test_an_error_of_a_subtask_has_the_marks_of_all_its_starters():
+    """Erasing another customer by tag leaves it alone, also when the starters are gone."""
+    middle = spec(starter=1, starter_marks=inherited_marks(spec(tags=(TAG,), tenant="eu")))
+    tally = Tally()
     tally.is_on = True
-    for starter in (2, 9):
-        task = SimpleNamespace(id=10, spec=spec(starter=starter))
+    for marks in (inherited_marks(middle), inherited_marks(spec()), b""):
+        task = SimpleNamespace(id=10, spec=spec(starter=2, starter_marks=marks))
         tally.attempt_ended(task, Outcome.FAILED, "broken", 0)
-    assert [note.owners for note in tally.take()[1]] == [(TAG, (TENANT, "eu")), (UNKNOWN_STARTER,)]
+    tagged, plain, older = (note.marks for note in tally.take()[1])
+    assert Customer(["eu"], dict([TAG])).owns(tagged)
+    other = Customer((), {"customer": "8"})
+    assert not other.owns(tagged)
+    assert [other.may_own(marks) for marks in (tagged, plain, older)] == [False, False, True]
+
+
+def test_the_marks_of_a_deep_tree_are_bounded():
+    """The outermost stay, and the rest count as unknown."""
+    task = spec(tags=(TAG,))
+    for depth in range(2 * INHERITED_MAX):
+        task = spec(starter=1, starter_marks=inherited_marks(task), tags=(("depth", str(depth)),))
+    marks = split(task.starter_marks)
+    assert (len(marks), marks[0], marks[-1]) == (INHERITED_MAX, mark(*TAG), UNKNOWN)
+
+
+@pytest.mark.parametrize("evictions", [0, 1, 2])
+def test_a_recovery_counts_for_the_last_error_after_snoozes_and_evictions(evictions):
+    """It counts in the minute and the group of that error."""
+    at, error = 600 * SECOND, "no product 'lamp' in order 7"
+    history = (
+        PastAttempt(1, "w", 0, SECOND, Outcome.FAILED, "earlier"),
+        PastAttempt(2, "w", 0, at + SECOND, Outcome.FAILED, error),
+        PastAttempt(3, "w", 0, 2 * at, Outcome.SNOOZED, "snoozed"),
+    )
+    for _ in range(evictions):
+        history = Abridger().history(history)
+    tally = Tally()
+    tally.is_on = True
+    tally.ended([SimpleNamespace(id=1, spec=spec(), history=history)], Status.SUCCEEDED, "", 3 * at)
+    (note,) = tally.take()[1]
+    assert (note.fate, note.at // (60 * SECOND)) == (Fate.RECOVERED, 10)
+    assert signature(note.headline) == signature(error)
 
 
 async def test_an_expired_subtask_of_an_unknown_starter_is_erased_by_any_tag():
     """One that still exists is checked by the command."""
-    errors = [(text, "", (UNKNOWN_STARTER,)) for text in ("expired", "exists")]
+    errors = [(text, "", UNKNOWN) for text in ("expired", "exists")]
     assert await signatures_after(Customer((), dict([TAG])), errors, [1]) == {"exists", ERASED}
     assert await signatures_after(Customer(["eu"], {}), errors) == {"expired", "exists"}
 
 
 async def test_a_tenant_beyond_the_limit_of_names_is_erased():
     """Its error is counted under `(other)`."""
-    errors = [("Bobby has no card", intervals.OTHER, ((TENANT, "bobby"),))]
+    errors = [("Bobby has no card", intervals.OTHER, mark(TENANT, "bobby"))]
     assert await signatures_after(Customer(["bobby"], {}), errors) == {ERASED}

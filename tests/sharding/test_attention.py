@@ -30,7 +30,9 @@ async def test_a_listing_spans_shards_and_alerts_keep_to_their_own(cluster: Clus
     shards = tuple(replace(one, alert_pool=max(one.pools)) for one in config.shards)
     config = replace(config, shards=shards, alerts=AlertsConfig(after_s=0))
     survey, now = calls.survey(server.api.backend), server.leader().clock.now()
-    await Alerter(survey, lambda: config, lambda: {"gpu": True, "web": False}, now).check()
+    figures = server.api.backend.figures.recorder
+    assert figures is not None
+    await Alerter(survey, lambda: config, lambda: {"gpu": True, "web": False}, now, figures).check()
     assert [one["text"].partition(".")[0] for one in await payloads(edge, "mail")] == [
         "[shard cpu] Critical: Pool default has no workers",
         "[shard cpu] Critical: Shard web is unavailable",

@@ -11,6 +11,7 @@ import pytest
 
 from cronoq_server.engine.model import SECOND, Dependency, Status, TaskFilter
 from cronoq_server.engine.mutations import JournalAppended, JournalEntry, TaskDeleted, TasksPruned
+from cronoq_server.runtime.manual_clock import ManualClock
 from cronoq_server.stores import groups
 from cronoq_server.stores.base import LATEST, FinishedQuery
 from cronoq_server.stores.memory import MemoryDisk, MemoryStore
@@ -214,6 +215,23 @@ async def test_a_server_removes_expired_tasks(kind, sqlite, postgres):
         async with asyncio.timeout(60):
             while marked(await dump(place)) != {0}:
                 await web.get("/v1/tasks")
+
+
+async def test_a_scrub_deletes_expired_tasks_within_their_grace(postgres):
+    """The pruner never runs, and would only hide them. A task that has not expired stays."""
+    text = "[store]\nretention_s = 0\nkeep_finished_s = 10\nprune_interval_s = 86_400\n"
+    text += "commit_timeout_s = 600\n[limits]\nkey_retention_s = 0\nrequest_timeout_s = 601\n"
+    tasks = [{"payload": marker("payload", n), "delay_s": 86_400} for n in range(8)]
+    clock = ManualClock()
+    async with serving(text, await postgres.open(), clock) as edge, browsing(edge) as web:
+        made = (await web.post("/v1/batches", json={"tasks": tasks})).json()["tasks"]
+        for task in made[2:]:
+            (await web.post(f"/v1/tasks/{task['id']}/cancel")).raise_for_status()
+        clock.stand_still(11 * 10**9)
+        (await web.post(f"/v1/tasks/{made[1]['id']}/cancel")).raise_for_status()
+        assert marked(await dump(postgres)) == set(range(8))
+        (await web.post("/v1/scrub", json={})).raise_for_status()
+        assert marked(await dump(postgres)) == {0, 1}
 
 
 async def test_payloads_that_an_older_server_left_in_groups_are_erased(sqlite):

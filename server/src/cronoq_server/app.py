@@ -32,6 +32,7 @@ from cronoq_server.api.grpc.clock_service import ClockService
 from cronoq_server.api.grpc.listener import SERVICES, TESTING, Listener
 from cronoq_server.api.http.gateway import HttpServer, application
 from cronoq_server.api.http.profiling import Profiler
+from cronoq_server.api.messages.capacity import nanoseconds
 from cronoq_server.api.messages.read import DEFAULT_POOL
 from cronoq_server.api.metrics import Metrics
 from cronoq_server.api.services.scrubbing import Scrubbed
@@ -395,9 +396,10 @@ class Server:
                 timeout_s = self._config.store.commit_timeout_s
                 rewrite = partial(self._store.rewrite, self._leadership, timeout_s)
             survey, began = calls.survey(self.api.backend), self._clock.now()
-            alerter = Alerter(survey, lambda: self._config, self._shards_answering, began)
+            alerter = Alerter(survey, lambda: self._config, self._shards_answering, began, recorder)
             shard, alerts = shard_number(self._config), alerter.delete_quoting
-            scrubbed = Scrubbed(self._store, shard, known, rewrite, recorder, alerts)
+            keep = nanoseconds(self._config.store.keep_finished_s)
+            scrubbed = Scrubbed(self._store, shard, known, rewrite, recorder, alerts, keep)
             await stack.enter_async_context(self.api.backend.scrubbing.leading(scrubbed))
             alerting = asyncio.create_task(alerter.run(), name="alerts")
             alerting.add_done_callback(self._stop_for)

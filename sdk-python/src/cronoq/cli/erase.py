@@ -26,7 +26,7 @@ from cronoq.errors import (
     UnsupportedError,
 )
 from cronoq.operations import Gathered
-from cronoq.spec import BulkAction, TaskFilter
+from cronoq.spec import BulkAction, TaskFilter, TaskStatus
 
 from .changes import Yes
 from .inputs import pairs
@@ -38,6 +38,7 @@ LEFT_SHOWN = 50
 SHARD_SHIFT = 56
 KEY_BYTES_PER_CALL = 500_000
 IDS_PER_CALL = 50_000
+_LIVE = [status for status in TaskStatus if not status.is_terminal]
 
 
 @app.command()
@@ -156,6 +157,7 @@ class Erasure:
             found = {task.key: i for i, task in tasks.items() if task.key and task.key not in keys}
             await self._replace_keys(found)  # a repeated run would no longer know them
             keys |= found
+            await self._remove_sizes()
             await self._remove_buckets()
             await self._remove_errors(sorted(tasks))
             await self._delete_all(tasks)
@@ -165,6 +167,7 @@ class Erasure:
             self._left["new tasks"] = "they keep arriving; stop whatever submits them"
         await _for_each(self._name_starter, sorted(starters))
         await self._name_orphans()
+        await self._name_sizes()
         await self._name_buckets()
         await self._replace_keys(keys)  # for children that have ended since
         await self._remove_quotations()
@@ -321,6 +324,40 @@ class Erasure:
                     if is_drawn and one.name.partition(":")[2] == value:
                         found.append(one.name)
         return found
+
+    async def _resized_values(self) -> dict[str, bool]:
+        """Values such as `quota:acme` that may have a size of their own, and whether they do.
+
+        A value also counts as overridden if its whole resource is resized.
+        """
+        tenant, tags = self._customer
+        found: dict[str, bool] = {}
+        for value in dict.fromkeys(filter(None, (tenant, *tags.values()))):
+            with suppress(UnsupportedError, PermissionDeniedError, InvalidFieldError):
+                listed = [
+                    *await self._client.resources(),
+                    *await self._client.resources(f":{value}"),
+                ]
+                sizes = {
+                    one.name: (one.overridden, one.permits, one.rate, one.burst) for one in listed
+                }
+                for name, size in sizes.items():
+                    resource, _, own_value = name.partition(":")
+                    if own_value == value and size[0]:
+                        found[name] = size != sizes.get(resource)
+        return found
+
+    async def _remove_sizes(self) -> None:
+        for name in await self._resized_values():
+            users = self._client.list(TaskFilter(resource=name, statuses=_LIVE))
+            if await self._is_own(name) and await anext(aiter(users), None) is None:
+                with suppress(CronoqError):  # `_name_sizes` reports what stays
+                    await self._client.set_resource(name, restore=True)
+
+    async def _name_sizes(self) -> None:
+        why = "it may limit other tasks too; restore its size to remove its name"
+        resized = await self._resized_values()
+        self._left.update({f"size of {name}": why for name, is_own in resized.items() if is_own})
 
     async def _is_own(self, bucket: str) -> bool:
         """Removal refills a bucket, so it must not be one that limits someone who stays."""

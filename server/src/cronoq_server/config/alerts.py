@@ -8,6 +8,9 @@ from cronoq_server.config.sections import Config
 from cronoq_server.config.sharding import own_shard
 from cronoq_server.config.values import Problem
 
+_TWO_CHECKS_S = 20
+"""A condition is first seen up to one check late, and fires up to one check after it is due."""
+
 
 def alert_pool(config: Config) -> str | None:
     """The alert pool of this server's shard; None = there are no alerts."""
@@ -29,6 +32,9 @@ def alert_problems(config: Config) -> Iterator[Problem]:
             yield Problem("alerts.pool", text)
     if all(pool is None for _, pool, _ in places):
         return
+    if config.alerts.window_s < (least := config.alerts.after_s + _TWO_CHECKS_S):
+        text = f"must be at least after_s + {_TWO_CHECKS_S} ({least:g}), or failures may not fire"
+        yield Problem("alerts.window_s", text)
     for path, pool, allowed in places:
         if pool is None:
             yield Problem(path, "must be given, since another shard has one")

@@ -304,7 +304,8 @@ class TaskSpec(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
 
     Durations are nanoseconds, `*_at` are wall instants; None means not given. Maps are sorted
     pairs. `supersede` is a number of `Supersede`. The engine alone sets `inherited`, `starter` (the
-    task that submitted this one as its subtask) and `step_key_prefix` (see `steps/keys.py`).
+    task that submitted this one as its subtask), `step_key_prefix` (see `steps/keys.py`) and
+    `starter_marks` (see `marks.py`).
     """
 
     pool: str
@@ -338,6 +339,7 @@ class TaskSpec(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     hold_on_failure: bool = False
     inherited: Inherited | None = None
     step_key_prefix: str = ""
+    starter_marks: bytes = b""
 
 
 DECLARATION_BYTES_MAX = 64 * 1024

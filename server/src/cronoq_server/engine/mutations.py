@@ -434,6 +434,10 @@ class PoolPaused(msgspec.Struct, frozen=True, gc=False):
     paused: bool
 
 
+RESIZE_ENDED = (-1, -1, -1)
+"""In place of the configured size, it ends a resize. A store may then delete the row."""
+
+
 class ResourceResized(msgspec.Struct, frozen=True, gc=False):
     """A resource was resized at run time; holds until its configured size itself changes.
 

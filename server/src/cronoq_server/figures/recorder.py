@@ -19,10 +19,10 @@ from typing import Any, Final, NoReturn
 from cronoq_server.config import FiguresConfig
 from cronoq_server.engine import SECOND, Instant, PoolView, SnapshotQuery, SnapshotView, Status
 from cronoq_server.engine.insight.signature import signature
-from cronoq_server.engine.insight.tally import ErrorNote, Fate, Tally
-from cronoq_server.figures.archive import MINUTE, Archive, Missing
-from cronoq_server.figures.intervals import Counts, Hits, Level, Sample
-from cronoq_server.figures.owners import Customer, marks_of
+from cronoq_server.engine.insight.tally import FAILURES, ErrorNote, Fate, Tally
+from cronoq_server.figures.archive import MINUTE, Archive, Missing, Window
+from cronoq_server.figures.intervals import Counts, Figures, Hits, Level, Sample, Series
+from cronoq_server.figures.owners import Customer
 from cronoq_server.figures.rows import Rows
 from cronoq_server.figures.times import Times
 from cronoq_server.runtime.clock import cancel_and_wait
@@ -130,6 +130,19 @@ class Recorder:
         self.collect()
         await self.archive.write(self.wall // SECOND)
 
+    async def failed_series(self, since: Instant) -> set[Series]:
+        """The pools and kinds with tasks that failed since about then. Raises `StoreError`."""
+        failed: set[Series] = set()
+
+        def take(_start: int, figures: Figures) -> None:
+            failed.update(s for s, one in figures.series.items() if FAILURES & one.ended.keys())
+
+        self.collect()
+        now = self.wall // SECOND
+        window = self.archive.widened(Window(since // SECOND, now + 1), now)
+        await self.archive.read(Figures, window, now, take)
+        return failed
+
     async def erase(self, customer: Customer, ids: Collection[int], missing: Missing) -> None:
         """Removes a customer and some tasks from the errors. Raises `StoreError`."""
         if customer or ids:
@@ -175,5 +188,5 @@ def _hits(note: ErrorNote) -> Hits:
     if note.fate is Fate.RECOVERED:
         return Hits(recovered=1)
     is_end = note.fate is Fate.TASK_FAILED
-    marks = {note.task_id: marks_of(note.owners)} if note.owners else {}
+    marks = {note.task_id: note.marks} if note.marks else {}
     return Hits(int(not is_end), int(is_end), 0, 0, note.at, note.at, [note.task_id], marks)

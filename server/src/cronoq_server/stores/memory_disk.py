@@ -20,6 +20,7 @@ from typing import assert_never
 from cronoq_server.engine.filters import passes
 from cronoq_server.engine.model import FIRST_TERMINAL, Instant, TaskFilter, TaskRef, TaskSpec
 from cronoq_server.engine.mutations import (
+    RESIZE_ENDED,
     BucketLevel,
     BucketsSaved,
     DeclarationRow,
@@ -170,6 +171,8 @@ class MemoryDisk:
                 self._schedules.pop(name, None)
             case PoolPaused(pool, paused):
                 self._paused[pool] = paused
+            case ResourceResized() if mutation.configured == RESIZE_ENDED:
+                self._resized.pop(mutation.name, None)
             case ResourceResized():
                 self._resized[mutation.name] = mutation
             case BucketsSaved(levels, full):

@@ -11,7 +11,16 @@ from typing import Final, NoReturn
 from cronoq_server._proto import task_pb2
 from cronoq_server.api.access.auth import Principal
 from cronoq_server.api.attention import conditions
-from cronoq_server.api.attention.alerts import QUOTES_TAG, Change, Tracker, task_of
+from cronoq_server.api.attention.alerts import (
+    OPEN_MAX,
+    QUOTES_TAG,
+    Change,
+    Tracker,
+    names_schedule,
+    task_of,
+    unnamed,
+)
+from cronoq_server.api.attention.conditions import Condition
 from cronoq_server.api.attention.survey import Findings, Survey
 from cronoq_server.api.call_context import CallContext, current
 from cronoq_server.config import Config, alert_pool
@@ -20,12 +29,16 @@ from cronoq_server.engine import (
     Delete,
     Done,
     ErrorReason,
+    Instant,
     ListAlerts,
     Now,
     SetAlert,
     TaskFilter,
 )
+from cronoq_server.figures.intervals import OTHER
+from cronoq_server.figures.recorder import Recorder
 from cronoq_server.runtime.refusals import Refused
+from cronoq_server.stores.base import StoreError
 
 EVERY_S: Final = 10.0
 FAILURES_MAX: Final = 1000
@@ -42,11 +55,13 @@ class Alerter:
         config: Callable[[], Config],
         shards_answering: Callable[[], Mapping[str, bool]],
         began: Now,
+        figures: Recorder,
     ) -> None:
         """`config` returns the settings as last reloaded."""
         self._survey = survey
         self._engine = survey.engine
         self._config = config
+        self._figures = figures
         self._shards_answering = shards_answering
         self._tracker = Tracker(began)
         self._checking = asyncio.Lock()
@@ -83,8 +98,8 @@ class Alerter:
         An alert sums up many customers' tasks, so nothing tells whose text it has.
         """
         async with self._checking:  # a check that is under way may have seen erased tasks
-            pass
-        left, after = [], 0
+            left = await self._clear_schedules()
+        after = 0
         while True:
             page = await self._engine.list_tasks(TaskFilter(tags=(QUOTES_TAG,)), after)
             for task in page.tasks:
@@ -99,6 +114,30 @@ class Alerter:
             if not (after := page.next_after):
                 return left
 
+    async def _clear_schedules(self) -> list[str]:
+        """Clears the alerts of schedules that are gone or well again, without their names.
+
+        Otherwise the stored alert would keep an erased name, and repeat it when it clears.
+        """
+        opened = list(filter(names_schedule, await self._engine.ask(tuple, ListAlerts)))
+        config = self._config()
+        if not opened:
+            return []
+        if (pool := alert_pool(config)) is None:
+            return ["open alerts: they name schedules, and can only clear while alerts are on"]
+        found = await self._findings(config, pool)
+        present = {(item.condition, item.pool, item.name) for item in found.items}
+        for alert in opened:
+            if (alert.condition, alert.pool, alert.name) not in present:
+                await self._apply(Change(unnamed(alert), False), config, pool)
+        return []
+
+    async def _apply(self, change: Change, config: Config, pool: str) -> None:
+        spec = task_of(change, config.alerts, pool, config.server.shard or "", self._engine.wall())
+        event = partial(SetAlert, alert=change.alert, is_open=change.is_open, spec=spec)
+        if (await self._engine.ask(Done, event)).changed:
+            _log(change)
+
     async def _check(self, config: Config, pool: str) -> None:
         found = await self._findings(config, pool)
         opened = await self._engine.ask(tuple, ListAlerts)
@@ -106,10 +145,7 @@ class Alerter:
         for change in self._tracker.changes(
             config.alerts, found.items, opened, now, more_failures=found.more_failures
         ):
-            spec = task_of(change, config.alerts, pool, config.server.shard or "", now.wall)
-            event = partial(SetAlert, alert=change.alert, is_open=change.is_open, spec=spec)
-            if (await self._engine.ask(Done, event)).changed:
-                _log(change)
+            await self._apply(change, config, pool)
 
     async def _findings(self, config: Config, excluded: str) -> Findings:
         """Surveys as a caller who may not use the alert pool, so that alerts cause no alerts."""
@@ -120,18 +156,32 @@ class Alerter:
             context.who = Principal("alerts", pools=frozenset(p.name for p in pools) - {excluded})
             # All shards see the same outboxes, and one of them reports.
             first = min(config.shards, key=lambda shard: shard.number, default=None)
+            since = self._engine.wall() - round(config.alerts.window_s * SECOND)
             found = await self._survey.take(
                 "",
-                self._engine.wall() - round(config.alerts.window_s * SECOND),
+                since,
                 FAILURES_MAX,
                 with_outboxes=first is None or first.name == config.server.shard,
                 groups_retries=False,
             )
+            if found.more_failures:
+                await self._add_hidden_kinds(found, since, excluded)
         finally:
             current.reset(token)
         silent = (name for name, answers in self._shards_answering().items() if not answers)
         found.items += map(conditions.of_missing_shard, silent)
         return found
+
+    async def _add_hidden_kinds(self, found: Findings, since: Instant, excluded: str) -> None:
+        """Looks up the kinds whose failures are all behind the newest, which the figures name."""
+        try:
+            failed = await self._figures.failed_series(since)
+        except StoreError:
+            return  # the recorder logs this, and the other alerts must go on
+        seen = {item.kind for item in found.items if item.condition == Condition.TASKS_FAILED}
+        hidden = {kind for pool, kind in failed if pool != excluded} - seen - {OTHER}
+        for kind in sorted(hidden)[:OPEN_MAX]:
+            found.items += await self._survey.failures_of(kind, since)
 
 
 def _log(change: Change) -> None:

@@ -27,11 +27,14 @@ OPEN_MAX: Final = 100
 TOO_MANY: Final = "too_many_alerts"
 DETAIL_MAX: Final = 1000
 QUOTES_TAG: Final = ("cronoq.alert", "quotes")
-"""Marks the tasks with a detail, which may quote errors, tenants or the values of resources."""
+"""Marks the tasks that may name a customer: in a detail, or in the name of a schedule."""
 
 TAKEOVER_GRACE: Final = LONG_WAIT_S * SECOND
 """A new leader measures waits anew, so it takes this long to see again that a pool is behind."""
 
+_OF_SCHEDULES: Final = frozenset(
+    {Condition.SCHEDULE_QUARANTINED, Condition.SCHEDULE_PAUSED, Condition.SCHEDULE_SKIPPED}
+)
 _MARKUP: Final = re.compile(r"[<>]|@(?=\w)|\](?=\()")
 _HARMLESS: Final = {"<": "\u2039", ">": "\u203a", "@": "@\u200b", "]": "] "}
 
@@ -159,6 +162,17 @@ def _alert_of(item: Item) -> OpenAlert:
             return _with_id(condition, severity, item.title, pool, item.kind, item.name)
 
 
+def names_schedule(alert: OpenAlert) -> bool:
+    """Whether an alert has the name of a schedule, which may be a customer's."""
+    return alert.condition in _OF_SCHEDULES and bool(alert.name)
+
+
+def unnamed(alert: OpenAlert) -> OpenAlert:
+    """The alert of a schedule, without its name."""
+    title = f"A schedule of pool {alert.pool} did not run"
+    return msgspec.structs.replace(alert, title=title, name="")
+
+
 def _detail(largest: Item, items: Sequence[Item]) -> str:
     tasks = counted(sum(item.count for item in items), "task")
     others = f" (and {len(items) - 1:,} more)" if len(items) > 1 else ""
@@ -209,12 +223,13 @@ def task_of(change: Change, config: AlertsConfig, pool: str, shard: str, now: In
     body: dict[str, object] = {"text": f"{config.prefix} {text}".lstrip()}
     if not config.text_only:
         body["alert"] = facts
+    quotes = bool(detail) or names_schedule(alert)
     return TaskSpec(
         kind=config.kind,
         pool=pool,
         payload=msgspec.json.encode(body),
         content_type="application/json",
-        tags=(("condition", alert.condition), *[QUOTES_TAG] * bool(detail), ("state", state)),
+        tags=(("condition", alert.condition), *[QUOTES_TAG] * quotes, ("state", state)),
         sequence=f"alert-{alert.id}",
     )
 

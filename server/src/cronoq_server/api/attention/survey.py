@@ -22,6 +22,7 @@ SPAN_MAX_S: Final = 31 * 86_400
 FAILURES_PAGE: Final = 500
 """Dispatch waits while a page is written, so failures are read in small ones."""
 FAILURES_MAX: Final = 50_000
+KIND_FAILURES_MAX: Final = 10
 PAGES_MAX: Final = 20
 """Pages of workers, of schedules and of held sequences that are checked."""
 VALUES_MAX: Final = 100
@@ -184,6 +185,26 @@ class Survey:
             conditions.of_failures(group, now, pool, is_retrying=False, is_partial=bool(after))
             for group in groups.values()
         )
+
+    async def failures_of(self, kind: str, since: Instant) -> list[Item]:
+        """Some of the newest failures of one kind."""
+        after = 0
+        for _ in range(PAGES_MAX):
+            request = tasks_pb2.ListTasksRequest(
+                kinds=[kind],
+                after=after,
+                limit=KIND_FAILURES_MAX,
+                newest_first=True,
+                ended_since_unix_ns=since,
+            )
+            page = await self.list_failures(request)
+            if page.groups or not (after := page.next_after):
+                break
+        now, is_partial = self.engine.wall(), bool(page.next_after)
+        return [
+            conditions.of_failures(group, now, "", is_retrying=False, is_partial=is_partial)
+            for group in page.groups
+        ]
 
     async def _by_cause(self, totals: list[Item], pool: str) -> list[Item]:
         """Groups one page, since finding all would scan the backlog; the totals cover the rest."""

@@ -17,8 +17,10 @@ from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.read import NAMES_MAX
 from cronoq_server.engine import (
     Done,
+    Duration,
     ForgetBuckets,
     KeysReplaced,
+    Prune,
     ReplaceKeys,
     TaskFilter,
     shard_of,
@@ -29,9 +31,10 @@ from cronoq_server.figures.owners import Customer
 from cronoq_server.figures.recorder import Recorder
 from cronoq_server.runtime.clock import cancel_and_wait
 from cronoq_server.runtime.refusals import NOT_LEADER, Refused
-from cronoq_server.stores.base import FinishedQuery, Store, StoreError
+from cronoq_server.stores.base import FinishedQuery, PruneProgress, Store, StoreError
 
 CHILDREN_PER_COMMIT = 500
+EXPIRED_PER_COMMIT = 1000
 
 
 class Scrubbed(NamedTuple):
@@ -44,6 +47,7 @@ class Scrubbed(NamedTuple):
         rewrite: Rewrites the store's file; None if it has none.
         figures: Has the stored errors.
         delete_alerts: Deletes the alerts that may quote a customer, and names those that stay.
+        keep: How long finished tasks are kept.
     """
 
     store: Store
@@ -52,6 +56,7 @@ class Scrubbed(NamedTuple):
     rewrite: Callable[[], Awaitable[None]] | None
     figures: Recorder
     delete_alerts: Callable[[], Awaitable[list[str]]]
+    keep: Duration
 
 
 class ScrubCalls:
@@ -109,6 +114,7 @@ class ScrubCalls:
             ),
         }
         if rewrite:
+            parts = {"expired tasks": lambda: self._remove_expired(scrubbed), **parts}
             parts["stale bytes in the figures"] = scrubbed.figures.archive.scrub
         if rewrite and scrubbed.rewrite is not None:
             parts["stale bytes in the store"] = scrubbed.rewrite
@@ -146,6 +152,15 @@ class ScrubCalls:
             if not page.next_after:
                 return
             query = query.behind(page)
+
+    async def _remove_expired(self, scrubbed: Scrubbed) -> None:
+        """Prunes without the grace in which a store may hide expired tasks and keep their rows."""
+        store, before = scrubbed.store, self._engine.wall() - scrubbed.keep
+        idle_steps = 0
+        # One step that finds nothing may have been the pruner's, which then rests.
+        while isinstance(store, PruneProgress) and idle_steps < 2:
+            await self._engine.ask(Done, partial(Prune, before=before, limit=EXPIRED_PER_COMMIT))
+            idle_steps = 0 if store.has_more_to_prune() else idle_steps + 1
 
     async def _forget_buckets(self, names: Sequence[str]) -> None:
         if names:

@@ -11,7 +11,6 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from heapq import nlargest
 from itertools import takewhile
-from typing import Final
 
 import msgspec
 
@@ -31,15 +30,13 @@ from cronoq_server.engine.events import (
 )
 from cronoq_server.engine.model import Duration, ErrorReason, Instant, Status
 from cronoq_server.engine.mutations import (
+    RESIZE_ENDED,
     PoolPaused,
     RecoveredChunk,
     ResourceResized,
 )
 from cronoq_server.engine.placement import Resource, ResourceRules
 from cronoq_server.engine.workers.undecided import answer_after
-
-ENDED: Final = (-1, -1, -1)
-"""Stored in place of the configured size where a resize has ended: no configuration has it."""
 
 
 def set_pool_paused(unit: UnitOfWork, event: SetPoolPaused) -> None:
@@ -185,7 +182,7 @@ def _is_same_kind(one: ResourceRules, other: ResourceRules) -> bool:
 
 def _end_resize(unit: UnitOfWork, resized: ResourceResized) -> None:
     """Ends a resize permanently, so that reverting the configuration does not revive it."""
-    unit.others.append(msgspec.structs.replace(resized, configured=ENDED))
+    unit.others.append(msgspec.structs.replace(resized, configured=RESIZE_ENDED))
 
 
 def _resize(unit: UnitOfWork, name: str, size: tuple[int, int, int], *, is_bucket: bool) -> None:
@@ -361,7 +358,11 @@ def restore_capacity(unit: UnitOfWork, chunks: Sequence[RecoveredChunk]) -> None
             state.capacity.restore_pause(name)
         for resized in chunk.resized:
             rules = _rules_of(state, resized.name)
-            if rules is None or rules.name in state.capacity.orphans or resized.configured == ENDED:
+            if (
+                rules is None
+                or rules.name in state.capacity.orphans
+                or resized.configured == RESIZE_ENDED
+            ):
                 continue
             if rules.name == resized.name:
                 still_fits = _size(rules) == resized.configured

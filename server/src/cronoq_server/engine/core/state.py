@@ -98,7 +98,7 @@ class State:
         self.memory: Final = Memory(self.calls, self.steps)
         self.timers: Final = Timers(TimerHeap(self._wall_alive), TimerHeap(self._mono_alive))
         self.totals: Final = Totals()
-        self.tally: Final = Tally(self.tasks.live)
+        self.tally: Final = Tally()
         self.silent: Final = SilentCounts()
         self.sheddable: Final = _Sheddable(self.tasks, self.steps)
         self._sheds = False

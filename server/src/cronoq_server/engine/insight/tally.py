@@ -6,7 +6,7 @@ into histograms and grouping errors happen outside the step.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from enum import IntEnum
 from typing import Final, TypeAlias
 
@@ -14,19 +14,21 @@ import msgspec
 
 from cronoq_server.engine.core.records import Task
 from cronoq_server.engine.insight.signature import headline
-from cronoq_server.engine.model import SECOND, Duration, Instant, Outcome, Pairs, Status, TaskSpec
+from cronoq_server.engine.marks import marks_of
+from cronoq_server.engine.model import SECOND, Duration, Instant, Outcome, PastAttempt, Status
 from cronoq_server.engine.mutations import StatusChanged
 
-TENANT: Final = ""
-"""The name under which a tenant stands among tags, none of which has it."""
-
-UNKNOWN_STARTER: Final = (TENANT, "")
-
 _MINUTE: Final = 60 * SECOND
-_FAILURES: Final = frozenset({Status.FAILED, Status.DEAD_LETTERED, Status.MISSED, Status.SHED})
+FAILURES: Final = frozenset({Status.FAILED, Status.DEAD_LETTERED, Status.MISSED, Status.SHED})
 _HARMLESS: Final = frozenset(
-    {Outcome.CANCELLED_BY_CLIENT, Outcome.CANCELLED_BY_WORKER, Outcome.INTERRUPTED}
+    {Outcome.CANCELLED_BY_CLIENT, Outcome.CANCELLED_BY_WORKER, Outcome.INTERRUPTED, Outcome.SNOOZED}
 )
+
+
+def last_error(history: Sequence[PastAttempt]) -> PastAttempt | None:
+    """The last attempt that counts as an error; it may be the stand-in of an evicted history."""
+    errors = (past for past in reversed(history) if past.ended_at and past.outcome not in _HARMLESS)
+    return next(errors, None)
 
 
 class Fate(IntEnum):
@@ -41,8 +43,7 @@ class Fate(IntEnum):
 class ErrorNote(msgspec.Struct, frozen=True, gc=False):
     """An error of one task, or what became of it. `at` is the error's wall instant in any case.
 
-    `owners` has the tags and tenants of the task and its starters, and `UNKNOWN_STARTER` if one of
-    those has ended.
+    `marks` tell whose task it is, for erasure.
     """
 
     fate: Fate
@@ -52,7 +53,7 @@ class ErrorNote(msgspec.Struct, frozen=True, gc=False):
     kind: str
     tenant: str
     headline: str
-    owners: Pairs
+    marks: bytes
 
 
 class KindNotes(msgspec.Struct, gc=False):
@@ -83,11 +84,10 @@ class Tally:
         is_on: Whether notes are made. Whoever sets it must `take` them every few seconds.
     """
 
-    __slots__ = ("_errors", "_live", "_minutes", "is_on")
+    __slots__ = ("_errors", "_minutes", "is_on")
 
-    def __init__(self, live: Mapping[int, Task]) -> None:
+    def __init__(self) -> None:
         self.is_on = False
-        self._live = live
         self._minutes: Minutes = {}
         self._errors: list[ErrorNote] = []
 
@@ -133,9 +133,9 @@ class Tally:
         for task in tasks:
             ended = notes[task.spec.pool, task.spec.kind].ended
             ended[status] = ended.get(status, 0) + 1
-            if task.history and has_succeeded:
-                self._recovered(task)
-        if status in _FAILURES:
+            if task.history and has_succeeded and (past := last_error(task.history)):
+                self._error(Fate.RECOVERED, task, past.message, past.ended_at)
+        if status in FAILURES:
             for task in tasks:
                 self._error(Fate.TASK_FAILED, task, message, wall)
 
@@ -143,14 +143,8 @@ class Tally:
         """Notes that a task lives again after this end."""
         if self.is_on:
             self._at(wall)[task.spec.pool, task.spec.kind].redriven += 1
-            if end.status in _FAILURES:
+            if end.status in FAILURES:
                 self._error(Fate.REDRIVEN, task, end.message, end.at)
-
-    def _recovered(self, task: Task) -> None:
-        for past in reversed(task.history):
-            if past.ended_at and past.outcome not in _HARMLESS:  # an evicted history has no time
-                self._error(Fate.RECOVERED, task, past.message, past.ended_at)
-                return
 
     def _at(self, wall: Instant) -> _ByKind:
         minute = wall // _MINUTE * 60
@@ -161,18 +155,6 @@ class Tally:
 
     def _error(self, fate: Fate, task: Task, message: str, at: Instant) -> None:
         spec = task.spec
-        line, owners = headline(message), self._owners(spec)
-        note = ErrorNote(fate, at, task.id, spec.pool, spec.kind, spec.tenant, line, owners)
+        line, marks = headline(message), marks_of(spec)
+        note = ErrorNote(fate, at, task.id, spec.pool, spec.kind, spec.tenant, line, marks)
         self._errors.append(note)
-
-    def _owners(self, spec: TaskSpec) -> Pairs:
-        owners: list[tuple[str, str]] = []
-        while True:
-            owners += spec.tags
-            if spec.tenant:
-                owners.append((TENANT, spec.tenant))
-            if not spec.starter:
-                return tuple(owners)
-            if (starter := self._live.get(spec.starter)) is None:
-                return (*owners, UNKNOWN_STARTER)
-            spec = starter.spec

@@ -2,20 +2,26 @@
 
 A `StoredAttempts` entry takes their place, and the task's message shrinks to its headline. The
 runtime puts both back, from the store, before it writes a later change or answers a `Get`.
+
+The entry keeps the minute and the signature of the last error, which the stored figures need if
+the task recovers. Tasks that failed alike in one minute share it.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from cronoq_server.engine.insight.signature import headline
-from cronoq_server.engine.model import Outcome, PastAttempt
+from cronoq_server.engine.insight.signature import headline, signature
+from cronoq_server.engine.insight.tally import last_error
+from cronoq_server.engine.model import SECOND, Instant, Outcome, PastAttempt
 from cronoq_server.engine.mutations import ABRIDGED, StoredAttempts
 
 _KIB: Final = 1024
 _SIZE_MAX: Final = 256 * _KIB
 _ATTEMPT_BYTES: Final = 100
 _HEADLINES_MAX: Final = 1000
+_STAND_INS_MAX: Final = 1000
+_MINUTE: Final = 60 * SECOND
 _WORKER_LOST: Final = (Outcome.LEASE_EXPIRED, Outcome.WORKER_LOST)
 
 
@@ -28,7 +34,7 @@ class Abridger:
 
     def __init__(self) -> None:
         self.largest = 0
-        self._stand_ins: dict[int, tuple[PastAttempt, ...]] = {}
+        self._stand_ins: dict[tuple[int, Instant, str], tuple[PastAttempt, ...]] = {}
         self._headlines: dict[str, str] = {}
 
     def history(self, history: tuple[PastAttempt, ...]) -> tuple[PastAttempt, ...]:
@@ -36,14 +42,22 @@ class Abridger:
         size = sum([_stored_size(past) for past in history])
         size = min(_SIZE_MAX, -(-size // _KIB) * _KIB)
         self.largest = max(self.largest, size)
-        if size not in self._stand_ins:
-            self._stand_ins[size] = (StoredAttempts(0, "", 0, 0, "", "", size=size),)
+        stand_in = self._stand_in(size, last_error(history))
         if history[-1].outcome == Outcome.SNOOZED:
-            return (*self._stand_ins[size], history[-1])
+            return (*stand_in, history[-1])
         if history[-1].outcome not in _WORKER_LOST:
-            return self._stand_ins[size]
+            return stand_in
         kept = [past for past in history[-2:] if past.outcome in _WORKER_LOST]
-        return (*self._stand_ins[size], *kept)
+        return (*stand_in, *kept)
+
+    def _stand_in(self, size: int, error: PastAttempt | None) -> tuple[PastAttempt, ...]:
+        at, cause = 0, ""
+        if error is not None:
+            at, cause = error.ended_at // _MINUTE * _MINUTE, signature(error.message)
+        if len(self._stand_ins) >= _STAND_INS_MAX:
+            self._stand_ins.clear()
+        stand_in = (StoredAttempts(0, "", 0, at, "", cause, size=size),)
+        return self._stand_ins.setdefault((size, at, cause), stand_in)
 
     def message(self, message: str) -> str:
         """The headline, which has the same signature, if that is shorter."""

@@ -28,6 +28,7 @@ _EDGE: Final = 350
 _MEMBER: Final = 300
 _DEADLINE: Final = 280
 _KEY_PREFIX: Final = 70
+_BYTES: Final = 40
 _SIGNAL: Final = 170
 _SIGNAL_ID: Final = 50
 _ROW: Final = 700
@@ -72,6 +73,8 @@ def weigh_tasks(tasks: Sequence[Task], large: list[Task]) -> int:
 def weigh_options(spec: TaskSpec) -> int:
     """Bytes of a task's options, apart from what it may share with other tasks."""
     size = _KEY_PREFIX if spec.step_key_prefix else 0
+    if len(spec.starter_marks) > 1:
+        size += _BYTES + len(spec.starter_marks)
     if spec.sequence:
         size += _MEMBER + weigh_text(spec.sequence)
     if spec.deadline_in is not None or spec.deadline_at is not None:

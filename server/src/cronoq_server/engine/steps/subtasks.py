@@ -9,6 +9,7 @@ from cronoq_server.engine.core.records import Task
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.kinds.defaults import KindDefaults
+from cronoq_server.engine.marks import inherited_marks
 from cronoq_server.engine.model import Status, TaskSpec
 from cronoq_server.engine.schedules.starts import book_again
 from cronoq_server.engine.sequences.nesting import cycle_with_starter, deadlock, is_member
@@ -72,6 +73,7 @@ def _inherited(starter: Task, spec: TaskSpec, step_key_prefix: str = "") -> Task
         trace_context=spec.trace_context or starter.spec.trace_context,
         starter=starter.id,
         step_key_prefix=step_key_prefix,
+        starter_marks=inherited_marks(starter.spec),
     )
 
 

@@ -13,6 +13,7 @@ import msgspec
 
 from cronoq_server.engine.model import FIRST_TERMINAL
 from cronoq_server.engine.mutations import (
+    RESIZE_ENDED,
     BucketsSaved,
     DeclarationsChanged,
     HoldRemoved,
@@ -308,6 +309,8 @@ async def write_setting(connection: Connection, mutation: Setting) -> None:
             )
         case PoolPaused(pool, _):
             await connection.execute("DELETE FROM cronoq_paused_pools WHERE pool = $1", pool)
+        case ResourceResized() if mutation.configured == RESIZE_ENDED:
+            await connection.execute("DELETE FROM cronoq_resized WHERE name = $1", mutation.name)
         case ResourceResized():
             await connection.execute(
                 "INSERT INTO cronoq_resized (name, resized) VALUES ($1, $2) ON CONFLICT (name) "

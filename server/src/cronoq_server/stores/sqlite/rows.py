@@ -18,6 +18,7 @@ import msgspec
 
 from cronoq_server.engine.model import FIRST_TERMINAL, Instant
 from cronoq_server.engine.mutations import (
+    RESIZE_ENDED,
     BucketsSaved,
     DeclarationsChanged,
     Hold,
@@ -200,6 +201,8 @@ def _write_other(db: sqlite3.Connection, mutation: Mutation) -> None:
             db.execute("INSERT OR IGNORE INTO cronoq_paused_pools (pool) VALUES (?)", (pool,))
         case PoolPaused(pool, _):
             db.execute("DELETE FROM cronoq_paused_pools WHERE pool = ?", (pool,))
+        case ResourceResized() if mutation.configured == RESIZE_ENDED:
+            db.execute("DELETE FROM cronoq_resized WHERE name = ?", (mutation.name,))
         case ResourceResized():
             db.execute(
                 "INSERT OR REPLACE INTO cronoq_resized (name, resized) VALUES (?, ?)",
