@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import gzip
+import re
 from collections.abc import AsyncIterator
 from contextlib import closing
 from pathlib import Path
@@ -14,7 +15,7 @@ import trustme
 
 from cronoq_server.api.messages.read import RESERVED_BYTES
 from tests.api.webhooks.receiver import PATH, SECRET, Receiver, receiving, secret_of
-from tests.api.webhooks.servers import pool, served
+from tests.api.webhooks.servers import eventually, pool, served
 
 SMALL = "[limits]\nmax_message_bytes = 262144\n"
 OUTPUT_MAX = 262144 - RESERVED_BYTES
@@ -73,7 +74,7 @@ async def test_retries_keep_the_id_and_follow_retry_after(receiver: Receiver) ->
     async with served(pool(receiver.url)) as server:
         task_id = await server.submit()
         for attempt, (status, wait_s, headers) in enumerate(
-            [(500, 1, {}), (429, 7, {"retry_after": "7"})], 1
+            [(429, 7, {"retry_after": "7"}), (500, 1, {})], 1
         ):
             (await receiver.next()).answer(status, b"", **headers)
             task = await server.reaches(task_id, "retrying", attempt)
@@ -265,6 +266,22 @@ async def test_a_gateway_timeout_holds_the_permits(receiver: Receiver) -> None:
         assert (await server.get(f"tasks/{task_id}"))["waiting_for"] == ["resource db"]
         await server.clock.advance(seconds=1)
         assert (await receiver.next()).task["attempt"] == 2
+
+
+async def test_a_lost_response_holds_the_sequence_for_the_whole_timeout(receiver: Receiver) -> None:
+    """The handler may run for that long, which is more than the lease TTL."""
+    async with served(pool(receiver.url, "timeout_s = 100")) as server:
+        first = await server.submit(sequence="s", retry={"max_attempts": 1})
+        second = await server.submit(sequence="s")
+        (await receiver.next()).answer(504)
+        counted = re.compile(r'result="timed_out".* 1\.0')
+        await eventually(lambda: server.web.get("/metrics"), lambda got: counted.search(got.text))
+        await server.clock.advance(seconds=70)
+        await server.reaches(first, "dead_lettered")
+        await server.clock.advance(seconds=29)
+        assert (await server.get(f"tasks/{second}"))["attempt"] == 0
+        await server.clock.advance(seconds=1)
+        assert (await receiver.next()).task["id"] == second
 
 
 async def test_a_cancelled_task_keeps_its_slot_until_the_response(receiver: Receiver) -> None:

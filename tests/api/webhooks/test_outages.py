@@ -106,6 +106,15 @@ def test_a_few_tasks_that_keep_failing_are_no_outage() -> None:
         assert circuit.slots(10, 0) == 10
 
 
+@pytest.mark.parametrize(("result", "free"), [(Result.UNAVAILABLE, 999), (Result.FAILED, 0)])
+def test_a_lone_task_outlasts_an_endpoint_that_declines(result: Result, free: int) -> None:
+    """Its first failure counts, so one that fails between the successes of others still ends."""
+    circuit = Circuit()
+    excused = [fail(circuit, 1, result, 0) for _ in range(1100)]
+    assert excused == [False] + [True] * free + [False] * (1099 - free)
+    assert not circuit.outage
+
+
 def test_the_pause_doubles_with_each_probe_and_follows_retry_after() -> None:
     """Requests that were already under way do not lengthen it."""
     circuit, now, pauses = tripped(Result.UNAVAILABLE), 0, []

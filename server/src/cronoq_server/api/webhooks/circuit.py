@@ -12,6 +12,9 @@ ends the outage. With a concurrency of 10:
 
 The first pause is short, since five failures in a row also occur by chance.
 
+A pool with fewer tasks is not slowed. But a task that gets 429 or 503 again, with no success of any
+task in between, uses no attempt either.
+
 A run of 500s may be an outage or a batch of bad tasks, which would hold up the tasks behind it for
 hours. So they slow the pool for `PATIENCE` at most, and are then ignored for twice as long.
 
@@ -103,7 +106,8 @@ class Circuit:
         if result is not Result.UNREACHABLE:
             self._failures[task_id] += 1
             if not self.outage and len(self._failures) < FAILED_TASKS_MIN:
-                return False
+                is_repeat = 1 < self._failures[task_id] <= EXCUSED_MAX[Result.UNAVAILABLE]
+                return is_repeat and result is Result.UNAVAILABLE
         is_excused = self._excuses(task_id, result, may_run_twice=may_run_twice)
         if self.outage and began < self._probe_at:
             return is_excused  # it was under way already, and is no probe

@@ -120,6 +120,7 @@ class WebhookWorker:
         self._offered = (endpoint.concurrency, "")
         self._alarm: Alarm | None = None
         self._is_retired = False
+        self._lease_ttl: Duration = 0
         self._session: StreamSession = term.driver.sessions.open(self._registration)
 
     @property
@@ -167,6 +168,7 @@ class WebhookWorker:
                                 if lease in self._deliveries:
                                     self._deliveries[lease].is_aborted = True
                         case Joined():
+                            self._lease_ttl = effect.lease_ttl
                             self._timers.append(self._start(self._keep_beating(effect.lease_ttl)))
                         case ShutdownNotice(not_leader=False):
                             self._drain(effect.until)
@@ -284,9 +286,9 @@ class WebhookWorker:
             return
         began = self._clock.now().mono
         delivery.is_sent = True
-        self._settle(delivery, await self._post(lease, content_type, body), began)
+        await self._settle(delivery, await self._post(lease, content_type, body), began)
 
-    def _settle(self, delivery: _Delivery, verdict: Verdict, began: Instant) -> None:
+    async def _settle(self, delivery: _Delivery, verdict: Verdict, began: Instant) -> None:
         """Reports a request's result, after the circuit has taken note of it."""
         lease, (result, report) = delivery.lease, verdict
         self._results[result] += 1
@@ -297,10 +299,20 @@ class WebhookWorker:
         self._offer_slots()  # before the report, which frees a slot
         if is_excused and isinstance(report, Failed):
             report = replace(report, uses_attempt=False)
-        if delivery.is_aborted and not (isinstance(report, Failed) and report.still_running):
+        may_run_on = isinstance(report, Failed) and report.still_running
+        if may_run_on and (lease.spec.sequence or lease.spec.resources):
+            await self._await_timeout(began)
+        if delivery.is_aborted and not may_run_on:
             self._report(CancelledByWorker(lease.lease))
         else:
             self._report(report)
+
+    async def _await_timeout(self, began: Instant) -> None:
+        """Keeps a lease until the TTL that follows its report covers the rest of the timeout."""
+        now = self._clock.now()
+        until = began + round(self.endpoint.timeout_s * SECOND) - self._lease_ttl
+        if until > now.mono:
+            await self._clock.sleep_until(after(now, until - now.mono))
 
     async def _content(self, lease: Lease) -> tuple[str, bytes]:
         if self.endpoint.sends_payload_only:
