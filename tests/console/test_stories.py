@@ -173,7 +173,7 @@ async def test_search_and_delete_below_a_prefix_in_the_readers_zone(visit) -> No
 
     async def proxy(route: Route) -> None:
         url = route.request.url
-        if url.startswith(f"{base}/ops/queue/"):
+        if url.startswith(f"{base}/ops/queue"):
             await route.continue_(url=url.replace("/ops/queue", "", 1))
         else:
             await route.abort()
@@ -205,6 +205,10 @@ async def test_search_and_delete_below_a_prefix_in_the_readers_zone(visit) -> No
         await expect(page.get_by_role("status")).to_have_text("1 of 1 task deleted.")
         assert [task.key async for task in client.list()] == ["other"]
     assert not tab.complaints
+
+    # Without the slash, the page goes to the address that has it.
+    await page.goto(f"{base}/ops/queue", wait_until="commit")
+    await page.wait_for_url(f"{base}/ops/queue/**")
 
 
 async def test_a_rare_search_goes_on_by_itself_and_shows_progress(visit, monkeypatch) -> None:

@@ -25,7 +25,8 @@ FILES: Final = "/console/"
 DATA: Final = "/console-data/"
 
 POLICY: Final = (
-    "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; "
+    "default-src 'none'; script-src 'self' 'sha256-VMTOt39OkxwU1S41NjMhOXwihfeetfJ8f1/SxKNoR1U='; "
+    "style-src 'self'; connect-src 'self'; "
     "img-src 'self' data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 )
 MEDIA: Final = {
