@@ -3,6 +3,7 @@
 # ruff: noqa: D103
 
 import asyncio
+import contextlib
 import json
 import multiprocessing
 import os
@@ -16,19 +17,28 @@ from zoneinfo import ZoneInfo
 
 import pytest
 from celery import Celery, beat, bootsteps, chain, chord, schedules, signals
-from celery.exceptions import ChordError, ImproperlyConfigured, NotRegistered, WorkerLostError
+from celery.exceptions import (
+    ChordError,
+    ImproperlyConfigured,
+    NotRegistered,
+    TaskRevokedError,
+    WorkerLostError,
+)
 from celery.worker import state
 from kombu import Exchange, Queue, serialization
 from kombu.common import Broadcast
 from kombu.exceptions import ContentDisallowed, OperationalError
+from msgspec.structs import replace
 from proj import tasks
 from proj.celery import app
 from redbeat import RedBeatSchedulerEntry
 from test_proj import eventually, get, notes
 
-from cronoq import Cancel, Priority, TaskFilter, TaskSpec, TaskStatus, Worker
+from cronoq import Cancel, Permanent, Priority, Snooze, TaskFilter, TaskSpec, TaskStatus, Worker
 from cronoq.blocking import Client
 from cronoq.celery._chords import count_if_missing, send_body_if_due
+from cronoq.celery._end_watch import EndWatch
+from cronoq.celery._ends import record_end
 from cronoq.celery._messages import read_message, read_request
 from cronoq.celery._notices import ignored_settings, repeat_notice
 from cronoq.celery._outages import on_behalf_of
@@ -115,6 +125,8 @@ def test_only_a_redrive_repeats_an_at_most_once_task():
         (["lease_expired", "refused_too_often"], 1),
         (["lease_expired", "worker_lost"], 1),
         (["refused_too_often"], None),
+        (["snoozed"], None),
+        (["snoozed", "worker_lost"], 2),
         (["failed", "failed_permanently"], None),
         (["failed", "failed_permanently", "interrupted"], 3),
     ],
@@ -238,6 +250,140 @@ def test_a_backend_that_only_counts_sends_the_body_once(other_ends, is_counted):
         run_second()
     (body,) = tasks_of(result)
     assert read_message(client.detail(body).spec.payload, other).decode()[0] == [[1, 2]]
+
+
+def run_here(other, result, number=1):
+    """Runs a task that waits for its countdown, so that no worker takes it."""
+    task = tasks_of(result)[0]
+    attempt = SimpleNamespace(task_id=task.id, key=task.key, number=number, is_cancelled=False)
+    attempt.payload = client.detail(task).spec.payload
+    with on_behalf_of(attempt):
+        return Runner(other, "celery@test").run(attempt)
+
+
+@pytest.mark.parametrize("first_end", ["succeeds", "fails"])
+@pytest.mark.parametrize("backend", ["redis", "unordered redis", "counter"])
+def test_a_member_that_runs_twice_counts_once(backend, first_end):
+    other = other_app(
+        result_backend="cache+memory://" if backend == "counter" else app.conf.result_backend,
+        result_backend_transport_options={"result_chord_ordered": backend == "redis"},
+        result_chord_join_timeout=0.1,
+    )
+    values = iter([0 if first_end == "fails" else 6, 3, 2, 1])
+
+    @other.task(name="share", shared=False)
+    def share():
+        return 6 // next(values)
+
+    member = share.s().set(countdown=3600)
+    result = chord([member, member.clone()], other.signature("body", countdown=3600), app=other)()
+    repeated, last = result.parent.results
+    with pytest.raises(Permanent) if first_end == "fails" else contextlib.nullcontext():
+        run_here(other, repeated)
+    run_here(other, repeated, number=2)
+    assert (tasks_of(result), result.state) == ([], "PENDING")
+    run_here(other, last)
+    run_here(other, last, number=2)
+    (body,) = tasks_of(result)
+    arguments = read_message(client.detail(body).spec.payload, other).decode()[0]
+    assert (arguments, result.state) == ([[2 if first_end == "fails" else 1, 3]], "PENDING")
+
+
+def test_a_cancel_in_the_server_reaches_the_result_the_chain_and_the_chord():
+    first = tasks.add.s(1, 1).set(countdown=3600)
+    first_result = first.freeze()
+    result = chord([chain(first, tasks.add.s(1)), tasks.add.s(2, 2)], tasks.total.s())()
+    client.cancel(tasks_of(first_result)[0].id)
+    with pytest.raises(TaskRevokedError, match="cancelled"):
+        get(first_result)
+    with pytest.raises(ChordError):
+        get(app.AsyncResult(result.id))
+
+
+def app_with_errback(**settings):
+    """Its backend is in this process, so that the worker's records do not show."""
+    other, errors = other_app(result_backend="cache+memory://", **settings), []
+    other.task(name="x", shared=False)(_publish_and_exit)
+
+    @other.task(name="errback", shared=False)
+    def errback(request, error, _traceback):
+        errors.append((request.id, type(error)))
+
+    return other, errback.s(), errors
+
+
+def test_one_worker_records_the_ends_from_a_time_without_workers(monkeypatch):
+    monkeypatch.setattr("cronoq.celery._end_watch._PAUSE_PER_LISTING", 0)
+    monkeypatch.setattr("cronoq.celery._end_watch.TURN_S", 3600)
+    now = datetime.now(UTC)
+    monkeypatch.setattr(EndWatch, "_horizon", lambda _: now)
+    other, errback, errors = app_with_errback(task_ignore_result=True)
+
+    def cancel_one():
+        result = other.send_task("x", countdown=3600, link_error=errback)
+        client.cancel(tasks_of(result)[0].id)
+        return result.id, TaskRevokedError
+
+    def run_rounds(*watches):
+        for watch in watches * 4:
+            watch.run_round()
+
+    first, watches = cancel_one(), [EndWatch(other, "celery") for _ in range(3)]
+    run_rounds(*watches[:2])
+    assert errors == [first]
+    watches[0]._save(turn_s=0)
+    second = cancel_one()
+    run_rounds(watches[2])
+    assert errors == [first, second]
+
+
+@pytest.mark.parametrize("has_result", [False, True])
+def test_a_lost_last_attempt_fails_unless_its_function_has_ended(has_result):
+    other, errback, errors = app_with_errback()
+    member = other.signature("x", countdown=3600).on_error(errback)
+    result = chord([member], other.signature("body", countdown=3600), app=other)()
+    (lost,) = result.parent.results
+    detail = client.detail(tasks_of(lost)[0])
+    info = replace(detail.task, status=TaskStatus.DEAD_LETTERED, attempt=1)
+    server = SimpleNamespace(detail=lambda _: replace(detail, task=info), list=client.list)
+    if has_result:
+        other.backend.mark_as_done(lost.id, 1)
+    for _ in range(2):
+        record_end(other, server, info.id)
+    assert (lost.state, result.state, len(tasks_of(result)), errors) == (
+        ("SUCCESS", "PENDING", 1, [])
+        if has_result
+        else ("FAILURE", "FAILURE", 0, [(lost.id, WorkerLostError)])
+    )
+
+
+def test_a_cancel_leaves_the_result_to_a_later_task_with_the_id():
+    other, _, _ = app_with_errback()
+    first, _ = (other.send_task("x", task_id="report:1", countdown=3600) for _ in range(2))
+    cancelled = tasks_of(first)[0]
+    client.cancel(cancelled.id)
+    record_end(other, client, cancelled.id)
+    assert first.state == "PENDING"
+
+
+def test_a_snooze_is_no_failure():
+    other, errback, errors = app_with_errback()
+
+    @other.task(name="poll", shared=False)
+    def poll():
+        raise Snooze(30, "not ready")
+
+    result = poll.apply_async(countdown=3600, link_error=errback)
+    with pytest.raises(Snooze, match="not ready"):
+        run_here(other, result)
+    assert (result.state, errors) == ("RETRY", [])
+
+
+def test_revoke_warns_of_a_signal_that_it_does_not_send(caplog):
+    app.control.revoke(str(uuid.uuid4()), terminate=True)
+    assert "does not send" not in caplog.text
+    app.control.revoke(str(uuid.uuid4()), terminate=True, signal="SIGUSR1")
+    assert "does not send the signal SIGUSR1" in caplog.text
 
 
 def test_a_hard_limit_is_not_retried():

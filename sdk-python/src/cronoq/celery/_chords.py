@@ -23,12 +23,12 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from celery import exceptions, states
-from celery.backends.base import Backend, BaseKeyValueStoreBackend
 from celery.backends.redis import RedisBackend
 from celery.result import allow_join_result
 
 from cronoq.blocking import Client
 
+from ._counting import counts_members, is_redis_count_full, redis_entries, uncounted_id
 from ._marks import is_key_taken
 from ._outages import while_leased
 from ._publishing import first_key, publish, resending
@@ -42,23 +42,16 @@ def counted_state(request: Any) -> str | None:
     backend = request.task.backend
     if not request.chord or not isinstance(backend, RedisBackend):
         return None
-    entries = map(backend.decode, _entries(backend, request.group))
+    entries = map(backend.decode, redis_entries(backend, request.group))
     return next((state for _, task_id, state, _ in entries if task_id == request.id), None)
 
 
 def count_if_missing(client: Client, request: Any, state: str) -> None:
     """Counts a member that has stored its result, or has its chord do without the count."""
     backend = request.task.backend
-    if not request.chord or not _counts_members(backend):
+    if not request.chord or not counts_members(backend):
         return
-    if isinstance(backend, RedisBackend):
-        if counted_state(request) is None:
-            result = backend.get_task_meta(request.id, cache=False)["result"]
-            with resending():
-                backend.on_chord_part_return(request._context, state, result)
-        return
-    backend.store_result(_uncounted_id(request.group), None, states.SUCCESS)
-    if _header(request) is not None:
+    if _make_up_count(request, state):
         return
     body, body_ids = request.app.signature(request.chord), set(_task_ids(request.chord))
     keys = [first_key(task_id) for task_id in body_ids]
@@ -71,6 +64,25 @@ def count_if_missing(client: Client, request: Any, state: str) -> None:
     _fail(backend, body, exceptions.ChordError(f"member {request.id} {reason}"))
 
 
+def count_if_open(request: Any, state: str) -> None:
+    """Does the same long after the end, when the server may have forgotten the body's keys."""
+    if request.chord and counts_members(request.task.backend) and _make_up_count(request, state):
+        send_body_if_due(request)
+
+
+def _make_up_count(request: Any, state: str) -> bool:
+    """Returns False if the backend has deleted the list of the chord's members."""
+    backend = request.task.backend
+    if not isinstance(backend, RedisBackend):
+        backend.store_result(uncounted_id(request.group), None, states.SUCCESS)
+        return _header(request) is not None
+    if counted_state(request) is None:
+        result = backend.get_task_meta(request.id, cache=False)["result"]
+        with resending():
+            backend.on_chord_part_return(request._context, state, result)
+    return True
+
+
 def send_body_if_uncounted(request: Any) -> None:
     """Follows the end of a member, in case an earlier one may not have been counted."""
     if _lacks_count(request):
@@ -79,17 +91,13 @@ def send_body_if_uncounted(request: Any) -> None:
 
 def _lacks_count(request: Any) -> bool:
     backend = request.task.backend
-    if not request.chord or isinstance(backend, RedisBackend) or not _counts_members(backend):
+    if not request.chord or isinstance(backend, RedisBackend) or not counts_members(backend):
         return False
     try:
-        return bool(backend.get_state(_uncounted_id(request.group)) == states.SUCCESS)
+        return bool(backend.get_state(uncounted_id(request.group)) == states.SUCCESS)
     except Exception as error:  # noqa: BLE001 - it would repeat a task that has ended
         logger.warning("cannot read the state of the chord %s: %r", request.group, error)
         return False
-
-
-def _uncounted_id(group_id: str) -> str:
-    return f"uncounted-{group_id}"
 
 
 def send_body_if_due(request: Any) -> None:
@@ -129,37 +137,18 @@ def _header(request: Any) -> Any:
     return None if counter is None else counter.group_result(app=request.app)
 
 
-def _counts_members(backend: Any) -> bool:
-    """The other backends leave a chord to a task that polls the members' results."""
-    method = type(backend).on_chord_part_return
-    if method is BaseKeyValueStoreBackend.on_chord_part_return:
-        return bool(backend.implements_incr)
-    return method is not Backend.on_chord_part_return
-
-
-def _entries(backend: Any, group_id: str) -> list[bytes]:
-    read = backend.client.zrange if backend._chord_zset else backend.client.lrange
-    return list(read(backend.get_key_for_group(group_id, ".j"), 0, -1))
-
-
 def _is_count_full(request: Any) -> bool:
     backend = request.task.backend
     if isinstance(backend, RedisBackend):
-        redis = backend.client
-        entries, added, size = (
-            backend.get_key_for_group(request.group, suffix) for suffix in (".j", ".t", ".s")
-        )
-        count = (redis.zcard if backend._chord_zset else redis.llen)(entries)
-        wanted = int(redis.get(added) or 0)
-        return (total := redis.get(size)) is not None and bool(count == wanted + int(total))
-    header = _header(request) if _counts_members(backend) else None
+        return is_redis_count_full(backend, request.group)
+    header = _header(request) if counts_members(backend) else None
     return header is not None and bool(header.ready())
 
 
 def _results(request: Any) -> Any:
     backend = request.task.backend
     if (header := _header(request)) is None:
-        entries = _entries(backend, request.group) if isinstance(backend, RedisBackend) else []
+        entries = redis_entries(backend, request.group) if isinstance(backend, RedisBackend) else []
         return [backend._unpack_chord_result(each, backend.decode) for each in entries]
     with allow_join_result():
         return header.join(timeout=request.app.conf.result_chord_join_timeout)

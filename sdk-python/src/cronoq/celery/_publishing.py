@@ -12,6 +12,7 @@ import hashlib
 import secrets
 from collections.abc import Iterator
 from contextvars import ContextVar
+from datetime import datetime
 
 from msgspec.structs import replace
 
@@ -29,15 +30,21 @@ _NONCE_TAG = "celery_publish"
 _RESENT_TAG = "celery_resent"
 _PLAIN_ID_MAX = 64
 _IS_RESENDING = ContextVar("cronoq.celery.is_resending", default=False)
+_RESENDING_SINCE = ContextVar[datetime | None]("cronoq.celery.resending_since", default=None)
 
 
 @contextlib.contextmanager
-def resending() -> Iterator[None]:
-    """Has a block publish only what neither a lost attempt nor another chord member publishes."""
+def resending(since: datetime | None = None) -> Iterator[None]:
+    """Has a block publish only what neither a lost attempt nor another chord member publishes.
+
+    Outside an attempt, `since` gives the time at which the lost task was created.
+    """
     token = _IS_RESENDING.set(True)
+    since_token = _RESENDING_SINCE.set(since or _RESENDING_SINCE.get())
     try:
         yield
     finally:
+        _RESENDING_SINCE.reset(since_token)
         _IS_RESENDING.reset(token)
 
 
@@ -81,7 +88,9 @@ def _is_same_publish(client: Client, holder: TaskInfo) -> bool:
     """Whether one of two tasks with an id was resent; an older one only shares the id."""
     attempt = CURRENT.get()
     is_resent = _IS_RESENDING.get() or _RESENT_TAG in holder.tags
-    if attempt is None or holder.kind == MARK_KIND or not is_resent:
+    if holder.kind == MARK_KIND or not is_resent:
         return False
-    since = while_leased(lambda: client.get(attempt.task_id)).created_at
+    since = _RESENDING_SINCE.get()
+    if attempt is not None:
+        since = while_leased(lambda: client.get(attempt.task_id)).created_at
     return since is not None and holder.created_at is not None and holder.created_at >= since

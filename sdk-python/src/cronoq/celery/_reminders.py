@@ -55,7 +55,7 @@ _SHARED = weakref.WeakKeyDictionary[Client, dict[str, _Shared]]()
 def leave_reminders(client: Client, task_id: str, holders: Sequence[Holder]) -> None:
     """Leaves one in each shard that has holders."""
     earlier = [each.earlier for each in holders if each.earlier is not None]
-    may_share = _is_random(task_id) and any(each.kind != MARK_KIND for each in earlier)
+    may_share = is_random(task_id) and any(each.kind != MARK_KIND for each in earlier)
     ids_by_pool = defaultdict[str, list[int]](list)
     for holder in holders:
         ids_by_pool[holder.pool].append(holder.id)
@@ -116,7 +116,7 @@ def _submit(client: Client, revocation: _Revocation, pool: str, key: str) -> int
     return client.submit(spec).id
 
 
-def _is_random(task_id: str) -> bool:
+def is_random(task_id: str) -> bool:
     """Whether an id looks like those that Celery makes up, each for one task."""
     try:
         return uuid.UUID(task_id).version == 4

@@ -31,13 +31,18 @@ def is_at_most_once(task: Any, option: bool | None) -> bool:
     return bool(option and not task.acks_late) if own is None else bool(own)
 
 
-def cut_off_attempt(client: Client, attempt: Attempt) -> AttemptRecord | None:
-    """Returns the first attempt that may have begun since the task was published or redriven."""
+def cut_off_attempt(
+    client: Client, attempt: Attempt, *, or_snoozed: bool = False
+) -> AttemptRecord | None:
+    """Returns the first attempt that may have begun since the task was published or redriven.
+
+    An attempt that snoozed has asked for the next one, and counts only with `or_snoozed`.
+    """
     if attempt.number == 1:
         return None
     first = None
     for record in while_leased(lambda: client.detail(attempt.task_id)).attempts:
-        if record.outcome in _FINAL_OUTCOMES:
+        if record.outcome in _FINAL_OUTCOMES or (record.outcome == "snoozed" and not or_snoozed):
             first = None
         elif first is None and record.outcome != _NEVER_BEGUN:
             first = record
@@ -47,13 +52,25 @@ def cut_off_attempt(client: Client, attempt: Attempt) -> AttemptRecord | None:
 def state_reached(client: Client, attempt: Attempt, request: Any, since: datetime) -> str | None:
     """Returns the state in which the function has ended, if only the worker's report was lost."""
     # The successor first: by the time that it is no longer live, it has stored a state.
-    same_id = TaskFilter(tags={ID_TAG: request.id}, statuses=_LIVE)
-    for task in while_leased(lambda: list(client.list(same_id))):
-        if task.id != attempt.task_id and task.created_at and task.created_at >= since:
-            return str(states.RETRY)
-    if isinstance(request.task.backend, DisabledBackend):
+    if has_successor(client, attempt.task_id, request.id, since):
+        return str(states.RETRY)
+    return stored_state(request.task.backend, request.id, since)
+
+
+def has_successor(client: Client, task_id: int, celery_id: str, since: datetime) -> bool:
+    """Whether a live task, such as a retry, has taken over a task's Celery id."""
+    same_id = TaskFilter(tags={ID_TAG: celery_id}, statuses=_LIVE)
+    return any(
+        task.id != task_id and task.created_at and task.created_at >= since
+        for task in while_leased(lambda: list(client.list(same_id)))
+    )
+
+
+def stored_state(backend: Any, celery_id: str, since: datetime) -> str | None:
+    """Returns the final state that a backend has stored since an instant."""
+    if isinstance(backend, DisabledBackend):
         return None
-    meta = request.task.backend.get_task_meta(request.id, cache=False)
+    meta = backend.get_task_meta(celery_id, cache=False)
     if meta["status"] not in states.READY_STATES:
         return None
     # An id may be used again, so the state may be that of an earlier task.

@@ -15,6 +15,7 @@ from cronoq import Attempt, BulkAction, TaskFilter, TaskInfo, TaskStatus
 from cronoq.blocking import Client
 from cronoq.errors import CronoqError
 
+from ._counting import count_members_once
 from ._marks import is_key_taken, leave_marks
 from ._messages import ID_TAG, read_message, read_request
 from ._outages import OUTAGES, while_leased
@@ -58,12 +59,18 @@ def is_revoked(
     if (
         (is_known or attempt.number > 1)
         and while_leased(lambda: is_key_taken(client, _mark_key(task_id)))
-        and (is_known or cut_off_attempt(client, attempt))  # A redrive overrides the revocation.
+        # A redrive overrides the revocation.
+        and (is_known or cut_off_attempt(client, attempt, or_snoozed=True))
     ):
         return True
     # A chain or a series of retries may outlast the server's mark.
     is_follow_up = request.parent_id or request.request_dict.get("retries")
-    if not is_follow_up or isinstance(app.backend, DisabledBackend):
+    return bool(is_follow_up) and has_revocation(app, task_id)
+
+
+def has_revocation(app: Any, task_id: str) -> bool:
+    """Whether the result backend says that `revoke` was called for an id."""
+    if isinstance(app.backend, DisabledBackend):
         return False
     return bool(app.backend.get_state(_marker_id(task_id)) == states.REVOKED)
 
@@ -166,6 +173,7 @@ def _record(
 def record_revoked(request: Any, reason: str) -> None:
     """Stores the state, lets a chord proceed, and sends `task_revoked`."""
     task, context = request.task, request._context
+    count_members_once(task.backend)
     task.backend.mark_as_revoked(
         request.id, reason, request=context, store_result=request.store_errors
     )

@@ -8,7 +8,7 @@ from billiard.einfo import ExceptionInfo
 from celery import exceptions, signals, states
 from celery.app import trace
 
-from cronoq import Attempt, Cancel, PayloadError, Permanent, Reject
+from cronoq import Attempt, Cancel, PayloadError, Permanent, Reject, Snooze
 from cronoq._tracebacks import error_message
 from cronoq.outcomes import failure_of, with_failure
 from cronoq.views import AttemptRecord
@@ -22,6 +22,7 @@ from ._chords import (
     send_body_if_due,
     send_body_if_uncounted,
 )
+from ._counting import count_members_once
 from ._messages import read_message, read_request
 from ._repeats import cut_off_attempt, is_at_most_once, state_reached
 from ._revoking import is_revoked, record_revoked
@@ -29,6 +30,21 @@ from ._revoking import is_revoked, record_revoked
 
 class _LoggedFailure(Permanent):
     is_logged = True  # by Celery's tracer; error trackers must not see it twice
+
+
+class SnoozingInfo(trace.TraceInfo):
+    """Keeps Celery's tracer from recording `Snooze` as a failure."""
+
+    state: str
+
+    def handle_error_state(self, task: Any, req: Any, *arguments: Any, **options: Any) -> Any:
+        """Stores RETRY for a snooze, and calls no errback or chord."""
+        if not isinstance(self.retval, Snooze):
+            return super().handle_error_state(task, req, *arguments, **options)
+        self.state = states.RETRY
+        if not (task.ignore_result or req.ignore_result):
+            task.backend.mark_as_retry(req.id, exceptions.Retry(str(self.retval)), request=req)
+        return None
 
 
 class Runner:
@@ -68,11 +84,13 @@ class Runner:
             if attempt.is_cancelled:
                 fail_unsent_body(request, error, may_repeat=may_repeat)
                 raise
-            _record_failure(request, exceptions.WorkerLostError(f"the task raised {error!r}"))
+            record_failure(request, exceptions.WorkerLostError(f"the task raised {error!r}"))
             raise Permanent(error_message(error)) from error
         if traced.info is None:
             return {"state": states.SUCCESS}
         state, cause = traced.info.state, traced.info.retval
+        if isinstance(cause, Snooze):
+            raise cause
         if state == states.REJECTED:
             raise _rejected(request, cause, may_repeat=may_repeat)
         if state == states.FAILURE:
@@ -91,7 +109,7 @@ class Runner:
             return {"state": str(state), "reason": f"{message} after the function had ended"}
         message += ", and the task runs at most once; redrive it to run it again"
         if state is None:
-            _record_failure(request, exceptions.WorkerLostError(message))
+            record_failure(request, exceptions.WorkerLostError(message))
         raise Permanent(message)
 
     def _read(self, attempt: Attempt) -> Any:
@@ -107,6 +125,7 @@ class Runner:
         except Exception as error:
             self._app.backend.mark_as_failure(message.headers["id"], error)
             raise Permanent(error_message(error)) from error
+        count_members_once(request.task.backend)
         if request.type not in self._app.tasks:
             unknown = exceptions.NotRegistered(request.type)
             self._app.backend.mark_as_failure(request.id, unknown, request=request._context)
@@ -133,6 +152,7 @@ class Runner:
                 fields,
                 app=self._app,
                 hostname=self._hostname,
+                Info=SnoozingInfo,
             )
         finally:
             if hard or soft:
@@ -145,21 +165,23 @@ class Runner:
         request = read_request(read_message(attempt.payload, self._app), self._app, self._hostname)
         if death.cause == "time_limit":
             limit = request.time_limits[0] or request.task.time_limit
-            _record_failure(request, exceptions.TimeLimitExceeded(limit))
+            record_failure(request, exceptions.TimeLimitExceeded(limit))
         else:
-            _record_failure(request, exceptions.WorkerLostError(death.message))
+            record_failure(request, exceptions.WorkerLostError(death.message))
         send_body_if_due(request)
 
 
 def _rejected(request: Any, error: Any, *, may_repeat: bool) -> Exception:
     if error.requeue and may_repeat:
         return Reject(str(error.reason))
-    _record_failure(request, error)
+    record_failure(request, error)
     return Permanent(error_message(error))
 
 
-def _record_failure(request: Any, error: Exception) -> None:
+def record_failure(request: Any, error: Exception) -> None:
+    """Does what Celery's tracer does for a task that raises."""
     task, context = request.task, request._context
+    count_members_once(task.backend)
     try:
         raise error
     except Exception:  # noqa: BLE001 - raised to give it a traceback

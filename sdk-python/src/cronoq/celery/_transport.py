@@ -22,7 +22,7 @@ from ._broker import broker_of, find_app, missing_pools_message, read_broker
 from ._chords import send_body_if_uncounted
 from ._connecting import check_if_explicit
 from ._inspecting import QUESTIONS, answer
-from ._messages import priority_number, task_of
+from ._messages import priority_number, task_of, warn_once
 from ._publishing import publish
 from ._reminders import REMINDER_KIND
 from ._revoking import WAITING, revoke
@@ -158,6 +158,12 @@ class Channel(virtual.Channel):
             raise UnsupportedError(
                 f"cronoq's workers take no remote command {method!r}: "
                 f"{_REPLACEMENTS.get(method, _INSPECTING)}"
+            )
+        signal = arguments.get("signal") or "SIGTERM"
+        if arguments.get("terminate") and str(signal).upper() not in ("SIGTERM", "TERM", "15"):
+            warn_once(
+                f"revoke does not send the signal {signal}: it interrupts the task, and kills its "
+                "child if the task has not stopped after --kill-grace"
             )
         with _operational_errors():
             revoke(

@@ -25,6 +25,7 @@ from cronoq.transport._gevent import patched_by
 from cronoq.worker import ChildDeath, RunOptions, child_index, is_child
 
 from ._broker import broker_of, close_clients
+from ._end_watch import EndWatch
 from ._inspecting import make_inspectable, worker_name
 from ._life_signals import LifeSignals
 from ._marks import MARK_KIND
@@ -33,7 +34,7 @@ from ._outages import on_behalf_of
 from ._prefetch import check_prefetch_allowed, prefetch_of
 from ._preparing import prepare
 from ._reminders import REMINDER_KIND, renew_reminder
-from ._runner import Runner
+from ._runner import Runner, SnoozingInfo
 from ._schedules import Beat
 from ._transport import publishing_muted
 
@@ -145,7 +146,13 @@ class CeleryWorkers:
         """Returns a worker that takes every task of a pool."""
         self._served.add(pool)
         access = self.broker.connect_options(self.broker.options.worker_token)
-        hooks = {"on_connect": self._life.connected, "on_disconnect": self._life.disconnected}
+        ends = EndWatch(self.app, pool)
+
+        def connected(endpoint: str) -> None:
+            self._life.connected(endpoint)
+            ends.start()
+
+        hooks = {"on_connect": connected, "on_disconnect": self._life.disconnected}
         name = worker_name(self.hostname)
         if "prefetch" not in options:
             chosen = self._options
@@ -187,7 +194,7 @@ class CeleryWorkers:
         self.app.loader.init_worker_process()
         for name, task in self.app.tasks.items():
             task.__trace__ = trace.build_tracer(
-                name, task, self.app.loader, self.hostname, app=self.app
+                name, task, self.app.loader, self.hostname, app=self.app, Info=SnoozingInfo
             )
         signals.worker_process_init.send(sender=self.hostname)
 

@@ -1,0 +1,177 @@
+"""Finds the tasks of a pool that the server has ended, and has one worker record them.
+
+A watch would stream every success too, so the worker lists the other ends instead. The workers
+agree through a record in the result backend. It names the worker whose turn it is, and the instant
+up to which ends are recorded, so that ends are also found after a time without workers.
+
+Backends have no common compare-and-set. A worker therefore writes its claim, and acts only if the
+claim is still there one round later.
+
+An end is recorded in the round after the one that first lists it. By then the listing has every
+earlier end, and a worker or `revoke` that has caused the end has recorded it itself.
+"""
+
+from __future__ import annotations
+
+import atexit
+import collections
+import contextlib
+import itertools
+import logging
+import sys
+import threading
+import time
+import uuid
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+from celery.backends.base import DisabledBackend
+
+from cronoq import TaskFilter
+
+from ._broker import broker_of
+from ._ends import SERVER_ENDS, record_end
+from ._messages import ID_TAG, warn_once
+from ._outages import OUTAGES
+
+logger = logging.getLogger("cronoq.celery")
+
+ROUND_S = 2.0
+TURN_S = 20.0
+# A listing reads all stored failures. The pause keeps it to about a twentieth of the time.
+_PAUSE_PER_LISTING = 20
+_PAUSE_MAX_S = 30.0
+_TRIES = 3
+_EXIT_S = 2.0
+_STATE = "WATCHING"  # Some backends never overwrite SUCCESS.
+
+
+class _TurnLostError(Exception):
+    """Another worker has taken over."""
+
+
+class EndWatch:
+    """Records the ends that only the server sees, for one pool."""
+
+    def __init__(self, app: Any, pool: str) -> None:
+        self._app, self._pool = app, pool
+        self._broker = broker_of(app)
+        place = uuid.uuid5(uuid.NAMESPACE_URL, f"{self._broker.endpoint}/{pool}")
+        self._record_id = f"cronoq-ends-{place}"
+        self._name = uuid.uuid4().hex
+        self._recorded_to = self._listed_to = datetime.fromtimestamp(0, UTC)
+        self._renew_at = self._list_at = self._listing_s = 0.0
+        self._failures = collections.Counter[int]()
+        self._stopping = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="cronoq-ends", daemon=True)
+
+    def start(self) -> None:
+        """Watches until the process exits; further calls do nothing."""
+        if self._thread.ident is None:
+            self._thread.start()
+            atexit.register(self._stop)
+
+    def _stop(self) -> None:
+        self._stopping.set()
+        self._thread.join(_EXIT_S)
+
+    def _run(self) -> None:
+        while not self._stopping.wait(ROUND_S):
+            try:
+                if isinstance(self._app.backend, DisabledBackend):
+                    return
+                self.run_round()
+            except (_TurnLostError, *OUTAGES):  # The worker logs an outage itself.
+                continue
+            except Exception as error:  # noqa: BLE001 - each backend has its own errors
+                warn_once(f"cannot record the tasks that the server has ended: {error!r}")
+                if (database := sys.modules.get("django.db")) is not None:
+                    with contextlib.suppress(Exception):  # Django never reconnects by itself.
+                        database.connections.close_all()
+        with contextlib.suppress(Exception):  # The turn then runs out.
+            if self._renew_at:
+                self._save(turn_s=0)
+
+    def run_round(self) -> None:
+        """Claims the turn if it is free; in its turn, records the ends that are due."""
+        record = self._read()
+        if record.get("worker") != self._name:
+            self._renew_at = 0.0
+            if record.get("until", 0) <= time.time():
+                saved = record.get("recorded_to")
+                self._recorded_to = datetime.fromisoformat(saved) if saved else self._horizon()
+                self._write(TURN_S)
+            return
+        self._keep_turn()
+        if time.monotonic() < self._list_at:
+            return
+        due_to, ends = self._listed_to, self._list()
+        for ended_at, tasks in itertools.groupby(ends, key=lambda end: end[0]):
+            if ended_at > due_to:
+                break
+            for _, task_id in tasks:
+                self._keep_turn()
+                self._record(task_id)
+            self._recorded_to = ended_at
+        if ends:
+            self._listed_to = ends[-1][0]
+            self._save(TURN_S)
+
+    def _horizon(self) -> datetime:
+        """The result of an earlier end may have expired, and it would be recorded again."""
+        expires = self._app.conf.result_expires
+        if not expires:
+            return datetime.fromtimestamp(0, UTC)
+        age = expires if isinstance(expires, timedelta) else timedelta(seconds=float(expires))
+        return datetime.now(UTC) - age
+
+    def _list(self) -> list[tuple[datetime, int]]:
+        since, started_at = self._recorded_to, time.monotonic()
+        wanted = TaskFilter(pools=[self._pool], statuses=SERVER_ENDS, ended_since=since)
+        ends = []
+        for task in self._broker.client.list(wanted):
+            self._keep_turn()
+            if ID_TAG in task.tags and task.finished_at and task.finished_at > since:
+                ends.append((task.finished_at, task.id))
+        now = time.monotonic()
+        # The shorter of two, since one may have been slow for another reason.
+        usual_s, self._listing_s = min(self._listing_s, now - started_at), now - started_at
+        self._list_at = 0.0 if ends else now + min(_PAUSE_PER_LISTING * usual_s, _PAUSE_MAX_S)
+        return sorted(ends)
+
+    def _record(self, task_id: int) -> None:
+        try:
+            record_end(self._app, self._broker.client, task_id)
+        except OUTAGES:
+            raise
+        except Exception:
+            self._failures[task_id] += 1
+            if self._failures[task_id] < _TRIES:
+                raise
+            # One task must not hold up the others.
+            logger.exception("cannot record the end of task %d", task_id)
+        self._failures.pop(task_id, None)
+
+    def _keep_turn(self) -> None:
+        if self._stopping.is_set():
+            raise _TurnLostError
+        if time.monotonic() >= self._renew_at:
+            self._save(TURN_S)
+
+    def _save(self, turn_s: float) -> None:
+        if self._read().get("worker") != self._name:
+            raise _TurnLostError
+        self._write(turn_s)
+
+    def _read(self) -> dict[str, Any]:
+        meta = self._app.backend.get_task_meta(self._record_id, cache=False)
+        return dict(meta["result"]) if meta["status"] == _STATE else {}
+
+    def _write(self, turn_s: float) -> None:
+        record = {
+            "worker": self._name,
+            "until": time.time() + turn_s,
+            "recorded_to": self._recorded_to.isoformat(),
+        }
+        self._app.backend.store_result(self._record_id, record, _STATE)
+        self._renew_at = time.monotonic() + turn_s / 4

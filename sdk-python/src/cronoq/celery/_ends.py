@@ -1,0 +1,103 @@
+"""Tells the result backend, errbacks and chords of a task's end that only the server has seen."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from celery import exceptions, signals, states
+from kombu.exceptions import ContentDisallowed, DecodeError
+
+from cronoq import PayloadError, TaskInfo, TaskStatus
+from cronoq.blocking import Client
+from cronoq.errors import TaskUnknownError
+
+from ._chords import count_if_open, counted_state, send_body_if_uncounted
+from ._counting import count_members_once
+from ._messages import ID_TAG, read_message, read_request
+from ._publishing import resending
+from ._reminders import is_random
+from ._repeats import has_successor, stored_state
+from ._revoking import has_revocation
+from ._runner import record_failure
+
+# A task is `failed` only by the report of a worker, which has stored the failure.
+SERVER_ENDS = (
+    TaskStatus.CANCELLED,
+    TaskStatus.DEAD_LETTERED,
+    TaskStatus.MISSED,
+    TaskStatus.SHED,
+    TaskStatus.SKIPPED,
+)
+
+
+def record_end(app: Any, client: Client, task_id: int) -> None:
+    """Records a task's end, unless a worker or `revoke` has done so."""
+    try:
+        detail = client.detail(task_id)
+    except TaskUnknownError:
+        return
+    task = detail.task
+    outcome = detail.attempts[-1].outcome if detail.attempts else ""
+    if task.status not in SERVER_ENDS or outcome == "cancelled_by_worker":
+        return
+    celery_id, since = task.tags[ID_TAG], task.created_at or task.finished_at
+    assert since is not None
+    # The search is slow, and a purge may have ended a great many tasks that never started.
+    may_have_successor = task.attempt > 0 or not is_random(celery_id)
+    if may_have_successor and has_successor(client, task.id, celery_id, since):
+        return
+    try:
+        request = read_request(read_message(detail.spec.payload, app), app)
+    except (PayloadError, ContentDisallowed, DecodeError):
+        if stored_state(app.backend, celery_id, since) is None:
+            app.backend.mark_as_failure(celery_id, _error_of(task), state=_state_of(task))
+        return
+    count_members_once(request.task.backend)
+    state = stored_state(request.task.backend, celery_id, since)
+    if state is None and task.attempt > 0:
+        state = counted_state(request)  # With `ignore_result`, only the chord has it.
+    if state is None:
+        # Without a stored state, only these show that the end has been recorded.
+        is_recorded = not request.store_errors and (
+            outcome == "failed"
+            if task.status is TaskStatus.DEAD_LETTERED
+            else has_revocation(app, celery_id)
+        )
+        if not is_recorded:
+            _record(request, task)
+            send_body_if_uncounted(request)
+    elif task.attempt > 0:  # It may have been cut off between its result and the count.
+        with resending(since):
+            count_if_open(request, state)
+
+
+def _state_of(task: TaskInfo) -> str:
+    return str(states.FAILURE if task.status is TaskStatus.DEAD_LETTERED else states.REVOKED)
+
+
+def _error_of(task: TaskInfo) -> Exception:
+    is_lost = task.status is TaskStatus.DEAD_LETTERED
+    kind = exceptions.WorkerLostError if is_lost else exceptions.TaskRevokedError
+    error: Exception = kind(f"task {task.id} is {task.status.name.lower()}: {task.message}")
+    return error
+
+
+def _record(request: Any, task: TaskInfo) -> None:
+    if task.status is TaskStatus.DEAD_LETTERED:
+        record_failure(request, _error_of(task))
+        return
+    # Unlike `mark_as_revoked`, this reaches errbacks and the rest of a chain.
+    request.task.backend.mark_as_failure(
+        request.id,
+        _error_of(task),
+        request=request._context,
+        store_result=request.store_errors,
+        state=states.REVOKED,
+    )
+    signals.task_revoked.send(
+        request.task,
+        request=request._context,
+        terminated=False,
+        signum=None,
+        expired=task.status is TaskStatus.MISSED,
+    )
