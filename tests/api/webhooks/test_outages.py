@@ -225,3 +225,29 @@ def test_retry_after_counts_from_the_date_of_the_response(
     """The endpoint's clock is behind or ahead, and it asks for 30 s."""
     headers = {"retry-after": header, "date": ", ".join(["Sun, 09 Sep 2001 01:46:40 GMT"] * dates)}
     assert retry_after(headers, (10**9 - skew_s) * SECOND) == 30 * SECOND
+
+
+async def test_a_lone_task_that_is_declined_waits_longer_each_time() -> None:
+    """It outlasts its three attempts, without pressing the endpoint."""
+    async with receiving() as receiver, served(pool(receiver.url)) as server:
+        task_id = await server.submit()
+        for attempt, wait_s in enumerate((1, 2, 4, 8, 16, 30, 30), 1):
+            (await receiver.next()).answer(429)
+            task = await server.reaches(task_id, "retrying", attempt)
+            assert int(task["next_run_unix_ns"]) - server.clock.now().wall == wait_s * SECOND
+            await server.clock.advance(seconds=wait_s)
+        (await receiver.next()).answer()
+        await server.reaches(task_id, "succeeded")
+
+
+async def test_tasks_that_wait_out_their_timeout_hold_up_no_probe() -> None:
+    """Their responses were lost, so they keep their sequences."""
+    async with receiving() as receiver, served(pool(receiver.url, "timeout_s = 900")) as server:
+        for number in range(5):
+            await server.submit(sequence=f"s{number}")
+        answer_all(await receiver.take(5), 502)
+        await server.workers(lambda workers: workers[0].get("outage"))
+        task_id = await server.submit()
+        await server.clock.advance(seconds=1)
+        (await receiver.next()).answer()
+        await server.reaches(task_id, "succeeded")

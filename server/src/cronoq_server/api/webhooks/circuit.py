@@ -13,7 +13,7 @@ ends the outage. With a concurrency of 10:
 The first pause is short, since five failures in a row also occur by chance.
 
 A pool with fewer tasks is not slowed. But a task that gets 429 or 503 again, with no success of any
-task in between, uses no attempt either.
+task in between, uses no attempt either. Its own wait then doubles, up to the longest pause.
 
 A run of 500s may be an outage or a batch of bad tasks, which would hold up the tasks behind it for
 hours. So they slow the pool for `PATIENCE` at most, and are then ignored for twice as long.
@@ -36,6 +36,7 @@ FAILED_TASKS_MIN: Final = 5
 PAUSE_MIN: Final = SECOND // 10
 PAUSE_MAX: Final = 30 * SECOND
 SEARCH_PAUSE: Final = SECOND
+_DOUBLINGS_MAX: Final = 6
 
 EXCUSED_MAX: Final = {Result.UNAVAILABLE: 1000, Result.DISCONNECTED: 100}
 """These results use no attempt until their task has failed this often in one outage."""
@@ -120,6 +121,10 @@ class Circuit:
             min(self._pause, longest), min(report.retry_after or 0, PAUSE_MAX)
         )
         return is_excused
+
+    def wait_of(self, task_id: int) -> Duration:
+        """The least wait after a failure that uses no attempt although the pool is not slowed."""
+        return min(SECOND << min(self._failures[task_id], _DOUBLINGS_MAX) >> 1, PAUSE_MAX)
 
     def _blames_task(self, result: Result, now: Instant) -> bool:
         """Whether an application's errors have lasted so long that they count as the tasks'."""

@@ -121,6 +121,7 @@ class WebhookWorker:
         self._alarm: Alarm | None = None
         self._is_retired = False
         self._lease_ttl: Duration = 0
+        self._lingering = 0  # deliveries in `_await_timeout`, which must not hold up probes
         self._session: StreamSession = term.driver.sessions.open(self._registration)
 
     @property
@@ -242,6 +243,8 @@ class WebhookWorker:
         if not self._deliveries:
             circuit.expire(now.mono)
         slots = 0 if self._is_retired else circuit.slots(self.endpoint.concurrency, now.mono)
+        if slots:
+            slots = min(slots + self._lingering, self.endpoint.concurrency)
         if (slots, circuit.outage) != self._offered:
             if bool(circuit.outage) != bool(self._offered[1]):
                 self._log_health()
@@ -296,12 +299,15 @@ class WebhookWorker:
         is_excused = self._circuit.record(
             lease.task_id, verdict, began, self._clock.now().mono, may_run_twice=may_run_twice
         )
-        self._offer_slots()  # before the report, which frees a slot
         if is_excused and isinstance(report, Failed):
-            report = replace(report, uses_attempt=False)
+            wait = report.retry_after
+            if not self._circuit.outage:
+                wait = max(wait or 0, self._circuit.wait_of(lease.task_id))
+            report = replace(report, uses_attempt=False, retry_after=wait)
         may_run_on = isinstance(report, Failed) and report.still_running
         if may_run_on and (lease.spec.sequence or lease.spec.resources):
             await self._await_timeout(began)
+        self._offer_slots()  # before the report, which frees a slot
         if delivery.is_aborted and not may_run_on:
             self._report(CancelledByWorker(lease.lease))
         else:
@@ -312,7 +318,12 @@ class WebhookWorker:
         now = self._clock.now()
         until = began + round(self.endpoint.timeout_s * SECOND) - self._lease_ttl
         if until > now.mono:
-            await self._clock.sleep_until(after(now, until - now.mono))
+            self._lingering += 1
+            self._offer_slots()
+            try:
+                await self._clock.sleep_until(after(now, until - now.mono))
+            finally:
+                self._lingering -= 1
 
     async def _content(self, lease: Lease) -> tuple[str, bytes]:
         if self.endpoint.sends_payload_only:
