@@ -232,6 +232,23 @@ async def test_an_erasure_leaves_no_name_of_a_schedule_in_alerts() -> None:
         assert "has not been delivered" in left
 
 
+async def test_a_full_alert_pool_does_not_stop_an_erasure() -> None:
+    """The alert that cannot clear is named."""
+    clock = ManualClock()
+    async with (
+        serving(f"{POOLS}max_pending = 1\n{PATIENT}", clock=clock) as edge,
+        Client(str(edge.server.address)) as client,
+    ):
+        watch = Watch(edge, clock, "after_s = 0")
+        await client.put_schedule(
+            ScheduleSpec(name="s", cron="* * * * *", template=TaskSpec("job"))
+        )
+        await client.pause_schedule("s")
+        assert await watch.states(120) == ["firing"]
+        await client.remove_schedule("s")
+        assert "cannot clear" in (await watch.alerter.delete_quoting())[0]
+
+
 async def test_many_failures_of_one_kind_hide_no_other_kind(monkeypatch) -> None:
     """A kind whose failed task was deleted gets no alert."""
     monkeypatch.setattr(alerter, "FAILURES_MAX", 2)

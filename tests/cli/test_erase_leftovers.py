@@ -15,11 +15,14 @@ async def test_the_size_of_a_value_is_erased_unless_it_limits_others(tmp_path, c
         me = Terminal(edge, capsys)
         for name, permits in (("seats", 2), ("seats:annabel", 5), ("seats:bertram", 5)):
             await client.set_resource(name, permits=permits)
-        foreign = await client.submit("job", tenant="b", resources={"seats:annabel": 1}, delay=3600)
-        erase = ("erase", "--tenant", "annabel", "--yes")
-        (left,) = (await me.ask(*erase))["left"]
-        assert left.startswith("size of seats:annabel: ")
+        erase, needs = ("erase", "--tenant", "annabel", "--yes"), {"seats:annabel": 1}
+        (unused,) = (await me.ask(*erase))["left"]
+        assert unused.startswith("size of seats:annabel: ")
+        foreign = await client.submit("job", tenant="b", resources=needs)
+        await client.submit("job", tenant="annabel", resources=needs)
+        assert (await me.ask(*erase))["left"] == [unused]
         await client.cancel(foreign)
         await client.delete(foreign)
+        await client.submit("job", tenant="annabel", resources=needs)
         assert (await me.ask(*erase))["left"] == []
     assert [name in path.read_bytes() for name in (b"annabel", b"bertram")] == [False, True]

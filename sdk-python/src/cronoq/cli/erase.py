@@ -348,11 +348,21 @@ class Erasure:
         return found
 
     async def _remove_sizes(self) -> None:
+        """A limit is lost for good, so an equal value is not enough: `host:42` is no tenant's."""
+        tenant, tags = self._customer
+        if bool(tenant) + len(tags) > 1:
+            return
         for name in await self._resized_values():
-            users = self._client.list(TaskFilter(resource=name, statuses=_LIVE))
-            if await self._is_own(name) and await anext(aiter(users), None) is None:
+            own = TaskFilter(tenants=[tenant] if tenant else [], tags=tags, resource=name)
+            is_own = name.partition(":")[0] in (tags or ("tenant",)) or await self._exists(own)
+            if is_own and not await self._exists(TaskFilter(resource=name, statuses=_LIVE)):
                 with suppress(CronoqError):  # `_name_sizes` reports what stays
                     await self._client.set_resource(name, restore=True)
+
+    async def _exists(self, wanted: TaskFilter) -> bool:
+        async for _ in self._client.list(wanted):
+            return True
+        return False
 
     async def _name_sizes(self) -> None:
         why = "it may limit other tasks too; restore its size to remove its name"
@@ -366,9 +376,7 @@ class Erasure:
             return False  # only a part of that tenant or tag is erased
         if tenant or bucket.partition(":")[0] in tags:
             return True
-        async for _ in self._client.list(TaskFilter(tags=tags, resource=bucket)):
-            return True
-        return False
+        return await self._exists(TaskFilter(tags=tags, resource=bucket))
 
     async def _remove_buckets(self) -> None:
         if own := [name for name in await self._stored_buckets() if await self._is_own(name)]:

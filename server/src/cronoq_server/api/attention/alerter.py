@@ -129,7 +129,12 @@ class Alerter:
         present = {(item.condition, item.pool, item.name) for item in found.items}
         for alert in opened:
             if (alert.condition, alert.pool, alert.name) not in present:
-                await self._apply(Change(unnamed(alert), False), config, pool)
+                try:
+                    await self._apply(Change(unnamed(alert), False), config, pool)
+                except Refused as refused:
+                    if refused.refusal.reason is ErrorReason.NOT_LEADER:
+                        raise
+                    return [f"open alerts: they name schedules, and cannot clear: {refused}"]
         return []
 
     async def _apply(self, change: Change, config: Config, pool: str) -> None:

@@ -64,6 +64,7 @@ def weigh_tasks(tasks: Sequence[Task], large: list[Task]) -> int:
             or spec.sequence
             or spec.resources
             or spec.step_key_prefix
+            or spec.starter_marks
             or task.deadline_at
         ):
             size += weigh_options(spec)
