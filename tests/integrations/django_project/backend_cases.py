@@ -201,6 +201,19 @@ class ThroughOutbox(Case):
                             transaction.set_rollback(True, failing)
                     (self.assert_discarded if failing else self.assert_runs)(result)
 
+    def test_a_rollback_to_a_savepoint_discards_only_later_tasks(self):
+        for alias in "default", "lite":
+            with self.subTest(alias):
+                with transaction.atomic(alias):
+                    kept = self.using(tasks.echo).enqueue()
+                    savepoint = transaction.get_connection(alias).savepoint()
+                    undone = self.using(tasks.echo).enqueue()
+                    transaction.savepoint_rollback(savepoint, alias)
+                    later = self.using(tasks.echo).enqueue()
+                self.assert_runs(kept)
+                self.assert_runs(later)
+                self.assert_discarded(undone)
+
     def test_manual_transactions(self):
         for alias in "default", "lite":
             with self.subTest(alias), without_autocommit(alias) as database:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import itertools
 import weakref
 from collections.abc import Callable, Collection
 from typing import Any
@@ -11,6 +12,10 @@ from django.db import connections
 
 _MANUAL: weakref.WeakSet[Any] = weakref.WeakSet()
 """The connections that report their manual commits."""
+_WITH_SAVEPOINTS: weakref.WeakSet[Any] = weakref.WeakSet()
+"""The connections that report their rollbacks to savepoints."""
+_ORDER = itertools.count(1)
+"""Numbers hooks and savepoints in the order of their creation."""
 
 
 def open_transactions(own: Collection[str]) -> list[Any]:
@@ -71,6 +76,7 @@ class Pending:
 class _Hook:
     def __init__(self, pending: Pending, connection: Any) -> None:
         self._pending = pending
+        self.number = next(_ORDER)
         self.is_manual = not (connection.in_atomic_block and connection.commit_on_exit)
         self._connection = connection
 
@@ -79,6 +85,9 @@ class _Hook:
 
 
 def _register(connection: Any, hook: _Hook) -> None:
+    if connection not in _WITH_SAVEPOINTS:
+        _WITH_SAVEPOINTS.add(connection)
+        _follow_savepoints(connection)
     if not hook.is_manual:
         connection.on_commit(hook)
         return
@@ -89,6 +98,31 @@ def _register(connection: Any, hook: _Hook) -> None:
         _MANUAL.add(connection)
         for name in "commit", "set_autocommit":
             setattr(connection, name, _then_manual_hooks(connection, getattr(connection, name)))
+
+
+def _follow_savepoints(connection: Any) -> None:
+    """Drops the hooks that a rollback undoes; Django does so only for savepoints of `atomic`."""
+    create, roll_back = connection.savepoint, connection.savepoint_rollback
+    numbers: dict[str, int] = {}  # A savepoint that is missing here is older than every hook.
+
+    def savepoint() -> Any:
+        name = create()
+        if connection.run_on_commit:
+            numbers[name] = next(_ORDER)
+        else:
+            numbers.clear()
+        return name
+
+    def savepoint_rollback(sid: str) -> None:
+        roll_back(sid)
+        if connection._savepoint_allowed():
+            connection.run_on_commit = [
+                entry
+                for entry in connection.run_on_commit
+                if not isinstance(entry[1], _Hook) or entry[1].number < numbers.get(sid, 0)
+            ]
+
+    connection.savepoint, connection.savepoint_rollback = savepoint, savepoint_rollback
 
 
 def _then_manual_hooks(connection: Any, method: Callable[..., None]) -> Callable[..., None]:
