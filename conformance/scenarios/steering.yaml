@@ -55,7 +55,7 @@
     - for_each: [{dry: true, changed: 0}, {dry: false, changed: 1}]
       steps:
         - ask: reschedule_many
-          with: {filter: {kinds: [work]}, dry_run: "{dry}"}
+          with: {filter: {kinds: [work], statuses: [scheduled, blocked, ready]}, dry_run: "{dry}"}
           expect: {matched: 3, changed: "{changed}", unchanged: 1, refused: 1, refused_by_cause: {sequence: 1}}
     - on_task: reschedule
       task: b

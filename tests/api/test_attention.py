@@ -203,7 +203,9 @@ async def test_the_audit_log_has_the_filter_of_a_bulk_change(edge: Edge, caplog)
 async def test_the_audit_log_names_a_bulk_reschedule(edge: Edge, caplog) -> None:
     """All bulk calls share one permission, whose name must fit each."""
     caplog.set_level(logging.INFO, "cronoq_server.api.audit")
-    request = tasks_pb2.RescheduleManyRequest(filter={"kinds": ["pay"]}, change={"delay_s": 0})
+    request = tasks_pb2.RescheduleManyRequest(
+        filter={"kinds": ["pay"], "statuses": ["TASK_STATUS_RETRYING"]}, change={"delay_s": 0}
+    )
     await edge.tasks.RescheduleMany(request)
     (line,) = (one.getMessage() for one in caplog.records if one.name.endswith("audit"))
     assert " change many tasks: action='reschedule' " in line

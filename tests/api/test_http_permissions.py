@@ -72,7 +72,7 @@ def requests(target: Target) -> dict[str, Request]:
         "RescheduleMany": Request(
             "POST",
             "/v1/reschedules",
-            {"filter": {"pools": bulk["filter"]["pools"]}, "dry_run": True},
+            {"filter": {"pools": bulk["filter"]["pools"]}, "priority": "high", "dry_run": True},
         ),
         "Delete": Request("DELETE", f"{by_key}?{done}"),
         "Bulk": Request("POST", "/v1/bulk", bulk),

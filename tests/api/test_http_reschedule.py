@@ -44,7 +44,8 @@ async def test_a_filter_selects_the_tasks(web, caplog):
     task = await submit(web, delay_s=3600)
     await submit(web, deps=[{"id": task}])
     other = await submit(web, kind="other", delay_s=3600)
-    done = (await web.post("/v1/reschedules", json={"filter": {"kinds": ["mail"]}})).json()
+    wanted = {"kinds": ["mail"], "statuses": ["scheduled", "blocked"]}
+    done = (await web.post("/v1/reschedules", json={"filter": wanted})).json()
     assert (done["matched"], done["changed"], done["refused_by_cause"]) == (2, 1, {"dependency": 1})
     assert (await web.get(f"/v1/tasks/{other}")).json()["status"] == "scheduled"
     (record,) = (r for r in caplog.records if hasattr(r, "on_filter"))
@@ -58,10 +59,16 @@ async def test_a_filter_selects_the_tasks(web, caplog):
         {"delay_s": 1, "not_before_unix_ns": "1800000000000000000"},
         {"not_before_unix_ns": "9000000000000000000"},
         {"priority": "urgent"},
+        {"filter": {"kinds": ["mail"]}},
         {"filter": {"statuses": ["failed"]}},
         {"filter": {"ended_since_unix_ns": "1800000000000000000"}},
     ],
 )
 async def test_a_request_that_cannot_be_honoured_is_refused(web, body):
     """A filter for ended tasks does not just match nothing."""
-    assert refused(await web.post("/v1/reschedules", json=body))[0] == 400
+    assert (
+        refused(
+            await web.post("/v1/reschedules", json={"filter": {"statuses": ["ready"]}, **body})
+        )[0]
+        == 400
+    )

@@ -85,7 +85,8 @@ def request(method: str, target: Target) -> Any:
             task=key(target.live), change=tasks_pb2.Rescheduling(priority="PRIORITY_LOW")
         ),
         "RescheduleMany": lambda: tasks_pb2.RescheduleManyRequest(
-            filter=tasks_pb2.TaskFilter(pools=[target.pool]), dry_run=True
+            filter=tasks_pb2.TaskFilter(pools=[target.pool], statuses=["TASK_STATUS_RETRYING"]),
+            dry_run=True,
         ),
         "Bulk": lambda: tasks_pb2.BulkRequest(
             filter=tasks_pb2.TaskFilter(pools=pools),

@@ -21,12 +21,15 @@ async def test_tasks_run_now_by_filter_or_by_id(me):
     async with Client(me.endpoint) as client:
         late = await client.submit_batch([TaskSpec("mail", delay=3600)] * 3)
         child = await client.submit(TaskSpec("mail", deps=[late[0].id]))
-        assert (await me.type("reschedule", "--kind", "mail", "--dry-run")).splitlines() == [
+        await me.type("reschedule", "--kind", "mail", "--yes")
+        assert (bool(me.code), "required for a new start" in me.errors) == (True, True)
+        mail = ("--kind", "mail", "--status", "scheduled", "--status", "blocked")
+        assert (await me.type("reschedule", *mail, "--dry-run")).splitlines() == [
             "3 of 4 would be rescheduled",
             "1 cannot be moved: they wait for a dependency",
         ]
         assert (await client.get(late[2])).status is TaskStatus.SCHEDULED
-        assert "3 of 4 rescheduled" in await me.type("reschedule", "--kind", "mail", "--yes")
+        assert "3 of 4 rescheduled" in await me.type("reschedule", *mail, "--yes")
         assert (await client.get(late[2])).status is TaskStatus.READY
         await me.type("reschedule", str(late[2].id), "--delay", "5m", "--priority", "low")
         info = await client.get(late[2])

@@ -29,6 +29,9 @@ async def test_tasks_run_now_from_their_page_by_selection_and_by_filter(visit):
         await expect(dialog).to_be_hidden()
 
         await page.get_by_role("button", name="Run all now").click()
+        await expect(dialog).to_contain_text("2 tasks found")
+        await expect(dialog.get_by_role("button", name="Reschedule 0 tasks")).to_be_disabled()
+        await dialog.get_by_label("Include scheduled and blocked tasks").check()
         await expect(dialog).to_contain_text("1 cannot be moved: they wait for a dependency")
         await dialog.get_by_role("button", name="Reschedule 2 tasks").click()
         await expect(dialog).to_contain_text("2 of 5 tasks rescheduled")

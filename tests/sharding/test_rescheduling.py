@@ -14,9 +14,18 @@ async def test_tasks_of_other_shards_run_now(cluster: Cluster) -> None:
     tasks = cluster.edges["web"].tasks
     one = tasks_pb2.RescheduleRequest(task=task_pb2.TaskRef(key="gpu"))
     assert (await tasks.Reschedule(one)).changed
-    pages = [await tasks.RescheduleMany(tasks_pb2.RescheduleManyRequest())]
+    wanted = tasks_pb2.TaskFilter(
+        statuses=[
+            task_pb2.TASK_STATUS_SCHEDULED,
+            task_pb2.TASK_STATUS_BLOCKED,
+            task_pb2.TASK_STATUS_READY,
+        ]
+    )
+    pages = [await tasks.RescheduleMany(tasks_pb2.RescheduleManyRequest(filter=wanted))]
     while after := pages[-1].next_after:
-        pages.append(await tasks.RescheduleMany(tasks_pb2.RescheduleManyRequest(after=after)))
+        pages.append(
+            await tasks.RescheduleMany(tasks_pb2.RescheduleManyRequest(filter=wanted, after=after))
+        )
 
     assert sum(page.changed for page in pages) == sum(page.unchanged for page in pages) == 1
     assert sum(page.refused_by_cause["sequence"] for page in pages) == 2

@@ -3639,8 +3639,8 @@ func (x *RescheduleResponse) GetWaitingFor() []string {
 // One page of a Reschedule of the tasks that match a filter.
 type RescheduleManyRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Which tasks. Without statuses: blocked, scheduled, ready and retrying ones. A condition that only
-	// ended tasks can meet is refused. Absent: all that the caller may use.
+	// Which tasks. A new start requires statuses; a priority alone defaults to blocked, scheduled, ready
+	// and retrying. A condition that only ended tasks can meet is refused. Absent: no conditions.
 	Filter *TaskFilter `protobuf:"bytes,1,opt,name=filter,proto3" json:"filter,omitempty"`
 	// What changes. Absent: they start now.
 	Change *Rescheduling `protobuf:"bytes,2,opt,name=change,proto3" json:"change,omitempty"`

@@ -3742,8 +3742,8 @@ pub struct RescheduleResponse {
 /// One page of a Reschedule of the tasks that match a filter.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RescheduleManyRequest {
-    /// Which tasks. Without statuses: blocked, scheduled, ready and retrying ones. A condition that only
-    /// ended tasks can meet is refused. Absent: all that the caller may use.
+    /// Which tasks. A new start requires statuses; a priority alone defaults to blocked, scheduled, ready
+    /// and retrying. A condition that only ended tasks can meet is refused. Absent: no conditions.
     #[prost(message, optional, tag="1")]
     pub filter: ::core::option::Option<TaskFilter>,
     /// What changes. Absent: they start now.

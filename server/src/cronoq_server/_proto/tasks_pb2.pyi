@@ -2057,8 +2057,8 @@ class RescheduleManyRequest(_message.Message):
     """As in BulkRequest."""
     @_builtins.property
     def filter(self) -> Global___TaskFilter:
-        """Which tasks. Without statuses: blocked, scheduled, ready and retrying ones. A condition that only
-        ended tasks can meet is refused. Absent: all that the caller may use.
+        """Which tasks. A new start requires statuses; a priority alone defaults to blocked, scheduled, ready
+        and retrying. A condition that only ended tasks can meet is refused. Absent: no conditions.
         """
 
     @_builtins.property

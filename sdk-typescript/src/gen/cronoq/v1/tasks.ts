@@ -813,8 +813,8 @@ export interface RescheduleResponse {
 /** One page of a Reschedule of the tasks that match a filter. */
 export interface RescheduleManyRequest {
   /**
-   * Which tasks. Without statuses: blocked, scheduled, ready and retrying ones. A condition that only
-   * ended tasks can meet is refused. Absent: all that the caller may use.
+   * Which tasks. A new start requires statuses; a priority alone defaults to blocked, scheduled, ready
+   * and retrying. A condition that only ended tasks can meet is refused. Absent: no conditions.
    */
   filter:
     | TaskFilter

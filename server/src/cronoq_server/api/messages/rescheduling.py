@@ -30,11 +30,11 @@ def read_change(message: tasks_pb2.Rescheduling, wall: Instant) -> Rescheduling:
     return Rescheduling(priority=priority)
 
 
-def only_waiting(wanted: TaskFilter) -> TaskFilter:
+def only_waiting(wanted: TaskFilter, change: Rescheduling) -> TaskFilter:
     """A filter for waiting tasks.
 
     Raises:
-        Refused: It asks for tasks that do not wait.
+        Refused: It asks for tasks that do not wait, or has no statuses for a new start.
     """
     if any(status not in _WAITING for status in wanted.statuses):
         message = "only blocked, scheduled, ready and retrying tasks can be rescheduled"
@@ -42,6 +42,12 @@ def only_waiting(wanted: TaskFilter) -> TaskFilter:
     if wanted.ended_since is not None or wanted.ended_before is not None:
         field = "ended_before_unix_ns" if wanted.ended_since is None else "ended_since_unix_ns"
         raise validators.invalid(field, "tasks that have ended cannot be rescheduled")
+    if not wanted.statuses and (change.delay is not None or change.not_before is not None):
+        message = (
+            "are required for a new start: retrying selects backoffs and snoozes; scheduled and "
+            "blocked also select tasks that were submitted for a later time"
+        )
+        raise validators.invalid("statuses", message)
     return replace(wanted, statuses=wanted.statuses or _WAITING)
 
 

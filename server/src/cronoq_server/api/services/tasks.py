@@ -236,7 +236,7 @@ class TaskCalls:
     ) -> tasks_pb2.BulkResponse:
         who, wanted = self._own_filter(request.filter)
         if change is not None:
-            wanted = rescheduling.only_waiting(wanted)
+            wanted = rescheduling.only_waiting(wanted, change)
         size, after, dry_run = self._engine.page_size(request.limit), request.after, request.dry_run
         done = await self._engine.ask(
             BulkResult,

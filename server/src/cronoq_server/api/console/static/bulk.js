@@ -12,12 +12,17 @@ const ACTIONS = {
   delete: { verb: "Delete", past: "deleted", effect: "Those that have ended are deleted with their outputs. This cannot be undone.", left: "live tasks depend on them" },
 };
 const PAGE = 1000;
+const DUE = ["ready", "retrying"];
+const WAITING = ["blocked", "scheduled", ...DUE];
 
 // Give it the filter as its key: what was counted for one filter must not be done to another.
 export function Bulk({ filter, description, disabled, done }) {
   const [job, setJob] = useState(null);
   const current = useRef({});
   const box = useRef(null);
+  // Without a status in the filter, a reschedule takes tasks that were submitted for later only on request.
+  const withLater = useRef(false);
+  const hasStatus = filter.statuses?.length > 0;
   const stop = () => { current.current.stopped = true; };
   useEffect(() => stop, []);
 
@@ -27,6 +32,7 @@ export function Bulk({ filter, description, disabled, done }) {
     stop();
     const counting = total === undefined;
     const mine = { action, how, total, counting, matched: 0, changed: 0, refused: 0, skipped: 0, unchanged: 0, causes: {}, missing: new Set(), busy: true };
+    const wanted = action === "reschedule" && !hasStatus ? { ...filter, statuses: withLater.current ? WAITING : DUE } : filter;
     current.current = mine;
     const show = () => { if (current.current === mine) setJob({ ...mine }); };
     try {
@@ -34,7 +40,7 @@ export function Bulk({ filter, description, disabled, done }) {
       while (after && !mine.stopped && (counting || mine.matched < total)) {
         show();
         const limit = counting ? PAGE : Math.min(PAGE, total - mine.matched);
-        const page = { ...how, filter, after, limit, dry_run: counting };
+        const page = { ...how, filter: wanted, after, limit, dry_run: counting };
         const own = action === "reschedule" ? "/v1/reschedules" : (how.from_entry || how.from_start) && "/v1/redrives";
         const [path, body] = own ? [own, page] : ["/v1/bulk", { action, ...page }];
         const step = await call(path, { method: "POST", body });
@@ -59,12 +65,14 @@ export function Bulk({ filter, description, disabled, done }) {
   const isReschedule = job?.action === "reschedule";
   const affected = isReschedule ? isChange(job.how) && job.matched - job.refused - job.unchanged : job?.matched;
   return html`<div class="row" role="group" aria-label="All matching tasks">
-    ${Object.entries(ACTIONS).map(([action, one]) => html`<button class="quiet" disabled=${disabled} onClick=${() => { run(action, one.how); box.current.showModal(); }}>${one.label ?? `${one.verb} all…`}</button>`)}
+    ${Object.entries(ACTIONS).map(([action, one]) => html`<button class="quiet" disabled=${disabled} onClick=${() => { withLater.current = false; run(action, one.how); box.current.showModal(); }}>${one.label ?? `${one.verb} all…`}</button>`)}
     <dialog ref=${box} aria-labelledby="bulk-title" onClose=${stop}>
       <h2 id="bulk-title">${verb} all matching tasks</h2>
       ${job && (description ? html`<p class="note">${description}</p>` : html`<p class="note warn">No filter is set: this covers every task.</p>`)}
       <p>${effect}</p>
       ${job?.counting && html`<${Options} action=${job.action} how=${job.how} changed=${(how) => run(job.action, how)}/>`}
+      ${job?.counting && isReschedule && !hasStatus && html`<fieldset><label><input type="checkbox" checked=${withLater.current}
+        onChange=${({ target }) => { withLater.current = target.checked; run(job.action, job.how); }}/> Include scheduled and blocked tasks</label></fieldset>`}
       <p role="status"><b>${job && (job.counting
         ? `${counted(job.matched, "task")} ${job.busy || job.error ? "counted so far" : "found"}.`
         : `${count(job.changed)} of ${counted(job.total, "task")} ${past}.`)}</b></p>
