@@ -674,6 +674,21 @@ async def nested_items_that_the_handler_holds(world):
     return guests, deps
 
 
+@case
+async def container_that_is_replaced_by_an_equal_one(world):
+    """The old one has moved, and the two must not become one object."""
+
+    async def add(ctx: RunContext, item: str) -> str:
+        ctx.deps["cart"].append(item)
+        ctx.deps["orders"].append(ctx.deps["cart"])
+        ctx.deps["cart"] = []
+        return item
+
+    deps = {"cart": [], "orders": []}
+    await world.agent(adding("tea"), adding("jam"), "$", tools=[add]).run("go", deps=deps)
+    return deps
+
+
 class Shop:
     """Private data beside a private client, which the first call may create."""
 
@@ -699,7 +714,8 @@ async def private_data_beside_a_private_client(world):
         return [shop.add(item) for shop in ctx.deps.values()]
 
     shops = {"connected": Shop(queue.Queue()), "lazy": Shop(None)}
-    await world.agent(adding("tea"), adding("jam"), "$", tools=[add]).run("go", deps=shops)
+    with mock.patch.object(_foreign, "_INSTALLED", [__file__]):  # As after `pip install .`
+        await world.agent(adding("tea"), adding("jam"), "$", tools=[add]).run("go", deps=shops)
     return [shop.add("oil") for shop in shops.values()]
 
 

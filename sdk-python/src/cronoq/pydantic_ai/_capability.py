@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import sys
 from collections.abc import Mapping
 from typing import Any
 
@@ -35,6 +36,7 @@ from cronoq.steps._meaning import meaning_of
 from ._backend import METADATA_KEY, StepBackend
 from ._deps import deps_log
 from ._failures import FAILURES, deciding_failures
+from ._foreign import AGENT_PACKAGES
 from ._live_output import emit_text
 from ._names import current_names, scope
 from ._outcomes import execute_tool, process_output
@@ -94,6 +96,7 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
             UserError: The step options are invalid.
         """
         super().__init__(name=name, models=models, event_stream_handler=event_stream_handler)
+        AGENT_PACKAGES.add(sys._getframe(1).f_globals.get("__name__", "").partition(".")[0])
         self._model_step = checked(model_step or {}, "model_step")
         self._tool_step = checked(tool_step or {}, "tool_step")
         self._on_pending = on_pending

@@ -30,6 +30,8 @@ BYTES_PER_VALUE = 1024
 LOCKS = (type(threading.Lock()), type(threading.RLock()), asyncio.Lock, threading.Condition)
 RUN_PACKAGES = ("cronoq", "pydantic_ai")
 """What belongs to the run or the attempt is replayed with it."""
+AGENT_PACKAGES: set[str] = set()
+"""Those that define agents. They are the program's own, even if they are installed."""
 _SLOW_S = 0.1
 _INSTALLED = ("site-packages", "dist-packages")
 
@@ -116,6 +118,8 @@ def is_hidden(value: Any) -> bool:
 def is_of_library(value: Any) -> bool:
     """Whether the class of an object is of the standard library or of an installed package."""
     module = type(value).__module__
+    if module.partition(".")[0] in AGENT_PACKAGES:
+        return False
     file = getattr(sys.modules.get(module), "__file__", None) or ""
     is_standard = module.partition(".")[0] in sys.stdlib_module_names
     return is_standard or any(folder in file for folder in _INSTALLED)

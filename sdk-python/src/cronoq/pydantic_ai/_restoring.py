@@ -101,7 +101,10 @@ def _with_members(old: Snapshot, copy: Snapshot, members: dict[Any, Any]) -> Any
             try:
                 _set(old.value, key, member)
             except (AttributeError, ValueError):  # It is frozen.
-                object.__setattr__(old.value, key, member)
+                if member is ABSENT:
+                    object.__delattr__(old.value, key)
+                else:
+                    object.__setattr__(old.value, key, member)
     return old.value
 
 

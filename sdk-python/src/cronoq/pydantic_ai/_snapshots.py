@@ -284,16 +284,16 @@ def _beside_client(
 ) -> Iterator[tuple[list[Any], Snapshot, Snapshot]]:
     """The changes of a private attribute, without those that may describe the object's client.
 
-    A replay does not connect, so it must not set `_is_open`, nor a `_token` that was first set
-    together with the connection.
+    A replay does not connect, so it must not set `_is_open`, nor a value that was first set
+    with the connection. A string may be a `_token`, which does not belong in a journal either.
     """
     pairs = [(old.at([name]), new.at([name])) for name in members_of(old) | members_of(new)]
     is_replaced = any(was.value is not now.value and not now.is_data for was, now in pairs)
     for place, was, now in changed(old.at([key]), new.at([key]), (*path, key)):
         is_data = was.is_data and now.is_data
         is_first = is_replaced and (was.value is None or was.value is ABSENT)
-        is_flag = isinstance(now.value, bool) and len(place) == len(path) + 1
-        if is_data and not (is_first or is_flag):
+        is_state = isinstance(now.value, bool | str | bytes) and len(place) == len(path) + 1
+        if is_data and not (is_first or is_state):
             yield place, was, now
         elif is_data or now.items:
             _foreign.warn_once(
@@ -319,7 +319,8 @@ def differences(old: Snapshot, new: Snapshot) -> Iterator[Change]:
             contents = None if now.has_checksum else _foreign.contents_of(now.value)
             yield change | (_recorded(contents.state, "state") if contents else {})
         else:
-            if origins := list(_origins(now, path, earlier, set(homes), is_in_place=True)):
+            moved = _origins(now, path, earlier, set(homes), is_in_place=True)
+            if origins := [one for one in moved if not _has_stand_in(old, new, one[1], path)]:
                 change["origins"] = origins
             if shared := [
                 [place, home, old.at(home).digest(), one.digest()]
@@ -347,6 +348,15 @@ def _origins(
     if not is_same:
         for key, part in members_of(now).items():
             yield from _origins(part, [*path, key], earlier, seen, is_in_place=stays)
+
+
+def _has_stand_in(old: Snapshot, new: Snapshot, source: list[Any], path: list[Any]) -> bool:
+    """Whether an object from outside a path was replaced by an equal one, which is no change.
+
+    After `orders.append(cart); cart = []`, a replay keeps the old cart, so `orders` needs a copy.
+    """
+    was, now = old.at(source), new.at(source)
+    return source[: len(path)] != path and was.text == now.text and was.value is not now.value
 
 
 def members_of(taken: Snapshot) -> dict[Any, Snapshot]:
