@@ -410,25 +410,31 @@ type CancelOutcome struct {
 	Cancelled bool
 	// Compensating says that the task stays live until its compensations have ended.
 	Compensating bool
+}
+
+// ReleaseOutcome is what [Client.CancelAndRelease] did.
+type ReleaseOutcome struct {
+	CancelOutcome
 	// Released says that this call released what still waited for the task's subtasks or aborted handlers.
 	Released bool
 }
 
 // CancelWith is [Client.Cancel] that can skip compensations, and reports whether some are pending.
 func (c *Client) CancelWith(ctx context.Context, target TaskRef, options CancelOptions) (CancelOutcome, error) {
-	return c.cancel(ctx, &pb.CancelRequest{Task: writeRef(target), Force: options.Force})
+	outcome, err := c.cancel(ctx, &pb.CancelRequest{Task: writeRef(target), Force: options.Force})
+	return outcome.CancelOutcome, err
 }
 
 // CancelAndRelease ends a task like a forced cancel, if it has not ended, and lets what follows it go on
 // without waiting for its subtasks and aborted handlers. It fails with ErrUnsupported on a server that
 // is too old for that.
-func (c *Client) CancelAndRelease(ctx context.Context, target TaskRef) (CancelOutcome, error) {
+func (c *Client) CancelAndRelease(ctx context.Context, target TaskRef) (ReleaseOutcome, error) {
 	return c.cancel(ctx, &pb.CancelRequest{Task: writeRef(target), Release: true})
 }
 
-func (c *Client) cancel(ctx context.Context, request *pb.CancelRequest) (CancelOutcome, error) {
+func (c *Client) cancel(ctx context.Context, request *pb.CancelRequest) (ReleaseOutcome, error) {
 	answer, err := call(ctx, c.caller, "cancel", c.caller.tasks.Cancel, request, true)
-	return CancelOutcome{answer.GetCancelled(), answer.GetCompensating(), answer.GetReleased()}, err
+	return ReleaseOutcome{CancelOutcome{answer.GetCancelled(), answer.GetCompensating()}, answer.GetReleased()}, err
 }
 
 // SignalOptions are the optional parts of a signal.

@@ -10,7 +10,7 @@ import (
 )
 
 // Parameters of a content type by which a writer says what the bytes cannot, so that a reader in
-// another language refuses a payload that it would misread. See docs/payloads.md.
+// another language notices a payload that it would misread. See docs/payloads.md.
 
 // base64Type is the content type of JSON that has bytes as base64, which pydantic may take for text.
 const base64Type = jsonType + ";bytes=base64"

@@ -3,27 +3,71 @@ package cronoq
 import (
 	"encoding/json"
 	"errors"
+	stdlog "log"
+	"log/slog"
 	"net"
+	"strings"
 	"testing"
 )
 
-func TestDecode_RefusesZeroForADefaultThatTheSenderOmitted(t *testing.T) {
+// isDoubted reports whether a decoding warns, and requires that it succeeds and warns only once.
+func isDoubted(t *testing.T, codec Codec, payload []byte, contentType string, into any) bool {
+	t.Helper()
+	var log strings.Builder
+	// Restoring the default logger does not restore the log package.
+	defer stdlog.SetFlags(stdlog.Flags())
+	defer stdlog.SetOutput(stdlog.Writer())
+	defer slog.SetDefault(slog.Default())
+	slog.SetDefault(slog.New(slog.NewTextHandler(&log, nil)))
+	misreadings.Lock()
+	clear(misreadings.logged)
+	misreadings.Unlock()
+	for range 2 {
+		if err := codec.Decode(payload, contentType, into); err != nil {
+			t.Errorf("%s into %T: %v", contentType, into, err)
+		}
+	}
+	count := strings.Count(log.String(), "may be misread")
+	if count > 1 {
+		t.Errorf("%s into %T: %d warnings", contentType, into, count)
+	}
+	return count > 0
+}
+
+func TestStrict_RefusesWhatIsOtherwiseAWarning(t *testing.T) {
+	var note struct{ Body []byte }
+	payload := []byte(`{"Body":"AP8="}`)
+	if !isDoubted(t, JSONCodec{}, payload, jsonType+";text=Body", &note) || string(note.Body) != "\x00\xff" {
+		t.Errorf("got %q, or no warning, for base64 that the sender wrote by hand", note.Body)
+	}
+	strict := JSONCodec{Strict: true}
+	for _, err := range []error{
+		strict.Decode(payload, jsonType+";text=Body", &note),
+		strict.Decode([]byte("{}"), jsonType+";omitted=Body", &note),
+		strict.Decode([]byte{10}, msgpackType+";form=plain", new(dollars)),
+	} {
+		if !errors.Is(err, ErrPayload) {
+			t.Errorf("got %v", err)
+		}
+	}
+}
+
+func TestDecode_WarnsOfZeroForADefaultThatTheSenderOmitted(t *testing.T) {
 	type order struct {
 		SKU      string
 		Quantity int
 		Tip      *int
 	}
 	payload := []byte(`{"sku":"a"}`)
-	for omitted, isRefused := range map[string]bool{"quantity": true, "tip+quantity": true, "*": true, "tip": false, "other": false} {
+	for omitted, isWarned := range map[string]bool{"quantity": true, "tip+quantity": true, "*": true, "tip": false, "other": false} {
 		for _, into := range []any{new(order), new(*order)} {
-			err := JSONCodec{}.Decode(payload, jsonType+";omitted="+omitted, into)
-			if errors.Is(err, ErrPayload) != isRefused {
-				t.Errorf("%s into %T: got %v", omitted, into, err)
+			if isDoubted(t, JSONCodec{}, payload, jsonType+";omitted="+omitted, into) != isWarned {
+				t.Errorf("%s: want a warning: %v", omitted, isWarned)
 			}
 		}
 	}
-	if err := (JSONCodec{}).Decode(payload, jsonType+";omitted=quantity", &order{Quantity: 1}); err != nil {
-		t.Errorf("the reader's own default was refused: %v", err)
+	if isDoubted(t, JSONCodec{}, payload, jsonType+";omitted=quantity", &order{Quantity: 1}) {
+		t.Error("warned of the reader's own default")
 	}
 }
 
@@ -53,8 +97,8 @@ func TestDecode_TakesAnOmittedDefaultForAnOptionalField(t *testing.T) {
 		}),
 	} {
 		for _, omitted := range []string{"quantity", ".quantity", "*"} {
-			if err := (JSONCodec{}).Decode([]byte(`{"count":0}`), jsonType+";omitted="+omitted, into); err != nil {
-				t.Errorf("%s into %T: %v", omitted, into, err)
+			if isDoubted(t, JSONCodec{}, []byte(`{"count":0}`), jsonType+";omitted="+omitted, into) {
+				t.Errorf("%s into %T: got a warning", omitted, into)
 			}
 		}
 	}
@@ -66,10 +110,9 @@ func TestDecode_FindsAnOmittedDefaultAtAnyDepth(t *testing.T) {
 	}
 	for _, codec := range []Codec{JSONCodec{}, MsgpackCodec{}} {
 		payload, contentType, _ := codec.Encode(map[string]any{"Lines": map[string]any{"a": []any{nil, struct{}{}}}})
-		for omitted, isRefused := range map[string]bool{".Price": true, "Price": false, ".other": false} {
-			err := codec.Decode(payload, contentType+";omitted="+omitted, new(order))
-			if errors.Is(err, ErrPayload) != isRefused {
-				t.Errorf("%s in %s: got %v", omitted, contentType, err)
+		for omitted, isWarned := range map[string]bool{".Price": true, "Price": false, ".other": false} {
+			if isDoubted(t, codec, payload, contentType+";omitted="+omitted, new(order)) != isWarned {
+				t.Errorf("%s: want a warning: %v", omitted, isWarned)
 			}
 		}
 	}
@@ -94,10 +137,11 @@ func TestEncode_SaysWhenJSONHasBase64(t *testing.T) {
 	}
 }
 
-func TestMsgpack_RefusesAnAmbiguousNumberFromAnotherLanguage(t *testing.T) {
+func TestMsgpack_WarnsOfAnAmbiguousNumberFromAnotherLanguage(t *testing.T) {
 	const plain = msgpackType + ";form=plain"
-	if err := (MsgpackCodec{}).Decode([]byte{10}, plain, new(dollars)); !errors.Is(err, ErrPayload) {
-		t.Errorf("took a number that may be cents or dollars: %v", err)
+	var sent dollars
+	if !isDoubted(t, MsgpackCodec{}, []byte{10}, plain, &sent) || sent != 10 {
+		t.Errorf("got %d cents, or no warning, for a number that may be dollars", sent)
 	}
 	var stored dollars
 	if err := (MsgpackCodec{}).Decode([]byte{10}, msgpackType, &stored); err != nil || stored != 10 {
@@ -109,26 +153,37 @@ func TestMsgpack_RefusesAnAmbiguousNumberFromAnotherLanguage(t *testing.T) {
 	}
 }
 
-func TestDecode_RefusesOnlyTheTextThatItWouldTakeForBase64(t *testing.T) {
+func TestDecode_WarnsOnlyOfTheTextThatItWouldTakeForBase64(t *testing.T) {
 	for _, codec := range []Codec{JSONCodec{}, MsgpackCodec{}} {
 		payload, unmarked, _ := codec.Encode([]map[string]string{{"Body": "abcd", "Data": "AP8="}})
 		contentType := unmarked + ";bytes=base64;text=body+other"
 		for _, into := range []any{new([]struct{ Body []byte }), new([]map[string][]byte)} {
-			if err := codec.Decode(payload, contentType, into); !errors.Is(err, ErrPayload) {
-				t.Errorf("%s into %T: got %v", contentType, into, err)
+			if !isDoubted(t, codec, payload, contentType, into) {
+				t.Errorf("%s into %T: no warning", contentType, into)
 			}
 		}
 		var mixed []struct {
 			Body string
 			Data []byte
 		}
-		err := codec.Decode(payload, contentType, &mixed)
-		if err != nil || mixed[0].Body != "abcd" || string(mixed[0].Data) != "\x00\xff" {
-			t.Errorf("%s into a string and bytes: got %q, %v", contentType, mixed, err)
+		isWarned := isDoubted(t, codec, payload, contentType, &mixed)
+		if isWarned || mixed[0].Body != "abcd" || string(mixed[0].Data) != "\x00\xff" {
+			t.Errorf("%s into a string and bytes: got %q, %v", contentType, mixed, isWarned)
 		}
-		if err := codec.Decode(payload, unmarked+";bytes=base64;text=*", &mixed); !errors.Is(err, ErrPayload) {
-			t.Errorf("%s with any field as text: got %v", unmarked, err)
+		if !isDoubted(t, codec, payload, unmarked+";bytes=base64;text=*", &mixed) {
+			t.Errorf("%s with any field as text: no warning", unmarked)
 		}
+	}
+}
+
+func TestDecode_ReadsTextAsAStringAndNeverAsBase64(t *testing.T) {
+	type blob []byte
+	var text string
+	if err := (JSONCodec{}).Decode([]byte("abcd"), "text/plain", &text); err != nil || text != "abcd" {
+		t.Errorf("got %q, %v", text, err)
+	}
+	if err := (JSONCodec{}).Decode([]byte("abcd"), "text/plain", new(blob)); !errors.Is(err, ErrPayload) {
+		t.Errorf("got %v", err)
 	}
 }
 

@@ -221,7 +221,7 @@ func FuzzPayload(f *testing.F) {
 	for _, vector := range readVectors[payloadVector](f, "payloads.json") {
 		f.Add(vector.Payload, vector.ContentType, vector.Codec == "msgpack")
 	}
-	known := regexp.MustCompile(`^[ \t]*(?i:application/(?:json|octet-stream|msgpac[kK]))[ \t]*(;|$)`)
+	known := regexp.MustCompile(`^[ \t]*((?i:text/)|(?i:application/(?:json|octet-stream|msgpac[kK]))[ \t]*(;|$))`)
 	f.Fuzz(func(t *testing.T, payload []byte, contentType string, isMsgpack bool) {
 		codec := packing(isMsgpack)
 		var value any

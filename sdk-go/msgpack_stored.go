@@ -23,7 +23,7 @@ const jsonFormType = msgpackType + ";" + jsonFormParameter
 
 const jsonFormParameter = "form=json"
 
-// plainFormParameter comes from the other SDKs. Their programs may mean either form, so 10 is refused.
+// plainFormParameter comes from the other SDKs. Their programs may mean either form, so 10 is a warning.
 const plainFormParameter = "form=plain"
 
 // msgpackForms says what a reader does with a value that both forms read, and differently.
@@ -33,21 +33,23 @@ const (
 	eitherForms      msgpackForms = iota // The library's form wins.
 	jsonForms                            // The payload is known not to have the library's forms.
 	unambiguousForms                     // The value is refused.
+	doubtfulForms                        // The library's form wins, with a warning.
 )
 
 func formsOf(contentType string, isStrict bool) msgpackForms {
+	forms := eitherForms
 	for name, value := range parametersOf(contentType) {
 		switch name + "=" + strings.Map(lowerASCII, value) {
 		case jsonFormParameter:
 			return jsonForms
 		case plainFormParameter:
-			isStrict = true
+			forms = doubtfulForms
 		}
 	}
 	if isStrict {
 		return unambiguousForms
 	}
-	return eitherForms
+	return forms
 }
 
 // readEitherForm reads one value of a type whose two forms may differ.
@@ -68,8 +70,11 @@ func readEitherForm(raw []byte, into reflect.Value, forms msgpackForms) error {
 	if newMsgpackWriter(&buffer).EncodeValue(stored) != nil || !hasSameParts(raw, buffer.Bytes()) {
 		return err
 	}
-	if forms == unambiguousForms && err == nil && !reflect.DeepEqual(into.Interface(), stored.Interface()) {
-		return fmt.Errorf("a %s may be in its JSON form or its underlying one; send it as %s", into.Type(), jsonFormType)
+	if forms != eitherForms && err == nil && !reflect.DeepEqual(into.Interface(), stored.Interface()) {
+		reason := fmt.Errorf("a %s may be in its JSON form or its underlying one; send it as %s", into.Type(), jsonFormType)
+		if err := refuseOrWarn(reason, into.Type(), forms == unambiguousForms); err != nil {
+			return err
+		}
 	}
 	into.Set(stored)
 	return nil

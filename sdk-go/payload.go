@@ -54,7 +54,8 @@ type Transform interface {
 type JSONCodec struct {
 	// Strict refuses a payload with an unknown field, without a field, or with null for a field that
 	// cannot be nil. Pointers and fields tagged omitempty or omitzero may be missing. It also refuses
-	// MessagePack that UnmarshalJSON would read as one value, and release 0.5.1 as another.
+	// a value that its sender may have meant differently, which is otherwise logged once to
+	// slog.Default(); see docs/payloads.md.
 	Strict bool
 }
 
@@ -239,7 +240,11 @@ func decode(payload []byte, contentType string, into any, ownType string, isStri
 		return decodeNothing(into)
 	}
 	media, _, _ := strings.Cut(or(contentType, ownType), ";")
-	switch strings.Map(lowerASCII, strings.Trim(media, " \t")) {
+	media = strings.Map(lowerASCII, strings.Trim(media, " \t"))
+	if strings.HasPrefix(media, "text/") {
+		return decodeText(payload, contentType, into)
+	}
+	switch media {
 	case bytesType:
 		wanted, isAny := into.(*any)
 		if !isAny {
@@ -259,10 +264,10 @@ func decode(payload []byte, contentType string, into any, ownType string, isStri
 			err = decodeStrictly(payload, into, jsonType)
 		}
 		if err == nil {
-			err = checkOmitted(payload, contentType, into, jsonType)
+			err = refuseOrWarn(checkOmitted(payload, contentType, into, jsonType), reflect.TypeOf(into).Elem(), isStrict)
 		}
 		if err == nil {
-			err = checkTextBytes(contentType, into)
+			err = refuseOrWarn(checkTextBytes(contentType, into), reflect.TypeOf(into).Elem(), isStrict)
 		}
 		return decoded(err, into, jsonType)
 	case msgpackType:
@@ -276,14 +281,27 @@ func decode(payload []byte, contentType string, into any, ownType string, isStri
 			err = decodeStrictly(payload, into, msgpackType)
 		}
 		if err == nil {
-			err = checkOmitted(payload, contentType, into, msgpackType)
+			err = refuseOrWarn(checkOmitted(payload, contentType, into, msgpackType), reflect.TypeOf(into).Elem(), isStrict)
 		}
 		if err == nil && hasBase64 {
-			err = checkTextBytes(contentType, into)
+			err = refuseOrWarn(checkTextBytes(contentType, into), reflect.TypeOf(into).Elem(), isStrict)
 		}
 		return decoded(err, into, msgpackType)
 	}
 	return failure(ErrPayload, "unknown content type %q", contentType)
+}
+
+// decodeText reads text as it would a JSON string, but refuses to take it for base64.
+func decodeText(payload []byte, contentType string, into any) error {
+	charset := strings.Map(lowerASCII, strings.Trim(parameterOf(contentType, "charset"), `"`))
+	if (charset != "" && charset != "utf-8" && charset != "us-ascii") || !utf8.Valid(payload) {
+		return failure(ErrPayload, "payload in %q is not UTF-8", contentType)
+	}
+	quoted, err := marshalJSON(string(payload))
+	if err != nil {
+		return payloadError(err)
+	}
+	return decode(quoted, jsonType+";text=*", into, jsonType, true)
 }
 
 // decodeStrictly reads a payload once more, untyped, to see what the first reading passed over.

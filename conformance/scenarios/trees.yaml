@@ -19,7 +19,7 @@
     - client: {}
     - for_each:
         - {command: redrive, method: Redrive, answer: {redriven: true, starter_waits: true, warnings: [mind the starter]}}
-        - {command: cancel_with, method: Cancel, answer: {released: true}}
+        - {command: cancel_with, method: Cancel, answer: {compensating: true}}
       steps:
         - send: "{command}"
           with: {target: {id: "7"}}

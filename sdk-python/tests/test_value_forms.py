@@ -11,11 +11,21 @@ from typing import Any
 import pydantic
 import pytest
 
-from cronoq import JsonCodec, MsgpackCodec, PayloadError, TaskSpec, TransformingCodec, ZlibTransform
+from cronoq import (
+    App,
+    JsonCodec,
+    MsgpackCodec,
+    PayloadError,
+    TaskSpec,
+    TransformingCodec,
+    ZlibTransform,
+)
 from cronoq.app._arguments import Arguments
 from cronoq.cli.show import dumped
 
-each_codec = pytest.mark.parametrize("codec", [JsonCodec(), MsgpackCodec()], ids=["json", "pack"])
+each_codec = pytest.mark.parametrize(
+    "codec", [JsonCodec(strict=True), MsgpackCodec(strict=True)], ids=["json", "pack"]
+)
 AT = datetime(2030, 1, 2, tzinfo=UTC)
 
 
@@ -115,13 +125,13 @@ def test_base64_is_not_taken_for_the_text_of_a_model() -> None:
     """Go says that it wrote base64. Without that, the text is what such a model stored."""
     payload, from_go = b'{"parts":["AP8="]}', "application/json;bytes=base64"
     with pytest.raises(PayloadError, match=r"Upload\.parts would take for text"):
-        JsonCodec().decode(payload, from_go, Upload)
+        JsonCodec(strict=True).decode(payload, from_go, Upload)
 
     def save(upload: Upload) -> None:
         pass
 
     with pytest.raises(PayloadError, match=r"Upload\.parts would take for text"):
-        Arguments(save, "save").decode(b'{"upload":%b}' % payload, from_go, JsonCodec())
+        Arguments(save, "save").decode(b'{"upload":%b}' % payload, from_go, JsonCodec(strict=True))
     assert JsonCodec().decode(payload, "application/json", Upload).parts == [b"AP8="]
     for model in (Decoding, Encoded):
         assert JsonCodec().decode(payload, from_go, model).parts == [b"\0\xff"]
@@ -164,7 +174,7 @@ def test_declared_bytes_are_marked_as_base64() -> None:
         pass
 
     with pytest.raises(PayloadError, match="would take for text"):
-        JsonCodec().decode(*JsonCodec().encode(Parts((b"abc",))), Upload)
+        JsonCodec(strict=True).decode(*JsonCodec().encode(Parts((b"abc",))), Upload)
     codec = TransformingCodec(JsonCodec(), [ZlibTransform()])
     saved = Arguments(save, "save").encode({"data": bytes(2000)}, codec, check=True)
     assert saved[1] == "application/json;bytes=base64;omitted=count;transform=zlib"
@@ -295,7 +305,7 @@ def test_text_and_base64_in_one_model_are_told_apart(codec) -> None:
 def test_bytes_in_a_dict_are_not_taken_for_text() -> None:
     """The model would get `b"YWJj"`."""
     with pytest.raises(PayloadError, match="would take for text"):
-        JsonCodec().decode(*JsonCodec().encode({"parts": [b"abc"]}), Upload)
+        JsonCodec(strict=True).decode(*JsonCodec().encode({"parts": [b"abc"]}), Upload)
 
 
 def test_binary_is_not_taken_for_base64() -> None:
@@ -304,8 +314,64 @@ def test_binary_is_not_taken_for_base64() -> None:
     class Both(Encoded):
         note: bytes = b""
 
-    codec = MsgpackCodec()
+    codec = MsgpackCodec(strict=True)
     for value in ({"parts": [b"abcd"]}, Encoded(parts=[b"YWJjZA=="])):
         assert codec.decode(*codec.encode(value), Encoded).parts == [b"abcd"]
     with pytest.raises(PayloadError, match=r"Both\.note read differently"):
         codec.decode(*codec.encode({"parts": [b"abcd"]}), Both)
+
+
+def test_base64_that_a_program_handles_itself_is_read_with_one_warning(caplog) -> None:
+    """Each reader gets what 0.5.1 gave it."""
+
+    class Letters(pydantic.BaseModel):
+        data: bytes
+
+    class Both(Letters):
+        other: pydantic.Base64Bytes = b""
+
+    def store(data: bytes) -> None:
+        pass
+
+    by_hand = JsonCodec().encode(Letters(data=b"AP8="))
+    arguments, packed = Arguments(store, "store"), MsgpackCodec().encode({"data": b"abcd"})
+    caplog.clear()
+    for _ in range(2):
+        assert arguments.decode(*by_hand, App().codec) == {"data": b"\0\xff"}
+        assert JsonCodec().decode(*JsonCodec().encode(File(b"\0\xff")), Letters).data == b"AP8="
+        assert JsonCodec().decode(*packed, Both).data == b"abcd"
+    assert len(caplog.messages) == 3
+    assert all("may be misread" in message for message in caplog.messages)
+    with pytest.raises(PayloadError, match="wrote bytes as text in 'data'"):
+        arguments.decode(*by_hand, App(strict_payloads=True, transforms=[ZlibTransform()]).codec)
+
+
+@each_codec
+def test_text_is_read_as_a_string(codec) -> None:
+    """As the HTTP API and webhooks store it."""
+    for wanted in (str, Any, str | None):
+        assert codec.decode('"é\n'.encode(), "Text/HTML; charset=UTF-8", wanted) == '"é\n'
+    assert codec.decode(b"", "text/plain", str) == ""
+    assert codec.decode(b"abcd", "text/plain", bytes | None) == b"abcd"
+    for refused in (
+        (b"abcd", "text/plain", bytearray),
+        (b"1", "text/plain", int),
+        (b"\xff", "text/plain", str),
+        (b"a\0", "text/plain;charset=utf-16le", str),
+    ):
+        with pytest.raises(PayloadError):
+            codec.decode(*refused)
+
+
+def test_an_argument_that_would_lose_its_type_is_warned_of(caplog) -> None:
+    """Once, and only without a hint."""
+
+    def pay(price, at: datetime, note) -> None:
+        pass
+
+    arguments = Arguments(pay, "pay")
+    for _ in range(2):
+        arguments.encode({"price": Decimal(1), "at": AT, "note": "a"}, JsonCodec(), check=False)
+    assert caplog.messages == [
+        "task 'pay': argument 'price' has no type hint, so its Decimal arrives as a string"
+    ]

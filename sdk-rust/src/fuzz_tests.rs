@@ -334,7 +334,8 @@ fn payloads_of_any_bytes() {
         }
         let plain = media.split(';').next().unwrap().trim_matches([' ', '\t']).to_ascii_lowercase();
         let known = ["", JSON_TYPE, MSGPACK_TYPE, "application/octet-stream"];
-        prop_assert!(found.is_err() || known.contains(&plain.as_str()), "{:?}", media);
+        let is_known = known.contains(&plain.as_str()) || plain.starts_with("text/");
+        prop_assert!(found.is_err() || is_known, "{:?}", media);
         if media == JSON_TYPE {
             let is_json = serde_json::from_slice::<Json>(&bytes).is_ok();
             prop_assert_eq!(found.is_ok(), is_json, "{:?}", bytes);

@@ -71,7 +71,7 @@ const medias = fc.oneof(
   fc.constantFrom("", JSON_TYPE, MSGPACK_TYPE, `${JSON_TYPE};transform=zlib`),
   damagedOf([...new Set(vectors.map((vector) => vector.content_type))]),
 );
-const KNOWN = /^[ \t]*application\/(?:json|msgpack|octet-stream)[ \t]*(?:;|$)/i;
+const KNOWN = /^[ \t]*(?:text\/|application\/(?:json|msgpack|octet-stream)[ \t]*(?:;|$))/i;
 
 describe("payloads", () => {
   // Covers R18.

@@ -22,6 +22,13 @@ it("does not take for base64 what a pydantic model has written as text", async (
   }
 });
 
+it("reads a payload of text as a string, and never as base64", () => {
+  const read = (schema: z.ZodType): unknown =>
+    new JsonCodec().decode(Buffer.from("abcd"), "text/plain", schema);
+  assert.equal(read(z.string()), "abcd");
+  assert.throws(() => read(z.instanceof(Uint8Array)), PayloadError);
+});
+
 it("reads base64 beside such text", () => {
   const codec = new JsonCodec();
   const { payload } = codec.encode({ body: ["abcd"], data: "AP8=" });

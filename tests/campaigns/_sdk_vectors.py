@@ -146,6 +146,9 @@ def _packed() -> Iterator[tuple[str, bytes]]:
     yield ";transform=zlib", zlib.compress(b"1")
     yield "application/octet-stream;transform=zlib", zlib.compress(b"\xff\x00")
     yield "text/plain;transform=zlib", zlib.compress(b"1")
+    for charset in ("", "; charset=UTF-8", ';charset="us-ascii"', ";charset=utf-16le"):
+        for text in (b"", '"\u00e9\n'.encode(), b"\xff"):
+            yield f"Text/HTML{charset};transform=zlib", zlib.compress(text)
 
 
 def payload_vectors() -> list[dict[str, Any]]:

@@ -231,7 +231,9 @@ func encodeBulk(done cronoq.BulkOutcome, err error) (object, error) {
 func cancelWith(ctx context.Context, client *cronoq.Client, from request) (object, error) {
 	if from.Release {
 		done, err := client.CancelAndRelease(ctx, from.Target.ref())
-		return encodeStruct(done), err
+		answer := encodeStruct(done.CancelOutcome)
+		answer["released"] = done.Released
+		return answer, err
 	}
 	done, err := client.CancelWith(ctx, from.Target.ref(), cronoq.CancelOptions{Force: from.Force})
 	return encodeStruct(done), err

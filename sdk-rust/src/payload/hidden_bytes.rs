@@ -12,11 +12,13 @@
 //! | one that decodes base64     |         | refuses    |         |
 //! | ignored, or takes any value | takes   | takes      | takes   |
 //!
-//! Such a payload is refused and not converted, since the same answers come from an untagged enum
-//! of text and bytes, for which the string may be either.
+//! Such a string is not converted, since the same answers come from an untagged enum of text and
+//! bytes, for which it may be either. Nor is it refused, since a handler may decode the letters
+//! itself. It gets a warning, once for each field name.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, PoisonError};
 
 use base64::Engine as _;
 use rmpv::Value;
@@ -28,6 +30,11 @@ use crate::payload::reader::Reader;
 
 /// Each name costs up to three readings of the payload.
 const NAMES_MAX: usize = 64;
+/// Bounds the warnings, whose names come from payloads.
+const WARNINGS_MAX: usize = 1024;
+
+/// The names that have been warned of.
+pub(crate) static WARNED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 /// The longest string under one name that could be base64; `path` has the index at each level.
 struct Place {
@@ -35,13 +42,9 @@ struct Place {
     path: Vec<usize>,
 }
 
-/// Refuses such JSON. `read` is called with other values, so the caller must read once more.
-pub(crate) fn refuse_hidden_bytes(
-    payload: &[u8],
-    marks: Marks<'_>,
-    read: &mut ReadTyped<'_>,
-) -> Result<(), String> {
-    let Ok(mut value) = serde_json::from_slice::<Value>(payload) else { return Ok(()) };
+/// Warns of such JSON. `read` is called with other values, so the caller must read once more.
+pub(crate) fn warn_of_hidden_bytes(payload: &[u8], marks: Marks<'_>, read: &mut ReadTyped<'_>) {
+    let Ok(mut value) = serde_json::from_slice::<Value>(payload) else { return };
     let mut by_name = BTreeMap::new();
     find_base64(&value, "", &mut Vec::new(), &mut by_name);
     let mut places: Vec<_> = by_name.into_iter().collect();
@@ -57,13 +60,23 @@ pub(crate) fn refuse_hidden_bytes(
             })
         };
         if takes(Value::Binary(vec![0xff])) && takes("?".into()) && !takes(true.into()) {
-            return Err(format!(
-                "{name:?} is base64, which a field in a flattened or untagged type would take for \
-                 text; send MessagePack, or let the field decode base64"
-            ));
+            warn_once(&name);
         }
     }
-    Ok(())
+}
+
+fn warn_once(name: &str) {
+    let is_new = {
+        let mut warned = WARNED.lock().unwrap_or_else(PoisonError::into_inner);
+        warned.len() < WARNINGS_MAX && warned.insert(name.to_owned())
+    };
+    if is_new {
+        tracing::warn!(
+            field = name,
+            "a field in a flattened or untagged type gets the letters of base64, not its bytes; \
+             send MessagePack, or let the field decode base64"
+        );
+    }
 }
 
 fn find_base64(

@@ -261,9 +261,26 @@ fn decode_known(payload: &[u8], content_type: &str, own_type: &str, slot: Slot<'
             let erased = &mut <dyn erased_serde::Deserializer<'_>>::erase(RawBytes(payload));
             read(erased).map_err(|error| error.to_string())
         }
+        _ if media.starts_with("text/") => decode_text(payload, named, read),
         _ => return Err(payload_error(format!("unknown content type {content_type:?}"))),
     };
     decoded.map_err(|error| payload_error(format!("{error} ({media})")))
+}
+
+/// Reads text as a JSON string would be read.
+fn decode_text(
+    payload: &[u8],
+    content_type: &str,
+    read: &mut ReadTyped<'_>,
+) -> std::result::Result<(), String> {
+    let has_other_charset = content_type.to_ascii_lowercase().split(';').any(|parameter| {
+        let charset = parameter.trim_matches([' ', '\t']).strip_prefix("charset=");
+        charset.is_some_and(|name| !matches!(name.trim_matches('"'), "utf-8" | "us-ascii"))
+    });
+    let text = str::from_utf8(payload).ok().filter(|_| !has_other_charset);
+    let quoted = serde_json::to_vec(text.ok_or("it is not UTF-8")?);
+    // The mark keeps a list of bytes from taking the text for base64.
+    decode_json(&quoted.map_err(|error| error.to_string())?, Marks::of(";text=*"), read)
 }
 
 fn decode_json(
@@ -274,7 +291,7 @@ fn decode_json(
     let may_hide_bytes = Cell::new(false);
     read_json(payload, marks, &may_hide_bytes, read)?;
     if marks.has_base64 && may_hide_bytes.get() {
-        hidden_bytes::refuse_hidden_bytes(payload, marks, read)?;
+        hidden_bytes::warn_of_hidden_bytes(payload, marks, read);
         return read_json(payload, marks, &may_hide_bytes, read);
     }
     Ok(())

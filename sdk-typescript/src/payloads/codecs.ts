@@ -27,6 +27,7 @@ export const MSGPACK_TYPE = "application/msgpack";
 // Tells a Go reader that this is not what its own SDK stored up to 0.5.1; see docs/payloads.md.
 const MSGPACK_WRITTEN = `${MSGPACK_TYPE};form=plain`;
 const ASCII = /^[\x00-\x7f]*$/;
+const OTHER_CHARSET = /;[ \t]*charset=(?!"?(utf-8|us-ascii)"?[ \t]*(;|$))/i;
 export const TRANSFORM_MARK = ";transform=";
 
 /** Bytes with their content type. */
@@ -291,7 +292,14 @@ function valueOf(payload: Uint8Array, contentType: string, ownType: string): unk
     return undefined; // A task without payload.
   }
   const [media = ""] = (contentType === "" ? ownType : contentType).split(";", 1);
-  switch (plainMedia(media)) {
+  const plain = plainMedia(media);
+  if (plain.startsWith("text/")) {
+    if (OTHER_CHARSET.test(contentType)) {
+      throw new PayloadError(`text must be UTF-8, not '${contentType}'`);
+    }
+    return read(payload, plain, parseText);
+  }
+  switch (plain) {
     case BYTES_TYPE:
       return payload;
     case JSON_TYPE:
@@ -331,10 +339,12 @@ function parseMsgpack(payload: Uint8Array): unknown {
 }
 
 function parseJson(payload: Uint8Array): unknown {
+  return readJson(parseText(payload));
+}
+
+function parseText(payload: Uint8Array): string {
   if (!isUtf8(payload)) {
     throw new TypeError("it is not UTF-8");
   }
-  return readJson(
-    Buffer.from(payload.buffer, payload.byteOffset, payload.byteLength).toString("utf8"),
-  );
+  return Buffer.from(payload.buffer, payload.byteOffset, payload.byteLength).toString("utf8");
 }

@@ -20,10 +20,11 @@ const DAY = /^\d{4}-\d\d-\d\d$/;
 // A round converts all refused places. Those inside a Set or Map show only in a later one.
 const ROUNDS_MAX = 8;
 
-/** Returns whether a pydantic model has written bytes as text at a place, so that it is no base64. */
+/** Returns whether a place has text, and so no base64: from a pydantic model, or the whole payload. */
 function textPlaces(contentType: string): (path: Path) => boolean {
   const names = /;text=([^;]*)/.exec(contentType)?.[1]?.split("+") ?? [];
-  return (path) => names.includes("*") || path.some((key) => names.includes(String(key)));
+  const isAllText = names.includes("*") || /^[ \t]*text\//i.test(contentType);
+  return (path) => isAllText || path.some((key) => names.includes(String(key)));
 }
 
 /** A place that a schema has refused. */

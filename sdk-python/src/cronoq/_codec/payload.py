@@ -32,7 +32,7 @@ from .readers import (
     takes_no_arguments,
 )
 from .subclasses import base_of, to_base
-from .text_bytes import BASE64_MARK, WRITTEN, require_text_kept, text_mark
+from .text_bytes import BASE64_MARK, WRITTEN, check_text_kept, text_mark
 from .written_bytes import has_base64
 
 BYTES_TYPE = "application/octet-stream"
@@ -41,6 +41,11 @@ MSGPACK_TYPE = "application/msgpack"
 # Tells a Go reader that this is not what its own SDK stored up to 0.5.1; see docs/payloads.md.
 _PLAIN_FORM = ";form=plain"
 TRANSFORM_MARK = ";transform="
+# Keeps a strict reader from taking a string for base64.
+_ALL_TEXT = JSON_TYPE + ";text=*"
+_OTHER_CHARSET = re.compile(
+    r';[ \t]*charset=(?!"?(utf-8|us-ascii)"?[ \t]*(;|\Z))', re.IGNORECASE | re.ASCII
+)
 # Built once: an inline union would be rebuilt for each payload.
 _BYTES = (bytes, bytearray, memoryview)
 _mark_of_class: Callable[[Any], str] = functools.lru_cache(maxsize=1024)(base64_mark)
@@ -77,6 +82,7 @@ class _ValueCodec:
     """Values as the subclass's encoder writes them, bytes as they are."""
 
     content_type: str
+    strict = False
 
     def __init__(
         self, encode: Callable[[Any], bytes], parameters: Callable[[Any, set[str]], str]
@@ -102,7 +108,7 @@ class _ValueCodec:
         """Returns the value in `payload`, checked against the type `wanted`."""
         if wanted is bytes and content_type == BYTES_TYPE:
             return payload
-        return _decode(payload, content_type, wanted, self.content_type)
+        return _decode(payload, content_type, wanted, self.content_type, strict=self.strict)
 
 
 class JsonCodec(_ValueCodec):
@@ -110,22 +116,25 @@ class JsonCodec(_ValueCodec):
 
     Reads and writes what msgspec knows (numbers, strings, lists, dicts, dates, enums, dataclasses,
     `msgspec.Struct`) and pydantic models; writes NumPy numbers and arrays.
-    Refuses NaN and infinity.
+    Refuses NaN and infinity. With `strict`, it also refuses bytes in a field that the sender may
+    have meant differently, which otherwise cause one warning; see docs/payloads.md.
     """
 
     content_type = JSON_TYPE
 
-    def __init__(self) -> None:
+    def __init__(self, *, strict: bool = False) -> None:
         super().__init__(_encode_json, _json_parameters)
+        self.strict = strict
 
 
 class MsgpackCodec(_ValueCodec):
-    """MessagePack for values, bytes as they are. Same types as JSON."""
+    """MessagePack for values, bytes as they are. Same types and options as JSON."""
 
     content_type = MSGPACK_TYPE
 
-    def __init__(self) -> None:
+    def __init__(self, *, strict: bool = False) -> None:
         super().__init__(_encode_msgpack, _msgpack_parameters)
+        self.strict = strict
 
 
 class TransformingCodec:
@@ -193,6 +202,13 @@ class ZlibTransform:
         return plain
 
 
+def is_strict(codec: Codec) -> bool:
+    """Whether a codec is, or wraps, a built-in one with the option `strict`."""
+    while isinstance(codec, TransformingCodec):
+        codec = codec._inner
+    return isinstance(codec, _ValueCodec) and codec.strict
+
+
 def require_decodable(codec: Codec, wanted: Any) -> bool:
     """Raises TypeError if a built-in codec cannot decode a type; returns False for other codecs."""
     while isinstance(codec, TransformingCodec):
@@ -207,7 +223,7 @@ def require_decodable(codec: Codec, wanted: Any) -> bool:
     return True
 
 
-def _decode(payload: bytes, content_type: str, wanted: Any, own_type: str) -> Any:
+def _decode(payload: bytes, content_type: str, wanted: Any, own_type: str, *, strict: bool) -> Any:
     if TRANSFORM_MARK in content_type:
         name = content_type.partition(TRANSFORM_MARK)[2]
         raise PayloadError(f"payload needs transform {name!r}, which is not configured")
@@ -222,17 +238,32 @@ def _decode(payload: bytes, content_type: str, wanted: Any, own_type: str) -> An
         if wanted is memoryview or base_of(wanted) in (bytes, bytearray):
             return wanted(payload)
         raise PayloadError(f"payload is bytes, but {_name(wanted)} is wanted")
+    if media.startswith("text/"):
+        if allows_bytes(wanted):
+            return payload
+        return _decode(_text_as_json(payload, content_type), _ALL_TEXT, wanted, "", strict=True)
     if media not in (JSON_TYPE, MSGPACK_TYPE):
         raise PayloadError(f"unknown content type {content_type!r}")
     try:
-        value = read(payload, media, wanted, content_type)
+        value = read(payload, media, wanted, content_type, strict=strict)
         if content_type != JSON_TYPE:
-            require_text_kept(value, payload, content_type, is_json=media == JSON_TYPE)
+            name, is_json = _name(wanted), media == JSON_TYPE
+            check_text_kept(value, payload, content_type, name, is_json=is_json, strict=strict)
     except DECODE_ERRORS as error:
         if takes_no_arguments(wanted) and _is_empty(payload, media):
             return _nothing(wanted)
         raise PayloadError(f"payload is not a valid {_name(wanted)} in {media}: {error}") from error
     return value
+
+
+def _text_as_json(payload: bytes, content_type: str) -> bytes:
+    """Text is read as a JSON string would be."""
+    if _OTHER_CHARSET.search(content_type):
+        raise PayloadError(f"text must be UTF-8, not {content_type!r}")
+    try:
+        return _write_json(payload.decode())
+    except UnicodeDecodeError as error:
+        raise PayloadError(f"payload is not UTF-8: {error}") from error
 
 
 def _is_empty(payload: bytes, media: str) -> bool:

@@ -23,6 +23,7 @@ from .text_bytes import (
     bytes_in,
     has_encoded_field,
     has_undecoded,
+    refuse_or_warn,
     text_bytes_field,
 )
 
@@ -71,24 +72,30 @@ def reader(media: str, wanted: Any) -> Reader:
 def _read_binary_as_base64(validate: Reader, wanted: Any, payload: bytes) -> Any:
     """Reads MessagePack into a type whose `Base64Bytes` would take binary for letters of base64."""
     value = msgspec.msgpack.decode(payload)
-    if not any(bytes_in(value)):
+    if _text_bytes_field(wanted) or not any(bytes_in(value)):
         return validate(value)
-    if field := _text_bytes_field(wanted):
-        raise ValueError(f"it has binary, which Base64Bytes and {field} read differently; {ADVICE}")
     keep = (datetime.datetime,)
     return validate(msgspec.to_builtins(value, builtin_types=keep))
 
 
-def read(payload: bytes, media: str, wanted: Any, content_type: str = "") -> Any:
+def read(
+    payload: bytes, media: str, wanted: Any, content_type: str = "", *, strict: bool = False
+) -> Any:
     """Decodes a payload, also if it has the forms of another language.
 
     Raises:
         DECODE_ERRORS: It does not match the type.
     """
+    is_mixed = media != _JSON and _has_both_kinds_of_bytes(wanted)
+    if is_mixed and any(bytes_in(msgspec.msgpack.decode(payload))):
+        mixed = _text_bytes_field(wanted)
+        reason = f"it has binary, which Base64Bytes and {mixed} read differently; {ADVICE}"
+        refuse_or_warn("a model", reason, strict=strict)
     if BASE64_MARK in content_type and (field := _text_bytes_field(wanted)):
         value = read(payload, media, wanted)
         if has_undecoded(value, payload, content_type, is_json=media == _JSON):
-            raise ValueError(f"it has bytes as base64, which {field} would take for text; {ADVICE}")
+            reason = f"it has bytes as base64, which {field} would take for text; {ADVICE}"
+            refuse_or_warn("a model", reason, strict=strict)
         return value
     try:
         return reader(media, wanted)(payload)
@@ -104,6 +111,11 @@ def read(payload: bytes, media: str, wanted: Any, content_type: str = "") -> Any
 @functools.lru_cache(maxsize=1024)
 def _text_bytes_field(wanted: Any) -> str | None:
     return text_bytes_field(wanted) if _mentions_model(wanted) else None
+
+
+@functools.lru_cache(maxsize=1024)
+def _has_both_kinds_of_bytes(wanted: Any) -> bool:
+    return bool(_text_bytes_field(wanted)) and has_encoded_field(wanted)
 
 
 def base64_mark(hint: Any) -> str:

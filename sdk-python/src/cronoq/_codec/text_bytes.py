@@ -87,17 +87,36 @@ def has_undecoded(value: Any, payload: bytes, content_type: str, *, is_json: boo
     return any(len(text) % 4 == 0 and _BASE64.fullmatch(b'"%b"' % text) for text in undecoded)
 
 
-def require_text_kept(value: Any, payload: bytes, content_type: str, *, is_json: bool) -> None:
-    """Raises ValueError if a decoded value has taken a model's text for base64."""
+def refuse_or_warn(what: str, reason: str, *, strict: bool) -> None:
+    """Raises ValueError for a strict codec, and otherwise warns once.
+
+    A program that was written for 0.5.1 may encode or decode the base64 itself.
+    """
+    if strict:
+        raise ValueError(reason)
+    _warn_of_misreading(what, reason)
+
+
+@functools.lru_cache(maxsize=1024)
+def _warn_of_misreading(what: str, reason: str) -> None:
+    _logger.warning("a payload for %s may be misread, which strict would refuse: %s", what, reason)
+
+
+def check_text_kept(
+    value: Any, payload: bytes, content_type: str, what: str, *, is_json: bool, strict: bool
+) -> None:
+    """Calls `refuse_or_warn` if a decoded value has taken a model's text for base64."""
     if TEXT_MARK not in content_type or not (found := set(bytes_in(value)) - {b""}):
         return
     texts = _strings(payload, content_type, is_json=is_json, are_text=True)
     # A reader that keeps the text has the sender's model, and decodes only its namesakes.
     if found.isdisjoint(texts) and not found.isdisjoint(map(_from_base64, texts)):
-        raise ValueError(
-            "its sender wrote bytes as text, which would be taken for base64; use "
+        names = content_type.partition(TEXT_MARK)[2].partition(";")[0]
+        reason = (
+            f"its sender wrote bytes as text in {names!r}, which would be taken for base64; use "
             "pydantic.Base64Bytes in the sender's model, or a str here"
         )
+        refuse_or_warn(what, reason, strict=strict)
 
 
 def _strings(payload: bytes, content_type: str, *, is_json: bool, are_text: bool) -> list[bytes]:

@@ -74,6 +74,7 @@ class App:
         trace_context: Callable[[], Mapping[str, str]] | None = None,
         check_arguments: bool = True,
         send_defaults: bool = False,
+        strict_payloads: bool = False,
         declare_kinds: bool = True,
         capacity: Iterable[PoolSpec | ResourceSpec] = (),
     ) -> None:
@@ -97,6 +98,8 @@ class App:
                 mismatch fails in the caller.
             send_defaults: Send the defaults of omitted arguments too, for workers in other
                 languages. A Python worker refuses a parameter that it does not have yet.
+            strict_payloads: Refuse bytes in a field that the sender may have meant differently,
+                instead of warning once.
             declare_kinds: Whether workers declare the options and schemas of the task functions.
             capacity: Pools and resources that the app needs; see `declare`.
         """
@@ -115,7 +118,7 @@ class App:
             "declare_kinds": declare_kinds,
         }
         self._capacity = tuple(capacity)
-        json = JsonCodec()
+        json = JsonCodec(strict=strict_payloads)
         self.codec: Codec = TransformingCodec(json, transforms) if transforms else json
         self.check_arguments = check_arguments
         self.send_defaults = send_defaults
@@ -418,7 +421,7 @@ class App:
         # one that no function names, as with `cronoq worker --pool staging`.
         unnamed = DEFAULT_POOL if worker.options.pool in self.pools() else ""
         worker._handlers.definitions += [
-            Definition(enum_values(task.pool) or unnamed, task.declaration)
+            Definition(enum_values(task.pool) or unnamed, task.declaration, task._unstoppable_kind)
             for task in self._tasks.values()
         ]
         for hook in self._child_hooks.on_start:

@@ -12,23 +12,33 @@ from __future__ import annotations
 
 import dataclasses
 import datetime
+import decimal
 import enum
 import functools
 import inspect
+import logging
 import math
 import numbers
 import re
 import types
 import typing
+import uuid
 from collections.abc import Callable, Mapping
 from typing import Any
 
 import msgspec
 
-from cronoq._codec.payload import JSON_TYPE, MSGPACK_TYPE, TRANSFORM_MARK, Codec, plain_type
+from cronoq._codec.payload import (
+    JSON_TYPE,
+    MSGPACK_TYPE,
+    TRANSFORM_MARK,
+    Codec,
+    is_strict,
+    plain_type,
+)
 from cronoq._codec.readers import DECODE_ERRORS, base64_mark, read
 from cronoq._codec.schemas import Schema, schemas_of, with_definitions
-from cronoq._codec.text_bytes import require_text_kept
+from cronoq._codec.text_bytes import check_text_kept
 from cronoq.attempt import Attempt
 from cronoq.errors import PayloadError
 from cronoq.worker._handlers import type_hints
@@ -39,6 +49,9 @@ _NAMED = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONL
 _PLAIN = (numbers.Number, datetime.timedelta, str, bytes, tuple, list, Mapping, set, frozenset)
 # Leaves room for transforms in a content type, which has at most 256 characters.
 _OMITTED_MAX = 128
+_SENT_AS_STRINGS = (decimal.Decimal, uuid.UUID, datetime.date, datetime.time, datetime.timedelta)
+
+_logger = logging.getLogger("cronoq")
 
 
 class Arguments:
@@ -64,6 +77,9 @@ class Arguments:
         if "self" in whole.parameters:
             raise TypeError(f"task {kind!r}: a method cannot be a task; use a function")
         self._whole = whole
+        self._unhinted = tuple(
+            name for name, each in whole.parameters.items() if each.annotation is each.empty
+        )
 
     @functools.cached_property
     def hints(self) -> Mapping[str, Any]:
@@ -154,6 +170,9 @@ class Arguments:
                         f"task {self._kind!r}: argument {name!r}: {error}"
                     ) from error
             raise
+        for name in self._unhinted:
+            if isinstance(value := values.get(name), _SENT_AS_STRINGS):
+                _warn_of_no_hint(self._kind, name, type(value).__name__)
         if check:
             self.decode(*payload, codec)
         parameters = "" if ";bytes=" in payload[1] else self._base64_mark
@@ -192,17 +211,20 @@ class Arguments:
             parts = codec.decode(payload, content_type, _PARTS) or {}
         except PayloadError as error:
             raise PayloadError(f"task {self._kind!r}: no object of arguments: {error}") from error
-        types_ = self._types
+        types_, strict = self._types, is_strict(codec)
         values = {}
         for name, part in parts.items():
             if name not in types_:
                 raise PayloadError(f"task {self._kind!r}: unknown argument {name!r}")
             try:
-                values[name] = read(bytes(part), media, types_[name], content_type)
+                values[name] = read(bytes(part), media, types_[name], content_type, strict=strict)
             except DECODE_ERRORS as error:
                 raise PayloadError(f"task {self._kind!r}: argument {name!r}: {error}") from error
         try:
-            require_text_kept(values, payload, content_type, is_json=media == JSON_TYPE)
+            is_json = media == JSON_TYPE
+            check_text_kept(
+                values, payload, content_type, self._kind, is_json=is_json, strict=strict
+            )
         except DECODE_ERRORS as error:
             raise PayloadError(f"task {self._kind!r}: {error}") from error
         return values
@@ -226,6 +248,13 @@ class Arguments:
                 raise PayloadError(f"task {self._kind!r}: argument {name!r} is missing")
         bound.apply_defaults()
         return bound
+
+
+@functools.lru_cache(maxsize=1024)
+def _warn_of_no_hint(kind: str, name: str, sent: str) -> None:
+    _logger.warning(
+        "task %r: argument %r has no type hint, so its %s arrives as a string", kind, name, sent
+    )
 
 
 def _is_public(default: Any) -> bool:

@@ -108,6 +108,12 @@ class TaskFunction(Generic[P, T]):
         hint = self._arguments.hints.get("return", Any)
         return None if hint is type(None) else hint
 
+    @property
+    def _unstoppable_kind(self) -> str:
+        """Its kind if only a child process can enforce its timeout; it cannot poll an attempt."""
+        is_plain = self._spec.timeout and not is_async(self.function)
+        return self.kind if is_plain and not self._arguments.attempt_names else ""
+
     def options(self, **options: Unpack[TaskOptions]) -> TaskFunction[P, T]:
         """Returns the same function with other options for its tasks; see `TaskSpec`.
 

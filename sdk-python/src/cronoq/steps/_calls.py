@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copy
 import functools
+import logging
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import datetime, timedelta
@@ -590,6 +591,8 @@ class JournalCalls:
             raise self._journal.fail(f"{what}: {error}") from error
         if message.key or message.deps:
             raise self._journal.fail(f"{what}: a subtask has no key and no dependencies")
+        if message.supersede == task_pb2.SUPERSEDE_WAITING:
+            _warn_of_no_debounce(message.kind)
         if (need := needs.of_task_spec(message)).version:
             self._journal.require(f"{what}: {need.field}", need.version)
 
@@ -618,3 +621,11 @@ class JournalCalls:
         if not math.isfinite(message.limit_s):
             raise journal.fail(f"wait {name!r}: {limit} is not a duration")
         return Wait(journal, message, as_type)
+
+
+@functools.lru_cache(maxsize=1024)
+def _warn_of_no_debounce(kind: str) -> None:
+    logging.getLogger("cronoq.worker").warning(
+        'supersede="waiting" has no effect on the subtask %r; to debounce it, submit it in a step',
+        kind,
+    )

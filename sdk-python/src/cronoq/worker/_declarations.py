@@ -18,15 +18,31 @@ DEFAULT_POOL = "default"
 
 
 class Definition(NamedTuple):
-    """A typed definition that a worker handles; schemas are derived only if it is declared."""
+    """A typed definition that a worker handles; schemas are derived only if it is declared.
+
+    Attributes:
+        unstoppable_kind: Its kind, if it has a timeout and is a plain function.
+    """
 
     pool: str
     declaration: Callable[[], KindSpec]
+    unstoppable_kind: str = ""
 
 
 def is_of_pool(definition_pool: str, worker_pool: str) -> bool:
     """A definition that names no pool belongs to each pool that handles it."""
     return definition_pool in ("", worker_pool or DEFAULT_POOL)
+
+
+def warn_of_unstoppable(definitions: Iterable[Definition], pool: str) -> None:
+    """Warns of the timeouts that a worker without child processes cannot enforce."""
+    kinds = [one.unstoppable_kind for one in definitions if is_of_pool(one.pool, pool)]
+    if named := ", ".join(filter(None, kinds)):
+        logger.warning(
+            "a timeout cannot stop the plain functions of %s, which run on after their attempt has "
+            "failed; use --processes, make them async, or poll attempt.is_cancelled",
+            named,
+        )
 
 
 class Declarations:

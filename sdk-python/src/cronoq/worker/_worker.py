@@ -27,7 +27,7 @@ from cronoq.options import (
 from cronoq.transport._convert import enum_values
 from cronoq.transport._endpoint import parse_configured
 
-from ._declarations import Definition
+from ._declarations import Definition, warn_of_unstoppable
 from ._group import WorkerGroup
 from ._handlers import AnyHandler, Handler, Handlers
 from ._options import RunArguments, RunOptions
@@ -260,6 +260,8 @@ class Worker:
             raise ValueError("the worker has no handler")
         if self._here() is not None:
             raise ClosedError("the worker was started already")
+        if self._processes is None:
+            warn_of_unstoppable(self._handlers.definitions, self.options.pool)
         self._worker_run = WorkerRun(self.options, self._handlers, self._hooks, self._processes)
         self._worker_run.admit = self._admit
         self._worker_run.start(self._endpoint)
