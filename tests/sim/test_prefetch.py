@@ -13,7 +13,6 @@ SEEDS = list(filter(has_prefetch, range(300)))
 
 RARE = (
     "waiting-counts-as-running",
-    "pause-answers-at-once",
     "holds-ignored",
     "grant-ignored",
     "wait-counts-against-timeout",

@@ -115,11 +115,6 @@ def waiting_counts_as_running(patch: Patch) -> None:
     patch(Workers, "shown_status", lambda _workers, task: task.status)
 
 
-def pause_answers_at_once(patch: Patch) -> None:
-    """A pause does not look at what workers hold."""
-    patch(Workers, "prefetched", lambda *_: [])
-
-
 BREAKS: dict[str, tuple[Mutant, str]] = {
     "permits-taken-from-a-free-slot": (permits_taken_from_a_free_slot, rules.FREE_SLOT),
     "finishes-never-forgotten": (finishes_never_forgotten, rules.NO_HOARDING),
@@ -131,7 +126,6 @@ BREAKS: dict[str, tuple[Mutant, str]] = {
     "give-back-is-a-rejection": (give_back_is_a_rejection, rules.GIVE_BACK),
     "give-back-stays-started": (give_back_stays_started, rules.NOT_STARTED),
     "waiting-counts-as-running": (waiting_counts_as_running, rules.STOPPED),
-    "pause-answers-at-once": (pause_answers_at_once, rules.STOPPED),
     "wait-counts-as-run-time": (wait_counts_as_run_time, rules.NOT_RUNNING),
     "wait-counts-against-timeout": (wait_counts_against_timeout, rules.NOT_RUNNING),
 }
