@@ -88,8 +88,11 @@ def _named(state: State) -> str:
     configured, pressure = state.settings.max_memory_bytes, state.memory.pressure
     named = f"limits.max_memory_bytes {configured}"
     if pressure.is_exhausted:
-        named += f", but the process has no room beyond the {pressure.taken} bytes that it takes"
-    elif pressure.limit < configured:
+        return (
+            f"its cgroup or resource limit leaves no room beyond the {pressure.taken} bytes that "
+            "the process takes"
+        )
+    if pressure.limit < configured:
         named += f", lowered to {pressure.limit} as the process nears its cap of {pressure.cap}"
     return named
 
