@@ -196,7 +196,8 @@ CAMPAIGNS = {
     ),
     "database": (
         "{faults} ({kinds} kinds): synchronous and lagging promotions; an old primary that lives "
-        "on; a silent host; a point-in-time recovery; promotions under one or both of two shards",
+        "on; a silent host; a point-in-time recovery; a snapshot; promotions under one or both of "
+        "two shards",
         "{tasks} tasks, {lost} of them in commits that the database lost,",
         "no id or fencing token repeats; a synchronous promotion loses nothing and raises no "
         "alarm; every loss is reported; no watch skips an end; no child of a lost task runs",
