@@ -335,6 +335,9 @@ def test_one_worker_records_the_ends_from_a_time_without_workers(monkeypatch):
     second = cancel_one()
     run_rounds(watches[2])
     assert errors == [first, second]
+    other.backend.forget(watches[2]._record_id)
+    run_rounds(watches[2])
+    assert errors == [first, second]
 
 
 @pytest.mark.parametrize("has_result", [False, True])
@@ -355,6 +358,25 @@ def test_a_lost_last_attempt_fails_unless_its_function_has_ended(has_result):
         if has_result
         else ("FAILURE", "FAILURE", 0, [(lost.id, WorkerLostError)])
     )
+
+
+def test_a_revoked_task_whose_result_is_forgotten_is_not_recorded_again():
+    other, errback, errors = app_with_errback()
+    result = other.send_task("x", countdown=3600, link_error=errback)
+    result.revoke()
+    result.forget()
+    record_end(other, client, tasks_of(result)[0].id)
+    assert (result.state, errors) == ("PENDING", [])
+
+
+def test_a_record_that_was_interrupted_before_the_count_is_completed():
+    other, _, _ = app_with_errback()
+    result = chord([other.signature("x", countdown=3600)], other.signature("body"), app=other)()
+    (member,) = result.parent.results
+    client.cancel(tasks_of(member)[0].id)
+    other.backend.mark_as_revoked(member.id)
+    record_end(other, client, tasks_of(member)[0].id)
+    assert result.state == "FAILURE"
 
 
 def test_a_cancel_leaves_the_result_to_a_later_task_with_the_id():

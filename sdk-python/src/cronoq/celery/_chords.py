@@ -119,6 +119,12 @@ def send_body_if_due(request: Any) -> None:
         backend.client.delete(backend.get_key_for_group(request.group, ".s"))
     elif (counters := _django_counters(request)) is not None:
         counters.delete()
+    else:  # The group stays, since Celery fails the chord if a member does not find it.
+        backend.store_result(_closed_id(request.group), None, states.SUCCESS)
+
+
+def _closed_id(group_id: str) -> str:
+    return f"closed-{group_id}"
 
 
 def _django_counters(request: Any) -> Any:
@@ -142,7 +148,9 @@ def _is_count_full(request: Any) -> bool:
     if isinstance(backend, RedisBackend):
         return is_redis_count_full(backend, request.group)
     header = _header(request) if counts_members(backend) else None
-    return header is not None and bool(header.ready())
+    if header is None or not header.ready():
+        return False
+    return bool(backend.get_state(_closed_id(request.group)) != states.SUCCESS)
 
 
 def _results(request: Any) -> Any:

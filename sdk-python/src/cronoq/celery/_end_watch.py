@@ -50,6 +50,13 @@ class _TurnLostError(Exception):
     """Another worker has taken over."""
 
 
+def _close_databases() -> None:
+    """Closes this thread's connections, since Django does not replace one that has broken."""
+    if (database := sys.modules.get("django.db")) is not None:
+        with contextlib.suppress(Exception):
+            database.connections.close_all()
+
+
 class EndWatch:
     """Records the ends that only the server sees, for one pool."""
 
@@ -62,6 +69,7 @@ class EndWatch:
         self._recorded_to = self._listed_to = datetime.fromtimestamp(0, UTC)
         self._renew_at = self._list_at = self._listing_s = 0.0
         self._failures = collections.Counter[int]()
+        self._done: set[int] = set()  # Of the tasks that ended at the next instant.
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="cronoq-ends", daemon=True)
 
@@ -85,9 +93,7 @@ class EndWatch:
                 continue
             except Exception as error:  # noqa: BLE001 - each backend has its own errors
                 warn_once(f"cannot record the tasks that the server has ended: {error!r}")
-                if (database := sys.modules.get("django.db")) is not None:
-                    with contextlib.suppress(Exception):  # Django never reconnects by itself.
-                        database.connections.close_all()
+                _close_databases()
         with contextlib.suppress(Exception):  # The turn then runs out.
             if self._renew_at:
                 self._save(turn_s=0)
@@ -99,7 +105,8 @@ class EndWatch:
             self._renew_at = 0.0
             if record.get("until", 0) <= time.time():
                 saved = record.get("recorded_to")
-                self._recorded_to = datetime.fromisoformat(saved) if saved else self._horizon()
+                start = datetime.fromisoformat(saved) if saved else self._horizon()
+                self._recorded_to = max(self._recorded_to, start)  # The backend may have lost it.
                 self._write(TURN_S)
             return
         self._keep_turn()
@@ -110,12 +117,16 @@ class EndWatch:
             if ended_at > due_to:
                 break
             for _, task_id in tasks:
-                self._keep_turn()
-                self._record(task_id)
+                if task_id not in self._done:
+                    self._keep_turn()
+                    self._record(task_id)
+                    self._done.add(task_id)
             self._recorded_to = ended_at
+            self._done.clear()
         if ends:
             self._listed_to = ends[-1][0]
             self._save(TURN_S)
+            _close_databases()  # Errbacks may have opened them.
 
     def _horizon(self) -> datetime:
         """The result of an earlier end may have expired, and it would be recorded again."""

@@ -56,19 +56,33 @@ def record_end(app: Any, client: Client, task_id: int) -> None:
     state = stored_state(request.task.backend, celery_id, since)
     if state is None and task.attempt > 0:
         state = counted_state(request)  # With `ignore_result`, only the chord has it.
-    if state is None:
-        # Without a stored state, only these show that the end has been recorded.
-        is_recorded = not request.store_errors and (
-            outcome == "failed"
-            if task.status is TaskStatus.DEAD_LETTERED
-            else has_revocation(app, celery_id)
+    if state is None and not _was_announced(app, request, task, outcome):
+        _record(request, task)
+    elif state is None and task.status is TaskStatus.DEAD_LETTERED:
+        # The worker may have failed because the backend did, so the state is stored again.
+        request.task.backend.mark_as_failure(
+            request.id,
+            _error_of(task),
+            request=request._context,
+            store_result=request.store_errors,
+            call_errbacks=False,
         )
-        if not is_recorded:
-            _record(request, task)
-            send_body_if_uncounted(request)
-    elif task.attempt > 0:  # It may have been cut off between its result and the count.
-        with resending(since):
+    elif state is not None and task.attempt > 0:
+        with resending(since):  # It may have been cut off between its result and the count.
             count_if_open(request, state)
+    elif request.chord and state != states.SUCCESS:  # Likewise whoever has recorded the end.
+        backend = request.task.backend
+        backend.on_chord_part_return(request._context, _state_of(task), _error_of(task))
+    with resending(since):
+        send_body_if_uncounted(request)
+
+
+def _was_announced(app: Any, request: Any, task: TaskInfo, outcome: str) -> bool:
+    """Whether errbacks and signals have had an end whose state is ignored or forgotten."""
+    if task.status is TaskStatus.DEAD_LETTERED:
+        return outcome == "failed"
+    # Without `terminate`, `revoke` leaves a running task alone.
+    return (task.attempt == 0 or not request.store_errors) and has_revocation(app, request.id)
 
 
 def _state_of(task: TaskInfo) -> str:
