@@ -152,7 +152,7 @@ def main(address: str, path: str, seed: str, ends_at: str, ends_by: str) -> None
     """Works until its signal."""
     logging.disable(logging.ERROR)  # the failures are intended
     shop = Shop(Ledger(Path(path)), int(seed), int(ends_at), signal.Signals[ends_by])
-    worker = Worker(endpoint=address, slots=16)
+    worker = Worker(endpoint=address, slots=16, prefetch=50 * (int(seed) % 2))
     for handler in (shop.order, shop.payment, shop.label, shop.courier, shop.reindex, shop.undo):
         worker.handler(handler.__name__)(handler)
     worker.run_forever()

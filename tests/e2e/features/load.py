@@ -37,6 +37,8 @@ BACKLOG_BYTES = 64 * KIB
 """Together above the payload budget, a quarter of the 16 MiB that the servers may use."""
 FILLER_BYTES = (2 * KIB, 24 * KIB)
 SLOTS = 32
+WEBHOOK_POOL = "hooks"
+DECLARED_TAGS = {"declared": "yes"}
 BURST = 4
 """Tasks of one sequence in one call."""
 COMMITS = (False, True, True, True)
@@ -66,6 +68,7 @@ class Settings(msgspec.Struct, frozen=True):
         database: The URL of the database with the outbox.
         tokens: By role: `worker` and `admin`.
         ca: The file of the authority that signs the servers' certificates, if they use TLS.
+        has_webhook: Whether the servers have the pool of `webhook_pool`.
     """
 
     servers: list[str]
@@ -75,6 +78,7 @@ class Settings(msgspec.Struct, frozen=True):
     pools: list[str] = msgspec.field(default_factory=lambda: ["default"])
     tokens: dict[str, str] = {}
     ca: str = ""
+    has_webhook: bool = False
 
 
 async def patiently(call: Callable[..., Awaitable[T]], *arguments: Any) -> T:
@@ -105,6 +109,10 @@ class Load:
         rounds = [partial(self._stepped, next(pools)) for _ in range(3)]
         rounds += [partial(self._sequenced, next(pools), f"burst-{n}") for n in range(3)]
         rounds += [partial(self._delayed, next(pools)) for _ in range(3)]
+        if self._settings.has_webhook:
+            kind = cronoq.KindSpec("echo", options=cronoq.TaskSpec(retry=RETRY, tags=DECLARED_TAGS))
+            await patiently(self._client.declare_kinds, WEBHOOK_POOL, [kind])
+            rounds.append(self._hooked)
         async with asyncio.timeout(None) as limit, asyncio.TaskGroup() as group:
             sampling = group.create_task(self._sample_metrics())
             callers = [group.create_task(self._repeat(one)) for one in rounds]
@@ -170,6 +178,14 @@ class Load:
     async def _stepped(self, pool: str) -> None:
         spec = self._spec("stepped", pool)
         self._history.results[spec.key] = await self._result(spec)
+
+    async def _hooked(self) -> None:
+        """A task that has its kind's declared defaults, and that a webhook runs."""
+        token = f"echo-{next(self._numbers)}"
+        spec = cronoq.TaskSpec("echo", {"token": token}, pool=WEBHOOK_POOL, key=token)
+        handle = await patiently(self._client.submit, spec)
+        assert (await patiently(self._client.get, handle.id)).tags == DECLARED_TAGS
+        assert await patiently(self._client.result, handle.id) == spec.payload
 
     async def _delayed(self, pool: str) -> None:
         await self._result(self._spec("plain", pool, delay=self._rng.uniform(0, 2)))
