@@ -70,6 +70,7 @@ type journal struct {
 
 	verdict           error
 	suspension        outcome // How the attempt ends if the verdict is ErrSuspended.
+	stepErrors        int     // Steps that ended the attempt, by a failure or a snooze.
 	failedStep        string  // The first step that failed the attempt.
 	undecodableSignal string
 }
@@ -262,6 +263,7 @@ func (j *journal) close(how outcome) outcome {
 	case isStepCancelled && !isCompleted: // The handler's own error says why it cancelled the step.
 	case errors.Is(j.verdict, ErrSuspended):
 		return j.suspension
+	case j.yieldsTo(how):
 	default:
 		how = afterStop(j.attempt.run, outcomeOf(j.verdict), j.verdict)
 	}
@@ -270,6 +272,14 @@ func (j *journal) close(how outcome) outcome {
 		return fail
 	}
 	return how
+}
+
+// yieldsTo reports whether the handler answers the only error of a step with a snooze (WP-94).
+// The lock is held.
+func (j *journal) yieldsTo(how outcome) bool {
+	own, _ := how.(failed)
+	verdict, isFailed := outcomeOf(j.verdict).(failed)
+	return own.isSnoozed && j.stepErrors == 1 && isFailed && !verdict.isPermanent && !verdict.isSnoozed
 }
 
 // describe returns what the server needs to retry or redrive after a failure; the lock is held.

@@ -99,6 +99,7 @@ func (s *openStep) record(step *pb.StepRecord) error {
 func (s *openStep) fail(err error) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	s.stepErrors++
 	if !IsSnooze(err) {
 		s.failedStep = or(s.failedStep, s.name)
 	}

@@ -54,3 +54,17 @@ func TestAJoinedSnoozeHidesNoFailure(t *testing.T) {
 		}
 	}
 }
+
+func TestAHandlerCanAnswerTheErrorOfAStepWithASnooze(t *testing.T) {
+	pending := errors.New("429")
+	run, err := cronoqtest.RunTask(t.Context(), func(ctx context.Context, _ struct{}) (int, error) {
+		if _, err := cronoq.Step(ctx, "call", func(context.Context) (int, error) { return 1, pending }); err != nil {
+			pending = nil
+			return 0, cronoq.Snooze(time.Minute, "429")
+		}
+		return 1, nil
+	}, nil, cronoqtest.Script{MaxAttempts: 1})
+	if err != nil || run.Status != cronoq.Succeeded || len(run.Snoozes) != 1 {
+		t.Errorf("%v after %d snoozes: %v", run.Status, len(run.Snoozes), err)
+	}
+}

@@ -93,3 +93,21 @@ async def test_a_group_is_a_snooze_only_without_other_errors(other, failure, is_
     else:
         assert outcome.snooze is None
         assert failure in outcome.failure
+
+
+@pytest.mark.parametrize("step", [Step("call"), Step("call", retries=5)], ids=["plain", "retried"])
+async def test_a_handler_can_answer_the_error_of_a_step_with_a_snooze(step):
+    """WP-94: the task's only attempt is not used, and the step runs again."""
+
+    async def handler(_: None, attempt: Attempt) -> None:
+        async def call() -> None:
+            if attempt.number == 1:
+                raise OSError("429")
+
+        try:
+            await attempt.step(step, call)
+        except OSError as error:
+            raise Snooze(5) from error
+
+    run = await run_task(handler, max_attempts=1)
+    assert (run.status, run.snoozes) == (TaskStatus.SUCCEEDED, [5])

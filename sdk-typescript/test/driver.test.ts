@@ -57,6 +57,20 @@ describe("runTask", () => {
     }
   });
 
+  it("lets a handler answer the error of a step with a snooze", async () => {
+    const run = await execute(
+      async (attempt) => {
+        try {
+          await attempt.step("call", () => (attempt.number === 1 ? assert.fail("429") : 1));
+        } catch {
+          throw new Snooze(DAY);
+        }
+      },
+      { maxAttempts: 1 },
+    );
+    assert.deepEqual([run.status, run.snoozes], ["succeeded", [DAY]]);
+  });
+
   it("lets a snooze hide no failure of another step", async () => {
     const outcome = await runHandler(async (_, attempt) => {
       let release = (): void => undefined;

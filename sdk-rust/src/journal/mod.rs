@@ -101,6 +101,8 @@ struct State {
     verdict: Option<Ending>,
     /// A step was dropped unfinished. This becomes the verdict unless the handler fails by itself.
     dropped: Option<Ending>,
+    /// Steps that ended the attempt, by a failure or a snooze.
+    step_errors: u32,
     /// Errors that the handler has received.
     deliveries: u64,
     /// A wait is pending until the handler is dropped.
@@ -258,6 +260,7 @@ impl Journal {
         retry: Option<proto::StepRetry>,
     ) -> JournalError {
         let mut state = self.state();
+        state.step_errors += 1;
         // WP-94: a snooze is none of the step's tries, and hides no failure of another step.
         if !matches!(ending, Ending::Snooze(..)) {
             self.ledger().note_failed_step(name, retry);
@@ -282,8 +285,13 @@ impl Journal {
     }
 
     /// What replaces the handler's own result, if anything does.
-    pub(crate) fn verdict(&self, has_succeeded: bool) -> Option<HandlerError> {
+    pub(crate) fn verdict(&self, has_succeeded: bool, has_snoozed: bool) -> Option<HandlerError> {
         let state = self.state();
+        let is_only_step_error =
+            state.step_errors == 1 && matches!(state.verdict, Some(Ending::Retryable { .. }));
+        if has_snoozed && is_only_step_error {
+            return None; // WP-94
+        }
         let dropped = state.dropped.as_ref().filter(|_| has_succeeded);
         state.verdict.as_ref().or(dropped).cloned().map(HandlerError)
     }

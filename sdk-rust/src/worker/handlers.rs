@@ -194,7 +194,8 @@ pub(crate) async fn execute(
     let mut outcome = call(&handler, &attempt, &interceptors).await;
     if let Some(journal) = run.used_journal() {
         journal.close(&attempt).await;
-        let verdict = journal.verdict(matches!(outcome, Outcome::Completed(_)));
+        let verdict =
+            journal.verdict(matches!(outcome, Outcome::Completed(_)), outcome.snooze().is_some());
         outcome = verdict.map_or(outcome, |verdict| meaning_of(run, Err(verdict)));
         if let Outcome::Failed { is_permanent, details, .. } = &mut outcome
             && (*is_permanent || run.stop().is_none())
@@ -323,5 +324,8 @@ async fn until_suspended<T>(
         }
     })
     .await;
-    run.used_journal().and_then(|journal| journal.verdict(ended.is_ok())).map_or(ended, Err)
+    let has_snoozed = matches!(ended, Err(HandlerError(Ending::Snooze(..))));
+    run.used_journal()
+        .and_then(|journal| journal.verdict(ended.is_ok(), has_snoozed))
+        .map_or(ended, Err)
 }

@@ -306,3 +306,15 @@ async fn snoozes_use_no_attempt_within_their_bound() {
     let outcome = run(always, TaskScript::default()).await.unwrap();
     assert_eq!((outcome.status, outcome.snoozes), (TaskStatus::DeadLettered, vec![DAY; 3003]));
 }
+
+#[tokio::test]
+async fn a_handler_can_answer_the_error_of_a_step_with_a_snooze() {
+    let handler = |attempt: Attempt| async move {
+        let is_first = attempt.number() == 1;
+        let call =
+            || async move { if is_first { Err(HandlerError::retryable("429")) } else { Ok(()) } };
+        attempt.step("call", call).await.map_err(|_| HandlerError::snooze(DAY, "429"))
+    };
+    let outcome = run(handler, TaskScript::default()).await.unwrap();
+    assert_eq!((outcome.status, outcome.snoozes), (TaskStatus::Succeeded, vec![DAY]));
+}

@@ -7,7 +7,7 @@
 
 import { setImmediate as nextTurn } from "node:timers/promises";
 
-import { isSnooze, Permanent, Reject, Suspended } from "../ends.js";
+import { endOf, isSnooze, kindOfEnd, Permanent, Reject, Suspended } from "../ends.js";
 import { PayloadError, UnsupportedError } from "../errors.js";
 import type { JournalEntry } from "../gen/cronoq/v1/task.js";
 import { type JournalWait, type StepRecord, Suspend } from "../gen/cronoq/v1/workers.js";
@@ -58,6 +58,8 @@ export class Journal implements DeliveryListener {
   /** Waits that were made and not awaited yet. */
   readonly #unawaited = new Set<JournalWait>();
   #records = 0;
+  /** Steps that ended the attempt, by a failure or a snooze. */
+  #stepErrors = 0;
   #recordedBytes = 0;
   #receipts = 0;
   #isClosed: boolean;
@@ -140,6 +142,22 @@ export class Journal implements DeliveryListener {
     }
   }
 
+  /** Throws the verdict, unless the handler answers the only error of a step with a snooze (WP-94). */
+  throwVerdictOver(thrown: unknown): void {
+    if (this.#stepErrors === 1 && this.outcome === undefined && isSnooze(thrown)) {
+      const end = endOf(this.#verdict?.thrown);
+      if (this.failures.hasFailedStep && (end === undefined || kindOfEnd(end) === "retryable")) {
+        return;
+      }
+    }
+    this.throwVerdict();
+  }
+
+  /** Counts a step whose error ends the attempt. */
+  noteStepError(): void {
+    this.#stepErrors += 1;
+  }
+
   /** Makes an error the verdict, unless there is one; returns the verdict. */
   decide(thrown: unknown): unknown {
     // A restart would erase the unfinished step that threw this, and a snooze would hide its failure.
@@ -155,6 +173,7 @@ export class Journal implements DeliveryListener {
 
   /** The same for the error of a step, which a stop that waited for the step must not hide. */
   failStep(thrown: unknown): unknown {
+    this.noteStepError();
     if (this.outcome === NO_WAITS) {
       this.#verdict = undefined;
     }
@@ -423,7 +442,7 @@ export class Journal implements DeliveryListener {
    * Waits for steps that outlive the handler, so that no retry overlaps them. Throws the verdict,
    * or a failure that nobody awaited if the task would otherwise succeed or restart.
    */
-  async close(hasReturned: boolean): Promise<void> {
+  async close(hasReturned: boolean, thrown?: unknown): Promise<void> {
     this.#isClosed = true;
     await this.delivery.idle();
     if (this.#validating !== undefined) {
@@ -438,6 +457,6 @@ export class Journal implements DeliveryListener {
         this.decide(ignored);
       }
     }
-    this.throwVerdict();
+    this.throwVerdictOver(thrown);
   }
 }

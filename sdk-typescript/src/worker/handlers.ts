@@ -102,15 +102,19 @@ export class Handler {
         : failed(describe(error));
     }
     let hasReturned = false;
+    let own: unknown;
     try {
       try {
         value = await capturing(attempt, () => this.#call(0, value, attempt, run));
         usedJournal(run)?.checkAwaited("the handler returned", true);
         hasReturned = true;
+      } catch (thrown) {
+        own = thrown;
+        throw thrown;
       } finally {
         const journal = usedJournal(run);
         if (journal !== undefined) {
-          await journal.close(hasReturned); // Its verdict replaces the handler's own end.
+          await journal.close(hasReturned, own); // Its verdict replaces the handler's own end.
         }
       }
     } catch (thrown) {
@@ -139,10 +143,14 @@ export class Handler {
     }
     // Its own promise: what the handler throws at once must reach the interceptor's await.
     return interceptor(attempt, async () => {
+      let own: unknown;
       try {
         return await this.#call(depth + 1, payload, attempt, run);
+      } catch (thrown) {
+        own = thrown;
+        throw thrown;
       } finally {
-        usedJournal(run)?.throwVerdict();
+        usedJournal(run)?.throwVerdictOver(own);
       }
     });
   }

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from cronoq._codec.payload import Codec
 from cronoq._proto import task_pb2, workers_pb2
 from cronoq.errors import UnsupportedError
-from cronoq.outcomes import Permanent, Reject, Retryable, Snooze, Suspended
+from cronoq.outcomes import Cancel, Permanent, Reject, Retryable, Snooze, Suspended
 from cronoq.transport._reported import (
     Cancelled,
     Failed,
@@ -127,6 +127,7 @@ class Journal:
         self._raised: list[BaseException] = []
         self._sent = self._sent_bytes = 0
         self._has_new_outcome = self._is_closed = False
+        self._step_errors = 0
         self._failed_step = self._undecodable_signal = self._unknown_change = ""
         self._step_retry: workers_pb2.StepRetry | None = None
         for entry in entries:
@@ -295,6 +296,7 @@ class Journal:
     ) -> None:
         """A step ended without an outcome; with `retry`, by a try of its own."""
         with self.lock:
+            self._step_errors += 1
             if not self._failed_step:
                 self._failed_step, self._step_retry = step, retry
             elif retry is None:
@@ -308,9 +310,19 @@ class Journal:
     def snooze(self, error: BaseException) -> None:
         """A step has put the task off, which is none of its tries (WP-94)."""
         with self.lock:
+            self._step_errors += 1
             if isinstance(self.verdict, Suspended | StepCancelled):
                 self.verdict = error
             self.decide(error)
+
+    def yields_to(self, error: BaseException) -> bool:
+        """Whether the handler answers the only error of a step with a snooze (WP-94)."""
+        return (
+            self._step_errors == 1
+            and self.verdict is not None
+            and isinstance(meaning_of(error), Snooze)
+            and not isinstance(meaning_of(self.verdict), Permanent | Cancel | Reject | Snooze)
+        )
 
     def note_cancelled(self, step: str) -> None:
         """A cancellation reached a step, so the handler saw what a replay would not show it."""

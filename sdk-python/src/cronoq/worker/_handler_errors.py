@@ -24,7 +24,10 @@ def outcome_of_error(error: BaseException, attempt: Attempt, run: RunningAttempt
     if run.journal is not None and (verdict := run.journal.verdict) is not None:
         if isinstance(verdict, Suspended):
             return run.journal.ending
-        if not isinstance(verdict, StepCancelled) or isinstance(error, asyncio.CancelledError):
+        is_explained = isinstance(verdict, StepCancelled) and not isinstance(
+            error, asyncio.CancelledError
+        )
+        if not (is_explained or run.journal.yields_to(error)):
             error = verdict
     if isinstance(error, asyncio.CancelledError):
         return _stopped(run)
