@@ -103,9 +103,9 @@ const (
 	TaskStatus_TASK_STATUS_BLOCKED TaskStatus = 1
 	// Waits for its start time.
 	TaskStatus_TASK_STATUS_SCHEDULED TaskStatus = 2
-	// May run as soon as a worker is free for it.
+	// May run as soon as a worker is free for it. It may already wait in a worker that prefetches.
 	TaskStatus_TASK_STATUS_READY TaskStatus = 3
-	// An attempt is leased to a worker.
+	// An attempt has a slot of a worker.
 	TaskStatus_TASK_STATUS_RUNNING TaskStatus = 4
 	// Waits out the backoff before its next attempt.
 	TaskStatus_TASK_STATUS_RETRYING TaskStatus = 5
@@ -1221,8 +1221,7 @@ type TaskInfo struct {
 	MaxAttempts uint32 `protobuf:"varint,7,opt,name=max_attempts,json=maxAttempts,proto3" json:"max_attempts,omitempty"`
 	// When it was admitted, in Unix nanoseconds. Absent: not known any more.
 	CreatedUnixNs *int64 `protobuf:"varint,8,opt,name=created_unix_ns,json=createdUnixNs,proto3,oneof" json:"created_unix_ns,omitempty"`
-	// When its last attempt started, in Unix nanoseconds. Absent: none has, or it is running and still
-	// waits in a worker that prefetches.
+	// When its last attempt started, in Unix nanoseconds. Absent: none has.
 	StartedUnixNs *int64 `protobuf:"varint,9,opt,name=started_unix_ns,json=startedUnixNs,proto3,oneof" json:"started_unix_ns,omitempty"`
 	// When it reached its terminal status, in Unix nanoseconds. Absent: it has not.
 	FinishedUnixNs *int64 `protobuf:"varint,10,opt,name=finished_unix_ns,json=finishedUnixNs,proto3,oneof" json:"finished_unix_ns,omitempty"`
@@ -1252,7 +1251,7 @@ type TaskInfo struct {
 	Starter uint64 `protobuf:"varint,21,opt,name=starter,proto3" json:"starter,omitempty"`
 	// Rows in its journal. 0: it has none.
 	Journal uint32 `protobuf:"varint,22,opt,name=journal,proto3" json:"journal,omitempty"`
-	// Name of the worker that runs it. Empty: it is not running, or the worker gave none.
+	// Name of the worker that runs it or has prefetched it. Empty: none, or it gave no name.
 	Worker string `protobuf:"bytes,23,opt,name=worker,proto3" json:"worker,omitempty"`
 	// Whether it will not succeed, and stays live until its compensations have ended.
 	Compensating bool `protobuf:"varint,24,opt,name=compensating,proto3" json:"compensating,omitempty"`

@@ -557,8 +557,7 @@ pub struct TaskInfo {
     /// When it was admitted, in Unix nanoseconds. Absent: not known any more.
     #[prost(int64, optional, tag="8")]
     pub created_unix_ns: ::core::option::Option<i64>,
-    /// When its last attempt started, in Unix nanoseconds. Absent: none has, or it is running and still
-    /// waits in a worker that prefetches.
+    /// When its last attempt started, in Unix nanoseconds. Absent: none has.
     #[prost(int64, optional, tag="9")]
     pub started_unix_ns: ::core::option::Option<i64>,
     /// When it reached its terminal status, in Unix nanoseconds. Absent: it has not.
@@ -602,7 +601,7 @@ pub struct TaskInfo {
     /// Rows in its journal. 0: it has none.
     #[prost(uint32, tag="22")]
     pub journal: u32,
-    /// Name of the worker that runs it. Empty: it is not running, or the worker gave none.
+    /// Name of the worker that runs it or has prefetched it. Empty: none, or it gave no name.
     #[prost(string, tag="23")]
     pub worker: ::prost::alloc::string::String,
     /// Whether it will not succeed, and stays live until its compensations have ended.
@@ -981,9 +980,9 @@ pub enum TaskStatus {
     Blocked = 1,
     /// Waits for its start time.
     Scheduled = 2,
-    /// May run as soon as a worker is free for it.
+    /// May run as soon as a worker is free for it. It may already wait in a worker that prefetches.
     Ready = 3,
-    /// An attempt is leased to a worker.
+    /// An attempt has a slot of a worker.
     Running = 4,
     /// Waits out the backoff before its next attempt.
     Retrying = 5,

@@ -72,9 +72,9 @@ class _TaskStatusEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskStatus
     TASK_STATUS_SCHEDULED: _TaskStatus.ValueType  # 2
     """Waits for its start time."""
     TASK_STATUS_READY: _TaskStatus.ValueType  # 3
-    """May run as soon as a worker is free for it."""
+    """May run as soon as a worker is free for it. It may already wait in a worker that prefetches."""
     TASK_STATUS_RUNNING: _TaskStatus.ValueType  # 4
-    """An attempt is leased to a worker."""
+    """An attempt has a slot of a worker."""
     TASK_STATUS_RETRYING: _TaskStatus.ValueType  # 5
     """Waits out the backoff before its next attempt."""
     TASK_STATUS_SUCCEEDED: _TaskStatus.ValueType  # 6
@@ -104,9 +104,9 @@ TASK_STATUS_BLOCKED: TaskStatus.ValueType  # 1
 TASK_STATUS_SCHEDULED: TaskStatus.ValueType  # 2
 """Waits for its start time."""
 TASK_STATUS_READY: TaskStatus.ValueType  # 3
-"""May run as soon as a worker is free for it."""
+"""May run as soon as a worker is free for it. It may already wait in a worker that prefetches."""
 TASK_STATUS_RUNNING: TaskStatus.ValueType  # 4
-"""An attempt is leased to a worker."""
+"""An attempt has a slot of a worker."""
 TASK_STATUS_RETRYING: TaskStatus.ValueType  # 5
 """Waits out the backoff before its next attempt."""
 TASK_STATUS_SUCCEEDED: TaskStatus.ValueType  # 6
@@ -865,9 +865,7 @@ class TaskInfo(_message.Message):
     created_unix_ns: _builtins.int
     """When it was admitted, in Unix nanoseconds. Absent: not known any more."""
     started_unix_ns: _builtins.int
-    """When its last attempt started, in Unix nanoseconds. Absent: none has, or it is running and still
-    waits in a worker that prefetches.
-    """
+    """When its last attempt started, in Unix nanoseconds. Absent: none has."""
     finished_unix_ns: _builtins.int
     """When it reached its terminal status, in Unix nanoseconds. Absent: it has not."""
     message: _builtins.str
@@ -889,7 +887,7 @@ class TaskInfo(_message.Message):
     journal: _builtins.int
     """Rows in its journal. 0: it has none."""
     worker: _builtins.str
-    """Name of the worker that runs it. Empty: it is not running, or the worker gave none."""
+    """Name of the worker that runs it or has prefetched it. Empty: none, or it gave no name."""
     compensating: _builtins.bool
     """Whether it will not succeed, and stays live until its compensations have ended."""
     sequence: _builtins.str

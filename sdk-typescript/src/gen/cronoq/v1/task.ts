@@ -46,9 +46,9 @@ export enum TaskStatus {
   BLOCKED = 1,
   /** SCHEDULED - Waits for its start time. */
   SCHEDULED = 2,
-  /** READY - May run as soon as a worker is free for it. */
+  /** READY - May run as soon as a worker is free for it. It may already wait in a worker that prefetches. */
   READY = 3,
-  /** RUNNING - An attempt is leased to a worker. */
+  /** RUNNING - An attempt has a slot of a worker. */
   RUNNING = 4,
   /** RETRYING - Waits out the backoff before its next attempt. */
   RETRYING = 5,
@@ -389,10 +389,7 @@ export interface TaskInfo {
   createdUnixNs?:
     | bigint
     | undefined;
-  /**
-   * When its last attempt started, in Unix nanoseconds. Absent: none has, or it is running and still
-   * waits in a worker that prefetches.
-   */
+  /** When its last attempt started, in Unix nanoseconds. Absent: none has. */
   startedUnixNs?:
     | bigint
     | undefined;
@@ -434,7 +431,7 @@ export interface TaskInfo {
   starter: bigint;
   /** Rows in its journal. 0: it has none. */
   journal: number;
-  /** Name of the worker that runs it. Empty: it is not running, or the worker gave none. */
+  /** Name of the worker that runs it or has prefetched it. Empty: none, or it gave no name. */
   worker: string;
   /** Whether it will not succeed, and stays live until its compensations have ended. */
   compensating: boolean;
