@@ -10,7 +10,14 @@ import asyncpg
 import pytest
 
 from cronoq_server.engine.model import SECOND, Dependency, Status, TaskFilter
-from cronoq_server.engine.mutations import JournalAppended, JournalEntry, TaskDeleted, TasksPruned
+from cronoq_server.engine.mutations import (
+    RESIZE_ENDED,
+    JournalAppended,
+    JournalEntry,
+    ResourceResized,
+    TaskDeleted,
+    TasksPruned,
+)
 from cronoq_server.runtime.manual_clock import ManualClock
 from cronoq_server.stores import groups
 from cronoq_server.stores.base import LATEST, FinishedQuery
@@ -232,6 +239,18 @@ async def test_a_scrub_deletes_expired_tasks_within_their_grace(postgres):
         assert marked(await dump(postgres)) == set(range(8))
         (await web.post("/v1/scrub", json={})).raise_for_status()
         assert marked(await dump(postgres)) == {0, 1}
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "postgres"])
+async def test_a_resize_that_has_ended_leaves_no_row(kind, sqlite, postgres):
+    """The name of a value may be a customer's."""
+    place = sqlite if kind == "sqlite" else postgres
+    log = await Log(place, await place.open()).take_over()
+    kept = ResourceResized("seats:kept", 5, 0, 0, (1, 0, 0))
+    await log.write(kept, ResourceResized("seats:gone", 5, 0, 0, (1, 0, 0)))
+    await log.write(ResourceResized("seats:gone", 5, 0, 0, RESIZE_ENDED))
+    await log.take_over()
+    assert (await recovered(log.store, log.term)).resized == (kept,)
 
 
 async def test_payloads_that_an_older_server_left_in_groups_are_erased(sqlite):

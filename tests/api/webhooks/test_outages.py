@@ -245,7 +245,7 @@ async def test_tasks_that_wait_out_their_timeout_hold_up_no_probe() -> None:
     async with receiving() as receiver, served(pool(receiver.url, "timeout_s = 900")) as server:
         for number in range(5):
             await server.submit(sequence=f"s{number}")
-        answer_all(await receiver.take(5), 502)
+        answer_all(await receiver.take(5), 504)
         await server.workers(lambda workers: workers[0].get("outage"))
         task_id = await server.submit()
         await server.clock.advance(seconds=1)
