@@ -312,32 +312,56 @@ def app_with_errback(**settings):
     return other, errback.s(), errors
 
 
-def test_one_worker_records_the_ends_from_a_time_without_workers(monkeypatch):
+def test_a_cancel_revokes_the_chain_and_calls_no_errback():
+    other, errback, errors = app_with_errback()
+    steps = [other.signature("x", countdown=3600).on_error(errback) for _ in range(2)]
+    result = chain(*steps, app=other)()
+    (task,) = tasks_of(result.parent)
+    client.cancel(task.id)
+    record_end(other, client, task.id)
+    assert (result.parent.state, result.state, errors) == ("REVOKED", "REVOKED", [])
+
+
+@pytest.fixture
+def revoked():
+    """The ids for which this process sends `task_revoked`."""
+    ids = []
+
+    def receive(request, **_):
+        ids.append(request.id)
+
+    signals.task_revoked.connect(receive)
+    yield ids
+    signals.task_revoked.disconnect(receive)
+
+
+def run_rounds(*watches):
+    for watch in watches * 4:
+        watch.run_round()
+
+
+def test_one_worker_records_the_ends_from_a_time_without_workers(monkeypatch, revoked):
     monkeypatch.setattr("cronoq.celery._end_watch._PAUSE_PER_LISTING", 0)
     monkeypatch.setattr("cronoq.celery._end_watch.TURN_S", 3600)
     now = datetime.now(UTC)
     monkeypatch.setattr(EndWatch, "_horizon", lambda _: now)
-    other, errback, errors = app_with_errback(task_ignore_result=True)
+    other, _, _ = app_with_errback(task_ignore_result=True)
 
     def cancel_one():
-        result = other.send_task("x", countdown=3600, link_error=errback)
+        result = other.send_task("x", countdown=3600)
         client.cancel(tasks_of(result)[0].id)
-        return result.id, TaskRevokedError
-
-    def run_rounds(*watches):
-        for watch in watches * 4:
-            watch.run_round()
+        return result.id
 
     first, watches = cancel_one(), [EndWatch(other, "celery") for _ in range(3)]
     run_rounds(*watches[:2])
-    assert errors == [first]
+    assert revoked == [first]
     watches[0]._save(turn_s=0)
     second = cancel_one()
     run_rounds(watches[2])
-    assert errors == [first, second]
+    assert revoked == [first, second]
     other.backend.forget(watches[2]._record_id)
     run_rounds(watches[2])
-    assert errors == [first, second]
+    assert revoked == [first, second]
 
 
 @pytest.mark.parametrize("has_result", [False, True])

@@ -100,12 +100,13 @@ def _record(request: Any, task: TaskInfo) -> None:
     if task.status is TaskStatus.DEAD_LETTERED:
         record_failure(request, _error_of(task))
         return
-    # Unlike `mark_as_revoked`, this reaches errbacks and the rest of a chain.
+    # Unlike `mark_as_revoked`, this reaches the rest of a chain.
     request.task.backend.mark_as_failure(
         request.id,
         _error_of(task),
         request=request._context,
         store_result=request.store_errors,
+        call_errbacks=False,  # Celery calls none for a revoked or purged task.
         state=states.REVOKED,
     )
     signals.task_revoked.send(
