@@ -297,6 +297,29 @@ def test_going_back_keeps_no_compensation_with_a_key_that_changes(content_type, 
         assert world.status(world.task) == Status.CANCELLED
 
 
+def test_key_that_is_named_after_the_compensation_does_not_prevent_going_back():
+    """EN-181."""
+    world = start()
+    register(world, "a", payload=f'"{world.task}-0-af63dc4c8601ec8c"'.encode())
+    world.record("charge")
+    world.ask(events.Cancel(world.call(), world.task, force=True))
+    handlers_return(world)
+
+    assert world.redrive(Rewind("charge")).changed
+
+
+def test_transformed_compensation_may_follow_its_step():
+    """EN-181."""
+    world = start()
+    world.record("charge")
+    register(world, "refund", content_type="application/json;transform=vault")
+    world.record("ship")
+    world.ask(events.Cancel(world.call(), world.task, force=True))
+    handlers_return(world)
+
+    assert world.redrive(Rewind("ship")).changed
+
+
 def test_key_of_another_task_does_not_prevent_going_back():
     """EN-181."""
     assert skipped_refund(key_owner="sabc").redrive(Rewind("a")).changed
@@ -307,7 +330,7 @@ def test_going_back_warns_of_the_skipped_compensations_that_it_forgets(rewind):
     """Nothing else will undo their effects."""
     (warning,) = skipped_refund().redrive(rewind).warnings
 
-    assert warning.endswith("yourself: 'refund'")
+    assert warning.endswith(": 'refund'")
 
 
 def test_starter_of_a_compensated_subtask_is_not_redriven():

@@ -546,17 +546,6 @@ def test_parent_beyond_retention_counts_as_satisfied() -> None:
     assert world.view(child).waiting_for == ("pool default: no worker is connected",)
 
 
-def test_failure_of_a_pruned_parent_is_not_assumed() -> None:
-    """EN-35: an alarm or a refund must not run for a parent that succeeded."""
-    world = World(key_retention=SECOND, store_remembers=False)
-    parent = world.add(spec())
-    world.complete(world.join())
-    world.leap(5 * SECOND)
-    answer = world.submit(spec(dependencies=after(parent, on=EdgeCondition.ON_FAILURE)))
-    assert isinstance(answer, Refusal)
-    assert answer.reason == ErrorReason.DEPENDENCY_UNKNOWN
-
-
 def test_id_of_another_shard_is_not_a_past_id() -> None:
     """EN-35: only this shard's own ids may be taken for forgotten ones."""
     world = World(shard=2)

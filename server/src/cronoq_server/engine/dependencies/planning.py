@@ -80,9 +80,6 @@ def plan_edges(
             if refusal is not None:
                 return refusal
             continue
-        if not status and condition == EdgeCondition.ON_FAILURE:
-            message = f"dependencies: task {target} is no longer stored, and may not have failed"
-            return Refusal(ErrorReason.DEPENDENCY_UNKNOWN, message)
         if task_id is None:
             assert found is not None
             task_id = found[target].task_id

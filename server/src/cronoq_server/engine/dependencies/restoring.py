@@ -132,7 +132,8 @@ def check_edges(
     """Looks at a task's edges again: which parents still live, which are known."""
     live: list[tuple[int, int]] = []
     parents: dict[int, None] = {}
-    was_skipped = stored.change is not None and stored.change.status == Status.SKIPPED
+    journal = None if stored.change is None else stored.change.journal
+    was_not_taken = journal is not None and journal.not_taken
     for edge in stored.spec.dependencies:
         target = edge.target
         known = found.get(target) if found else None
@@ -146,7 +147,7 @@ def check_edges(
             parents[parent] = None
             continue
         if parent is None or not (status := _ended_status(state, parent, known)):
-            if was_skipped and edge.condition == EdgeCondition.ON_FAILURE:
+            if was_not_taken and edge.condition == EdgeCondition.ON_FAILURE:
                 message = f"dependencies: task {target!r} is not stored, and may not have failed"
                 return Refusal(ErrorReason.DEPENDENCY_UNKNOWN, message)
             continue

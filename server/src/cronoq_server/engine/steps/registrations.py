@@ -21,20 +21,21 @@ def stale_key_refusal(task: StoredTask, kept: Sequence[JournalEntry]) -> Refusal
     """Refuses to keep a registration with an idempotency key that going back changes.
 
     The server cannot search a transformed payload. It assumes such a key there if no finished step
-    or subtask is kept after the registration, whose effect is then still to come.
+    or subtask is kept, since the effect to undo is then still to come.
 
     Args:
         task: The task that goes back.
         kept: The steps, waits and compensations that it keeps, oldest first.
     """
-    ended = [entry for entry in kept if entry.state != EntryState.OPEN]
-    unchanged = {_name_hash(entry.name) for entry in ended}
-    last_effect = max((at for at, entry in enumerate(kept) if _has_effect(entry)), default=-1)
-    for at, entry in enumerate(kept):
+    # A key that is named after a compensation belongs to no step.
+    settled = [entry for entry in kept if entry.state != EntryState.OPEN or entry.spec is not None]
+    unchanged = {_name_hash(entry.name) for entry in settled}
+    keeps_effect = any(map(_has_effect, kept))
+    for entry in kept:
         if entry.spec is None:
             continue
         if ";transform=" in entry.spec.content_type:
-            verb, is_stale = "may hold", at > last_effect
+            verb, is_stale = "may hold", not keeps_effect
         else:
             verb, is_stale = "holds", not unchanged.issuperset(_hashes_in(entry.spec.payload, task))
         if is_stale:
@@ -53,7 +54,8 @@ def skipped_warning(forgotten: Sequence[JournalEntry]) -> str:
     if not names:
         return ""
     listed = ", ".join(names[:5]) + (f" and {len(names) - 5} more" if len(names) > 5 else "")
-    return f"compensations that never ran are forgotten, so undo their effects yourself: {listed}"
+    advice = "undo yourself what the handler does not register again for the same effect"
+    return f"compensations that never ran are forgotten; {advice}: {listed}"
 
 
 def _has_effect(entry: JournalEntry) -> bool:
