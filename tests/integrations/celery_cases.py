@@ -347,21 +347,89 @@ def test_one_worker_records_the_ends_from_a_time_without_workers(monkeypatch, re
     monkeypatch.setattr(EndWatch, "_horizon", lambda _: now)
     other, _, _ = app_with_errback(task_ignore_result=True)
 
+    prefix = uuid.uuid4().hex
+
+    def own():
+        return [each for each in revoked if each.startswith(prefix)]
+
     def cancel_one():
-        result = other.send_task("x", countdown=3600)
+        result = other.send_task("x", task_id=f"{prefix}:{len(own())}", countdown=3600)
         client.cancel(tasks_of(result)[0].id)
         return result.id
 
     first, watches = cancel_one(), [EndWatch(other, "celery") for _ in range(3)]
     run_rounds(*watches[:2])
-    assert revoked == [first]
+    assert own() == [first]
     watches[0]._save(turn_s=0)
     second = cancel_one()
     run_rounds(watches[2])
-    assert revoked == [first, second]
+    assert own() == [first, second]
     other.backend.forget(watches[2]._record_id)
     run_rounds(watches[2])
-    assert revoked == [first, second]
+    assert own() == [first, second]
+
+
+def test_workers_agree_however_they_spell_the_endpoint():
+    urls = (f"cronoq://{host}:{os.environ['CLOSED_PORT']}" for host in ("127.0.0.1", "localhost"))
+    first, second = (EndWatch(other_app(broker_write_url=url), "celery") for url in urls)
+    assert first._record_id == second._record_id != EndWatch(other_app(), "mail")._record_id
+
+
+@pytest.mark.parametrize("is_taken_over", [False, True])
+def test_an_end_by_a_clock_that_is_behind_is_recorded(monkeypatch, is_taken_over):
+    now, ends, recorded = datetime.now(UTC), [], []
+    server = SimpleNamespace(client=SimpleNamespace(list=lambda _: ends))
+    monkeypatch.setattr("cronoq.celery._end_watch.broker_of", lambda _: server)
+    monkeypatch.setattr("cronoq.celery._end_watch._PAUSE_PER_LISTING", 0)
+    monkeypatch.setattr("cronoq.celery._end_watch.LOOK_BACK_S", 3600)
+    monkeypatch.setattr(EndWatch, "_record", lambda _, task_id: recorded.append(task_id))
+    other, pool = other_app(result_backend="cache+memory://"), uuid.uuid4().hex
+    watch = EndWatch(other, pool)
+    for task_id, ended_at in enumerate([now, now - timedelta(seconds=5)]):
+        ends.append(SimpleNamespace(id=task_id, tags={"celery_id": "x"}, finished_at=ended_at))
+        run_rounds(watch)
+        if is_taken_over:
+            watch._save(turn_s=0)
+            watch = EndWatch(other, pool)
+    monkeypatch.setattr("cronoq.celery._end_watch.LOOK_BACK_S", 0)
+    run_rounds(watch)
+    assert (recorded, watch._list(), watch._done) == ([0, 1], [], set())
+
+
+def test_a_chord_that_has_ended_leaves_no_notes_in_redis():
+    other = other_app(result_backend=app.conf.result_backend, result_expires=None)
+
+    @other.task(name="one", shared=False)
+    def one():
+        return 1
+
+    member = one.s().set(countdown=3600)
+    result = chord([member, member.clone()], other.signature("body", countdown=3600), app=other)()
+    notes_key, found = other.backend.get_key_for_group(result.parent.id, ".members"), []
+    for each in result.parent.results:
+        run_here(other, each)
+        found.append(other.backend.client.exists(notes_key))
+    assert (found, len(tasks_of(result))) == ([1, 0], 1)
+
+
+@pytest.mark.parametrize("is_spared", [False, True])
+def test_a_revoked_task_that_ran_and_ignores_results_is_recorded_once(
+    monkeypatch, revoked, is_spared
+):
+    other, _, _ = app_with_errback(task_ignore_result=True, result_chord_join_timeout=0.01)
+    result = chord([other.signature("x", countdown=3600)], other.signature("body"), app=other)()
+    (member,) = result.parent.results
+    if is_spared:  # as a running task is without `terminate`
+        monkeypatch.setattr("cronoq.celery._revoking.WAITING", (TaskStatus.RETRYING,))
+    other.control.revoke(member.id)
+    (task,) = tasks_of(member)
+    assert task.status.is_terminal != is_spared
+    if is_spared:
+        client.cancel(task.id)
+    detail = client.detail(task)
+    ran = replace(detail, task=replace(detail.task, attempt=1))
+    record_end(other, SimpleNamespace(detail=lambda _: ran, list=client.list), task.id)
+    assert (revoked, other.backend.get_state(result.id)) == ([member.id], "FAILURE")
 
 
 @pytest.mark.parametrize("has_result", [False, True])

@@ -11,6 +11,7 @@ then waits for its members' results instead (see `_chords`).
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import time
 import uuid
@@ -84,7 +85,17 @@ def _count_once(backend: Any, request: Any, state: str, result: Any, **options: 
         elif _has_note(backend, request.group, member):
             backend.store_result(uncounted_id(request.group), None, states.SUCCESS)
             return None
-    return type(backend).on_chord_part_return(backend, request, state, result, **options)
+    outcome = type(backend).on_chord_part_return(backend, request, state, result, **options)
+    if request.group and request.id and isinstance(backend, RedisBackend):
+        _delete_notes_if_closed(backend, request.group)
+    return outcome
+
+
+def _delete_notes_if_closed(backend: Any, group_id: str) -> None:
+    """The notes go with Celery's list of counted members, since neither may have an expiry."""
+    with contextlib.suppress(*backend.connection_errors):  # It would fail a counted member.
+        if not backend.client.exists(backend.get_key_for_group(group_id, ".j")):
+            backend.client.delete(backend.get_key_for_group(group_id, ".members"))
 
 
 def _has_note(backend: Any, group_id: str, member: str) -> bool:

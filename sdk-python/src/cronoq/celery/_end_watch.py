@@ -7,8 +7,12 @@ up to which ends are recorded, so that ends are also found after a time without 
 Backends have no common compare-and-set. A worker therefore writes its claim, and acts only if the
 claim is still there one round later.
 
-An end is recorded in the round after the one that first lists it. By then the listing has every
-earlier end, and a worker or `revoke` that has caused the end has recorded it itself.
+An end is recorded in the round after the one that first lists it. By then a worker or `revoke` that
+has caused the end has recorded it itself.
+
+After a failover to a leader whose clock is behind, a new end may precede a recorded one. The
+instant therefore passes an end only `LOOK_BACK_S` after it was first listed. Until then the end is
+listed again, and the record names it as done.
 """
 
 from __future__ import annotations
@@ -38,12 +42,15 @@ logger = logging.getLogger("cronoq.celery")
 
 ROUND_S = 2.0
 TURN_S = 20.0
+LOOK_BACK_S = 60.0
+_SAVED_ENDS_MAX = 500  # Backends limit the size of a result.
 # A listing reads all stored failures. The pause keeps it to about a twentieth of the time.
 _PAUSE_PER_LISTING = 20
 _PAUSE_MAX_S = 30.0
 _TRIES = 3
 _EXIT_S = 2.0
 _STATE = "WATCHING"  # Some backends never overwrite SUCCESS.
+_End = tuple[datetime, int]  # The instant and the task's id.
 
 
 class _TurnLostError(Exception):
@@ -63,13 +70,15 @@ class EndWatch:
     def __init__(self, app: Any, pool: str) -> None:
         self._app, self._pool = app, pool
         self._broker = broker_of(app)
-        place = uuid.uuid5(uuid.NAMESPACE_URL, f"{self._broker.endpoint}/{pool}")
+        # Without the endpoint, since workers may reach one server by different addresses.
+        place = uuid.uuid5(uuid.NAMESPACE_OID, f"{app.main}/{pool}")
         self._record_id = f"cronoq-ends-{place}"
         self._name = uuid.uuid4().hex
-        self._recorded_to = self._listed_to = datetime.fromtimestamp(0, UTC)
+        self._settled_to = self._recorded_to = datetime.fromtimestamp(0, UTC)
         self._renew_at = self._list_at = self._listing_s = 0.0
         self._failures = collections.Counter[int]()
-        self._done: set[int] = set()  # Of the tasks that ended at the next instant.
+        self._first_listed_at: dict[_End, float] = {}
+        self._done: set[_End] = set()  # Of the ends after `_settled_to`.
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="cronoq-ends", daemon=True)
 
@@ -104,29 +113,42 @@ class EndWatch:
         if record.get("worker") != self._name:
             self._renew_at = 0.0
             if record.get("until", 0) <= time.time():
-                saved = record.get("recorded_to")
-                start = datetime.fromisoformat(saved) if saved else self._horizon()
-                self._recorded_to = max(self._recorded_to, start)  # The backend may have lost it.
+                self._adopt(record)
                 self._write(TURN_S)
             return
         self._keep_turn()
-        if time.monotonic() < self._list_at:
+        if (started_at := time.monotonic()) < self._list_at:
             return
-        due_to, ends = self._listed_to, self._list()
-        for ended_at, tasks in itertools.groupby(ends, key=lambda end: end[0]):
-            if ended_at > due_to:
-                break
-            for _, task_id in tasks:
-                if task_id not in self._done:
+        earlier, ends = self._first_listed_at, self._list()
+        now = time.monotonic()
+        self._first_listed_at = {end: earlier.get(end, now) for end in ends}
+        has_due = any(end in earlier and end not in self._done for end in ends)
+        is_recorded = is_settled = True  # These hold for all ends so far.
+        for ended_at, group in itertools.groupby(ends, key=lambda end: end[0]):
+            for end in group:
+                if end in earlier and end not in self._done:
                     self._keep_turn()
-                    self._record(task_id)
-                    self._done.add(task_id)
-            self._recorded_to = ended_at
-            self._done.clear()
-        if ends:
-            self._listed_to = ends[-1][0]
+                    self._record(end[1])
+                    self._done.add(end)
+                is_recorded &= end in self._done
+                is_settled &= self._first_listed_at[end] + LOOK_BACK_S <= started_at
+            if is_recorded:
+                self._recorded_to = max(self._recorded_to, ended_at)
+            if is_recorded and is_settled:
+                self._settled_to = ended_at
+        self._done = {end for end in self._done if end[0] > self._settled_to}
+        if has_due:
             self._save(TURN_S)
             _close_databases()  # Errbacks may have opened them.
+
+    def _adopt(self, record: dict[str, Any]) -> None:
+        """Keeps its own progress too, since the backend may have lost the record."""
+        saved = record.get("recorded_to")
+        start = datetime.fromisoformat(saved) if saved else self._horizon()
+        self._settled_to = max(self._settled_to, start)
+        self._recorded_to = max(self._recorded_to, start)
+        for ended_at, task_id in record.get("done", ()):
+            self._done.add((datetime.fromisoformat(ended_at), int(task_id)))
 
     def _horizon(self) -> datetime:
         """The result of an earlier end may have expired, and it would be recorded again."""
@@ -136,8 +158,8 @@ class EndWatch:
         age = expires if isinstance(expires, timedelta) else timedelta(seconds=float(expires))
         return datetime.now(UTC) - age
 
-    def _list(self) -> list[tuple[datetime, int]]:
-        since, started_at = self._recorded_to, time.monotonic()
+    def _list(self) -> list[_End]:
+        since, started_at = self._settled_to, time.monotonic()
         wanted = TaskFilter(pools=[self._pool], statuses=SERVER_ENDS, ended_since=since)
         ends = []
         for task in self._broker.client.list(wanted):
@@ -147,7 +169,8 @@ class EndWatch:
         now = time.monotonic()
         # The shorter of two, since one may have been slow for another reason.
         usual_s, self._listing_s = min(self._listing_s, now - started_at), now - started_at
-        self._list_at = 0.0 if ends else now + min(_PAUSE_PER_LISTING * usual_s, _PAUSE_MAX_S)
+        pause_s = min(_PAUSE_PER_LISTING * usual_s, _PAUSE_MAX_S)
+        self._list_at = now + pause_s if self._done.issuperset(ends) else 0.0
         return sorted(ends)
 
     def _record(self, task_id: int) -> None:
@@ -179,10 +202,14 @@ class EndWatch:
         return dict(meta["result"]) if meta["status"] == _STATE else {}
 
     def _write(self, turn_s: float) -> None:
+        # After a large purge, the next worker does without the look back.
+        start = self._settled_to if len(self._done) <= _SAVED_ENDS_MAX else self._recorded_to
+        done = itertools.islice((end for end in self._done if end[0] > start), _SAVED_ENDS_MAX)
         record = {
             "worker": self._name,
             "until": time.time() + turn_s,
-            "recorded_to": self._recorded_to.isoformat(),
+            "recorded_to": start.isoformat(),
+            "done": [[ended_at.isoformat(), str(task_id)] for ended_at, task_id in done],
         }
         self._app.backend.store_result(self._record_id, record, _STATE)
         self._renew_at = time.monotonic() + turn_s / 4

@@ -17,7 +17,7 @@ from ._messages import ID_TAG, read_message, read_request
 from ._publishing import resending
 from ._reminders import is_random
 from ._repeats import has_successor, stored_state
-from ._revoking import has_revocation
+from ._revoking import has_receipt, has_revocation
 from ._runner import record_failure
 
 # A task is `failed` only by the report of a worker, which has stored the failure.
@@ -82,7 +82,7 @@ def _was_announced(app: Any, request: Any, task: TaskInfo, outcome: str) -> bool
     if task.status is TaskStatus.DEAD_LETTERED:
         return outcome == "failed"
     # Without `terminate`, `revoke` leaves a running task alone.
-    return (task.attempt == 0 or not request.store_errors) and has_revocation(app, request.id)
+    return has_revocation(app, request.id) if task.attempt == 0 else has_receipt(app, task)
 
 
 def _state_of(task: TaskInfo) -> str:

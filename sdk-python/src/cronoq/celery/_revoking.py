@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import logging
+import uuid
 from collections.abc import Callable
 from typing import Any
 
@@ -36,6 +37,10 @@ _UNCHECKED_WAIT_S = 0.15
 
 def _marker_id(task_id: str) -> str:
     return f"revoked-{task_id}"
+
+
+def _receipt_id(task: TaskInfo) -> str:
+    return f"revoked-task-{uuid.uuid5(uuid.NAMESPACE_OID, f'{task.tags[ID_TAG]}/{task.id}')}"
 
 
 def _mark_key(task_id: str) -> str:
@@ -73,6 +78,11 @@ def has_revocation(app: Any, task_id: str) -> bool:
     if isinstance(app.backend, DisabledBackend):
         return False
     return bool(app.backend.get_state(_marker_id(task_id)) == states.REVOKED)
+
+
+def has_receipt(app: Any, task: TaskInfo) -> bool:
+    """Whether `revoke` has recorded the end of a task whose result is ignored."""
+    return bool(app.backend.get_state(_receipt_id(task)) == states.REVOKED)
 
 
 def revoke(
@@ -167,6 +177,8 @@ def _record(
         app.backend.mark_as_revoked(task_id, "revoked")
         return
     record_revoked(request, "terminated" if is_terminated else "revoked")
+    if not request.store_errors and not isinstance(app.backend, DisabledBackend):
+        app.backend.mark_as_revoked(_receipt_id(task))
     on_end(request)
 
 
