@@ -43,10 +43,12 @@ from cronoq.celery._messages import read_message, read_request
 from cronoq.celery._notices import ignored_settings, repeat_notice
 from cronoq.celery._outages import on_behalf_of
 from cronoq.celery._prefetch import check_prefetch_allowed, prefetch_of
+from cronoq.celery._preparing import prepare
 from cronoq.celery._repeats import cut_off_attempt, is_at_most_once, state_reached
 from cronoq.celery._runner import Runner
 from cronoq.celery._schedules import Beat
 from cronoq.errors import UnsupportedError
+from cronoq.views import AttemptRecord
 from cronoq.worker import Interrupted
 
 client = Client(os.environ["CRONOQ_URL"].removeprefix("cronoq://"))
@@ -450,6 +452,52 @@ def test_a_lost_last_attempt_fails_unless_its_function_has_ended(has_result):
         if has_result
         else ("FAILURE", "FAILURE", 0, [(lost.id, WorkerLostError)])
     )
+
+
+@pytest.mark.parametrize("has_result", [False, True])
+def test_one_redrive_runs_an_at_most_once_task_whose_last_attempt_was_lost(monkeypatch, has_result):
+    other, runs = other_app(result_backend="cache+memory://"), []
+
+    @other.task(name="charge", shared=False, at_most_once=True)
+    def charge():
+        runs.append(charge.request.id)
+
+    result = charge.apply_async(countdown=3600)
+    detail = client.detail(tasks_of(result)[0])
+    lost = AttemptRecord(
+        number=1,
+        worker="gone",
+        started_at=detail.task.created_at - timedelta(minutes=1),
+        ended_at=None,
+        outcome="lease_expired",
+        message="",
+    )
+    info = replace(detail.task, status=TaskStatus.DEAD_LETTERED, attempt=1)
+    ended = replace(detail, task=info, attempts=[lost])
+    monkeypatch.setattr(Client, "detail", lambda *_: ended)
+    if has_result:
+        other.backend.mark_as_done(result.id, None)
+    record_end(other, client, info.id)
+    assert (run_here(other, result, number=2)["state"], len(runs)) == ("SUCCESS", not has_result)
+    if not has_result:  # The redriven attempt is cut off too.
+        other.backend.forget(result.id)
+        ended = replace(ended, attempts=[lost, replace(lost, number=2)])
+        with pytest.raises(Permanent, match="attempt 2 was cut off"):
+            run_here(other, result, number=3)
+
+
+def test_a_worker_warns_when_it_removes_the_schedules_of_an_app_with_its_name(caplog):
+    def start(*entries):
+        every_month = {"task": "x", "schedule": timedelta(days=30)}
+        other = other_app(beat_schedule=dict.fromkeys(entries, every_month))
+        other.main = "twin"
+        caplog.clear()
+        asyncio.run(prepare(other, Beat(other), {"celery"}))
+        return [line for line in caplog.messages if "another app of the same name" in line]
+
+    assert start("report") == start("report") == []
+    (warning,) = start()
+    assert "twin:report" in warning
 
 
 def test_a_revoked_task_whose_result_is_forgotten_is_not_recorded_again():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 from typing import Any
 
 from cronoq import Client, ScheduleSpec
@@ -61,6 +62,7 @@ async def _save(client: Client, beat: Beat, specs: list[ScheduleSpec], served: s
         return is_own(info) and (info.pool in served or not beat.uses_server)
 
     if not await _is_handed_over(client, beat):
+        await _warn_of_removals(client, specs, is_answered_here)
         saved = await sync_schedules(client, specs, is_answered_here)
         if not await _is_handed_over(client, beat):  # See `Handover.record`.
             for notice in await asyncio.to_thread(beat.stored_notices):
@@ -69,6 +71,19 @@ async def _save(client: Client, beat: Beat, specs: list[ScheduleSpec], served: s
     if specs:
         logger.warning("%s", beat.handover.notice)
     return await sync_schedules(client, [], is_own)
+
+
+async def _warn_of_removals(
+    client: Client, specs: list[ScheduleSpec], is_own: Callable[[ScheduleInfo], bool]
+) -> None:
+    """A deleted entry looks the same as one of another app with this name."""
+    own = {info.name for info in await client.schedules() if is_own(info)}
+    if gone := own - {spec.name for spec in specs}:
+        logger.warning(
+            "removing schedules that this app does not declare for the server: %s; if they belong "
+            "to another app of the same name, give each its own name, as in Celery('name')",
+            ", ".join(sorted(gone)),
+        )
 
 
 async def _is_handed_over(client: Client, beat: Beat) -> bool:

@@ -6,6 +6,7 @@ calling the function, so the result backend, errbacks and chords learn even of a
 
 from __future__ import annotations
 
+import uuid
 from datetime import UTC, datetime
 from typing import Any
 
@@ -31,18 +32,39 @@ def is_at_most_once(task: Any, option: bool | None) -> bool:
     return bool(option and not task.acks_late) if own is None else bool(own)
 
 
+def _last_attempt_id(request: Any, task_id: int, number: int) -> str:
+    return f"last-attempt-{uuid.uuid5(uuid.NAMESPACE_OID, f'{request.id}/{task_id}/{number}')}"
+
+
+def note_last_attempt(request: Any, task_id: int, number: int) -> None:
+    """Notes that an attempt has left a task dead-lettered, which the server's history omits."""
+    note_id = _last_attempt_id(request, task_id, number)
+    request.app.backend.store_result(note_id, None, states.SUCCESS)
+
+
+def _was_last(request: Any, task_id: int, number: int) -> bool:
+    if request is None or isinstance(backend := request.app.backend, DisabledBackend):
+        return False
+    return bool(backend.get_state(_last_attempt_id(request, task_id, number)) == states.SUCCESS)
+
+
 def cut_off_attempt(
-    client: Client, attempt: Attempt, *, or_snoozed: bool = False
+    client: Client, attempt: Attempt, *, or_snoozed: bool = False, request: Any = None
 ) -> AttemptRecord | None:
     """Returns the first attempt that may have begun since the task was published or redriven.
 
-    An attempt that snoozed has asked for the next one, and counts only with `or_snoozed`.
+    An attempt that snoozed has asked for the next one, and counts only with `or_snoozed`. With
+    `request`, the redrive of a dead-lettered task is recognised too, by `note_last_attempt`.
     """
     if attempt.number == 1:
         return None
     first = None
     for record in while_leased(lambda: client.detail(attempt.task_id)).attempts:
-        if record.outcome in _FINAL_OUTCOMES or (record.outcome == "snoozed" and not or_snoozed):
+        if (
+            record.outcome in _FINAL_OUTCOMES
+            or (record.outcome == "snoozed" and not or_snoozed)
+            or _was_last(request, attempt.task_id, record.number)
+        ):
             first = None
         elif first is None and record.outcome != _NEVER_BEGUN:
             first = record

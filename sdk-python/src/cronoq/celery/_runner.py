@@ -68,7 +68,9 @@ class Runner:
 
     def _run(self, attempt: Attempt, request: Any, waited_s: float) -> dict[str, str]:
         may_repeat = not is_at_most_once(request.task, self._broker.options.at_most_once)
-        if not may_repeat and (lost := cut_off_attempt(self._broker.client, attempt)):
+        if not may_repeat and (
+            lost := cut_off_attempt(self._broker.client, attempt, request=request)
+        ):
             return self._end_without_repeat(attempt, request, lost)
         if is_revoked(self._app, self._broker.client, request, attempt, waited_s):
             record_revoked(request, "revoked")
