@@ -170,23 +170,29 @@ async def test_one_backup_can_be_restored_twice(
     assert len(set(positions)) == len(positions)
 
 
+async def lead_at(kept: Kept, now: int) -> int:
+    """Runs a term of a new server, which knows nothing of lost ones; returns its first id."""
+    store = kept.open()
+    term = await store.acquire_leadership("a", now, TimeBase(0))
+    assert term is not None
+    first_id = lineage_of(term).first_id
+    await store.commit(term, batch(term.position + 1, inserted(first_id)))
+    await store.release_leadership(term)
+    await store.close()
+    return first_id
+
+
 async def test_a_restore_without_a_raise_is_above_lost_raises_and_forks(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Every term is that of a new server, which knows nothing of the lost ones."""
+    """No server remembers the lost ones."""
     place, clock, first_ids = PostgresPlace(cluster), [EPOCH_START], []
     kept = postgres_kept(place, cluster)
     monkeypatch.setattr(time, "time_ns", lambda: clock[0])
 
     async def lead_after(seconds: int) -> None:
         clock[0] += seconds * SECOND
-        store = kept.open()
-        term = await store.acquire_leadership("a", clock[0], TimeBase(0))
-        assert term is not None
-        first_ids.append(lineage_of(term).first_id)
-        await store.commit(term, batch(term.position + 1, inserted(first_ids[-1])))
-        await store.release_leadership(term)
-        await store.close()
+        first_ids.append(await lead_at(kept, clock[0]))
 
     try:
         await lead_after(0)
@@ -199,6 +205,26 @@ async def test_a_restore_without_a_raise_is_above_lost_raises_and_forks(
         await lead_after(0)
         await kept.restore()
         await lead_after(120)
+    finally:
+        await place.close()
+        await place.drop()
+    assert first_ids == sorted(set(first_ids))
+
+
+async def test_restores_soon_after_several_forks_repeat_no_id(cluster: Cluster) -> None:
+    """The first ids of such forks are ahead of the clock, and restores must still differ."""
+    place, now, first_ids = PostgresPlace(cluster), EPOCH_START, []
+    kept = postgres_kept(place, cluster)
+    try:
+        await lead_at(kept, now)
+        for _ in range(2):
+            await kept.back_up()
+            await kept.restore()
+            first_ids.append(await lead_at(kept, now := now + SECOND))
+        await kept.back_up()
+        for _ in range(2):
+            await kept.restore()
+            first_ids.append(await lead_at(kept, now := now + SECOND))
     finally:
         await place.close()
         await place.drop()

@@ -53,8 +53,12 @@ IDS_PER_S: Final = 1 << 20
 FORK_IDS: Final = 1 << 32
 """Ids skipped at a fork, beyond the clock's: they cover clocks that differ by an hour."""
 
-FORK_GAP: Final = 1 << 26
-"""Ids skipped beyond those that are known: at 18 000 tasks a second, those of that hour."""
+FORK_GAP: Final = 1 << 22
+"""Ids skipped beyond those that are known, should the clock be behind that of a recent fork.
+
+At 18 000 tasks a second they last nearly four minutes. The clock covers them in four seconds, so
+forks in quick succession do not get ahead of it, where a later restore could not find them.
+"""
 
 FORK_TERMS: Final = 100
 """Epochs skipped at a fork. Should one repeat, the holder's name still fences its commits."""
@@ -227,24 +231,33 @@ def clock_id(shard: int | None, first_id: int, since: Instant, now: Instant) -> 
     return first_id + min(max(0, now - since) * IDS_PER_S // SECOND, (end - first_id) >> 10)
 
 
-def forked(kept: Marks, seen: Marks, issued: int) -> Marks:
+def forked(kept: Marks, seen: Marks, issued: int, advance: int = 0) -> Marks:
     """The marks after a fork.
 
     Args:
         kept: Those of the store.
         seen: The highest that this server knows of.
         issued: The `clock_id`.
+        advance: See `id_after_fork`.
     """
     return Marks(
         max(kept.epoch, seen.epoch) + FORK_TERMS,
         _next_history(max(kept.position, seen.position)),
-        id_after_fork(max(kept.high_water, seen.high_water), issued),
+        id_after_fork(max(kept.high_water, seen.high_water), issued, advance),
     )
 
 
-def id_after_fork(known: int, issued: int) -> int:
-    """The last id that a fork skips, given the highest known one and the `clock_id`."""
-    return max(known + FORK_GAP, issued + FORK_IDS)
+def id_after_fork(known: int, issued: int, advance: int = 0) -> int:
+    """The last id that a fork skips.
+
+    Args:
+        known: The highest known id.
+        issued: The `clock_id`.
+        advance: How far that has risen since the store's last term began. Where `known` is ahead
+            of the clock, half of this tells two restores of one state apart, and still lets the
+            clock catch up.
+    """
+    return max(known + FORK_GAP + advance // 2, issued + FORK_IDS)
 
 
 def _next_history(position: int) -> int:
@@ -252,7 +265,9 @@ def _next_history(position: int) -> int:
     return (history_of(position) + 1 << HISTORY_BITS) + secrets.randbits(HISTORY_BITS - 1)
 
 
-def raised(marks: Marks, shard: int | None, above: int = 0, issued: int = 0) -> Marks:
+def raised(
+    marks: Marks, shard: int | None, above: int = 0, issued: int = 0, advance: int = 0
+) -> Marks:
     """Marks above all that can have been issued since these were written.
 
     Args:
@@ -260,13 +275,14 @@ def raised(marks: Marks, shard: int | None, above: int = 0, issued: int = 0) -> 
         shard: Whose ids they are, or None.
         above: An epoch that was certainly reached, or 0.
         issued: The `clock_id`, if the store's ids follow the clock; 0 if they carry the epoch.
+        advance: See `id_after_fork`.
 
     Raises:
         Unusable: The shard's range of ids has no room left.
     """
     epoch = max(marks.epoch, above) + TERMS
     if issued:  # no further than any fork, since the next restore may go without a raise
-        high_water = id_after_fork(marks.high_water, issued)
+        high_water = id_after_fork(marks.high_water, issued, advance)
     else:
         high_water = max(marks.high_water + IDS, ids.pack(shard, epoch, 0))
     if high_water > last_id(shard):

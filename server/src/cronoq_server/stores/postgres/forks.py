@@ -128,7 +128,8 @@ class Witness:
             row, here, arrival, watched=self._watched, lacks_commits=lacks_commits
         )
         if cause:
-            marks = forks.forked(replace(kept, high_water=taken), self._highest_marks(), issued)
+            seen, advance = self._highest_marks(), _advance(row, shard, now)
+            marks = forks.forked(replace(kept, high_water=taken), seen, issued, advance)
             marks = replace(marks, epoch=marks.epoch + self._terms_behind(now))
             first_id = marks.high_water + 1
             fork = Fork(
@@ -300,6 +301,11 @@ def issued_until(row: Any, shard: int | None, now: Instant) -> int:
     return forks.clock_id(shard, unsigned(row["first_id"]) - (ahead or 0), row["since"], now)
 
 
+def _advance(row: Any, shard: int | None, now: Instant) -> int:
+    """How far the `clock_id` has risen since a leader row's term began."""
+    return issued_until(row, shard, now) - issued_until(row, shard, row["since"])
+
+
 def _taken(row: Any) -> int:
     """The highest id that a leader row knows to be issued or skipped."""
     return max(unsigned(row["high_water"] or 0), unsigned(row["first_id"] or 1) - 1)
@@ -332,7 +338,8 @@ async def write_raise(
     """Raises the counters and records their fork, within a transaction."""
     row = await db.fetchrow(_ROW)
     if issued := issued_until(row, shard, now):
-        after = forks.raised(replace(before, high_water=_taken(row)), shard, above, issued)
+        marks = replace(before, high_water=_taken(row))
+        after = forks.raised(marks, shard, above, issued, _advance(row, shard, now))
     else:
         after = forks.first_raise(before, shard, above, row["since"] or now, now)
     here = _origin(instance, row, await read_arrival(db))
