@@ -10,6 +10,7 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 import uuid
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
@@ -36,9 +37,11 @@ from test_proj import eventually, get, notes
 
 from cronoq import Cancel, Permanent, Priority, Snooze, TaskFilter, TaskSpec, TaskStatus, Worker
 from cronoq.blocking import Client
+from cronoq.celery import _revoking
 from cronoq.celery._chords import count_if_missing, send_body_if_due
 from cronoq.celery._end_watch import EndWatch
 from cronoq.celery._ends import record_end
+from cronoq.celery._marks import is_key_taken
 from cronoq.celery._messages import read_message, read_request
 from cronoq.celery._notices import ignored_settings, repeat_notice
 from cronoq.celery._outages import on_behalf_of
@@ -871,6 +874,48 @@ def test_a_reserved_task_is_revoked():
     with Client(endpoint) as own:
         asyncio.run(work())
     assert tasks_after == []
+
+
+def test_all_reserved_tasks_are_marked_while_the_first_cancel_waits(monkeypatch):
+    results = [tasks.add.apply_async((1, 1), countdown=3600) for _ in range(2)]
+    cancel, both_wait, marked = _revoking._cancel, threading.Barrier(2, timeout=60), []
+
+    def cancel_when_given_back(own, task, wanted):
+        marked.append(is_key_taken(client, _revoking._reserved_key(task.tags["celery_id"])))
+        both_wait.wait()
+        return cancel(own, task, wanted)
+
+    monkeypatch.setattr(_revoking, "is_reserved", lambda _: True)
+    monkeypatch.setattr(_revoking, "_cancel", cancel_when_given_back)
+    app.control.revoke([result.id for result in results])
+    assert (marked, [result.state for result in results]) == ([True] * 2, ["REVOKED"] * 2)
+
+
+def test_a_cancel_that_fails_keeps_no_other_reserved_task_from_its_record(monkeypatch):
+    first, second = (tasks.add.apply_async((1, 1), countdown=3600) for _ in range(2))
+    cancel = _revoking._cancel
+
+    def cancel_only_the_second(own, task, wanted):
+        if task.tags["celery_id"] == first.id:
+            raise RuntimeError("refused")
+        return cancel(own, task, wanted)
+
+    monkeypatch.setattr(_revoking, "is_reserved", lambda _: True)
+    monkeypatch.setattr(_revoking, "_cancel", cancel_only_the_second)
+    with pytest.raises(RuntimeError, match="refused"):
+        app.control.revoke([first.id, second.id])
+    assert (first.state, second.state) == ("PENDING", "REVOKED")
+
+
+def test_the_redrive_of_a_task_that_was_revoked_while_reserved_runs(monkeypatch):
+    result = tasks.add.apply_async((1, 1), countdown=3600)
+    (task,) = tasks_of(result)
+    payload = client.detail(task).spec.payload
+    monkeypatch.setattr(_revoking, "is_reserved", lambda _: True)
+    result.revoke()
+    assert statuses(result) == [TaskStatus.CANCELLED]
+    attempt = SimpleNamespace(payload=payload, key=task.key, number=1, is_cancelled=False)
+    assert Runner(app, "celery@test").run(attempt, waited_s=0.5) == {"state": "SUCCESS"}
 
 
 @pytest.mark.parametrize("is_reserved", [True, False])

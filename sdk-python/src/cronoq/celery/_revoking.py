@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
+import contextvars
 import functools
 import logging
 import uuid
 from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 from celery import signals, states
@@ -33,6 +36,7 @@ _LIVE = (*WAITING, TaskStatus.RUNNING)
 # A task that was reserved for longer costs a look for its mark. In a steady flow the server sends
 # work for 0.1 s, so only a task behind an unusually slow one waits this long.
 _UNCHECKED_WAIT_S = 0.15
+_WAITING_CANCELS_MAX = 32
 
 
 def _marker_id(task_id: str) -> str:
@@ -48,7 +52,7 @@ def _mark_key(task_id: str) -> str:
 
 
 def _reserved_key(task_id: str) -> str:
-    """Only for a task that `revoke` found leased, so that a redrive has a later attempt number."""
+    """Marks a reserved task until it is cancelled, since its redrive is attempt 1 again."""
     return f"revoked-reserved:{first_key(task_id)}"
 
 
@@ -92,12 +96,36 @@ def revoke(
 
     `on_end` gets the request of each task that has ended by this.
     """
-    for task_id in task_ids:
-        while_leased(functools.partial(_revoke, app, client, task_id, on_end, terminate=terminate))
+    cancels: list[tuple[TaskInfo, Future[bool]]] = []
+
+    def cancel_reserved(task: TaskInfo) -> None:
+        # The cancel waits until the task is given back, and the next one could start meanwhile.
+        cancel = functools.partial(while_leased, lambda: _cancel(client, task, WAITING))
+        cancels.append((task, threads.submit(contextvars.copy_context().run, cancel)))
+
+    with ThreadPoolExecutor(_WAITING_CANCELS_MAX, "cronoq-revoke") as threads:
+        one = functools.partial(_revoke, app, client, on_end, cancel_reserved, terminate=terminate)
+        try:
+            for task_id in task_ids:
+                while_leased(functools.partial(one, task_id))
+        finally:
+            cancelled = [task for task, each in cancels if not each.exception() and each.result()]
+            for task in cancelled:
+                task_id = task.tags[ID_TAG]
+                while_leased(functools.partial(_record, app, client, task, task_id, on_end))
+            _unmark_reserved(client, cancelled, [task for task, _ in cancels])
+    for _, each in cancels:
+        each.result()  # Raises the error of a cancel, now that the others are recorded.
 
 
 def _revoke(
-    app: Any, client: Client, task_id: str, on_end: Callable[[Any], None], *, terminate: bool
+    app: Any,
+    client: Client,
+    on_end: Callable[[Any], None],
+    cancel_reserved: Callable[[TaskInfo], None],
+    task_id: str,
+    *,
+    terminate: bool,
 ) -> None:
     has_backend = not isinstance(app.backend, DisabledBackend)
     if has_backend:
@@ -106,13 +134,12 @@ def _revoke(
     live = TaskFilter(tags={ID_TAG: task_id}, statuses=_LIVE)
 
     def cancel(task: TaskInfo) -> None:
-        # The cancel waits until a reserved task is given back. If it starts, it finds this mark.
-        is_marked = is_reserved(task) and not terminate
-        if is_marked:
-            _mark_reserved(client, task, task_id)
-        if _cancel(client, task, _LIVE if terminate else WAITING):
+        if is_reserved(task) and not terminate:
+            _mark_reserved(client, task, task_id)  # It finds this if it starts before the cancel.
+            cancel_reserved(task)
+        elif _cancel(client, task, _LIVE if terminate else WAITING):
             _record(app, client, task, task_id, on_end)
-        elif not (terminate or is_marked) and task.started_at is None:
+        elif not terminate and task.started_at is None:
             _mark_reserved(client, task, task_id)
 
     tasks = {task.id: task for task in client.list(live)}
@@ -135,6 +162,17 @@ def _mark_reserved(client: Client, task: TaskInfo, task_id: str) -> None:
         raise
     except CronoqError as error:
         logger.warning("%s is not revoked if its worker starts it now: %s", task_id, error)
+
+
+def _unmark_reserved(client: Client, cancelled: list[TaskInfo], marked: list[TaskInfo]) -> None:
+    """Tasks with one Celery id share a mark, which stays if any of them has started."""
+    ended = {task.id for task in cancelled}
+    started = {task.tags[ID_TAG] for task in marked if task.id not in ended}
+    for task in cancelled:
+        if (task_id := task.tags[ID_TAG]) not in started:
+            mark = TaskFilter(keys=[_reserved_key(task_id)], pools=[task.pool])
+            with contextlib.suppress(CronoqError):
+                client.bulk(BulkAction.DELETE, mark)
 
 
 def _cancel(client: Client, task: TaskInfo, statuses: tuple[TaskStatus, ...]) -> bool:
