@@ -7,7 +7,15 @@ import pytest
 from cronoq_server.config import FiguresConfig
 from cronoq_server.engine.insight.signature import signature
 from cronoq_server.engine.insight.tally import Fate, Tally
-from cronoq_server.engine.marks import INHERITED_MAX, TENANT, UNKNOWN, inherited_marks, mark, split
+from cronoq_server.engine.marks import (
+    INHERITED_MAX,
+    TENANT,
+    UNKNOWN,
+    inherited_marks,
+    mark,
+    marks_of,
+    split,
+)
 from cronoq_server.engine.memory.histories import Abridger
 from cronoq_server.engine.model import SECOND, Outcome, PastAttempt, Status
 from cronoq_server.figures import intervals
@@ -89,3 +97,15 @@ async def test_a_tenant_beyond_the_limit_of_names_is_erased():
     """Its error is counted under `(other)`."""
     errors = [("Bobby has no card", intervals.OTHER, mark(TENANT, "bobby"))]
     assert await signatures_after(Customer(["bobby"], {}), errors) == {ERASED}
+
+
+@pytest.mark.parametrize("other", [(), (("customer", "8"),)])
+async def test_an_error_that_hit_another_customer_later_survives_an_erasure_by_tag(other):
+    """The first examples are all of one customer, and everyone has the tag `env`."""
+
+    def errors(text, count, *tags):
+        common = (("env", "prod"), *tags)
+        return [(text, "", marks_of(spec(tags=(*common, ("n", str(n)))))) for n in range(count)]
+
+    hit = [*errors("shared", 10, TAG), *errors("shared", 1, *other), *errors("own", 10, TAG)]
+    assert await signatures_after(Customer((), dict([TAG])), hit) == {"shared", ERASED}

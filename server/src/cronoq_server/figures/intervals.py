@@ -12,6 +12,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from cronoq_server.engine.marks import split
 from cronoq_server.figures.times import Times
 
 OTHER: Final = "(other)"
@@ -23,6 +24,11 @@ TENANTS_MAX: Final = 1000
 
 TENANTS_MIN: Final = 5
 EXAMPLES_MAX: Final = 3
+VARIED_EXAMPLES_MAX: Final = 5
+"""Beyond `EXAMPLES_MAX`, a task is added only if it lacks a tag that all examples have.
+
+Erasure by that tag then sees that the error has hit someone else.
+"""
 
 Series: TypeAlias = tuple[str, str]
 """A pool and a kind."""
@@ -123,10 +129,19 @@ class Hits(msgspec.Struct, array_like=True, gc=False):
         self.first_at = min(self.first_at or other.first_at, other.first_at or self.first_at)
         self.last_at = max(self.last_at, other.last_at)
         for task_id in other.examples:
-            if len(self.examples) < examples_max and task_id not in self.examples:
+            marks = other.marks.get(task_id, b"")
+            has_room = len(self.examples) < examples_max or self._adds_variety(marks)
+            if has_room and task_id not in self.examples:
                 self.examples.append(task_id)
-                if marks := other.marks.get(task_id):
+                if marks:
                     self.marks[task_id] = marks
+
+    def _adds_variety(self, marks: bytes) -> bool:
+        if not 0 < len(self.marks) == len(self.examples) < VARIED_EXAMPLES_MAX:
+            return False
+        first, *others = self.marks.values()
+        lacking = (one for one in split(first) if one not in marks)
+        return any(all(one in other for other in others) for one in lacking)
 
 
 class Errors(msgspec.Struct, array_like=True):
