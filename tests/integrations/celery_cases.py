@@ -327,6 +327,16 @@ def test_a_cancel_revokes_the_chain_and_calls_no_errback():
     assert (result.parent.state, result.state, errors) == ("REVOKED", "REVOKED", [])
 
 
+def test_revoking_the_start_of_a_chain_ends_the_chain_and_its_chord():
+    other, errback, errors = app_with_errback()
+    steps = [other.signature("x", countdown=3600).on_error(errback) for _ in range(2)]
+    first, last = (step.freeze().id for step in steps)
+    result = chord([chain(*steps, app=other)], other.signature("body"), app=other)()
+    other.control.revoke(first)
+    found = [other.backend.get_state(each) for each in (first, last, result.id)]
+    assert (found, errors) == (["REVOKED", "REVOKED", "FAILURE"], [])
+
+
 @pytest.fixture
 def revoked():
     """The ids for which this process sends `task_revoked`."""

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
-from celery import signals, states
+from celery import exceptions, signals, states
 from celery.backends.base import DisabledBackend
 from kombu.exceptions import ContentDisallowed, DecodeError
 
@@ -224,8 +224,14 @@ def record_revoked(request: Any, reason: str) -> None:
     """Stores the state, lets a chord proceed, and sends `task_revoked`."""
     task, context = request.task, request._context
     count_members_once(task.backend)
-    task.backend.mark_as_revoked(
-        request.id, reason, request=context, store_result=request.store_errors
+    # Unlike `mark_as_revoked`, this reaches the rest of a chain, for which a chord may wait.
+    task.backend.mark_as_failure(
+        request.id,
+        exceptions.TaskRevokedError(reason),
+        request=context,
+        store_result=request.store_errors,
+        call_errbacks=False,
+        state=states.REVOKED,
     )
     signals.task_revoked.send(
         task,
