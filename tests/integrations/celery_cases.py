@@ -327,11 +327,14 @@ def test_a_cancel_revokes_the_chain_and_calls_no_errback():
     assert (result.parent.state, result.state, errors) == ("REVOKED", "REVOKED", [])
 
 
-def test_revoking_the_start_of_a_chain_ends_the_chain_and_its_chord():
+@pytest.mark.parametrize("is_last_revoked_ahead", [False, True])
+def test_revoking_the_start_of_a_chain_ends_the_chain_and_its_chord(is_last_revoked_ahead):
     other, errback, errors = app_with_errback()
     steps = [other.signature("x", countdown=3600).on_error(errback) for _ in range(2)]
     first, last = (step.freeze().id for step in steps)
     result = chord([chain(*steps, app=other)], other.signature("body"), app=other)()
+    if is_last_revoked_ahead:
+        other.control.revoke(last)
     other.control.revoke(first)
     found = [other.backend.get_state(each) for each in (first, last, result.id)]
     assert (found, errors) == (["REVOKED", "REVOKED", "FAILURE"], [])

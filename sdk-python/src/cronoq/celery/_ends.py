@@ -18,7 +18,7 @@ from ._messages import ID_TAG, read_message, read_request
 from ._publishing import resending
 from ._reminders import is_random
 from ._repeats import has_successor, is_at_most_once, note_last_attempt, stored_state
-from ._revoking import has_receipt, has_revocation
+from ._revoking import has_receipt, has_revocation, store_revoked
 from ._runner import record_failure
 
 # A task is `failed` only by the report of a worker, which has stored the failure.
@@ -104,15 +104,7 @@ def _record(request: Any, task: TaskInfo) -> None:
     if task.status is TaskStatus.DEAD_LETTERED:
         record_failure(request, _error_of(task))
         return
-    # Unlike `mark_as_revoked`, this reaches the rest of a chain.
-    request.task.backend.mark_as_failure(
-        request.id,
-        _error_of(task),
-        request=request._context,
-        store_result=request.store_errors,
-        call_errbacks=False,  # Celery calls none for a revoked or purged task.
-        state=states.REVOKED,
-    )
+    store_revoked(request, _error_of(task))
     signals.task_revoked.send(
         request.task,
         request=request._context,

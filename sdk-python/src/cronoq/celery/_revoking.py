@@ -220,22 +220,32 @@ def _record(
     on_end(request)
 
 
-def record_revoked(request: Any, reason: str) -> None:
-    """Stores the state, lets a chord proceed, and sends `task_revoked`."""
-    task, context = request.task, request._context
-    count_members_once(task.backend)
-    # Unlike `mark_as_revoked`, this reaches the rest of a chain, for which a chord may wait.
-    task.backend.mark_as_failure(
+def store_revoked(request: Any, error: Exception) -> None:
+    """Unlike `mark_as_revoked`, this reaches the rest of a chain, for which a chord may wait."""
+    backend, context = request.task.backend, request._context
+    count_members_once(backend)
+    for link in context.chain or ():
+        options = link.get("options") or {}
+        member = options.get("task_id") if "chord" in options else None
+        # Celery takes a revoked link for counted, but one that was revoked ahead is not.
+        if member and backend.get_state(member) == states.REVOKED:
+            backend.forget(member)
+    backend.mark_as_failure(
         request.id,
-        exceptions.TaskRevokedError(reason),
+        error,
         request=context,
         store_result=request.store_errors,
-        call_errbacks=False,
+        call_errbacks=False,  # Celery calls none for a revoked or purged task.
         state=states.REVOKED,
     )
+
+
+def record_revoked(request: Any, reason: str) -> None:
+    """Stores the state, lets a chord proceed, and sends `task_revoked`."""
+    store_revoked(request, exceptions.TaskRevokedError(reason))
     signals.task_revoked.send(
-        task,
-        request=context,
+        request.task,
+        request=request._context,
         terminated=reason == "terminated",
         signum=None,
         expired=reason == "expired",
