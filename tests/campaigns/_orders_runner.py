@@ -120,21 +120,30 @@ class Run:
         self._counts: Counter[str] = Counter()
         self._ids: list[int] = []
         self._compensates: list[bool] = []
+        self._doomed: int | None = None
         self._effects_seen = 0
 
     async def submit(self) -> None:
-        """Submits the orders with their signals, before any worker runs."""
+        """Submits the orders with their signals, before any worker runs.
+
+        Two fates are not left to chance, so that the shortest run has every kind of end and
+        redrive: the first plain order is cancelled at once, and the first of the others is doomed.
+        """
         kinds = [True] * self._plan.orders + [False] * self._plan.plain_orders
         self._rng.shuffle(kinds)
         self._compensates = kinds
+        self._doomed = kinds.index(True) if self._plan.orders else None
         retry = RetryPolicy(max_attempts=2, initial_backoff=0.01)
+        orders = [Order(n, kind, is_doomed=n == self._doomed) for n, kind in enumerate(kinds)]
         specs = [
-            TaskSpec("order", Order(n, kind), retry=retry, tags={"customer": str(n % CUSTOMERS)})
-            for n, kind in enumerate(kinds)
+            TaskSpec("order", order, retry=retry, tags={"customer": str(order.number % CUSTOMERS)})
+            for order in orders
         ]
         self._ids = [handle.id for handle in await self._client.submit_batch(specs)]
         await asyncio.gather(*map(self._send_notes, self._ids))
         await asyncio.gather(*(self._client.signal(one, "hurry") for one in self._ids[::2]))
+        if self._plan.plain_orders:
+            await self._client.cancel(self._ids[kinds.index(False)])
 
     async def _send_notes(self, task_id: int) -> None:
         for note in NOTES:
@@ -178,7 +187,7 @@ class Run:
             if result.status == TaskStatus.SUCCEEDED:
                 assert sorted(self._client.decode(result)) == sorted(NOTES), result
                 return True
-            if self._compensates[number] and self._rng.random() < GIVE_UP_RATE:
+            if self._gives_up(number):
                 return False
             try:
                 await self._redrive(task_id, "plain redrives")
@@ -191,6 +200,11 @@ class Run:
                     await self._send_notes(task_id)
                     needs_notes = False
         raise AssertionError(f"redrives do not help order {number}: {result}")
+
+    def _gives_up(self, number: int) -> bool:
+        if number == self._doomed:
+            return self._counts["redrives from the start"] > 0
+        return self._compensates[number] and self._rng.random() < GIVE_UP_RATE
 
     async def _repair(self, task_id: int) -> None:
         while (await self._client.wait(task_id)).status != TaskStatus.SUCCEEDED:

@@ -37,10 +37,14 @@ INDEXES = 16
 
 @dataclass(frozen=True)
 class Order:
-    """The payload of an order, its subtasks and its compensations."""
+    """The payload of an order, its subtasks and its compensations.
+
+    The coupon of an order that `is_doomed` is always refused.
+    """
 
     number: int
     compensates: bool
+    is_doomed: bool = False
     round: str = ""
     effect: str = ""
     late_at: float = 0
@@ -66,7 +70,8 @@ class Shop:
         stock, coupon = await prepare("stock"), await prepare("coupon")
         async with asyncio.TaskGroup() as group:
             group.create_task(self._step(task, Step("stock", retries=1), stock))
-            group.create_task(self._step(task, Step("coupon"), coupon))
+            down_rate = 1 if order.is_doomed else DOWN_RATE
+            group.create_task(self._step(task, Step("coupon"), coupon, down_rate=down_rate))
         await task.subtask("payment", await prepare("payment"))
         await task.first("hold", task.receive("hurry"), task.sleep("cooling off", 0.05))
         notes = [await task.receive("note", str, name="note-1")]

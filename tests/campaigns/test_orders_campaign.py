@@ -2,27 +2,72 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import pytest
 
-from tests.campaigns._orders_ledger import violations
-from tests.campaigns._orders_runner import Outcome, Plan, run_scenario
+from tests.campaigns._orders_ledger import EFFECTS, Event, violations
+from tests.campaigns._orders_runner import Plan, run_scenario
 from tests.e2e.backend import SHORT, SqliteBackend
 
+COMPLETE, COMPENSATED = 0, 1
+IS_COMPLETE = {COMPLETE: True, COMPENSATED: False}
 
-@pytest.fixture(scope="module")
-def outcome(tmp_path_factory: pytest.TempPathFactory) -> Outcome:
-    """One run for all tests."""
-    directory = tmp_path_factory.mktemp("orders")
+
+def line(what, number, effect, round_="first", *, key="", attempt=1):
+    """An event whose key, unless given, is that of its step in its round."""
+    step = "undo" if what == "undone" else "do"
+    key = key or f"{number}/{round_}/{step}-{effect}"
+    return Event(what, number, f"{number}/{round_}", effect, key, number, attempt)
+
+
+PAID = [line("applied", COMPENSATED, "payment"), line("recorded", COMPENSATED, "payment")]
+REFUNDED = [line("undone", COMPENSATED, "payment")]
+SHIPPED = [
+    # The first round is cut off before a record, runs the step again, fails and is compensated.
+    line("applied", COMPLETE, "stock"),
+    line("applied", COMPLETE, "stock", attempt=2),
+    line("recorded", COMPLETE, "stock", attempt=2),
+    line("refused", COMPLETE, "coupon", attempt=2),
+    line("undone", COMPLETE, "stock"),
+    *(
+        line(what, COMPLETE, effect, "second", attempt=3)
+        for effect in EFFECTS
+        for what in ("applied", "recorded")
+    ),
+]
+SOUND = [*SHIPPED, *PAID, *REFUNDED]
+
+WRONG = {
+    # The outside system would hide it, since the key is the same.
+    "a step after its record": (
+        [*SOUND, line("applied", COMPLETE, "shipment", "second", attempt=4)],
+        "shipment ran after its record",
+    ),
+    # As by a card on top of an invoice, or by a subtask with a new id.
+    "a second payment": (
+        [*SOUND, line("applied", COMPLETE, "payment", "second", key="other")],
+        "payment happened twice",
+    ),
+    "no compensation": ([*SHIPPED, *PAID], "as compensated, but payment stands 1 times"),
+    "compensation before the effect": (
+        [*SHIPPED, *REFUNDED, *PAID],
+        "as compensated, but payment stands 1 times",
+    ),
+    # As when a plain redrive continues after compensation.
+    "a complete order that was undone": (
+        [*SOUND, line("undone", COMPLETE, "shipment", "second")],
+        "as complete, but shipment stands 0 times",
+    ),
+    "an earlier round that was not undone": (
+        [line("applied", COMPLETE, "payment"), *SOUND],
+        "as complete, but payment stands 2 times",
+    ),
+}
+
+
+async def test_every_order_ends_complete_or_compensated(tmp_path):
+    """Each kind of fault has happened, too; see `Run.submit` for why."""
     plan = Plan(orders=40, plain_orders=20, deaths=2, kills=1, bulk_cancels=1)
-    return asyncio.run(
-        run_scenario(directory, SqliteBackend(directory, SHORT, None).store, plan, 240)
-    )
-
-
-def test_every_order_ends_complete_or_compensated(outcome):
-    """Each kind of fault has happened, too."""
+    outcome = await run_scenario(tmp_path, SqliteBackend(tmp_path, SHORT, None).store, plan, 240)
     assert violations(outcome.events, outcome.is_complete) == []
     for what in (
         "orders complete",
@@ -38,36 +83,14 @@ def test_every_order_ends_complete_or_compensated(outcome):
         assert outcome.counts[what], outcome.counts
 
 
-def test_the_check_notices_a_step_that_runs_after_its_record(outcome):
-    """The outside system would hide it, since the key is the same."""
-    recorded = next(event for event in outcome.events if event.what == "recorded")
-    again = recorded._replace(what="applied", attempt=recorded.attempt + 1)
-    assert "ran after its record" in violations([*outcome.events, again], outcome.is_complete)[0]
+def test_repeated_unrecorded_steps_and_compensated_rounds_are_no_violations():
+    """The ledgers below differ from this one in one fault each."""
+    assert violations(SOUND, IS_COMPLETE) == []
 
 
-def test_the_check_notices_a_second_payment(outcome):
-    """As by a card on top of an invoice, or by a subtask with a new id."""
-    paid = next(e for e in outcome.events if (e.what, e.effect) == ("applied", "payment"))
-    (found,) = violations([*outcome.events, paid._replace(key="other")], outcome.is_complete)
-    assert "payment happened twice" in found
-
-
-def test_the_check_notices_missing_compensation(outcome):
-    """Also one that came too early, before the effect."""
-    undos = [event for event in outcome.events if event.what == "undone"]
-    others = [event for event in outcome.events if event.what != "undone"]
-    for events in (others, undos + others):
-        assert any("as compensated" in found for found in violations(events, outcome.is_complete))
-
-
-def test_the_check_notices_a_complete_order_that_was_undone(outcome):
-    """As when a plain redrive continues after compensation."""
-    shipped = next(
-        event
-        for event in reversed(outcome.events)
-        if (event.what, event.effect) == ("applied", "shipment")
-        and outcome.is_complete[event.number]
-    )
-    undone = shipped._replace(what="undone", key="other")
-    (found,) = violations([*outcome.events, undone], outcome.is_complete)
-    assert "as complete, but shipment stands 0 times" in found
+@pytest.mark.parametrize("fault", WRONG)
+def test_the_check_notices(fault):
+    """It reports that fault and nothing else."""
+    events, text = WRONG[fault]
+    (found,) = violations(events, IS_COMPLETE)
+    assert text in found
