@@ -453,6 +453,8 @@ class Tally(BaseModel):
 class Link:
     """Connects when it is first used."""
 
+    __cronoq_transient__ = ("_is_open", "_connection")
+
     def __init__(self):
         self._is_open, self._connection = False, None
 
@@ -692,23 +694,39 @@ async def container_that_is_replaced_by_an_equal_one(world):
 class Shop:
     """Private data beside a private client, which the first call may create."""
 
+    __cronoq_transient__ = ("_client", "_token")
+
     def __init__(self, client):
         self._client, self._token = client, None
-        self._count, self._items = 0, []
+        self._count, self._items, self._last, self._is_used = 0, [], "", False
 
     def add(self, item):
         """Returns all that it knows."""
         if self._token is None:
             self._client, self._token = self._client or queue.Queue(), "token"
         self._client.put(item)
-        self._count += 1
+        found = [self._last, self._is_used]
+        self._count, self._last, self._is_used = self._count + 1, item, True
         self._items.append(item)
-        return [self._count, *self._items]
+        return [*found, self._count, *self._items]
+
+
+class Till:
+    """Does not say which of its private attributes describe its client."""
+
+    def __init__(self, client=None):
+        self._client, self._value, self._count = client, None, 0
+
+    def keep(self, value):
+        """Connects if it has not."""
+        self._client = self._client or queue.Queue()
+        self._value, self._count = value, self._count + 1
+        return self._count
 
 
 @case
 async def private_data_beside_a_private_client(world):
-    """It is restored, except for what was first set together with the client."""
+    """It is restored, except for what its class declares transient."""
 
     async def add(ctx: RunContext, item: str) -> list:
         return [shop.add(item) for shop in ctx.deps.values()]
@@ -717,6 +735,116 @@ async def private_data_beside_a_private_client(world):
     with mock.patch.object(_foreign, "_INSTALLED", [__file__]):  # As after `pip install .`
         await world.agent(adding("tea"), adding("jam"), "$", tools=[add]).run("go", deps=shops)
     return [shop.add("oil") for shop in shops.values()]
+
+
+@case
+async def undeclared_data_that_describes_no_client(world):
+    """A number beside a client, and a client that is created without anything else."""
+
+    async def add(ctx: RunContext, item: str) -> list:
+        return [ctx.deps[0].keep(len(item)), ctx.deps[1].keep(None)]
+
+    tills = Till(queue.Queue()), Till()
+    await world.agent(adding("tea"), "$", tools=[add]).run("go", deps=tills)
+    return [(till._value, till._count) for till in tills]
+
+
+@case
+async def objects_that_a_tool_changes_and_removes(world):
+    """From a list, a dict, a set and a tuple; with nested, new and shared parts."""
+
+    async def add(ctx: RunContext, item: str) -> str:
+        deps = ctx.deps
+        order = deps["queue"].pop(0)
+        order.items.append(item)
+        order.items = []
+        order.notes.pop("old")
+        order.seat = deps[f"seat for {item}"] = Seat(number=world.book())
+        deps["by_name"].pop(item).visits += 1
+        deps.pop(item)[0].write(item)
+        if deps["set"]:
+            deps["set"].pop().visits += 2
+        return item
+
+    orders, guests = [Order(), Order(), Order()], [Guest("ann"), Guest("bob"), Guest("eve")]
+    texts, lists = [io.StringIO(), io.StringIO()], [order.items for order in orders]
+    deps = {"queue": orders[:2], "by_name": {"tea": guests[0], "jam": guests[1]}}
+    deps |= {"set": {guests[2]}, "tea": (texts[0],), "jam": (texts[1],)}
+    for order in orders:
+        order.client = None
+    await world.agent(adding("tea"), adding("jam"), "$", tools=[add]).run("go", deps=deps)
+    deps["seat for tea"].number += 10
+    return orders, lists, guests, [text.getvalue() for text in texts], deps
+
+
+@case
+async def removed_object_that_refers_to_deps(world):
+    """Its reference is no change."""
+
+    async def add(ctx: RunContext, item: str) -> str:
+        ctx.deps.pop("job")["done"] = item
+        return item
+
+    job = {}
+    job["all"] = deps = {"job": job}
+    await world.agent(adding("tea"), "$", tools=[add]).run("go", deps=deps)
+    return job, job["all"] is deps
+
+
+@case
+async def objects_that_parallel_calls_remove(world):
+    """The slow call changes its object after the record of the fast one has the removal."""
+    is_done = asyncio.Event()
+
+    async def add(ctx: RunContext, item: str) -> str:
+        guest = ctx.deps.pop()
+        await (is_done.wait() if item == "slow" else asyncio.sleep(0))
+        guest.visits += len(item)
+        return item
+
+    async def note(_ctx, *, result, **_):
+        is_done.set()
+        return result
+
+    guests, hooks = [Guest("ann"), Guest("bob"), Guest("eve")], Hooks(after_tool_execute=note)
+    agent = world.agent(adding("slow", "quick"), "$", tools=[add], capabilities=[hooks])
+    await agent.run("go", deps=guests[:])
+    return guests
+
+
+@case
+async def removed_object_of_deps_that_outlive_attempts(world):
+    """A replay does not change the equal one that has taken its place."""
+
+    async def add(ctx: RunContext, item: str) -> str:
+        ctx.deps.pop(0).visits += 1
+        return item
+
+    waiting = vars(world).setdefault("waiting", [Guest("ann"), Guest("ann")])
+    await world.agent(adding("tea"), "$", tools=[add]).run("go", deps=waiting)
+    return waiting
+
+
+@case
+async def changed_objects_whose_places_equal_ones_take(world):
+    """One is dropped, so that `deps` looks the same. One moves to a place that comes earlier."""
+
+    async def add(ctx: RunContext, item: str) -> str:
+        if item == "tea":
+            ctx.deps["carts"][0].append(item)
+            ctx.deps["carts"][0] = []
+        else:
+            ctx.deps["guest"].visits += 1
+            ctx.deps["served"].append(ctx.deps["guest"])
+            ctx.deps["guest"] = Guest("ann") if item == "jam" else None
+        return item
+
+    cart, guest = [], Guest("ann")
+    deps = {"served": [], "carts": [cart], "guest": guest}
+    turns = adding("tea"), adding("jam"), adding("oil"), "$"
+    await world.agent(*turns, tools=[add]).run("go", deps=deps)
+    guest.visits += 10
+    return cart, guest, deps
 
 
 @case
@@ -844,7 +972,13 @@ case(
     )
 )
 case(using("generator_that_is_not_advanced", lambda: (n for n in "ab"), lambda _, item: item))
+string_beside_a_client = using("string_beside_a_client", lambda: Till(queue.Queue()), Till.keep)
 CHANGES_TO_REFUSE = (
+    string_beside_a_client,
+    using("flag_beside_a_client", lambda: Till(queue.Queue()), lambda it, _: it.keep(True)),
+    using("value_that_is_set_with_a_client", Till, lambda it, _: it.keep(5)),
+    using("data_with_a_client", Till, lambda it, item: it.keep({item: 1, "to": queue.Queue()})),
+    using("removed_hash", lambda: [hashlib.sha256()], lambda it, _: it.pop().update(b"a")),
     using("large_object_that_is_changed", large_object, UserList.append),
     using("part_of_a_large_object", large_object, lambda it, item: setattr(it[-1], "held", item)),
     using("nested_object", nested_object, UserList.append),
@@ -974,7 +1108,7 @@ async def main():
         *CHANGES_TO_REFUSE,
     )
     refused = {one.__name__: (await durably(one))[0] for one in refusals}
-    doubtful = (random_run_id, runs_with_their_own_ids, private_data_beside_a_private_client)
+    doubtful = (random_run_id, runs_with_their_own_ids, string_beside_a_client)
     warned = [await warnings_of(one) for one in doubtful]
     json.dump({"compared": outcomes, "refused": refused, "warned": warned}, sys.stdout)
 

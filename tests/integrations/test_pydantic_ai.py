@@ -358,7 +358,9 @@ def test_an_agent_behaves_as_it_does_without_the_adapter():
     (random_id,), own_ids, (private,) = found["warned"]
     assert "another run_id" in random_id
     assert own_ids == []
-    assert private.startswith("Shop._token")
+    for message in private, found["refused"]["string_beside_a_client"]:
+        assert "deps.it._value" in message
+        assert "Till.__cronoq_transient__" in message
 
 
 async def test_what_cannot_be_recorded_fails_at_once(client, play):

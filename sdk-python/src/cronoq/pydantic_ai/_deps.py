@@ -29,14 +29,15 @@ import weakref
 from collections.abc import Awaitable, Callable, Generator, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 from cronoq.steps._journal import Journal
 
-from . import _restoring, _snapshots
+from . import _changes, _restoring, _snapshots
+from ._changes import Change, doubt_about, place_of
 from ._foreign import IncomparableError
 from ._names import current_attempt, current_names
-from ._snapshots import Change, Snapshot
+from ._snapshots import Snapshot
 from ._steps import fail_task, is_recorded, record
 
 _KEY = "cronoq_deps"
@@ -74,6 +75,10 @@ class _Replayed(NamedTuple):
     name: str
     beside: list[str]
     change: Change
+
+
+_Detached: TypeAlias = tuple[str, Change, Snapshot]
+"""A step, its change to an object that has left `deps`, and `deps` while it had the object."""
 
 
 @dataclass
@@ -130,14 +135,17 @@ class DepsLog:
         del self._nodes[path]
         before, name = node.before, current_names().unique(f"{path}/deps.changes")
         if is_recorded(name):
+            detached = []
             for change in await record(name, None):
-                is_same_start = before.at(change["path"]).digest() == change["before"]
-                is_due = is_same_start and self._digest(change["path"]) != change["after"]
-                if is_due and not _restoring.apply(self._deps, change, before):
-                    raise _unrecordable(name, change["path"])
+                is_reached = self._digest(change["path"]) == change["after"]
+                if _begins_at(change, before) and ("detached" in change or not is_reached):
+                    detached += self._detach(name, change, [before])
+                    if not _restoring.apply(self._deps, change, before):
+                        raise _unrecordable(name, change)
+            self._share(detached)
         elif node.parallel:
             _require_same_as_before(node, now)
-            changes = _snapshots.differences(before, now)
+            changes = _changes.differences(before, now)
             await record(name, [one for one in changes if _touches(one["path"], node.parallel)])
 
     def leave_node(self, path: str) -> None:
@@ -227,7 +235,7 @@ class DepsLog:
     def _observe(self, *, by_hooks: bool = False) -> Snapshot:
         """Takes a snapshot, and notes who has made the changes since the last one."""
         last, self._seen = self._seen, self._snapshot()
-        paths = [path for path, _, _ in _snapshots.changed(last, self._seen)] if last else []
+        paths = [path for path, _, _ in _changes.changed(last, self._seen)] if last else []
         if by_hooks or not self._running:
             for node in self._nodes.values():
                 node.by_hooks += paths
@@ -275,7 +283,7 @@ class DepsLog:
 
     def finish(self, call: Call) -> None:
         """Gives a call the record of the changes since it began."""
-        if changes := list(_snapshots.differences(call.before, self._observe())):
+        if changes := list(_changes.differences(call.before, self._observe())):
             order = [current_attempt().number, next(self._numbers)]
             beside = sorted(call.beside - {call.name})
             call.record = {"order": order, "beside": beside, "changes": changes}
@@ -286,7 +294,10 @@ class DepsLog:
 
     def _mark_parallel(self, call: Call, changes: list[Change]) -> None:
         for change in changes:
-            if call in self._running and not _touches(change["path"], call.suspected):
+            # No observation shows who has replaced an object by an equal one.
+            is_suspected = change["before"] == change["after"]
+            is_suspected = is_suspected or _touches(change["path"], call.suspected)
+            if call in self._running and not is_suspected:
                 change["by_hook"] = True
             for node in self._nodes.values():
                 node.parallel.append(change["path"])
@@ -335,23 +346,55 @@ class DepsLog:
         start = self._observe()
         pending, self._pending = sorted(self._pending, key=lambda one: one.order), []
         made: set[tuple[Any, ...]] = set()
-        order = pending[0].order
-        for one in pending:
-            if one.order != order:
-                start, order = self._snapshot(), one.order
-            path = one.change["path"]
-            if tuple(path) not in made and self._digest(path) != one.change["before"]:
-                # A checksum of another process may differ although the object does not.
-                is_foreign = one.change.get("process") not in (None, _snapshots.process_id())
-                if is_foreign and self._digest(path) != one.change["after"]:
-                    raise _unrecordable(one.name, path)
-                self._pending.append(one)
-            elif _restoring.apply(self._deps, one.change, start):
-                made.add(tuple(path))
-                self._made.append(one)
-            else:
-                raise _unrecordable(one.name, path)
-        self._seen = self._snapshot()
+        starts: dict[str, Snapshot] = {}
+        for _, group in itertools.groupby(pending, key=lambda one: one.order):
+            due = [one for one in group if self._is_due(one, start, made)]
+            detached = []
+            for one in due:
+                # A call beside it may have taken the object out already.
+                earlier = [taken for name, taken in starts.items() if name in one.beside]
+                detached += self._detach(one.name, one.change, [*earlier, start])
+            for one in due:
+                if not _restoring.apply(self._deps, one.change, start):
+                    raise _unrecordable(one.name, one.change)
+                made.add(tuple(one.change["path"]))
+                starts[one.name] = start
+            self._made += due
+            self._share(detached)
+            start = self._seen = self._snapshot()
+
+    def _is_due(self, one: _Replayed, start: Snapshot, made: set[tuple[Any, ...]]) -> bool:
+        """Whether `deps` had the value that a call found; if not, the change stays pending."""
+        change, path = one.change, one.change["path"]
+        if tuple(path) in made or _begins_at(change, start):
+            return True
+        # A checksum of another process may differ although the object does not.
+        is_foreign = change.get("process") not in (None, _snapshots.process_id())
+        if is_foreign and start.at(path).digest() != change["after"]:
+            raise _unrecordable(one.name, change)
+        self._pending.append(one)
+        return False
+
+    def _detach(self, name: str, change: Change, starts: list[Snapshot]) -> list[_Detached]:
+        """Changes the objects that a change takes out of `deps`; the handler may hold them."""
+        if "detached" not in change:
+            return []
+        start = next((one for one in starts if _begins_at(change, one)), None)
+        if start is None:
+            raise _entangled(name)
+        for inner in change["detached"]:
+            if not _restoring.apply_detached(self._deps, inner, start):
+                raise _unrecordable(name, inner)
+        return [(name, inner, start) for inner in change["detached"]]
+
+    def _share(self, detached: list[_Detached]) -> None:
+        for name, change, start in detached:
+            if not _restoring.share_detached(self._deps, change, start):
+                raise _unrecordable(name, change)
+
+
+def _begins_at(change: Change, start: Snapshot) -> bool:
+    return bool(start.at(change["path"]).digest() == change["before"])
 
 
 def _require_same_as_before(node: _Node, now: Snapshot) -> None:
@@ -370,7 +413,7 @@ def _require_same_as_before(node: _Node, now: Snapshot) -> None:
             is_right = not is_by_hooks or (is_reached and change["before"] != start)
         if not is_right:
             raise fail_task(
-                f"step {one.name!r} ran in parallel with a hook that changes {_place(path)}, and "
+                f"step {one.name!r} ran in parallel with a hook that changes {place_of(path)}, and "
                 "the attempt ended in that turn, so their changes cannot be recorded apart; "
                 "declare the tools with sequential=True"
             )
@@ -381,12 +424,10 @@ def _touches(path: list[Any], others: list[list[Any]]) -> bool:
     return any(path[: len(other)] == other[: len(path)] for other in others)
 
 
-def _place(path: list[Any]) -> str:
-    return ".".join(map(str, ("deps", *path)))
-
-
-def _unrecordable(name: str, path: list[Any]) -> BaseException:
-    place = _place(path)
+def _unrecordable(name: str, change: Change) -> BaseException:
+    place = place_of(change["path"])
+    if "beside_client" in change:
+        return fail_task(f"step {name!r} changed {place}, but {doubt_about(change)}")
     return fail_task(
         f"step {name!r} changed {place}, but the new value cannot be recorded; keep only small "
         "JSON values, dataclasses or Pydantic models there, a client in a private attribute, and "

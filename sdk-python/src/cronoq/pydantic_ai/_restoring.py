@@ -7,11 +7,11 @@ from collections import deque
 from typing import Any
 
 from . import _values
+from ._changes import Change
 from ._snapshots import (
     ABSENT,
     COLLECTIONS,
     SCALARS,
-    Change,
     Snapshot,
     digest_at,
     find,
@@ -26,15 +26,45 @@ def apply(deps: Any, change: Change, start: Snapshot) -> bool:
 
     `start` is `deps` before the first change of the same record, which may have moved an object.
     """
-    path, is_removal = change["path"], "removed" in change
+    path = change["path"]
+    owner, present = find(deps, path[:-1]), find(deps, path)
+    if not _make(deps, change, start, owner, present):
+        return False
     if "state" in change:
         # The digest tells whether that was enough: an array keeps its numbers outside its state.
-        with contextlib.suppress(Exception):
-            find(deps, path).__setstate__(_values.load(change["state"]))
         return bool(digest_at(deps, path) == change["after"])
+    return "shared" not in change or _share(deps, change["shared"], deps, ())
+
+
+def apply_detached(deps: Any, change: Change, start: Snapshot) -> bool:
+    """Changes an object that `deps` had at `start`, before the change that takes it out."""
+    path = change["path"]
+    owner, present = start.at(path[:-1]).value, start.at(path).value
+    if change.get("in_place"):
+        owner = ABSENT  # A copy in its place would not reach the handler.
+    elif "state" not in change:
+        present = find(owner, path[-1:])
+    if not _make(deps, change, start, owner, present):
+        return False
+    return "state" not in change or bool(snapshot_in(deps, present).digest() == change["after"])
+
+
+def share_detached(deps: Any, change: Change, start: Snapshot) -> bool:
+    """Gives a detached object the new objects that it shares with `deps`, once that has them."""
+    if "shared" not in change:
+        return True
+    path = change["path"] if change["in_place"] else change["path"][:-1]
+    return _share(deps, change["shared"], start.at(path).value, tuple(path))
+
+
+def _make(deps: Any, change: Change, start: Snapshot, owner: Any, present: Any) -> bool:
+    path, is_removal = change["path"], "removed" in change
+    if "state" in change:
+        with contextlib.suppress(Exception):
+            present.__setstate__(_values.load(change["state"]))
+        return True
     if "value" not in change and not is_removal:
         return False
-    owner, present = find(deps, path[:-1]), find(deps, path)
     originals = {
         tuple(place): start.at(source).value
         for place, source, *digests in change.get("origins", ())
@@ -55,7 +85,7 @@ def apply(deps: Any, change: Change, start: Snapshot) -> bool:
             _set(owner, path[-1], value)
     except (AttributeError, IndexError, TypeError, ValueError):  # It is frozen, or a tuple.
         return False
-    return "shared" not in change or _share(deps, change["shared"])
+    return True
 
 
 class _Rebuilder:
@@ -122,8 +152,8 @@ def _refill(container: Any, members: Any) -> Any:
     return container
 
 
-def _share(deps: Any, shared: list[list[Any]]) -> bool:
-    """Replaces the copies at some places by the objects that are elsewhere in `deps`."""
+def _share(deps: Any, shared: list[list[Any]], holder: Any, base: tuple[Any, ...]) -> bool:
+    """Replaces copies in `holder`, whose path is `base`, by the objects that `deps` has."""
     whole, originals = snapshot(deps), {}
     for place, home, *digests in shared:
         # Parallel calls may have put another object there.
@@ -141,7 +171,7 @@ def _share(deps: Any, shared: list[list[Any]]) -> bool:
         return _with_members(taken, taken, members)
 
     try:
-        return bool(linked(whole, ()) is deps)
+        return bool(linked(whole if holder is deps else snapshot_in(deps, holder), base) is holder)
     except (AttributeError, LookupError, TypeError):
         return False
 

@@ -1,0 +1,289 @@
+"""Finds what has changed between two snapshots; `_restoring` makes the same changes to a copy.
+
+A change names its place by a path of keys and attributes, and the values there by digests:
+
+    {"path": ["cart", "items"], "before": "9c1d…", "after": "04be…", "value": ["list", ["tea"]]}
+
+The handler may still hold an object that a call has changed and taken out of `deps`. After
+`deps.queue.pop(0).status = "done"`, the change of `queue` therefore has a `detached` change, whose
+path is the one from before the call: `["queue", 0, "status"]`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterator
+from typing import Any, TypeAlias
+
+from . import _foreign, _values
+from ._snapshots import (
+    ABSENT,
+    COLLECTIONS,
+    NOTHING,
+    SCALARS,
+    Snapshot,
+    is_private,
+    members_of,
+    process_id,
+    snapshot_in,
+)
+
+Change: TypeAlias = dict[str, Any]
+"""It has no `value` if that cannot be recorded, and `in_place` if the same object changed. A
+foreign object may have the `state` for its `__setstate__` instead. `shared` has the objects in the
+value that are also elsewhere in `deps`: their path, the other path, and their digests. `origins`
+has those that `deps` had before: their path now and then, and their digests. A change to
+an object that is compared by its checksum has the `process` that computed that. `beside_client`
+names the class of an attribute that may describe a client."""
+
+VALUE_BYTES_MAX = 128 * 1024
+
+_Path: TypeAlias = tuple[Any, ...]
+_Difference: TypeAlias = tuple[list[Any], Snapshot, Snapshot]
+_Homes: TypeAlias = dict[int, tuple[list[Any], Snapshot]]
+
+
+def changed(
+    old: Snapshot, new: Snapshot, path: _Path = (), replaced: Collection[_Path] = ()
+) -> Iterator[_Difference]:
+    """Each place that differs between a snapshot and a later one, with what both have there.
+
+    `replaced` has the paths that lead to an object which counts as changed even if it is equal.
+    """
+    if old.text == new.text and path not in replaced:
+        return
+    if old.value is new.value and old.parts is not None and new.parts is not None:
+        for key in {**old.parts, **new.parts}:
+            if (old.hides or new.hides) and is_private(new.value, key):
+                continue
+            was, now = old.parts.get(key, NOTHING), new.parts.get(key, NOTHING)
+            found = changed(was, now, (*path, key), replaced)
+            if (old.has_client or new.has_client) and is_private(new.value, key):
+                found = _beside_client(old, new, found, len(path) + 1)
+            yield from found
+    elif old.value is new.value and isinstance(new.value, tuple) and old.items and new.items:
+        for index, (was, now) in enumerate(zip(old.items, new.items, strict=True)):
+            yield from changed(was, now, (*path, index), replaced)
+    else:
+        yield list(path), old, new
+
+
+def _beside_client(
+    old: Snapshot, new: Snapshot, found: Iterator[_Difference], length: int
+) -> Iterator[_Difference]:
+    """Marks the changes of a private attribute that may describe the object's client.
+
+    A replay does not connect, so it must not set `_is_open`, nor a value that was first set with
+    the connection, and a `_token` does not belong in a journal. It must set `_is_paid` and
+    `_status`, though, and nothing tells these apart. So it refuses such a change.
+    """
+    pairs = [(old.at([name]), new.at([name])) for name in members_of(old) | members_of(new)]
+    is_replaced = any(was.value is not now.value and not now.is_data for was, now in pairs)
+    for place, was, now in found:
+        if was.is_data and now.is_data:
+            is_first = is_replaced and (was.value is None or was.value is ABSENT)
+            is_state = isinstance(now.value, bool | str | bytes) and len(place) == length
+            is_doubtful = is_first or is_state
+        elif _holds_data(was) or _holds_data(now):
+            is_doubtful = True
+        else:
+            continue  # Only a client was created or dropped.
+        owner = type(new.value).__name__
+        yield place, was, (now._replace(beside_client=owner) if is_doubtful else now)
+
+
+def _holds_data(taken: Snapshot) -> bool:
+    """Whether a container, or an object of the program, has more in it than clients."""
+    if not isinstance(taken.value, COLLECTIONS) and _foreign.is_of_library(taken.value):
+        return False
+    return any(one.is_data or _holds_data(one) for one in members_of(taken).values())
+
+
+def doubt_about(change: Change) -> str:
+    """Says how to settle a change that is `beside_client`."""
+    return (
+        "it cannot be recorded, since it may describe a private client; name the attributes that "
+        f"hold or describe the client in {change['beside_client']}.__cronoq_transient__, and all "
+        "others are restored"
+    )
+
+
+def place_of(path: list[Any]) -> str:
+    """A path as a message shows it."""
+    return ".".join(map(str, ("deps", *path)))
+
+
+def differences(old: Snapshot, new: Snapshot) -> Iterator[Change]:
+    """The changes that lead from one snapshot to a later one."""
+    displaced = _Displaced(old, new).found
+    replaced = {
+        path[:length]
+        for path, was, now in displaced
+        if was.text != now.text
+        for length in range(len(path) + 1)
+    }
+    found = list(changed(old, new, (), replaced))
+    if not found:
+        return
+    homes: dict[int, list[Any]] = {}
+    list(_repeated(new, [], homes, {tuple(path) for path, _, _ in found}))
+    earlier = _first_places(old)
+    changes: dict[_Path, Change] = {}
+    for path, was, now in found:
+        moved = _origins(now, path, earlier, set(homes), is_in_place=True)
+        origins = [
+            one for one in moved if one[2] != one[3] or not _has_stand_in(old, new, one, path)
+        ]
+        shared = [
+            [place, home, old.at(home).digest(), one.digest()]
+            for place, home, one in _repeated(now, path, homes, set())
+        ]
+        changes[tuple(path)] = _change(path, was, now, origins, shared)
+    kept = set(homes)
+    for source, then, since in displaced:
+        above = (source[:length] for length in range(len(source) + 1))
+        if (removal := next(filter(None, map(changes.get, above)), None)) is None:
+            continue  # It belongs to a client.
+        for path, was, now in changed(then, since, source, replaced):
+            origins = list(_origins(now, path, earlier, set(), is_in_place=True))
+            again = [one for one in _repeated(now, path, homes, set()) if _is_new(one[2], earlier)]
+            shared = [[place, home, one.digest()] for place, home, one in again]
+            change = _change(path, was, now, origins, shared)
+            if any(id(one.value) not in kept for _, _, one in again):
+                change.pop("value", None)  # No path leads to the object that they share.
+            removal.setdefault("detached", []).append(change)
+    yield from changes.values()
+
+
+def _is_new(taken: Snapshot, earlier: _Homes) -> bool:
+    return id(taken.value) not in earlier
+
+
+def _change(
+    path: list[Any], was: Snapshot, now: Snapshot, origins: list[Any], shared: list[Any]
+) -> Change:
+    change: Change = {"path": path, "before": was.digest(), "after": now.digest()}
+    if now.beside_client:
+        change["beside_client"] = now.beside_client
+        _foreign.warn_once(f"a replay fails if {place_of(path)} changes: {doubt_about(change)}")
+        return change
+    if was.has_checksum or now.has_checksum:
+        change["process"] = process_id()
+    is_same_object = was.value is now.value
+    if is_same_object and hasattr(type(now.value), "__setstate__"):
+        contents = None if now.has_checksum else _foreign.contents_of(now.value)
+        return change | (_recorded(contents.state, "state") if contents else {})
+    if origins:
+        change["origins"] = origins
+    if shared:
+        change["shared"] = shared
+    return change | {"in_place": is_same_object} | _recorded(now.value, "value")
+
+
+class _Displaced:
+    """Finds the objects that have left `deps`, or whose place an equal one has taken.
+
+    Attributes:
+        found: Their earlier path, and their snapshots then and now; inner objects come first.
+    """
+
+    def __init__(self, old: Snapshot, new: Snapshot) -> None:
+        self.found: list[tuple[_Path, Snapshot, Snapshot]] = []
+        self._deps = new.value
+        self._present = {key: taken for key, (_, taken) in _first_places(new).items()}
+        self._known = dict(self._present)
+        self._seen: set[int] = set()
+        self._visit(old, new, ())
+
+    def _visit(self, was: Snapshot, there: Snapshot, path: _Path) -> None:
+        if isinstance(was.value, SCALARS) or id(was.value) in self._seen:
+            return
+        self._seen.add(id(was.value))
+        now, is_displaced = there, False
+        if there.value is not was.value and not isinstance(was.value, tuple | frozenset):
+            present = self._present.get(id(was.value))
+            is_displaced = present is None or there.text == was.text
+            now = present or self._taken_again(was)
+        for key, part in members_of(was).items():
+            self._visit(part, now.at([key]), (*path, key))
+        if is_displaced:
+            self.found.append((path, was, now))
+
+    def _taken_again(self, was: Snapshot) -> Snapshot:
+        """What it holds of `deps` counts as unchanged, since that has changes of its own."""
+        pending = [] if id(was.value) in self._known else [was]
+        seen = set()
+        for taken in pending:
+            if id(taken.value) in self._present:
+                self._known[id(taken.value)] = taken
+            elif id(taken.value) not in seen:
+                seen.add(id(taken.value))
+                pending += members_of(taken).values()
+        return snapshot_in(self._deps, was.value, self._known)
+
+
+def _origins(
+    now: Snapshot, path: list[Any], earlier: _Homes, seen: set[int], *, is_in_place: bool
+) -> Iterator[list[Any]]:
+    """The mutable objects in a value that were in `deps` before; the handler may hold them too.
+
+    One that is unchanged, and at its old place in a container that is too, needs no entry.
+    """
+    if isinstance(now.value, SCALARS) or id(now.value) in seen:
+        return
+    source, was = earlier.get(id(now.value), (None, NOTHING))
+    if not isinstance(now.value, tuple | frozenset):
+        seen.add(id(now.value))
+    is_same, stays = was.text == now.text, is_in_place and source == path
+    if source is not None and not (is_same and stays):
+        yield [path, source, was.digest(), now.digest()]
+    if not is_same:
+        for key, part in members_of(now).items():
+            yield from _origins(part, [*path, key], earlier, seen, is_in_place=stays)
+
+
+def _has_stand_in(old: Snapshot, new: Snapshot, origin: list[Any], path: list[Any]) -> bool:
+    """Whether an object from outside a path was replaced by an equal one, which is no change.
+
+    After `orders.append(cart); cart = []` with an empty cart, a replay keeps the old cart, so
+    `orders` needs a copy.
+    """
+    source = origin[1]
+    was, now = old.at(source), new.at(source)
+    return source[: len(path)] != path and was.text == now.text and was.value is not now.value
+
+
+def _first_places(whole: Snapshot) -> _Homes:
+    """The shortest path of each object, by its id."""
+    found: _Homes = {}
+    pending: list[tuple[list[Any], Snapshot]] = [([], whole)]
+    for path, taken in pending:
+        if not isinstance(taken.value, SCALARS) and id(taken.value) not in found:
+            found[id(taken.value)] = path, taken
+            pending += (([*path, key], part) for key, part in members_of(taken).items())
+    return found
+
+
+def _repeated(
+    taken: Snapshot, path: list[Any], homes: dict[int, list[Any]], skipped: set[tuple[Any, ...]]
+) -> Iterator[tuple[list[Any], list[Any], Snapshot]]:
+    """Adds each object's first path to `homes`; yields its later paths, with that and itself."""
+    if isinstance(taken.value, SCALARS) or tuple(path) in skipped:
+        return
+    if not isinstance(taken.value, tuple | frozenset):
+        home = homes.setdefault(id(taken.value), path)
+        if home is not path:
+            yield path, home, taken
+            return
+    for key, part in (*(taken.parts or {}).items(), *enumerate(taken.items)):
+        yield from _repeated(part, [*path, key], homes, skipped)
+
+
+def _recorded(value: Any, key: str) -> dict[str, Any]:
+    if value is ABSENT:
+        return {"removed": True}
+    try:
+        dumped = _values.dump(value)
+    except _values.NotRecordableError:
+        return {}
+    return {key: dumped} if len(json.dumps(dumped)) <= VALUE_BYTES_MAX else {}
