@@ -8,6 +8,7 @@ import pytest
 
 from cronoq import TaskStatus
 from cronoq_server.outbox import relay
+from cronoq_server.outbox.database import Database
 from tests.outbox.rig import POOLS, SUBMIT, eventually, relaying, task_keys
 
 LOCK = "UPDATE accounts SET n = n + 1 WHERE id = $1 RETURNING n"
@@ -148,6 +149,64 @@ async def test_the_sequence_goes_on_after_a_refused_row(shop, monkeypatch):
         "unknown": "resource_unknown",
         "cycle": "dependency_unknown",
     }
+
+
+async def reasons(shop):
+    """Those of the refused rows, by key."""
+    return dict(await shop.admin.fetch("SELECT key, reason FROM cronoq_outbox.refused"))
+
+
+@pytest.mark.parametrize("fault", [{"priority": "?"}, {"kind": {}}, {"resources": {"typo": 1}}])
+async def test_no_row_with_a_hold_passes_a_refused_row(shop, monkeypatch, fault):
+    """Neither in its batch, nor under a later leader. Rows without a hold and other tenants do."""
+    monkeypatch.setattr(relay, "GRACE_S", 0.05)
+    held = {"sequence": "s", "hold_on_failure": True}
+    await submit(shop.app, "1", **held)
+    await submit(shop.app, "2", **held, **fault)
+    await submit(shop.app, "3", **held)
+    await submit(shop.app, "no hold", sequence="s")
+    await submit(shop.app, "other tenant", tenant="t", **held)
+    config = shop.store() + shop.outbox()
+    async with relaying(config):
+        await shop.drained()
+    await submit(shop.app, "4", **held)
+    async with relaying(config) as (_, client):
+        await shop.drained()
+        found = await reasons(shop)
+        assert found.pop("2") != "predecessor_refused"
+        assert found == dict.fromkeys("34", "predecessor_refused")
+
+        await client.drop_outbox("shop", ["2"])
+        await submit(shop.app, "5", **held)
+        await shop.drained()
+        assert await reasons(shop) == dict.fromkeys("345", "predecessor_refused")
+
+        await client.retry_outbox("shop", ["3", "4", "5"])
+        await shop.drained()
+        keys = await task_keys(client)
+    assert [key for key in keys if key != "other tenant"] == ["1", "no hold", "3", "4", "5"]
+    assert "other tenant" in keys
+
+
+async def test_a_row_that_is_redriven_after_a_listing_still_comes_first(shop, monkeypatch):
+    """The listing lacks it, and it is no longer refused when the batch is checked."""
+    held = {"sequence": "s", "hold_on_failure": True}
+    await submit(shop.app, "1", **held)
+    await shop.admin.execute(
+        "WITH moved AS (DELETE FROM cronoq_outbox.tasks RETURNING *) "
+        "INSERT INTO cronoq_outbox.refused SELECT *, 'pool_unknown', '' FROM moved"
+    )
+    await submit(shop.app, "2", **held)
+    rows_at = Database.rows_at
+
+    async def redrive_first(self, *arguments):
+        await self.retry_refused(None)
+        return await rows_at(self, *arguments)
+
+    monkeypatch.setattr(Database, "rows_at", redrive_first)
+    async with relaying(shop.outbox()) as (_, client):
+        await shop.drained()
+        assert await task_keys(client) == ["1", "2"]
 
 
 async def test_order_through_a_full_pool(shop):

@@ -33,6 +33,7 @@ RENEW_AFTER_S: Final = 10.0
 """A connection is replaced at this age, so that it does not stay on a former primary."""
 BATCH_BYTES: Final = 4 << 20
 """A batch ends with the row that exceeds this."""
+NAMES_AT_ONCE: Final = 1000
 
 _AGE: Final = "greatest(0, extract(epoch FROM clock_timestamp() - at) * 1e9)::bigint"
 
@@ -107,6 +108,16 @@ SELECT found.* FROM unnest($1::text[]) wanted, LATERAL (
    WHERE key = wanted ORDER BY id DESC LIMIT 1)
   ORDER BY reason LIMIT 1
 ) found
+"""
+_REFUSED_IDS: Final = """
+SELECT string_agg(id::text, ',') FROM cronoq_outbox.refused WHERE pool = ANY($1::text[])
+"""
+_REFUSED_NAMES: Final = """
+SELECT tx, id, '', (
+  SELECT coalesce(json_object_agg(field.key, field.value)::text, '{}')
+  FROM json_each(task::json) field
+  WHERE field.key IN ('sequence', 'tenant', 'kind', 'kind_defaults')
+), 0, '' FROM cronoq_outbox.refused WHERE id = ANY($1::text[]::bigint[])
 """
 _DROP: Final = "DELETE FROM cronoq_outbox.refused WHERE $1::text[] IS NULL OR key = ANY($1)"
 _RETRY: Final = f"""
@@ -293,6 +304,30 @@ class Database:
         columns = ", ".join(Entry._fields)
         query = f"SELECT {columns} FROM cronoq_outbox.refused ORDER BY id DESC LIMIT $1"
         return [Entry(*record) for record in await self._fetch(query, limit)]
+
+    async def refused_ids(self, pools: Sequence[str]) -> set[int]:
+        """The ids of the refused rows of some pools."""
+        [(ids,)] = await self._fetch(_REFUSED_IDS, pools)
+        return set(map(int, ids.split(","))) if ids else set()
+
+    async def refused_names(self, ids: Collection[int]) -> list[Row]:
+        """Refused rows whose text has only the fields that name their sequence.
+
+        A row is left out if those cannot be read, since no readable row can share them.
+        """
+
+        async def read(connection: Connection, some: list[str]) -> list[Row]:
+            try:
+                return [Row(*record) for record in await connection.fetch(_REFUSED_NAMES, some)]
+            except asyncpg.DataError:
+                if not (half := len(some) // 2):
+                    return []
+            return await read(connection, some[:half]) + await read(connection, some[half:])
+
+        rows, wanted = [], list(map(str, ids))
+        for start in range(0, len(wanted), NAMES_AT_ONCE):
+            rows += await self._run(partial(read, some=wanted[start : start + NAMES_AT_ONCE]))
+        return rows
 
     async def retry_refused(self, keys: Sequence[str] | None) -> int:
         """Puts refused rows (None = all) back in their places; returns how many."""

@@ -8,6 +8,7 @@ rows before it, which an old snapshot keeps in the index. A scan from the start 
 to late commits and deferred rows; it runs in every round unless it has become expensive.
 
 When a cursor meets a row with a sequence, its pool is relayed by id instead: see `sequences`.
+A row with `hold_on_failure` does not pass a refused one of its sequence: see `gaps`.
 """
 
 from __future__ import annotations
@@ -16,13 +17,14 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, NoReturn, Protocol
 
 from cronoq_server.config import OutboxConfig
 from cronoq_server.engine import FAR_FUTURE_DETAIL, SECOND, Duration, ErrorReason, Refusal
 from cronoq_server.outbox.database import Database, Head, OutboxError, Position, Row
+from cronoq_server.outbox.gaps import Gaps, may_hold
 from cronoq_server.outbox.sequences import Listing, Name, sequences_of
 from cronoq_server.runtime.refusals import Refused
 
@@ -52,10 +54,14 @@ log = logging.getLogger(__name__)
 
 
 class Rejection(NamedTuple):
-    """Why a row was not admitted, and the keys that it depends on."""
+    """Why a row was not admitted, and the keys that it depends on.
+
+    With `leaves_gap` it is refused for good, whatever happens to the rows before it in its batch.
+    """
 
     refusal: Refusal
     parents: tuple[str, ...] = ()
+    leaves_gap: bool = False
 
 
 class Admission(Protocol):
@@ -67,10 +73,20 @@ class Admission(Protocol):
     def kind_sequences(self, pool: str) -> Mapping[str, str]:
         """The sequences that a pool's kinds declare, by the name that rows use for the kind."""
 
-    async def admit(self, config: OutboxConfig, rows: Sequence[Row]) -> dict[int, Rejection]:
+    def has_holding_kinds(self, pool: str) -> bool:
+        """Whether a kind of the pool declares `hold_on_failure`."""
+
+    async def admit(
+        self,
+        config: OutboxConfig,
+        rows: Sequence[Row],
+        names: Mapping[int, Name],
+        behind_gap: Collection[int],
+    ) -> dict[int, Rejection]:
         """Submits rows durably and returns rejections by index; raises `Refused` to try later.
 
-        A row that may be deferred is never passed: the later rows of its sequence are rejected too.
+        A rejected row is never passed: the later rows of its sequence are rejected too. `names` has
+        the rows' sequences by id, and `behind_gap` the ids that follow a refused row of theirs.
         """
 
 
@@ -88,6 +104,7 @@ class _Queue:
         resume_at: No batch before this monotonic time.
         deferred: Since when each row has been retried, by id.
         listing: While it has rows, batches come from it and not from the cursor.
+        gaps: Its refused rows; read only for batches that may have `hold_on_failure`.
         list_at: No listing before this monotonic time.
         list_took: How long the last listing took.
     """
@@ -101,6 +118,7 @@ class _Queue:
     resume_at: float = 0.0
     deferred: dict[int, float] = field(default_factory=dict)
     listing: Listing = field(default_factory=Listing)
+    gaps: Gaps = field(default_factory=Gaps)
     list_at: float = 0.0
     list_took: Duration = 0
 
@@ -201,7 +219,7 @@ class Relay:
             return False
         if self._sequences_of(queue, rows):
             return await self._list_by_id(queue)
-        if full := await self._submit(queue, rows, {}):
+        if full := await self._submit(queue, rows, {}, ()):
             queue.cursor = (full[0].tx, full[0].id)
             return False
         queue.cursor = (rows[-1].tx, rows[-1].id + 1)
@@ -223,7 +241,16 @@ class Relay:
 
     async def _relay_listed(self, queue: _Queue, positions: Sequence[Position]) -> bool:
         rows = await self._database.rows_at(queue.pools, positions)
-        again = await self._submit(queue, rows, self._sequences_of(queue, rows))
+        names, behind_gap, pool = self._sequences_of(queue, rows), set[int](), queue.pools[0]
+        if names and (may_hold(rows) or self._admission.has_holding_kinds(pool)):
+            by_kind = self._admission.kind_sequences(pool)
+            if await queue.gaps.refresh(self._database, queue.pools, self._config.tenant, by_kind):
+                # The listing lacks a row that was redriven after it, and which must come first.
+                queue.listing.abandon()
+                queue.list_at = 0.0
+                return await self._list_by_id(queue)
+            behind_gap = queue.gaps.behind(names)
+        again = await self._submit(queue, rows, names, behind_gap)
         queue.listing.advance(rows[-1].id if rows else positions[-1][1], again)
         return time.monotonic() >= queue.resume_at
 
@@ -231,11 +258,15 @@ class Relay:
         by_kind = self._admission.kind_sequences(queue.pools[0]) if rows else {}
         return sequences_of(rows, self._config.tenant, by_kind)
 
-    async def _submit(self, queue: _Queue, rows: list[Row], names: dict[int, Name]) -> list[Row]:
+    async def _submit(
+        self, queue: _Queue, rows: list[Row], names: dict[int, Name], behind_gap: Collection[int]
+    ) -> list[Row]:
         """Admits, defers or refuses rows; returns those that must come first in the next batch."""
         listing = queue.listing
         tried = [row for row in rows if not listing.is_blocked(names.get(row.id))]
-        by_index = await self._admission.admit(self._config, tried) if tried else {}
+        by_index = (
+            await self._admission.admit(self._config, tried, names, behind_gap) if tried else {}
+        )
         rejected = {tried[index].id: why for index, why in by_index.items()}
         admitted = [row for row in tried if row.id not in rejected]
         self._admitted += admitted
@@ -245,14 +276,15 @@ class Relay:
             for row in tried:
                 if (why := rejected.get(row.id)) is None:
                     continue
-                if row.id in names and first_rejected.setdefault(names[row.id], row.id) != row.id:
+                name = None if why.leaves_gap else names.get(row.id)
+                if name and first_rejected.setdefault(name, row.id) != row.id:
                     continue  # it has not been validated on its own
                 # A far-future row is deferred instead, so that today's work can pass it.
                 if why.refusal.reason in _FULL and FAR_FUTURE_DETAIL not in why.refusal.details:
                     full.append(row)
                 else:
                     others.append((row, why))
-        refused = await self._defer_or_refuse(queue, others)
+        refused = await self._defer_or_refuse(queue, others, names)
         await self._delete_admitted()
         gone = refused.union(row.id for row in admitted)
         if queue.deferred:
@@ -287,14 +319,14 @@ class Relay:
             self._admitted = []
 
     async def _defer_or_refuse(
-        self, queue: _Queue, rejected: list[tuple[Row, Rejection]]
+        self, queue: _Queue, rejected: list[tuple[Row, Rejection]], names: Mapping[int, Name]
     ) -> set[int]:
         """Sets aside what a retry cannot help; returns the ids of those rows."""
         parents = {key for _, rejection in rejected for key in rejection.parents}
         entries = await self._database.find(parents) if parents else []
         waiting = {entry.key: entry.id for entry in entries if not entry.reason}
         now, refused = time.monotonic(), []
-        for row, (refusal, keys) in rejected:
+        for row, (refusal, keys, _) in rejected:
             if any(self._may_come(waiting[key], row) for key in keys if key in waiting):
                 queue.deferred[row.id] = now
             since = queue.deferred.setdefault(row.id, now)
@@ -302,6 +334,8 @@ class Relay:
             if not is_retried and refusal.reason not in _FULL:
                 refused.append((row, refusal))
         if refused:
+            for row, _ in refused:
+                queue.gaps.add(row.id, names.get(row.id))
             await self._database.refuse(refused)
             self._count_at = 0.0
             reasons = ", ".join(sorted({refusal.reason.name.lower() for _, refusal in refused}))

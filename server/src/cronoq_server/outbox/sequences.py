@@ -26,7 +26,7 @@ class _Fields(msgspec.Struct):
 
     sequence: str | int | None = None
     tenant: str | int | None = None
-    kind: str | int | None = None
+    kind: object = None
     kind_defaults: object = True
 
 
@@ -83,6 +83,10 @@ class Listing:
         self._stayed = {id_: self._stayed[id_] for _, id_ in positions if id_ in self._stayed}
         if retry:
             self._blocked.clear()
+
+    def abandon(self) -> None:
+        """Drops the rest of the snapshot."""
+        self._ahead.clear()
 
     def next(self, limit: int) -> list[Position]:
         """The next rows, without those that are known to be blocked; empty at the end."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -29,6 +29,7 @@ from cronoq_server.engine import (
 )
 from cronoq_server.outbox.database import Row
 from cronoq_server.outbox.relay import Rejection
+from cronoq_server.outbox.sequences import Name
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.sharding import Topology
 
@@ -87,17 +88,49 @@ class RowAdmission:
             found[""] = found[DEFAULT_KIND]
         return found
 
-    async def admit(self, config: OutboxConfig, rows: Sequence[Row]) -> dict[int, Rejection]:
+    def has_holding_kinds(self, pool: str) -> bool:
+        """Their rows need not name the option."""
+        defaults, pool = self._engine.leader().kind_defaults(), pool or self._reader.default_pool
+        declared = defaults.options.items() if defaults else ()
+        return any(one.hold_on_failure and its_pool == pool for (its_pool, _), one in declared)
+
+    async def admit(
+        self,
+        config: OutboxConfig,
+        rows: Sequence[Row],
+        names: Mapping[int, Name],
+        behind_gap: Collection[int],
+    ) -> dict[int, Rejection]:
         """Submits each row on its own, in order."""
         who = Principal(f"outbox {config.name}", Role.CLIENT, config.pools, tenant=config.tenant)
         wall, defaults = self._engine.wall(), self._engine.leader().kind_defaults()
         read = [read_row(self._reader, row, wall, defaults) for row in rows]
-        specs, refused = await tenancy.permitted(self._engine, who, read)
+        gaps = set()
+        for index, spec in enumerate(read if behind_gap else ()):
+            if rows[index].id in behind_gap and isinstance(spec, TaskSpec) and spec.hold_on_failure:
+                read[index] = _gap_refusal(spec.sequence)
+                gaps.add(index)
+
+        def sequences() -> list[tuple[str, str, str]]:
+            """The rows share a pool. One that leaves a gap stops no other."""
+            named = (None if i in gaps else names.get(row.id) for i, row in enumerate(rows))
+            return [("", *(name or ("", ""))) for name in named]
+
+        specs, refused = await tenancy.permitted(self._engine, who, read, sequences)
         if specs:
             indexes = [index for index in range(len(rows)) if index not in refused]
             admitted = await self._engine.submit(specs, SubmitMode.MANY, who=who)
             refused.update((indexes[index], refusal) for index, refusal in admitted.refusals)
-        return {index: _rejection(read[index], refusal) for index, refusal in refused.items()}
+        rejected = {index: _rejection(read[index], refusal) for index, refusal in refused.items()}
+        return rejected | {index: Rejection(refused[index], leaves_gap=True) for index in gaps}
+
+
+def _gap_refusal(sequence: str) -> Refusal:
+    message = (
+        f"sequence: an earlier row of {sequence!r} is refused, and this one has hold_on_failure; "
+        "redrive it together with that row, or after dropping that row"
+    )
+    return Refusal(ErrorReason.PREDECESSOR_REFUSED, message, (("sequence", sequence),))
 
 
 def _rejection(spec: TaskSpec | Refusal, refusal: Refusal) -> Rejection:
