@@ -17,6 +17,7 @@ VENV = ROOT / "build/lowest"
 PACKAGES = ("-e", "./server", "-e", "./sdk-python[cli,otel,pydantic]")
 TEST_TOOLS = (
     "gevent",
+    "fastapi",
     "grimp",
     "hypothesis",
     "numpy",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import zlib
 from collections.abc import Callable, Sequence
@@ -113,8 +114,11 @@ class _File:
         self.tag = f'"{hashlib.sha256(content).hexdigest()[:20]}"'
         self.media = MEDIA[suffix].encode()
         self.plain = content
-        packer = zlib.compressobj(9, wbits=zlib.MAX_WBITS | 16)
-        self.packed = packer.compress(content) + packer.flush()
+
+    @functools.cached_property
+    def packed(self) -> bytes:
+        """Its gzip form, made on first use: for all files that would delay every start."""
+        return zlib.compress(self.plain, 9, wbits=zlib.MAX_WBITS | 16)
 
     def answer(self, headers: dict[str, str]) -> Response:
         """The file, or that the visitor's copy is still good."""

@@ -9,7 +9,7 @@ import ssl
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, Final
 
-from fastapi import FastAPI
+from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.middleware.exceptions import ExceptionMiddleware
 from starlette.requests import Request
@@ -57,10 +57,7 @@ log = logging.getLogger(__name__)
 
 
 class _Direct(StarletteRoute):
-    """A route that bypasses FastAPI's request handling.
-
-    Body parsing and dependency injection are not needed here, and cost as much as admitting a task.
-    """
+    """A route that calls its endpoint without Starlette's wrappers, and answers refusals."""
 
     def __init__(self, path: str, endpoint: Endpoint, method: str) -> None:
         super().__init__(path, endpoint, methods=[method])
@@ -78,7 +75,7 @@ class _Direct(StarletteRoute):
         await response(scope, receive, send)
 
 
-class _Application(FastAPI):
+class _Application(Starlette):
     """An application whose only middleware turns errors into responses."""
 
     def build_middleware_stack(self) -> Any:
@@ -91,7 +88,7 @@ def application(
     metrics: Render,
     further: Sequence[BaseRoute] = (),
     profiler: Profiler | None = None,
-) -> FastAPI:
+) -> Starlette:
     """Builds the application for authenticated requests.
 
     Args:
@@ -101,14 +98,8 @@ def application(
         further: Extra routes, such as the console; they find the caller in the request's scope.
         profiler: Takes profiles for operators; None = there is no such route.
     """
-    app = _Application(
-        title="cronoq",
-        version=version,
-        docs_url=None,
-        redoc_url=None,
-        openapi_url=None,
-        redirect_slashes=False,
-    )
+    app = _Application()
+    app.router.redirect_slashes = False
     routes = all_routes(backend)
     for route in routes:
         path = ":path}".join(route.path.rsplit("}", 1)) if route.takes_slashes else route.path
@@ -136,14 +127,13 @@ def application(
     _add(app, METRICS, "GET", scrape)
     if profiler is not None:
         _add(app, PROFILE, "GET", functools.partial(profile, profiler))
-    app.openapi = describe  # type: ignore[method-assign]
     app.router.routes.extend(further)
     app.add_exception_handler(HTTPException, _not_served)
     app.add_exception_handler(Exception, _failed)
     return app
 
 
-def _add(app: FastAPI, path: str, method: str, serve: Endpoint) -> None:
+def _add(app: Starlette, path: str, method: str, serve: Endpoint) -> None:
     app.router.routes.append(_Direct(path, serve, method))
 
 
@@ -166,7 +156,7 @@ async def _not_served(request: Request, error: Exception) -> Response:
     return await _finish(reply, request)
 
 
-def _methods(app: FastAPI, path: str) -> list[str]:
+def _methods(app: Starlette, path: str) -> list[str]:
     """The methods that a path knows."""
     found: set[str] = set()
     for route in app.routes:
@@ -215,7 +205,7 @@ class HttpServer:
     def __init__(
         self,
         config: Config,
-        app: FastAPI,
+        app: Starlette,
         replica: Replica,
         authenticator: Authenticator,
         metrics: Render,
