@@ -14,8 +14,11 @@ Exit codes:
 from __future__ import annotations
 
 import codecs
+import contextlib
+import gc
 import io
 import sys
+from collections.abc import Iterator
 
 from cronoq._container import exit_on_sigterm
 
@@ -24,15 +27,26 @@ def main() -> None:
     """Runs the command line; what it needs beyond the SDK comes with the extra `cli`."""
     exit_on_sigterm()
     _escape_unencodable_output()
-    try:
+    # Imports create many objects and little garbage, so collecting them only delays start and exit.
+    gc.disable()
+    with requiring_extra():
         from .app import run
+    gc.freeze()
+    gc.enable()
+    sys.exit(run())
+
+
+@contextlib.contextmanager
+def requiring_extra() -> Iterator[None]:
+    """Exits with a hint if an import in the block lacks a package of the extra `cli`."""
+    try:
+        yield
     except ModuleNotFoundError as error:
         if error.name not in ("typer", "rich", "textual", "click"):
             raise
         hint = "in a clone of cronoq, run pip install './sdk-python[cli]'"
         print(f"cronoq: {error.name} is missing: {hint}", file=sys.stderr)
         sys.exit(2)
-    sys.exit(run())
 
 
 def _escape_unencodable_output() -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+import functools
 import sys
 from collections.abc import Sequence
 from typing import Any
@@ -33,7 +35,7 @@ from . import (  # noqa: F401 - commands
     reschedule,
     sequences,
     tasks,
-    top,
+    top_command,
     worker,
 )
 from .connection import Misconfigured
@@ -65,8 +67,8 @@ HINTS = {
 """What to check, for reasons whose message does not name the cause."""
 
 
-def hoisted(arguments: Sequence[str]) -> list[str]:
-    """The arguments with what belongs to every command in front, wherever it was written."""
+def _partition(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
+    """The options that belong to every command, wherever they were written, and the rest."""
     first: list[str] = []
     rest: list[str] = []
     left = iter(arguments)
@@ -79,13 +81,30 @@ def hoisted(arguments: Sequence[str]) -> list[str]:
             first += [argument, *(value for value in [next(left, None)] if value is not None)]
         else:
             rest.append(argument)
-    return first + rest
+    return first, rest
+
+
+@functools.cache
+def _parser(name: str) -> Any:
+    """The parser of one command, or of all if none has this name.
+
+    Typer takes several milliseconds to build each command, and there are more than fifty.
+    """
+    narrow = copy.copy(app)
+    narrow.registered_groups = [group for group in app.registered_groups if group.name == name]
+    narrow.registered_commands = [
+        command
+        for command in app.registered_commands
+        if (command.name or getattr(command.callback, "__name__", None)) == name
+    ]
+    is_known = narrow.registered_groups or narrow.registered_commands
+    return typer.main.get_command(narrow if is_known else app)
 
 
 def run(arguments: Sequence[str] | None = None) -> int:
     """Runs the command line; the exit codes are those of the package's docstring."""
-    command = typer.main.get_command(app)
-    given = hoisted(sys.argv[1:] if arguments is None else arguments)
+    first, rest = _partition(sys.argv[1:] if arguments is None else arguments)
+    command, given = _parser(rest[0] if rest else ""), first + rest
     output = Output(as_json=False)
     try:
         code: Any = command.main(args=given, prog_name="cronoq", standalone_mode=False, obj=output)

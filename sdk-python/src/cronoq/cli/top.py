@@ -1,12 +1,11 @@
-"""The command `top`: a live dashboard in the terminal."""
+"""The screen of the command `top`: a live dashboard in the terminal."""
 
 from __future__ import annotations
 
 from collections import deque
 from time import monotonic
-from typing import Annotated, ClassVar
+from typing import ClassVar
 
-import typer
 from textual.app import App, ComposeResult
 from textual.binding import BindingType
 from textual.containers import Horizontal, Vertical
@@ -19,7 +18,7 @@ from cronoq.spec import TaskFilter, TaskStatus
 from cronoq.views import TaskInfo
 
 from .operating import POOL_HEAD, pool_rows, worker_state
-from .root import CommandSession, app, session
+from .root import CommandSession
 from .show import escaped
 
 KEPT = 120
@@ -184,21 +183,3 @@ class Top(App[int]):
 
     def _say(self, text: str) -> None:
         self.query_one("#line", Static).update(escaped(text))
-
-
-@app.command()
-def top(
-    context: typer.Context,
-    once: Annotated[bool, typer.Option(help="Print one snapshot and end.")] = False,
-) -> None:
-    """Watch pools, rates, workers and failures live; q quits."""
-    here = session(context)
-    if once or here.output.as_json:
-        view = here.run(lambda client: client.snapshot())
-        if here.output.as_json:
-            here.output.value(view)
-        else:
-            here.output.table(POOL_HEAD, pool_rows(view.pools))
-        here.output.missing(view.unavailable_shards)
-        return
-    Top(here).run()
