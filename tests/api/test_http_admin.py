@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from itertools import pairwise
 from typing import Any
 
 import httpx
 import pytest
 
-from tests.api.conftest import Edge
+from cronoq_server.runtime.manual_clock import ManualClock
+from tests.api.conftest import Edge, serving
 from tests.api.web import browsing, refused
 
 Serve = Callable[[str], Awaitable[Edge]]
@@ -30,6 +31,13 @@ kind = "token_bucket"
 rate = 2.5
 burst = 10
 """
+
+
+@pytest.fixture
+async def edge() -> AsyncIterator[Edge]:
+    """A server whose clock stands still, so that no schedule fires during a test."""
+    async with serving(clock=ManualClock()) as edge:
+        yield edge
 
 
 async def put(web: httpx.AsyncClient, name: str = "nightly", **fields: Any) -> None:

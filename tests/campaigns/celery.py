@@ -12,7 +12,6 @@ import shutil
 import subprocess
 import tempfile
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import Any
 
 from tests.bench.peers.brokers import redis_program
@@ -51,7 +50,7 @@ def main(arguments: Sequence[str]) -> int:
     """django-celery-beat needs the oldest Django, and the release needs the newest protobuf."""
     with tempfile.TemporaryDirectory() as folder:
         cases = shutil.copy(ROOT / "tests/released/celery_cases.py", f"{folder}/test_released.py")
-        env = {"RELEASED_PATH": released_path(LATEST, Path(folder))}
+        env = {"RELEASED_PATH": released_path(LATEST)}
         options = "-c", "pytest.ini", "-o", "pythonpath=operations", *arguments
         mixed = operations_tests("newest", *options, path=cases, env=env)
     codes = {mixed.returncode, operations_tests("oldest", *arguments).returncode}

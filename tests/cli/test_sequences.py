@@ -53,7 +53,7 @@ async def test_superseded_lines_do_not_fail_a_wait(me, monkeypatch):
 
 async def test_a_schedule_keeps_its_sequence(me):
     """Its occurrence has it."""
-    await me.type("schedules", "put", "n", "@hourly", "job", "--sequence", "s")
+    await me.type("schedules", "put", "n", "@yearly", "job", "--sequence", "s")
     task = (await me.ask("schedules", "trigger", "n"))["task_id"]
     assert (await me.ask("get", task))["sequence"] == "s"
 

@@ -6,8 +6,11 @@ There are no workers, so every occurrence can be counted.
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
+import sqlite3
 from collections import defaultdict
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 from pathlib import Path
@@ -51,21 +54,24 @@ async def all_fired(client: cronoq.Client, since: datetime) -> None:
             return
 
 
-async def overtake(group: Group, audit: SqliteAudit) -> None:
+def pause_between_writes(pid: int, path: Path) -> None:
+    """Pauses a child. In the middle of a write it would keep the file locked, and its lease."""
+    with closing(sqlite3.connect(path, timeout=60, isolation_level=None)) as db:
+        db.execute("BEGIN IMMEDIATE")
+        os.kill(pid, signal.SIGSTOP)
+        os.waitid(os.P_PID, pid, os.WSTOPPED)
+
+
+async def overtake(group: Group, audit: SqliteAudit, path: Path) -> None:
     """Pauses the leader, and lets it go on as soon as another one has begun to lead."""
     leader = await group.leader()
-    while True:
-        epoch = (await audit.rows())[-1][0]
-        leader.send(signal.SIGSTOP)
-        try:
-            async with asyncio.timeout(10):
-                while (await audit.rows())[-1][0] == epoch:
-                    pass
-            break
-        except TimeoutError:  # paused in the middle of a write it keeps the file locked
-            continue
-        finally:
-            leader.send(signal.SIGCONT)
+    epoch = (await audit.rows())[-1][0]
+    await asyncio.to_thread(pause_between_writes, leader.pid, path)
+    try:
+        while (await audit.rows())[-1][0] == epoch:  # noqa: ASYNC110  # the file notifies nobody
+            await asyncio.sleep(0.005)
+    finally:
+        leader.send(signal.SIGCONT)
     await leader.wait_for_log("leadership_lost")
     await group.another(leader)
 
@@ -83,7 +89,7 @@ async def test_no_schedule_is_late_or_doubled_by_two_leaders_at_once(tmp_path: P
         await audit.begin()
         await asyncio.gather(*(client.put_schedule(spec(n)) for n in range(SCHEDULES)))
         await all_fired(client, datetime.now(UTC))
-        await overtake(group, audit)
+        await overtake(group, audit, tmp_path / "q.db")
         await all_fired(client, datetime.now(UTC))
         fired: dict[str, list[datetime]] = defaultdict(list)
         async for task in client.list():

@@ -49,9 +49,9 @@ asyncio.run(worker.run())
 
 
 @pytest.fixture(scope="module")
-def released(tmp_path_factory: pytest.TempPathFactory) -> str:
+def released() -> str:
     """The `PYTHONPATH` of the release."""
-    return released_path(LATEST, tmp_path_factory.mktemp("released"))
+    return released_path(LATEST)
 
 
 @asynccontextmanager

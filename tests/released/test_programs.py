@@ -21,7 +21,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.released.sources import LATEST, released_path
+from tests.released.sources import LATEST, released_path, released_tree
 
 PROGRAMS = Path(__file__).parent / "programs"
 TREE = Path(os.environ.get("RELEASED_TREE") or Path(__file__).resolve().parents[2])
@@ -102,15 +102,15 @@ def test_python(name: str) -> None:
 
 @pytest.mark.parametrize("released", ["server", "sdk"])
 def test_the_latest_release_as_a_peer(
-    released: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    released: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its server serves the current client and worker, and the current server serves its own."""
-    old = released_path(LATEST, tmp_path)
+    old = released_path(LATEST)
     monkeypatch.setenv("PYTHONPATH", old if released == "server" else "")
     request.getfixturevalue("server")
     monkeypatch.setenv("PYTHONPATH", old if released == "sdk" else "")
     imported = run(BIN / "python", "-c", "import cronoq; print(cronoq.__file__)")
-    assert imported.startswith(str(tmp_path)) == (released == "sdk")
+    assert imported.startswith(str(released_tree(LATEST))) == (released == "sdk")
     run_program(BIN / "python", PROGRAMS / "sequences.py")
 
 

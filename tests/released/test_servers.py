@@ -37,7 +37,7 @@ SEQUENCED = TaskSpec("job", pool="llm", sequence="s")
 @pytest.fixture
 async def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Cluster]:
     """Three shards, of which `gpu` with the pool `llm` runs 0.4, or the release in `param`."""
-    path = released_path(getattr(request, "param", RELEASE), tmp_path)
+    path = released_path(getattr(request, "param", RELEASE))
     async with sharded() as made, asyncio.timeout(100):
         await made.stop("gpu")
         (tmp_path / "gpu.toml").write_text(made.config_text("gpu"))

@@ -10,7 +10,6 @@ import asyncio
 import os
 import subprocess
 import sys
-import zipfile
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -23,24 +22,19 @@ from cronoq.errors import UnsupportedError
 from cronoq_server import _proto
 from cronoq_server._proto import versions_pb2
 from cronoq_server.api.errors import PROTOCOL
+from tests.released.sources import SOURCES, released_tree
 from tests.sharding.conftest import Cluster, sharded
 from tests.sharding.test_http import web
 
 RELEASE = "ccfe025a"
 RELEASED_PROTOCOL = 7
-SOURCES = ("server/src", "sdk-python/src")
 CHAT = TaskFilter(sequence="chat")
 
 
 @pytest.fixture(scope="module")
-def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def released() -> Path:
     """The sources of the release."""
-    tree = tmp_path_factory.mktemp("released")
-    command = ["git", "archive", f"--output={tree / 'sources.zip'}", RELEASE, *SOURCES]
-    subprocess.run(command, cwd=Path(__file__).parents[2], check=True)
-    with zipfile.ZipFile(tree / "sources.zip") as archive:
-        archive.extractall(tree)
-    return tree
+    return released_tree(RELEASE)
 
 
 def declarations(stubs: Path) -> Iterator[tuple[str, str, int]]:

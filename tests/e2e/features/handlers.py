@@ -40,6 +40,7 @@ class Handlers:
     def __init__(self, history: History, rng: random.Random) -> None:
         self._record = history.events.append
         self._rng = rng
+        self._has_forced_replay = False
 
     async def gate(self, task: Attempt) -> None:
         """Holds back the tasks that depend on it until it gets a signal."""
@@ -54,6 +55,9 @@ class Handlers:
         """Returns the values of two steps, which differ in each run of their functions."""
         self._start(job, task)
         first = await self._step(job, task, STEPS[0])
+        if not self._has_forced_replay:  # even the shortest run reads a step from its journal
+            self._has_forced_replay = True
+            raise Retryable("on purpose")
         await task.sleep("pause", self._rng.uniform(0, SLEEP_S))
         return [first, await self._step(job, task, STEPS[1])]
 

@@ -103,6 +103,7 @@ class Load:
     async def run(self) -> None:
         """Submits until the input ends, and returns when every task has ended."""
         gates = [await self._fill_budget(pool) for pool in self._settings.pools]
+        await self._sample_metrics(until_evicted=True)  # a short run may end before a later sample
         sys.stdout.write("ready\n")
         sys.stdout.flush()
         pools = itertools.cycle(self._settings.pools)
@@ -255,7 +256,7 @@ class Load:
                     return
             await asyncio.sleep(PAUSE_S)
 
-    async def _sample_metrics(self) -> None:
+    async def _sample_metrics(self, *, until_evicted: bool = False) -> None:
         settings = self._settings
         headers = {"authorization": f"Bearer {settings.tokens['admin']}"} if settings.tokens else {}
         verify = ssl.create_default_context(cafile=settings.ca) if settings.ca else False
@@ -265,7 +266,8 @@ class Load:
                     text = (await http.get(url)).text
                     if found := re.search(r"^cronoq_payloads_evicted\S* (\S+)$", text, re.M):
                         self._history.evicted = max(self._history.evicted, int(float(found[1])))
-                # A short run must not end before it has seen a leader.
+                if until_evicted and self._history.evicted:
+                    return
                 await asyncio.sleep(SAMPLE_S if self._history.evicted else PAUSE_S / 10)
 
 
