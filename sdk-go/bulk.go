@@ -55,6 +55,7 @@ func sumPages(limit uint32, after uint64, page func(after uint64) (*pb.BulkRespo
 		total.SkippedSubtasks += answer.GetSkippedSubtasks()
 		total.Refused += answer.GetRefused()
 		total.Unchanged += answer.GetUnchanged()
+		total.RepeatedSteps += answer.GetRepeatedSteps()
 		for cause, count := range answer.GetRefusedByCause() {
 			if total.RefusedByCause == nil {
 				total.RefusedByCause = map[string]uint64{}

@@ -17,6 +17,9 @@ type RedriveOptions struct {
 	FromStart bool
 	// DryRun answers, but changes nothing.
 	DryRun bool
+	// KeepCompensations confirms that the compensations registered before From undo only steps that are
+	// kept. Without it, a redrive that would keep one fails with ErrNotRedrivable.
+	KeepCompensations bool
 }
 
 // RedriveOutcome is what a redrive did, or would do. Each list holds at most its first 1000 members.
@@ -52,6 +55,7 @@ type RedriveOutcome struct {
 func (c *Client) Redrive(ctx context.Context, target TaskRef, options RedriveOptions) (RedriveOutcome, error) {
 	request := &pb.RedriveRequest{
 		Task: writeRef(target), FromEntry: options.From, FromStart: options.FromStart, DryRun: options.DryRun,
+		KeepCompensations: options.KeepCompensations,
 	}
 	answer, err := call(ctx, c.caller, "redrive", c.caller.tasks.Redrive, request, options.DryRun)
 	if err != nil {
@@ -79,6 +83,8 @@ type RedriveManyOptions struct {
 	Limit int
 	// After: only tasks with a higher id.
 	After uint64
+	// KeepCompensations is as in RedriveOptions.
+	KeepCompensations bool
 }
 
 // RedriveMany redrives the tasks that a filter finds, in pages as [Client.Bulk] does. It skips
@@ -90,7 +96,7 @@ func (c *Client) RedriveMany(ctx context.Context, wanted TaskFilter, options Red
 	}
 	request := &pb.RedriveManyRequest{
 		Filter: writeFilter(wanted), FromEntry: options.From, FromStart: options.FromStart,
-		DryRun: options.DryRun, Limit: limit,
+		DryRun: options.DryRun, Limit: limit, KeepCompensations: options.KeepCompensations,
 	}
 	return sumPages(limit, options.After, func(after uint64) (*pb.BulkResponse, error) {
 		request.After = after

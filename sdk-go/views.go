@@ -226,6 +226,8 @@ type BulkOutcome struct {
 	Unchanged uint64
 	// RefusedByCause counts the refused tasks of a reschedule by the cause of each refusal.
 	RefusedByCause map[string]uint64
+	// RepeatedSteps counts, in the dry run of a redrive, the finished steps that would run again.
+	RepeatedSteps uint64
 }
 
 // Gathered is a list gathered from all shards that answered.

@@ -299,6 +299,8 @@ pub struct BulkOutcome {
     pub unchanged: u64,
     /// The refused tasks of a reschedule, by the cause of each refusal.
     pub refused_by_cause: BTreeMap<String, u64>,
+    /// In the dry run of a redrive, the finished steps that would run again.
+    pub repeated_steps: u64,
     /// Pass it as `after` to continue; 0 when there is no more.
     pub next_after: u64,
     /// Shards that did not answer.

@@ -196,6 +196,8 @@ export interface BulkOutcome {
   readonly unchanged?: number;
   /** The refused tasks of a reschedule, by the cause of each refusal; absent if there are none. */
   readonly refusedByCause?: Readonly<Record<string, number>>;
+  /** In a redrive's dry run, the finished steps that would run again; absent if there are none. */
+  readonly repeatedSteps?: number;
   /** Pass it as `after` to continue; 0 when there is no more. */
   readonly nextAfter: bigint;
   /** Shards that did not answer. */

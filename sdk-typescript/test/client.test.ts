@@ -925,12 +925,14 @@ describe("calls", () => {
       refused: 1n,
       unchanged: 0n,
       refusedByCause: new Map(),
+      repeatedSteps: 4n,
     }));
     const outcome = await soon(client.bulk("retry", { kinds: ["k"] }, { limit: 5, after: 3n }));
     assert.deepEqual(outcome, {
       matched: 2,
       changed: 1,
       skippedSubtasks: 3,
+      repeatedSteps: 4,
       refused: 1,
       nextAfter: 9n,
       unavailableShards: ["b"],

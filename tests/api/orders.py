@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
-from cronoq import Attempt, Client, Permanent, RetryPolicy, Step, TaskSpec, Worker
+from cronoq import Attempt, Client, Permanent, RetryPolicy, Step, TaskSpec, TaskStatus, Worker
 from tests.api.conftest import Edge
 
 
@@ -58,6 +58,15 @@ class Shop:
                 await asyncio.sleep(0.01)
         return trip.id
 
+    async def abandoned_trip(self) -> int:
+        """Was cancelled by force before its shipping, so that no compensation has run."""
+        trip = await self.client.submit("trip", "unconfirmed")
+        async with asyncio.timeout(60):
+            while (await self.client.get(trip.id)).status != TaskStatus.BLOCKED:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+        await trip.cancel(force=True)
+        return trip.id
+
 
 @asynccontextmanager
 async def shop_of(edge: Edge) -> AsyncIterator[Shop]:
@@ -77,6 +86,8 @@ async def shop_of(edge: Edge) -> AsyncIterator[Shop]:
         for step, undo in (("book", "release"), ("pay", "refund")):
             await task.compensate(undo, TaskSpec(kind=kind, payload=undo))
             await task.step(step, shop.effect, step)
+        if kind == "unconfirmed":
+            await task.receive("confirmed", str)
         await task.step("ship", shop.effect, "ship")
 
     @worker.handler("stubborn")

@@ -82,7 +82,32 @@ async def test_a_bulk_redrive_says_what_it_leaves(me, shop):
     assert done == {"matched": 1, "changed": 1, "skipped_subtasks": 1}
 
 
-@pytest.mark.parametrize("words", [["--from", ""], ["--from", "a", "--from-start"]])
+async def test_a_bulk_dry_run_counts_the_steps_that_would_run_again(me, shop):
+    """As many as the task's own dry run lists."""
+    order = await shop.failed_order()
+    listed = (await shop.client.redrive(order, from_start=True, dry_run=True)).repeated_steps
+    assert listed
+    words = "redrive", "--status", "failed", "--from-start"
+    assert f"{len(listed)} finished steps would run again" in await me.type(*words, "--dry-run")
+    await me.type(*words)
+    assert f"{len(listed)} finished steps would run again" in me.errors
+
+
+@pytest.mark.parametrize("in_bulk", [False, True])
+async def test_keeping_a_compensation_needs_a_confirmation(me, shop, in_bulk):
+    """A forced cancel has skipped `release`, which was registered before `refund`."""
+    trip = str(await shop.abandoned_trip())
+    chosen = ["--kind", "trip", "-y"] if in_bulk else [trip]
+    words = "redrive", *chosen, "--from", "refund", "--dry-run"
+    out = await me.type(*words)
+    assert "1 refused" in out if in_bulk else "--keep-compensations" in me.errors
+    out = await me.type(*words, "--keep-compensations")
+    assert ("1 of 1" if in_bulk else trip) + " would be put back" in out
+
+
+@pytest.mark.parametrize(
+    "words", [["--from", ""], ["--from", "a", "--from-start"], ["--keep-compensations"]]
+)
 async def test_an_unclear_starting_point_is_refused(me, words):
     """An unset shell variable must not turn it into a plain redrive."""
     await me.type("redrive", "1", *words)

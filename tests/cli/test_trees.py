@@ -120,6 +120,7 @@ async def test_forced_cancel_releases_a_sequence_from_a_hung_handler(me, client,
         await hung.cancel(force=flag == "--release")
         if flag == "--release":
             assert await me.ask("cancel", str(hung.id), "--force") == {"changed": True}
+            assert f"--release {hung.id}" in await me.type("cancel", str(hung.id), "--force")
         assert f"handler of task {hung.id}" in " ".join((await client.get(behind.id)).waiting_for)
         assert await me.ask("cancel", str(hung.id), flag) == {
             "changed": True,

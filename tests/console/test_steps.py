@@ -70,6 +70,13 @@ async def test_compensations_are_repaired_or_skipped(visit, axe):
         await page.get_by_role("dialog").get_by_role("button", name="Force cancel").click()
         await me.sees("forced", "release skipped")
 
+        await tab.open_task(await shop.abandoned_trip())
+        await page.get_by_role("button", name="Redrive from here: step pay").click()
+        await expect(page.get_by_role("dialog")).to_contain_text("may hold the old ones")
+        await expect(page.get_by_role("button", name="Redrive now")).to_be_disabled()
+        await page.get_by_label("Keep the earlier compensations").check()
+        await expect(page.get_by_role("button", name="Redrive now")).to_be_enabled()
+
 
 async def test_a_bulk_redrive_can_begin_at_the_start(visit):
     """It is counted again when the starting point changes."""

@@ -260,69 +260,47 @@ def test_compensated_task_is_redriven_only_from_before_its_first_registration(re
         assert (answer.reason, dict(answer.details)["cause"]) == ("not_redrivable", "compensated")
 
 
-def skipped_refund(content_type="application/json", key_owner=None):
-    """A task that registered a refund for its step `a`, and was then cancelled by force."""
+def skipped_refund():
+    """A task that registered a refund with a hashed key, and was then cancelled by force."""
     world = start()
-    key = f'"{key_owner or world.task}-0-af63dc4c8601ec8c"'
-    register(world, "refund", payload=key.encode(), content_type=content_type)
-    for name in ("authorize", "a", "ship"):
+    world.record("reserve")
+    register(world, "refund", payload=b'"9f86d081884c7d65"')
+    for name in ("authorize", "charge", "ship"):
         world.record(name)
     world.ask(events.Cancel(world.call(), world.task, force=True))
     handlers_return(world)
     return world
 
 
-@pytest.mark.parametrize(
-    ("content_type", "entry", "is_allowed"),
-    [
-        ("application/json", "authorize", False),
-        ("application/json", "a", False),
-        ("application/json", "ship", True),
-        ("application/json;transform=vault", "authorize", False),
-        ("application/json;transform=vault", "ship", True),
-    ],
-)
-def test_going_back_keeps_no_compensation_with_a_key_that_changes(content_type, entry, is_allowed):
+@pytest.mark.parametrize("entry", ["authorize", "charge", "ship"])
+def test_going_back_keeps_a_compensation_only_if_the_operator_confirms_it(entry):
     """EN-181."""
-    world = skipped_refund(content_type)
+    world = skipped_refund()
 
-    answer = world.redrive(Rewind(entry))
+    refusal = world.redrive(Rewind(entry))
+    assert dict(refusal.details)["cause"] == "stale_compensation"
+    assert "'refund'" in refusal.message
+    assert world.status(world.task) == Status.CANCELLED
 
-    if is_allowed:
-        assert answer.warnings == ()
-        world.give_up()
-        assert run_all(world) == ["refund"]
-    else:
-        assert dict(answer.details)["cause"] == "stale_compensation"
-        assert world.status(world.task) == Status.CANCELLED
+    assert world.redrive(Rewind(entry, keep_compensations=True)).warnings == ()
+    world.give_up()
+    assert run_all(world) == ["refund"]
 
 
-def test_key_that_is_named_after_the_compensation_does_not_prevent_going_back():
+def test_plain_redrive_keeps_a_compensation_without_confirmation():
+    """It changes no idempotency key."""
+    assert skipped_refund().redrive().changed
+
+
+def test_confirmation_does_not_keep_a_compensation_that_has_run():
     """EN-181."""
-    world = start()
-    register(world, "a", payload=f'"{world.task}-0-af63dc4c8601ec8c"'.encode())
-    world.record("charge")
-    world.ask(events.Cancel(world.call(), world.task, force=True))
-    handlers_return(world)
+    world = start("release", "refund")
+    world.give_up()
+    run_all(world)
 
-    assert world.redrive(Rewind("charge")).changed
+    refusal = world.redrive(Rewind("refund", keep_compensations=True))
 
-
-def test_transformed_compensation_may_follow_its_step():
-    """EN-181."""
-    world = start()
-    world.record("charge")
-    register(world, "refund", content_type="application/json;transform=vault")
-    world.record("ship")
-    world.ask(events.Cancel(world.call(), world.task, force=True))
-    handlers_return(world)
-
-    assert world.redrive(Rewind("ship")).changed
-
-
-def test_key_of_another_task_does_not_prevent_going_back():
-    """EN-181."""
-    assert skipped_refund(key_owner="sabc").redrive(Rewind("a")).changed
+    assert dict(refusal.details)["cause"] == "compensated"
 
 
 @pytest.mark.parametrize("rewind", [Rewind("refund"), Rewind()])

@@ -239,11 +239,25 @@ func (x *BulkRequest) Need() (need Need) {
 }
 
 // Need returns the protocol version that the message needs.
+func (x *RedriveRequest) Need() (need Need) {
+	if x == nil {
+		return need
+	}
+	if x.KeepCompensations {
+		need = need.Or(Need{8, "keep_compensations"})
+	}
+	return need
+}
+
+// Need returns the protocol version that the message needs.
 func (x *RedriveManyRequest) Need() (need Need) {
 	if x == nil {
 		return need
 	}
 	need = need.Or(x.GetFilter().Need())
+	if x.KeepCompensations {
+		need = need.Or(Need{8, "keep_compensations"})
+	}
 	return need
 }
 
@@ -279,6 +293,8 @@ func RequestNeed(request any) Need {
 	case *CancelRequest:
 		return x.Need()
 	case *BulkRequest:
+		return x.Need()
+	case *RedriveRequest:
 		return x.Need()
 	case *RedriveManyRequest:
 		return x.Need()

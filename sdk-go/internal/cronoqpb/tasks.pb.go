@@ -1127,8 +1127,10 @@ type BulkResponse struct {
 	Unchanged uint64 `protobuf:"varint,7,opt,name=unchanged,proto3" json:"unchanged,omitempty"`
 	// Of RescheduleMany: the refused tasks by the `cause` of NOT_RESCHEDULABLE.
 	RefusedByCause map[string]uint64 `protobuf:"bytes,8,rep,name=refused_by_cause,json=refusedByCause,proto3" json:"refused_by_cause,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Of a redrive's dry run: the successful steps and subtasks that would run again, in all tasks.
+	RepeatedSteps uint64 `protobuf:"varint,9,opt,name=repeated_steps,json=repeatedSteps,proto3" json:"repeated_steps,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *BulkResponse) Reset() {
@@ -1215,6 +1217,13 @@ func (x *BulkResponse) GetRefusedByCause() map[string]uint64 {
 		return x.RefusedByCause
 	}
 	return nil
+}
+
+func (x *BulkResponse) GetRepeatedSteps() uint64 {
+	if x != nil {
+		return x.RepeatedSteps
+	}
+	return 0
 }
 
 // One finished task to delete.
@@ -3159,9 +3168,12 @@ type RedriveRequest struct {
 	// Whether to forget every entry since the last restart.
 	FromStart bool `protobuf:"varint,3,opt,name=from_start,json=fromStart,proto3" json:"from_start,omitempty"`
 	// Whether to answer only and change nothing.
-	DryRun        bool `protobuf:"varint,4,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	DryRun bool `protobuf:"varint,4,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	// Confirms that the compensations registered before from_entry undo only steps that are kept.
+	// Needs from_entry. False: a redrive that would keep one is refused as `stale_compensation`.
+	KeepCompensations bool `protobuf:"varint,5,opt,name=keep_compensations,json=keepCompensations,proto3" json:"keep_compensations,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *RedriveRequest) Reset() {
@@ -3218,6 +3230,13 @@ func (x *RedriveRequest) GetFromStart() bool {
 func (x *RedriveRequest) GetDryRun() bool {
 	if x != nil {
 		return x.DryRun
+	}
+	return false
+}
+
+func (x *RedriveRequest) GetKeepCompensations() bool {
+	if x != nil {
+		return x.KeepCompensations
 	}
 	return false
 }
@@ -3373,9 +3392,11 @@ type RedriveManyRequest struct {
 	// As in BulkRequest.
 	Limit uint32 `protobuf:"varint,5,opt,name=limit,proto3" json:"limit,omitempty"`
 	// As in BulkRequest.
-	After         uint64 `protobuf:"varint,6,opt,name=after,proto3" json:"after,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	After uint64 `protobuf:"varint,6,opt,name=after,proto3" json:"after,omitempty"`
+	// As in RedriveRequest.
+	KeepCompensations bool `protobuf:"varint,7,opt,name=keep_compensations,json=keepCompensations,proto3" json:"keep_compensations,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *RedriveManyRequest) Reset() {
@@ -3448,6 +3469,13 @@ func (x *RedriveManyRequest) GetAfter() uint64 {
 		return x.After
 	}
 	return 0
+}
+
+func (x *RedriveManyRequest) GetKeepCompensations() bool {
+	if x != nil {
+		return x.KeepCompensations
+	}
+	return false
 }
 
 // A new start, a new priority, or both. With no field set, the task starts now.
@@ -3790,7 +3818,7 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\x05after\x18\x04 \x01(\x04R\x05after\x12\x17\n" +
 	"\adry_run\x18\x05 \x01(\bR\x06dryRun\x12:\n" +
 	"\rsearch_action\x18\x06 \x01(\x0e2\x15.cronoq.v1.BulkActionR\fsearchAction\x12\x14\n" +
-	"\x05force\x18\a \x01(\bR\x05force\"\x99\x03\n" +
+	"\x05force\x18\a \x01(\bR\x05force\"\xc6\x03\n" +
 	"\fBulkResponse\x12\x18\n" +
 	"\amatched\x18\x01 \x01(\x04R\amatched\x12\x18\n" +
 	"\achanged\x18\x02 \x01(\x04R\achanged\x12\x1d\n" +
@@ -3800,7 +3828,8 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\x10skipped_subtasks\x18\x05 \x01(\x04R\x0fskippedSubtasks\x12\x18\n" +
 	"\arefused\x18\x06 \x01(\x04R\arefused\x12\"\n" +
 	"\tunchanged\x18\a \x01(\x04B\x04\xa0\x9f\x19\bR\tunchanged\x12[\n" +
-	"\x10refused_by_cause\x18\b \x03(\v2+.cronoq.v1.BulkResponse.RefusedByCauseEntryB\x04\xa0\x9f\x19\bR\x0erefusedByCause\x1aA\n" +
+	"\x10refused_by_cause\x18\b \x03(\v2+.cronoq.v1.BulkResponse.RefusedByCauseEntryB\x04\xa0\x9f\x19\bR\x0erefusedByCause\x12+\n" +
+	"\x0erepeated_steps\x18\t \x01(\x04B\x04\xa0\x9f\x19\bR\rrepeatedSteps\x1aA\n" +
 	"\x13RefusedByCauseEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"7\n" +
@@ -3966,14 +3995,15 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"next_after\x18\x02 \x01(\x04R\tnextAfter\x12-\n" +
 	"\x12unavailable_shards\x18\x03 \x03(\tR\x11unavailableShards\x12\x1f\n" +
 	"\vby_sequence\x18\x04 \x01(\bR\n" +
-	"bySequence\"\x8f\x01\n" +
+	"bySequence\"\xc4\x01\n" +
 	"\x0eRedriveRequest\x12&\n" +
 	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\x12\x1d\n" +
 	"\n" +
 	"from_entry\x18\x02 \x01(\tR\tfromEntry\x12\x1d\n" +
 	"\n" +
 	"from_start\x18\x03 \x01(\bR\tfromStart\x12\x17\n" +
-	"\adry_run\x18\x04 \x01(\bR\x06dryRun\"\xd6\x03\n" +
+	"\adry_run\x18\x04 \x01(\bR\x06dryRun\x123\n" +
+	"\x12keep_compensations\x18\x05 \x01(\bB\x04\xa0\x9f\x19\bR\x11keepCompensations\"\xd6\x03\n" +
 	"\x0fRedriveResponse\x12\x1a\n" +
 	"\bredriven\x18\x01 \x01(\bR\bredriven\x125\n" +
 	"\tforgotten\x18\x02 \x03(\v2\x17.cronoq.v1.JournalEntryR\tforgotten\x12'\n" +
@@ -3986,7 +4016,7 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\x0frepeats_failure\x18\t \x01(\bR\x0erepeatsFailure\x12)\n" +
 	"\rstarter_waits\x18\n" +
 	" \x01(\bB\x04\xa0\x9f\x19\bR\fstarterWaits\x12 \n" +
-	"\bwarnings\x18\v \x03(\tB\x04\xa0\x9f\x19\bR\bwarnings\"\xc6\x01\n" +
+	"\bwarnings\x18\v \x03(\tB\x04\xa0\x9f\x19\bR\bwarnings\"\xfb\x01\n" +
 	"\x12RedriveManyRequest\x12-\n" +
 	"\x06filter\x18\x01 \x01(\v2\x15.cronoq.v1.TaskFilterR\x06filter\x12\x1d\n" +
 	"\n" +
@@ -3995,7 +4025,8 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"from_start\x18\x03 \x01(\bR\tfromStart\x12\x17\n" +
 	"\adry_run\x18\x04 \x01(\bR\x06dryRun\x12\x14\n" +
 	"\x05limit\x18\x05 \x01(\rR\x05limit\x12\x14\n" +
-	"\x05after\x18\x06 \x01(\x04R\x05after\"\xb2\x01\n" +
+	"\x05after\x18\x06 \x01(\x04R\x05after\x123\n" +
+	"\x12keep_compensations\x18\a \x01(\bB\x04\xa0\x9f\x19\bR\x11keepCompensations\"\xb2\x01\n" +
 	"\fRescheduling\x12\x1c\n" +
 	"\adelay_s\x18\x01 \x01(\x01H\x00R\x06delayS\x88\x01\x01\x120\n" +
 	"\x12not_before_unix_ns\x18\x02 \x01(\x03H\x01R\x0fnotBeforeUnixNs\x88\x01\x01\x12/\n" +

@@ -362,6 +362,7 @@ class Client:
         *,
         from_entry: str = "",
         from_start: bool = False,
+        keep_compensations: bool = False,
         dry_run: bool = False,
         call_deadline: Seconds | None = None,
     ) -> RedriveOutcome:
@@ -372,6 +373,8 @@ class Client:
             from_entry: Also forget this step or wait, and all that began after it. Their effects
                 are not undone.
             from_start: Forget every entry since the last restart.
+            keep_compensations: Confirm that the compensations registered before `from_entry` undo
+                only steps that are kept. Without it, a redrive that would keep one is refused.
             dry_run: Answer, but change nothing.
             call_deadline: Deadline for this call, seconds.
 
@@ -384,6 +387,7 @@ class Client:
                 target,
                 from_entry=from_entry,
                 from_start=from_start,
+                keep_compensations=keep_compensations,
                 dry_run=dry_run,
                 call_deadline=call_deadline,
             )
@@ -395,6 +399,7 @@ class Client:
         *,
         from_entry: str = "",
         from_start: bool = False,
+        keep_compensations: bool = False,
         limit: int = 0,
         after: int = 0,
         dry_run: bool = False,
@@ -406,6 +411,7 @@ class Client:
                 wanted,
                 from_entry=from_entry,
                 from_start=from_start,
+                keep_compensations=keep_compensations,
                 limit=limit,
                 after=after,
                 dry_run=dry_run,

@@ -257,6 +257,7 @@ class BulkOutcome(msgspec.Struct, frozen=True, kw_only=True):
         refused: Matched tasks that could not be redriven or rescheduled.
         unchanged: Matched tasks that were already as a reschedule wants them.
         refused_by_cause: The refused tasks of a reschedule, by the cause of each refusal.
+        repeated_steps: In the dry run of a redrive, the finished steps that would run again.
     """
 
     matched: int
@@ -267,6 +268,7 @@ class BulkOutcome(msgspec.Struct, frozen=True, kw_only=True):
     refused: int = 0
     unchanged: int = 0
     refused_by_cause: Sequence[tuple[str, int]] = ()
+    repeated_steps: int = 0
 
 
 class RescheduleOutcome(msgspec.Struct, frozen=True, kw_only=True):

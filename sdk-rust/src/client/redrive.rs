@@ -21,17 +21,21 @@ pub enum RedriveFrom {
     Entry(String),
     /// Forgets every entry since the last restart.
     Start,
+    /// As [`Entry`](Self::Entry), and confirms that the compensations registered before it undo
+    /// only steps that are kept. `Entry` is refused if it would keep one.
+    EntryKeepingCompensations(String),
 }
 
 impl RedriveFrom {
-    /// The wire's `from_entry` and `from_start`.
-    pub(super) fn into_fields(self) -> Result<(String, bool)> {
+    /// The wire's `from_entry`, `from_start` and `keep_compensations`.
+    pub(super) fn into_fields(self) -> Result<(String, bool, bool)> {
         match self {
-            Self::Entry(name) if name.is_empty() => {
+            Self::Entry(name) | Self::EntryKeepingCompensations(name) if name.is_empty() => {
                 Err(Error::invalid_field("from_entry", "must not be empty"))
             }
-            Self::Entry(name) => Ok((name, false)),
-            other => Ok((String::new(), other == Self::Start)),
+            Self::Entry(name) => Ok((name, false, false)),
+            Self::EntryKeepingCompensations(name) => Ok((name, false, true)),
+            other => Ok((String::new(), other == Self::Start, false)),
         }
     }
 }
@@ -83,9 +87,10 @@ impl Client {
         options: RedriveOptions,
     ) -> Result<RedriveOutcome> {
         let RedriveOptions { from, dry_run } = options;
-        let (from_entry, from_start) = from.into_fields()?;
+        let (from_entry, from_start, keep_compensations) = from.into_fields()?;
         let task = Some(write_ref(target.into()));
-        let request = proto::RedriveRequest { task, from_entry, from_start, dry_run };
+        let request =
+            proto::RedriveRequest { task, from_entry, from_start, dry_run, keep_compensations };
         let answer = self.ask("redrive", rpc!(tasks, redrive), request, dry_run).await?;
         Ok(RedriveOutcome {
             redriven: answer.redriven,

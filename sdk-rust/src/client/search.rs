@@ -202,12 +202,19 @@ impl Client {
         from: RedriveFrom,
         options: BulkOptions,
     ) -> Result<BulkOutcome> {
-        let (from_entry, from_start) = from.into_fields()?;
+        let (from_entry, from_start, keep_compensations) = from.into_fields()?;
         let BulkOptions { limit, dry_run, .. } = options;
         all_pages(options, |after| {
             let (filter, from_entry) = (Some(filter.clone()), from_entry.clone());
-            let request =
-                proto::RedriveManyRequest { filter, from_entry, from_start, dry_run, limit, after };
+            let request = proto::RedriveManyRequest {
+                filter,
+                from_entry,
+                from_start,
+                dry_run,
+                limit,
+                after,
+                keep_compensations,
+            };
             self.ask("redrive_many", rpc!(tasks, redrive_many), request, dry_run)
         })
         .await
@@ -227,6 +234,7 @@ pub(crate) async fn all_pages<Fut: Future<Output = Result<proto::BulkResponse>>>
         total.skipped_subtasks += answer.skipped_subtasks;
         total.refused += answer.refused;
         total.unchanged += answer.unchanged;
+        total.repeated_steps += answer.repeated_steps;
         for (cause, count) in answer.refused_by_cause {
             *total.refused_by_cause.entry(cause).or_default() += count;
         }

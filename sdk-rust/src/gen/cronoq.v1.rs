@@ -3166,6 +3166,9 @@ pub struct BulkResponse {
     /// Of RescheduleMany: the refused tasks by the `cause` of NOT_RESCHEDULABLE.
     #[prost(map="string, uint64", tag="8")]
     pub refused_by_cause: ::std::collections::HashMap<::prost::alloc::string::String, u64>,
+    /// Of a redrive's dry run: the successful steps and subtasks that would run again, in all tasks.
+    #[prost(uint64, tag="9")]
+    pub repeated_steps: u64,
 }
 /// One finished task to delete.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3638,6 +3641,10 @@ pub struct RedriveRequest {
     /// Whether to answer only and change nothing.
     #[prost(bool, tag="4")]
     pub dry_run: bool,
+    /// Confirms that the compensations registered before from_entry undo only steps that are kept.
+    /// Needs from_entry. False: a redrive that would keep one is refused as `stale_compensation`.
+    #[prost(bool, tag="5")]
+    pub keep_compensations: bool,
 }
 /// What a redrive did, or would do. Each list holds at most its first 1000 members.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3698,6 +3705,9 @@ pub struct RedriveManyRequest {
     /// As in BulkRequest.
     #[prost(uint64, tag="6")]
     pub after: u64,
+    /// As in RedriveRequest.
+    #[prost(bool, tag="7")]
+    pub keep_compensations: bool,
 }
 /// A new start, a new priority, or both. With no field set, the task starts now.
 #[derive(Clone, Copy, PartialEq, ::prost::Message)]

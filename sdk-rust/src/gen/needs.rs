@@ -162,10 +162,19 @@ impl BulkRequest {
     }
 }
 
+impl RedriveRequest {
+    pub fn need(&self) -> Need {
+        let mut need = Need::default();
+        if self.r#keep_compensations != false { need = need.or(Need { version: 8, field: "keep_compensations" }); }
+        need
+    }
+}
+
 impl RedriveManyRequest {
     pub fn need(&self) -> Need {
         let mut need = Need::default();
         if let Some(one) = &self.r#filter { need = need.or(one.need()); }
+        if self.r#keep_compensations != false { need = need.or(Need { version: 8, field: "keep_compensations" }); }
         need
     }
 }
@@ -227,7 +236,7 @@ impl CallRequest for DeleteRequest {}
 impl CallRequest for SignalRequest {}
 impl CallRequest for ReadFeedRequest {}
 impl CallRequest for PollLiveRequest {}
-impl CallRequest for RedriveRequest {}
+impl CallRequest for RedriveRequest { fn request_need(&self) -> Need { self.need() } }
 impl CallRequest for RedriveManyRequest { fn request_need(&self) -> Need { self.need() } }
 impl CallRequest for RescheduleRequest {}
 impl CallRequest for RescheduleManyRequest { fn request_need(&self) -> Need { self.need() } }

@@ -103,6 +103,11 @@ export interface RedriveOptions extends CallOptions {
   readonly from?: string | undefined;
   /** Forgets every entry since the last restart. */
   readonly fromStart?: boolean | undefined;
+  /**
+   * Confirms that the compensations registered before `from` undo only steps that are kept. Without
+   * it, a redrive that would keep one is refused.
+   */
+  readonly keepCompensations?: boolean | undefined;
   /** Answer, but change nothing. */
   readonly dryRun?: boolean | undefined;
 }
@@ -198,6 +203,7 @@ export const REDRIVE_OPTIONS: Shape<RedriveOptions> = {
   ...CALL_OPTIONS,
   from: "string",
   fromStart: "boolean",
+  keepCompensations: "boolean",
   dryRun: "boolean",
 };
 export const REDRIVE_MANY_OPTIONS: Shape<RedriveManyOptions> = {

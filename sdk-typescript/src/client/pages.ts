@@ -97,11 +97,15 @@ export async function inPages(
   let after = checkedId(options.after ?? 0n, "after");
   const counts = { matched: 0, changed: 0, skippedSubtasks: 0, refused: 0 };
   const ofReschedule: { unchanged?: number; refusedByCause?: Record<string, number> } = {};
+  const ofDryRun: { repeatedSteps?: number } = {};
   const unavailable = new Set<string>();
   do {
     const answer = await call({ limit, after });
     for (const name of ["matched", "changed", "skippedSubtasks", "refused"] as const) {
       counts[name] += Number(answer[name]);
+    }
+    if (answer.repeatedSteps > 0n) {
+      ofDryRun.repeatedSteps = (ofDryRun.repeatedSteps ?? 0) + Number(answer.repeatedSteps);
     }
     if (answer.unchanged > 0n) {
       ofReschedule.unchanged = (ofReschedule.unchanged ?? 0) + Number(answer.unchanged);
@@ -116,6 +120,7 @@ export async function inPages(
   return serializable({
     ...counts,
     ...ofReschedule,
+    ...ofDryRun,
     nextAfter: after,
     unavailableShards: [...unavailable],
   });

@@ -144,10 +144,18 @@ export function needOfBulkRequest(message: tasks.BulkRequest | undefined): Need 
   return need;
 }
 
+export function needOfRedriveRequest(message: tasks.RedriveRequest | undefined): Need {
+  let need = NOTHING;
+  if (message === undefined) return need;
+  if (message.keepCompensations) need = higher(need, { version: 8, field: "keep_compensations" });
+  return need;
+}
+
 export function needOfRedriveManyRequest(message: tasks.RedriveManyRequest | undefined): Need {
   let need = NOTHING;
   if (message === undefined) return need;
   need = higher(need, needOfTaskFilter(message.filter));
+  if (message.keepCompensations) need = higher(need, { version: 8, field: "keep_compensations" });
   return need;
 }
 
@@ -174,6 +182,7 @@ export const VERSIONED_CALLS = new Map<string, (request: never) => Need>([
   ["/cronoq.v1.Admin/PutRecurring", needOfRecurringRequest],
   ["/cronoq.v1.Tasks/Cancel", needOfCancelRequest],
   ["/cronoq.v1.Tasks/Bulk", needOfBulkRequest],
+  ["/cronoq.v1.Tasks/Redrive", needOfRedriveRequest],
   ["/cronoq.v1.Tasks/RedriveMany", needOfRedriveManyRequest],
   ["/cronoq.v1.Tasks/RescheduleMany", needOfRescheduleManyRequest],
 ]);

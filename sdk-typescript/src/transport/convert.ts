@@ -421,11 +421,17 @@ export function writeRedrive({
   dryRun,
   from,
   fromStart,
+  keepCompensations,
 }: RedriveOptions): Omit<RedriveRequest, "task"> {
   if (from === "") {
     throw new InvalidFieldError("from: must name a journal entry");
   }
-  return { fromEntry: from ?? "", fromStart: fromStart ?? false, dryRun: dryRun ?? false };
+  return {
+    fromEntry: from ?? "",
+    fromStart: fromStart ?? false,
+    keepCompensations: keepCompensations ?? false,
+    dryRun: dryRun ?? false,
+  };
 }
 
 /** True if a filter has conditions that an older server would silently ignore. */

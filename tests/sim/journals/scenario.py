@@ -206,7 +206,8 @@ class JournalWorld(World):
         if failed := self._open_to_operators(failed):
             target = self.rng.choice(failed)
             names = [first or name for first, name in self.journals.entries[target]]
-            rewind = Rewind(self.rng.choice(["", *names])) if self.unlucky(0.3) else None
+            entry = self.rng.choice(["", *names]) if self.unlucky(0.3) else None
+            rewind = None if entry is None else Rewind(entry, keep_compensations=bool(entry))
             await self.ask(partial(events.Redrive, target=target, rewind=rewind))
 
     async def _fault(self):

@@ -300,7 +300,8 @@ class TreeWorld(journals.JournalWorld):
 
     async def _redrive(self, node: Node) -> None:
         names = [first or name for first, name in self.journals.entries[node.id]]
-        rewind = Rewind(self.rng.choice(["", *names])) if self.unlucky(0.3) else None
+        entry = self.rng.choice(["", *names]) if self.unlucky(0.3) else None
+        rewind = None if entry is None else Rewind(entry, keep_compensations=bool(entry))
         await self.ask(partial(events.Redrive, target=node.id, rewind=rewind))
 
     async def _cancel(self) -> None:

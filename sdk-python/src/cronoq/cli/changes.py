@@ -72,6 +72,11 @@ def cancel(
         here.output.say(f"{task} ends after its compensations, which are pending")
     else:
         here.output.say(f"{task} {'is' if done.cancelled else 'could not be'} cancelled")
+        if force and not release and done.cancelled:
+            here.output.say(
+                "what follows it still waits for any aborted handler; if one hangs, run "
+                f"`cronoq cancel --release {task}`"
+            )
     raise typer.Exit(0 if done.cancelled or done.released else FAILED)
 
 
@@ -90,6 +95,12 @@ def redrive(
     from_start: Annotated[
         bool, typer.Option("--from-start", help="Forget all steps and waits.")
     ] = False,
+    keep_compensations: Annotated[
+        bool,
+        typer.Option(
+            "--keep-compensations", help="Confirm that those before --from undo only kept steps."
+        ),
+    ] = False,
     dry_run: DryRun = False,
 ) -> None:
     """Redrive a finished task, or all that match a filter.
@@ -103,11 +114,19 @@ def redrive(
         raise typer.BadParameter("--from is empty")
     if entry and from_start:
         raise typer.BadParameter("give either --from or --from-start")
+    if keep_compensations and not entry:
+        raise typer.BadParameter("--keep-compensations needs --from")
     is_plain = not (entry or from_start)
     if task is None:
 
         def rewind(client: Client) -> Page:
-            return partial(client.redrive_many, chosen, from_entry=entry, from_start=from_start)
+            return partial(
+                client.redrive_many,
+                chosen,
+                from_entry=entry,
+                from_start=from_start,
+                keep_compensations=keep_compensations,
+            )
 
         pages = _bulk(BulkAction.RETRY, chosen) if is_plain else rewind
         _change_all(here, pages, "put back", chosen, yes, dry_run=dry_run)
@@ -117,7 +136,11 @@ def redrive(
     async def work(client: Client) -> RedriveOutcome | bool:
         try:
             return await client.redrive(
-                named, from_entry=entry, from_start=from_start, dry_run=dry_run
+                named,
+                from_entry=entry,
+                from_start=from_start,
+                keep_compensations=keep_compensations,
+                dry_run=dry_run,
             )
         except UnsupportedError:
             if dry_run or not is_plain:
@@ -252,11 +275,14 @@ def _change_all(
         return counts
 
     if not (yes or dry_run):
-        found = run(dry_run=True)["matched"]
+        preview = run(dry_run=True)
+        found = f"{preview['matched']} tasks were found"
+        if preview["repeated_steps"]:
+            found += f", and {preview['repeated_steps']} finished steps would run again"
         if not sys.stdin.isatty():
-            output.error(f"{found} tasks were found; pass --yes to continue")
+            output.error(f"{found}; pass --yes to continue")
             raise typer.Exit(WRONG)
-        typer.confirm(f"{found} tasks were found. Continue?", abort=True, err=True)
+        typer.confirm(f"{found}. Continue?", abort=True, err=True)
     counts = run(dry_run=dry_run)
     matched, refused, skipped = counts["matched"], counts["refused"], counts["skipped_subtasks"]
     if output.as_json:
@@ -266,6 +292,8 @@ def _change_all(
         output.say(f"{matched - refused} of {matched} would be {word}")
     else:
         output.say(f"{counts['changed']} of {matched} {word}")
+    if counts["repeated_steps"]:
+        output.say(f"{counts['repeated_steps']} finished steps would run again")
     if refused:
         output.say(f"{refused} refused; `cronoq redrive ID --dry-run` with these options says why")
     if skipped:
@@ -288,7 +316,7 @@ async def _all_pages(page: Page, output: Output, word: str, *, dry_run: bool) ->
         with output.working(progress):
             while True:
                 step = await page(after=after, limit=PAGE_SIZE, dry_run=dry_run)
-                for name in ("matched", "changed", "refused", "skipped_subtasks"):
+                for name in ("matched", "changed", "refused", "skipped_subtasks", "repeated_steps"):
                     counts[name] += getattr(step, name)
                 missing.update(step.unavailable_shards)
                 if not (after := step.next_after):

@@ -629,6 +629,7 @@ class Client(FigureCalls, KindCalls):
         *,
         from_entry: str = "",
         from_start: bool = False,
+        keep_compensations: bool = False,
         dry_run: bool = False,
         call_deadline: Seconds | None = None,
     ) -> RedriveOutcome:
@@ -639,6 +640,8 @@ class Client(FigureCalls, KindCalls):
             from_entry: Also forget this step or wait, and all that began after it. Their effects
                 are not undone.
             from_start: Forget every entry since the last restart.
+            keep_compensations: Confirm that the compensations registered before `from_entry` undo
+                only steps that are kept. Without it, a redrive that would keep one is refused.
             dry_run: Answer, but change nothing.
             call_deadline: Deadline for this call, seconds.
 
@@ -647,7 +650,10 @@ class Client(FigureCalls, KindCalls):
             UnsupportedError: The server is too old for it.
         """
         request = tasks_pb2.RedriveRequest(
-            from_entry=from_entry, from_start=from_start, dry_run=dry_run
+            from_entry=from_entry,
+            from_start=from_start,
+            keep_compensations=keep_compensations,
+            dry_run=dry_run,
         )
         fill_ref(request.task, target)
         ends_at = self._ends_at(call_deadline)
@@ -661,6 +667,7 @@ class Client(FigureCalls, KindCalls):
         *,
         from_entry: str = "",
         from_start: bool = False,
+        keep_compensations: bool = False,
         limit: int = 0,
         after: int = 0,
         dry_run: bool = False,
@@ -668,7 +675,12 @@ class Client(FigureCalls, KindCalls):
     ) -> BulkOutcome:
         """Redrives all tasks that a filter finds, except subtasks; see `redrive` and `bulk`."""
         request = tasks_pb2.RedriveManyRequest(
-            from_entry=from_entry, from_start=from_start, limit=limit, after=after, dry_run=dry_run
+            from_entry=from_entry,
+            from_start=from_start,
+            keep_compensations=keep_compensations,
+            limit=limit,
+            after=after,
+            dry_run=dry_run,
         )
         fill_filter(request.filter, wanted)
         return await run_bulk(self._caller, request, lambda: self._ends_at(call_deadline))

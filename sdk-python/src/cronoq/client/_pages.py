@@ -92,7 +92,7 @@ async def run_bulk(
     if isinstance(request, tasks_pb2.BulkRequest) and is_search(request.filter):
         # An older server then refuses the call, instead of changing too many tasks.
         request.search_action, request.action = request.action, tasks_pb2.BULK_ACTION_UNSPECIFIED
-    matched = changed = skipped = refused = unchanged = 0
+    matched = changed = skipped = refused = unchanged = repeated = 0
     causes: Counter[str] = Counter()
     unavailable: set[str] = set()
     while True:
@@ -111,6 +111,7 @@ async def run_bulk(
         skipped += page.skipped_subtasks
         refused += page.refused
         unchanged += page.unchanged
+        repeated += page.repeated_steps
         causes.update(dict(page.refused_by_cause))
         unavailable.update(page.unavailable_shards)
         if request.limit or not page.next_after:
@@ -122,6 +123,7 @@ async def run_bulk(
                 skipped_subtasks=skipped,
                 refused=refused,
                 unchanged=unchanged,
+                repeated_steps=repeated,
                 refused_by_cause=tuple(sorted(causes.items())),
             )
         request.after = page.next_after

@@ -189,11 +189,20 @@ def of_bulk_request(message: tasks_pb2.BulkRequest) -> Need:
     return need
 
 
+def of_redrive_request(message: tasks_pb2.RedriveRequest) -> Need:
+    need = NOTHING
+    if message.keep_compensations and need.version < 8:
+        need = Need(8, "keep_compensations")
+    return need
+
+
 def of_redrive_many_request(message: tasks_pb2.RedriveManyRequest) -> Need:
     need = NOTHING
     if message.HasField("filter"):
         found = of_task_filter(message.filter)
         need = found if found.version > need.version else need
+    if message.keep_compensations and need.version < 8:
+        need = Need(8, "keep_compensations")
     return need
 
 
@@ -219,6 +228,7 @@ _VERSIONED: dict[type, Callable[[Any], Need]] = {
     admin_pb2.ScrubRequest: of_scrub_request,
     tasks_pb2.CancelRequest: of_cancel_request,
     tasks_pb2.BulkRequest: of_bulk_request,
+    tasks_pb2.RedriveRequest: of_redrive_request,
     tasks_pb2.RedriveManyRequest: of_redrive_many_request,
     tasks_pb2.RescheduleManyRequest: of_reschedule_many_request,
 }

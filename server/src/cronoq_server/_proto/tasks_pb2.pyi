@@ -641,6 +641,7 @@ class BulkResponse(_message.Message):
     REFUSED_FIELD_NUMBER: _builtins.int
     UNCHANGED_FIELD_NUMBER: _builtins.int
     REFUSED_BY_CAUSE_FIELD_NUMBER: _builtins.int
+    REPEATED_STEPS_FIELD_NUMBER: _builtins.int
     matched: _builtins.int
     """Tasks found that matched."""
     changed: _builtins.int
@@ -653,6 +654,8 @@ class BulkResponse(_message.Message):
     """Matched tasks that could not be redriven or rescheduled, also in a dry run."""
     unchanged: _builtins.int
     """Of RescheduleMany: matched tasks that were already as the request wants them."""
+    repeated_steps: _builtins.int
+    """Of a redrive's dry run: the successful steps and subtasks that would run again, in all tasks."""
     @_builtins.property
     def unavailable_shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Names of shards that could not be reached. Empty: all were."""
@@ -672,10 +675,11 @@ class BulkResponse(_message.Message):
         refused: _builtins.int = ...,
         unchanged: _builtins.int = ...,
         refused_by_cause: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        repeated_steps: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "matched", b"matched", "next_after", b"next_after", "refused", b"refused", "refused_by_cause", b"refused_by_cause", "skipped_subtasks", b"skipped_subtasks", "unavailable_shards", b"unavailable_shards", "unchanged", b"unchanged"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "matched", b"matched", "next_after", b"next_after", "refused", b"refused", "refused_by_cause", b"refused_by_cause", "repeated_steps", b"repeated_steps", "skipped_subtasks", b"skipped_subtasks", "unavailable_shards", b"unavailable_shards", "unchanged", b"unchanged"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1783,6 +1787,7 @@ class RedriveRequest(_message.Message):
     FROM_ENTRY_FIELD_NUMBER: _builtins.int
     FROM_START_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
+    KEEP_COMPENSATIONS_FIELD_NUMBER: _builtins.int
     from_entry: _builtins.str
     """Also forget the journal entry of this name, and all that began after the handler received it.
     Excludes from_start. Empty: forget only failures that the handler has not acted on.
@@ -1791,6 +1796,10 @@ class RedriveRequest(_message.Message):
     """Whether to forget every entry since the last restart."""
     dry_run: _builtins.bool
     """Whether to answer only and change nothing."""
+    keep_compensations: _builtins.bool
+    """Confirms that the compensations registered before from_entry undo only steps that are kept.
+    Needs from_entry. False: a redrive that would keep one is refused as `stale_compensation`.
+    """
     @_builtins.property
     def task(self) -> _task_pb2.TaskRef:
         """The task. Required; it must have ended without success."""
@@ -1802,10 +1811,11 @@ class RedriveRequest(_message.Message):
         from_entry: _builtins.str = ...,
         from_start: _builtins.bool = ...,
         dry_run: _builtins.bool = ...,
+        keep_compensations: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "from_entry", b"from_entry", "from_start", b"from_start", "task", b"task"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "from_entry", b"from_entry", "from_start", b"from_start", "keep_compensations", b"keep_compensations", "task", b"task"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1901,6 +1911,7 @@ class RedriveManyRequest(_message.Message):
     DRY_RUN_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
+    KEEP_COMPENSATIONS_FIELD_NUMBER: _builtins.int
     from_entry: _builtins.str
     """As in RedriveRequest. A task without such an entry is refused."""
     from_start: _builtins.bool
@@ -1911,6 +1922,8 @@ class RedriveManyRequest(_message.Message):
     """As in BulkRequest."""
     after: _builtins.int
     """As in BulkRequest."""
+    keep_compensations: _builtins.bool
+    """As in RedriveRequest."""
     @_builtins.property
     def filter(self) -> Global___TaskFilter:
         """Which tasks. Absent: all that the caller may use."""
@@ -1924,10 +1937,11 @@ class RedriveManyRequest(_message.Message):
         dry_run: _builtins.bool = ...,
         limit: _builtins.int = ...,
         after: _builtins.int = ...,
+        keep_compensations: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "dry_run", b"dry_run", "filter", b"filter", "from_entry", b"from_entry", "from_start", b"from_start", "limit", b"limit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "dry_run", b"dry_run", "filter", b"filter", "from_entry", b"from_entry", "from_start", b"from_start", "keep_compensations", b"keep_compensations", "limit", b"limit"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

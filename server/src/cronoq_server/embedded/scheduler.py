@@ -469,6 +469,7 @@ class Scheduler:
         *,
         from_entry: str = "",
         from_start: bool = False,
+        keep_compensations: bool = False,
         dry_run: bool = False,
     ) -> cronoq.RedriveOutcome:
         """`retry` with the options and the answer of `cronoq.Client.redrive`.
@@ -478,7 +479,10 @@ class Scheduler:
         """
         try:
             request = tasks_pb2.RedriveRequest(
-                from_entry=from_entry, from_start=from_start, dry_run=dry_run
+                from_entry=from_entry,
+                from_start=from_start,
+                keep_compensations=keep_compensations,
+                dry_run=dry_run,
             )
         except (TypeError, ValueError) as error:
             raise InvalidArgument(f"redrive: {error}") from error

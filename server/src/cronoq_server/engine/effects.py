@@ -63,6 +63,7 @@ class Redriven(msgspec.Struct, frozen=True, gc=False):
         cancelled_subtasks: Live subtasks that it forgets.
         repeats_failure: Whether a handler will replay to the same recorded failure.
         starter_waits: Whether its starter waits for it again.
+        repeated_steps: Names of the successful steps and subtasks that will run again.
         warnings: Notes for the operator.
     """
 
@@ -74,6 +75,7 @@ class Redriven(msgspec.Struct, frozen=True, gc=False):
     cancelled_subtasks: tuple[int, ...] = ()
     repeats_failure: bool = False
     starter_waits: bool = False
+    repeated_steps: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
 
 
@@ -156,7 +158,8 @@ class BulkResult(msgspec.Struct, frozen=True, gc=False):
     """Answer to a bulk action: one page's counts, and where the next one begins (0 = done).
 
     A redrive also counts the subtasks that it skipped and the matched tasks that it refused. A
-    reschedule counts the refused ones also by cause, and those that needed no change.
+    reschedule counts the refused ones also by cause, and those that needed no change. The dry run
+    of a redrive counts the finished steps that would run again.
     """
 
     matched: int
@@ -166,6 +169,7 @@ class BulkResult(msgspec.Struct, frozen=True, gc=False):
     refused: int = 0
     unchanged: int = 0
     refused_by_cause: tuple[tuple[str, int], ...] = ()
+    repeated_steps: int = 0
 
 
 class ScheduleView(msgspec.Struct, frozen=True, gc=False):

@@ -147,9 +147,13 @@ class EntryState(IntEnum):
 
 
 class Rewind(msgspec.Struct, frozen=True, gc=False):
-    """Where a redrive continues: at the journal entry of this name, or else at the start."""
+    """Where a redrive continues: at the journal entry of this name, or else at the start.
+
+    With `keep_compensations`, the operator confirms that the earlier registrations still fit.
+    """
 
     entry: str = ""
+    keep_compensations: bool = False
 
 
 class BulkAction(IntEnum):

@@ -289,6 +289,8 @@ export interface BulkResponse {
   unchanged: bigint;
   /** Of RescheduleMany: the refused tasks by the `cause` of NOT_RESCHEDULABLE. */
   refusedByCause: Map<string, bigint>;
+  /** Of a redrive's dry run: the successful steps and subtasks that would run again, in all tasks. */
+  repeatedSteps: bigint;
 }
 
 export interface BulkResponse_RefusedByCauseEntry {
@@ -716,6 +718,11 @@ export interface RedriveRequest {
   fromStart: boolean;
   /** Whether to answer only and change nothing. */
   dryRun: boolean;
+  /**
+   * Confirms that the compensations registered before from_entry undo only steps that are kept.
+   * Needs from_entry. False: a redrive that would keep one is refused as `stale_compensation`.
+   */
+  keepCompensations: boolean;
 }
 
 /** What a redrive did, or would do. Each list holds at most its first 1000 members. */
@@ -763,6 +770,8 @@ export interface RedriveManyRequest {
   limit: number;
   /** As in BulkRequest. */
   after: bigint;
+  /** As in RedriveRequest. */
+  keepCompensations: boolean;
 }
 
 /** A new start, a new priority, or both. With no field set, the task starts now. */
@@ -2143,6 +2152,7 @@ function createBaseBulkResponse(): BulkResponse {
     refused: 0n,
     unchanged: 0n,
     refusedByCause: new Map(),
+    repeatedSteps: 0n,
   };
 }
 
@@ -2190,6 +2200,12 @@ export const BulkResponse: MessageFns<BulkResponse> = {
     message.refusedByCause.forEach((value, key) => {
       BulkResponse_RefusedByCauseEntry.encode({ key: key as any, value }, writer.uint32(66).fork()).join();
     });
+    if (message.repeatedSteps !== 0n) {
+      if (BigInt.asUintN(64, message.repeatedSteps) !== message.repeatedSteps) {
+        throw new globalThis.Error("value provided for field message.repeatedSteps of type uint64 too large");
+      }
+      writer.uint32(72).uint64(message.repeatedSteps);
+    }
     return writer;
   },
 
@@ -2273,6 +2289,14 @@ export const BulkResponse: MessageFns<BulkResponse> = {
             }
             continue;
           }
+          case 9: {
+            if (tag !== 72) {
+              break;
+            }
+
+            message.repeatedSteps = reader.uint64() as bigint;
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2308,6 +2332,9 @@ export const BulkResponse: MessageFns<BulkResponse> = {
       });
       return m;
     })();
+    message.repeatedSteps = (object.repeatedSteps !== undefined && object.repeatedSteps !== null)
+      ? BigInt(object.repeatedSteps)
+      : 0n;
     return message;
   },
 };
@@ -5314,7 +5341,7 @@ export const ListFailuresResponse: MessageFns<ListFailuresResponse> = {
 };
 
 function createBaseRedriveRequest(): RedriveRequest {
-  return { task: undefined, fromEntry: "", fromStart: false, dryRun: false };
+  return { task: undefined, fromEntry: "", fromStart: false, dryRun: false, keepCompensations: false };
 }
 
 export const RedriveRequest: MessageFns<RedriveRequest> = {
@@ -5330,6 +5357,9 @@ export const RedriveRequest: MessageFns<RedriveRequest> = {
     }
     if (message.dryRun !== false) {
       writer.uint32(32).bool(message.dryRun);
+    }
+    if (message.keepCompensations !== false) {
+      writer.uint32(40).bool(message.keepCompensations);
     }
     return writer;
   },
@@ -5379,6 +5409,14 @@ export const RedriveRequest: MessageFns<RedriveRequest> = {
             message.dryRun = reader.bool();
             continue;
           }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.keepCompensations = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -5400,6 +5438,7 @@ export const RedriveRequest: MessageFns<RedriveRequest> = {
     message.fromEntry = object.fromEntry ?? "";
     message.fromStart = object.fromStart ?? false;
     message.dryRun = object.dryRun ?? false;
+    message.keepCompensations = object.keepCompensations ?? false;
     return message;
   },
 };
@@ -5626,7 +5665,15 @@ export const RedriveResponse: MessageFns<RedriveResponse> = {
 };
 
 function createBaseRedriveManyRequest(): RedriveManyRequest {
-  return { filter: undefined, fromEntry: "", fromStart: false, dryRun: false, limit: 0, after: 0n };
+  return {
+    filter: undefined,
+    fromEntry: "",
+    fromStart: false,
+    dryRun: false,
+    limit: 0,
+    after: 0n,
+    keepCompensations: false,
+  };
 }
 
 export const RedriveManyRequest: MessageFns<RedriveManyRequest> = {
@@ -5651,6 +5698,9 @@ export const RedriveManyRequest: MessageFns<RedriveManyRequest> = {
         throw new globalThis.Error("value provided for field message.after of type uint64 too large");
       }
       writer.uint32(48).uint64(message.after);
+    }
+    if (message.keepCompensations !== false) {
+      writer.uint32(56).bool(message.keepCompensations);
     }
     return writer;
   },
@@ -5716,6 +5766,14 @@ export const RedriveManyRequest: MessageFns<RedriveManyRequest> = {
             message.after = reader.uint64() as bigint;
             continue;
           }
+          case 7: {
+            if (tag !== 56) {
+              break;
+            }
+
+            message.keepCompensations = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -5741,6 +5799,7 @@ export const RedriveManyRequest: MessageFns<RedriveManyRequest> = {
     message.dryRun = object.dryRun ?? false;
     message.limit = object.limit ?? 0;
     message.after = (object.after !== undefined && object.after !== null) ? BigInt(object.after) : 0n;
+    message.keepCompensations = object.keepCompensations ?? false;
     return message;
   },
 };

@@ -30,6 +30,9 @@ class RedriveOrder(Request, kw_only=True):
         str, Meta(description="Also forget this journal entry, and all that began after it.")
     ] = ""
     from_start: Annotated[bool, Meta(description="Forget all since the last restart.")] = False
+    keep_compensations: Annotated[
+        bool, Meta(description="Confirm that those before `from_entry` undo only kept steps.")
+    ] = False
     dry_run: Annotated[bool, Meta(description="Answer, but change nothing.")] = False
 
 
@@ -102,7 +105,11 @@ ROUTES: Final = Routes("Tasks")
 async def _redrive_task(call: HttpCall, task: task_pb2.TaskRef) -> Response:
     order = call.optional_body(RedriveOrder)
     request = tasks_pb2.RedriveRequest(
-        task=task, from_entry=order.from_entry, from_start=order.from_start, dry_run=order.dry_run
+        task=task,
+        from_entry=order.from_entry,
+        from_start=order.from_start,
+        keep_compensations=order.keep_compensations,
+        dry_run=order.dry_run,
     )
     return answers.json(_redriven(await call.backend[calls.REDRIVE](request)))
 
@@ -125,6 +132,7 @@ async def _redrive_tasks(call: HttpCall) -> Response:
         filter=parse.filter_message(order.filter),
         from_entry=order.from_entry,
         from_start=order.from_start,
+        keep_compensations=order.keep_compensations,
         dry_run=order.dry_run,
         limit=order.limit,
         after=names.whole(order.after, "after", validators.ID_MAX),

@@ -201,6 +201,9 @@ class Bulked(Answer, kw_only=True):
     skipped_subtasks: Annotated[Counted, Meta(description="Of a redrive; not in `matched`.")] = 0
     refused: Annotated[Counted, Meta(description="Matched tasks that cannot be changed.")] = 0
     unchanged: Annotated[Counted, Meta(description="Of a reschedule: already as wanted.")] = 0
+    repeated_steps: Annotated[
+        Counted, Meta(description="Of a redrive's dry run: finished steps that would run again.")
+    ] = 0
     refused_by_cause: Annotated[
         dict[str, Counted], Meta(description="Of a reschedule: the refused tasks by cause.")
     ] = msgspec.field(default_factory=dict)

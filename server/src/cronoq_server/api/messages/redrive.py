@@ -7,24 +7,24 @@ from msgspec.structs import replace
 from cronoq_server._proto import tasks_pb2
 from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.journal import entry_message
-from cronoq_server.engine import EntryKind, EntryState, Redriven, Rewind
+from cronoq_server.engine import Redriven, Rewind
 
 LISTED_MAX = 1000
 """Members of each list in an answer."""
-
-_REPEATED = (EntryKind.STEP, EntryKind.SUBTASK)
 
 
 def read_rewind(request: tasks_pb2.RedriveRequest | tasks_pb2.RedriveManyRequest) -> Rewind | None:
     """Where the handler continues; None = where it stopped.
 
     Raises:
-        Refused: The name is invalid, or both fields are set.
+        Refused: The name is invalid, or the fields exclude each other.
     """
     if request.from_entry and request.from_start:
         raise validators.conflict("from_entry", "from_start")
     if request.from_entry:
-        return Rewind(validators.word(request.from_entry, "from_entry"))
+        return Rewind(validators.word(request.from_entry, "from_entry"), request.keep_compensations)
+    if request.keep_compensations:
+        raise validators.invalid("keep_compensations", "needs from_entry")
     return Rewind() if request.from_start else None
 
 
@@ -37,11 +37,6 @@ def redrive_response(done: Redriven, bytes_max: int) -> tasks_pb2.RedriveRespons
 
 
 def _response(done: Redriven, most: int) -> tasks_pb2.RedriveResponse:
-    repeated = [
-        entry.first or entry.name
-        for entry in done.forgotten
-        if entry.kind in _REPEATED and entry.state == EntryState.DONE
-    ]
     return tasks_pb2.RedriveResponse(
         redriven=done.changed,
         forgotten=(
@@ -49,7 +44,7 @@ def _response(done: Redriven, most: int) -> tasks_pb2.RedriveResponse:
             for entry in done.forgotten[:most]
         ),
         forgotten_count=len(done.forgotten),
-        repeated_steps=repeated[:most],
+        repeated_steps=done.repeated_steps[:most],
         dropped_signals=done.dropped_signals[:most],
         unread_signals=done.unread_signals[:most],
         redriven_subtasks=done.redriven_subtasks[:most],

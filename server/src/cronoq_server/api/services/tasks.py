@@ -268,6 +268,7 @@ class TaskCalls:
             refused=done.refused,
             unchanged=done.unchanged,
             refused_by_cause=dict(done.refused_by_cause),
+            repeated_steps=done.repeated_steps,
         )
 
     def _own_filter(
@@ -386,6 +387,8 @@ def _audited(rewind: Rewind | None) -> dict[str, str | bool]:
     """The fields that the audit log adds for a redrive that repeats finished work."""
     if rewind is None:
         return {}
+    if rewind.keep_compensations:
+        return {"from_entry": rewind.entry, "keep_compensations": True}
     return {"from_entry": rewind.entry} if rewind.entry else {"from_start": True}
 
 

@@ -120,6 +120,15 @@ def plan_repair(
     )
 
 
+def repeated_steps(repair: Repair) -> tuple[str, ...]:
+    """The names of the successful steps and subtasks that will run again."""
+    return tuple(
+        _name_of(entry)
+        for entry in repair.forgotten
+        if entry.kind in (EntryKind.STEP, EntryKind.SUBTASK) and entry.state == EntryState.DONE
+    )
+
+
 def _is_call(entry: JournalEntry) -> bool:
     return entry.kind not in (EntryKind.SIGNAL, EntryKind.RESTART)
 

@@ -146,7 +146,7 @@ def _redrive_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
         and stored.task_id not in state.tasks.deleted
         and passes(stored.spec, end.status, wanted, end.message, end.at)
     ]
-    roots = subtasks = refused = 0
+    roots = subtasks = refused = repeated = 0
     following = event.found_next
     for stored in matching:
         if stored.spec.starter:
@@ -160,6 +160,8 @@ def _redrive_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
                 following = stored.task_id - 1  # the next page begins with it, and reads it again
                 break
             refused += 1
+        elif event.dry_run:
+            repeated += len(answer.repeated_steps)
         roots += 1
     changed = 0 if event.dry_run else roots - refused
-    return BulkResult(roots, changed, following, subtasks, refused)
+    return BulkResult(roots, changed, following, subtasks, refused, repeated_steps=repeated)

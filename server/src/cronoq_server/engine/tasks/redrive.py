@@ -30,9 +30,15 @@ from cronoq_server.engine.sequences.turns import take_turn
 from cronoq_server.engine.steps.compensation import is_compensating
 from cronoq_server.engine.steps.deferral import enter
 from cronoq_server.engine.steps.keys import restore_keys
-from cronoq_server.engine.steps.registrations import skipped_warning, stale_key_refusal
+from cronoq_server.engine.steps.registrations import skipped_warning, stale_refusal
 from cronoq_server.engine.steps.reopening import contenders, reopen_journal, reopen_waits, winners
-from cronoq_server.engine.steps.repair import Repair, changed_meanwhile, not_redrivable, plan_repair
+from cronoq_server.engine.steps.repair import (
+    Repair,
+    changed_meanwhile,
+    not_redrivable,
+    plan_repair,
+    repeated_steps,
+)
 from cronoq_server.engine.steps.suspension import suspend
 from cronoq_server.engine.tasks.admission import derive_instants, drop_past
 from cronoq_server.engine.tasks.ending import refuse_unknown
@@ -119,6 +125,7 @@ def redrive_stored(
     answer = Redriven(
         changed=True,
         forgotten=repair.forgotten,
+        repeated_steps=repeated_steps(repair),
         dropped_signals=tuple(signal.name for signal in repair.dropped),
         unread_signals=tuple(name for _, name, _ in journal.unread) if journal else (),
         redriven_subtasks=tuple(plan.stored.task_id for plan in plans[1:]),
@@ -208,7 +215,7 @@ def _plan(
     repair = plan_repair(end, rows, rewind)
     if isinstance(repair, Refusal):
         return repair
-    if rewind and repair.compensations and (stale := stale_key_refusal(stored, repair.kept)):
+    if rewind and (stale := stale_refusal(stored.task_id, repair.kept, rewind)):
         return stale
     edges = check_edges(state, stored, found)
     if isinstance(edges, Refusal):

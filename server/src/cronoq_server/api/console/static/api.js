@@ -39,10 +39,11 @@ tabs.addEventListener("message", ({ data }) => {
 });
 
 export class Refused extends Error {
-  constructor(status, reason, message) {
+  constructor(status, reason, message, details = {}) {
     super(message);
     this.status = status;
     this.reason = reason;
+    this.details = details;
     this.isTransient = [0, 429, 502, 503, 504].includes(status);
   }
 }
@@ -80,7 +81,7 @@ async function send(path, { method = "GET", body, json = JSON.stringify(body), s
     const payload = await answer.json().catch(() => null);
     const why = payload?.error ?? { reason: "unknown", message: `The server answered ${answer.status}.` };
     if (answer.status === 401 && token === session.token) window.dispatchEvent(new Event("cronoq-login"));
-    throw new Refused(answer.status, why.reason, why.message);
+    throw new Refused(answer.status, why.reason, why.message, why.details);
   }
   if (raw) return answer;
   return answer.status === 204 ? null : JSON.parse(await answer.text(), keepDigits);

@@ -31,7 +31,7 @@ export function Bulk({ filter, description, disabled, done }) {
   async function run(action, how = {}, total = undefined) {
     stop();
     const counting = total === undefined;
-    const mine = { action, how, total, counting, matched: 0, changed: 0, refused: 0, skipped: 0, unchanged: 0, causes: {}, missing: new Set(), busy: true };
+    const mine = { action, how, total, counting, matched: 0, changed: 0, refused: 0, skipped: 0, repeated: 0, unchanged: 0, causes: {}, missing: new Set(), busy: true };
     const wanted = action === "reschedule" && !hasStatus ? { ...filter, statuses: withLater.current ? WAITING : DUE } : filter;
     current.current = mine;
     const show = () => { if (current.current === mine) setJob({ ...mine }); };
@@ -46,6 +46,7 @@ export function Bulk({ filter, description, disabled, done }) {
         const step = await call(path, { method: "POST", body });
         mine.refused += step.refused ?? 0;
         mine.skipped += step.skipped_subtasks ?? 0;
+        mine.repeated += step.repeated_steps ?? 0;
         mine.unchanged += step.unchanged ?? 0;
         for (const [cause, number] of Object.entries(step.refused_by_cause ?? {})) mine.causes[cause] = (mine.causes[cause] ?? 0) + number;
         mine.matched += step.matched;
@@ -81,6 +82,7 @@ export function Bulk({ filter, description, disabled, done }) {
       ${isReschedule && isChange(job.how) && html`<${NotMoved} unchanged=${job.unchanged} causes=${job.causes}/>`}
       ${job?.counting && !isReschedule && job.refused > 0 && html`<p class="note warn">${count(job.refused)} of them cannot be redriven this way.</p>`}
       ${job?.action === "cancel" && !job.counting && !job.busy && job.matched < job.total && (job.stopped || job.error) && html`<p class="note">Matching tasks that waited for the cancelled ones go on in 30 seconds.</p>`}
+      ${job?.repeated > 0 && html`<p class="note warn">${counted(job.repeated, "finished step")} will run again.</p>`}
       ${job?.skipped > 0 && html`<p class="note">${counted(job.skipped, "subtask")} skipped: a subtask returns with its starter, or from its own page.</p>`}
       ${job?.missing.size > 0 && html`<p class="note warn">Shards that don't answer are not included: ${[...job.missing].join(", ")}.</p>`}
       ${job?.error && html`<p class="note bad" role="alert">${job.error}</p>`}

@@ -37,14 +37,16 @@ export function RedriveDialog({ id, from, done, closed }) {
   const box = useRef(null);
   const [state, setState] = useState({});
   const post = (verb, body, signal) => call(`/v1/tasks/${id}/${verb}`, { method: "POST", body, signal });
-  const [plan, error] = useLoad("preview", (signal) => post("redrive", { ...from, dry_run: true }, signal), 0);
+  const [keeps, setKeeps] = useState(false);
+  const order = keeps ? { ...from, keep_compensations: true } : from;
+  const [plan, error] = useLoad(`preview ${keeps}`, (signal) => post("redrive", { ...order, dry_run: true }, signal), 0);
   useEffect(() => box.current.showModal(), []);
   const isPlain = !from.from_entry && !from.from_start;
   const isOlderShard = isPlain && error?.reason === "unsupported";
   async function redrive() {
     setState({ busy: true });
     try {
-      await (isOlderShard ? post("retry") : post("redrive", from));
+      await (isOlderShard ? post("retry") : post("redrive", order));
       done();
       box.current.close();
     } catch (problem) {
@@ -57,6 +59,8 @@ export function RedriveDialog({ id, from, done, closed }) {
     ${!isPlain && html`<p>This undoes nothing: what forgotten steps did stays done.</p>`}
     <div role="status">${plan ? html`<${Preview} plan=${plan}/>` : !error && html`<p class="dim">Checking…</p>`}</div>
     ${isOlderShard ? html`<p class="note warn">Its shard runs an older server, which has no preview.</p>` : html`<${Trouble} error=${error}/>`}
+    ${(keeps || error?.details?.cause === "stale_compensation") && html`<fieldset><label><input type="checkbox" checked=${keeps}
+      onChange=${({ target }) => setKeeps(target.checked)}/> Keep the earlier compensations: they undo only steps that are kept</label></fieldset>`}
     <${Trouble} error=${state.problem}/>
     <div class="row">
       <button class=${plan?.repeated_steps.length ? "danger" : "main"} disabled=${state.busy || !(plan?.redriven || isOlderShard)} onClick=${redrive}>Redrive now</button>
