@@ -58,3 +58,16 @@ async def test_a_row_may_decline_the_defaults(shop):
         await eventually(are_admitted)
         specs = [(await client.detail(key)).spec for key in keys]
         assert {(one.sequence, one.timeout) for one in specs} == {("", None)}
+
+
+async def test_no_row_passes_a_refused_row_if_its_kind_holds(shop):
+    """The rows name neither the sequence nor the hold."""
+    async with relaying(shop.outbox()) as (edge, client):
+        kind = {"name": "book", "options": {"sequence": "s", "hold_on_failure": True}}
+        await edge.admin.DeclareKinds(kinds_pb2.DeclareKindsRequest(kinds=[kind]))
+        await shop.submit_many(1, kind="book", priority="?")
+        await shop.submit_many(2, kind="book")
+        await shop.drained()
+        assert await task_keys(client) == []
+    rows = await shop.admin.fetch("SELECT reason FROM cronoq_outbox.refused ORDER BY id")
+    assert [reason for (reason,) in rows] == ["invalid_field", *["predecessor_refused"] * 2]

@@ -73,12 +73,12 @@ async def test_a_key_that_the_encoding_lacks_is_not_in_the_outbox(shop, encoded)
 @pytest.mark.parametrize("encoded", ["SQL_ASCII", "WIN1252"], indirect=True)
 @pytest.mark.parametrize("field", ["kind", "key", "pool"])
 async def test_a_row_without_a_utf8_form_is_refused(encoded, field, caplog):
-    """The rows around it go on."""
+    """The rows around it go on, also one whose hold makes the relay read the refused rows."""
     db, outbox = encoded
     await db.execute(SUBMIT, '{"key": "before é"}')
     raw = "SELECT cronoq_outbox.submit(convert_from($1, getdatabaseencoding()))"
     await db.execute(f"SELECT length(({raw}))", b'{"%s": "\x81"}' % field.encode())
-    await db.execute(SUBMIT, '{"key": "after"}')
+    await db.execute(SUBMIT, '{"key": "after", "sequence": "s", "hold_on_failure": true}')
     async with relaying(outbox) as (_, client):
         await eventually(lambda: db.fetchval("SELECT count(*) = 0 FROM cronoq_outbox.tasks"))
         assert await task_keys(client) == ["before é", "after"]
