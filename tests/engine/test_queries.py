@@ -14,6 +14,7 @@ from cronoq_server.engine.events import (
     GetOutput,
     ListTasks,
     ListWorkers,
+    Redrive,
     SnapshotQuery,
     Unwatch,
     Wait,
@@ -542,6 +543,26 @@ def test_output_of_a_parent_is_for_the_worker_of_its_child() -> None:
     unknown(world.ask(GetOutput(world.call(), session, lease + 9, parent)))
     world.complete(session)
     unknown(world.ask(GetOutput(world.call(), session, lease, parent)))
+
+
+def test_a_child_gets_the_end_of_its_parent_before_a_redrive() -> None:
+    """EN-117: also after a failover, until the parent ends again."""
+    world = World()
+    parent = world.add(spec())
+    child = world.add(spec(dependencies=after(parent, on=EdgeCondition.ON_COMPLETE), delay=SECOND))
+    session = world.join()
+    world.fail(session, permanent=True)
+    world.lose(session, clean=True)
+    world.ask(Redrive(world.call(), parent, None, world.ledger.find([parent], [])))
+    world.crash(2 * SECOND)
+    session = world.join(slots=2)
+    world.advance(2 * SECOND)
+    lease = world.lease_of(child).lease
+    answer = world.ask(GetOutput(world.call(), session, lease, parent))
+    assert answer == effects.Result(parent, Status.FAILED, "broken")
+    world.complete(session, world.lease_of(parent).lease)
+    answer = world.ask(GetOutput(world.call(), session, lease, parent))
+    assert answer == effects.FromStore(parent, effects.Wanted.OUTPUT, None)
 
 
 # --- what a store gave back ----------------------------------------------------------------------

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager, closing
@@ -153,7 +154,37 @@ async def test_a_ca_needs_no_key_usage(tmp_path: Path) -> None:
 async def test_a_large_request_that_gets_no_answer_names_its_size(
     size: int, is_named: bool
 ) -> None:
-    """The endpoint may have sent a 413 that was lost with the connection."""
+    """The endpoint may have closed at its limit."""
     async with listening(answering(b"")) as url:
         failure = await failure_of(WebhookConfig(url=url), b"x" * size)
     assert (f"{size} bytes" in str(failure)) is is_named
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+@pytest.mark.parametrize("length", [b"content-length: 9\r\n", b""], ids=["length", "no length"])
+async def test_a_413_counts_although_the_request_cannot_be_sent(
+    scheme: str, length: bytes, tmp_path: Path
+) -> None:
+    """The endpoint closes without reading a body that exceeds all buffers, so a write fails."""
+    ca, tls = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    ca.cert_pem.write_to_path(tmp_path / "ca.pem")
+    ca.issue_cert("127.0.0.1").configure_cert(tls)
+
+    def refuse(listener: socket.socket) -> None:
+        peer = listener.accept()[0]
+        peer.settimeout(60)
+        peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # a reset drops unsent bytes
+        with tls.wrap_socket(peer, server_side=True) if scheme == "https" else peer as stream:
+            stream.recv(100)
+            stream.sendall(b"HTTP/1.1 413 Content Too Large\r\n%s\r\ntoo large" % length)
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(60)
+        url = f"{scheme}://127.0.0.1:{listener.getsockname()[1]}"
+        endpoint = Endpoint.of(WebhookConfig(url=url, ca=str(tmp_path / "ca.pem"), timeout_s=60))
+        async with asyncio.timeout(60), aclosing(Connections(endpoint)) as connections:
+            _, response = await asyncio.gather(
+                asyncio.to_thread(refuse, listener),
+                connections.post({}, bytes(16 << 20), 1000, Transmission()),
+            )
+    assert (response.status, response.body) == (413, b"too large")

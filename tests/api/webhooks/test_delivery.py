@@ -128,7 +128,7 @@ async def test_a_child_reports_how_its_parents_ended(receiver: Receiver) -> None
         assert (third["status"], third["failure"]) == ("failed", {"code": "http_422"})
 
 
-async def test_a_parent_that_was_redriven_is_reported_as_it_is_now(receiver: Receiver) -> None:
+async def test_a_parent_that_was_redriven_is_reported_with_its_end(receiver: Receiver) -> None:
     """Its child was released by the first end, and is still delivered."""
     async with served(pool(receiver.url)) as server:
         parent = await server.submit()
@@ -139,7 +139,8 @@ async def test_a_parent_that_was_redriven_is_reported_as_it_is_now(receiver: Rec
         await receiver.next()
         await server.clock.advance(seconds=5)
         (outcome,) = (await receiver.next()).task["parents"]
-        assert (outcome["id"], outcome["status"]) == (parent, "running")
+        assert (outcome["id"], outcome["status"], outcome["redriven"]) == (parent, "failed", True)
+        assert outcome["failure"] == {"code": "http_400"}
 
 
 async def test_a_parent_that_is_gone_is_reported_as_unknown(receiver: Receiver) -> None:

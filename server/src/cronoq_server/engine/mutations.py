@@ -151,7 +151,7 @@ class Unhandled(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class Ending(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """How a task will end once its compensations have run.
+    """How a task will end once its compensations have run, or how it ended before a redrive.
 
     Attributes:
         status: Its terminal status.
@@ -202,6 +202,7 @@ class JournalState(msgspec.Struct, frozen=True, gc=False, array_like=True):
         priority: The priority that a reschedule gave it in place of its spec's; 0 = none did.
         not_before: The wall instant that a reschedule put in place of its spec's first start.
         has_id_keys: Whether the keys of its steps have its id in spite of a `step_key_prefix`.
+        earlier_end: How it ended before its last redrive, if it had live children then.
     """
 
     rows: int
@@ -233,6 +234,7 @@ class JournalState(msgspec.Struct, frozen=True, gc=False, array_like=True):
     priority: int = 0
     not_before: Instant | None = None
     has_id_keys: bool = False
+    earlier_end: Ending | None = None
 
 
 class StatusChanged(msgspec.Struct, frozen=True, gc=False):

@@ -214,7 +214,7 @@ class Connections:
                 raise NoResponse(f"{NO_TUNNEL}: {_cause(error)}", was_sent=False) from None
             message = f"the endpoint sent no complete response: {_cause(error)}"
             if not has_head and len(body) > LARGE_REQUEST_BYTES:
-                # A server that answers 413 and closes without reading can destroy its own answer.
+                # Some servers and proxies close at their limit, and send no 413.
                 message += f"; the request's {len(body)} bytes may be more than it accepts"
             raise NoResponse(message, was_sent=True) from None
         finally:
@@ -229,16 +229,20 @@ class Connections:
 
     def _extensions(self, transmission: Transmission) -> dict[str, Any]:
         """A request's options for httpcore. Opening a tunnel counts as connecting."""
-        if not self._is_tunnelled:
-            return {"timeout": self._timeouts}
-        transmission.awaits_tunnel = True
-        timeouts = self._timeouts | {"read": self._timeouts["connect"]}
+        from cronoq_server.api.webhooks.sockets import take_over  # it imports httpx
+
+        timeouts = dict(self._timeouts)
+        if self._is_tunnelled:
+            transmission.awaits_tunnel = True
+            timeouts["read"] = timeouts["connect"]
 
         async def trace(event: str, details: dict[str, Any]) -> None:
             is_start = event == "http11.send_request_headers.started"
             if is_start and details["request"].method != b"CONNECT":
                 transmission.awaits_tunnel = False
                 timeouts.pop("read", None)
+            elif event == "connection.connect_tcp.complete":
+                await take_over(details["return_value"])
 
         return {"timeout": timeouts, "trace": trace}
 
@@ -256,16 +260,23 @@ class Connections:
 
 
 async def _read(response: httpx.Response, bytes_max: int) -> bytes:
+    """The body. That of an error is only quoted, so its status counts even if it is cut off."""
+    import httpx
+
     limit = bytes_max if response.is_success else ERROR_BODY_MAX
     body = bytearray()
     chunks = 0
-    async for chunk in response.aiter_raw():
-        body += chunk[: limit + 1 - len(body)]
-        if len(body) > limit:
-            break
-        chunks += 1
-        if chunks % CHUNKS_PER_TURN == 0:
-            await sleep(0)
+    try:
+        async for chunk in response.aiter_raw():
+            body += chunk[: limit + 1 - len(body)]
+            if len(body) > limit:
+                break
+            chunks += 1
+            if chunks % CHUNKS_PER_TURN == 0:
+                await sleep(0)
+    except httpx.TransportError:
+        if response.is_success:
+            raise
     return bytes(body)
 
 

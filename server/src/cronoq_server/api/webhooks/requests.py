@@ -122,9 +122,10 @@ async def _parents(lease: Lease, inbox: Inbox, bytes_left: int) -> list[dict[str
 
 
 async def _parent(lease: Lease, task_id: int, inbox: Inbox) -> tuple[TaskView, Result] | None:
-    """A parent and its result; None if it was deleted or pruned.
+    """A parent and its latest end; None if it was deleted or pruned.
 
-    One that was redriven and has not ended again has only a status.
+    The end before a redrive is also unknown if a server up to 0.5.1 made that redrive, or if the
+    store keeps no journals.
     """
     asked_again = False
     while True:
@@ -135,12 +136,13 @@ async def _parent(lease: Lease, task_id: int, inbox: Inbox) -> tuple[TaskView, R
                 raise
             return None
         assert isinstance(view, TaskView), view
-        if view.finished_at is None:
-            return view, Result(task_id, view.status, view.message)
         try:
             result = await inbox.ask(lambda call: GetOutput(call, None, lease.lease, task_id))
         except Refused as refused:
-            if asked_again or refused.refusal.reason is not ErrorReason.TASK_UNKNOWN:
+            is_unknown = refused.refusal.reason is ErrorReason.TASK_UNKNOWN
+            if is_unknown and view.finished_at is None:
+                return None
+            if asked_again or not is_unknown:
                 raise
             asked_again = True  # a redrive or a deletion may have come between the two calls
         else:
@@ -156,6 +158,8 @@ def _outcome(view: TaskView, result: Result) -> dict[str, Any]:
         "status": Status(result.status).name.lower(),
         "message": result.message,
     }
+    if view.finished_at is None:
+        outcome["redriven"] = True
     if (failure := result.failure) is not None:
         outcome["failure"] = {"code": failure.code}
         if failure.details:

@@ -224,4 +224,8 @@ def get_output(unit: UnitOfWork, event: GetOutput) -> None:
         message = f"lease {event.lease} does not run a task that depends on {event.task_id}"
         unit.refuse(event.call, ErrorReason.TASK_UNKNOWN, message)
         return
+    journal = state.steps.journals.get(event.task_id)
+    if journal is not None and (end := journal.earlier_end) is not None:
+        unit.reply(event.call, Result(event.task_id, end.status, end.message, failure=end.failure))
+        return
     unit.reply(event.call, FromStore(event.task_id, Wanted.OUTPUT, None))

@@ -122,6 +122,9 @@ def weigh_journal(journal: Journal) -> int:
         size += WAIT * len(journal.waits) + sum(map(len, journal.waits))
     for _, name, _ in journal.unread:
         size += _SIGNAL + len(name)
+    if (end := journal.earlier_end) is not None:
+        size += _PAIR + weigh_text(end.message)
+        size += 0 if end.failure is None else FAILURE_INFO + end.failure.size
     if journal.ending is not None:
         size += _PAIR + weigh_text(journal.ending.message)
         size += sum([_ROW + size_of(row) for row in journal.registered or ()])

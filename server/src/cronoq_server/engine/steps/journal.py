@@ -77,6 +77,7 @@ class Journal(msgspec.Struct, gc=False, eq=False):
     awaits_newer_worker: tuple[int, int] | None = None
     priority: int = 0
     not_before: int | None = None
+    earlier_end: Ending | None = None
 
     @classmethod
     def restored(cls, stored: JournalState) -> Journal:
@@ -104,6 +105,7 @@ class Journal(msgspec.Struct, gc=False, eq=False):
             forgotten=stored.forgotten,
             priority=stored.priority,
             not_before=stored.not_before,
+            earlier_end=stored.earlier_end,
         )
 
     def stored(self, started: bool, deferred: bool = False) -> JournalState:
@@ -135,6 +137,7 @@ class Journal(msgspec.Struct, gc=False, eq=False):
             forgotten=self.forgotten,
             priority=self.priority,
             not_before=self.not_before,
+            earlier_end=self.earlier_end,
         )
 
     def limit_passed(self, settings: EngineSettings, rows: int, size: int) -> str:

@@ -24,7 +24,13 @@ from cronoq_server.engine.dependencies.restoring import check_edges
 from cronoq_server.engine.effects import Redriven
 from cronoq_server.engine.events import Found, Histories, Redrive
 from cronoq_server.engine.model import FIRST_TERMINAL, ErrorReason, Refusal, Rewind, Status, TaskRef
-from cronoq_server.engine.mutations import JournalEntry, JournalState, StatusChanged, StoredTask
+from cronoq_server.engine.mutations import (
+    Ending,
+    JournalEntry,
+    JournalState,
+    StatusChanged,
+    StoredTask,
+)
 from cronoq_server.engine.sequences.cycles import redrive_cycle
 from cronoq_server.engine.sequences.turns import take_turn
 from cronoq_server.engine.steps.compensation import is_compensating
@@ -272,6 +278,9 @@ def _revive(unit: UnitOfWork, plan: _Plan, histories: Histories) -> None:
         stored, rows = end.journal or JournalState(0, 0), histories.journals.get(task.id, ())
         journal = reopen_journal(unit, task, stored, rows, plan.repair, plan.rewind)
     keep_overrides(state, task, end.journal)
+    if task.id in state.graph.pinned and state.settings.store_journals:
+        # Children that this end has released still run, and may ask for it.
+        state.steps.journal(task).earlier_end = Ending(end.status, end.message, failure=end.failure)
     if spec.step_key_prefix:
         restore_keys(state, task, end)
     if (late := take_late(unit, task.id)) and plan.rewind is None:
