@@ -355,3 +355,16 @@ def test_a_reload_turns_alerts_on_and_every_condition_can_be_ignored() -> None:
     reloaded = plan(configuration.parse(""), configuration.parse(POOLS + ALERTS))
     assert (configuration.alert_pool(reloaded.config), reloaded.waiting) == ("alerts", ())
     assert tuple(Condition) == CONDITIONS
+
+
+async def test_other_kinds_in_the_alert_pool_cause_alerts() -> None:
+    """An alert that fails still causes none."""
+    clock = ManualClock()
+    async with serving(POOLS + PATIENT, clock=clock) as edge:
+        watch = Watch(edge, clock, "after_s = 0")
+        for kind in ("alert", "report"):
+            await edge.submit(kind=kind, pool="alerts", payload=b"{}")
+            await fail(edge, "alerts", "broken")
+        await watch.after(1)
+        fired = [one["alert"] for one in await watch.after(1) if one]
+        assert [(one["condition"], one["kind"]) for one in fired] == [("tasks_failed", "report")]

@@ -12,6 +12,7 @@ from cronoq_server._proto import task_pb2
 from cronoq_server.api.access.auth import Principal
 from cronoq_server.api.attention import conditions
 from cronoq_server.api.attention.alerts import (
+    OF_SCHEDULES,
     OPEN_MAX,
     QUOTES_TAG,
     Change,
@@ -20,7 +21,7 @@ from cronoq_server.api.attention.alerts import (
     task_of,
     unnamed,
 )
-from cronoq_server.api.attention.conditions import Condition
+from cronoq_server.api.attention.conditions import Condition, Item
 from cronoq_server.api.attention.survey import Findings, Survey
 from cronoq_server.api.call_context import CallContext, current
 from cronoq_server.config import Config, alert_pool
@@ -153,7 +154,7 @@ class Alerter:
             await self._apply(change, config, pool)
 
     async def _findings(self, config: Config, excluded: str) -> Findings:
-        """Surveys as a caller who may not use the alert pool, so that alerts cause no alerts."""
+        """Surveys the alert pool apart from the others, so that alerts cause no alerts."""
         context = CallContext(forwarded=True)  # such a call is answered by this shard alone
         token = current.set(context)
         try:
@@ -171,6 +172,12 @@ class Alerter:
             )
             if found.more_failures:
                 await self._add_hidden_kinds(found, since, excluded)
+            if any(pool.name == excluded for pool in pools):
+                context.who = Principal("alerts", pools=frozenset({excluded}))
+                own = await self._survey.take(
+                    excluded, since, FAILURES_MAX, with_outboxes=False, groups_retries=False
+                )
+                found.items += (one for one in own.items if _is_of_other_work(one, config))
         finally:
             current.reset(token)
         silent = (name for name, answers in self._shards_answering().items() if not answers)
@@ -187,6 +194,13 @@ class Alerter:
         hidden = {kind for pool, kind in failed if pool != excluded} - seen - {OTHER}
         for kind in sorted(hidden)[:OPEN_MAX]:
             found.items += await self._survey.failures_of(kind, since)
+
+
+def _is_of_other_work(item: Item, config: Config) -> bool:
+    """Whether no alert can be the cause of an item of the alert pool."""
+    if item.condition in (Condition.TASKS_FAILED, Condition.NO_SUITABLE_WORKER):
+        return item.kind != config.alerts.kind
+    return item.condition in OF_SCHEDULES or item.condition == Condition.SEQUENCE_HELD
 
 
 def _log(change: Change) -> None:

@@ -32,7 +32,7 @@ QUOTES_TAG: Final = ("cronoq.alert", "quotes")
 TAKEOVER_GRACE: Final = LONG_WAIT_S * SECOND
 """A new leader measures waits anew, so it takes this long to see again that a pool is behind."""
 
-_OF_SCHEDULES: Final = frozenset(
+OF_SCHEDULES: Final = frozenset(
     {Condition.SCHEDULE_QUARANTINED, Condition.SCHEDULE_PAUSED, Condition.SCHEDULE_SKIPPED}
 )
 _MARKUP: Final = re.compile(r"[<>]|@(?=\w)|\](?=\()")
@@ -164,7 +164,7 @@ def _alert_of(item: Item) -> OpenAlert:
 
 def names_schedule(alert: OpenAlert) -> bool:
     """Whether an alert has the name of a schedule, which may be a customer's."""
-    return alert.condition in _OF_SCHEDULES and bool(alert.name)
+    return alert.condition in OF_SCHEDULES and bool(alert.name)
 
 
 def unnamed(alert: OpenAlert) -> OpenAlert:
