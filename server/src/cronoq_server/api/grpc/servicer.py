@@ -121,16 +121,16 @@ def parser(message: type[Message]) -> Parse:
     malformed = Refusal(ErrorReason.INVALID_FIELD, text, (("message", name),))
     fields = message.DESCRIPTOR.fields_by_name
     fields_per_member = 0
-    member_tags: list[int] = []  # the first byte of each member message, in either varint form
+    member_tags = b""  # the first byte of each member message, in either varint form
     if "payloads" in fields or "tasks" in fields:
         repeated = [field for field in fields.values() if field.is_repeated]
         fields_per_member = len(repeated)
         tags = [(field.number << 3 | 2) & 0x7F for field in repeated if field.message_type]
-        member_tags = [*tags, *(tag | 0x80 for tag in tags)]
+        member_tags = bytes([*tags, *(tag | 0x80 for tag in tags)])
 
     def parse(content: bytes) -> Message | Refusal:
         # Counting bytes is far cheaper than walking the fields, and bounds their number.
-        if len(content) > LARGE_BYTES and sum(map(content.count, member_tags)) > MEMBERS_MAX:
+        if len(content) > LARGE_BYTES and _count_bytes(content, member_tags) > MEMBERS_MAX:
             content = content[: end_of_fields(content, fields_per_member * (MEMBERS_MAX + 1))]
         try:
             return from_string(content)
@@ -138,6 +138,11 @@ def parser(message: type[Message]) -> Parse:
             return malformed
 
     return parse
+
+
+def _count_bytes(content: bytes, wanted: bytes) -> int:
+    """Counts all of the wanted bytes in one pass."""
+    return len(content) - len(content.translate(None, wanted))
 
 
 def end_of_fields(content: bytes, most: int) -> int:
