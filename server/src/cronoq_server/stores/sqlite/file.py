@@ -37,7 +37,8 @@ VERSION_MIN = (3, 35)
 
 _PERMANENT_OS_ERRORS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ELOOP, errno.ENAMETOOLONG)
 _PERMANENT_ERRORS = (sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_READONLY)
-_CHECKPOINT_PAGES = 4000
+_CHECKPOINT_PAGES = 1000
+"""A checkpoint delays a commit. With more pages, it outlasts the 100 ms that workers prefetch."""
 _SWITCH_RETRY_S = 0.01
 _TRUNCATE_WAIT_MS = 50
 _JOURNAL_BYTES = 64 * 1024 * 1024
