@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import sys
 import threading
 from typing import Any
 
@@ -166,6 +167,39 @@ async def test_threads_keep_order_slots_and_contexts(
         ending.add_done_callback(lambda _: stream.end())
     assert sorted(report.complete.lease for report in reports) == numbers
     assert (started if slots == 1 else sorted(started)) == numbers
+
+
+async def test_a_coroutine_hands_its_slot_on_at_once(
+    server: ScriptedServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Two handlers wake in one turn of the loop; the first one's slot does not wait for both."""
+    monkeypatch.setattr(_waiting, "WAIT_MAX_S", 3600.0)
+    worker = Worker(endpoint=server.endpoint, slots=2, prefetch=100)
+    is_used = contextvars.ContextVar("is_used", default=False)
+    both_run, release, happened = asyncio.Event(), asyncio.Event(), []
+
+    @worker.handler("work")
+    async def work(attempt: Attempt) -> None:
+        happened.append((attempt.fencing_token, "inherits" if is_used.get() else "starts"))
+        is_used.set(True)
+        if attempt.fencing_token == 2:
+            both_run.set()
+        await release.wait()
+        happened.append((attempt.fencing_token, "ends"))
+
+    async with asyncio.timeout(PATIENCE_S), worker:
+        stream = await server.stream()
+        await stream.accept(**PREFETCHING, lease_ttl_s=3600)
+        await stream.lease(*(make_lease(number, kind="work") for number in (1, 2, 3)))
+        await both_run.wait()
+        release.set()
+        reports = await stream.reports(3)
+        ending = asyncio.create_task(stream.end_of_worker())
+        ending.add_done_callback(lambda _: stream.end())
+    assert sorted(report.complete.lease for report in reports) == [1, 2, 3]
+    # Before Python 3.12, a task cannot start within the turn that creates it.
+    is_eager = sys.version_info >= (3, 12)
+    assert (happened.index((3, "starts")) < happened.index((2, "ends"))) == is_eager
 
 
 def test_messages_of_children_survive_any_split() -> None:

@@ -374,7 +374,16 @@ class WorkerRun:
                 outcome = await handler.run_async(attempt, run)
             else:
                 outcome = run.stop.failure
-        finally:
+        except BaseException:
+            self.report(run, outcome)
+            raise
+        if self.session.has_waiting and run in self._tasks:
+            # Handlers that waited often wake in one turn of the loop. If their slots were refilled
+            # together in the next turn, each would be idle while all the others end and start.
+            # A handler that never waited is not in `_tasks` yet, so this does not recurse.
+            self._ended.append((run, outcome))
+            contextvars.Context().run(self._flush)
+        else:
             self.report(run, outcome)
 
     def _run_blocking(self, handler: Handler, attempt: Attempt, run: RunningAttempt) -> None:

@@ -144,6 +144,11 @@ class WorkerSession:
         return self._max_message_bytes - MESSAGE_ROOM
 
     @property
+    def has_waiting(self) -> bool:
+        """Whether a prefetched lease waits for a slot."""
+        return len(self._waiting) > 0
+
+    @property
     def is_prefetching(self) -> bool:
         """Whether leases come through `take_waiting`, and not as `Received.begun`."""
         return self._waiting.is_enabled
