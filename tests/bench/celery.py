@@ -72,7 +72,7 @@ def main(arguments: Sequence[str]) -> int:
     """Runs from the command line."""
     parser = command_line("celery", __doc__, is_published=True)
     parser.add_argument("--part", choices=SAVED_AS, help="run only this part")
-    parser.add_argument("--tasks", type=int, default=10_000, help="for the rate")
+    parser.add_argument("--tasks", type=int, default=4000, help="for the rate")
     parser.add_argument("--processes", type=int, default=2, help="for the rate")
     parser.add_argument("--rounds", type=int, default=3)
     options = parser.parse_args(arguments)

@@ -13,7 +13,7 @@ from tests.bench.peers import installing
 from tests.bench.peers.installing import ADAPTERS, NODE, PYTHON, RIVER
 from tests.processes import ROOT
 
-PREFETCH = 500
+PREFETCH = 2000
 """As many as graphile-worker's local queue holds."""
 
 STORES = {"sqlite": "SQLite", "postgres": "PostgreSQL"}
