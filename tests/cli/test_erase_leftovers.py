@@ -1,7 +1,14 @@
-"""`cronoq erase` removes the sizes of a customer's resource values."""
+"""`cronoq erase` removes the sizes of a customer's resource values, and its statistics."""
+
+import sqlite3
+from contextlib import closing
+
+import msgspec
 
 from cronoq import Client
+from cronoq_server.engine.mutations import RESIZE_ENDED, ResourceResized
 from tests.api.conftest import serving
+from tests.api.web import browsing
 from tests.cli.test_cli import Terminal
 
 SEATS = "[[resources]]\nname = 'seats'\npermits = 1\nper_value = true\n"
@@ -26,3 +33,31 @@ async def test_the_size_of_a_value_is_erased_unless_it_limits_others(tmp_path, c
         await client.submit("job", tenant="annabel", resources=needs)
         assert (await me.ask(*erase))["left"] == []
     assert [name in path.read_bytes() for name in (b"annabel", b"bertram")] == [False, True]
+
+
+async def test_sizes_that_are_not_in_effect_are_erased(tmp_path, capsys):
+    """A server up to 0.5.1 has ended one, and the resource of another is no longer configured."""
+    path = tmp_path / "q.db"
+    store = f"[store]\nkind = 'sqlite'\npath = '{path}'\n"
+    async with serving(store + SEATS) as edge, Client(str(edge.server.address)) as client:
+        for name in ("seats:annabel", "seats:bertram"):
+            await client.set_resource(name, permits=5)
+    ended = ResourceResized("desks:annabel", 5, 0, 0, RESIZE_ENDED)
+    with closing(sqlite3.connect(path)) as db, db:
+        row = (ended.name, msgspec.msgpack.encode(ended))
+        db.execute("INSERT INTO cronoq_resized (name, resized) VALUES (?, ?)", row)
+    async with serving(store + SEATS.replace("seats", "desks")) as edge:
+        report = await Terminal(edge, capsys).ask("erase", "--tenant", "annabel", "--yes")
+        assert report["left"] == []
+    assert [name in path.read_bytes() for name in (b"annabel", b"bertram")] == [False, True]
+
+
+async def test_an_erased_tenant_leaves_the_statistics(capsys):
+    """They would list it until the next change of leader."""
+    async with serving("") as edge, Client(str(edge.server.address)) as client:
+        for tenant in ("annabel", "bertram"):
+            await client.cancel(await client.submit("job", tenant=tenant))
+        await Terminal(edge, capsys).ask("erase", "--tenant", "annabel", "--yes")
+        async with browsing(edge) as web:
+            load = (await web.get("/v1/load")).json()
+    assert [one["tenant"] for one in load["tenants"]] == ["bertram"]

@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from cronoq_server.engine.events import Histories
 from cronoq_server.engine.model import FIRST_TERMINAL, Instant, Status, TaskRef
 from cronoq_server.engine.mutations import (
+    RESIZE_ENDED,
     BucketLevel,
     BucketsSaved,
     DeclarationRow,
@@ -122,6 +123,8 @@ class Ledger:
                 self.paused.pop(pool, None)
                 if paused:
                     self.paused[pool] = None
+            case ResourceResized() if mutation.configured == RESIZE_ENDED:
+                self.resized.pop(mutation.name, None)
             case ResourceResized():
                 self.resized[mutation.name] = mutation
             case BucketsSaved(levels, full):

@@ -28,19 +28,25 @@ from tests.engine.harness import spec
 TAG = ("customer", "7")
 
 
-async def signatures_after(customer, errors, existing=()):
-    """Stores errors, each with a tenant and marks, and erases."""
+async def signatures_after(last, errors, existing=(), earlier=()):
+    """Stores errors, each with a tenant and marks, and erases the `earlier` customers and one."""
     archive, left = Archive(MemoryRows(), FiguresConfig()), set()
     for task_id, (text, tenant, owners) in enumerate(errors):
         hits = Hits(1, first_at=1, examples=[task_id], marks={task_id: owners})
-        archive.errors[0].count(("pool", "kind", text), tenant, hits)
+        archive.errors[task_id % 3 * 60].count(("pool", "kind", text), tenant, hits)
 
     async def missing(ids):
         return set(ids) - set(existing)
 
-    await archive.erase(customer, frozenset(), missing, 0)
-    await archive.read(Errors, Window(0, 60), 0, lambda _, one: left.update(one.groups))
+    for one in (*earlier, last):
+        await archive.erase(one, frozenset(), missing, 0)
+    await archive.read(Errors, Window(0, 3600), 0, lambda _, one: left.update(one.groups))
     return {text for _, _, text in left}
+
+
+def customer(number):
+    """One that is selected by its tag."""
+    return Customer((), {"customer": str(number)})
 
 
 def test_an_error_of_a_subtask_has_the_marks_of_all_its_starters():
@@ -107,5 +113,27 @@ async def test_an_error_that_hit_another_customer_later_survives_an_erasure_by_t
         common = (("env", "prod"), *tags)
         return [(text, "", marks_of(spec(tags=(*common, ("n", str(n)))))) for n in range(count)]
 
-    hit = [*errors("shared", 10, TAG), *errors("shared", 1, *other), *errors("own", 10, TAG)]
+    hit = [*errors("shared", 100, TAG), *errors("shared", 1, *other), *errors("own", 100, TAG)]
     assert await signatures_after(Customer((), dict([TAG])), hit) == {"shared", ERASED}
+
+
+@pytest.mark.parametrize(
+    ("hit", "erased", "stays"), [(10, 9, True), (10, 10, False), (100, 99, True)]
+)
+async def test_an_error_stays_while_any_customer_that_it_hit_does(hit, erased, stays):
+    """Also once all of its examples are erased, and beyond the owners that are told apart."""
+    tagged = (spec(tags=(("customer", str(n)),)) for n in range(hit))
+    errors = [("timeout", "", marks_of(one)) for one in tagged]
+    *earlier, last = map(customer, range(erased))
+    assert ("timeout" in await signatures_after(last, errors, earlier=earlier)) is stays
+
+
+def test_a_tenant_whose_examples_are_all_erased_can_still_be_erased():
+    """Erasing only some tasks keeps the signature for the others."""
+    errors, group = Errors(), ("pool", "kind", "Bobby has no card")
+    for task_id in range(10):
+        errors.count(group, "bobby", Hits(1, first_at=1, examples=[task_id]))
+    assert errors.erase(Customer((), {}), range(5))
+    assert (list(errors.groups), list(errors.examples())) == ([group], [])
+    assert errors.erase(Customer(["bobby"], {}), ())
+    assert errors.groups == {("pool", "kind", ERASED): {"": Hits(10, first_at=1)}}

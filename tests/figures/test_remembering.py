@@ -352,3 +352,19 @@ async def test_a_damaged_file_pauses_only_the_storing(file_store, tmp_path, monk
         assert await actions.get() == "figures_resumed"
         (group,) = (await now.client.errors()).groups
         assert (group.attempts, file.exists()) == (1, True)
+
+
+async def test_the_charts_reach_back_before_a_restart(file_store):
+    """The pending task stays in the backlog while no server runs."""
+    async with scene(file_store) as now:
+        await now.client.submit("later", delay=timedelta(days=7))
+        for _ in range(6):
+            await now.client.submit("charge")
+        await now.run(6)
+        await now.recorder.write()
+    for later, span_s, interval_s in ((5 * MINUTE, 600, 60), (600 * MINUTE, 86_400, 600)):
+        async with scene(file_store, clock_at(THREE + later)) as now, browsing(now.edge) as web:
+            (pool,) = (await web.get(f"/v1/history?span_s={span_s}")).json()["pools"]
+        first, second, *_ = pool["points"]
+        assert (first["started"], first["ended"]) == (6 / interval_s, {"succeeded": 6 / interval_s})
+        assert (first["pending"], second["pending"], second["started"]) == (1, 1, 0)

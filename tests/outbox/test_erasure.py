@@ -177,13 +177,32 @@ async def test_an_unclear_selection_is_refused(options, capsys):
         assert (me.code, await task_keys(client)) == (2, ["kept"])
 
 
-async def test_a_subtask_whose_starter_is_gone_is_named(nested):
-    """No tag says whose it is, unless it has the tag with another value."""
-    me, client = nested
-    await client.submit("nest", 1, tags=ACME)
-    root, subtask = await all_asleep(client, 2)
+async def orphan(client, tags):
+    """Leaves a subtask and its own subtask of a starter that is deleted; returns their ids."""
+    known = {task.id async for task in client.list()}
+    await client.submit("nest", 2, tags=tags)
+    root, *subtasks = sorted(set(await all_asleep(client, len(known) + 3)) - known)
     await client.cancel(root, force=True)
     await client.delete(root)
+    return subtasks
+
+
+async def test_the_subtasks_of_a_starter_that_is_gone_are_found(nested):
+    """Those of other starters stay, and are not named."""
+    me, client = nested
+    await orphan(client, ACME)
+    others = [*await orphan(client, {"customer": "other"}), *await orphan(client, {})]
+    for mode in ("--dry-run", "--yes"):
+        report = await me.ask("erase", "--tag", "customer=acme", mode)
+        assert (me.code, report["tasks"], report["left"]) == (0, 2, [])
+    assert [task.id async for task in client.list()] == others
+
+
+async def test_a_subtask_without_marks_whose_starter_is_gone_is_named(nested, monkeypatch):
+    """As from a server up to 0.5.1. Nothing says whose it is, unless it has another value."""
+    monkeypatch.setattr("cronoq_server.engine.steps.subtasks.inherited_marks", lambda _: b"")
+    me, client = nested
+    subtask, _ = await orphan(client, ACME)
     for mode in ("--dry-run", "--yes"):
         report = await me.ask("erase", "--tag", "customer=acme", mode)
         assert (me.code, [line.split(":")[0] for line in report["left"]]) == (

@@ -3705,7 +3705,7 @@ func (x *HistoryPoint) GetPending() uint64 {
 	return 0
 }
 
-// The history of one pool, as far as its leader's process has seen it.
+// The history of one pool. What precedes its leader comes from the stored figures.
 type PoolHistory struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The pool.
@@ -4277,8 +4277,8 @@ type ScrubRequest struct {
 	// Tenants to remove from the stored errors, with the text of their errors. With these or
 	// `erased_tags`, ended alerts that quote anything are deleted too. Empty: none.
 	ErasedTenants []string `protobuf:"bytes,4,rep,name=erased_tenants,json=erasedTenants,proto3" json:"erased_tenants,omitempty"`
-	// Tasks to remove from the examples of stored errors. An error loses its text with its last
-	// example. Empty: none.
+	// Tasks to remove from the examples of stored errors. An error that hit no other task loses its
+	// text. Empty: none.
 	ErasedIds []uint64 `protobuf:"varint,5,rep,packed,name=erased_ids,json=erasedIds,proto3" json:"erased_ids,omitempty"`
 	// Like `erased_ids`, for the tasks with all of these tags and their subtasks, even if they have
 	// expired. `erased_tenants` then only narrows this selection. Empty: none.

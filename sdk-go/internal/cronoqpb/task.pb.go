@@ -1936,7 +1936,12 @@ type TaskDetail struct {
 	// Its position in the queue. Absent: it is not ready.
 	Queue *QueuePosition `protobuf:"bytes,8,opt,name=queue,proto3" json:"queue,omitempty"`
 	// The signature of its message, see FailureGroup. Empty: it has not failed.
-	Signature     string `protobuf:"bytes,9,opt,name=signature,proto3" json:"signature,omitempty"`
+	Signature string `protobuf:"bytes,9,opt,name=signature,proto3" json:"signature,omitempty"`
+	// Of a subtask, for erasure: the tags and tenants of its starters at any depth, each as the 8-byte
+	// BLAKE2b digest of its name, a zero byte and its value. A tenant has the empty name. The digest of
+	// an empty name and value says that some are missing, and a single zero byte that they had none.
+	// Empty: they are unknown.
+	StarterMarks  []byte `protobuf:"bytes,10,opt,name=starter_marks,json=starterMarks,proto3" json:"starter_marks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2032,6 +2037,13 @@ func (x *TaskDetail) GetSignature() string {
 		return x.Signature
 	}
 	return ""
+}
+
+func (x *TaskDetail) GetStarterMarks() []byte {
+	if x != nil {
+		return x.StarterMarks
+	}
+	return nil
 }
 
 // Nothing: for calls that take or return nothing.
@@ -2940,7 +2952,7 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	"\x06Parent\x12&\n" +
 	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\x12'\n" +
 	"\x04cond\x18\x02 \x01(\x0e2\x13.cronoq.v1.EdgeCondR\x04cond\x12-\n" +
-	"\x06status\x18\x03 \x01(\x0e2\x15.cronoq.v1.TaskStatusR\x06status\"\x81\x03\n" +
+	"\x06status\x18\x03 \x01(\x0e2\x15.cronoq.v1.TaskStatusR\x06status\"\xac\x03\n" +
 	"\n" +
 	"TaskDetail\x12'\n" +
 	"\x04info\x18\x01 \x01(\v2\x13.cronoq.v1.TaskInfoR\x04info\x12'\n" +
@@ -2951,7 +2963,9 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	"\aentries\x18\x06 \x03(\v2\x17.cronoq.v1.JournalEntryR\aentries\x12'\n" +
 	"\x0fentries_omitted\x18\a \x01(\rR\x0eentriesOmitted\x12.\n" +
 	"\x05queue\x18\b \x01(\v2\x18.cronoq.v1.QueuePositionR\x05queue\x12\x1c\n" +
-	"\tsignature\x18\t \x01(\tR\tsignature\"\a\n" +
+	"\tsignature\x18\t \x01(\tR\tsignature\x12)\n" +
+	"\rstarter_marks\x18\n" +
+	" \x01(\fB\x04\xa0\x9f\x19\bR\fstarterMarks\"\a\n" +
 	"\x05Empty\"\xf3\x05\n" +
 	"\fJournalEntry\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12(\n" +

@@ -210,6 +210,7 @@ class TaskDetail(msgspec.Struct, frozen=True, kw_only=True):
         entries: Its journal, oldest first, without the oldest `entries_omitted`.
         queue: Its position, while it is ready.
         signature: Its error with numbers and ids masked; like failures share it.
+        starter_marks: Checksums of its starters' tags, by which `cronoq erase` finds a subtask.
     """
 
     task: TaskInfo
@@ -221,6 +222,7 @@ class TaskDetail(msgspec.Struct, frozen=True, kw_only=True):
     entries_omitted: int = 0
     queue: QueuePosition | None = None
     signature: str = ""
+    starter_marks: bytes = b""
 
 
 class StatusEvent(msgspec.Struct, frozen=True, kw_only=True):

@@ -761,6 +761,12 @@ pub struct TaskDetail {
     /// The signature of its message, see FailureGroup. Empty: it has not failed.
     #[prost(string, tag="9")]
     pub signature: ::prost::alloc::string::String,
+    /// Of a subtask, for erasure: the tags and tenants of its starters at any depth, each as the 8-byte
+    /// BLAKE2b digest of its name, a zero byte and its value. A tenant has the empty name. The digest of
+    /// an empty name and value says that some are missing, and a single zero byte that they had none.
+    /// Empty: they are unknown.
+    #[prost(bytes="bytes", tag="10")]
+    pub starter_marks: ::prost::bytes::Bytes,
 }
 /// Nothing: for calls that take or return nothing.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2385,7 +2391,7 @@ pub struct HistoryPoint {
     #[prost(uint64, tag="5")]
     pub pending: u64,
 }
-/// The history of one pool, as far as its leader's process has seen it.
+/// The history of one pool. What precedes its leader comes from the stored figures.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PoolHistory {
     /// The pool.
@@ -2523,8 +2529,8 @@ pub struct ScrubRequest {
     /// `erased_tags`, ended alerts that quote anything are deleted too. Empty: none.
     #[prost(string, repeated, tag="4")]
     pub erased_tenants: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Tasks to remove from the examples of stored errors. An error loses its text with its last
-    /// example. Empty: none.
+    /// Tasks to remove from the examples of stored errors. An error that hit no other task loses its
+    /// text. Empty: none.
     #[prost(uint64, repeated, packed="false", tag="5")]
     pub erased_ids: ::prost::alloc::vec::Vec<u64>,
     /// Like `erased_ids`, for the tasks with all of these tags and their subtasks, even if they have

@@ -1948,7 +1948,7 @@ Global___HistoryPoint: _TypeAlias = HistoryPoint  # noqa: Y015
 
 @_typing.final
 class PoolHistory(_message.Message):
-    """The history of one pool, as far as its leader's process has seen it."""
+    """The history of one pool. What precedes its leader comes from the stored figures."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2302,8 +2302,8 @@ class ScrubRequest(_message.Message):
 
     @_builtins.property
     def erased_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Tasks to remove from the examples of stored errors. An error loses its text with its last
-        example. Empty: none.
+        """Tasks to remove from the examples of stored errors. An error that hit no other task loses its
+        text. Empty: none.
         """
 
     @_builtins.property

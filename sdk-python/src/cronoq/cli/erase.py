@@ -11,6 +11,7 @@ import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from hashlib import blake2b
 from itertools import groupby
 from typing import Annotated, NamedTuple
 
@@ -106,6 +107,17 @@ class Customer(NamedTuple):
         """Whether a task with this tenant and these tags matches."""
         return self.tenant in ("", tenant) and self.tags.items() <= tags.items()
 
+    def started(self, starter_marks: bytes) -> bool | None:
+        """Whether the starters of a subtask had these tags; None if its marks can't tell."""
+        if all(_mark(*pair) in starter_marks for pair in self.tags.items()):
+            return True
+        return None if not starter_marks or _mark("", "") in starter_marks else False
+
+
+def _mark(name: str, value: str) -> bytes:
+    """See `TaskDetail.starter_marks` in the contract."""
+    return blake2b(f"{name}\0{value}".encode(), digest_size=8).digest()
+
 
 class Report(NamedTuple):
     """How much was found or erased, and a line for everything that stays or was not searched."""
@@ -129,6 +141,7 @@ class Erasure:
         self._customer = customer
         self._counts = Counter(tasks=0, live=0, schedules=0, outbox_rows=0)
         self._left: dict[str, str] = {}  # of the current round, by what is left
+        self._gone: set[int] = set()  # the customer's starters that were deleted or have expired
         self._on_disk: list[str] = []
         self._warning = ""
 
@@ -136,9 +149,9 @@ class Erasure:
         """Changes nothing."""
         await self._schedules(dry_run=True)
         await self._outbox_rows(dry_run=True)
+        await self._find_gone_starters()
         tasks = await self._find_tasks()
         self._counts.update(tasks=len(tasks), live=sum(task.is_live for task in tasks.values()))
-        await self._name_orphans()
         return self._report()
 
     async def erase(self, *, rewrite: bool) -> Report:
@@ -161,12 +174,11 @@ class Erasure:
             await self._remove_buckets()
             await self._remove_errors(sorted(tasks))
             await self._delete_all(tasks)
-            if self._counts.total() == before:
+            if self._counts.total() == before and not await self._find_gone_starters():
                 break
         else:
             self._left["new tasks"] = "they keep arriving; stop whatever submits them"
         await _for_each(self._name_starter, sorted(starters))
-        await self._name_orphans()
         await self._name_sizes()
         await self._name_buckets()
         await self._replace_keys(keys)  # for children that have ended since
@@ -224,11 +236,11 @@ class Erasure:
             if task.journal and not first_starter:
                 first_starter = task.id
         self._note_shards(sorted(pages.unavailable_shards))
-        if first_starter:
+        if starters := {first_starter, *self._gone} - {0}:
             # One pass finds all: a subtask has a higher id than its starter.
-            pages = self._client.list(after=first_starter)
+            pages = self._client.list(after=min(starters))
             async for task in pages:
-                if task.starter and task.starter in found:
+                if task.starter and (task.starter in found or task.starter in self._gone):
                     found[task.id] = _Task(
                         task.starter, not task.status.is_terminal, task.key or ""
                     )
@@ -289,29 +301,49 @@ class Erasure:
             await self._client.get(task_id)
             self._left[f"task {task_id}"] = "its journal may hold the results of erased subtasks"
 
-    async def _name_orphans(self) -> None:
-        """Names subtasks that tags cannot find: they inherit none, and their starter is gone."""
+    async def _find_gone_starters(self) -> bool:
+        """Looks for the customer's starters of which only subtasks are left; true if one is new.
+
+        Subtasks inherit no tags, but have checksums of them. Those that have none are named.
+        """
         tenant, tags = self._customer
         if not tags:
-            return
-        seen: set[int] = set()
+            return False
+        seen, known = set(self._gone), len(self._gone)
         orphans: dict[int, list[int]] = {}
+        foreign: set[int] = set()
         async for task in self._client.list(TaskFilter(tenants=[tenant] if tenant else [])):
             if task.journal:
                 seen.add(task.id)
-            is_foreign = any(task.tags.get(name, value) != value for name, value in tags.items())
-            is_unknown = not is_foreign and not tags.keys() <= task.tags.keys()
-            if task.starter and task.starter not in seen and is_unknown:
+            if task.starter and task.starter not in seen and not tags.items() <= task.tags.items():
                 orphans.setdefault(task.starter, []).append(task.id)
+                if any(task.tags.get(name, value) != value for name, value in tags.items()):
+                    foreign.add(task.id)
 
-        async def name(starter: int) -> None:
-            try:
+        async def check(starter: int) -> None:
+            with suppress(NotFoundError):
                 await self._client.get(starter)
-            except NotFoundError:
+                return
+            marks = await self._starter_marks(orphans[starter])
+            if is_own := marks is not None and self._customer.started(marks):
+                self._gone.add(starter)
+            elif is_own is None:
                 why = f"its starter {starter} is gone, so its owner is unknown"
-                self._left.update({f"task {task_id}": why for task_id in orphans[starter]})
+                self._left.update({f"task {i}": why for i in orphans[starter] if i not in foreign})
 
-        await _for_each(name, sorted(orphans))
+        await _for_each(check, sorted(orphans))
+        return len(self._gone) > known
+
+    async def _starter_marks(self, siblings: Sequence[int]) -> bytes | None:
+        """The marks that the subtasks of one starter share; None if all have expired by now."""
+        for task_id in siblings:
+            try:
+                return (await self._client.detail(task_id)).starter_marks
+            except NotFoundError:
+                continue
+            except CronoqError:  # such as a damaged row
+                return b""
+        return None
 
     async def _stored_buckets(self) -> list[str]:
         """Buckets such as `quota:acme` that are not full, and whose value is one of the options."""

@@ -609,6 +609,7 @@ def read_detail(message: task_pb2.TaskDetail) -> TaskDetail:
             for parent in message.parents
         ],
         children=tuple(message.children),
+        starter_marks=message.starter_marks,
         entries=[read_entry(entry) for entry in message.entries],
         entries_omitted=message.entries_omitted,
         queue=_read_position(message.queue) if message.HasField("queue") else None,

@@ -1198,10 +1198,17 @@ class TaskDetail(_message.Message):
     ENTRIES_OMITTED_FIELD_NUMBER: _builtins.int
     QUEUE_FIELD_NUMBER: _builtins.int
     SIGNATURE_FIELD_NUMBER: _builtins.int
+    STARTER_MARKS_FIELD_NUMBER: _builtins.int
     entries_omitted: _builtins.int
     """How many of the oldest entries were left out."""
     signature: _builtins.str
     """The signature of its message, see FailureGroup. Empty: it has not failed."""
+    starter_marks: _builtins.bytes
+    """Of a subtask, for erasure: the tags and tenants of its starters at any depth, each as the 8-byte
+    BLAKE2b digest of its name, a zero byte and its value. A tenant has the empty name. The digest of
+    an empty name and value says that some are missing, and a single zero byte that they had none.
+    Empty: they are unknown.
+    """
     @_builtins.property
     def info(self) -> Global___TaskInfo:
         """Its current state."""
@@ -1244,10 +1251,11 @@ class TaskDetail(_message.Message):
         entries_omitted: _builtins.int = ...,
         queue: Global___QueuePosition | None = ...,
         signature: _builtins.str = ...,
+        starter_marks: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["info", b"info", "queue", b"queue", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "children", b"children", "entries", b"entries", "entries_omitted", b"entries_omitted", "info", b"info", "parents", b"parents", "queue", b"queue", "signature", b"signature", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "children", b"children", "entries", b"entries", "entries_omitted", b"entries_omitted", "info", b"info", "parents", b"parents", "queue", b"queue", "signature", b"signature", "spec", b"spec", "starter_marks", b"starter_marks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

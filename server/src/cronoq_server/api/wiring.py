@@ -126,14 +126,15 @@ def build_api(
     rows = RowAdmission(engine, reader, pools, shards.topology if shards else None)
     outboxes = Outboxes(rows)
     lookup = KeyLookup(outboxes, engine, reader)
+    figures = FigureCalls(engine)
     inner = Backend(
         reader=reader,
         admission=Admission(engine, reader, lookup.await_parents),
         tasks=tasks,
         feeds=FeedCalls(engine, reader, feeds),
         operators=operators,
-        insight=InsightCalls(engine, servers),
-        figures=FigureCalls(engine),
+        insight=InsightCalls(engine, servers, figures),
+        figures=figures,
         outboxes=OutboxCalls(outboxes, engine),
         scrubbing=ScrubCalls(engine, feeds),
         kinds=KindCalls(engine, DeclarationReader(reader, partial(_is_foreign, shards))),

@@ -157,6 +157,7 @@ class Engine:
             events.Delete: deletion.delete,
             events.ReplaceKeys: deletion.replace_keys,
             events.ForgetBuckets: deletion.forget_buckets,
+            events.ForgetCustomer: deletion.forget_customer,
             events.Bulk: bulk.bulk,
             events.PutSchedule: recurring.put,
             events.RemoveSchedule: recurring.remove,

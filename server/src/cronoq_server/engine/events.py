@@ -179,6 +179,14 @@ class ForgetBuckets(msgspec.Struct, frozen=True, gc=False):
     names: tuple[str, ...]
 
 
+class ForgetCustomer(msgspec.Struct, frozen=True, gc=False):
+    """Forgets the statistics of idle tenants, and the sizes of values whose resource is gone."""
+
+    call: int
+    tenants: tuple[str, ...]
+    values: tuple[str, ...]
+
+
 class Bulk(msgspec.Struct, frozen=True, gc=False):
     """Applies an action to one page of the tasks that match a filter.
 
@@ -868,6 +876,7 @@ Event: TypeAlias = (
     | Delete
     | ReplaceKeys
     | ForgetBuckets
+    | ForgetCustomer
     | Bulk
     | PutSchedule
     | RemoveSchedule

@@ -178,7 +178,7 @@ class Archive:
                     for row in page:
                         errors = _decoded(row, Errors)
                         erased = await _erased_examples(errors, customer, ids, missing)
-                        if errors.erase(customer.whole_tenants, erased):
+                        if errors.erase(customer, erased):
                             new = Row(row.key, _new_stamp(), msgspec.msgpack.encode(errors))
                             changes.append(Change(new, row.stamp))
                         await pace.rest()

@@ -12,7 +12,8 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from cronoq_server.engine.marks import split
+from cronoq_server.engine.marks import UNKNOWN, split
+from cronoq_server.figures.owners import Customer
 from cronoq_server.figures.times import Times
 
 OTHER: Final = "(other)"
@@ -24,11 +25,7 @@ TENANTS_MAX: Final = 1000
 
 TENANTS_MIN: Final = 5
 EXAMPLES_MAX: Final = 3
-VARIED_EXAMPLES_MAX: Final = 5
-"""Beyond `EXAMPLES_MAX`, a task is added only if it lacks a tag that all examples have.
-
-Erasure by that tag then sees that the error has hit someone else.
-"""
+OTHERS_MAX: Final = 16
 
 Series: TypeAlias = tuple[str, str]
 """A pool and a kind."""
@@ -73,13 +70,14 @@ class Level(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Figures(msgspec.Struct, array_like=True):
-    """Counts by series, and levels by pool."""
+    """Counts by series; by pool, levels and the last count of its pending tasks."""
 
     series: dict[Series, Counts] = {}
     levels: dict[str, Level] = {}
+    pending: dict[str, int] = {}
 
     def __bool__(self) -> bool:
-        return bool(self.series or self.levels)
+        return bool(self.series or self.levels or self.pending)
 
     def count(self, series: Series, counts: Counts, series_max: int) -> None:
         """Adds to one series."""
@@ -96,7 +94,8 @@ class Figures(msgspec.Struct, array_like=True):
         self.levels[pool] = Level(max(known.peak, level.peak), last)
 
     def add(self, other: Figures, series_max: int) -> None:
-        """Adds another interval."""
+        """Adds a later interval."""
+        self.pending |= other.pending
         for series, counts in other.series.items():
             self.count(series, counts, series_max)
         for pool, level in other.levels.items():
@@ -107,8 +106,12 @@ class Hits(msgspec.Struct, array_like=True, gc=False):
     """How an error hit one tenant; see `ErrorGroup` in the contract.
 
     A redrive or a recovery is counted in the interval of its error, which may have been stored long
-    ago. Until they are added to that interval, such hits have no `first_at`. `marks` tell whose
-    each example is; see `owners`.
+    ago. Until they are added to that interval, such hits have no `first_at`.
+
+    `marks` tell whose each example is; see `owners`. `others` has the distinct marks of the tasks
+    that are no example. Beyond `OTHERS_MAX`, its last entry keeps only the marks that all further
+    tasks share. After the orders 1 to 100 of one customer, that is the tag `customer=7`, so erasing
+    that customer leaves no entry. If another customer's task follows, it is no tag, and it stays.
     """
 
     attempts: int = 0
@@ -119,6 +122,7 @@ class Hits(msgspec.Struct, array_like=True, gc=False):
     last_at: int = 0
     examples: list[int] = []
     marks: dict[int, bytes] = {}
+    others: list[bytes] = []
 
     def add(self, other: Hits, examples_max: int = EXAMPLES_MAX) -> None:
         """Adds other hits."""
@@ -129,19 +133,26 @@ class Hits(msgspec.Struct, array_like=True, gc=False):
         self.first_at = min(self.first_at or other.first_at, other.first_at or self.first_at)
         self.last_at = max(self.last_at, other.last_at)
         for task_id in other.examples:
+            if task_id in self.examples:
+                continue
             marks = other.marks.get(task_id, b"")
-            has_room = len(self.examples) < examples_max or self._adds_variety(marks)
-            if has_room and task_id not in self.examples:
-                self.examples.append(task_id)
-                if marks:
-                    self.marks[task_id] = marks
+            if len(self.examples) >= examples_max:
+                self._add_other(marks)
+                continue
+            self.examples.append(task_id)
+            if marks:
+                self.marks[task_id] = marks
+        for marks in other.others:
+            self._add_other(marks)
 
-    def _adds_variety(self, marks: bytes) -> bool:
-        if not 0 < len(self.marks) == len(self.examples) < VARIED_EXAMPLES_MAX:
-            return False
-        first, *others = self.marks.values()
-        lacking = (one for one in split(first) if one not in marks)
-        return any(all(one in other for other in others) for one in lacking)
+    def _add_other(self, marks: bytes) -> None:
+        # A task with unknown marks may be anybody's, so it must not keep a signature.
+        if marks in self.others or UNKNOWN in marks:
+            return
+        if len(self.others) < OTHERS_MAX:
+            self.others.append(marks)
+        else:
+            self.others[-1] = b"".join(one for one in split(self.others[-1]) if one in marks)
 
 
 class Errors(msgspec.Struct, array_like=True):
@@ -190,20 +201,22 @@ class Errors(msgspec.Struct, array_like=True):
             for hits in by_tenant.values():
                 yield from ((task_id, hits.marks.get(task_id, b"")) for task_id in hits.examples)
 
-    def erase(self, tenants: Container[str], ids: Container[int]) -> bool:
-        """Removes the names of tenants and tasks, but not their counts; true if there were any.
+    def erase(self, customer: Customer, ids: Container[int]) -> bool:
+        """Removes what names a customer or these tasks, but no count; true if there was any.
 
-        A signature may quote a customer, so it is kept only with an example that was not erased.
+        A signature may quote a customer, so it is kept only if it also hit someone else.
         """
         is_changed = False
         for group, by_tenant in list(self.groups.items()):
             for tenant, hits in list(by_tenant.items()):
-                kept = [] if tenant in tenants else [i for i in hits.examples if i not in ids]
-                if kept == hits.examples:
+                is_whole = tenant in customer.whole_tenants
+                kept = [i for i in hits.examples if not is_whole and i not in ids]
+                others = [one for one in hits.others if not is_whole and not customer.owns(one)]
+                if kept == hits.examples and others == hits.others:
                     continue
-                is_changed, hits.examples = True, kept
+                is_changed, hits.examples, hits.others = True, kept, others
                 hits.marks = {i: marks for i, marks in hits.marks.items() if i in kept}
-                if not kept:
+                if not kept and not others:
                     del by_tenant[tenant]
                     erased = self.groups.setdefault((*group[:2], ERASED), {})
                     erased.setdefault("", Hits()).add(hits)

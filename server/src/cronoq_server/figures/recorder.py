@@ -52,6 +52,7 @@ class Recorder:
         self._driver = driver
         self._tally = tally
         self._samples: dict[str, Sample] = {}
+        self._pending: dict[str, tuple[int, int]] = {}  # the last minute and count, by pool
         self.last_empty: dict[str, Sample] = {}
         """Each pool's latest sample without ready tasks, which a minute's level may not keep."""
         self._is_paused = False
@@ -106,9 +107,10 @@ class Recorder:
                 self.archive.errors[_minute(note.at)].count(group, note.tenant, _hits(note))
 
     def sample(self, pools: Iterable[PoolView]) -> None:
-        """Notes the ready tasks of pools; of a run of zeros, only the first and the last."""
+        """Notes the backlogs of pools; of a run without ready tasks, only the first and last."""
         wall = self.wall
         for pool in pools if self._tally.is_on else ():
+            self._note_pending(pool.name, _minute(wall), sum(pool.pending_by_class))
             new = Sample(pool.by_status[Status.READY], wall)
             old = self._samples.get(pool.name, new)
             self._samples[pool.name] = new
@@ -116,6 +118,13 @@ class Recorder:
                 self.last_empty[pool.name] = new
             for one in (old, new) if old.ready or new.ready else ():
                 self.archive.figures[_minute(one.at)].level(pool.name, Level(one, one))
+
+    def _note_pending(self, pool: str, minute: int, count: int) -> None:
+        """Notes each change, and a count that is not zero also once a minute."""
+        last_minute, last_count = self._pending.get(pool, (minute, 0))
+        if count != last_count or (count and minute != last_minute):
+            self.archive.figures[minute].pending[pool] = count
+            self._pending[pool] = minute, count
 
     async def write(self) -> None:
         """Samples the pools and stores what has happened so far.

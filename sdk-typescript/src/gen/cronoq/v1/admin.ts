@@ -762,7 +762,7 @@ export interface HistoryPoint_EndedEntry {
   value: number;
 }
 
-/** The history of one pool, as far as its leader's process has seen it. */
+/** The history of one pool. What precedes its leader comes from the stored figures. */
 export interface PoolHistory {
   /** The pool. */
   pool: string;
@@ -875,8 +875,8 @@ export interface ScrubRequest {
    */
   erasedTenants: string[];
   /**
-   * Tasks to remove from the examples of stored errors. An error loses its text with its last
-   * example. Empty: none.
+   * Tasks to remove from the examples of stored errors. An error that hit no other task loses its
+   * text. Empty: none.
    */
   erasedIds: bigint[];
   /**

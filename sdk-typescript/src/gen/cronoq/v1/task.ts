@@ -582,6 +582,13 @@ export interface TaskDetail {
     | undefined;
   /** The signature of its message, see FailureGroup. Empty: it has not failed. */
   signature: string;
+  /**
+   * Of a subtask, for erasure: the tags and tenants of its starters at any depth, each as the 8-byte
+   * BLAKE2b digest of its name, a zero byte and its value. A tenant has the empty name. The digest of
+   * an empty name and value says that some are missing, and a single zero byte that they had none.
+   * Empty: they are unknown.
+   */
+  starterMarks: Uint8Array;
 }
 
 /** Nothing: for calls that take or return nothing. */
@@ -2998,6 +3005,7 @@ function createBaseTaskDetail(): TaskDetail {
     entriesOmitted: 0,
     queue: undefined,
     signature: "",
+    starterMarks: new Uint8Array(0),
   };
 }
 
@@ -3036,6 +3044,9 @@ export const TaskDetail: MessageFns<TaskDetail> = {
     }
     if (message.signature !== "") {
       writer.uint32(74).string(message.signature);
+    }
+    if (message.starterMarks.length !== 0) {
+      writer.uint32(82).bytes(message.starterMarks);
     }
     return writer;
   },
@@ -3135,6 +3146,14 @@ export const TaskDetail: MessageFns<TaskDetail> = {
             message.signature = reader.string();
             continue;
           }
+          case 10: {
+            if (tag !== 82) {
+              break;
+            }
+
+            message.starterMarks = reader.bytes();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3163,6 +3182,7 @@ export const TaskDetail: MessageFns<TaskDetail> = {
       ? QueuePosition.fromPartial(object.queue)
       : undefined;
     message.signature = object.signature ?? "";
+    message.starterMarks = object.starterMarks ?? new Uint8Array(0);
     return message;
   },
 };

@@ -6,6 +6,8 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import Final, TypeAlias
 
+from msgspec.structs import replace
+
 from cronoq_server._proto import figures_pb2, task_pb2
 from cronoq_server.api.access.auth import require_pools
 from cronoq_server.api.call_context import caller
@@ -253,6 +255,8 @@ def _step(recorder: Recorder, window: Window) -> int:
 
 def _count(total: Errors, group: Group, tenant: str, hits: Hits) -> None:
     limits = (WINDOW_GROUPS_MAX, WINDOW_TENANTS_MAX)
+    if hits.others:  # only erasure reads them, and they are slow to add
+        hits = replace(hits, others=[])
     total.count(group, tenant, hits, may_create=bool(hits.first_at), limits=limits)
 
 

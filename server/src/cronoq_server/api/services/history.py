@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Sequence
 from typing import Final, NoReturn
 
 import msgspec
@@ -87,9 +88,14 @@ class History:
             found.append(sample)
         return found[::-1]
 
-    def thinned(self, after: Instant, step: Duration) -> list[Sample]:
-        """The first sample after an instant, then the last one of each interval of `step`."""
-        by_time = {one.at: one for one in (*self._minutes, *self._samples) if one.at > after}
+    def thinned(self, after: Instant, step: Duration, stored: Sequence[Sample]) -> list[Sample]:
+        """The first sample after an instant, then the last one of each interval of `step`.
+
+        `stored` samples replace those of the time that they cover.
+        """
+        own = (*self._minutes, *self._samples)
+        later = (one for one in own if not stored or one.at > stored[-1].at)
+        by_time = {one.at: one for one in (*stored, *later) if one.at > after}
         times = sorted(by_time)
         lasts = {at // step: at for at in times[1:]}
         return [by_time[at] for at in (*times[:1], *lasts.values())]

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from itertools import pairwise
 from typing import Final
 
@@ -11,6 +13,8 @@ from cronoq_server.api.call_context import caller
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.messages import admin, validators
 from cronoq_server.api.messages.listings import cap_load, thin_history
+from cronoq_server.api.services.earlier_samples import earlier_samples
+from cronoq_server.api.services.figures import FigureCalls
 from cronoq_server.api.services.history import ENDS, History, Sample
 from cronoq_server.api.services.servers import Servers
 from cronoq_server.engine import (
@@ -23,6 +27,7 @@ from cronoq_server.engine import (
     headline,
     signature,
 )
+from cronoq_server.stores.base import StoreError
 
 FAILURES: Final = (Status.FAILED, Status.DEAD_LETTERED, Status.MISSED, Status.SHED)
 LOAD_DEFAULT: Final = 50
@@ -40,11 +45,14 @@ class InsightCalls:
         history: The samples; the server has them taken while it leads.
     """
 
-    def __init__(self, engine: EngineClient, servers: Servers | None) -> None:
+    def __init__(self, engine: EngineClient, servers: Servers | None, figures: FigureCalls) -> None:
         """`servers` is None in an embedded scheduler."""
         self._engine = engine
         self.history = History()
         self._servers = servers
+        self._figures = figures
+        self._stored: tuple[Instant, list[Sample]] | None = None  # before a leadership's start
+        self._reading = asyncio.Lock()
 
     async def get_load(self, request: admin_pb2.GetLoadRequest) -> admin_pb2.GetLoadResponse:
         """The busiest tenants and resource values."""
@@ -84,7 +92,9 @@ class InsightCalls:
             text = f"must be from {SPAN_MIN_S} to {SPAN_MAX_S}, not {span_s}"
             raise validators.invalid("span_s", text, SPAN_MAX_S)
         step = span_s * SECOND // POINTS
-        samples = self.history.thinned(self._engine.wall() - span_s * SECOND, step)
+        after = self._engine.wall() - span_s * SECOND
+        stored = await self._stored_samples() if after < self.history.leading_since else []
+        samples = self.history.thinned(after, step, stored)
         response, who = admin_pb2.GetHistoryResponse(), caller()
         if samples:
             for name in samples[-1].pools:
@@ -92,6 +102,16 @@ class InsightCalls:
                     _fill_points(response.pools.add(pool=name), samples, step)
         thin_history(response, self._engine.limits.max_message_bytes)
         return response
+
+    async def _stored_samples(self) -> list[Sample]:
+        """Those from before this leadership, which are read once; none while they can't be."""
+        async with self._reading:
+            recorder, began = self._figures.recorder, self.history.leading_since
+            if recorder is not None and (self._stored is None or self._stored[0] != began):
+                self._stored = None
+                with suppress(StoreError):
+                    self._stored = began, await earlier_samples(recorder, began)
+            return [] if self._stored is None else self._stored[1]
 
     def took_over_at(self) -> Instant | None:
         """When this server took over from an earlier leader of its store; None = there was none."""

@@ -19,6 +19,7 @@ from cronoq_server.engine import (
     Done,
     Duration,
     ForgetBuckets,
+    ForgetCustomer,
     KeysReplaced,
     Prune,
     ReplaceKeys,
@@ -107,6 +108,7 @@ class ScrubCalls:
         parts: dict[str, Callable[[], Awaitable[None]]] = {
             "keys in dependencies": lambda: self._replace_keys(scrubbed, request.erased_keys),
             "token buckets": lambda: self._forget_buckets(request.erased_buckets),
+            "statistics and sizes": lambda: self._forget_customer(request),
             "events for watchers": lambda: self._redact_events(scrubbed.tasks),
             "logs": lambda: self._feeds.scrub(rewrite=rewrite),
             "stored errors": partial(
@@ -165,6 +167,13 @@ class ScrubCalls:
     async def _forget_buckets(self, names: Sequence[str]) -> None:
         if names:
             await self._engine.ask(Done, partial(ForgetBuckets, names=tuple(names)))
+
+    async def _forget_customer(self, request: admin_pb2.ScrubRequest) -> None:
+        """Several conditions select only a part of a tenant or value, whose name then stays."""
+        tenants, tags = tuple(request.erased_tenants), request.erased_tags
+        if bool(tenants) + len(tags) == 1:
+            values = tuple(filter(None, (*tenants, *tags.values())))
+            await self._engine.ask(Done, partial(ForgetCustomer, tenants=tenants, values=values))
 
     async def _redact_events(self, tasks: KnownTasks) -> None:
         watchers = self._engine.leader().watchers

@@ -8,7 +8,7 @@ single value, and that of a declared resource, lasts until it is restored.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from heapq import nlargest
 from itertools import takewhile
 
@@ -185,6 +185,12 @@ def _end_resize(unit: UnitOfWork, resized: ResourceResized) -> None:
     unit.others.append(msgspec.structs.replace(resized, configured=RESIZE_ENDED))
 
 
+def end_dormant_resizes(unit: UnitOfWork, values: Container[str]) -> None:
+    """Ends the stored resizes of these values that are not in effect, for want of a resource."""
+    for resized in unit.state.capacity.take_dormant(values):
+        _end_resize(unit, resized)
+
+
 def _resize(unit: UnitOfWork, name: str, size: tuple[int, int, int], *, is_bucket: bool) -> None:
     permits, rate, burst = size
     unit.state.placement.resize(
@@ -358,11 +364,12 @@ def restore_capacity(unit: UnitOfWork, chunks: Sequence[RecoveredChunk]) -> None
             state.capacity.restore_pause(name)
         for resized in chunk.resized:
             rules = _rules_of(state, resized.name)
-            if (
-                rules is None
-                or rules.name in state.capacity.orphans
-                or resized.configured == RESIZE_ENDED
-            ):
+            if resized.configured == RESIZE_ENDED:
+                # Servers up to 0.5.1 kept its row, whose name may be a customer's.
+                _end_resize(unit, resized)
+                continue
+            if rules is None or rules.name in state.capacity.orphans:
+                state.capacity.keep_dormant(resized)
                 continue
             if rules.name == resized.name:
                 still_fits = _size(rules) == resized.configured

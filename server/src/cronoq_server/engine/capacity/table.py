@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from typing import Final
 
 from cronoq_server.engine.capacity.bucket_levels import BucketLevels
@@ -44,6 +44,7 @@ class Capacity:
         self._overrides: dict[str, ResourceResized] = {}
         self._orphans: dict[str, None] = {}
         self._dormant_pauses: set[str] = set()
+        self._dormant_resizes: dict[str, ResourceResized] = {}
         self._declared_pools: dict[str, PoolSettings] = {}
         self._declared_resources: dict[str, ResourceSettings] = {}
         self._paused_kinds: dict[tuple[str, str], None] = {}
@@ -168,6 +169,16 @@ class Capacity:
     def override(self, resized: ResourceResized) -> None:
         """Notes a resize."""
         self._overrides[resized.name] = resized
+        self._dormant_resizes.pop(resized.name, None)
+
+    def keep_dormant(self, resized: ResourceResized) -> None:
+        """Notes a stored resize of a resource that is not configured."""
+        self._dormant_resizes[resized.name] = resized
+
+    def take_dormant(self, values: Container[str]) -> list[ResourceResized]:
+        """Removes and returns the dormant resizes of these values."""
+        names = [name for name in self._dormant_resizes if name.partition(":")[2] in values]
+        return [self._dormant_resizes.pop(name) for name in names]
 
     def take_override(self, name: str) -> ResourceResized | None:
         """Removes and returns a resize, if there is one."""

@@ -89,6 +89,12 @@ class Tenants:
             usage.current += used
             usage.used += used
 
+    def forget(self, tenants: Iterable[str]) -> None:
+        """Forgets those of these tenants that have no live task."""
+        for tenant in tenants:
+            if tenant in self._idle:
+                del self._idle[tenant], self.usage[tenant]
+
     def _arrived(self, tenants: list[str]) -> None:
         for tenant in tenants:
             usage = self.usage.get(tenant)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from cronoq_server.engine.capacity.changes import end_dormant_resizes
 from cronoq_server.engine.changes.tried import take_late
 from cronoq_server.engine.core.records import Task
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.effects import Done
-from cronoq_server.engine.events import Delete, ForgetBuckets, ReplaceKeys, Scope
+from cronoq_server.engine.events import Delete, ForgetBuckets, ForgetCustomer, ReplaceKeys, Scope
 from cronoq_server.engine.insight.queries import is_hidden
 from cronoq_server.engine.model import ErrorReason
 from cronoq_server.engine.mutations import TaskDeleted
@@ -31,6 +32,15 @@ def forget_buckets(unit: UnitOfWork, event: ForgetBuckets) -> None:
         if account is not None and account.is_bucket and account.is_private and not account.refs:
             capacity.resources.set_level(name, account.capacity, 0)
             capacity.bucket_levels.forget(name)
+    unit.reply(event.call, Done(True))
+
+
+def forget_customer(unit: UnitOfWork, event: ForgetCustomer) -> None:
+    """Removes the names that no listing shows to the command `erase`, or no call removes."""
+    unit.state.placement.drop_unused_demands()
+    for pool in unit.state.capacity.pools.values():
+        pool.tenants.forget(event.tenants)
+    end_dormant_resizes(unit, event.values)
     unit.reply(event.call, Done(True))
 
 

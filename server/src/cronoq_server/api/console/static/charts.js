@@ -1,9 +1,8 @@
-// The last hours as charts, from the samples that the server keeps.
+// The last hours as charts, from the leader's samples and the figures that were stored before them.
 import { useEffect, useMemo, useRef, useState } from "./lib/preact.js";
 import { html } from "./markup.js";
 import { count, millis, nanos, rate, seconds, words } from "./format.js";
 import { usePoll } from "./hooks.js";
-import { Link, to } from "./links.js";
 import { Choice, Time, Trouble } from "./parts.js";
 
 export const COLORS = ["#4a7cf0", "#e08a1e", "#22a06b", "#b05fd0", "#e0524a", "#5a8a9e", "#8a7a2b", "#6b6bd6"];
@@ -53,7 +52,7 @@ export function Charts({ pool, span }) {
       <${Chart} title="Backlog" at=${data.at} series=${data.pending} format=${count}/>
     </div>
     ${view && !(data.at.at(-1) - data.at[0] > 0.95 * span) && html`<p class="dim">
-      ${data.at.length ? html`Recorded since about <${Time} ns=${nanos(data.at[0] * 1000)}/>.` : "Nothing is recorded yet."} Charts and totals start again after a restart or failover; <${Link} href=${to.history({ pool })}>earlier figures<//> are stored.</p>`}
+      ${data.at.length ? html`Recorded since about <${Time} ns=${nanos(data.at[0] * 1000)}/>.` : "Nothing is recorded yet."}</p>`}
   </section>`;
 }
 
