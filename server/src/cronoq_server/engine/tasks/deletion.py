@@ -77,9 +77,10 @@ def _pinned(state: State, task_id: int, scope: Scope) -> str:
     child, count = state.graph.live_child(task_id), state.graph.pinned[task_id]
     if scope is not None and state.tasks.live[child].spec.pool not in scope:
         return f"a task that has not ended depends on task {task_id}"
+    named = f"task {child} ({state.tasks.live[child].spec.kind})"
     if count > 1:
-        return f"task {child} and others that have not ended depend on task {task_id}"
-    return f"task {child}, which has not ended, depends on task {task_id}"
+        return f"{named} and others that have not ended depend on task {task_id}"
+    return f"{named}, which has not ended, depends on task {task_id}; cancel it or let it end"
 
 
 def delete_stored(unit: UnitOfWork, task_id: int) -> None:
