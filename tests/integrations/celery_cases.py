@@ -12,6 +12,7 @@ import subprocess
 import sys
 import threading
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 from zoneinfo import ZoneInfo
@@ -39,8 +40,10 @@ from cronoq import Cancel, Permanent, Priority, Snooze, TaskFilter, TaskSpec, Ta
 from cronoq.blocking import Client
 from cronoq.celery import _revoking
 from cronoq.celery._chords import count_if_missing, send_body_if_due
+from cronoq.celery._counting import _is_first_run, count_members_once
 from cronoq.celery._end_watch import EndWatch
 from cronoq.celery._ends import record_end
+from cronoq.celery._handover import Handover
 from cronoq.celery._marks import is_key_taken
 from cronoq.celery._messages import read_message, read_request
 from cronoq.celery._notices import ignored_settings, repeat_notice
@@ -50,7 +53,7 @@ from cronoq.celery._preparing import prepare
 from cronoq.celery._repeats import cut_off_attempt, is_at_most_once, state_reached
 from cronoq.celery._runner import Runner
 from cronoq.celery._schedules import Beat
-from cronoq.errors import UnsupportedError
+from cronoq.errors import CronoqError, UnsupportedError
 from cronoq.views import AttemptRecord
 from cronoq.worker import Interrupted
 
@@ -294,6 +297,41 @@ def test_a_member_that_runs_twice_counts_once(backend, first_end):
     assert (arguments, result.state) == ([[2 if first_end == "fails" else 1, 3]], "PENDING")
 
 
+@pytest.mark.parametrize("is_ordered", [True, False])
+def test_two_runs_of_a_member_that_end_together_count_once(is_ordered, monkeypatch):
+    other = other_app(
+        result_backend=app.conf.result_backend,
+        result_backend_transport_options={"result_chord_ordered": is_ordered},
+    )
+    member = other.signature("x", countdown=3600)
+    result = chord([member, member.clone()], other.signature("body", countdown=3600), app=other)()
+    payload = client.detail(tasks_of(result.parent.results[0])[0]).spec.payload
+    context = read_request(read_message(payload, other), other)._context
+    backend, both_count = other.backend, threading.Barrier(2, timeout=60)
+    encode = backend.encode_result
+    count_members_once(backend)
+    # Celery encodes the result just before it counts.
+    monkeypatch.setattr(backend, "encode_result", lambda *a: (both_count.wait(), encode(*a))[1])
+    with ThreadPoolExecutor(2) as threads:
+        list(threads.map(lambda n: backend.on_chord_part_return(context, "SUCCESS", n), [1, 2]))
+    assert tasks_of(result) == []
+
+
+@pytest.mark.parametrize("overtaken_at", range(5))
+def test_a_backend_that_only_counts_takes_at_most_one_run_for_the_first(overtaken_at):
+    backend, group = other_app(result_backend="cache+memory://").backend, uuid.uuid4().hex
+    calls, outcomes = iter(range(5)), []
+
+    class Overtaken:
+        def __getattr__(self, name):
+            if next(calls) == overtaken_at:
+                outcomes.append(_is_first_run(backend, group, "member"))
+            return getattr(backend, name)
+
+    outcomes.append(_is_first_run(Overtaken(), group, "member"))
+    assert sorted(outcomes) in ([False, False], [False, True])
+
+
 def test_a_cancel_in_the_server_reaches_the_result_the_chain_and_the_chord():
     first = tasks.add.s(1, 1).set(countdown=3600)
     first_result = first.freeze()
@@ -338,6 +376,48 @@ def test_revoking_the_start_of_a_chain_ends_the_chain_and_its_chord(is_last_revo
     other.control.revoke(first)
     found = [other.backend.get_state(each) for each in (first, last, result.id)]
     assert (found, errors) == (["REVOKED", "REVOKED", "FAILURE"], [])
+
+
+def test_a_link_that_was_revoked_ahead_stays_so_behind_one_that_ignores_results():
+    other = other_app(result_backend=app.conf.result_backend)
+    other.task(name="quiet", shared=False, ignore_result=True)(_publish_and_exit)
+    steps = [other.signature(name, countdown=3600) for name in ("quiet", "x")]
+    first, last = (step.freeze().id for step in steps)
+    result = chord([chain(*steps, app=other)], other.signature("body"), app=other)()
+    other.control.revoke([last, first])
+    assert [other.backend.get_state(each) for each in (last, result.id)] == ["REVOKED", "FAILURE"]
+
+
+@pytest.mark.parametrize("successor", ["unpublished", "waiting", "ended"])
+@pytest.mark.parametrize("end", ["revoke", "cancel", "next attempt"])
+def test_the_end_of_a_cut_off_link_spares_a_published_successor(end, successor, monkeypatch):
+    other, _, _ = app_with_errback()
+    steps = [other.signature("x", countdown=3600) for _ in range(3)]
+    result = chain(*steps, app=other)()
+    first, second = result.parent.parent, result.parent
+    (task,) = tasks_of(first)
+    if successor != "unpublished":
+        other.send_task("x", task_id=second.id, countdown=3600)
+    if successor == "ended":
+        client.cancel(tasks_of(second)[0].id)
+    detail = Client.detail
+
+    def as_if_started(own, task_id):
+        found = detail(own, task_id)
+        return replace(found, task=replace(found.task, attempt=1))
+
+    monkeypatch.setattr(Client, "detail", as_if_started)
+    if end == "revoke":
+        other.control.revoke(first.id)
+    elif end == "cancel":
+        client.cancel(task.id)
+        record_end(other, client, task.id)
+    else:
+        monkeypatch.setattr("cronoq.celery._runner.is_revoked", lambda *_: True)
+        with pytest.raises(Cancel):
+            run_here(other, first, number=2)
+    rest = "REVOKED" if successor == "unpublished" else "PENDING"
+    assert (first.state, second.state, result.state) == ("REVOKED", rest, rest)
 
 
 @pytest.fixture
@@ -423,7 +503,7 @@ def test_a_chord_that_has_ended_leaves_no_notes_in_redis():
 
     member = one.s().set(countdown=3600)
     result = chord([member, member.clone()], other.signature("body", countdown=3600), app=other)()
-    notes_key, found = other.backend.get_key_for_group(result.parent.id, ".members"), []
+    notes_key, found = other.backend.get_key_for_group(result.parent.id, ".d"), []
     for each in result.parent.results:
         run_here(other, each)
         found.append(other.backend.client.exists(notes_key))
@@ -514,6 +594,35 @@ def test_a_worker_warns_when_it_removes_the_schedules_of_an_app_with_its_name(ca
     assert start("report") == start("report") == []
     (warning,) = start()
     assert "twin:report" in warning
+
+
+@pytest.mark.parametrize(
+    ("default_queue", "task", "served", "pool", "level"),
+    [
+        ("mail", "x", "mail", "celery", "ERROR"),
+        ("celery", "y", "mail", "celery", "ERROR"),
+        ("celery", "x", "mail", "mail", "WARNING"),
+        ("mail", "y", "celery", "mail", "WARNING"),
+    ],
+)
+def test_an_entry_of_another_app_with_the_name_is_not_replaced(
+    default_queue, task, served, pool, level, caplog
+):
+    name = uuid.uuid4().hex
+
+    def start(default_queue, task, queue, served):
+        entry = {"task": task, "schedule": timedelta(days=30), "options": {"queue": queue}}
+        other = other_app(beat_schedule={"report": entry}, task_default_queue=default_queue)
+        other.main = name
+        caplog.clear()
+        asyncio.run(prepare(other, Beat(other), {served}))
+        return [each.levelname for each in caplog.records if "its own name" in each.getMessage()]
+
+    assert start("celery", "x", "celery", "celery") == []
+    assert start("celery", "x", "celery", "celery") == []
+    assert start(default_queue, task, "mail", served) == [level]
+    assert client.schedule(f"{name}:report").schedule.pool == pool
+    client.remove_schedule(f"{name}:report")
 
 
 def test_a_revoked_task_whose_result_is_forgotten_is_not_recorded_again():
@@ -654,6 +763,16 @@ def test_the_workers_setting_extends_a_revocation(monkeypatch):
     assert left_s(reminders(task_id)[-1]) == pytest.approx(10_800, abs=600)
 
 
+def test_a_revoked_task_can_be_deleted_once_its_revocation_is_cancelled():
+    result = other_app().send_task("x", task_id=f"order:{uuid.uuid4().hex}", countdown=3600)
+    result.revoke()
+    (task,), (reminder,) = tasks_of(result), reminders(result.id)
+    with pytest.raises(CronoqError, match=rf"task {reminder.id} \(celery.revocation\).*cancel it"):
+        client.delete(task.id)
+    client.cancel(reminder.id)
+    assert client.delete(task.id)
+
+
 def test_revoked_tasks_with_random_ids_share_a_reminder(monkeypatch):
     monkeypatch.setattr("cronoq.celery._reminders._SHARED", {})  # An earlier one may be closing.
     other = other_app()
@@ -757,6 +876,35 @@ def test_beat_removes_a_schedule_that_an_old_worker_saves_again(monkeypatch):
     client.put_schedule(next(Beat(service.app).specs()))
     eventually(lambda: schedules_of(service) == ["left-to-celery-beat"])
     service.sync()
+
+
+def test_beat_finds_the_occurrences_that_an_old_worker_runs_after_its_announcement():
+    url = os.environ["FORGETFUL_URL"]
+    entry = {"task": "x", "schedule": timedelta(days=30), "options": {"queue": "mail"}}
+    other = other_app(broker_url=url, beat_schedule={"report": entry})
+    other.main, endpoint = uuid.uuid4().hex, url.removeprefix("cronoq://")
+    handover, (spec,) = Handover(other), Beat(other).specs()
+
+    async def run_as_an_old_worker(own):
+        worker = Worker(endpoint=endpoint, pool="mail")
+        worker.handler(handover.kind)(lambda: None)
+        async with worker:
+            await asyncio.to_thread(own.result, own.trigger_schedule(spec.name), timeout=60)
+
+    with Client(endpoint) as own:
+        own.put_schedule(spec)
+        asyncio.run(run_as_an_old_worker(own))
+        handover.announce({"mail"})
+        own.cancel(own.trigger_schedule(spec.name))
+        assert handover.ignored_by_workers() == []
+        asyncio.run(run_as_an_old_worker(own))
+        assert handover.ignored_by_workers() == [spec.name]
+
+
+def test_a_project_that_names_another_scheduler_leaves_all_entries_to_beat():
+    schedule = {"report": {"task": "x", "schedule": 60}}
+    entries = Beat(other_app(beat_schedule=schedule, beat_scheduler="redbeat.RedBeatScheduler"))
+    assert (entries.server_entries(), entries.other_entries()) == ([], ["report"])
 
 
 def test_an_entry_with_the_fields_of_another_scheduler_is_left_to_beat():

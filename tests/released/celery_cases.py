@@ -138,6 +138,7 @@ def test_another_scheduler_in_a_mixed_fleet(site, capfd):
     assert publishers(site, "report") == {"beat"}
 
 
-def test_a_beat_without_an_admin_token_names_the_risk(site, capfd):
+def test_a_beat_without_an_admin_token_names_the_entries_that_run_twice(site, capfd):
     site.start_beat(REDBEAT, beat_schedule=entries("report"), is_admin=False)
-    eventually(lambda: "workers of cronoq 0.5" in capfd.readouterr().err)
+    start_old_worker(site, beat_schedule=entries("report"))
+    eventually(lambda: "runs their schedules too: proj:report" in capfd.readouterr().err)

@@ -32,6 +32,10 @@ _SAVED_AGAIN = (
     "a worker, perhaps of cronoq 0.5, has saved these schedules again; they are removed now, but "
     "an entry that was due just now may have run twice: %s"
 )
+_RUN_TWICE = (
+    "these entries run twice, because a worker of cronoq 0.5 runs their schedules too: %s; upgrade "
+    "it, or give this beat the transport option admin_token, with which it removes them"
+)
 _OWN_SCHEDULERS = (beat.Scheduler, beat.PersistentScheduler)
 
 
@@ -69,7 +73,8 @@ class _BeatProcess:
             with contextlib.suppress(PermissionDeniedError):
                 self._share(scheduler)
                 return
-        self._take_over()
+        if names := self._take_over():
+            logger.warning("this beat has removed the server's schedules %s", ", ".join(names))
         logger.info(
             "this beat runs all entries, and the server's schedules none; workers of cronoq 0.5 "
             "do not notice that, and need the transport option schedules: False"
@@ -87,7 +92,7 @@ class _BeatProcess:
 
     def _announce(self) -> None:
         try:
-            self._handover.announce({spec.template.pool for spec in self._beat.specs()})
+            self._handover.announce(self._beat.queues())
         except OUTAGES:
             raise
         except CronoqError as error:  # The queues are full or lack pools, for occurrences too.
@@ -99,6 +104,8 @@ class _BeatProcess:
             try:
                 if names := self._take_over():
                     logger.warning(_SAVED_AGAIN, ", ".join(names))
+                if names := self._handover.ignored_by_workers():
+                    logger.warning(_RUN_TWICE, ", ".join(names))
             except CronoqError as error:
                 logger.warning(_NOT_TOLD, error)
 
@@ -148,6 +155,8 @@ class _BeatProcess:
     def _report(self, name: str, info: ScheduleInfo) -> None:
         if info.paused:
             level, remark = logging.WARNING, ", which is paused"
+        elif info.pool != self._beat.queue_of(name):
+            level, remark = logging.WARNING, f", which a worker has saved for the queue {info.pool}"
         elif not self._beat.has_same_times(name, info):
             level, remark = logging.WARNING, ", which a worker has saved with other times"
         else:

@@ -17,19 +17,26 @@ If a lease expires during the publish, Celery may delete the count without havin
 from __future__ import annotations
 
 import logging
-import sys
 import traceback
-from collections.abc import Iterator, Mapping
 from typing import Any
 
 from celery import exceptions, states
 from celery.backends.redis import RedisBackend
 from celery.result import allow_join_result
 
+from cronoq import TaskFilter
 from cronoq.blocking import Client
 
-from ._counting import counts_members, is_redis_count_full, redis_entries, uncounted_id
-from ._marks import is_key_taken
+from ._broker import broker_of
+from ._counting import (
+    counts_members,
+    django_counters,
+    is_redis_count_full,
+    kept_header_id,
+    redis_entries,
+    uncounted_id,
+)
+from ._messages import first_task_ids
 from ._outages import while_leased
 from ._publishing import first_key, publish, resending
 from ._revoking import revoke_ahead
@@ -51,13 +58,9 @@ def count_if_missing(client: Client, request: Any, state: str) -> None:
     backend = request.task.backend
     if not request.chord or not counts_members(backend):
         return
-    if _make_up_count(request, state):
+    if _make_up_count(request, state) or _has_body(request):
         return
-    body, body_ids = request.app.signature(request.chord), set(_task_ids(request.chord))
-    keys = [first_key(task_id) for task_id in body_ids]
-    is_sent = while_leased(lambda: any(is_key_taken(client, key) for key in keys))
-    if is_sent or (body.id and backend.get_state(body.id) == states.FAILURE):
-        return
+    body, body_ids = request.app.signature(request.chord), set(first_task_ids(request.chord))
     for task_id in sorted(body_ids):  # Another member may be about to publish it.
         revoke_ahead(request.app, client, task_id)
     reason = "was cut off after the result backend had deleted the list of the chord's members"
@@ -117,7 +120,7 @@ def send_body_if_due(request: Any) -> None:
             _fail(backend, body, error if is_own else exceptions.ChordError(repr(error)))
     if isinstance(backend, RedisBackend):  # The results expire; another member may be reading them.
         backend.client.delete(backend.get_key_for_group(request.group, ".s"))
-    elif (counters := _django_counters(request)) is not None:
+    elif (counters := django_counters(backend, request.group)) is not None:
         counters.delete()
     else:  # The group stays, since Celery fails the chord if a member does not find it.
         backend.store_result(_closed_id(request.group), None, states.SUCCESS)
@@ -127,20 +130,26 @@ def _closed_id(group_id: str) -> str:
     return f"closed-{group_id}"
 
 
-def _django_counters(request: Any) -> Any:
-    """Returns the query for the row in which django-celery-results counts a chord's members."""
-    module = sys.modules.get("django_celery_results.backends.database")
-    if module is None or not isinstance(request.task.backend, module.DatabaseBackend):
-        return None
-    return module.ChordCounter.objects.filter(group_id=request.group)
-
-
 def _header(request: Any) -> Any:
     """Returns the `GroupResult` of an open chord; Redis has one only for nested groups."""
-    if (counters := _django_counters(request)) is None:
-        return request.task.backend.restore_group(request.group, cache=False)
-    counter = counters.first()
-    return None if counter is None else counter.group_result(app=request.app)
+    backend = request.task.backend
+    if (counters := django_counters(backend, request.group)) is None:
+        return backend.restore_group(request.group, cache=False)
+    if (counter := counters.first()) is not None:
+        return counter.group_result(app=request.app)
+    if _has_body(request):
+        return None
+    return backend.restore_group(kept_header_id(request.group), cache=False)
+
+
+def _has_body(request: Any) -> bool:
+    """Whether the body has ended or is published; a listing also finds a key that has lapsed."""
+    body_id = request.app.signature(request.chord).id
+    if body_id and request.task.backend.get_state(body_id) in states.READY_STATES:
+        return True
+    client = broker_of(request.app).client
+    last_key = [first_key(task_id) for task_id in first_task_ids(request.chord)][-1:]
+    return not last_key or while_leased(lambda: any(client.list(TaskFilter(keys=last_key))))
 
 
 def _is_count_full(request: Any) -> bool:
@@ -160,17 +169,6 @@ def _results(request: Any) -> Any:
         return [backend._unpack_chord_result(each, backend.decode) for each in entries]
     with allow_join_result():
         return header.join(timeout=request.app.conf.result_chord_join_timeout)
-
-
-def _task_ids(signature: Mapping[str, Any]) -> Iterator[str]:
-    """Yields the ids of the tasks with which a signature starts."""
-    kind, parts = signature.get("subtask_type"), signature.get("kwargs") or {}
-    if not kind and (task_id := signature["options"].get("task_id")):
-        yield str(task_id)
-    inner = (parts.get("header") or parts.get("tasks") or []) if kind else []
-    members = [inner] if isinstance(inner, Mapping) else list(inner)
-    for member in members[:1] if kind == "chain" else members:
-        yield from _task_ids(member)
 
 
 def fail_unsent_body(request: Any, interruption: BaseException, *, may_repeat: bool) -> None:

@@ -1,19 +1,20 @@
 """Counts each member of a chord once, however often it runs.
 
 Celery counts each end of a member. After a crash or a redrive, the count would therefore be full
-while another member still runs. Each member now leaves a note in the backend before it is counted,
-and one that finds its note is not counted again.
+while another member still runs. Two runs may also end at the same time, if a lease has expired.
 
-A process may die between the note and the count. Redis lists the counted members, so the repeat
-looks there. Other backends keep only a number, so the repeat marks it as unreliable, and the chord
-then waits for its members' results instead (see `_chords`).
+On Redis, one script notes the member in a set and counts it. Celery 5.7 does that itself; earlier
+versions get the script in place of their command.
+
+Other backends keep only a number, so a member leaves a note before it is counted. A process may die
+between the two. A repeat therefore marks the number as unreliable, and the chord then waits for its
+members' results instead (see `_chords`).
 """
 
 from __future__ import annotations
 
-import contextlib
 import functools
-import time
+import sys
 import uuid
 from typing import Any
 
@@ -21,8 +22,16 @@ from celery import states
 from celery.backends.base import Backend, BaseKeyValueStoreBackend
 from celery.backends.redis import RedisBackend
 
-# Time for another run of the member to get from its note to its count.
-_OTHER_RUN_S = 0.2
+_DJANGO = "django_celery_results.backends.database"
+_CLAIMED = "CLAIMED"  # Some backends never overwrite SUCCESS.
+_COUNT_IF_NEW = """
+local member, entry, score, expires = ARGV[1], ARGV[2], ARGV[3], tonumber(ARGV[4])
+if redis.call('SADD', KEYS[2], member) == 0 then return 0 end
+if expires > 0 then redis.call('EXPIRE', KEYS[2], expires) end
+if score == '' then redis.call('RPUSH', KEYS[1], entry)
+else redis.call('ZADD', KEYS[1], score, entry) end
+return 1
+"""
 _REPLACE_ORDERED = """
 local score = redis.call('ZSCORE', KEYS[1], ARGV[1])
 if score then
@@ -56,6 +65,33 @@ def uncounted_id(group_id: str) -> str:
     return f"uncounted-{group_id}"
 
 
+def django_counters(backend: Any, group_id: str) -> Any:
+    """Returns the query for the row in which django-celery-results counts a chord's members."""
+    if not is_django_database(backend):
+        return None
+    return sys.modules[_DJANGO].ChordCounter.objects.filter(group_id=group_id)
+
+
+def is_django_database(backend: Any) -> bool:
+    """Does not import django-celery-results, which needs a Django project."""
+    return _DJANGO in sys.modules and isinstance(backend, sys.modules[_DJANGO].DatabaseBackend)
+
+
+def kept_header_id(group_id: str) -> str:
+    """Returns the id of the group that `_keep_header` saves."""
+    return f"header-{group_id}"
+
+
+def _keep_header(backend: Any, request: Any) -> None:
+    """django-celery-results deletes the list of members before it publishes the body.
+
+    The first member saves a copy before it is counted, in case the last one dies in between.
+    """
+    counters = None if request.group_index else django_counters(backend, request.group)
+    if counters is not None and (counter := counters.first()) is not None:
+        backend.save_group(kept_header_id(request.group), counter.group_result(app=backend.app))
+
+
 def redis_entries(backend: Any, group_id: str) -> list[bytes]:
     """Returns the encoded id, state and result of each counted member."""
     read = backend.client.zrange if backend._chord_zset else backend.client.lrange
@@ -74,51 +110,87 @@ def is_redis_count_full(backend: Any, group_id: str) -> bool:
 
 
 def _count_once(backend: Any, request: Any, state: str, result: Any, **options: Any) -> Any:
-    if request.group and request.id:
-        member = f"{request.id}:{request.group_index}"
-        if isinstance(backend, RedisBackend):
-            if entry := _earlier_entry(backend, request, member):
-                _replace_failure(backend, request, entry, state, result)
-                # Celery 5.7 skips the repeat itself, and sends a body that is still due.
-                if not hasattr(backend, "_chord_part_return_script"):
-                    return None
-        elif _has_note(backend, request.group, member):
-            backend.store_result(uncounted_id(request.group), None, states.SUCCESS)
-            return None
-    outcome = type(backend).on_chord_part_return(backend, request, state, result, **options)
-    if request.group and request.id and isinstance(backend, RedisBackend):
-        _delete_notes_if_closed(backend, request.group)
-    return outcome
+    def count(through: Any) -> Any:
+        return type(backend).on_chord_part_return(through, request, state, result, **options)
+
+    if not request.group or not request.id:
+        return count(backend)
+    # The member's name and the set's key are those of Celery 5.7, so that versions may be mixed.
+    member = f"{request.id}:{'+inf' if request.group_index is None else request.group_index}"
+    if not isinstance(backend, RedisBackend):
+        _keep_header(backend, request)
+        if _is_first_run(backend, request.group, member):
+            return count(backend)
+        backend.store_result(uncounted_id(request.group), None, states.SUCCESS)
+        return None
+    notes = backend.get_key_for_group(request.group, ".d")
+    if hasattr(backend, "_chord_part_return_script"):
+        if backend.client.sismember(notes, member):
+            _replace_failure(backend, request, state, result)
+        return count(backend)  # It skips a repeat, but sends a body that is still due.
+    view = object.__new__(type(backend))  # Other threads may share the backend.
+    vars(view).update(vars(backend), client=_CountingClient(backend, notes, member))
+    try:
+        return count(view)
+    except _RepeatError:
+        _replace_failure(backend, request, state, result)
+        return None
 
 
-def _delete_notes_if_closed(backend: Any, group_id: str) -> None:
-    """The notes go with Celery's list of counted members, since neither may have an expiry."""
-    with contextlib.suppress(*backend.connection_errors):  # It would fail a counted member.
-        if not backend.client.exists(backend.get_key_for_group(group_id, ".j")):
-            backend.client.delete(backend.get_key_for_group(group_id, ".members"))
+class _RepeatError(Exception):
+    """Redis has counted the member before."""
 
 
-def _has_note(backend: Any, group_id: str, member: str) -> bool:
-    """Leaves the note if there is none. Its id is short, since databases limit the length."""
-    note_id = f"counted-{uuid.uuid5(uuid.NAMESPACE_OID, f'{group_id}/{member}')}"
-    if backend.get_state(note_id) == states.SUCCESS:
-        return True
-    backend.store_result(note_id, None, states.SUCCESS)
-    return False
+class _CountingClient:
+    """The Redis client with which Celery before 5.7 counts one member.
+
+    Celery begins a transaction with ZADD or RPUSH, which becomes `_COUNT_IF_NEW`. It closes the
+    chord with a pipeline of deletes, which also removes the notes, since they may have no expiry.
+    """
+
+    def __init__(self, backend: Any, notes: bytes, member: str) -> None:
+        self._client, self._expires = backend.client, int(backend.expires or 0)
+        self._notes, self._member = notes, member
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._client, name)
+
+    def pipeline(self, *arguments: Any, **options: Any) -> Any:
+        pipeline = self._client.pipeline(*arguments, **options)
+        execute = pipeline.execute
+
+        def execute_if_new() -> Any:
+            if not (replies := execute())[0]:
+                raise _RepeatError
+            return replies
+
+        def add(key: bytes, entry: Any, score: Any = "") -> Any:
+            pipeline.execute = execute_if_new
+            values = self._member, entry, score, self._expires
+            return pipeline.eval(_COUNT_IF_NEW, 2, key, self._notes, *values)
+
+        pipeline.rpush = add
+        pipeline.zadd = lambda key, scores: add(key, *next(iter(scores.items())))
+        pipeline.delete = functools.partial(pipeline.delete, self._notes)
+        return pipeline
 
 
-def _earlier_entry(backend: Any, request: Any, member: str) -> bytes | None:
-    notes = backend.get_key_for_group(request.group, ".members")
-    with backend.client.pipeline() as pipeline:
-        pipeline.sadd(notes, member)
-        if expires := getattr(backend, "chord_expires", backend.expires):  # since Celery 5.7
-            pipeline.expire(notes, expires)
-        if pipeline.execute()[0]:
-            return None
-    if entry := _entry_of(backend, request):
-        return entry
-    time.sleep(_OTHER_RUN_S)
-    return _entry_of(backend, request)
+def _is_first_run(backend: Any, group_id: str, member: str) -> bool:
+    """Leaves the member's note; true for at most one run, without a compare-and-set.
+
+    Each run writes its claim, looks for the note, writes the note, and reads the claim. Of two runs
+    that find no note, both have claimed before either reads, so the earlier claim is gone.
+    """
+    name = uuid.uuid5(uuid.NAMESPACE_OID, f"{group_id}/{member}")  # Databases limit the length.
+    note_id, claim_id, run = f"counted-{name}", f"counting-{name}", uuid.uuid4().hex
+    backend.store_result(claim_id, run, _CLAIMED)
+    try:
+        if backend.get_state(note_id) == states.SUCCESS:
+            return False
+        backend.store_result(note_id, None, states.SUCCESS)
+        return bool(backend.get_task_meta(claim_id, cache=False)["result"] == run)
+    finally:
+        backend.forget(claim_id)
 
 
 def _entry_of(backend: Any, request: Any) -> bytes | None:
@@ -130,9 +202,10 @@ def _entry_of(backend: Any, request: Any) -> bytes | None:
     return next((each for each in entries if backend.decode(each)[1] == request.id), None)
 
 
-def _replace_failure(backend: Any, request: Any, entry: bytes, state: str, result: Any) -> None:
+def _replace_failure(backend: Any, request: Any, state: str, result: Any) -> None:
     """Lets a redrive repair a chord that is still open, as on backends that join the results."""
-    is_repaired = state == states.SUCCESS and backend.decode(entry)[2] != states.SUCCESS
+    entry = _entry_of(backend, request) if state == states.SUCCESS else None
+    is_repaired = entry is not None and backend.decode(entry)[2] != states.SUCCESS
     if is_repaired and not is_redis_count_full(backend, request.group):
         new = backend.encode([1, request.id, state, backend.encode_result(result, state)])
         script = _REPLACE_ORDERED if backend._chord_zset else _REPLACE_UNORDERED

@@ -12,7 +12,7 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from cronoq import ScheduleSpec, TaskSpec
+from cronoq import ScheduleSpec, TaskFilter, TaskSpec, TaskStatus
 from cronoq.app._schedules import schedule_name
 from cronoq.errors import (
     DeadlineError,
@@ -23,7 +23,7 @@ from cronoq.errors import (
 )
 
 from ._broker import broker_of
-from ._marks import LOOKUP_S, MARK_KIND, is_key_taken, leave_marks
+from ._marks import LOOKUP_S, MARK_KIND, Holder, is_key_taken, leave_marks
 from ._queues import named_queues
 
 _PERIOD_S = 300
@@ -45,6 +45,9 @@ class Handover:
         self._app = app
         self._broker = broker_of(app)
         self._first_period = _period()
+        # For each pool, the id of the latest mark, and that up to which occurrences are checked.
+        self._marks: dict[str, int] = {}
+        self._looked_to: dict[str, int] = {}
         self.kind = f"celery.beat:{app.main}"
         self.name = schedule_name(f"{app.main}:left-to-celery-beat")
 
@@ -108,7 +111,29 @@ class Handover:
     def announce(self, queues: set[str]) -> None:
         """Says that beat runs now, which holds for five to ten minutes."""
         pools = sorted(queues | named_queues(self._app))
-        leave_marks(self._broker.client, [self._key(_period())], pools, "celery beat runs")
+        marks: list[Holder] = []
+        key = self._key(_period())
+        leave_marks(self._broker.client, [key], pools, "celery beat runs", retain=marks.extend)
+        self._marks = {mark.pool: mark.id for mark in marks}
+        self._looked_to = self._marks | self._looked_to
+
+    def ignored_by_workers(self) -> list[str]:
+        """Returns the schedules whose occurrences have lately run in spite of `announce`.
+
+        A worker of 0.5 runs them, where later ones cancel them. Without an admin's token only the
+        tasks show that. The ids of the marks spare the server a search of all its history.
+        """
+        names = set()
+        for pool, after in self._looked_to.items():
+            looked_to = max(after, self._marks.get(pool, 0))
+            wanted = TaskFilter(pools=[pool], kinds=[self.kind])
+            for task in self._broker.client.list(wanted, after=after):
+                if task.status is TaskStatus.SUCCEEDED:
+                    names.add(task.schedule)
+                elif not task.status.is_terminal:
+                    looked_to = min(looked_to, task.id - 1)
+            self._looked_to[pool] = looked_to
+        return sorted(filter(None, names))
 
     def is_announced(self) -> bool:
         """Whether a beat has announced itself lately."""

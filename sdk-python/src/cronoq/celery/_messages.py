@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import functools
 import logging
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import msgspec
@@ -70,6 +71,17 @@ def task_of(message: dict[str, Any], pool: str, max_priority: int | None) -> Tas
         tags={ID_TAG: str(headers["id"])},
         not_before=eta and maybe_make_aware(eta),
     )
+
+
+def first_task_ids(signature: Mapping[str, Any]) -> Iterator[str]:
+    """Yields the ids of the tasks with which a signature starts."""
+    kind, parts = signature.get("subtask_type"), signature.get("kwargs") or {}
+    if not kind and (task_id := signature["options"].get("task_id")):
+        yield str(task_id)
+    inner = (parts.get("header") or parts.get("tasks") or []) if kind else []
+    members = [inner] if isinstance(inner, Mapping) else list(inner)
+    for member in members[:1] if kind == "chain" else members:
+        yield from first_task_ids(member)
 
 
 def as_expired(payload: Any) -> bytes:

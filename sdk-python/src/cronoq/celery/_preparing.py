@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
 from typing import Any
 
-from cronoq import Client, ScheduleSpec
+from cronoq import Client, ScheduleSpec, TaskSpec
 from cronoq.app._schedules import sync_schedules, until_available
 from cronoq.errors import PermissionDeniedError, PoolUnknownError
 from cronoq.operations import ScheduleInfo
 
 from ._broker import broker_of, missing_pools_message
 from ._queues import named_queues
-from ._schedules import Beat
+from ._schedules import DEFAULT_QUEUE_TAG, TASK_TAG, Beat
 
 logger = logging.getLogger("cronoq.celery")
+
+_RENAME = "give each app its own name, as in Celery('name')"
 
 
 async def prepare(app: Any, beat: Beat, served: set[str]) -> int:
@@ -50,10 +51,12 @@ async def _prepare(client: Client, app: Any, beat: Beat, served: set[str]) -> in
     if homeless := [spec.template.payload for spec in specs if spec.template.pool in missing]:
         logger.warning("these entries cannot run without their pools: %s", ", ".join(homeless))
     specs = [spec for spec in specs if spec.template.pool not in missing]
-    return await _save(client, beat, specs, served)
+    return await _save(client, app, beat, specs, served)
 
 
-async def _save(client: Client, beat: Beat, specs: list[ScheduleSpec], served: set[str]) -> int:
+async def _save(
+    client: Client, app: Any, beat: Beat, specs: list[ScheduleSpec], served: set[str]
+) -> int:
     def is_own(info: ScheduleInfo) -> bool:
         return info.kind == beat.kind
 
@@ -62,7 +65,12 @@ async def _save(client: Client, beat: Beat, specs: list[ScheduleSpec], served: s
         return is_own(info) and (info.pool in served or not beat.uses_server)
 
     if not await _is_handed_over(client, beat):
-        await _warn_of_removals(client, specs, is_answered_here)
+        stored = {info.name: info for info in await client.schedules() if is_own(info)}
+        for spec in [spec for spec in specs if spec.name in stored]:
+            there = await client.schedule(spec.name, pool=stored[spec.name].pool)
+            if not _may_replace(app, spec, there.spec.template, served):
+                specs = [each for each in specs if each is not spec]
+        _warn_of_removals({name for name in stored if is_answered_here(stored[name])}, specs)
         saved = await sync_schedules(client, specs, is_answered_here)
         if not await _is_handed_over(client, beat):  # See `Handover.record`.
             for notice in await asyncio.to_thread(beat.stored_notices):
@@ -73,16 +81,42 @@ async def _save(client: Client, beat: Beat, specs: list[ScheduleSpec], served: s
     return await sync_schedules(client, [], is_own)
 
 
-async def _warn_of_removals(
-    client: Client, specs: list[ScheduleSpec], is_own: Callable[[ScheduleInfo], bool]
-) -> None:
+def _may_replace(app: Any, spec: ScheduleSpec, there: TaskSpec, served: set[str]) -> bool:
+    """Tells an edited entry from that of another app with this name, and warns if it is unsure.
+
+    Apps that share a server have separate queues. A deploy may move an entry too, but rarely while
+    it changes the default queue or drops the entry's task.
+    """
+    own = spec.template.tags or {}
+    stored = {tag: (there.tags or {}).get(tag, own[tag]) for tag in own}  # 0.5 saves no tags.
+    if (there.pool, stored) == (spec.template.pool, own):
+        return True
+    is_related = stored[DEFAULT_QUEUE_TAG] == own[DEFAULT_QUEUE_TAG] and (
+        stored[TASK_TAG] == own[TASK_TAG] or stored[TASK_TAG] in app.tasks
+    )
+    found = f"the schedule {spec.name}, which sends {stored[TASK_TAG]} to the queue {there.pool}"
+    if is_related or there.pool in (spec.template.pool, *served):
+        logger.warning("replacing %s; if another app of this name has saved it, %s", found, _RENAME)
+        return True
+    logger.error(
+        "the entry %s does not run, since another app of this name has saved %s: %s; if an earlier "
+        "version of this app has, run `cronoq schedules remove %s` and restart this worker",
+        spec.template.payload,
+        found,
+        _RENAME,
+        spec.name,
+    )
+    return False
+
+
+def _warn_of_removals(stored: set[str], specs: list[ScheduleSpec]) -> None:
     """A deleted entry looks the same as one of another app with this name."""
-    own = {info.name for info in await client.schedules() if is_own(info)}
-    if gone := own - {spec.name for spec in specs}:
+    if gone := stored - {spec.name for spec in specs}:
         logger.warning(
             "removing schedules that this app does not declare for the server: %s; if they belong "
-            "to another app of the same name, give each its own name, as in Celery('name')",
+            "to another app of the same name, %s",
             ", ".join(sorted(gone)),
+            _RENAME,
         )
 
 

@@ -17,8 +17,11 @@ from cronoq import Attempt, TaskFilter, TaskStatus
 from cronoq.blocking import Client
 from cronoq.views import AttemptRecord
 
-from ._messages import ID_TAG
+from ._counting import is_django_database
+from ._marks import MARK_KIND
+from ._messages import ID_TAG, first_task_ids
 from ._outages import while_leased
+from ._publishing import first_key
 
 # These end a task, so only an operator's redrive can follow them.
 _FINAL_OUTCOMES = ("failed_permanently", "cancelled_by_worker", "cancelled_by_client")
@@ -88,6 +91,22 @@ def has_successor(client: Client, task_id: int, celery_id: str, since: datetime)
     )
 
 
+def detach_published_chain(client: Client, request: Any, task_id: int) -> None:
+    """Keeps a task's end from the rest of its chain, if a lost attempt has published that."""
+    chain = request._context.chain
+    if not chain or not (next_ids := list(first_task_ids(chain[-1]))):
+        return
+    next_id = next_ids[-1]  # A group that is only partly published would never end.
+    since = while_leased(lambda: client.get(task_id)).created_at
+    assert since is not None
+    holders = while_leased(lambda: list(client.list(TaskFilter(keys=[first_key(next_id)]))))
+    # A revoked id has a mark in its key, and an id that is used again has another key.
+    if any(
+        task.kind != MARK_KIND and task.created_at and task.created_at >= since for task in holders
+    ) or (holders and has_successor(client, task_id, next_id, since)):
+        request._context.chain = None
+
+
 def stored_state(backend: Any, celery_id: str, since: datetime) -> str | None:
     """Returns the final state that a backend has stored since an instant."""
     if isinstance(backend, DisabledBackend):
@@ -98,5 +117,9 @@ def stored_state(backend: Any, celery_id: str, since: datetime) -> str | None:
     # An id may be used again, so the state may be that of an earlier task.
     if isinstance(done := meta.get("date_done"), str):
         done = datetime.fromisoformat(done)
-    is_earlier = done is not None and done.replace(tzinfo=done.tzinfo or UTC) < since
+    if done is not None and done.tzinfo is None:
+        # Without USE_TZ, Django stores local time. The later of a repeated hour spares a result.
+        is_local = is_django_database(backend)
+        done = done.replace(fold=1).astimezone() if is_local else done.replace(tzinfo=UTC)
+    is_earlier = done is not None and done < since
     return None if is_earlier else str(meta["status"])

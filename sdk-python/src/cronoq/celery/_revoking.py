@@ -7,11 +7,12 @@ import contextvars
 import functools
 import logging
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 from celery import exceptions, signals, states
+from celery.app.task import Context
 from celery.backends.base import DisabledBackend
 from kombu.exceptions import ContentDisallowed, DecodeError
 
@@ -27,7 +28,7 @@ from ._prefetch import is_reserved
 from ._publishing import first_key, is_known_id
 from ._queues import named_queues
 from ._reminders import leave_reminders
-from ._repeats import cut_off_attempt
+from ._repeats import cut_off_attempt, detach_published_chain
 
 logger = logging.getLogger("cronoq.celery")
 
@@ -209,11 +210,14 @@ def _record(
     app: Any, client: Client, task: TaskInfo, task_id: str, on_end: Callable[[Any], None]
 ) -> None:
     is_terminated = task.status is TaskStatus.RUNNING
+    detail = client.detail(task.id)
     try:
-        request = read_request(read_message(client.detail(task.id).spec.payload, app), app)
+        request = read_request(read_message(detail.spec.payload, app), app)
     except (ContentDisallowed, DecodeError):  # This process may lack the worker's serializers.
         app.backend.mark_as_revoked(task_id, "revoked")
         return
+    if detail.task.attempt > 0:
+        detach_published_chain(client, request, task.id)
     record_revoked(request, "terminated" if is_terminated else "revoked")
     if not request.store_errors and not isinstance(app.backend, DisabledBackend):
         app.backend.mark_as_revoked(_receipt_id(task))
@@ -224,12 +228,10 @@ def store_revoked(request: Any, error: Exception) -> None:
     """Unlike `mark_as_revoked`, this reaches the rest of a chain, for which a chord may wait."""
     backend, context = request.task.backend, request._context
     count_members_once(backend)
-    for link in context.chain or ():
-        options = link.get("options") or {}
-        member = options.get("task_id") if "chord" in options else None
-        # Celery takes a revoked link for counted, but one that was revoked ahead is not.
-        if member and backend.get_state(member) == states.REVOKED:
-            backend.forget(member)
+    for member in _chord_members(context.chain or ()):
+        # Celery 5.7 takes a revoked link for counted, but one that was revoked ahead is not.
+        if backend.get_state(member.id) == states.REVOKED:
+            backend.on_chord_part_return(member, states.REVOKED, error)
     backend.mark_as_failure(
         request.id,
         error,
@@ -238,6 +240,16 @@ def store_revoked(request: Any, error: Exception) -> None:
         call_errbacks=False,  # Celery calls none for a revoked or purged task.
         state=states.REVOKED,
     )
+
+
+def _chord_members(links: Sequence[Mapping[str, Any]]) -> Iterator[Any]:
+    """Yields a request for each link of a chain, or body of a link, that a chord waits for."""
+    for link in links:
+        options = link.get("options") or {}
+        if options.get("chord") and options.get("task_id"):
+            yield Context(options, id=options["task_id"], group=options.get("group_id"))
+        if link.get("subtask_type") == "chord" and (body := link["kwargs"].get("body")):
+            yield from _chord_members([body])
 
 
 def record_revoked(request: Any, reason: str) -> None:

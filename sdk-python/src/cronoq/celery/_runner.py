@@ -24,7 +24,7 @@ from ._chords import (
 )
 from ._counting import count_members_once
 from ._messages import read_message, read_request
-from ._repeats import cut_off_attempt, is_at_most_once, state_reached
+from ._repeats import cut_off_attempt, detach_published_chain, is_at_most_once, state_reached
 from ._revoking import is_revoked, record_revoked
 
 
@@ -68,6 +68,8 @@ class Runner:
 
     def _run(self, attempt: Attempt, request: Any, waited_s: float) -> dict[str, str]:
         may_repeat = not is_at_most_once(request.task, self._broker.options.at_most_once)
+        if attempt.number > 1:  # Only for the ends below; the tracer gets the whole chain.
+            detach_published_chain(self._broker.client, request, attempt.task_id)
         if not may_repeat and (
             lost := cut_off_attempt(self._broker.client, attempt, request=request)
         ):
@@ -169,6 +171,7 @@ class Runner:
             limit = request.time_limits[0] or request.task.time_limit
             record_failure(request, exceptions.TimeLimitExceeded(limit))
         else:
+            detach_published_chain(self._broker.client, request, attempt.task_id)
             record_failure(request, exceptions.WorkerLostError(death.message))
         send_body_if_due(request)
 

@@ -34,6 +34,9 @@ from ._stored_entries import DISABLED, StoredEntry, stored_entries
 logger = logging.getLogger("cronoq.celery")
 
 _YEAR_S = 365 * 86_400
+# These tags of a schedule tell apps with one name apart.
+TASK_TAG = "celery_task"
+DEFAULT_QUEUE_TAG = "celery_default_queue"
 
 
 def _field(values: Iterable[int], count: int) -> str:
@@ -121,6 +124,14 @@ class Beat:
         is_same_interval = abs(seconds(cron.every or 0) - info.every_s) < 0.001
         return is_same_interval and (not cron.cron or (cron.cron, cron.tz) == (info.cron, info.tz))
 
+    def queues(self) -> set[str]:
+        """Returns the queues of the entries."""
+        return set(map(self._queue, self._entries.values()))
+
+    def queue_of(self, name: str) -> str | None:
+        """Returns the queue of an entry; None if this process does not have the entry."""
+        return self._queue(self._entries[name]) if name in self._entries else None
+
     def _queue(self, entry: Any) -> str:
         task = self._app.tasks.get(entry.task)
         options = {**(task._get_exec_options() if task else {}), **entry.options}
@@ -139,6 +150,7 @@ class Beat:
                 pool=self._queue(entry),
                 priority=Priority.CRITICAL,  # The published task waits its turn.
                 skip_kind_defaults=True,
+                tags={TASK_TAG: entry.task, DEFAULT_QUEUE_TAG: self._app.conf.task_default_queue},
                 expires_in=expires if isinstance(expires, int | float) and expires > 0 else None,
             )
             yield cron.spec(template, name=self.schedule_name(name))
