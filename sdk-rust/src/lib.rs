@@ -116,8 +116,8 @@ pub use options::{
 };
 pub use payload::read_typed::ReadTyped;
 pub use payload::{
-    Codec, Encoded, JsonCodec, MsgpackCodec, Payload, Slot, Transform, TransformingCodec, Value,
-    ZlibTransform, payload_error,
+    Codec, Encoded, JsonCodec, MsgpackCodec, Payload, Slot, StrictCodec, Transform,
+    TransformingCodec, Value, ZlibTransform, payload_error,
 };
 pub use schedule::NewSchedule;
 pub use sequence::SequenceOptions;

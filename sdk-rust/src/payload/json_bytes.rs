@@ -4,7 +4,6 @@
 //! The text `abcd` is also base64, so this applies only if the content type says `bytes=base64`.
 //! serde has no hook for one method, so each part that leads to a nested value is wrapped.
 
-use std::cell::Cell;
 use std::fmt;
 
 use base64::Engine as _;
@@ -15,9 +14,7 @@ use serde::de::{
 type Name = &'static str;
 
 /// A deserializer, visitor, seed or access that wraps whatever it passes on.
-///
-/// The flag is set if a value is read without a type, as serde does to buffer it.
-pub(crate) struct Base64Bytes<'f, T>(pub(crate) T, pub(crate) &'f Cell<bool>);
+pub(crate) struct Base64Bytes<T>(pub(crate) T);
 
 /// A string that is not base64 is text, which the sender may have written beside its bytes.
 pub(crate) fn from_base64(text: &[u8]) -> Vec<u8> {
@@ -31,21 +28,16 @@ macro_rules! deserialize {
             $($name: $type,)*
             visitor: V,
         ) -> Result<V::Value, D::Error> {
-            self.0.$method($($name,)* Base64Bytes(visitor, self.1))
+            self.0.$method($($name,)* Base64Bytes(visitor))
         }
     )*};
 }
 
-impl<'de, D: Deserializer<'de>> Deserializer<'de> for Base64Bytes<'_, D> {
+impl<'de, D: Deserializer<'de>> Deserializer<'de> for Base64Bytes<D> {
     type Error = D::Error;
 
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
-        self.1.set(true);
-        self.0.deserialize_any(Base64Bytes(visitor, self.1))
-    }
-
     deserialize! {
-        deserialize_bool() deserialize_char() deserialize_f32() deserialize_f64()
+        deserialize_any() deserialize_bool() deserialize_char() deserialize_f32() deserialize_f64()
         deserialize_i8() deserialize_i16() deserialize_i32() deserialize_i64() deserialize_i128()
         deserialize_u8() deserialize_u16() deserialize_u32() deserialize_u64() deserialize_u128()
         deserialize_str() deserialize_string() deserialize_identifier() deserialize_ignored_any()
@@ -66,7 +58,7 @@ macro_rules! visit {
     )*};
 }
 
-impl<'de, V: Visitor<'de>> Visitor<'de> for Base64Bytes<'_, V> {
+impl<'de, V: Visitor<'de>> Visitor<'de> for Base64Bytes<V> {
     type Value = V::Value;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -93,46 +85,46 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Base64Bytes<'_, V> {
     }
 
     fn visit_some<D: Deserializer<'de>>(self, source: D) -> Result<V::Value, D::Error> {
-        self.0.visit_some(Base64Bytes(source, self.1))
+        self.0.visit_some(Base64Bytes(source))
     }
 
     fn visit_newtype_struct<D: Deserializer<'de>>(self, source: D) -> Result<V::Value, D::Error> {
-        self.0.visit_newtype_struct(Base64Bytes(source, self.1))
+        self.0.visit_newtype_struct(Base64Bytes(source))
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, items: A) -> Result<V::Value, A::Error> {
-        self.0.visit_seq(Base64Bytes(items, self.1))
+        self.0.visit_seq(Base64Bytes(items))
     }
 
     fn visit_map<A: MapAccess<'de>>(self, pairs: A) -> Result<V::Value, A::Error> {
-        self.0.visit_map(Base64Bytes(pairs, self.1))
+        self.0.visit_map(Base64Bytes(pairs))
     }
 
     fn visit_enum<A: EnumAccess<'de>>(self, variant: A) -> Result<V::Value, A::Error> {
-        self.0.visit_enum(Base64Bytes(variant, self.1))
+        self.0.visit_enum(Base64Bytes(variant))
     }
 }
 
-impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Base64Bytes<'_, S> {
+impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Base64Bytes<S> {
     type Value = S::Value;
 
     fn deserialize<D: Deserializer<'de>>(self, source: D) -> Result<S::Value, D::Error> {
-        self.0.deserialize(Base64Bytes(source, self.1))
+        self.0.deserialize(Base64Bytes(source))
     }
 }
 
-impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Base64Bytes<'_, A> {
+impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Base64Bytes<A> {
     type Error = A::Error;
 
     fn next_element_seed<S: DeserializeSeed<'de>>(
         &mut self,
         seed: S,
     ) -> Result<Option<S::Value>, A::Error> {
-        self.0.next_element_seed(Base64Bytes(seed, self.1))
+        self.0.next_element_seed(Base64Bytes(seed))
     }
 }
 
-impl<'de, A: MapAccess<'de>> MapAccess<'de> for Base64Bytes<'_, A> {
+impl<'de, A: MapAccess<'de>> MapAccess<'de> for Base64Bytes<A> {
     type Error = A::Error;
 
     fn next_key_seed<S: DeserializeSeed<'de>>(
@@ -143,23 +135,23 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Base64Bytes<'_, A> {
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, A::Error> {
-        self.0.next_value_seed(Base64Bytes(seed, self.1))
+        self.0.next_value_seed(Base64Bytes(seed))
     }
 }
 
-impl<'de, 'f, A: EnumAccess<'de>> EnumAccess<'de> for Base64Bytes<'f, A> {
+impl<'de, A: EnumAccess<'de>> EnumAccess<'de> for Base64Bytes<A> {
     type Error = A::Error;
-    type Variant = Base64Bytes<'f, A::Variant>;
+    type Variant = Base64Bytes<A::Variant>;
 
     fn variant_seed<S: DeserializeSeed<'de>>(
         self,
         seed: S,
     ) -> Result<(S::Value, Self::Variant), A::Error> {
-        self.0.variant_seed(seed).map(|(name, content)| (name, Base64Bytes(content, self.1)))
+        self.0.variant_seed(seed).map(|(name, content)| (name, Base64Bytes(content)))
     }
 }
 
-impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Base64Bytes<'_, A> {
+impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Base64Bytes<A> {
     type Error = A::Error;
 
     fn unit_variant(self) -> Result<(), A::Error> {
@@ -167,7 +159,7 @@ impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Base64Bytes<'_, A> {
     }
 
     fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, A::Error> {
-        self.0.newtype_variant_seed(Base64Bytes(seed, self.1))
+        self.0.newtype_variant_seed(Base64Bytes(seed))
     }
 
     fn tuple_variant<V: Visitor<'de>>(
@@ -175,7 +167,7 @@ impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Base64Bytes<'_, A> {
         length: usize,
         visitor: V,
     ) -> Result<V::Value, A::Error> {
-        self.0.tuple_variant(length, Base64Bytes(visitor, self.1))
+        self.0.tuple_variant(length, Base64Bytes(visitor))
     }
 
     fn struct_variant<V: Visitor<'de>>(
@@ -183,6 +175,6 @@ impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Base64Bytes<'_, A> {
         fields: &'static [Name],
         visitor: V,
     ) -> Result<V::Value, A::Error> {
-        self.0.struct_variant(fields, Base64Bytes(visitor, self.1))
+        self.0.struct_variant(fields, Base64Bytes(visitor))
     }
 }

@@ -9,6 +9,7 @@
 //!
 //! [`Payload`] stands for any of these, where the type is not known beforehand.
 
+mod excerpt;
 mod hidden_bytes;
 mod json_bytes;
 mod lossless;
@@ -17,9 +18,9 @@ mod msgpack;
 pub(crate) mod read_typed;
 mod reader;
 mod timestamps;
+mod watched;
 
 use std::any::{Any, TypeId, type_name};
-use std::cell::Cell;
 use std::fmt;
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -29,6 +30,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::enums::TaskStatus;
 use crate::errors::{Error, ErrorKind, Result};
+use crate::payload::hidden_bytes::Syntax;
 use crate::payload::lossless::{Format, Lossless};
 use crate::payload::marks::Marks;
 use crate::payload::read_typed::ReadTyped;
@@ -106,7 +108,7 @@ impl Codec for JsonCodec {
     }
 
     fn decode(&self, payload: &[u8], content_type: &str, slot: Slot<'_>) -> Result<()> {
-        decode_known(payload, content_type, JSON_TYPE, slot)
+        decode_known(payload, content_type, JSON_TYPE, false, slot)
     }
 }
 
@@ -120,7 +122,48 @@ impl Codec for MsgpackCodec {
     }
 
     fn decode(&self, payload: &[u8], content_type: &str, slot: Slot<'_>) -> Result<()> {
-        decode_known(payload, content_type, MSGPACK_TYPE, slot)
+        decode_known(payload, content_type, MSGPACK_TYPE, false, slot)
+    }
+}
+
+/// A built-in codec that refuses a value which its sender may have meant differently, such as base64
+/// that an untagged enum of text and bytes would take for text. The plain codec logs one warning.
+///
+/// ```
+/// use cronoq::{JsonCodec, TransformingCodec, ZlibTransform};
+/// use std::sync::Arc;
+///
+/// let codec = TransformingCodec::new(JsonCodec.strict(), vec![Arc::new(ZlibTransform::default())]);
+/// ```
+#[derive(Clone, Copy, Debug)]
+pub struct StrictCodec {
+    is_msgpack: bool,
+}
+
+impl JsonCodec {
+    /// Returns this codec as a [`StrictCodec`], which writes the same bytes.
+    #[must_use]
+    pub const fn strict(self) -> StrictCodec {
+        StrictCodec { is_msgpack: false }
+    }
+}
+
+impl MsgpackCodec {
+    /// Returns this codec as a [`StrictCodec`], which writes the same bytes.
+    #[must_use]
+    pub const fn strict(self) -> StrictCodec {
+        StrictCodec { is_msgpack: true }
+    }
+}
+
+impl Codec for StrictCodec {
+    fn encode(&self, value: Value<'_>) -> Result<Encoded> {
+        if self.is_msgpack { MsgpackCodec.encode(value) } else { JsonCodec.encode(value) }
+    }
+
+    fn decode(&self, payload: &[u8], content_type: &str, slot: Slot<'_>) -> Result<()> {
+        let own_type = if self.is_msgpack { MSGPACK_TYPE } else { JSON_TYPE };
+        decode_known(payload, content_type, own_type, true, slot)
     }
 }
 
@@ -235,7 +278,13 @@ fn encode_with(
     }
 }
 
-fn decode_known(payload: &[u8], content_type: &str, own_type: &str, slot: Slot<'_>) -> Result<()> {
+fn decode_known(
+    payload: &[u8],
+    content_type: &str,
+    own_type: &str,
+    is_strict: bool,
+    slot: Slot<'_>,
+) -> Result<()> {
     if let Some((_, names)) = content_type.split_once(TRANSFORM_MARK) {
         return Err(not_configured(names));
     }
@@ -248,15 +297,17 @@ fn decode_known(payload: &[u8], content_type: &str, own_type: &str, slot: Slot<'
     };
     if payload.is_empty() && content_type.is_empty() {
         // A task without payload is a null, for types that have one.
-        return decode_json(b"null", Marks::default(), read)
+        return read_json(b"null", Marks::default(), read)
             .map_err(|error| payload_error(format!("the task has no payload: {error}")));
     }
     let named = if content_type.is_empty() { own_type } else { content_type };
     let media = named.split(';').next().unwrap_or_default();
     let media = media.trim_matches([' ', '\t']).to_ascii_lowercase();
     let decoded = match media.as_str() {
-        JSON_TYPE => decode_json(payload, Marks::of(named), read),
-        MSGPACK_TYPE => msgpack::decode(payload, Marks::of(named), read),
+        JSON_TYPE => hidden_bytes::decode(payload, JSON_SYNTAX, Marks::of(named), is_strict, read),
+        MSGPACK_TYPE => {
+            hidden_bytes::decode(payload, MSGPACK_SYNTAX, Marks::of(named), is_strict, read)
+        }
         BYTES_TYPE => {
             let erased = &mut <dyn erased_serde::Deserializer<'_>>::erase(RawBytes(payload));
             read(erased).map_err(|error| error.to_string())
@@ -280,48 +331,36 @@ fn decode_text(
     let text = str::from_utf8(payload).ok().filter(|_| !has_other_charset);
     let quoted = serde_json::to_vec(text.ok_or("it is not UTF-8")?);
     // The mark keeps a list of bytes from taking the text for base64.
-    decode_json(&quoted.map_err(|error| error.to_string())?, Marks::of(";text=*"), read)
+    read_json(&quoted.map_err(|error| error.to_string())?, Marks::of(";text=*"), read)
 }
 
-fn decode_json(
-    payload: &[u8],
-    marks: Marks<'_>,
-    read: &mut ReadTyped<'_>,
-) -> std::result::Result<(), String> {
-    let may_hide_bytes = Cell::new(false);
-    read_json(payload, marks, &may_hide_bytes, read)?;
-    if marks.has_base64 && may_hide_bytes.get() {
-        hidden_bytes::warn_of_hidden_bytes(payload, marks, read);
-        return read_json(payload, marks, &may_hide_bytes, read);
-    }
-    Ok(())
-}
+const MSGPACK_SYNTAX: Syntax = Syntax {
+    read: msgpack::decode,
+    parse: |mut payload| rmpv::decode::read_value(&mut payload).ok(),
+};
+const JSON_SYNTAX: Syntax =
+    Syntax { read: read_json, parse: |payload| serde_json::from_slice(payload).ok() };
 
 fn read_json(
     payload: &[u8],
     marks: Marks<'_>,
-    may_hide_bytes: &Cell<bool>,
     read: &mut ReadTyped<'_>,
 ) -> std::result::Result<(), String> {
     // Only this reader knows which field it is in. If it fails, the type may need `serde_json`.
     if marks.has_base64 && marks.has_text() && msgpack::decode_json(payload, marks, read).is_ok() {
-        may_hide_bytes.set(true);
         return Ok(());
     }
     let mut source = serde_json::Deserializer::from_slice(payload);
     let outcome = if marks.has_base64 && !marks.has_text() {
-        let decoding = json_bytes::Base64Bytes(&mut source, may_hide_bytes);
+        let decoding = json_bytes::Base64Bytes(&mut source);
         read(&mut <dyn erased_serde::Deserializer<'_>>::erase(decoding))
     } else {
         read(&mut <dyn erased_serde::Deserializer<'_>>::erase(&mut source))
     };
     match outcome {
         Ok(()) => source.end().map_err(|error| error.to_string()),
-        Err(error) => {
-            may_hide_bytes.set(true); // The first reading has not seen all of the type.
-            msgpack::decode_json(payload, marks, read)
-                .map_err(|later| if marks.has_text() { later } else { error.to_string() })
-        }
+        Err(error) => msgpack::decode_json(payload, marks, read)
+            .map_err(|later| if marks.has_text() { later } else { error.to_string() }),
     }
 }
 
@@ -359,7 +398,7 @@ pub(crate) fn decode<T: DeserializeOwned + 'static>(
         codec.decode(payload, content_type, Slot::Bytes(bytes.insert(Vec::new())))?;
     } else {
         let mut read = |source: &mut dyn erased_serde::Deserializer<'_>| {
-            value = Some(erased_serde::deserialize(source)?);
+            value = Some(watched::deserialize(source)?);
             Ok(())
         };
         codec.decode(payload, content_type, Slot::Typed(&mut read)).map_err(|error| {
@@ -532,6 +571,8 @@ impl fmt::Debug for Payload {
     }
 }
 
+#[cfg(test)]
+mod hidden_bytes_tests;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]

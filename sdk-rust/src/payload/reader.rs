@@ -29,7 +29,7 @@ pub(crate) struct Reader<'a> {
     marks: Marks<'a>,
     /// Whether the next value is inside a field whose strings are bytes as text.
     is_in_text: bool,
-    /// Whether `hidden_bytes` has put binary into what was JSON.
+    /// Whether `hidden_bytes` wants only buffered fields to take its binary.
     is_trial: bool,
 }
 
@@ -199,7 +199,6 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
         if self.marks.has_base64 && !self.is_key && !self.is_in_text && self.is_text() {
             return visitor.visit_byte_buf(from_base64(self.text()?.as_bytes()));
         }
-        // `hidden_bytes` looks only for buffered fields.
         if self.is_trial && self.marker()? == Marker::Bin8 {
             return Err(invalid("this field asks for its bytes itself"));
         }

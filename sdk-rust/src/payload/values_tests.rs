@@ -175,50 +175,6 @@ fn a_type_that_asks_for_bytes_gets_them_from_base64() {
 }
 
 #[test]
-fn base64_is_warned_of_where_serde_hides_that_a_field_asks_for_bytes() {
-    use std::ffi::CString;
-    #[derive(Debug, serde::Deserialize)]
-    struct File<T> {
-        data: T,
-    }
-    #[derive(Debug, serde::Deserialize)]
-    struct Flattened<T> {
-        own: CString,
-        #[serde(flatten)]
-        file: File<T>,
-    }
-    #[derive(Debug, PartialEq, serde::Deserialize)]
-    #[serde(untagged)]
-    enum Untagged<T> {
-        File { data: T },
-    }
-    #[derive(Debug, PartialEq, serde::Deserialize)]
-    #[serde(tag = "type")]
-    enum Tagged<T> {
-        File { data: T },
-    }
-    let json = br#"{"type":"File","own":"Af8=","data":"Af8=","ignored":"abcd"}"#;
-    let marked = "application/json;bytes=base64";
-    let was_warned = || super::hidden_bytes::WARNED.lock().unwrap().remove("data");
-    let read: Flattened<CString> = decode(&JsonCodec, json, marked).unwrap();
-    assert!(read.file.data.as_bytes() == b"Af8=" && was_warned());
-    let read: Untagged<Option<CString>> = decode(&JsonCodec, json, marked).unwrap();
-    assert!(read == Untagged::File { data: Some(c"Af8=".into()) } && was_warned());
-    let read: Tagged<CString> = decode(&JsonCodec, json, marked).unwrap();
-    assert!(read == Tagged::File { data: c"Af8=".into() } && was_warned());
-    // Other fields keep their string, and the trials leave nothing in the value.
-    let read: Flattened<String> = decode(&JsonCodec, json, marked).unwrap();
-    assert_eq!((read.own.as_bytes(), read.file.data.as_str()), (&[1, 255][..], "Af8="));
-    let read: Tagged<Json> = decode(&JsonCodec, json, marked).unwrap();
-    assert_eq!(read, Tagged::File { data: "Af8=".into() });
-    assert_eq!(decode::<Value>(&JsonCodec, json, marked).unwrap()["data"], "Af8=".into());
-    assert!(!was_warned());
-    let binary: Untagged<CString> =
-        decode(&MsgpackCodec, b"\x81\xa4data\xc4\x02\x01\xff", "").unwrap();
-    assert_eq!(binary, Untagged::File { data: c"\x01\xff".into() });
-}
-
-#[test]
 fn the_text_of_a_pydantic_model_is_not_taken_for_base64() {
     use std::ffi::CString;
 

@@ -1,0 +1,206 @@
+//! Base64 in the types that serde buffers.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::{Deserialize, Deserializer};
+use serde_bytes::ByteBuf;
+use serde_json::{Value as Json, json};
+
+use crate::payload::hidden_bytes::WARNED;
+use crate::payload::{decode, encode};
+use crate::{Codec, ErrorKind, JsonCodec, MsgpackCodec, Slot, TransformingCodec};
+
+const MARKED: &str = "application/json;bytes=base64";
+
+#[derive(Debug, PartialEq, Deserialize)]
+struct File<T> {
+    data: T,
+}
+
+#[derive(Debug, PartialEq, Deserialize)]
+struct Flattened<O, T> {
+    own: O,
+    #[serde(flatten)]
+    file: File<T>,
+}
+
+#[derive(Debug, PartialEq, Deserialize)]
+#[serde(untagged)]
+enum Either<A, B> {
+    First(A),
+    Second(B),
+}
+use Either::{First, Second};
+
+#[derive(Debug, PartialEq, Deserialize)]
+#[serde(tag = "type")]
+enum Part {
+    Text {
+        data: String,
+    },
+    File {
+        #[serde(with = "serde_bytes")]
+        data: Vec<u8>,
+    },
+    #[serde(other)]
+    Unknown,
+}
+
+fn bytes() -> ByteBuf {
+    ByteBuf::from([0, 255])
+}
+
+/// Requires the value from both formats, and from strict codecs, which refuse every doubt.
+#[track_caller]
+fn assert_reads<T: DeserializeOwned + PartialEq + Debug + 'static>(sent: &Json, expected: &T) {
+    for codec in [&JsonCodec as &dyn Codec, &JsonCodec.strict(), &MsgpackCodec.strict()] {
+        let encoded = encode(codec, sent).unwrap();
+        let marked = format!("{};bytes=base64", encoded.content_type);
+        assert_eq!(&decode::<T>(codec, &encoded.payload, &marked).unwrap(), expected, "{marked}");
+    }
+}
+
+#[test]
+fn a_buffered_field_gets_its_bytes() {
+    #[derive(Debug, PartialEq, Deserialize)]
+    #[serde(tag = "type", content = "data")]
+    enum Adjacent {
+        File(ByteBuf),
+    }
+    let sent = json!({"data": "AP8=", "ignored": "abcd", "own": "AP8=", "type": "File"});
+    let file = || File { data: bytes() };
+    assert_reads(&sent, &Flattened { own: bytes(), file: file() });
+    assert_reads(&sent, &Flattened { own: vec![0u8, 255], file: File { data: Some(bytes()) } });
+    assert_reads(&sent, &Flattened { own: "AP8=".to_owned(), file: file() });
+    assert_reads(&sent, &Part::File { data: vec![0, 255] });
+    assert_reads(&sent, &Adjacent::File(bytes()));
+    assert_reads(&sent, &First::<_, Json>(file()));
+    assert_reads(&sent, &First::<_, IgnoredAny>(file()));
+    assert_reads(&sent, &Second::<File<bool>, _>(file()));
+    assert_reads(&sent, &Second::<File<Vec<u8>>, _>(file()));
+    assert_reads(&sent, &Second::<File<std::net::IpAddr>, _>(file()));
+    assert_reads(&json!("AP8="), &First::<_, String>(bytes()));
+}
+
+#[test]
+fn other_buffered_fields_keep_their_text() {
+    #[derive(Debug, PartialEq)]
+    struct Decoding(Vec<u8>);
+    impl<'de> Deserialize<'de> for Decoding {
+        fn deserialize<D: Deserializer<'de>>(source: D) -> Result<Self, D::Error> {
+            let letters = ByteBuf::deserialize(source)?;
+            BASE64_STANDARD.decode(letters).map(Self).map_err(serde::de::Error::custom)
+        }
+    }
+    fn flattened<T>(data: T) -> Flattened<ByteBuf, T> {
+        Flattened { own: bytes(), file: File { data } }
+    }
+    let sent = json!({"data": "YWJj", "own": "AP8=", "type": "Text"});
+    let text = || "YWJj".to_owned();
+    assert_reads(&sent, &flattened(text()));
+    assert_reads(&sent, &flattened(Json::from("YWJj")));
+    assert_reads(&sent, &flattened(rmpv::Value::from("YWJj")));
+    assert_reads(&sent, &flattened(Second::<bool, _>(rmpv::Value::from("YWJj"))));
+    assert_reads(&sent, &flattened(Decoding(b"abc".to_vec())));
+    assert_reads(&sent, &First::<_, IgnoredAny>(File { data: text() }));
+    // The tag is also base64.
+    assert_reads(&sent, &First::<_, Json>(Part::Text { data: text() }));
+    assert_reads(&sent, &sent);
+}
+
+#[test]
+fn errors_in_other_fields_do_not_hide_a_change_of_variant() {
+    #[derive(Debug, PartialEq, Deserialize)]
+    struct Sized {
+        data: ByteBuf,
+        size: Either<bool, u8>,
+    }
+    let expected = First::<_, IgnoredAny>(Sized { data: bytes(), size: Second(2) });
+    assert_reads(&json!({"data": "AP8=", "size": 2}), &expected);
+}
+
+#[test]
+fn text_from_the_sender_stays_text() {
+    let payload = br#"{"own":"AP8=","data":{"a":["abcd"]}}"#;
+    let texts = BTreeMap::from([("a".to_owned(), vec![ByteBuf::from("abcd")])]);
+    for marks in ["", ";bytes=base64;text=data", ";bytes=base64;text=*"] {
+        let read: Flattened<String, BTreeMap<String, Vec<ByteBuf>>> =
+            decode(&JsonCodec.strict(), payload, &format!("application/json{marks}")).unwrap();
+        assert_eq!(read.file.data, texts);
+    }
+}
+
+#[test]
+fn each_item_of_a_list_is_read_by_its_own_variant() {
+    thread_local!(static READINGS: Cell<usize> = const { Cell::new(0) });
+    #[derive(Debug, PartialEq)]
+    struct Counting(Part);
+    impl<'de> Deserialize<'de> for Counting {
+        fn deserialize<D: Deserializer<'de>>(source: D) -> Result<Self, D::Error> {
+            READINGS.set(READINGS.get() + 1);
+            Part::deserialize(source).map(Self)
+        }
+    }
+    for count in [2, 300] {
+        let kind = |index: usize| ["Text", "File"][index % 2];
+        let sent = (0..count).map(|index| json!({"type": kind(index), "data": "AP8="})).collect();
+        let expected = (0..count).map(|index| match kind(index) {
+            "Text" => Counting(Part::Text { data: "AP8=".to_owned() }),
+            _ => Counting(Part::File { data: vec![0, 255] }),
+        });
+        READINGS.set(0);
+        assert_reads(&sent, &expected.collect::<Vec<_>>());
+        // Three codecs, and two places in each item. Only a small payload is tried whole.
+        assert!(count == 2 || READINGS.get() <= 3 * 2 * 8 * count, "{}", READINGS.get());
+    }
+}
+
+#[test]
+fn a_large_payload_is_read_even_if_the_type_refuses_an_excerpt() {
+    let data = || ByteBuf::from(vec![0xfe; 70_000]);
+    let sent = json!({"own": [{"data": 1}, {"data": 2}], "data": BASE64_STANDARD.encode(data())});
+    let file = || File { data: data() };
+    assert_reads(&sent, &Flattened { own: IgnoredAny, file: file() });
+    assert_reads(&sent, &Flattened { own: (File { data: 1 }, File { data: 2 }), file: file() });
+}
+
+#[test]
+fn text_or_bytes_is_warned_of_or_refused() {
+    type Read = BTreeMap<String, Either<String, ByteBuf>>;
+    let payload = br#"{"either":"AP8="}"#;
+    let read: Read = decode(&JsonCodec, payload, MARKED).unwrap();
+    assert_eq!(read["either"], First("AP8=".to_owned()));
+    assert!(WARNED.lock().unwrap().contains("either"));
+    let strict = TransformingCodec::new(MsgpackCodec.strict(), Vec::new());
+    let error = decode::<Read>(&strict, payload, MARKED).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Payload);
+    assert!(error.message().contains(r#"field "either" may be misread"#), "{error}");
+    decode::<Read>(&strict, br#"{"either":"some text"}"#, MARKED).unwrap();
+}
+
+#[test]
+fn a_type_that_cannot_be_tried_is_warned_of_or_refused() {
+    let payload = br#"{"own":18446744073709551616,"data":"AP8="}"#;
+    let read: Flattened<u128, String> = decode(&JsonCodec, payload, MARKED).unwrap();
+    assert_eq!((read.own, read.file.data.as_str()), (1 << 64, "AP8="));
+    decode::<Flattened<u128, ByteBuf>>(&JsonCodec.strict(), payload, MARKED).unwrap_err();
+}
+
+#[test]
+fn a_callback_of_the_caller_is_refused_only_for_buffered_bytes() {
+    fn read<T: DeserializeOwned>() -> crate::Result<Option<T>> {
+        let mut value = None;
+        let mut read = |source: &mut dyn erased_serde::Deserializer<'_>| {
+            erased_serde::deserialize(source).map(|read| value = Some(read))
+        };
+        let payload = br#"{"own":"AP8=","data":"AP8="}"#;
+        JsonCodec.strict().decode(payload, MARKED, Slot::Typed(&mut read)).map(|()| value)
+    }
+    assert_eq!(read::<Flattened<ByteBuf, String>>().unwrap().unwrap().own, bytes());
+    read::<Flattened<String, ByteBuf>>().unwrap_err();
+}

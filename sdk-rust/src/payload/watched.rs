@@ -1,0 +1,244 @@
+//! Observes a type while it reads a payload, for [`hidden_bytes`](super::hidden_bytes).
+//!
+//! No deserializer sees what a type does with input that serde has buffered. Its errors still have
+//! the deserializer's error type, so they can be counted, even those that an untagged enum discards.
+//! serde makes errors without a receiver, which is why the count belongs to the thread.
+
+use std::any::type_name;
+use std::cell::Cell;
+use std::fmt;
+
+use serde::de::{
+    DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, Error, Expected, MapAccess,
+    SeqAccess, Unexpected, VariantAccess, Visitor,
+};
+
+type Name = &'static str;
+
+/// What a type has done during one reading.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Seen {
+    /// False if a caller of `Codec::decode` has brought a callback of its own.
+    pub(crate) is_watched: bool,
+    /// Whether a value was read without a type, as serde does to buffer it.
+    pub(crate) may_buffer: bool,
+    /// The errors that the type has made.
+    pub(crate) errors: usize,
+}
+
+thread_local! {
+    static SEEN: Cell<Seen> =
+        const { Cell::new(Seen { is_watched: false, may_buffer: false, errors: 0 }) };
+}
+
+/// Runs a reading, and also returns what [`deserialize`] has seen of it.
+pub(crate) fn observe<T>(reading: impl FnOnce() -> T) -> (T, Seen) {
+    let outer = SEEN.take();
+    let outcome = reading();
+    (outcome, SEEN.replace(outer))
+}
+
+pub(crate) fn deserialize<T: DeserializeOwned>(
+    source: &mut dyn erased_serde::Deserializer<'_>,
+) -> erased_serde::Result<T> {
+    SEEN.set(Seen { is_watched: true, ..SEEN.get() });
+    T::deserialize(Watched(source)).map_err(|error| error.0)
+}
+
+/// A deserializer, visitor, seed or access that gives the type [`Counted`] errors.
+struct Watched<T>(T);
+
+#[derive(Debug)]
+struct Counted<E>(E);
+
+impl<E: Error> fmt::Display for Counted<E> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.0, formatter)
+    }
+}
+
+impl<E: Error> std::error::Error for Counted<E> {}
+
+fn count<E>(error: E) -> Counted<E> {
+    let seen = SEEN.get();
+    SEEN.set(Seen { errors: seen.errors.wrapping_add(1), ..seen });
+    Counted(error)
+}
+
+macro_rules! errors {
+    ($($method:ident($($name:ident: $type:ty),*))*) => {$(
+        fn $method($($name: $type),*) -> Self {
+            count(E::$method($($name),*))
+        }
+    )*};
+}
+
+impl<E: Error> Error for Counted<E> {
+    fn custom<T: fmt::Display>(message: T) -> Self {
+        count(E::custom(message))
+    }
+
+    errors! {
+        invalid_type(found: Unexpected<'_>, expected: &dyn Expected)
+        invalid_value(found: Unexpected<'_>, expected: &dyn Expected)
+        invalid_length(length: usize, expected: &dyn Expected)
+        unknown_variant(variant: &str, expected: &'static [Name])
+        unknown_field(field: &str, expected: &'static [Name])
+        missing_field(field: Name) duplicate_field(field: Name)
+    }
+}
+
+macro_rules! pass_visitor {
+    ($($method:ident($($name:ident: $type:ty),*))*) => {$(
+        fn $method<V: Visitor<'de>>(
+            self,
+            $($name: $type,)*
+            visitor: V,
+        ) -> Result<V::Value, Self::Error> {
+            self.0.$method($($name,)* Watched(visitor)).map_err(Counted)
+        }
+    )*};
+}
+
+impl<'de, D: Deserializer<'de>> Deserializer<'de> for Watched<D> {
+    type Error = Counted<D::Error>;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Self::Error> {
+        // These two keep what they are given, so untyped handlers need no second look.
+        let untyped = [type_name::<serde_json::Value>(), type_name::<rmpv::Value>()];
+        if !untyped.contains(&type_name::<V::Value>()) {
+            SEEN.set(Seen { may_buffer: true, ..SEEN.get() });
+        }
+        self.0.deserialize_any(Watched(visitor)).map_err(Counted)
+    }
+
+    pass_visitor! {
+        deserialize_bool() deserialize_char() deserialize_f32() deserialize_f64()
+        deserialize_i8() deserialize_i16() deserialize_i32() deserialize_i64() deserialize_i128()
+        deserialize_u8() deserialize_u16() deserialize_u32() deserialize_u64() deserialize_u128()
+        deserialize_str() deserialize_string() deserialize_identifier() deserialize_ignored_any()
+        deserialize_bytes() deserialize_byte_buf() deserialize_option() deserialize_unit()
+        deserialize_seq() deserialize_map() deserialize_tuple(length: usize)
+        deserialize_unit_struct(name: Name) deserialize_newtype_struct(name: Name)
+        deserialize_tuple_struct(name: Name, length: usize)
+        deserialize_struct(name: Name, fields: &'static [Name])
+        deserialize_enum(name: Name, variants: &'static [Name])
+    }
+
+    fn is_human_readable(&self) -> bool {
+        self.0.is_human_readable()
+    }
+}
+
+macro_rules! visit_scalars {
+    ($($method:ident($($name:ident: $type:ty)?))*) => {$(
+        fn $method<E: Error>(self, $($name: $type)?) -> Result<V::Value, E> {
+            self.0.$method($($name)?).map_err(|error: Counted<E>| error.0)
+        }
+    )*};
+}
+
+macro_rules! visit_nested {
+    ($($method:ident($access:ident))*) => {$(
+        fn $method<A: $access<'de>>(self, access: A) -> Result<V::Value, A::Error> {
+            self.0.$method(Watched(access)).map_err(|error| error.0)
+        }
+    )*};
+}
+
+impl<'de, V: Visitor<'de>> Visitor<'de> for Watched<V> {
+    type Value = V::Value;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.expecting(formatter)
+    }
+
+    visit_scalars! {
+        visit_none() visit_unit() visit_bool(value: bool) visit_char(value: char)
+        visit_i8(value: i8) visit_i16(value: i16) visit_i32(value: i32) visit_i64(value: i64)
+        visit_u8(value: u8) visit_u16(value: u16) visit_u32(value: u32) visit_u64(value: u64)
+        visit_i128(value: i128) visit_u128(value: u128) visit_f32(value: f32) visit_f64(value: f64)
+        visit_str(value: &str) visit_borrowed_str(value: &'de str) visit_string(value: String)
+        visit_bytes(value: &[u8]) visit_borrowed_bytes(value: &'de [u8])
+        visit_byte_buf(value: Vec<u8>)
+    }
+
+    visit_nested! {
+        visit_some(Deserializer) visit_newtype_struct(Deserializer)
+        visit_seq(SeqAccess) visit_map(MapAccess) visit_enum(EnumAccess)
+    }
+}
+
+impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Watched<S> {
+    type Value = S::Value;
+
+    fn deserialize<D: Deserializer<'de>>(self, source: D) -> Result<S::Value, D::Error> {
+        self.0.deserialize(Watched(source)).map_err(|error| error.0)
+    }
+}
+
+impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Watched<A> {
+    type Error = Counted<A::Error>;
+
+    fn next_element_seed<S: DeserializeSeed<'de>>(
+        &mut self,
+        seed: S,
+    ) -> Result<Option<S::Value>, Self::Error> {
+        self.0.next_element_seed(Watched(seed)).map_err(Counted)
+    }
+
+    fn size_hint(&self) -> Option<usize> {
+        self.0.size_hint()
+    }
+}
+
+impl<'de, A: MapAccess<'de>> MapAccess<'de> for Watched<A> {
+    type Error = Counted<A::Error>;
+
+    fn next_key_seed<S: DeserializeSeed<'de>>(
+        &mut self,
+        seed: S,
+    ) -> Result<Option<S::Value>, Self::Error> {
+        self.0.next_key_seed(seed).map_err(Counted)
+    }
+
+    fn next_value_seed<S: DeserializeSeed<'de>>(
+        &mut self,
+        seed: S,
+    ) -> Result<S::Value, Self::Error> {
+        self.0.next_value_seed(Watched(seed)).map_err(Counted)
+    }
+
+    fn size_hint(&self) -> Option<usize> {
+        self.0.size_hint()
+    }
+}
+
+impl<'de, A: EnumAccess<'de>> EnumAccess<'de> for Watched<A> {
+    type Error = Counted<A::Error>;
+    type Variant = Watched<A::Variant>;
+
+    fn variant_seed<S: DeserializeSeed<'de>>(
+        self,
+        seed: S,
+    ) -> Result<(S::Value, Self::Variant), Self::Error> {
+        self.0.variant_seed(seed).map(|(name, content)| (name, Watched(content))).map_err(Counted)
+    }
+}
+
+impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Watched<A> {
+    type Error = Counted<A::Error>;
+
+    fn unit_variant(self) -> Result<(), Self::Error> {
+        self.0.unit_variant().map_err(Counted)
+    }
+
+    fn newtype_variant_seed<S: DeserializeSeed<'de>>(
+        self,
+        seed: S,
+    ) -> Result<S::Value, Self::Error> {
+        self.0.newtype_variant_seed(Watched(seed)).map_err(Counted)
+    }
+
+    pass_visitor! { tuple_variant(length: usize) struct_variant(fields: &'static [Name]) }
+}
