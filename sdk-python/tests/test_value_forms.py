@@ -313,12 +313,27 @@ def test_binary_is_not_taken_for_base64() -> None:
 
     class Both(Encoded):
         note: bytes = b""
+        rest: Any = None
+        maybe: pydantic.Base64UrlBytes | None = None
 
     codec = MsgpackCodec(strict=True)
     for value in ({"parts": [b"abcd"]}, Encoded(parts=[b"YWJjZA=="])):
         assert codec.decode(*codec.encode(value), Encoded).parts == [b"abcd"]
-    with pytest.raises(PayloadError, match=r"Both\.note read differently"):
-        codec.decode(*codec.encode({"parts": [b"abcd"]}), Both)
+    for raw in (b"abcd", b"\xfb\xff", b"a", b""):
+        sent = {"parts": [raw] * 12, "note": raw, "rest": [raw], "maybe": raw}
+        assert vars(codec.decode(*codec.encode(sent), Both)) == sent
+
+
+def test_binary_that_a_union_takes_for_base64_is_refused_if_strict() -> None:
+    """The sender may have meant either member."""
+
+    class Either(pydantic.BaseModel):
+        data: pydantic.Base64Bytes | bytes
+
+    sent = MsgpackCodec().encode({"data": b"abcd"})
+    assert MsgpackCodec().decode(*sent, Either).data == b"i\xb7\x1d"
+    with pytest.raises(PayloadError, match="decodes as base64"):
+        MsgpackCodec(strict=True).decode(*sent, Either)
 
 
 def test_base64_that_a_program_handles_itself_is_read_with_one_warning(caplog) -> None:
@@ -340,7 +355,7 @@ def test_base64_that_a_program_handles_itself_is_read_with_one_warning(caplog) -
         assert arguments.decode(*by_hand, App().codec) == {"data": b"\0\xff"}
         assert JsonCodec().decode(*JsonCodec().encode(File(b"\0\xff")), Letters).data == b"AP8="
         assert JsonCodec().decode(*packed, Both).data == b"abcd"
-    assert len(caplog.messages) == 3
+    assert len(caplog.messages) == 2
     assert all("may be misread" in message for message in caplog.messages)
     with pytest.raises(PayloadError, match="wrote bytes as text in 'data'"):
         arguments.decode(*by_hand, App(strict_payloads=True, transforms=[ZlibTransform()]).codec)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import collections.abc
 import contextlib
 import dataclasses
-import datetime
 import functools
 import types
 import typing
@@ -14,6 +13,7 @@ from typing import Any, Literal
 
 import msgspec
 
+from .binary_fields import with_base64_where_decoded
 from .forms import as_json, in_wanted_form
 from .pydantic import model_base, validator
 from .subclasses import base_of, from_base
@@ -21,6 +21,7 @@ from .text_bytes import (
     ADVICE,
     BASE64_MARK,
     bytes_in,
+    has_decoded_binary,
     has_encoded_field,
     has_undecoded,
     refuse_or_warn,
@@ -55,8 +56,8 @@ def reader(media: str, wanted: Any) -> Reader:
         validate = validator(wanted, from_json=media == _JSON)
         if media == _JSON:
             return validate
-        if has_encoded_field(wanted):
-            return functools.partial(_read_binary_as_base64, validate, wanted)
+        if _has_encoded_field(wanted):
+            return functools.partial(_read_binary_as_base64, validate)
         return lambda payload: validate(msgspec.msgpack.decode(payload))
     try:
         decode = _decoder(media, wanted)
@@ -69,13 +70,10 @@ def reader(media: str, wanted: Any) -> Reader:
     return decode
 
 
-def _read_binary_as_base64(validate: Reader, wanted: Any, payload: bytes) -> Any:
+def _read_binary_as_base64(validate: Reader, payload: bytes) -> Any:
     """Reads MessagePack into a type whose `Base64Bytes` would take binary for letters of base64."""
     value = msgspec.msgpack.decode(payload)
-    if _text_bytes_field(wanted) or not any(bytes_in(value)):
-        return validate(value)
-    keep = (datetime.datetime,)
-    return validate(msgspec.to_builtins(value, builtin_types=keep))
+    return validate(with_base64_where_decoded(value, validate) if any(bytes_in(value)) else value)
 
 
 def read(
@@ -86,17 +84,18 @@ def read(
     Raises:
         DECODE_ERRORS: It does not match the type.
     """
-    is_mixed = media != _JSON and _has_both_kinds_of_bytes(wanted)
-    if is_mixed and any(bytes_in(msgspec.msgpack.decode(payload))):
-        mixed = _text_bytes_field(wanted)
-        reason = f"it has binary, which Base64Bytes and {mixed} read differently; {ADVICE}"
+    value = _read_any_form(payload, media, wanted)
+    if media != _JSON and _has_encoded_field(wanted) and has_decoded_binary(value, payload):
+        reason = "it has binary, which a union or a validator decodes as base64"
         refuse_or_warn("a model", reason, strict=strict)
-    if BASE64_MARK in content_type and (field := _text_bytes_field(wanted)):
-        value = read(payload, media, wanted)
-        if has_undecoded(value, payload, content_type, is_json=media == _JSON):
-            reason = f"it has bytes as base64, which {field} would take for text; {ADVICE}"
-            refuse_or_warn("a model", reason, strict=strict)
-        return value
+    field = BASE64_MARK in content_type and _text_bytes_field(wanted)
+    if field and has_undecoded(value, payload, content_type, is_json=media == _JSON):
+        reason = f"it has bytes as base64, which {field} would take for text; {ADVICE}"
+        refuse_or_warn("a model", reason, strict=strict)
+    return value
+
+
+def _read_any_form(payload: bytes, media: str, wanted: Any) -> Any:
     try:
         return reader(media, wanted)(payload)
     except DECODE_ERRORS:
@@ -114,8 +113,8 @@ def _text_bytes_field(wanted: Any) -> str | None:
 
 
 @functools.lru_cache(maxsize=1024)
-def _has_both_kinds_of_bytes(wanted: Any) -> bool:
-    return bool(_text_bytes_field(wanted)) and has_encoded_field(wanted)
+def _has_encoded_field(wanted: Any) -> bool:
+    return _mentions_model(wanted) and has_encoded_field(wanted)
 
 
 def base64_mark(hint: Any) -> str:

@@ -87,6 +87,13 @@ def has_undecoded(value: Any, payload: bytes, content_type: str, *, is_json: boo
     return any(len(text) % 4 == 0 and _BASE64.fullmatch(b'"%b"' % text) for text in undecoded)
 
 
+def has_decoded_binary(value: Any, payload: bytes) -> bool:
+    """Whether a decoded value has taken binary in its MessagePack for base64."""
+    found = set(bytes_in(value))
+    lost = set(bytes_in(msgspec.msgpack.decode(payload))) - found
+    return not (found - {b""}).isdisjoint(map(_from_base64, lost))
+
+
 def refuse_or_warn(what: str, reason: str, *, strict: bool) -> None:
     """Raises ValueError for a strict codec, and otherwise warns once.
 
