@@ -2,6 +2,7 @@ package cronoq
 
 import (
 	"fmt"
+	"math"
 	"slices"
 	"time"
 
@@ -15,6 +16,10 @@ import (
 const (
 	leaseRoom    = 10 // What one lease takes in a heartbeat, at most.
 	progressRoom = 8  // Bytes around one lease's progress there.
+
+	// An idle worker sends a heartbeat this often, since keepalive pings end at a proxy.
+	idleBeatMs     = 20_000
+	idleBeatsSince = 8
 )
 
 // nextTick returns when tick is to be called next.
@@ -52,11 +57,19 @@ func (s *session) beatDue() instant {
 	for _, each := range s.runs {
 		ttl = min(ttl, each.ttl)
 	}
-	due := s.beatAt + beatsEvery(ttl)
+	due := min(s.beatAt+beatsEvery(ttl), s.statedDue())
 	if s.hasProgress && s.isRegistered {
 		due = min(due, s.beatAt+progressInterval)
 	}
 	return due
+}
+
+// statedDue returns when the server expects a heartbeat also of an idle worker.
+func (s *session) statedDue() instant {
+	if s.version < idleBeatsSince || s.register.GetHeartbeatMs() == 0 {
+		return math.MaxInt64
+	}
+	return s.statedFrom + time.Duration(s.register.GetHeartbeatMs())*time.Millisecond
 }
 
 // expiresAt counts by our clock alone: the server granted no more than this.
@@ -68,6 +81,7 @@ func (s *session) expiresAt(each *runningAttempt) instant {
 func (s *session) beat(now instant) {
 	s.beatAt = now
 	if s.write == nil {
+		s.statedFrom = now
 		return
 	}
 	if s.version < receiptsSince {
@@ -79,11 +93,11 @@ func (s *session) beat(now instant) {
 		s.confirmedAt = now
 		return
 	}
-	if len(s.runs) == 0 && !s.hasNamed {
+	if len(s.runs) == 0 && !s.hasNamed && now < s.statedDue() {
 		s.hasProgress = false
 		return // Nothing runs and the server knows.
 	}
-	s.hasNamed = len(s.runs) > 0
+	s.hasNamed, s.statedFrom = len(s.runs) > 0, now
 	s.beatNumber++
 	beat := &pb.Heartbeats{Number: s.beatNumber, LastLease: s.lastLease, Progress: s.unsentProgress()}
 	for lease := range s.runs {

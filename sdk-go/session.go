@@ -96,6 +96,7 @@ type session struct {
 	beatNumber      uint64
 	beats           []sentBeat
 	beatAt          instant
+	statedFrom      instant // The last heartbeat that was not left out as needless.
 	hasNamed        bool
 	confirmedAt     instant
 	openedAt        instant
@@ -169,7 +170,7 @@ func (s *session) accepted(
 	s.journalRows, s.journalBytes = answer.GetMaxJournalRows(), answer.GetMaxJournalBytes()
 	s.write = write
 	s.confirmedAt = s.openedAt
-	s.beatAt = now
+	s.beatAt, s.statedFrom = now, now
 	s.beats = nil
 	s.isRegistering, s.isRegistered = false, true
 	s.isServing = !s.isDraining

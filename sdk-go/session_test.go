@@ -69,6 +69,26 @@ func TestSession_BeatsEveryThirdOfTheTTL(t *testing.T) {
 	}
 }
 
+// TestSession_BeatsWhileIdleAsStated also checks that an older server gets none (WP-23).
+func TestSession_BeatsWhileIdleAsStated(t *testing.T) {
+	for version, want := range map[uint32][]instant{7: nil, 8: {25 * time.Second, 50 * time.Second}} {
+		made, to := openSession(&pb.Registered{ProtocolVersion: version, LeaseTtlS: new(30.0)})
+		made.register.HeartbeatMs = 25_000
+		var now instant
+		var sent []instant
+		for range 6 {
+			now = made.nextTick(now)
+			made.tick(now)
+			if len(to.take()) > 0 {
+				sent = append(sent, now)
+			}
+		}
+		if !slices.Equal(sent, want) {
+			t.Errorf("version %d: sent at %v", version, sent)
+		}
+	}
+}
+
 // TestSession_LeasesEndByTheWorkersOwnClock counts from the last heartbeat with a receipt (WP-24).
 func TestSession_LeasesEndByTheWorkersOwnClock(t *testing.T) {
 	made, _ := openSession(&pb.Registered{LeaseTtlS: new(30.0)})

@@ -67,6 +67,7 @@ func newWorkerRun(
 		Pool: options.Pool, Slots: uint32(options.Slots), WorkerName: options.Name,
 		ProtocolVersion: protocolVersion, Labels: options.Labels, Sdk: "go/" + Version,
 		Kinds: handlers.kinds(), Columns: true, TaskColumns: true, Prefetch: uint32(options.Prefetch),
+		HeartbeatMs: idleBeatMs,
 	}, options.MaxMessageBytes)
 	made.session.codesLogger = options.Logger
 	settings := reconnectSettings{

@@ -200,6 +200,18 @@ def test_an_idle_worker_keeps_the_interval_that_it_has_stated(version: int, coun
     assert peer.kinds() == ["heartbeats"] * count
 
 
+def test_an_idle_worker_sends_no_more_than_it_has_stated() -> None:
+    """Its ticks go on at a third of the TTL, and one more is at the stated time (WP-23)."""
+    peer = Peer()
+    peer.session = WorkerSession(workers_pb2.Register(slots=8, heartbeat_ms=25_000), MESSAGE_BYTES)
+    peer.connect(protocol_version=8, sequences=True)
+    now, sent = 0.0, {}
+    for _ in range(6):
+        peer.session.tick(now := peer.session.next_tick(now))
+        sent[now] = len(peer.kinds())
+    assert sent == {10: 0, 20: 0, 25: 1, 35: 1, 45: 1, 50: 2}
+
+
 def test_a_lease_ends_one_ttl_after_the_last_confirmed_heartbeat(peer: Peer) -> None:
     """The instant of sending counts, not that of the receipt (WP-24)."""
     (run,) = peer.lease(make_lease(1), now=1.0)

@@ -269,6 +269,20 @@ describe("heartbeats", () => {
     );
   });
 
+  it("of an idle worker keep the stated interval, if the server expects that", () => {
+    const sent = [7, 8].map((protocolVersion) => {
+      session = new Session({ ...Register.create(), heartbeatMs: 25_000 }, LIMIT);
+      now = 0;
+      register({ protocolVersion });
+      return Array.from({ length: 6 }, () => {
+        now = session.nextTick(now);
+        session.tick(now);
+        return written.splice(0).length > 0 ? [now] : [];
+      }).flat();
+    });
+    assert.deepEqual(sent, [[], [25_000, 50_000]]);
+  });
+
   it("carry no more progress than fits, and the rest with the next ones (WP-25)", () => {
     const runs = lease(...Array.from({ length: 6_000 }, (_, index) => index + 1));
     for (const run of runs) {

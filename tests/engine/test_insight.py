@@ -194,6 +194,23 @@ def test_a_worker_that_states_its_interval_owes_heartbeats_while_it_is_idle() ->
     assert [after(3), after(2)] == [False, True]
 
 
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_a_busy_worker_owes_heartbeats_sooner_than_it_has_stated(is_cancelled: bool) -> None:
+    """From the start of its attempt on, also if that is aborted."""
+    world = World(PoolSettings("default", lease_ttl=30 * SECOND))
+
+    def after(seconds: int) -> bool:
+        world.advance(seconds * SECOND)
+        return world.ask(events.ListWorkers(world.call()))[0].unresponsive
+
+    world.step(replace(world.registration(), heartbeat=60 * SECOND))
+    assert not after(15)
+    task = world.add(spec())
+    if is_cancelled:
+        world.ask(events.Cancel(world.call(), task))
+    assert [after(11), after(2)] == [False, True]
+
+
 def test_a_running_task_says_what_is_wrong_with_its_worker() -> None:
     """The pool counts the worker as well."""
     world = World(PoolSettings("default", lease_ttl=30 * SECOND))

@@ -29,7 +29,7 @@ import type { Host, JournalLimits } from "./host.js";
 import { type Failed, failedPermanently, nacked, type Outcome } from "./outcome.js";
 import { ReconnectPolicy } from "./reconnect.js";
 import { type RunningAttempt, Stop } from "./running-attempt.js";
-import { type Ended, PROTOCOL_VERSION, Session, type Stepped } from "./session.js";
+import { type Ended, IDLE_BEAT_MS, PROTOCOL_VERSION, Session, type Stepped } from "./session.js";
 
 // Tasks whose kind had no handler here, remembered so that the second time is the last.
 const UNKNOWN_MAX = 1024;
@@ -91,7 +91,7 @@ export class WorkerRun implements Listener, Host {
       knownKinds: [],
       declarations: [],
       reconnect: false,
-      heartbeatMs: 0,
+      heartbeatMs: IDLE_BEAT_MS,
       prefetch: settings.prefetch,
     };
     this.session = new Session(register, settings.maxMessageBytes);

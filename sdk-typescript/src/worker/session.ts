@@ -40,6 +40,8 @@ export const PROTOCOL_VERSION = 8;
 export const RECEIPTS_SINCE = 4; // Older servers have no batches, receipts or resume.
 export const LEASE_TTL_MS = 30_000; // What a server that names none means.
 export const BEATS_PER_TTL = 3;
+export const IDLE_BEAT_MS = 20_000; // Keepalive pings would end at a proxy.
+const IDLE_BEATS_SINCE = 8;
 export const PROGRESS_EVERY_MS = 1_000;
 export const REPORTS_PER_MESSAGE = 500;
 const REPORT_WINDOW = 4; // Messages without a receipt at which further reports are held.
@@ -93,6 +95,8 @@ export class Session {
   /** Heartbeats without receipt: number and when it was sent. */
   readonly #beats: { readonly number: bigint; readonly at: number }[] = [];
   #beatAt = 0;
+  /** The last heartbeat that was not left out as needless. */
+  #statedFrom = 0;
   #namedLast = false;
   #confirmedAt = 0;
   #openedAt = 0;
@@ -174,6 +178,7 @@ export class Session {
     this.#write = write;
     this.#confirmedAt = this.#openedAt;
     this.#beatAt = now;
+    this.#statedFrom = now;
     this.#beats.length = 0;
     this.isRegistered = true;
     this.isServing = !this.#isDraining;
@@ -556,8 +561,15 @@ export class Session {
 
   #beatDue(): number {
     const isSooner = this.#hasProgress && this.isRegistered;
-    const due = this.#beatAt + this.beatIntervalMs;
+    const due = Math.min(this.#beatAt + this.beatIntervalMs, this.#statedDue());
     return isSooner ? Math.min(due, this.#beatAt + PROGRESS_EVERY_MS) : due;
+  }
+
+  /** When the server expects a heartbeat also of an idle worker. */
+  #statedDue(): number {
+    const { heartbeatMs } = this.#register;
+    const isExpected = this.#version >= IDLE_BEATS_SINCE && heartbeatMs > 0;
+    return isExpected ? this.#statedFrom + heartbeatMs : Infinity;
   }
 
   /** Time between heartbeats: a third of the shortest lease. */
@@ -579,6 +591,7 @@ export class Session {
     this.#beatAt = now;
     const write = this.#write;
     if (write === undefined) {
+      this.#statedFrom = now;
       return;
     }
     const named = [...this.#attempts.values()];
@@ -590,11 +603,12 @@ export class Session {
       this.#confirmedAt = now;
       return;
     }
-    if (named.length === 0 && !this.#namedLast) {
+    if (named.length === 0 && !this.#namedLast && now < this.#statedDue()) {
       this.#hasProgress = false;
       return; // Nothing runs and the server knows.
     }
     this.#namedLast = named.length > 0;
+    this.#statedFrom = now;
     this.#beatNumber += 1n;
     const beat: Heartbeats = {
       leases: named.map((run) => run.lease),

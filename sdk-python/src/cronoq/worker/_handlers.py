@@ -188,14 +188,14 @@ class Handlers:
 
     Attributes:
         known_kinds: What the default handler is known to handle, for listings of workers.
-        heartbeat_s: Unless 0, heartbeats are sent this often also while no handler runs, so that
-            listings show a frozen worker.
+        heartbeat_s: Heartbeats are sent this often also while no handler runs, so that listings
+            show a frozen worker. Keepalive pings would end at a proxy.
         background_kinds: Kinds whose tasks `until_empty` does not wait for.
     """
 
     def __init__(self) -> None:
         self.known_kinds: list[str] = []
-        self.heartbeat_s = 0.0
+        self.heartbeat_s = 20.0
         self.background_kinds: set[str] = set()
         self._by_kind: dict[str, Handler] = {}
         self._default: Handler | None = None

@@ -120,6 +120,7 @@ class WorkerSession:
         self._beat_number = 0
         self._beats: collections.deque[tuple[int, float]] = collections.deque()
         self._beat_at = 0.0
+        self._stated_from = 0.0  # The last heartbeat that was not left out as needless.
         self._named_last = False
         self._confirmed_at = 0.0
         self._opened_at = 0.0
@@ -193,7 +194,7 @@ class WorkerSession:
             self._has_columns = answer.columns
             self._write = write
             self._confirmed_at = self._opened_at
-            self._beat_at = now
+            self._beat_at = self._stated_from = now
             self._beats.clear()
             self.is_registered = True
             self.is_serving = not self._is_draining
@@ -535,7 +536,7 @@ class WorkerSession:
     def next_tick(self, now: float) -> float:
         """Returns when `tick` is to be called next."""
         with self._lock:
-            due = self._beat_at + self._interval()
+            due = min(self._beat_at + self._interval(), self._stated_due())
             if self.has_progress and self.is_registered:
                 due = min(due, self._beat_at + PROGRESS_EVERY_S)
             return max(min(due, self._next_expiry()), now)
@@ -564,7 +565,7 @@ class WorkerSession:
             ]
             for run in expired:
                 run.interrupt(Stop.EXPIRED)
-            due = self._beat_at + self._interval()
+            due = min(self._beat_at + self._interval(), self._stated_due())
             if self.has_progress:
                 due = min(due, self._beat_at + PROGRESS_EVERY_S)
             if due <= now:
@@ -576,11 +577,13 @@ class WorkerSession:
         for run in self._runs.values():
             if run.ttl < ttl:
                 ttl = run.ttl
-        return min(ttl / BEATS_PER_TTL, self._stated_interval() or math.inf)
+        return ttl / BEATS_PER_TTL
 
-    def _stated_interval(self) -> float:
-        """The interval that the server expects also of an idle worker; 0 if it expects none."""
-        return self._register.heartbeat_ms / 1000 if self._version >= IDLE_BEATS_SINCE else 0.0
+    def _stated_due(self) -> float:
+        """When the server expects a heartbeat also of an idle worker; infinite if never."""
+        if self._version < IDLE_BEATS_SINCE or not self._register.heartbeat_ms:
+            return math.inf
+        return self._stated_from + self._register.heartbeat_ms / 1000
 
     def _expires_at(self, run: RunningAttempt) -> float:
         # Our clock alone: the server granted no more than this.
@@ -591,6 +594,7 @@ class WorkerSession:
         self._beat_at = now
         write = self._write
         if write is None:
+            self._stated_from = now
             return
         named = list(self._runs.values())
         if self._version < RECEIPTS_SINCE:
@@ -601,10 +605,10 @@ class WorkerSession:
                 write(message)
             self._confirmed_at = now
             return
-        if not named and not self._named_last and not self._stated_interval():
+        if not named and not self._named_last and now < self._stated_due():
             self.has_progress = False
             return  # Nothing runs and the server knows.
-        self._named_last = bool(named)
+        self._named_last, self._stated_from = bool(named), now
         message = workers_pb2.WorkerMessage()
         beat = message.heartbeats
         beat.leases.extend([run.lease for run in named])

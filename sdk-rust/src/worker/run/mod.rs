@@ -32,7 +32,7 @@ use crate::worker::host::WorkerHost;
 use crate::worker::options::WorkerOptions;
 use crate::worker::reconnect::{Decision, Event, FATAL_CODES, ReconnectPolicy, ReconnectSettings};
 use crate::worker::run::slots::{Ended, Slots};
-use crate::worker::session::{PROTOCOL_VERSION, Session};
+use crate::worker::session::{IDLE_BEAT_MS, PROTOCOL_VERSION, Session};
 
 mod drain;
 mod slots;
@@ -443,6 +443,7 @@ fn register_of(options: &WorkerOptions, handlers: &Handlers) -> proto::Register 
         kinds: handlers.kinds(),
         columns: true,
         task_columns: true,
+        heartbeat_ms: IDLE_BEAT_MS,
         ..Default::default()
     }
 }

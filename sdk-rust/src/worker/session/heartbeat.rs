@@ -12,6 +12,9 @@ use crate::clock::Moment;
 use crate::proto;
 
 pub(crate) const BEATS_PER_TTL: u32 = 3;
+/// An idle worker sends a heartbeat this often, since keepalive pings end at a proxy.
+pub(crate) const IDLE_BEAT_MS: u32 = 20_000;
+const IDLE_BEATS_SINCE: u32 = 8;
 pub(crate) const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// What one lease takes in a heartbeat, at most, and the progress of one.
 const LEASE_ROOM: usize = 10;
@@ -24,11 +27,19 @@ impl Session {
     }
 
     fn beat_due(&self) -> Moment {
-        let due = self.beat_at + self.shortest_ttl / BEATS_PER_TTL;
+        let due = self.stated_due().min(self.beat_at + self.shortest_ttl / BEATS_PER_TTL);
         if self.has_progress && self.is_registered {
             return due.min(self.beat_at + PROGRESS_INTERVAL);
         }
         due
+    }
+
+    /// When the server expects a heartbeat also of an idle worker.
+    fn stated_due(&self) -> Moment {
+        if self.version < IDLE_BEATS_SINCE || self.register.heartbeat_ms == 0 {
+            return Moment::MAX;
+        }
+        self.stated_from + Duration::from_millis(self.register.heartbeat_ms.into())
     }
 
     /// Sends the heartbeat that is due and returns the runs whose lease ran out (WP-24).
@@ -67,6 +78,7 @@ impl Session {
     pub(super) fn beat(&mut self, now: Moment) {
         self.beat_at = now;
         if self.send_queue.is_none() {
+            self.stated_from = now;
             return;
         }
         let has_progress = std::mem::take(&mut self.has_progress);
@@ -79,10 +91,11 @@ impl Session {
             self.confirmed_at = now;
             return;
         }
-        if self.runs.is_empty() && !self.has_named {
+        if self.runs.is_empty() && !self.has_named && now < self.stated_due() {
             return; // Nothing runs and the server knows.
         }
         self.has_named = !self.runs.is_empty();
+        self.stated_from = now;
         self.beat_number += 1;
         let progress = if has_progress { self.unsent_progress() } else { Vec::new() };
         self.beats.push_back((self.beat_number, now));

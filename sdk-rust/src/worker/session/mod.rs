@@ -33,7 +33,7 @@ mod heartbeat;
 mod stalls;
 
 #[cfg(test)]
-pub(crate) use heartbeat::{BEATS_PER_TTL, PROGRESS_INTERVAL};
+pub(crate) use heartbeat::{BEATS_PER_TTL, IDLE_BEAT_MS, PROGRESS_INTERVAL};
 
 pub(crate) const PROTOCOL_VERSION: u32 = 8;
 /// Older servers have no batches, receipts or resume.
@@ -114,6 +114,8 @@ pub(crate) struct Session {
     beat_number: u64,
     beats: VecDeque<(u64, Moment)>,
     beat_at: Moment,
+    /// The last heartbeat that was not left out as needless.
+    stated_from: Moment,
     /// The shortest TTL among those that count; exact after each tick, else at most as long.
     shortest_ttl: Duration,
     /// No lease runs out before; exact after each tick, else at most as late.
@@ -155,6 +157,7 @@ impl Session {
             beat_number: 0,
             beats: VecDeque::new(),
             beat_at: Moment::ZERO,
+            stated_from: Moment::ZERO,
             shortest_ttl: LEASE_TTL_DEFAULT,
             expiry_due: Moment::MAX,
             has_named: false,
@@ -204,6 +207,7 @@ impl Session {
         self.send_queue = Some(send_queue);
         self.confirmed_at = self.opened_at; // WP-31
         self.beat_at = now;
+        self.stated_from = now;
         self.beats.clear();
         self.is_registered = true;
         self.is_serving = !self.is_draining;

@@ -122,6 +122,22 @@ fn beats_every_third_of_the_ttl() {
     assert!(bench.take().is_empty());
 }
 
+/// An idle worker keeps the interval that it has stated, unless the server is too old (WP-23).
+#[test]
+fn beats_while_idle_as_stated() {
+    for (protocol_version, expected) in [(7, vec![]), (8, vec![at(25), at(50)])] {
+        let mut bench = Bench::new(&proto::Registered { protocol_version, ..accepted() });
+        bench.session.register.heartbeat_ms = 25_000;
+        let mut sent = Vec::new();
+        for _ in 0..6 {
+            let now = bench.session.next_tick();
+            bench.session.tick(now);
+            sent.extend(beats_in(bench.take()).iter().map(|_| now));
+        }
+        assert_eq!(sent, expected);
+    }
+}
+
 /// A lease ends one TTL after the last heartbeat with a receipt was sent (WP-24).
 #[test]
 fn leases_end_by_the_workers_own_clock() {

@@ -206,11 +206,15 @@ def of_lost_workers(pool: admin_pb2.PoolSnapshot, since: Instant, now: Instant) 
 def of_worker(worker: admin_pb2.WorkerInfo) -> Iterator[Item]:
     """A connected worker whose heartbeat is overdue."""
     if worker.unresponsive and not worker.outage:
-        yield _critical(
+        busy = (
+            f"It holds {counted(worker.busy, 'slot')} of pool {worker.pool}, and its heartbeat is "
+            "overdue. Its attempts fail when their leases expire."
+        )
+        idle = f"It is idle in pool {worker.pool}, and its heartbeat is overdue."
+        yield (_critical if worker.busy else _warning)(
             Condition.WORKER_UNRESPONSIVE,
             f"Worker {worker.name or worker.id} does not respond",
-            f"It holds {counted(worker.busy, 'slot')} of pool {worker.pool}, and its heartbeat is "
-            "overdue. Its attempts fail when their leases expire.",
+            busy if worker.busy else idle,
             count=worker.busy,
             pool=worker.pool,
             name=worker.name,

@@ -283,8 +283,9 @@ def _is_unresponsive(state: State, session: Session, lease_now: int) -> bool:
     """Whether it has missed a heartbeat; a busy worker sends one every third of the TTL."""
     if session.unresponsive:
         return True
-    if session.heartbeat and session.heard_at is not None:
-        return lease_now - session.heard_at > session.heartbeat + HEARTBEAT_GRACE
+    silence = 0 if session.heard_at is None else lease_now - session.heard_at
+    if session.heartbeat and silence > session.heartbeat + HEARTBEAT_GRACE:
+        return True
     ttl = state.capacity.pools[session.pool].leases.length
     heard_at = session.heard_at if session.stuck else None
     oldest = next(iter(session.leases.values()), None)

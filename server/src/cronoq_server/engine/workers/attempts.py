@@ -371,9 +371,10 @@ def end_from_outside(
     session = unit.state.workers.sessions[attempt.task.session]
     lease, task = attempt.lease, attempt.task
     if session.protocol >= RESUMABLE_PROTOCOL:
-        if not session.stuck and not session.heartbeat:
+        if not session.stuck:
             ttl = unit.state.capacity.pools[session.pool].leases.length
-            session.heard_at = attempt.at - ttl if attempt.released else unit.lease_now
+            since = attempt.at - ttl if attempt.released else unit.lease_now
+            session.heard_at = max(since, session.heard_at or since) if session.heartbeat else since
         if outcome in (Outcome.LEASE_EXPIRED, Outcome.LEADER_LOST):
             session.stuck[lease] = None
             session.unresponsive = True
