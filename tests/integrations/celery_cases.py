@@ -54,6 +54,7 @@ from cronoq.celery._repeats import cut_off_attempt, is_at_most_once, state_reach
 from cronoq.celery._runner import Runner
 from cronoq.celery._schedules import Beat
 from cronoq.errors import CronoqError, UnsupportedError
+from cronoq.steps._lease import Stop
 from cronoq.views import AttemptRecord
 from cronoq.worker import Interrupted
 
@@ -418,6 +419,25 @@ def test_the_end_of_a_cut_off_link_spares_a_published_successor(end, successor, 
             run_here(other, first, number=2)
     rest = "REVOKED" if successor == "unpublished" else "PENDING"
     assert (first.state, second.state, result.state) == ("REVOKED", rest, rest)
+
+
+@pytest.mark.parametrize("stop", [Stop.ABORTED, Stop.STOPPED])
+def test_a_function_that_outlasts_its_cancellation_does_not_continue_its_chain(stop):
+    other = other_app(result_backend="cache+memory://")
+
+    @other.task(name="stubborn", shared=False)
+    def stubborn():
+        return other.send_task("x", task_id=f"cleanup-{stubborn.request.id}", countdown=3600).id
+
+    result = chain(*(stubborn.si().set(countdown=3600) for _ in range(2)), app=other)()
+    (task,) = tasks_of(result.parent)
+    attempt = SimpleNamespace(task_id=task.id, key=task.key, number=1, is_cancelled=True)
+    attempt.payload, attempt.cancel_reason = client.detail(task).spec.payload, "stop"
+    attempt._run = SimpleNamespace(stop=stop)
+    with on_behalf_of(attempt), contextlib.suppress(Interrupted):
+        Runner(other, "celery@test").run(attempt)
+    cleanups = tasks_of(SimpleNamespace(id=f"cleanup-{result.parent.id}"))
+    assert (len(cleanups), len(tasks_of(result))) == (1, int(stop is Stop.STOPPED))
 
 
 @pytest.fixture

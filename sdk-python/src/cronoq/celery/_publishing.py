@@ -13,6 +13,7 @@ import secrets
 from collections.abc import Iterator
 from contextvars import ContextVar
 from datetime import datetime
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -20,9 +21,11 @@ from cronoq import TaskInfo, TaskSpec
 from cronoq.attempt import CURRENT
 from cronoq.blocking import Client
 from cronoq.errors import KeyInUseError, TaskUnknownError
+from cronoq.steps._lease import Stop
+from cronoq.worker import Interrupted
 
 from ._marks import MARK_KIND
-from ._messages import ID_TAG, as_expired
+from ._messages import ID_TAG, as_expired, first_task_ids
 from ._outages import while_leased
 
 # Tells an earlier task with the same id from this one, whose first answer may have been lost.
@@ -31,6 +34,8 @@ _RESENT_TAG = "celery_resent"
 _PLAIN_ID_MAX = 64
 _IS_RESENDING = ContextVar("cronoq.celery.is_resending", default=False)
 _RESENDING_SINCE = ContextVar[datetime | None]("cronoq.celery.resending_since", default=None)
+NEXT_LINK = ContextVar[Any]("cronoq.celery.next_link", default=None)
+"""The signature that follows the running task. Celery 5.5 takes it off the request too early."""
 
 
 @contextlib.contextmanager
@@ -63,6 +68,7 @@ def is_known_id(key: str, task_id: str) -> bool:
 def publish(client: Client, spec: TaskSpec, *, is_retry: bool) -> None:
     """Submits a task exactly once; inside an attempt, also through an outage."""
     assert spec.tags is not None
+    _check_not_aborted(spec.tags[ID_TAG])
     key, nonce = first_key(spec.tags[ID_TAG]), secrets.token_hex(8)
     if not is_retry:
         resent = {_RESENT_TAG: "1"} if _IS_RESENDING.get() else {}
@@ -82,6 +88,15 @@ def publish(client: Client, spec: TaskSpec, *, is_retry: bool) -> None:
                 # discard an expired task.
                 spec = replace(spec, not_before=None, payload=as_expired(spec.payload))
     while_leased(lambda: client.submit(replace(spec, key=f"{key}:{nonce}")))
+
+
+def _check_not_aborted(task_id: str) -> None:
+    """A function on a thread outlasts its cancellation, but the rest of its chain is revoked."""
+    if (link := NEXT_LINK.get()) is None or (attempt := CURRENT.get()) is None:
+        return
+    is_aborted = attempt.is_cancelled and attempt._run.stop is Stop.ABORTED
+    if is_aborted and task_id in first_task_ids(link):
+        raise Interrupted(attempt.cancel_reason)
 
 
 def _is_same_publish(client: Client, holder: TaskInfo) -> bool:

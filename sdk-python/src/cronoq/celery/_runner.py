@@ -24,6 +24,7 @@ from ._chords import (
 )
 from ._counting import count_members_once
 from ._messages import read_message, read_request
+from ._publishing import NEXT_LINK
 from ._repeats import cut_off_attempt, detach_published_chain, is_at_most_once, state_reached
 from ._revoking import is_revoked, record_revoked
 
@@ -147,6 +148,7 @@ class Runner:
             set_time_limits(
                 attempt, soft=soft, hard=hard, soft_error=exceptions.SoftTimeLimitExceeded
             )
+        token = NEXT_LINK.set(chain[-1]) if (chain := fields.get("chain")) else None
         try:
             return trace.trace_task(
                 task,
@@ -159,6 +161,8 @@ class Runner:
                 Info=SnoozingInfo,
             )
         finally:
+            if token is not None:
+                NEXT_LINK.reset(token)
             if hard or soft:
                 set_time_limits(attempt)
 
