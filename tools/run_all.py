@@ -88,6 +88,7 @@ def found(folder: str, with_: str = "", without: str | None = None) -> list[str]
 TYPESCRIPT = "sdk-typescript"
 
 SDKS = tuple(f"--lang={name}" for name in ("python", "go", "typescript", "rust"))
+JAVA = ("--lang=java", "--level=core", "--match=drain/*")
 
 # In starting order. Parts that mostly wait alternate with parts that compute, and those that take
 # cargo's lock are kept apart.
@@ -119,10 +120,10 @@ PARTS = (
     suite("api", "tests/api"),
     suite("integrations", "tests/integrations", after=TYPESCRIPT),
     suite("sdk-python", "sdk-python/tests", "tests/cli"),
-    # Few at once: each scenario starts a JVM.
+    # Each scenario starts a JVM, so only one group runs here, and `./justw campaign long` runs all.
     Part(
         "conformance java",
-        ("just", "conformance", "--quiet", "--lang=java", "--level=core", "--jobs=2"),
+        ("just", "conformance", "--quiet", *JAVA, "--jobs=2"),
         counts_tests=True,
         has_levels=True,
         after="conformance",

@@ -1,6 +1,6 @@
-"""Runs the tests that are too slow for CI: `./justw campaign long`, about five minutes.
+"""Runs the tests that are too slow for CI: `./justw campaign long`, about ten minutes.
 
-They are those marked `long`, and the scenarios of the Java example above the level `core`.
+They are those marked `long`, and all scenarios of the Java example.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ def main(arguments: Sequence[str]) -> int:
     """The arguments go to pytest."""
     commands = (
         ("pytest", "-q", "-m", "long", *arguments),
-        ("cronoq_conformance", "--quiet", "--lang=java", "--level=resume", "--jobs=2"),
+        ("cronoq_conformance", "--quiet", "--lang=java", "--jobs=2"),
     )
     codes = [subprocess.call([sys.executable, "-m", *command]) for command in commands]
     return int(any(codes))

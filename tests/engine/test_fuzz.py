@@ -10,9 +10,10 @@ from hypothesis import strategies as st
 
 from cronoq_server.engine.model import FIRST_TERMINAL
 from tests.engine.workloads import PrefetchWorkload, Workload, everything_ends
+from tests.seeds import seeds
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", seeds(60, short=20))
 def test_random_workload_keeps_every_invariant_and_ends(seed: int) -> None:
     """EN-06, EN-40, EN-60, EN-90: counts, slots, numbers, indexes and permits never drift."""
     _live(Workload(seed), 150)

@@ -17,6 +17,7 @@ from cronoq_server.engine.placement.kinetic import Finals, Tournament
 from cronoq_server.engine.placement.unions import UnionTree
 from cronoq_server.engine.placement.urgency import FOREVER, SECOND, deadline_window, score
 from cronoq_server.engine.placement.waiting import OUT
+from tests.seeds import seeds
 
 GATES = [Gate(index, 0, NOBODY, ()) for index in range(6)]
 
@@ -161,7 +162,7 @@ def test_union_tree_has_the_bits_of_all_masks(seed: int) -> None:
         assert tree.root == union
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", seeds(40, short=12))
 def test_tournament_knows_the_best_at_any_time(seed: int) -> None:
     """With players joining, leaving and nested, the winner has the highest score, then place."""
     rng = random.Random(seed)

@@ -37,6 +37,7 @@ from cronoq_server.engine.schedules.cron import Calendar, parse
 from tests.engine.harness import Highest, World, after, spec
 from tests.engine.ledger import Ledger
 from tests.engine.workloads import Workload, everything_ends
+from tests.seeds import seeds
 
 HOUR = 3600 * SECOND
 TTL = 30 * SECOND
@@ -56,7 +57,7 @@ def refused(answer: object, reason: ErrorReason) -> None:
 # --- every boundary ------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", seeds(40, short=12))
 def test_nothing_is_lost_at_any_boundary(seed: int) -> None:
     """EN-90: ids, order, numbers, budgets, parents, keys and history at every possible crash."""
     workload = Workload(seed, crashes=False)

@@ -15,6 +15,7 @@ from cronoq_server.engine.model import SECOND, Overlap, PoolSettings, ScheduleSp
 from cronoq_server.engine.mutations import StoredSchedule
 from cronoq_server.engine.schedules.cron import Calendar, CatchUp, Fold, Gap, occurrence_key
 from tests.engine.harness import WALL_ZERO, World, spec
+from tests.seeds import seeds
 
 HOUR = 3600 * SECOND
 DAY = 24 * HOUR
@@ -188,7 +189,7 @@ def nominal_instants(schedule: ScheduleSpec, anchor: int, after: int, until: int
     ]
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", seeds(60, short=20))
 def test_every_occurrence_is_created_once_or_counted(seed: int) -> None:
     """SC-70, SC-71: under random edits of every setting, with pauses and failovers in half."""
     rng = random.Random(seed)

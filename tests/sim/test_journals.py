@@ -9,13 +9,14 @@ from tests.sim.journals.mutants import BREAKS
 from tests.sim.journals.scenario import simulate
 
 
-def test_no_invariant_of_journals_is_broken():
+@pytest.mark.parametrize("first", [1, pytest.param(11, marks=pytest.mark.long)])
+def test_no_invariant_of_journals_is_broken(first):
     """Work gets done across failovers, and the oracle has no complaint."""
-    outcomes = [simulate(seed) for seed in range(1, 21)]
+    outcomes = [simulate(seed) for seed in range(first, first + 10)]
 
     assert [(each.seed, each.violations) for each in outcomes if each.violations] == []
-    assert sum(each.ends["SUCCEEDED"] for each in outcomes) > 300
-    assert sum(each.terms for each in outcomes) > 40
+    assert sum(each.ends["SUCCEEDED"] for each in outcomes) > 150
+    assert sum(each.terms for each in outcomes) > 20
 
 
 @pytest.mark.parametrize("name", BREAKS)

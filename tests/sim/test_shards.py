@@ -8,21 +8,23 @@ from pathlib import Path
 
 import pytest
 
+from tests.seeds import seeds
 from tests.sim import mutants
 from tests.sim.__main__ import SHARD_REGRESSIONS, main, regressions
 from tests.sim.shards import mutants as shard_mutants
 from tests.sim.shards.scenario import simulate
 
-SEEDS = 15
-"""Seeds of each number of shards."""
+SEEDS = 5
+"""Seeds in each run."""
 
 
+@pytest.mark.parametrize("run", seeds(3, short=1))
 @pytest.mark.parametrize("shards", [2, 3])
 def test_no_invariant_is_broken_among_shards(
-    shards: int, capsys: pytest.CaptureFixture[str]
+    shards: int, run: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Whoever is asked, whatever is down: what is promised of one server holds among several."""
-    code = main(["--seed", "101", "--seeds", str(SEEDS), "--shards", str(shards)])
+    code = main(["--seed", str(101 + run * SEEDS), "--seeds", str(SEEDS), "--shards", str(shards)])
 
     output = capsys.readouterr().out
     assert code == 0, output

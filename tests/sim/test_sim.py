@@ -8,24 +8,32 @@ from pathlib import Path
 
 import pytest
 
+from tests.seeds import seeds
 from tests.sim import mutants
 from tests.sim.__main__ import main, regressions, worlds
 from tests.sim.scenario import simulate
-
-SEEDS = 60
-"""Enough to catch every mutant; `./justw campaign sim` runs thousands."""
 
 PROCESSES = 2
 
 
 @pytest.mark.regression("R20")
-def test_no_invariant_is_broken_in_any_world(capsys: pytest.CaptureFixture[str]) -> None:
-    """Each seed is a world with its own work and its own faults."""
-    code = main(["--seeds", str(SEEDS), "--processes", str(PROCESSES)])
+@pytest.mark.parametrize("seed", seeds(60, short=20, first=1))
+def test_no_invariant_is_broken_in_any_world(seed: int) -> None:
+    """Each seed is a world with its own work and faults; `./justw campaign sim` runs thousands."""
+    outcome = simulate(seed)
+
+    assert outcome.violations == []
+    assert outcome.tasks >= 300
+    assert sum(outcome.faults.values()) >= 5
+
+
+def test_the_command_runs_seeds_in_several_processes(capsys: pytest.CaptureFixture[str]) -> None:
+    """Its last line counts them all."""
+    code = main(["--seed", "61", "--seeds", "2", "--processes", str(PROCESSES)])
 
     output = capsys.readouterr().out
     assert code == 0, output
-    assert output.splitlines()[-1].startswith(f"{SEEDS} seeds, 0 violations, ")
+    assert output.splitlines()[-1].startswith("2 seeds, 0 violations, ")
 
 
 def test_no_world_that_once_broke_breaks_again() -> None:
@@ -34,14 +42,6 @@ def test_no_world_that_once_broke_breaks_again() -> None:
 
     assert outcomes
     assert [each.violations for each in outcomes if each.violations] == []
-
-
-def test_every_world_has_its_share_of_work_and_faults() -> None:
-    """At least 300 tasks and 5 faults, whatever a seed draws."""
-    outcomes = [simulate(seed) for seed in range(1, 11)]
-
-    assert min(each.tasks for each in outcomes) >= 300
-    assert min(sum(each.faults.values()) for each in outcomes) >= 5
 
 
 def test_same_seed_is_the_same_world_whatever_the_hash_seed() -> None:
