@@ -48,6 +48,7 @@ from cronoq_server.engine import (
 from cronoq_server.feeds.intake import Intake
 from cronoq_server.feeds.losses import Quarantine
 from cronoq_server.feeds.service import Feeds
+from cronoq_server.runtime.manual_clock import ManualClock
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.runtime.sessions import Outbound, ShutdownNotice, StreamSession, leases_of
 
@@ -137,7 +138,10 @@ class WorkApi:
         losses, loss, mark, resume = self._feeds.losses, None, b"", registration.resume
         if losses is not None and self._feeds.enabled:
             loss, mark = losses.admit(resume.token if resume else None, self._engine.wall())
-        session = self._engine.leader().sessions.open(
+        leader = self._engine.leader()
+        # A worker's heartbeats follow real time, so they say nothing by a test's clock.
+        heartbeat_ms = 0 if isinstance(leader.clock, ManualClock) else registration.heartbeat_ms
+        session = leader.sessions.open(
             lambda number, token: WorkerJoined(
                 session=number,
                 pool=registration.pool,
@@ -151,7 +155,7 @@ class WorkApi:
                 sdk=registration.sdk,
                 resume=registration.resume,
                 known_kinds=registration.known_kinds,
-                heartbeat=registration.heartbeat_ms * 1_000_000,
+                heartbeat=heartbeat_ms * 1_000_000,
                 prefetch=registration.prefetch,
                 declarations=declarations,
                 declarer=declarer(who, registration.name, registration.sdk),
