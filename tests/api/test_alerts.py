@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from dataclasses import replace
 from pathlib import Path
@@ -9,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from cronoq import Client, ScheduleSpec, TaskSpec
+from cronoq import Attempt, Client, Permanent, ScheduleSpec, TaskSpec, Worker
 from cronoq_server import config as configuration
 from cronoq_server._proto import admin_pb2, attention_pb2, task_pb2, tasks_pb2
 from cronoq_server.api import calls
@@ -368,3 +369,25 @@ async def test_other_kinds_in_the_alert_pool_cause_alerts() -> None:
         await watch.after(1)
         fired = [one["alert"] for one in await watch.after(1) if one]
         assert [(one["condition"], one["kind"]) for one in fired] == [("tasks_failed", "report")]
+
+
+async def test_a_subtask_of_an_alert_causes_no_alert() -> None:
+    """It runs in the alert pool too, and fails for as long as the chat is down."""
+    clock = ManualClock()
+    async with serving(POOLS + PATIENT, clock=clock) as edge:
+        watch = Watch(edge, clock, "after_s = 0")
+        worker = Worker(pool="alerts", endpoint=str(edge.server.address))
+
+        @worker.handler("alert")
+        async def alert(_: object, attempt: Attempt) -> None:
+            await attempt.subtask(TaskSpec("post", {}), name="post")
+
+        @worker.handler("post")
+        async def post(_: object) -> None:
+            raise Permanent("the chat is down")
+
+        async with worker, Client(str(edge.server.address)) as client, asyncio.timeout(60):
+            await client.wait(await client.submit("alert", {}, pool="alerts"))
+            assert "post" in {group.kind for group in await client.failures()}
+            await watch.after(0)
+            assert await watch.after(0) == [{}, {}]

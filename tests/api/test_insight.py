@@ -6,12 +6,13 @@ import asyncio
 
 import msgspec
 
-from cronoq import BulkAction, Client, TaskFilter, TaskSpec
+from cronoq import Attempt, BulkAction, Client, TaskFilter, TaskSpec, Worker
 from cronoq_server import config
 from cronoq_server.api.services.history import PoolSample, Sample
 from cronoq_server.api.services.servers import Servers
 from cronoq_server.app import Server
 from cronoq_server.engine import SECOND
+from cronoq_server.engine.marks import mark
 from tests.api.conftest import ANY_PORT, serving
 from tests.api.web import browsing
 from tests.sharding.conftest import POOLS, sharded
@@ -192,3 +193,28 @@ async def test_a_former_leader_is_no_standby_until_it_reports_as_one() -> None:
         await new.refresh()
         shown = [(bool(one.blocker), one.reload_failed) for one in new.listing()]
         assert shown == [(False, False), (was_leading, True)]
+
+
+async def test_only_an_unrestricted_caller_gets_the_marks_of_starters() -> None:
+    """They would confirm guesses about tasks that others may not see."""
+    async with serving(GUARDED) as edge, asyncio.timeout(60):
+        endpoint, token = str(edge.server.address), "the-administrators-token"
+        worker = Worker(endpoint=endpoint, token=token)
+
+        @worker.handler("outer")
+        async def outer(_: object, attempt: Attempt) -> None:
+            await attempt.subtask(TaskSpec("inner", tenant="small"), name="inner")
+
+        @worker.handler("inner")
+        async def inner(_: object) -> None:
+            pass
+
+        async with (
+            worker,
+            Client(endpoint, token=token) as admin,
+            Client(endpoint, token="the-token-of-tenant-small") as small,
+        ):
+            await admin.wait(await admin.submit("outer", tags={"customer": "7"}))
+            (subtask,) = [task.id async for task in small.list()]
+            marks = [(await one.detail(subtask)).starter_marks for one in (admin, small)]
+    assert marks == [mark("customer", "7"), b""]

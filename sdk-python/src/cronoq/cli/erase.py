@@ -108,9 +108,13 @@ class Customer(NamedTuple):
         return self.tenant in ("", tenant) and self.tags.items() <= tags.items()
 
     def started(self, starter_marks: bytes) -> bool | None:
-        """Whether the starters of a subtask had these tags; None if its marks can't tell."""
-        if all(_mark(*pair) in starter_marks for pair in self.tags.items()):
-            return True
+        """Whether a starter of a subtask matched; None if its marks can't tell.
+
+        They are those of all its starters together, so several conditions may match different ones.
+        """
+        wanted = [*self.tags.items(), *([("", self.tenant)] if self.tenant else [])]
+        if all(_mark(*pair) in starter_marks for pair in wanted):
+            return True if len(wanted) == 1 else None
         return None if not starter_marks or _mark("", "") in starter_marks else False
 
 
@@ -304,7 +308,7 @@ class Erasure:
     async def _find_gone_starters(self) -> bool:
         """Looks for the customer's starters of which only subtasks are left; true if one is new.
 
-        Subtasks inherit no tags, but have checksums of them. Those that have none are named.
+        Subtasks inherit no tags, but have checksums of them. It names those that they can't place.
         """
         tenant, tags = self._customer
         if not tags:

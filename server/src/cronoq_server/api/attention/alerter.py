@@ -22,7 +22,7 @@ from cronoq_server.api.attention.alerts import (
     unnamed,
 )
 from cronoq_server.api.attention.conditions import Condition, Item
-from cronoq_server.api.attention.survey import Findings, Survey
+from cronoq_server.api.attention.survey import PAGES_MAX, Findings, Survey
 from cronoq_server.api.call_context import CallContext, current
 from cronoq_server.config import Config, alert_pool
 from cronoq_server.engine import (
@@ -177,12 +177,25 @@ class Alerter:
                 own = await self._survey.take(
                     excluded, since, FAILURES_MAX, with_outboxes=False, groups_retries=False
                 )
-                found.items += (one for one in own.items if _is_of_other_work(one, config))
+                found.items += [
+                    one for one in own.items if await self._is_other(one, config, excluded)
+                ]
         finally:
             current.reset(token)
         silent = (name for name, answers in self._shards_answering().items() if not answers)
         found.items += map(conditions.of_missing_shard, silent)
         return found
+
+    async def _is_other(self, item: Item, config: Config, pool: str) -> bool:
+        """Whether an item of the alert pool is of other work than alerts and their subtasks."""
+        if item.condition not in (Condition.TASKS_FAILED, Condition.NO_SUITABLE_WORKER):
+            return item.condition in OF_SCHEDULES or item.condition == Condition.SEQUENCE_HELD
+        wanted, after = TaskFilter(pools=(pool,), kinds=(item.kind,)), 0
+        for _ in range(0 if item.kind == config.alerts.kind else PAGES_MAX):
+            page = await self._engine.list_tasks(wanted, after, 1, newest_first=True)
+            if page.tasks or not (after := page.next_after):
+                return any(not task.spec.starter for task in page.tasks)
+        return False
 
     async def _add_hidden_kinds(self, found: Findings, since: Instant, excluded: str) -> None:
         """Looks up the kinds whose failures are all behind the newest, which the figures name."""
@@ -194,13 +207,6 @@ class Alerter:
         hidden = {kind for pool, kind in failed if pool != excluded} - seen - {OTHER}
         for kind in sorted(hidden)[:OPEN_MAX]:
             found.items += await self._survey.failures_of(kind, since)
-
-
-def _is_of_other_work(item: Item, config: Config) -> bool:
-    """Whether no alert can be the cause of an item of the alert pool."""
-    if item.condition in (Condition.TASKS_FAILED, Condition.NO_SUITABLE_WORKER):
-        return item.kind != config.alerts.kind
-    return item.condition in OF_SCHEDULES or item.condition == Condition.SEQUENCE_HELD
 
 
 def _log(change: Change) -> None:

@@ -148,6 +148,8 @@ class TaskCalls:
         response = write.detail_response(detail, self._bytes_max)
         if who.tenant is not None and response.HasField("queue"):
             response.queue.ClearField("ahead")  # it counts the tasks of other tenants
+        if who.tenant is not None or who.pools is not None:
+            response.ClearField("starter_marks")  # they confirm guesses about hidden starters
         if detail.journal:
             journal.add_entries(response, detail.journal, self._bytes_max)
         return response
