@@ -18,6 +18,7 @@ from cronoq._proto import task_pb2, workers_pb2
 from cronoq.steps._journal import JournalLimits
 from cronoq.transport._reported import Completed, Failed, StepRecord
 from cronoq.worker import ChildDeath, RunOptions, _waiting
+from cronoq.worker._journal_fetcher import JournalFetcher
 from cronoq.worker._session import Received, WorkerSession
 from cronoq.worker.processes import _messages as messages
 
@@ -200,6 +201,29 @@ async def test_a_coroutine_hands_its_slot_on_at_once(
     # Before Python 3.12, a task cannot start within the turn that creates it.
     is_eager = sys.version_info >= (3, 12)
     assert (happened.index((3, "starts")) < happened.index((2, "ends"))) == is_eager
+
+
+async def test_a_fetched_journal_that_replays_without_waiting_frees_its_slot(
+    server: ScriptedServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_waiting, "WAIT_MAX_S", 3600.0)
+    monkeypatch.setattr(
+        JournalFetcher, "fetch", lambda self, runs: self._deliver([(run, []) for run in runs])
+    )
+    worker = Worker(endpoint=server.endpoint, slots=1, prefetch=100)
+
+    @worker.handler("work")
+    async def work(attempt: Attempt) -> None:
+        pass
+
+    async with asyncio.timeout(PATIENCE_S), worker:
+        stream = await server.stream()
+        await stream.accept(**PREFETCHING, lease_ttl_s=3600)
+        await stream.lease(*(make_lease(n, kind="work", journal=1) for n in (1, 2, 3)))
+        reports = await stream.reports(3)
+        ending = asyncio.create_task(stream.end_of_worker())
+        ending.add_done_callback(lambda _: stream.end())
+    assert [report.complete.lease for report in reports] == [1, 2, 3]
 
 
 def test_messages_of_children_survive_any_split() -> None:

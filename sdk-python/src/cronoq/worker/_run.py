@@ -377,10 +377,10 @@ class WorkerRun:
         except BaseException:
             self.report(run, outcome)
             raise
-        if self.session.has_waiting and run in self._tasks:
+        if self.session.has_waiting and self._tasks.get(run) is not None:
             # Handlers that waited often wake in one turn of the loop. If their slots were refilled
             # together in the next turn, each would be idle while all the others end and start.
-            # A handler that never waited is not in `_tasks` yet, so this does not recurse.
+            # The task of a handler that never waited is not in `_tasks` yet; it is still starting.
             self._ended.append((run, outcome))
             contextvars.Context().run(self._flush)
         else:
