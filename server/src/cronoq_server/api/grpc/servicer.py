@@ -130,7 +130,8 @@ def parser(message: type[Message]) -> Parse:
 
     def parse(content: bytes) -> Message | Refusal:
         # Counting bytes is far cheaper than walking the fields, and bounds their number.
-        if len(content) > LARGE_BYTES and _count_bytes(content, member_tags) > MEMBERS_MAX:
+        is_large = member_tags and len(content) > LARGE_BYTES
+        if is_large and _count_bytes(content, member_tags) > MEMBERS_MAX:
             content = content[: end_of_fields(content, fields_per_member * (MEMBERS_MAX + 1))]
         try:
             return from_string(content)
