@@ -1,4 +1,5 @@
-// graphile-worker on PostgreSQL, with the settings of its own performance page.
+// graphile-worker on PostgreSQL, with the settings of its own performance page, except that its local
+// queue is as large as the prefetch of cronoq.
 
 import { Logger, makeWorkerUtils, run as runWorker } from "graphile-worker";
 import pg from "pg";
@@ -49,7 +50,7 @@ await run(new Client(), (handle) =>
       KINDS.map((kind) => [kind, async ({ text }) => void (await handle(text))]),
     ),
     preset: {
-      worker: { localQueue: { size: 500 }, completeJobBatchDelay: 0, failJobBatchDelay: 0 },
+      worker: { localQueue: { size: 2000 }, completeJobBatchDelay: 0, failJobBatchDelay: 0 },
     },
   }),
 );
