@@ -1,7 +1,8 @@
 """A web page that shows a model's answer as it is written: worker and web backend in one process.
 
-Run it beside a server, whose package brings FastAPI and uvicorn:
+Run it beside a server:
 
+pip install fastapi uvicorn
 python examples/live_answer.py [ENDPOINT [PORT]]
 """
 
