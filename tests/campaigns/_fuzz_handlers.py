@@ -34,6 +34,8 @@ NAMES = ("a", "b", "c", "d", "e", "f")
 SEQUENCES = 6
 CLEAR_EVERY = 400
 """Cases between two clearings of the pool, where tasks pile up behind endless waits."""
+EXTRA_CASES_MAX = 20_000
+"""Ends a run in which no lease ever has a journal, which its caller then reports."""
 HEARTBEAT_S = 0.1
 TIMEOUT_S = 30.0
 FORBIDDEN = (grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN, grpc.StatusCode.DEADLINE_EXCEEDED)
@@ -76,13 +78,20 @@ class Fuzzer:
         self._ids: deque[int] = deque([1], maxlen=30)
 
     async def run(self, cases: int) -> None:
-        """Makes about so many calls and reports."""
+        """Makes about so many calls and reports, and goes on until a lease has had a journal."""
         working = asyncio.create_task(self._work())
+
+        def is_over() -> bool:
+            has_enough = self.findings.ends.total() >= cases and self.used["journals"] > 0
+            return has_enough or working.done()
+
         try:
-            for end in range(CLEAR_EVERY, cases + CLEAR_EVERY, CLEAR_EVERY):
-                while self.findings.ends.total() < min(end, cases) and not working.done():
+            for end in range(CLEAR_EVERY, cases + EXTRA_CASES_MAX, CLEAR_EVERY):
+                while self.findings.ends.total() < end and not is_over():
                     await (self._submit() if self._rng.random() < 0.4 else self._operate())
                 await cancel_all(self._channel, POOL)
+                if is_over():
+                    break
         finally:
             working.cancel()
             with contextlib.suppress(asyncio.CancelledError):

@@ -9,6 +9,9 @@ from tests.e2e.backend import SHORT
 
 
 async def test_servers_follow_a_promotion_and_report_what_it_lost(tmp_path: Path) -> None:
-    """The old primary stays writable, and the replica lags."""
-    report = await run_fault(FAULTS["old-primary"], tmp_path, SHORT, 15, servers=2)
+    """The old primary stays writable, and the replica lags by 20 acknowledgements.
+
+    Each of the five callers may have had a submit under way that still reached the replica.
+    """
+    report = await run_fault(FAULTS["old-primary"], tmp_path, SHORT, 20, servers=2)
     assert report.fork.lost_tasks >= report.counts["lost"] >= 15
