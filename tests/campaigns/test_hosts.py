@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from tests.campaigns import hosts
-from tests.campaigns._hosts_runner import STORES
 from tests.campaigns._hosts_wire import Rule, Wire
 
 HERE, THERE = "10.0.0.1", "10.0.0.2"
@@ -76,7 +75,7 @@ def test_missing_go_is_reported(
     assert "Go: install it" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("store", STORES)
+@pytest.mark.parametrize("store", ["postgres", pytest.param("sqlite", marks=pytest.mark.long)])
 def test_a_fault_between_hosts_violates_no_invariant(
     store: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

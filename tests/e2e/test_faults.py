@@ -19,10 +19,16 @@ from tests.stores.pg import Cluster, running_cluster
 
 ONCE = Scenario(1, waits=SHORT, between=100)
 IN_TURN = Scenario(3, submits=1000, waits=SHORT, between=100)
-LONG = pytest.mark.long
+REPEATED = {("sqlite", "leader-killed"), ("sqlite", "leader-stopped")}
+"""test_failover_sqlite.py injects these too, under the same load."""
 
 CASES = [
-    pytest.param(store, fault, id=f"{fault.name}-{store}", marks=LONG if fault.submits else ())
+    pytest.param(
+        store,
+        fault,
+        id=f"{fault.name}-{store}",
+        marks=pytest.mark.long if fault.submits or (store, fault.name) in REPEATED else (),
+    )
     for store in ("sqlite", "postgres")
     for fault in FAULTS
     if store in fault.stores

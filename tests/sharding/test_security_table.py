@@ -82,9 +82,17 @@ class Cells:
             yield who, pool, self._targets[pool]
 
 
-@pytest.fixture(params=SECURITIES)
+def over_each_connection(*, short: str) -> pytest.MarkDecorator:
+    """Runs a whole table over each kind of connection; all but one are marked `long`."""
+    kinds = [
+        pytest.param(one, marks=() if one == short else pytest.mark.long) for one in SECURITIES
+    ]
+    return pytest.mark.parametrize("pair", kinds, indirect=True)
+
+
+@pytest.fixture
 async def pair(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Guarded]:
-    """Both shards, over each kind of connection."""
+    """Both shards, over the kind of connection that the test names."""
     async with guarded(request.param, tmp_path) as pair:
         yield pair
 
@@ -96,6 +104,7 @@ async def mtls(tmp_path: Path) -> AsyncIterator[Guarded]:
         yield pair
 
 
+@over_each_connection(short="mtls")
 async def test_a_token_is_good_for_the_same_at_any_shard(pair: Guarded) -> None:
     """By gRPC: every method, role, limit and pool ends as at the owner, or with directions."""
     for method in methods():
@@ -107,6 +116,7 @@ async def test_a_token_is_good_for_the_same_at_any_shard(pair: Guarded) -> None:
             assert ended != "OK" or reported.there == "OK"
 
 
+@over_each_connection(short="tls")
 async def test_a_token_is_good_for_the_same_at_any_shard_over_http(pair: Guarded) -> None:
     """The same, and the mark of being passed on means nothing here."""
     webs = {
@@ -121,6 +131,7 @@ async def test_a_token_is_good_for_the_same_at_any_shard_over_http(pair: Guarded
             assert reported.here != "OK" or reported.there == "OK"
 
 
+@over_each_connection(short="plain")
 async def test_a_forged_mark_gains_nothing(pair: Guarded) -> None:
     """Whoever says that his call was passed on is held to all that others are, and goes nowhere."""
     for method in methods():
