@@ -209,6 +209,18 @@ async def test_a_row_that_is_redriven_after_a_listing_still_comes_first(shop, mo
         assert await task_keys(client) == ["1", "2"]
 
 
+@pytest.mark.parametrize("text", ["[" * 100_000, "{", "7"], ids=["deep", "cut off", "scalar"])
+async def test_a_refused_row_that_postgres_cannot_parse_stops_nothing(shop, text):
+    """Only a row written by hand has such a text."""
+    await shop.admin.execute(
+        "INSERT INTO cronoq_outbox.refused VALUES (1, 0, now(), '', 'bad', '', $1, 'any', '')", text
+    )
+    await submit(shop.app, "held", sequence="s", hold_on_failure=True)
+    async with relaying(shop.outbox()) as (_, client):
+        await shop.drained()
+        assert await task_keys(client) == ["held"]
+
+
 async def test_order_through_a_full_pool(shop):
     """The pool takes one task at a time."""
     keys = await shop.submit_many(5, sequence="s", pool="small")

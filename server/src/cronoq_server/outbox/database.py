@@ -109,6 +109,9 @@ SELECT found.* FROM unnest($1::text[]) wanted, LATERAL (
   ORDER BY reason LIMIT 1
 ) found
 """
+_REFUSED_TOTALS: Final = """
+SELECT count(*), coalesce(sum(id), 0)::text FROM cronoq_outbox.refused WHERE pool = ANY($1::text[])
+"""
 _REFUSED_IDS: Final = """
 SELECT string_agg(id::text, ',') FROM cronoq_outbox.refused WHERE pool = ANY($1::text[])
 """
@@ -305,6 +308,11 @@ class Database:
         query = f"SELECT {columns} FROM cronoq_outbox.refused ORDER BY id DESC LIMIT $1"
         return [Entry(*record) for record in await self._fetch(query, limit)]
 
+    async def refused_totals(self, pools: Sequence[str]) -> tuple[int, int]:
+        """The number of the refused rows of some pools, and the sum of their ids."""
+        [(count, total)] = await self._fetch(_REFUSED_TOTALS, pools)
+        return count, int(total)
+
     async def refused_ids(self, pools: Sequence[str]) -> set[int]:
         """The ids of the refused rows of some pools."""
         [(ids,)] = await self._fetch(_REFUSED_IDS, pools)
@@ -319,7 +327,7 @@ class Database:
         async def read(connection: Connection, some: list[str]) -> list[Row]:
             try:
                 return [Row(*record) for record in await connection.fetch(_REFUSED_NAMES, some)]
-            except asyncpg.DataError:
+            except (asyncpg.DataError, asyncpg.StatementTooComplexError):  # or nested too deeply
                 if not (half := len(some) // 2):
                     return []
             return await read(connection, some[:half]) + await read(connection, some[half:])

@@ -1,8 +1,8 @@
 """Finds the rows that would leave a gap: an earlier row of their sequence is refused.
 
 The table of refused rows is the only record of a gap, so it survives a failover, and ends when an
-operator redrives or drops those rows. The relay remembers each refused row's sequence, and reads
-only the ids again before a batch.
+operator redrives or drops those rows. The relay remembers each refused row's sequence, and before
+a batch checks only that their number and the sum of their ids are the same.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ class Gaps:
     """The refused rows of one pool."""
 
     def __init__(self) -> None:
-        self._names: dict[int, Name | None] | None = None
+        self._is_read = False
+        self._names: dict[int, Name | None] = {}
+        self._first: dict[Name | None, int] = {}
+        self._sum = 0
 
     async def refresh(
         self,
@@ -32,21 +35,24 @@ class Gaps:
         by_kind: Mapping[str, str],
     ) -> bool:
         """Reads them again; returns whether one may have returned to the outbox since last time."""
-        known, ids = self._names or {}, await database.refused_ids(pools)
-        may_have_returned = self._names is None or not known.keys() <= ids
-        new = await database.refused_names(ids - known.keys())
-        found = sequences_of(new, tenant, by_kind)
-        self._names = {id_: known.get(id_) or found.get(id_) for id_ in ids}
+        known = self._names
+        if self._is_read and await database.refused_totals(pools) == (len(known), self._sum):
+            return False
+        ids = await database.refused_ids(pools)
+        found = sequences_of(await database.refused_names(ids - known.keys()), tenant, by_kind)
+        may_have_returned = not (self._is_read and known.keys() <= ids)
+        self._is_read, self._names, self._first, self._sum = True, {}, {}, 0
+        for id_ in ids:
+            self.add(id_, known.get(id_) or found.get(id_))
         return may_have_returned
 
     def add(self, id_: int, name: Name | None) -> None:
-        """Notes a row that the relay refuses, so that its return is noticed."""
-        if self._names is not None:
+        """Notes a refused row. Before the first reading there is nothing to keep up to date."""
+        if self._is_read and id_ not in self._names:
             self._names[id_] = name
+            self._first[name] = min(id_, self._first.get(name, id_))
+            self._sum += id_
 
     def behind(self, names: Mapping[int, Name]) -> set[int]:
         """The ids among these whose sequence has an earlier row that is refused."""
-        first: dict[Name | None, int] = {}
-        for id_, name in (self._names or {}).items():
-            first[name] = min(id_, first.get(name, id_))
-        return {id_ for id_, name in names.items() if first.get(name, id_) < id_}
+        return {id_ for id_, name in names.items() if self._first.get(name, id_) < id_}
