@@ -53,6 +53,7 @@ from cronoq.celery._preparing import prepare
 from cronoq.celery._repeats import cut_off_attempt, is_at_most_once, state_reached
 from cronoq.celery._runner import Runner
 from cronoq.celery._schedules import Beat
+from cronoq.client import Client as AsyncClient
 from cronoq.errors import CronoqError, UnsupportedError
 from cronoq.steps._lease import Stop
 from cronoq.views import AttemptRecord
@@ -259,6 +260,30 @@ def test_a_backend_that_only_counts_sends_the_body_once(other_ends, is_counted):
         run_second()
     (body,) = tasks_of(result)
     assert read_message(client.detail(body).spec.payload, other).decode()[0] == [[1, 2]]
+
+
+@pytest.mark.parametrize("end", ["revoke", "failure", "failure of a rerun"])
+def test_a_chord_with_a_lost_count_fails_if_its_last_member_is_a_broken_chain(end):
+    other = other_app(result_backend="cache+memory://")
+
+    @other.task(name="broken", shared=False)
+    def broken():
+        raise ValueError("broken")
+
+    steps = [broken.si().set(countdown=3600) for _ in range(3)]
+    cut_off, first, _ = (step.freeze() for step in steps)
+    members = [steps[0], chain(*steps[1:], app=other)]
+    result = chord(members, other.signature("body", countdown=3600), app=other)()
+    payload = client.detail(tasks_of(cut_off)[0]).spec.payload
+    other.backend.mark_as_done(cut_off.id, 1)
+    count_if_missing(client, read_request(read_message(payload, other), other), "SUCCESS")
+    assert result.state == "PENDING"
+    if end == "revoke":
+        other.control.revoke(first.id)
+    else:
+        with pytest.raises(Permanent):
+            run_here(other, first, number=1 if end == "failure" else 2)
+    assert (tasks_of(result), result.state) == ([], "FAILURE")
 
 
 def run_here(other, result, number=1):
@@ -643,6 +668,23 @@ def test_an_entry_of_another_app_with_the_name_is_not_replaced(
     assert start(default_queue, task, "mail", served) == [level]
     assert client.schedule(f"{name}:report").schedule.pool == pool
     client.remove_schedule(f"{name}:report")
+
+
+def test_a_worker_starts_while_a_beat_takes_over(monkeypatch):
+    other = other_app(beat_schedule={"report": {"task": "x", "schedule": timedelta(days=30)}})
+    other.main = uuid.uuid4().hex
+    assert asyncio.run(prepare(other, Beat(other), {"celery"})) == 1
+    handover, read = Handover(other), AsyncClient.schedule
+
+    async def read_after_takeover(own, name, **options):
+        monkeypatch.undo()
+        await asyncio.to_thread(handover.record)
+        return await read(own, name, **options)
+
+    monkeypatch.setattr(AsyncClient, "schedule", read_after_takeover)
+    asyncio.run(prepare(other, Beat(other), {"celery"}))
+    assert [info.name for info in client.schedules() if other.main in info.name] == [handover.name]
+    handover.withdraw()
 
 
 def test_a_revoked_task_whose_result_is_forgotten_is_not_recorded_again():

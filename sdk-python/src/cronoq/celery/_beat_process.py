@@ -28,6 +28,10 @@ logger = logging.getLogger("cronoq.celery")
 _RENEW_EVERY_S = 60.0
 _LOOK_EVERY_S = 1.0
 _NOT_TOLD = "cannot tell the workers that this beat runs: %s"
+_REMOVED = (
+    "this beat has removed the server's schedules %s; any that belong to another app of the same "
+    "name no longer run, so give each app its own name, as in Celery('name')"
+)
 _SAVED_AGAIN = (
     "a worker, perhaps of cronoq 0.5, has saved these schedules again; they are removed now, but "
     "an entry that was due just now may have run twice: %s"
@@ -74,7 +78,7 @@ class _BeatProcess:
                 self._share(scheduler)
                 return
         if names := self._take_over():
-            logger.warning("this beat has removed the server's schedules %s", ", ".join(names))
+            logger.warning(_REMOVED, ", ".join(names))
         logger.info(
             "this beat runs all entries, and the server's schedules none; workers of cronoq 0.5 "
             "do not notice that, and need the transport option schedules: False"

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import logging
 import traceback
+from types import SimpleNamespace
 from typing import Any
 
 from celery import exceptions, states
@@ -39,7 +40,7 @@ from ._counting import (
 from ._messages import first_task_ids
 from ._outages import while_leased
 from ._publishing import first_key, publish, resending
-from ._revoking import revoke_ahead
+from ._revoking import chord_members, revoke_ahead
 
 logger = logging.getLogger("cronoq.celery")
 
@@ -87,15 +88,24 @@ def _make_up_count(request: Any, state: str) -> bool:
 
 
 def send_body_if_uncounted(request: Any) -> None:
-    """Follows the end of a member, in case an earlier one may not have been counted."""
-    if _lacks_count(request):
-        send_body_if_due(request)
+    """Follows the end of a member, in case an earlier one may not have been counted.
+
+    A task that fails or is revoked also ends the rest of its chain, which may include members.
+    """
+    backend = request.task.backend
+    if isinstance(backend, RedisBackend) or not counts_members(backend):
+        return
+    links = [
+        SimpleNamespace(app=request.app, task=request.task, chord=link.chord, group=link.group)
+        for link in chord_members(request._context.chain or ())
+    ]
+    for member in (request, *links):
+        if member.chord and _lacks_count(member):
+            send_body_if_due(member)
 
 
 def _lacks_count(request: Any) -> bool:
     backend = request.task.backend
-    if not request.chord or isinstance(backend, RedisBackend) or not counts_members(backend):
-        return False
     try:
         return bool(backend.get_state(uncounted_id(request.group)) == states.SUCCESS)
     except Exception as error:  # noqa: BLE001 - it would repeat a task that has ended

@@ -8,7 +8,7 @@ from typing import Any
 
 from cronoq import Client, ScheduleSpec, TaskSpec
 from cronoq.app._schedules import sync_schedules, until_available
-from cronoq.errors import PermissionDeniedError, PoolUnknownError
+from cronoq.errors import PermissionDeniedError, PoolUnknownError, ScheduleUnknownError
 from cronoq.operations import ScheduleInfo
 
 from ._broker import broker_of, missing_pools_message
@@ -67,7 +67,10 @@ async def _save(
     if not await _is_handed_over(client, beat):
         stored = {info.name: info for info in await client.schedules() if is_own(info)}
         for spec in [spec for spec in specs if spec.name in stored]:
-            there = await client.schedule(spec.name, pool=stored[spec.name].pool)
+            try:
+                there = await client.schedule(spec.name, pool=stored[spec.name].pool)
+            except ScheduleUnknownError:  # A beat or another worker has just removed it.
+                continue
             if not _may_replace(app, spec, there.spec.template, served):
                 specs = [each for each in specs if each is not spec]
         _warn_of_removals({name for name in stored if is_answered_here(stored[name])}, specs)

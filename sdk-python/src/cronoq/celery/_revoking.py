@@ -228,7 +228,7 @@ def store_revoked(request: Any, error: Exception) -> None:
     """Unlike `mark_as_revoked`, this reaches the rest of a chain, for which a chord may wait."""
     backend, context = request.task.backend, request._context
     count_members_once(backend)
-    for member in _chord_members(context.chain or ()):
+    for member in chord_members(context.chain or ()):
         # Celery 5.7 takes a revoked link for counted, but one that was revoked ahead is not.
         if backend.get_state(member.id) == states.REVOKED:
             backend.on_chord_part_return(member, states.REVOKED, error)
@@ -242,14 +242,14 @@ def store_revoked(request: Any, error: Exception) -> None:
     )
 
 
-def _chord_members(links: Sequence[Mapping[str, Any]]) -> Iterator[Any]:
+def chord_members(links: Sequence[Mapping[str, Any]]) -> Iterator[Any]:
     """Yields a request for each link of a chain, or body of a link, that a chord waits for."""
     for link in links:
         options = link.get("options") or {}
         if options.get("chord") and options.get("task_id"):
             yield Context(options, id=options["task_id"], group=options.get("group_id"))
         if link.get("subtask_type") == "chord" and (body := link["kwargs"].get("body")):
-            yield from _chord_members([body])
+            yield from chord_members([body])
 
 
 def record_revoked(request: Any, reason: str) -> None:

@@ -65,7 +65,9 @@ class Runner:
             return self._run(attempt, request, waited_s)
         finally:
             if not attempt.is_cancelled:
-                (send_body_if_due if attempt.number > 1 else send_body_if_uncounted)(request)
+                if attempt.number > 1:
+                    send_body_if_due(request)
+                send_body_if_uncounted(request)
 
     def _run(self, attempt: Attempt, request: Any, waited_s: float) -> dict[str, str]:
         may_repeat = not is_at_most_once(request.task, self._broker.options.at_most_once)
@@ -178,6 +180,7 @@ class Runner:
             detach_published_chain(self._broker.client, request, attempt.task_id)
             record_failure(request, exceptions.WorkerLostError(death.message))
         send_body_if_due(request)
+        send_body_if_uncounted(request)
 
 
 def _rejected(request: Any, error: Any, *, may_repeat: bool) -> Exception:
