@@ -22,6 +22,7 @@ from cronoq_server.engine.model import (
     ResourceSettings,
     ScheduleSpec,
     Status,
+    Supersede,
 )
 from cronoq_server.engine.schedules.cron import Calendar, parse
 from tests.engine.harness import World, after, spec
@@ -144,3 +145,19 @@ def test_occurrence_queues_behind_one_that_lives_not_behind_one_that_left() -> N
     world.complete(session)
 
     assert world.lease(session).task_id == third
+
+
+@pytest.mark.parametrize("protocol", [3, 4])
+def test_lease_that_ends_in_the_step_of_its_dispatch_is_not_sent(protocol: int) -> None:
+    """EN-54: a start lets a parked call in, which supersedes the task that has just started."""
+    world = World(PoolSettings("default", max_pending=1))
+    old = world.add(spec(sequence="s"))
+    submit = world.submission(spec(sequence="s", supersede=Supersede.ALL), patience=60 * SECOND)
+    world.step(submit)
+    assert submit.call not in world.replies
+
+    world.join(protocol=protocol)
+
+    assert world.status(old) == Status.CANCELLED
+    sent = [lease.task_id for lease in world.leases.values()]
+    assert (sent, world.aborts) == (world.replies[submit.call].ids, {})

@@ -317,6 +317,17 @@ class UnitOfWork:
         """Tells a worker to stop a handler."""
         self.aborts.setdefault(session.number, []).append((lease, reason))
 
+    def withdraw(self, session: Session, lease: int) -> bool:
+        """Takes a lease out of this step's dispatches; returns whether it was there."""
+        leases = self.dispatches.get(session.number, [])
+        for index, offer in enumerate(leases):
+            if offer.lease == lease:
+                del leases[index]
+                if not leases:
+                    del self.dispatches[session.number]
+                return True
+        return False
+
     def mutations(self) -> tuple[Mutation, ...]:
         """Everything this step must write: new tasks, then last changes, then outputs."""
         wall = self.now.wall

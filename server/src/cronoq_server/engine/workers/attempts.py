@@ -370,7 +370,9 @@ def end_from_outside(
     """
     session = unit.state.workers.sessions[attempt.task.session]
     lease, task = attempt.lease, attempt.task
-    if session.protocol >= RESUMABLE_PROTOCOL:
+    # A step's aborts go out before its leases, and a worker ignores the abort of an unknown lease.
+    may_run = attempt.released or not unit.withdraw(session, lease)
+    if may_run and session.protocol >= RESUMABLE_PROTOCOL:
         if not session.stuck:
             ttl = unit.state.capacity.pools[session.pool].leases.length
             since = attempt.at - ttl if attempt.released else unit.lease_now
@@ -389,7 +391,7 @@ def end_from_outside(
         end_attempt(unit, session, attempt)
         record_attempt(unit, attempt.task, session.name, outcome, message)
         finish(unit, task, cause, message)
-    if session.connected:
+    if may_run and session.connected:
         unit.abort(session, lease, message)
         if task.status == Status.RETRYING and not session.unresponsive:
             _prefer_other_workers(unit, session, task)
