@@ -266,7 +266,8 @@ class TreeWorld(journals.JournalWorld):
     async def _hang(self) -> None:
         """A handler hangs for ever. Its followers go on after a lease TTL, or a forced cancel."""
         sequence = self.rng.choice(("", "stuck"))
-        (root,) = await self._admit(TaskSpec("default", AWAITS_HUNG, sequence=sequence))
+        # Without a key, a submit whose answer is lost would leave a root that nobody cancels.
+        (root,) = await self._admit(TaskSpec("default", AWAITS_HUNG, key="hung", sequence=sequence))
         dependant = TaskSpec("default", "leaf", dependencies=self._after(root, ()))
         await self._admit(dependant, TaskSpec("default", "leaf", sequence=sequence))
         await self.sleep(2 * SECOND)
