@@ -20,6 +20,12 @@ pub(crate) struct Excerpt<'a> {
     pub(crate) is_short: bool,
 }
 
+/// Whether a map is too large for a struct, or has many records or many strings of base64's length.
+fn is_collection(pairs: &[(Value, Value)]) -> bool {
+    let is_item = |item: &Value| item.is_map() || item.as_str().is_some_and(|it| it.len() % 4 == 0);
+    pairs.len() > FIELDS_MAX || (pairs.len() > TUPLE_MAX && pairs.iter().all(|(_, it)| is_item(it)))
+}
+
 impl Excerpt<'_> {
     /// Returns `MessagePack` that has `probe` in the place.
     pub(crate) fn with(self, probe: &Value) -> Option<Vec<u8>> {
@@ -33,9 +39,9 @@ impl Excerpt<'_> {
         let value = if matches!(path, Some([])) { probe } else { value };
         let step = path.and_then(<[usize]>::split_first);
         let inner = |index| step.filter(|(next, _)| **next == index).map(|(_, rest)| rest);
-        let kept = |length: usize, is_collection: bool| {
+        let kept = |length: usize, is_cut: bool| {
             let only = step.map_or(0, |(next, _)| *next);
-            if self.is_short && is_collection { only..length.min(only + 1) } else { 0..length }
+            if self.is_short && is_cut { only..length.min(only + 1) } else { 0..length }
         };
         match value {
             Value::Array(items) if !matches!(path, Some([])) => {
@@ -46,7 +52,7 @@ impl Excerpt<'_> {
             Value::Map(pairs) => {
                 // The place comes last, so that a variant which refuses the probe has first made
                 // all the errors that it makes without the probe.
-                let mut order: Vec<_> = kept(pairs.len(), pairs.len() > FIELDS_MAX).collect();
+                let mut order: Vec<_> = kept(pairs.len(), is_collection(pairs)).collect();
                 order.sort_by_key(|index| inner(*index).is_some());
                 let copy = |index: usize| {
                     let (key, item) = &pairs[index];

@@ -123,8 +123,20 @@ pub(crate) fn decode(
     for path in with_bytes {
         replace_by_bytes(&mut whole, &path);
     }
+    let outcome = read_value(&whole, marks, read);
+    // An excerpt may lack what only `serde_json` reads, such as an integer beyond 64 bits.
+    if outcome.is_err()
+        && (syntax.parse)(payload).is_some_and(|sent| read_value(&sent, marks, read).is_err())
+    {
+        refuse_or_warn("", Field::Unknown, is_strict)?;
+        return (syntax.read)(payload, marks, read);
+    }
+    outcome
+}
+
+fn read_value(value: &Value, marks: Marks<'_>, read: &mut ReadTyped<'_>) -> Result<(), String> {
     let mut packed = Vec::new();
-    rmpv::encode::write_value(&mut packed, &whole).map_err(|error| error.to_string())?;
+    rmpv::encode::write_value(&mut packed, value).map_err(|error| error.to_string())?;
     decode_as_json_would(Reader::new(&packed, marks), read)
 }
 

@@ -170,6 +170,25 @@ fn a_large_payload_is_read_even_if_the_type_refuses_an_excerpt() {
 }
 
 #[test]
+fn a_map_of_many_files_stays_within_the_limit_of_the_trials() {
+    let data = || ByteBuf::from(vec![1; 180]);
+    let names = || (0..200).map(|number| number.to_string());
+    let sent: BTreeMap<_, _> = names().map(|name| (name, BASE64_STANDARD.encode(data()))).collect();
+    let files: BTreeMap<_, _> = names().map(|name| (name, data())).collect();
+    let expected = Flattened { own: 1, file: File { data: files } };
+    assert_reads(&json!({"own": 1, "data": sent}), &expected);
+}
+
+#[test]
+fn a_wide_integer_outside_the_excerpts_is_still_read() {
+    let item = |own: u128, data: &str| format!(r#"{{"own":[{own},"{data}"],"data":"x"}}"#);
+    let payload = format!("[{},{}]", item(1, &"A".repeat(70_000)), item(1 << 64, ""));
+    let read: Vec<Flattened<(u128, ByteBuf), String>> =
+        decode(&JsonCodec, payload.as_bytes(), MARKED).unwrap();
+    assert_eq!((read[0].own.1.len(), read[1].own.0), (52_500, 1 << 64));
+}
+
+#[test]
 fn text_or_bytes_is_warned_of_or_refused() {
     type Read = BTreeMap<String, Either<String, ByteBuf>>;
     let payload = br#"{"either":"AP8="}"#;
