@@ -129,7 +129,7 @@ PARTS = (
         after="conformance",
     ),
     suite("console", "tests/console"),
-    suite("new language", "tests/conformance", after=TYPESCRIPT),
+    suite("new language", "tests/conformance", after="conformance java"),  # both run Maven
     suite("deploy", "tests/deploy", after=TYPESCRIPT),
     suite("engine", "tests/engine"),
     suite("campaigns", "tests/campaigns"),
