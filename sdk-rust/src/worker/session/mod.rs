@@ -32,8 +32,9 @@ use crate::worker::host::SharedSession;
 mod heartbeat;
 mod stalls;
 
+pub(crate) use heartbeat::IDLE_BEAT_MS;
 #[cfg(test)]
-pub(crate) use heartbeat::{BEATS_PER_TTL, IDLE_BEAT_MS, PROGRESS_INTERVAL};
+pub(crate) use heartbeat::{BEATS_PER_TTL, PROGRESS_INTERVAL};
 
 pub(crate) const PROTOCOL_VERSION: u32 = 8;
 /// Older servers have no batches, receipts or resume.
