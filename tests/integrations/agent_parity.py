@@ -20,10 +20,11 @@ import random
 import sys
 import threading
 import uuid
-from collections import UserList
+from collections import OrderedDict, UserList, defaultdict, deque
 from dataclasses import dataclass, field
-from datetime import date
+from datetime import UTC, date, datetime
 from unittest import mock
+from zoneinfo import ZoneInfo
 
 import anyio.from_thread
 import msgspec
@@ -847,6 +848,177 @@ async def changed_objects_whose_places_equal_ones_take(world):
     return cart, guest, deps
 
 
+async def changed_by(world, change, deps):
+    """Lets a tool change `deps` in two turns."""
+
+    async def add(item: str) -> str:
+        change(item)
+        return item
+
+    await world.agent(adding("tea"), adding("jam"), "$", tools=[add]).run("go", deps=deps)
+
+
+@case
+async def order_of_dicts(world):
+    """Also with other keys than strings, inside a list, and in a dict that leaves `deps`."""
+    plain, recent = {"a": 1, "b": 2, "c": 3}, OrderedDict(a=1, b=2, c=3)
+    by_pair, removed = {(1,): 1, (2,): 2, (3,): 3}, [dict(plain), dict(plain)]
+    deps = {"plain": plain, "recent": recent, "rows": [by_pair], "waiting": list(removed)}
+
+    def change(item):
+        plain[item] = 0
+        for one in plain, by_pair, deps["waiting"].pop():
+            first = next(iter(one))
+            one[first] = one.pop(first)
+        recent.move_to_end(next(reversed(recent)), last=False)
+
+    await changed_by(world, change, deps)
+    return deps, removed
+
+
+@case
+async def dict_with_another_order_in_each_attempt(world):
+    """One that is built from a set has, in another process. Its changes are still made."""
+    world.is_reversed = not getattr(world, "is_reversed", False)
+    deps = [dict.fromkeys("yx" if world.is_reversed else "xy")]
+    await changed_by(world, deps.append, deps)
+    return deps[1:]
+
+
+@case
+async def keys_that_parallel_calls_add(world):
+    """The call that adds its key first ends last."""
+    added, ended = asyncio.Event(), asyncio.Event()
+
+    async def add(ctx: RunContext, item: str) -> str:
+        ctx.deps[item] = 1
+        if item == "tea":
+            added.set()
+            await ended.wait()
+        return item
+
+    async def before(_ctx, *, args, **_):
+        if args["item"] == "jam" and not vars(world).get("has_run"):
+            await added.wait()
+        return args
+
+    async def after(_ctx, *, result, **_):
+        world.has_run = True
+        ended.set()
+        return result
+
+    deps, hooks = {}, Hooks(before_tool_execute=before, after_tool_execute=after)
+    agent = world.agent(adding("tea", "jam"), "$", tools=[add], capabilities=[hooks])
+    await agent.run("go", deps=deps)
+    return deps
+
+
+class Counted:
+    """Has a slot with a mangled name."""
+
+    __slots__ = ("__count",)
+
+    def count(self):
+        """Returns the next number."""
+        self.__count = getattr(self, "_Counted__count", 0) + 1
+        return self.__count
+
+
+class Labelled(Counted):
+    """Inherits a slot, and names its own by a string."""
+
+    __slots__ = "label"
+
+
+class Open(BaseModel, extra="allow"):
+    """Keeps its attributes apart from its fields."""
+
+
+@case
+async def slots_and_extra_fields(world):
+    """Whether the classes are of the package of `deps` or not."""
+    found = []
+    for is_own in True, False:
+        it = Labelled()
+        it.label = Open()
+
+        def change(item, it=it):
+            setattr(it.label, item, it.count())
+
+        await changed_by(world, change, it if is_own else {"it": it})
+        found.append((it.count(), it.label))
+    return found
+
+
+@case
+async def unchanged_objects_whose_places_equal_ones_take(world):
+    """The handler's references do not see later changes, except to what a shallow copy shares."""
+    cart, inner, keyed, twice, guest = [], [], [], [], Guest("ann")
+    twins = [Guest("bob"), Guest("bob")]
+    deps = {"cart": cart, "rows": [[inner]], "by_pair": {(1,): keyed}, "guests": [guest]}
+    deps |= {"one": twice, "other": twice, "twins": list(twins)}
+
+    def change(item):
+        if item == "tea":
+            deps["cart"], deps["rows"][0][0], deps["by_pair"][1,], deps["other"] = [], [], [], []
+            deps["guests"] = list(deps["guests"])
+            deps["twins"].reverse()
+            return
+        for one in deps["cart"], deps["rows"][0][0], deps["by_pair"][1,], deps["other"]:
+            one.append(item)
+        deps["guests"][0].visits += 1
+        deps["twins"][0].visits += 1
+
+    await changed_by(world, change, deps)
+    return deps, cart, inner, keyed, twice, guest, twins
+
+
+@dataclass
+class Line:
+    """Validation would make its price a float."""
+
+    price: float
+    recent: deque
+
+
+@dataclass
+class Groups:
+    """Validation would infer the factory from the annotation."""
+
+    by_name: defaultdict[str, int]
+
+
+class Fee(BaseModel):
+    """Its default is not validated."""
+
+    amount: float = 0
+
+
+@case
+async def state_that_equality_ignores(world):
+    """A replay that lost it would not recognize the value at the next change either."""
+    deps = {"lines": [], "times": [], "groups": [Groups(defaultdict(lambda: 7))], "fees": []}
+
+    def change(item):
+        deps["lines"].append(Line(1, deque([item], maxlen=2)))
+        deps["fees"].append(Fee())
+        deps["times"].append(datetime(2027, 1, 1, tzinfo=UTC))
+        deps["groups"].append(deps["groups"][0].by_name["tea"])
+        deps[item] = Groups(defaultdict(str)), datetime(2027, 1, 1, tzinfo=ZoneInfo("Europe/Paris"))
+
+    await changed_by(world, change, deps)
+    (groups, *_), times = deps.pop("groups"), deps.pop("times")
+    return deps, dict(groups.by_name), groups.by_name["new"], list(map(str, times))
+
+
+class Basket(list):
+    """May have attributes beside its items."""
+
+
+class Shelf(dict):
+    """May have attributes beside its items."""
+
+
 @case
 async def runs_with_their_own_ids(world):
     """A new one after a replayed one causes no warning."""
@@ -985,6 +1157,10 @@ CHANGES_TO_REFUSE = (
     using("hash", hashlib.sha256, lambda it, item: it.update(item.encode())),
     using("generator", lambda: (n for n in "ab"), lambda it, _: next(it)),
     large_object_of_another_process,
+    using("attribute_of_a_list", Basket, lambda it, item: setattr(it, "last", item)),
+    using("attribute_of_a_dict", Shelf, lambda it, item: setattr(it, "last", item)),
+    using("new_factory", defaultdict, lambda it, _: setattr(it, "default_factory", list)),
+    using("lambda_factory", list, lambda it, _: it.append(Groups(defaultdict(lambda: 1)))),
 )
 
 

@@ -12,10 +12,11 @@ path is the one from before the call: `["queue", 0, "status"]`.
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterator
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any, TypeAlias
 
-from . import _foreign, _values
+from . import _foreign, _order, _values
 from ._snapshots import (
     ABSENT,
     COLLECTIONS,
@@ -34,12 +35,16 @@ foreign object may have the `state` for its `__setstate__` instead. `shared` has
 value that are also elsewhere in `deps`: their path, the other path, and their digests. `origins`
 has those that `deps` had before: their path now and then, and their digests. A change to
 an object that is compared by its checksum has the `process` that computed that. `beside_client`
-names the class of an attribute that may describe a client."""
+names the class of an attribute that may describe a client. `renewed` has the places in the value
+where equality does not tell which object belongs there, as when an equal one has replaced another.
+A change with `keys` only reorders a dict; see `_order`."""
 
 VALUE_BYTES_MAX = 128 * 1024
 
 _Path: TypeAlias = tuple[Any, ...]
 _Difference: TypeAlias = tuple[list[Any], Snapshot, Snapshot]
+_Keys: TypeAlias = dict[int, list[Any]]
+_Pair: TypeAlias = tuple[_Path, Snapshot, Snapshot]
 _Homes: TypeAlias = dict[int, tuple[list[Any], Snapshot]]
 
 
@@ -52,7 +57,9 @@ def changed(
     """
     if old.text == new.text and path not in replaced:
         return
-    if old.value is new.value and old.parts is not None and new.parts is not None:
+    if old.extras != new.extras:
+        yield list(path), old, new
+    elif old.value is new.value and old.parts is not None and new.parts is not None:
         for key in {**old.parts, **new.parts}:
             if (old.hides or new.hides) and is_private(new.value, key):
                 continue
@@ -113,42 +120,67 @@ def place_of(path: list[Any]) -> str:
     return ".".join(map(str, ("deps", *path)))
 
 
-def differences(old: Snapshot, new: Snapshot) -> Iterator[Change]:
-    """The changes that lead from one snapshot to a later one."""
-    displaced = _Displaced(old, new).found
-    replaced = {
-        path[:length]
-        for path, was, now in displaced
-        if was.text != now.text
-        for length in range(len(path) + 1)
-    }
+def differences(old: Snapshot, new: Snapshot, *, is_parallel: bool = False) -> Iterator[Change]:
+    """The changes that lead from one snapshot to a later one.
+
+    `is_parallel` says that a replay may have added the new keys of a dict in another order.
+    """
+    earlier, present = _first_places(old), _first_places(new)
+    displaced = _Displaced(old, new, present).found
+    pairs = [
+        (tuple(at), was, present[key][1]) for key, (at, was) in earlier.items() if key in present
+    ]
+    pairs += [one for one in displaced if id(one[1].value) not in present]
+    yield from _of_values(old, new, earlier, displaced, pairs)
+    for path, was, now in pairs:
+        if moved := _order.moved_keys(new.value, was, now, with_new=is_parallel):
+            change = {"path": list(path), "before": was.digest(), "after": now.digest()}
+            change["keys"] = _order.keys_digest(new.value, was)
+            yield change | ({"moved": moved} if len(json.dumps(moved)) <= VALUE_BYTES_MAX else {})
+
+
+def _of_values(
+    old: Snapshot, new: Snapshot, earlier: _Homes, displaced: list[_Pair], pairs: list[_Pair]
+) -> Iterator[Change]:
+    """`pairs` has each object of `old`: its path there, and its snapshots then and now."""
+    renewed_keys: _Keys = {}
+    places = [path for path, was, now in displaced if was.text != now.text]
+    for holder, was, now in pairs:
+        for key, part in members_of(was).items():
+            if _is_renewed(part, now.at([key])):
+                renewed_keys.setdefault(id(was.value), []).append(key)
+                places.append((*holder, key))
+    replaced = on_the_way(places)
     found = list(changed(old, new, (), replaced))
     if not found:
         return
     homes: dict[int, list[Any]] = {}
     list(_repeated(new, [], homes, {tuple(path) for path, _, _ in found}))
-    earlier = _first_places(old)
+
+    def describe(difference: _Difference, seen: set[int], shared: list[Any]) -> Change:
+        path, _, now = difference
+        renewed = list(_renewed_in(now, tuple(path), renewed_keys, set()))
+        origins = list(_origins(now, path, earlier, seen, on_the_way(renewed), is_in_place=True))
+        change = _change(new.value, difference, origins, shared)
+        return change | ({"renewed": list(map(list, renewed))} if renewed else {})
+
     changes: dict[_Path, Change] = {}
     for path, was, now in found:
-        moved = _origins(now, path, earlier, set(homes), is_in_place=True)
-        origins = [
-            one for one in moved if one[2] != one[3] or not _has_stand_in(old, new, one, path)
-        ]
+        placed = set(homes)
         shared = [
             [place, home, old.at(home).digest(), one.digest()]
             for place, home, one in _repeated(now, path, homes, set())
         ]
-        changes[tuple(path)] = _change(path, was, now, origins, shared)
+        changes[tuple(path)] = describe((path, was, now), placed, shared)
     kept = set(homes)
     for source, then, since in displaced:
         above = (source[:length] for length in range(len(source) + 1))
         if (removal := next(filter(None, map(changes.get, above)), None)) is None:
             continue  # It belongs to a client.
         for path, was, now in changed(then, since, source, replaced):
-            origins = list(_origins(now, path, earlier, set(), is_in_place=True))
             again = [one for one in _repeated(now, path, homes, set()) if _is_new(one[2], earlier)]
             shared = [[place, home, one.digest()] for place, home, one in again]
-            change = _change(path, was, now, origins, shared)
+            change = describe((path, was, now), set(), shared)
             if any(id(one.value) not in kept for _, _, one in again):
                 change.pop("value", None)  # No path leads to the object that they share.
             removal.setdefault("detached", []).append(change)
@@ -159,9 +191,8 @@ def _is_new(taken: Snapshot, earlier: _Homes) -> bool:
     return id(taken.value) not in earlier
 
 
-def _change(
-    path: list[Any], was: Snapshot, now: Snapshot, origins: list[Any], shared: list[Any]
-) -> Change:
+def _change(deps: Any, difference: _Difference, origins: list[Any], shared: list[Any]) -> Change:
+    path, was, now = difference
     change: Change = {"path": path, "before": was.digest(), "after": now.digest()}
     if now.beside_client:
         change["beside_client"] = now.beside_client
@@ -177,7 +208,10 @@ def _change(
         change["origins"] = origins
     if shared:
         change["shared"] = shared
-    return change | {"in_place": is_same_object} | _recorded(now.value, "value")
+    recorded = _recorded(now.value, "value")
+    if "value" in recorded and snapshot_in(deps, _values.load(recorded["value"])).text != now.text:
+        recorded = _recorded(now.value, "value", is_exact=True) or recorded
+    return change | {"in_place": is_same_object} | recorded
 
 
 class _Displaced:
@@ -187,10 +221,10 @@ class _Displaced:
         found: Their earlier path, and their snapshots then and now; inner objects come first.
     """
 
-    def __init__(self, old: Snapshot, new: Snapshot) -> None:
-        self.found: list[tuple[_Path, Snapshot, Snapshot]] = []
+    def __init__(self, old: Snapshot, new: Snapshot, present: _Homes) -> None:
+        self.found: list[_Pair] = []
         self._deps = new.value
-        self._present = {key: taken for key, (_, taken) in _first_places(new).items()}
+        self._present = {key: taken for key, (_, taken) in present.items()}
         self._known = dict(self._present)
         self._seen: set[int] = set()
         self._visit(old, new, ())
@@ -223,34 +257,61 @@ class _Displaced:
 
 
 def _origins(
-    now: Snapshot, path: list[Any], earlier: _Homes, seen: set[int], *, is_in_place: bool
+    now: Snapshot,
+    path: list[Any],
+    earlier: _Homes,
+    seen: set[int],
+    opened: set[_Path],
+    *,
+    is_in_place: bool,
 ) -> Iterator[list[Any]]:
     """The mutable objects in a value that were in `deps` before; the handler may hold them too.
 
     One that is unchanged, and at its old place in a container that is too, needs no entry.
+    `opened` has the paths that count as changed even if their values are equal.
     """
     if isinstance(now.value, SCALARS) or id(now.value) in seen:
         return
     source, was = earlier.get(id(now.value), (None, NOTHING))
     if not isinstance(now.value, tuple | frozenset):
         seen.add(id(now.value))
-    is_same, stays = was.text == now.text, is_in_place and source == path
+    is_same = was.text == now.text and tuple(path) not in opened
+    stays = is_in_place and source == path
     if source is not None and not (is_same and stays):
         yield [path, source, was.digest(), now.digest()]
     if not is_same:
         for key, part in members_of(now).items():
-            yield from _origins(part, [*path, key], earlier, seen, is_in_place=stays)
+            yield from _origins(part, [*path, key], earlier, seen, opened, is_in_place=stays)
 
 
-def _has_stand_in(old: Snapshot, new: Snapshot, origin: list[Any], path: list[Any]) -> bool:
-    """Whether an object from outside a path was replaced by an equal one, which is no change.
+def _is_renewed(was: Snapshot, now: Snapshot) -> bool:
+    """Whether an equal object has taken the place of one that can change later."""
+    if was.value is now.value or was.text != now.text or not was.is_data:
+        return False
+    if isinstance(was.value, tuple | frozenset):
+        return any(map(_is_renewed, was.items, now.items))
+    if isinstance(was.value, (*SCALARS, *_foreign.LOCKS)):
+        return False
+    # A library's value, such as a URL, is immutable if it is hashed by its contents.
+    hashing: Any = type(was.value).__hash__
+    is_value = hashing not in (None, object.__hash__)
+    return not (is_value and _foreign.is_of_library(was.value))
 
-    After `orders.append(cart); cart = []` with an empty cart, a replay keeps the old cart, so
-    `orders` needs a copy.
-    """
-    source = origin[1]
-    was, now = old.at(source), new.at(source)
-    return source[: len(path)] != path and was.text == now.text and was.value is not now.value
+
+def _renewed_in(now: Snapshot, path: _Path, keys: _Keys, seen: set[int]) -> Iterator[_Path]:
+    """The places in a value where a replay cannot tell by equality which object to keep."""
+    if not isinstance(now.value, SCALARS) and id(now.value) not in seen:
+        seen.add(id(now.value))
+        if isinstance(now.value, defaultdict) and not isinstance(now.value.default_factory, type):
+            yield path  # Its copy lacks the factory.
+        yield from ((*path, key) for key in keys.get(id(now.value), ()))
+        for key, part in members_of(now).items():
+            yield from _renewed_in(part, (*path, key), keys, seen)
+
+
+def on_the_way(paths: Iterable[Sequence[Any]]) -> set[_Path]:
+    """These paths, and all that lead to them."""
+    return {tuple(path[:length]) for path in paths for length in range(len(path) + 1)}
 
 
 def _first_places(whole: Snapshot) -> _Homes:
@@ -279,11 +340,11 @@ def _repeated(
         yield from _repeated(part, [*path, key], homes, skipped)
 
 
-def _recorded(value: Any, key: str) -> dict[str, Any]:
+def _recorded(value: Any, key: str, *, is_exact: bool = False) -> dict[str, Any]:
     if value is ABSENT:
         return {"removed": True}
     try:
-        dumped = _values.dump(value)
+        dumped = _values.dump(value, is_exact=is_exact)
     except _values.NotRecordableError:
         return {}
     return {key: dumped} if len(json.dumps(dumped)) <= VALUE_BYTES_MAX else {}

@@ -33,7 +33,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from cronoq.steps._journal import Journal
 
-from . import _changes, _restoring, _snapshots
+from . import _changes, _order, _restoring, _snapshots
 from ._changes import Change, doubt_about, place_of
 from ._foreign import IncomparableError
 from ._names import current_attempt, current_names
@@ -138,14 +138,15 @@ class DepsLog:
             detached = []
             for change in await record(name, None):
                 is_reached = self._digest(change["path"]) == change["after"]
-                if _begins_at(change, before) and ("detached" in change or not is_reached):
+                is_needed = "detached" in change or "keys" in change or not is_reached
+                if is_needed and _begins_at(change, before):
                     detached += self._detach(name, change, [before])
                     if not _restoring.apply(self._deps, change, before):
                         raise _unrecordable(name, change)
             self._share(detached)
         elif node.parallel:
             _require_same_as_before(node, now)
-            changes = _changes.differences(before, now)
+            changes = _changes.differences(before, now, is_parallel=True)
             await record(name, [one for one in changes if _touches(one["path"], node.parallel)])
 
     def leave_node(self, path: str) -> None:
@@ -294,8 +295,8 @@ class DepsLog:
 
     def _mark_parallel(self, call: Call, changes: list[Change]) -> None:
         for change in changes:
-            # No observation shows who has replaced an object by an equal one.
-            is_suspected = change["before"] == change["after"]
+            # No observation shows who has replaced an object by an equal one, or reordered a dict.
+            is_suspected = change["before"] == change["after"] or "keys" in change
             is_suspected = is_suspected or _touches(change["path"], call.suspected)
             if call in self._running and not is_suspected:
                 change["by_hook"] = True
@@ -357,7 +358,8 @@ class DepsLog:
             for one in due:
                 if not _restoring.apply(self._deps, one.change, start):
                     raise _unrecordable(one.name, one.change)
-                made.add(tuple(one.change["path"]))
+                if "keys" not in one.change:
+                    made.add(tuple(one.change["path"]))
                 starts[one.name] = start
             self._made += due
             self._share(detached)
@@ -394,6 +396,8 @@ class DepsLog:
 
 
 def _begins_at(change: Change, start: Snapshot) -> bool:
+    if "keys" in change:
+        return bool(_order.keys_digest(start.value, start.at(change["path"])) == change["keys"])
     return bool(start.at(change["path"]).digest() == change["before"])
 
 

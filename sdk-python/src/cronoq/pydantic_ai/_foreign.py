@@ -97,9 +97,8 @@ def _shown(value: Any) -> Contents | None:
     """The state of an object that cannot be copied."""
     kind = type(value)
     if _is_of_python(value):
-        slots = [name for base in kind.__mro__ for name in vars(base).get("__slots__", ())]
-        names = [*slots, *getattr(value, "__dict__", ())]
-        return Contents([], attributes=_without_caches(kind, names), refuses_copy=True)
+        names = [*slots_of(kind), *getattr(value, "__dict__", ())]
+        return Contents([], attributes=without_caches(kind, names), refuses_copy=True)
     with contextlib.suppress(TypeError, ValueError):
         return Contents([memoryview(value).tobytes()])
     if callable(getattr(kind, "hexdigest", None)):
@@ -151,18 +150,29 @@ def _is_client(kind: type) -> bool:
 def _attributes(value: Any, state: Any) -> list[str] | None:
     """The attributes in a state that has nothing else, without those that are mere caches."""
     kind = type(value)
-    slots = {name for base in kind.__mro__ for name in vars(base).get("__slots__", ())}
-    own = slots.union(getattr(value, "__dict__", ()))
+    own = {*slots_of(kind), *getattr(value, "__dict__", ())}
     names: list[str] = []
     # The default state of an object with slots is a pair of dicts.
     for part in state if isinstance(state, tuple) and len(state) == 2 else (state,):
         if not (part is None or (isinstance(part, dict) and part.keys() <= own)):
             return None
         names += part or ()
-    return _without_caches(kind, names)
+    return without_caches(kind, names)
 
 
-def _without_caches(kind: type, names: list[str]) -> list[str]:
+def slots_of(kind: type) -> tuple[str, ...]:
+    """The slots of a class and its bases, by their mangled names."""
+    return tuple(
+        name
+        for base in kind.__mro__
+        if vars(base).get("__slots__")
+        for name, one in list(vars(base).items())
+        if isinstance(one, types.MemberDescriptorType)
+    )
+
+
+def without_caches(kind: type, names: list[str]) -> list[str]:
+    """The attributes that are no cached properties."""
     cached = functools.cached_property
     return [name for name in names if not isinstance(getattr(kind, name, None), cached)]
 

@@ -6,8 +6,8 @@ import contextlib
 from collections import deque
 from typing import Any
 
-from . import _values
-from ._changes import Change
+from . import _order, _values
+from ._changes import Change, on_the_way
 from ._snapshots import (
     ABSENT,
     COLLECTIONS,
@@ -27,6 +27,8 @@ def apply(deps: Any, change: Change, start: Snapshot) -> bool:
     `start` is `deps` before the first change of the same record, which may have moved an object.
     """
     path = change["path"]
+    if "keys" in change:
+        return "moved" in change and _order.reorder(deps, start.at(path).value, change["moved"])
     owner, present = find(deps, path[:-1]), find(deps, path)
     if not _make(deps, change, start, owner, present):
         return False
@@ -80,7 +82,10 @@ def _make(deps: Any, change: Change, start: Snapshot, owner: Any, present: Any) 
         value = ABSENT
         if not is_removal:
             loaded = snapshot_in(deps, _values.load(change["value"]))
-            value = _Rebuilder(deps, originals).rebuilt(loaded, tuple(path), ABSENT)
+            rebuilder = _Rebuilder(deps, originals, on_the_way(change.get("renewed", ())))
+            value = rebuilder.rebuilt(loaded, tuple(path), ABSENT)
+            if snapshot_in(deps, value).digest() != change["after"]:
+                return False  # The record lacks some of its state, such as a default factory.
         if value is not present:
             _set(owner, path[-1], value)
     except (AttributeError, IndexError, TypeError, ValueError):  # It is frozen, or a tuple.
@@ -91,7 +96,10 @@ def _make(deps: Any, change: Change, start: Snapshot, owner: Any, present: Any) 
 class _Rebuilder:
     """Gives the objects that `deps` had before a change the state of their loaded copies."""
 
-    def __init__(self, deps: Any, originals: dict[tuple[Any, ...], Any]) -> None:
+    def __init__(
+        self, deps: Any, originals: dict[tuple[Any, ...], Any], opened: set[tuple[Any, ...]]
+    ) -> None:
+        self._opened = opened  # The paths to the `renewed` places of the change.
         self._deps = deps
         self._originals = originals
         self._placed = set(map(id, originals.values()))
@@ -101,11 +109,17 @@ class _Rebuilder:
         if isinstance(copy.value, SCALARS):
             return copy.value if unmoved is ABSENT else unmoved
         target = self._originals.get(path, ABSENT)
-        if target is ABSENT and unmoved is not ABSENT and id(unmoved) not in self._placed:
+        is_closed = path not in self._opened
+        if (
+            is_closed
+            and target is ABSENT
+            and unmoved is not ABSENT
+            and id(unmoved) not in self._placed
+        ):
             return unmoved
         is_original = type(target) is type(copy.value)
         old = snapshot_in(self._deps, target) if is_original else copy
-        if is_original and old.text == copy.text:
+        if is_closed and is_original and old.text == copy.text:
             return target
         members = {}
         for key, part in members_of(copy).items():
@@ -159,10 +173,10 @@ def _share(deps: Any, shared: list[list[Any]], holder: Any, base: tuple[Any, ...
         # Parallel calls may have put another object there.
         if (original := whole.at(home)).digest() in digests:
             originals[tuple(place)] = original.value
-    on_the_way = {place[:length] for place in originals for length in range(len(place) + 1)}
+    leading = on_the_way(originals)
 
     def linked(taken: Snapshot, path: tuple[Any, ...]) -> Any:
-        if path in originals or path not in on_the_way:
+        if path in originals or path not in leading:
             return originals.get(path, taken.value)
         parts = members_of(taken)
         members = {key: linked(part, (*path, key)) for key, part in parts.items()}

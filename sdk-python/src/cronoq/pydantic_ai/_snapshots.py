@@ -12,9 +12,9 @@ import dataclasses
 import hashlib
 import itertools
 import os
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Iterator, Sequence
-from datetime import date, time, timedelta
+from datetime import date, datetime, time, timedelta
 from enum import Enum
 from numbers import Number
 from pathlib import PurePath
@@ -51,6 +51,8 @@ class Snapshot(NamedTuple):
         has_checksum: Whether it holds a large object, whose `text` may differ between processes.
         has_client: Whether a private attribute in `parts` is not data.
         beside_client: In a difference, the class of its owner if it may describe a private client.
+        keys: Those of a dict, in their order, which `text` leaves out.
+        extras: The part of `text` for what a container has besides its members.
     """
 
     value: Any
@@ -62,10 +64,12 @@ class Snapshot(NamedTuple):
     has_checksum: bool = False
     has_client: bool = False
     beside_client: str = ""
+    keys: Sequence[Any] = ()
+    extras: str = ""
 
     def digest(self) -> str:
         """A short form of `text`."""
-        return _digest(self.text)
+        return digest_of(self.text)
 
     def at(self, path: list[Any]) -> Snapshot:
         """What was at a path."""
@@ -87,8 +91,16 @@ def process_id() -> str:
     return f"{_IMPORT_ID}:{os.getpid()}"
 
 
-def _digest(text: str) -> str:
+def digest_of(text: str) -> str:
+    """A short form of a text."""
     return hashlib.blake2b(text.encode(errors="replace"), digest_size=8).hexdigest()
+
+
+def _text_of(scalar: Any) -> str:
+    if type(scalar) in (datetime, time) and scalar.tzinfo is not None:
+        # A restored offset is of another class, with another `repr`.
+        return f"{scalar.isoformat()} {getattr(scalar.tzinfo, 'key', '')}"
+    return repr(scalar)
 
 
 def _package_of(value: Any) -> str:
@@ -127,7 +139,7 @@ class _Walk:
         if self.room is not None and (leaf := self._inside_foreign(value)):
             return leaf
         if isinstance(value, SCALARS):
-            return Snapshot(value, repr(value))
+            return Snapshot(value, _text_of(value))
         if id(value) not in self.known:
             self.known[id(value)] = Snapshot(value, type(value).__name__)
             if depth <= DEPTH_MAX and not isinstance(value, _foreign.LOCKS):
@@ -150,16 +162,33 @@ class _Walk:
     def _object(self, value: Any, depth: int) -> Snapshot:
         # Each container is copied in one call first, since a tool's thread may be changing it.
         if (found := _parts_of(value, self.package)) is not None:
-            return self._with_parts(value, found, depth)
+            whole = self._with_parts(value, found, depth)
+            return self._container(whole, list(found), depth) if isinstance(value, dict) else whole
         if isinstance(value, COLLECTIONS):
             members = list(value.items() if isinstance(value, dict) else value)
-            return self._with_members(value, members, depth)
+            keys = [key for key, _ in members] if isinstance(value, dict) else []
+            return self._container(self._with_members(value, members, depth), keys, depth)
         package = _package_of(value)
         is_opaque = package in _OPAQUE_PACKAGES or isinstance(value, type)
         if package == "builtins" and isinstance(value, Iterator | AsyncIterator | memoryview):
             is_opaque = False
         taken = None if is_opaque else self._limited(value, depth)
         return taken or Snapshot(value, type(value).__name__, is_data=False)
+
+    def _container(self, taken: Snapshot, keys: list[Any], depth: int) -> Snapshot:
+        """Adds what a container has besides its members."""
+        value, extras = taken.value, ""
+        if type(value) not in (dict, list, tuple, set, frozenset):
+            own = getattr(value, "__dict__", ())
+            names = [*_foreign.slots_of(type(value)), *(() if own is value else own)]
+            found = _attributes(value, _foreign.without_caches(type(value), names))
+            if isinstance(value, deque):
+                found["maxlen"] = value.maxlen
+            if isinstance(value, defaultdict):
+                factory = value.default_factory
+                found["default_factory"] = getattr(factory, "__name__", type(factory).__name__)
+            extras = self._with_parts(value, found, depth).text if found else ""
+        return taken._replace(text=taken.text + extras, keys=keys, extras=extras)
 
     def _with_parts(self, value: Any, found: dict[Any, Any], depth: int) -> Snapshot:
         parts = {key: self.take(one, depth) for key, one in found.items()}
@@ -169,7 +198,7 @@ class _Walk:
         if hides:
             parts = {key: one for key, one in parts.items() if not is_private(value, key)}
         texts = sorted(f"{key!r}:{one.text}" for key, one in parts.items())
-        text = type(value).__name__ + _digest(",".join(texts))
+        text = type(value).__name__ + digest_of(",".join(texts))
         has_checksum = any(one.has_checksum for one in parts.values())
         return Snapshot(
             value, text, parts, is_data, hides, (), has_checksum, has_client and not hides
@@ -181,7 +210,7 @@ class _Walk:
             taken.sort(key=lambda one: one.text)
         return Snapshot(
             value,
-            type(value).__name__ + _digest(",".join(one.text for one in taken)),
+            type(value).__name__ + digest_of(",".join(one.text for one in taken)),
             is_data=all(one.is_data for one in taken),
             items=taken if isinstance(value, COLLECTIONS) else (),
             has_checksum=any(one.has_checksum for one in taken),
@@ -234,12 +263,12 @@ def _parts_of(value: Any, own_package: str) -> dict[Any, Any] | None:
     elif isinstance(value, BaseModel | SimpleNamespace) or (
         package == own_package and _foreign.has_only_attributes(type(value))
     ):
-        names = list(getattr(type(value), "__slots__", ()))
+        names = []
     else:
         return None
-    names += getattr(value, "__dict__", ())
+    names += (*_foreign.slots_of(type(value)), *getattr(value, "__dict__", ()))
     if isinstance(value, BaseModel):
-        names += value.__pydantic_private__ or ()
+        names += (*(value.__pydantic_private__ or ()), *(value.__pydantic_extra__ or ()))
     return _attributes(value, names)
 
 

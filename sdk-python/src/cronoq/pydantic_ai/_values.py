@@ -6,14 +6,20 @@ those that are loaded: a journal never causes an import.
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import json
 import sys
+from collections import OrderedDict, defaultdict, deque
+from datetime import datetime
 from typing import Any
+from zoneinfo import ZoneInfo
 
-from pydantic import TypeAdapter
+from pydantic import BaseModel, TypeAdapter
 from pydantic_ai.durable_exec._model_error_codec import decode_model_error, encode_model_error
 from pydantic_ai.exceptions import ModelAPIError
+
+from ._foreign import has_only_attributes, slots_of
 
 _CONTAINERS: dict[str, Any] = {"list": list, "tuple": tuple, "set": set, "frozenset": frozenset}
 
@@ -22,10 +28,16 @@ class NotRecordableError(Exception):
     """A replay would not get the same value."""
 
 
-def dump(value: Any, hint: Any = None) -> Any:
-    """Returns JSON values from which `load` makes an equal value; `hint` may be its class."""
+def dump(value: Any, hint: Any = None, *, is_exact: bool = False) -> Any:
+    """Returns JSON values from which `load` makes an equal value; `hint` may be its class.
+
+    `is_exact` also keeps what equality ignores and validation loses, such as a deque's `maxlen`,
+    a time zone, or that a `float` field holds an integer.
+    """
     try:
-        dumped = json.loads(json.dumps(_dump(value), allow_nan=False))
+        dumped = json.loads(
+            json.dumps((_dump_exactly if is_exact else _dump)(value), allow_nan=False)
+        )
         is_same = _is_same(load(dumped, hint), value)
     except Exception as error:
         raise NotRecordableError(f"{type(value).__name__} cannot be recorded as JSON") from error
@@ -60,6 +72,58 @@ def _dump(value: Any) -> Any:
     return ["object", _name_of(kind), content]
 
 
+def _dump_exactly(value: Any) -> Any:
+    kind: Any = type(value)
+    if kind in _CONTAINERS.values():
+        return [kind.__name__, [_dump_exactly(one) for one in value]]
+    if kind is dict:
+        return ["dict", [[_dump_exactly(key), _dump_exactly(one)] for key, one in value.items()]]
+    if kind is OrderedDict:
+        return ["ordered dict", _dump_exactly(dict(value))]
+    if kind is defaultdict:
+        factory = value.default_factory
+        name = _name_of(factory) if isinstance(factory, type) else None
+        return ["defaultdict", name, _dump_exactly(dict(value))]
+    if kind is deque:
+        return ["deque", value.maxlen, _dump_exactly(list(value))]
+    if kind is datetime and isinstance(value.tzinfo, ZoneInfo):
+        return ["zoned", value.replace(tzinfo=None).isoformat(), value.tzinfo.key, value.fold]
+    if isinstance(value, tuple) and hasattr(kind, "_fields"):
+        return ["named tuple", _name_of(kind), _dump_exactly(list(value))]
+    is_record = isinstance(value, BaseModel) or dataclasses.is_dataclass(kind)
+    if is_record and has_only_attributes(kind) and not hasattr(kind, "__cronoq_transient__"):
+        slots = {name: getattr(value, name) for name in slots_of(kind) if hasattr(value, name)}
+        state = [dict(getattr(value, "__dict__", {})), slots]
+        return ["attributes", _name_of(kind), _dump_exactly(state)]
+    return _dump(value)
+
+
+def _load_exactly(dumped: list[Any]) -> Any:
+    match dumped:
+        case ["ordered dict", pairs]:
+            return OrderedDict(load(pairs))
+        case ["defaultdict", name, pairs]:
+            return defaultdict(name and _class_named(name, None, object), load(pairs))
+        case ["deque", maxlen, members]:
+            return deque(load(members), maxlen)
+        case ["zoned", local, zone, fold]:
+            return datetime.fromisoformat(local).replace(tzinfo=ZoneInfo(zone), fold=fold)
+        case ["named tuple", name, members]:
+            return tuple.__new__(_class_named(name, None, tuple), load(members))
+        case _:
+            _, name, state = dumped
+            return _with_attributes(_class_named(name, None, object), *load(state))
+
+
+def _with_attributes(kind: type, attributes: dict[str, Any], slots: dict[str, Any]) -> Any:
+    made: Any = object.__new__(kind)
+    for slot, one in slots.items():
+        object.__setattr__(made, slot, one)
+    if attributes:
+        vars(made).update(attributes)
+    return made
+
+
 def load(dumped: Any, hint: Any = None) -> Any:
     """The value of `dump`."""
     match dumped:
@@ -77,8 +141,10 @@ def load(dumped: Any, hint: Any = None) -> Any:
             return error
         case ["object", name, content]:
             return _adapter(_class_named(name, hint, object)).validate_json(json.dumps(content))
-        case [container, members]:
+        case [container, members] if container in _CONTAINERS:
             return _CONTAINERS[container](load(one, hint) for one in members)
+        case list():
+            return _load_exactly(dumped)
         case _:
             return dumped
 

@@ -1,0 +1,46 @@
+"""Records and restores the order of a dict's keys.
+
+The order is no part of a snapshot's `text`: a dict that is built from a set has another order in
+each process, and a replay must still recognize it. A call that reorders a dict therefore records a
+change of its own. It has the digests of the keys that moved to the end, and of all keys before.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ._snapshots import Snapshot, digest_of, snapshot_in
+
+
+def moved_keys(deps: Any, was: Snapshot, now: Snapshot, *, with_new: bool) -> list[str]:
+    """The keys to move to the end. Appended ones alone need no record, unless `with_new`."""
+    earlier = iter(was.keys)
+    count = next((n for n, key in enumerate(now.keys) if key not in earlier), len(now.keys))
+    moved = now.keys[count:]
+    if not moved or (set(moved).isdisjoint(was.keys) and not (with_new and len(moved) > 1)):
+        return []
+    return [_digest(deps, key) for key in moved]
+
+
+def keys_digest(deps: Any, taken: Snapshot) -> str:
+    """Tells which keys a dict has, in whatever order."""
+    return digest_of(",".join(sorted(_digest(deps, key) for key in taken.keys)))
+
+
+def reorder(deps: Any, target: Any, moved: list[str]) -> bool:
+    """Moves keys to the end; returns False if that is impossible."""
+    if not isinstance(target, dict):
+        return False
+    keys = {_digest(deps, key): key for key in target}
+    if len(keys) < len(target):
+        return False  # Some keys differ only by their identity.
+    try:
+        for key in (keys[one] for one in moved if one in keys):
+            target[key] = target.pop(key)
+    except (AttributeError, TypeError):  # It is frozen.
+        return False
+    return True
+
+
+def _digest(deps: Any, key: Any) -> str:
+    return snapshot_in(deps, key).digest()
