@@ -93,6 +93,21 @@ async def test_a_bulk_dry_run_counts_the_steps_that_would_run_again(me, shop):
     assert f"{len(listed)} finished steps would run again" in me.errors
 
 
+async def test_a_bulk_redrive_that_goes_back_warns_of_what_it_does_not_count(me, shop):
+    """In the dry run, before the confirmation and with `--yes`; a plain redrive does not."""
+    await shop.abandoned_trip()
+    words, warning = ("redrive", "--kind", "trip"), "forgotten compensations never run"
+    await me.type(*words, "--dry-run")
+    assert warning not in me.errors
+    for options in (
+        ["--from", "refund", "--keep-compensations", "--dry-run"],
+        ["--from-start"],
+        ["--from-start", "--yes"],
+    ):
+        await me.type(*words, *options)
+        assert me.errors.count(warning) == 1
+
+
 @pytest.mark.parametrize("in_bulk", [False, True])
 async def test_keeping_a_compensation_needs_a_confirmation(me, shop, in_bulk):
     """A forced cancel has skipped `release`, which was registered before `refund`."""

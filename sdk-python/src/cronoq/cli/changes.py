@@ -26,6 +26,12 @@ TaskOrFilter = Annotated[str | None, typer.Argument(help="Id, or key:KEY; or giv
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Only say what it would do.")]
 
+_BULK_REWIND_WARNING = (
+    "interrupted steps and skipped compensations are not counted: such a step may take effect "
+    "twice, and forgotten compensations never run, so undo their steps yourself; "
+    "`cronoq redrive ID --dry-run` with these options names a task's compensations"
+)
+
 
 class Page(Protocol):
     """One request of a bulk change."""
@@ -129,6 +135,8 @@ def redrive(
             )
 
         pages = _bulk(BulkAction.RETRY, chosen) if is_plain else rewind
+        if not is_plain:
+            here.output.warn(_BULK_REWIND_WARNING)
         _change_all(here, pages, "put back", chosen, yes, dry_run=dry_run)
         return
     named = target(task)

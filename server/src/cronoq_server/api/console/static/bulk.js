@@ -83,6 +83,7 @@ export function Bulk({ filter, description, disabled, done }) {
       ${job?.counting && !isReschedule && job.refused > 0 && html`<p class="note warn">${count(job.refused)} of them cannot be redriven this way.</p>`}
       ${job?.action === "cancel" && !job.counting && !job.busy && job.matched < job.total && (job.stopped || job.error) && html`<p class="note">Matching tasks that waited for the cancelled ones go on in 30 seconds.</p>`}
       ${job?.repeated > 0 && html`<p class="note warn">${counted(job.repeated, "finished step")} will run again.</p>`}
+      ${(job?.how.from_entry || job?.how.from_start) && html`<p class="note warn">Interrupted steps and skipped compensations are not counted. Such a step may take effect twice, and forgotten compensations never run, so undo their steps yourself.</p>`}
       ${job?.skipped > 0 && html`<p class="note">${counted(job.skipped, "subtask")} skipped: a subtask returns with its starter, or from its own page.</p>`}
       ${job?.missing.size > 0 && html`<p class="note warn">Shards that don't answer are not included: ${[...job.missing].join(", ")}.</p>`}
       ${job?.error && html`<p class="note bad" role="alert">${job.error}</p>`}
