@@ -14,13 +14,13 @@ Exit codes:
 from __future__ import annotations
 
 import codecs
-import contextlib
 import gc
 import io
 import sys
-from collections.abc import Iterator
 
 from cronoq._container import exit_on_sigterm
+
+from .extra import requiring_extra
 
 
 def main() -> None:
@@ -34,19 +34,6 @@ def main() -> None:
     gc.freeze()
     gc.enable()
     sys.exit(run())
-
-
-@contextlib.contextmanager
-def requiring_extra() -> Iterator[None]:
-    """Exits with a hint if an import in the block lacks a package of the extra `cli`."""
-    try:
-        yield
-    except ModuleNotFoundError as error:
-        if error.name not in ("typer", "rich", "textual", "click"):
-            raise
-        hint = "in a clone of cronoq, run pip install './sdk-python[cli]'"
-        print(f"cronoq: {error.name} is missing: {hint}", file=sys.stderr)
-        sys.exit(2)
 
 
 def _escape_unencodable_output() -> None:

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from . import requiring_extra
+from .extra import requiring_extra
 from .operating import POOL_HEAD, pool_rows
 from .root import app, session
 
