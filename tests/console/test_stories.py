@@ -88,7 +88,7 @@ async def the_gpu_pool_is_stuck(me: Operator) -> None:
     """The label that tasks want, beside the one that workers have."""
     item = me.main.get_by_role("listitem").filter(has_text="Pool gpu has no suitable worker")
     await me.click(item.get_by_role("link", name="Show the pool"))
-    await me.sees("pool", "label card=h100", "card=t4", "train", "restart or failover")
+    await me.sees("pool", "label card=h100", "card=t4", "train", "Backlog")
 
 
 async def the_schedule_did_not_run(me: Operator) -> None:
