@@ -609,5 +609,5 @@ def test_a_refused_delete_names_a_live_dependant(ended: int) -> None:
     for _ in range(ended):
         world.cancel(world.add(spec("child", dependencies=after(parent))))
     child = world.add(spec("child", "other", dependencies=after(parent)))
-    assert f"task {child}," in delete(world, parent).message
+    assert f"task {child} (child)," in delete(world, parent).message
     assert str(child) not in delete(world, parent, frozenset({"default"})).message
