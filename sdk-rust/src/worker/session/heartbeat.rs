@@ -12,8 +12,6 @@ use crate::clock::Moment;
 use crate::proto;
 
 pub(crate) const BEATS_PER_TTL: u32 = 3;
-/// An idle worker sends a heartbeat this often, since keepalive pings end at a proxy.
-pub(crate) const IDLE_BEAT_MS: u32 = 20_000;
 const IDLE_BEATS_SINCE: u32 = 8;
 pub(crate) const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// What one lease takes in a heartbeat, at most, and the progress of one.

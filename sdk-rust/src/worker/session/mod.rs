@@ -32,11 +32,12 @@ use crate::worker::host::SharedSession;
 mod heartbeat;
 mod stalls;
 
-pub(crate) use heartbeat::IDLE_BEAT_MS;
 #[cfg(test)]
 pub(crate) use heartbeat::{BEATS_PER_TTL, PROGRESS_INTERVAL};
 
 pub(crate) const PROTOCOL_VERSION: u32 = 8;
+/// An idle worker sends a heartbeat this often, since keepalive pings end at a proxy.
+pub(crate) const IDLE_BEAT_MS: u32 = 20_000;
 /// Older servers have no batches, receipts or resume.
 pub(crate) const RECEIPTS_SINCE: u32 = 4;
 /// What a server that names none means.
