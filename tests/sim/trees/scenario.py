@@ -163,9 +163,16 @@ class TreeWorld(journals.JournalWorld):
         ) and not self.known.violations:
             if self.timeline.now > self._progress_at + STALLED_AFTER:
                 await self._report_stall()
+            await self._finish_deploy()
             for holder in list(self._holds):
                 await self._release(self._forest.nodes[holder])
             await self.sleep(3 * SECOND)
+
+    async def _finish_deploy(self) -> None:
+        """Tasks with a recorded change need a slot with the newer code, so one must be left."""
+        newer, older, _ = self.workers
+        if newer.is_blocked and older.is_outdated:
+            await older.drain()
 
     async def _report_stall(self) -> None:
         lines = []

@@ -30,10 +30,15 @@ class TreeWorker(Worker):
     ) -> None:
         super().__init__(world)
         self._protocol = protocol
-        self._is_outdated = is_outdated
+        self.is_outdated = is_outdated
         self._lingering: set[int] = set()
         self._hanging: set[int] = set()
         self._is_draining = False
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether its only slot has a handler that hangs for ever."""
+        return self._prefetches and not self._hanging.isdisjoint(self._handlers)
 
     async def drain(self) -> None:
         """Gives up on its handlers, closes its session, and is replaced by one with newer code."""
@@ -51,7 +56,7 @@ class TreeWorker(Worker):
             session.lost(clean=True)
             self._session = None
             self._reader.cancel()
-        self._is_outdated = False
+        self.is_outdated = False
         self.restart()
         self._is_draining = False
 
@@ -102,7 +107,7 @@ class TreeWorker(Worker):
         if call.verb not in ("compensate", "changed"):
             return await super()._call(lease, payload, call, entries)
         is_recorded = any(entry.name == call.name for entry in entries)
-        if call.verb == "changed" and self._is_outdated:
+        if call.verb == "changed" and self.is_outdated:
             return events.Nacked(lease.lease, "", call.name) if is_recorded else []
         if not is_recorded:
             fields = (
