@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 
 from cronoq_server.engine import events
@@ -285,6 +286,49 @@ def test_going_back_keeps_a_compensation_only_if_the_operator_confirms_it(entry)
     assert world.redrive(Rewind(entry, keep_compensations=True)).warnings == ()
     world.give_up()
     assert run_all(world) == ["refund"]
+
+
+CHARGE_KEY = "ID-0-26c6cf03380bb6b1"
+
+
+def encoded(value, codec="json"):
+    """The fields of a spec with this payload."""
+    payload = getattr(msgspec, codec).encode(value)
+    return {"payload": payload, "content_type": f"application/{codec};form=plain"}
+
+
+@pytest.mark.parametrize(
+    ("fields", "entry", "is_allowed"),
+    [
+        ({"payload": b""}, "charge", True),
+        (encoded({"order_id": 7, "notify": True}), "charge", True),
+        (encoded(["tea"], "msgpack"), "charge", True),
+        (encoded({"charge_key": CHARGE_KEY}), "ship", True),
+        (encoded({"charge_key": CHARGE_KEY}), "charge", False),
+        (encoded({CHARGE_KEY: 7}), "charge", False),
+        (encoded([CHARGE_KEY, "9f86d081"]), "ship", False),
+        (encoded(2676412545), "charge", False),
+        ({"tags": (("charge", CHARGE_KEY),)}, "charge", False),
+        (encoded(7) | {"content_type": "application/json;transform=aes"}, "ship", False),
+        (encoded(7) | {"payload": b"[" * 4000}, "ship", False),
+    ],
+)
+def test_going_back_keeps_a_compensation_that_can_hold_no_changing_key(fields, entry, is_allowed):
+    """EN-181."""
+    world = start(**encoded({"order": 7, "items": ["tea"]}))
+    payload = fields.get("payload", b"").replace(b"ID", b"%d" % world.task)
+    register(world, "refund", **fields | {"payload": payload})
+    world.record("charge")
+    world.record("ship")
+    world.ask(events.Cancel(world.call(), world.task, force=True))
+    handlers_return(world)
+
+    answer = world.redrive(Rewind(entry))
+    if is_allowed:
+        world.give_up()
+        assert run_all(world) == ["refund"]
+    else:
+        assert dict(answer.details)["cause"] == "stale_compensation"
 
 
 def test_plain_redrive_keeps_a_compensation_without_confirmation():

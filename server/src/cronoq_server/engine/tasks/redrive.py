@@ -221,7 +221,7 @@ def _plan(
     repair = plan_repair(end, rows, rewind)
     if isinstance(repair, Refusal):
         return repair
-    if rewind and (stale := stale_refusal(stored.task_id, repair.kept, rewind)):
+    if rewind and (stale := stale_refusal(stored, repair, rewind)):
         return stale
     edges = check_edges(state, stored, found)
     if isinstance(edges, Refusal):
