@@ -11,7 +11,6 @@ Only a task whose compensations were skipped gets this far: one that has compens
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Sequence
 
 import msgspec
@@ -21,6 +20,10 @@ from cronoq_server.engine.mutations import JournalEntry, StoredTask
 from cronoq_server.engine.steps.repair import Repair, not_redrivable
 
 _DECODED_BYTES_MAX = 16 * 1024  # Decoding holds up the engine.
+_DECODERS = {
+    "application/json": msgspec.json.Decoder().decode,
+    "application/msgpack": msgspec.msgpack.Decoder().decode,
+}
 _FNV_OFFSET = 0xCBF29CE484222325
 _FNV_PRIME = 0x100000001B3
 
@@ -72,14 +75,13 @@ def _values_in(payload: bytes, content_type: str) -> set[str]:
     """A payload that cannot be decoded counts as one value."""
     if ";transform=" in content_type:
         return {repr(payload)}
-    media_type = content_type.partition(";")[0]
-    if len(payload) <= _DECODED_BYTES_MAX:
-        with contextlib.suppress(msgspec.DecodeError, ValueError, TypeError, RecursionError):
-            if media_type == "application/json":
-                return _leaves(msgspec.json.decode(payload))
-            if media_type == "application/msgpack":
-                return _leaves(msgspec.msgpack.decode(payload))
-    return {payload.decode("latin-1")}
+    decode = _DECODERS.get(content_type.partition(";")[0])
+    if decode is None or len(payload) > _DECODED_BYTES_MAX:
+        return {payload.decode("latin-1")}
+    try:
+        return _leaves(decode(payload))
+    except (msgspec.DecodeError, ValueError, TypeError, RecursionError):
+        return {payload.decode("latin-1")}
 
 
 def _leaves(value: object) -> set[str]:
