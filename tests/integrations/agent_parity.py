@@ -27,8 +27,9 @@ from unittest import mock
 from zoneinfo import ZoneInfo
 
 import anyio.from_thread
+import httpx2
 import msgspec
-from pydantic import BaseModel, Field, PrivateAttr
+from pydantic import BaseModel, Field, PrivateAttr, field_validator
 from pydantic_ai import Agent, ApprovalRequired, ModelRetry, RunContext, TextOutput, Tool
 from pydantic_ai.capabilities import HandleDeferredToolCalls, Hooks, ModelFallback
 from pydantic_ai.exceptions import ModelHTTPError, ToolFailed, UnexpectedModelBehavior
@@ -886,7 +887,7 @@ async def dict_with_another_order_in_each_attempt(world):
 
 
 @case
-async def keys_that_parallel_calls_add(world):
+async def keys_that_parallel_calls_add(world, *, is_interrupted=False):
     """The call that adds its key first ends last."""
     added, ended = asyncio.Event(), asyncio.Event()
 
@@ -903,6 +904,8 @@ async def keys_that_parallel_calls_add(world):
         return args
 
     async def after(_ctx, *, result, **_):
+        if is_interrupted and result == "tea" and next(world.counter) == 1:
+            raise OSError("try again")
         world.has_run = True
         ended.set()
         return result
@@ -911,6 +914,12 @@ async def keys_that_parallel_calls_add(world):
     agent = world.agent(adding("tea", "jam"), "$", tools=[add], capabilities=[hooks])
     await agent.run("go", deps=deps)
     return deps
+
+
+@case
+async def keys_that_parallel_calls_add_in_an_interrupted_turn(world):
+    """Both calls have their records, but the turn has none."""
+    return await keys_that_parallel_calls_add(world, is_interrupted=world.is_durable)
 
 
 class Counted:
@@ -1144,12 +1153,197 @@ case(
     )
 )
 case(using("generator_that_is_not_advanced", lambda: (n for n in "ab"), lambda _, item: item))
-string_beside_a_client = using("string_beside_a_client", lambda: Till(queue.Queue()), Till.keep)
+
+
+def in_turns(name, make, *uses, then=lambda _: None):
+    """Returns a case whose tool uses an object once in each turn, and `then` the handler does."""
+
+    async def function(world):
+        def add(ctx: RunContext, item: str) -> str:
+            return str(uses[int(item)](ctx.deps["it"]))
+
+        it, turns = make(), [adding(str(number)) for number in range(len(uses))]
+        await world.agent(*turns, "$", tools=[add]).run("go", deps={"it": it})
+        return then(it)
+
+    function.__name__ = name
+    return function
+
+
+SECRET = "s3cret-value"
+
+
+def http_client(kind=httpx2.Client, **options):
+    """Talks to a site with a login, behind a balancer that sets a cookie of its own."""
+
+    def respond(request):
+        cookie = f"user={SECRET}" if request.url.path == "/login" else "node=1"
+        is_known = any(SECRET in one for one in request.headers.values())
+        return httpx2.Response(200 if is_known else 401, headers={"set-cookie": cookie})
+
+    transport = httpx2.MockTransport(respond)
+    return kind(base_url="http://shop.test", transport=transport, **options)
+
+
+def get(client):
+    """Needs a login."""
+    return client.get("/").status_code
+
+
+def log_in(client):
+    """Sets a header unless it is set."""
+    if SECRET not in client.headers.get("authorization", ""):
+        get(client)
+        client.headers["authorization"] = SECRET
+    return get(client)
+
+
+def visit(client):
+    """Gets a session's cookie unless it has one."""
+    if "user" not in client.cookies:
+        client.post("/login")
+    return get(client)
+
+
+@case
+async def parallel_logins_on_demand(world):
+    """With an async client, which the handler uses too."""
+
+    async def add(ctx: RunContext, item: str) -> list:
+        return [item, ctx.deps[1].call(), (await ctx.deps[0].get("/")).status_code]
+
+    async with http_client(httpx2.AsyncClient) as client:
+        agent = world.agent(*[adding("tea", "jam")] * 2, "$", tools=[add])
+        await agent.run("go", deps=(client, Api()))
+        return (await client.get("/")).status_code
+
+
+class Api:
+    """Declares nothing, and connects and logs in on demand."""
+
+    def __init__(self):
+        self._client, self._is_open, self._key = None, False, SECRET
+        self._token, self._expires_at, self._is_paid = None, 0, False
+
+    def call(self):
+        """Returns whether it has all that a request needs."""
+        if not self._is_open:
+            self._client, self._is_open = queue.Queue(), True
+        if self._expires_at < 1:
+            self._token, self._expires_at = f"{self._key} {uuid.uuid4()}", 2
+        return bool(self._client and self._token)
+
+    def pay(self):
+        """Must take effect once."""
+        self._is_paid = self._is_paid or self.call()
+
+
+def connected(use):
+    """Returns a use of a `Till` that creates its HTTP client on demand."""
+
+    def with_client(till):
+        till._client = till._client or http_client()
+        return use(till._client)
+
+    return with_client
+
+
+class Account(BaseModel):
+    """Keeps its private attributes outside `__dict__`."""
+
+    _client: queue.Queue = PrivateAttr(default_factory=queue.Queue)
+    _status: str = ""
+
+    def close(self):
+        """Changes a string beside the client."""
+        self._status = "closed"
+
+
+def status_in_a_thread(account):
+    """Such a thread does not know its attempt."""
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        return pool.submit(lambda: account._status).result()
+
+
+class Patch(BaseModel, validate_assignment=True):
+    """Only the fields that were set count."""
+
+    note: str | None = None
+    cents: int = 0
+    parts: list["Patch"] = []
+
+    @field_validator("cents")
+    @classmethod
+    def _from_euros(cls, euros):
+        return euros * 100
+
+
+@case
+async def fields_that_were_set(world):
+    """Of an output, of new models in `deps`, and of those that a tool changes."""
+    deps = {"patch": Patch(), "all": [Patch()]}
+
+    def change(item):
+        deps["patch"].note = deps["all"][0].note = None
+        deps["patch"].cents = 2
+        deps["patch"].parts.append(Patch())
+        deps["all"].append(Patch(parts=[Patch(note=item)]))
+
+    await changed_by(world, change, deps)
+    agent = world.agent([("final_result", {"parts": [{"note": None}]})], output_type=Patch)
+    found = deps["patch"], *deps["all"], (await agent.run("go")).output
+    return [one.model_dump(exclude_unset=True) for one in found]
+
+
+def keeping(name, value, client=None):
+    """Returns a case whose handler reads what a tool has kept beside a client."""
+    return in_turns(
+        name, lambda: Till(client), lambda it: it.keep(value), then=lambda it: it._value
+    )
+
+
+case(using("string_beside_a_client_that_is_not_read", lambda: Till(queue.Queue()), Till.keep))
+case(in_turns("private_login_on_demand", Api, Api.call, Api.call, then=Api.call))
+case(in_turns("http_login_on_demand", http_client, log_in, log_in))
+case(in_turns("model_with_a_client", Account, Account.close, repr, Account.close))
+case(in_turns("new_client_that_logs_in", Till, connected(log_in), connected(log_in)))
+case(in_turns("session_on_demand", http_client, visit, visit))
+case(
+    in_turns(
+        "string_that_is_set_back",
+        lambda: Till(queue.Queue()),
+        lambda it: it.keep("busy"),
+        lambda it: it.keep(None),
+        then=lambda it: it._value,
+    )
+)
+case(in_turns("cookie_that_the_site_sets_again", http_client, get, get, then=get))
+case(in_turns("http_login_that_is_not_used_again", http_client, log_in, lambda _: 1))
+case(
+    in_turns(
+        "cookie_of_another_site",
+        http_client,
+        lambda it: it.get("http://other.test/login").status_code,
+        get,
+    )
+)
+string_beside_a_client = keeping("string_beside_a_client", SECRET, queue.Queue())
 CHANGES_TO_REFUSE = (
     string_beside_a_client,
-    using("flag_beside_a_client", lambda: Till(queue.Queue()), lambda it, _: it.keep(True)),
-    using("value_that_is_set_with_a_client", Till, lambda it, _: it.keep(5)),
-    using("data_with_a_client", Till, lambda it, item: it.keep({item: 1, "to": queue.Queue()})),
+    keeping("flag_beside_a_client", True, queue.Queue()),
+    keeping("value_that_is_set_with_a_client", 5),
+    keeping("data_with_a_client", {"tea": 1, "to": queue.Queue()}),
+    in_turns("flag_that_guards_an_effect", Api, Api.pay, Api.pay),
+    in_turns("token_that_is_not_set_again", Api, Api.call, lambda it: bool(it._token)),
+    in_turns("read_in_a_thread", Account, Account.close, status_in_a_thread),
+    in_turns("read_of_all_attributes", Api, Api.pay, then=vars),
+    in_turns("login_of_a_new_client", Till, connected(log_in), connected(get)),
+    in_turns("header", http_client, log_in, get),
+    in_turns("header_for_the_handler", http_client, log_in, then=get),
+    in_turns("other_user", lambda: http_client(headers={"authorization": "a"}), log_in, get),
+    in_turns("cookie", http_client, lambda it: it.get("/login"), get),
+    in_turns("cookie_for_the_handler", http_client, lambda it: it.get("/login"), then=get),
+    in_turns("auth", http_client, lambda it: setattr(it, "auth", ("ann", SECRET)), get),
     using("removed_hash", lambda: [hashlib.sha256()], lambda it, _: it.pop().update(b"a")),
     using("large_object_that_is_changed", large_object, UserList.append),
     using("part_of_a_large_object", large_object, lambda it, item: setattr(it[-1], "held", item)),
@@ -1264,7 +1458,12 @@ async def durably(function):
         await task.sleep("replay", 1)
         return result
 
-    run = await run_task(handler)
+    def without_secret(call, value, record=_deps.Call.with_changes):
+        assert SECRET not in repr(call.record)
+        return record(call, value)
+
+    with mock.patch.object(_deps.Call, "with_changes", without_secret):
+        run = await run_task(handler)
     succeeded = run.status is cronoq.TaskStatus.SUCCEEDED
     return run.value() if succeeded else f"{run.status.name}: {run.message}", world.effects
 

@@ -12,17 +12,20 @@ path is the one from before the call: `["queue", 0, "status"]`.
 from __future__ import annotations
 
 import json
+import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any, TypeAlias
 
 from . import _foreign, _order, _values
+from ._logins import Part
 from ._snapshots import (
     ABSENT,
     COLLECTIONS,
     NOTHING,
     SCALARS,
     Snapshot,
+    digest_of,
     is_private,
     members_of,
     process_id,
@@ -35,11 +38,18 @@ foreign object may have the `state` for its `__setstate__` instead. `shared` has
 value that are also elsewhere in `deps`: their path, the other path, and their digests. `origins`
 has those that `deps` had before: their path now and then, and their digests. A change to
 an object that is compared by its checksum has the `process` that computed that. `beside_client`
-names the class of an attribute that may describe a client. `renewed` has the places in the value
-where equality does not tell which object belongs there, as when an equal one has replaced another.
+names the class of an attribute that may describe a client; it `is_watchable` if only that attribute
+leads to the change, and `with_client` if a client was created too.
+`renewed` has the places in the value where equality does not tell which object belongs there, as
+when an equal one has replaced another.
 A change with `keys` only reorders a dict; see `_order`."""
 
 VALUE_BYTES_MAX = 128 * 1024
+
+_CONNECTION_NAME = re.compile(
+    r"_(token|jwt|bearer|secret|password|credentials?|api_?key|auth|authenticated|logged_in"
+    r"|cookies?|headers|open|opened|closed|connected|initiali[sz]ed|expir[a-z]+)(_at)?$|^_key$"
+)
 
 _Path: TypeAlias = tuple[Any, ...]
 _Difference: TypeAlias = tuple[list[Any], Snapshot, Snapshot]
@@ -82,21 +92,51 @@ def _beside_client(
 
     A replay does not connect, so it must not set `_is_open`, nor a value that was first set with
     the connection, and a `_token` does not belong in a journal. It must set `_is_paid` and
-    `_status`, though, and nothing tells these apart. So it refuses such a change.
+    `_status`, though, and nothing tells these apart for sure; see `_unrestored`.
     """
     pairs = [(old.at([name]), new.at([name])) for name in members_of(old) | members_of(new)]
     is_replaced = any(was.value is not now.value and not now.is_data for was, now in pairs)
+    has_new_text = any(was.text != now.text and isinstance(now.value, str) for was, now in pairs)
     for place, was, now in found:
         if was.is_data and now.is_data:
             is_first = is_replaced and (was.value is None or was.value is ABSENT)
             is_state = isinstance(now.value, bool | str | bytes) and len(place) == length
-            is_doubtful = is_first or is_state
+            # With its expiry restored, a token that is missing would not be renewed.
+            is_of_login = has_new_text and len(place) == length and names_connection(place[-1])
+            is_doubtful = is_first or is_state or is_of_login
         elif _holds_data(was) or _holds_data(now):
             is_doubtful = True
         else:
             continue  # Only a client was created or dropped.
-        owner = type(new.value).__name__
-        yield place, was, (now._replace(beside_client=owner) if is_doubtful else now)
+        doubt: Change = {"beside_client": type(new.value).__name__}
+        if len(place) == length and (was.value is ABSENT or isinstance(was.value, SCALARS)):
+            doubt["is_watchable"] = True
+        if is_replaced:
+            doubt["with_client"] = True
+        yield place, was, (now._replace(beside_client=doubt) if is_doubtful else now)
+
+
+def names_connection(attribute: str) -> bool:
+    """Whether the name of a private attribute is a usual one for a connection's state."""
+    return bool(_CONNECTION_NAME.search(attribute))
+
+
+def logins(old: Snapshot, new: Snapshot) -> Iterator[Change]:
+    """The parts of HTTP clients that differ; `path` is the first that the client had."""
+    earlier = _first_places(old)
+    for key, (place, client) in _first_places(new).items():
+        if (now := client.login) is None:
+            continue
+        path, then = earlier.get(key, (place, NOTHING))
+        was = then.login or {}
+        for part in was | now:
+            if (before := login_digest(was, part)) != (after := login_digest(now, part)):
+                yield {"path": path, "part": list(part), "before": before, "after": after}
+
+
+def login_digest(login: dict[Part, str], part: Part) -> str:
+    """Empty for a part that is missing."""
+    return digest_of(login[part]) if part in login else ""
 
 
 def _holds_data(taken: Snapshot) -> bool:
@@ -195,8 +235,10 @@ def _change(deps: Any, difference: _Difference, origins: list[Any], shared: list
     path, was, now = difference
     change: Change = {"path": path, "before": was.digest(), "after": now.digest()}
     if now.beside_client:
-        change["beside_client"] = now.beside_client
-        _foreign.warn_once(f"a replay fails if {place_of(path)} changes: {doubt_about(change)}")
+        change |= now.beside_client
+        if origins:
+            change.pop("is_watchable", None)  # The handler may hold what is in it.
+        _foreign.warn_once(f"a replay may fail if {place_of(path)} changes: {doubt_about(change)}")
         return change
     if was.has_checksum or now.has_checksum:
         change["process"] = process_id()

@@ -33,7 +33,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from cronoq.steps._journal import Journal
 
-from . import _changes, _order, _restoring, _snapshots
+from . import _changes, _order, _restoring, _snapshots, _unrestored
 from ._changes import Change, doubt_about, place_of
 from ._foreign import IncomparableError
 from ._names import current_attempt, current_names
@@ -57,12 +57,14 @@ class Call:
     Attributes:
         beside: The others that have run meanwhile.
         suspected: The paths that changed while it ran and no hook was known to.
+        written: See `_unrestored.checking_uses`.
     """
 
     name: str
     before: Snapshot
     beside: set[str] = field(default_factory=set)
     suspected: list[list[Any]] = field(default_factory=list)
+    written: list[list[Any]] = field(default_factory=list)
     record: dict[str, Any] | None = None
 
     def with_changes(self, value: Any) -> Any:
@@ -117,6 +119,7 @@ class DepsLog:
         self._running: list[Call] = []
         self._watching: list[Call] = []
         self._pending: list[_Replayed] = []
+        self._replayed: list[_Replayed] = []  # since the last `settle`
         self._made: list[_Replayed] = []
         self._changed_by: dict[str, list[list[Any]]] = {}  # paths, by the calls that ran
         self._nodes: dict[str, _Node] = {}
@@ -141,8 +144,7 @@ class DepsLog:
                 is_needed = "detached" in change or "keys" in change or not is_reached
                 if is_needed and _begins_at(change, before):
                     detached += self._detach(name, change, [before])
-                    if not _restoring.apply(self._deps, change, before):
-                        raise _unrecordable(name, change)
+                    self._apply(name, change, before)
             self._share(detached)
         elif node.parallel:
             _require_same_as_before(node, now)
@@ -276,7 +278,8 @@ class DepsLog:
             other.beside.add(name)
         self._running.append(call)
         try:
-            yield call
+            with _unrestored.checking_uses(call.written):
+                yield call
         finally:
             self.finish(call)
             self._running.remove(call)
@@ -284,10 +287,14 @@ class DepsLog:
 
     def finish(self, call: Call) -> None:
         """Gives a call the record of the changes since it began."""
-        if changes := list(_changes.differences(call.before, self._observe())):
+        now = self._observe()
+        changes = list(_changes.differences(call.before, now))
+        unrestored = {"logins": list(_changes.logins(call.before, now)), "written": call.written}
+        if changes or any(unrestored.values()):
             order = [current_attempt().number, next(self._numbers)]
             beside = sorted(call.beside - {call.name})
             call.record = {"order": order, "beside": beside, "changes": changes}
+            call.record |= {key: found for key, found in unrestored.items() if found}
             # A call that has ended may still wait for its record, and run its hooks later.
             if beside or len(self._watching) > 1:
                 self._mark_parallel(call, changes)
@@ -310,6 +317,11 @@ class DepsLog:
             noted = recorded[_KEY]
             order, beside = noted["order"], noted["beside"]
             replayed = [_Replayed(order, name, beside, one) for one in noted["changes"]]
+            self._replayed += replayed
+            for path in noted.get("written", ()):
+                _unrestored.note_reached(self._deps, path)
+            for login in noted.get("logins", ()):
+                _unrestored.leave_login(self._deps, name, login)
             self._pending += [one for one in replayed if "by_hook" not in one.change]
             for node in self._nodes.values():
                 parallel = [one for one in replayed if "node_start" in one.change]
@@ -328,6 +340,7 @@ class DepsLog:
         changed = [path for paths in self._changed_by.values() for path in paths]
         self._changed_by.clear()
         self._made.clear()
+        self._replayed.clear()
         for one in pending:
             path = one.change["path"]
             if _touches(path, changed) and self._digest(path) != one.change["after"]:
@@ -356,20 +369,40 @@ class DepsLog:
                 earlier = [taken for name, taken in starts.items() if name in one.beside]
                 detached += self._detach(one.name, one.change, [*earlier, start])
             for one in due:
-                if not _restoring.apply(self._deps, one.change, start):
-                    raise _unrecordable(one.name, one.change)
+                self._apply(one.name, one.change, start)
                 if "keys" not in one.change:
                     made.add(tuple(one.change["path"]))
                 starts[one.name] = start
             self._made += due
             self._share(detached)
+            self._arrange(due)
             start = self._seen = self._snapshot()
+
+    def _apply(self, name: str, change: Change, start: Snapshot) -> None:
+        is_left = _unrestored.leave_attribute(self._deps, name, change)
+        if not is_left and not _restoring.apply(self._deps, change, start):
+            raise _unrecordable(name, change)
+        if not is_left or self._digest(change["path"]) == change["after"]:
+            _unrestored.note_reached(self._deps, change["path"])
+
+    def _arrange(self, due: list[_Replayed]) -> None:
+        """Parallel calls may have added keys in another order than that of their records."""
+        holders = {tuple(one.change["path"][:-1]): one for one in due if one.beside}
+        for path, last in holders.items():
+            changes = [one.change for one in sorted(self._replayed, key=lambda one: one.order)]
+            if not _order.arrange(self._deps, list(path), changes):
+                raise _unrecordable(last.name, last.change)
 
     def _is_due(self, one: _Replayed, start: Snapshot, made: set[tuple[Any, ...]]) -> bool:
         """Whether `deps` had the value that a call found; if not, the change stays pending."""
         change, path = one.change, one.change["path"]
         if tuple(path) in made or _begins_at(change, start):
             return True
+        # A call beside it has added or removed keys already.
+        if "keys" in change and one.beside and any(list(at[:-1]) == path for at in made):
+            return True
+        if start.at(path).digest() == change["after"]:
+            _unrestored.note_reached(self._deps, path)
         # A checksum of another process may differ although the object does not.
         is_foreign = change.get("process") not in (None, _snapshots.process_id())
         if is_foreign and start.at(path).digest() != change["after"]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from ._snapshots import Snapshot, digest_of, snapshot_in
+from ._snapshots import NOTHING, Snapshot, digest_of, find, snapshot_in
 
 
 def moved_keys(deps: Any, was: Snapshot, now: Snapshot, *, with_new: bool) -> list[str]:
@@ -40,6 +40,30 @@ def reorder(deps: Any, target: Any, moved: list[str]) -> bool:
     except (AttributeError, TypeError):  # It is frozen.
         return False
     return True
+
+
+def arrange(deps: Any, path: list[Any], changes: list[dict[str, Any]]) -> bool:
+    """Orders the keys that parallel calls have added to a dict or moved; False if impossible.
+
+    `changes` are in the order of their records. Each record has the keys that came to the end while
+    its call ran, in their order, so the last mention of a key decides.
+    """
+    if not isinstance(target := find(deps, path), dict):
+        return True
+    mentioned: list[str] = []
+    for change in changes:
+        place = change["path"]
+        if "keys" in change:
+            mentioned += change.get("moved", []) if place == path else []
+        elif place == path[: len(place)]:
+            mentioned.clear()  # The whole dict was recorded.
+        elif place[:-1] == path and change["before"] == NOTHING.digest():
+            mentioned.append(_digest(deps, place[-1]))
+    ranks = {key: rank for rank, key in enumerate(mentioned)}
+    present = [_digest(deps, key) for key in target]
+    ranked = iter(sorted((key for key in present if key in ranks), key=ranks.__getitem__))
+    wanted = [next(ranked) if key in ranks else key for key in present]
+    return wanted == present or reorder(deps, target, wanted)
 
 
 def _digest(deps: Any, key: Any) -> str:

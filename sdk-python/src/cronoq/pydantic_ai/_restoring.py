@@ -6,12 +6,15 @@ import contextlib
 from collections import deque
 from typing import Any
 
+from pydantic import BaseModel
+
 from . import _order, _values
 from ._changes import Change, on_the_way
 from ._snapshots import (
     ABSENT,
     COLLECTIONS,
     SCALARS,
+    UNSET,
     Snapshot,
     digest_at,
     find,
@@ -195,7 +198,12 @@ def _set(owner: Any, key: Any, value: Any) -> None:
         del owner[key]
     elif isinstance(owner, dict) or isinstance(key, int):
         owner[key] = value
+    elif isinstance(owner, BaseModel) and key.endswith(UNSET):
+        given = owner.model_fields_set
+        (given.add if value is ABSENT else given.discard)(key.removesuffix(UNSET))
     elif value is ABSENT:
         delattr(owner, key)
+    elif key in getattr(type(owner), "__pydantic_fields__", ()):
+        object.__setattr__(owner, key, value)  # An assignment may validate the value again.
     else:
         setattr(owner, key, value)

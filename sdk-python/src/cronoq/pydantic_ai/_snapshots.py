@@ -26,9 +26,12 @@ from uuid import UUID, uuid4
 from pydantic import BaseModel
 
 from . import _foreign
+from ._logins import Part, login_of
 
 DEPTH_MAX = 50
 
+UNSET = " is unset"
+"""Ends the key of an extra part that a model has for each field outside `model_fields_set`."""
 ABSENT: Any = object()
 _IMPORT_ID = uuid4().hex
 SCALARS = (
@@ -50,9 +53,10 @@ class Snapshot(NamedTuple):
             and the pairs of a dict with other keys than strings and integers, are sorted.
         has_checksum: Whether it holds a large object, whose `text` may differ between processes.
         has_client: Whether a private attribute in `parts` is not data.
-        beside_client: In a difference, the class of its owner if it may describe a private client.
+        beside_client: In a difference, what its change says if it may describe a private client.
         keys: Those of a dict, in their order, which `text` leaves out.
         extras: The part of `text` for what a container has besides its members.
+        login: That of an HTTP client, which `text` leaves out.
     """
 
     value: Any
@@ -63,9 +67,10 @@ class Snapshot(NamedTuple):
     items: Sequence[Snapshot] = ()
     has_checksum: bool = False
     has_client: bool = False
-    beside_client: str = ""
+    beside_client: dict[str, Any] | None = None
     keys: Sequence[Any] = ()
     extras: str = ""
+    login: dict[Part, str] | None = None
 
     def digest(self) -> str:
         """A short form of `text`."""
@@ -173,7 +178,7 @@ class _Walk:
         if package == "builtins" and isinstance(value, Iterator | AsyncIterator | memoryview):
             is_opaque = False
         taken = None if is_opaque else self._limited(value, depth)
-        return taken or Snapshot(value, type(value).__name__, is_data=False)
+        return taken or Snapshot(value, type(value).__name__, is_data=False, login=login_of(value))
 
     def _container(self, taken: Snapshot, keys: list[Any], depth: int) -> Snapshot:
         """Adds what a container has besides its members."""
@@ -269,6 +274,9 @@ def _parts_of(value: Any, own_package: str) -> dict[Any, Any] | None:
     names += (*_foreign.slots_of(type(value)), *getattr(value, "__dict__", ()))
     if isinstance(value, BaseModel):
         names += (*(value.__pydantic_private__ or ()), *(value.__pydantic_extra__ or ()))
+        found, given = _attributes(value, names), value.model_fields_set
+        fields = (name for name in type(value).model_fields if name in found)
+        return found | {name + UNSET: True for name in fields if name not in given}
     return _attributes(value, names)
 
 
@@ -293,6 +301,8 @@ def find(deps: Any, path: list[Any]) -> Any:
             found = found.get(key, ABSENT)
         elif isinstance(found, list | tuple | deque) and isinstance(key, int):
             found = found[key] if key < len(found) else ABSENT
+        elif isinstance(found, BaseModel) and str(key).endswith(UNSET):
+            found = ABSENT if key.removesuffix(UNSET) in found.model_fields_set else True
         elif found is not ABSENT:
             found = getattr(found, str(key), ABSENT)
     return found

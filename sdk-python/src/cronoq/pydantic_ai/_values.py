@@ -11,6 +11,7 @@ import functools
 import json
 import sys
 from collections import OrderedDict, defaultdict, deque
+from collections.abc import Iterator
 from datetime import datetime
 from typing import Any
 from zoneinfo import ZoneInfo
@@ -69,7 +70,32 @@ def _dump(value: Any) -> Any:
         args = value.__reduce__()[1] if isinstance(value, OSError) else value.args
         return ["error", _name_of(kind), _dump(args), _dump(vars(value))]
     content = _adapter(kind).dump_python(value, mode="json", by_alias=True, round_trip=True)
-    return ["object", _name_of(kind), content]
+    given = {
+        path: sorted(model.model_fields_set)
+        for path, model in _models_in(value)
+        if not model.model_fields_set.issuperset(type(model).model_fields)
+    }
+    return ["object", _name_of(kind), content, *([given] if given else [])]
+
+
+def _models_in(
+    value: Any, path: str = "", above: tuple[int, ...] = ()
+) -> Iterator[tuple[str, BaseModel]]:
+    """The models in a value, by their paths. Validation counts all of their fields as set."""
+    members: Any = ()
+    if id(value) in above:
+        return
+    if isinstance(value, BaseModel):
+        yield path, value
+        members = vars(value).items()
+    elif dataclasses.is_dataclass(value):
+        members = [(one.name, getattr(value, one.name, None)) for one in dataclasses.fields(value)]
+    elif isinstance(value, dict | list | tuple | deque):
+        members = enumerate(value.values() if isinstance(value, dict) else value)
+    elif isinstance(value, set | frozenset):
+        members = enumerate(sorted(value, key=repr))
+    for key, member in members:
+        yield from _models_in(member, f"{path}.{key}", (*above, id(value)))
 
 
 def _dump_exactly(value: Any) -> Any:
@@ -141,6 +167,12 @@ def load(dumped: Any, hint: Any = None) -> Any:
             return error
         case ["object", name, content]:
             return _adapter(_class_named(name, hint, object)).validate_json(json.dumps(content))
+        case ["object", name, content, given]:
+            loaded = load(["object", name, content], hint)
+            for path, model in _models_in(loaded):
+                if path in given:
+                    object.__setattr__(model, "__pydantic_fields_set__", set(given[path]))
+            return loaded
         case [container, members] if container in _CONTAINERS:
             return _CONTAINERS[container](load(one, hint) for one in members)
         case list():

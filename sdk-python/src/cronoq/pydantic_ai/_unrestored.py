@@ -1,0 +1,224 @@
+"""Fails a replay when it uses a value that was left out of the journal, and only then.
+
+The login of an HTTP client, and a private attribute that may describe a client, can be secrets. A
+replay leaves them as they are, and watches the object by wrapping its class's attribute access.
+
+Code that logs in on demand must see that the login is missing. So a call may use such a value if it
+has set it again by its end. `if not self._is_paid: pay()` has the same shape, though, and only the
+attribute's name tells it apart. With any other name, the read itself is refused.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import sys
+import types
+import weakref
+from collections.abc import Awaitable, Callable, Iterator
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any
+
+from cronoq.attempt import CURRENT
+from cronoq.outcomes import Retryable
+from cronoq.steps._journal import Journal
+
+from ._changes import Change, doubt_about, login_digest, names_connection, place_of
+from ._logins import Part, asks_for_login, login_of
+from ._names import current_attempt
+from ._snapshots import ABSENT, find
+
+
+@dataclass
+class _Gap:
+    """A value that an object lacks in this attempt."""
+
+    owner: Any  # Held, so that no other object gets its id.
+    change: Change
+    message: str
+    is_open: Callable[[], bool]
+
+
+_GAPS: weakref.WeakKeyDictionary[Journal, dict[int, dict[str | Part, _Gap]]]
+_GAPS = weakref.WeakKeyDictionary()
+_WATCHED: weakref.WeakKeyDictionary[type, set[str]] = weakref.WeakKeyDictionary()
+_USED = ContextVar[list[_Gap] | None]("cronoq.pydantic_ai.used_gaps", default=None)
+"""Those that the running call must close."""
+_WRITTEN = ContextVar[list[list[Any]] | None]("cronoq.pydantic_ai.written_gaps", default=None)
+
+
+def leave_attribute(deps: Any, step: str, change: Change) -> bool:
+    """Leaves out a change beside a client; returns False if a use would go unnoticed."""
+    if "is_watchable" not in change:
+        return False
+    *above, name = change["path"]
+    if (owner := find(deps, above)) is ABSENT:
+        return False
+    stale = getattr(owner, name, ABSENT)
+    message = f"step {step!r} changed {place_of(change['path'])}, but {doubt_about(change)}"
+    gap = _Gap(owner, change, message, lambda: getattr(owner, name, ABSENT) is stale)
+    _gaps_of(owner)[name] = gap
+    return _watch(type(owner), {name, "__dict__"})
+
+
+def note_reached(deps: Any, path: list[Any]) -> None:
+    """A later call has set an attribute back to the value that it has in this attempt."""
+    if path:
+        _gaps_of(find(deps, path[:-1])).pop(path[-1], None)
+
+
+def leave_login(deps: Any, step: str, change: Change) -> None:
+    """Leaves out a change to an HTTP client, unless the client has outlived the last attempt."""
+    client, part = find(deps, change["path"]), Part(*change["part"])
+    message = (
+        f"step {step!r} changed the {part.kind} {part.name!r} of {place_of(change['path'])}, "
+        "but it cannot be recorded, and a later request lacks it; log in before agent.run and "
+        "outside a step, or give the client an auth that logs in on demand"
+    )
+    if login_of(client) is None:
+        _expect_login(deps, change, message)
+        return
+
+    def has(which: str) -> bool:
+        return bool(login_digest(login_of(client) or {}, part) == change[which])
+
+    if has("after"):
+        _gaps_of(client).pop(part, None)
+    elif has("before"):
+        _gaps_of(client)[part] = _Gap(client, change, message, lambda: has("before"))
+        if not _watch(type(client), {"send"}):
+            raise current_attempt()._journal.fail(message)
+
+
+def _expect_login(deps: Any, change: Change, message: str) -> None:
+    """A call has created the client. The one that creates it again must give it this part too."""
+    part, expected = Part(*change["part"]), _gaps_of(ABSENT)
+    key = repr((id(deps), change["path"], part))
+
+    def is_open() -> bool:
+        login = login_of(find(deps, change["path"]))
+        if login is not None and part in login:
+            expected.pop(key, None)
+        return login is not None and key in expected
+
+    if not change["after"]:
+        expected.pop(key, None)
+    elif part.kind != "cookie" or part.names_session():
+        expected[key] = _Gap(deps, change, message, is_open)
+
+
+@contextlib.contextmanager
+def checking_uses(written: list[list[Any]]) -> Iterator[None]:
+    """Surrounds a call. Its outcome does not count if it has used a value that is still missing.
+
+    `written` gets the paths of the missing values that it assigns, which may look like no change.
+    """
+    written_token = _WRITTEN.set(written)
+    used = list(_gaps_of(ABSENT).values())  # See `_expect_login`.
+    token, journal = _USED.set(used), current_attempt()._journal
+    try:
+        yield
+    except Exception as error:
+        # The login itself may have failed, so a retry can help. No hook may recover, though.
+        if gap := next((one for one in used if one.is_open()), None):
+            raise journal.decide(Retryable(f"{error!r}; {gap.message}")) from error
+        raise
+    finally:
+        _USED.reset(token)
+        _WRITTEN.reset(written_token)
+    _require_closed(journal, used)
+
+
+def _require_closed(journal: Journal, gaps: list[_Gap]) -> None:
+    for gap in gaps:
+        if gap.is_open():
+            raise journal.fail(gap.message)
+
+
+def _gaps_of(owner: Any) -> dict[str | Part, _Gap]:
+    return _GAPS.setdefault(current_attempt()._journal, {}).setdefault(id(owner), {})
+
+
+def _journal_with(owner: Any) -> Journal | None:
+    """That of the caller; for a thread without a context, that of any attempt that still runs."""
+    attempt = CURRENT.get()
+    for journal in [attempt._journal] if attempt else [one() for one in _GAPS.keyrefs()]:
+        if journal is not None and journal.steps and _GAPS.get(journal, {}).get(id(owner)):
+            return journal
+    return None
+
+
+def _watch(kind: Any, names: set[str]) -> bool:
+    """Makes a class report the uses of these attributes; returns False if it is immutable."""
+    if kind not in _WATCHED:
+        original, assign, watched = kind.__getattribute__, kind.__setattr__, set[str]()
+
+        def read(owner: Any, name: str) -> Any:
+            if name in watched and (journal := _journal_with(owner)) is not None:
+                if name == "send":
+                    return functools.partial(_send, journal, owner, original(owner, name))
+                _check_read(journal, owner, name, sys._getframe(1))
+            return original(owner, name)
+
+        def write(owner: Any, name: str, value: Any) -> None:
+            assign(owner, name, value)
+            if name in watched and (journal := _journal_with(owner)) is not None:
+                gap = _GAPS[journal][id(owner)].pop(name, None)
+                if gap is not None and (written := _WRITTEN.get()) is not None:
+                    written.append(gap.change["path"])
+
+        try:
+            kind.__getattribute__, kind.__setattr__ = read, write
+        except TypeError:
+            return False
+        _WATCHED[kind] = watched
+    _WATCHED[kind] |= names
+    return True
+
+
+def _check_read(journal: Journal, owner: Any, name: str, reader: types.FrameType) -> None:
+    package = reader.f_globals.get("__name__", "").rpartition(".")[0]
+    if package == __package__ or (name == "__dict__" and _serves_adapter(reader)):
+        return
+    gaps, used = _GAPS[journal][id(owner)], _USED.get()
+    for key in list(vars(owner)) if name == "__dict__" else [name]:
+        if (gap := gaps.get(key)) is None or not gap.is_open():
+            continue
+        if used is not None:
+            used.append(gap)
+        # Without its client, the object is as it was before it connected, which its methods expect.
+        is_unconnected = "with_client" in gap.change and reader.f_locals.get("self") is owner
+        if not (names_connection(key) and (used is not None or is_unconnected)):
+            raise journal.fail(gap.message)
+
+
+def _serves_adapter(reader: types.FrameType) -> bool:
+    """Whether a snapshot has called this frame, as it calls a `__getstate__`."""
+    return reader.f_back is not None and reader.f_back.f_globals.get("__package__") == __package__
+
+
+def _send(journal: Journal, client: Any, send: Any, request: Any, **options: Any) -> Any:
+    used, cookies = _USED.get(), []
+    for part, gap in list(_GAPS[journal][id(client)].items()):
+        if not (isinstance(part, Part) and part.goes_with(request) and gap.is_open()):
+            continue
+        if used is not None:
+            used.append(gap)
+        # It might act for another user, or get an anonymous session that passes for the login.
+        is_wrong = gap.change["before"] or (part.names_session() and not asks_for_login(request))
+        if part.kind == "cookie" and not part.names_session():
+            cookies += [gap] if used is None else []  # The response may set it again.
+        elif used is None or is_wrong:
+            raise journal.fail(gap.message)
+
+    async def checked(response: Awaitable[Any]) -> Any:
+        received = await response
+        _require_closed(journal, cookies)
+        return received
+
+    if inspect.isawaitable(response := send(request, **options)):
+        return checked(response)
+    _require_closed(journal, cookies)
+    return response
