@@ -67,6 +67,7 @@ from cronoq_server.feeds.volumes import volumes_of
 from cronoq_server.figures.places import Places
 from cronoq_server.figures.recorder import Recorder
 from cronoq_server.ha import Outcome, Replica
+from cronoq_server.outbox.claims import claimant_of
 from cronoq_server.reloading import plan
 from cronoq_server.runtime import (
     Clock,
@@ -371,9 +372,10 @@ class Server:
             if self._config is not self._config_of_engine:  # reloaded during recovery
                 self._reconfigure_engine()
             await stack.enter_async_context(self._webhooks.leading(driver, self._stop_for))
-            await stack.enter_async_context(self.api.outboxes.leading())
             assert self._leadership is not None
             store = store_settings(localized(self._config))
+            claimant = claimant_of(store, shard_number(self._config))
+            await stack.enter_async_context(self.api.outboxes.leading(claimant))
             volumes = volumes_of(store, self._leadership.high_water)
             since = self._clock.now().wall
             assert self._current_engine is not None

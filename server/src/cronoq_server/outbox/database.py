@@ -1,6 +1,6 @@
 """The server's queries on one outbox.
 
-Nothing depends on session state, so a pooler in transaction mode may stand in between. That is
+No query depends on session state, so a pooler in transaction mode may stand in between. That is
 why statements are unnamed and all arrays are sent as `text[]`: for other array types asyncpg
 changes session settings while it looks them up.
 """
@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from contextlib import ExitStack, suppress
 from functools import partial
 from operator import itemgetter
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
@@ -19,7 +20,14 @@ import asyncpg
 from cronoq_server.engine import Duration, Refusal
 from cronoq_server.outbox.erasure import Customer, erase_rows
 from cronoq_server.outbox.schema import VERSION
-from cronoq_server.stores.postgres.hosts import Instance, NotPrimary, Reached, Route, route_to
+from cronoq_server.stores.postgres.hosts import (
+    WITHHELD,
+    Instance,
+    NotPrimary,
+    Reached,
+    Route,
+    route_to,
+)
 from cronoq_server.stores.postgres.session import ENCODINGS, FAULTS, Connection, reporting_loss
 from cronoq_server.stores.postgres.url import Target, parse_url
 
@@ -41,6 +49,11 @@ _CHECK: Final = """
 SELECT cronoq_outbox.version(), current_setting('transaction_read_only')::boolean,
   (SELECT bool_and(has_table_privilege('cronoq_outbox.' || name, privilege))
    FROM unnest('{tasks,refused}'::text[]) name, unnest('{SELECT,INSERT,DELETE}'::text[]) privilege)
+"""
+# Before PostgreSQL 14, ordinary roles may not read the `oid` of a subscription.
+_IS_SUBSCRIBED: Final = """
+SELECT EXISTS (SELECT FROM pg_subscription_rel WHERE srrelid = 'cronoq_outbox.tasks'::regclass
+  AND srsubid IN (SELECT oid FROM pg_subscription WHERE subenabled))
 """
 # A table that is mostly empty has statistics that mislead the planner when a backlog comes.
 _BEGIN_INDEXED: Final = """
@@ -199,10 +212,19 @@ class Entry(NamedTuple):
 
 
 class Database:
-    """One connection, opened on demand. Every query raises `OutboxError` if it fails."""
+    """One connection, opened on demand. Every query raises `OutboxError` if it fails.
 
-    def __init__(self, url: str, timeout_s: float) -> None:
+    `claim` runs before each query; see `claims`.
+    """
+
+    def __init__(
+        self,
+        url: str,
+        timeout_s: float,
+        claim: Callable[[Connection], Awaitable[None]] | None = None,
+    ) -> None:
         self._url = url
+        self._claim = claim
         self._timeout_s = timeout_s
         self._connection: Connection | None = None
         self._instance = Instance("", 0, "")
@@ -221,6 +243,10 @@ class Database:
         if self._connection is not None:
             self._connection.terminate()
             self._connection = None
+
+    async def ping(self) -> None:
+        """Keeps the connection and its claim."""
+        await self._run(lambda connection: connection.execute("SELECT"))
 
     async def heads(self) -> tuple[list[Head], Duration]:
         """The first row of each pool, and how long the database searched."""
@@ -383,23 +409,33 @@ class Database:
         return int(status.split()[-1])
 
     async def _run(self, work: Callable[[Connection], Awaitable[T]]) -> T:
-        """Tries again on a new connection if an old one fails: it may have died while idle."""
         async with self._lock:
-            if time.monotonic() >= self._renew_at or self._instance in self._route.superseded:
+            with ExitStack() as afterwards:
+                if time.monotonic() >= self._renew_at or self._instance in self._route.superseded:
+                    if self._claim and self._connection:  # a claim must have no gap
+                        afterwards.callback(self._connection.terminate)
+                        self._connection = None
+                    self.close()
+                return await self._run_connected(work)
+
+    async def _run_connected(self, work: Callable[[Connection], Awaitable[T]]) -> T:
+        """Tries again on a new connection if an old one fails: it may have died while idle."""
+        while True:
+            is_new = self._connection is None
+            try:
+                connection = self._connection or await self._connect()
+                async with asyncio.timeout(self._timeout_s):
+                    if self._claim:
+                        with reporting_loss(connection):
+                            await self._claim(connection)
+                    return await _past_unreadable_rows(connection, work)
+            except (*FAULTS, ValueError, NotPrimary) as error:
                 self.close()
-            while True:
-                is_new = self._connection is None
-                try:
-                    connection = self._connection or await self._connect()
-                    async with asyncio.timeout(self._timeout_s):
-                        return await _past_unreadable_rows(connection, work)
-                except (*FAULTS, ValueError, NotPrimary) as error:
-                    self.close()
-                    if is_new or isinstance(error, TimeoutError):
-                        raise OutboxError(_explained(error)) from error
-                except BaseException:
-                    self.close()
-                    raise
+                if is_new or isinstance(error, TimeoutError):
+                    raise OutboxError(_explained(error)) from error
+            except BaseException:
+                self.close()
+                raise
 
     async def _connect(self) -> Connection:
         """Connects to the primary among the URL's hosts."""
@@ -451,6 +487,9 @@ async def _check(connection: Connection) -> None:
         raise OutboxError("the database is read-only or a replica")
     if not has_rights:
         raise OutboxError("the role lacks grants: see `cronoq-server outbox-sql --relay ROLE`")
+    with suppress(*WITHHELD):
+        if await connection.fetchval(_IS_SUBSCRIBED):
+            raise OutboxError("a subscription copies its rows: relay the publisher, or disable it")
 
 
 def _explained(error: Exception) -> str:

@@ -17,9 +17,9 @@ LOOKUP_TIMEOUT_S: Final = 2.0
 class Outbox:
     """A running relay, and a second connection for look-ups by key."""
 
-    def __init__(self, config: OutboxConfig, admission: Admission) -> None:
+    def __init__(self, config: OutboxConfig, admission: Admission, claimant: int) -> None:
         self.config = config
-        self.relay = Relay(config, admission)
+        self.relay = Relay(config, admission, claimant)
         self.database = Database(config.database(), LOOKUP_TIMEOUT_S)
         self._tasks: set[asyncio.Task[Any]] = {asyncio.create_task(self.relay.run())}
         self._wanted: set[str] = set()
@@ -68,7 +68,7 @@ class Outboxes:
         self.running: dict[str, Outbox] = {}
         self._admission = admission
         self._configs: Sequence[OutboxConfig] = ()
-        self._is_leading = False
+        self._claimant: int | None = None  # while it leads
         self._stopping: set[asyncio.Task[Any]] = set()
 
     def configure(self, configs: Sequence[OutboxConfig]) -> None:
@@ -76,24 +76,25 @@ class Outboxes:
         self._configs = configs
         before = {outbox.config: outbox for outbox in self.running.values()}
         self.running = {}
-        if self._is_leading:
+        if self._claimant is not None:
             for config in configs:
-                kept = before.pop(config, None)
-                self.running[config.name] = kept or Outbox(config, self._admission)
+                if kept := before.pop(config, None):
+                    kept.relay.claim.try_again()
+                self.running[config.name] = kept or Outbox(config, self._admission, self._claimant)
         for outbox in before.values():
             for task in outbox.stop():
                 self._stopping.add(task)
                 task.add_done_callback(self._stopping.discard)
 
     @asynccontextmanager
-    async def leading(self) -> AsyncIterator[None]:
-        """Relays for as long as the block lasts."""
-        self._is_leading = True
+    async def leading(self, claimant: int) -> AsyncIterator[None]:
+        """Relays for as long as the block lasts; see `claims.claimant_of`."""
+        self._claimant = claimant
         self.configure(self._configs)
         try:
             yield
         finally:
-            self._is_leading = False
+            self._claimant = None
             self.configure(self._configs)
             if self._stopping:
                 await asyncio.wait(self._stopping)

@@ -1,7 +1,7 @@
 """Turns the rows of one outbox into tasks: read, submit by key, delete.
 
 A row is deleted only after its task is durable, and a row that is read twice finds its task by
-key. So the relay keeps no durable state, holds no lock in the database, and may die at any point.
+key. So the relay keeps no durable state, blocks nobody in the database, and may die at any point.
 
 Pools take turns, one batch each. Each has a cursor, so that a batch does not pay for the deleted
 rows before it, which an old snapshot keeps in the index. A scan from the start rewinds the cursors
@@ -23,9 +23,11 @@ from typing import Final, NamedTuple, NoReturn, Protocol
 
 from cronoq_server.config import OutboxConfig
 from cronoq_server.engine import FAR_FUTURE_DETAIL, SECOND, Duration, ErrorReason, Refusal
+from cronoq_server.outbox.claims import RENEW_EVERY_S, Claim
 from cronoq_server.outbox.database import Database, Head, OutboxError, Position, Row
 from cronoq_server.outbox.gaps import Gaps, may_hold
 from cronoq_server.outbox.sequences import Listing, Name, sequences_of
+from cronoq_server.runtime.clock import cancel_and_wait
 from cronoq_server.runtime.refusals import Refused
 
 BATCH_MAX: Final = 1000
@@ -131,16 +133,18 @@ class Relay:
         oldest_s: Age of the oldest row that is first in one of this shard's pools.
         refused: Refused rows in the database, up to `COUNT_MAX`.
         batch_lock: Held from the read of a batch to its delete.
+        claim: Keeps other clusters away.
     """
 
-    def __init__(self, config: OutboxConfig, admission: Admission) -> None:
+    def __init__(self, config: OutboxConfig, admission: Admission, claimant: int) -> None:
+        self.claim = Claim(config.name, claimant)
         self.error = ""
         self.oldest_s = 0.0
         self.refused = 0
         self.batch_lock = asyncio.Lock()
         self._config = config
         self._admission = admission
-        self._database = Database(config.database(), QUERY_TIMEOUT_S)
+        self._database = Database(config.database(), QUERY_TIMEOUT_S, self.claim.hold)
         self._queues: dict[tuple[str, ...], _Queue] = {}
         self._admitted: list[Row] = []
         self._scan_at = self._count_at = 0.0
@@ -153,7 +157,8 @@ class Relay:
 
     async def run(self) -> NoReturn:
         """Relays until it is cancelled."""
-        with contextlib.closing(self._database):
+        claiming = asyncio.create_task(self._keep_claim(), name="outbox claim")
+        try:
             while True:
                 self._woken.clear()
                 try:
@@ -169,9 +174,21 @@ class Relay:
                         with contextlib.suppress(TimeoutError):
                             async with asyncio.timeout(self._config.poll_s):
                                 await self._woken.wait()
+        finally:
+            with contextlib.closing(self._database):
+                await cancel_and_wait(claiming)
+
+    async def _keep_claim(self) -> NoReturn:
+        """Rounds may be further apart than a claim lasts. They report what fails here."""
+        while True:
+            await asyncio.sleep(RENEW_EVERY_S)
+            if not self.error:
+                with contextlib.suppress(OutboxError):
+                    await self._database.ping()
 
     async def _round(self) -> bool:
         """Gives each pool a turn; returns whether the next round should follow at once."""
+        self.claim.check()
         await self._delete_admitted()
         now = time.monotonic()
         scans = now >= self._scan_at
