@@ -199,7 +199,7 @@ async def test_an_erasure_deletes_alerts_that_quote_and_names_undelivered_ones(
         assert "has not been delivered" in await me.type(*erase)
         assert me.code == 1
         await fail(edge, "alerts", "the chat is down")
-        await me.type(*erase)
+        assert "also removed: alerts" in await me.type(*erase)
         assert me.code == 0
         assert await watch.states(1) == ["cleared"]
     for name in ("q.db", "q.db-figures"):
@@ -223,13 +223,13 @@ async def test_an_erasure_leaves_no_name_of_a_schedule_in_alerts() -> None:
         for task in [task async for task in client.list()]:
             await cancel(edge, task.id)
         await client.remove_schedule("annabel")
-        assert await watch.alerter.delete_quoting() == []
+        assert (await watch.alerter.delete_quoting())[1] == []
         (cleared,) = await watch.after(60)
         assert cleared["alert"]["state"] == "cleared"
         assert "annabel" not in json.dumps(cleared)
         await client.remove_schedule("other")
         assert (await watch.after(0))[-1]["alert"]["name"] == "other"
-        (left,) = await watch.alerter.delete_quoting()
+        _, (left,) = await watch.alerter.delete_quoting()
         assert "has not been delivered" in left
 
 
@@ -247,7 +247,7 @@ async def test_a_full_alert_pool_does_not_stop_an_erasure() -> None:
         await client.pause_schedule("s")
         assert await watch.states(120) == ["firing"]
         await client.remove_schedule("s")
-        assert "cannot clear" in (await watch.alerter.delete_quoting())[0]
+        assert "cannot clear" in (await watch.alerter.delete_quoting())[1][0]
 
 
 async def test_many_failures_of_one_kind_hide_no_other_kind(monkeypatch) -> None:

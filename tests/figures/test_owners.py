@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from cronoq import Client
 from cronoq_server.config import FiguresConfig
 from cronoq_server.engine.insight.signature import signature
 from cronoq_server.engine.insight.tally import Fate, Tally
@@ -23,6 +24,8 @@ from cronoq_server.figures.archive import Archive, Window
 from cronoq_server.figures.intervals import ERASED, Errors, Hits
 from cronoq_server.figures.owners import Customer
 from cronoq_server.figures.rows import MemoryRows
+from tests.api.conftest import serving
+from tests.cli.test_cli import Terminal
 from tests.engine.harness import spec
 
 TAG = ("customer", "7")
@@ -118,14 +121,35 @@ async def test_an_error_that_hit_another_customer_later_survives_an_erasure_by_t
 
 
 @pytest.mark.parametrize(
-    ("hit", "erased", "stays"), [(10, 9, True), (10, 10, False), (100, 99, True)]
+    ("hit", "erased", "stays"), [(10, 9, True), (10, 10, False), (100, 18, True), (100, 100, False)]
 )
 async def test_an_error_stays_while_any_customer_that_it_hit_does(hit, erased, stays):
-    """Also once all of its examples are erased, and beyond the owners that are told apart."""
+    """Also once all of its examples are erased. It never outlasts all of them."""
     tagged = (spec(tags=(("customer", str(n)),)) for n in range(hit))
     errors = [("timeout", "", marks_of(one)) for one in tagged]
     *earlier, last = map(customer, range(erased))
     assert ("timeout" in await signatures_after(last, errors, earlier=earlier)) is stays
+
+
+@pytest.mark.parametrize("owners", [1, 40])
+async def test_the_command_says_if_a_text_goes_that_hit_others(owners, capsys):
+    """That happens only beyond the owners that are told apart."""
+    async with serving("") as edge, Client(str(edge.server.address)) as client:
+        recorder, said = edge.server.api.backend.figures.recorder, []
+        errors = recorder.archive.errors[recorder.wall // SECOND // 60 * 60]
+        for n in range(40):
+            marks = {n: mark("customer", str(n % owners)) + mark("order", str(n))}
+            hits = Hits(1, first_at=1, examples=[n], marks=marks)
+            errors.count(("default", "job", "Bobby has no card"), "", hits)
+        *earlier, last = range(min(owners, 19))
+        for n in earlier:
+            said += (await client.scrub(erased_tags={"customer": str(n)})).also_removed
+        report = await Terminal(edge, capsys).ask("erase", "--tag", f"customer={last}", "--yes")
+        assert [(one.signature, one.failed) for one in (await client.errors()).groups] == [
+            (ERASED, 0)
+        ]
+    line = "error texts of kind job in pool default: 1, which may have hit others too"
+    assert (said, report["also_removed"]) == ([], [line] if owners > 1 else [])
 
 
 def test_a_tenant_whose_examples_are_all_erased_can_still_be_erased():

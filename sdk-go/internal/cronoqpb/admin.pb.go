@@ -4366,8 +4366,10 @@ type ScrubResponse struct {
 	Left []string `protobuf:"bytes,1,rep,name=left,proto3" json:"left,omitempty"`
 	// Names of shards that are missing. Empty: none are.
 	UnavailableShards []string `protobuf:"bytes,2,rep,name=unavailable_shards,json=unavailableShards,proto3" json:"unavailable_shards,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// For people: what was removed although it may not be the erased customer's alone. Empty: nothing.
+	AlsoRemoved   []string `protobuf:"bytes,3,rep,name=also_removed,json=alsoRemoved,proto3" json:"also_removed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ScrubResponse) Reset() {
@@ -4410,6 +4412,13 @@ func (x *ScrubResponse) GetLeft() []string {
 func (x *ScrubResponse) GetUnavailableShards() []string {
 	if x != nil {
 		return x.UnavailableShards
+	}
+	return nil
+}
+
+func (x *ScrubResponse) GetAlsoRemoved() []string {
+	if x != nil {
+		return x.AlsoRemoved
 	}
 	return nil
 }
@@ -4792,10 +4801,11 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1a=\n" +
 	"\x0fErasedTagsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"R\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"{\n" +
 	"\rScrubResponse\x12\x12\n" +
 	"\x04left\x18\x01 \x03(\tR\x04left\x12-\n" +
-	"\x12unavailable_shards\x18\x02 \x03(\tR\x11unavailableShards*x\n" +
+	"\x12unavailable_shards\x18\x02 \x03(\tR\x11unavailableShards\x12'\n" +
+	"\falso_removed\x18\x03 \x03(\tB\x04\xa0\x9f\x19\bR\valsoRemoved*x\n" +
 	"\aOverlap\x12\x17\n" +
 	"\x13OVERLAP_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fOVERLAP_SKIP\x10\x01\x12\x11\n" +

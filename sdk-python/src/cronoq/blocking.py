@@ -29,6 +29,7 @@ from .operations import (
     ResourceInfo,
     ScheduleDetail,
     ScheduleInfo,
+    Scrubbed,
     Snapshot,
     WorkerInfo,
 )
@@ -864,7 +865,7 @@ class Client:
         erased_ids: Sequence[int] = (),
         erased_tags: Mapping[str, str] | None = None,
         call_deadline: Seconds | None = 3600,
-    ) -> Gathered[str]:
+    ) -> Scrubbed:
         """Removes from the servers' disks what deleted and expired tasks have left.
 
         That is their logs, the keys and messages in their events for watchers and, with `rewrite`,

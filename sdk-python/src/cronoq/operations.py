@@ -32,6 +32,20 @@ class Gathered(list[T]):
         self.unavailable_shards: tuple[str, ...] = tuple(unavailable_shards)
 
 
+class Scrubbed(Gathered[str]):
+    """A line for each place that may still hold deleted data.
+
+    Attributes:
+        also_removed: A line for each thing that went although it may concern other customers too.
+    """
+
+    def __init__(
+        self, left: Iterable[str], unavailable_shards: Iterable[str], also_removed: Iterable[str]
+    ) -> None:
+        super().__init__(left, unavailable_shards)
+        self.also_removed: tuple[str, ...] = tuple(also_removed)
+
+
 class WorkerGroup(msgspec.Struct, frozen=True, kw_only=True):
     """Workers with the same labels."""
 

@@ -2547,6 +2547,9 @@ pub struct ScrubResponse {
     /// Names of shards that are missing. Empty: none are.
     #[prost(string, repeated, tag="2")]
     pub unavailable_shards: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// For people: what was removed although it may not be the erased customer's alone. Empty: nothing.
+    #[prost(string, repeated, tag="3")]
+    pub also_removed: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// What happens while occurrences of a schedule overlap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

@@ -2338,6 +2338,7 @@ class ScrubResponse(_message.Message):
 
     LEFT_FIELD_NUMBER: _builtins.int
     UNAVAILABLE_SHARDS_FIELD_NUMBER: _builtins.int
+    ALSO_REMOVED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def left(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """For people: each place that may still hold deleted data, with the reason. Empty: none does."""
@@ -2346,15 +2347,20 @@ class ScrubResponse(_message.Message):
     def unavailable_shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Names of shards that are missing. Empty: none are."""
 
+    @_builtins.property
+    def also_removed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For people: what was removed although it may not be the erased customer's alone. Empty: nothing."""
+
     def __init__(
         self,
         *,
         left: _abc.Iterable[_builtins.str] | None = ...,
         unavailable_shards: _abc.Iterable[_builtins.str] | None = ...,
+        also_removed: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["left", b"left", "unavailable_shards", b"unavailable_shards"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["also_removed", b"also_removed", "left", b"left", "unavailable_shards", b"unavailable_shards"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

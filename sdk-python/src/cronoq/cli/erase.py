@@ -26,7 +26,7 @@ from cronoq.errors import (
     PermissionDeniedError,
     UnsupportedError,
 )
-from cronoq.operations import Gathered
+from cronoq.operations import Scrubbed
 from cronoq.spec import BulkAction, TaskFilter, TaskStatus
 
 from .changes import Yes
@@ -79,9 +79,11 @@ def erase(
     if report.warning:
         output.error(report.warning)
     if output.as_json:
-        output.value({**report.counts, "left": report.left})
+        output.value({**report.counts, "left": report.left, "also_removed": report.also_removed})
     else:
         output.say(f"{'found' if dry_run else 'erased'} {_in_words(report.counts)}")
+        for line in report.also_removed:
+            output.say(f"also removed: {line}")
         for line in report.left[:LEFT_SHOWN]:
             output.say(f"left: {line}")
         if len(report.left) > LEFT_SHOWN:
@@ -128,6 +130,7 @@ class Report(NamedTuple):
 
     counts: Counter[str]
     left: list[str]
+    also_removed: list[str]
     warning: str
 
 
@@ -147,6 +150,7 @@ class Erasure:
         self._left: dict[str, str] = {}  # of the current round, by what is left
         self._gone: set[int] = set()  # the customer's starters that were deleted or have expired
         self._on_disk: list[str] = []
+        self._also_removed: list[str] = []
         self._warning = ""
 
     async def count(self) -> Report:
@@ -192,7 +196,9 @@ class Erasure:
 
     def _report(self) -> Report:
         left = [f"{what}: {why}" for what, why in self._left.items()]
-        return Report(self._counts, [*dict.fromkeys(self._on_disk), *left], self._warning)
+        return Report(
+            self._counts, [*dict.fromkeys(self._on_disk), *left], self._also_removed, self._warning
+        )
 
     def _note_shards(self, names: Sequence[str]) -> None:
         self._left.update({f"shard {name}": "it does not answer" for name in names})
@@ -453,7 +459,7 @@ class Erasure:
             self._client.scrub(rewrite=False, erased_tenants=tenants, erased_tags=tags)
         )
 
-    async def _note_left(self, scrub: Awaitable[Gathered[str]]) -> None:
+    async def _note_left(self, scrub: Awaitable[Scrubbed]) -> None:
         try:
             left = await scrub
         except UnsupportedError:
@@ -461,6 +467,7 @@ class Erasure:
         except CronoqError as error:
             self._on_disk.append(f"stored errors and alerts: {error}")
         else:
+            self._also_removed += left.also_removed
             self._on_disk += left
             self._note_shards(left.unavailable_shards)
 

@@ -24,6 +24,7 @@ from cronoq.operations import (
     ResourceInfo,
     ScheduleDetail,
     ScheduleInfo,
+    Scrubbed,
     Snapshot,
     Totals,
     WorkerInfo,
@@ -463,7 +464,7 @@ class Operations:
         erased_ids: Sequence[int] = (),
         erased_tags: Mapping[str, str] | None = None,
         call_deadline: Seconds | None = 3600,
-    ) -> Gathered[str]:
+    ) -> Scrubbed:
         """Removes from the servers' disks what deleted and expired tasks have left.
 
         That is their logs, the keys and messages in their events for watchers and, with `rewrite`,
@@ -486,7 +487,7 @@ class Operations:
         answer = await self._caller.call(
             _admin.SCRUB, request, idempotent=True, ends_at=self._ends_at(call_deadline)
         )
-        return Gathered(answer.left, answer.unavailable_shards)
+        return Scrubbed(answer.left, answer.unavailable_shards, answer.also_removed)
 
     async def failures(
         self, wanted: TaskFilter | None = None, *, call_deadline: Seconds | None = None

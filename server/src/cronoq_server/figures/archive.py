@@ -29,7 +29,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 import msgspec
 
 from cronoq_server.config import FiguresConfig
-from cronoq_server.figures.intervals import Errors, Figures
+from cronoq_server.figures.intervals import Errors, Figures, Group
 from cronoq_server.figures.owners import Customer
 from cronoq_server.figures.rows import Change, Key, Row, Rows
 
@@ -167,8 +167,12 @@ class Archive:
 
     async def erase(
         self, customer: Customer, ids: frozenset[int], missing: Missing, now: int
-    ) -> None:
-        """Applies `Errors.erase` to all intervals, for a customer's examples and these."""
+    ) -> set[Group]:
+        """Applies `Errors.erase` to all intervals, for a customer's examples and these.
+
+        Returns the groups whose signature someone else may have lost.
+        """
+        shared: set[Group] = set()
         async with self._lock:
             await self._write(now)
             pace = Pace()
@@ -177,13 +181,15 @@ class Archive:
                     changes = []
                     for row in page:
                         errors = _decoded(row, Errors)
-                        erased = await _erased_examples(errors, customer, ids, missing)
-                        if errors.erase(customer, erased):
+                        own, doubtful = await _erased_examples(errors, customer, ids, missing)
+                        if changed := errors.erase(customer, own | doubtful, doubtful):
+                            shared.update(filter(changed.get, changed))
                             new = Row(row.key, _new_stamp(), msgspec.msgpack.encode(errors))
                             changes.append(Change(new, row.stamp))
                         await pace.rest()
                     if changes:
                         await self._rows.save(changes, is_durable=True)
+        return shared
 
     async def scrub(self) -> None:
         """See `Rows.scrub`."""
@@ -240,15 +246,15 @@ class Archive:
 
 async def _erased_examples(
     errors: Errors, customer: Customer, ids: frozenset[int], missing: Missing
-) -> set[int]:
-    """Of examples that may be the customer's, those that are gone count: nobody can check them."""
+) -> tuple[set[int], set[int]]:
+    """The customer's examples, and those that may be and are gone, so that nobody can check."""
     erased, doubtful = set(), set()
     for task_id, marks in errors.examples():
         if task_id in ids or customer.owns(marks):
             erased.add(task_id)
         elif customer.may_own(marks):
             doubtful.add(task_id)
-    return erased | await missing(doubtful) if doubtful else erased
+    return erased, await missing(doubtful) if doubtful else doubtful
 
 
 def _cover(window: Window, spans: list[int]) -> Iterator[tuple[int, Window]]:

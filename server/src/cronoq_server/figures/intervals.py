@@ -108,10 +108,11 @@ class Hits(msgspec.Struct, array_like=True, gc=False):
     A redrive or a recovery is counted in the interval of its error, which may have been stored long
     ago. Until they are added to that interval, such hits have no `first_at`.
 
-    `marks` tell whose each example is; see `owners`. `others` has the distinct marks of the tasks
-    that are no example. Beyond `OTHERS_MAX`, its last entry keeps only the marks that all further
-    tasks share. After the orders 1 to 100 of one customer, that is the tag `customer=7`, so erasing
-    that customer leaves no entry. If another customer's task follows, it is no tag, and it stays.
+    `marks` tell whose each example is; see `owners`. `others` has the distinct marks of further
+    tasks. Only these two keep a signature through an erasure, since only they can be erased later.
+    Beyond `OTHERS_MAX`, and up to twice that, a task is added if it lacks a mark that all others
+    have: after the orders 1 to 100 of one customer, that is the first of another. Of the remaining
+    tasks, `rest` has only the marks that they share; it is None if there are no such tasks.
     """
 
     attempts: int = 0
@@ -123,6 +124,7 @@ class Hits(msgspec.Struct, array_like=True, gc=False):
     examples: list[int] = []
     marks: dict[int, bytes] = {}
     others: list[bytes] = []
+    rest: bytes | None = None
 
     def add(self, other: Hits, examples_max: int = EXAMPLES_MAX) -> None:
         """Adds other hits."""
@@ -144,15 +146,39 @@ class Hits(msgspec.Struct, array_like=True, gc=False):
                 self.marks[task_id] = marks
         for marks in other.others:
             self._add_other(marks)
+        if other.rest is not None:
+            self._add_rest(other.rest)
 
     def _add_other(self, marks: bytes) -> None:
-        # A task with unknown marks may be anybody's, so it must not keep a signature.
-        if marks in self.others or UNKNOWN in marks:
+        if marks in self.others:
             return
-        if len(self.others) < OTHERS_MAX:
+        # A task with unknown marks may be anybody's, so it must not keep a signature.
+        if UNKNOWN not in marks and self._has_room_for(marks):
             self.others.append(marks)
         else:
-            self.others[-1] = b"".join(one for one in split(self.others[-1]) if one in marks)
+            self._add_rest(marks)
+
+    def _has_room_for(self, marks: bytes) -> bool:
+        if len(self.others) < OTHERS_MAX:
+            return True
+        lacking = (one for one in split(self.others[0]) if one not in marks)
+        return len(self.others) < 2 * OTHERS_MAX and any(
+            all(one in other for other in self.others) for one in lacking
+        )
+
+    def _add_rest(self, marks: bytes) -> None:
+        shared = split(marks if self.rest is None else self.rest)
+        self.rest = b"".join(one for one in shared if one in marks)
+
+    def forget(self, customer: Customer, ids: Container[int], *, is_whole: bool) -> bool:
+        """Forgets a customer's tasks and these, or with `is_whole` all; true if there were any."""
+        before = self.examples, self.others, self.rest
+        self.examples = [i for i in self.examples if not is_whole and i not in ids]
+        self.marks = {i: marks for i, marks in self.marks.items() if i in self.examples}
+        self.others = [one for one in self.others if not is_whole and not customer.owns(one)]
+        if is_whole or customer.owns(self.rest or b""):
+            self.rest = None
+        return before != (self.examples, self.others, self.rest)
 
 
 class Errors(msgspec.Struct, array_like=True):
@@ -201,25 +227,28 @@ class Errors(msgspec.Struct, array_like=True):
             for hits in by_tenant.values():
                 yield from ((task_id, hits.marks.get(task_id, b"")) for task_id in hits.examples)
 
-    def erase(self, customer: Customer, ids: Container[int]) -> bool:
-        """Removes what names a customer or these tasks, but no count; true if there was any.
+    def erase(
+        self, customer: Customer, ids: Container[int], doubtful: Container[int] = ()
+    ) -> dict[Group, bool]:
+        """Removes what names a customer or these tasks, but no count.
 
-        A signature may quote a customer, so it is kept only if it also hit someone else.
+        A signature may quote a customer, so it is kept only if it is known to have hit someone
+        else. `doubtful` are those of the ids that may not be the customer's. Returns the groups
+        that have changed, each with whether someone else may have lost its signature.
         """
-        is_changed = False
+        changed: dict[Group, bool] = {}
         for group, by_tenant in list(self.groups.items()):
             for tenant, hits in list(by_tenant.items()):
-                is_whole = tenant in customer.whole_tenants
-                kept = [i for i in hits.examples if not is_whole and i not in ids]
-                others = [one for one in hits.others if not is_whole and not customer.owns(one)]
-                if kept == hits.examples and others == hits.others:
+                is_doubtful = any(task_id in doubtful for task_id in hits.examples)
+                if not hits.forget(customer, ids, is_whole=tenant in customer.whole_tenants):
                     continue
-                is_changed, hits.examples, hits.others = True, kept, others
-                hits.marks = {i: marks for i, marks in hits.marks.items() if i in kept}
-                if not kept and not others:
+                changed.setdefault(group, False)
+                if not hits.examples and not hits.others:
+                    changed[group] |= is_doubtful or hits.rest is not None
+                    hits.rest = None
                     del by_tenant[tenant]
                     erased = self.groups.setdefault((*group[:2], ERASED), {})
                     erased.setdefault("", Hits()).add(hits)
             if not by_tenant:
                 del self.groups[group]
-        return is_changed
+        return changed

@@ -21,7 +21,7 @@ from cronoq_server.engine import SECOND, Instant, PoolView, SnapshotQuery, Snaps
 from cronoq_server.engine.insight.signature import signature
 from cronoq_server.engine.insight.tally import FAILURES, ErrorNote, Fate, Tally
 from cronoq_server.figures.archive import MINUTE, Archive, Missing, Window
-from cronoq_server.figures.intervals import Counts, Figures, Hits, Level, Sample, Series
+from cronoq_server.figures.intervals import Counts, Figures, Group, Hits, Level, Sample, Series
 from cronoq_server.figures.owners import Customer
 from cronoq_server.figures.rows import Rows
 from cronoq_server.figures.times import Times
@@ -152,11 +152,12 @@ class Recorder:
         await self.archive.read(Figures, window, now, take)
         return failed
 
-    async def erase(self, customer: Customer, ids: Collection[int], missing: Missing) -> None:
-        """Removes a customer and some tasks from the errors. Raises `StoreError`."""
-        if customer or ids:
-            self.collect()
-            await self.archive.erase(customer, frozenset(ids), missing, self.wall // SECOND)
+    async def erase(self, customer: Customer, ids: Collection[int], missing: Missing) -> set[Group]:
+        """See `Archive.erase`. Raises `StoreError`."""
+        if not (customer or ids):
+            return set()
+        self.collect()
+        return await self.archive.erase(customer, frozenset(ids), missing, self.wall // SECOND)
 
     async def _keep_collecting(self) -> NoReturn:
         while True:

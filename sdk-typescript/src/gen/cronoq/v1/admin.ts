@@ -902,6 +902,8 @@ export interface ScrubResponse {
   left: string[];
   /** Names of shards that are missing. Empty: none are. */
   unavailableShards: string[];
+  /** For people: what was removed although it may not be the erased customer's alone. Empty: nothing. */
+  alsoRemoved: string[];
 }
 
 function createBasePoolSnapshot(): PoolSnapshot {
@@ -6894,7 +6896,7 @@ export const ScrubRequest_ErasedTagsEntry: MessageFns<ScrubRequest_ErasedTagsEnt
 };
 
 function createBaseScrubResponse(): ScrubResponse {
-  return { left: [], unavailableShards: [] };
+  return { left: [], unavailableShards: [], alsoRemoved: [] };
 }
 
 export const ScrubResponse: MessageFns<ScrubResponse> = {
@@ -6904,6 +6906,9 @@ export const ScrubResponse: MessageFns<ScrubResponse> = {
     }
     for (const v of message.unavailableShards) {
       writer.uint32(18).string(v!);
+    }
+    for (const v of message.alsoRemoved) {
+      writer.uint32(26).string(v!);
     }
     return writer;
   },
@@ -6937,6 +6942,14 @@ export const ScrubResponse: MessageFns<ScrubResponse> = {
             message.unavailableShards.push(reader.string());
             continue;
           }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.alsoRemoved.push(reader.string());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -6956,6 +6969,7 @@ export const ScrubResponse: MessageFns<ScrubResponse> = {
     const message = createBaseScrubResponse();
     message.left = object.left?.map((e) => e) || [];
     message.unavailableShards = object.unavailableShards?.map((e) => e) || [];
+    message.alsoRemoved = object.alsoRemoved?.map((e) => e) || [];
     return message;
   },
 };

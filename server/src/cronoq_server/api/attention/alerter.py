@@ -93,19 +93,20 @@ class Alerter:
             async with self._checking:
                 await self._check(config, pool)
 
-    async def delete_quoting(self) -> list[str]:
-        """Deletes the ended alerts that quote anything, and returns a line for each live one.
+    async def delete_quoting(self) -> tuple[int, list[str]]:
+        """Deletes the ended alerts that quote anything; returns how many, and a line per live one.
 
         An alert sums up many customers' tasks, so nothing tells whose text it has.
         """
         async with self._checking:  # a check that is under way may have seen erased tasks
             left = await self._clear_schedules()
-        after = 0
+        after = deleted = 0
         while True:
             page = await self._engine.list_tasks(TaskFilter(tags=(QUOTES_TAG,)), after)
             for task in page.tasks:
                 try:
                     await self._engine.ask(Done, partial(Delete, target=task.task_id))
+                    deleted += 1
                 except Refused as refused:
                     if refused.refusal.reason is ErrorReason.NOT_TERMINAL:
                         why = "it may quote erased tasks, and has not been delivered"
@@ -113,7 +114,7 @@ class Alerter:
                     elif refused.refusal.reason is not ErrorReason.TASK_UNKNOWN:
                         raise
             if not (after := page.next_after):
-                return left
+                return deleted, left
 
     async def _clear_schedules(self) -> list[str]:
         """Clears the alerts of schedules that are gone or well again, without their names.

@@ -44,6 +44,7 @@ class Scrubbed(Answer, kw_only=True):
     """Outcome of a scrub."""
 
     left: Annotated[list[str], Meta(description="Where deleted data may remain, and why.")]
+    also_removed: Annotated[list[str], Meta(description="What went that may concern others too.")]
     unavailable_shards: Shards
 
 
@@ -53,7 +54,9 @@ class Scrubbed(Answer, kw_only=True):
     calls.SCRUB,
     body=Scrub,
     example={"skip_rewrite": False},
-    answers=answered(Scrubbed, {"left": [], "unavailable_shards": []}, "What is left."),
+    answers=answered(
+        Scrubbed, {"left": [], "also_removed": [], "unavailable_shards": []}, "What is left."
+    ),
 )
 async def _scrub(call: HttpCall) -> Response:
     order = call.body(Scrub)
@@ -68,5 +71,9 @@ async def _scrub(call: HttpCall) -> Response:
     )
     done = await call.backend[calls.SCRUB](request)
     return answers.json(
-        Scrubbed(left=list(done.left), unavailable_shards=list(done.unavailable_shards))
+        Scrubbed(
+            left=list(done.left),
+            also_removed=list(done.also_removed),
+            unavailable_shards=list(done.unavailable_shards),
+        )
     )

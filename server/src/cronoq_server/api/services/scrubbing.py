@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
@@ -28,6 +29,7 @@ from cronoq_server.engine import (
 )
 from cronoq_server.feeds.expiry import KnownTasks
 from cronoq_server.feeds.service import Feeds
+from cronoq_server.figures.intervals import Group
 from cronoq_server.figures.owners import Customer
 from cronoq_server.figures.recorder import Recorder
 from cronoq_server.runtime.clock import cancel_and_wait
@@ -36,6 +38,7 @@ from cronoq_server.stores.base import FinishedQuery, PruneProgress, Store, Store
 
 CHILDREN_PER_COMMIT = 500
 EXPIRED_PER_COMMIT = 1000
+KINDS_NAMED = 100
 
 
 class Scrubbed(NamedTuple):
@@ -47,7 +50,7 @@ class Scrubbed(NamedTuple):
         tasks: Tells which tasks still exist.
         rewrite: Rewrites the store's file; None if it has none.
         figures: Has the stored errors.
-        delete_alerts: Deletes the alerts that may quote a customer, and names those that stay.
+        delete_alerts: Deletes and counts the alerts that may quote a customer, and names the rest.
         keep: How long finished tasks are kept.
     """
 
@@ -56,7 +59,7 @@ class Scrubbed(NamedTuple):
     tasks: KnownTasks
     rewrite: Callable[[], Awaitable[None]] | None
     figures: Recorder
-    delete_alerts: Callable[[], Awaitable[list[str]]]
+    delete_alerts: Callable[[], Awaitable[tuple[int, list[str]]]]
     keep: Duration
 
 
@@ -67,12 +70,12 @@ class ScrubCalls:
         self._engine = engine
         self._feeds = feeds
         self._lock = asyncio.Lock()
-        self._term: tuple[Scrubbed, set[asyncio.Task[list[str]]]] | None = None
+        self._term: tuple[Scrubbed, set[asyncio.Task[admin_pb2.ScrubResponse]]] | None = None
 
     @asynccontextmanager
     async def leading(self, scrubbed: Scrubbed) -> AsyncIterator[None]:
         """Serves for a leadership."""
-        running: set[asyncio.Task[list[str]]] = set()
+        running: set[asyncio.Task[admin_pb2.ScrubResponse]] = set()
         self._term = scrubbed, running
         try:
             yield
@@ -99,21 +102,27 @@ class ScrubCalls:
             work.cancel()
         if work.cancelled():
             raise Refused(NOT_LEADER)
-        return admin_pb2.ScrubResponse(left=work.result())
+        return work.result()
 
-    async def _scrub(self, scrubbed: Scrubbed, request: admin_pb2.ScrubRequest) -> list[str]:
+    async def _scrub(
+        self, scrubbed: Scrubbed, request: admin_pb2.ScrubRequest
+    ) -> admin_pb2.ScrubResponse:
         rewrite = not request.skip_rewrite
         customer = Customer(request.erased_tenants, request.erased_tags)
-        left = await scrubbed.delete_alerts() if customer else []
+        alerts, left = await scrubbed.delete_alerts() if customer else (0, [])
+        also = [f"alerts: {alerts}, since nothing tells whose text they quote"] if alerts else []
+
+        async def erase_errors() -> None:
+            ids, missing = request.erased_ids, scrubbed.tasks.missing
+            also.extend(_lost_signatures(await scrubbed.figures.erase(customer, ids, missing)))
+
         parts: dict[str, Callable[[], Awaitable[None]]] = {
             "keys in dependencies": lambda: self._replace_keys(scrubbed, request.erased_keys),
             "token buckets": lambda: self._forget_buckets(request.erased_buckets),
             "statistics and sizes": lambda: self._forget_customer(request),
             "events for watchers": lambda: self._redact_events(scrubbed.tasks),
             "logs": lambda: self._feeds.scrub(rewrite=rewrite),
-            "stored errors": partial(
-                scrubbed.figures.erase, customer, request.erased_ids, scrubbed.tasks.missing
-            ),
+            "stored errors": erase_errors,
         }
         if rewrite:
             parts = {"expired tasks": lambda: self._remove_expired(scrubbed), **parts}
@@ -126,7 +135,7 @@ class ScrubCalls:
                     await part()
                 except StoreError as error:
                     left.append(f"{name}: {error}")
-        return left
+        return admin_pb2.ScrubResponse(left=left, also_removed=also)
 
     async def _replace_keys(self, scrubbed: Scrubbed, erased: Mapping[str, int]) -> None:
         """Scans the finished tasks, since nothing leads from a key to those that depend on it."""
@@ -178,3 +187,14 @@ class ScrubCalls:
     async def _redact_events(self, tasks: KnownTasks) -> None:
         watchers = self._engine.leader().watchers
         watchers.redact(await tasks.missing(watchers.ring.task_ids()))
+
+
+def _lost_signatures(groups: set[Group]) -> list[str]:
+    """Counts them by kind; the signatures themselves may quote the customer."""
+    counts = Counter(f"kind {kind} in pool {pool}" for pool, kind, _ in sorted(groups))
+    named = counts.most_common(KINDS_NAMED)
+    if more := len(groups) - sum(count for _, count in named):
+        named.append(("other kinds", more))
+    return [
+        f"error texts of {what}: {count}, which may have hit others too" for what, count in named
+    ]

@@ -260,6 +260,7 @@ async def scrub(
 ) -> admin_pb2.ScrubResponse:
     """One shard after the other, since they may share a disk, for as long as the caller waits."""
     left: list[str] = []
+    also: list[str] = []
     for shard in shards.fan_out(OnAll()).ask:
         try:
             if shard is shards.own:
@@ -269,7 +270,10 @@ async def scrub(
         except Refused as refused:
             part = admin_pb2.ScrubResponse(left=[refused.refusal.message])
         left += (f"shard {shard.name}: {line}" for line in part.left)
-    return admin_pb2.ScrubResponse(left=left, unavailable_shards=missing_shards())
+        also += (f"shard {shard.name}: {line}" for line in part.also_removed)
+    return admin_pb2.ScrubResponse(
+        left=left, also_removed=also, unavailable_shards=missing_shards()
+    )
 
 
 def fitted(fit: Callable[[Response, int], None]) -> Rule[Request, Response]:
