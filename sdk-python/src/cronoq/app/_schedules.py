@@ -172,7 +172,7 @@ async def put_if_new(client: Client, spec: ScheduleSpec) -> bool:
         await client.put_schedule(spec)
         return True
     if (
-        _says_the_same(spec, there, client.options.codec)
+        says_the_same(spec, there, client.options.codec)
         and await _has_same_pool(client, spec, there)
         and await _gets_same_defaults(client, spec.template, there.template)
     ):
@@ -204,7 +204,8 @@ async def _gets_same_defaults(client: Client, wanted: TaskSpec, there: TaskSpec)
     return False
 
 
-def _says_the_same(wanted: ScheduleSpec, there: ScheduleSpec, codec: Codec) -> bool:
+def says_the_same(wanted: ScheduleSpec, there: ScheduleSpec, codec: Codec) -> bool:
+    """Whether a stored schedule has the wanted times and template, apart from its pool."""
     for name in (
         "cron",
         "tz",

@@ -20,6 +20,7 @@ from cronoq.errors import CronoqError, PermissionDeniedError
 from cronoq.operations import ScheduleInfo
 
 from ._broker import broker_of
+from ._handover import RENAME
 from ._outages import OUTAGES
 from ._schedules import Beat
 
@@ -30,15 +31,16 @@ _LOOK_EVERY_S = 1.0
 _NOT_TOLD = "cannot tell the workers that this beat runs: %s"
 _REMOVED = (
     "this beat has removed the server's schedules %s; any that belong to another app of the same "
-    "name no longer run, so give each app its own name, as in Celery('name')"
+    f"name no longer run, so {RENAME}"
 )
 _SAVED_AGAIN = (
     "a worker, perhaps of cronoq 0.5, has saved these schedules again; they are removed now, but "
     "an entry that was due just now may have run twice: %s"
 )
 _RUN_TWICE = (
-    "these entries run twice, because a worker of cronoq 0.5 runs their schedules too: %s; upgrade "
-    "it, or give this beat the transport option admin_token, with which it removes them"
+    "these entries run twice, because a worker of cronoq 0.5 runs their schedules too, or because "
+    "the server's limits.key_retention_s is below 600: %s; change that, or give this beat the "
+    "transport option admin_token, with which it removes them"
 )
 _OWN_SCHEDULERS = (beat.Scheduler, beat.PersistentScheduler)
 
@@ -77,6 +79,8 @@ class _BeatProcess:
             with contextlib.suppress(PermissionDeniedError):
                 self._share(scheduler)
                 return
+        with contextlib.suppress(PermissionDeniedError):
+            self._check_no_namesake()
         if names := self._take_over():
             logger.warning(_REMOVED, ", ".join(names))
         logger.info(
@@ -85,6 +89,14 @@ class _BeatProcess:
         )
         for target in (self._renew, self._remove_saved_again):
             threading.Thread(target=target, name="cronoq-beat", daemon=True).start()
+
+    def _check_no_namesake(self) -> None:
+        if (names := self._beat.schedules_of_namesakes()) and not self._handover.is_recorded():
+            raise SystemExit(
+                "cronoq: this beat would stop the schedules of another app with its name "
+                f"({', '.join(sorted(names))}): {RENAME}; if an earlier version of this app has "
+                "saved them, remove them with `cronoq schedules remove`"
+            )
 
     def _take_over(self) -> list[str]:
         """Returns the names of the schedules that it has removed."""

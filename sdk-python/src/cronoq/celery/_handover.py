@@ -27,6 +27,7 @@ from ._marks import LOOKUP_S, MARK_KIND, Holder, is_key_taken, leave_marks
 from ._queues import named_queues
 
 _PERIOD_S = 300
+RENAME = "give each app its own name, as in Celery('name')"
 
 
 def _period() -> int:
@@ -57,7 +58,7 @@ class Handover:
         return (
             "`celery beat` has taken over beat_schedule, so its entries run only while beat does; "
             f"to do without beat, stop it, run `cronoq schedules remove {self.name}` and restart "
-            "a worker"
+            f"a worker; if that beat is another app's, also {RENAME}"
         )
 
     def is_recorded(self) -> bool:

@@ -6,18 +6,17 @@ import asyncio
 import logging
 from typing import Any
 
-from cronoq import Client, ScheduleSpec, TaskSpec
+from cronoq import Client, ScheduleSpec
 from cronoq.app._schedules import sync_schedules, until_available
 from cronoq.errors import PermissionDeniedError, PoolUnknownError, ScheduleUnknownError
-from cronoq.operations import ScheduleInfo
+from cronoq.operations import ScheduleDetail, ScheduleInfo
 
 from ._broker import broker_of, missing_pools_message
+from ._handover import RENAME
 from ._queues import named_queues
 from ._schedules import DEFAULT_QUEUE_TAG, TASK_TAG, Beat
 
 logger = logging.getLogger("cronoq.celery")
-
-_RENAME = "give each app its own name, as in Celery('name')"
 
 
 async def prepare(app: Any, beat: Beat, served: set[str]) -> int:
@@ -62,8 +61,10 @@ async def _save(
 
     def is_answered_here(info: ScheduleInfo) -> bool:
         """The workers of other queues may load a `beat_schedule` that this one does not."""
-        return is_own(info) and (info.pool in served or not beat.uses_server)
+        is_left_to_beat = not beat.uses_server and info.name not in spared
+        return is_own(info) and (info.pool in served or is_left_to_beat)
 
+    spared = set() if beat.uses_server else await asyncio.to_thread(beat.schedules_of_namesakes)
     if not await _is_handed_over(client, beat):
         stored = {info.name: info for info in await client.schedules() if is_own(info)}
         for spec in [spec for spec in specs if spec.name in stored]:
@@ -71,7 +72,7 @@ async def _save(
                 there = await client.schedule(spec.name, pool=stored[spec.name].pool)
             except ScheduleUnknownError:  # A beat or another worker has just removed it.
                 continue
-            if not _may_replace(app, spec, there.spec.template, served):
+            if not _may_replace(app, beat, spec, there, served):
                 specs = [each for each in specs if each is not spec]
         _warn_of_removals({name for name in stored if is_answered_here(stored[name])}, specs)
         saved = await sync_schedules(client, specs, is_answered_here)
@@ -84,29 +85,32 @@ async def _save(
     return await sync_schedules(client, [], is_own)
 
 
-def _may_replace(app: Any, spec: ScheduleSpec, there: TaskSpec, served: set[str]) -> bool:
+def _may_replace(
+    app: Any, beat: Beat, spec: ScheduleSpec, detail: ScheduleDetail, served: set[str]
+) -> bool:
     """Tells an edited entry from that of another app with this name, and warns if it is unsure.
 
     Apps that share a server have separate queues. A deploy may move an entry too, but rarely while
     it changes the default queue or drops the entry's task.
     """
-    own = spec.template.tags or {}
+    own, there = spec.template.tags or {}, detail.spec.template
     stored = {tag: (there.tags or {}).get(tag, own[tag]) for tag in own}  # 0.5 saves no tags.
-    if (there.pool, stored) == (spec.template.pool, own):
+    has_same_times = beat.has_same_times(spec.template.payload, detail.schedule)
+    if has_same_times and (there.pool, stored) == (spec.template.pool, own):
         return True
     is_related = stored[DEFAULT_QUEUE_TAG] == own[DEFAULT_QUEUE_TAG] and (
         stored[TASK_TAG] == own[TASK_TAG] or stored[TASK_TAG] in app.tasks
     )
     found = f"the schedule {spec.name}, which sends {stored[TASK_TAG]} to the queue {there.pool}"
     if is_related or there.pool in (spec.template.pool, *served):
-        logger.warning("replacing %s; if another app of this name has saved it, %s", found, _RENAME)
+        logger.warning("replacing %s; if another app of this name has saved it, %s", found, RENAME)
         return True
     logger.error(
         "the entry %s does not run, since another app of this name has saved %s: %s; if an earlier "
         "version of this app has, run `cronoq schedules remove %s` and restart this worker",
         spec.template.payload,
         found,
-        _RENAME,
+        RENAME,
         spec.name,
     )
     return False
@@ -119,7 +123,7 @@ def _warn_of_removals(stored: set[str], specs: list[ScheduleSpec]) -> None:
             "removing schedules that this app does not declare for the server: %s; if they belong "
             "to another app of the same name, %s",
             ", ".join(sorted(gone)),
-            _RENAME,
+            RENAME,
         )
 
 

@@ -7,6 +7,8 @@ Celery id, and routing, serializers and signals are Celery's.
 from __future__ import annotations
 
 import contextlib
+import functools
+import hashlib
 import logging
 import uuid
 from collections.abc import Iterable, Iterator
@@ -15,20 +17,23 @@ from typing import Any
 from celery import beat, schedules
 from celery.app.defaults import DEFAULTS
 from kombu.exceptions import OperationalError
+from kombu.utils import json
 
-from cronoq import Attempt, Cancel, Permanent, Priority, Retryable, ScheduleSpec, TaskSpec
+from cronoq import Attempt, Cancel, Client, Permanent, Priority, Retryable, ScheduleSpec, TaskSpec
 from cronoq.app import Cron
+from cronoq.app._schedule_watch import ScheduleWatch
 from cronoq.app._schedules import schedule_name
-from cronoq.errors import PermissionDeniedError
+from cronoq.errors import PermissionDeniedError, ScheduleUnknownError
 from cronoq.operations import ScheduleInfo
 from cronoq.options import seconds
 
 from ._broker import broker_of
-from ._handover import Handover
+from ._handover import RENAME, Handover
 from ._marks import is_key_taken
 from ._messages import warn_once
 from ._outages import while_leased
 from ._publishing import first_key
+from ._queues import named_queues
 from ._stored_entries import DISABLED, StoredEntry, stored_entries
 
 logger = logging.getLogger("cronoq.celery")
@@ -37,6 +42,24 @@ _YEAR_S = 365 * 86_400
 # These tags of a schedule tell apps with one name apart.
 TASK_TAG = "celery_task"
 DEFAULT_QUEUE_TAG = "celery_default_queue"
+_CALL_TAG = "celery_call"
+
+
+def _call_digest(entry: Any) -> str:
+    """Of objects that JSON lacks only the type counts, since a `repr` may hold an address."""
+    call, encoder = [entry.args or [], entry.kwargs or {}], json.JSONEncoder()
+
+    def plain(value: Any) -> Any:
+        try:
+            return encoder.default(value)
+        except TypeError:
+            return type(value).__name__
+
+    try:
+        text = json.dumps(call, sort_keys=True, default=plain)
+    except (TypeError, ValueError):  # such as keys that have no order
+        text = ""
+    return hashlib.sha256(text.encode()).hexdigest()[:8]
 
 
 def _field(values: Iterable[int], count: int) -> str:
@@ -150,10 +173,34 @@ class Beat:
                 pool=self._queue(entry),
                 priority=Priority.CRITICAL,  # The published task waits its turn.
                 skip_kind_defaults=True,
-                tags={TASK_TAG: entry.task, DEFAULT_QUEUE_TAG: self._app.conf.task_default_queue},
+                tags={
+                    TASK_TAG: entry.task,
+                    DEFAULT_QUEUE_TAG: self._app.conf.task_default_queue,
+                    _CALL_TAG: _call_digest(entry),
+                },
                 expires_in=expires if isinstance(expires, int | float) and expires > 0 else None,
             )
             yield cron.spec(template, name=self.schedule_name(name))
+
+    def watch(self) -> ScheduleWatch:
+        """Returns what reports an entry that another process takes from this worker."""
+        options = self._broker.options
+        access = self._broker.connect_options(options.admin_token)
+        connect = functools.partial(Client, **access, deadline=options.timeout)
+        takeover = self.handover.name, self.handover.notice
+        return ScheduleWatch(connect, list(self.specs()), RENAME, takeover)
+
+    def schedules_of_namesakes(self) -> set[str]:
+        """Returns the schedules of apps with this name, but with other queues."""
+        client, own = self._broker.admin_client, self._app.conf.task_default_queue
+        queues, names = named_queues(self._app) | self.queues(), set()
+        for info in client.schedules():
+            if info.kind == self.kind and info.pool not in queues:
+                with contextlib.suppress(ScheduleUnknownError):
+                    tags = client.schedule(info.name, pool=info.pool).spec.template.tags or {}
+                    if tags.get(DEFAULT_QUEUE_TAG, own) != own:
+                        names.add(info.name)
+        return names
 
     def run_occurrence(self, attempt: Attempt) -> str | None:
         """Publishes an entry, unless beat does; returns the Celery id of the published task."""

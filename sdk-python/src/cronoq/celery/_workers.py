@@ -85,6 +85,7 @@ class CeleryWorkers:
         self._served: set[str] = set()
         self._life = LifeSignals(self)
         self._options = RunOptions()
+        self._watching: asyncio.Task[None] | None = None  # It ends with the loop.
 
     def pools(self) -> list[str]:
         """Returns the queues that `celery worker` would consume without `-Q`."""
@@ -209,4 +210,6 @@ class CeleryWorkers:
             PoolUnknownError: A queue that this worker serves has no pool.
             CronoqError: A schedule is refused.
         """
-        return await prepare(self.app, self._beat, self._served)
+        saved = await prepare(self.app, self._beat, self._served)
+        self._watching = asyncio.create_task(self._beat.watch().run())
+        return saved
