@@ -12,18 +12,13 @@ from cronoq.blocking import Client
 from cronoq.errors import TaskUnknownError
 
 from ._broker import broker_of
+from ._chains import settle_chain
 from ._chords import count_if_open, counted_state, send_body_if_uncounted
 from ._counting import count_members_once
 from ._messages import ID_TAG, read_message, read_request
 from ._publishing import resending
 from ._reminders import is_random
-from ._repeats import (
-    detach_published_chain,
-    has_successor,
-    is_at_most_once,
-    note_last_attempt,
-    stored_state,
-)
+from ._repeats import has_successor, is_at_most_once, note_last_attempt, stored_state
 from ._revoking import has_receipt, has_revocation, store_revoked
 from ._runner import record_failure
 
@@ -63,7 +58,7 @@ def record_end(app: Any, client: Client, task_id: int) -> None:
     state = stored_state(request.task.backend, celery_id, since)
     if state is None and task.attempt > 0:
         state = counted_state(request)  # With `ignore_result`, only the chord has it.
-        detach_published_chain(client, request, task.id)
+        settle_chain(client, request, task.id, task.attempt)
     is_lost = task.status is TaskStatus.DEAD_LETTERED and state != states.SUCCESS
     if is_lost and is_at_most_once(request.task, broker_of(app).options.at_most_once):
         note_last_attempt(request, task.id, task.attempt)

@@ -13,7 +13,6 @@ import secrets
 from collections.abc import Iterator
 from contextvars import ContextVar
 from datetime import datetime
-from typing import Any
 
 from msgspec.structs import replace
 
@@ -25,17 +24,19 @@ from cronoq.steps._lease import Stop
 from cronoq.worker import Interrupted
 
 from ._marks import MARK_KIND
-from ._messages import ID_TAG, as_expired, first_task_ids
+from ._messages import ID_TAG, as_expired
 from ._outages import while_leased
 
 # Tells an earlier task with the same id from this one, whose first answer may have been lost.
 _NONCE_TAG = "celery_publish"
 _RESENT_TAG = "celery_resent"
+SENDER_TAG = "celery_sender"
+"""Of a link of a chain: the task and the attempt that have published it, as `ID/NUMBER`."""
 _PLAIN_ID_MAX = 64
 _IS_RESENDING = ContextVar("cronoq.celery.is_resending", default=False)
 _RESENDING_SINCE = ContextVar[datetime | None]("cronoq.celery.resending_since", default=None)
-NEXT_LINK = ContextVar[Any]("cronoq.celery.next_link", default=None)
-"""The signature that follows the running task. Celery 5.5 takes it off the request too early."""
+NEXT_LINK = ContextVar[set[str] | None]("cronoq.celery.next_link", default=None)
+"""The ids that follow the running task. Celery 5.5 takes them off the request too early."""
 
 
 @contextlib.contextmanager
@@ -67,8 +68,8 @@ def is_known_id(key: str, task_id: str) -> bool:
 
 def publish(client: Client, spec: TaskSpec, *, is_retry: bool) -> None:
     """Submits a task exactly once; inside an attempt, also through an outage."""
+    spec = _with_sender(spec)
     assert spec.tags is not None
-    _check_not_aborted(spec.tags[ID_TAG])
     key, nonce = first_key(spec.tags[ID_TAG]), secrets.token_hex(8)
     if not is_retry:
         resent = {_RESENT_TAG: "1"} if _IS_RESENDING.get() else {}
@@ -90,13 +91,16 @@ def publish(client: Client, spec: TaskSpec, *, is_retry: bool) -> None:
     while_leased(lambda: client.submit(replace(spec, key=f"{key}:{nonce}")))
 
 
-def _check_not_aborted(task_id: str) -> None:
-    """A function on a thread outlasts its cancellation, but the rest of its chain is revoked."""
-    if (link := NEXT_LINK.get()) is None or (attempt := CURRENT.get()) is None:
-        return
-    is_aborted = attempt.is_cancelled and attempt._run.stop is Stop.ABORTED
-    if is_aborted and task_id in first_task_ids(link):
+def _with_sender(spec: TaskSpec) -> TaskSpec:
+    """Tags the next link of the running task's chain; raises `Interrupted` if that has ended."""
+    assert spec.tags is not None
+    link, attempt = NEXT_LINK.get(), CURRENT.get()
+    if link is None or attempt is None or spec.tags[ID_TAG] not in link:
+        return spec
+    # A function on a thread outlasts its cancellation.
+    if attempt.is_cancelled and attempt._run.stop is Stop.ABORTED:
         raise Interrupted(attempt.cancel_reason)
+    return replace(spec, tags={**spec.tags, SENDER_TAG: f"{attempt.task_id}/{attempt.number}"})
 
 
 def _is_same_publish(client: Client, holder: TaskInfo) -> bool:

@@ -18,10 +18,8 @@ from cronoq.blocking import Client
 from cronoq.views import AttemptRecord
 
 from ._counting import is_django_database
-from ._marks import MARK_KIND
-from ._messages import ID_TAG, first_task_ids
+from ._messages import ID_TAG
 from ._outages import while_leased
-from ._publishing import first_key
 
 # These end a task, so only an operator's redrive can follow them.
 _FINAL_OUTCOMES = ("failed_permanently", "cancelled_by_worker", "cancelled_by_client")
@@ -89,22 +87,6 @@ def has_successor(client: Client, task_id: int, celery_id: str, since: datetime)
         task.id != task_id and task.created_at and task.created_at >= since
         for task in while_leased(lambda: list(client.list(same_id)))
     )
-
-
-def detach_published_chain(client: Client, request: Any, task_id: int) -> None:
-    """Keeps a task's end from the rest of its chain, if a lost attempt has published that."""
-    chain = request._context.chain
-    if not chain or not (next_ids := list(first_task_ids(chain[-1]))):
-        return
-    next_id = next_ids[-1]  # A group that is only partly published would never end.
-    since = while_leased(lambda: client.get(task_id)).created_at
-    assert since is not None
-    holders = while_leased(lambda: list(client.list(TaskFilter(keys=[first_key(next_id)]))))
-    # A revoked id has a mark in its key, and an id that is used again has another key.
-    if any(
-        task.kind != MARK_KIND and task.created_at and task.created_at >= since for task in holders
-    ) or (holders and has_successor(client, task_id, next_id, since)):
-        request._context.chain = None
 
 
 def stored_state(backend: Any, celery_id: str, since: datetime) -> str | None:

@@ -15,6 +15,7 @@ from cronoq.views import AttemptRecord
 from cronoq.worker import ChildDeath, set_time_limits
 
 from ._broker import broker_of
+from ._chains import settle_chain
 from ._chords import (
     count_if_missing,
     counted_state,
@@ -23,9 +24,9 @@ from ._chords import (
     send_body_if_uncounted,
 )
 from ._counting import count_members_once
-from ._messages import read_message, read_request
+from ._messages import first_task_ids, read_message, read_request, warn_once
 from ._publishing import NEXT_LINK
-from ._repeats import cut_off_attempt, detach_published_chain, is_at_most_once, state_reached
+from ._repeats import cut_off_attempt, is_at_most_once, state_reached
 from ._revoking import is_revoked, record_revoked
 
 
@@ -71,27 +72,23 @@ class Runner:
 
     def _run(self, attempt: Attempt, request: Any, waited_s: float) -> dict[str, str]:
         may_repeat = not is_at_most_once(request.task, self._broker.options.at_most_once)
-        if attempt.number > 1:  # Only for the ends below; the tracer gets the whole chain.
-            detach_published_chain(self._broker.client, request, attempt.task_id)
         if not may_repeat and (
             lost := cut_off_attempt(self._broker.client, attempt, request=request)
         ):
             return self._end_without_repeat(attempt, request, lost)
         if is_revoked(self._app, self._broker.client, request, attempt, waited_s):
-            record_revoked(request, "revoked")
-            raise Cancel("revoked")
+            raise self._discard(attempt, request, "revoked")
         if request.maybe_expire():
-            record_revoked(request, "expired")
-            raise Cancel("expired")
+            raise self._discard(attempt, request, "expired")
         try:
             traced = self._trace(request, attempt)
         except exceptions.Reject as error:
-            raise _rejected(request, error, may_repeat=may_repeat) from error
+            raise self._rejected(attempt, request, error, may_repeat=may_repeat) from error
         except BaseException as error:  # such as SystemExit, which the tracer lets through
             if attempt.is_cancelled:
                 fail_unsent_body(request, error, may_repeat=may_repeat)
                 raise
-            record_failure(request, exceptions.WorkerLostError(f"the task raised {error!r}"))
+            self._fail(attempt, request, exceptions.WorkerLostError(f"the task raised {error!r}"))
             raise Permanent(error_message(error)) from error
         if traced.info is None:
             return {"state": states.SUCCESS}
@@ -99,10 +96,31 @@ class Runner:
         if isinstance(cause, Snooze):
             raise cause
         if state == states.REJECTED:
-            raise _rejected(request, cause, may_repeat=may_repeat)
+            raise self._rejected(attempt, request, cause, may_repeat=may_repeat)
         if state == states.FAILURE:
             raise with_failure(_LoggedFailure(error_message(cause)), failure_of(cause)) from cause
         return {"state": state, "reason": str(cause)[:1000]}
+
+    def _discard(self, attempt: Attempt, request: Any, reason: str) -> Cancel:
+        self._settle_earlier(attempt, request)
+        record_revoked(request, reason)
+        return Cancel(reason)
+
+    def _rejected(
+        self, attempt: Attempt, request: Any, error: Any, *, may_repeat: bool
+    ) -> Exception:
+        if error.requeue and may_repeat:
+            return Reject(str(error.reason))
+        self._fail(attempt, request, error)
+        return Permanent(error_message(error))
+
+    def _fail(self, attempt: Attempt, request: Any, error: Exception) -> None:
+        self._settle_earlier(attempt, request)
+        record_failure(request, error)
+
+    def _settle_earlier(self, attempt: Attempt, request: Any) -> None:
+        if attempt.number > 1:
+            settle_chain(self._broker.client, request, attempt.task_id, attempt.number - 1)
 
     def _end_without_repeat(
         self, attempt: Attempt, request: Any, lost: AttemptRecord
@@ -116,7 +134,7 @@ class Runner:
             return {"state": str(state), "reason": f"{message} after the function had ended"}
         message += ", and the task runs at most once; redrive it to run it again"
         if state is None:
-            record_failure(request, exceptions.WorkerLostError(message))
+            self._fail(attempt, request, exceptions.WorkerLostError(message))
         raise Permanent(message)
 
     def _read(self, attempt: Attempt) -> Any:
@@ -146,11 +164,13 @@ class Runner:
         task, (hard, soft) = request.task, request.time_limits
         hard, soft = hard or task.time_limit, soft or task.soft_time_limit
         fields = {**request.request_dict, "is_eager": False, **(request._payload[2] or {})}
-        if hard or soft:
-            set_time_limits(
-                attempt, soft=soft, hard=hard, soft_error=exceptions.SoftTimeLimitExceeded
-            )
-        token = NEXT_LINK.set(chain[-1]) if (chain := fields.get("chain")) else None
+        if (hard or soft) and not set_time_limits(
+            attempt, soft=soft, hard=hard, soft_error=exceptions.SoftTimeLimitExceeded
+        ):
+            warn_once(f"the time limits of {task.name} are not enforced without --processes")
+        _let_snooze_pass(task)
+        chain = fields.get("chain")
+        token = NEXT_LINK.set(set(first_task_ids(chain[-1]))) if chain else None
         try:
             return trace.trace_task(
                 task,
@@ -173,21 +193,27 @@ class Runner:
         if not death.is_final:
             return
         request = read_request(read_message(attempt.payload, self._app), self._app, self._hostname)
+        settle_chain(self._broker.client, request, attempt.task_id, attempt.number)
         if death.cause == "time_limit":
             limit = request.time_limits[0] or request.task.time_limit
             record_failure(request, exceptions.TimeLimitExceeded(limit))
         else:
-            detach_published_chain(self._broker.client, request, attempt.task_id)
             record_failure(request, exceptions.WorkerLostError(death.message))
         send_body_if_due(request)
         send_body_if_uncounted(request)
 
 
-def _rejected(request: Any, error: Any, *, may_repeat: bool) -> Exception:
-    if error.requeue and may_repeat:
-        return Reject(str(error.reason))
-    record_failure(request, error)
-    return Permanent(error_message(error))
+def _let_snooze_pass(task: Any) -> None:
+    """`autoretry_for` hands what it matches to `retry`, and `Exception` matches a snooze."""
+    if "_orig_run" not in vars(task) or "retry" in vars(task):
+        return
+
+    def retry(*arguments: Any, **options: Any) -> Any:
+        if isinstance(error := options.get("exc"), Snooze):
+            raise error
+        return type(task).retry(task, *arguments, **options)
+
+    task.retry = retry
 
 
 def record_failure(request: Any, error: Exception) -> None:
