@@ -44,6 +44,7 @@ from cronoq.celery._counting import _is_first_run, count_members_once
 from cronoq.celery._end_watch import EndWatch
 from cronoq.celery._ends import record_end
 from cronoq.celery._handover import Handover
+from cronoq.celery._inspecting import _list_reserved
 from cronoq.celery._marks import is_key_taken
 from cronoq.celery._messages import read_message, read_request
 from cronoq.celery._notices import ignored_settings, repeat_notice
@@ -286,11 +287,11 @@ def test_a_chord_with_a_lost_count_fails_if_its_last_member_is_a_broken_chain(en
     assert (tasks_of(result), result.state) == ([], "FAILURE")
 
 
-def run_here(other, result, number=1):
+def run_here(other, result, number=1, index=0):
     """Runs a task that waits for its countdown, so that no worker takes it."""
-    task = tasks_of(result)[0]
+    task = tasks_of(result)[index]
     attempt = SimpleNamespace(task_id=task.id, key=task.key, number=number, is_cancelled=False)
-    attempt.payload = client.detail(task).spec.payload
+    attempt.payload, attempt.tags = client.detail(task).spec.payload, task.tags
     with on_behalf_of(attempt):
         return Runner(other, "celery@test").run(attempt)
 
@@ -414,6 +415,44 @@ def test_a_link_that_was_revoked_ahead_stays_so_behind_one_that_ignores_results(
     assert [other.backend.get_state(each) for each in (last, result.id)] == ["REVOKED", "FAILURE"]
 
 
+@pytest.fixture
+def as_if_started(monkeypatch):
+    detail = Client.detail
+
+    def with_an_attempt(own, task_id):
+        found = detail(own, task_id)
+        return replace(found, task=replace(found.task, attempt=1))
+
+    monkeypatch.setattr(Client, "detail", with_an_attempt)
+
+
+@pytest.mark.usefixtures("as_if_started")
+@pytest.mark.parametrize("end", ["terminate", "cancel"])
+def test_a_successor_that_is_published_after_the_end_runs_only_for_a_redrive(end):
+    other, runs = other_app(result_backend="cache+memory://"), []
+
+    @other.task(name="link", shared=False)
+    def link(name):
+        runs.append(name)
+        if runs == ["a"] and end == "terminate":  # The worker has yet to hear of it.
+            other.control.revoke(link.request.id, terminate=True)
+        elif runs == ["a"]:
+            client.cancel(task.id)
+            record_end(other, client, task.id)
+
+    result = chain(*(link.si(name).set(countdown=3600) for name in "abc"), app=other)()
+    first, second = result.parent.parent, result.parent
+    (task,) = tasks_of(first)
+    run_here(other, first)
+    with pytest.raises(Cancel):
+        run_here(other, second)
+    assert (runs, second.state, result.state) == (["a"], "REVOKED", "REVOKED")
+    run_here(other, first, number=2)
+    run_here(other, second, index=1)
+    assert runs == ["a", "a", "b"]
+
+
+@pytest.mark.usefixtures("as_if_started")
 @pytest.mark.parametrize("successor", ["unpublished", "waiting", "ended"])
 @pytest.mark.parametrize("end", ["revoke", "cancel", "next attempt"])
 def test_the_end_of_a_cut_off_link_spares_a_published_successor(end, successor, monkeypatch):
@@ -426,13 +465,6 @@ def test_the_end_of_a_cut_off_link_spares_a_published_successor(end, successor, 
         other.send_task("x", task_id=second.id, countdown=3600)
     if successor == "ended":
         client.cancel(tasks_of(second)[0].id)
-    detail = Client.detail
-
-    def as_if_started(own, task_id):
-        found = detail(own, task_id)
-        return replace(found, task=replace(found.task, attempt=1))
-
-    monkeypatch.setattr(Client, "detail", as_if_started)
     if end == "revoke":
         other.control.revoke(first.id)
     elif end == "cancel":
@@ -518,10 +550,19 @@ def test_workers_agree_however_they_spell_the_endpoint():
     assert first._record_id == second._record_id != EndWatch(other_app(), "mail")._record_id
 
 
+def test_a_worker_warns_if_the_ends_are_looked_for_at_another_address(caplog, monkeypatch):
+    monkeypatch.setattr("cronoq.celery._end_watch.TURN_S", 3600)
+    pool, warned = uuid.uuid4().hex, []
+    for url in [os.environ["CRONOQ_URL"]] * 2 + [f"cronoq://127.0.0.1:{os.environ['CLOSED_PORT']}"]:
+        EndWatch(other_app(broker_url=url, result_backend="cache+memory://"), pool).run_round()
+        warned.append("another server" in caplog.text)
+    assert warned == [False, False, True]
+
+
 @pytest.mark.parametrize("is_taken_over", [False, True])
 def test_an_end_by_a_clock_that_is_behind_is_recorded(monkeypatch, is_taken_over):
     now, ends, recorded = datetime.now(UTC), [], []
-    server = SimpleNamespace(client=SimpleNamespace(list=lambda _: ends))
+    server = SimpleNamespace(client=SimpleNamespace(list=lambda _: ends), endpoint="")
     monkeypatch.setattr("cronoq.celery._end_watch.broker_of", lambda _: server)
     monkeypatch.setattr("cronoq.celery._end_watch._PAUSE_PER_LISTING", 0)
     monkeypatch.setattr("cronoq.celery._end_watch.LOOK_BACK_S", 3600)
@@ -670,6 +711,47 @@ def test_an_entry_of_another_app_with_the_name_is_not_replaced(
     client.remove_schedule(f"{name}:report")
 
 
+def twin(name, entry, **settings):
+    """Returns an app whose worker has just started."""
+    report = {"task": "x", "schedule": timedelta(days=30)}
+    other = other_app(beat_schedule={} if entry is None else {"report": report | entry}, **settings)
+    other.main = name
+    asyncio.run(prepare(other, Beat(other), {other.conf.task_default_queue}))
+    return other
+
+
+@pytest.mark.parametrize(
+    "entry", [None, {"args": [1]}, {"schedule": 86_400}, {"options": {"queue": "mail"}}, "beat"]
+)
+def test_both_twins_tell_of_an_entry_that_one_takes_from_the_other(entry, caplog):
+    first = twin(uuid.uuid4().hex, {})
+    watch = Beat(first).watch()
+    twin(first.main, {})
+    client.pause_schedule(f"{first.main}:report")
+    asyncio.run(watch.check())
+    assert "own name" not in caplog.text
+    if entry == "beat":
+        Handover(first).record()
+    else:
+        twin(first.main, entry)
+        assert "own name" in caplog.text
+    caplog.clear()
+    for _ in range(2):
+        asyncio.run(watch.check())
+    assert caplog.text.count("own name") == 1
+    client.remove_schedule(f"{first.main}:report")
+
+
+def test_twins_with_other_queues_that_use_beat_spare_the_schedules():
+    name, options = twin(uuid.uuid4().hex, {}).main, {"cronoq": {"schedules": False}}
+    second = twin(name, {}, task_default_queue="mail", broker_transport_options=options)
+    service = beat.Service(second, scheduler_cls=beat.Scheduler)
+    assert schedules_of(service) == ["report"]
+    with pytest.raises(SystemExit, match="own name"):
+        signals.beat_init.send(sender=service)
+    assert schedules_of(service) == ["report"]
+
+
 def test_a_worker_starts_while_a_beat_takes_over(monkeypatch):
     other = other_app(beat_schedule={"report": {"task": "x", "schedule": timedelta(days=30)}})
     other.main = uuid.uuid4().hex
@@ -715,10 +797,11 @@ def test_a_cancel_leaves_the_result_to_a_later_task_with_the_id():
     assert first.state == "PENDING"
 
 
-def test_a_snooze_is_no_failure():
+@pytest.mark.parametrize("autoretry_for", [(), (Exception,)])
+def test_a_snooze_is_no_failure(autoretry_for):
     other, errback, errors = app_with_errback()
 
-    @other.task(name="poll", shared=False)
+    @other.task(name="poll", shared=False, autoretry_for=autoretry_for)
     def poll():
         raise Snooze(30, "not ready")
 
@@ -733,6 +816,14 @@ def test_revoke_warns_of_a_signal_that_it_does_not_send(caplog):
     assert "does not send" not in caplog.text
     app.control.revoke(str(uuid.uuid4()), terminate=True, signal="SIGUSR1")
     assert "does not send the signal SIGUSR1" in caplog.text
+
+
+def test_a_thread_warns_of_the_time_limit_of_a_call(caplog):
+    (task,) = tasks_of(tasks.add.apply_async((1, 1), countdown=3600, time_limit=60))
+    attempt = SimpleNamespace(key=task.key, number=1, is_cancelled=False, _host=None)
+    attempt.payload = client.detail(task).spec.payload
+    Runner(app, "celery@test").run(attempt)
+    assert "proj.tasks.add are not enforced" in caplog.text
 
 
 def test_a_hard_limit_is_not_retried():
@@ -1069,6 +1160,14 @@ def test_a_task_that_runs_at_most_once_rules_prefetching_out():
     assert "multiplier is ignored" in next(ignored_settings(other, has_processes=True))
     with pytest.raises(ValueError, match=r"a\.charge"):
         check_prefetch_allowed(other)
+
+
+def test_inspect_lists_reserved_tasks_and_warns_at_its_limit(monkeypatch, caplog):
+    result = tasks.add.apply_async((1, 1), countdown=3600)
+    monkeypatch.setattr("cronoq.celery._inspecting.is_reserved", lambda _: True)
+    monkeypatch.setattr("cronoq.celery._inspecting.TASKS_MAX", 1)
+    (found,) = _list_reserved(client, TaskFilter(pools=["celery"], tags={"celery_id": result.id}))
+    assert (found.id, "only among" in caplog.text) == (tasks_of(result)[0].id, True)
 
 
 def test_a_reserved_task_is_revoked():

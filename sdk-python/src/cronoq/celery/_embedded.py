@@ -21,6 +21,7 @@ from cronoq import Attempt, Worker
 from cronoq.errors import CronoqError
 
 from ._broker import SCHEMES, broker_of
+from ._end_watch import EndWatch
 from ._inspecting import make_inspectable, worker_name
 from ._marks import MARK_KIND
 from ._outages import on_behalf_of
@@ -64,6 +65,9 @@ class _EmbeddedWorker:
         async with contextlib.AsyncExitStack() as stack:
             for pool in sorted(self._app.amqp.queues.consume_from):
                 await self._wait_ready(await stack.enter_async_context(self._worker(pool)))
+                ends = EndWatch(self._app, pool, catches_up=False)  # not on other tests' tasks
+                ends.start()
+                stack.push_async_callback(asyncio.to_thread, ends.stop)
             self._controller.on_consumer_ready(self._controller.consumer)
             self.started.set_result(None)
             while state.should_stop is None and state.should_terminate is None:  # noqa: ASYNC110

@@ -22,12 +22,14 @@ import collections
 import contextlib
 import itertools
 import logging
+import socket
 import sys
 import threading
 import time
 import uuid
 from datetime import UTC, datetime, timedelta
 from typing import Any
+from urllib.parse import urlsplit
 
 from celery.backends.base import DisabledBackend
 
@@ -64,15 +66,24 @@ def _close_databases() -> None:
             database.connections.close_all()
 
 
+def _address(endpoint: str) -> str:
+    """A loopback address means another server on each machine."""
+    parts = urlsplit(endpoint)
+    is_local = parts.hostname in ("localhost", "127.0.0.1", "::1")
+    return f"{socket.gethostname() if is_local else parts.hostname}:{parts.port}"
+
+
 class EndWatch:
     """Records the ends that only the server sees, for one pool."""
 
-    def __init__(self, app: Any, pool: str) -> None:
+    def __init__(self, app: Any, pool: str, *, catches_up: bool = True) -> None:
+        self._not_before = None if catches_up else datetime.now(UTC)
         self._app, self._pool = app, pool
         self._broker = broker_of(app)
         # Without the endpoint, since workers may reach one server by different addresses.
         place = uuid.uuid5(uuid.NAMESPACE_OID, f"{app.main}/{pool}")
         self._record_id = f"cronoq-ends-{place}"
+        self._address = _address(self._broker.endpoint)
         self._name = uuid.uuid4().hex
         self._settled_to = self._recorded_to = datetime.fromtimestamp(0, UTC)
         self._renew_at = self._list_at = self._listing_s = 0.0
@@ -86,9 +97,10 @@ class EndWatch:
         """Watches until the process exits; further calls do nothing."""
         if self._thread.ident is None:
             self._thread.start()
-            atexit.register(self._stop)
+            atexit.register(self.stop)
 
-    def _stop(self) -> None:
+    def stop(self) -> None:
+        """Gives up the turn."""
         self._stopping.set()
         self._thread.join(_EXIT_S)
 
@@ -115,6 +127,12 @@ class EndWatch:
             if record.get("until", 0) <= time.time():
                 self._adopt(record)
                 self._write(TURN_S)
+            elif (address := record.get("server", self._address)) != self._address:
+                warn_once(
+                    f"an app of this name uses this result backend with the server at {address}; "
+                    f"if that is another server than {self._address}, tasks that are cancelled or "
+                    "lost here get no result: give each app its own name or result backend"
+                )
             return
         self._keep_turn()
         if (started_at := time.monotonic()) < self._list_at:
@@ -144,7 +162,7 @@ class EndWatch:
     def _adopt(self, record: dict[str, Any]) -> None:
         """Keeps its own progress too, since the backend may have lost the record."""
         saved = record.get("recorded_to")
-        start = datetime.fromisoformat(saved) if saved else self._horizon()
+        start = datetime.fromisoformat(saved) if saved else self._not_before or self._horizon()
         self._settled_to = max(self._settled_to, start)
         self._recorded_to = max(self._recorded_to, start)
         for ended_at, task_id in record.get("done", ()):
@@ -207,6 +225,7 @@ class EndWatch:
         done = itertools.islice((end for end in self._done if end[0] > start), _SAVED_ENDS_MAX)
         record = {
             "worker": self._name,
+            "server": self._address,
             "until": time.time() + turn_s,
             "recorded_to": start.isoformat(),
             "done": [[ended_at.isoformat(), str(task_id)] for ended_at, task_id in done],

@@ -8,7 +8,6 @@ import re
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import replace
 from datetime import UTC, datetime
 from itertools import islice
 from typing import Any
@@ -17,6 +16,7 @@ from kombu import Exchange, Queue
 from kombu.exceptions import ContentDisallowed, DecodeError, OperationalError
 from kombu.matcher import match
 from kombu.utils.functional import maybe_list
+from msgspec.structs import replace
 
 from cronoq import PayloadError, TaskFilter, TaskInfo, TaskStatus, Worker
 from cronoq.blocking import Client
@@ -215,12 +215,13 @@ def _list_workers(broker: Broker, timeout_s: float) -> Gathered[WorkerInfo]:
 
 def _list_reserved(client: Client, wanted: TaskFilter) -> list[TaskInfo]:
     """Looks only at the oldest ready tasks of each pool, since a backlog has no bound."""
-    return [
-        task
-        for pool in wanted.pools
-        for task in islice(client.list(replace(wanted, pools=[pool])), TASKS_MAX)
-        if is_reserved(task) and ID_TAG in task.tags
-    ]
+    reserved: list[TaskInfo] = []
+    for pool in wanted.pools:
+        oldest = list(islice(client.list(replace(wanted, pools=[pool])), TASKS_MAX))
+        if len(oldest) == TASKS_MAX:
+            warn_once(f"inspect finds reserved tasks only among the oldest {TASKS_MAX} of {pool}")
+        reserved += (task for task in oldest if is_reserved(task) and ID_TAG in task.tags)
+    return reserved
 
 
 def _list_tasks(client: Client, wanted: TaskFilter) -> list[TaskInfo]:

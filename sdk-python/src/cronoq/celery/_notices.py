@@ -30,6 +30,7 @@ _IGNORED = {
     "worker_direct": "give the worker a pool of its own",
     "worker_pool": "use --processes, or --slots for threads",
     "worker_proc_alive_timeout": "a child may take any time to start; the log names a slow one",
+    "worker_redirect_stdouts_level": "`print` writes to the worker's output; use a logger",
     "worker_send_task_events": _CONSOLE,
     "worker_soft_shutdown_timeout": "use --drain-timeout",
     "worker_state_db": "revoked tasks are cancelled in the server",
