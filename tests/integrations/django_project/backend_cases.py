@@ -31,6 +31,7 @@ from shop import added, tasks
 from cronoq import Priority, RetryPolicy, TaskFailedError, TaskFilter, TaskStatus
 from cronoq.django import Backend
 from cronoq.django._tasks_api import exceptions, task_backends
+from cronoq.django._worker import DjangoWorkers
 from cronoq.errors import TooLargeError
 
 client = task_backends["default"].client
@@ -315,7 +316,7 @@ class Setup(Case):
             assert cursor.fetchone() == (None,)
 
     def test_mistakes_are_named(self):
-        assert checks.run_checks() == []
+        assert {message.id for message in checks.run_checks()} == {"cronoq.I001"}
         wrong = Backend("default", {"QUEUES": ["a b"], "OPTIONS": {"OUTBOX": "none"}})
         assert [message.id for message in wrong.check()] == ["cronoq.E001", "cronoq.E002"]
         with self.assertRaisesRegex(ImproperlyConfigured, "RETRYS"):
@@ -445,6 +446,21 @@ class Processes(Case):
         assert "SIGSEGV" in healed.errors[0].traceback
         assert healed.return_value != following.return_value
 
+    def assert_cancel_is_announced(self, result):
+        eventually(Path(f"{result.id}.started").exists)
+        result.refresh()
+        assert result.worker_ids == [client.get(result.id).worker]
+        client.cancel(result.id)
+        ends = Path(f"{result.id}.finished")
+        eventually(lambda: ends.exists() and ends.read_text())
+        assert ends.read_text() == "FAILED\n"
+
+    def test_a_cancel_is_announced_as_a_failure(self):
+        self.assert_cancel_is_announced(tasks.linger.using(queue_name="default").enqueue())
+        with worker("--pool=idle", "--processes=1", "--kill-grace=1", "--no-reload"):
+            for is_deaf in False, True:
+                self.assert_cancel_is_announced(tasks.linger.enqueue(is_deaf))
+
     def test_a_tasks_retries_replace_the_backends(self):
         result = tasks.crash.using(backend="retrying").enqueue(0)
         assert client.get(result.id).max_attempts == 3
@@ -466,6 +482,9 @@ class Processes(Case):
             task_id = client.trigger_schedule(f"django:direct:{name}")
             assert client.result(task_id, timeout=60)["return_value"] == value
         assert sync(often=often).keys() == {"django:direct:often"}
+        with self.assertLogs("cronoq.worker") as logs:
+            asyncio.run(DjangoWorkers(task_backends["direct"])._warn_of_leftovers())
+        assert "django:direct:often" in logs.output[0]
         assert sync() == {}
 
     def test_mistakes_in_schedules_are_found_by_checks(self):

@@ -166,6 +166,9 @@ class Backend(BaseTaskBackend):
         elif not apps.is_installed("cronoq.django.outbox"):
             hint = "Add 'cronoq.django.outbox' to INSTALLED_APPS and migrate."
             yield checks.Warning("No migration installs the outbox.", hint, id="cronoq.W001")
+        if outbox in connections and connections[outbox].vendor != "postgresql":
+            hint = "Tasks are submitted after the commit, which needs the server."
+            yield checks.Info(f"OUTBOX {outbox!r} is not PostgreSQL.", hint, id="cronoq.I001")
 
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Submits through the outbox, or else when the open transactions have committed."""

@@ -132,6 +132,8 @@ def apply_detail(result: Any, detail: TaskDetail) -> None:
     unrecorded = [number for number in range(1, info.attempt + 1) if number not in workers]
     waits = count_waits(detail)
     numbers = sorted([*workers, *unrecorded[waits:]])
+    if status == "RUNNING" and info.worker:
+        workers[info.attempt] = info.worker
     last_started_at = info.started_at
     # An attempt that is over, but has neither an outcome nor a wait, was handed back unstarted.
     has_no_outcome = info.attempt in unrecorded[waits:] and status not in _STATUSES.values()

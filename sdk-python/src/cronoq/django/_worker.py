@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
+import logging
 import os
 import socket
 from collections.abc import Callable
@@ -27,10 +29,12 @@ from cronoq import (
 )
 from cronoq._django_child import after_setup
 from cronoq._tracebacks import error_message
+from cronoq.app._schedule_watch import ScheduleWatch
 from cronoq.app._schedules import sync_schedules, until_available
 from cronoq.errors import CronoqError, TooLargeError
 from cronoq.operations import ScheduleInfo
 from cronoq.outcomes import failure_of, with_failure
+from cronoq.steps._lease import Stop
 from cronoq.steps._meaning import meaning_of
 from cronoq.worker import ChildDeath, Interrupted, RunOptions, WorkerGroup
 from cronoq.worker._shutdown import run_with_signals
@@ -40,6 +44,10 @@ from . import _results as results
 from ._backend import Backend
 from ._connections import close_dead_connections
 from ._tasks_api import base, normalize_json, signals, task_backends
+
+logger = logging.getLogger("cronoq.worker")
+
+_KEEP_APART = "give each project on this server its own queues and its own names in SCHEDULES"
 
 
 class DjangoWorkers:
@@ -61,6 +69,7 @@ class DjangoWorkers:
         self.client_token = backend.token
         self._on_connect = on_connect
         self._schedules: list[ScheduleSpec] = []
+        self._watching: asyncio.Task[None] | None = None  # It ends with the loop.
 
     def pools(self) -> list[str]:
         """Returns the backend's queues."""
@@ -84,20 +93,39 @@ class DjangoWorkers:
 
     async def put_schedules(self) -> int:
         """Makes the server's schedules match `SCHEDULES`, if there is such an option."""
-        backend, pools = self._backend, self.pools()
-        if backend.config.schedules is None:
+        if self._backend.config.schedules is None:
+            self._watching = asyncio.create_task(self._warn_of_leftovers())
             return 0
+        async with self._admin_client() as client:
+            sync = functools.partial(sync_schedules, client, self._schedules, self._is_own)
+            saved = await until_available(sync)
+        watch = ScheduleWatch(self._admin_client, self._schedules, _KEEP_APART)
+        self._watching = asyncio.create_task(watch.run())
+        return saved
 
-        def is_own(info: ScheduleInfo) -> bool:
-            return info.name.startswith(backend.schedule_prefix) and info.pool in pools
+    async def _warn_of_leftovers(self) -> None:
+        """They are not removed, since the settings of another worker may declare them."""
+        with contextlib.suppress(CronoqError):
+            async with self._admin_client() as client:
+                names = [info.name for info in await client.schedules() if self._is_own(info)]
+            if names:
+                logger.warning(
+                    "these schedules still run, although there is no option SCHEDULES: %s; set "
+                    "it to {} to remove them",
+                    ", ".join(names),
+                )
 
-        async with Client(
+    def _is_own(self, info: ScheduleInfo) -> bool:
+        return info.name.startswith(self._backend.schedule_prefix) and info.pool in self.pools()
+
+    def _admin_client(self) -> Client:
+        backend = self._backend
+        return Client(
             backend.endpoint,
             token=backend.admin_token,
             tls=backend.tls,
             deadline=backend.config.timeout,
-        ) as client:
-            return await until_available(lambda: sync_schedules(client, self._schedules, is_own))
+        )
 
     def run(self, options: RunOptions, until: Future[None] | None = None) -> bool:
         """Runs until a signal, `max_tasks` or `until`, which hands running tasks back.
@@ -145,6 +173,19 @@ class DjangoWorkers:
         if death.is_final:
             _, result = self._load(attempt)
             self._finish(result, "FAILED", errors=[results.read_error(death.message)])
+        elif death.cause == "stop":
+            self._announce_abort(attempt, self._load(attempt)[1])
+
+    def _announce_abort(self, attempt: Attempt, result: Any) -> None:
+        """Follows a timeout or a cancel, after which only the server knows if the task goes on."""
+        try:
+            info = self._backend.client.get(attempt.task_id)
+            is_last = info.status.is_terminal and info.attempt == attempt.number
+            message = info.message or info.status.name.lower()
+        except CronoqError:
+            is_last, message = attempt.is_last, attempt.cancel_reason
+        if is_last:
+            self._finish(result, "FAILED", errors=[results.read_error(message)])
 
     def _handle(self, attempt: Attempt) -> results.Output:
         db.reset_queries()
@@ -182,6 +223,8 @@ class DjangoWorkers:
             output = results.Output(value, self._name)
             _check_size(output, attempt)
         except Interrupted:  # The server decides whether the task runs again.
+            if _is_aborted(attempt):
+                self._announce_abort(attempt, result)
             raise
         except BaseException as error:
             message = error_message(error)
@@ -189,11 +232,16 @@ class DjangoWorkers:
                 outcome = self._outcome(error, message, attempt, call, len(workers))
             else:  # it has done its work, and would return the same again
                 outcome = Permanent(message)
-            if isinstance(outcome, Permanent | Cancel):
+            if _is_aborted(attempt):
+                self._announce_abort(attempt, result)
+            elif isinstance(outcome, Permanent | Cancel):
                 # Within the except block: Django's receiver logs the current exception.
                 self._finish(result, "FAILED", errors=[results.read_error(message)])
             raise outcome from error
-        self._finish(result, "SUCCESSFUL", _return_value=value)
+        if _is_aborted(attempt):
+            self._announce_abort(attempt, result)
+        else:
+            self._finish(result, "SUCCESSFUL", _return_value=value)
         return output
 
     def _outcome(
@@ -240,6 +288,11 @@ class DjangoWorkers:
     def _finish(self, result: Any, status: str, **fields: Any) -> None:
         results.update(result, status, finished_at=timezone.now(), **fields)
         signals.task_finished.send_robust(type(self._backend), task_result=result)
+
+
+def _is_aborted(attempt: Attempt) -> bool:
+    """Whether the server has ended the attempt, so that its function's outcome does not count."""
+    return attempt.is_cancelled and attempt._run.stop in (Stop.ABORTED, Stop.LOST)
 
 
 def _check_size(output: results.Output, attempt: Attempt) -> None:

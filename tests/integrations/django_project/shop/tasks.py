@@ -1,5 +1,6 @@
 """Tasks, and receivers that record the worker's signals."""
 
+import contextlib
 import ctypes
 import os
 import time
@@ -9,7 +10,7 @@ from pathlib import Path
 from django.db import connections
 from django.template import Context, Engine
 
-from cronoq import Cancel, Retryable, Snooze
+from cronoq import Cancel, Retryable, Snooze, current_attempt
 from cronoq.django import task_options
 from cronoq.django._tasks_api import base, signals
 
@@ -22,6 +23,13 @@ def _record(task_result, **_):
     SIGNALS.append((task_result.id, task_result.status))
 
 
+def _write_end(task_result, **_):
+    """For workers whose children do not last."""
+    with Path(f"{task_result.id}.finished").open("a") as ends:
+        print(task_result.status, file=ends)
+
+
+signals.task_finished.connect(_write_end)
 signals.task_enqueued.connect(_record)
 signals.task_started.connect(_record)
 signals.task_finished.connect(_record)
@@ -110,6 +118,15 @@ def pids(database="default"):
 def overrun():
     """Outlasts its timeout."""
     time.sleep(600)
+
+
+@task(takes_context=True, queue_name="idle")
+def linger(context, is_deaf=False):
+    """Returns when it is cancelled, or never."""
+    while True:
+        with contextlib.suppress(BaseException) if is_deaf else contextlib.nullcontext():
+            Path(f"{context.task_result.id}.started").touch()
+            return time.sleep(600) if is_deaf else current_attempt().wait_cancelled()
 
 
 @task_options(retries=2)
