@@ -250,6 +250,7 @@ func (s *session) receive(message *pb.ServerMessage, now instant) received {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	var got received
+	receipt := message.GetAttachedReceipt()
 	switch message := message.GetMessage().(type) {
 	case *pb.ServerMessage_Leases:
 		got.begun = s.begin(each(message.Leases.GetLeases(), leaseRow), now)
@@ -258,8 +259,7 @@ func (s *session) receive(message *pb.ServerMessage, now instant) received {
 	case *pb.ServerMessage_Lease:
 		got.begun = s.begin([]grantedLease{leaseRow(message.Lease)}, now)
 	case *pb.ServerMessage_Receipt:
-		s.confirm(message.Receipt)
-		s.flushUnlessAhead()
+		receipt = message.Receipt
 	case *pb.ServerMessage_Aborts:
 		got.stopped = s.abort(message.Aborts.GetAborts())
 	case *pb.ServerMessage_Abort:
@@ -268,8 +268,12 @@ func (s *session) receive(message *pb.ServerMessage, now instant) received {
 		got.shutdown = message.Shutdown
 		s.notLeader = message.Shutdown.GetNotLeader()
 		s.isServing, s.stalls.sawShutdown = false, true
+	default: // A newer server's message: not for us.
 	}
-	// Anything else is a newer server's message: not for us.
+	if receipt != nil {
+		s.confirm(receipt)
+		s.flushUnlessAhead()
+	}
 	return got
 }
 

@@ -66,7 +66,8 @@ func newWorkerRun(
 	made.session = newSession(&pb.Register{
 		Pool: options.Pool, Slots: uint32(options.Slots), WorkerName: options.Name,
 		ProtocolVersion: protocolVersion, Labels: options.Labels, Sdk: "go/" + Version,
-		Kinds: handlers.kinds(), Columns: true, TaskColumns: true, Prefetch: uint32(options.Prefetch),
+		Kinds: handlers.kinds(), Columns: true, TaskColumns: true, AttachedReceipts: true,
+		Prefetch:    uint32(options.Prefetch),
 		HeartbeatMs: idleBeatMs,
 	}, options.MaxMessageBytes)
 	made.session.codesLogger = options.Logger

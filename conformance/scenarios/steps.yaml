@@ -1,5 +1,25 @@
 # Steps, sleeps, signals and subtasks. `script: N` is lease N of task 1000 + N.
 
+- name: attached-receipt
+  title: A receipt that comes with leases lets a step go on, and the leases run
+  levels: [steps, performance]
+  rules: [WP-28]
+  steps:
+    - script_worker: {lease_ttl_s: 3}
+    - received: s
+      order: [{register: {attached_receipts: true}}]
+    - script: 1
+      calls: [{op: step, name: a}]
+    - reports: s
+      expect: [{record: {lease: 1, name: a}}]
+      confirm: false
+    - write: s
+      message:
+        leases: {leases: [{lease: 2, task_id: 1002, attempt: 1, kind: unknown}]}
+        attached_receipt: {reports: 1}
+    - reports: s
+      expect: [{nack: {lease: 2}}, {complete: {lease: 1}}]
+
 - name: record-and-replay
   title: A step goes on at its receipt, and a recorded one gives the same value without running
   levels: [steps]

@@ -86,7 +86,7 @@ impl WorkStream {
     }
 
     pub(crate) fn send(&self, message: FromServer) {
-        let message = proto::ServerMessage { message: Some(message) };
+        let message = proto::ServerMessage { message: Some(message), attached_receipt: None };
         self.outbound.as_ref().expect("the stream has ended").send(Ok(message)).unwrap();
     }
 

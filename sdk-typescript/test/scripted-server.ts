@@ -269,7 +269,7 @@ export class WorkStream {
   }
 
   send(message: Case<ServerMessage>): void {
-    this.#call.write({ message });
+    this.#call.write({ message, attachedReceipt: undefined });
   }
 
   /** Sends leases as one batch. */

@@ -572,3 +572,18 @@ async def test_no_lease_is_written_after_a_half_close() -> None:
             session, registration, HalfClosed(), ReportReader(1 << 22), 1 << 22
         ).run()
         assert (await done(rig.ask(partial(Get, target=task_id)))).status == Status.READY
+
+
+@pytest.mark.parametrize("attached", [False, True])
+async def test_a_receipt_comes_with_the_next_lease_only_if_the_worker_asks(edge, attached):
+    _, second = await edge.submit(kind="a"), await edge.submit(kind="a")
+    worker = await edge.worker(slots=1, attached_receipts=attached)
+    await worker.complete(1, *await worker.leases(1))
+    message = await worker.stream.read()
+    assert [lease.task_id for lease in message.leases.leases] == [second]
+    assert message.attached_receipt.reports == attached
+    if not attached:
+        assert (await worker.hear("receipt")).reports == 1
+    await worker.complete(2, *message.leases.leases)
+    assert (await worker.hear("receipt")).reports == 2
+    await worker.close()

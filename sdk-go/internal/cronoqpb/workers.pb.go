@@ -300,9 +300,11 @@ type Register struct {
 	// that find no free slot, starts them in the order of their ids, and gives back with
 	// `Nack.unstarted` what has waited for a second. The server decides how many to send, and takes the
 	// report that frees a slot as the start of the next one. 0: none.
-	Prefetch      uint32 `protobuf:"varint,15,opt,name=prefetch,proto3" json:"prefetch,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Prefetch uint32 `protobuf:"varint,15,opt,name=prefetch,proto3" json:"prefetch,omitempty"`
+	// Whether the worker reads `ServerMessage.attached_receipt`, which halves a busy worker's messages.
+	AttachedReceipts bool `protobuf:"varint,16,opt,name=attached_receipts,json=attachedReceipts,proto3" json:"attached_receipts,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *Register) Reset() {
@@ -438,6 +440,13 @@ func (x *Register) GetPrefetch() uint32 {
 		return x.Prefetch
 	}
 	return 0
+}
+
+func (x *Register) GetAttachedReceipts() bool {
+	if x != nil {
+		return x.AttachedReceipts
+	}
+	return false
 }
 
 // The disconnected session that a worker wants to resume.
@@ -1451,9 +1460,12 @@ type ServerMessage struct {
 	//	*ServerMessage_Aborts
 	//	*ServerMessage_Receipt
 	//	*ServerMessage_LeaseColumns
-	Message       isServerMessage_Message `protobuf_oneof:"message"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Message isServerMessage_Message `protobuf_oneof:"message"`
+	// Counts as a Receipt that follows this message; only if Register set `attached_receipts`.
+	// Absent: none.
+	AttachedReceipt *Receipt `protobuf:"bytes,9,opt,name=attached_receipt,json=attachedReceipt,proto3" json:"attached_receipt,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *ServerMessage) Reset() {
@@ -1561,6 +1573,13 @@ func (x *ServerMessage) GetLeaseColumns() *LeaseColumns {
 		if x, ok := x.Message.(*ServerMessage_LeaseColumns); ok {
 			return x.LeaseColumns
 		}
+	}
+	return nil
+}
+
+func (x *ServerMessage) GetAttachedReceipt() *Receipt {
+	if x != nil {
+		return x.AttachedReceipt
 	}
 	return nil
 }
@@ -3375,7 +3394,7 @@ const file_cronoq_v1_workers_proto_rawDesc = "" +
 	"heartbeats\x12(\n" +
 	"\x05feeds\x18\n" +
 	" \x01(\v2\x10.cronoq.v1.FeedsH\x00R\x05feedsB\t\n" +
-	"\amessage\"\xf4\x04\n" +
+	"\amessage\"\xab\x05\n" +
 	"\bRegister\x12\x12\n" +
 	"\x04pool\x18\x01 \x01(\tR\x04pool\x12\x14\n" +
 	"\x05slots\x18\x02 \x01(\rR\x05slots\x12\x1f\n" +
@@ -3394,7 +3413,8 @@ const file_cronoq_v1_workers_proto_rawDesc = "" +
 	"\fdeclarations\x18\r \x03(\v2\x1a.cronoq.v1.KindDeclarationB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\fdeclarations\x12&\n" +
 	"\treconnect\x18\f \x01(\bB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\treconnect\x12+\n" +
 	"\fheartbeat_ms\x18\x0e \x01(\rB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\vheartbeatMs\x12$\n" +
-	"\bprefetch\x18\x0f \x01(\rB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\bprefetch\x1a9\n" +
+	"\bprefetch\x18\x0f \x01(\rB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\bprefetch\x125\n" +
+	"\x11attached_receipts\x18\x10 \x01(\bB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\x10attachedReceipts\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"E\n" +
@@ -3465,7 +3485,7 @@ const file_cronoq_v1_workers_proto_rawDesc = "" +
 	"last_lease\x18\x04 \x01(\x04R\tlastLease\"V\n" +
 	"\rLeaseProgress\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\x04R\x05lease\x12/\n" +
-	"\bprogress\x18\x02 \x01(\v2\x13.cronoq.v1.ProgressR\bprogress\"\xac\x03\n" +
+	"\bprogress\x18\x02 \x01(\v2\x13.cronoq.v1.ProgressR\bprogress\"\xf1\x03\n" +
 	"\rServerMessage\x127\n" +
 	"\n" +
 	"registered\x18\x01 \x01(\v2\x15.cronoq.v1.RegisteredH\x00R\n" +
@@ -3476,7 +3496,8 @@ const file_cronoq_v1_workers_proto_rawDesc = "" +
 	"\x06leases\x18\x05 \x01(\v2\x15.cronoq.v1.LeaseBatchH\x00R\x06leases\x12/\n" +
 	"\x06aborts\x18\x06 \x01(\v2\x15.cronoq.v1.AbortBatchH\x00R\x06aborts\x12.\n" +
 	"\areceipt\x18\a \x01(\v2\x12.cronoq.v1.ReceiptH\x00R\areceipt\x12>\n" +
-	"\rlease_columns\x18\b \x01(\v2\x17.cronoq.v1.LeaseColumnsH\x00R\fleaseColumnsB\t\n" +
+	"\rlease_columns\x18\b \x01(\v2\x17.cronoq.v1.LeaseColumnsH\x00R\fleaseColumns\x12C\n" +
+	"\x10attached_receipt\x18\t \x01(\v2\x12.cronoq.v1.ReceiptB\x04\xa0\x9f\x19\bR\x0fattachedReceiptB\t\n" +
 	"\amessage\"\xd1\x04\n" +
 	"\n" +
 	"Registered\x12\x1b\n" +
@@ -3752,38 +3773,39 @@ var file_cronoq_v1_workers_proto_depIdxs = []int32{
 	21, // 33: cronoq.v1.ServerMessage.aborts:type_name -> cronoq.v1.AbortBatch
 	22, // 34: cronoq.v1.ServerMessage.receipt:type_name -> cronoq.v1.Receipt
 	26, // 35: cronoq.v1.ServerMessage.lease_columns:type_name -> cronoq.v1.LeaseColumns
-	42, // 36: cronoq.v1.Registered.refused_declarations:type_name -> cronoq.v1.RefusedDeclaration
-	36, // 37: cronoq.v1.Lease.tags:type_name -> cronoq.v1.Lease.TagsEntry
-	43, // 38: cronoq.v1.Lease.priority:type_name -> cronoq.v1.Priority
-	37, // 39: cronoq.v1.Lease.trace_context:type_name -> cronoq.v1.Lease.TraceContextEntry
-	41, // 40: cronoq.v1.Lease.last_progress:type_name -> cronoq.v1.Progress
-	44, // 41: cronoq.v1.Lease.entries:type_name -> cronoq.v1.JournalEntry
-	18, // 42: cronoq.v1.Lease.last_attempt:type_name -> cronoq.v1.LastAttempt
-	17, // 43: cronoq.v1.LeaseBatch.leases:type_name -> cronoq.v1.Lease
-	20, // 44: cronoq.v1.AbortBatch.aborts:type_name -> cronoq.v1.Abort
-	45, // 45: cronoq.v1.Output.status:type_name -> cronoq.v1.TaskStatus
-	39, // 46: cronoq.v1.Output.failure:type_name -> cronoq.v1.FailureInfo
-	17, // 47: cronoq.v1.LeaseColumns.shared:type_name -> cronoq.v1.Lease
-	43, // 48: cronoq.v1.LeaseColumns.priorities:type_name -> cronoq.v1.Priority
-	46, // 49: cronoq.v1.LeaseColumns.tags:type_name -> cronoq.v1.MapColumn
-	46, // 50: cronoq.v1.LeaseColumns.trace_contexts:type_name -> cronoq.v1.MapColumn
-	47, // 51: cronoq.v1.StepRecord.compensation:type_name -> cronoq.v1.TaskSpec
-	39, // 52: cronoq.v1.StepRecord.failure_info:type_name -> cronoq.v1.FailureInfo
-	31, // 53: cronoq.v1.Suspend.waits:type_name -> cronoq.v1.JournalWait
-	47, // 54: cronoq.v1.JournalWait.subtask:type_name -> cronoq.v1.TaskSpec
-	34, // 55: cronoq.v1.Feeds.blocks:type_name -> cronoq.v1.FeedBlock
-	48, // 56: cronoq.v1.FeedBlock.feed:type_name -> cronoq.v1.Feed
-	0,  // 57: cronoq.v1.Workers.Work:input_type -> cronoq.v1.WorkerMessage
-	24, // 58: cronoq.v1.Workers.GetOutput:input_type -> cronoq.v1.GetOutputRequest
-	32, // 59: cronoq.v1.Workers.GetJournal:input_type -> cronoq.v1.GetJournalRequest
-	15, // 60: cronoq.v1.Workers.Work:output_type -> cronoq.v1.ServerMessage
-	25, // 61: cronoq.v1.Workers.GetOutput:output_type -> cronoq.v1.Output
-	49, // 62: cronoq.v1.Workers.GetJournal:output_type -> cronoq.v1.Journal
-	60, // [60:63] is the sub-list for method output_type
-	57, // [57:60] is the sub-list for method input_type
-	57, // [57:57] is the sub-list for extension type_name
-	57, // [57:57] is the sub-list for extension extendee
-	0,  // [0:57] is the sub-list for field type_name
+	22, // 36: cronoq.v1.ServerMessage.attached_receipt:type_name -> cronoq.v1.Receipt
+	42, // 37: cronoq.v1.Registered.refused_declarations:type_name -> cronoq.v1.RefusedDeclaration
+	36, // 38: cronoq.v1.Lease.tags:type_name -> cronoq.v1.Lease.TagsEntry
+	43, // 39: cronoq.v1.Lease.priority:type_name -> cronoq.v1.Priority
+	37, // 40: cronoq.v1.Lease.trace_context:type_name -> cronoq.v1.Lease.TraceContextEntry
+	41, // 41: cronoq.v1.Lease.last_progress:type_name -> cronoq.v1.Progress
+	44, // 42: cronoq.v1.Lease.entries:type_name -> cronoq.v1.JournalEntry
+	18, // 43: cronoq.v1.Lease.last_attempt:type_name -> cronoq.v1.LastAttempt
+	17, // 44: cronoq.v1.LeaseBatch.leases:type_name -> cronoq.v1.Lease
+	20, // 45: cronoq.v1.AbortBatch.aborts:type_name -> cronoq.v1.Abort
+	45, // 46: cronoq.v1.Output.status:type_name -> cronoq.v1.TaskStatus
+	39, // 47: cronoq.v1.Output.failure:type_name -> cronoq.v1.FailureInfo
+	17, // 48: cronoq.v1.LeaseColumns.shared:type_name -> cronoq.v1.Lease
+	43, // 49: cronoq.v1.LeaseColumns.priorities:type_name -> cronoq.v1.Priority
+	46, // 50: cronoq.v1.LeaseColumns.tags:type_name -> cronoq.v1.MapColumn
+	46, // 51: cronoq.v1.LeaseColumns.trace_contexts:type_name -> cronoq.v1.MapColumn
+	47, // 52: cronoq.v1.StepRecord.compensation:type_name -> cronoq.v1.TaskSpec
+	39, // 53: cronoq.v1.StepRecord.failure_info:type_name -> cronoq.v1.FailureInfo
+	31, // 54: cronoq.v1.Suspend.waits:type_name -> cronoq.v1.JournalWait
+	47, // 55: cronoq.v1.JournalWait.subtask:type_name -> cronoq.v1.TaskSpec
+	34, // 56: cronoq.v1.Feeds.blocks:type_name -> cronoq.v1.FeedBlock
+	48, // 57: cronoq.v1.FeedBlock.feed:type_name -> cronoq.v1.Feed
+	0,  // 58: cronoq.v1.Workers.Work:input_type -> cronoq.v1.WorkerMessage
+	24, // 59: cronoq.v1.Workers.GetOutput:input_type -> cronoq.v1.GetOutputRequest
+	32, // 60: cronoq.v1.Workers.GetJournal:input_type -> cronoq.v1.GetJournalRequest
+	15, // 61: cronoq.v1.Workers.Work:output_type -> cronoq.v1.ServerMessage
+	25, // 62: cronoq.v1.Workers.GetOutput:output_type -> cronoq.v1.Output
+	49, // 63: cronoq.v1.Workers.GetJournal:output_type -> cronoq.v1.Journal
+	61, // [61:64] is the sub-list for method output_type
+	58, // [58:61] is the sub-list for method input_type
+	58, // [58:58] is the sub-list for extension type_name
+	58, // [58:58] is the sub-list for extension extendee
+	0,  // [0:58] is the sub-list for field type_name
 }
 
 func init() { file_cronoq_v1_workers_proto_init() }

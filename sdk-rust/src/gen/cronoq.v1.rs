@@ -3978,6 +3978,9 @@ pub struct Register {
     /// report that frees a slot as the start of the next one. 0: none.
     #[prost(uint32, tag="15")]
     pub prefetch: u32,
+    /// Whether the worker reads `ServerMessage.attached_receipt`, which halves a busy worker's messages.
+    #[prost(bool, tag="16")]
+    pub attached_receipts: bool,
 }
 /// The disconnected session that a worker wants to resume.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4197,6 +4200,10 @@ pub struct LeaseProgress {
 /// A message from the server to a worker.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ServerMessage {
+    /// Counts as a Receipt that follows this message; only if Register set `attached_receipts`.
+    /// Absent: none.
+    #[prost(message, optional, tag="9")]
+    pub attached_receipt: ::core::option::Option<Receipt>,
     /// Exactly one is set; a message with none that the worker knows is skipped.
     #[prost(oneof="server_message::Message", tags="1, 2, 3, 4, 5, 6, 7, 8")]
     pub message: ::core::option::Option<server_message::Message>,

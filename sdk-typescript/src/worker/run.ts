@@ -88,6 +88,7 @@ export class WorkerRun implements Listener, Host {
       kinds: handlers.declaredKinds(),
       columns: true,
       taskColumns: true,
+      attachedReceipts: true,
       knownKinds: [],
       declarations: [],
       reconnect: false,

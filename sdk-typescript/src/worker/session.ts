@@ -296,9 +296,10 @@ export class Session {
   }
 
   /** Takes one message of the server. */
-  receive(message: ServerMessage, now: number): Received {
+  receive(message: Partial<ServerMessage>, now: number): Received {
     const received: Received = { begun: [], stopped: [], shutdown: undefined };
     const content = message.message;
+    let receipt = message.attachedReceipt;
     switch (content?.$case) {
       case "leases":
         this.#begin(content.value.leases, received, now);
@@ -307,9 +308,7 @@ export class Session {
         this.#begin(leasesOf(content.value), received, now);
         break;
       case "receipt":
-        this.#confirm(content.value);
-        this.feeds.confirm(content.value);
-        this.#flushUnlessAhead();
+        receipt = content.value;
         break;
       case "lease":
         this.#begin([content.value], received, now);
@@ -329,6 +328,11 @@ export class Session {
       case "registered":
       case undefined:
         break; // A newer server's message: not for us.
+    }
+    if (receipt !== undefined) {
+      this.#confirm(receipt);
+      this.feeds.confirm(receipt);
+      this.#flushUnlessAhead();
     }
     return received;
   }

@@ -156,6 +156,7 @@ class WorkerRun:
             heartbeat_ms=round(self._handlers.heartbeat_s * 1000),
             columns=True,
             task_columns=True,
+            attached_receipts=True,
         )
 
     def start(self, endpoint: Endpoint) -> None:

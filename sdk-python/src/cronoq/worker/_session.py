@@ -322,6 +322,9 @@ class WorkerSession:
                     self.is_serving = False
                 case _:
                     pass  # A newer server's message: not for us.
+            if message.HasField("attached_receipt"):
+                self._confirm(message.attached_receipt, received)
+                self._flush_unless_ahead(now)
         return received
 
     def _begin(self, arrived: list[RunningAttempt], received: Received) -> None:

@@ -443,6 +443,7 @@ fn register_of(options: &WorkerOptions, handlers: &Handlers) -> proto::Register 
         kinds: handlers.kinds(),
         columns: true,
         task_columns: true,
+        attached_receipts: true,
         heartbeat_ms: IDLE_BEAT_MS,
         ..Default::default()
     }

@@ -61,7 +61,8 @@ impl Prefetcher {
     }
 
     fn send(&mut self, message: FromServer) {
-        self.run.on_message(proto::ServerMessage { message: Some(message) });
+        self.run
+            .on_message(proto::ServerMessage { message: Some(message), attached_receipt: None });
     }
 
     fn lease(&mut self, leases: &[u64]) {

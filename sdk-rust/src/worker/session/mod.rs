@@ -339,16 +339,14 @@ impl Session {
     /// Takes one message of the server.
     pub(crate) fn receive(&mut self, message: proto::ServerMessage, now: Moment) -> Received {
         let mut received = Received::default();
+        let mut receipt = message.attached_receipt;
         match message.message {
             Some(FromServer::Leases(batch)) => self.begin(batch.leases, &mut received, now),
             Some(FromServer::LeaseColumns(columns)) => {
                 self.begin(unpack_leases(columns), &mut received, now);
             }
             Some(FromServer::Lease(lease)) => self.begin(vec![lease], &mut received, now),
-            Some(FromServer::Receipt(receipt)) => {
-                self.confirm(receipt);
-                self.flush_unless_ahead(now);
-            }
+            Some(FromServer::Receipt(alone)) => receipt = Some(alone),
             Some(FromServer::Aborts(batch)) => self.abort(&batch.aborts, &mut received),
             Some(FromServer::Abort(abort)) => self.abort(&[abort], &mut received),
             Some(FromServer::Shutdown(shutdown)) => {
@@ -359,6 +357,10 @@ impl Session {
             }
             // A second acceptance has no meaning; what is unknown is a newer server's.
             Some(FromServer::Registered(_)) | None => {}
+        }
+        if let Some(receipt) = receipt {
+            self.confirm(receipt);
+            self.flush_unless_ahead(now);
         }
         received
     }

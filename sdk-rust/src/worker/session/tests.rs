@@ -43,7 +43,8 @@ impl Bench {
     }
 
     fn receive(&mut self, message: FromServer, now: Moment) -> Received {
-        self.session.receive(proto::ServerMessage { message: Some(message) }, now)
+        self.session
+            .receive(proto::ServerMessage { message: Some(message), attached_receipt: None }, now)
     }
 
     fn receipt(&mut self, reports: u64, heartbeats: u64) {

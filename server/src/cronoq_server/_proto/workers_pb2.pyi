@@ -150,6 +150,7 @@ class Register(_message.Message):
     RECONNECT_FIELD_NUMBER: _builtins.int
     HEARTBEAT_MS_FIELD_NUMBER: _builtins.int
     PREFETCH_FIELD_NUMBER: _builtins.int
+    ATTACHED_RECEIPTS_FIELD_NUMBER: _builtins.int
     pool: _builtins.str
     """Pool to work for. Empty: "default", or the only pool there is."""
     slots: _builtins.int
@@ -178,6 +179,8 @@ class Register(_message.Message):
     `Nack.unstarted` what has waited for a second. The server decides how many to send, and takes the
     report that frees a slot as the start of the next one. 0: none.
     """
+    attached_receipts: _builtins.bool
+    """Whether the worker reads `ServerMessage.attached_receipt`, which halves a busy worker's messages."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Labels, matched against those that tasks require. Empty: none."""
@@ -225,10 +228,11 @@ class Register(_message.Message):
         reconnect: _builtins.bool = ...,
         heartbeat_ms: _builtins.int = ...,
         prefetch: _builtins.int = ...,
+        attached_receipts: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["resume", b"resume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "declarations", b"declarations", "heartbeat_ms", b"heartbeat_ms", "kinds", b"kinds", "known_kinds", b"known_kinds", "labels", b"labels", "pool", b"pool", "prefetch", b"prefetch", "protocol_version", b"protocol_version", "reconnect", b"reconnect", "resume", b"resume", "sdk", b"sdk", "slots", b"slots", "task_columns", b"task_columns", "worker_name", b"worker_name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached_receipts", b"attached_receipts", "columns", b"columns", "declarations", b"declarations", "heartbeat_ms", b"heartbeat_ms", "kinds", b"kinds", "known_kinds", b"known_kinds", "labels", b"labels", "pool", b"pool", "prefetch", b"prefetch", "protocol_version", b"protocol_version", "reconnect", b"reconnect", "resume", b"resume", "sdk", b"sdk", "slots", b"slots", "task_columns", b"task_columns", "worker_name", b"worker_name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -739,6 +743,7 @@ class ServerMessage(_message.Message):
     ABORTS_FIELD_NUMBER: _builtins.int
     RECEIPT_FIELD_NUMBER: _builtins.int
     LEASE_COLUMNS_FIELD_NUMBER: _builtins.int
+    ATTACHED_RECEIPT_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def registered(self) -> Global___Registered:
         """The session is open; first on the stream and only once."""
@@ -771,6 +776,12 @@ class ServerMessage(_message.Message):
     def lease_columns(self) -> Global___LeaseColumns:
         """Attempts to run; only if Register set `columns`. LeaseBatch may come as well."""
 
+    @_builtins.property
+    def attached_receipt(self) -> Global___Receipt:
+        """Counts as a Receipt that follows this message; only if Register set `attached_receipts`.
+        Absent: none.
+        """
+
     def __init__(
         self,
         *,
@@ -782,10 +793,11 @@ class ServerMessage(_message.Message):
         aborts: Global___AbortBatch | None = ...,
         receipt: Global___Receipt | None = ...,
         lease_columns: Global___LeaseColumns | None = ...,
+        attached_receipt: Global___Receipt | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["abort", b"abort", "aborts", b"aborts", "lease", b"lease", "lease_columns", b"lease_columns", "leases", b"leases", "message", b"message", "receipt", b"receipt", "registered", b"registered", "shutdown", b"shutdown"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["abort", b"abort", "aborts", b"aborts", "attached_receipt", b"attached_receipt", "lease", b"lease", "lease_columns", b"lease_columns", "leases", b"leases", "message", b"message", "receipt", b"receipt", "registered", b"registered", "shutdown", b"shutdown"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort", b"abort", "aborts", b"aborts", "lease", b"lease", "lease_columns", b"lease_columns", "leases", b"leases", "message", b"message", "receipt", b"receipt", "registered", b"registered", "shutdown", b"shutdown"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort", b"abort", "aborts", b"aborts", "attached_receipt", b"attached_receipt", "lease", b"lease", "lease_columns", b"lease_columns", "leases", b"leases", "message", b"message", "receipt", b"receipt", "registered", b"registered", "shutdown", b"shutdown"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["registered", "lease", "abort", "shutdown", "leases", "aborts", "receipt", "lease_columns"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015

@@ -143,6 +143,8 @@ export interface Register {
    * report that frees a slot as the start of the next one. 0: none.
    */
   prefetch: number;
+  /** Whether the worker reads `ServerMessage.attached_receipt`, which halves a busy worker's messages. */
+  attachedReceipts: boolean;
 }
 
 export interface Register_LabelsEntry {
@@ -378,6 +380,11 @@ export interface ServerMessage {
     /** Attempts to run; only if Register set `columns`. LeaseBatch may come as well. */
     { $case: "leaseColumns"; value: LeaseColumns }
     | undefined;
+  /**
+   * Counts as a Receipt that follows this message; only if Register set `attached_receipts`.
+   * Absent: none.
+   */
+  attachedReceipt: Receipt | undefined;
 }
 
 /** The session is open. */
@@ -1019,6 +1026,7 @@ function createBaseRegister(): Register {
     reconnect: false,
     heartbeatMs: 0,
     prefetch: 0,
+    attachedReceipts: false,
   };
 }
 
@@ -1068,6 +1076,9 @@ export const Register: MessageFns<Register> = {
     }
     if (message.prefetch !== 0) {
       writer.uint32(120).uint32(message.prefetch);
+    }
+    if (message.attachedReceipts !== false) {
+      writer.uint32(128).bool(message.attachedReceipts);
     }
     return writer;
   },
@@ -1208,6 +1219,14 @@ export const Register: MessageFns<Register> = {
             message.prefetch = reader.uint32();
             continue;
           }
+          case 16: {
+            if (tag !== 128) {
+              break;
+            }
+
+            message.attachedReceipts = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1250,6 +1269,7 @@ export const Register: MessageFns<Register> = {
     message.reconnect = object.reconnect ?? false;
     message.heartbeatMs = object.heartbeatMs ?? 0;
     message.prefetch = object.prefetch ?? 0;
+    message.attachedReceipts = object.attachedReceipts ?? false;
     return message;
   },
 };
@@ -2575,7 +2595,7 @@ export const LeaseProgress: MessageFns<LeaseProgress> = {
 };
 
 function createBaseServerMessage(): ServerMessage {
-  return { message: undefined };
+  return { message: undefined, attachedReceipt: undefined };
 }
 
 export const ServerMessage: MessageFns<ServerMessage> = {
@@ -2605,6 +2625,9 @@ export const ServerMessage: MessageFns<ServerMessage> = {
       case "leaseColumns":
         LeaseColumns.encode(message.message.value, writer.uint32(66).fork()).join();
         break;
+    }
+    if (message.attachedReceipt !== undefined) {
+      Receipt.encode(message.attachedReceipt, writer.uint32(74).fork()).join();
     }
     return writer;
   },
@@ -2686,6 +2709,14 @@ export const ServerMessage: MessageFns<ServerMessage> = {
             message.message = { $case: "leaseColumns", value: LeaseColumns.decode(reader, reader.uint32()) };
             continue;
           }
+          case 9: {
+            if (tag !== 74) {
+              break;
+            }
+
+            message.attachedReceipt = Receipt.decode(reader, reader.uint32());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2753,6 +2784,9 @@ export const ServerMessage: MessageFns<ServerMessage> = {
         break;
       }
     }
+    message.attachedReceipt = (object.attachedReceipt !== undefined && object.attachedReceipt !== null)
+      ? Receipt.fromPartial(object.attachedReceipt)
+      : undefined;
     return message;
   },
 };

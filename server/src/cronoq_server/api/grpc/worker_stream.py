@@ -19,9 +19,9 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, TypeAlias
 
 import grpc
-from google.protobuf.message import Message
 
 from cronoq_server._proto import workers_pb2
+from cronoq_server._proto.workers_pb2 import ServerMessage
 from cronoq_server.api.access.auth import Principal, require_labels
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.errors import PROTOCOL_METADATA
@@ -320,7 +320,10 @@ class WorkerStream:
             effects = await session.outbound()
             unwritten = self._unwritten
             unwritten += [lease for effect in effects for lease in leases_of(effect)]
-            for message in self._messages(effects):
+            messages = self._messages(effects)
+            if self._registration.attached_receipts:
+                messages = self._attach_receipt(messages)
+            for message in messages:
                 # What was handed on may have arrived, however the writing ends: from here on the
                 # worker alone can say that it did not.
                 count = _leases_in(message)
@@ -337,7 +340,25 @@ class WorkerStream:
                 if isinstance(effect, ShutdownNotice) and effect.not_leader:
                     return
 
-    def _messages(self, effects: Sequence[Outbound]) -> Iterator[Message]:
+    def _attach_receipt(self, messages: Iterator[ServerMessage]) -> Iterator[ServerMessage]:
+        """Sends a receipt with the leases before it, which saves both sides a wake-up."""
+        last = next(messages, None)
+        if last is None:
+            return
+        for message in messages:
+            if (
+                message.HasField("receipt")
+                and _leases_in(last)
+                and not self._is_half_closed  # or the receipt would be dropped with the leases
+                and last.ByteSize() + message.ByteSize() <= self._bytes_max
+            ):
+                last.attached_receipt.CopyFrom(message.receipt)
+            else:
+                yield last
+                last = message
+        yield last
+
+    def _messages(self, effects: Sequence[Outbound]) -> Iterator[ServerMessage]:
         """The messages of some effects in order, neighbouring leases together."""
         leases: list[Lease] = []
         for effect in effects:
@@ -351,7 +372,7 @@ class WorkerStream:
         if leases:
             yield from self._leases(leases)
 
-    def _message(self, effect: Outbound) -> Iterator[Message]:
+    def _message(self, effect: Outbound) -> Iterator[ServerMessage]:
         batches = self._registration.batches
         if isinstance(effect, Joined):
             self._session_ttl = effect.lease_ttl
@@ -380,7 +401,7 @@ class WorkerStream:
         elif isinstance(effect, ShutdownNotice):
             yield worker_frames.shutdown(effect.reason, effect.not_leader)
 
-    def _leases(self, leases: Sequence[Lease]) -> Iterator[Message]:
+    def _leases(self, leases: Sequence[Lease]) -> Iterator[ServerMessage]:
         if self._registration.columns:
             return worker_frames.lease_columns(
                 leases, self._session_ttl, self._bytes_max, self._registration.task_columns
@@ -390,9 +411,8 @@ class WorkerStream:
         return worker_frames.single_leases(leases, self._session_ttl)
 
 
-def _leases_in(message: Message) -> int:
+def _leases_in(message: ServerMessage) -> int:
     """How many leases a message hands over."""
-    assert isinstance(message, workers_pb2.ServerMessage)
     if message.HasField("lease_columns"):
         return len(message.lease_columns.leases)
     if message.HasField("leases"):

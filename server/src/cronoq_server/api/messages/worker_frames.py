@@ -76,6 +76,7 @@ class Registration(msgspec.Struct, frozen=True):
         known_kinds: Kinds it knows, if it serves any kind; for listings only.
         heartbeat_ms: The interval of its heartbeats, also while it is idle; 0 if it states none.
         prefetch: How many leases it can hold beyond its slots.
+        attached_receipts: Whether it reads a receipt that comes with leases.
     """
 
     pool: str
@@ -91,6 +92,7 @@ class Registration(msgspec.Struct, frozen=True):
     known_kinds: tuple[str, ...] = ()
     heartbeat_ms: int = 0
     prefetch: int = 0
+    attached_receipts: bool = False
 
     @property
     def batches(self) -> bool:
@@ -126,6 +128,7 @@ def read_register(
         ),
         columns=message.columns and version >= BATCHES_SINCE,
         task_columns=message.task_columns,
+        attached_receipts=message.attached_receipts,
         heartbeat_ms=message.heartbeat_ms,
         prefetch=message.prefetch,
     )
