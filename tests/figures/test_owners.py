@@ -67,6 +67,14 @@ def test_an_error_of_a_subtask_has_the_marks_of_all_its_starters():
     assert [other.may_own(marks) for marks in (tagged, plain, older)] == [False, False, True]
 
 
+def test_several_tags_must_be_those_of_one_task():
+    """One of a starter and one of its subtask select neither."""
+    starter = spec(tags=(TAG, ("region", "eu")))
+    subtask = spec(starter=1, starter_marks=inherited_marks(starter), tags=(("region", "us"),))
+    for region, is_own in (("eu", True), ("us", False)):
+        assert Customer((), dict([TAG], region=region)).owns(marks_of(subtask)) is is_own
+
+
 def test_the_marks_of_a_deep_tree_are_bounded():
     """The outermost stay, and the rest count as unknown."""
     task = spec(tags=(TAG,))

@@ -198,13 +198,17 @@ async def test_the_subtasks_of_a_starter_that_is_gone_are_found(nested):
     assert [task.id async for task in client.list()] == others
 
 
-async def test_marks_that_may_be_of_different_starters_delete_nothing(nested):
+async def test_marks_of_different_starters_delete_nothing(nested):
     """No starter had both tags, although the subtask has both marks."""
     me, client = nested
     middle, inner = await orphan(client, ACME)
     await client.delete(middle)
     report = await me.ask("erase", "--tag", "customer=acme", "--tag", "depth=1", "--yes")
     assert (report["tasks"], [task.id async for task in client.list()]) == (0, [inner])
+    assert report["left"] == []
+    await orphan(client, {**ACME, "region": "eu"})
+    report = await me.ask("erase", "--tag", "customer=acme", "--tag", "region=eu", "--yes")
+    assert (report["tasks"], report["left"]) == (2, [])
 
 
 async def test_a_subtask_without_marks_whose_starter_is_gone_is_named(nested, monkeypatch):

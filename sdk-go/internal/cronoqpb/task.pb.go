@@ -1940,6 +1940,7 @@ type TaskDetail struct {
 	// Of a subtask, for erasure: the tags and tenants of its starters at any depth, each as the 8-byte
 	// BLAKE2b digest of its name, a zero byte and its value. A tenant has the empty name. The digest of
 	// an empty name and value says that some are missing, and a single zero byte that they had none.
+	// The digest of two zero bytes stands between two starters.
 	// Empty: they are unknown.
 	StarterMarks  []byte `protobuf:"bytes,10,opt,name=starter_marks,json=starterMarks,proto3" json:"starter_marks,omitempty"`
 	unknownFields protoimpl.UnknownFields

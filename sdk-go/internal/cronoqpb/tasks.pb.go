@@ -3170,7 +3170,8 @@ type RedriveRequest struct {
 	// Whether to answer only and change nothing.
 	DryRun bool `protobuf:"varint,4,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
 	// Confirms that the compensations registered before from_entry undo only steps that are kept.
-	// Needs from_entry. False: a redrive that would keep one is refused as `stale_compensation`.
+	// Needs from_entry. False: a redrive that would keep one that may hold an old key is refused as
+	// `stale_compensation`.
 	KeepCompensations bool `protobuf:"varint,5,opt,name=keep_compensations,json=keepCompensations,proto3" json:"keep_compensations,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache

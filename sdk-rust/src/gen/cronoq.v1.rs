@@ -764,6 +764,7 @@ pub struct TaskDetail {
     /// Of a subtask, for erasure: the tags and tenants of its starters at any depth, each as the 8-byte
     /// BLAKE2b digest of its name, a zero byte and its value. A tenant has the empty name. The digest of
     /// an empty name and value says that some are missing, and a single zero byte that they had none.
+    /// The digest of two zero bytes stands between two starters.
     /// Empty: they are unknown.
     #[prost(bytes="bytes", tag="10")]
     pub starter_marks: ::prost::bytes::Bytes,
@@ -3651,7 +3652,8 @@ pub struct RedriveRequest {
     #[prost(bool, tag="4")]
     pub dry_run: bool,
     /// Confirms that the compensations registered before from_entry undo only steps that are kept.
-    /// Needs from_entry. False: a redrive that would keep one is refused as `stale_compensation`.
+    /// Needs from_entry. False: a redrive that would keep one that may hold an old key is refused as
+    /// `stale_compensation`.
     #[prost(bool, tag="5")]
     pub keep_compensations: bool,
 }

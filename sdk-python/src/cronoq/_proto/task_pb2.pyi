@@ -1207,6 +1207,7 @@ class TaskDetail(_message.Message):
     """Of a subtask, for erasure: the tags and tenants of its starters at any depth, each as the 8-byte
     BLAKE2b digest of its name, a zero byte and its value. A tenant has the empty name. The digest of
     an empty name and value says that some are missing, and a single zero byte that they had none.
+    The digest of two zero bytes stands between two starters.
     Empty: they are unknown.
     """
     @_builtins.property

@@ -110,13 +110,11 @@ class Customer(NamedTuple):
         return self.tenant in ("", tenant) and self.tags.items() <= tags.items()
 
     def started(self, starter_marks: bytes) -> bool | None:
-        """Whether a starter of a subtask matched; None if its marks can't tell.
-
-        They are those of all its starters together, so several conditions may match different ones.
-        """
+        """Whether a starter of a subtask matched; None if its marks can't tell."""
         wanted = [*self.tags.items(), *([("", self.tenant)] if self.tenant else [])]
-        if all(_mark(*pair) in starter_marks for pair in wanted):
-            return True if len(wanted) == 1 else None
+        starters = starter_marks.split(_mark("", "\0"))
+        if any(all(_mark(*pair) in starter for pair in wanted) for starter in starters):
+            return True
         return None if not starter_marks or _mark("", "") in starter_marks else False
 
 

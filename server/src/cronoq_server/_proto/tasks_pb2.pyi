@@ -1798,7 +1798,8 @@ class RedriveRequest(_message.Message):
     """Whether to answer only and change nothing."""
     keep_compensations: _builtins.bool
     """Confirms that the compensations registered before from_entry undo only steps that are kept.
-    Needs from_entry. False: a redrive that would keep one is refused as `stale_compensation`.
+    Needs from_entry. False: a redrive that would keep one that may hold an old key is refused as
+    `stale_compensation`.
     """
     @_builtins.property
     def task(self) -> _task_pb2.TaskRef:

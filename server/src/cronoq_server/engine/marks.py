@@ -31,6 +31,9 @@ def mark(name: str, value: str) -> bytes:
 UNKNOWN: Final = mark(TENANT, "")
 """Says that marks are missing: an older server created a subtask, or there were too many."""
 
+BOUNDARY: Final = mark(TENANT, "\0")
+"""Stands between the marks of two tasks, since several tags select only a task that has all."""
+
 
 def split(marks: bytes) -> list[bytes]:
     """The single marks."""
@@ -38,12 +41,15 @@ def split(marks: bytes) -> list[bytes]:
 
 
 def marks_of(spec: TaskSpec) -> bytes:
-    """The marks of a task's starters, and then its own."""
-    marks = split(spec.starter_marks or UNKNOWN) if spec.starter else []
-    if spec.tenant:
-        marks.append(mark(TENANT, spec.tenant))
-    marks += [mark(*pair) for pair in spec.tags]
-    return b"".join(dict.fromkeys(marks))
+    """The marks of a task's starters, and then its own unless one starter has them all."""
+    own = [mark(TENANT, spec.tenant)] if spec.tenant else []
+    own += [mark(*pair) for pair in spec.tags]
+    if not spec.starter or spec.starter_marks == NO_MARKS:
+        return b"".join(own)
+    starters = spec.starter_marks or UNKNOWN
+    if any(all(one in starter for one in own) for starter in starters.split(BOUNDARY)):
+        return starters
+    return b"".join((starters, BOUNDARY, *own))
 
 
 def inherited_marks(starter: TaskSpec) -> bytes:

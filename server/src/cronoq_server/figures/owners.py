@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Final
 
-from cronoq_server.engine.marks import TENANT, UNKNOWN, mark
+from cronoq_server.engine.marks import BOUNDARY, TENANT, UNKNOWN, mark
 
 
 class Customer:
@@ -28,7 +28,10 @@ class Customer:
 
     def owns(self, marks: bytes) -> bool:
         """Whether an example with these marks is the customer's."""
-        return bool(self) and self._has_tenant(marks) and all(one in marks for one in self._tags)
+        return bool(self) and any(
+            self._has_tenant(task) and all(one in task for one in self._tags)
+            for task in marks.split(BOUNDARY)
+        )
 
     def may_own(self, marks: bytes) -> bool:
         """Whether it may be, by the tags of a starter whose marks are missing."""

@@ -720,7 +720,8 @@ export interface RedriveRequest {
   dryRun: boolean;
   /**
    * Confirms that the compensations registered before from_entry undo only steps that are kept.
-   * Needs from_entry. False: a redrive that would keep one is refused as `stale_compensation`.
+   * Needs from_entry. False: a redrive that would keep one that may hold an old key is refused as
+   * `stale_compensation`.
    */
   keepCompensations: boolean;
 }
