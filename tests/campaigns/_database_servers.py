@@ -8,6 +8,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import NamedTuple
 
+from tests.e2e.features.webhook import WEBHOOK_POOL
 from tests.e2e.replicas import Group, ReplicaProcess, replicas
 from tests.relay import Relay
 
@@ -49,7 +50,7 @@ async def running_servers(
         ports: list[list[int]] = [[] for _ in stores]
         for index, own in enumerate(ports):
             gateway = await stack.enter_async_context(Relay(own))
-            pools = [POOLS[index], *([] if index else ["default"])]
+            pools = [POOLS[index], *([] if index else ["default", WEBHOOK_POOL])]
             further += SHARD.format(n=index + 1, pools=pools, at=gateway.address)
 
         async def start(index: int) -> None:

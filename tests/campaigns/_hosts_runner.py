@@ -33,6 +33,7 @@ from tests.e2e.audit import Audit, PostgresAudit, SqliteAudit, check
 from tests.e2e.features.load import Settings
 from tests.e2e.features.process import Features, features, install_outbox, server_config
 from tests.e2e.replicas import Group, ReplicaProcess
+from tests.ports import free_port
 from tests.processes import ROOT
 from tests.stores.pg import Cluster
 
@@ -154,6 +155,7 @@ class Runner:
         self._rng = random.Random(seed)
         self._stack = AsyncExitStack()
         self._workers: list[Process] = []
+        self._webhook_port = free_port()
         self.injected: list[str] = []
         self.features: Counter[str] = Counter()
 
@@ -220,11 +222,12 @@ class Runner:
         for number in range(SERVERS[self._store]):
             home = f"server{number}" if self._store == "postgres" else "server0"
             url = await self._database_url(home, cluster)
+            webhook = await self._net.endpoint(home, WORKERS, self._webhook_port)
             server = ReplicaProcess(
                 self._folder,
                 f"server-{number}",
                 STORE[self._store].format(url=url, path=self._folder / SQLITE_FILE),
-                POOLS + server_config(url),
+                POOLS + server_config(url, webhook),
                 host=self._net.addresses[home],
             )
             server.wrapper = self._net.wrapper(home)
@@ -245,8 +248,9 @@ class Runner:
             servers.append(await self._net.endpoint(WORKERS, home, server.port))
             http = await self._net.endpoint(WORKERS, home, server.http_port)
             metrics.append(f"http://{http}/metrics")
+        webhook = f"{self._net.addresses[WORKERS]}:{self._webhook_port}"
         settings = Settings(
-            servers, metrics, await self._database_url(WORKERS, cluster), self._seed
+            servers, metrics, await self._database_url(WORKERS, cluster), webhook, self._seed
         )
         return await self._stack.enter_async_context(features(settings, self._net.wrapper(WORKERS)))
 

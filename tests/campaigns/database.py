@@ -33,6 +33,7 @@ from tests.campaigns._summary import Summary, add_save_option
 from tests.e2e.backend import Waits
 from tests.e2e.features.load import Settings, patiently
 from tests.e2e.features.process import features, install_outbox, server_config
+from tests.e2e.features.webhook import webhook_address
 from tests.e2e.replicas import Group
 from tests.stores.pg import Cluster
 from tests.stores.pg_pair import Databases, ask, databases, url_of
@@ -180,13 +181,14 @@ async def run_fault(
         timing = f"lock_poll_s = {waits.lock_poll}\nkeepalive_s = {waits.keepalive}\n"
         stores = [f'kind = "postgres"\nurl = "{each}"\n{timing}' for each in urls]
         count = servers if len(stores) == 1 else 2
-        started = running_servers(directory, stores, count, server_config(url))
+        webhook = webhook_address()
+        started = running_servers(directory, stores, count, server_config(url, webhook))
         deployed = await stack.enter_async_context(started)
         try:
             beside = None
             if is_lossless:
                 metrics = [server.metrics_url for server in deployed.processes]
-                settings = Settings([deployed.address], metrics, address, str(submits))
+                settings = Settings([deployed.address], metrics, address, webhook, str(submits))
                 beside = await stack.enter_async_context(features(settings))
             async with running_load(deployed.address, address, deployed.pools) as load:
                 await load.advance(submits)

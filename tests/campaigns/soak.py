@@ -52,6 +52,7 @@ from tests.e2e.faults import (
 )
 from tests.e2e.features.load import Settings
 from tests.e2e.features.process import Features, features, install_outbox, server_config
+from tests.e2e.features.webhook import webhook_address
 from tests.e2e.replicas import Group, ReplicaProcess
 from tests.relay import Relay
 from tests.stores.pg import running_cluster
@@ -227,7 +228,7 @@ class Run:
         self, backend: PostgresBackend, folder: Path
     ) -> tuple[FaultContext, Relay, Load, Features]:
         await install_outbox(outbox := backend.cluster.tcp_url)
-        further = server_config(outbox, LIMITS)
+        further = server_config(outbox, webhook := webhook_address(), LIMITS)
         servers = []
         for number in range(SERVERS):
             server = ReplicaProcess(folder, f"server-{number}", backend.store + KEEPS, further)
@@ -246,7 +247,7 @@ class Run:
             await worker.send("start_worker", {"options": options, "handlers": handlers})
             await worker.fact("connected", {})
         metrics = [server.metrics_url for server in servers]
-        settings = Settings([balancer.address], metrics, outbox, str(self._options.seed))
+        settings = Settings([balancer.address], metrics, outbox, webhook, str(self._options.seed))
         beside = await self._stack.enter_async_context(features(settings))
         self._began = time.monotonic()
         load = Load(balancer.address, self._options.rate, list(self._workers), self._began)

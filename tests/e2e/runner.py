@@ -20,7 +20,7 @@ from tests.e2e.backend import Waits, postgres_backend, sqlite_backend
 from tests.e2e.faults import Backend, Fault, FaultContext
 from tests.e2e.features.load import Settings
 from tests.e2e.features.process import features, install_outbox, server_config
-from tests.e2e.features.webhook import webhook_pool
+from tests.e2e.features.webhook import webhook_address
 from tests.e2e.load import Load
 from tests.e2e.replicas import replicas
 from tests.stores.pg import Cluster
@@ -111,18 +111,15 @@ async def run_scenario(
         if scenario.features:
             assert cluster is not None
             await install_outbox(outbox := cluster.tcp_url)
-        further = ""
-        if outbox:
-            further = await stack.enter_async_context(webhook_pool()) + server_config(outbox)
+        webhook = webhook_address()
+        further = server_config(outbox, webhook) if outbox else ""
         started = replicas(directory, backend.store, backend.replicas, further)
         balancer, group = await stack.enter_async_context(started)
         await backend.audit.begin()
         beside = None
         if outbox:
             metrics = [server.metrics_url for server in group.servers]
-            settings = Settings(
-                [balancer.address], metrics, outbox, str(rng.random()), has_webhook=True
-            )
+            settings = Settings([balancer.address], metrics, outbox, webhook, str(rng.random()))
             beside = await stack.enter_async_context(features(settings))
         load = Load(
             balancer.address,

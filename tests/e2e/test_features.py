@@ -37,6 +37,7 @@ GOOD = History(
     results={"task": ["a", "b"]},
     lengths={"s": 2},
     evicted=1,
+    delivered=1,
 )
 
 
@@ -85,8 +86,8 @@ def test_a_wrong_history_is_found(fault: str) -> None:
 
 
 def test_a_run_that_did_nothing_fails() -> None:
-    """Steps, their replay, sequences, evictions, and committed and rolled-back rows are missing."""
-    assert len(violations(History())) == 6
+    """Steps, replays, sequences, evictions, deliveries and both kinds of rows are missing."""
+    assert len(violations(History())) == 7
 
 
 async def test_the_features_keep_their_guarantees_when_the_leader_is_killed(tmp_path: Path) -> None:

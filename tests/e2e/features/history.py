@@ -49,6 +49,8 @@ class History(msgspec.Struct):
         results: The outputs of the tasks with steps, by token.
         lengths: How many tasks each sequence has; they are numbered from 1.
         evicted: The highest value of the metric `cronoq_payloads_evicted`.
+        delivered: How many tasks with declared defaults the webhook has echoed.
+        prefetched: The sum of the samples of `cronoq_tasks_prefetched`, which a short run may miss.
     """
 
     events: list[Start | Step | Turn] = []
@@ -57,6 +59,8 @@ class History(msgspec.Struct):
     results: dict[str, list[str]] = {}
     lengths: dict[str, int] = {}
     evicted: int = 0
+    delivered: int = 0
+    prefetched: int = 0
 
 
 def counts(history: History) -> Counter[str]:
@@ -68,6 +72,7 @@ def counts(history: History) -> Counter[str]:
         replayed_steps=sum(count > 1 for count in reads.values()),
         sequenced=sum(history.lengths.values()),
         evicted=history.evicted,
+        delivered=history.delivered,
         committed_rows=committed,
         rolled_back_rows=len(history.rows) - committed,
     )

@@ -1,4 +1,4 @@
-"""A light load of durable steps, sequences, evicted payloads and outbox rows.
+"""A light load of durable steps, sequences, evicted payloads, outbox rows and webhooks.
 
 `python -m tests.e2e.features.load SETTINGS` prints a line once a backlog fills the servers' payload
 budget, and submits until its input ends. Then it waits for every task, and prints the history.
@@ -27,6 +27,7 @@ import cronoq
 from cronoq import errors
 from tests.e2e.features.handlers import OPEN, Handlers, Job
 from tests.e2e.features.history import History
+from tests.e2e.features.webhook import WEBHOOK_POOL, echoing
 from tests.relay import Relay
 
 T = TypeVar("T")
@@ -36,8 +37,9 @@ BACKLOG = 80
 BACKLOG_BYTES = 64 * KIB
 """Together above the payload budget, a quarter of the 16 MiB that the servers may use."""
 FILLER_BYTES = (2 * KIB, 24 * KIB)
-SLOTS = 32
-WEBHOOK_POOL = "hooks"
+SLOTS = 3
+"""So few that they are often all busy, and leases wait in the worker."""
+PREFETCH = 16
 DECLARED_TAGS = {"declared": "yes"}
 BURST = 4
 """Tasks of one sequence in one call."""
@@ -66,19 +68,19 @@ class Settings(msgspec.Struct, frozen=True):
         servers: Their gRPC addresses, or that of a balancer.
         metrics: The URL of each server's metrics.
         database: The URL of the database with the outbox.
+        webhook: The address at which the load serves the endpoint of its webhook pool.
         tokens: By role: `worker` and `admin`.
         ca: The file of the authority that signs the servers' certificates, if they use TLS.
-        has_webhook: Whether the servers have the pool of `webhook_pool`.
     """
 
     servers: list[str]
     metrics: list[str]
     database: str
+    webhook: str
     seed: str
     pools: list[str] = msgspec.field(default_factory=lambda: ["default"])
     tokens: dict[str, str] = {}
     ca: str = ""
-    has_webhook: bool = False
 
 
 async def patiently(call: Callable[..., Awaitable[T]], *arguments: Any) -> T:
@@ -110,10 +112,9 @@ class Load:
         rounds = [partial(self._stepped, next(pools)) for _ in range(3)]
         rounds += [partial(self._sequenced, next(pools), f"burst-{n}") for n in range(3)]
         rounds += [partial(self._delayed, next(pools)) for _ in range(3)]
-        if self._settings.has_webhook:
-            kind = cronoq.KindSpec("echo", options=cronoq.TaskSpec(retry=RETRY, tags=DECLARED_TAGS))
-            await patiently(self._client.declare_kinds, WEBHOOK_POOL, [kind])
-            rounds.append(self._hooked)
+        kind = cronoq.KindSpec("echo", options=cronoq.TaskSpec(retry=RETRY, tags=DECLARED_TAGS))
+        await patiently(self._client.declare_kinds, WEBHOOK_POOL, [kind])
+        rounds.append(self._hooked)
         async with asyncio.timeout(None) as limit, asyncio.TaskGroup() as group:
             sampling = group.create_task(self._sample_metrics())
             callers = [group.create_task(self._repeat(one)) for one in rounds]
@@ -187,6 +188,7 @@ class Load:
         handle = await patiently(self._client.submit, spec)
         assert (await patiently(self._client.get, handle.id)).tags == DECLARED_TAGS
         assert await patiently(self._client.result, handle.id) == spec.payload
+        self._history.delivered += 1
 
     async def _delayed(self, pool: str) -> None:
         await self._result(self._spec("plain", pool, delay=self._rng.uniform(0, 2)))
@@ -266,6 +268,8 @@ class Load:
                     text = (await http.get(url)).text
                     if found := re.search(r"^cronoq_payloads_evicted\S* (\S+)$", text, re.M):
                         self._history.evicted = max(self._history.evicted, int(float(found[1])))
+                    ahead = re.findall(r"^cronoq_tasks_prefetched\S* (\S+)$", text, re.M)
+                    self._history.prefetched += int(sum(map(float, ahead)))
                 if until_evicted and self._history.evicted:
                     return
                 await asyncio.sleep(SAMPLE_S if self._history.evicted else PAUSE_S / 10)
@@ -285,12 +289,15 @@ async def run(settings: Settings) -> History:
     handlers = Handlers(history, random.Random(f"{settings.seed} handlers"))
     tls = cronoq.TlsOptions(ca=Path(settings.ca)) if settings.ca else None
     async with contextlib.AsyncExitStack() as stack:
+        await stack.enter_async_context(echoing(settings.webhook))
         address = settings.servers[0]
         if len(settings.servers) > 1:
             address = (await stack.enter_async_context(Relay(settings.servers))).address
         for pool in settings.pools:
             token = settings.tokens.get("worker")
-            worker = cronoq.Worker(endpoint=address, pool=pool, slots=SLOTS, token=token, tls=tls)
+            worker = cronoq.Worker(
+                endpoint=address, pool=pool, slots=SLOTS, prefetch=PREFETCH, token=token, tls=tls
+            )
             for kind in handlers.KINDS:
                 worker.handler(kind)(getattr(handlers, kind))
             await stack.enter_async_context(worker)

@@ -15,6 +15,7 @@ import msgspec
 from cronoq_server.outbox.schema import install_sql
 from tests.e2e.features.history import History, counts, violations
 from tests.e2e.features.load import FINISH_S, Settings
+from tests.e2e.features.webhook import webhook_pool
 from tests.processes import ROOT
 
 APPLICATION = """
@@ -35,9 +36,9 @@ async def install_outbox(database: str) -> None:
         await db.close()
 
 
-def server_config(database: str, limits: str = "") -> str:
+def server_config(database: str, webhook: str, limits: str = "") -> str:
     """The tables that servers need for the load; `limits` has more lines of `[limits]`."""
-    return (
+    return webhook_pool(webhook) + (
         f'\n[[outboxes]]\nname = "shop"\nurl = "{database}"\n'
         f"[limits]\nmax_memory_bytes = {16 * 2**20}\n{limits}"
     )
@@ -59,7 +60,7 @@ class Features:
         history = msgspec.json.decode(output, type=History)
         found = violations(history)
         assert not found, "\n".join([f"{len(found)} violations", *found[:20]])
-        return counts(history)
+        return counts(history) + Counter(seen_prefetched=history.prefetched)
 
 
 @asynccontextmanager

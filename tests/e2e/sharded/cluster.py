@@ -9,7 +9,8 @@ import asyncio
 import glob
 import os
 import re
-from collections.abc import AsyncIterator, Mapping
+import tomllib
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -87,7 +88,8 @@ async def sharded(
 ) -> AsyncIterator[Cluster]:
     """Starts all servers; the first replica of each shard leads.
 
-    `peer_timeout` is in seconds, and `further` has more tables of the configuration.
+    `peer_timeout` is in seconds, and `further` has more tables of the configuration. The pools
+    among them join the shard of `default`.
     """
     certificates = make_certificates(directory)
     groups: dict[str, Group] = {name: Group([]) for name in SHARDS}
@@ -101,7 +103,8 @@ async def sharded(
             for name in SHARDS
         }
         front = await stack.enter_async_context(Relay(everywhere))
-        further = settings(gateways, certificates) + further
+        more_pools = [pool["name"] for pool in tomllib.loads(further).get("pools", ())]
+        further = settings(gateways, certificates, more_pools) + further
         further += f"[sharding]\npeer_timeout_s = {peer_timeout}\n"
 
         async def start(name: str) -> None:
@@ -140,12 +143,15 @@ def is_from_other_shard(groups: Mapping[str, Group], own: str, *ports: int) -> b
     return False
 
 
-def settings(gateways: Mapping[str, Relay], certificates: Certificates) -> str:
+def settings(
+    gateways: Mapping[str, Relay], certificates: Certificates, more_pools: Sequence[str]
+) -> str:
     """The configuration that all servers share."""
     text = "".join(POOL.format(name=pool) for pool in POOLS if pool != "default")
     for name, (number, pools) in SHARDS.items():
         at = gateways[name].address
-        text += SHARD.format(name=name, number=number, pools=list(pools), at=at)
+        own = [*pools, *(more_pools if "default" in pools else ())]
+        text += SHARD.format(name=name, number=number, pools=own, at=at)
     text += TLS.format(server=certificates.server, ca=certificates.trusted.ca)
     for role, token in TOKENS.items():
         text += f'[[auth.tokens]]\ntoken = "{token}"\nrole = "{role}"\n'

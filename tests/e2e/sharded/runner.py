@@ -14,6 +14,7 @@ from typing import Any
 
 from tests.e2e.features.load import Settings
 from tests.e2e.features.process import features, install_outbox, server_config
+from tests.e2e.features.webhook import webhook_address
 from tests.e2e.sharded.cluster import SHARDS, TOKENS, Cluster, sharded
 from tests.e2e.sharded.faults import FAULTS, Fault, FaultContext
 from tests.e2e.sharded.load import Load
@@ -115,7 +116,8 @@ async def run_scenario(
     rng = random.Random(seed)
     if outbox:
         await install_outbox(outbox)
-    further = server_config(outbox) if outbox else ""
+    webhook = webhook_address()
+    further = server_config(outbox, webhook) if outbox else ""
     async with AsyncExitStack() as stack:
         cluster = await stack.enter_async_context(
             sharded(directory, store, peer_timeout=scenario.peer_timeout_s, further=further)
@@ -127,7 +129,8 @@ async def run_scenario(
             log("all workers have found their shards")
             beside = None
             if outbox:
-                beside = await stack.enter_async_context(features(_settings(cluster, outbox, seed)))
+                settings = _settings(cluster, outbox, webhook, seed)
+                beside = await stack.enter_async_context(features(settings))
             load = await stack.enter_async_context(
                 Load(
                     cluster,
@@ -167,12 +170,12 @@ async def run_scenario(
         return Report(load.record, len(load.acknowledged), len(views.seen), capacity, per_s, used)
 
 
-def _settings(cluster: Cluster, outbox: str, seed: int) -> Settings:
+def _settings(cluster: Cluster, outbox: str, webhook: str, seed: int) -> Settings:
     servers = [server for group in cluster.groups.values() for server in group.servers]
     metrics = [f"https://127.0.0.1:{server.http_port}/metrics" for server in servers]
     pools = [pools[0] for _, pools in SHARDS.values()]
     return Settings(
-        [cluster.front.address], metrics, outbox, str(seed), pools, TOKENS, str(cluster.ca)
+        [cluster.front.address], metrics, outbox, webhook, str(seed), pools, TOKENS, str(cluster.ca)
     )
 
 

@@ -84,7 +84,7 @@ class Views:
             ended = time.monotonic()
             self._record.calls.append(Call(what, entry, entry, began, ended, error))
             if not error:
-                present = frozenset(POOLS[pool] for pool in pools)
+                present = frozenset(POOLS[pool] for pool in pools if pool in POOLS)
                 view = View(what, entry, began, ended, frozenset(named), present, is_split)
                 async with self._more:
                     self.seen.append(view)
