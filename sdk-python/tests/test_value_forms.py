@@ -6,7 +6,7 @@ from collections import OrderedDict
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from types import SimpleNamespace
-from typing import Any
+from typing import Annotated, Any
 
 import pydantic
 import pytest
@@ -322,6 +322,18 @@ def test_binary_is_not_taken_for_base64() -> None:
     for raw in (b"abcd", b"\xfb\xff", b"a", b""):
         sent = {"parts": [raw] * 12, "note": raw, "rest": [raw], "maybe": raw}
         assert vars(codec.decode(*codec.encode(sent), Both)) == sent
+
+
+def test_a_validator_that_raises_for_a_probe_hides_nothing() -> None:
+    """Other fields keep their binary, and its error for the real value reaches the caller."""
+
+    class Packed(Encoded):
+        body: Annotated[bytes, pydantic.AfterValidator(lambda raw: {b"known": raw}[raw])]
+
+    codec, sent = MsgpackCodec(), {"parts": [b"abcd"], "body": b"known"}
+    assert vars(codec.decode(*codec.encode(sent), Packed)) == sent
+    with pytest.raises(KeyError, match="other"):
+        codec.decode(*codec.encode(sent | {"body": b"other"}), Packed)
 
 
 def test_binary_that_a_union_takes_for_base64_is_refused_if_strict() -> None:
