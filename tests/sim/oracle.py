@@ -29,6 +29,7 @@ from cronoq_server.engine.model import (
     Overflow,
     Overlap,
     ResourceSettings,
+    ScheduleSpec,
     Status,
     TaskRef,
     TaskSpec,
@@ -375,6 +376,7 @@ class Occurrences:
 
     def __init__(self, known: Known) -> None:
         self._known = known
+        self._specs: dict[str, ScheduleSpec] = {}  # as of the batch before
 
     def after(self, batch: Batch) -> None:
         """Looks at new occurrences, and at what runs side by side."""
@@ -388,6 +390,7 @@ class Occurrences:
                 name = _schedule_of(history.rows[task_id].spec)
                 if name:
                     self._is_in_line(name, task_id)
+        self._specs = {name: stored.spec for name, stored in history.schedules.items()}
 
     def _overlap(self, name: str) -> int:
         stored = self._known.history.schedules.get(name)
@@ -398,11 +401,15 @@ class Occurrences:
         if self._overlap(name) != Overlap.SKIP:
             return
         # A put later in the batch may have replaced the spec under which it was created.
-        saved = (each.schedule for each in batch.others if isinstance(each, ScheduleSaved))
-        spec = next(
-            (one.spec for one in saved if one.spec.name == name and one.last_task >= row.task_id),
-            history.schedules[name].spec,
-        )
+        spec = self._specs.get(name, history.schedules[name].spec)
+        for saved in (each.schedule for each in batch.others if isinstance(each, ScheduleSaved)):
+            if saved.spec.name == name:
+                has_it = saved.last_task >= row.task_id
+                # A put first creates what was due under the old spec.
+                if not (has_it and saved.put_at == row.created_at):
+                    spec = saved.spec
+                if has_it:
+                    break
         if spec.overlap != Overlap.SKIP:
             return
         if row.spec.dependencies and spec.catch_up == CatchUp.ALL:
