@@ -1,7 +1,11 @@
 //! Writes a payload with another value in one place, for the trials of
 //! [`hidden_bytes`](super::hidden_bytes).
 
-use rmpv::{Value, ValueRef};
+use std::ops::Range;
+
+use rmp::encode::{write_array_len, write_bin, write_map_len, write_str};
+use rmpv::Value;
+use rmpv::encode::write_value;
 
 /// A longer array is no tuple, since serde has none.
 const TUPLE_MAX: usize = 32;
@@ -10,66 +14,92 @@ const FIELDS_MAX: usize = 256;
 /// A multiple of four, so that base64 stays valid.
 const TEXT_MAX: usize = 256;
 
-#[derive(Clone, Copy)]
-pub(crate) struct Excerpt<'a> {
-    pub(crate) whole: &'a Value,
-    /// Leads to the place, with the index at each level.
-    pub(crate) path: &'a [usize],
-    /// Whether lists and large maps keep only one item, and long strings only their start. The
-    /// trials of all places then take time in proportion to the payload.
-    pub(crate) is_short: bool,
+/// What an excerpt shortens, so that the trials of all places take time in proportion to the payload.
+/// A list or a map keeps one item, and a string its start.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Cut {
+    /// Long strings, and whatever looks like a collection.
+    Most,
+    /// Only what is too long for a tuple or a struct.
+    Long,
+    Nothing,
 }
 
-/// Whether a map is too large for a struct, or has many records or many strings of base64's length.
-fn is_collection(pairs: &[(Value, Value)]) -> bool {
-    let is_item = |item: &Value| item.is_map() || item.as_str().is_some_and(|it| it.len() % 4 == 0);
-    pairs.len() > FIELDS_MAX || (pairs.len() > TUPLE_MAX && pairs.iter().all(|(_, it)| is_item(it)))
+/// `MessagePack` with a gap for one value.
+pub(crate) struct Excerpt {
+    packed: Vec<u8>,
+    gap: usize,
 }
 
-impl Excerpt<'_> {
-    /// Returns `MessagePack` that has `probe` in the place.
-    pub(crate) fn with(self, probe: &Value) -> Option<Vec<u8>> {
-        let mut packed = Vec::new();
-        let copy = self.copy(self.whole, Some(self.path), probe);
-        rmpv::encode::write_value_ref(&mut packed, &copy).ok().map(|()| packed)
+impl Cut {
+    fn shortens_array(self, items: &[Value]) -> bool {
+        (self != Self::Nothing && items.len() > TUPLE_MAX)
+            || (self == Self::Most && items.iter().all(Value::is_map))
     }
 
-    /// `path` is `None` for a value that does not contain the place.
-    fn copy<'v>(self, value: &'v Value, path: Option<&[usize]>, probe: &'v Value) -> ValueRef<'v> {
-        let value = if matches!(path, Some([])) { probe } else { value };
-        let step = path.and_then(<[usize]>::split_first);
-        let inner = |index| step.filter(|(next, _)| **next == index).map(|(_, rest)| rest);
-        let kept = |length: usize, is_cut: bool| {
-            let only = step.map_or(0, |(next, _)| *next);
-            if self.is_short && is_cut { only..length.min(only + 1) } else { 0..length }
+    fn shortens_map(self, pairs: &[(Value, Value)]) -> bool {
+        // A record, or a string of base64's length.
+        let is_item =
+            |item: &Value| item.is_map() || item.as_str().is_some_and(|it| it.len() % 4 == 0);
+        (self != Self::Nothing && pairs.len() > FIELDS_MAX)
+            || (self == Self::Most
+                && pairs.len() > TUPLE_MAX
+                && pairs.iter().all(|(_, it)| is_item(it)))
+    }
+}
+
+impl Excerpt {
+    /// `path` leads to the gap, with the index at each level.
+    pub(crate) fn new(whole: &Value, path: &[usize], cut: Cut) -> Option<Self> {
+        let mut excerpt = Self { packed: Vec::with_capacity(TEXT_MAX), gap: 0 };
+        excerpt.write(whole, Some(path), cut).map(|()| excerpt)
+    }
+
+    /// Returns `MessagePack` that has `probe` in the gap.
+    pub(crate) fn with(&self, probe: &Value) -> Option<Vec<u8>> {
+        let mut packed = Vec::with_capacity(self.packed.len() + TEXT_MAX);
+        packed.extend_from_slice(&self.packed[..self.gap]);
+        write_value(&mut packed, probe).ok()?;
+        packed.extend_from_slice(&self.packed[self.gap..]);
+        Some(packed)
+    }
+
+    /// `path` is `None` for a value that does not contain the gap.
+    fn write(&mut self, value: &Value, path: Option<&[usize]>, cut: Cut) -> Option<()> {
+        let next = path.and_then(<[usize]>::first).copied();
+        let inner = |index| path.filter(|_| next == Some(index)).map(|path| &path[1..]);
+        let kept = |length: usize, is_cut: bool| -> Range<usize> {
+            let only = next.unwrap_or(0);
+            if is_cut { only..length.min(only + 1) } else { 0..length }
         };
         match value {
-            Value::Array(items) if !matches!(path, Some([])) => {
-                let is_list = items.len() > TUPLE_MAX || items.iter().all(Value::is_map);
-                let copy = |index: usize| self.copy(&items[index], inner(index), probe);
-                ValueRef::Array(kept(items.len(), is_list).map(copy).collect())
+            _ if matches!(path, Some([])) => self.gap = self.packed.len(),
+            Value::Array(items) => {
+                let kept = kept(items.len(), cut.shortens_array(items));
+                write_array_len(&mut self.packed, kept.len().try_into().ok()?).ok()?;
+                for index in kept {
+                    self.write(&items[index], inner(index), cut)?;
+                }
             }
             Value::Map(pairs) => {
-                // The place comes last, so that a variant which refuses the probe has first made
-                // all the errors that it makes without the probe.
-                let mut order: Vec<_> = kept(pairs.len(), is_collection(pairs)).collect();
-                order.sort_by_key(|index| inner(*index).is_some());
-                let copy = |index: usize| {
-                    let (key, item) = &pairs[index];
-                    (key.as_ref(), self.copy(item, inner(index), probe))
-                };
-                ValueRef::Map(order.into_iter().map(copy).collect())
+                let kept = kept(pairs.len(), cut.shortens_map(pairs));
+                write_map_len(&mut self.packed, kept.len().try_into().ok()?).ok()?;
+                // The gap comes last, so that a variant which refuses the probe has first made all
+                // the errors that it makes without the probe.
+                for index in kept.filter(|index| Some(*index) != next).chain(next) {
+                    write_value(&mut self.packed, &pairs[index].0).ok()?;
+                    self.write(&pairs[index].1, inner(index), cut)?;
+                }
             }
-            Value::String(text) if self.is_short => {
-                let text = text.as_str().unwrap_or_default();
-                (0..=TEXT_MAX)
-                    .rev()
-                    .find_map(|end| text.get(..end.min(text.len())))
-                    .unwrap_or(text)
-                    .into()
+            Value::String(text) if cut == Cut::Most && text.as_bytes().len() > TEXT_MAX => {
+                let start = (0..=TEXT_MAX).rev().find_map(|end| text.as_str()?.get(..end))?;
+                write_str(&mut self.packed, start).ok()?;
             }
-            Value::Binary(bytes) if self.is_short => bytes[..bytes.len().min(TEXT_MAX)].into(),
-            _ => value.as_ref(),
+            Value::Binary(bytes) if cut == Cut::Most && bytes.len() > TEXT_MAX => {
+                write_bin(&mut self.packed, &bytes[..TEXT_MAX]).ok()?;
+            }
+            _ => write_value(&mut self.packed, value).ok()?,
         }
+        Some(())
     }
 }

@@ -2,11 +2,11 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::fmt::Debug;
+use std::fmt::{self, Debug};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::de::{DeserializeOwned, IgnoredAny, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_bytes::ByteBuf;
 use serde_json::{Value as Json, json};
@@ -155,8 +155,8 @@ fn each_item_of_a_list_is_read_by_its_own_variant() {
         });
         READINGS.set(0);
         assert_reads(&sent, &expected.collect::<Vec<_>>());
-        // Three codecs, and two places in each item. Only a small payload is tried whole.
-        assert!(count == 2 || READINGS.get() <= 3 * 2 * 8 * count, "{}", READINGS.get());
+        // Three codecs, and at most seven readings of an item. Only a small payload is tried whole.
+        assert!(count == 2 || READINGS.get() <= 3 * 7 * count, "{}", READINGS.get());
     }
 }
 
@@ -222,4 +222,78 @@ fn a_callback_of_the_caller_is_refused_only_for_buffered_bytes() {
     }
     assert_eq!(read::<Flattened<ByteBuf, String>>().unwrap().unwrap().own, bytes());
     read::<Flattened<String, ByteBuf>>().unwrap_err();
+}
+
+/// Takes text and binary, but no list.
+#[derive(Debug, PartialEq)]
+struct ByHand<const ASKS_FOR_BYTES: bool>(Vec<u8>);
+
+impl<'de, const ASKS_FOR_BYTES: bool> Deserialize<'de> for ByHand<ASKS_FOR_BYTES> {
+    fn deserialize<D: Deserializer<'de>>(source: D) -> Result<Self, D::Error> {
+        struct Plain;
+        impl Visitor<'_> for Plain {
+            type Value = Vec<u8>;
+
+            fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+                formatter.write_str("text or binary")
+            }
+
+            fn visit_str<E>(self, text: &str) -> Result<Vec<u8>, E> {
+                Ok(text.into())
+            }
+
+            fn visit_bytes<E>(self, bytes: &[u8]) -> Result<Vec<u8>, E> {
+                Ok(bytes.into())
+            }
+        }
+        if ASKS_FOR_BYTES { source.deserialize_bytes(Plain) } else { source.deserialize_str(Plain) }
+            .map(Self)
+    }
+}
+
+#[test]
+fn a_hand_written_visitor_gets_the_bytes_that_it_asks_for() {
+    let sent = json!({"data": "AP8=", "own": "AP8="});
+    let file = || File { data: ByHand::<true>(vec![0, 255]) };
+    assert_reads(&sent, &Flattened { own: file().data, file: file() });
+    assert_reads(&sent, &First::<_, Json>(file()));
+    assert_reads(&sent, &Second::<File<()>, _>(file()));
+}
+
+#[test]
+fn a_visitor_for_text_that_tolerates_binary_keeps_its_text_or_is_refused() {
+    type Read = Flattened<u8, ByHand<false>>;
+    let payload = br#"{"own":1,"data":"abcd"}"#;
+    assert_eq!(decode::<Read>(&JsonCodec, payload, MARKED).unwrap().file.data.0, b"abcd");
+    decode::<Read>(&JsonCodec.strict(), payload, MARKED).unwrap_err();
+}
+
+#[test]
+fn a_catch_all_that_takes_only_the_excerpt_does_not_hide_bytes() {
+    let file = || File { data: ByteBuf::from(vec![0xfe; 30_000]) };
+    let item = json!({"data": BASE64_STANDARD.encode(file().data)});
+    let pair = json!([item, item]);
+    assert_reads(&pair, &First::<_, Json>((file(), file())));
+    assert_reads(&pair, &First::<_, IgnoredAny>((file(), file())));
+    let expected = vec![First((file(), file())), Second(Vec::<File<String>>::new())];
+    assert_reads(&json!([pair, []]), &expected);
+    // This struct looks like a collection, so its excerpts lack a field.
+    let mut wide: Json = (0..40).map(|number| (number.to_string(), json!({}))).collect();
+    (wide["own"], wide["data"]) = (item.clone(), item["data"].clone());
+    let expected = vec![First(Flattened { own: file(), file: file() }), Second(json!(1))];
+    assert_reads(&json!([wide, 1]), &expected);
+}
+
+#[test]
+fn a_catch_all_that_takes_only_the_whole_keeps_its_text() {
+    let sent = json!([{"data": "YWJj".repeat(20_000)}, {"data": true}]);
+    assert_reads(&sent, &Second::<Vec<File<ByteBuf>>, _>(sent.clone()));
+}
+
+#[test]
+fn a_long_list_with_a_catch_all_stays_within_the_limit_of_the_trials() {
+    let other = || json!({"name": "abcd".repeat(50)});
+    let sent = (0..200).flat_map(|_| [json!({"data": "AP8=", "id": "abcd"}), other()]).collect();
+    let expected = (0..200).flat_map(|_| [First(File { data: bytes() }), Second(other())]);
+    assert_reads(&sent, &expected.collect::<Vec<_>>());
 }

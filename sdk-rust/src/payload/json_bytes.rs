@@ -11,7 +11,7 @@ use serde::de::{
     DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess, VariantAccess, Visitor,
 };
 
-type Name = &'static str;
+use crate::payload::serde_methods::{Name, typed_methods};
 
 /// A deserializer, visitor, seed or access that wraps whatever it passes on.
 pub(crate) struct Base64Bytes<T>(pub(crate) T);
@@ -21,13 +21,13 @@ pub(crate) fn from_base64(text: &[u8]) -> Vec<u8> {
     base64::prelude::BASE64_STANDARD.decode(text).unwrap_or_else(|_| text.to_vec())
 }
 
-macro_rules! deserialize {
+macro_rules! pass_visitor {
     ($($method:ident($($name:ident: $type:ty),*))*) => {$(
         fn $method<V: Visitor<'de>>(
             self,
             $($name: $type,)*
             visitor: V,
-        ) -> Result<V::Value, D::Error> {
+        ) -> Result<V::Value, Self::Error> {
             self.0.$method($($name,)* Base64Bytes(visitor))
         }
     )*};
@@ -36,18 +36,8 @@ macro_rules! deserialize {
 impl<'de, D: Deserializer<'de>> Deserializer<'de> for Base64Bytes<D> {
     type Error = D::Error;
 
-    deserialize! {
-        deserialize_any() deserialize_bool() deserialize_char() deserialize_f32() deserialize_f64()
-        deserialize_i8() deserialize_i16() deserialize_i32() deserialize_i64() deserialize_i128()
-        deserialize_u8() deserialize_u16() deserialize_u32() deserialize_u64() deserialize_u128()
-        deserialize_str() deserialize_string() deserialize_identifier() deserialize_ignored_any()
-        deserialize_bytes() deserialize_byte_buf() deserialize_option() deserialize_unit()
-        deserialize_seq() deserialize_map() deserialize_tuple(length: usize)
-        deserialize_unit_struct(name: Name) deserialize_newtype_struct(name: Name)
-        deserialize_tuple_struct(name: Name, length: usize)
-        deserialize_struct(name: Name, fields: &'static [Name])
-        deserialize_enum(name: Name, variants: &'static [Name])
-    }
+    pass_visitor! { deserialize_any() }
+    typed_methods!(pass_visitor);
 }
 
 macro_rules! visit {
@@ -162,19 +152,5 @@ impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Base64Bytes<A> {
         self.0.newtype_variant_seed(Base64Bytes(seed))
     }
 
-    fn tuple_variant<V: Visitor<'de>>(
-        self,
-        length: usize,
-        visitor: V,
-    ) -> Result<V::Value, A::Error> {
-        self.0.tuple_variant(length, Base64Bytes(visitor))
-    }
-
-    fn struct_variant<V: Visitor<'de>>(
-        self,
-        fields: &'static [Name],
-        visitor: V,
-    ) -> Result<V::Value, A::Error> {
-        self.0.struct_variant(fields, Base64Bytes(visitor))
-    }
+    pass_visitor! { tuple_variant(length: usize) struct_variant(fields: &'static [Name]) }
 }

@@ -17,6 +17,7 @@ mod marks;
 mod msgpack;
 pub(crate) mod read_typed;
 mod reader;
+mod serde_methods;
 mod timestamps;
 mod watched;
 

@@ -5,43 +5,72 @@
 //! serde makes errors without a receiver, which is why the count belongs to the thread.
 
 use std::any::type_name;
-use std::cell::Cell;
+use std::cell::RefCell;
 use std::fmt;
+use std::panic::Location;
 
 use serde::de::{
     DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, Error, Expected, MapAccess,
     SeqAccess, Unexpected, VariantAccess, Visitor,
 };
 
-type Name = &'static str;
+use crate::payload::serde_methods::{Name, typed_methods};
 
 /// What a type has done during one reading.
-#[derive(Clone, Copy, Default)]
+#[derive(Default)]
 pub(crate) struct Seen {
     /// False if a caller of `Codec::decode` has brought a callback of its own.
     pub(crate) is_watched: bool,
     /// Whether a value was read without a type, as serde does to buffer it.
     pub(crate) may_buffer: bool,
     /// The errors that the type has made.
-    pub(crate) errors: usize,
+    pub(crate) errors: Vec<Refusal>,
+}
+
+/// An error that a type has made.
+pub(crate) struct Refusal {
+    pub(crate) cause: Cause,
+    /// The code that has made it.
+    pub(crate) origin: &'static Location<'static>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Cause {
+    Binary,
+    Length,
+    Other,
+}
+
+impl Cause {
+    fn of(found: Unexpected<'_>) -> Self {
+        if matches!(found, Unexpected::Bytes(_)) { Self::Binary } else { Self::Other }
+    }
 }
 
 thread_local! {
-    static SEEN: Cell<Seen> =
-        const { Cell::new(Seen { is_watched: false, may_buffer: false, errors: 0 }) };
+    /// `None` outside [`observe`].
+    static SEEN: RefCell<Option<Seen>> = const { RefCell::new(None) };
+}
+
+fn note(change: impl FnOnce(&mut Seen)) {
+    SEEN.with_borrow_mut(|seen| seen.as_mut().map(change));
 }
 
 /// Runs a reading, and also returns what [`deserialize`] has seen of it.
 pub(crate) fn observe<T>(reading: impl FnOnce() -> T) -> (T, Seen) {
-    let outer = SEEN.take();
+    let outer = SEEN.replace(Some(Seen::default()));
     let outcome = reading();
-    (outcome, SEEN.replace(outer))
+    (outcome, SEEN.replace(outer).unwrap_or_default())
 }
 
 pub(crate) fn deserialize<T: DeserializeOwned>(
     source: &mut dyn erased_serde::Deserializer<'_>,
 ) -> erased_serde::Result<T> {
-    SEEN.set(Seen { is_watched: true, ..SEEN.get() });
+    note(|seen| {
+        seen.is_watched = true;
+        // A format may try several deserializers, and only the last one counts.
+        seen.errors.clear();
+    });
     T::deserialize(Watched(source)).map_err(|error| error.0)
 }
 
@@ -59,32 +88,35 @@ impl<E: Error> fmt::Display for Counted<E> {
 
 impl<E: Error> std::error::Error for Counted<E> {}
 
-fn count<E>(error: E) -> Counted<E> {
-    let seen = SEEN.get();
-    SEEN.set(Seen { errors: seen.errors.wrapping_add(1), ..seen });
+#[track_caller]
+fn count<E>(error: E, cause: Cause) -> Counted<E> {
+    let origin = Location::caller();
+    note(|seen| seen.errors.push(Refusal { cause, origin }));
     Counted(error)
 }
 
 macro_rules! errors {
-    ($($method:ident($($name:ident: $type:ty),*))*) => {$(
+    ($($method:ident($($name:ident: $type:ty),*) => $cause:expr;)*) => {$(
+        #[track_caller]
         fn $method($($name: $type),*) -> Self {
-            count(E::$method($($name),*))
+            count(E::$method($($name),*), $cause)
         }
     )*};
 }
 
 impl<E: Error> Error for Counted<E> {
     fn custom<T: fmt::Display>(message: T) -> Self {
-        count(E::custom(message))
+        count(E::custom(message), Cause::Other)
     }
 
     errors! {
-        invalid_type(found: Unexpected<'_>, expected: &dyn Expected)
-        invalid_value(found: Unexpected<'_>, expected: &dyn Expected)
-        invalid_length(length: usize, expected: &dyn Expected)
-        unknown_variant(variant: &str, expected: &'static [Name])
-        unknown_field(field: &str, expected: &'static [Name])
-        missing_field(field: Name) duplicate_field(field: Name)
+        invalid_type(found: Unexpected<'_>, expected: &dyn Expected) => Cause::of(found);
+        invalid_value(found: Unexpected<'_>, expected: &dyn Expected) => Cause::of(found);
+        invalid_length(length: usize, expected: &dyn Expected) => Cause::Length;
+        unknown_variant(variant: &str, expected: &'static [Name]) => Cause::Other;
+        unknown_field(field: &str, expected: &'static [Name]) => Cause::Other;
+        missing_field(field: Name) => Cause::Other;
+        duplicate_field(field: Name) => Cause::Other;
     }
 }
 
@@ -107,23 +139,12 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Watched<D> {
         // These two keep what they are given, so untyped handlers need no second look.
         let untyped = [type_name::<serde_json::Value>(), type_name::<rmpv::Value>()];
         if !untyped.contains(&type_name::<V::Value>()) {
-            SEEN.set(Seen { may_buffer: true, ..SEEN.get() });
+            note(|seen| seen.may_buffer = true);
         }
         self.0.deserialize_any(Watched(visitor)).map_err(Counted)
     }
 
-    pass_visitor! {
-        deserialize_bool() deserialize_char() deserialize_f32() deserialize_f64()
-        deserialize_i8() deserialize_i16() deserialize_i32() deserialize_i64() deserialize_i128()
-        deserialize_u8() deserialize_u16() deserialize_u32() deserialize_u64() deserialize_u128()
-        deserialize_str() deserialize_string() deserialize_identifier() deserialize_ignored_any()
-        deserialize_bytes() deserialize_byte_buf() deserialize_option() deserialize_unit()
-        deserialize_seq() deserialize_map() deserialize_tuple(length: usize)
-        deserialize_unit_struct(name: Name) deserialize_newtype_struct(name: Name)
-        deserialize_tuple_struct(name: Name, length: usize)
-        deserialize_struct(name: Name, fields: &'static [Name])
-        deserialize_enum(name: Name, variants: &'static [Name])
-    }
+    typed_methods!(pass_visitor);
 
     fn is_human_readable(&self) -> bool {
         self.0.is_human_readable()
