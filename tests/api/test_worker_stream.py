@@ -576,6 +576,7 @@ async def test_no_lease_is_written_after_a_half_close() -> None:
 
 @pytest.mark.parametrize("attached", [False, True])
 async def test_a_receipt_comes_with_the_next_lease_only_if_the_worker_asks(edge, attached):
+    """WP-28; without a next lease, it comes alone."""
     _, second = await edge.submit(kind="a"), await edge.submit(kind="a")
     worker = await edge.worker(slots=1, attached_receipts=attached)
     await worker.complete(1, *await worker.leases(1))
