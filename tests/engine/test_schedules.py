@@ -323,6 +323,19 @@ def test_schedule_put_again_still_waits_for_a_live_occurrence() -> None:
     assert world.status(first) == Status.SUCCEEDED
 
 
+def test_an_occurrence_that_fails_after_a_put_breaks_the_chain() -> None:
+    """EN-122: a deploy during a run does not excuse its failure."""
+    world = World()
+    put(world, overlap=Overlap.QUEUE_ON_SUCCESS)
+    session = world.join()
+    world.advance(TO_MINUTE)
+    put(world, overlap=Overlap.QUEUE_ON_SUCCESS)
+    world.fail(session, permanent=True)
+    world.crash()
+    world.advance(MINUTE)
+    assert [world.status(task) for task in world.ledger.rows] == [Status.FAILED, Status.SKIPPED]
+
+
 def test_schedule_put_again_waits_for_one_that_lives_ahead_of_the_last() -> None:
     """EN-122: the last one has ended in its place, but what it stood behind still runs."""
     world = World()

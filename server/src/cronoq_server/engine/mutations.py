@@ -377,7 +377,7 @@ class StoredSchedule(msgspec.Struct, frozen=True, gc=False):
         processed_at: Every occurrence that was due by this wall instant is dealt with.
         next_at: Its next occurrence; None = it never fires again.
         last_task: The last task it created; 0 = none.
-        first_task: The first task created since it was put; 0 = none. Only those count for its
+        first_task: The first task since its chain began; 0 = none. Only those count for its
             chain.
         chain_broken: Whether its chain broke (overlap `queue_on_success`).
         skipped: How many occurrences were passed over, ever.

@@ -21,7 +21,7 @@ from collections.abc import Set
 
 from msgspec.structs import replace
 
-from cronoq_server.engine.model import Instant, ScheduleSpec
+from cronoq_server.engine.model import Instant, Overlap, ScheduleSpec
 from cronoq_server.engine.mutations import StoredSchedule
 from cronoq_server.engine.schedules.cron import Calendar
 from cronoq_server.engine.schedules.table import Schedule
@@ -72,8 +72,11 @@ def edited(old: Schedule, new: Schedule, owed_max: int) -> Schedule:
         owed_max: How many waiting occurrences are kept; catching up would skip earlier ones.
     """
     before, wall, times = old.stored, new.stored.put_at, new.timetable
+    # An occurrence that is live now must still break an intact chain if it fails.
+    keeps_chain = before.spec.overlap == Overlap.QUEUE_ON_SUCCESS and not before.chain_broken
     stored = replace(
         new.stored,
+        first_task=before.first_task if keeps_chain else 0,
         first_put_at=before.first_put_at or before.put_at,
         last_task=before.last_task,
         latest_at=before.latest_at,

@@ -430,9 +430,8 @@ def _create(
 def _chained_to(state: State, schedule: Schedule, behind: EdgeCondition) -> int:
     """The occurrence that the next one waits for; 0 = none.
 
-    If the last one ended while queued, an earlier one may still live. Since a put, one that has
-    ended counts only if it was created under it: putting the schedule again is what repairs a
-    broken chain.
+    If the last one ended while queued, an earlier one may still live. One that has ended counts
+    only if it belongs to the current chain: a put replaces a broken chain with a new one.
     """
     stored = schedule.stored
     last = stored.last_task
