@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Protocol
 
+from ._context import ATTEMPT
 from ._proto import workers_pb2
 from .errors import TooLargeError
 from .feeds._writer import CHUNK_BYTES_MAX, EMIT_POLL_S, EMIT_WAIT_S, AttemptFeeds
@@ -322,9 +323,7 @@ class Attempt(JournalCalls):
 Interceptor = Callable[[Attempt], Any]
 """Makes a context manager that is entered around the handler."""
 
-CURRENT: contextvars.ContextVar[Attempt | None] = contextvars.ContextVar(
-    "cronoq_attempt", default=None
-)
+CURRENT: contextvars.ContextVar[Attempt | None] = ATTEMPT
 if hasattr(os, "register_at_fork"):
     # A forked child has no connection, and may have inherited a held lock.
     os.register_at_fork(after_in_child=lambda: CURRENT.set(None))

@@ -13,6 +13,7 @@ import asyncio
 from collections.abc import Coroutine, Iterable, Sequence
 from typing import Any
 
+from cronoq._context import ATTEMPT
 from cronoq._proto import tasks_pb2
 from cronoq.errors import CronoqError, DeadlineError, UnsupportedError
 from cronoq.options import checked_seconds
@@ -23,6 +24,7 @@ from cronoq.transport._status import status_error
 from cronoq.views import TaskResult
 
 from ._frozen_clock import FROZEN_CLOCKS, FrozenClock
+from ._stalled_handlers import warn_if_stalled
 
 STREAMS_MAX = 4
 TARGETS_PER_STREAM = 10_000
@@ -84,6 +86,9 @@ class SharedWaits:
         self._fresh.update(fresh)
         if fresh and self._timer is None:
             self._timer = self._loop.call_soon(self._open_fresh)
+        if (attempt := ATTEMPT.get()) is not None:
+            check = self._spawn(warn_if_stalled(self._caller, attempt.task_id, ids, waiter.results))
+            waiter.add_done_callback(lambda _: check.cancel())
         try:
             await waiter
         except BaseException:
@@ -146,10 +151,11 @@ class SharedWaits:
             self._streams.add(stream)
             self._spawn(self._follow(stream))
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = self._loop.create_task(work)
         self._running.add(task)
         task.add_done_callback(self._running.discard)
+        return task
 
     async def _follow(self, stream: _Stream) -> None:
         """Keeps a stream open until it owes nothing."""
