@@ -165,7 +165,9 @@ def _show_redrive(output: Output, task: str, done: RedriveOutcome | bool, *, dry
     if output.as_json:
         details = {} if isinstance(done, bool) else msgspec.structs.asdict(done)
         # Released scripts compare the whole answer for a task without steps.
-        if not dry_run and not any(value for name, value in details.items() if name != "redriven"):
+        if not dry_run and not any(details[n] for n in details.keys() - {"redriven", "warnings"}):
+            for warning in details.get("warnings", ()):
+                output.warn(warning)
             details = {}
         output.value({"changed": is_done and not dry_run, **details})
         return is_done

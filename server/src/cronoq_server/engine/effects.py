@@ -685,6 +685,12 @@ class JournalNearlyFull(msgspec.Struct, frozen=True, gc=False):
     size: int
 
 
+class SupersedeIgnored(msgspec.Struct, frozen=True, gc=False):
+    """A subtask of this kind has `Supersede.WAITING`, which does not apply to subtasks."""
+
+    kind: str
+
+
 class ReadJournal(msgspec.Struct, frozen=True, gc=False):
     """Asks for a journal's first rows; the event `JournalRead` with this number brings them."""
 
@@ -726,6 +732,7 @@ Effect: TypeAlias = (
     | Scaled
     | KindDeclared
     | JournalNearlyFull
+    | SupersedeIgnored
     | ReadJournal
     | Watching
 )

@@ -6,6 +6,7 @@ Delivery never blocks.
 
 from __future__ import annotations
 
+import functools
 import logging
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -25,6 +26,7 @@ from cronoq_server.engine.effects import (
     Reply,
     Results,
     Scaled,
+    SupersedeIgnored,
     Watching,
 )
 from cronoq_server.runtime.inbox import Inbox
@@ -70,6 +72,7 @@ class EffectDelivery:
             Reply: lambda effect: inbox.resolve(effect.call, effect.answer),
             Results: inbox.push,
             Scaled: self._scaled,
+            SupersedeIgnored: functools.lru_cache(1024)(_warn_of_supersede),  # once for each kind
             Watching: watchers.begin,
         }
 
@@ -107,6 +110,14 @@ def _warn_of_journal(effect: JournalNearlyFull) -> None:
         effect.rows,
         effect.size,
         extra={"action": "journal_nearly_full", "task_id": effect.task_id},
+    )
+
+
+def _warn_of_supersede(effect: SupersedeIgnored) -> None:
+    log.warning(
+        "supersede has no effect on subtasks of kind %r; to debounce them, submit them in a step",
+        effect.kind,
+        extra={"action": "supersede_ignored"},
     )
 
 

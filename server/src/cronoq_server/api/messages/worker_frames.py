@@ -208,6 +208,8 @@ def fail(message: workers_pb2.Fail, version: int = UNSTATED_VERSION) -> Failed:
     is_snooze = message.HasField("snooze") and not message.permanent
     if is_snooze:
         text = validators.clean(message.snooze.reason, validators.LABEL_MAX)
+    if after and after * SECOND > validators.RETRY_AFTER_MAX and not message.permanent:
+        text = validators.clean(f"{text} (the delay was cut to its limit of a day)".lstrip())
     return Failed(
         lease=message.lease,
         snoozed=is_snooze,

@@ -26,6 +26,7 @@ from cronoq_server.engine import (
     ListResources,
     ListSchedules,
     ListWorkers,
+    Overlap,
     PauseSchedule,
     PutSchedule,
     Refusal,
@@ -183,6 +184,10 @@ class OperatorCalls:
         who, key_max = caller(), self._engine.limits.max_key_len
         spec, calendar = admin.read_schedule(request, self._reader, key_max)
         require_pools(who, spec.template.pool)
+        named, was_stopped = admin_pb2.GetRecurringRequest(name=spec.name), False
+        if spec.overlap == Overlap.QUEUE_ON_SUCCESS:
+            with suppress(Refused):  # it may be new
+                was_stopped = (await self._stored(named)).chain_broken
         await self._engine.ask(
             Done, lambda call: PutSchedule(call, spec, calendar, request.paused, who.pools)
         )
@@ -191,8 +196,13 @@ class OperatorCalls:
         if spec.every and spec.zone != "UTC":
             # Whether it counts local days depends on the schedule that it replaced.
             with suppress(Refused):  # the put has succeeded, even if it is removed at once
-                stored = await self._stored(admin_pb2.GetRecurringRequest(name=spec.name))
+                stored = await self._stored(named)
         warnings = schedule_warnings(stored)
+        if was_stopped:
+            warnings.append(
+                "this put resumes the schedule, which `queue_on_success` had stopped after an "
+                "unsuccessful occurrence; pause it if later ones must not run yet"
+            )
         for warning in warnings:
             log.warning("schedule %r: %s", spec.name, warning, extra={"action": "schedule_suspect"})
         return admin_pb2.PutRecurringResponse(warnings=warnings)

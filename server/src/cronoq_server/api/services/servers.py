@@ -84,6 +84,7 @@ class Servers:
         self._changed = asyncio.Event()
         self._fresh_until = 0.0
         self._failures = 0
+        self._leaderless_reports = 0
         self.reloaded(config, ())
 
     def reloaded(self, config: Config, restart_required: tuple[str, ...]) -> None:
@@ -131,6 +132,24 @@ class Servers:
                 for name, age_s, raw in sorted(rows)
                 if name != self._name
             ]
+            self._warn_of_silent_leader(now)
+
+    def _warn_of_silent_leader(self, now: float) -> None:
+        """A leader that is paused keeps its lock, so to a standby all else looks normal."""
+        leaders = [(now - at, name) for name, at, report in self._others if report.is_leading]
+        age_s, name = min(leaders, default=(0.0, ""))
+        if age_s <= SILENT_AFTER_S or self._is_leading():
+            self._leaderless_reports = 0
+            return
+        self._leaderless_reports += 1
+        if self._leaderless_reports == FAILURES_BEFORE_WARNING:
+            log.warning(
+                "the leader %s has not reported for %.0f s. Unless another server is loading the "
+                "store, it may be paused and still hold the lock: resume or kill it",
+                name,
+                age_s,
+                extra={"action": "leader_silent"},
+            )
 
     async def _send(self, report: bytes | None) -> list[Row] | None:
         if self._exchange is None:

@@ -17,6 +17,7 @@ from cronoq_server.api.engine_client import WAIT_TIMEOUT, EngineClient
 from cronoq_server.api.messages import columns, journal, redrive, rescheduling, validators, write
 from cronoq_server.api.messages.read import SpecReader, is_search
 from cronoq_server.api.services import Messages, previews, tenancy
+from cronoq_server.api.services.redrive_warnings import detail_before, redrive_warnings
 from cronoq_server.engine import (
     Bulk,
     BulkAction,
@@ -91,19 +92,24 @@ class TaskCalls:
 
     async def retry(self, request: tasks_pb2.RetryRequest) -> tasks_pb2.RetryResponse:
         """Redrives an ended task."""
-        done = await self._redrive(request.task, None, dry_run=False)
+        who, task_id = await self._own_id(request.task)
+        done = await self._redrive(who, task_id, None, dry_run=False)
         return tasks_pb2.RetryResponse(retried=done.changed)
 
     async def redrive(self, request: tasks_pb2.RedriveRequest) -> tasks_pb2.RedriveResponse:
         """Redrives an ended task from where the caller says, and lists what it forgets."""
         rewind = redrive.read_rewind(request)
-        done = await self._redrive(request.task, rewind, dry_run=request.dry_run)
+        who, task_id = await self._own_id(request.task)
+        before = await detail_before(self._engine, who, task_id)
+        done = await self._redrive(who, task_id, rewind, dry_run=request.dry_run)
+        if done.changed and before is not None:
+            more = await redrive_warnings(self._engine, who, before, rewind, done)
+            done = replace(done, warnings=(*done.warnings, *more))
         return redrive.redrive_response(done, self._bytes_max)
 
     async def _redrive(
-        self, task: task_pb2.TaskRef, rewind: Rewind | None, *, dry_run: bool
+        self, who: Principal, task_id: int, rewind: Rewind | None, *, dry_run: bool
     ) -> Redriven:
-        who, task_id = await self._own_id(task)
         done = await self._engine.redrive(task_id, who.pools, rewind, dry_run=dry_run)
         if done.changed and not dry_run:
             audit.record(who, Operation.RETRY, task=task_id, **_audited(rewind))

@@ -8,9 +8,10 @@ from cronoq_server.engine.core.lifecycle import Cause
 from cronoq_server.engine.core.records import Task
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
+from cronoq_server.engine.effects import SupersedeIgnored
 from cronoq_server.engine.kinds.defaults import KindDefaults
 from cronoq_server.engine.marks import inherited_marks
-from cronoq_server.engine.model import Status, TaskSpec
+from cronoq_server.engine.model import Status, Supersede, TaskSpec
 from cronoq_server.engine.schedules.starts import book_again
 from cronoq_server.engine.sequences.nesting import cycle_with_starter, deadlock, is_member
 from cronoq_server.engine.sequences.options import options_refusal
@@ -57,6 +58,8 @@ def submit_subtask(
 
     Call `miss_if_late` and `fail_if_deadlocked` once its starter's waits are open: they may end it.
     """
+    if spec.supersede == Supersede.WAITING:
+        unit.effects.append(SupersedeIgnored(spec.kind))
     prefix = prefix_for(unit.state, starter, name, compensates=compensates)
     subtask = new_task(unit, unit.state.ids.take(), _inherited(starter, spec, prefix))
     book_again(unit.state, subtask)

@@ -1,0 +1,66 @@
+"""Finds what a redrive leaves undone or unchecked; the tasks concerned may be only in the store."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+from cronoq_server.api.access.auth import Principal
+from cronoq_server.api.engine_client import EngineClient
+from cronoq_server.engine import (
+    EdgeCondition,
+    ErrorReason,
+    Get,
+    Redriven,
+    Rewind,
+    Status,
+    TaskDetail,
+    TaskRef,
+)
+from cronoq_server.runtime.refusals import Refused
+
+_NAMED_MAX = 10
+
+
+async def detail_before(engine: EngineClient, who: Principal, task_id: int) -> TaskDetail | None:
+    """The task before its redrive; None if it cannot be read, which the redrive then explains."""
+    try:
+        return await engine.ask(
+            TaskDetail, lambda call: Get(call, task_id, detail=True, scope=who.pools)
+        )
+    except Refused:
+        return None
+
+
+async def redrive_warnings(
+    engine: EngineClient, who: Principal, before: TaskDetail, rewind: Rewind | None, done: Redriven
+) -> list[str]:
+    """The warnings for an accepted redrive."""
+    found = []
+    # The conditions of a task that has run were met then.
+    edges = () if before.view.attempt else before.parents
+    parents = [edge.target for edge in edges if edge.condition != EdgeCondition.ON_COMPLETE]
+    if gone := await _with_outcome(engine, who, parents, ErrorReason.TASK_UNKNOWN):
+        found.append(f"parents that are not found count as satisfied, however they ended: {gone}")
+    if skipped := await _with_outcome(engine, who, before.children, Status.SKIPPED):
+        found.append(f"skipped children need a redrive of their own: {skipped}")
+    if rewind is None and done.dropped_signals:
+        found.append("if the dropped signal had an id, use a new one: the old one is a duplicate")
+    return found
+
+
+async def _with_outcome(
+    engine: EngineClient, who: Principal, targets: Sequence[TaskRef], wanted: Status | ErrorReason
+) -> str:
+    """Names the tasks whose lookup by this caller gives that status or refusal."""
+
+    async def outcome(target: TaskRef) -> int | ErrorReason:
+        try:
+            view = await engine.look_up(target, who.pools)
+        except Refused as refused:
+            return refused.refusal.reason
+        return view.status if who.tenant in (None, view.spec.tenant) else ErrorReason.TASK_UNKNOWN
+
+    outcomes = await asyncio.gather(*map(outcome, targets))
+    names = [repr(one) for one, got in zip(targets, outcomes, strict=True) if got == wanted]
+    return ", ".join(names[:_NAMED_MAX]) + (" and more" if len(names) > _NAMED_MAX else "")

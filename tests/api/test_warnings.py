@@ -1,0 +1,180 @@
+"""A result that is allowed but easily unexpected comes with a warning."""
+
+import asyncio
+import logging
+
+import pytest
+
+from cronoq import (
+    Attempt,
+    Client,
+    Overlap,
+    RetryPolicy,
+    ScheduleSpec,
+    TaskSpec,
+    Worker,
+    blocking,
+)
+from cronoq.client import _stalled_handlers
+from cronoq_server import config
+from cronoq_server._proto import task_pb2, workers_pb2
+from cronoq_server.api.messages import worker_frames
+from cronoq_server.api.services.servers import Servers
+from tests.api.conftest import ANY_PORT, serving
+from tests.cli.test_cli import Terminal
+
+TOKENS = f"""
+[[auth.tokens]]
+token = "{"a" * 16}"
+role = "admin"
+[[auth.tokens]]
+token = "{"t" * 16}"
+role = "client"
+tenant = "small"
+"""
+
+
+@pytest.fixture
+async def client(edge):
+    """A client of the test's server."""
+    async with Client(str(edge.server.address)) as opened:
+        yield opened
+
+
+async def test_a_redrive_names_the_children_that_stay_skipped(tmp_path):
+    """Also after a restart, and only those that the caller may see."""
+    settings = f"{TOKENS}[store]\nkind = 'sqlite'\npath = '{tmp_path}/q.db'\nfull_sync = false\n"
+    async with serving(settings) as edge, Client(str(edge.server.address), token="a" * 16) as admin:
+        parent = await admin.submit("charge", tenant="small")
+        own = await admin.submit("ship", tenant="small", deps=[parent.id])
+        other = await admin.submit("ship", deps=[parent.id])
+        await parent.cancel()
+    async with serving(settings) as edge:
+        for token, named in (("a", f"{own.id}, {other.id}"), ("t", own.id)):
+            async with Client(str(edge.server.address), token=token * 16) as caller:
+                (warning,) = (await caller.redrive(parent.id, dry_run=token == "a")).warnings
+            assert warning.endswith(f"a redrive of their own: {named}")
+
+
+async def test_a_redrive_warns_of_a_parent_that_is_gone(edge, client, capsys):
+    """The command's JSON stays as it was released."""
+    parent = await client.submit("charge")
+    child = await client.submit("ship", deps=[parent.id])
+    await parent.cancel()
+    await client.redrive(parent)
+    assert not (await client.redrive(child, dry_run=True)).warnings
+    await parent.cancel()
+    await client.delete(parent)
+
+    me = Terminal(edge, capsys)
+    assert await me.ask("redrive", str(child.id)) == {"changed": True}
+    assert f"however they ended: {parent.id}" in " ".join(me.errors.split())
+
+
+async def test_a_redrive_warns_that_a_dropped_signal_keeps_its_id(edge, client):
+    """The corrected signal would be taken for a duplicate."""
+    worker = Worker(endpoint=str(edge.server.address))
+
+    @worker.handler("pay")
+    async def pay(_: object, attempt: Attempt) -> None:
+        await attempt.receive("amount", as_type=int)
+
+    task = await client.submit("pay")
+    await task.signal("amount", "seven", id="event-7")
+    async with worker:
+        await task.wait()
+    assert not (await client.redrive(task, from_start=True, dry_run=True)).warnings
+    assert "use a new one" in (await client.redrive(task)).warnings[0]
+
+
+async def test_a_put_warns_if_it_resumes_a_stopped_schedule(client, caplog):
+    """Programs put their schedules at every start."""
+    spec = ScheduleSpec(
+        name="s", cron="@yearly", template=TaskSpec(kind="k"), overlap=Overlap.QUEUE_ON_SUCCESS
+    )
+    await client.put_schedule(spec)
+    task = await client.trigger_schedule("s")
+    await client.put_schedule(spec)
+    assert "resumes" not in caplog.text
+    await client.cancel(task)
+    await client.put_schedule(spec)
+    assert "this put resumes" in caplog.text
+
+
+async def test_the_server_warns_once_of_subtasks_that_are_not_debounced(edge, caplog):
+    """Whatever the worker's language."""
+    await edge.submit()
+    worker = await edge.worker(protocol_version=7)
+    (lease,) = await worker.leases(1)
+    subtask = {"kind": "undebounced", "sequence": "s", "supersede": task_pb2.SUPERSEDE_WAITING}
+    suspend = {"lease": lease.lease, "waits": [{"name": n, "subtask": subtask} for n in "ab"]}
+    await worker.say(reports={"number": 1, "reports": [{"suspend": suspend}]})
+    await worker.leases(1)
+    assert caplog.text.count("'undebounced'") == 1
+
+
+@pytest.mark.parametrize("how", [{"message": "quota"}, {"snooze": {"reason": "quota"}}])
+def test_a_shortened_delay_shows_in_the_message(how):
+    """The task runs earlier than its handler asked."""
+    kept, cut = (
+        worker_frames.fail(workers_pb2.Fail(retry_after_s=after_s, **how)).message
+        for after_s in (86_400, 86_401)
+    )
+    assert (kept, cut) == ("quota", "quota (the delay was cut to its limit of a day)")
+
+
+@pytest.mark.parametrize(("ages_s", "warnings"), [((60,), 1), ((1,), 0), ((60, 1), 0), ((), 0)])
+async def test_a_standby_warns_once_of_a_silent_leader(caplog, ages_s, warnings):
+    """Unless another has taken over."""
+    tries: asyncio.Queue[None] = asyncio.Queue()
+
+    async def exchange(_name, _report):
+        tries.put_nowait(None)
+        return [(f"other:{age_s}", age_s, b'{"is_leading": true}') for age_s in ages_s]
+
+    settings = config.parse(ANY_PORT)
+    servers = Servers(1, "1", settings, lambda: None, exchange, OSError)
+    running = asyncio.create_task(servers.run())
+    for _ in range(5):
+        await tries.get()
+        servers.reloaded(settings, ())
+    running.cancel()
+    await asyncio.wait([running])
+    assert caplog.text.count("other:") == warnings
+
+
+@pytest.mark.parametrize(
+    ("kind", "sequence", "reason"), [("async", "s", "sequence s"), ("sync", "", "no free slot")]
+)
+async def test_a_handler_that_blocks_the_task_it_awaits_is_logged(
+    edge, client, monkeypatch, kind, sequence, reason
+):
+    """The server cannot see this deadlock."""
+    endpoint, loop = str(edge.server.address), asyncio.get_running_loop()
+    worker, lines = Worker(endpoint=endpoint), asyncio.Queue()
+
+    def note(record: logging.LogRecord) -> None:
+        if record.levelno == logging.WARNING:
+            loop.call_soon_threadsafe(lines.put_nowait, record.getMessage())
+
+    @worker.handler("async")
+    async def awaits(_: object) -> None:
+        await inner.wait()
+
+    @worker.handler("sync")
+    def blocks(_: object) -> None:
+        with blocking.Client(endpoint) as own:
+            own.wait(inner.id)
+
+    monkeypatch.setattr(_stalled_handlers, "CHECK_EVERY_S", 0)
+    monkeypatch.setattr(logging.getLogger("cronoq.worker"), "filters", [note])
+    outer = await client.submit(kind, sequence=sequence, retry=RetryPolicy(max_attempts=1))
+    inner = await client.submit(kind, sequence=sequence)
+    async with worker:
+        try:
+            line = await asyncio.wait_for(lines.get(), 60)
+        finally:
+            await inner.cancel()
+        await outer.result()
+    assert f"waits for task {inner.id}" in line
+    assert reason in line
