@@ -21,6 +21,7 @@ from cronoq.operations import ScheduleInfo
 
 from ._broker import broker_of
 from ._handover import RENAME
+from ._messages import warn_once
 from ._outages import OUTAGES
 from ._schedules import Beat
 
@@ -38,9 +39,13 @@ _SAVED_AGAIN = (
     "an entry that was due just now may have run twice: %s"
 )
 _RUN_TWICE = (
-    "these entries run twice, because a worker of cronoq 0.5 runs their schedules too, or because "
-    "the server's limits.key_retention_s is below 600: %s; change that, or give this beat the "
-    "transport option admin_token, with which it removes them"
+    "these entries run twice, because a worker of cronoq 0.5 runs their schedules too: %s; upgrade "
+    "it, or give this beat the transport option admin_token, with which it removes them"
+)
+_LAPSED = (
+    "the server has forgotten that this beat runs, so entries that a worker has saved may run "
+    "twice: set its store.keep_finished_s to at least 600, or give this beat the transport "
+    "option admin_token"
 )
 _OWN_SCHEDULERS = (beat.Scheduler, beat.PersistentScheduler)
 
@@ -118,6 +123,8 @@ class _BeatProcess:
         """An announcement lapses, and a record may be removed or be lost with a store in memory."""
         while not self._service._is_stopped.wait(_RENEW_EVERY_S):
             try:
+                if self._handover.has_lapsed():
+                    warn_once(_LAPSED)
                 if names := self._take_over():
                     logger.warning(_SAVED_AGAIN, ", ".join(names))
                 if names := self._handover.ignored_by_workers():

@@ -46,6 +46,7 @@ class Handover:
         self._app = app
         self._broker = broker_of(app)
         self._first_period = _period()
+        self._announced: int | None = None  # The period of the latest mark.
         # For each pool, the id of the latest mark, and that up to which occurrences are checked.
         self._marks: dict[str, int] = {}
         self._looked_to: dict[str, int] = {}
@@ -113,10 +114,17 @@ class Handover:
         """Says that beat runs now, which holds for five to ten minutes."""
         pools = sorted(queues | named_queues(self._app))
         marks: list[Holder] = []
-        key = self._key(_period())
+        period = _period()
+        key = self._key(period)
         leave_marks(self._broker.client, [key], pools, "celery beat runs", retain=marks.extend)
         self._marks = {mark.pool: mark.id for mark in marks}
         self._looked_to = self._marks | self._looked_to
+        self._announced = period
+
+    def has_lapsed(self) -> bool:
+        """Whether the server has forgotten this process's announcement while it should hold."""
+        should_hold = self._announced is not None and self._announced >= _period() - 1
+        return should_hold and not self.is_announced()
 
     def ignored_by_workers(self) -> list[str]:
         """Returns the schedules whose occurrences have lately run in spite of `announce`.

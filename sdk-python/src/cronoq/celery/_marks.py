@@ -1,7 +1,7 @@
 """Marks: short-lived facts that any process with a client's token can leave in the server.
 
-A mark is a task that is cancelled at once. Its key finds it, without a search, for the server's
-`limits.key_retention_s`.
+A mark is a task that is cancelled at once. Its key finds it, without a search, for as long as the
+store keeps it, and is reserved for the server's `limits.key_retention_s`.
 """
 
 from __future__ import annotations

@@ -38,6 +38,7 @@ async def prepare(app: Any, beat: Beat, served: set[str]) -> int:
 
 async def _prepare(client: Client, app: Any, beat: Beat, served: set[str]) -> int:
     specs = list(beat.specs())
+    beat.unsaved = {spec.name for spec in specs}
     named = named_queues(app) | served | {spec.template.pool for spec in specs}
     pools = await client.pools()
     missing = set() if pools.unavailable_shards else named - {pool.name for pool in pools}
@@ -79,6 +80,7 @@ async def _save(
         if not await _is_handed_over(client, beat):  # See `Handover.record`.
             for notice in await asyncio.to_thread(beat.stored_notices):
                 logger.warning("%s", notice)
+            beat.unsaved -= {spec.name for spec in specs}
             return saved
     if specs:
         logger.warning("%s", beat.handover.notice)

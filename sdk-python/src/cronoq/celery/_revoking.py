@@ -80,7 +80,7 @@ def is_revoked(
         return False
     marker = app.backend.get_task_meta(marker_id(task_id))
     if is_fenced(marker, attempt) and (attempt.number == 1 or cut_off_attempt(client, attempt)):
-        if app.backend.get_state(task_id) != states.PENDING:
+        if app.backend.get_state(task_id) in states.PROPAGATE_STATES:
             raise Cancel("the task before it in its chain was cut off")
         return True
     return bool(marker["status"] == states.REVOKED)

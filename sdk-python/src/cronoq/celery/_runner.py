@@ -167,7 +167,7 @@ class Runner:
         if (hard or soft) and not set_time_limits(
             attempt, soft=soft, hard=hard, soft_error=exceptions.SoftTimeLimitExceeded
         ):
-            warn_once(f"the time limits of {task.name} are not enforced without --processes")
+            warn_once("time limits are not enforced without --processes")
         _let_snooze_pass(task)
         chain = fields.get("chain")
         token = NEXT_LINK.set(set(first_task_ids(chain[-1]))) if chain else None

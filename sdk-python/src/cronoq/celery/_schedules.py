@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import hashlib
+import json
 import logging
 import uuid
 from collections.abc import Iterable, Iterator
@@ -17,7 +18,6 @@ from typing import Any
 from celery import beat, schedules
 from celery.app.defaults import DEFAULTS
 from kombu.exceptions import OperationalError
-from kombu.utils import json
 
 from cronoq import Attempt, Cancel, Client, Permanent, Priority, Retryable, ScheduleSpec, TaskSpec
 from cronoq.app import Cron
@@ -46,17 +46,10 @@ _CALL_TAG = "celery_call"
 
 
 def _call_digest(entry: Any) -> str:
-    """Of objects that JSON lacks only the type counts, since a `repr` may hold an address."""
-    call, encoder = [entry.args or [], entry.kwargs or {}], json.JSONEncoder()
-
-    def plain(value: Any) -> Any:
-        try:
-            return encoder.default(value)
-        except TypeError:
-            return type(value).__name__
-
+    """Of what JSON lacks only the type counts, since each import may make another time or id."""
+    call = [entry.args or [], entry.kwargs or {}]
     try:
-        text = json.dumps(call, sort_keys=True, default=plain)
+        text = json.dumps(call, sort_keys=True, default=lambda value: type(value).__name__)
     except (TypeError, ValueError):  # such as keys that have no order
         text = ""
     return hashlib.sha256(text.encode()).hexdigest()[:8]
@@ -88,6 +81,7 @@ class Beat:
         kind: The kind of their occurrences, which also marks the app's schedules in the server.
         handover: Tells whether a `celery beat` runs them instead.
         uses_server: False if the settings leave all of them to `celery beat`.
+        unsaved: The schedules that the worker has not saved at its start, and has said why.
     """
 
     def __init__(self, app: Any) -> None:
@@ -107,6 +101,7 @@ class Beat:
             scheduler.install_default_entries(app.conf.beat_schedule)
         self.handover = Handover(app)
         self.kind = self.handover.kind
+        self.unsaved: set[str] = set()
 
     def schedule_name(self, name: str) -> str:
         """Returns the name of an entry's schedule in the server."""
@@ -188,7 +183,8 @@ class Beat:
         access = self._broker.connect_options(options.admin_token)
         connect = functools.partial(Client, **access, deadline=options.timeout)
         takeover = self.handover.name, self.handover.notice
-        return ScheduleWatch(connect, list(self.specs()), RENAME, takeover)
+        specs = [spec for spec in self.specs() if spec.name not in self.unsaved]
+        return ScheduleWatch(connect, specs, RENAME, takeover)
 
     def schedules_of_namesakes(self) -> set[str]:
         """Returns the schedules of apps with this name, but with other queues."""
