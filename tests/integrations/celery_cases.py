@@ -46,7 +46,7 @@ from cronoq.celery._ends import record_end
 from cronoq.celery._handover import Handover
 from cronoq.celery._inspecting import _list_reserved
 from cronoq.celery._marks import is_key_taken
-from cronoq.celery._messages import read_message, read_request
+from cronoq.celery._messages import read_message, read_request, warn_once
 from cronoq.celery._notices import ignored_settings, repeat_notice
 from cronoq.celery._outages import on_behalf_of
 from cronoq.celery._prefetch import check_prefetch_allowed, prefetch_of
@@ -55,7 +55,8 @@ from cronoq.celery._repeats import cut_off_attempt, is_at_most_once, state_reach
 from cronoq.celery._runner import Runner
 from cronoq.celery._schedules import Beat
 from cronoq.client import Client as AsyncClient
-from cronoq.errors import CronoqError, UnsupportedError
+from cronoq.errors import CronoqError, PermissionDeniedError, UnsupportedError
+from cronoq.operations import Gathered
 from cronoq.steps._lease import Stop
 from cronoq.views import AttemptRecord
 from cronoq.worker import Interrupted
@@ -453,6 +454,22 @@ def test_a_successor_that_is_published_after_the_end_runs_only_for_a_redrive(end
 
 
 @pytest.mark.usefixtures("as_if_started")
+def test_a_fenced_successor_replaces_the_state_that_its_publisher_has_stored():
+    other = other_app(result_backend="cache+memory://")
+
+    @other.task(name="link", shared=False)
+    def link():
+        other.control.revoke(link.request.id, terminate=True)
+
+    result = chain(*(link.si().set(countdown=3600) for _ in range(2)), app=other)()
+    run_here(other, result.parent)
+    other.backend.store_result(result.id, None, "SENT")  # as by a receiver of a publish signal
+    with pytest.raises(Cancel):
+        run_here(other, result)
+    assert result.state == "REVOKED"
+
+
+@pytest.mark.usefixtures("as_if_started")
 @pytest.mark.parametrize("successor", ["unpublished", "waiting", "ended"])
 @pytest.mark.parametrize("end", ["revoke", "cancel", "next attempt"])
 def test_the_end_of_a_cut_off_link_spares_a_published_successor(end, successor, monkeypatch):
@@ -550,34 +567,60 @@ def test_workers_agree_however_they_spell_the_endpoint():
     assert first._record_id == second._record_id != EndWatch(other_app(), "mail")._record_id
 
 
-def test_a_worker_warns_if_the_ends_are_looked_for_at_another_address(caplog, monkeypatch):
+@pytest.mark.parametrize(
+    ("listed", "own_name", "own_host", "warns"),
+    [
+        (["a"], "b", "alias", False),
+        ([], "b", "queue", True),
+        (["a"], "a", "queue", True),
+        (None, "b", "queue", False),
+        (None, "b", "alias", True),
+    ],
+)
+def test_a_worker_warns_if_another_servers_worker_has_the_turn(
+    listed, own_name, own_host, warns, caplog, monkeypatch
+):
+    def workers():
+        if listed is None:
+            raise PermissionDeniedError("no such role")
+        return Gathered([SimpleNamespace(name=name) for name in listed], ())
+
+    server = SimpleNamespace(inspect_client=SimpleNamespace(workers=workers))
+    monkeypatch.setattr("cronoq.celery._end_watch.broker_of", lambda _: server)
     monkeypatch.setattr("cronoq.celery._end_watch.TURN_S", 3600)
-    pool, warned = uuid.uuid4().hex, []
-    for url in [os.environ["CRONOQ_URL"]] * 2 + [f"cronoq://127.0.0.1:{os.environ['CLOSED_PORT']}"]:
-        EndWatch(other_app(broker_url=url, result_backend="cache+memory://"), pool).run_round()
-        warned.append("another server" in caplog.text)
-    assert warned == [False, False, True]
+    monkeypatch.setattr("cronoq.celery._end_watch._CHECK_HOLDER_AFTER_S", 0)
+    other, pool = other_app(result_backend="cache+memory://"), uuid.uuid4().hex
+    for name, host in ("a", "queue"), (own_name, own_host):
+        server.endpoint = f"http://{host}:1"
+        EndWatch(other, pool, session=name).run_round()
+    assert ("another server" in caplog.text) == warns
 
 
-@pytest.mark.parametrize("is_taken_over", [False, True])
-def test_an_end_by_a_clock_that_is_behind_is_recorded(monkeypatch, is_taken_over):
+@pytest.mark.parametrize(("count", "is_taken_over"), [(1, False), (1, True), (600, False)])
+def test_an_end_by_a_clock_that_is_behind_is_recorded(monkeypatch, count, is_taken_over):
     now, ends, recorded = datetime.now(UTC), [], []
     server = SimpleNamespace(client=SimpleNamespace(list=lambda _: ends), endpoint="")
+    clock = SimpleNamespace(now_s=1.0)
+    clock.time = clock.monotonic = lambda: clock.now_s
     monkeypatch.setattr("cronoq.celery._end_watch.broker_of", lambda _: server)
-    monkeypatch.setattr("cronoq.celery._end_watch._PAUSE_PER_LISTING", 0)
-    monkeypatch.setattr("cronoq.celery._end_watch.LOOK_BACK_S", 3600)
+    monkeypatch.setattr("cronoq.celery._end_watch.time", clock)
     monkeypatch.setattr(EndWatch, "_record", lambda _, task_id: recorded.append(task_id))
     other, pool = other_app(result_backend="cache+memory://"), uuid.uuid4().hex
     watch = EndWatch(other, pool)
-    for task_id, ended_at in enumerate([now, now - timedelta(seconds=5)]):
-        ends.append(SimpleNamespace(id=task_id, tags={"celery_id": "x"}, finished_at=ended_at))
-        run_rounds(watch)
+
+    def pass_minutes(minutes):
+        for _ in range(minutes):
+            run_rounds(watch)
+            clock.now_s += 60
+
+    for instants in [now] * count, [now - timedelta(minutes=30)]:
+        for each in instants:
+            ends.append(SimpleNamespace(id=len(ends), tags={"celery_id": "x"}, finished_at=each))
+        pass_minutes(5)
         if is_taken_over:
-            watch._save(turn_s=0)
             watch = EndWatch(other, pool)
-    monkeypatch.setattr("cronoq.celery._end_watch.LOOK_BACK_S", 0)
-    run_rounds(watch)
-    assert (recorded, watch._list(), watch._done) == ([0, 1], [], set())
+    pass_minutes(62)
+    assert (recorded, watch._done) == (list(range(count + 1)), set())
 
 
 def test_a_chord_that_has_ended_leaves_no_notes_in_redis():
@@ -742,6 +785,22 @@ def test_both_twins_tell_of_an_entry_that_one_takes_from_the_other(entry, caplog
     client.remove_schedule(f"{first.main}:report")
 
 
+def test_arguments_that_each_import_computes_make_no_twin(caplog):
+    name = uuid.uuid4().hex
+    for _ in range(2):
+        twin(name, {"args": [datetime.now(UTC), uuid.uuid4()]})
+    client.remove_schedule(f"{name}:report")
+    assert "own name" not in caplog.text
+
+
+def test_an_entry_without_a_pool_is_not_blamed_on_a_twin(caplog):
+    other = twin(uuid.uuid4().hex, {"options": {"queue": "nowhere"}})
+    entries = Beat(other)
+    asyncio.run(prepare(other, entries, {"celery"}))
+    asyncio.run(entries.watch().check())
+    assert "own name" not in caplog.text
+
+
 def test_twins_with_other_queues_that_use_beat_spare_the_schedules():
     name, options = twin(uuid.uuid4().hex, {}).main, {"cronoq": {"schedules": False}}
     second = twin(name, {}, task_default_queue="mail", broker_transport_options=options)
@@ -822,8 +881,9 @@ def test_a_thread_warns_of_the_time_limit_of_a_call(caplog):
     (task,) = tasks_of(tasks.add.apply_async((1, 1), countdown=3600, time_limit=60))
     attempt = SimpleNamespace(key=task.key, number=1, is_cancelled=False, _host=None)
     attempt.payload = client.detail(task).spec.payload
+    warn_once.cache_clear()
     Runner(app, "celery@test").run(attempt)
-    assert "proj.tasks.add are not enforced" in caplog.text
+    assert "time limits are not enforced" in caplog.text
 
 
 def test_a_hard_limit_is_not_retried():
@@ -1052,6 +1112,21 @@ def test_beat_finds_the_occurrences_that_an_old_worker_runs_after_its_announceme
         assert handover.ignored_by_workers() == []
         asyncio.run(run_as_an_old_worker(own))
         assert handover.ignored_by_workers() == [spec.name]
+
+
+def test_an_announcement_outlasts_its_key_and_beat_notices_its_loss():
+    url, name = os.environ["FORGETFUL_URL"], uuid.uuid4().hex
+    handover = Handover(Celery(name, broker=url, set_as_current=False))
+    assert not handover.has_lapsed()
+    handover.announce(set())
+    with Client(url.removeprefix("cronoq://")) as forgetful:
+        witness = TaskSpec("x", pool="celery", key=name, delay=3600)  # It ends after the mark.
+        forgetful.submit(witness).cancel()
+        eventually(lambda: not forgetful.submit(witness).duplicate)
+        forgetful.cancel(name)
+        assert not handover.has_lapsed()
+        forgetful.delete(handover._marks["celery"])
+    assert handover.has_lapsed()
 
 
 def test_a_project_that_names_another_scheduler_leaves_all_entries_to_beat():

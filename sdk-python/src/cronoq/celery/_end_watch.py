@@ -12,7 +12,8 @@ has caused the end has recorded it itself.
 
 After a failover to a leader whose clock is behind, a new end may precede a recorded one. The
 instant therefore passes an end only `LOOK_BACK_S` after it was first listed. Until then the end is
-listed again, and the record names it as done.
+listed again, and the record names it as done. If there are many such ends, most rounds list only
+the later ones.
 """
 
 from __future__ import annotations
@@ -20,8 +21,10 @@ from __future__ import annotations
 import atexit
 import collections
 import contextlib
+import heapq
 import itertools
 import logging
+import math
 import socket
 import sys
 import threading
@@ -34,6 +37,7 @@ from urllib.parse import urlsplit
 from celery.backends.base import DisabledBackend
 
 from cronoq import TaskFilter
+from cronoq.errors import PermissionDeniedError
 
 from ._broker import broker_of
 from ._ends import SERVER_ENDS, record_end
@@ -44,7 +48,9 @@ logger = logging.getLogger("cronoq.celery")
 
 ROUND_S = 2.0
 TURN_S = 20.0
-LOOK_BACK_S = 60.0
+LOOK_BACK_S = 3600.0  # The servers themselves need clocks that differ by less.
+_LOOK_BACK_EVERY_S = 60.0
+_CHECK_HOLDER_AFTER_S = 2 * TURN_S  # By then a killed worker has lost its turn.
 _SAVED_ENDS_MAX = 500  # Backends limit the size of a result.
 # A listing reads all stored failures. The pause keeps it to about a twentieth of the time.
 _PAUSE_PER_LISTING = 20
@@ -76,9 +82,10 @@ def _address(endpoint: str) -> str:
 class EndWatch:
     """Records the ends that only the server sees, for one pool."""
 
-    def __init__(self, app: Any, pool: str, *, catches_up: bool = True) -> None:
+    def __init__(self, app: Any, pool: str, *, session: str = "", catches_up: bool = True) -> None:
+        """`session` is the name under which the server lists this worker."""
         self._not_before = None if catches_up else datetime.now(UTC)
-        self._app, self._pool = app, pool
+        self._app, self._pool, self._session = app, pool, session
         self._broker = broker_of(app)
         # Without the endpoint, since workers may reach one server by different addresses.
         place = uuid.uuid5(uuid.NAMESPACE_OID, f"{app.main}/{pool}")
@@ -86,7 +93,8 @@ class EndWatch:
         self._address = _address(self._broker.endpoint)
         self._name = uuid.uuid4().hex
         self._settled_to = self._recorded_to = datetime.fromtimestamp(0, UTC)
-        self._renew_at = self._list_at = self._listing_s = 0.0
+        self._renew_at = self._list_at = self._listing_s = self._look_back_at = 0.0
+        self._holder, self._check_holder_at = "", math.inf
         self._failures = collections.Counter[int]()
         self._first_listed_at: dict[_End, float] = {}
         self._done: set[_End] = set()  # Of the ends after `_settled_to`.
@@ -127,37 +135,68 @@ class EndWatch:
             if record.get("until", 0) <= time.time():
                 self._adopt(record)
                 self._write(TURN_S)
-            elif (address := record.get("server", self._address)) != self._address:
-                warn_once(
-                    f"an app of this name uses this result backend with the server at {address}; "
-                    f"if that is another server than {self._address}, tasks that are cancelled or "
-                    "lost here get no result: give each app its own name or result backend"
-                )
+            else:
+                self._check_holder(record)
             return
         self._keep_turn()
         if (started_at := time.monotonic()) < self._list_at:
             return
-        earlier, ends = self._first_listed_at, self._list()
-        now = time.monotonic()
-        self._first_listed_at = {end: earlier.get(end, now) for end in ends}
-        has_due = any(end in earlier and end not in self._done for end in ends)
-        is_recorded = is_settled = True  # These hold for all ends so far.
+        looks_back = len(self._done) <= _SAVED_ENDS_MAX or started_at >= self._look_back_at
+        ends = self._list(self._settled_to if looks_back else self._recorded_to)
+        now, earlier = time.monotonic(), self._first_listed_at
+        due = {end for end in ends if end in earlier and end not in self._done}
+        listed_at = {end: earlier.get(end, now) for end in ends}
+        if looks_back:
+            self._first_listed_at = listed_at
+            if all(end in self._done for end in ends if end[0] <= self._recorded_to):
+                pause_s = max(_LOOK_BACK_EVERY_S, _PAUSE_PER_LISTING * (now - started_at))
+                self._look_back_at = now + pause_s
+        else:
+            earlier.update(listed_at)
+        is_recorded, is_settled = True, looks_back  # These hold for all ends so far.
         for ended_at, group in itertools.groupby(ends, key=lambda end: end[0]):
             for end in group:
-                if end in earlier and end not in self._done:
+                if end in due:
                     self._keep_turn()
                     self._record(end[1])
                     self._done.add(end)
                 is_recorded &= end in self._done
-                is_settled &= self._first_listed_at[end] + LOOK_BACK_S <= started_at
+                is_settled &= listed_at[end] + LOOK_BACK_S <= started_at
             if is_recorded:
                 self._recorded_to = max(self._recorded_to, ended_at)
             if is_recorded and is_settled:
                 self._settled_to = ended_at
-        self._done = {end for end in self._done if end[0] > self._settled_to}
-        if has_due:
+        if looks_back:
+            self._done = {end for end in self._done if end[0] > self._settled_to}
+        if due:
             self._save(TURN_S)
             _close_databases()  # Errbacks may have opened them.
+
+    def _check_holder(self, record: dict[str, Any]) -> None:
+        """Warns if the worker that has the turn seems to look at another server."""
+        now = time.monotonic()
+        if record["worker"] != self._holder:
+            self._holder, self._check_holder_at = record["worker"], now + _CHECK_HOLDER_AFTER_S
+        if now < self._check_holder_at or not record.get("session"):
+            return
+        if self._seems_elsewhere(record):
+            warn_once(
+                f"the worker {record['session']} at {record['server']} records the ends of the "
+                f"queue {self._pool} in this result backend, but seems to use another server; if "
+                "so, tasks that are cancelled or lost here get no result: give each app its own "
+                "name or result backend"
+            )
+        self._check_holder_at = math.inf
+
+    def _seems_elsewhere(self, record: dict[str, Any]) -> bool:
+        """Addresses come last: a server may have several, and two networks may use the same."""
+        if record["session"] == self._session:
+            return True
+        with contextlib.suppress(PermissionDeniedError):
+            workers = self._broker.inspect_client.workers()
+            if not workers.unavailable_shards:
+                return all(worker.name != record["session"] for worker in workers)
+        return bool(record["server"] != self._address)
 
     def _adopt(self, record: dict[str, Any]) -> None:
         """Keeps its own progress too, since the backend may have lost the record."""
@@ -176,8 +215,8 @@ class EndWatch:
         age = expires if isinstance(expires, timedelta) else timedelta(seconds=float(expires))
         return datetime.now(UTC) - age
 
-    def _list(self) -> list[_End]:
-        since, started_at = self._settled_to, time.monotonic()
+    def _list(self, since: datetime) -> list[_End]:
+        started_at = time.monotonic()
         wanted = TaskFilter(pools=[self._pool], statuses=SERVER_ENDS, ended_since=since)
         ends = []
         for task in self._broker.client.list(wanted):
@@ -220,11 +259,13 @@ class EndWatch:
         return dict(meta["result"]) if meta["status"] == _STATE else {}
 
     def _write(self, turn_s: float) -> None:
-        # After a large purge, the next worker does without the look back.
-        start = self._settled_to if len(self._done) <= _SAVED_ENDS_MAX else self._recorded_to
-        done = itertools.islice((end for end in self._done if end[0] > start), _SAVED_ENDS_MAX)
+        start, done = self._settled_to, heapq.nlargest(_SAVED_ENDS_MAX + 1, self._done)
+        if len(done) > _SAVED_ENDS_MAX:  # The next worker looks back only as far as these reach.
+            start = max(start, min(done.pop()[0], self._recorded_to))
+        done = [end for end in done if end[0] > start]
         record = {
             "worker": self._name,
+            "session": self._session,
             "server": self._address,
             "until": time.time() + turn_s,
             "recorded_to": start.isoformat(),

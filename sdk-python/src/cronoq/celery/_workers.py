@@ -147,14 +147,14 @@ class CeleryWorkers:
         """Returns a worker that takes every task of a pool."""
         self._served.add(pool)
         access = self.broker.connect_options(self.broker.options.worker_token)
-        ends = EndWatch(self.app, pool)
+        name = worker_name(self.hostname)
+        ends = EndWatch(self.app, pool, session=options.get("name", name))
 
         def connected(endpoint: str) -> None:
             self._life.connected(endpoint)
             ends.start()
 
         hooks = {"on_connect": connected, "on_disconnect": self._life.disconnected}
-        name = worker_name(self.hostname)
         if "prefetch" not in options:
             chosen = self._options
             slots = chosen.pools.get(pool) or chosen.processes or options.get("slots", 1)
