@@ -53,11 +53,13 @@ def test_a_damaged_member_is_not_dropped_silently(rest: bytes) -> None:
         output(ONE + rest, "gzip")
 
 
-def test_an_unknown_encoding_does_not_fail_the_task() -> None:
-    """A body that stays compressed loses its content type."""
+def test_an_unknown_encoding_is_never_stored_as_the_output() -> None:
+    """A charset is no encoding, and an empty body needs no decoding."""
+    assert output(b"", "br") == (b"", "")
     assert output(b"{}", "UTF-8") == (b"{}", JSON)
-    for encoding in ("br", "gzip, br"):
-        assert output(NOISE, encoding, framing="") == (NOISE, "application/octet-stream")
+    for encoding in ("br", "gzip, br", "gzip, gzip", "snappy"):
+        with pytest.raises(ValueError, match=f"'{encoding}' can't be decoded"):
+            output(NOISE, encoding, framing="")
 
 
 def test_a_body_without_a_length_must_be_complete() -> None:

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import json
+import re
 import zlib
 from typing import Final
 
 from cronoq_server.api.messages import validators
 from cronoq_server.api.webhooks.endpoint import Response
-from cronoq_server.api.webhooks.requests import BYTES_TYPE
 
 DECODED: Final = frozenset({"gzip", "x-gzip", "deflate"})
-CODINGS: Final = DECODED | {"br", "zstd", "compress", "x-compress"}
-"""Other values of `Content-Encoding` are ignored: `UTF-8` there is a common mistake."""
+UNCHANGED: Final = re.compile(r"|identity|none|binary|[78]bit|utf-?8|(us-)?ascii|iso-8859-\d+")
+"""Values of `Content-Encoding` that leave a body as it is; a charset there is a common mistake."""
 
 MEMBERS_MAX: Final = 10_000
 """Members of a gzip body. Empty ones take time, but never reach the limit of an output."""
@@ -37,18 +37,19 @@ def output_of(response: Response, bytes_max: int) -> tuple[bytes, str]:
         return b"", ""  # frameworks name a type even for an empty body, which is not valid JSON
     content_type = validators.clean(headers.get("content-type", ""), validators.LABEL_MAX)
     named = (name.strip() for name in headers.get("content-encoding", "").lower().split(","))
-    codings = [name for name in named if name in CODINGS]
+    codings = [name for name in named if not UNCHANGED.fullmatch(name)]
+    if len(codings) > 1 or not DECODED.issuperset(codings):
+        shown = validators.clean(", ".join(codings), validators.LABEL_MAX)
+        raise ValueError(f"its content encoding {shown!r} can't be decoded; send gzip or none")
     # Without these headers the body ends with the connection, also with one that breaks.
     may_be_cut = "content-length" not in headers and "transfer-encoding" not in headers
-    if len(codings) == 1 and codings[0] in DECODED and len(body) <= bytes_max:
+    if codings and len(body) <= bytes_max:
         try:
             body = _decompressed(body, bytes_max)
         except (EOFError, zlib.error) as error:
             if may_be_cut and isinstance(error, EOFError):
                 raise CutOff from None
             raise ValueError(f"its content encoding {codings[0]!r} can't be decoded") from None
-    elif codings:
-        content_type = BYTES_TYPE  # the work is done, so the task succeeds with what was sent
     if len(body) > bytes_max:
         raise ValueError(f"its output is too large (more than {bytes_max} bytes)")
     if may_be_cut and not codings and _is_broken_json(body, content_type):
