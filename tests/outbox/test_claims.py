@@ -5,6 +5,8 @@ from contextlib import AsyncExitStack, closing
 import pytest
 
 from cronoq_server import config
+from cronoq_server._proto.attention_pb2 import GetAttentionRequest
+from cronoq_server.assembly import store_settings
 from cronoq_server.outbox import claims, database
 from cronoq_server.outbox.claims import Claim
 from cronoq_server.outbox.database import Database, OutboxError
@@ -44,6 +46,36 @@ async def test_a_second_cluster_takes_no_row_until_the_outbox_is_moved(shop, mon
         second.server.reload(config.parse(ANY_PORT + shop.outbox()))
         await shop.drained()
         assert await task_keys(other) == [moved]
+
+
+async def test_the_log_says_when_a_relay_gives_up(shop, monkeypatch, caplog):
+    """The outbox is already down by then, but only from then on does it need a reload."""
+    monkeypatch.setattr(claims, "VALID_TICKS", 1000)
+    monkeypatch.setattr("cronoq_server.outbox.relay.RECONNECT_S", 0.01)
+    await released(shop)
+    await Claim("shop", ONE).hold(await shop.connect("relay"))
+    async with relaying(shop.outbox()) as (edge, _):
+        relay = edge.server.api.outboxes.running["shop"].relay
+        await eventually(lambda: relay.error)
+        assert "stopped trying" not in relay.error
+        monkeypatch.setattr(claims, "GIVE_UP_AFTER_S", 0)
+        await eventually(lambda: "stopped trying" in relay.error)
+        (item,) = (await edge.admin.GetAttention(GetAttentionRequest())).items
+        assert (item.severity, item.detail) == ("critical", relay.error)
+    assert caplog.text.count("stopped trying") == 1
+
+
+def test_two_files_at_one_path_of_one_host_name_are_two_stores(tmp_path):
+    """Containers of staging and production often have both in common."""
+    path = tmp_path / "cronoq.db"
+    store = store_settings(config.parse(f"[store]\nkind = 'sqlite'\npath = '{path}'"))
+    path.touch()
+    first = claims.claimant_of(store, None)
+    path.write_text("changed")
+    assert claims.claimant_of(store, None) == first
+    path.rename(tmp_path / "other.db")
+    path.touch()
+    assert claims.claimant_of(store, None) != first
 
 
 async def test_only_the_same_store_and_other_shards_may_join(shop):

@@ -20,7 +20,9 @@ import os
 import secrets
 import socket
 import time
+from contextlib import suppress
 from hashlib import blake2b
+from pathlib import Path
 from typing import Final
 
 import asyncpg
@@ -74,6 +76,10 @@ END $$
 log = logging.getLogger(__name__)
 
 
+class InUse(OutboxError):
+    """Another cluster has the claim, or had it until this relay gave up."""
+
+
 def claimant_of(store: StoreSettings, shard: int | None) -> int:
     """The lower half of the key, for a store that this server leads."""
     if store.postgres is not None:
@@ -81,7 +87,10 @@ def claimant_of(store: StoreSettings, shard: int | None) -> int:
         systems = sorted({instance.system for instance in route_to(target).stores.values()})
         place = [target.place, store.postgres.schema, *systems]
     elif store.sqlite is not None:
-        place = [socket.gethostname(), os.path.realpath(store.sqlite.path)]
+        place = [socket.gethostname(), path := os.path.realpath(store.sqlite.path)]
+        # Containers of two deployments may have the same host name and path.
+        with suppress(OSError, AttributeError):  # Windows has no `statvfs`
+            place.append(f"{os.statvfs(path).f_fsid} {Path(path).stat().st_ino}")
     else:
         place = [secrets.token_hex()]
     checksum = blake2b(ascii(place).encode(), digest_size=3).digest()
@@ -107,12 +116,12 @@ class Claim:
         self._refused_since, self._final_refusal = None, ""
 
     def check(self) -> None:
-        """Raises `OutboxError` if it has given up."""
+        """Raises `InUse` if it has given up."""
         if self._final_refusal:
-            raise OutboxError(self._final_refusal)
+            raise InUse(self._final_refusal)
 
     async def hold(self, connection: Connection) -> None:
-        """Makes or renews the claim if that is due; raises `OutboxError` if another has one."""
+        """Makes or renews the claim if that is due; raises `InUse` if another has one."""
         self.check()
         now = time.monotonic()
         if connection is self._held_on and now < self._renew_at:
@@ -120,15 +129,16 @@ class Claim:
         try:
             await connection.execute(self._query)
         except asyncpg.ObjectInUseError as error:
-            text = (
-                f"it was found in use by another cluster ({error.detail}): remove the outbox from "
-                "one of the two, and reload this server's configuration"
-            )
+            other = f"another cluster ({error.detail})"
             if self._refused_since is None:
                 self._refused_since = now
             if now - self._refused_since >= GIVE_UP_AFTER_S:
-                self._final_refusal = text
-            raise OutboxError(text) from error
+                self._final_refusal = (
+                    f"this server has stopped trying, since {other} kept it claimed: remove the "
+                    "outbox from one of the two, and reload this server's configuration"
+                )
+            text = f"{other} has claimed it; the claim of a stopped server lapses by itself"
+            raise InUse(self._final_refusal or text) from error
         except WITHHELD as error:
             if not self._has_warned:
                 text = "outbox %s cannot be guarded against a second cluster: %s"

@@ -23,7 +23,7 @@ from typing import Final, NamedTuple, NoReturn, Protocol
 
 from cronoq_server.config import OutboxConfig
 from cronoq_server.engine import FAR_FUTURE_DETAIL, SECOND, Duration, ErrorReason, Refusal
-from cronoq_server.outbox.claims import RENEW_EVERY_S, Claim
+from cronoq_server.outbox.claims import RENEW_EVERY_S, Claim, InUse
 from cronoq_server.outbox.database import Database, Head, OutboxError, Position, Row
 from cronoq_server.outbox.gaps import Gaps, may_hold
 from cronoq_server.outbox.sequences import Listing, Name, sequences_of
@@ -367,7 +367,8 @@ class Relay:
 
     def _note_down(self, error: Exception) -> None:
         defect = None if isinstance(error, OutboxError) else error
-        if not self.error:
+        # A refusal needs the operator, so an earlier fault must not hide it.
+        if not self.error or (isinstance(error, InUse) and str(error) != self.error):
             self._log(logging.ERROR, "outbox_down", f"is down, its rows wait: {error}", defect)
         self.error = repr(error) if defect else str(error)
         self._scan_at = 0.0
