@@ -307,7 +307,9 @@ class Erasure:
         """Names a task that does not match, but has started a subtask that did."""
         with suppress(NotFoundError):
             await self._client.get(task_id)
-            self._left[f"task {task_id}"] = "its journal may hold the results of erased subtasks"
+            self._left[f"task {task_id}"] = (
+                "its journal may hold the results of erased subtasks; only this run names it"
+            )
 
     async def _find_gone_starters(self) -> bool:
         """Looks for the customer's starters of which only subtasks are left; true if one is new.
