@@ -324,6 +324,16 @@ def test_a_dry_run_neither_creates_nor_upgrades_a_store(offline: Offline, monkey
     assert "would be cancelled: 0" in offline.run("cancel", "--all", "--dry-run")
 
 
+def test_raise_epoch_says_when_it_upgrades_a_store(offline: Offline, monkeypatch: Any) -> None:
+    """A rollback needs the older release's command."""
+    offline.save(World(checks=False))
+    assert "upgraded" not in offline.run("raise-epoch")
+    version, known = asyncio.run(stored_format(offline.settings)), migrations.steps
+    later = migrations.Step(version + 1, "CREATE TABLE cronoq_later (one integer);")
+    monkeypatch.setattr(migrations, "steps", lambda dialect: [*known(dialect), later])
+    assert f"from format {version} to {later.version}" in offline.run("raise-epoch")
+
+
 def test_the_commands_of_the_manual(offline: Offline) -> None:
     """They count, cancel and delete."""
     world = World(checks=False)

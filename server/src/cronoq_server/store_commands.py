@@ -7,6 +7,7 @@ import asyncio
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -31,13 +32,23 @@ GROUPS_SHOWN = 20
 
 def raise_epoch(config: Config, above: int) -> bool:
     """Prepares a restored store."""
+    settings, version = store_settings(localized(config)), 0
+    if config.store.kind != "memory":
+        with suppress(StoreError):  # the raise names the cause
+            version = asyncio.run(stored_format(settings))
     try:
-        before, after = asyncio.run(raise_store(store_settings(localized(config)), above))
+        before, after = asyncio.run(raise_store(settings, above))
     except StoreError as error:
         return _failed(f"nothing was changed: {error}")
     print(f"epoch {before.epoch} -> {after.epoch}")
     print(f"position {before.position} -> {after.position}")
     print(f"highest id {before.high_water} -> {after.high_water}")
+    if version and (steps := migrations.pending(config.store.kind, version)):
+        print(
+            f"cronoq-server: upgraded the store from format {version} to {steps[-1].version}. To "
+            "serve it with an older release, restore it again and run that release's raise-epoch",
+            file=sys.stderr,
+        )
     return True
 
 
