@@ -336,6 +336,18 @@ def test_a_validator_that_raises_for_a_probe_hides_nothing() -> None:
         codec.decode(*codec.encode(sent | {"body": b"other"}), Packed)
 
 
+@pytest.mark.parametrize("part", [b"\xff\x00", b"same", b"ab-cd"])
+def test_binary_that_no_probe_can_protect_is_refused_if_strict(part: bytes) -> None:
+    """Also if it decodes to nothing, or another field keeps the same binary."""
+
+    class Signed(Encoded):
+        body: Annotated[bytes, pydantic.AfterValidator(lambda raw, it: it.data["parts"] and raw)]
+
+    codec = MsgpackCodec(strict=True)
+    with pytest.raises(PayloadError, match="decodes as base64"):
+        codec.decode(*codec.encode({"parts": [part], "body": b"same"}), Signed)
+
+
 def test_binary_that_a_union_takes_for_base64_is_refused_if_strict() -> None:
     """The sender may have meant either member."""
 

@@ -87,11 +87,11 @@ def read(
     value = _read_any_form(payload, media, wanted)
     if media != _JSON and _has_encoded_field(wanted) and has_decoded_binary(value, payload):
         reason = "it has binary, which a union or a validator decodes as base64"
-        refuse_or_warn("a model", reason, strict=strict)
+        refuse_or_warn(str(wanted), reason, strict=strict)
     field = BASE64_MARK in content_type and _text_bytes_field(wanted)
     if field and has_undecoded(value, payload, content_type, is_json=media == _JSON):
         reason = f"it has bytes as base64, which {field} would take for text; {ADVICE}"
-        refuse_or_warn("a model", reason, strict=strict)
+        refuse_or_warn(str(wanted), reason, strict=strict)
     return value
 
 

@@ -10,8 +10,10 @@ from __future__ import annotations
 import base64
 import binascii
 import collections
+import contextlib
 import dataclasses
 import functools
+import itertools
 import logging
 import re
 import threading
@@ -89,9 +91,16 @@ def has_undecoded(value: Any, payload: bytes, content_type: str, *, is_json: boo
 
 def has_decoded_binary(value: Any, payload: bytes) -> bool:
     """Whether a decoded value has taken binary in its MessagePack for base64."""
-    found = set(bytes_in(value))
-    lost = set(bytes_in(msgspec.msgpack.decode(payload))) - found
-    return not (found - {b""}).isdisjoint(map(_from_base64, lost))
+    # Counted, since one field may keep the same binary that another decodes.
+    found = collections.Counter(bytes_in(value))
+    sent = collections.Counter(bytes_in(msgspec.msgpack.decode(payload)))
+    gained = found - sent
+    decoders = (base64.b64decode, base64.urlsafe_b64decode)
+    for lost, decode in itertools.product(sent - found, decoders):
+        with contextlib.suppress(binascii.Error):
+            if decode(lost + b"==") in gained:
+                return True
+    return False
 
 
 def refuse_or_warn(what: str, reason: str, *, strict: bool) -> None:
