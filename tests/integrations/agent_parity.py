@@ -9,6 +9,7 @@ import array
 import asyncio
 import concurrent.futures
 import contextlib
+import gc
 import hashlib
 import http.client
 import io
@@ -37,7 +38,7 @@ from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 
 import cronoq
-from cronoq.pydantic_ai import CronoqDurability, _deps, _foreign, _snapshots
+from cronoq.pydantic_ai import CronoqDurability, _deps, _foreign, _snapshots, _unrestored
 from cronoq.testing import run_task
 
 CASES = []
@@ -1038,6 +1039,7 @@ async def runs_with_their_own_ids(world):
 async def warnings_of(function):
     """Returns what the adapter logs in a durable run."""
     _foreign.warn_once.cache_clear()
+    _unrestored._warned_steps.cache_clear()
     # `run_task` asserts that a replay reaches every step, which a worker does not.
     with mock.patch.object(_foreign, "_logger") as logger, contextlib.suppress(AssertionError):
         await durably(function)
@@ -1327,6 +1329,41 @@ case(
         get,
     )
 )
+
+
+class Kiosk:
+    """Creates its client on demand, in a public attribute."""
+
+    def __init__(self):
+        self.http = None
+
+    def call(self):
+        """Logs in on demand too."""
+        self.http = self.http or http_client()
+        return log_in(self.http)
+
+
+public_client = in_turns("public_client", Kiosk, Kiosk.call, Kiosk.call, then=Kiosk.call)
+case(public_client)
+
+
+async def leftovers():
+    """Returns what outlasts replays whose `deps` hold their attempt."""
+
+    async def holding(world):
+        def make():
+            kiosk = Kiosk()
+            kiosk.task = world.task
+            return kiosk
+
+        await in_turns("holding", make, Kiosk.call, Kiosk.call)(world)
+
+    await durably(holding)
+    gc.collect()
+    wrapped = [one for one in (Kiosk, Account, httpx2.Client) if "__getattribute__" in vars(one)]
+    return repr(wrapped + [one for one in gc.get_objects() if type(one) is Kiosk])
+
+
 string_beside_a_client = keeping("string_beside_a_client", SECRET, queue.Queue())
 CHANGES_TO_REFUSE = (
     string_beside_a_client,
@@ -1338,6 +1375,7 @@ CHANGES_TO_REFUSE = (
     in_turns("read_in_a_thread", Account, Account.close, status_in_a_thread),
     in_turns("read_of_all_attributes", Api, Api.pay, then=vars),
     in_turns("login_of_a_new_client", Till, connected(log_in), connected(get)),
+    in_turns("client_that_is_not_created_again", Kiosk, Kiosk.call, lambda it: bool(it.http)),
     in_turns("header", http_client, log_in, get),
     in_turns("header_for_the_handler", http_client, log_in, then=get),
     in_turns("other_user", lambda: http_client(headers={"authorization": "a"}), log_in, get),
@@ -1459,7 +1497,8 @@ async def durably(function):
         return result
 
     def without_secret(call, value, record=_deps.Call.with_changes):
-        assert SECRET not in repr(call.record)
+        for text in SECRET, _snapshots.digest_of(SECRET), _snapshots.digest_of(repr(SECRET)):
+            assert text not in repr(call.record)
         return record(call, value)
 
     with mock.patch.object(_deps.Call, "with_changes", without_secret):
@@ -1483,9 +1522,12 @@ async def main():
         *CHANGES_TO_REFUSE,
     )
     refused = {one.__name__: (await durably(one))[0] for one in refusals}
-    doubtful = (random_run_id, runs_with_their_own_ids, string_beside_a_client)
+    doubtful = (random_run_id, runs_with_their_own_ids, string_beside_a_client, public_client)
     warned = [await warnings_of(one) for one in doubtful]
-    json.dump({"compared": outcomes, "refused": refused, "warned": warned}, sys.stdout)
+    left = await leftovers()
+    json.dump(
+        {"compared": outcomes, "refused": refused, "warned": warned, "left": left}, sys.stdout
+    )
 
 
 if __name__ == "__main__":

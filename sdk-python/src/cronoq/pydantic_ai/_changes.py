@@ -25,10 +25,10 @@ from ._snapshots import (
     NOTHING,
     SCALARS,
     Snapshot,
-    digest_of,
     is_private,
     members_of,
     process_id,
+    salted_digest,
     snapshot_in,
 )
 
@@ -42,6 +42,7 @@ names the class of an attribute that may describe a client; it `is_watchable` if
 leads to the change, and `with_client` if a client was created too.
 `renewed` has the places in the value where equality does not tell which object belongs there, as
 when an equal one has replaced another.
+One that `is_client` has put a client into an empty public place.
 A change with `keys` only reorders a dict; see `_order`."""
 
 VALUE_BYTES_MAX = 128 * 1024
@@ -136,7 +137,7 @@ def logins(old: Snapshot, new: Snapshot) -> Iterator[Change]:
 
 def login_digest(login: dict[Part, str], part: Part) -> str:
     """Empty for a part that is missing."""
-    return digest_of(login[part]) if part in login else ""
+    return salted_digest(login[part]) if part in login else ""
 
 
 def _holds_data(taken: Snapshot) -> bool:
@@ -240,6 +241,8 @@ def _change(deps: Any, difference: _Difference, origins: list[Any], shared: list
             change.pop("is_watchable", None)  # The handler may hold what is in it.
         _foreign.warn_once(f"a replay may fail if {place_of(path)} changes: {doubt_about(change)}")
         return change
+    if now.is_client() and (was.value is None or was.value is ABSENT):
+        return change | {"is_client": True}
     if was.has_checksum or now.has_checksum:
         change["process"] = process_id()
     is_same_object = was.value is now.value

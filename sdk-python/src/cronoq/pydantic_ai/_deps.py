@@ -106,7 +106,11 @@ def without_changes(recorded: Any) -> Any:
 
 def deps_log(deps: Any) -> DepsLog:
     """The log of an object in the current attempt."""
-    logs = _BY_JOURNAL.setdefault(current_attempt()._journal, {})
+    journal = current_attempt()._journal
+    if (logs := _BY_JOURNAL.get(journal)) is None:
+        logs = _BY_JOURNAL[journal] = {}
+        # `deps` may hold the attempt, which would keep the weak key alive.
+        journal.at_release(lambda: _BY_JOURNAL.pop(journal, None))
     return logs.get(id(deps)) or logs.setdefault(id(deps), DepsLog(deps))
 
 
@@ -272,7 +276,7 @@ class DepsLog:
         self.end_hooks()  # A hook may make a recorded call itself.
         if not self._running:
             self._apply_pending()
-            self._pending.clear()  # The rest concerns values that have outlived the last attempt.
+            self._drop_pending()
         call = Call(name, self._observe(), {other.name for other in self._running})
         for other in (*self._running, *self._watching):
             other.beside.add(name)
@@ -294,11 +298,14 @@ class DepsLog:
             order = [current_attempt().number, next(self._numbers)]
             beside = sorted(call.beside - {call.name})
             call.record = {"order": order, "beside": beside, "changes": changes}
+            call.record["salt"] = _snapshots.salt()
             call.record |= {key: found for key, found in unrestored.items() if found}
             # A call that has ended may still wait for its record, and run its hooks later.
             if beside or len(self._watching) > 1:
                 self._mark_parallel(call, changes)
-            self._changed_by[call.name] = [one["path"] for one in changes if "by_hook" not in one]
+            self._changed_by[call.name] = [
+                one["path"] for one in changes if not one.keys() & {"by_hook", "is_client"}
+            ]
 
     def _mark_parallel(self, call: Call, changes: list[Change]) -> None:
         for change in changes:
@@ -315,6 +322,11 @@ class DepsLog:
         """Takes the changes from what an earlier attempt recorded; returns the value."""
         if isinstance(recorded, dict) and _KEY in recorded:
             noted = recorded[_KEY]
+            if noted.get("salt") != _snapshots.salt():
+                raise fail_task(
+                    f"the changes of step {name!r} to deps were recorded for another task or by "
+                    "another version, and cannot be restored; redrive from that step"
+                )
             order, beside = noted["order"], noted["beside"]
             replayed = [_Replayed(order, name, beside, one) for one in noted["changes"]]
             self._replayed += replayed
@@ -336,7 +348,7 @@ class DepsLog:
         if self._running:
             return
         self._apply_pending()
-        pending, self._pending = self._pending, []
+        pending = self._drop_pending()
         changed = [path for paths in self._changed_by.values() for path in paths]
         self._changed_by.clear()
         self._made.clear()
@@ -345,6 +357,19 @@ class DepsLog:
             path = one.change["path"]
             if _touches(path, changed) and self._digest(path) != one.change["after"]:
                 raise _entangled(one.name)
+
+    def _drop_pending(self) -> list[_Replayed]:
+        """Gives up the changes to values that seem to have outlived the last attempt."""
+        pending, self._pending = self._pending, []
+        made = {tuple(one.change["path"]) for one in self._made if one.beside}
+        for path, last in {tuple(one.change["path"]): one for one in pending}.items():
+            if path not in made and self._digest(list(path)) != last.change["after"]:
+                _unrestored.warn(
+                    last.name,
+                    f"step {last.name!r} changed {place_of(list(path))}, but found another value "
+                    "there; begin each attempt with the same deps, and keep a cache outside them",
+                )
+        return pending
 
     def _digest(self, path: list[Any]) -> str:
         return _snapshots.digest_at(self._deps, path)
@@ -379,6 +404,9 @@ class DepsLog:
             start = self._seen = self._snapshot()
 
     def _apply(self, name: str, change: Change, start: Snapshot) -> None:
+        if "is_client" in change:
+            _unrestored.leave_client(self._deps, name, change)
+            return
         is_left = _unrestored.leave_attribute(self._deps, name, change)
         if not is_left and not _restoring.apply(self._deps, change, start):
             raise _unrecordable(name, change)

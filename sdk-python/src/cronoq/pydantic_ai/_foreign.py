@@ -231,7 +231,7 @@ def checksum(value: Any) -> int:
     return file.value
 
 
-@functools.cache
+@functools.lru_cache(maxsize=1024)
 def warn_once(text: str) -> None:
     """Logs a warning once in a process."""
     _logger.warning("%s", text)

@@ -27,6 +27,7 @@ from pydantic import BaseModel
 
 from . import _foreign
 from ._logins import Part, login_of
+from ._names import current_attempt
 
 DEPTH_MAX = 50
 
@@ -73,8 +74,13 @@ class Snapshot(NamedTuple):
     login: dict[Part, str] | None = None
 
     def digest(self) -> str:
-        """A short form of `text`."""
-        return digest_of(self.text)
+        """A short form of `text` for the journal."""
+        return salted_digest(self.text)
+
+    def is_client(self) -> bool:
+        """Whether it is a client itself, and neither a function nor a holder of one."""
+        is_opaque = not self.is_data and self.parts is None and not self.items
+        return is_opaque and _package_of(self.value) not in _OPAQUE_PACKAGES
 
     def at(self, path: list[Any]) -> Snapshot:
         """What was at a path."""
@@ -99,6 +105,16 @@ def process_id() -> str:
 def digest_of(text: str) -> str:
     """A short form of a text."""
     return hashlib.blake2b(text.encode(errors="replace"), digest_size=8).hexdigest()
+
+
+def salt() -> str:
+    """The start of the task's idempotency keys, which no retry or redrive changes."""
+    return current_attempt().idempotency_key("salt").rsplit("-", 2)[0]
+
+
+def salted_digest(text: str) -> str:
+    """Differs between tasks, since any value may be or hold a secret."""
+    return digest_of(f"{salt()}:{text}")
 
 
 def _text_of(scalar: Any) -> str:

@@ -1,7 +1,8 @@
 """Fails a replay when it uses a value that was left out of the journal, and only then.
 
 The login of an HTTP client, and a private attribute that may describe a client, can be secrets. A
-replay leaves them as they are, and watches the object by wrapping its class's attribute access.
+replay leaves them as they are, and watches the object by wrapping its class's attribute access
+until the attempt ends. It also warns, since not every use can be noticed.
 
 Code that logs in on demand must see that the login is missing. So a call may use such a value if it
 has set it again by its end. `if not self._is_paid: pay()` has the same shape, though, and only the
@@ -14,8 +15,8 @@ import contextlib
 import functools
 import inspect
 import sys
+import threading
 import types
-import weakref
 from collections.abc import Awaitable, Callable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -26,6 +27,7 @@ from cronoq.outcomes import Retryable
 from cronoq.steps._journal import Journal
 
 from ._changes import Change, doubt_about, login_digest, names_connection, place_of
+from ._foreign import warn_once
 from ._logins import Part, asks_for_login, login_of
 from ._names import current_attempt
 from ._snapshots import ABSENT, find
@@ -41,12 +43,48 @@ class _Gap:
     is_open: Callable[[], bool]
 
 
-_GAPS: weakref.WeakKeyDictionary[Journal, dict[int, dict[str | Part, _Gap]]]
-_GAPS = weakref.WeakKeyDictionary()
-_WATCHED: weakref.WeakKeyDictionary[type, set[str]] = weakref.WeakKeyDictionary()
+@dataclass
+class _Wrapping:
+    """The watched attributes of a class, the methods that it had itself, and who needs it."""
+
+    names: set[str]
+    own_methods: dict[str, Any]
+    journals: set[Journal]
+
+
+_ACCESSORS = ("__getattribute__", "__setattr__")
+_GAPS: dict[Journal, dict[int, dict[str | Part, _Gap]]] = {}
+_WATCHED: dict[type, _Wrapping] = {}
+_WATCHED_LOCK = threading.Lock()
 _USED = ContextVar[list[_Gap] | None]("cronoq.pydantic_ai.used_gaps", default=None)
 """Those that the running call must close."""
 _WRITTEN = ContextVar[list[list[Any]] | None]("cronoq.pydantic_ai.written_gaps", default=None)
+
+
+def warn(step: str, message: str) -> None:
+    """Says that a replay lacks a value, once for all steps of a kind of task that changed it."""
+    if not (steps := _warned_steps(current_attempt().kind, message.replace(repr(step), ""))):
+        steps.append(step)
+        warn_once(f"a replay goes on without a value: {message}")
+
+
+@functools.lru_cache(maxsize=1024)
+def _warned_steps(_kind: str, _subject: str) -> list[str]:
+    return []
+
+
+def leave_client(deps: Any, step: str, change: Change) -> None:
+    """Leaves out a client in a public place. A call that looks for it must create it again."""
+    path = change["path"]
+    message = (
+        f"step {step!r} put a client into {place_of(path)}, but it cannot be recorded; create it "
+        "before agent.run, or on demand in an attribute that its class names in "
+        "__cronoq_transient__"
+    )
+    warn(step, message)
+    owner, name, stale = find(deps, path[:-1]), path[-1], find(deps, path)
+    if not isinstance(owner, dict) and _watch(type(owner), {name}):
+        _gaps_of(owner)[name] = _Gap(owner, change, message, lambda: find(owner, [name]) is stale)
 
 
 def leave_attribute(deps: Any, step: str, change: Change) -> bool:
@@ -60,7 +98,9 @@ def leave_attribute(deps: Any, step: str, change: Change) -> bool:
     message = f"step {step!r} changed {place_of(change['path'])}, but {doubt_about(change)}"
     gap = _Gap(owner, change, message, lambda: getattr(owner, name, ABSENT) is stale)
     _gaps_of(owner)[name] = gap
-    return _watch(type(owner), {name, "__dict__"})
+    if is_watched := _watch(type(owner), {name, "__dict__"}):
+        warn(step, message)
+    return is_watched
 
 
 def note_reached(deps: Any, path: list[Any]) -> None:
@@ -72,22 +112,22 @@ def note_reached(deps: Any, path: list[Any]) -> None:
 def leave_login(deps: Any, step: str, change: Change) -> None:
     """Leaves out a change to an HTTP client, unless the client has outlived the last attempt."""
     client, part = find(deps, change["path"]), Part(*change["part"])
-    message = (
-        f"step {step!r} changed the {part.kind} {part.name!r} of {place_of(change['path'])}, "
-        "but it cannot be recorded, and a later request lacks it; log in before agent.run and "
-        "outside a step, or give the client an auth that logs in on demand"
+    rest = (
+        f"of {place_of(change['path'])}, but it cannot be recorded, so later requests lack it; log "
+        "in before agent.run and outside a step, or give the client an auth that logs in on demand"
     )
-    if login_of(client) is None:
+    message = f"step {step!r} changed the {part.kind} {part.name!r} {rest}"
+    login = login_of(client)
+    if (digest := login_digest(login or {}, part)) != change["after"]:
+        warn(step, f"step {step!r} changed a {part.kind} {rest}")
+    if login is None:
         _expect_login(deps, change, message)
-        return
-
-    def has(which: str) -> bool:
-        return bool(login_digest(login_of(client) or {}, part) == change[which])
-
-    if has("after"):
+    elif digest == change["after"]:
         _gaps_of(client).pop(part, None)
-    elif has("before"):
-        _gaps_of(client)[part] = _Gap(client, change, message, lambda: has("before"))
+    elif digest == change["before"]:
+        _gaps_of(client)[part] = _Gap(
+            client, change, message, lambda: (login_of(client) or {}).get(part) == login.get(part)
+        )
         if not _watch(type(client), {"send"}):
             raise current_attempt()._journal.fail(message)
 
@@ -134,64 +174,102 @@ def checking_uses(written: list[list[Any]]) -> Iterator[None]:
 def _require_closed(journal: Journal, gaps: list[_Gap]) -> None:
     for gap in gaps:
         if gap.is_open():
-            raise journal.fail(gap.message)
+            _refuse(journal, gap)
+
+
+def _refuse(journal: Journal, gap: _Gap) -> None:
+    """Fails the attempt. A thread without a context may work for another, so it goes on."""
+    error = journal.fail(gap.message)
+    if CURRENT.get() is not None:
+        raise error
 
 
 def _gaps_of(owner: Any) -> dict[str | Part, _Gap]:
-    return _GAPS.setdefault(current_attempt()._journal, {}).setdefault(id(owner), {})
+    journal = current_attempt()._journal
+    if (gaps := _GAPS.get(journal)) is None:
+        gaps = _GAPS[journal] = {}
+        journal.at_release(lambda: _GAPS.pop(journal, None))
+    return gaps.setdefault(id(owner), {})
+
+
+def _gaps_in(journal: Journal, owner: Any) -> dict[str | Part, _Gap]:
+    return _GAPS.get(journal, {}).get(id(owner), {})
 
 
 def _journal_with(owner: Any) -> Journal | None:
     """That of the caller; for a thread without a context, that of any attempt that still runs."""
     attempt = CURRENT.get()
-    for journal in [attempt._journal] if attempt else [one() for one in _GAPS.keyrefs()]:
-        if journal is not None and journal.steps and _GAPS.get(journal, {}).get(id(owner)):
-            return journal
-    return None
+    journals = [attempt._journal] if attempt else list(_GAPS)
+    return next((one for one in journals if _gaps_in(one, owner)), None)
 
 
 def _watch(kind: Any, names: set[str]) -> bool:
     """Makes a class report the uses of these attributes; returns False if it is immutable."""
-    if kind not in _WATCHED:
-        original, assign, watched = kind.__getattribute__, kind.__setattr__, set[str]()
-
-        def read(owner: Any, name: str) -> Any:
-            if name in watched and (journal := _journal_with(owner)) is not None:
-                if name == "send":
-                    return functools.partial(_send, journal, owner, original(owner, name))
-                _check_read(journal, owner, name, sys._getframe(1))
-            return original(owner, name)
-
-        def write(owner: Any, name: str, value: Any) -> None:
-            assign(owner, name, value)
-            if name in watched and (journal := _journal_with(owner)) is not None:
-                gap = _GAPS[journal][id(owner)].pop(name, None)
-                if gap is not None and (written := _WRITTEN.get()) is not None:
-                    written.append(gap.change["path"])
-
-        try:
-            kind.__getattribute__, kind.__setattr__ = read, write
-        except TypeError:
-            return False
-        _WATCHED[kind] = watched
-    _WATCHED[kind] |= names
+    journal = current_attempt()._journal
+    with _WATCHED_LOCK:
+        if kind not in _WATCHED:
+            try:
+                _WATCHED[kind] = _wrap(kind)
+            except TypeError:
+                return False
+        _WATCHED[kind].names.update(names)
+        _WATCHED[kind].journals.add(journal)
+    journal.at_release(lambda: _unwatch(kind, journal))
     return True
+
+
+def _unwatch(kind: type, journal: Journal) -> None:
+    with _WATCHED_LOCK:
+        if (wrapping := _WATCHED.get(kind)) is None:
+            return
+        wrapping.journals.discard(journal)
+        if not wrapping.journals:
+            del _WATCHED[kind]
+            for name in _ACCESSORS:
+                if name in wrapping.own_methods:
+                    setattr(kind, name, wrapping.own_methods[name])
+                else:
+                    delattr(kind, name)
+
+
+def _wrap(kind: Any) -> _Wrapping:
+    original, assign, watched = kind.__getattribute__, kind.__setattr__, set[str]()
+
+    def read(owner: Any, name: str) -> Any:
+        if name in watched and (journal := _journal_with(owner)) is not None:
+            if name == "send":
+                return functools.partial(_send, journal, owner, original(owner, name))
+            _check_read(journal, owner, name, sys._getframe(1))
+        return original(owner, name)
+
+    def write(owner: Any, name: str, value: Any) -> None:
+        assign(owner, name, value)
+        if name in watched and (journal := _journal_with(owner)) is not None:
+            gap = _gaps_in(journal, owner).pop(name, None)
+            if gap is not None and (written := _WRITTEN.get()) is not None:
+                written.append(gap.change["path"])
+
+    own_methods = {name: vars(kind)[name] for name in _ACCESSORS if name in vars(kind)}
+    kind.__getattribute__, kind.__setattr__ = read, write
+    return _Wrapping(watched, own_methods, set())
 
 
 def _check_read(journal: Journal, owner: Any, name: str, reader: types.FrameType) -> None:
     package = reader.f_globals.get("__name__", "").rpartition(".")[0]
     if package == __package__ or (name == "__dict__" and _serves_adapter(reader)):
         return
-    gaps, used = _GAPS[journal][id(owner)], _USED.get()
+    gaps, used = _gaps_in(journal, owner), _USED.get()
     for key in list(vars(owner)) if name == "__dict__" else [name]:
         if (gap := gaps.get(key)) is None or not gap.is_open():
             continue
         if used is not None:
             used.append(gap)
+        if "is_client" in gap.change:
+            continue
         # Without its client, the object is as it was before it connected, which its methods expect.
         is_unconnected = "with_client" in gap.change and reader.f_locals.get("self") is owner
         if not (names_connection(key) and (used is not None or is_unconnected)):
-            raise journal.fail(gap.message)
+            _refuse(journal, gap)
 
 
 def _serves_adapter(reader: types.FrameType) -> bool:
@@ -201,7 +279,7 @@ def _serves_adapter(reader: types.FrameType) -> bool:
 
 def _send(journal: Journal, client: Any, send: Any, request: Any, **options: Any) -> Any:
     used, cookies = _USED.get(), []
-    for part, gap in list(_GAPS[journal][id(client)].items()):
+    for part, gap in list(_gaps_in(journal, client).items()):
         if not (isinstance(part, Part) and part.goes_with(request) and gap.is_open()):
             continue
         if used is not None:
@@ -211,7 +289,7 @@ def _send(journal: Journal, client: Any, send: Any, request: Any, **options: Any
         if part.kind == "cookie" and not part.names_session():
             cookies += [gap] if used is None else []  # The response may set it again.
         elif used is None or is_wrong:
-            raise journal.fail(gap.message)
+            _refuse(journal, gap)
 
     async def checked(response: Awaitable[Any]) -> Any:
         received = await response

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, Literal, NamedTuple, Protocol
 
 from msgspec.structs import replace
@@ -127,6 +127,7 @@ class Journal:
         self._raised: list[BaseException] = []
         self._sent = self._sent_bytes = 0
         self._has_new_outcome = self._is_closed = False
+        self._cleanups: tuple[Callable[[], object], ...] | None = ()
         self._step_errors = 0
         self._failed_step = self._undecodable_signal = self._unknown_change = ""
         self._step_retry: workers_pb2.StepRetry | None = None
@@ -432,8 +433,18 @@ class Journal:
             return failure
         return replace(failure, place=self._failure_place(), step_retry=self._step_retry)
 
+    def at_release(self, cleanup: Callable[[], object]) -> None:
+        """Calls `cleanup` when the attempt's steps and threads are over, or now if they are."""
+        if self._cleanups is None:
+            cleanup()
+        else:
+            self._cleanups += (cleanup,)
+
     def release(self) -> None:
         """Breaks the cycles that would keep megabytes until the collector runs."""
+        cleanups, self._cleanups = self._cleanups, None
+        for cleanup in cleanups or ():
+            cleanup()
         for error in (*self._raised, self.verdict):
             if error is not None:
                 drop_tracebacks(error)
