@@ -1,5 +1,4 @@
-//! Writes a payload with another value in one place, for the trials of
-//! [`hidden_bytes`](super::hidden_bytes).
+//! Writes a payload with another value in one place, for [`trials`](super::trials).
 
 use std::ops::Range;
 
@@ -25,10 +24,22 @@ pub(crate) enum Cut {
     Nothing,
 }
 
+/// Where the gap is among the fields of each map.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Gap {
+    /// A variant reaches the probe even if it refuses another field.
+    First,
+    /// A variant that refuses the probe has first made all the errors that it makes without it.
+    Last,
+}
+
 /// `MessagePack` with a gap for one value.
 pub(crate) struct Excerpt {
     packed: Vec<u8>,
     gap: usize,
+    order: Gap,
+    /// Whether the gap's item has moved in what may be a tuple, so that another type reads it.
+    pub(crate) may_shift_tuple: bool,
 }
 
 impl Cut {
@@ -50,8 +61,9 @@ impl Cut {
 
 impl Excerpt {
     /// `path` leads to the gap, with the index at each level.
-    pub(crate) fn new(whole: &Value, path: &[usize], cut: Cut) -> Option<Self> {
-        let mut excerpt = Self { packed: Vec::with_capacity(TEXT_MAX), gap: 0 };
+    pub(crate) fn new(whole: &Value, path: &[usize], cut: Cut, order: Gap) -> Option<Self> {
+        let mut excerpt =
+            Self { packed: Vec::with_capacity(TEXT_MAX), gap: 0, order, may_shift_tuple: false };
         excerpt.write(whole, Some(path), cut).map(|()| excerpt)
     }
 
@@ -76,6 +88,7 @@ impl Excerpt {
             _ if matches!(path, Some([])) => self.gap = self.packed.len(),
             Value::Array(items) => {
                 let kept = kept(items.len(), cut.shortens_array(items));
+                self.may_shift_tuple |= kept.start > 0 && items.len() <= TUPLE_MAX;
                 write_array_len(&mut self.packed, kept.len().try_into().ok()?).ok()?;
                 for index in kept {
                     self.write(&items[index], inner(index), cut)?;
@@ -84,9 +97,10 @@ impl Excerpt {
             Value::Map(pairs) => {
                 let kept = kept(pairs.len(), cut.shortens_map(pairs));
                 write_map_len(&mut self.packed, kept.len().try_into().ok()?).ok()?;
-                // The gap comes last, so that a variant which refuses the probe has first made all
-                // the errors that it makes without the probe.
-                for index in kept.filter(|index| Some(*index) != next).chain(next) {
+                let (first, last) =
+                    if self.order == Gap::First { (next, None) } else { (None, next) };
+                let others = kept.filter(|index| Some(*index) != next);
+                for index in first.into_iter().chain(others).chain(last) {
                     write_value(&mut self.packed, &pairs[index].0).ok()?;
                     self.write(&pairs[index].1, inner(index), cut)?;
                 }

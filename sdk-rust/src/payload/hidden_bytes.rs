@@ -18,58 +18,20 @@
 //! type makes on its way. A field for bytes gets them in place of the string. In the last row, the
 //! sender may have meant either, so the text stays, with a warning, or a strict codec refuses it.
 
-use std::cmp::Reverse;
-use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
-
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
 use rmpv::Value;
 
-use crate::payload::excerpt::{Cut, Excerpt};
+use crate::payload::doubts::{Doubt, refuse_or_warn};
+use crate::payload::excerpt::{Cut, Gap};
 use crate::payload::json_bytes::from_base64;
 use crate::payload::marks::Marks;
 use crate::payload::msgpack::decode_as_json_would;
 use crate::payload::read_typed::ReadTyped;
 use crate::payload::reader::Reader;
-use crate::payload::watched::{Cause, Refusal, observe};
+use crate::payload::trials::{PROBE_LENGTH_MAX, Place, Syntax, Trials, cuts_for, find_places};
+use crate::payload::watched::{Cause, Seen, observe};
 
-/// Trials use short excerpts if the payload's size times its places is more than this.
-const WHOLE_BYTES_MAX: usize = 64 << 10;
-/// The trials of a payload read at most this many times its size, plus `TRIAL_BYTES_MIN`.
-const TRIAL_READINGS_MAX: usize = 128;
-const TRIAL_BYTES_MIN: usize = 16 << 20;
-const PROBE_LENGTH_MAX: usize = 64;
 /// A tag takes a number for the index of a variant, but only if it is written with 8 or 64 bits.
 const PROBE_NUMBER: u64 = 1 << 40;
-/// Bounds the warnings, whose names come from payloads.
-const WARNINGS_MAX: usize = 1024;
-
-/// The names that have been warned of.
-pub(crate) static WARNED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-
-/// How to read one of the two formats.
-#[derive(Clone, Copy)]
-pub(crate) struct Syntax {
-    pub(crate) read: fn(&[u8], Marks<'_>, &mut ReadTyped<'_>) -> Result<(), String>,
-    pub(crate) parse: fn(&[u8]) -> Option<Value>,
-}
-
-/// A string that could be base64, under the nearest key.
-struct Place<'a> {
-    name: &'a str,
-    text: &'a Value,
-    length: usize,
-    /// The index at each level.
-    path: Vec<usize>,
-}
-
-impl Place<'_> {
-    /// Binary that is not UTF-8, so that a `String` refuses it.
-    fn binary_probe(&self) -> Value {
-        Value::Binary(vec![0xff; self.length.min(PROBE_LENGTH_MAX)])
-    }
-}
 
 /// What a type makes of the string in a place.
 #[derive(Clone, Copy, PartialEq)]
@@ -82,57 +44,36 @@ enum Field {
     Unknown,
 }
 
-/// The outcome of one trial.
-struct Answer {
-    is_read: bool,
-    errors: Vec<Refusal>,
-}
-
-impl Answer {
-    /// How many errors the type has made and discarded; `None` if it has failed.
-    fn detours(&self) -> Option<usize> {
-        self.is_read.then_some(self.errors.len())
-    }
-}
-
-/// Reads a payload. `read` may be called with other values first; its last call has the right one.
-pub(crate) fn decode(
+/// Corrects the reading that was `seen`. The last call of `read`, if any, has the right value.
+pub(crate) fn correct(
     payload: &[u8],
     syntax: Syntax,
     marks: Marks<'_>,
+    seen: &Seen,
     is_strict: bool,
     read: &mut ReadTyped<'_>,
 ) -> Result<(), String> {
-    if !marks.has_base64 || marks.is_all_text() {
-        return (syntax.read)(payload, marks, read);
+    if !marks.has_base64 || marks.is_all_text() || (seen.type_name.is_some() && !seen.may_buffer) {
+        return Ok(());
     }
-    let (outcome, seen) = observe(|| (syntax.read)(payload, marks, read));
-    if outcome.is_err() || (seen.is_watched && !seen.may_buffer) {
-        return outcome;
-    }
+    let report = |name: &str, doubt| refuse_or_warn(seen.type_name, name, doubt, is_strict);
     let Some(mut whole) = (syntax.parse)(payload) else {
-        return refuse_or_warn("", Field::Unknown, is_strict);
+        return report("", Doubt::Undecided);
     };
-    let mut places = Vec::new();
-    find_base64(&whole, "", marks, &mut Vec::new(), &mut places);
+    let places =
+        find_places(&whole, marks, &|text, is_base64| is_base64 && text.as_str() != Some(""));
     if places.is_empty() {
-        return outcome;
+        return Ok(());
     }
-    places.sort_by_key(|place| Reverse(place.length));
-    let is_short = places.len().saturating_mul(payload.len()) > WHOLE_BYTES_MAX;
-    let bytes_left =
-        payload.len().saturating_mul(TRIAL_READINGS_MAX).saturating_add(TRIAL_BYTES_MIN);
-    let (is_watched, detours) = (seen.is_watched, seen.errors.len());
-    let mut trials = Trials { whole: &whole, marks, read, is_watched, detours, bytes_left };
-    let cuts: &[Cut] =
-        if is_short { &[Cut::Most, Cut::Long, Cut::Nothing] } else { &[Cut::Nothing] };
-    let fields = trials.fields(&places, cuts);
+    let mut trials = Trials::new(&whole, payload, marks, seen, read);
+    let fields = trials.fields(&places, cuts_for(payload, &places));
     let mut with_bytes = Vec::new();
     for (place, field) in places.into_iter().zip(fields) {
         match field {
             Field::Bytes => with_bytes.push(place.path),
             Field::CatchAll | Field::Other => {}
-            Field::TextOrBytes | Field::Unknown => refuse_or_warn(place.name, field, is_strict)?,
+            Field::TextOrBytes => report(place.name, Doubt::TextOrBytes)?,
+            Field::Unknown => report(place.name, Doubt::Undecided)?,
         }
     }
     if with_bytes.is_empty() {
@@ -147,7 +88,7 @@ pub(crate) fn decode(
     if outcome.is_err()
         && (syntax.parse)(payload).is_some_and(|sent| read_value(&sent, marks, read).is_err())
     {
-        refuse_or_warn("", Field::Unknown, is_strict)?;
+        report("", Doubt::Undecided)?;
         return (syntax.read)(payload, marks, read);
     }
     outcome
@@ -157,17 +98,6 @@ fn read_value(value: &Value, marks: Marks<'_>, read: &mut ReadTyped<'_>) -> Resu
     let mut packed = Vec::new();
     rmpv::encode::write_value(&mut packed, value).map_err(|error| error.to_string())?;
     decode_as_json_would(Reader::new(&packed, marks), read)
-}
-
-struct Trials<'a, 'r> {
-    whole: &'a Value,
-    marks: Marks<'a>,
-    read: &'a mut ReadTyped<'r>,
-    /// Whether errors are counted. If not, a diverted probe looks like one that is taken.
-    is_watched: bool,
-    /// How many errors the type makes and discards for the payload as it was sent.
-    detours: usize,
-    bytes_left: usize,
 }
 
 impl Trials<'_, '_> {
@@ -198,13 +128,12 @@ impl Trials<'_, '_> {
 
     /// Returns `None` if this cut cannot tell. Common fields are decided by the fewest trials.
     fn field_at(&mut self, place: &Place<'_>, cut: Cut) -> Option<Field> {
-        if self.bytes_left == 0 {
-            return None;
-        }
-        let excerpt = Excerpt::new(self.whole, &place.path, cut)?;
+        let excerpt = self.excerpt(place, cut, Gap::Last)?;
         let binary = self.answer(&excerpt, &place.binary_probe());
         let usual = match (binary.is_read, binary.errors.as_slice()) {
-            (false, [only]) if only.cause == Cause::Binary => return Some(Field::Other),
+            (false, [only]) if only.cause == Cause::Binary && !excerpt.may_shift_tuple => {
+                return Some(Field::Other);
+            }
             (true, []) if self.detours == 0 => 0,
             _ => self.usual_detours(&excerpt, place, cut)?,
         };
@@ -241,79 +170,6 @@ impl Trials<'_, '_> {
         let asks_for_bytes = (flag.is_some() && flag == number && flag != list)
             || !self.trial(&excerpt, &place.binary_probe(), true).is_read;
         Some(if asks_for_bytes { Field::Bytes } else { Field::TextOrBytes })
-    }
-
-    /// The detours for an excerpt with its own string; `None` if the cut may have caused some.
-    fn usual_detours(&mut self, excerpt: &Excerpt, place: &Place<'_>, cut: Cut) -> Option<usize> {
-        let answer = self.answer(excerpt, place.text);
-        let has_cut_tuple =
-            cut == Cut::Most && answer.errors.iter().any(|it| it.cause == Cause::Length);
-        let has_more_errors = cut != Cut::Nothing && answer.errors.len() > self.detours;
-        answer.detours().filter(|_| !has_cut_tuple && !has_more_errors)
-    }
-
-    fn answer(&mut self, excerpt: &Excerpt, probe: &Value) -> Answer {
-        // A field that is not buffered gets its bytes anyway, and must not count as unknown.
-        self.trial(excerpt, probe, !self.is_watched)
-    }
-
-    fn trial(&mut self, excerpt: &Excerpt, probe: &Value, is_buffered_only: bool) -> Answer {
-        let packed = excerpt.with(probe).unwrap_or_default();
-        self.bytes_left = self.bytes_left.saturating_sub(packed.len());
-        let reader = Reader::new(&packed, self.marks);
-        let reader = if is_buffered_only { reader.for_trial() } else { reader };
-        let (outcome, seen) = observe(|| decode_as_json_would(reader, self.read));
-        Answer { is_read: outcome.is_ok(), errors: seen.errors }
-    }
-}
-
-fn refuse_or_warn(name: &str, field: Field, is_strict: bool) -> Result<(), String> {
-    let reason = if field == Field::TextOrBytes {
-        "its type takes both text and bytes, and gets text although its sender may have meant bytes; \
-         use a tagged enum or serde_bytes, or send bytes in MessagePack"
-    } else {
-        "it could not be told whether a flattened struct or an enum takes base64 for bytes; send \
-         bytes in MessagePack"
-    };
-    if is_strict {
-        return Err(format!("field {name:?} may be misread: {reason}"));
-    }
-    let is_new = {
-        let mut warned = WARNED.lock().unwrap_or_else(PoisonError::into_inner);
-        warned.len() < WARNINGS_MAX && warned.insert(name.to_owned())
-    };
-    if is_new {
-        tracing::warn!(field = name, reason, "a payload may be misread; a strict codec refuses it");
-    }
-    Ok(())
-}
-
-fn find_base64<'a>(
-    value: &'a Value,
-    name: &'a str,
-    marks: Marks<'_>,
-    path: &mut Vec<usize>,
-    found: &mut Vec<Place<'a>>,
-) {
-    let parts: Vec<_> = match value {
-        Value::Array(items) => items.iter().map(|item| (name, item)).collect(),
-        Value::Map(pairs) => {
-            pairs.iter().map(|(key, item)| (key.as_str().unwrap_or(name), item)).collect()
-        }
-        _ => Vec::new(),
-    };
-    for (index, (name, part)) in parts.into_iter().enumerate() {
-        if !(marks.has_text() && marks.is_text(name)) {
-            path.push(index);
-            find_base64(part, name, marks, path, found);
-            path.pop();
-        }
-    }
-    if let Some(text) = value.as_str()
-        && !text.is_empty()
-        && BASE64_STANDARD.decode(text).is_ok()
-    {
-        found.push(Place { name, text: value, length: text.len(), path: path.clone() });
     }
 }
 

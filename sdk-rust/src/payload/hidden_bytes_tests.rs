@@ -11,14 +11,14 @@ use serde::{Deserialize, Deserializer};
 use serde_bytes::ByteBuf;
 use serde_json::{Value as Json, json};
 
-use crate::payload::hidden_bytes::WARNED;
+use crate::payload::doubts::WARNED;
 use crate::payload::{decode, encode};
 use crate::{Codec, ErrorKind, JsonCodec, MsgpackCodec, Slot, TransformingCodec};
 
-const MARKED: &str = "application/json;bytes=base64";
+pub(super) const MARKED: &str = "application/json;bytes=base64";
 
 #[derive(Debug, PartialEq, Deserialize)]
-struct File<T> {
+pub(super) struct File<T> {
     data: T,
 }
 
@@ -31,7 +31,7 @@ struct Flattened<O, T> {
 
 #[derive(Debug, PartialEq, Deserialize)]
 #[serde(untagged)]
-enum Either<A, B> {
+pub(super) enum Either<A, B> {
     First(A),
     Second(B),
 }
@@ -82,7 +82,8 @@ fn a_buffered_field_gets_its_bytes() {
     assert_reads(&sent, &First::<_, Json>(file()));
     assert_reads(&sent, &First::<_, IgnoredAny>(file()));
     assert_reads(&sent, &Second::<File<bool>, _>(file()));
-    assert_reads(&sent, &Second::<File<Vec<u8>>, _>(file()));
+    let after_vec = decode(&JsonCodec, sent.to_string().as_bytes(), MARKED);
+    assert_eq!(Second::<File<Vec<u8>>, _>(file()), after_vec.unwrap());
     assert_reads(&sent, &Second::<File<std::net::IpAddr>, _>(file()));
     assert_reads(&json!("AP8="), &First::<_, String>(bytes()));
 }
@@ -194,7 +195,9 @@ fn text_or_bytes_is_warned_of_or_refused() {
     let payload = br#"{"either":"AP8="}"#;
     let read: Read = decode(&JsonCodec, payload, MARKED).unwrap();
     assert_eq!(read["either"], First("AP8=".to_owned()));
-    assert!(WARNED.lock().unwrap().contains("either"));
+    decode::<Option<Read>>(&JsonCodec, payload, MARKED).unwrap();
+    let types = WARNED.lock().unwrap().iter().filter(|(_, field, _)| field == "either").count();
+    assert_eq!(types, 2);
     let strict = TransformingCodec::new(MsgpackCodec.strict(), Vec::new());
     let error = decode::<Read>(&strict, payload, MARKED).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Payload);
@@ -296,4 +299,12 @@ fn a_long_list_with_a_catch_all_stays_within_the_limit_of_the_trials() {
     let sent = (0..200).flat_map(|_| [json!({"data": "AP8=", "id": "abcd"}), other()]).collect();
     let expected = (0..200).flat_map(|_| [First(File { data: bytes() }), Second(other())]);
     assert_reads(&sent, &expected.collect::<Vec<_>>());
+}
+
+#[test]
+fn an_item_of_a_large_tuple_is_not_read_as_the_first() {
+    let data = ByteBuf::from(vec![0xfe; 70_000]);
+    let sent = json!({"own": 1, "data": [{"data": "x"}, {"data": BASE64_STANDARD.encode(&data)}]});
+    let data = (File { data: "x".to_owned() }, File { data });
+    assert_reads(&sent, &Flattened { own: 1, file: File { data } });
 }

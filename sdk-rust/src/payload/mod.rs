@@ -9,9 +9,11 @@
 //!
 //! [`Payload`] stands for any of these, where the type is not known beforehand.
 
+mod doubts;
 mod excerpt;
 mod hidden_bytes;
 mod json_bytes;
+mod losses;
 mod lossless;
 mod marks;
 mod msgpack;
@@ -19,6 +21,7 @@ pub(crate) mod read_typed;
 mod reader;
 mod serde_methods;
 mod timestamps;
+mod trials;
 mod watched;
 
 use std::any::{Any, TypeId, type_name};
@@ -31,11 +34,11 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::enums::TaskStatus;
 use crate::errors::{Error, ErrorKind, Result};
-use crate::payload::hidden_bytes::Syntax;
 use crate::payload::lossless::{Format, Lossless};
 use crate::payload::marks::Marks;
 use crate::payload::read_typed::ReadTyped;
 use crate::payload::reader::PAYLOAD_NAME;
+use crate::payload::trials::Syntax;
 
 const BYTES_TYPE: &str = "application/octet-stream";
 const JSON_TYPE: &str = "application/json";
@@ -305,10 +308,8 @@ fn decode_known(
     let media = named.split(';').next().unwrap_or_default();
     let media = media.trim_matches([' ', '\t']).to_ascii_lowercase();
     let decoded = match media.as_str() {
-        JSON_TYPE => hidden_bytes::decode(payload, JSON_SYNTAX, Marks::of(named), is_strict, read),
-        MSGPACK_TYPE => {
-            hidden_bytes::decode(payload, MSGPACK_SYNTAX, Marks::of(named), is_strict, read)
-        }
+        JSON_TYPE => read_checked(payload, JSON_SYNTAX, Marks::of(named), is_strict, read),
+        MSGPACK_TYPE => read_checked(payload, MSGPACK_SYNTAX, Marks::of(named), is_strict, read),
         BYTES_TYPE => {
             let erased = &mut <dyn erased_serde::Deserializer<'_>>::erase(RawBytes(payload));
             read(erased).map_err(|error| error.to_string())
@@ -317,6 +318,20 @@ fn decode_known(
         _ => return Err(payload_error(format!("unknown content type {content_type:?}"))),
     };
     decoded.map_err(|error| payload_error(format!("{error} ({media})")))
+}
+
+/// `read` may be called with other values first; its last call has the right one.
+fn read_checked(
+    payload: &[u8],
+    syntax: Syntax,
+    marks: Marks<'_>,
+    is_strict: bool,
+    read: &mut ReadTyped<'_>,
+) -> std::result::Result<(), String> {
+    let (outcome, seen) = watched::observe(|| (syntax.read)(payload, marks, read));
+    outcome?;
+    losses::check(payload, syntax, marks, &seen, is_strict, read)?;
+    hidden_bytes::correct(payload, syntax, marks, &seen, is_strict, read)
 }
 
 /// Reads text as a JSON string would be read.
@@ -336,11 +351,15 @@ fn decode_text(
 }
 
 const MSGPACK_SYNTAX: Syntax = Syntax {
+    is_json: false,
     read: msgpack::decode,
     parse: |mut payload| rmpv::decode::read_value(&mut payload).ok(),
 };
-const JSON_SYNTAX: Syntax =
-    Syntax { read: read_json, parse: |payload| serde_json::from_slice(payload).ok() };
+const JSON_SYNTAX: Syntax = Syntax {
+    is_json: true,
+    read: read_json,
+    parse: |payload| serde_json::from_slice(payload).ok(),
+};
 
 fn read_json(
     payload: &[u8],
@@ -574,6 +593,8 @@ impl fmt::Debug for Payload {
 
 #[cfg(test)]
 mod hidden_bytes_tests;
+#[cfg(test)]
+mod losses_tests;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]

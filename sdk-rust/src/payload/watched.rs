@@ -1,4 +1,4 @@
-//! Observes a type while it reads a payload, for [`hidden_bytes`](super::hidden_bytes).
+//! Observes a type while it reads a payload, for [`trials`](super::trials).
 //!
 //! No deserializer sees what a type does with input that serde has buffered. Its errors still have
 //! the deserializer's error type, so they can be counted, even those that an untagged enum discards.
@@ -16,15 +16,41 @@ use serde::de::{
 
 use crate::payload::serde_methods::{Name, typed_methods};
 
+/// The least number that a `u8` refuses.
+pub(crate) const NOT_A_BYTE: u64 = 256;
+/// Somewhat less than the magnitude of any integer beyond 64 bits.
+const EXTREME_MIN: f64 = 9e18;
+
 /// What a type has done during one reading.
 #[derive(Default)]
 pub(crate) struct Seen {
-    /// False if a caller of `Codec::decode` has brought a callback of its own.
-    pub(crate) is_watched: bool,
+    /// `None` if a caller of `Codec::decode` has brought a callback of its own.
+    pub(crate) type_name: Option<Name>,
     /// Whether a value was read without a type, as serde does to buffer it.
     pub(crate) may_buffer: bool,
     /// The errors that the type has made.
     pub(crate) errors: Vec<Refusal>,
+    pub(crate) extremes: Vec<Extreme>,
+}
+
+/// A float that is not finite or may be a rounded integer, given to a type that is no float.
+pub(crate) struct Extreme {
+    pub(crate) number: f64,
+    /// Whether an untyped value has taken it. Otherwise it may be in serde's buffer.
+    pub(crate) is_untyped: bool,
+}
+
+fn note_float<T>(number: f64) {
+    if number.abs() < EXTREME_MIN {
+        return;
+    }
+    let name = type_name::<T>();
+    let is_untyped = name == type_name::<serde_json::Value>()
+        || name == type_name::<serde_json::Number>()
+        || (name == type_name::<rmpv::Value>() && number.is_finite());
+    if name != type_name::<f64>() && name != type_name::<f32>() {
+        note(|seen| seen.extremes.push(Extreme { number, is_untyped }));
+    }
 }
 
 /// An error that a type has made.
@@ -37,13 +63,19 @@ pub(crate) struct Refusal {
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Cause {
     Binary,
+    Text,
+    NotAByte,
     Length,
     Other,
 }
 
 impl Cause {
     fn of(found: Unexpected<'_>) -> Self {
-        if matches!(found, Unexpected::Bytes(_)) { Self::Binary } else { Self::Other }
+        match found {
+            Unexpected::Bytes(_) => Self::Binary,
+            Unexpected::Str(_) => Self::Text,
+            _ => Self::Other,
+        }
     }
 }
 
@@ -67,9 +99,10 @@ pub(crate) fn deserialize<T: DeserializeOwned>(
     source: &mut dyn erased_serde::Deserializer<'_>,
 ) -> erased_serde::Result<T> {
     note(|seen| {
-        seen.is_watched = true;
+        seen.type_name = Some(type_name::<T>());
         // A format may try several deserializers, and only the last one counts.
         seen.errors.clear();
+        seen.extremes.clear();
     });
     T::deserialize(Watched(source)).map_err(|error| error.0)
 }
@@ -111,7 +144,8 @@ impl<E: Error> Error for Counted<E> {
 
     errors! {
         invalid_type(found: Unexpected<'_>, expected: &dyn Expected) => Cause::of(found);
-        invalid_value(found: Unexpected<'_>, expected: &dyn Expected) => Cause::of(found);
+        invalid_value(found: Unexpected<'_>, expected: &dyn Expected) =>
+            if found == Unexpected::Unsigned(NOT_A_BYTE) { Cause::NotAByte } else { Cause::of(found) };
         invalid_length(length: usize, expected: &dyn Expected) => Cause::Length;
         unknown_variant(variant: &str, expected: &'static [Name]) => Cause::Other;
         unknown_field(field: &str, expected: &'static [Name]) => Cause::Other;
@@ -178,10 +212,20 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Watched<V> {
         visit_none() visit_unit() visit_bool(value: bool) visit_char(value: char)
         visit_i8(value: i8) visit_i16(value: i16) visit_i32(value: i32) visit_i64(value: i64)
         visit_u8(value: u8) visit_u16(value: u16) visit_u32(value: u32) visit_u64(value: u64)
-        visit_i128(value: i128) visit_u128(value: u128) visit_f32(value: f32) visit_f64(value: f64)
+        visit_i128(value: i128) visit_u128(value: u128)
         visit_str(value: &str) visit_borrowed_str(value: &'de str) visit_string(value: String)
         visit_bytes(value: &[u8]) visit_borrowed_bytes(value: &'de [u8])
         visit_byte_buf(value: Vec<u8>)
+    }
+
+    fn visit_f32<E: Error>(self, value: f32) -> Result<V::Value, E> {
+        note_float::<V::Value>(value.into());
+        self.0.visit_f32(value).map_err(|error: Counted<E>| error.0)
+    }
+
+    fn visit_f64<E: Error>(self, value: f64) -> Result<V::Value, E> {
+        note_float::<V::Value>(value);
+        self.0.visit_f64(value).map_err(|error: Counted<E>| error.0)
     }
 
     visit_nested! {

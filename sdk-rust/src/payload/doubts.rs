@@ -1,0 +1,71 @@
+//! Warns of a value that may be misread, or refuses it for a strict codec.
+
+use std::collections::BTreeSet;
+use std::sync::{Mutex, PoisonError};
+
+use crate::payload::serde_methods::Name;
+
+/// Bounds the warnings, whose names come from payloads.
+const WARNINGS_MAX: usize = 1024;
+
+/// The types and fields that have been warned of.
+pub(crate) static WARNED: Mutex<BTreeSet<(Option<Name>, String, Doubt)>> =
+    Mutex::new(BTreeSet::new());
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Doubt {
+    TextOrBytes,
+    RefusedBytes,
+    ChangedNumber,
+    Undecided,
+}
+
+impl Doubt {
+    fn reason(self) -> &'static str {
+        match self {
+            Self::TextOrBytes => {
+                "its type takes both text and bytes, and gets text although its sender may have meant \
+                 bytes; use a tagged enum or serde_bytes, or send bytes in MessagePack"
+            }
+            Self::RefusedBytes => {
+                "a plain Vec<u8> or array in an enum or a flattened struct refuses base64 and binary, \
+                 so another variant or a default is chosen; use a Vec<u8> with serde_bytes"
+            }
+            Self::ChangedNumber => {
+                "an untyped JSON value turns NaN and infinity into null, and an integer beyond 64 bits \
+                 into a float; declare the field as f64, i128 or u128, or send a string"
+            }
+            Self::Undecided => {
+                "it could not be told whether a flattened struct or an enum keeps the value; use a \
+                 plain struct, or send bytes in MessagePack"
+            }
+        }
+    }
+}
+
+/// `field` is empty if it is not known.
+pub(crate) fn refuse_or_warn(
+    type_name: Option<Name>,
+    field: &str,
+    doubt: Doubt,
+    is_strict: bool,
+) -> Result<(), String> {
+    let reason = doubt.reason();
+    if is_strict {
+        let what = if field.is_empty() { "a value".to_owned() } else { format!("field {field:?}") };
+        return Err(format!("{what} may be misread: {reason}"));
+    }
+    let is_new = {
+        let mut warned = WARNED.lock().unwrap_or_else(PoisonError::into_inner);
+        warned.len() < WARNINGS_MAX && warned.insert((type_name, field.to_owned(), doubt))
+    };
+    if is_new {
+        tracing::warn!(
+            type_name,
+            field,
+            reason,
+            "a payload may be misread; a strict codec refuses it"
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,104 @@
+//! Finds the values that a type has lost without an error: numbers that a JSON `Value` cannot hold,
+//! and bytes that a buffered `Vec<u8>` has refused, so that another variant was chosen.
+
+use std::collections::BTreeSet;
+
+use rmpv::Value;
+
+use crate::payload::doubts::{Doubt, refuse_or_warn};
+use crate::payload::excerpt::{Cut, Gap};
+use crate::payload::marks::Marks;
+use crate::payload::read_typed::ReadTyped;
+use crate::payload::trials::{Place, Syntax, Trials, cuts_for, find_places};
+use crate::payload::watched::{Cause, NOT_A_BYTE, Seen};
+
+/// Go and JavaScript write a float below this without an exponent or a fraction.
+const PLAIN_FLOAT_MAX: f64 = 1e21;
+
+/// Checks the reading that was `seen`. The last call of `read`, if any, has the same value again.
+pub(crate) fn check(
+    payload: &[u8],
+    syntax: Syntax,
+    marks: Marks<'_>,
+    seen: &Seen,
+    is_strict: bool,
+    read: &mut ReadTyped<'_>,
+) -> Result<(), String> {
+    let report = |name: &str, doubt| refuse_or_warn(seen.type_name, name, doubt, is_strict);
+    let may_round = syntax.is_json && !seen.extremes.is_empty();
+    let rounded = if may_round { rounded_integers(payload) } else { BTreeSet::new() };
+    let is_unfit = |number: f64| !number.is_finite() || rounded.contains(&number.to_bits());
+    let unfit = || seen.extremes.iter().filter(|it| is_unfit(it.number));
+    if unfit().any(|it| it.is_untyped) {
+        report("", Doubt::ChangedNumber)?;
+    }
+    let has_numbers = unfit().any(|it| !it.is_untyped);
+    let has_error = |cause| seen.errors.iter().any(|it| it.cause == cause);
+    let has_bytes = has_error(Cause::Binary) || (marks.has_base64 && has_error(Cause::Text));
+    if !(seen.may_buffer && (has_numbers || has_bytes)) {
+        return Ok(());
+    }
+    let Some(whole) = (syntax.parse)(payload) else {
+        return report("", Doubt::Undecided);
+    };
+    let places = find_places(&whole, marks, &|value, is_base64| match value {
+        Value::F32(_) | Value::F64(_) => has_numbers && value.as_f64().is_some_and(is_unfit),
+        _ => has_bytes && (is_base64 || matches!(value, Value::Binary(_))),
+    });
+    let mut trials = Trials::new(&whole, payload, marks, seen, read);
+    for place in &places {
+        let is_number = place.value.is_number();
+        let is_lost = if is_number { is_json_value } else { is_plain_bytes };
+        match cuts_for(payload, &places).iter().find_map(|cut| is_lost(&mut trials, place, *cut)) {
+            Some(false) => {}
+            Some(true) if is_number => report(place.name, Doubt::ChangedNumber)?,
+            Some(true) => report(place.name, Doubt::RefusedBytes)?,
+            None => report(place.name, Doubt::Undecided)?,
+        }
+    }
+    (syntax.read)(payload, marks, read)
+}
+
+/// A JSON `Value` takes other types, unlike a float, and refuses binary, unlike an ignored field.
+fn is_json_value(trials: &mut Trials<'_, '_>, place: &Place<'_>, cut: Cut) -> Option<bool> {
+    let excerpt = trials.excerpt(place, cut, Gap::Last)?;
+    let usual = trials.usual_detours(&excerpt, place, cut)?;
+    let mut takes = |probe| trials.answer(&excerpt, &probe).detours() == Some(usual);
+    // An earlier variant may take one of the two.
+    Some((takes(true.into()) || takes(Value::Map(Vec::new()))) && !takes(place.binary_probe()))
+}
+
+/// A `Vec<u8>` refuses a list for an item that is no byte, and also binary, unlike `serde_bytes`.
+fn is_plain_bytes(trials: &mut Trials<'_, '_>, place: &Place<'_>, cut: Cut) -> Option<bool> {
+    let excerpt = trials.excerpt(place, cut, Gap::First)?;
+    let list = trials.answer(&excerpt, &Value::Array(vec![NOT_A_BYTE.into()])).errors;
+    let own = trials.answer(&excerpt, place.value);
+    let has_cut_tuple = cut == Cut::Most && own.errors.iter().any(|it| it.cause == Cause::Length);
+    if !own.is_read || has_cut_tuple {
+        return None;
+    }
+    let Some(index) = list.iter().position(|it| it.cause == Cause::NotAByte) else {
+        return Some(false);
+    };
+    let binary = trials.answer(&excerpt, &place.binary_probe()).errors;
+    Some(binary.get(index).is_some_and(|it| it.cause == Cause::Binary))
+}
+
+/// The bits of the floats that `serde_json` makes of the integers beyond 64 bits in valid JSON.
+fn rounded_integers(json: &[u8]) -> BTreeSet<u64> {
+    let (mut is_in_string, mut is_escaped) = (false, false);
+    let words = json.split(|byte| {
+        is_in_string ^= *byte == b'"' && !is_escaped;
+        is_escaped = *byte == b'\\' && !is_escaped;
+        is_in_string || !(byte.is_ascii_alphanumeric() || b"+-.".contains(byte))
+    });
+    let rounded = |word| {
+        let word = str::from_utf8(word).ok().filter(|it| !it.contains(['.', 'e', 'E']))?;
+        let number: f64 = word.parse().ok()?;
+        let is_kept = word.parse::<i64>().is_ok()
+            || word.parse::<u64>().is_ok()
+            || (number.abs() < PLAIN_FLOAT_MAX && number.to_string() == word);
+        (!is_kept).then_some(number.to_bits())
+    };
+    words.filter_map(rounded).collect()
+}

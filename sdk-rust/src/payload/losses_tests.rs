@@ -1,0 +1,90 @@
+//! Values that a type changes or passes over without an error.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_bytes::ByteBuf;
+use serde_json::{Value as Json, json};
+
+use crate::payload::hidden_bytes_tests::{Either, File, MARKED};
+use crate::payload::{JSON_TYPE, MSGPACK_TYPE, decode};
+use crate::{JsonCodec, Payload};
+
+#[derive(Debug, PartialEq, Deserialize)]
+struct Buffered<T> {
+    #[serde(flatten)]
+    inner: T,
+}
+
+/// Whether a strict codec refuses a payload, which the plain one must read.
+#[track_caller]
+fn is_refused<T: DeserializeOwned + 'static>((payload, media): (&[u8], &str)) -> bool {
+    decode::<T>(&JsonCodec, payload, media).unwrap();
+    decode::<T>(&JsonCodec.strict(), payload, media).is_err()
+}
+
+fn packed(data: impl serde::Serialize) -> Vec<u8> {
+    rmp_serde::to_vec(&BTreeMap::from([("data", data)])).unwrap()
+}
+
+#[track_caller]
+fn assert_only_json_values_are_refused(sent: (&[u8], &str)) {
+    assert!(is_refused::<Json>(sent));
+    assert!(is_refused::<File<Option<Json>>>(sent));
+    assert!(is_refused::<Buffered<BTreeMap<String, Json>>>(sent));
+    assert!(is_refused::<Either<File<bool>, Json>>(sent));
+    assert!(!is_refused::<File<f64>>(sent));
+    assert!(!is_refused::<Buffered<File<f64>>>(sent));
+    assert!(!is_refused::<Buffered<File<IgnoredAny>>>(sent));
+    assert!(!is_refused::<Either<File<f64>, Json>>(sent));
+}
+
+#[test]
+fn nan_in_a_json_value_is_a_loss() {
+    for payload in [packed(f64::NAN), packed(f32::NEG_INFINITY)] {
+        let sent = (&payload[..], MSGPACK_TYPE);
+        assert_only_json_values_are_refused(sent);
+        assert!(!is_refused::<Payload>(sent));
+    }
+    assert!(!is_refused::<Json>((&packed(1e30), MSGPACK_TYPE)));
+    let many = packed(vec![f64::NAN; 2000]);
+    assert!(!is_refused::<Buffered<File<Vec<f64>>>>((&many, MSGPACK_TYPE)));
+}
+
+#[test]
+fn a_wide_integer_in_a_json_value_is_a_loss() {
+    for number in [(1i128 << 64) + 1, -(1 << 63) - 1, 10i128.pow(30)] {
+        let payload = format!(r#"{{"text":"\"\\","data":{number}}}"#);
+        let sent = (payload.as_bytes(), JSON_TYPE);
+        assert_only_json_values_are_refused(sent);
+        assert!(is_refused::<Payload>(sent));
+        assert!(!is_refused::<File<i128>>(sent));
+    }
+    let kept = br#"[100000000000000000000, 18446744073709551615, 18446744073709551617.0,
+        1e30, "\" 18446744073709551617"]"#;
+    assert!(!is_refused::<Json>((kept, JSON_TYPE)));
+}
+
+#[test]
+fn bytes_that_pass_over_a_plain_vec_are_a_loss() {
+    let binary = packed(ByteBuf::from([0, 255]));
+    for sent in [(&br#"{"data":"AP8="}"#[..], MARKED), (&binary, MSGPACK_TYPE)] {
+        assert!(is_refused::<Either<File<Vec<u8>>, IgnoredAny>>(sent));
+        assert!(is_refused::<Either<File<[u8; 2]>, rmpv::Value>>(sent));
+        assert!(is_refused::<Buffered<Option<File<Vec<u8>>>>>(sent));
+        assert!(!is_refused::<Either<File<Vec<u32>>, IgnoredAny>>(sent));
+        assert!(!is_refused::<Either<File<u8>, File<ByteBuf>>>(sent));
+    }
+}
+
+#[test]
+fn several_plain_vecs_do_not_hide_each_other() {
+    type Read = Either<BTreeMap<String, Vec<Vec<u8>>>, Json>;
+    for text in ["AP8=".to_owned(), "abcd".repeat(10_000)] {
+        let sent = json!({"a": [text, text], "b": [text]});
+        let payload = sent.to_string().into_bytes();
+        assert!(is_refused::<Read>((&payload, MARKED)));
+        assert_eq!(decode::<Read>(&JsonCodec, &payload, MARKED).unwrap(), Either::Second(sent));
+    }
+}
