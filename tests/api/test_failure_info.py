@@ -52,7 +52,7 @@ async def test_callers_get_them_before_and_after_a_restart(tmp_path):
 def test_details_that_cannot_be_kept_are_named_in_the_message(details, problem):
     """The failure and its code still count."""
     message, failure = read_failure("no", task_pb2.FailureInfo(code="c", details=details))
-    assert (failure.code, failure.details, problem in message) == ("c", b"", True)
+    assert (failure.code, failure.details, problem in message) == ("c", None, True)
 
 
 def test_the_message_never_repeats_the_code():

@@ -58,6 +58,8 @@ async def test_the_embedded_scheduler_raises_the_code():
         raise Permanent("no", **FAILURE)
 
     async with Scheduler(pools=[Pool("default", pay)]) as scheduler:
+        task = await scheduler.submit("pay")
+        assert (await scheduler.wait(task)).failure.details == FAILURE["details"]
         with pytest.raises(TaskFailedError) as raised:
-            await scheduler.result(await scheduler.submit("pay"))
+            await scheduler.result(task)
     assert {"code": raised.value.code, "details": raised.value.failure.details} == FAILURE

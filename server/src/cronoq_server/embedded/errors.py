@@ -47,7 +47,7 @@ class TaskFailed(errors.TaskFailedError):
     def __init__(self, result: Result) -> None:
         status = Status(result.status).name.lower()
         given = result.failure
-        failure = None if given is None else FailureInfo(given.code, given.details)
+        failure = None if given is None else FailureInfo(given.code, given.details_json)
         super().__init__(result.task_id, status, result.message, result.superseded_by, failure)
         self.result = result
 

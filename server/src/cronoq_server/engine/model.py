@@ -13,7 +13,7 @@ This module knows nothing of protobuf, SQL or of how the engine works.
 from __future__ import annotations
 
 from enum import IntEnum, StrEnum
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import msgspec
 
@@ -384,12 +384,17 @@ class FailureInfo(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """What a handler says about its failure for programs: a code, and details in JSON."""
 
     code: str = ""
-    details: bytes = b""
+    details_json: bytes = b""
+
+    @property
+    def details(self) -> Any:
+        """The details, decoded as in the SDK, for the embedded scheduler; None = none."""
+        return msgspec.json.decode(self.details_json or b"null")
 
     @property
     def size(self) -> int:
         """About its bytes."""
-        return len(self.code) + len(self.details)
+        return len(self.code) + len(self.details_json)
 
 
 class PastAttempt(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):

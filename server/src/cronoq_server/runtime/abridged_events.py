@@ -17,7 +17,7 @@ from cronoq_server.stores.base import Store
 
 def text_bytes(event: StatusEvent) -> int:
     """About what an event holds of the texts that can be long."""
-    return len(event.message) + (len(event.failure.details) if event.failure else 0)
+    return len(event.message) + (len(event.failure.details_json) if event.failure else 0)
 
 
 def abridge(end: StatusEvent) -> StatusEvent:

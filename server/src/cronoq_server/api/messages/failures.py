@@ -40,9 +40,9 @@ def failure_message(failure: FailureInfo | None) -> task_pb2.FailureInfo | None:
     """The message of a failure's code and details."""
     if failure is None:
         return None
-    return task_pb2.FailureInfo(code=failure.code, details=failure.details)
+    return task_pb2.FailureInfo(code=failure.code, details=failure.details_json)
 
 
 def fill_failure(target: task_pb2.FailureInfo, failure: FailureInfo) -> None:
     """Copies a failure's code and details."""
-    target.code, target.details = failure.code, failure.details
+    target.code, target.details = failure.code, failure.details_json

@@ -162,8 +162,8 @@ def _outcome(view: TaskView, result: Result) -> dict[str, Any]:
         outcome["redriven"] = True
     if (failure := result.failure) is not None:
         outcome["failure"] = {"code": failure.code}
-        if failure.details:
-            outcome["failure"]["details"] = msgspec.Raw(failure.details)
+        if failure.details_json:
+            outcome["failure"]["details"] = msgspec.Raw(failure.details_json)
     return outcome
 
 
