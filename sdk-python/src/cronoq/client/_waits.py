@@ -24,7 +24,7 @@ from cronoq.transport._status import status_error
 from cronoq.views import TaskResult
 
 from ._frozen_clock import FROZEN_CLOCKS, FrozenClock
-from ._stalled_handlers import warn_if_stalled
+from ._stalled_handlers import HandlerWait, StalledHandlers
 
 STREAMS_MAX = 4
 TARGETS_PER_STREAM = 10_000
@@ -72,6 +72,7 @@ class SharedWaits:
         self._is_checking_clock = False
         self._singles = asyncio.Semaphore(SINGLE_MAX)
         self._running: set[asyncio.Task[None]] = set()
+        self._handlers = StalledHandlers(caller, self._spawn)
 
     async def wait(self, ids: Sequence[int]) -> list[TaskResult]:
         """Returns the results of tasks, in order, when all have ended."""
@@ -87,8 +88,8 @@ class SharedWaits:
         if fresh and self._timer is None:
             self._timer = self._loop.call_soon(self._open_fresh)
         if (attempt := ATTEMPT.get()) is not None:
-            check = self._spawn(warn_if_stalled(self._caller, attempt.task_id, ids, waiter.results))
-            waiter.add_done_callback(lambda _: check.cancel())
+            wait = HandlerWait(attempt.task_id, ids, waiter.results)
+            self._handlers.watch(attempt.kind, waiter, wait)
         try:
             await waiter
         except BaseException:
