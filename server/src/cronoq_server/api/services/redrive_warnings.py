@@ -39,8 +39,9 @@ async def redrive_warnings(
     found = []
     # The conditions of a task that has run were met then.
     edges = () if before.view.attempt else before.parents
-    parents = [edge.target for edge in edges if edge.condition != EdgeCondition.ON_COMPLETE]
-    if gone := await _with_outcome(engine, who, parents, ErrorReason.TASK_UNKNOWN):
+    parents = [e.target for e in edges if not e.status and e.condition != EdgeCondition.ON_COMPLETE]
+    # A redrive also checks the parents that its caller may not see.
+    if gone := await _with_outcome(engine, None, parents, ErrorReason.TASK_UNKNOWN):
         found.append(f"parents that are not found count as satisfied, however they ended: {gone}")
     if skipped := await _with_outcome(engine, who, before.children, Status.SKIPPED):
         found.append(f"skipped children need a redrive of their own: {skipped}")
@@ -50,16 +51,20 @@ async def redrive_warnings(
 
 
 async def _with_outcome(
-    engine: EngineClient, who: Principal, targets: Sequence[TaskRef], wanted: Status | ErrorReason
+    engine: EngineClient,
+    who: Principal | None,
+    targets: Sequence[TaskRef],
+    wanted: Status | ErrorReason,
 ) -> str:
-    """Names the tasks whose lookup by this caller gives that status or refusal."""
+    """Names the tasks whose lookup by this caller, if any, gives that status or refusal."""
+    pools, tenant = (None, None) if who is None else (who.pools, who.tenant)
 
     async def outcome(target: TaskRef) -> int | ErrorReason:
         try:
-            view = await engine.look_up(target, who.pools)
+            view = await engine.look_up(target, pools)
         except Refused as refused:
             return refused.refusal.reason
-        return view.status if who.tenant in (None, view.spec.tenant) else ErrorReason.TASK_UNKNOWN
+        return view.status if tenant in (None, view.spec.tenant) else ErrorReason.TASK_UNKNOWN
 
     outcomes = await asyncio.gather(*map(outcome, targets))
     names = [repr(one) for one, got in zip(targets, outcomes, strict=True) if got == wanted]

@@ -144,7 +144,7 @@ class Servers:
         self._leaderless_reports += 1
         if self._leaderless_reports == FAILURES_BEFORE_WARNING:
             log.warning(
-                "the leader %s has not reported for %.0f s. Unless another server is loading the "
+                "the leader %s has not reported for %.0f s. Unless a new leader is loading the "
                 "store, it may be paused and still hold the lock: resume or kill it",
                 name,
                 age_s,
