@@ -77,6 +77,15 @@ func TestWorker_AnswersProbesAndPutsItsSchedules(t *testing.T) {
 	if got.Cron != "@daily" || got.Every != 0 || got.Template.Timeout != nil || !got.Paused {
 		t.Errorf("got %+v", got)
 	}
+	chained := declaring(ScheduleSpec{Cron: "@daily", Overlap: OverlapQueueOnSuccess}, TaskOptions{})
+	spec := deploy(chained).Spec
+	must(client.Cancel(ctx, ByID(must(client.TriggerSchedule(ctx, report)))))
+	if !deploy(chained).ChainBroken {
+		t.Error("a restart resumed a stopped schedule")
+	}
+	if err := client.PutSchedule(ctx, spec); err != nil || must(client.Schedule(ctx, report)).ChainBroken {
+		t.Errorf("a put did not resume it: %v", err)
+	}
 	err := declaring(ScheduleSpec{Cron: "often"}, TaskOptions{}).Run(ctx)
 	if !errors.Is(err, ErrGaveUp) || !errors.Is(err, ErrCronInvalid) {
 		t.Errorf("got %v", err)

@@ -90,7 +90,11 @@ func TestPutSchedule_SendsNoFieldThatAnOlderServerWouldIgnore(t *testing.T) {
 			t.Errorf("%+v: %v", spec, err)
 		}
 	}
-	if err := client.PutSchedule(within(t), ScheduleSpec{Cron: "@daily"}); err != nil || admin.added.Load() != 1 {
+	chained := ScheduleSpec{Cron: "@daily", Overlap: OverlapQueueOnSuccess}
+	if err := client.declareSchedule(within(t), chained); !errors.Is(err, ErrUnsupported) {
+		t.Errorf("a declared chain: %v", err)
+	}
+	if err := client.PutSchedule(within(t), chained); err != nil || admin.added.Load() != 1 {
 		t.Errorf("%d schedules added, %v", admin.added.Load(), err)
 	}
 }

@@ -11,9 +11,9 @@ import (
 // Schedule declares a schedule that the worker puts each time it starts, so that the schedule ships
 // with its handler. An empty Name is the template's kind, and an empty pool is the worker's.
 //
-// The declaration replaces the stored schedule, except that a pause stays. The worker is not ready
-// before that is done, and gives up if the server refuses it; its token needs the role admin. A
-// schedule that is no longer declared stays until [Client.RemoveSchedule].
+// The declaration replaces the stored schedule, but a pause or a broken chain stays. The worker is
+// not ready before that is done, and gives up if the server refuses it; its token needs the role admin.
+// A schedule that is no longer declared stays until [Client.RemoveSchedule].
 //
 // It panics when the name is declared already or the worker was started.
 func (w *Worker) Schedule(spec ScheduleSpec) {
@@ -77,14 +77,14 @@ func (w *Worker) putSchedules(ctx context.Context) error {
 	}
 	defer client.Close()
 	for _, spec := range w.schedules {
-		err := client.PutSchedule(ctx, spec)
+		err := client.declareSchedule(ctx, spec)
 		// As the worker itself does, wait for a server however long it takes.
 		for errors.Is(err, ErrUnavailable) || errors.Is(err, ErrDeadline) {
 			select {
 			case <-ctx.Done():
 				return ctx.Err()
 			case <-time.After(w.connection.backoff.Maximum):
-				err = client.PutSchedule(ctx, spec)
+				err = client.declareSchedule(ctx, spec)
 			}
 		}
 		if err != nil {

@@ -102,6 +102,19 @@ it("a worker answers probes and puts its schedules", async () => {
     ["@hourly", "UTC", "normal", true],
   );
 
+  // Only an explicit put resumes a schedule that a failure has stopped.
+  const schedule = { name: "chain", cron: "@yearly", overlap: "queue_on_success" } as const;
+  const chained = { ...schedule, template: { kind: "chain" } };
+  await soon(next.stop());
+  await client.putSchedule(chained);
+  await client.cancel(await client.triggerSchedule("chain"));
+  await using restarted = new Worker({ endpoint, logger });
+  restarted.handler("chain", () => 1, { schedule }).start();
+  await soon(restarted.waitReady());
+  assert.equal((await client.schedule("chain")).chainBroken, true);
+  await client.putSchedule(chained);
+  assert.equal((await client.schedule("chain")).chainBroken, false);
+
   await using refused = new Worker({ endpoint, logger });
   await soon(
     assert.rejects(refused.handler("a", () => 1, { schedule: "often" }).run(), GaveUpError),

@@ -17,7 +17,7 @@ from cronoq import (
 )
 from cronoq.client import _stalled_handlers
 from cronoq_server import config
-from cronoq_server._proto import task_pb2, workers_pb2
+from cronoq_server._proto import admin_pb2, task_pb2, workers_pb2
 from cronoq_server.api.messages import worker_frames
 from cronoq_server.api.services.servers import Servers
 from tests.api.conftest import ANY_PORT, serving
@@ -71,6 +71,16 @@ async def test_a_redrive_warns_of_a_parent_that_is_gone(edge, client, capsys):
     assert f"however they ended: {parent.id}" in " ".join(me.errors.split())
 
 
+async def test_a_parent_that_the_caller_may_not_see_is_not_gone():
+    """The redrive checks it all the same."""
+    async with serving(TOKENS) as edge, Client(str(edge.server.address), token="a" * 16) as admin:
+        parent = await admin.submit("charge")
+        child = await admin.submit("ship", tenant="small", deps=[parent.id])
+        await child.cancel()
+        async with Client(str(edge.server.address), token="t" * 16) as tenant:
+            assert not (await tenant.redrive(child.id)).warnings
+
+
 async def test_a_redrive_warns_that_a_dropped_signal_keeps_its_id(edge, client):
     """The corrected signal would be taken for a duplicate."""
     worker = Worker(endpoint=str(edge.server.address))
@@ -99,6 +109,28 @@ async def test_a_put_warns_if_it_resumes_a_stopped_schedule(client, caplog):
     await client.cancel(task)
     await client.put_schedule(spec)
     assert "this put resumes" in caplog.text
+
+
+async def test_a_workers_put_leaves_a_schedule_stopped(edge, client):
+    """EN-122: also if the definition differs, as an encrypted payload always does."""
+
+    async def declare(cron: str, overlap: int = admin_pb2.OVERLAP_QUEUE_ON_SUCCESS) -> str:
+        request = admin_pb2.RecurringRequest(
+            name="s", cron=cron, template={"kind": "k"}, overlap=overlap, keep_broken_chain=True
+        )
+        return "".join((await edge.admin.SaveRecurring(request)).warnings)
+
+    assert not await declare("0 0 1 1 *")
+    await client.cancel(await client.trigger_schedule("s"))
+    assert "stays stopped" in await declare("0 0 29 2 *")
+    assert (await client.get(await client.trigger_schedule("s"))).status.name == "SKIPPED"
+    spec = (await client.schedule("s")).spec
+    assert spec.cron == "0 0 29 2 *"
+
+    await client.put_schedule(spec)
+    assert await client.cancel(await client.trigger_schedule("s"))
+    assert not await declare(spec.cron, admin_pb2.OVERLAP_QUEUE)
+    assert not (await client.schedule("s")).chain_broken
 
 
 async def test_the_server_warns_once_of_subtasks_that_are_not_debounced(edge, caplog):
@@ -149,7 +181,7 @@ async def test_a_standby_warns_once_of_a_silent_leader(caplog, ages_s, warnings)
 async def test_a_handler_that_blocks_the_task_it_awaits_is_logged(
     edge, client, monkeypatch, kind, sequence, reason
 ):
-    """The server cannot see this deadlock."""
+    """The server cannot see this deadlock. Many waits make one warning."""
     endpoint, loop = str(edge.server.address), asyncio.get_running_loop()
     worker, lines = Worker(endpoint=endpoint), asyncio.Queue()
 
@@ -159,7 +191,7 @@ async def test_a_handler_that_blocks_the_task_it_awaits_is_logged(
 
     @worker.handler("async")
     async def awaits(_: object) -> None:
-        await inner.wait()
+        await asyncio.gather(*(inner.wait() for _ in range(20)))
 
     @worker.handler("sync")
     def blocks(_: object) -> None:
@@ -178,3 +210,4 @@ async def test_a_handler_that_blocks_the_task_it_awaits_is_logged(
         await outer.result()
     assert f"waits for task {inner.id}" in line
     assert reason in line
+    assert lines.empty()

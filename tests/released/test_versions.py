@@ -14,13 +14,14 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+import grpc
 import pytest
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
 from cronoq import BulkAction, Client, TaskFilter, TaskSpec, TaskStatus
 from cronoq.errors import UnsupportedError
 from cronoq_server import _proto
-from cronoq_server._proto import versions_pb2
+from cronoq_server._proto import admin_pb2, admin_pb2_grpc, versions_pb2
 from cronoq_server.api.errors import PROTOCOL
 from tests.released.sources import SOURCES, released_tree
 from tests.sharding.conftest import Cluster, sharded
@@ -139,6 +140,15 @@ async def test_a_bulk_call_by_sequence_is_refused_after_a_downgrade(released: Pa
             answer = await http.post("/v1/bulk", json=order)
             assert (answer.status_code, answer.json()["error"]["details"]["shard"]) == (501, "gpu")
             assert await cancelled(routed) == []
+
+            # It would resume a stopped schedule.
+            declared = admin_pb2.RecurringRequest(
+                name="s", cron="@daily", template={"pool": "llm"}, keep_broken_chain=True
+            )
+            address = cluster.endpoint("cpu").removeprefix("http://")
+            async with grpc.aio.insecure_channel(address) as channel:
+                with pytest.raises(grpc.RpcError, match=r"keep_broken_chain: .* protocol 8"):
+                    await admin_pb2_grpc.AdminStub(channel).SaveRecurring(declared)
 
             # The other shards take the filter, and the older one takes what it knows.
             await submit_three(routed, "default")

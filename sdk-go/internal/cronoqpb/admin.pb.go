@@ -1136,9 +1136,12 @@ type RecurringRequest struct {
 	// Whether each occurrence gets the defaults that its kind has at that time. An older server refuses
 	// the request as UNSUPPORTED; it has no defaults, so send it again without this field.
 	// Absent: false. A server from version 8 on always sets it in its responses.
-	KindDefaults  *bool `protobuf:"varint,16,opt,name=kind_defaults,json=kindDefaults,proto3,oneof" json:"kind_defaults,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	KindDefaults *bool `protobuf:"varint,16,opt,name=kind_defaults,json=kindDefaults,proto3,oneof" json:"kind_defaults,omitempty"`
+	// Whether a schedule that OVERLAP_QUEUE_ON_SUCCESS has stopped stays stopped, if it keeps that policy.
+	// For programs that save their schedules at every start. It is not stored. False: the chain begins anew.
+	KeepBrokenChain bool `protobuf:"varint,17,opt,name=keep_broken_chain,json=keepBrokenChain,proto3" json:"keep_broken_chain,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *RecurringRequest) Reset() {
@@ -1272,6 +1275,13 @@ func (x *RecurringRequest) GetBothDays() bool {
 func (x *RecurringRequest) GetKindDefaults() bool {
 	if x != nil && x.KindDefaults != nil {
 		return *x.KindDefaults
+	}
+	return false
+}
+
+func (x *RecurringRequest) GetKeepBrokenChain() bool {
+	if x != nil {
+		return x.KeepBrokenChain
 	}
 	return false
 }
@@ -4521,7 +4531,7 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"overridden\x12\x1b\n" +
 	"\tper_value\x18\n" +
 	" \x01(\bR\bperValue\x12\x16\n" +
-	"\x06values\x18\v \x01(\x04R\x06values\"\xde\x04\n" +
+	"\x06values\x18\v \x01(\x04R\x06values\"\x90\x05\n" +
 	"\x10RecurringRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04cron\x18\x02 \x01(\tR\x04cron\x12\x0e\n" +
@@ -4538,7 +4548,8 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\vend_unix_ns\x18\r \x01(\x03B\x04\xa0\x9f\x19\x06H\x01R\tendUnixNs\x88\x01\x01\x12\x1f\n" +
 	"\bjitter_s\x18\x0e \x01(\x01B\x04\xa0\x9f\x19\x06R\ajitterS\x12!\n" +
 	"\tboth_days\x18\x0f \x01(\bB\x04\xa0\x9f\x19\x06R\bbothDays\x12.\n" +
-	"\rkind_defaults\x18\x10 \x01(\bB\x04\xa0\x9f\x19\bH\x02R\fkindDefaults\x88\x01\x01B\x10\n" +
+	"\rkind_defaults\x18\x10 \x01(\bB\x04\xa0\x9f\x19\bH\x02R\fkindDefaults\x88\x01\x01\x120\n" +
+	"\x11keep_broken_chain\x18\x11 \x01(\bB\x04\xa0\x9f\x19\bR\x0fkeepBrokenChainB\x10\n" +
 	"\x0e_start_unix_nsB\x0e\n" +
 	"\f_end_unix_nsB\x10\n" +
 	"\x0e_kind_defaultsJ\x04\b\x05\x10\x06\"2\n" +

@@ -63,6 +63,9 @@ func (x *RecurringRequest) Need() (need Need) {
 	if x.KindDefaults != nil {
 		need = need.Or(Need{8, "kind_defaults"})
 	}
+	if x.KeepBrokenChain {
+		need = need.Or(Need{8, "keep_broken_chain"})
+	}
 	return need
 }
 

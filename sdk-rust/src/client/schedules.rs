@@ -4,6 +4,7 @@ use std::time::SystemTime;
 
 use crate::client::Client;
 use crate::client::pages::{PageOptions, gathered, page, page_after};
+use crate::enums::Overlap;
 use crate::errors::{Error, Result};
 use crate::proto;
 use crate::proto::preview_recurring_request::Schedule;
@@ -46,7 +47,21 @@ impl Client {
     /// [`ZoneUnknown`](crate::ErrorReason::ZoneUnknown), and with
     /// [`Unsupported`](crate::ErrorKind::Unsupported) if the server is too old for an option.
     pub async fn save_schedule(&self, schedule: &NewSchedule) -> Result<Vec<String>> {
-        let request = write_schedule(schedule, self.caller.options.codec.as_ref())?;
+        self.send_schedule(schedule, false).await
+    }
+
+    /// Saves a worker's schedule: a restart must not resume one that a failure has stopped.
+    pub(crate) async fn declare_schedule(&self, schedule: &NewSchedule) -> Result<Vec<String>> {
+        self.send_schedule(schedule, schedule.overlap == Some(Overlap::QueueOnSuccess)).await
+    }
+
+    async fn send_schedule(
+        &self,
+        schedule: &NewSchedule,
+        keep_broken_chain: bool,
+    ) -> Result<Vec<String>> {
+        let mut request = write_schedule(schedule, self.caller.options.codec.as_ref())?;
+        request.keep_broken_chain = keep_broken_chain;
         if schedule.task.spec.asks_for_kind_defaults() {
             let asking = proto::RecurringRequest { kind_defaults: Some(true), ..request.clone() };
             match self.send_request(asking).await {

@@ -1862,6 +1862,10 @@ pub struct RecurringRequest {
     /// Absent: false. A server from version 8 on always sets it in its responses.
     #[prost(bool, optional, tag="16")]
     pub kind_defaults: ::core::option::Option<bool>,
+    /// Whether a schedule that OVERLAP_QUEUE_ON_SUCCESS has stopped stays stopped, if it keeps that policy.
+    /// For programs that save their schedules at every start. It is not stored. False: the chain begins anew.
+    #[prost(bool, tag="17")]
+    pub keep_broken_chain: bool,
 }
 /// The outcome of putting a schedule.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

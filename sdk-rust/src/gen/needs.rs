@@ -46,6 +46,7 @@ impl RecurringRequest {
         if self.r#jitter_s != 0.0 { need = need.or(Need { version: 6, field: "jitter_s" }); }
         if self.r#both_days != false { need = need.or(Need { version: 6, field: "both_days" }); }
         if let Some(_) = &self.r#kind_defaults { need = need.or(Need { version: 8, field: "kind_defaults" }); }
+        if self.r#keep_broken_chain != false { need = need.or(Need { version: 8, field: "keep_broken_chain" }); }
         need
     }
 }

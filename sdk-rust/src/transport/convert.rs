@@ -239,6 +239,7 @@ pub(crate) fn write_schedule(
         jitter_s: seconds_of(spec.jitter).unwrap_or_default(),
         both_days: spec.both_days,
         kind_defaults: None,
+        keep_broken_chain: false,
     })
 }
 

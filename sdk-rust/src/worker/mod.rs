@@ -193,9 +193,9 @@ impl Worker {
     /// Declares a schedule that the worker puts each time it starts, so that the schedule ships with
     /// its handler. An empty name is its task's kind, and an empty pool is the worker's.
     ///
-    /// The declaration replaces the stored schedule, except that a pause stays. The worker is not
-    /// ready before that is done, and gives up if the server refuses it; its token needs the role
-    /// `admin`. A schedule that is no longer declared stays until it is removed.
+    /// The declaration replaces the stored schedule, but a pause or a broken chain stays. The worker
+    /// is not ready before that is done, and gives up if the server refuses it; its token needs the
+    /// role `admin`. A schedule that is no longer declared stays until it is removed.
     pub fn schedule(&mut self, mut spec: NewSchedule) -> Result<&mut Self> {
         self.require_stopped("schedule")?;
         if spec.name.is_empty() {

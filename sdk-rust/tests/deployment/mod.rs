@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 
-use cronoq::{ClientOptions, ErrorKind, NewSchedule, TaskSpec, Worker, WorkerOptions};
+use cronoq::{ClientOptions, ErrorKind, NewSchedule, Overlap, TaskSpec, Worker, WorkerOptions};
 
 use crate::{Bench, PATIENCE, soon, square};
 
@@ -28,7 +28,13 @@ async fn a_worker_answers_probes_and_puts_its_schedules() -> cronoq::Result<()> 
     let (client, endpoint) = (&bench.client, bench.server.endpoint());
     let template = || TaskSpec::new("square", 3);
 
+    let mut chained = NewSchedule::cron("chain", "@yearly", template());
+    chained.overlap = Some(Overlap::QueueOnSuccess);
+    client.save_schedule(&chained).await?;
+    client.cancel(client.trigger_schedule("chain").await?).await?;
+
     let mut worker = declaring(endpoint, "@daily", template().timeout(PATIENCE))?;
+    worker.schedule(chained.clone())?;
     let address = worker.serve_health("127.0.0.1:0")?;
     assert_eq!(worker.serve_health(address).unwrap_err().kind(), ErrorKind::InvalidOption);
     worker.start()?;
@@ -38,6 +44,11 @@ async fn a_worker_answers_probes_and_puts_its_schedules() -> cronoq::Result<()> 
         ["200", "200", "404"]
     );
     client.pause_schedule("square").await?;
+
+    // Only an explicit save resumes a schedule that a failure has stopped.
+    assert!(client.schedule("chain").await?.chain_broken);
+    client.save_schedule(&chained).await?;
+    assert!(!client.schedule("chain").await?.chain_broken);
 
     let next = declaring(endpoint, "@hourly", template())?;
     next.start()?;

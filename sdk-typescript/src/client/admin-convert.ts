@@ -78,6 +78,7 @@ export function writeSchedule(spec: ScheduleSpec, codec: Codec): wire.RecurringR
     fold: numberOf(wire.Fold, spec.fold, "fold"),
     catchUp: numberOf(wire.CatchUp, spec.catchUp, "catchUp"),
     paused: spec.paused ?? false,
+    keepBrokenChain: false,
   };
 }
 

@@ -159,6 +159,19 @@ export class AdminCalls {
    * @throws {UnsupportedError} The server is too old for one of the fields.
    */
   async putSchedule(spec: ScheduleSpec, options: CallOptions = {}): Promise<void> {
+    await this.#putSchedule(spec, options, false);
+  }
+
+  /**
+   * Puts a worker's schedule: a restart must not resume one that a failure has stopped.
+   *
+   * @internal
+   */
+  async declareSchedule(spec: ScheduleSpec, options: CallOptions): Promise<void> {
+    await this.#putSchedule(spec, options, spec.overlap === "queue_on_success");
+  }
+
+  async #putSchedule(spec: ScheduleSpec, options: CallOptions, keepsChain: boolean): Promise<void> {
     const template = validated(
       (Object(spec) as ScheduleSpec).template,
       this.caller.settings.codec,
@@ -167,6 +180,7 @@ export class AdminCalls {
     const request = this.#scheduleRequest(
       template instanceof Promise ? { ...spec, template: await template } : spec,
     );
+    request.keepBrokenChain = keepsChain;
     if (spec.template.skipKindDefaults !== true) {
       try {
         await this.#saveSchedule({ ...request, kindDefaults: true }, options);

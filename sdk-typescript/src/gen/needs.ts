@@ -41,6 +41,7 @@ export function needOfRecurringRequest(message: admin.RecurringRequest | undefin
   if (message.jitterS) need = higher(need, { version: 6, field: "jitter_s" });
   if (message.bothDays) need = higher(need, { version: 6, field: "both_days" });
   if (message.kindDefaults !== undefined) need = higher(need, { version: 8, field: "kind_defaults" });
+  if (message.keepBrokenChain) need = higher(need, { version: 8, field: "keep_broken_chain" });
   return need;
 }
 

@@ -21,7 +21,7 @@ export type HandlerSchedule<Input = unknown> = Omit<ScheduleSpec, "name" | "temp
 export interface HandlerOptions<Input = unknown> {
   /**
    * A schedule, or just its cron expression. The worker puts it each time it starts, which replaces the
-   * stored one except for a pause, and needs the role `admin`.
+   * stored one except for a pause or a broken chain, and needs the role `admin`.
    */
   readonly schedule?:
     HandlerSchedule<Input> | (undefined extends Input ? string : never) | undefined;
@@ -67,7 +67,7 @@ export async function putSchedules(
 
 async function tryPut(client: Client, spec: ScheduleSpec, signal: AbortSignal): Promise<boolean> {
   try {
-    await client.putSchedule(spec, { signal });
+    await client.declareSchedule(spec, { signal });
     return true;
   } catch (cause) {
     if (cause instanceof UnavailableError || cause instanceof DeadlineError) {

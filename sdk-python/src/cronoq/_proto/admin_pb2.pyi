@@ -584,6 +584,7 @@ class RecurringRequest(_message.Message):
     JITTER_S_FIELD_NUMBER: _builtins.int
     BOTH_DAYS_FIELD_NUMBER: _builtins.int
     KIND_DEFAULTS_FIELD_NUMBER: _builtins.int
+    KEEP_BROKEN_CHAIN_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name, unique within the shard of the template's pool. Required."""
     cron: _builtins.str
@@ -619,6 +620,10 @@ class RecurringRequest(_message.Message):
     the request as UNSUPPORTED; it has no defaults, so send it again without this field.
     Absent: false. A server from version 8 on always sets it in its responses.
     """
+    keep_broken_chain: _builtins.bool
+    """Whether a schedule that OVERLAP_QUEUE_ON_SUCCESS has stopped stays stopped, if it keeps that policy.
+    For programs that save their schedules at every start. It is not stored. False: the chain begins anew.
+    """
     @_builtins.property
     def template(self) -> _task_pb2.TaskSpec:
         """Task template for each occurrence; without dependencies and absolute times. Required."""
@@ -641,10 +646,11 @@ class RecurringRequest(_message.Message):
         jitter_s: _builtins.float = ...,
         both_days: _builtins.bool = ...,
         kind_defaults: _builtins.bool | None = ...,
+        keep_broken_chain: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_end_unix_ns", b"_end_unix_ns", "_kind_defaults", b"_kind_defaults", "_start_unix_ns", b"_start_unix_ns", "end_unix_ns", b"end_unix_ns", "kind_defaults", b"kind_defaults", "start_unix_ns", b"start_unix_ns", "template", b"template"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_end_unix_ns", b"_end_unix_ns", "_kind_defaults", b"_kind_defaults", "_start_unix_ns", b"_start_unix_ns", "both_days", b"both_days", "catch_up", b"catch_up", "cron", b"cron", "end_unix_ns", b"end_unix_ns", "every_s", b"every_s", "fold", b"fold", "gap", b"gap", "jitter_s", b"jitter_s", "kind_defaults", b"kind_defaults", "name", b"name", "overlap", b"overlap", "paused", b"paused", "start_unix_ns", b"start_unix_ns", "template", b"template", "tz", b"tz"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_end_unix_ns", b"_end_unix_ns", "_kind_defaults", b"_kind_defaults", "_start_unix_ns", b"_start_unix_ns", "both_days", b"both_days", "catch_up", b"catch_up", "cron", b"cron", "end_unix_ns", b"end_unix_ns", "every_s", b"every_s", "fold", b"fold", "gap", b"gap", "jitter_s", b"jitter_s", "keep_broken_chain", b"keep_broken_chain", "kind_defaults", b"kind_defaults", "name", b"name", "overlap", b"overlap", "paused", b"paused", "start_unix_ns", b"start_unix_ns", "template", b"template", "tz", b"tz"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__end_unix_ns: _TypeAlias = _typing.Literal["end_unix_ns"]  # noqa: Y015
     _WhichOneofArgType__end_unix_ns: _TypeAlias = _typing.Literal["_end_unix_ns", b"_end_unix_ns"]  # noqa: Y015

@@ -62,6 +62,8 @@ def of_recurring_request(message: admin_pb2.RecurringRequest) -> Need:
         need = Need(6, "both_days")
     if message.HasField("kind_defaults") and need.version < 8:
         need = Need(8, "kind_defaults")
+    if message.keep_broken_chain and need.version < 8:
+        need = Need(8, "keep_broken_chain")
     return need
 
 

@@ -246,6 +246,7 @@ class PutSchedule(msgspec.Struct, frozen=True):
     calendar: Calendar | None
     paused: bool = False
     scope: Scope = None
+    keeps_broken_chain: bool = False
 
 
 class RemoveSchedule(msgspec.Struct, frozen=True, gc=False):

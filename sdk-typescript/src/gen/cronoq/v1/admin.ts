@@ -318,7 +318,14 @@ export interface RecurringRequest {
    * the request as UNSUPPORTED; it has no defaults, so send it again without this field.
    * Absent: false. A server from version 8 on always sets it in its responses.
    */
-  kindDefaults?: boolean | undefined;
+  kindDefaults?:
+    | boolean
+    | undefined;
+  /**
+   * Whether a schedule that OVERLAP_QUEUE_ON_SUCCESS has stopped stays stopped, if it keeps that policy.
+   * For programs that save their schedules at every start. It is not stored. False: the chain begins anew.
+   */
+  keepBrokenChain: boolean;
 }
 
 /** The outcome of putting a schedule. */
@@ -2292,6 +2299,7 @@ function createBaseRecurringRequest(): RecurringRequest {
     jitterS: 0,
     bothDays: false,
     kindDefaults: undefined,
+    keepBrokenChain: false,
   };
 }
 
@@ -2347,6 +2355,9 @@ export const RecurringRequest: MessageFns<RecurringRequest> = {
     }
     if (message.kindDefaults !== undefined) {
       writer.uint32(128).bool(message.kindDefaults);
+    }
+    if (message.keepBrokenChain !== false) {
+      writer.uint32(136).bool(message.keepBrokenChain);
     }
     return writer;
   },
@@ -2484,6 +2495,14 @@ export const RecurringRequest: MessageFns<RecurringRequest> = {
             message.kindDefaults = reader.bool();
             continue;
           }
+          case 17: {
+            if (tag !== 136) {
+              break;
+            }
+
+            message.keepBrokenChain = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2522,6 +2541,7 @@ export const RecurringRequest: MessageFns<RecurringRequest> = {
     message.jitterS = object.jitterS ?? 0;
     message.bothDays = object.bothDays ?? false;
     message.kindDefaults = object.kindDefaults ?? undefined;
+    message.keepBrokenChain = object.keepBrokenChain ?? false;
     return message;
   },
 };

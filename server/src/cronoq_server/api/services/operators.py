@@ -188,8 +188,9 @@ class OperatorCalls:
         if spec.overlap == Overlap.QUEUE_ON_SUCCESS:
             with suppress(Refused):  # it may be new
                 was_stopped = (await self._stored(named)).chain_broken
+        keeps = request.keep_broken_chain
         await self._engine.ask(
-            Done, lambda call: PutSchedule(call, spec, calendar, request.paused, who.pools)
+            Done, lambda call: PutSchedule(call, spec, calendar, request.paused, who.pools, keeps)
         )
         audit.record(who, Operation.PUT_SCHEDULE, schedule=spec.name, pool=spec.template.pool)
         stored = new_schedule(spec, calendar, self._engine.wall()).stored
@@ -198,7 +199,12 @@ class OperatorCalls:
             with suppress(Refused):  # the put has succeeded, even if it is removed at once
                 stored = await self._stored(named)
         warnings = schedule_warnings(stored)
-        if was_stopped:
+        if was_stopped and keeps:
+            warnings.append(
+                "it stays stopped by `queue_on_success` after an unsuccessful occurrence; to "
+                "resume it, put it with a client or the command line"
+            )
+        elif was_stopped:
             warnings.append(
                 "this put resumes the schedule, which `queue_on_success` had stopped after an "
                 "unsuccessful occurrence; pause it if later ones must not run yet"
