@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from cronoq_server.api.messages.worker_frames import COLUMNS_MIN, lease_columns
+from cronoq_server.api.webhooks.requests import message_id_of
 from cronoq_server.engine.events import (
     BackfillSchedule,
     Failed,
@@ -67,7 +68,7 @@ def test_subtasks_that_are_created_again_after_a_loss_have_their_keys():
     assert lost_ids.isdisjoint(new_ids)
     assert new_keys == lost_keys
     assert new_keys[0] != new_keys[1]
-    assert new_keys[0] == ("snnioucmb36g2emgp6x6", 0)  # the same in every release
+    assert new_keys[0] == ("slf7jtiqqpqubuxfgsdt", 0)  # the same in every release
 
 
 def test_subtasks_of_other_names_starters_and_generations_have_other_keys():
@@ -226,3 +227,31 @@ def test_an_occurrence_that_began_on_an_older_worker_keeps_the_keys_with_its_id(
     task = next_occurrence(world)
     fail_and_replace_the_worker(world, task, 8)
     assert key_start(world, task) == (task, 0)
+
+
+def test_a_webhook_id_outlasts_a_loss_but_no_redrive():
+    """It also differs in another store, whose root has the same id."""
+    world = start(protocol=7)
+    put(world)
+    world.report(world.worker, Failed(world.held, "broken"))
+    replica, wall, runs = world.ledger.copy(), world.wall, []
+    for number, younger_by in enumerate((0, 0, 1)):
+        world.ledger, world.wall = replica.copy(), wall + number
+        root = world.ledger.rows[world.task]
+        world.ledger.rows[world.task] = replace(root, created_at=root.created_at + younger_by)
+        world.settings = replace(world.settings, epoch=world.settings.epoch + FORK_TERMS)
+        world.fail_over()
+        world.step(SlotsSet(world.worker, 32))
+        world.advance(5 * SECOND)
+        child = call(world, world.task, "pay")
+        runs.append([message_id_of(world.lease_of(t)) for t in (child, next_occurrence(world))])
+    assert runs[0] == runs[1]
+
+    ids = {*runs[0], runs[2][0]}
+    for rewind in (None, Rewind()):
+        world.end(child, failure="declined")
+        world.give_up(waits=["pay"])
+        world.redrive(rewind)
+        child = call(world, world.task, "pay") if rewind else child
+        ids.add(message_id_of(world.lease_of(child)))
+    assert len(ids) == 5

@@ -14,6 +14,8 @@ import pytest
 from cronoq import TaskUnknownError
 from tests.api.conftest import ANY_PORT
 from tests.api.web import browsing
+from tests.api.webhooks.receiver import receiving
+from tests.api.webhooks.servers import pool
 from tests.outbox.rig import eventually, relaying, task_keys
 from tests.stores.pg import Cluster
 from tests.stores.pgbouncer import pgbouncer
@@ -137,3 +139,22 @@ async def test_behind_a_pooler(shop, pooler, caplog):
         assert await task_keys(client) == keys
         assert await client.drop_outbox("shop", None) == 1
     assert "is down" not in caplog.text
+
+
+async def test_a_row_that_returns_without_its_task_keeps_its_webhook_id(shop):
+    """Each server has an empty store. A new row with the same key gets another id."""
+    await shop.submit(key="mail")
+    await shop.admin.execute("CREATE TEMP TABLE backup AS TABLE cronoq_outbox.tasks")
+    ids = []
+    async with receiving() as receiver:
+        for row in ("first", "restored", "new"):
+            if row == "restored":
+                await shop.admin.execute("INSERT INTO cronoq_outbox.tasks TABLE backup")
+            elif row == "new":
+                await shop.submit(key="mail")
+            async with relaying(pool(receiver.url) + shop.outbox()):
+                delivery = await receiver.next()
+                delivery.answer()
+                ids.append(delivery.headers["webhook-id"])
+                await shop.drained()
+    assert ids[0] == ids[1] != ids[2]

@@ -113,7 +113,7 @@ from cronoq_server.engine.events import (
     WaitSpec,
     WorkerJoined,
 )
-from cronoq_server.engine.filters import SCHEDULE_TAG
+from cronoq_server.engine.filters import COMPENSATION_TAG, SCHEDULE_TAG
 from cronoq_server.engine.ids import shard_of
 from cronoq_server.engine.insight.quality import Spread
 from cronoq_server.engine.insight.signature import headline, signature
@@ -181,6 +181,7 @@ from cronoq_server.engine.sequences.options import (
     sequence_conflict,
     sequence_of,
 )
+from cronoq_server.engine.steps.keys import row_prefix
 from cronoq_server.engine.steps.repair import needs_fresh_rows
 
 __all__ = [
@@ -343,6 +344,8 @@ __all__ = [
     "predecessor_refused",
     "sequence_conflict",
     "sequence_of",
+    "COMPENSATION_TAG",
+    "row_prefix",
     "signature",
     "timetable",
     "new_schedule",

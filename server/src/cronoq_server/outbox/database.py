@@ -43,6 +43,7 @@ BATCH_BYTES: Final = 4 << 20
 """A batch ends with the row that exceeds this."""
 NAMES_AT_ONCE: Final = 1000
 
+_WRITTEN_AT: Final = "(extract(epoch FROM at) * 1e6)::bigint * 1000"
 _AGE: Final = "greatest(0, extract(epoch FROM clock_timestamp() - at) * 1e9)::bigint"
 
 _CHECK: Final = """
@@ -73,7 +74,7 @@ SELECT pool, tx, id, {_AGE} FROM heads
 UNION ALL SELECT NULL, 0, 0, {_AGE} FROM statement_timestamp() at
 """
 _FETCH: Final = f"""
-SELECT tx, id, key, task, {_AGE}, ctid::text FROM (
+SELECT tx, id, key, task, {_AGE}, ctid::text, {_WRITTEN_AT} FROM (
   SELECT *, sum(octet_length(task)) OVER (ORDER BY tx, id) - octet_length(task) AS bytes_before
   FROM unnest($1::text[]) name, LATERAL (
     SELECT ctid, tx, id, key, task, at FROM cronoq_outbox.tasks
@@ -91,7 +92,7 @@ SELECT * FROM (
 UNION ALL SELECT NULL, {_AGE} FROM statement_timestamp() at
 """
 _FETCH_LISTED: Final = f"""
-SELECT tx, id, key, task, {_AGE}, ctid::text FROM (
+SELECT tx, id, key, task, {_AGE}, ctid::text, {_WRITTEN_AT} FROM (
   SELECT found.*, sum(octet_length(task)) OVER (ORDER BY id) - octet_length(task) AS bytes_before
   FROM unnest($2::text[]::bigint[], $3::text[]::bigint[]) listed (in_tx, with_id),
   unnest($1::text[]) name, LATERAL (
@@ -180,7 +181,7 @@ class OutboxError(Exception):
 
 
 class Row(NamedTuple):
-    """A waiting row; its age is by the database's clock."""
+    """A waiting row; its times are by the database's clock."""
 
     tx: int
     id: int
@@ -188,6 +189,7 @@ class Row(NamedTuple):
     text: str
     age: Duration
     address: str
+    written_at: int = 0
 
 
 class Head(NamedTuple):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -26,6 +26,7 @@ from cronoq_server.engine import (
     Refusal,
     SubmitMode,
     TaskSpec,
+    row_prefix,
 )
 from cronoq_server.outbox.database import Row
 from cronoq_server.outbox.relay import Rejection
@@ -41,7 +42,11 @@ class _RowTask(NewTask):
 
 
 class RowAdmission:
-    """See `relay.Admission`."""
+    """See `relay.Admission`.
+
+    Attributes:
+        has_webhook: Whether a pool has one; its tasks then get their `webhook-id` from their rows.
+    """
 
     def __init__(
         self,
@@ -54,6 +59,7 @@ class RowAdmission:
         self._reader = reader
         self._pools = frozenset(pools)
         self._topology = topology
+        self.has_webhook: Callable[[str], bool] = lambda _pool: False
 
     def set_pools(self, pools: Sequence[str]) -> None:
         """Takes the pools of a reloaded configuration."""
@@ -105,6 +111,10 @@ class RowAdmission:
         who = Principal(f"outbox {config.name}", Role.CLIENT, config.pools, tenant=config.tenant)
         wall, defaults = self._engine.wall(), self._engine.leader().kind_defaults()
         read = [read_row(self._reader, row, wall, defaults) for row in rows]
+        for index, (row, spec) in enumerate(zip(rows, read, strict=True)):
+            if isinstance(spec, TaskSpec) and self.has_webhook(spec.pool):
+                prefix = row_prefix(row.key, row.written_at)
+                read[index] = msgspec.structs.replace(spec, step_key_prefix=prefix)
         gaps = set()
         for index, spec in enumerate(read if behind_gap else ()):
             if rows[index].id in behind_gap and isinstance(spec, TaskSpec) and spec.hold_on_failure:

@@ -36,10 +36,12 @@ TRACE_HEADERS: Final = ("traceparent", "tracestate")
 def message_id_of(lease: Lease) -> str:
     """The `webhook-id`, which retries share.
 
-    Task ids repeat in other stores, so it also has the time of the submit. A redrive gets another
-    one, or a receiver that deduplicates would drop it.
+    A task that is created again after lost commits has a new id, but the same prefix. Task ids
+    repeat in other stores, so they come with the time of the submit. A redrive gets another
+    `webhook-id`, or a receiver that deduplicates would drop it.
     """
-    message_id = f"task_{lease.task_id}_{lease.created_at}"
+    # The lease itself has no prefix, since a webhook's protocol version is too old for one.
+    message_id = "task_" + (lease.spec.step_key_prefix or f"{lease.task_id}_{lease.created_at}")
     return f"{message_id}_{lease.put_back}" if lease.put_back else message_id
 
 

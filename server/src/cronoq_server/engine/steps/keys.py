@@ -8,7 +8,8 @@ of its place in the tree instead:
     └─ wait "pay" in generation 0       digest(7, 0, "pay")-0-HASH
        └─ wait "card" in generation 0   digest(digest(7, 0, "pay"), 0, "card")-0-HASH
 
-A name is used once per generation, and a restart or going back begins the next.
+A name is used once per generation, and a restart or going back begins the next. The root's id goes
+into the digest with its creation time: ids repeat in other stores, and a `webhook-id` must not.
 
 A schedule also creates a lost occurrence again, so that gets a digest of its schedule and instant.
 Backfills and triggers are new runs on purpose, and keep their ids.
@@ -35,7 +36,7 @@ _BASE_32 = b"abcdefghijklmnopqrstuvwxyz234567" * 8
 def prefix_for(state: State, starter: Task, name: str, *, compensates: bool) -> str:
     """The prefix for the subtask of a wait or compensation."""
     journal = state.steps.journals[starter.id]
-    above = starter.spec.step_key_prefix or starter.id
+    above = starter.spec.step_key_prefix or f"{starter.id}@{starter.created_at}"
     group = None if compensates else journal.first
     return _digest(above, journal.generation, group, name)
 
@@ -48,6 +49,11 @@ def occurrence_prefix(state: State, schedule: StoredSchedule, nominal: Instant) 
     if nominal <= schedule.latest_at or not state.settings.store_journals:
         return ""
     return _digest(schedule.spec.name, schedule.first_put_at or schedule.put_at, nominal)
+
+
+def row_prefix(key: str, written_at: Instant) -> str:
+    """The prefix for the task of an outbox row, which returns if its deletion is lost too."""
+    return _digest(key, written_at)
 
 
 def _digest(*place: str | int | None) -> str:
