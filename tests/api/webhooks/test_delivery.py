@@ -74,7 +74,7 @@ async def test_retries_keep_the_id_and_follow_retry_after(receiver: Receiver) ->
     async with served(pool(receiver.url)) as server:
         task_id = await server.submit()
         for attempt, (status, wait_s, headers) in enumerate(
-            [(429, 7, {"retry_after": "7"}), (500, 1, {})], 1
+            [(500, 7, {"retry_after": "7"}), (500, 1, {})], 1
         ):
             (await receiver.next()).answer(status, b"", **headers)
             task = await server.reaches(task_id, "retrying", attempt)
@@ -91,7 +91,7 @@ async def test_retry_after_does_not_shorten_the_backoff(receiver: Receiver) -> N
     """Otherwise an endpoint could use up all attempts within seconds."""
     async with served(pool(receiver.url)) as server:
         task_id = await server.submit(retry={"initial_backoff_s": 40, "jitter": False})
-        (await receiver.next()).answer(429, retry_after="0")
+        (await receiver.next()).answer(500, retry_after="0")
         task = await server.reaches(task_id, "retrying")
         assert int(task["next_run_unix_ns"]) - server.clock.now().wall == 40 * 10**9
 
@@ -106,7 +106,7 @@ async def test_other_responses_fail_the_task_without_revealing_the_url(receiver:
         missing = await server.submit()
         (await receiver.next()).answer(404, f"Cannot POST {PATH}\0".encode())
         message = (await server.reaches(missing, "failed"))["message"]
-        assert message == "the endpoint answered 404 Not Found\nCannot POST [redacted]\ufffd"
+        assert message == "the endpoint answered HTTP 404 Not Found\nCannot POST [redacted]\ufffd"
         assert len(receiver.deliveries) == 2
 
 

@@ -76,7 +76,7 @@ def judge(
     status = response.status
     if 200 <= status < 300:
         return _success(lease, response, bytes_max)
-    message = f"the endpoint answered {status} {phrases.get(status, '')}".rstrip()
+    message = f"the endpoint answered HTTP {status} {phrases.get(status, '')}".rstrip()
     if 300 <= status < 400:
         message += ", and redirects are not followed"
     elif "content-encoding" not in response.headers:
