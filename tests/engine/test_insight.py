@@ -34,6 +34,10 @@ def load(world: World, **asked):
         ("KeyError: \"no product 'lamp'\"", "KeyError: \"no product '#'\""),
         ("AttributeError: 'A' has no 'b'", "AttributeError: 'A' has no 'b'"),
         ('card "x": {"error": "declined"}', 'card "#": {"error": "declined"}'),
+        ("subtask 'pay-7' failed: no card 'x'", "subtask 'pay-#' failed: no card '#'"),
+        ('no handler for kind "mail"', 'no handler for kind "mail"'),
+        ("wait 'a' began while step 'b' is running", "wait 'a' began while step 'b' is running"),
+        ("no doorstep 'x'", "no doorstep '#'"),
         (" \n", "(no message)"),
     ],
 )

@@ -97,7 +97,12 @@ def test_a_recovery_counts_for_the_last_error_after_snoozes_and_evictions(evicti
         history = Abridger().history(history)
     tally = Tally()
     tally.is_on = True
-    tally.ended([SimpleNamespace(id=1, spec=spec(), history=history)], Status.SUCCEEDED, "", 3 * at)
+    tally.ended(
+        [SimpleNamespace(id=1, spec=spec(), history=history, put_back=0)],
+        Status.SUCCEEDED,
+        "",
+        3 * at,
+    )
     (note,) = tally.take()[1]
     assert (note.fate, note.at // (60 * SECOND)) == (Fate.RECOVERED, 10)
     assert signature(note.headline) == signature(error)

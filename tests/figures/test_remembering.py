@@ -8,7 +8,7 @@ from datetime import timedelta
 import asyncpg
 import pytest
 
-from cronoq import Client, TaskSpec
+from cronoq import Attempt, Client, Permanent, TaskSpec, Worker
 from cronoq.errors import InvalidFieldError, UnsupportedError
 from cronoq_server import config
 from cronoq_server._proto import tasks_pb2
@@ -16,8 +16,10 @@ from cronoq_server.assembly import store_settings
 from cronoq_server.backup import back_up
 from cronoq_server.engine import SECOND
 from cronoq_server.figures import recorder
+from cronoq_server.runtime.clock import cancel_and_wait
 from cronoq_server.stores.base import Fenced, Unavailable
 from tests.api.conftest import ANY_PORT, serving
+from tests.api.orders import shop_of
 from tests.api.test_alerts import PATIENT
 from tests.api.test_insight import GUARDED, miss
 from tests.api.web import browsing
@@ -368,3 +370,55 @@ async def test_the_charts_reach_back_before_a_restart(file_store):
         first, second, *_ = pool["points"]
         assert (first["started"], first["ended"]) == (6 / interval_s, {"succeeded": 6 / interval_s})
         assert (first["pending"], second["pending"], second["started"]) == (1, 1, 0)
+
+
+async def test_going_back_repairs_the_subtasks_that_it_forgets(store):
+    """At any depth. They need no attention from the redrive on, and recover with their root."""
+    async with scene(store) as now:
+        client, broken = now.client, True
+        worker = Worker(endpoint=str(now.edge.server.address))
+
+        @worker.handler("tree")
+        async def tree(depth: int, task: Attempt) -> None:
+            if depth:
+                await task.subtask("tree", depth - 1, name="below")
+            elif broken:
+                raise Permanent("broken")
+            else:
+                await may_end.wait()
+
+        async def failed():
+            items = (await client.attention()).items
+            return sum(one.count for one in items if one.condition == "tasks_failed")
+
+        may_end, running = asyncio.Event(), asyncio.create_task(worker.run())
+        try:
+            for _ in range(2):
+                root = await client.submit("tree", 2)
+                await client.wait(root.id)
+            assert await failed() == 6
+            broken = False
+            await client.redrive(root.id, from_start=True)
+            assert await failed() == 3
+            may_end.set()
+            await client.wait(root.id)
+            assert await failed() == 3
+        finally:
+            await cancel_and_wait(running)
+        for _ in range(2):
+            await now.recorder.write()
+            groups = (await client.errors(since=THREE)).groups
+            assert [(one.failed, one.redriven, one.recovered) for one in groups] == [(2, 1, 1)] * 3
+
+
+async def test_a_forgotten_compensation_that_failed_still_needs_attention():
+    """It is still owed."""
+    async with scene() as now, shop_of(now.edge) as shop:
+        trip = await shop.failed_trip()
+        shop.broken.clear()
+        await now.client.redrive(trip, from_start=True)
+        await now.client.wait(trip)
+        await now.recorder.write()
+        assert [one.kind for one in (await now.client.attention()).items] == ["effect"]
+        (group,) = (await now.client.errors(since=THREE, kinds=["effect"])).groups
+        assert (group.failed, group.recovered) == (1, 0)

@@ -330,7 +330,7 @@ def survey(backend: Backend) -> Survey:
         took_over_at=backend.insight.took_over_at,
         list_pools=backend[LIST_POOLS],
         get_load=backend[GET_LOAD],
-        list_failures=backend[LIST_FAILURES],
+        list_tasks=backend[LIST_TASKS],
         list_held=backend[LIST_HELD_SEQUENCES],
         list_workers=backend[LIST_WORKERS_PAGE],
         list_schedules=backend[LIST_RECURRING_PAGE],

@@ -19,7 +19,7 @@ from typing import Any, Final, NoReturn
 from cronoq_server.config import FiguresConfig
 from cronoq_server.engine import SECOND, Instant, PoolView, SnapshotQuery, SnapshotView, Status
 from cronoq_server.engine.insight.signature import signature
-from cronoq_server.engine.insight.tally import FAILURES, ErrorNote, Fate, Tally
+from cronoq_server.engine.insight.tally import FAILURES, ErrorNote, Fate, Tally, last_error
 from cronoq_server.figures.archive import MINUTE, Archive, Missing, Window
 from cronoq_server.figures.intervals import Counts, Figures, Group, Hits, Level, Sample, Series
 from cronoq_server.figures.owners import Customer
@@ -27,6 +27,7 @@ from cronoq_server.figures.rows import Rows
 from cronoq_server.figures.times import Times
 from cronoq_server.runtime.clock import cancel_and_wait
 from cronoq_server.runtime.driver import Driver
+from cronoq_server.runtime.forgotten import forgotten_by
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.stores.base import StoreError
 
@@ -35,6 +36,7 @@ COLLECT_EVERY_S: Final = 0.5
 
 WRITE_EVERY_S: Final = 10.0
 WRITES_PER_PRUNE: Final = 60
+REPAIRS_PER_WRITE: Final = 500
 LAST_WRITE_WITHIN_S: Final = 3.0
 
 log = logging.getLogger(__name__)
@@ -82,6 +84,9 @@ class Recorder:
                 with suppress(StoreError, TimeoutError):
                     async with asyncio.timeout(LAST_WRITE_WITHIN_S):
                         await self.archive.write(self.wall // SECOND)
+                        if self._tally.repaired:
+                            await self._collect_repairs(len(self._tally.repaired))
+                            await self.archive.write(self.wall // SECOND)
         finally:
             await cancel_and_wait(*tasks)
 
@@ -133,11 +138,28 @@ class Recorder:
             Refused: This server no longer leads, or its store is late.
             StoreError: The rows cannot be written.
         """
+        repairs = len(self._tally.repaired)  # their ends are stored once the engine answers
         view = await self._driver.inbox.ask(SnapshotQuery)
         assert isinstance(view, SnapshotView)
         self.sample(view.pools)
         self.collect()
         await self.archive.write(self.wall // SECOND)
+        await self._collect_repairs(repairs)
+
+    async def _collect_repairs(self, count: int) -> None:
+        """Counts the failed subtasks that repaired tasks forgot as redriven and recovered."""
+        repaired = self._tally.repaired
+        ids = [repaired.popleft() for _ in range(min(count, len(repaired), REPAIRS_PER_WRITE))]
+        async for task in forgotten_by(self._driver.store, ids):
+            spec, end = task.spec, task.change
+            if end is None or end.status not in FAILURES:
+                continue
+            errors = [(end.at, end.message, Hits(redriven=1))]
+            if past := last_error(end.history):
+                errors.append((past.ended_at, past.message, Hits(recovered=1)))
+            for at, message, hits in errors:
+                group = (spec.pool, spec.kind, signature(message))
+                self.archive.errors[_minute(at)].count(group, spec.tenant, hits)
 
     async def failed_series(self, since: Instant) -> set[Series]:
         """The pools and kinds with tasks that failed since about then. Raises `StoreError`."""

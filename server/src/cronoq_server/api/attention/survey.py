@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias, TypeVar
 
@@ -14,7 +16,10 @@ from cronoq_server.api.attention.conditions import Condition, Item
 from cronoq_server.api.call_context import caller, missing_shards
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.messages import validators
-from cronoq_server.engine import SECOND, Instant
+from cronoq_server.api.services.insight import list_failures
+from cronoq_server.engine import COMPENSATION_TAG, SECOND, Instant
+from cronoq_server.runtime.forgotten import forgotten_among
+from cronoq_server.stores.base import StoreError
 
 SPAN_MIN_S: Final = 60
 SPAN_DEFAULT_S: Final = 86_400
@@ -65,7 +70,7 @@ class Survey:
     took_over_at: Callable[[], Instant | None]
     list_pools: Ask[task_pb2.Empty, admin_pb2.ListPoolsResponse]
     get_load: Ask[admin_pb2.GetLoadRequest, admin_pb2.GetLoadResponse]
-    list_failures: Ask[tasks_pb2.ListTasksRequest, tasks_pb2.ListFailuresResponse]
+    list_tasks: Ask[tasks_pb2.ListTasksRequest, tasks_pb2.ListTasksResponse]
     list_held: Ask[admin_pb2.PageRequest, admin_pb2.ListHeldSequencesResponse]
     list_workers: Ask[admin_pb2.PageRequest, admin_pb2.ListWorkersResponse]
     list_schedules: Ask[admin_pb2.PageRequest, admin_pb2.ListRecurringResponse]
@@ -160,6 +165,25 @@ class Survey:
                 items += conditions.of_outbox(outbox)
         return found
 
+    async def _unforgotten(
+        self, request: tasks_pb2.ListTasksRequest
+    ) -> tasks_pb2.ListTasksResponse:
+        """A page without this shard's forgotten subtasks, about which nothing can be done."""
+        page = await self.list_tasks(request)
+        starters = {
+            task.id: task.starter
+            for task in page.tasks
+            if task.starter and COMPENSATION_TAG not in task.tags
+        }
+        forgotten: set[int] = set()
+        with suppress(StoreError, TimeoutError):  # too many failures are better than no survey
+            async with asyncio.timeout(self.engine.limits.request_timeout_s):
+                forgotten = await forgotten_among(self.engine.leader().store, starters)
+        for index in reversed(range(len(page.tasks) if forgotten else 0)):
+            if page.tasks[index].id in forgotten:
+                del page.tasks[index]
+        return page
+
     async def _add_failures(self, found: Findings, pool: str, since: Instant, most: int) -> None:
         groups: dict[tuple[str, str], tasks_pb2.FailureGroup] = {}
         after = total = 0
@@ -172,7 +196,7 @@ class Survey:
                 newest_first=True,
                 ended_since_unix_ns=since,
             )
-            page = await self.list_failures(request)
+            page = await list_failures(self._unforgotten, request)
             for group in page.groups:
                 total += group.count
                 if (known := groups.setdefault((group.kind, group.signature), group)) is not group:
@@ -197,7 +221,7 @@ class Survey:
                 newest_first=True,
                 ended_since_unix_ns=since,
             )
-            page = await self.list_failures(request)
+            page = await list_failures(self._unforgotten, request)
             if page.groups or not (after := page.next_after):
                 break
         now, is_partial = self.engine.wall(), bool(page.next_after)
@@ -213,7 +237,7 @@ class Survey:
             statuses=[task_pb2.TASK_STATUS_RETRYING],
             limit=FAILURES_PAGE,
         )
-        page = await self.list_failures(request)
+        page = await list_failures(self.list_tasks, request)
         # The tasks behind this page may all have snoozed.
         is_short = sum(one.count for one in page.groups) < sum(one.count for one in totals)
         now, is_partial = self.engine.wall(), bool(page.next_after) and is_short

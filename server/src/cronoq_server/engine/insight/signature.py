@@ -25,6 +25,8 @@ _JSON = re.compile(r"""\{\s*['"]""")
 _CLASS = re.compile(r"[\w.]+: ")
 _ABOUT_CODE = re.compile(r"(?:Attribute|Import|ModuleNotFound|Name|Reference|Type)Error\b")
 """These errors quote names in the program, which tell causes apart."""
+_BEFORE_NAME = re.compile(r"\b(?:step|subtask|compensation|wait|signal|kind|pool) $")
+"""So does a quotation that follows one of these words."""
 
 
 def headline(message: str) -> str:
@@ -55,7 +57,7 @@ def _without_ids(message: str) -> str:
 
 
 def _without_values(line: str) -> str:
-    """Empties quotes, except in JSON and where they hold all that the error says.
+    """Empties quotes, except for names, in JSON and where they hold all that the error says.
 
     `no product 'lamp'` becomes `no product '#'`, `KeyError: 'email'` stays, and
     `KeyError: "no product 'lamp'"` becomes `KeyError: "no product '#'"`.
@@ -68,4 +70,9 @@ def _without_values(line: str) -> str:
         return f"{head}{first[0][0]}{_without_values(first[0][1:-1])}{line[-1]}"
     json = _JSON.search(line)
     end = len(line) if json is None else json.start()
-    return _QUOTED.sub(lambda found: f"{found[0][0]}#{found[0][-1]}", line[:end]) + line[end:]
+    return _QUOTED.sub(_emptied, line[:end]) + line[end:]
+
+
+def _emptied(quoted: re.Match[str]) -> str:
+    is_name = _BEFORE_NAME.search(quoted.string, 0, quoted.start())
+    return quoted[0] if is_name else f"{quoted[0][0]}#{quoted[0][-1]}"

@@ -6,6 +6,7 @@ into histograms and grouping errors happen outside the step.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Sequence
 from enum import IntEnum
 from typing import Final, TypeAlias
@@ -19,6 +20,7 @@ from cronoq_server.engine.model import SECOND, Duration, Instant, Outcome, PastA
 from cronoq_server.engine.mutations import StatusChanged
 
 _MINUTE: Final = 60 * SECOND
+_REPAIRED_MAX: Final = 100_000
 FAILURES: Final = frozenset({Status.FAILED, Status.DEAD_LETTERED, Status.MISSED, Status.SHED})
 _HARMLESS: Final = frozenset(
     {Outcome.CANCELLED_BY_CLIENT, Outcome.CANCELLED_BY_WORKER, Outcome.INTERRUPTED, Outcome.SNOOZED}
@@ -82,12 +84,14 @@ class Tally:
 
     Attributes:
         is_on: Whether notes are made. Whoever sets it must `take` them every few seconds.
+        repaired: Redriven tasks that have succeeded. The store has the subtasks that they forgot.
     """
 
-    __slots__ = ("_errors", "_minutes", "is_on")
+    __slots__ = ("_errors", "_minutes", "is_on", "repaired")
 
     def __init__(self) -> None:
         self.is_on = False
+        self.repaired: deque[int] = deque(maxlen=_REPAIRED_MAX)
         self._minutes: Minutes = {}
         self._errors: list[ErrorNote] = []
 
@@ -135,6 +139,8 @@ class Tally:
             ended[status] = ended.get(status, 0) + 1
             if task.history and has_succeeded and (past := last_error(task.history)):
                 self._error(Fate.RECOVERED, task, past.message, past.ended_at)
+            if task.put_back and has_succeeded:
+                self.repaired.append(task.id)
         if status in FAILURES:
             for task in tasks:
                 self._error(Fate.TASK_FAILED, task, message, wall)
