@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 import typer
 
+from cronoq import Client
 from cronoq.cli.durations import seconds
+from cronoq.errors import UnsupportedError
 from cronoq_server._proto import task_pb2
 from tests.api import conftest
 from tests.cli import test_cli
@@ -76,6 +80,11 @@ async def test_a_window_in_which_nothing_can_lie_is_not_silent(terminal: Termina
     assert (terminal.code, "not after --since 1h" in terminal.errors) == (2, True)
     await terminal.type("list", "--status", "retrying", "--since", "1h")
     assert "no task can match" in terminal.errors
+    for line in ("cancel --since 1h", "cancel --status failed", "delete --status ready"):
+        await terminal.type(*line.split(), "--dry-run")
+        assert (terminal.code, "no task can match" in terminal.errors) == (0, True)
+    await terminal.type("errors", "--since", "2d")
+    assert re.search(r" to \d{4}-", terminal.errors)
     await terminal.type("schedules", "put", "nightly", "@daily", "pay")
     await terminal.type("schedules", "backfill", "nightly", "2020-02-01", "2020-01-01")
     assert (terminal.code, "must not be before" in terminal.errors) == (2, True)
@@ -95,3 +104,17 @@ def test_an_unclear_duration_is_refused(text: str) -> None:
     """The message shows the forms that are accepted."""
     with pytest.raises(typer.BadParameter, match="such as 30s"):
         seconds(text)
+
+
+async def test_a_search_warns_of_an_older_server(serve, capsys, monkeypatch) -> None:
+    """One that only has its figures turned off is not taken for one."""
+    terminal = Terminal(await serve("[figures]\nenabled = false"), capsys)
+    await terminal.type("cancel", "--text", "acme", "--dry-run")
+    assert (terminal.code, terminal.errors) == (0, "")
+
+    async def unimplemented(_client: Client) -> None:
+        raise UnsupportedError("no such method")
+
+    monkeypatch.setattr(Client, "backlogs", unimplemented)
+    await terminal.type("cancel", "--text", "acme", "--dry-run")
+    assert (terminal.code, "too old to search" in terminal.errors) == (0, True)

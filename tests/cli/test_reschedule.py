@@ -6,6 +6,8 @@ import pytest
 
 from cronoq import Client, Priority, TaskSpec, TaskStatus
 from tests.api.conftest import serving
+from tests.api.webhooks.receiver import reserved_port
+from tests.api.webhooks.servers import pool, served
 from tests.cli.test_cli import Terminal
 
 
@@ -36,3 +38,14 @@ async def test_tasks_run_now_by_filter_or_by_id(me):
         assert (info.status, info.priority) == (TaskStatus.SCHEDULED, Priority.LOW)
         said = await me.type("reschedule", str(child.id), "--priority", "high")
         assert f"it still waits for: dependency {late[0].id}" in said
+
+
+async def test_running_now_names_a_webhook_that_is_down(capsys):
+    """Its tasks go on waiting."""
+    with reserved_port() as port:
+        async with served(pool(f"http://127.0.0.1:{port.getsockname()[1]}/")) as server:
+            me, task = Terminal(server.edge, capsys), await server.submit()
+            await server.reaches(task, "retrying")
+            await me.type("reschedule", "--status", "retrying", "--yes")
+            assert "wait until its webhook is up again: cannot connect" in me.errors
+            assert "webhook is down" in await me.type("reschedule", str(task))

@@ -76,3 +76,8 @@ def test_the_innermost_frame_of_the_last_error_comes_first(text: str) -> None:
     assert last["message"].startswith("E: broken")
     assert "inner" in inner["place"]
     assert "outer" in outer["place"]
+
+
+def test_a_range_that_began_on_another_day_ends_with_a_date() -> None:
+    """A bare time would read as one of that day."""
+    assert written("((now) => instant(nanos(now), '1') === day.format(now))(Date.now())")

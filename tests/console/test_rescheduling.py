@@ -5,6 +5,8 @@ from __future__ import annotations
 from playwright.async_api import expect
 
 from cronoq import Client, Priority, TaskSpec
+from tests.api.webhooks.receiver import reserved_port
+from tests.api.webhooks.servers import clock_of_today, eventually, pool
 
 
 async def test_tasks_run_now_from_their_page_by_selection_and_by_filter(visit):
@@ -47,3 +49,15 @@ async def test_tasks_run_now_from_their_page_by_selection_and_by_filter(visit):
         await dialog.get_by_role("button", name="Apply").click()
         await expect(dialog).to_be_hidden()
         assert (await client.get(child)).priority is Priority.HIGH
+
+
+async def test_running_now_names_a_webhook_that_is_down(visit):
+    """Its tasks go on waiting."""
+    with reserved_port() as port:
+        tab = await visit(pool(f"http://127.0.0.1:{port.getsockname()[1]}/"), clock_of_today())
+        async with Client(str(tab.edge.server.address)) as client:
+            task = await client.submit("mail")
+            await eventually(lambda: client.get(task), lambda info: info.message)
+        await tab.go("tasks?kind=mail", "Tasks")
+        await tab.page.get_by_role("button", name="Run all now").click()
+        await expect(tab.page.get_by_role("dialog")).to_contain_text("until its webhook is up")

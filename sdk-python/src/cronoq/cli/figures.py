@@ -24,16 +24,16 @@ Since = Annotated[str | None, typer.Option(help=f"Start of the window: {MOMENTS}
 Before = Annotated[str | None, typer.Option(help="Its end; written like --since.")]
 
 
-def _local(instant: datetime) -> str:
-    """Local time as `--since` takes it, with the date unless that is today."""
-    local = instant.astimezone()
-    is_today = local.date() == datetime.now().astimezone().date()
-    return local.strftime("%H:%M:%S" if is_today else "%Y-%m-%d %H:%M:%S")
+def _local(*instants: datetime) -> list[str]:
+    """Local times as `--since` takes them, with dates unless all are of today."""
+    local = [one.astimezone() for one in instants]
+    is_today = {one.date() for one in local} == {datetime.now().astimezone().date()}
+    return [one.strftime("%H:%M:%S" if is_today else "%Y-%m-%d %H:%M:%S") for one in local]
 
 
 def _close(output: Output, since: datetime, before: datetime, omitted: int) -> None:
     left_out = f"; {omitted} more are left out" if omitted else ""
-    output.error(f"from {_local(since)} to {_local(before)}{left_out}")
+    output.error(f"from {' to '.join(_local(since, before))}{left_out}")
 
 
 @app.command()
@@ -54,7 +54,7 @@ def errors(
         if more := len(group.tenants) + group.tenants_omitted - len(worst):
             named.append(f"{more} more")
         counts = (group.attempts, group.failed, group.redriven, group.recovered)
-        times = (_local(group.first_at), _local(group.last_at))
+        times = _local(group.first_at, group.last_at)
         example = group.example_ids[:1] or None
         return *counts, group.pool, group.kind, *times, named or None, example, group.signature
 

@@ -10,13 +10,17 @@ from typing import Annotated, Any
 
 import typer
 
+from cronoq.errors import CronoqError, UnavailableError
 from cronoq.spec import TaskFilter, TaskStatus
+from cronoq.transport._versions import lacks_call
 
 from .durations import with_units
 from .inputs import instant, pairs, words
-from .root import session
+from .root import CommandSession, session
 
 MOMENTS = "an age such as 90m, 2h or 7d, a local time such as 12:00, or ISO 8601"
+
+_OF_LIVE_TASKS = ("cancel", "reschedule")
 
 Pool = Annotated[list[str] | None, typer.Option("--pool", help="Any of these pools.")]
 
@@ -89,14 +93,31 @@ def task_filter(
     )
 
 
-def _why_empty(chosen: TaskFilter) -> str:
+def _why_empty(chosen: TaskFilter, command: str) -> str:
     since, before = chosen.ended_since, chosen.ended_before
     if isinstance(since, datetime) and since > datetime.now(UTC):
         return "--since is in the future; ISO 8601 without an offset is UTC"
     are_live = chosen.statuses and all(one < TaskStatus.SUCCEEDED for one in chosen.statuses)
     if are_live and (since or before):
         return "--since and --before select tasks that have ended, and --status those that have not"
+    have_ended = chosen.statuses and all(one >= TaskStatus.SUCCEEDED for one in chosen.statuses)
+    if command in _OF_LIVE_TASKS and (since or before or have_ended):
+        options = "--since and --before select" if since or before else "--status selects"
+        return f"{options} tasks that have ended, and {command} takes those that have not"
+    if command in ("redrive", "delete") and are_live:
+        return f"--status selects tasks that have not ended, and {command} takes those that have"
     return ""
+
+
+def _searches_less(here: CommandSession) -> bool:
+    """Whether the server is older than protocol 8, which also brought this cheap call."""
+    try:
+        here.run(lambda client: client.backlogs())
+    except UnavailableError:
+        raise
+    except CronoqError as error:
+        return lacks_call(error)
+    return False
 
 
 def with_filter(command: Callable[..., None]) -> Callable[..., None]:
@@ -113,8 +134,11 @@ def with_filter(command: Callable[..., None]) -> Callable[..., None]:
         if empty and is_change:
             raise typer.BadParameter(f"--{empty[0]} is empty")
         chosen = task_filter(**{name: given.pop(name) for name in options})
-        if reason := _why_empty(chosen):
-            session(given["context"]).output.warn(f"no task can match: {reason}")
+        here = session(given["context"])
+        if reason := _why_empty(chosen, command.__name__):
+            here.output.warn(f"no task can match: {reason}")
+        if chosen.text and _searches_less(here):
+            here.output.warn("--text: this server is too old to search tenants and sequences")
         command(chosen=chosen, **given)
 
     run.__name__, run.__doc__ = command.__name__, command.__doc__

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import sys
+from contextlib import suppress
 from typing import Annotated, Any
 
 import typer
 
+from cronoq.errors import CronoqError
 from cronoq.spec import Priority, TaskFilter
 from cronoq.views import BulkOutcome
 
@@ -91,6 +93,9 @@ def _reschedule_all(
     done = run(dry_run=dry_run)
     output.missing(done.unavailable_shards)
     output.is_incomplete = bool(done.unavailable_shards)
+    if done.matched:
+        with suppress(CronoqError):  # the change is made, and its counts must be shown
+            _warn_of_outages(here, chosen)
     if output.as_json:
         counts = {
             name: getattr(done, name) for name in ("matched", "changed", "unchanged", "refused")
@@ -102,6 +107,14 @@ def _reschedule_all(
         output.say(f"{done.unchanged} need no change")
     for cause, count in done.refused_by_cause:
         output.say(f"{count} cannot be moved: they {_CAUSES.get(cause, f'are held by {cause}')}")
+
+
+def _warn_of_outages(here: CommandSession, chosen: TaskFilter) -> None:
+    for worker in here.run(lambda client: client.workers()):
+        if worker.outage and (not chosen.pools or worker.pool in chosen.pools):
+            here.output.warn(
+                f"tasks of pool {worker.pool} wait until its webhook is up again: {worker.outage}"
+            )
 
 
 def _movable(counts: BulkOutcome) -> int:

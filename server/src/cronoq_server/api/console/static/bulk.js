@@ -3,7 +3,7 @@ import { useEffect, useRef, useState } from "./lib/preact.js";
 import { html } from "./markup.js";
 import { call } from "./api.js";
 import { count, counted } from "./format.js";
-import { NotMoved, RescheduleFields, SKIPS_NOTHING, isChange } from "./reschedule.js";
+import { NotMoved, Outages, RescheduleFields, SKIPS_NOTHING, isChange } from "./reschedule.js";
 
 const ACTIONS = {
   reschedule: { verb: "Reschedule", label: "Run all now…", past: "rescheduled", effect: `Those that wait get this start and priority. ${SKIPS_NOTHING}`, how: { delay_s: 0 } },
@@ -80,6 +80,7 @@ export function Bulk({ filter, description, disabled, done }) {
       ${job && !job.counting && html`<progress aria-label="Progress" max=${job.total} value=${job.matched}></progress>
         ${job.matched > job.changed && !isReschedule && html`<p class="note warn">${count(job.matched - job.changed)} left unchanged: ${left}.</p>`}`}
       ${isReschedule && isChange(job.how) && html`<${NotMoved} unchanged=${job.unchanged} causes=${job.causes}/>`}
+      ${isReschedule && job.matched > 0 && html`<${Outages} pools=${filter.pools}/>`}
       ${job?.counting && !isReschedule && job.refused > 0 && html`<p class="note warn">${count(job.refused)} of them cannot be redriven this way.</p>`}
       ${job?.action === "cancel" && !job.counting && !job.busy && job.matched < job.total && (job.stopped || job.error) && html`<p class="note">Matching tasks that waited for the cancelled ones go on in 30 seconds.</p>`}
       ${job?.repeated > 0 && html`<p class="note warn">${counted(job.repeated, "finished step")} will run again.</p>`}

@@ -35,7 +35,7 @@ export function ErrorTable({ groups }) {
     ["Redriven", (one) => count(one.redriven), "number"],
     ["Recovered", (one) => count(one.recovered), "number"],
     ["First", (one) => html`<${Time} ns=${one.first_unix_ns}/>`],
-    ["Last", (one) => html`<${Time} ns=${one.last_unix_ns}/>`],
+    ["Last", (one) => html`<${Time} ns=${one.last_unix_ns} other=${one.first_unix_ns}/>`],
     ["Tenants", (one) => html`<${Tenants} group=${one}/>`],
   ]}/>`;
 }

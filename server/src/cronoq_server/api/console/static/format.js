@@ -16,11 +16,10 @@ export const counted = (value, noun) => `${count(value)} ${noun}${value === 1 ? 
 
 export const words = (name) => name.replaceAll("_", " ");
 
-// In the reader's zone; today's instants without their date.
-export function instant(ns) {
-  const date = new Date(millis(ns));
-  return (date.toDateString() === new Date().toDateString() ? clock : day).format(date);
-}
+const isToday = (ns) => new Date(millis(ns)).toDateString() === new Date().toDateString();
+
+// In the reader's zone; without the date if it is of today, and so is the other end of its range.
+export const instant = (ns, other) => (isToday(ns) && isToday(other ?? ns) ? clock : day).format(millis(ns));
 
 export const exact = (ns) => `${zoned.format(millis(ns))} (${new Date(millis(ns)).toISOString()})`;
 

@@ -17,8 +17,8 @@ export function Status({ of, isSuperseded }) {
 }
 
 // An instant in the reader's zone, with the exact one on hover.
-export function Time({ ns, relative }) {
-  return ns ? html`<time datetime=${new Date(millis(ns)).toISOString()} title=${exact(ns)}>${relative ? ago(ns) : instant(ns)}</time>` : null;
+export function Time({ ns, relative, other }) {
+  return ns ? html`<time datetime=${new Date(millis(ns)).toISOString()} title=${exact(ns)}>${relative ? ago(ns) : instant(ns, other)}</time>` : null;
 }
 
 export function Trouble({ error }) {

@@ -3,6 +3,7 @@ import { useEffect, useRef, useState } from "./lib/preact.js";
 import { html } from "./markup.js";
 import { call } from "./api.js";
 import { count } from "./format.js";
+import { useListing } from "./hooks.js";
 import { Act, Trouble } from "./parts.js";
 
 const WAITING = ["blocked", "scheduled", "ready", "retrying"];
@@ -39,6 +40,13 @@ export function RescheduleFields({ how, changed }) {
 export function NotMoved({ unchanged, causes }) {
   return html`${unchanged > 0 && html`<p class="note">${count(unchanged)} of them need no change.</p>`}
     ${Object.entries(causes).map(([cause, number]) => html`<p class="note warn">${count(number)} cannot be moved: they ${CAUSES[cause] ?? `are held by ${cause}`}.</p>`)}`;
+}
+
+// The webhooks that are down, of these pools or of all: no new start helps their tasks.
+export function Outages({ pools }) {
+  const [view] = useListing("workers", {});
+  return (view?.workers ?? []).filter((one) => one.outage && (!pools?.length || pools.includes(one.pool)))
+    .map((one) => html`<p class="note warn">Tasks of pool ${one.pool} wait until its webhook is up again: ${one.outage}</p>`);
 }
 
 export function RescheduleButtons({ task, done }) {

@@ -4,7 +4,7 @@ import { html } from "./markup.js";
 import { call } from "./api.js";
 import { counted } from "./format.js";
 import { ENDED, isRedrivable } from "./links.js";
-import { SKIPS_NOTHING, waitsForTime } from "./reschedule.js";
+import { Outages, SKIPS_NOTHING, waitsForTime } from "./reschedule.js";
 
 const ACTIONS = [
   { verb: "Run", when: " now", past: "rescheduled", kind: "", method: "POST", suffix: "/reschedule", flag: "changed", appliesTo: waitsForTime, effect: SKIPS_NOTHING },
@@ -84,6 +84,7 @@ export function SelectionActions({ selection, done }) {
     ${job && html`<dialog ref=${box} aria-labelledby="selection-title" onClose=${() => setJob(null)}>
       <h2 id="selection-title">${job.action.verb} selected tasks${job.action.when}</h2>
       <p>${job.action.effect}</p>
+      ${job.action.suffix === "/reschedule" && html`<${Outages} pools=${job.tasks.map((task) => task.pool)}/>`}
       <p role="status"><b>${hasBegun && `${job.changed} of ${counted(job.tasks.length, "task")} ${job.action.past}.`}</b></p>
       ${job.problems?.map(([task, message]) => html`<p class="note warn"><b>${task.kind}</b> ${task.key ?? `#${task.id}`}: ${message}</p>`)}
       <div class="row">

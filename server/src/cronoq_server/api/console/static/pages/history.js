@@ -59,7 +59,7 @@ export function History({ who, values }) {
     </form>
     <${Trouble} error=${errorsTrouble ?? figuresTrouble}/>
     <${Missing} shards=${view?.unavailable_shards}/>
-    ${view && html`<p class="dim">From <${Time} ns=${view.since_unix_ns}/> to <${Time} ns=${view.before_unix_ns}/>.
+    ${view && html`<p class="dim">From <${Time} ns=${view.since_unix_ns} other=${view.before_unix_ns}/> to <${Time} ns=${view.before_unix_ns} other=${view.since_unix_ns}/>.
       ${given.tenant && " Only errors are recorded by tenant."}</p>`}
     ${figures && html`<${Course} view=${figures}/>`}
     ${seesErrors && (errors || !errorsTrouble) && html`<section class="card"><h2>Errors</h2><${ErrorTable} groups=${errors?.groups}/>
