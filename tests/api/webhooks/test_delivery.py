@@ -74,7 +74,7 @@ async def test_retries_keep_the_id_and_follow_retry_after(receiver: Receiver) ->
     async with served(pool(receiver.url)) as server:
         task_id = await server.submit()
         for attempt, (status, wait_s, headers) in enumerate(
-            [(500, 7, {"retry_after": "7"}), (500, 1, {})], 1
+            [(429, 7, {"retry_after": "7"}), (500, 1, {})], 1
         ):
             (await receiver.next()).answer(status, b"", **headers)
             task = await server.reaches(task_id, "retrying", attempt)
@@ -91,7 +91,7 @@ async def test_retry_after_does_not_shorten_the_backoff(receiver: Receiver) -> N
     """Otherwise an endpoint could use up all attempts within seconds."""
     async with served(pool(receiver.url)) as server:
         task_id = await server.submit(retry={"initial_backoff_s": 40, "jitter": False})
-        (await receiver.next()).answer(500, retry_after="0")
+        (await receiver.next()).answer(429, retry_after="0")
         task = await server.reaches(task_id, "retrying")
         assert int(task["next_run_unix_ns"]) - server.clock.now().wall == 40 * 10**9
 

@@ -12,16 +12,16 @@ ends the outage. With a concurrency of 10:
 
 The first pause is short, since five failures in a row also occur by chance.
 
-A 429 or 503 says that the handler did not run, so it uses no attempt, whether or not an outage is
-known: a new leader knows of none. While the pool is not slowed, the task's own wait doubles.
+A pool with fewer tasks is not slowed. But a task that gets 429 or 503 again, with no success of any
+task in between, uses no attempt either. Its own wait then doubles, up to the longest pause.
 
 A run of 500s may be an outage or a batch of bad tasks, which would hold up the tasks behind it for
 hours. So they slow the pool for `PATIENCE` at most, and are then ignored for twice as long.
 
 The failures that use no attempt may be the tasks' own too: a gateway answers 502 both when the
-application is away and when a task crashes it. So each task has a limited number of them.
-After a 502 the probes also go through the tasks faster, to reach one that succeeds: with ten
-failing tasks the pause is 3 s at most, and with thirty or more it is 1 s.
+application is away and when a task crashes it. So each task has a limited number of them in one
+outage. After a 502 the probes also go through the tasks faster, to reach one that succeeds: with
+ten failing tasks the pause is 3 s at most, and with thirty or more it is 1 s.
 """
 
 from __future__ import annotations
@@ -38,14 +38,8 @@ PAUSE_MAX: Final = 30 * SECOND
 SEARCH_PAUSE: Final = SECOND
 _DOUBLINGS_MAX: Final = 6
 
-DECLINES_MAX: Final = 1000
-"""So many of a task's 429s and 503s use no attempt."""
-
-DISCONNECTS_MAX: Final = 100
-"""A 502 or a broken connection uses none until its task has failed this often in one outage."""
-
-DECLINED_TASKS_MAX: Final = 100_000
-"""Then the counts start again, since nothing else removes those of cancelled tasks."""
+EXCUSED_MAX: Final = {Result.UNAVAILABLE: 1000, Result.DISCONNECTED: 100}
+"""These results use no attempt until their task has failed this often in one outage."""
 
 PATIENCE: Final = 300 * SECOND
 """Also how long an outage lasts without a task to probe with."""
@@ -61,7 +55,6 @@ class Circuit:
     def __init__(self) -> None:
         self.outage = ""
         self._failures: Counter[int] = Counter()  # by task, since the last reset
-        self._declines: Counter[int] = Counter()  # by task
         self._pause: Duration = 0
         self._probe_at: Instant = 0
         self._errors_since: Instant | None = None
@@ -98,7 +91,7 @@ class Circuit:
         """Takes note of how a request ended.
 
         Args:
-            task_id: Its task, which has another number after each redrive.
+            task_id: Its task.
             verdict: How it ended.
             began: When it was sent.
             now: When it ended.
@@ -109,23 +102,14 @@ class Circuit:
         """
         result, report = verdict
         if not isinstance(report, Failed) or report.permanent or self._blames_task(result, now):
-            self._declines.pop(task_id, None)
             self.reset()
             return False
-        if result is Result.UNAVAILABLE:
-            if len(self._declines) >= DECLINED_TASKS_MAX:
-                self._declines.clear()
-            self._declines[task_id] += 1
         if result is not Result.UNREACHABLE:
             self._failures[task_id] += 1
-        is_down = (
-            bool(self.outage)
-            or result is Result.UNREACHABLE
-            or len(self._failures) >= FAILED_TASKS_MIN
-        )
-        is_excused = self._excuses(task_id, result, may_repeat=is_down and may_run_twice)
-        if not is_down:
-            return is_excused
+            if not self.outage and len(self._failures) < FAILED_TASKS_MIN:
+                is_repeat = 1 < self._failures[task_id] <= EXCUSED_MAX[Result.UNAVAILABLE]
+                return is_repeat and result is Result.UNAVAILABLE
+        is_excused = self._excuses(task_id, result, may_run_twice=may_run_twice)
         if self.outage and began < self._probe_at:
             return is_excused  # it was under way already, and is no probe
         self.outage = report.message.partition("\n")[0]
@@ -140,7 +124,7 @@ class Circuit:
 
     def wait_of(self, task_id: int) -> Duration:
         """The least wait after a failure that uses no attempt although the pool is not slowed."""
-        return min(SECOND << min(self._declines[task_id], _DOUBLINGS_MAX) >> 1, PAUSE_MAX)
+        return min(SECOND << min(self._failures[task_id], _DOUBLINGS_MAX) >> 1, PAUSE_MAX)
 
     def _blames_task(self, result: Result, now: Instant) -> bool:
         """Whether an application's errors have lasted so long that they count as the tasks'."""
@@ -153,10 +137,10 @@ class Circuit:
             self._errors_ignored_until = now + 2 * PATIENCE
         return now < self._errors_ignored_until
 
-    def _excuses(self, task_id: int, result: Result, *, may_repeat: bool) -> bool:
-        """Whether a failure uses no attempt; `may_repeat` allows it if the handler may have run."""
-        if result is Result.UNAVAILABLE:
-            return self._declines[task_id] <= DECLINES_MAX
-        if result is Result.DISCONNECTED:
-            return may_repeat and self._failures[task_id] <= DISCONNECTS_MAX
-        return result is Result.UNREACHABLE  # nothing was sent, so the task can't be the cause
+    def _excuses(self, task_id: int, result: Result, *, may_run_twice: bool) -> bool:
+        """Whether a failure during an outage uses no attempt."""
+        if result is Result.UNREACHABLE:
+            return True  # nothing was sent, so the task can't be the cause
+        if result is Result.DISCONNECTED and not may_run_twice:
+            return False
+        return self._failures[task_id] <= EXCUSED_MAX.get(result, 0)

@@ -296,14 +296,13 @@ class WebhookWorker:
         lease, (result, report) = delivery.lease, verdict
         self._results[result] += 1
         may_run_twice = lease.last_attempt is None or lease.last_attempt.renewable
-        task_id = lease.put_back or lease.task_id
         is_excused = self._circuit.record(
-            task_id, verdict, began, self._clock.now().mono, may_run_twice=may_run_twice
+            lease.task_id, verdict, began, self._clock.now().mono, may_run_twice=may_run_twice
         )
         if is_excused and isinstance(report, Failed):
             wait = report.retry_after
             if not self._circuit.outage:
-                wait = max(wait or 0, self._circuit.wait_of(task_id))
+                wait = max(wait or 0, self._circuit.wait_of(lease.task_id))
             report = replace(report, uses_attempt=False, retry_after=wait)
         may_run_on = isinstance(report, Failed) and report.still_running
         if may_run_on and (lease.spec.sequence or lease.spec.resources):
