@@ -103,13 +103,13 @@ it("a worker answers probes and puts its schedules", async () => {
   );
 
   // Only an explicit put resumes a schedule that a failure has stopped.
-  const schedule = { name: "chain", cron: "@yearly", overlap: "queue_on_success" } as const;
-  const chained = { ...schedule, template: { kind: "chain" } };
+  const chain = { name: "chain", cron: "@yearly", overlap: "queue_on_success" } as const;
+  const chained = { ...chain, template: { kind: "chain" } };
   await soon(next.stop());
   await client.putSchedule(chained);
   await client.cancel(await client.triggerSchedule("chain"));
   await using restarted = new Worker({ endpoint, logger });
-  restarted.handler("chain", () => 1, { schedule }).start();
+  restarted.handler("chain", () => 1, { schedule: chain }).start();
   await soon(restarted.waitReady());
   assert.equal((await client.schedule("chain")).chainBroken, true);
   await client.putSchedule(chained);

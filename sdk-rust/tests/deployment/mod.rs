@@ -28,7 +28,7 @@ async fn a_worker_answers_probes_and_puts_its_schedules() -> cronoq::Result<()> 
     let (client, endpoint) = (&bench.client, bench.server.endpoint());
     let template = || TaskSpec::new("square", 3);
 
-    let mut chained = NewSchedule::cron("chain", "@yearly", template());
+    let mut chained = NewSchedule::cron("chain", "@yearly", TaskSpec::new("linger", ()));
     chained.overlap = Some(Overlap::QueueOnSuccess);
     client.save_schedule(&chained).await?;
     client.cancel(client.trigger_schedule("chain").await?).await?;
