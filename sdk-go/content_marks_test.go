@@ -194,3 +194,28 @@ func TestMsgpack_GivesBytesTheLettersOfText(t *testing.T) {
 		t.Errorf("got %q, %v", note.Body, err)
 	}
 }
+
+func TestStrictTakesAnEmbeddedPointerWholeOrNotAtAll(t *testing.T) {
+	type Trailer struct{ Load int }
+	type Auto struct {
+		*Trailer
+		Seats, Doors int
+	}
+	type Home struct{ Rooms int }
+	for names, isValid := range map[string]bool{"": true, "Rooms": true, "Seats Doors": true, "Seats": false, "Load": false} {
+		sent := map[string]int{}
+		for name := range strings.FieldsSeq(names) {
+			sent[name] = 1
+		}
+		for _, codec := range []Codec{JSONCodec{Strict: true}, MsgpackCodec{Strict: true}} {
+			var got struct {
+				*Auto
+				*Home
+			}
+			payload, contentType, _ := codec.Encode(sent)
+			if err := codec.Decode(payload, contentType, &got); (err == nil) != isValid {
+				t.Errorf("%T with %q: %v", codec, names, err)
+			}
+		}
+	}
+}

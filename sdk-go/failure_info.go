@@ -31,10 +31,14 @@ type FailureInfo struct {
 
 // Decode decodes the details into what into points to, as [JSONCodec] does. Absent details are null.
 func (f FailureInfo) Decode(into any) error {
+	if data, isBytes := into.(*[]byte); isBytes && data != nil { // The codec would give it the JSON text.
+		*data = nil
+		into = &data
+	}
 	if len(f.Details) == 0 {
 		return JSONCodec{}.Decode([]byte("null"), jsonType, into)
 	}
-	return JSONCodec{}.Decode(f.Details, jsonType, into)
+	return JSONCodec{}.Decode(f.Details, base64Type, into)
 }
 
 // WithCode wraps the error of a handler or step, and adds a code and details for programs. They are kept

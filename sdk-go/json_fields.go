@@ -33,6 +33,7 @@ type typeInfo struct {
 	writesBinary, readsBinary bool
 	// The type has methods or a layout for the MessagePack library.
 	writesMsgpack, readsMsgpack bool
+	hasOnlyLayout               bool // It has no method that reads MessagePack.
 	// The library lays its embedded structs out differently: one has a name, or a hidden field.
 	embedsDifferently         bool
 	jsonFields, msgpackFields []jsonField
@@ -67,6 +68,7 @@ func infoOf(of reflect.Type) *typeInfo {
 			isNamed := !strings.HasPrefix(field.Tag.Get("json")+",", ",") || field.Tag.Get("msgpack") != ""
 			info.embedsDifferently = info.embedsDifferently || (field.Anonymous && (isNamed || hasHidden || embedsDifferently(field.Type)))
 			if field.Name == "_msgpack" {
+				info.hasOnlyLayout = !info.readsMsgpack
 				info.writesMsgpack, info.readsMsgpack = true, true
 			}
 		}

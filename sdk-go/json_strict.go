@@ -41,7 +41,7 @@ func checkStrictly(value any, of reflect.Type, isMsgpack bool, path string) erro
 			fields = info.msgpackFields
 		}
 		if pairs, isMap := value.(map[string]any); isMap {
-			return checkFieldsStrictly(pairs, fields, isMsgpack, path)
+			return checkFieldsStrictly(pairs, of, fields, isMsgpack, path)
 		}
 	}
 	return nil
@@ -52,7 +52,7 @@ func isBytesOrText(value any) bool {
 	return kind == reflect.Slice || kind == reflect.String
 }
 
-func checkFieldsStrictly(pairs map[string]any, fields []jsonField, isMsgpack bool, path string) error {
+func checkFieldsStrictly(pairs map[string]any, of reflect.Type, fields []jsonField, isMsgpack bool, path string) error {
 	var problems []string
 	isPresent := make([]bool, len(fields))
 	for _, key := range slices.Sorted(maps.Keys(pairs)) {
@@ -67,7 +67,7 @@ func checkFieldsStrictly(pairs map[string]any, fields []jsonField, isMsgpack boo
 		}
 	}
 	for index, field := range fields {
-		if !isPresent[index] && !field.omitEmpty && !field.omitZero && field.of.Kind() != reflect.Pointer {
+		if !isPresent[index] && !field.omitEmpty && !field.omitZero && !staysNil(of, field.index, fields, isPresent) {
 			problems = append(problems, fmt.Sprintf("%s.%s is missing", path, field.name))
 		}
 	}
@@ -75,4 +75,18 @@ func checkFieldsStrictly(pairs map[string]any, fields []jsonField, isMsgpack boo
 		return fmt.Errorf("%s", strings.Join(problems, "; "))
 	}
 	return nil
+}
+
+// staysNil reports whether a missing field is a pointer, or is promoted through one that no present
+// field has allocated.
+func staysNil(of reflect.Type, index []int, fields []jsonField, isPresent []bool) bool {
+	for len(index) > 0 && of.FieldByIndex(index).Type.Kind() != reflect.Pointer {
+		index = index[:len(index)-1]
+	}
+	for position, other := range fields {
+		if isPresent[position] && len(other.index) > len(index) && slices.Equal(other.index[:len(index)], index) {
+			return false
+		}
+	}
+	return len(index) > 0
 }

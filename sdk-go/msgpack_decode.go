@@ -3,7 +3,6 @@ package cronoq
 import (
 	"bytes"
 	"encoding"
-	"encoding/base64"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -79,6 +78,8 @@ func (r msgpackReader) read(into reflect.Value) error {
 		instant, err := r.DecodeTime()
 		into.Set(reflect.ValueOf(instant))
 		return err
+	case r.hasBase64 && info.hasOnlyLayout && isMsgpackMap(code): // The library would keep the letters.
+		return r.readStruct(into)
 	case kind == reflect.Interface, info.readsMsgpack, msgpcode.IsBin(code) && (info.readsBinary || info.readsText):
 		return r.DecodeValue(into)
 	case info.readsJSON, info.readsText, info.embedsDifferently && r.forms != jsonForms:
@@ -86,14 +87,15 @@ func (r msgpackReader) read(into reflect.Value) error {
 		if err != nil {
 			return err
 		}
-		return readEitherForm(raw, into, r.forms)
+		return r.readEitherForm(raw, into)
 	}
 	return r.readByKind(into, code)
 }
 
 // readJSONForm reads one value as encoding/json would: through the type's methods, if it has them.
-func readJSONForm(raw []byte, into reflect.Value, forms msgpackForms) error {
-	reader, info := newMsgpackReader(raw, forms), infoOf(into.Type())
+func (r msgpackReader) readJSONForm(raw []byte, into reflect.Value) error {
+	reader, info := newMsgpackReader(raw, r.forms), infoOf(into.Type())
+	reader.hasBase64 = r.hasBase64
 	if !info.readsJSON && !info.readsText {
 		return reader.readByKind(into, raw[0])
 	}
@@ -153,7 +155,7 @@ func (r msgpackReader) readByKind(into reflect.Value, code byte) error {
 		return err
 	case r.hasBase64 && msgpcode.IsString(code) && isByteSlice(into.Type()):
 		text, err := r.DecodeString()
-		data, invalid := base64.StdEncoding.DecodeString(text)
+		data, invalid := fromBase64(text)
 		if invalid != nil { // It is text, which the sender may have written beside its bytes.
 			data = []byte(text)
 		}

@@ -53,8 +53,8 @@ func formsOf(contentType string, isStrict bool) msgpackForms {
 }
 
 // readEitherForm reads one value of a type whose two forms may differ.
-func readEitherForm(raw []byte, into reflect.Value, forms msgpackForms) error {
-	err := readJSONForm(raw, into, forms)
+func (r msgpackReader) readEitherForm(raw []byte, into reflect.Value) error {
+	forms, err := r.forms, r.readJSONForm(raw, into)
 	if forms == jsonForms || (err == nil && msgpcode.IsString(raw[0]) && writesAs(raw, into)) {
 		return err
 	}

@@ -260,6 +260,9 @@ func decode(payload []byte, contentType string, into any, ownType string, isStri
 			return decodeNull(into)
 		}
 		err := decodeJSON(payload, into)
+		if err != nil && parameterOf(contentType, "bytes") == "base64" && decodeURLSafeJSON(payload, into) {
+			err = nil
+		}
 		if err == nil && isStrict {
 			err = decodeStrictly(payload, into, jsonType)
 		}

@@ -1,0 +1,61 @@
+package cronoq
+
+import (
+	"bytes"
+	"encoding/base64"
+	"encoding/json"
+	"reflect"
+)
+
+// pydantic can write base64 in the URL-safe alphabet, which encoding/json refuses.
+
+func fromBase64(text string) ([]byte, error) {
+	if data, err := base64.StdEncoding.DecodeString(text); err == nil {
+		return data, nil
+	}
+	return base64.URLEncoding.DecodeString(text)
+}
+
+// decodeURLSafeJSON decodes JSON whose bytes are in either alphabet, and reports whether it could.
+func decodeURLSafeJSON(payload []byte, into any) bool {
+	var value any
+	decoder := json.NewDecoder(bytes.NewReader(payload))
+	decoder.UseNumber()
+	if !json.Valid(payload) || decoder.Decode(&value) != nil {
+		return false
+	}
+	standard, err := marshalJSON(withBytes(value, reflect.TypeOf(into)))
+	return err == nil && decodeJSON(standard, into) == nil
+}
+
+// withBytes decodes, in place, the strings of an untyped value that a type reads as bytes.
+func withBytes(value any, of reflect.Type) any {
+	kind, info := of.Kind(), infoOf(of)
+	if info.readsJSON || info.readsText {
+		return value
+	}
+	if kind == reflect.Pointer {
+		return withBytes(value, of.Elem())
+	}
+	switch value := value.(type) {
+	case string:
+		if data, err := fromBase64(value); err == nil && isByteSlice(of) {
+			return data
+		}
+	case []any:
+		if kind == reflect.Slice || kind == reflect.Array {
+			for index, item := range value {
+				value[index] = withBytes(item, of.Elem())
+			}
+		}
+	case map[string]any:
+		for key, item := range value {
+			if kind == reflect.Map {
+				value[key] = withBytes(item, of.Elem())
+			} else if index := findField(info.jsonFields, key); index >= 0 {
+				value[key] = withBytes(item, info.jsonFields[index].of)
+			}
+		}
+	}
+	return value
+}
