@@ -27,7 +27,9 @@ use crate::payload::marks::Marks;
 use crate::payload::msgpack::decode_as_json_would;
 use crate::payload::read_typed::ReadTyped;
 use crate::payload::reader::Reader;
-use crate::payload::trials::{PROBE_LENGTH_MAX, Place, Syntax, Trials, cuts_for, find_places};
+use crate::payload::trials::{
+    PROBE_LENGTH_MAX, Place, Syntax, Trials, cuts_for, find_places, value_at,
+};
 use crate::payload::watched::{Cause, Seen, observe};
 
 /// A tag takes a number for the index of a variant, but only if it is written with 8 or 64 bits.
@@ -171,12 +173,4 @@ impl Trials<'_, '_> {
             || !self.trial(&excerpt, &place.binary_probe(), true).is_read;
         Some(if asks_for_bytes { Field::Bytes } else { Field::TextOrBytes })
     }
-}
-
-fn value_at<'a>(whole: &'a mut Value, path: &[usize]) -> &'a mut Value {
-    path.iter().fold(whole, |value, index| match value {
-        Value::Array(items) => &mut items[*index],
-        Value::Map(pairs) => &mut pairs[*index].1,
-        scalar => scalar,
-    })
 }

@@ -308,3 +308,29 @@ fn an_item_of_a_large_tuple_is_not_read_as_the_first() {
     let data = (File { data: "x".to_owned() }, File { data });
     assert_reads(&sent, &Flattened { own: 1, file: File { data } });
 }
+
+#[test]
+fn a_node_buffer_becomes_bytes_only_for_a_field_that_wants_them() {
+    let buffer = json!({"type": "Buffer", "data": [0, 255]});
+    let sent = json!({"own": buffer, "data": buffer});
+    assert_reads(&sent, &Flattened { own: buffer.clone(), file: File { data: bytes() } });
+    assert_reads(&sent, &Flattened { own: bytes(), file: File { data: vec![0_u8, 255] } });
+    assert_reads(&buffer, &Either::<ByteBuf, Json>::First(bytes()));
+    assert_reads(&buffer, &Either::<Vec<Json>, Json>::Second(buffer.clone()));
+    let parts: Vec<_> = (0..100).map(|_| Part::File { data: vec![0, 255] }).collect();
+    assert_reads(&vec![json!({"type": "File", "data": buffer}); 100].into(), &parts);
+}
+
+#[test]
+fn url_safe_base64_is_decoded() {
+    let (sent, data) = (json!({"own": "-_8=", "data": "-_8="}), ByteBuf::from([251, 255]));
+    assert_reads(&sent, &Flattened { own: data.to_vec(), file: File { data: data.clone() } });
+    assert_reads(&sent, &Flattened { own: data, file: File { data: "-_8=".to_owned() } });
+}
+
+#[test]
+fn base64_in_the_details_of_a_failure_is_decoded() {
+    let details_json = br#"{"data":"AP8="}"#.to_vec();
+    let failure = crate::FailureInfo { code: String::new(), details_json };
+    assert_eq!(failure.details::<File<ByteBuf>>().unwrap().data, bytes());
+}

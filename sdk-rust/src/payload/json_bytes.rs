@@ -7,6 +7,7 @@
 use std::fmt;
 
 use base64::Engine as _;
+use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE};
 use serde::de::{
     DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess, VariantAccess, Visitor,
 };
@@ -18,7 +19,12 @@ pub(crate) struct Base64Bytes<T>(pub(crate) T);
 
 /// A string that is not base64 is text, which the sender may have written beside its bytes.
 pub(crate) fn from_base64(text: &[u8]) -> Vec<u8> {
-    base64::prelude::BASE64_STANDARD.decode(text).unwrap_or_else(|_| text.to_vec())
+    in_either_alphabet(text).unwrap_or_else(|_| text.to_vec())
+}
+
+/// Decodes base64, which pydantic can also write in the URL-safe alphabet.
+pub(crate) fn in_either_alphabet(text: &[u8]) -> Result<Vec<u8>, base64::DecodeError> {
+    BASE64_STANDARD.decode(text).or_else(|_| BASE64_URL_SAFE.decode(text))
 }
 
 macro_rules! pass_visitor {

@@ -85,7 +85,7 @@ fn is_plain_bytes(trials: &mut Trials<'_, '_>, place: &Place<'_>, cut: Cut) -> O
 }
 
 /// The bits of the floats that `serde_json` makes of the integers beyond 64 bits in valid JSON.
-fn rounded_integers(json: &[u8]) -> BTreeSet<u64> {
+pub(crate) fn rounded_integers(json: &[u8]) -> BTreeSet<u64> {
     let (mut is_in_string, mut is_escaped) = (false, false);
     let words = json.split(|byte| {
         is_in_string ^= *byte == b'"' && !is_escaped;

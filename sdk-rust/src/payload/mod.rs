@@ -17,6 +17,7 @@ mod losses;
 mod lossless;
 mod marks;
 mod msgpack;
+mod node_buffers;
 pub(crate) mod read_typed;
 mod reader;
 mod serde_methods;
@@ -328,7 +329,12 @@ fn read_checked(
     is_strict: bool,
     read: &mut ReadTyped<'_>,
 ) -> std::result::Result<(), String> {
-    let (outcome, seen) = watched::observe(|| (syntax.read)(payload, marks, read));
+    let (mut outcome, mut seen) = watched::observe(|| (syntax.read)(payload, marks, read));
+    let rewritten = node_buffers::as_lists(payload, syntax, marks, &seen, is_strict, read)?;
+    let payload = rewritten.as_deref().unwrap_or(payload);
+    if rewritten.is_some() {
+        (outcome, seen) = watched::observe(|| (syntax.read)(payload, marks, read));
+    }
     outcome?;
     losses::check(payload, syntax, marks, &seen, is_strict, read)?;
     hidden_bytes::correct(payload, syntax, marks, &seen, is_strict, read)

@@ -10,7 +10,7 @@ use rmpv::ValueRef;
 use serde::de::value::{MapAccessDeserializer, MapDeserializer, SeqDeserializer};
 use serde::de::{self, DeserializeSeed, Deserializer, IntoDeserializer, Visitor};
 
-use crate::payload::json_bytes::from_base64;
+use crate::payload::json_bytes::{from_base64, in_either_alphabet};
 use crate::payload::marks::Marks;
 use crate::payload::timestamps::{TIMESTAMP_TYPE, timestamp_text};
 
@@ -108,7 +108,12 @@ impl<'a> Reader<'a> {
             ));
         }
         if self.is_text() {
-            let bytes = base64::prelude::BASE64_STANDARD.decode(self.text()?);
+            let text = self.text()?.as_bytes();
+            let bytes = if self.marks.has_base64 {
+                in_either_alphabet(text)
+            } else {
+                base64::prelude::BASE64_STANDARD.decode(text)
+            };
             return bytes.map(Some).map_err(|_| invalid("expected a list, got a string"));
         }
         if matches!(self.marker()?, Marker::Bin8 | Marker::Bin16 | Marker::Bin32)

@@ -2,11 +2,10 @@
 
 use std::cmp::Reverse;
 
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
 use rmpv::Value;
 
 use crate::payload::excerpt::{Cut, Excerpt, Gap};
+use crate::payload::json_bytes::in_either_alphabet;
 use crate::payload::marks::Marks;
 use crate::payload::msgpack::decode_as_json_would;
 use crate::payload::read_typed::ReadTyped;
@@ -163,10 +162,18 @@ fn find<'a>(
         find(part, name, marks, is_wanted, path, found);
         path.pop();
     }
-    let is_base64 =
-        marks.has_base64 && value.as_str().is_some_and(|text| BASE64_STANDARD.decode(text).is_ok());
+    let is_base64 = marks.has_base64
+        && value.as_str().is_some_and(|text| in_either_alphabet(text.as_bytes()).is_ok());
     if is_wanted(value, is_base64) {
         let length = value.as_slice().map_or(0, <[u8]>::len);
         found.push(Place { name, value, length, path: path.clone() });
     }
+}
+
+pub(crate) fn value_at<'a>(whole: &'a mut Value, path: &[usize]) -> &'a mut Value {
+    path.iter().fold(whole, |value, index| match value {
+        Value::Array(items) => &mut items[*index],
+        Value::Map(pairs) => &mut pairs[*index].1,
+        scalar => scalar,
+    })
 }
