@@ -6,7 +6,7 @@ from collections import OrderedDict
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from types import SimpleNamespace
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import pydantic
 import pytest
@@ -22,6 +22,7 @@ from cronoq import (
 )
 from cronoq.app._arguments import Arguments
 from cronoq.cli.show import dumped
+from cronoq.failures import make_failure
 
 each_codec = pytest.mark.parametrize(
     "codec", [JsonCodec(strict=True), MsgpackCodec(strict=True)], ids=["json", "pack"]
@@ -414,3 +415,65 @@ def test_an_argument_that_would_lose_its_type_is_warned_of(caplog) -> None:
     assert caplog.messages == [
         "task 'pay': argument 'price' has no type hint, so its Decimal arrives as a string"
     ]
+
+
+@each_codec
+@pytest.mark.parametrize("raw", [b"\0\xff", b"abcd", b""])
+def test_a_model_reads_the_bytes_of_rust_and_typescript(codec, raw: bytes) -> None:
+    """Only in its fields for bytes."""
+
+    class Both(Encoded):
+        note: bytes
+        rest: Any
+
+    class Timed(Encoded, strict=True):
+        at: datetime
+
+    for form in (list(raw), {"type": "Buffer", "data": list(raw)}):
+        sent = codec.encode({"parts": [form], "note": form, "rest": form, "at": AT})
+        for model in (Upload, Decoding, Encoded, Timed):
+            assert codec.decode(*sent, model).parts == [raw]
+        assert vars(codec.decode(*sent, Both)) == {"parts": [raw], "note": raw, "rest": form}
+    with pytest.raises(PayloadError, match="parts"):
+        codec.decode(*codec.encode({"parts": [[256]]}), Upload)
+
+
+@each_codec
+@pytest.mark.parametrize("raw", [b"\xfb\xff\xfe", b"\xfb\xff"])
+def test_url_safe_base64_is_marked_and_read(codec, raw: bytes) -> None:
+    """`Base64Bytes` would skip its letters. The tag and the name look like such base64 too."""
+
+    class Sent(Decoding, ser_json_bytes="base64"):
+        tag: str = "new_file"
+        name: str = "-__-"
+
+    class New(Encoded):
+        tag: Literal["new_file"]
+        name: str
+
+    class Old(pydantic.BaseModel):
+        tag: Literal["old"]
+
+    sent = codec.encode(Sent(parts=[raw]))
+    assert sent[1].endswith(";bytes=base64")
+    for wanted in (Sent, Encoded, Parts):
+        assert list(codec.decode(*sent, wanted).parts) == [raw]
+    read = codec.decode(*sent, Annotated[New | Old, pydantic.Field(discriminator="tag")])
+    assert (read.parts, read.name) == ([raw], "-__-")
+    with pytest.raises(PayloadError, match="would take for text"):
+        codec.decode(*sent, Upload)
+
+
+def test_details_never_have_bytes_as_text() -> None:
+    """They have no content type that could say so."""
+
+    def read(details: Any, wanted: Any) -> Any:
+        failure, _ = make_failure("code", details)
+        assert failure
+        return failure.details_as(wanted)
+
+    for wanted in (Upload, Encoded, Parts):
+        assert list(read(Upload(parts=[b"abcd"]), wanted).parts) == [b"abcd"]
+    assert read(b"abcd", bytes) == b"abcd"
+    with pytest.raises(PayloadError, match="would take for text"):
+        read(Parts((b"abcd",)), Upload)

@@ -51,3 +51,10 @@ it("does not take such text for base64 if it is the whole payload", async () => 
   const standard = standardOf(bytes) as typeof bytes;
   await assert.rejects(validatePayload(codec, encoded, standard), PayloadError);
 });
+
+it("reads URL-safe base64 if the sender has written base64", () => {
+  const read = (contentType: string): unknown =>
+    new JsonCodec().decode(Buffer.from('["-_8="]'), contentType, z.array(z.instanceof(Uint8Array)));
+  assert.deepEqual(read("application/json;bytes=base64"), [Buffer.from([251, 255])]);
+  assert.throws(() => read("application/json"), PayloadError);
+});

@@ -7,10 +7,11 @@ from typing import Any
 import msgspec
 
 from ._codec.payload import JSON_TYPE, JsonCodec
+from ._codec.text_bytes import BASE64_MARK, avoiding_text
 
 CODE_MAX = 256
 DETAILS_BYTES_MAX = 4096
-_JSON = JsonCodec()
+_JSON = JsonCodec(strict=True)
 
 
 class FailureInfo(msgspec.Struct, frozen=True, gc=False):
@@ -35,7 +36,9 @@ class FailureInfo(msgspec.Struct, frozen=True, gc=False):
         Raises:
             PayloadError: They do not match it.
         """
-        return _JSON.decode(self.details_json or b"null", JSON_TYPE, as_type)
+        if as_type is bytes:  # The codec would return the JSON text.
+            return bytes(self.details_as(bytearray))
+        return _JSON.decode(self.details_json or b"null", JSON_TYPE + BASE64_MARK, as_type)
 
 
 def make_failure(code: object, details: Any) -> tuple[FailureInfo | None, str]:
@@ -47,7 +50,8 @@ def make_failure(code: object, details: Any) -> tuple[FailureInfo | None, str]:
     if details is not None:
         try:
             # Inside a list, since the codec would pass bytes on as they are.
-            raw = msgspec.json.format(_JSON.encode([details])[0], indent=-1)[1:-1]
+            with avoiding_text():
+                raw = msgspec.json.format(_JSON.encode([details])[0], indent=-1)[1:-1]
         except Exception as error:  # noqa: BLE001 - encoding runs the value's own code
             problem = f"they cannot be encoded: {error.__cause__ or error}"
     if len(raw) > DETAILS_BYTES_MAX:

@@ -20,11 +20,15 @@ const DAY = /^\d{4}-\d\d-\d\d$/;
 // A round converts all refused places. Those inside a Set or Map show only in a later one.
 const ROUNDS_MAX = 8;
 
-/** Returns whether a place has text, and so no base64: from a pydantic model, or the whole payload. */
-function textPlaces(contentType: string): (path: Path) => boolean {
+/** The base64 that a string may be. pydantic can write the URL-safe alphabet. */
+type Alphabet = "either" | "none" | "standard";
+
+/** Returns the alphabet of a place: none for the text of a pydantic model, or of the whole payload. */
+function alphabets(contentType: string): (path: Path) => Alphabet {
   const names = /;text=([^;]*)/.exec(contentType)?.[1]?.split("+") ?? [];
   const isAllText = names.includes("*") || /^[ \t]*text\//i.test(contentType);
-  return (path) => isAllText || path.some((key) => names.includes(String(key)));
+  const usual = contentType.includes(";bytes=base64") ? "either" : "standard";
+  return (path) => (isAllText || path.some((key) => names.includes(String(key))) ? "none" : usual);
 }
 
 /** A place that a schema has refused. */
@@ -43,14 +47,18 @@ export function* inAnyForm(given: unknown, contentType = ""): Validating<Verdict
   }
   const untried = new Map<string, Place>();
   const copies = new Set<unknown>();
-  const isText = textPlaces(contentType);
+  const alphabetAt = alphabets(contentType);
   let value = given;
   for (let round = 0; round < ROUNDS_MAX && verdict.issues !== undefined; round += 1) {
     const paths = new Map(placesOf(verdict.issues, []).map((path) => [keyOf(path), path]));
     let isChanged = false;
     for (const [key, path] of paths) {
       const original = valueAt(value, path);
-      const place = untried.get(key) ?? { path, original, forms: formsOf(original, isText(path)) };
+      const place = untried.get(key) ?? {
+        path,
+        original,
+        forms: formsOf(original, alphabetAt(path)),
+      };
       untried.set(key, place);
       if (place.forms.length > 0) {
         value = withValueAt(value, path, place.forms.shift(), copies);
@@ -173,7 +181,7 @@ function keyOf(path: Path): string {
   return JSON.stringify(path.map(String));
 }
 
-function formsOf(value: unknown, hasText: boolean): unknown[] {
+function formsOf(value: unknown, alphabet: Alphabet): unknown[] {
   if (typeof value === "string") {
     const date = INSTANT.test(value) || DAY.test(value) ? new Date(value) : undefined;
     const bytes = Buffer.from(value, "base64");
@@ -184,7 +192,9 @@ function formsOf(value: unknown, hasText: boolean): unknown[] {
         ? []
         : [date];
     }
-    return !hasText && bytes.toString("base64") === value ? [bytes] : [];
+    const standard =
+      alphabet === "either" ? value.replaceAll("-", "+").replaceAll("_", "/") : value;
+    return alphabet !== "none" && bytes.toString("base64") === standard ? [bytes] : [];
   }
   if (typeof value === "number") {
     return Number.isSafeInteger(value) ? [BigInt(value)] : [];
@@ -199,7 +209,7 @@ function formsOf(value: unknown, hasText: boolean): unknown[] {
   if (Array.isArray(value)) {
     // zod does not tell which member of a Set it refuses.
     const members = value.map((item: unknown) =>
-      typeof item === "object" ? item : (formsOf(item, hasText)[0] ?? item),
+      typeof item === "object" ? item : (formsOf(item, alphabet)[0] ?? item),
     );
     return [...(value.every(isByte) ? [Buffer.from(value)] : []), new Set(value), new Set(members)];
   }

@@ -1,8 +1,8 @@
-"""Gives MessagePack's binary to a pydantic model whose `Base64Bytes` would take it for base64.
+"""Gives each field of a pydantic model its bytes in the form that it reads.
 
-Such a field needs the binary encoded, and every other field needs it as it is. To tell them apart,
-the model is first validated with invalid base64 in the place of each binary value. Its errors then
-name the values that reach a decoder.
+`Base64Bytes` takes binary for base64, and skips the letters of the URL-safe alphabet. Every other
+field needs such values as they are. To tell them apart, the model is first validated with invalid
+base64 in the place of each one. Its errors then name the values that reach a decoder.
 """
 
 from __future__ import annotations
@@ -12,58 +12,109 @@ import itertools
 from collections.abc import Callable, Container
 from typing import Any
 
+from .forms import listed_bytes
+from .text_bytes import from_url_safe
+
 # A decoder skips these bytes, so a probe is invalid for its one letter, whatever its number.
 _OUTSIDE_BASE64 = bytes.maketrans(b"0123456789", bytes(range(0x80, 0x8A)))
 # Bounds the validations of a payload. Binary that is still decoded is warned of, or refused.
 _KEYS_MAX = 64
 
 
-def with_base64_where_decoded(value: Any, validate: Callable[[Any], Any]) -> Any:
+_Validate = Callable[[Any], Any]
+_Test = Callable[[Any], bool]
+
+
+def with_base64_where_decoded(value: Any, validate: _Validate, *, as_text: bool = False) -> Any:
     """Returns plain values, with base64 for each binary value that `validate` would decode."""
-    keys: dict[object, bytes] = {}
-    _replaced(value, keys.setdefault)
-    decoded = _decoded_probes(value, validate, keys)
-    if decoded is None:
-        # One field's validator has ended the validation, so each field is probed alone.
-        decoded = set()
+    encode = _base64_text if as_text else base64.b64encode
+    return _where_decoded(value, validate, lambda part: isinstance(part, bytes), encode)
+
+
+def with_standard_alphabet(value: Any, validate: _Validate) -> Any:
+    """Returns plain values, without the URL-safe alphabet in what `validate` would decode."""
+    return _where_decoded(
+        value,
+        validate,
+        lambda part: isinstance(part, str) and bool(from_url_safe(part.encode())),
+        lambda text: text.replace("-", "+").replace("_", "/"),
+        may_hide=True,  # A string may be the tag of a union.
+    )
+
+
+def with_binary_for_lists(value: Any, validate: _Validate) -> Any:
+    """Returns plain values, with binary for each list or `Buffer` in a field for bytes."""
+    # Validators may change a dict in place, so they get a copy that shares only those parts.
+    copy = _replaced(value, lambda part: listed_bytes(part) is not None, lambda _, part: part)
+    refused = _refused(copy, validate, "bytes_type") or ()
+    found = {id(part): data for part in refused if (data := listed_bytes(part)) is not None}
+    return _replaced(value, lambda part: id(part) in found, lambda _, part: found[id(part)])
+
+
+def _base64_text(data: bytes) -> str:
+    return base64.b64encode(data).decode()
+
+
+def _where_decoded(
+    value: Any,
+    validate: _Validate,
+    is_probed: _Test,
+    convert: Callable[[Any], Any],
+    *,
+    may_hide: bool = False,
+) -> Any:
+    keys: dict[object, Any] = {}
+    _replaced(value, is_probed, keys.setdefault)
+    together = _decoded_probes(value, validate, is_probed, keys)
+    decoded = set(together or ())
+    if together is None or may_hide:
+        # One field's probe may have ended the validation, so each field is probed alone.
         for key in itertools.islice(keys, _KEYS_MAX):
-            decoded |= _decoded_probes(value, validate, {key}) or set()
+            decoded.update(_decoded_probes(value, validate, is_probed, {key}) or ())
     probes = map(_probe, itertools.count())
     return _replaced(
-        value, lambda _, raw: base64.b64encode(raw) if next(probes) in decoded else raw
+        value, is_probed, lambda _, part: convert(part) if next(probes) in decoded else part
     )
 
 
 def _decoded_probes(
-    value: Any, validate: Callable[[Any], Any], keys: Container[object]
-) -> set[bytes] | None:
-    """Probes the binary under some keys; None if a validator of the program raises."""
-    import pydantic
-
+    value: Any, validate: _Validate, is_probed: _Test, keys: Container[object]
+) -> list[Any] | None:
+    """Probes the values under some keys."""
     probes = map(_probe, itertools.count())
 
-    def replace(key: object, raw: bytes) -> bytes:
+    def replace(key: object, part: Any) -> Any:
         probe = next(probes)
-        return probe if key in keys else raw
+        return probe if key in keys else part
 
-    probed = _replaced(value, replace)
+    return _refused(_replaced(value, is_probed, replace), validate, "base64_decode")
+
+
+def _refused(value: Any, validate: _Validate, error_type: str) -> list[Any] | None:
+    """The parts that have one type of error; None if a validator of the program raises."""
+    import pydantic
+
     try:
-        validate(probed)
+        validate(value)
     except pydantic.ValidationError as error:
-        return {each["input"] for each in error.errors() if each["type"] == "base64_decode"}
+        return [each["input"] for each in error.errors() if each["type"] == error_type]
     except Exception:  # noqa: BLE001 - unless a probe caused it, the real validation raises it again
         return None
-    return set()
+    return []
 
 
 def _probe(number: int) -> bytes:
     return b"A" + (b"%d" % number).translate(_OUTSIDE_BASE64)
 
 
-def _replaced(value: Any, replace: Callable[[object, bytes], bytes], key: object = None) -> Any:
-    """Calls `replace` with the nearest key for each binary value."""
+def _replaced(
+    value: Any, is_wanted: _Test, replace: Callable[[object, Any], Any], key: object = None
+) -> Any:
+    """Calls `replace` with the nearest key for each wanted value."""
+    if is_wanted(value):
+        return replace(key, value)
     if isinstance(value, dict):
-        return {name: _replaced(item, replace, name) for name, item in value.items()}
+        return {name: _replaced(item, is_wanted, replace, name) for name, item in value.items()}
     if isinstance(value, list):
-        return [_replaced(item, replace, key) for item in value]
-    return replace(key, value) if isinstance(value, bytes) else value
+        return [_replaced(item, is_wanted, replace, key) for item in value]
+    return value

@@ -12,6 +12,7 @@ from __future__ import annotations
 import base64
 import contextlib
 from datetime import datetime
+from itertools import repeat
 from typing import Any
 
 import msgspec
@@ -24,17 +25,17 @@ _RECORDS = (info.StructType, info.DataclassType, info.TypedDictType)
 _LISTS = (info.ListType, info.SetType, info.FrozenSetType, info.VarTupleType)
 
 
-def in_wanted_form(payload: bytes, media: str, wanted: Any) -> bytes:
+def in_wanted_form(payload: bytes, media: str, wanted: Any, *, has_base64: bool) -> bytes:
     """Returns a payload with its values converted; raises as msgspec does if it is malformed."""
     hint = info.type_info(wanted)
+    altchars = b"-_" if has_base64 else None
     if media == _JSON:
-        return msgspec.json.encode(_converted(_read_json(payload), hint))
-    return msgspec.msgpack.encode(_converted(msgspec.msgpack.decode(payload), hint))
+        return msgspec.json.encode(_converted(_read_json(payload), hint, altchars))
+    return msgspec.msgpack.encode(_converted(msgspec.msgpack.decode(payload), hint, altchars))
 
 
-def as_json(payload: bytes) -> bytes:
-    """Returns MessagePack as JSON; raises ValueError if it has a value that JSON would change."""
-    value = msgspec.msgpack.decode(payload)
+def as_json(value: Any) -> bytes:
+    """Returns plain values as JSON; raises ValueError for one that JSON would change."""
     _require_plain(value)
     return msgspec.json.encode(value)
 
@@ -47,51 +48,57 @@ def _require_plain(value: Any) -> None:
             _require_plain(item)
 
 
-def _converted(value: Any, hint: info.Type) -> Any:
+def _converted(value: Any, hint: info.Type, altchars: bytes | None) -> Any:
     match hint, value:
         case info.Metadata(), _:
-            return _converted(value, hint.type)
+            return _converted(value, hint.type, altchars)
         case info.UnionType(), _:
             members = [one for one in hint.types if not isinstance(one, info.NoneType)]
-            return _converted(value, members[0]) if len(members) == 1 else value
+            return _converted(value, members[0], altchars) if len(members) == 1 else value
         case info.BytesType() | info.ByteArrayType(), _:
-            return _bytes(value)
+            return _bytes(value, altchars)
         case info.StrType(), datetime():
             return msgspec.to_builtins(value)
         case info.DictType(), dict():
             return {
-                _key(key, hint.key_type): _converted(item, hint.value_type)
+                _key(key, hint.key_type, altchars): _converted(item, hint.value_type, altchars)
                 for key, item in value.items()
             }
         case info.TupleType(), list() if len(value) == len(hint.item_types):
-            return list(map(_converted, value, hint.item_types))
+            return list(map(_converted, value, hint.item_types, repeat(altchars)))
         case _, list() if isinstance(hint, _LISTS):
-            return [_converted(item, hint.item_type) for item in value]
+            return [_converted(item, hint.item_type, altchars) for item in value]
         case _, dict() if isinstance(hint, _RECORDS):
             fields = {field.encode_name: field.type for field in hint.fields}
             return {
-                key: _converted(item, fields[key]) if key in fields else item
+                key: _converted(item, fields[key], altchars) if key in fields else item
                 for key, item in value.items()
             }
     return value
 
 
-def _bytes(value: Any) -> Any:
-    data = value
+def _bytes(value: Any, altchars: bytes | None) -> Any:
+    if isinstance(value, str):
+        for alphabet in (None, altchars):
+            with contextlib.suppress(ValueError):
+                return base64.b64decode(value, alphabet, validate=True)
+    return value if (data := listed_bytes(value)) is None else data
+
+
+def listed_bytes(value: Any) -> bytes | None:
+    """Returns the bytes that a list of numbers or a `Buffer` object stands for."""
     if isinstance(value, dict) and value.get("type") == "Buffer":
-        data = value.get("data")
-    with contextlib.suppress(ValueError, TypeError):
-        if isinstance(value, str):
-            return base64.b64decode(value, validate=True)
-        if isinstance(data, list):
-            return bytes(data)
-    return value
+        value = value.get("data")
+    try:
+        return bytes(value) if isinstance(value, list) else None
+    except (ValueError, TypeError):
+        return None
 
 
-def _key(key: Any, hint: info.Type) -> Any:
+def _key(key: Any, hint: info.Type, altchars: bytes | None) -> Any:
     if isinstance(hint, info.StrType) and type(key) is int:
         return str(key)
     if isinstance(hint, info.IntType) and isinstance(key, str):
         with contextlib.suppress(ValueError):
             return int(key) if str(int(key)) == key else key
-    return _converted(key, hint)
+    return _converted(key, hint, altchars)

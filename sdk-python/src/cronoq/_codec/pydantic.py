@@ -63,7 +63,7 @@ def _restore(value: Any, dumped: Any, field: _Field) -> Any:
             pairs = zip(value.values(), dumped.items(), strict=True)
             return {key: _restore(value.get(key, item), part, field) for item, (key, part) in pairs}
     elif isinstance(value, bytes | bytearray) and isinstance(dumped, str):
-        note_written(value, dumped, field.key)
+        return note_written(value, dumped, field.key)
     elif hasattr(value, "get_secret_value") and dumped and dumped in (str(value), "*" * 10):
         raise ValueError(
             f"{field.name} is a secret and would arrive as asterisks; to store it with the task, "

@@ -13,7 +13,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from .binary_fields import with_base64_where_decoded
+from .binary_fields import with_base64_where_decoded, with_binary_for_lists, with_standard_alphabet
 from .forms import as_json, in_wanted_form
 from .pydantic import model_base, validator
 from .subclasses import base_of, from_base
@@ -21,11 +21,14 @@ from .text_bytes import (
     ADVICE,
     BASE64_MARK,
     bytes_in,
+    from_url_safe,
     has_decoded_binary,
     has_encoded_field,
     has_undecoded,
     refuse_or_warn,
     text_bytes_field,
+    url_safe_strings,
+    with_skipped_letters,
 )
 
 _JSON = "application/json"
@@ -84,8 +87,12 @@ def read(
     Raises:
         DECODE_ERRORS: It does not match the type.
     """
-    value = _read_any_form(payload, media, wanted)
-    if media != _JSON and _has_encoded_field(wanted) and has_decoded_binary(value, payload):
+    is_encoded = _has_encoded_field(wanted)
+    if is_encoded and (strings := url_safe_strings(payload, is_json=media == _JSON)):
+        value = _read_url_safe(payload, media, wanted, strings, strict=strict)
+    else:
+        value = _read_any_form(payload, media, wanted, content_type)
+    if media != _JSON and is_encoded and has_decoded_binary(value, msgspec.msgpack.decode(payload)):
         reason = "it has binary, which a union or a validator decodes as base64"
         refuse_or_warn(str(wanted), reason, strict=strict)
     field = BASE64_MARK in content_type and _text_bytes_field(wanted)
@@ -95,16 +102,58 @@ def read(
     return value
 
 
-def _read_any_form(payload: bytes, media: str, wanted: Any) -> Any:
+def _read_url_safe(
+    payload: bytes, media: str, wanted: Any, strings: list[bytes], *, strict: bool
+) -> Any:
+    """Reads into a type with `Base64Bytes`. Most such strings, like UUIDs, need no probes."""
+    with contextlib.suppress(Exception):  # A validator may raise anything for the wrong bytes.
+        value = _read_any_form(payload, media, wanted)
+        if not any(with_skipped_letters(value, strings)):
+            return value
+    plain = with_standard_alphabet(reader(media, Any)(payload), _plain_validator(wanted))
+    encode = msgspec.json.encode if media == _JSON else msgspec.msgpack.encode
+    payload = encode(plain)
+    value = _read_any_form(payload, media, wanted)
+    skipped = with_skipped_letters(value, url_safe_strings(payload, is_json=media == _JSON))
+    if not set(bytes_in(value)).issuperset(map(from_url_safe, skipped)):
+        reason = "it has URL-safe base64, which Base64Bytes in a union misreads; use Base64UrlBytes"
+        refuse_or_warn(str(wanted), reason, strict=strict)
+    return value
+
+
+def _read_any_form(payload: bytes, media: str, wanted: Any, content_type: str = "") -> Any:
     try:
         return reader(media, wanted)(payload)
     except DECODE_ERRORS:
         with contextlib.suppress(*DECODE_ERRORS):
-            if not _mentions_model(wanted):
-                return reader(media, wanted)(in_wanted_form(payload, media, wanted))
-            if media != _JSON:
-                return reader(_JSON, wanted)(as_json(payload))
+            if _mentions_model(wanted):
+                return _read_refused_model(reader(media, Any)(payload), wanted)
+            has_base64 = BASE64_MARK in content_type
+            converted = in_wanted_form(payload, media, wanted, has_base64=has_base64)
+            return reader(media, wanted)(converted)
         raise
+
+
+def _read_refused_model(plain: Any, wanted: Any) -> Any:
+    """Reads lists as bytes. Prefers JSON, from which alone a strict model takes text for a time."""
+    validate = _plain_validator(wanted)
+    plain = with_binary_for_lists(plain, validate)
+    if next(bytes_in(plain), None) is None:
+        return reader(_JSON, wanted)(as_json(plain))
+    if not _has_encoded_field(wanted):
+        return validate(plain)
+    with contextlib.suppress(*DECODE_ERRORS):
+        text = as_json(with_base64_where_decoded(plain, validate, as_text=True))
+        return reader(_JSON, wanted)(text)
+    value = validate(with_base64_where_decoded(plain, validate))
+    if has_decoded_binary(value, plain):
+        raise ValueError("a union or a validator decodes its bytes as base64")
+    return value
+
+
+@functools.lru_cache(maxsize=1024)
+def _plain_validator(wanted: Any) -> Reader:
+    return validator(wanted, from_json=False)
 
 
 @functools.lru_cache(maxsize=1024)

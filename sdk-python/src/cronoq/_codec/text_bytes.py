@@ -30,9 +30,10 @@ ADVICE = 'set val_json_bytes="base64" in its model_config, or use pydantic.Base6
 _logger = logging.getLogger("cronoq")
 # Parts of a core schema that describe no input.
 _SKIPPED = frozenset({"default", "metadata", "serialization", "computed_fields", "config"})
-_BASE64 = re.compile(rb'"([A-Za-z0-9+/]+={0,2})"')
+_BASE64 = re.compile(rb'"([A-Za-z0-9+/_-]+={0,2})"')
 # Some decoders skip line breaks, or need no padding.
 _LIKE_BASE64 = re.compile(rb"[A-Za-z0-9+/=_\r\n-]+")
+_URL_SAFE = re.compile(rb"[A-Za-z0-9]*[_-][A-Za-z0-9_-]*={0,2}")
 _NAME = re.compile(r"[A-Za-z0-9_-]+")
 # Leaves room for other parameters in a content type, which has at most 256 characters.
 _NAMES_MAX = 40
@@ -45,23 +46,38 @@ class _Written(threading.local):
 
     Attributes:
         marks: `BASE64_MARK`, and the names of the fields whose text looks like base64.
+        avoids_text: Whether `avoiding_text` applies.
     """
 
     def __init__(self) -> None:
         self.marks: set[str] = set()
+        self.avoids_text = False
 
 
 WRITTEN = _Written()
 
 
-def note_written(value: bytes | bytearray, dumped: str, key: str) -> None:
-    """Notes the form in which a model has written bytes under a key."""
+def note_written(value: bytes | bytearray, dumped: str, key: str) -> str | list[int]:
+    """Notes the form in which a model has dumped bytes under a key, and returns what to write."""
     if not value:
-        return
-    if (written := dumped.encode()) == base64.b64encode(value):
+        return dumped
+    if (written := dumped.encode()) == base64.b64encode(value) or from_url_safe(written) == value:
         WRITTEN.marks.add(BASE64_MARK)
+    elif WRITTEN.avoids_text:
+        return list(value)
     elif _LIKE_BASE64.fullmatch(written) and _from_base64(written) != value:
         WRITTEN.marks.add(key if _NAME.fullmatch(key) else ANY_FIELD)
+    return dumped
+
+
+@contextlib.contextmanager
+def avoiding_text() -> Iterator[None]:
+    """Has models write a list of numbers instead of text, for JSON without a content type."""
+    before, WRITTEN.avoids_text = WRITTEN.avoids_text, True
+    try:
+        yield
+    finally:
+        WRITTEN.avoids_text = before
 
 
 def text_mark(marks: set[str]) -> str:
@@ -79,6 +95,24 @@ def _from_base64(text: bytes) -> bytes | None:
         return None
 
 
+def from_url_safe(text: bytes) -> bytes | None:
+    """Decodes a text that is base64 only in the URL-safe alphabet."""
+    return _from_base64(text) if len(text) % 4 == 0 and _URL_SAFE.fullmatch(text) else None
+
+
+def url_safe_strings(payload: bytes, *, is_json: bool) -> list[bytes]:
+    """The strings in a payload that `from_url_safe` decodes."""
+    if is_json:
+        return list(filter(from_url_safe, _BASE64.findall(payload)))
+    return list(filter(from_url_safe, _strings(payload, "", is_json=False, are_text=False)))
+
+
+def with_skipped_letters(value: Any, strings: list[bytes]) -> Iterator[bytes]:
+    """The URL-safe strings that a value has in the way that `Base64Bytes` misreads them."""
+    found = set(bytes_in(value))
+    return (text for text in strings if _from_base64(text.translate(None, b"-_")) in found)
+
+
 def has_undecoded(value: Any, payload: bytes, content_type: str, *, is_json: bool) -> bool:
     """Whether a decoded value has, as bytes, the letters of a base64 string in its payload."""
     if is_json and TEXT_MARK not in content_type:
@@ -89,11 +123,11 @@ def has_undecoded(value: Any, payload: bytes, content_type: str, *, is_json: boo
     return any(len(text) % 4 == 0 and _BASE64.fullmatch(b'"%b"' % text) for text in undecoded)
 
 
-def has_decoded_binary(value: Any, payload: bytes) -> bool:
-    """Whether a decoded value has taken binary in its MessagePack for base64."""
+def has_decoded_binary(value: Any, plain: Any) -> bool:
+    """Whether a decoded value has taken binary in its plain input for base64."""
     # Counted, since one field may keep the same binary that another decodes.
     found = collections.Counter(bytes_in(value))
-    sent = collections.Counter(bytes_in(msgspec.msgpack.decode(payload)))
+    sent = collections.Counter(bytes_in(plain))
     gained = found - sent
     decoders = (base64.b64decode, base64.urlsafe_b64decode)
     for lost, decode in itertools.product(sent - found, decoders):
