@@ -9,9 +9,14 @@ import (
 
 // pydantic can write base64 in the URL-safe alphabet, which encoding/json refuses.
 
-func fromBase64(text string) ([]byte, error) {
-	if data, err := base64.StdEncoding.DecodeString(text); err == nil {
-		return data, nil
+// urlSafe is then the parameter "bytes". Only the sender can tell that alphabet from a UUID or a slug.
+const urlSafe = "base64url"
+
+func isBase64(bytesForm string) bool { return bytesForm == "base64" || bytesForm == urlSafe }
+
+func fromBase64(text, bytesForm string) ([]byte, error) {
+	if data, err := base64.StdEncoding.DecodeString(text); err == nil || bytesForm != urlSafe {
+		return data, err
 	}
 	return base64.URLEncoding.DecodeString(text)
 }
@@ -39,7 +44,7 @@ func withBytes(value any, of reflect.Type) any {
 	}
 	switch value := value.(type) {
 	case string:
-		if data, err := fromBase64(value); err == nil && isByteSlice(of) {
+		if data, err := fromBase64(value, urlSafe); err == nil && isByteSlice(of) {
 			return data
 		}
 	case []any:

@@ -18,11 +18,11 @@ func TestBase64ReachesEveryFieldForBytes(t *testing.T) {
 	}
 	data := []byte{0xfb, 0xff}
 	for _, codec := range []Codec{JSONCodec{Strict: true}, MsgpackCodec{Strict: true}, MsgpackCodec{}} {
-		for _, text := range []string{"+/8=", "-_8="} {
+		for form, text := range map[string]string{"base64": "+/8=", "base64url": "-_8="} {
 			more := map[string][]any{"a": {map[string]any{"Data": text}}}
 			payload, contentType, _ := codec.Encode(map[string]any{"Data": text, "Text": text, "More": more})
 			var got record
-			err := codec.Decode(payload, contentType+";bytes=base64", &got)
+			err := codec.Decode(payload, contentType+";bytes="+form, &got)
 			want := record{&File{data}, text, map[string][]laidOut{"a": {{_msgpack: struct{}{}, Data: data}}}}
 			if err != nil || !reflect.DeepEqual(got, want) {
 				t.Errorf("%T read %s as %v, %v: %v", codec, text, got.File, got, err)
@@ -32,10 +32,21 @@ func TestBase64ReachesEveryFieldForBytes(t *testing.T) {
 }
 
 func TestBytesInDetailsAreDecoded(t *testing.T) {
-	for _, form := range []string{`"+/8="`, `"-_8="`, `[251,255]`, `{"type":"Buffer","data":[251,255]}`} {
+	for _, form := range []string{`"+/8="`, `[251,255]`, `{"type":"Buffer","data":[251,255]}`} {
 		var got []byte
 		if err := (FailureInfo{Details: []byte(form)}).Decode(&got); err != nil || string(got) != "\xfb\xff" {
 			t.Errorf("read %s as %q: %v", form, got, err)
+		}
+	}
+}
+
+func TestASlugBesideBytesIsNotBase64(t *testing.T) {
+	for codec, want := range map[Codec]string{JSONCodec{}: "", MsgpackCodec{}: "new-file"} {
+		var got struct{ Data []byte }
+		payload, contentType, _ := codec.Encode(map[string]string{"Data": "new-file"})
+		err := codec.Decode(payload, contentType+";bytes=base64", &got)
+		if string(got.Data) != want || (err != nil) != (want == "") {
+			t.Errorf("%T read %q: %v", codec, got.Data, err)
 		}
 	}
 }

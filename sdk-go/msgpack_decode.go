@@ -23,8 +23,8 @@ var errEmbeddedPointer = errors.New("cannot set an embedded pointer to an unexpo
 type msgpackReader struct {
 	*msgpack.Decoder
 	forms msgpackForms
-	// hasBase64 says that a pydantic model has written bytes as base64, as it does in JSON.
-	hasBase64 bool
+	// bytesForm says whether a pydantic model has written bytes as base64, as it does in JSON.
+	bytesForm string
 }
 
 func newMsgpackReader(payload []byte, forms msgpackForms) msgpackReader {
@@ -34,12 +34,12 @@ func newMsgpackReader(payload []byte, forms msgpackForms) msgpackReader {
 	return msgpackReader{Decoder: decoder, forms: forms}
 }
 
-func decodeMsgpack(payload []byte, into any, forms msgpackForms, hasBase64 bool) error {
+func decodeMsgpack(payload []byte, into any, forms msgpackForms, bytesForm string) error {
 	if err := checkMsgpack(payload); err != nil {
 		return err
 	}
 	reader := newMsgpackReader(payload, forms)
-	reader.hasBase64 = hasBase64
+	reader.bytesForm = bytesForm
 	return reader.read(reflect.ValueOf(into).Elem())
 }
 
@@ -78,7 +78,7 @@ func (r msgpackReader) read(into reflect.Value) error {
 		instant, err := r.DecodeTime()
 		into.Set(reflect.ValueOf(instant))
 		return err
-	case r.hasBase64 && info.hasOnlyLayout && isMsgpackMap(code): // The library would keep the letters.
+	case isBase64(r.bytesForm) && info.hasOnlyLayout && isMsgpackMap(code): // The library would keep the letters.
 		return r.readStruct(into)
 	case kind == reflect.Interface, info.readsMsgpack, msgpcode.IsBin(code) && (info.readsBinary || info.readsText):
 		return r.DecodeValue(into)
@@ -95,7 +95,7 @@ func (r msgpackReader) read(into reflect.Value) error {
 // readJSONForm reads one value as encoding/json would: through the type's methods, if it has them.
 func (r msgpackReader) readJSONForm(raw []byte, into reflect.Value) error {
 	reader, info := newMsgpackReader(raw, r.forms), infoOf(into.Type())
-	reader.hasBase64 = r.hasBase64
+	reader.bytesForm = r.bytesForm
 	if !info.readsJSON && !info.readsText {
 		return reader.readByKind(into, raw[0])
 	}
@@ -153,9 +153,9 @@ func (r msgpackReader) readByKind(into reflect.Value, code byte) error {
 		instant, err := r.DecodeTime()
 		into.SetString(instant.UTC().Format(time.RFC3339Nano))
 		return err
-	case r.hasBase64 && msgpcode.IsString(code) && isByteSlice(into.Type()):
+	case isBase64(r.bytesForm) && msgpcode.IsString(code) && isByteSlice(into.Type()):
 		text, err := r.DecodeString()
-		data, invalid := fromBase64(text)
+		data, invalid := fromBase64(text, r.bytesForm)
 		if invalid != nil { // It is text, which the sender may have written beside its bytes.
 			data = []byte(text)
 		}

@@ -260,7 +260,7 @@ func decode(payload []byte, contentType string, into any, ownType string, isStri
 			return decodeNull(into)
 		}
 		err := decodeJSON(payload, into)
-		if err != nil && parameterOf(contentType, "bytes") == "base64" && decodeURLSafeJSON(payload, into) {
+		if err != nil && parameterOf(contentType, "bytes") == urlSafe && decodeURLSafeJSON(payload, into) {
 			err = nil
 		}
 		if err == nil && isStrict {
@@ -278,15 +278,15 @@ func decode(payload []byte, contentType string, into any, ownType string, isStri
 			return decodeNull(into)
 		}
 		// Without the parameter, bytes get the letters of a string, which is right for text.
-		hasBase64 := parameterOf(contentType, "bytes") == "base64"
-		err := decodeMsgpack(payload, into, formsOf(contentType, isStrict), hasBase64)
+		bytesForm := parameterOf(contentType, "bytes")
+		err := decodeMsgpack(payload, into, formsOf(contentType, isStrict), bytesForm)
 		if err == nil && isStrict {
 			err = decodeStrictly(payload, into, msgpackType)
 		}
 		if err == nil {
 			err = refuseOrWarn(checkOmitted(payload, contentType, into, msgpackType), reflect.TypeOf(into).Elem(), isStrict)
 		}
-		if err == nil && hasBase64 {
+		if err == nil && isBase64(bytesForm) {
 			err = refuseOrWarn(checkTextBytes(contentType, into), reflect.TypeOf(into).Elem(), isStrict)
 		}
 		return decoded(err, into, msgpackType)

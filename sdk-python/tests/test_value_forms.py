@@ -296,7 +296,7 @@ def test_text_and_base64_in_one_model_are_told_apart(codec) -> None:
 
     mixed = Mixed(parts=[b"AP8="], note=b"abcd")
     sent = codec.encode(mixed)
-    assert sent[1].endswith(";bytes=base64;text=note")
+    assert sent[1].endswith(";bytes=base64url;text=note")
     assert codec.decode(*sent, Mixed) == mixed
     assert codec.decode(*sent, Noted) == Noted((b"\0\xff",), "abcd")
     with pytest.raises(PayloadError, match="would take for text"):
@@ -455,7 +455,7 @@ def test_url_safe_base64_is_marked_and_read(codec, raw: bytes) -> None:
         tag: Literal["old"]
 
     sent = codec.encode(Sent(parts=[raw]))
-    assert sent[1].endswith(";bytes=base64")
+    assert sent[1].endswith(";bytes=base64url")
     for wanted in (Sent, Encoded, Parts):
         assert list(codec.decode(*sent, wanted).parts) == [raw]
     read = codec.decode(*sent, Annotated[New | Old, pydantic.Field(discriminator="tag")])
@@ -477,3 +477,30 @@ def test_details_never_have_bytes_as_text() -> None:
     assert read(b"abcd", bytes) == b"abcd"
     with pytest.raises(PayloadError, match="would take for text"):
         read(Parts((b"abcd",)), Upload)
+
+
+def test_text_beside_bytes_is_not_url_safe_base64() -> None:
+    """A slug or a UUID has only letters of that alphabet."""
+    codec = JsonCodec(strict=True)
+    sent = codec.encode({"parts": ["new-file"], "other": b"\0"})
+    assert codec.decode(*sent, Upload).parts == [b"new-file"]
+    with pytest.raises(PayloadError):
+        codec.decode(*sent, Parts)
+
+
+def test_dashes_beside_empty_bytes_are_no_misreading() -> None:
+    """`Base64Bytes` would decode them to nothing, but they are in another field."""
+    codec = JsonCodec(strict=True)
+    assert codec.decode(*codec.encode({"parts": [b""], "rule": "----"}), Encoded).parts == [b""]
+
+
+def test_details_keep_what_a_serializer_makes_of_bytes() -> None:
+    """It may hide them. Only the alphabet of base64 is changed."""
+
+    class Sent(pydantic.BaseModel):
+        keys: list[Annotated[bytes, pydantic.PlainSerializer(lambda _: "hidden")]]
+        data: pydantic.Base64UrlBytes
+
+    failure, _ = make_failure("code", Sent(keys=[b"secret"], data=b"-_8="))
+    assert failure
+    assert failure.details == {"keys": ["hidden"], "data": "+/8="}

@@ -52,9 +52,9 @@ it("does not take such text for base64 if it is the whole payload", async () => 
   await assert.rejects(validatePayload(codec, encoded, standard), PayloadError);
 });
 
-it("reads URL-safe base64 if the sender has written base64", () => {
+it("reads URL-safe base64 only if the sender has written it", () => {
   const read = (contentType: string): unknown =>
     new JsonCodec().decode(Buffer.from('["-_8="]'), contentType, z.array(z.instanceof(Uint8Array)));
-  assert.deepEqual(read("application/json;bytes=base64"), [Buffer.from([251, 255])]);
-  assert.throws(() => read("application/json"), PayloadError);
+  assert.deepEqual(read("application/json;bytes=base64url"), [Buffer.from([251, 255])]);
+  assert.throws(() => read("application/json;bytes=base64"), PayloadError);
 });

@@ -22,7 +22,6 @@ use rmpv::Value;
 
 use crate::payload::doubts::{Doubt, refuse_or_warn};
 use crate::payload::excerpt::{Cut, Gap};
-use crate::payload::json_bytes::from_base64;
 use crate::payload::marks::Marks;
 use crate::payload::msgpack::decode_as_json_would;
 use crate::payload::read_typed::ReadTyped;
@@ -83,7 +82,7 @@ pub(crate) fn correct(
     }
     for path in with_bytes {
         let text = value_at(&mut whole, &path);
-        *text = Value::Binary(from_base64(text.as_slice().unwrap_or_default()));
+        *text = Value::Binary(marks.bytes_of(text.as_slice().unwrap_or_default()));
     }
     let outcome = read_value(&whole, marks, read);
     // An excerpt may lack what only `serde_json` reads, such as an integer beyond 64 bits.

@@ -58,9 +58,18 @@ fn bytes() -> ByteBuf {
 /// Requires the value from both formats, and from strict codecs, which refuse every doubt.
 #[track_caller]
 fn assert_reads<T: DeserializeOwned + PartialEq + Debug + 'static>(sent: &Json, expected: &T) {
+    assert_reads_as("base64", sent, expected);
+}
+
+#[track_caller]
+fn assert_reads_as<T: DeserializeOwned + PartialEq + Debug + 'static>(
+    form: &str,
+    sent: &Json,
+    expected: &T,
+) {
     for codec in [&JsonCodec as &dyn Codec, &JsonCodec.strict(), &MsgpackCodec.strict()] {
         let encoded = encode(codec, sent).unwrap();
-        let marked = format!("{};bytes=base64", encoded.content_type);
+        let marked = format!("{};bytes={form}", encoded.content_type);
         assert_eq!(&decode::<T>(codec, &encoded.payload, &marked).unwrap(), expected, "{marked}");
     }
 }
@@ -324,8 +333,25 @@ fn a_node_buffer_becomes_bytes_only_for_a_field_that_wants_them() {
 #[test]
 fn url_safe_base64_is_decoded() {
     let (sent, data) = (json!({"own": "-_8=", "data": "-_8="}), ByteBuf::from([251, 255]));
-    assert_reads(&sent, &Flattened { own: data.to_vec(), file: File { data: data.clone() } });
-    assert_reads(&sent, &Flattened { own: data, file: File { data: "-_8=".to_owned() } });
+    assert_reads_as(
+        "base64url",
+        &sent,
+        &Flattened { own: data.to_vec(), file: File { data: data.clone() } },
+    );
+    assert_reads_as(
+        "base64url",
+        &sent,
+        &Flattened { own: data, file: File { data: "-_8=".to_owned() } },
+    );
+}
+
+#[test]
+fn a_uuid_beside_bytes_is_not_base64() {
+    let id = "6ba7b810-9dad-41d1-80b4-00c04fd430c8";
+    let (sent, data) = (json!({"own": id, "data": id}), ByteBuf::from(id));
+    assert_reads(&sent, &Flattened { own: data.clone(), file: File { data } });
+    assert_reads(&json!(id), &Either::<String, ByteBuf>::First(id.to_owned()));
+    assert_reads(&json!(id), &Either::<Vec<u8>, String>::Second(id.to_owned()));
 }
 
 #[test]

@@ -6,26 +6,15 @@
 
 use std::fmt;
 
-use base64::Engine as _;
-use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE};
 use serde::de::{
     DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess, VariantAccess, Visitor,
 };
 
+use crate::payload::marks::Marks;
 use crate::payload::serde_methods::{Name, typed_methods};
 
 /// A deserializer, visitor, seed or access that wraps whatever it passes on.
-pub(crate) struct Base64Bytes<T>(pub(crate) T);
-
-/// A string that is not base64 is text, which the sender may have written beside its bytes.
-pub(crate) fn from_base64(text: &[u8]) -> Vec<u8> {
-    in_either_alphabet(text).unwrap_or_else(|_| text.to_vec())
-}
-
-/// Decodes base64, which pydantic can also write in the URL-safe alphabet.
-pub(crate) fn in_either_alphabet(text: &[u8]) -> Result<Vec<u8>, base64::DecodeError> {
-    BASE64_STANDARD.decode(text).or_else(|_| BASE64_URL_SAFE.decode(text))
-}
+pub(crate) struct Base64Bytes<'a, T>(pub(crate) T, pub(crate) Marks<'a>);
 
 macro_rules! pass_visitor {
     ($($method:ident($($name:ident: $type:ty),*))*) => {$(
@@ -34,12 +23,12 @@ macro_rules! pass_visitor {
             $($name: $type,)*
             visitor: V,
         ) -> Result<V::Value, Self::Error> {
-            self.0.$method($($name,)* Base64Bytes(visitor))
+            self.0.$method($($name,)* Base64Bytes(visitor, self.1))
         }
     )*};
 }
 
-impl<'de, D: Deserializer<'de>> Deserializer<'de> for Base64Bytes<D> {
+impl<'de, D: Deserializer<'de>> Deserializer<'de> for Base64Bytes<'_, D> {
     type Error = D::Error;
 
     pass_visitor! { deserialize_any() }
@@ -54,7 +43,7 @@ macro_rules! visit {
     )*};
 }
 
-impl<'de, V: Visitor<'de>> Visitor<'de> for Base64Bytes<V> {
+impl<'de, V: Visitor<'de>> Visitor<'de> for Base64Bytes<'_, V> {
     type Value = V::Value;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -69,7 +58,7 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Base64Bytes<V> {
 
     // `serde_json` calls this only with a string, for a type that has asked for bytes.
     fn visit_bytes<E: Error>(self, text: &[u8]) -> Result<V::Value, E> {
-        self.0.visit_byte_buf(from_base64(text))
+        self.0.visit_byte_buf(self.1.bytes_of(text))
     }
 
     fn visit_none<E: Error>(self) -> Result<V::Value, E> {
@@ -81,46 +70,46 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Base64Bytes<V> {
     }
 
     fn visit_some<D: Deserializer<'de>>(self, source: D) -> Result<V::Value, D::Error> {
-        self.0.visit_some(Base64Bytes(source))
+        self.0.visit_some(Base64Bytes(source, self.1))
     }
 
     fn visit_newtype_struct<D: Deserializer<'de>>(self, source: D) -> Result<V::Value, D::Error> {
-        self.0.visit_newtype_struct(Base64Bytes(source))
+        self.0.visit_newtype_struct(Base64Bytes(source, self.1))
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, items: A) -> Result<V::Value, A::Error> {
-        self.0.visit_seq(Base64Bytes(items))
+        self.0.visit_seq(Base64Bytes(items, self.1))
     }
 
     fn visit_map<A: MapAccess<'de>>(self, pairs: A) -> Result<V::Value, A::Error> {
-        self.0.visit_map(Base64Bytes(pairs))
+        self.0.visit_map(Base64Bytes(pairs, self.1))
     }
 
     fn visit_enum<A: EnumAccess<'de>>(self, variant: A) -> Result<V::Value, A::Error> {
-        self.0.visit_enum(Base64Bytes(variant))
+        self.0.visit_enum(Base64Bytes(variant, self.1))
     }
 }
 
-impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Base64Bytes<S> {
+impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Base64Bytes<'_, S> {
     type Value = S::Value;
 
     fn deserialize<D: Deserializer<'de>>(self, source: D) -> Result<S::Value, D::Error> {
-        self.0.deserialize(Base64Bytes(source))
+        self.0.deserialize(Base64Bytes(source, self.1))
     }
 }
 
-impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Base64Bytes<A> {
+impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Base64Bytes<'_, A> {
     type Error = A::Error;
 
     fn next_element_seed<S: DeserializeSeed<'de>>(
         &mut self,
         seed: S,
     ) -> Result<Option<S::Value>, A::Error> {
-        self.0.next_element_seed(Base64Bytes(seed))
+        self.0.next_element_seed(Base64Bytes(seed, self.1))
     }
 }
 
-impl<'de, A: MapAccess<'de>> MapAccess<'de> for Base64Bytes<A> {
+impl<'de, A: MapAccess<'de>> MapAccess<'de> for Base64Bytes<'_, A> {
     type Error = A::Error;
 
     fn next_key_seed<S: DeserializeSeed<'de>>(
@@ -131,23 +120,23 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Base64Bytes<A> {
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, A::Error> {
-        self.0.next_value_seed(Base64Bytes(seed))
+        self.0.next_value_seed(Base64Bytes(seed, self.1))
     }
 }
 
-impl<'de, A: EnumAccess<'de>> EnumAccess<'de> for Base64Bytes<A> {
+impl<'a, 'de, A: EnumAccess<'de>> EnumAccess<'de> for Base64Bytes<'a, A> {
     type Error = A::Error;
-    type Variant = Base64Bytes<A::Variant>;
+    type Variant = Base64Bytes<'a, A::Variant>;
 
     fn variant_seed<S: DeserializeSeed<'de>>(
         self,
         seed: S,
     ) -> Result<(S::Value, Self::Variant), A::Error> {
-        self.0.variant_seed(seed).map(|(name, content)| (name, Base64Bytes(content)))
+        self.0.variant_seed(seed).map(|(name, content)| (name, Base64Bytes(content, self.1)))
     }
 }
 
-impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Base64Bytes<A> {
+impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Base64Bytes<'_, A> {
     type Error = A::Error;
 
     fn unit_variant(self) -> Result<(), A::Error> {
@@ -155,7 +144,7 @@ impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Base64Bytes<A> {
     }
 
     fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, A::Error> {
-        self.0.newtype_variant_seed(Base64Bytes(seed))
+        self.0.newtype_variant_seed(Base64Bytes(seed, self.1))
     }
 
     pass_visitor! { tuple_variant(length: usize) struct_variant(fields: &'static [Name]) }

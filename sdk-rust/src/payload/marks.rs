@@ -1,10 +1,15 @@
 //! What a content type says about the strings in a payload that stand for bytes.
 
-/// The parameters `bytes=base64` and `text=body+parts`.
+use base64::Engine as _;
+use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE};
+
+/// The parameters `bytes=base64` or `bytes=base64url`, and `text=body+parts`.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Marks<'a> {
     /// Whether the sender has written bytes as base64.
     pub(crate) has_base64: bool,
+    /// Whether some of it is URL-safe. Only the sender can tell that from a UUID or a slug.
+    has_url_safe: bool,
     /// The fields, at any depth, in which a pydantic model has written bytes as text instead.
     text_fields: &'a str,
 }
@@ -14,10 +19,25 @@ impl<'a> Marks<'a> {
         let mut marks = Self::default();
         for parameter in content_type.split(';').skip(1) {
             let parameter = parameter.trim_matches([' ', '\t']);
-            marks.has_base64 |= parameter.eq_ignore_ascii_case("bytes=base64");
+            marks.has_url_safe |= parameter.eq_ignore_ascii_case("bytes=base64url");
+            marks.has_base64 |=
+                marks.has_url_safe || parameter.eq_ignore_ascii_case("bytes=base64");
             marks.text_fields = parameter.strip_prefix("text=").unwrap_or(marks.text_fields);
         }
         marks
+    }
+
+    /// Decodes base64 in the alphabets that the sender has used.
+    pub(crate) fn decoded(self, text: &[u8]) -> Option<Vec<u8>> {
+        match BASE64_STANDARD.decode(text) {
+            Err(_) if self.has_url_safe => BASE64_URL_SAFE.decode(text).ok(),
+            standard => standard.ok(),
+        }
+    }
+
+    /// A string that is not base64 is text, which the sender may have written beside its bytes.
+    pub(crate) fn bytes_of(self, text: &[u8]) -> Vec<u8> {
+        self.decoded(text).unwrap_or_else(|| text.to_vec())
     }
 
     pub(crate) fn has_text(self) -> bool {

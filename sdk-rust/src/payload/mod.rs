@@ -378,7 +378,7 @@ fn read_json(
     }
     let mut source = serde_json::Deserializer::from_slice(payload);
     let outcome = if marks.has_base64 && !marks.has_text() {
-        let decoding = json_bytes::Base64Bytes(&mut source);
+        let decoding = json_bytes::Base64Bytes(&mut source, marks);
         read(&mut <dyn erased_serde::Deserializer<'_>>::erase(decoding))
     } else {
         read(&mut <dyn erased_serde::Deserializer<'_>>::erase(&mut source))

@@ -3,14 +3,12 @@
 //! `rmp_serde` reads only the form that it writes itself. This one also converts timestamps to text,
 //! map keys between integers and digits, and each way of saying "no arguments" to the others.
 
-use base64::Engine as _;
 use rmp::Marker;
 use rmp_serde::decode::Error;
 use rmpv::ValueRef;
 use serde::de::value::{MapAccessDeserializer, MapDeserializer, SeqDeserializer};
 use serde::de::{self, DeserializeSeed, Deserializer, IntoDeserializer, Visitor};
 
-use crate::payload::json_bytes::{from_base64, in_either_alphabet};
 use crate::payload::marks::Marks;
 use crate::payload::timestamps::{TIMESTAMP_TYPE, timestamp_text};
 
@@ -108,13 +106,8 @@ impl<'a> Reader<'a> {
             ));
         }
         if self.is_text() {
-            let text = self.text()?.as_bytes();
-            let bytes = if self.marks.has_base64 {
-                in_either_alphabet(text)
-            } else {
-                base64::prelude::BASE64_STANDARD.decode(text)
-            };
-            return bytes.map(Some).map_err(|_| invalid("expected a list, got a string"));
+            let bytes = self.marks.decoded(self.text()?.as_bytes());
+            return bytes.map(Some).ok_or_else(|| invalid("expected a list, got a string"));
         }
         if matches!(self.marker()?, Marker::Bin8 | Marker::Bin16 | Marker::Bin32)
             && let ValueRef::Binary(bytes) = self.scalar()?
@@ -202,7 +195,7 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
 
     fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         if self.marks.has_base64 && !self.is_key && !self.is_in_text && self.is_text() {
-            return visitor.visit_byte_buf(from_base64(self.text()?.as_bytes()));
+            return visitor.visit_byte_buf(self.marks.bytes_of(self.text()?.as_bytes()));
         }
         if self.is_trial && self.marker()? == Marker::Bin8 {
             return Err(invalid("this field asks for its bytes itself"));

@@ -5,7 +5,6 @@ use std::cmp::Reverse;
 use rmpv::Value;
 
 use crate::payload::excerpt::{Cut, Excerpt, Gap};
-use crate::payload::json_bytes::in_either_alphabet;
 use crate::payload::marks::Marks;
 use crate::payload::msgpack::decode_as_json_would;
 use crate::payload::read_typed::ReadTyped;
@@ -163,7 +162,7 @@ fn find<'a>(
         path.pop();
     }
     let is_base64 = marks.has_base64
-        && value.as_str().is_some_and(|text| in_either_alphabet(text.as_bytes()).is_ok());
+        && value.as_str().is_some_and(|text| marks.decoded(text.as_bytes()).is_some());
     if is_wanted(value, is_base64) {
         let length = value.as_slice().map_or(0, <[u8]>::len);
         found.push(Place { name, value, length, path: path.clone() });

@@ -27,7 +27,7 @@ type Alphabet = "either" | "none" | "standard";
 function alphabets(contentType: string): (path: Path) => Alphabet {
   const names = /;text=([^;]*)/.exec(contentType)?.[1]?.split("+") ?? [];
   const isAllText = names.includes("*") || /^[ \t]*text\//i.test(contentType);
-  const usual = contentType.includes(";bytes=base64") ? "either" : "standard";
+  const usual = contentType.includes(";bytes=base64url") ? "either" : "standard";
   return (path) => (isAllText || path.some((key) => names.includes(String(key))) ? "none" : usual);
 }
 

@@ -25,10 +25,10 @@ _RECORDS = (info.StructType, info.DataclassType, info.TypedDictType)
 _LISTS = (info.ListType, info.SetType, info.FrozenSetType, info.VarTupleType)
 
 
-def in_wanted_form(payload: bytes, media: str, wanted: Any, *, has_base64: bool) -> bytes:
+def in_wanted_form(payload: bytes, media: str, wanted: Any, *, has_url_safe: bool) -> bytes:
     """Returns a payload with its values converted; raises as msgspec does if it is malformed."""
     hint = info.type_info(wanted)
-    altchars = b"-_" if has_base64 else None
+    altchars = b"-_" if has_url_safe else None
     if media == _JSON:
         return msgspec.json.encode(_converted(_read_json(payload), hint, altchars))
     return msgspec.msgpack.encode(_converted(msgspec.msgpack.decode(payload), hint, altchars))

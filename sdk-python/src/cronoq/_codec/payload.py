@@ -32,7 +32,7 @@ from .readers import (
     takes_no_arguments,
 )
 from .subclasses import base_of, to_base
-from .text_bytes import BASE64_MARK, WRITTEN, check_text_kept, text_mark
+from .text_bytes import BASE64_MARK, WRITTEN, bytes_mark, check_text_kept, text_mark
 from .written_bytes import has_base64
 
 BYTES_TYPE = "application/octet-stream"
@@ -335,12 +335,14 @@ def _encode_json(value: Any) -> bytes:
 def _msgpack_parameters(_value: Any, of_models: set[str]) -> str:
     if not of_models:
         return _PLAIN_FORM
-    return _PLAIN_FORM + (BASE64_MARK if BASE64_MARK in of_models else "") + text_mark(of_models)
+    return _PLAIN_FORM + bytes_mark(of_models) + text_mark(of_models)
 
 
 def _json_parameters(value: Any, of_models: set[str]) -> str:
-    is_marked = BASE64_MARK in of_models or _mark_of_class(type(value)) or has_base64(value)
-    return (BASE64_MARK if is_marked else "") + (text_mark(of_models) if of_models else "")
+    mark = bytes_mark(of_models)
+    if not mark and (_mark_of_class(type(value)) or has_base64(value)):
+        mark = BASE64_MARK
+    return mark + (text_mark(of_models) if of_models else "")
 
 
 def _require_finite(value: Any, path: list[object]) -> None:

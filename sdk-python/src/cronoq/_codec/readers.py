@@ -20,6 +20,7 @@ from .subclasses import base_of, from_base
 from .text_bytes import (
     ADVICE,
     BASE64_MARK,
+    URL_SAFE_MARK,
     bytes_in,
     from_url_safe,
     has_decoded_binary,
@@ -115,7 +116,9 @@ def _read_url_safe(
     payload = encode(plain)
     value = _read_any_form(payload, media, wanted)
     skipped = with_skipped_letters(value, url_safe_strings(payload, is_json=media == _JSON))
-    if not set(bytes_in(value)).issuperset(map(from_url_safe, skipped)):
+    # A row of dashes would be misread as empty bytes, which any other field may have.
+    meant = (from_url_safe(text) for text in skipped if text.strip(b"-"))
+    if not set(bytes_in(value)).issuperset(meant):
         reason = "it has URL-safe base64, which Base64Bytes in a union misreads; use Base64UrlBytes"
         refuse_or_warn(str(wanted), reason, strict=strict)
     return value
@@ -128,8 +131,8 @@ def _read_any_form(payload: bytes, media: str, wanted: Any, content_type: str = 
         with contextlib.suppress(*DECODE_ERRORS):
             if _mentions_model(wanted):
                 return _read_refused_model(reader(media, Any)(payload), wanted)
-            has_base64 = BASE64_MARK in content_type
-            converted = in_wanted_form(payload, media, wanted, has_base64=has_base64)
+            has_url_safe = URL_SAFE_MARK in content_type
+            converted = in_wanted_form(payload, media, wanted, has_url_safe=has_url_safe)
             return reader(media, wanted)(converted)
         raise
 

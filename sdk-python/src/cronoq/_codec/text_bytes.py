@@ -23,6 +23,8 @@ from typing import Any
 import msgspec
 
 BASE64_MARK = ";bytes=base64"
+# Only the sender can tell that alphabet from a UUID or a slug. It includes the mark above.
+URL_SAFE_MARK = BASE64_MARK + "url"
 TEXT_MARK = ";text="
 ANY_FIELD = "*"
 ADVICE = 'set val_json_bytes="base64" in its model_config, or use pydantic.Base64Bytes'
@@ -45,7 +47,7 @@ class _Written(threading.local):
     The encoder's hook, which dumps the models, has no other way to tell the codec.
 
     Attributes:
-        marks: `BASE64_MARK`, and the names of the fields whose text looks like base64.
+        marks: The marks for base64, and the names of the fields whose text looks like base64.
         avoids_text: Whether `avoiding_text` applies.
     """
 
@@ -61,10 +63,14 @@ def note_written(value: bytes | bytearray, dumped: str, key: str) -> str | list[
     """Notes the form in which a model has dumped bytes under a key, and returns what to write."""
     if not value:
         return dumped
-    if (written := dumped.encode()) == base64.b64encode(value) or from_url_safe(written) == value:
+    if (written := dumped.encode()) == base64.b64encode(value):
         WRITTEN.marks.add(BASE64_MARK)
-    elif WRITTEN.avoids_text:
-        return list(value)
+    elif from_url_safe(written) == value:
+        if WRITTEN.avoids_text:
+            return base64.b64encode(value).decode()
+        WRITTEN.marks.add(URL_SAFE_MARK)
+    elif WRITTEN.avoids_text and (written == value or dumped == value.hex()):
+        return list(value)  # Any other text is a serializer's, which may hide the bytes.
     elif _LIKE_BASE64.fullmatch(written) and _from_base64(written) != value:
         WRITTEN.marks.add(key if _NAME.fullmatch(key) else ANY_FIELD)
     return dumped
@@ -72,7 +78,7 @@ def note_written(value: bytes | bytearray, dumped: str, key: str) -> str | list[
 
 @contextlib.contextmanager
 def avoiding_text() -> Iterator[None]:
-    """Has models write a list of numbers instead of text, for JSON without a content type."""
+    """Has models write bytes as standard base64 or a list, for JSON without a content type."""
     before, WRITTEN.avoids_text = WRITTEN.avoids_text, True
     try:
         yield
@@ -80,9 +86,16 @@ def avoiding_text() -> Iterator[None]:
         WRITTEN.avoids_text = before
 
 
+def bytes_mark(marks: set[str]) -> str:
+    """Returns the parameter for the base64 among `WRITTEN.marks`, or ""."""
+    if URL_SAFE_MARK in marks:
+        return URL_SAFE_MARK
+    return BASE64_MARK if BASE64_MARK in marks else ""
+
+
 def text_mark(marks: set[str]) -> str:
     """Returns the parameter for the names among `WRITTEN.marks`, or ""."""
-    if not (names := "+".join(sorted(marks - {BASE64_MARK}))):
+    if not (names := "+".join(sorted(marks - {BASE64_MARK, URL_SAFE_MARK}))):
         return ""
     return TEXT_MARK + (ANY_FIELD if ANY_FIELD in marks or len(names) > _NAMES_MAX else names)
 
@@ -120,6 +133,8 @@ def has_undecoded(value: Any, payload: bytes, content_type: str, *, is_json: boo
     else:
         strings = _strings(payload, content_type, is_json=is_json, are_text=False)
     undecoded = set(strings).intersection(bytes_in(value))
+    if URL_SAFE_MARK not in content_type:
+        undecoded = {text for text in undecoded if b"-" not in text and b"_" not in text}
     return any(len(text) % 4 == 0 and _BASE64.fullmatch(b'"%b"' % text) for text in undecoded)
 
 
