@@ -20,8 +20,10 @@ from cronoq_server import config
 from cronoq_server._proto import admin_pb2, task_pb2, workers_pb2
 from cronoq_server.api.messages import worker_frames
 from cronoq_server.api.services.servers import Servers
+from cronoq_server.engine import model
 from tests.api.conftest import ANY_PORT, serving
 from tests.cli.test_cli import Terminal
+from tests.engine.journals import Journals
 
 TOKENS = f"""
 [[auth.tokens]]
@@ -145,14 +147,23 @@ async def test_the_server_warns_once_of_subtasks_that_are_not_debounced(edge, ca
     assert caplog.text.count("'undebounced'") == 1
 
 
-@pytest.mark.parametrize("how", [{"message": "quota"}, {"snooze": {"reason": "quota"}}])
-def test_a_shortened_delay_shows_in_the_message(how):
-    """The task runs earlier than its handler asked."""
-    kept, cut = (
-        worker_frames.fail(workers_pb2.Fail(retry_after_s=after_s, **how)).message
-        for after_s in (86_400, 86_401)
-    )
-    assert (kept, cut) == ("quota", "quota (the delay was cut to its limit of a day)")
+@pytest.mark.parametrize(
+    ("how", "attempts", "after_s", "is_cut"),
+    [
+        ({}, 2, 86_400, False),
+        ({}, 2, 86_401, True),
+        ({}, 1, 86_401, False),
+        ({"snooze": {}}, 1, 86_401, True),
+    ],
+)
+def test_a_shortened_delay_shows_in_the_message(how, attempts, after_s, is_cut):
+    """The task runs earlier than its handler asked, unless that was its last attempt."""
+    world = Journals().start(retry=model.RetryPolicy(max_attempts=attempts))
+    frame = workers_pb2.Fail(lease=world.held, message="quota", retry_after_s=after_s, **how)
+    world.report(world.worker, worker_frames.fail(frame))
+    change = world.ledger.changes[world.task]
+    assert change.message == change.history[-1].message
+    assert change.message.endswith(" (the delay was cut to its limit of a day)") == is_cut
 
 
 @pytest.mark.parametrize(("ages_s", "warnings"), [((60,), 1), ((1,), 0), ((60, 1), 0), ((), 0)])

@@ -208,15 +208,16 @@ def fail(message: workers_pb2.Fail, version: int = UNSTATED_VERSION) -> Failed:
     is_snooze = message.HasField("snooze") and not message.permanent
     if is_snooze:
         text = validators.clean(message.snooze.reason, validators.LABEL_MAX)
-    if after and after * SECOND > validators.RETRY_AFTER_MAX and not message.permanent:
-        text = validators.clean(f"{text} (the delay was cut to its limit of a day)".lstrip())
+    delay = validators.clean_delay(after)
+    if after and after * SECOND > validators.RETRY_AFTER_MAX:
+        delay = validators.RETRY_AFTER_MAX + 1  # the engine cuts it, and says so if the task waits
     return Failed(
         lease=message.lease,
         snoozed=is_snooze,
         message=text,
         failure=failure,
         permanent=message.permanent,
-        retry_after=validators.clean_delay(after),
+        retry_after=delay,
         interrupted=message.interrupted,
         unhandled=_unhandled(message) if message.permanent and version >= EXTENDED_SINCE else None,
         place=message.place and validators.clean(message.place, PLACE_MAX),

@@ -55,6 +55,13 @@ def backoff(policy: RetryPolicy, attempt: int, rng: Random) -> Duration:
     return rng.below(length + 1) if policy.jitter else length
 
 
+def noting_cut(message: str, delay: Duration) -> str:
+    """The message of a task that will wait, which says so if it waits less than was asked."""
+    if delay <= RETRY_AFTER_MAX:
+        return message
+    return f"{message} (the delay was cut to its limit of a day)".lstrip()
+
+
 def remaining(instant: int, now: int, longest: Duration) -> Duration:
     """Time left until a stored wall instant: at least 0, at most the duration it came from."""
     return max(0, min(instant - now, longest))

@@ -23,6 +23,7 @@ from cronoq_server.engine.core.policies import (
     RETRY_AFTER_MAX,
     backoff,
     effective_retry,
+    noting_cut,
 )
 from cronoq_server.engine.core.records import (
     RESUMABLE_PROTOCOL,
@@ -254,6 +255,8 @@ def fail_retryable(
         failure: Its code and details, which are kept only if this was the last attempt.
     """
     end_attempt(unit, session, attempt)
+    if retry_after and _may_retry(unit, attempt.task, failure_place):
+        message = noting_cut(message, retry_after)
     record_attempt(unit, attempt.task, session.name, outcome, message)
     retry_or_dead_letter(unit, attempt.task, message, retry_after, failure_place, failure)
 
@@ -267,13 +270,17 @@ def retry_or_dead_letter(
     failure: FailureInfo | None = None,
 ) -> None:
     """Schedules the next attempt of a task whose attempt failed, if its budget has one."""
-    renew_after_steps(unit.state, task, failure_place)
-    if task.attempt >= task.attempts_max:
+    if not _may_retry(unit, task, failure_place):
         finish(unit, task, Cause.ATTEMPTS_USED_UP, message, failure)
         return
     wait = next_backoff(unit, task) if retry_after is None else min(retry_after, RETRY_AFTER_MAX)
     unit.state.totals.events[Total.RETRIES] += 1
     retry_after_wait(unit, task, message, wait)
+
+
+def _may_retry(unit: UnitOfWork, task: Task, failure_place: str) -> bool:
+    renew_after_steps(unit.state, task, failure_place)  # a second call changes nothing
+    return task.attempt < task.attempts_max
 
 
 def next_backoff(unit: UnitOfWork, task: Task) -> Duration:

@@ -7,7 +7,7 @@ they neither push failures out of it nor make the stored change grow.
 
 from __future__ import annotations
 
-from cronoq_server.engine.core.policies import RETRY_AFTER_MAX
+from cronoq_server.engine.core.policies import RETRY_AFTER_MAX, noting_cut
 from cronoq_server.engine.core.records import Attempt, Session, Task
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.totals import Total
@@ -35,6 +35,7 @@ def snooze(
     renew_after_steps(state, task, "")
     task.attempts_max += 1  # the attempt's number is a fencing token, so the budget grows
     message = f"snoozed {before + 1} times in a row{because}" if before else f"snoozed{because}"
+    message = noting_cut(message, delay)
     began, ended = task.started_at or 0, unit.now.wall
     past = PastAttempt(task.attempt, session.name, began, ended, Outcome.SNOOZED, message, before)
     kept = task.history[:-1] if before else task.history[-(HISTORY_MAX - 1) :]
