@@ -267,7 +267,10 @@ describe("constants", () => {
     );
   });
 
-  it("are what options default to", () => {
+  it("are what options default to", (test) => {
+    const before = process.env;
+    test.after(() => (process.env = before));
+    process.env = {};
     const worker = workerSettings({});
     const { endpoint, ...plain } = CONNECT_DEFAULTS;
     assert.equal(worker.endpoint.toString(), `http://${endpoint}`);
