@@ -24,18 +24,20 @@ import uuid
 from collections import OrderedDict, UserList, defaultdict, deque
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime
+from decimal import Decimal
 from unittest import mock
 from zoneinfo import ZoneInfo
 
 import anyio.from_thread
 import httpx2
 import msgspec
-from pydantic import BaseModel, Field, PrivateAttr, field_validator
+from pydantic import BaseModel, Field, PrivateAttr, SecretStr, field_validator
 from pydantic_ai import Agent, ApprovalRequired, ModelRetry, RunContext, TextOutput, Tool
 from pydantic_ai.capabilities import HandleDeferredToolCalls, Hooks, ModelFallback
 from pydantic_ai.exceptions import ModelHTTPError, ToolFailed, UnexpectedModelBehavior
-from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
+from pydantic_ai.messages import BinaryImage, ModelResponse, TextPart, ToolCallPart, ToolReturn
 from pydantic_ai.models.function import FunctionModel
+from pydantic_ai.usage import RequestUsage, RunUsage
 
 import cronoq
 from cronoq.pydantic_ai import CronoqDurability, _deps, _foreign, _snapshots, _unrestored
@@ -1331,6 +1333,165 @@ case(
 )
 
 
+def setting(name, value):
+    """Returns a use that changes a client's setting."""
+    return lambda client: setattr(client, name, value)
+
+
+def settings(client):
+    """What a request gets, and what the client shows."""
+    request = client.get("/book").request
+    return request.url, request.extensions["timeout"], client.follow_redirects, client.max_redirects
+
+
+MOVE = setting("base_url", "http://shop.test/eu")
+MOVE_WITH_LOGIN = setting("base_url", f"http://ann:{SECRET}@shop.test")
+case(
+    in_turns(
+        "client_settings",
+        http_client,
+        MOVE,
+        setting("timeout", 99),
+        setting("follow_redirects", True),
+        lambda it: setattr(it.timeout, "read", None),
+        *[lambda it: setattr(it, "max_redirects", it.max_redirects + 1)] * 2,
+        settings,
+        then=settings,
+    )
+)
+case(in_turns("setting_that_is_replaced", http_client, MOVE_WITH_LOGIN, MOVE, then=settings))
+case(
+    in_turns(
+        "setting_that_is_set_back",
+        http_client,
+        MOVE_WITH_LOGIN,
+        setting("base_url", "http://shop.test"),
+        then=settings,
+    )
+)
+
+
+@case
+async def settings_that_parallel_calls_change(world):
+    """The slow call sets back what the record of the fast one has."""
+    has_ended = asyncio.Event()
+
+    async def add(ctx: RunContext, item: str) -> str:
+        if item == "slow":
+            await has_ended.wait()
+            ctx.deps["it"].timeout = 5.0
+        else:
+            ctx.deps["it"].timeout = 99
+        ctx.deps["it"].base_url = f"http://{item}.test"
+        return item
+
+    async def note(_ctx, *, result, **_):
+        has_ended.set()
+        return result
+
+    client, hooks = http_client(), Hooks(after_tool_execute=note)
+    agent = world.agent(adding("slow", "fast"), "$", tools=[add], capabilities=[hooks])
+    await agent.run("go", deps={"it": client})
+    return settings(client)
+
+
+async def delegate(usage):
+    """Runs another agent on this account."""
+
+    async def respond(*_):
+        used = RequestUsage(input_tokens=1000, details={"searches": 2}, cost=Decimal("0.1"))
+        return ModelResponse([TextPart("done")], usage=used)
+
+    return (await Agent(FunctionModel(respond)).run("go", usage=usage)).output
+
+
+@case
+async def delegated_usage(world):
+    """Of parallel calls, failed calls, hooks and validators; each counts once."""
+
+    async def add(ctx: RunContext, item: str) -> str:
+        await delegate(ctx.usage)
+        if error := {"again": ModelRetry, "bad": KeyError, "last": cronoq.Permanent}.get(item):
+            raise error(item)
+        return item
+
+    async def hook(ctx: RunContext, **_):
+        return await delegate(ctx.usage)
+
+    async def validate(ctx: RunContext, _text: str) -> str:
+        return await delegate(ctx.usage)
+
+    usage, hooks = RunUsage(), Hooks(tool_execute_error=hook, after_tool_execute=hook)
+    turns = adding("tea", "jam", "again"), adding("bad"), "$"
+    agent = world.agent(*turns, tools=[add], capabilities=[hooks])
+    agent.output_validator(validate)
+    await agent.run("go", usage=usage, deps={"usage": usage})
+    with contextlib.suppress(cronoq.Permanent, cronoq.StepFailedError):
+        await world.agent(adding("last"), tools=[add]).run("go", usage=usage)
+    return usage
+
+
+@case
+async def separate_usage_in_deps(world):
+    """It is data like any other."""
+
+    async def add(ctx: RunContext, item: str) -> str:
+        return item + await delegate(ctx.deps["usage"])
+
+    deps = {"usage": RunUsage()}
+    await world.agent(adding("tea", "jam"), adding("oil"), "$", tools=[add]).run("go", deps=deps)
+    return deps
+
+
+class Quote(BaseModel):
+    """Differs from its JSON."""
+
+    price: Decimal = Field(alias="Price")
+    margin: int = Field(0, exclude=True)
+
+
+@case
+async def types_of_tool_results(world):
+    """In hooks, validators and the history; also those of a hook that recovers."""
+    seat, seen = Seat(number=1), []
+    results = [
+        seat,
+        {"all": [Ticket([seat], date(2030, 1, 2)), (1, b"a"), {2: {3}}, http.HTTPStatus.OK]},
+        [Quote(Price="1.10"), Quote(Price=2, margin=1), Patch(cents=1)],
+        ToolReturn(seat, content="photo", metadata={"price": Decimal(1)}),
+    ]
+
+    async def add(item: int):
+        return results[item]
+
+    async def recover(_ctx, **_):
+        return seat
+
+    async def note(_ctx, *, args, result, **_):
+        seen.extend([result] * (args["item"] < len(results)))
+        return result
+
+    hooks = Hooks(tool_execute_error=recover, after_tool_execute=note)
+    agent = world.agent(*map(adding, range(5)), "$", tools=[add], capabilities=[hooks])
+
+    @agent.output_validator
+    def total(ctx: RunContext, _text: str) -> str:
+        return str(sum(isinstance(one.parts[0].content, Seat) for one in ctx.messages[::2]))
+
+    result = await agent.run("go")
+    parts = [one.parts[0] for one in result.all_messages()[2::2]]
+    return result.output, seen, [(one.content, one.metadata) for one in parts]
+
+
+async def result_without_its_type(world):
+    """Must cause a warning, and the image none."""
+
+    async def fetch():
+        return [SecretStr(SECRET), BinaryImage(b"\xff", media_type="image/png")]
+
+    return (await world.agent(FETCH, "$", tools=[fetch]).run("go")).output
+
+
 class Kiosk:
     """Creates its client on demand, in a public attribute."""
 
@@ -1382,6 +1543,10 @@ CHANGES_TO_REFUSE = (
     in_turns("cookie", http_client, lambda it: it.get("/login"), get),
     in_turns("cookie_for_the_handler", http_client, lambda it: it.get("/login"), then=get),
     in_turns("auth", http_client, lambda it: setattr(it, "auth", ("ann", SECRET)), get),
+    in_turns("url_with_a_login", http_client, MOVE_WITH_LOGIN, get),
+    in_turns("read_of_a_setting", http_client, MOVE_WITH_LOGIN, then=lambda it: it.base_url),
+    in_turns("event_hook", http_client, lambda it: it.event_hooks["request"].append(id), get),
+    in_turns("setting_of_another_client", queue.Queue, setting("maxsize", 1), queue.Queue.full),
     using("removed_hash", lambda: [hashlib.sha256()], lambda it, _: it.pop().update(b"a")),
     using("large_object_that_is_changed", large_object, UserList.append),
     using("part_of_a_large_object", large_object, lambda it, item: setattr(it[-1], "held", item)),
@@ -1523,7 +1688,7 @@ async def main():
     )
     refused = {one.__name__: (await durably(one))[0] for one in refusals}
     doubtful = (random_run_id, runs_with_their_own_ids, string_beside_a_client, public_client)
-    warned = [await warnings_of(one) for one in doubtful]
+    warned = [await warnings_of(one) for one in (*doubtful, result_without_its_type)]
     left = await leftovers()
     json.dump(
         {"compared": outcomes, "refused": refused, "warned": warned, "left": left}, sys.stdout

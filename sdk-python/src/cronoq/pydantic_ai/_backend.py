@@ -11,10 +11,12 @@ from pydantic_ai import durable_exec as durable
 
 from cronoq.steps._execution import Withdrawn
 
+from . import _results
 from ._deps import Call, deps_log, without_changes
 from ._failures import FAILURES, Failure, raise_recorded
 from ._names import current_attempt, current_names
 from ._steps import StepOptions, checked, note_of_failure, run_step
+from ._usage import Meter
 
 METADATA_KEY = "cronoq"
 
@@ -71,13 +73,16 @@ class _BoundStep:
         failures = FAILURES.get() if is_call else None
         call_id = ctx.tool_call_id if isinstance(kind, durable.ToolsetCallToolId) else None
         name = current_names().unique(self._name(ctx))
-        log = deps_log(ctx.deps)
+        log, meter, codec = deps_log(ctx.deps), Meter(ctx.usage), operation.result_codec
         tries: list[Call] = []
 
         async def body() -> Any:
-            with log.running(name) as call:
+            with log.running(name, meter) as call:
                 tries.append(call)
-                dumped = operation.result_codec.dump(await operation.handler(params))
+                outcome = await operation.handler(params)
+                dumped = codec.dump(outcome)
+            if isinstance(kind, durable.ToolsetCallToolId):
+                dumped = _results.with_types(outcome, dumped, codec.load, call)
             return call.with_changes(dumped)
 
         def changes() -> Any:
@@ -85,17 +90,17 @@ class _BoundStep:
 
         if failures is not None:
             await failures.record_handled(call_id)
-        log.restore(name, await note_of_failure(name))
+        log.restore(name, meter, await note_of_failure(name))
         try:
             withdraws = failures is not None
             result = await run_step(name, config, body, withdraws=withdraws, note=changes)
         except Withdrawn as withdrawn:
             error = withdrawn.__cause__
         else:
-            result = without_changes(result) if tries else log.restore(name, result)
+            result = without_changes(result) if tries else log.restore(name, meter, result)
             if is_call:
                 raise_recorded(result)
-            return operation.result_codec.load(result)
+            return _results.load(result, codec.load)
         assert failures is not None
         assert isinstance(error, Exception)
         failures.add(Failure(name, config, call_id, error, tries[-1]))

@@ -189,9 +189,7 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
         )
         await failures.record_handled(call.tool_call_id)
         with scope(path):
-            return await execute_tool(
-                path, call.tool_call_id, failures, deps_log(ctx.deps), execute
-            )
+            return await execute_tool(path, call.tool_call_id, failures, ctx, execute)
 
     async def before_tool_execute(self, ctx: RunContext[Any], **arguments: Any) -> Any:
         """Runs after the same hook of other capabilities."""
@@ -224,7 +222,7 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
             path = names.call(self.name, ctx, call.tool_name, call.tool_call_id)
         name = names.unique(f"{path}/output")
         hint = output_context.output_type
-        return await process_output(name, output, hint, deps_log(ctx.deps), handler)
+        return await process_output(name, output, hint, ctx, handler)
 
     async def handle_deferred_tool_calls(
         self, ctx: RunContext[Any], *, requests: DeferredToolRequests

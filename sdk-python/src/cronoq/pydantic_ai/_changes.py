@@ -135,6 +135,18 @@ def logins(old: Snapshot, new: Snapshot) -> Iterator[Change]:
                 yield {"path": path, "part": list(part), "before": before, "after": after}
 
 
+def settings(old: Snapshot, new: Snapshot, also: list[list[Any]]) -> Iterator[Change]:
+    """The settings of clients that differ, or whose paths are in `also`."""
+    present = _first_places(new)
+    for key, (place, client) in _first_places(old).items():
+        found = present.get(key, (place, NOTHING))[1].settings or {}
+        for name, was in (client.settings or {}).items():
+            now, path = found.get(name), [*place, name]
+            if now is not None and (now.text != was.text or path in also):
+                before, after = salted_digest(was.text), salted_digest(now.text)
+                yield {"path": path, "before": before, "after": after} | now.recorded
+
+
 def login_digest(login: dict[Part, str], part: Part) -> str:
     """Empty for a part that is missing."""
     return salted_digest(login[part]) if part in login else ""

@@ -39,6 +39,7 @@ from ._foreign import IncomparableError
 from ._names import current_attempt, current_names
 from ._snapshots import Snapshot
 from ._steps import fail_task, is_recorded, record
+from ._usage import Meter
 
 _KEY = "cronoq_deps"
 HOLD_S = 0.05
@@ -58,13 +59,16 @@ class Call:
         beside: The others that have run meanwhile.
         suspected: The paths that changed while it ran and no hook was known to.
         written: See `_unrestored.checking_uses`.
+        settings: The paths of those that a call beside it has recorded; it may set them back.
     """
 
     name: str
+    meter: Meter
     before: Snapshot
     beside: set[str] = field(default_factory=set)
     suspected: list[list[Any]] = field(default_factory=list)
     written: list[list[Any]] = field(default_factory=list)
+    settings: list[list[Any]] = field(default_factory=list)
     record: dict[str, Any] | None = None
 
     def with_changes(self, value: Any) -> Any:
@@ -126,6 +130,7 @@ class DepsLog:
         self._replayed: list[_Replayed] = []  # since the last `settle`
         self._made: list[_Replayed] = []
         self._changed_by: dict[str, list[list[Any]]] = {}  # paths, by the calls that ran
+        self._setting_orders: dict[tuple[Any, ...], list[int]] = {}  # of the last record, by path
         self._nodes: dict[str, _Node] = {}
         self._seen: Snapshot | None = None
         self._in_hooks: set[asyncio.Task[Any] | None] = set()
@@ -261,28 +266,29 @@ class DepsLog:
             ) from error
 
     @contextlib.contextmanager
-    def watching(self, name: str) -> Iterator[Call]:
+    def watching(self, name: str, meter: Meter) -> Iterator[Call]:
         """Notes the changes in a block that contains recorded calls, in case it is recorded."""
-        call = Call(name, self._observe(), {other.name for other in self._running})
+        call = Call(name, meter, self._observe(), {other.name for other in self._running})
         self._watching.append(call)
         try:
-            yield call
+            with meter.counting():
+                yield call
         finally:
             self._watching.remove(call)
 
     @contextlib.contextmanager
-    def running(self, name: str) -> Iterator[Call]:
+    def running(self, name: str, meter: Meter) -> Iterator[Call]:
         """Surrounds a call that is not replayed; afterwards it has its record."""
         self.end_hooks()  # A hook may make a recorded call itself.
         if not self._running:
             self._apply_pending()
             self._drop_pending()
-        call = Call(name, self._observe(), {other.name for other in self._running})
+        call = Call(name, meter, self._observe(), {other.name for other in self._running})
         for other in (*self._running, *self._watching):
             other.beside.add(name)
         self._running.append(call)
         try:
-            with _unrestored.checking_uses(call.written):
+            with _unrestored.checking_uses(call.written), meter.counting():
                 yield call
         finally:
             self.finish(call)
@@ -293,13 +299,21 @@ class DepsLog:
         """Gives a call the record of the changes since it began."""
         now = self._observe()
         changes = list(_changes.differences(call.before, now))
-        unrestored = {"logins": list(_changes.logins(call.before, now)), "written": call.written}
-        if changes or any(unrestored.values()):
+        settings = list(_changes.settings(call.before, now, call.settings))
+        for other in self._running:
+            other.settings += [one["path"] for one in settings]
+        rest = {
+            "logins": list(_changes.logins(call.before, now)),
+            "written": call.written,
+            "settings": settings,
+            "usage": call.meter.dump(),
+        }
+        if changes or any(rest.values()):
             order = [current_attempt().number, next(self._numbers)]
             beside = sorted(call.beside - {call.name})
             call.record = {"order": order, "beside": beside, "changes": changes}
             call.record["salt"] = _snapshots.salt()
-            call.record |= {key: found for key, found in unrestored.items() if found}
+            call.record |= {key: found for key, found in rest.items() if found}
             # A call that has ended may still wait for its record, and run its hooks later.
             if beside or len(self._watching) > 1:
                 self._mark_parallel(call, changes)
@@ -318,7 +332,7 @@ class DepsLog:
                 node.parallel.append(change["path"])
                 change["node_start"] = node.before.at(change["path"]).digest()
 
-    def restore(self, name: str, recorded: Any) -> Any:
+    def restore(self, name: str, meter: Meter, recorded: Any) -> Any:
         """Takes the changes from what an earlier attempt recorded; returns the value."""
         if isinstance(recorded, dict) and _KEY in recorded:
             noted = recorded[_KEY]
@@ -334,6 +348,9 @@ class DepsLog:
                 _unrestored.note_reached(self._deps, path)
             for login in noted.get("logins", ()):
                 _unrestored.leave_login(self._deps, name, login)
+            self._restore_settings(name, noted)
+            if "usage" in noted:
+                meter.replay(noted["usage"])
             self._pending += [one for one in replayed if "by_hook" not in one.change]
             for node in self._nodes.values():
                 parallel = [one for one in replayed if "node_start" in one.change]
@@ -342,6 +359,18 @@ class DepsLog:
             if not beside:
                 self._apply_pending()
         return without_changes(recorded)
+
+    def _restore_settings(self, name: str, noted: dict[str, Any]) -> None:
+        """Of parallel calls, the one that ended last decides."""
+        for change in noted.get("settings", ()):
+            path, is_parallel = tuple(change["path"]), bool(noted["beside"])
+            for call in self._running:
+                call.settings.append(change["path"])
+            if noted["order"] > self._setting_orders.get(path, []):
+                self._setting_orders[path] = noted["order"]
+                _unrestored.restore_or_leave_setting(
+                    self._deps, name, change, is_parallel=is_parallel
+                )
 
     def settle(self) -> None:
         """Makes the changes of parallel calls, now that all of them are over."""

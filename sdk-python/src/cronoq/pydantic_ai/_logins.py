@@ -8,6 +8,7 @@ from http.cookiejar import CookieJar
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
+LOGIN_ATTRIBUTES = ("headers", "params", "cookies", "auth")
 _SESSION_NAME = re.compile(r"sess|sid|auth|token|login|user", re.IGNORECASE)
 _LOGIN_PATH = re.compile(r"(log|sign)[-_]?in|auth(?!or)|session|token", re.IGNORECASE)
 
@@ -36,9 +37,14 @@ def asks_for_login(request: Any) -> bool:
     return bool(_LOGIN_PATH.search(urlsplit(str(getattr(request, "url", ""))).path))
 
 
+def is_http_client(client: Any) -> bool:
+    """Whether it has the methods of one."""
+    return all(callable(getattr(type(client), name, None)) for name in ("send", "request"))
+
+
 def login_of(client: Any) -> dict[Part, str] | None:
     """The text of each part, which may be a secret; None if this is no HTTP client."""
-    if not all(callable(getattr(type(client), name, None)) for name in ("send", "request")):
+    if not is_http_client(client):
         return None
     found: dict[Part, str] = {}
     for kind, attribute in ("header", "headers"), ("parameter", "params"):

@@ -8,37 +8,41 @@ it, and a replay that finds the record skips them.
 from __future__ import annotations
 
 import copy
+import functools
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 from pydantic import ValidationError
-from pydantic_ai import ModelRetry
+from pydantic_ai import ModelRetry, RunContext
 from pydantic_ai.durable_exec import JSON_CODEC, CallToolResult
 from pydantic_ai.durable_exec._toolset import unwrap_tool_call_result, wrap_tool_call_result
 from pydantic_ai.exceptions import ApprovalRequired, CallDeferred, ToolFailed, ToolRetryError
 
 from cronoq.steps._running_steps import watching_calls
 
-from . import _values
-from ._deps import DepsLog, without_changes
+from . import _results, _values
+from ._deps import deps_log, without_changes
 from ._failures import Failures
 from ._names import current_names
 from ._steps import fail_task, is_recorded, record
+from ._usage import Meter
 
 _FOR_THE_MODEL = (ModelRetry, ValidationError, ToolFailed, ApprovalRequired, CallDeferred)
+_dump_json = functools.partial(JSON_CODEC.dump, CallToolResult)
+_load_json = functools.partial(JSON_CODEC.load, CallToolResult)
 
 
-async def _dump_result(value: Any, error: BaseException | None = None) -> Any:
+async def _outcome_of(value: Any, error: BaseException | None = None) -> Any:
     async def outcome() -> Any:
         if error is not None:
             raise error
         return value
 
-    return JSON_CODEC.dump(CallToolResult, await wrap_tool_call_result(outcome()))
+    return await wrap_tool_call_result(outcome())
 
 
 def _load_result(dumped: Any) -> Any:
-    return unwrap_tool_call_result(JSON_CODEC.load(CallToolResult, dumped))
+    return unwrap_tool_call_result(_results.load(dumped, _load_json))
 
 
 def _for_the_model(error: Exception) -> BaseException | None:
@@ -51,7 +55,7 @@ async def execute_tool(
     path: str,
     call_id: str,
     failures: Failures,
-    log: DepsLog,
+    ctx: RunContext[Any],
     execute: Callable[[], Awaitable[Any]],
 ) -> Any:
     """Runs a tool call with its hooks. If they recover from its error, their outcome is recorded.
@@ -60,33 +64,41 @@ async def execute_tool(
     """
     names = current_names()
     name = names.unique(f"{path}/recovered")
+    log, meter = deps_log(ctx.deps), Meter(ctx.usage)
     if is_recorded(name):
         names.unique(path)  # The call that failed took a name.
-        return _load_result(log.restore(name, await record(name, None)))
-    with log.watching(path) as call:
+        return _load_result(log.restore(name, meter, await record(name, None)))
+    with log.watching(path, meter) as call:
         try:
             value = await log.with_hooks(execute())
         except Exception as error:
             if (told := _for_the_model(error)) is None or not failures.drop_call(call_id):
                 raise
-            dumped = await _dump_result(None, told)
+            outcome = await _outcome_of(None, told)
         else:
             if not failures.drop_call(call_id):
                 return value
-            try:
-                dumped = await _dump_result(value)
-            except (TypeError, ValueError) as error:
-                raise fail_task(f"step {name!r}: result not encodable: {error}") from error
+            outcome = await _outcome_of(value)
+    try:
+        dumped = _dump_json(outcome)
+    except (TypeError, ValueError) as error:
+        raise fail_task(f"step {name!r}: result not encodable: {error}") from error
     log.finish(call)
+    dumped = _results.with_types(outcome, dumped, _load_json, call)
     return _load_result(without_changes(await record(name, call.with_changes(dumped))))
 
 
 async def process_output(
-    name: str, output: Any, hint: Any, log: DepsLog, process: Callable[[Any], Awaitable[Any]]
+    name: str,
+    output: Any,
+    hint: Any,
+    ctx: RunContext[Any],
+    process: Callable[[Any], Awaitable[Any]],
 ) -> Any:
     """Runs an output's function and validators once, unless they use the journal themselves."""
+    log, meter = deps_log(ctx.deps), Meter(ctx.usage)
     if is_recorded(name):
-        match log.restore(name, await record(name, None)):
+        match log.restore(name, meter, await record(name, None)):
             case {"output": dumped}:
                 return _values.load(dumped, hint)
             case {"retry": dumped}:
@@ -94,13 +106,14 @@ async def process_output(
             case _:
                 return output
     before = _copy_of(output)
-    with watching_calls() as calls, log.watching(name) as call:
+    with watching_calls() as calls, log.watching(name, meter) as call:
         try:
             result = await process(output)
         except Exception as error:
             if not calls and (told := _for_the_model(error)) is not None:
                 log.finish(call)
-                await record(name, call.with_changes({"retry": await _dump_result(None, told)}))
+                retry = _dump_json(await _outcome_of(None, told))
+                await record(name, call.with_changes({"retry": retry}))
             raise
     if calls:
         return result

@@ -28,6 +28,8 @@ from pydantic import BaseModel
 from . import _foreign
 from ._logins import Part, login_of
 from ._names import current_attempt
+from ._settings import Setting, settings_of
+from ._usage import is_separate_usage
 
 DEPTH_MAX = 50
 
@@ -58,6 +60,7 @@ class Snapshot(NamedTuple):
         keys: Those of a dict, in their order, which `text` leaves out.
         extras: The part of `text` for what a container has besides its members.
         login: That of an HTTP client, which `text` leaves out.
+        settings: Those of a client, which `text` leaves out too.
     """
 
     value: Any
@@ -72,6 +75,7 @@ class Snapshot(NamedTuple):
     keys: Sequence[Any] = ()
     extras: str = ""
     login: dict[Part, str] | None = None
+    settings: dict[str, Setting] | None = None
 
     def digest(self) -> str:
         """A short form of `text` for the journal."""
@@ -194,7 +198,13 @@ class _Walk:
         if package == "builtins" and isinstance(value, Iterator | AsyncIterator | memoryview):
             is_opaque = False
         taken = None if is_opaque else self._limited(value, depth)
-        return taken or Snapshot(value, type(value).__name__, is_data=False, login=login_of(value))
+        return taken or Snapshot(
+            value,
+            type(value).__name__,
+            is_data=False,
+            login=login_of(value),
+            settings=None if is_opaque else settings_of(value),
+        )
 
     def _container(self, taken: Snapshot, keys: list[Any], depth: int) -> Snapshot:
         """Adds what a container has besides its members."""
@@ -277,7 +287,8 @@ def _parts_of(value: Any, own_package: str) -> dict[Any, Any] | None:
         items = dict(value)
         return items if all(type(key) in (str, int) for key in items) else None
     package = _package_of(value)
-    if package in _OPAQUE_PACKAGES or isinstance(value, type | list | tuple | deque | set):
+    is_opaque = package in _OPAQUE_PACKAGES and not is_separate_usage(value)
+    if is_opaque or isinstance(value, type | list | tuple | deque | set):
         return None
     if dataclasses.is_dataclass(value):
         names = [field.name for field in dataclasses.fields(value)]

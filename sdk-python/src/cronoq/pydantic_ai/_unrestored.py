@@ -26,11 +26,12 @@ from cronoq.attempt import CURRENT
 from cronoq.outcomes import Retryable
 from cronoq.steps._journal import Journal
 
+from . import _settings
 from ._changes import Change, doubt_about, login_digest, names_connection, place_of
 from ._foreign import warn_once
-from ._logins import Part, asks_for_login, login_of
+from ._logins import Part, asks_for_login, is_http_client, login_of
 from ._names import current_attempt
-from ._snapshots import ABSENT, find
+from ._snapshots import ABSENT, find, salted_digest
 
 
 @dataclass
@@ -129,6 +130,44 @@ def leave_login(deps: Any, step: str, change: Change) -> None:
             client, change, message, lambda: (login_of(client) or {}).get(part) == login.get(part)
         )
         if not _watch(type(client), {"send"}):
+            raise current_attempt()._journal.fail(message)
+
+
+def restore_or_leave_setting(deps: Any, step: str, change: Change, *, is_parallel: bool) -> None:
+    """Restores a client's setting, or leaves it out if the journal has only its digest."""
+    *above, name = path = change["path"]
+    message = (
+        f"step {step!r} changed the setting {place_of(path)}, but it cannot be recorded; set it "
+        "before agent.run and outside a step, or in each tool that needs it"
+    )
+
+    def digest_in(client: Any) -> str | None:
+        setting = _settings.settings_of(client).get(name)
+        return None if setting is None else salted_digest(setting.text)
+
+    client = find(deps, above)
+    if digest_in(client) is None:
+        # A call has created the client. The one that creates it again must set this too.
+        expected, key = _gaps_of(ABSENT), repr((id(deps), path))
+
+        def is_open() -> bool:
+            if (digest := digest_in(find(deps, above))) == change["after"]:
+                expected.pop(key, None)
+            return digest is not None and key in expected
+
+        expected[key] = _Gap(deps, change, message, is_open)
+        warn(step, message)
+        return
+    was_left = _gaps_of(client).pop(name, None) is not None
+    if is_due := was_left or is_parallel or digest_in(client) == change["before"]:
+        _settings.restore(client, name, change)
+    if (stale := digest_in(client)) == change["after"]:
+        return
+    warn(step, message)
+    if is_due:
+        gap = _Gap(client, change, message, lambda: digest_in(client) == stale)
+        _gaps_of(client)[name] = gap
+        if not _watch(type(client), {name, "send"} if is_http_client(client) else {name}):
             raise current_attempt()._journal.fail(message)
 
 
@@ -268,7 +307,7 @@ def _check_read(journal: Journal, owner: Any, name: str, reader: types.FrameType
             continue
         # Without its client, the object is as it was before it connected, which its methods expect.
         is_unconnected = "with_client" in gap.change and reader.f_locals.get("self") is owner
-        if not (names_connection(key) and (used is not None or is_unconnected)):
+        if not (names_connection(f"_{key.lstrip('_')}") and (used is not None or is_unconnected)):
             _refuse(journal, gap)
 
 
@@ -280,6 +319,8 @@ def _serves_adapter(reader: types.FrameType) -> bool:
 def _send(journal: Journal, client: Any, send: Any, request: Any, **options: Any) -> Any:
     used, cookies = _USED.get(), []
     for part, gap in list(_gaps_in(journal, client).items()):
+        if isinstance(part, str) and gap.is_open():
+            _refuse(journal, gap)  # The client may read a setting by its private name.
         if not (isinstance(part, Part) and part.goes_with(request) and gap.is_open()):
             continue
         if used is not None:
