@@ -37,6 +37,7 @@ from redbeat import RedBeatSchedulerEntry
 from test_proj import eventually, get, notes
 
 from cronoq import Cancel, Permanent, Priority, Snooze, TaskFilter, TaskSpec, TaskStatus, Worker
+from cronoq.attempt import CURRENT
 from cronoq.blocking import Client
 from cronoq.celery import _revoking
 from cronoq.celery._chords import count_if_missing, send_body_if_due
@@ -204,10 +205,13 @@ def test_a_chord_whose_body_is_cut_off_unsent_fails_or_goes_on(cut_at, at_most_o
     member = count.s().set(link=[other.signature("link")] if cut_at == "link" else [])
     result = chord([member], other.signature("body"), app=other)()
     attempt = SimpleNamespace(payload=sent[0].payload, key=sent[0].key, number=1, is_cancelled=True)
+    attempt.task_id = 1
     with pytest.raises(Interrupted):
         Runner(other, "celery@test").run(attempt)
     if not at_most_once:
         Runner(other, "celery@test").run(attempt)
+    else:  # All that its next attempt does.
+        send_body_if_due(read_request(read_message(attempt.payload, other), other))
     is_sent = "body" in [spec.kind for spec in sent[2:]]
     assert result.state == ("PENDING" if is_sent or cut_at == "link" else "FAILURE")
 
@@ -249,7 +253,7 @@ def test_a_backend_that_only_counts_sends_the_body_once(other_ends, is_counted):
 
     if other_ends == "before":
         run_second()
-    with on_behalf_of(SimpleNamespace(task_id=cut_off.id)):
+    with on_behalf_of(SimpleNamespace(task_id=cut_off.id, number=2)):
         other.backend.mark_as_done(request.id, 1, request._context if is_counted else None)
         count_if_missing(client, request, "SUCCESS")
         send_body_if_due(request)
@@ -928,6 +932,43 @@ def test_a_revocation_before_the_publish_needs_no_result_backend(task_id):
     assert read_request(read_message(detail.spec.payload, app), app).maybe_expire()  # for 0.5
     marks = client.list(TaskFilter(kinds=["celery.mark"]))
     assert {mark.status for mark in marks} == {TaskStatus.CANCELLED}
+
+
+def test_the_redrive_of_a_task_that_was_revoked_ahead_says_what_to_do():
+    app.control.revoke(task_id := str(uuid.uuid4()))
+    result = tasks.add.apply_async([1, 1], task_id=task_id)
+    assert statuses(result) == [TaskStatus.CANCELLED]
+    client.retry(tasks_of(result)[0])
+    assert statuses(result) == [TaskStatus.CANCELLED]
+    assert "with a new id" in tasks_of(result)[0].message
+
+
+@pytest.mark.parametrize("keeps_count", [False, True])
+def test_a_body_whose_publish_got_no_answer_either_runs_or_fails(monkeypatch, keeps_count):
+    other, submit = other_app(result_backend=app.conf.result_backend), Client.submit
+
+    @other.task(name="step", shared=False, at_most_once=True)
+    def step(*_):
+        pass
+
+    def unanswered(*arguments):
+        submit(*arguments)
+        CURRENT.get().is_cancelled = True
+        raise Interrupted("the lease has expired")
+
+    later = step.s().set(countdown=3600)
+    result = chord([later.clone(), later.clone()], later.clone(), app=other)()
+    first, last = result.parent.results
+    run_here(other, first)
+    with monkeypatch.context() as patch:
+        patch.setattr(Client, "submit", unanswered)
+        patch.setattr("cronoq.celery._chords._keeps_count", lambda *_: keeps_count)
+        with pytest.raises(Interrupted):
+            run_here(other, last)
+    assert other.backend.get_state(result.id) == ("PENDING" if keeps_count else "FAILURE")
+    with contextlib.nullcontext() if keeps_count else pytest.raises(Cancel):
+        run_here(other, result)
+    assert other.backend.get_state(result.id) == ("SUCCESS" if keeps_count else "FAILURE")
 
 
 def reminders(task_id):

@@ -10,7 +10,7 @@ It takes the place of the id's revocation marker, which each link of a chain rea
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from celery import states
@@ -40,11 +40,16 @@ def settle_chain(client: Client, request: Any, task_id: int, last_attempt: int) 
         return
     last_id = next_ids[-1]  # A group that is only partly published would never end.
     if not isinstance(backend, DisabledBackend) and not _is_published(client, task_id, last_id):
-        for marker in map(marker_id, next_ids):
-            if backend.get_state(marker) != states.REVOKED:
-                backend.store_result(marker, f"{task_id}/{last_attempt}", _FENCED)
+        fence(backend, next_ids, task_id, last_attempt)
     if _is_published(client, task_id, last_id):
         request._context.chain = None
+
+
+def fence(backend: Any, celery_ids: Iterable[str], task_id: int, last_attempt: int) -> None:
+    """Keeps what a task's attempts have published under these ids from starting."""
+    for marker in map(marker_id, celery_ids):
+        if backend.get_state(marker) != states.REVOKED:
+            backend.store_result(marker, f"{task_id}/{last_attempt}", _FENCED)
 
 
 def is_fenced(marker: Mapping[str, Any], attempt: Attempt) -> bool:

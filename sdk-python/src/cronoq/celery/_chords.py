@@ -25,10 +25,11 @@ from celery import exceptions, states
 from celery.backends.redis import RedisBackend
 from celery.result import allow_join_result
 
-from cronoq import TaskFilter
+from cronoq import Attempt, TaskFilter
 from cronoq.blocking import Client
 
 from ._broker import broker_of
+from ._chains import fence
 from ._counting import (
     counts_members,
     django_counters,
@@ -181,7 +182,7 @@ def _results(request: Any) -> Any:
         return header.join(timeout=request.app.conf.result_chord_join_timeout)
 
 
-def fail_unsent_body(request: Any, interruption: BaseException, *, may_repeat: bool) -> None:
+def fail_unsent_body(request: Any, interruption: BaseException, attempt: Attempt) -> None:
     """Fails the request's chord, as Celery does without a broker, if its body was being sent."""
     calls = [frame.f_code for frame, _ in traceback.walk_tb(interruption.__traceback__)]
     names = {code.co_name for code in calls}
@@ -190,8 +191,10 @@ def fail_unsent_body(request: Any, interruption: BaseException, *, may_repeat: b
     if not is_sending or "chord_error_from_stack" in names:  # The latter sends errbacks.
         return
     backend, body = request.task.backend, request.app.signature(request.chord)
-    if may_repeat and _keeps_count(backend, request.group):  # The next attempt sends the body.
+    if _keeps_count(backend, request.group):  # The next attempt sends the body.
         return
+    # The server may have taken the body without answering.
+    fence(backend, first_task_ids(request.chord), attempt.task_id, attempt.number)
     reason = "was cut off while it published the body"
     _fail(backend, body, exceptions.ChordError(f"member {request.id} {reason}"))
 

@@ -31,7 +31,7 @@ from ._outages import while_leased
 _NONCE_TAG = "celery_publish"
 _RESENT_TAG = "celery_resent"
 SENDER_TAG = "celery_sender"
-"""Of a link of a chain: the task and the attempt that have published it, as `ID/NUMBER`."""
+"""The task and the attempt that have published a task, as `ID/NUMBER`."""
 _PLAIN_ID_MAX = 64
 _IS_RESENDING = ContextVar("cronoq.celery.is_resending", default=False)
 _RESENDING_SINCE = ContextVar[datetime | None]("cronoq.celery.resending_since", default=None)
@@ -92,13 +92,18 @@ def publish(client: Client, spec: TaskSpec, *, is_retry: bool) -> None:
 
 
 def _with_sender(spec: TaskSpec) -> TaskSpec:
-    """Tags the next link of the running task's chain; raises `Interrupted` if that has ended."""
+    """Tags what an attempt publishes; raises `Interrupted` for the next link of an ended one."""
     assert spec.tags is not None
     link, attempt = NEXT_LINK.get(), CURRENT.get()
-    if link is None or attempt is None or spec.tags[ID_TAG] not in link:
+    if attempt is None:
         return spec
     # A function on a thread outlasts its cancellation.
-    if attempt.is_cancelled and attempt._run.stop is Stop.ABORTED:
+    if (
+        link
+        and spec.tags[ID_TAG] in link
+        and attempt.is_cancelled
+        and attempt._run.stop is Stop.ABORTED
+    ):
         raise Interrupted(attempt.cancel_reason)
     return replace(spec, tags={**spec.tags, SENDER_TAG: f"{attempt.task_id}/{attempt.number}"})
 

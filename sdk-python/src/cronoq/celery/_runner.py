@@ -25,7 +25,7 @@ from ._chords import (
 )
 from ._counting import count_members_once
 from ._messages import first_task_ids, read_message, read_request, warn_once
-from ._publishing import NEXT_LINK
+from ._publishing import NEXT_LINK, is_known_id
 from ._repeats import cut_off_attempt, is_at_most_once, state_reached
 from ._revoking import is_revoked, record_revoked
 
@@ -86,7 +86,7 @@ class Runner:
             raise self._rejected(attempt, request, error, may_repeat=may_repeat) from error
         except BaseException as error:  # such as SystemExit, which the tracer lets through
             if attempt.is_cancelled:
-                fail_unsent_body(request, error, may_repeat=may_repeat)
+                fail_unsent_body(request, error, attempt)
                 raise
             self._fail(attempt, request, exceptions.WorkerLostError(f"the task raised {error!r}"))
             raise Permanent(error_message(error)) from error
@@ -104,6 +104,8 @@ class Runner:
     def _discard(self, attempt: Attempt, request: Any, reason: str) -> Cancel:
         self._settle_earlier(attempt, request)
         record_revoked(request, reason)
+        if attempt.number > 1 and is_known_id(attempt.key, request.id):
+            reason += "; this outlasts a redrive, so publish the task again with a new id"
         return Cancel(reason)
 
     def _rejected(

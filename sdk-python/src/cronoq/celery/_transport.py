@@ -22,6 +22,7 @@ from ._broker import broker_of, find_app, missing_pools_message, read_broker
 from ._chords import send_body_if_uncounted
 from ._connecting import check_if_explicit
 from ._inspecting import QUESTIONS, answer
+from ._marks import MARK_KIND
 from ._messages import priority_number, task_of, warn_once
 from ._publishing import publish
 from ._reminders import REMINDER_KIND
@@ -204,7 +205,7 @@ class Channel(virtual.Channel):
 
     def _count_waiting(self, pool: str) -> int:
         with _operational_errors(pool):
-            return max(0, self._count(pool) - self._count(pool, REMINDER_KIND))
+            return max(0, self._count(pool) - self._count(pool, REMINDER_KIND, MARK_KIND))
 
     def _cancel_waiting(self, pool: str) -> int:
         """Spares the reminders of revocations, which takes a call for each other kind."""
