@@ -37,7 +37,8 @@ func (c *cutCounter) add(now instant) bool {
 }
 
 func cutsWarning(endpoint, reason string) string {
-	return fmt.Sprintf("cronoq: the stream to %s was cut %d times in %.0f minutes (%s); a proxy may limit the "+
+	return fmt.Sprintf("cronoq: the stream to %s was cut %d times in %.0f minutes (%s); unless the server restarted, "+
+		"a proxy may limit the "+
 		"size or duration of a request (nginx: set client_max_body_size 0 and raise grpc_read_timeout)",
 		endpoint, cutsToWarn, cutsWindow.Minutes(), reason)
 }

@@ -66,8 +66,8 @@ impl CutLog {
         if self.add(now) {
             warn(format_args!(
                 "the stream to {endpoint} was cut {CUTS_TO_WARN} times in 10 minutes ({reason}); \
-                 a proxy may limit the size or duration of a request (nginx: set \
-                 client_max_body_size 0 and raise grpc_read_timeout)"
+                 unless the server restarted, a proxy may limit the size or duration of a \
+                 request (nginx: set client_max_body_size 0 and raise grpc_read_timeout)"
             ));
         }
     }

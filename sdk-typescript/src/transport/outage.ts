@@ -56,7 +56,8 @@ export class OutageLog {
     if (this.#cuts.length === CUTS_TO_WARN && now - this.#warnedOfCutsAt >= CUTS_WINDOW_MS) {
       this.#warnedOfCutsAt = now;
       this.#logger.warn(
-        `the stream to ${endpoint} was cut ${CUTS_TO_WARN} times in 10 minutes (${cause}); a proxy ` +
+        `the stream to ${endpoint} was cut ${CUTS_TO_WARN} times in 10 minutes (${cause}); ` +
+          "unless the server restarted, a proxy " +
           "may limit the size or duration of a request (nginx: set client_max_body_size 0 and " +
           "raise grpc_read_timeout)",
       );

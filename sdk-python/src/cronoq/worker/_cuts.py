@@ -30,9 +30,9 @@ class CutWarning:
         if is_frequent and now - self._warned_at >= CUTS_WINDOW_S:
             self._warned_at = now
             logger.warning(
-                "the stream to %s was cut %d times in %d minutes (%s); a proxy may limit the size "
-                "or duration of a request (nginx: set client_max_body_size 0 and raise "
-                "grpc_read_timeout)",
+                "the stream to %s was cut %d times in %d minutes (%s); unless the server "
+                "restarted, a proxy may limit the size or duration of a request (nginx: set "
+                "client_max_body_size 0 and raise grpc_read_timeout)",
                 endpoint,
                 CUTS_BEFORE_WARNING,
                 CUTS_WINDOW_S // 60,
