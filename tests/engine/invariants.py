@@ -11,7 +11,7 @@ from cronoq_server.engine.memory.table import Memory
 from cronoq_server.engine.model import PENDING, Outcome, Status
 from cronoq_server.engine.mutations import Hold
 from cronoq_server.engine.placement.waiting import OUT, STARTED
-from cronoq_server.engine.sequences.nesting import is_member
+from cronoq_server.engine.sequences.nesting import is_member, turn_to_compensate
 from cronoq_server.engine.sequences.table import Claim
 from cronoq_server.engine.trees.table import Role, walk
 from tests.engine.placement_world import queued
@@ -378,6 +378,9 @@ def _check_journals(state: State) -> None:
             assert task.status == Status.BLOCKED
             branch = state.trees.branches.get(task_id)
             is_waiting = waits or (branch is not None and not branch.is_quiet)
+            if not is_waiting and journal.ending:
+                sequence = turn_to_compensate(state, task)
+                is_waiting = task_id in state.sequences.undoing.get(sequence, ())
             assert is_waiting or journal.reading, "nothing would move it on"
         assert not journal.first or waits
         if waits:

@@ -530,3 +530,60 @@ def test_aborted_handler_keeps_its_sequence_under_a_new_leader_until_it_returns(
 
     world.report(world.worker, events.CancelledByWorker(lease))
     assert world.running() == [second]
+
+
+def cancelled_at_the_tail(*, is_nested):
+    """A task with a compensation is cancelled by force, and redriven behind a running head."""
+    world = Trees()
+    world.task = world.add(member())
+    undoer = world.starts(world.task) if is_nested else world.task
+    world.registers(undoer)
+    world.waits(undoer, receive("never"))
+    world.force(world.task)
+    head = world.add(member())
+    assert world.redrive().changed
+    world.cancel(world.task)
+    return world, head
+
+
+@pytest.mark.parametrize("fails_over", [False, True])
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_compensations_of_a_redriven_task_wait_for_its_turn(is_nested, fails_over):
+    """EN-239."""
+    world, head = cancelled_at_the_tail(is_nested=is_nested)
+    last = world.add(member())
+    world.waits(head, sleep("nap", SECOND))
+    if fails_over:
+        world.fail_over()
+    world.advance(2 * SECOND)
+    assert (world.running(), world.reads) == ([head], [])
+    undoer = world.subtasks[0] if is_nested else world.task
+    assert world.view(undoer).waiting_for[0].endswith(f"the turn after task {head}")
+
+    world.end(head)
+    undo = world.compensation()
+    assert world.running() == [undo]
+    world.end(undo)
+    assert (world.status(world.task), world.drain()) == (Status.CANCELLED, [last])
+    assert world.is_clean()
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_compensations_run_out_of_turn_if_the_head_waits_for_them(is_nested):
+    """EN-239. The head's subtask is behind a dependant of the cancelled task."""
+    world, head = cancelled_at_the_tail(is_nested=is_nested)
+    dependant = world.add(follower(world.task, sequence="other"))
+    below = world.starts(head, sequence="other")
+    world.advance(2 * SECOND)
+
+    world.end(world.compensation())
+    assert world.drain() == [dependant, below, head]
+
+
+@pytest.mark.parametrize("holds", [False, True])
+def test_redrive_warns_that_an_old_task_becomes_the_latest(holds):
+    """One that holds its sequence keeps its place."""
+    world = Trees()
+    world.task = world.add(member(supersede=Supersede.WAITING, hold_on_failure=holds))
+    world.fail(world.worker, permanent=True)
+    assert len(world.redrive().warnings) == (not holds)

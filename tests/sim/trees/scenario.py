@@ -61,6 +61,9 @@ LEDGER = "ledger"
 CYCLES_EVERY = 4
 """One world in so many has cycles through dependencies. In the others, only a `FOLLOWER` can."""
 
+TAIL_CANCELS_EVERY = 7
+"""One world in so many often cancels a redriven task before its turn."""
+
 
 class ObservedEngine(Engine):
     """The engine, with every step handed to the history."""
@@ -111,6 +114,7 @@ class TreeWorld(journals.JournalWorld):
         self._progress_at = 0
         self._mark = self.rng.choice((b"", CROSSING))
         self.trees.has_cycles = seed % CYCLES_EVERY == 1
+        self._cancels_at_tail = seed % TAIL_CANCELS_EVERY == 0
 
     def make_engine(self, settings: EngineSettings) -> Engine:
         """See `World.make_engine`."""
@@ -152,6 +156,7 @@ class TreeWorld(journals.JournalWorld):
             self._drain: 2,
             self._hang: 1,
             self._submit_cycle: 3 * self.trees.has_cycles,
+            self._cancel_at_tail: 8 * self._cancels_at_tail,
         }
         actions = [self._sometime(action) for action, count in plan.items() for _ in range(count)]
         running = [self.spawn(each) for each in (*actions, self._schedule(), self._bulk_cancels())]
@@ -334,6 +339,20 @@ class TreeWorld(journals.JournalWorld):
         if sequel in ("delete", "failover") and self.leader and self.unlucky(0.6):
             self.count("takeover")
             self.lapse()
+
+    async def _cancel_at_tail(self) -> None:
+        """A forced cancel leaves compensations, which a redrive takes behind other members."""
+
+        def can_compensate(node: Node) -> bool:
+            states = (each.state for each in (node, *node.below()) if each.is_live)
+            return any(one and one.journal and one.journal.compensations for one in states)
+
+        if node := self._any(lambda n: n.is_live and n.sequence and can_compensate(n)):
+            await self._cancel_by_id(node, force=True)
+            await self._admit(self._root(node.spec.sequence))
+            await self.pause(SECOND)
+            await self.ask(partial(events.Redrive, target=node.id))
+            await self._cancel_by_id(node, force=False)
 
     async def _repair(self) -> None:
         if node := self._any(

@@ -11,6 +11,9 @@ that it waits for.
 It also starts from the subtasks that `nesting` could not decide. If their cycle has no such head,
 a subtask in it that waits for its turn fails; if possible, one that serves no compensation.
 
+And it starts from compensations that wait for a turn. In a cycle they run out of turn instead, and
+nothing fails.
+
 A node of the search is a live task, by its id, or the cancelled work of a tree, by the negated id
 of its root. A member waits only for the first entry of its sequence. If an entry in between is part
 of a cycle, that is found once it is the head.
@@ -19,15 +22,15 @@ of a cycle, that is found once it is the head.
 from __future__ import annotations
 
 from collections import defaultdict
-from itertools import chain
+from itertools import chain, pairwise
 
 from cronoq_server.engine.core.lifecycle import Cause
 from cronoq_server.engine.core.records import Task
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.model import SECOND, Status
-from cronoq_server.engine.sequences.nesting import is_member
-from cronoq_server.engine.sequences.table import Claim
+from cronoq_server.engine.sequences.nesting import is_member, turn_to_compensate
+from cronoq_server.engine.sequences.table import Claim, Sequence
 from cronoq_server.engine.tasks.ending import finish
 from cronoq_server.engine.trees.branches import starters_from
 from cronoq_server.engine.trees.following import awaited_tree
@@ -46,18 +49,19 @@ NAMED_MAX = 10
 
 
 def watch_deadlocks(unit: UnitOfWork) -> bool:
-    """Searches if it is time, or else plans a search; returns whether a task has failed."""
+    """Searches if it is time, or else plans a search; returns whether it broke a cycle."""
     state, mono = unit.state, unit.now.mono
     watch = state.sequences.watch
     watch.is_stale = True
-    has_failed = False
+    has_broken = False
     if 0 < watch.check_at <= mono:
         watch.check_at = 0
-        has_failed = _search(unit)
-    may_wait = watch.dependants or watch.nested or (state.sequences.by_owner and state.trees.ended)
+        has_broken = _search(unit)
+    has_followers = state.sequences.by_owner and state.trees.ended
+    may_wait = watch.dependants or watch.nested or state.sequences.undoing or has_followers
     if not watch.check_at and (watch.unchecked or (watch.is_stale and may_wait)):
         watch.check_at = max(mono + CHECK_AFTER, watch.not_before)
-    return has_failed
+    return has_broken
 
 
 def _search(unit: UnitOfWork) -> bool:
@@ -65,19 +69,28 @@ def _search(unit: UnitOfWork) -> bool:
     watch = state.sequences.watch
     if not watch.unchecked:
         followers = (branch.waiting for branch in state.trees.ended.values())
-        watch.unchecked = list(chain(watch.dependants, watch.nested, *followers))
+        undoing = state.sequences.undoing.values()
+        watch.unchecked = list(chain(watch.dependants, watch.nested, *followers, *undoing))
         watch.is_stale = False
     graph, heads, skipped = _WaitGraph(state), [], 0
     while watch.unchecked and len(graph.waits) + skipped // 10 < NODES_PER_STEP:
         task = state.tasks.live.get(watch.unchecked.pop())
-        if task is not None and (task.id in watch.nested or _is_waiting_head(state, task)):
+        if task is not None and (
+            task.id in watch.nested or _is_waiting_head(state, task) or _undo_behind(state, task.id)
+        ):
             heads.append(task.id)
             graph.explore(task.id)
         else:
             skipped += 1
     watch.not_before = unit.now.mono + (len(graph.waits) + skipped // 10) * PAUSE_PER_NODE
     cycles = [cycle for head in reversed(heads) if (cycle := graph.break_cycle_from(head))]
-    messages = {first: _message(state, state.tasks.live[first], rest) for first, *rest in cycles}
+    messages = {}
+    for first, *rest in cycles:
+        if _undo_behind(state, first):
+            state.steps.journals[first].may_compensate = True
+            unit.waits_changed[first] = state.tasks.live[first]
+        else:
+            messages[first] = _message(state, state.tasks.live[first], rest)
     for task_id, message in messages.items():
         task = state.tasks.live.get(task_id)
         if task is not None:  # else the end of another one has skipped it
@@ -93,6 +106,21 @@ def _is_waiting_head(state: State, task: Task) -> bool:
     if sequence.head is not task or not sequence.behind:
         return False
     return bool(task.unmet) or _tree_before(state, task) is not None
+
+
+def _undo_behind(state: State, node: int) -> list[int]:
+    """The node, if any, behind which a task waits for a turn to compensate."""
+    journal = state.steps.journals.get(node)
+    if journal is None or journal.ending is None:
+        return []
+    sequence = turn_to_compensate(state, state.tasks.live[node])
+    return [] if sequence is None else _first_node(sequence)
+
+
+def _first_node(sequence: Sequence) -> list[int]:
+    """The node of a sequence's first entry; a hold has none, since an operator ends it."""
+    key = next(sequence.order())
+    return [key] if isinstance(sequence.entry(key), Task | Claim) else []
 
 
 def _tree_before(state: State, task: Task) -> Branch | None:
@@ -145,7 +173,7 @@ class _WaitGraph:
             queue += awaited
 
     def break_cycle_from(self, node: int) -> list[int]:
-        """A cycle that keeps a node waiting, from the task that has to fail; empty if none does."""
+        """A cycle that keeps a node waiting, from the task that breaks it; empty if none does."""
         self._drop_free()
         path: list[int] = []
         while node in self._missing and node not in self._walked:
@@ -153,7 +181,10 @@ class _WaitGraph:
             path.append(node)
             node = next(other for other in self.waits[node] if other in self._missing)
         cycle = path[path.index(node) :] if node in path else []
-        places = [at for at, each in enumerate(cycle) if self._blocks_member(each, cycle[at - 1])]
+        edges = enumerate(pairwise(cycle + cycle[:1]))
+        places = [at for at, (one, ahead) in edges if ahead in _undo_behind(self._state, one)]
+        if not places:
+            places = [at for at, one in enumerate(cycle) if self._blocks_member(one, cycle[at - 1])]
         if not places:
             queued = [at for at, each in enumerate(cycle) if self._is_queued_subtask(each)]
             places = sorted(queued, key=lambda at: self._serves_compensation(cycle[at]))
@@ -215,12 +246,15 @@ class _WaitGraph:
         state = self._state
         task, journal = state.tasks.live[task_id], state.steps.journals.get(task_id)
         expires = task.expires_at is not None and not task.attempt
-        if task.status != Status.BLOCKED or expires or state.steps.is_dormant(task_id):
+        if task.status != Status.BLOCKED or expires:
             return [], 0
         subtasks = [w.subtask for w in journal.waits.values() if w.subtask] if journal else []
         if journal is not None and journal.ending is not None:
             awaited = [*subtasks, -task_id] if task_id in state.trees.branches else subtasks
+            awaited += _undo_behind(state, task_id)
             return awaited, len(awaited)
+        if state.steps.is_dormant(task_id):
+            return [], 0
         awaited = self._before_start(task)
         if journal is None or not journal.first:
             awaited += subtasks
@@ -236,12 +270,7 @@ class _WaitGraph:
         if (branch := _tree_before(state, task)) is not None:
             awaited.append(-branch.task_id)
         if is_member(state, task):
-            sequence = state.sequences.of(task.spec)
-            first = sequence.entry(next(sequence.order()))
-            if isinstance(first, Claim):
-                awaited.append(-first.task_id)
-            elif isinstance(first, Task) and first is not task:
-                awaited.append(first.id)
+            awaited += [one for one in _first_node(state.sequences.of(task.spec)) if one != task.id]
         return awaited
 
     def _children_of(self, parent: int) -> set[int]:

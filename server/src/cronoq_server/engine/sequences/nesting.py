@@ -119,6 +119,30 @@ def _pass(unit: UnitOfWork, subtask: Task, key: int) -> None:
     unit.give_turn(state.sequences.move_before(subtask, key))
 
 
+def turn_to_compensate(state: State, task: Task) -> Sequence | None:
+    """The sequence whose turn a task still needs for its compensations; None if it has that.
+
+    A task that has run keeps its turn. But after a forced cancel, a redrive brings compensations
+    back to the tail, where the task or a dormant subtask may be cancelled again.
+    """
+    journal = state.steps.journals[task.id]
+    if not task.put_back or journal.may_compensate or not journal.compensations:
+        return None
+    for owner in starters_from(state, task.id):
+        if (sequence := _sequence_with(state, owner)) is not None:
+            first = abs(next(sequence.order()))
+            return None if owner in starters_from(state, first) else sequence
+    return None
+
+
+def _sequence_with(state: State, task_id: int) -> Sequence | None:
+    """The sequence in which a task is a member or has a claim."""
+    branch, task = state.trees.branches.get(task_id), state.tasks.live.get(task_id)
+    if branch is not None and branch.sequence is not None and branch.position is not None:
+        return branch.sequence.sequence
+    return state.sequences.of(task.spec) if task is not None and is_member(state, task) else None
+
+
 def deadlock(state: State, subtask: Task) -> str:
     """Why a subtask would never get its turn in its sequence; empty if it will.
 

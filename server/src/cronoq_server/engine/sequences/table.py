@@ -117,6 +117,8 @@ class Sequences:
         held: How many sequences of each pool wait for an operator.
         superseded: The live tasks that are being superseded, each with the id of the newcomer.
         waits_for: For each sequence, those in which subtasks of its members wait for their turn.
+        undoing: For each sequence, the tasks whose compensations wait for it to move.
+        moved: Those of them whose sequence has changed since.
         watch: The state of the search for deadlocks.
     """
 
@@ -129,11 +131,15 @@ class Sequences:
         self._superseded: dict[int, int] = {}
         self._waits_for: dict[Sequence, Counter[Sequence]] = {}
         self._waited_for_by: dict[int, list[Sequence]] = {}
+        self._undoing: dict[Sequence, dict[int, None]] = {}
+        self._moved: dict[int, None] = {}
         self.by_owner: Final[Mapping[tuple[str, str], Mapping[str, Sequence]]] = self._by_owner
         self.holds: Final[Mapping[int, Hold]] = self._holds
         self.held: Final[Mapping[str, int]] = self._held
         self.superseded: Final[Mapping[int, int]] = self._superseded
         self.waits_for: Final[Mapping[Sequence, Mapping[Sequence, int]]] = self._waits_for
+        self.undoing: Final[Mapping[Sequence, Mapping[int, None]]] = self._undoing
+        self.moved: Final[Mapping[int, None]] = self._moved
         self.watch: Final = DeadlockWatch()
 
     def find(self, pool: str, tenant: str, name: str) -> Sequence | None:
@@ -274,6 +280,14 @@ class Sequences:
         """Forgets and returns the newcomer of a task that ends; 0 = it has none."""
         return self._superseded.pop(task_id, 0)
 
+    def await_move(self, sequence: Sequence, task_id: int) -> None:
+        """Puts a compensating task into `moved` at the next change of a sequence."""
+        self._undoing.setdefault(sequence, {})[task_id] = None
+
+    def take_moved(self) -> int:
+        """Removes and returns a task of `moved`."""
+        return self._moved.popitem()[0]
+
     def note_waiting(self, subtask: Task, above: list[Sequence]) -> None:
         """Notes the sequences that cannot go on until a subtask has had its turn."""
         own_sequence = self.of(subtask.spec)
@@ -316,6 +330,8 @@ class Sequences:
         self, sequence: Sequence, which: SequenceId | bytes, was_held: bool
     ) -> Task | None:
         """Fills an empty head, counts a hold in or out, and drops a sequence that is over."""
+        if self._undoing:
+            self._moved.update(self._undoing.pop(sequence, {}))
         behind = sequence.behind
         if sequence.head is None and behind:
             first = next(iter(behind.values()))

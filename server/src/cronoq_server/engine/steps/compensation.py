@@ -17,6 +17,7 @@ from cronoq_server.engine.filters import COMPENSATION_TAG
 from cronoq_server.engine.model import EntryKind, EntryState, Status
 from cronoq_server.engine.mutations import JournalEntry, OpenWait
 from cronoq_server.engine.schedules.starts import miss_if_late
+from cronoq_server.engine.sequences.nesting import turn_to_compensate
 from cronoq_server.engine.steps.closing import ENDS_AFTER_COMPENSATION
 from cronoq_server.engine.steps.fold import fold
 from cronoq_server.engine.steps.journal import UNREADABLE, Journal
@@ -26,10 +27,14 @@ from cronoq_server.engine.tasks.ending import finish
 
 
 def advance(unit: UnitOfWork, task: Task, journal: Journal) -> None:
-    """Submits the next compensation once the tree is quiet; ends the task after the last."""
+    """Submits the next compensation once the task may; ends the task after the last."""
     branch = unit.state.trees.branches.get(task.id)
     if journal.waits or journal.reading or (branch is not None and not branch.is_quiet):
         return
+    if (sequence := turn_to_compensate(unit.state, task)) is not None:
+        unit.state.sequences.await_move(sequence, task.id)
+        return
+    journal.may_compensate = True
     if journal.registered is None and journal.compensations:
         unit.read_journal(task, journal)
         return

@@ -41,6 +41,7 @@ class Journal(msgspec.Struct, gc=False, eq=False):
         reading: Number of the read of its rows that is under way; 0 = none.
         late_signals: The rows that were appended since that read was requested.
         registered: The compensations still to run, in order of registration; None until read.
+        may_compensate: Whether its compensations have got their turn, or skip it in a deadlock.
         awaits_newer_worker: The last attempt that outdated code gave back, and the mono instant
             from which on that fails the task.
     """
@@ -71,6 +72,7 @@ class Journal(msgspec.Struct, gc=False, eq=False):
     reading: int = 0
     late_signals: tuple[JournalEntry, ...] = ()
     registered: list[JournalEntry] | None = None
+    may_compensate: bool = False
     tried: tuple[str, ...] = ()
     has_change: bool = False
     has_id_keys: bool = False

@@ -127,7 +127,11 @@ def redrive_stored(
     if isinstance(plans, Refusal):
         return plans
     repair, journal = plans[0].repair, plans[0].end.journal
-    warnings = ("" if lineage is None else lineage.warning, skipped_warning(repair.forgotten))
+    warnings = (
+        "" if lineage is None else lineage.warning,
+        skipped_warning(repair.forgotten),
+        _overwrite_warning(unit.state, stored),
+    )
     answer = Redriven(
         changed=True,
         forgotten=repair.forgotten,
@@ -149,6 +153,14 @@ def redrive_stored(
             _revive(unit, plan, histories)
         unit.newly_awaited.append(stored.task_id)
     return answer
+
+
+def _overwrite_warning(state: State, stored: StoredTask) -> str:
+    """In a sequence where the latest wins, a redrive makes an old task the latest."""
+    if not stored.spec.supersede or stored.task_id in state.sequences.holds:
+        return ""
+    name = stored.spec.sequence
+    return f"it runs after any newer task of sequence {name!r}, and may overwrite that one's work"
 
 
 def _plan_tree(

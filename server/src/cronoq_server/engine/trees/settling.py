@@ -8,6 +8,7 @@ from __future__ import annotations
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.sequences.deadlocks import watch_deadlocks
+from cronoq_server.engine.steps.compensation import is_compensating
 from cronoq_server.engine.steps.deferral import resume_deferred
 from cronoq_server.engine.steps.subtasks import fail_if_deadlocked
 from cronoq_server.engine.steps.suspension import settle_waits
@@ -28,6 +29,9 @@ def settle(unit: UnitOfWork) -> None:
             cancel_abandoned(unit)
         elif trees.changed:
             _settle_branch(unit, trees.take_changed())
+        elif state.sequences.moved:
+            if is_compensating(state, task_id := state.sequences.take_moved()):
+                unit.waits_changed[task_id] = state.tasks.live[task_id]
         elif unit.waits_changed:
             settle_waits(unit)
         elif unit.unblocked:
@@ -43,8 +47,8 @@ def settle(unit: UnitOfWork) -> None:
 
 
 def _may_deadlock(state: State) -> bool:
-    watch = state.sequences.watch
-    return bool(watch.dependants or watch.nested or watch.check_at or state.trees.ended)
+    watch, undoing = state.sequences.watch, state.sequences.undoing
+    return bool(watch.dependants or watch.nested or undoing or watch.check_at or state.trees.ended)
 
 
 def _break_deadlocks(unit: UnitOfWork) -> None:
