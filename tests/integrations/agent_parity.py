@@ -102,9 +102,9 @@ class World:
 
         return FunctionModel(respond, model_name=name)
 
-    def agent(self, *turns, capabilities=(), models=None, **options):
+    def agent(self, *turns, capabilities=(), models=None, typed=True, **options):
         """An agent that is durable or plain."""
-        adapter = CronoqDurability(models=models, event_stream_handler=None)
+        adapter = CronoqDurability(models=models, event_stream_handler=None, typed_results=typed)
         capabilities = [*capabilities, *[adapter] * self.is_durable]
         return Agent(self.model(*turns), name="a", capabilities=capabilities, **options)
 
@@ -1492,6 +1492,15 @@ async def result_without_its_type(world):
     return (await world.agent(FETCH, "$", tools=[fetch]).run("go")).output
 
 
+async def result_by_default(world):
+    """Must stay a JSON value, as it was released, and cause a warning."""
+
+    async def fetch():
+        return (1, 2)
+
+    return (await world.agent(FETCH, "$", tools=[fetch], typed=None).run("go")).output
+
+
 class Kiosk:
     """Creates its client on demand, in a public attribute."""
 
@@ -1688,7 +1697,10 @@ async def main():
     )
     refused = {one.__name__: (await durably(one))[0] for one in refusals}
     doubtful = (random_run_id, runs_with_their_own_ids, string_beside_a_client, public_client)
-    warned = [await warnings_of(one) for one in (*doubtful, result_without_its_type)]
+    warned = [
+        await warnings_of(one) for one in (*doubtful, result_without_its_type, result_by_default)
+    ]
+    assert (await durably(result_by_default))[0] == repr("[1, 2]")
     left = await leftovers()
     json.dump(
         {"compared": outcomes, "refused": refused, "warned": warned, "left": left}, sys.stdout

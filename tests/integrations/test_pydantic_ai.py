@@ -355,8 +355,9 @@ def test_an_agent_behaves_as_it_does_without_the_adapter():
     for message in found["refused"].values():
         assert message.startswith("FAILED")
         assert "cannot be recorded" in message
-    (random_id,), own_ids, (_, private), lost, (untyped,) = found["warned"]
+    (random_id,), own_ids, (_, private), lost, (untyped,), (by_default,) = found["warned"]
     assert "as JSON values: SecretStr" in untyped
+    assert "typed_results=True" in by_default
     assert found["left"] == "[]"
     for what in "put a client into", "changed a header of":
         assert sum(f"/add' {what} deps.it.http" in one for one in lost) == 1

@@ -31,6 +31,7 @@ class StepBackend(durable.DurableOperationBackend[StepOptions]):
     agent: str
     model_step: StepOptions
     tool_step: StepOptions
+    typed_results: bool | None
 
     def bind(self, operation: durable.DurableOperation[Any, Any, Any]) -> _BoundStep:
         return _BoundStep(self, operation)
@@ -82,7 +83,9 @@ class _BoundStep:
                 outcome = await operation.handler(params)
                 dumped = codec.dump(outcome)
             if isinstance(kind, durable.ToolsetCallToolId):
-                dumped = _results.with_types(outcome, dumped, codec.load, call)
+                dumped = _results.with_types(
+                    outcome, dumped, codec.load, call, typed=self.backend.typed_results
+                )
             return call.with_changes(dumped)
 
         def changes() -> Any:

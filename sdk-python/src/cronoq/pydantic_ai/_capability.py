@@ -79,6 +79,7 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
         on_pending: OnPending | None = None,
         pending_timeout: Seconds | None = None,
         event_stream_handler: EventStreamHandler[Any] | None = emit_text,
+        typed_results: bool | None = None,
     ) -> None:
         """Configures the steps and waits of an agent.
 
@@ -91,6 +92,8 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
                 A plain function runs in a thread.
             pending_timeout: After this time such a call is denied or failed; no limit when None.
             event_stream_handler: Gets the events that are not replayed; None turns streaming off.
+            typed_results: Whether hooks and the message history get the results of tools with their
+                types, or as JSON values. None is False, with a warning when a type is lost.
 
         Raises:
             UserError: The step options are invalid.
@@ -101,6 +104,7 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
         self._tool_step = checked(tool_step or {}, "tool_step")
         self._on_pending = on_pending
         self._pending_timeout = pending_timeout
+        self._typed_results = typed_results
 
     @property
     def in_durable_context(self) -> bool:
@@ -110,7 +114,7 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
 
     def get_durable_operation_backend(self) -> StepBackend:
         """Returns what runs operations as steps."""
-        return StepBackend(self.name, self._model_step, self._tool_step)
+        return StepBackend(self.name, self._model_step, self._tool_step, self._typed_results)
 
     def external_event_waiter(self) -> SignalWaiter:
         """Returns what turns resume tokens into signals."""
@@ -189,7 +193,9 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
         )
         await failures.record_handled(call.tool_call_id)
         with scope(path):
-            return await execute_tool(path, call.tool_call_id, failures, ctx, execute)
+            return await execute_tool(
+                path, call.tool_call_id, failures, ctx, execute, typed=self._typed_results
+            )
 
     async def before_tool_execute(self, ctx: RunContext[Any], **arguments: Any) -> Any:
         """Runs after the same hook of other capabilities."""

@@ -57,6 +57,8 @@ async def execute_tool(
     failures: Failures,
     ctx: RunContext[Any],
     execute: Callable[[], Awaitable[Any]],
+    *,
+    typed: bool | None,
 ) -> Any:
     """Runs a tool call with its hooks. If they recover from its error, their outcome is recorded.
 
@@ -84,7 +86,7 @@ async def execute_tool(
     except (TypeError, ValueError) as error:
         raise fail_task(f"step {name!r}: result not encodable: {error}") from error
     log.finish(call)
-    dumped = _results.with_types(outcome, dumped, _load_json, call)
+    dumped = _results.with_types(outcome, dumped, _load_json, call, typed=typed)
     return _load_result(without_changes(await record(name, call.with_changes(dumped))))
 
 

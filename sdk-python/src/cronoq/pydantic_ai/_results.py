@@ -27,12 +27,17 @@ _KEY = "cronoq_types"
 _FIELDS = ("return_value", "content", "metadata", "value")
 
 
-def with_types(outcome: Any, dumped: Any, load_json: Callable[[Any], Any], call: Call) -> Any:
+def with_types(
+    outcome: Any, dumped: Any, load_json: Callable[[Any], Any], call: Call, *, typed: bool | None
+) -> Any:
     """Adds to the record of a call's outcome what `load_json` does not restore."""
-    if not hasattr(outcome, "result"):
+    if typed is False or not hasattr(outcome, "result"):
         return dumped
     types = []
     for path, value, plain in _changed(outcome.result, load_json(dumped).result, ["result"]):
+        if typed is None:  # the hooks of a released program may expect JSON values
+            _warn("set typed_results=True to keep its types, or False to accept that")
+            return dumped
         try:
             types.append([path, _dump(value, plain)])
         except _values.NotRecordableError as error:
