@@ -312,7 +312,10 @@ class World:
         self.oracle.committed(term.epoch, self.disk.epoch, batch)
 
     def serving(self, process: Process) -> None:
-        """A process has recovered and serves."""
+        """A process has recovered and serves. One that was frozen may do so after its successor."""
+        old, new = self.leader and self.leader.driver, process.driver
+        if old and new and old.leadership.epoch > new.leadership.epoch:
+            return
         self.leader = process
         self._served.set()
 
