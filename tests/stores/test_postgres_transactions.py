@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cronoq_server.stores.postgres import small_batch
+from cronoq_server.stores.postgres import single_statement
 from cronoq_server.testing.store_suite.commits import *  # noqa: F403
 from cronoq_server.testing.store_suite.leadership import *  # noqa: F403
 
@@ -12,5 +12,5 @@ from cronoq_server.testing.store_suite.leadership import *  # noqa: F403
 @pytest.fixture
 def place(postgres, monkeypatch):
     """A fresh schema, where no batch counts as small."""
-    monkeypatch.setattr(small_batch, "ROWS_MAX", -1)
+    monkeypatch.setattr(single_statement, "ROWS_MAX", -1)
     return postgres

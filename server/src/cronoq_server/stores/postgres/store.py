@@ -58,7 +58,7 @@ from cronoq_server.stores.forks import Fork, Lineage
 from cronoq_server.stores.migrations import MIGRATING
 from cronoq_server.stores.output_cache import CACHE_BYTES, OutputCache
 from cronoq_server.stores.pages import fill
-from cronoq_server.stores.postgres import reads, small_batch
+from cronoq_server.stores.postgres import reads, single_statement
 from cronoq_server.stores.postgres.forks import (
     SeenTerm,
     Witness,
@@ -492,8 +492,8 @@ class PostgresStore:
             await self._reload(term)
         ledger = term.ledger
         plan = Plan(batch, ledger, self._settings.segment_rows)
-        if small_batch.fits(plan):
-            if await small_batch.write(db, term.epoch, term.holder, batch.position, plan):
+        if single_statement.fits(plan):
+            if await single_statement.write(db, term.epoch, term.holder, batch.position, plan):
                 _advance(ledger, batch.position, plan)
             else:
                 await self._confirm(db, term, batch.position)

@@ -1,4 +1,6 @@
-"""Commits a small batch in one statement: one round trip instead of four or more.
+"""Commits a batch that only appends in one statement: one round trip instead of four or more.
+
+That matters for large batches too, since on a busy leader each answer waits for an engine step.
 
 Every write selects from `claim`, the update of the leader row. So it runs after that row is locked,
 and does nothing if the term is over or the batch is already there.
@@ -16,8 +18,8 @@ from cronoq_server.stores.codec import signed
 from cronoq_server.stores.postgres.rows import Plan
 from cronoq_server.stores.postgres.session import Connection, commit
 
-ROWS_MAX = 64
-"""Larger batches go by COPY: they spread its round trips over many rows."""
+ROWS_MAX = 20_000
+"""Larger batches go by COPY, which does not hold all of their encoded rows at once."""
 
 _CLAIM = (
     "WITH claim AS (UPDATE cronoq_leader SET position = $1, high_water = $2, segment_rows = $3 "

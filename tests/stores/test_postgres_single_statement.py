@@ -19,7 +19,7 @@ BATCHES = {
 
 
 async def rows(place):
-    """All that a small batch can write."""
+    """All that a single statement can write."""
     tables = ("tasks", "ends", "changes", "starts", "blocks", "leader")
     return [await place.execute(f"SELECT * FROM cronoq_{table}") for table in tables]
 
