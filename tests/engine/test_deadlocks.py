@@ -122,7 +122,14 @@ def compensating_behind_a_head(world):
     head = world.add(member("s"))
     world.redrive(task=root)
     world.cancel(root)
-    return head, world.compensation()
+    # Only a cycle lets it compensate out of turn (EN-239), so make one and remove it again.
+    dependant = world.add(follower(root, sequence="other"))
+    below = world.starts(head, "first", sequence="other")
+    world.advance(CHECK_AFTER)
+    undo = world.compensation()
+    world.cancel(dependant)
+    world.end(below)
+    return head, undo
 
 
 @pytest.mark.parametrize("fails_over", [False, True])

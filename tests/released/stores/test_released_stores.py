@@ -15,12 +15,13 @@ from tests.released.stores.conftest import STORES, Restored
 from tests.released.stores.snapshot import read_http, read_rows
 
 # Signatures are derived, not stored. Up to 0.5.1 they kept quoted values, which split one fault
-# into a group per value.
+# into a group per value. The recordings of the newest formats also masked names.
 CORRECTED_SIGNATURES = {
     "bad input: 'é'": "bad input: '#'",
-    "subtask 'broken' failed: ship is down": "subtask '#' failed: ship is down",
-    "wait 'withdrawn' of its starter, task #, was first": (
-        "wait '#' of its starter, task #, was first"
+    "subtask '#' failed: ship is down": "subtask 'broken' failed: ship is down",
+    "superseded by task # of kind '#'": "superseded by task # of kind 'entry'",
+    "wait '#' of its starter, task #, was first": (
+        "wait 'withdrawn' of its starter, task #, was first"
     ),
 }
 
