@@ -8,6 +8,8 @@ import pytest
 from cronoq import (
     Attempt,
     Client,
+    Dep,
+    EdgeCond,
     Overlap,
     RetryPolicy,
     ScheduleSpec,
@@ -71,6 +73,20 @@ async def test_a_redrive_warns_of_a_parent_that_is_gone(edge, client, capsys):
     me = Terminal(edge, capsys)
     assert await me.ask("redrive", str(child.id)) == {"changed": True}
     assert f"however they ended: {parent.id}" in " ".join(me.errors.split())
+
+
+@pytest.mark.parametrize("condition", list(EdgeCond))
+async def test_a_submit_is_logged_if_its_condition_cannot_be_checked(client, caplog, condition):
+    """EN-35: once for all such children. Every end satisfies `on_complete`."""
+    parent = await client.submit("charge")
+    await parent.cancel()
+    await client.cancel(await client.submit("known", deps=[Dep(parent.id, condition)]))
+    await client.delete(parent)
+    for _ in range(2):
+        await client.submit("refund", deps=[Dep(parent.id, condition)])
+    lines = [one for one in caplog.records if vars(one).get("action") == "parent_forgotten"]
+    expected = [] if condition == EdgeCond.ON_COMPLETE else [("refund", parent.id)]
+    assert [line.args for line in lines] == expected
 
 
 async def test_a_parent_that_the_caller_may_not_see_is_not_gone():

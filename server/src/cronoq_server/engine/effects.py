@@ -685,6 +685,13 @@ class JournalNearlyFull(msgspec.Struct, frozen=True, gc=False):
     size: int
 
 
+class ParentForgotten(msgspec.Struct, frozen=True, gc=False):
+    """A task of this kind was admitted with a condition on a parent whose end is not known."""
+
+    kind: str
+    parent: int
+
+
 class SupersedeIgnored(msgspec.Struct, frozen=True, gc=False):
     """A subtask of this kind has `Supersede.WAITING`, which does not apply to subtasks."""
 
@@ -732,6 +739,7 @@ Effect: TypeAlias = (
     | Scaled
     | KindDeclared
     | JournalNearlyFull
+    | ParentForgotten
     | SupersedeIgnored
     | ReadJournal
     | Watching

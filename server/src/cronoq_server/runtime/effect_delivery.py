@@ -20,6 +20,7 @@ from cronoq_server.engine.effects import (
     JournalNearlyFull,
     KindDeclared,
     NotJoined,
+    ParentForgotten,
     Publish,
     ReadJournal,
     Receipt,
@@ -66,6 +67,7 @@ class EffectDelivery:
             JournalNearlyFull: _warn_of_journal,
             KindDeclared: _audit_declaration,
             NotJoined: to_session,
+            ParentForgotten: functools.lru_cache(1024)(_warn_of_parent),  # once for a fan-out
             Publish: watchers.publish,
             ReadJournal: read_journal,
             Receipt: to_session,
@@ -110,6 +112,16 @@ def _warn_of_journal(effect: JournalNearlyFull) -> None:
         effect.rows,
         effect.size,
         extra={"action": "journal_nearly_full", "task_id": effect.task_id},
+    )
+
+
+def _warn_of_parent(effect: ParentForgotten) -> None:
+    log.warning(
+        "a task of kind %r depends on task %d, which was pruned or deleted: its condition counts "
+        "as met, however that task ended; name parents by key, or raise store.keep_finished_s",
+        effect.kind,
+        effect.parent,
+        extra={"action": "parent_forgotten", "task_id": effect.parent},
     )
 
 

@@ -7,6 +7,7 @@ from cronoq_server.engine.core.records import Task, TimerKind
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.dependencies.planning import PlannedTask
 from cronoq_server.engine.dependencies.resolution import edge_holds, pin_parents, skip_message
+from cronoq_server.engine.effects import ParentForgotten
 from cronoq_server.engine.model import FIRST_TERMINAL, Status
 from cronoq_server.engine.tasks.ending import finish
 
@@ -23,6 +24,8 @@ def link(unit: UnitOfWork, task: Task, planned: PlannedTask, created: dict[int, 
             state.graph.add_edge(parent, task, edge.condition)
             parents[parent] = None
     task.unmet = len(planned.edges)
+    if planned.forgotten_parent and not planned.unsatisfiable_reason:
+        unit.effects.append(ParentForgotten(task.spec.kind, planned.forgotten_parent))
     pin_parents(state, task, tuple(parents))
     if task.id in state.graph.awaiting:
         until = state.capacity.pools[task.spec.pool].settings.await_unknown_dependencies

@@ -38,6 +38,8 @@ class PlannedTask(msgspec.Struct, gc=False, eq=False):
     unsatisfiable_reason: str = ""
     is_not_taken: bool = False
     """Whether it follows an `on_failure` branch that was not taken, as far as the store tells."""
+    forgotten_parent: int = 0
+    """A parent whose condition counts as met only because its end is not known; 0 = none."""
 
 
 class Owner(msgspec.Struct, frozen=True, gc=False):
@@ -84,6 +86,8 @@ def plan_edges(
             assert found is not None
             task_id = found[target].task_id
         planned.parents.append(task_id)
+        if not status and condition != EdgeCondition.ON_COMPLETE:
+            planned.forgotten_parent = task_id
         if status and not edge_holds(condition, status):
             planned.unsatisfiable_reason = planned.unsatisfiable_reason or skip_message(
                 task_id, condition, status
