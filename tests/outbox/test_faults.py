@@ -158,3 +158,17 @@ async def test_a_row_that_returns_without_its_task_keeps_its_webhook_id(shop):
                 ids.append(delivery.headers["webhook-id"])
                 await shop.drained()
     assert ids[0] == ids[1] != ids[2]
+
+
+async def test_a_row_that_returns_without_its_task_keeps_its_step_keys(shop):
+    """A provider would otherwise take the repeated charge for a second one."""
+    await shop.submit(key="pay")
+    await shop.admin.execute("CREATE TEMP TABLE backup AS TABLE cronoq_outbox.tasks")
+    prefixes = []
+    for _ in range(2):
+        async with relaying(shop.outbox()) as (edge, _client):
+            (lease,) = await (await edge.worker(protocol_version=8)).leases(1)
+            prefixes.append(lease.step_key_prefix)
+            await shop.drained()
+        await shop.admin.execute("INSERT INTO cronoq_outbox.tasks TABLE backup")
+    assert prefixes[0] == prefixes[1] != ""

@@ -172,7 +172,6 @@ class Server:
         self.api, self.peers = api_of(config, self.leader, servers=self._servers, tracing=tracing)
         self._configure_outboxes(config)
         self._webhooks = Webhooks(endpoints_of(own.pools), config.limits)
-        self.api.row_admission.has_webhook = self._webhooks.serves
         self.metrics = Metrics(
             __version__,
             self.leader,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -42,11 +42,7 @@ class _RowTask(NewTask):
 
 
 class RowAdmission:
-    """See `relay.Admission`.
-
-    Attributes:
-        has_webhook: Whether a pool has one; its tasks then get their `webhook-id` from their rows.
-    """
+    """See `relay.Admission`."""
 
     def __init__(
         self,
@@ -59,7 +55,6 @@ class RowAdmission:
         self._reader = reader
         self._pools = frozenset(pools)
         self._topology = topology
-        self.has_webhook: Callable[[str], bool] = lambda _pool: False
 
     def set_pools(self, pools: Sequence[str]) -> None:
         """Takes the pools of a reloaded configuration."""
@@ -111,8 +106,9 @@ class RowAdmission:
         who = Principal(f"outbox {config.name}", Role.CLIENT, config.pools, tenant=config.tenant)
         wall, defaults = self._engine.wall(), self._engine.leader().kind_defaults()
         read = [read_row(self._reader, row, wall, defaults) for row in rows]
+        has_journals = self._engine.leader().store.capabilities.journals
         for index, (row, spec) in enumerate(zip(rows, read, strict=True)):
-            if isinstance(spec, TaskSpec) and self.has_webhook(spec.pool):
+            if isinstance(spec, TaskSpec) and has_journals:
                 prefix = row_prefix(row.key, row.written_at)
                 read[index] = msgspec.structs.replace(spec, step_key_prefix=prefix)
         gaps = set()

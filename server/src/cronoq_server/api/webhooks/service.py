@@ -68,10 +68,6 @@ class Webhooks:
             if pool not in self._current:
                 self._start(pool, endpoint, self._term)
 
-    def serves(self, pool: str) -> bool:
-        """Whether a pool has a webhook."""
-        return pool in self._endpoints
-
     def _start(self, pool: str, endpoint: Endpoint, term: Term) -> None:
         try:
             worker = WebhookWorker(pool, endpoint, term, self._results[pool])
