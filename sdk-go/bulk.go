@@ -62,6 +62,7 @@ func sumPages(limit uint32, after uint64, page func(after uint64) (*pb.BulkRespo
 			}
 			total.RefusedByCause[cause] += count
 		}
+		total.Warnings = union(total.Warnings, answer.GetWarnings())
 		total.NextAfter = answer.GetNextAfter()
 		total.UnavailableShards = union(total.UnavailableShards, answer.GetUnavailableShards())
 		if limit > 0 || total.NextAfter <= after {

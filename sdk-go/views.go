@@ -228,6 +228,8 @@ type BulkOutcome struct {
 	RefusedByCause map[string]uint64
 	// RepeatedSteps counts, in the dry run of a redrive, the finished steps that would run again.
 	RepeatedSteps uint64
+	// Warnings has each warning that applies to any task of a redrive.
+	Warnings []string
 }
 
 // Gathered is a list gathered from all shards that answered.

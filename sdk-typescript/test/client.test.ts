@@ -926,6 +926,7 @@ describe("calls", () => {
       unchanged: 0n,
       refusedByCause: new Map(),
       repeatedSteps: 4n,
+      warnings: ["w"],
     }));
     const outcome = await soon(client.bulk("retry", { kinds: ["k"] }, { limit: 5, after: 3n }));
     assert.deepEqual(outcome, {
@@ -933,6 +934,7 @@ describe("calls", () => {
       changed: 1,
       skippedSubtasks: 3,
       repeatedSteps: 4,
+      warnings: ["w"],
       refused: 1,
       nextAfter: 9n,
       unavailableShards: ["b"],

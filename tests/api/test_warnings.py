@@ -7,12 +7,14 @@ import pytest
 
 from cronoq import (
     Attempt,
+    BulkAction,
     Client,
     Dep,
     EdgeCond,
     Overlap,
     RetryPolicy,
     ScheduleSpec,
+    TaskFilter,
     TaskSpec,
     Worker,
     blocking,
@@ -45,6 +47,25 @@ async def client(edge):
         yield opened
 
 
+async def bulk_warnings(client, *kinds):
+    """Those of a dry run of these kinds, as one text."""
+    done = await client.bulk(BulkAction.RETRY, TaskFilter(kinds=kinds), dry_run=True)
+    assert done.matched
+    return "\n".join(done.warnings)
+
+
+async def test_a_bulk_redrive_gives_each_warning_once(edge, client, capsys):
+    """Children that the filter takes along do not stay skipped."""
+    for name in "ab":
+        parent = await client.submit("charge", sequence=name, supersede="waiting")
+        await client.submit("ship", deps=[parent.id])
+        await parent.cancel()
+    assert "skipped" not in await bulk_warnings(client, "charge", "ship")
+    me = Terminal(edge, capsys)
+    assert await me.ask("redrive", "--kind", "charge", "--yes") == {"matched": 2, "changed": 2}
+    assert me.errors.count("skipped") == me.errors.count("overwrite") == 1
+
+
 async def test_a_redrive_names_the_children_that_stay_skipped(tmp_path):
     """Also after a restart, and only those that the caller may see."""
     settings = f"{TOKENS}[store]\nkind = 'sqlite'\npath = '{tmp_path}/q.db'\nfull_sync = false\n"
@@ -56,6 +77,7 @@ async def test_a_redrive_names_the_children_that_stay_skipped(tmp_path):
     async with serving(settings) as edge:
         for token, named in (("a", f"{own.id}, {other.id}"), ("t", own.id)):
             async with Client(str(edge.server.address), token=token * 16) as caller:
+                assert "skipped children" in await bulk_warnings(caller, "charge")
                 (warning,) = (await caller.redrive(parent.id, dry_run=token == "a")).warnings
             assert warning.endswith(f"a redrive of their own: {named}")
 
@@ -67,8 +89,10 @@ async def test_a_redrive_warns_of_a_parent_that_is_gone(edge, client, capsys):
     await parent.cancel()
     await client.redrive(parent)
     assert not (await client.redrive(child, dry_run=True)).warnings
+    assert not await bulk_warnings(client, "ship")
     await parent.cancel()
     await client.delete(parent)
+    assert "however they ended" in await bulk_warnings(client, "ship")
 
     me = Terminal(edge, capsys)
     assert await me.ask("redrive", str(child.id)) == {"changed": True}
@@ -112,6 +136,7 @@ async def test_a_redrive_warns_that_a_dropped_signal_keeps_its_id(edge, client):
     async with worker:
         await task.wait()
     assert not (await client.redrive(task, from_start=True, dry_run=True)).warnings
+    assert "a new one" in await bulk_warnings(client, "pay")
     assert "use a new one" in (await client.redrive(task)).warnings[0]
 
 

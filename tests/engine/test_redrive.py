@@ -574,7 +574,9 @@ def test_bulk_retry_redrives_eligible_tasks(dry_run: bool) -> None:
     answer = world.ask(event)
     # A dry run checks each task alone, and the child needs its parent to be redriven first.
     assert answer == (
-        effects.BulkResult(2, 0, 0, refused=1) if dry_run else effects.BulkResult(2, 2, 0)
+        effects.BulkResult(2, 0, 0, refused=1, ended_children=(doomed,))
+        if dry_run
+        else effects.BulkResult(2, 2, 0)
     )
     if dry_run:
         assert world.status(failed) == Status.FAILED

@@ -275,7 +275,9 @@ def test_bulk_redrive_skips_subtasks_and_counts_them():
     bulk = events.Bulk(world.call(), TaskFilter(), BulkAction.RETRY, 10, found=found)
 
     answer = world.ask(replace(bulk, histories=world.ledger.histories()))
-    assert answer == effects.BulkResult(1, 1, 0, skipped_subtasks=1)
+    (warning,) = answer.warnings
+    assert "same recorded failure" in warning
+    assert answer == effects.BulkResult(1, 1, 0, skipped_subtasks=1, warnings=(warning,))
     assert world.status(child) == Status.FAILED
 
 

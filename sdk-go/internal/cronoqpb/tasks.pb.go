@@ -1129,6 +1129,8 @@ type BulkResponse struct {
 	RefusedByCause map[string]uint64 `protobuf:"bytes,8,rep,name=refused_by_cause,json=refusedByCause,proto3" json:"refused_by_cause,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// Of a redrive's dry run: the successful steps and subtasks that would run again, in all tasks.
 	RepeatedSteps uint64 `protobuf:"varint,9,opt,name=repeated_steps,json=repeatedSteps,proto3" json:"repeated_steps,omitempty"`
+	// Of a redrive: each warning that applies to any of its tasks, for people. Pages may repeat one.
+	Warnings      []string `protobuf:"bytes,10,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1224,6 +1226,13 @@ func (x *BulkResponse) GetRepeatedSteps() uint64 {
 		return x.RepeatedSteps
 	}
 	return 0
+}
+
+func (x *BulkResponse) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
+	}
+	return nil
 }
 
 // One finished task to delete.
@@ -3819,7 +3828,7 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\x05after\x18\x04 \x01(\x04R\x05after\x12\x17\n" +
 	"\adry_run\x18\x05 \x01(\bR\x06dryRun\x12:\n" +
 	"\rsearch_action\x18\x06 \x01(\x0e2\x15.cronoq.v1.BulkActionR\fsearchAction\x12\x14\n" +
-	"\x05force\x18\a \x01(\bR\x05force\"\xc6\x03\n" +
+	"\x05force\x18\a \x01(\bR\x05force\"\xe8\x03\n" +
 	"\fBulkResponse\x12\x18\n" +
 	"\amatched\x18\x01 \x01(\x04R\amatched\x12\x18\n" +
 	"\achanged\x18\x02 \x01(\x04R\achanged\x12\x1d\n" +
@@ -3830,7 +3839,9 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\arefused\x18\x06 \x01(\x04R\arefused\x12\"\n" +
 	"\tunchanged\x18\a \x01(\x04B\x04\xa0\x9f\x19\bR\tunchanged\x12[\n" +
 	"\x10refused_by_cause\x18\b \x03(\v2+.cronoq.v1.BulkResponse.RefusedByCauseEntryB\x04\xa0\x9f\x19\bR\x0erefusedByCause\x12+\n" +
-	"\x0erepeated_steps\x18\t \x01(\x04B\x04\xa0\x9f\x19\bR\rrepeatedSteps\x1aA\n" +
+	"\x0erepeated_steps\x18\t \x01(\x04B\x04\xa0\x9f\x19\bR\rrepeatedSteps\x12 \n" +
+	"\bwarnings\x18\n" +
+	" \x03(\tB\x04\xa0\x9f\x19\bR\bwarnings\x1aA\n" +
 	"\x13RefusedByCauseEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"7\n" +

@@ -260,6 +260,7 @@ class BulkOutcome(msgspec.Struct, frozen=True, kw_only=True):
         unchanged: Matched tasks that were already as a reschedule wants them.
         refused_by_cause: The refused tasks of a reschedule, by the cause of each refusal.
         repeated_steps: In the dry run of a redrive, the finished steps that would run again.
+        warnings: Each warning that applies to any task of a redrive.
     """
 
     matched: int
@@ -271,6 +272,7 @@ class BulkOutcome(msgspec.Struct, frozen=True, kw_only=True):
     unchanged: int = 0
     refused_by_cause: Sequence[tuple[str, int]] = ()
     repeated_steps: int = 0
+    warnings: Sequence[str] = ()
 
 
 class RescheduleOutcome(msgspec.Struct, frozen=True, kw_only=True):

@@ -238,6 +238,9 @@ pub(crate) async fn all_pages<Fut: Future<Output = Result<proto::BulkResponse>>>
         for (cause, count) in answer.refused_by_cause {
             *total.refused_by_cause.entry(cause).or_default() += count;
         }
+        total.warnings.extend(answer.warnings);
+        total.warnings.sort();
+        total.warnings.dedup();
         total.next_after = answer.next_after;
         add_shards(&mut total.unavailable_shards, answer.unavailable_shards);
         if options.limit > 0 || answer.next_after <= after {

@@ -98,12 +98,14 @@ export async function inPages(
   const counts = { matched: 0, changed: 0, skippedSubtasks: 0, refused: 0 };
   const ofReschedule: { unchanged?: number; refusedByCause?: Record<string, number> } = {};
   const ofDryRun: { repeatedSteps?: number } = {};
+  const warnings = new Set<string>();
   const unavailable = new Set<string>();
   do {
     const answer = await call({ limit, after });
     for (const name of ["matched", "changed", "skippedSubtasks", "refused"] as const) {
       counts[name] += Number(answer[name]);
     }
+    answer.warnings.forEach((warning) => warnings.add(warning));
     if (answer.repeatedSteps > 0n) {
       ofDryRun.repeatedSteps = (ofDryRun.repeatedSteps ?? 0) + Number(answer.repeatedSteps);
     }
@@ -121,6 +123,7 @@ export async function inPages(
     ...counts,
     ...ofReschedule,
     ...ofDryRun,
+    ...(warnings.size > 0 && { warnings: [...warnings] }),
     nextAfter: after,
     unavailableShards: [...unavailable],
   });

@@ -642,6 +642,7 @@ class BulkResponse(_message.Message):
     UNCHANGED_FIELD_NUMBER: _builtins.int
     REFUSED_BY_CAUSE_FIELD_NUMBER: _builtins.int
     REPEATED_STEPS_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     matched: _builtins.int
     """Tasks found that matched."""
     changed: _builtins.int
@@ -664,6 +665,10 @@ class BulkResponse(_message.Message):
     def refused_by_cause(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Of RescheduleMany: the refused tasks by the `cause` of NOT_RESCHEDULABLE."""
 
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Of a redrive: each warning that applies to any of its tasks, for people. Pages may repeat one."""
+
     def __init__(
         self,
         *,
@@ -676,10 +681,11 @@ class BulkResponse(_message.Message):
         unchanged: _builtins.int = ...,
         refused_by_cause: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         repeated_steps: _builtins.int = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "matched", b"matched", "next_after", b"next_after", "refused", b"refused", "refused_by_cause", b"refused_by_cause", "repeated_steps", b"repeated_steps", "skipped_subtasks", b"skipped_subtasks", "unavailable_shards", b"unavailable_shards", "unchanged", b"unchanged"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "matched", b"matched", "next_after", b"next_after", "refused", b"refused", "refused_by_cause", b"refused_by_cause", "repeated_steps", b"repeated_steps", "skipped_subtasks", b"skipped_subtasks", "unavailable_shards", b"unavailable_shards", "unchanged", b"unchanged", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

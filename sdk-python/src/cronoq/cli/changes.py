@@ -316,6 +316,7 @@ def _change_all(
 async def _all_pages(page: Page, output: Output, word: str, *, dry_run: bool) -> Counter[str]:
     """Sums the counts of all pages."""
     counts: Counter[str] = Counter()
+    warnings: set[str] = set()
     missing: set[str] = set()
     after = 0
 
@@ -328,10 +329,13 @@ async def _all_pages(page: Page, output: Output, word: str, *, dry_run: bool) ->
                 step = await page(after=after, limit=PAGE_SIZE, dry_run=dry_run)
                 for name in ("matched", "changed", "refused", "skipped_subtasks", "repeated_steps"):
                     counts[name] += getattr(step, name)
+                warnings.update(step.warnings)
                 missing.update(step.unavailable_shards)
                 if not (after := step.next_after):
                     break
     finally:
+        for warning in sorted(warnings):
+            output.warn(warning)
         if after and counts["changed"]:
             output.warn(f"stopped early: at least {counts['changed']} tasks were {word}")
     output.missing(missing)

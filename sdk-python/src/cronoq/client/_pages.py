@@ -94,6 +94,7 @@ async def run_bulk(
         request.search_action, request.action = request.action, tasks_pb2.BULK_ACTION_UNSPECIFIED
     matched = changed = skipped = refused = unchanged = repeated = 0
     causes: Counter[str] = Counter()
+    warnings: set[str] = set()
     unavailable: set[str] = set()
     while True:
         try:
@@ -112,6 +113,7 @@ async def run_bulk(
         refused += page.refused
         unchanged += page.unchanged
         repeated += page.repeated_steps
+        warnings.update(page.warnings)
         causes.update(dict(page.refused_by_cause))
         unavailable.update(page.unavailable_shards)
         if request.limit or not page.next_after:
@@ -124,6 +126,7 @@ async def run_bulk(
                 refused=refused,
                 unchanged=unchanged,
                 repeated_steps=repeated,
+                warnings=tuple(sorted(warnings)),
                 refused_by_cause=tuple(sorted(causes.items())),
             )
         request.after = page.next_after

@@ -113,7 +113,7 @@ from cronoq_server.engine.events import (
     WaitSpec,
     WorkerJoined,
 )
-from cronoq_server.engine.filters import COMPENSATION_TAG, SCHEDULE_TAG
+from cronoq_server.engine.filters import COMPENSATION_TAG, SCHEDULE_TAG, passes
 from cronoq_server.engine.ids import shard_of
 from cronoq_server.engine.insight.quality import Spread
 from cronoq_server.engine.insight.signature import headline, signature
@@ -345,6 +345,7 @@ __all__ = [
     "sequence_conflict",
     "sequence_of",
     "COMPENSATION_TAG",
+    "passes",
     "row_prefix",
     "signature",
     "timetable",

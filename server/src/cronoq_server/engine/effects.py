@@ -159,7 +159,8 @@ class BulkResult(msgspec.Struct, frozen=True, gc=False):
 
     A redrive also counts the subtasks that it skipped and the matched tasks that it refused. A
     reschedule counts the refused ones also by cause, and those that needed no change. The dry run
-    of a redrive counts the finished steps that would run again.
+    of a redrive counts the finished steps that would run again. `ended_children` are those children
+    of its tasks that may be skipped; some are only in the store.
     """
 
     matched: int
@@ -170,6 +171,8 @@ class BulkResult(msgspec.Struct, frozen=True, gc=False):
     unchanged: int = 0
     refused_by_cause: tuple[tuple[str, int], ...] = ()
     repeated_steps: int = 0
+    warnings: tuple[str, ...] = ()
+    ended_children: tuple[int, ...] = ()
 
 
 class ScheduleView(msgspec.Struct, frozen=True, gc=False):

@@ -291,6 +291,8 @@ export interface BulkResponse {
   refusedByCause: Map<string, bigint>;
   /** Of a redrive's dry run: the successful steps and subtasks that would run again, in all tasks. */
   repeatedSteps: bigint;
+  /** Of a redrive: each warning that applies to any of its tasks, for people. Pages may repeat one. */
+  warnings: string[];
 }
 
 export interface BulkResponse_RefusedByCauseEntry {
@@ -2154,6 +2156,7 @@ function createBaseBulkResponse(): BulkResponse {
     unchanged: 0n,
     refusedByCause: new Map(),
     repeatedSteps: 0n,
+    warnings: [],
   };
 }
 
@@ -2206,6 +2209,9 @@ export const BulkResponse: MessageFns<BulkResponse> = {
         throw new globalThis.Error("value provided for field message.repeatedSteps of type uint64 too large");
       }
       writer.uint32(72).uint64(message.repeatedSteps);
+    }
+    for (const v of message.warnings) {
+      writer.uint32(82).string(v!);
     }
     return writer;
   },
@@ -2298,6 +2304,14 @@ export const BulkResponse: MessageFns<BulkResponse> = {
             message.repeatedSteps = reader.uint64() as bigint;
             continue;
           }
+          case 10: {
+            if (tag !== 82) {
+              break;
+            }
+
+            message.warnings.push(reader.string());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2336,6 +2350,7 @@ export const BulkResponse: MessageFns<BulkResponse> = {
     message.repeatedSteps = (object.repeatedSteps !== undefined && object.repeatedSteps !== null)
       ? BigInt(object.repeatedSteps)
       : 0n;
+    message.warnings = object.warnings?.map((e) => e) || [];
     return message;
   },
 };

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from cronoq_server.api.access.auth import Principal
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.engine import (
+    BulkResult,
     EdgeCondition,
     ErrorReason,
     Get,
@@ -15,11 +16,15 @@ from cronoq_server.engine import (
     Rewind,
     Status,
     TaskDetail,
+    TaskFilter,
     TaskRef,
+    passes,
 )
 from cronoq_server.runtime.refusals import Refused
 
 _NAMED_MAX = 10
+_CHILDREN_CHECKED_MAX = 100
+"""For each page of a bulk redrive, since each may take a read of the store."""
 
 
 async def detail_before(engine: EngineClient, who: Principal, task_id: int) -> TaskDetail | None:
@@ -48,6 +53,28 @@ async def redrive_warnings(
     if rewind is None and done.dropped_signals:
         found.append("if the dropped signal had an id, use a new one: the old one is a duplicate")
     return found
+
+
+async def bulk_warnings(
+    engine: EngineClient, who: Principal, wanted: TaskFilter, done: BulkResult
+) -> list[str]:
+    """The warnings for one page of a bulk call."""
+
+    async def stays_skipped(child: int) -> bool:
+        try:
+            view = await engine.look_up(child, who.pools)
+        except Refused:
+            return False
+        return (
+            view.status == Status.SKIPPED
+            and who.tenant in (None, view.spec.tenant)
+            and not passes(view.spec, view.status, wanted, view.message, view.finished_at)
+        )
+
+    children = done.ended_children[:_CHILDREN_CHECKED_MAX]
+    if any(await asyncio.gather(*map(stays_skipped, children))):
+        return [*done.warnings, "skipped children outside the filter need a redrive of their own"]
+    return list(done.warnings)
 
 
 async def _with_outcome(

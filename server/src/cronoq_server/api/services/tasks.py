@@ -17,7 +17,11 @@ from cronoq_server.api.engine_client import WAIT_TIMEOUT, EngineClient
 from cronoq_server.api.messages import columns, journal, redrive, rescheduling, validators, write
 from cronoq_server.api.messages.read import SpecReader, is_search
 from cronoq_server.api.services import Messages, previews, tenancy
-from cronoq_server.api.services.redrive_warnings import detail_before, redrive_warnings
+from cronoq_server.api.services.redrive_warnings import (
+    bulk_warnings,
+    detail_before,
+    redrive_warnings,
+)
 from cronoq_server.engine import (
     Bulk,
     BulkAction,
@@ -277,6 +281,7 @@ class TaskCalls:
             unchanged=done.unchanged,
             refused_by_cause=dict(done.refused_by_cause),
             repeated_steps=done.repeated_steps,
+            warnings=await bulk_warnings(self._engine, who, wanted, done),
         )
 
     def _own_filter(

@@ -14,7 +14,7 @@ from cronoq_server.engine.dependencies.resolution import (
     skip_message,
 )
 from cronoq_server.engine.events import Found
-from cronoq_server.engine.model import EdgeCondition, ErrorReason, Refusal, Status
+from cronoq_server.engine.model import EdgeCondition, ErrorReason, Refusal, Status, TaskRef
 from cronoq_server.engine.mutations import StatusChanged, StoredTask
 
 
@@ -136,10 +136,7 @@ def check_edges(
     was_not_taken = journal is not None and journal.not_taken
     for edge in stored.spec.dependencies:
         target = edge.target
-        known = found.get(target) if found else None
-        parent = state.tasks.keys.get(target) if isinstance(target, str) else target
-        if parent is None and known is not None:
-            parent = known.task_id
+        parent, known = _parent(state, target, found)
         if parent == stored.task_id:
             continue
         if parent is not None and parent in state.tasks.live:
@@ -159,6 +156,24 @@ def check_edges(
                 "this task could not run",
             )
     return live, parents
+
+
+def has_forgotten_parent(state: State, stored: StoredTask, found: Found) -> bool:
+    """Whether `check_edges` lets a condition pass because the parent's end is not known."""
+    for edge in stored.spec.dependencies:
+        parent, known = _parent(state, edge.target, found)
+        if edge.condition == EdgeCondition.ON_COMPLETE or parent in state.tasks.live:
+            continue
+        if parent is None or not _ended_status(state, parent, known):
+            return True
+    return False
+
+
+def _parent(state: State, target: TaskRef, found: Found) -> tuple[int | None, StoredTask | None]:
+    """The id of a parent, and what the store holds under its name."""
+    known = found.get(target) if found else None
+    parent = state.tasks.keys.get(target) if isinstance(target, str) else target
+    return known.task_id if parent is None and known is not None else parent, known
 
 
 def _ended_status(state: State, parent: int, known: StoredTask | None) -> int:

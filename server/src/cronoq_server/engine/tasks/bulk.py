@@ -13,9 +13,10 @@ from cronoq_server.engine.filters import may_pass, passes
 from cronoq_server.engine.insight.queries import within
 from cronoq_server.engine.insight.views import scan
 from cronoq_server.engine.model import FIRST_TERMINAL, BulkAction, Refusal, Status
-from cronoq_server.engine.mutations import StoredFence
+from cronoq_server.engine.mutations import StoredFence, StoredTask
 from cronoq_server.engine.steps.compensation import serves_compensation
 from cronoq_server.engine.steps.repair import needs_fresh_rows
+from cronoq_server.engine.tasks.bulk_warnings import ended_children, warnings_after, warnings_before
 from cronoq_server.engine.tasks.cancellation import cancel_abandoned, cancel_task
 from cronoq_server.engine.tasks.deletion import delete_stored
 from cronoq_server.engine.tasks.fences import Fence
@@ -148,10 +149,13 @@ def _redrive_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
     ]
     roots = subtasks = refused = repeated = 0
     following = event.found_next
+    warnings: set[str] = set()
+    accepted: list[StoredTask] = []
     for stored in matching:
         if stored.spec.starter:
             subtasks += 1
             continue
+        if_accepted = list(warnings_before(state, event, stored))
         answer = redrive_stored(
             unit, stored, event.parents, event.histories, event.rewind, event.dry_run
         )
@@ -160,8 +164,20 @@ def _redrive_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
                 following = stored.task_id - 1  # the next page begins with it, and reads it again
                 break
             refused += 1
-        elif event.dry_run:
-            repeated += len(answer.repeated_steps)
+        else:
+            accepted.append(stored)
+            warnings.update(if_accepted, warnings_after(event, answer))
+            if event.dry_run:
+                repeated += len(answer.repeated_steps)
         roots += 1
     changed = 0 if event.dry_run else roots - refused
-    return BulkResult(roots, changed, following, subtasks, refused, repeated_steps=repeated)
+    return BulkResult(
+        matched=roots,
+        changed=changed,
+        next_after=following,
+        skipped_subtasks=subtasks,
+        refused=refused,
+        repeated_steps=repeated,
+        warnings=tuple(sorted(warnings)),
+        ended_children=ended_children(state, accepted),
+    )

@@ -31,7 +31,7 @@ export function Bulk({ filter, description, disabled, done }) {
   async function run(action, how = {}, total = undefined) {
     stop();
     const counting = total === undefined;
-    const mine = { action, how, total, counting, matched: 0, changed: 0, refused: 0, skipped: 0, repeated: 0, unchanged: 0, causes: {}, missing: new Set(), busy: true };
+    const mine = { action, how, total, counting, matched: 0, changed: 0, refused: 0, skipped: 0, repeated: 0, unchanged: 0, causes: {}, missing: new Set(), warnings: new Set(), busy: true };
     const wanted = action === "reschedule" && !hasStatus ? { ...filter, statuses: withLater.current ? WAITING : DUE } : filter;
     current.current = mine;
     const show = () => { if (current.current === mine) setJob({ ...mine }); };
@@ -52,6 +52,7 @@ export function Bulk({ filter, description, disabled, done }) {
         mine.matched += step.matched;
         mine.changed += step.changed;
         step.unavailable_shards?.forEach((name) => mine.missing.add(name));
+        step.warnings?.forEach((text) => mine.warnings.add(text));
         after = step.next_after;
       }
     } catch (error) {
@@ -85,6 +86,7 @@ export function Bulk({ filter, description, disabled, done }) {
       ${job?.action === "cancel" && !job.counting && !job.busy && job.matched < job.total && (job.stopped || job.error) && html`<p class="note">Matching tasks that waited for the cancelled ones go on in 30 seconds.</p>`}
       ${job?.repeated > 0 && html`<p class="note warn">${counted(job.repeated, "finished step")} will run again.</p>`}
       ${(job?.how.from_entry || job?.how.from_start) && html`<p class="note warn">Interrupted steps and skipped compensations are not counted. Such a step may take effect twice, and forgotten compensations never run, so undo their steps yourself.</p>`}
+      ${[...job?.warnings ?? []].map((text) => html`<p class="note warn">Warning: ${text}.</p>`)}
       ${job?.skipped > 0 && html`<p class="note">${counted(job.skipped, "subtask")} skipped: a subtask returns with its starter, or from its own page.</p>`}
       ${job?.missing.size > 0 && html`<p class="note warn">Shards that don't answer are not included: ${[...job.missing].join(", ")}.</p>`}
       ${job?.error && html`<p class="note bad" role="alert">${job.error}</p>`}

@@ -1,0 +1,47 @@
+"""The warnings of a bulk redrive. They name no task, so that those of all pages can be merged."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from cronoq_server.engine.core.state import State
+from cronoq_server.engine.dependencies.restoring import has_forgotten_parent
+from cronoq_server.engine.effects import Redriven
+from cronoq_server.engine.events import Bulk
+from cronoq_server.engine.model import Status
+from cronoq_server.engine.mutations import StoredTask
+from cronoq_server.engine.steps.registrations import skipped_warning
+
+
+def warnings_before(state: State, event: Bulk, stored: StoredTask) -> Iterator[str]:
+    """Those that follow from the state before a task's redrive."""
+    # The conditions of a task that has run were met then.
+    has_run = stored.change is not None and stored.change.attempt > 0
+    if not has_run and has_forgotten_parent(state, stored, event.parents):
+        yield "some parents are not found, and count as satisfied however they ended"
+    if stored.spec.supersede and stored.task_id not in state.sequences.holds:
+        yield "some tasks run after any newer task of their sequence, and may overwrite its work"
+
+
+def warnings_after(event: Bulk, done: Redriven) -> Iterator[str]:
+    """Those that follow from its answer."""
+    if skipped_warning(done.forgotten):
+        yield "some compensations that never ran are forgotten; a task's own dry run names them"
+    if event.rewind is None and done.dropped_signals:
+        yield "some signals are dropped; if one had an id, send it again with a new one"
+    if done.repeats_failure:
+        yield "some tasks will replay to the same recorded failure unless their code has changed"
+
+
+def ended_children(state: State, parents: Sequence[StoredTask]) -> tuple[int, ...]:
+    """The children that are skipped, or that only the store knows."""
+    children: set[int] = set()
+    for parent in parents:
+        children.update(parent.change.children if parent.change else ())
+        children.update(state.graph.child_ids.get(parent.task_id, ()))
+    live, finished = state.tasks.live, state.tasks.finished
+    return tuple(
+        child
+        for child in sorted(children)
+        if child not in live and (child not in finished or finished[child].status == Status.SKIPPED)
+    )
