@@ -382,6 +382,24 @@ def test_environment_may_list_more_than_ten_pools() -> None:
     assert [p.name for p in config.parse("", "x", variables).pools] == list(variables.values())
 
 
+def test_variables_that_contradict_the_file_are_reported() -> None:
+    """The Helm chart sets some unasked. Those that agree with the file or add to it are not."""
+    text = "[server]\nshutdown_grace_s = 90\nlog_level = 'info'\n[[pools]]\nname = 'a'\nmax = 8"
+    values = {
+        "CRONOQ_SERVER__SHUTDOWN_GRACE_S": "30",
+        "CRONOQ_SERVER__LOG_LEVEL": "info",
+        "CRONOQ_STORE__KIND": "memory",
+        "CRONOQ_POOLS__0__MAX": "8",
+        "CRONOQ_POOLS__0__NAME": "tiger",
+        "CRONOQ_POOLS__1__NAME": "b",
+        "CRONOQ_SERVER": "elsewhere",
+    }
+    warnings: list[str] = []
+    config.parse(text, "x", values, warnings)
+    assert [line.split()[-1] for line in warnings] == ["pools.0.name", "server.shutdown_grace_s"]
+    assert "tiger" not in str(warnings)
+
+
 def test_variables_without_effect_are_reported() -> None:
     """With the intended name and never the value; those that something uses are not."""
     names = ("LOG_LEVEL", "SERVER_GRPC_ADDR", "TOKEN", "DB", "SERVICE_HOST", "STORE__KIND")

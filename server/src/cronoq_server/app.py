@@ -14,7 +14,7 @@ import os
 import signal
 import ssl
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -504,6 +504,7 @@ def run(
     announce: Callable[[Address], None],
     *,
     reread: Callable[[], Config] | None = None,
+    overrides: Sequence[str] = (),
     test_clock: bool = False,
 ) -> int:
     """Serves in this process until a signal, and returns the exit code.
@@ -515,6 +516,7 @@ def run(
         config: What to serve.
         announce: Called with the address when calls are served.
         reread: Reads the configuration again; raises `ConfigError` if it has mistakes.
+        overrides: Warnings about variables that contradict the file, for the log.
         test_clock: Whether time stands still until somebody moves it over gRPC.
 
     Raises:
@@ -524,6 +526,8 @@ def run(
     writer = configure(config.server.log_level, config.server.log_format)
     for warning in ignored_variables(config, os.environ):
         log.warning("%s", warning, extra={"action": "variable_ignored"})
+    for warning in overrides:
+        log.warning("%s", warning, extra={"action": "setting_overridden"})
     try:
         with asyncio.Runner(loop_factory=_new_loop) as runner:
             return runner.run(_until_signal(config, announce, reread, test_clock))

@@ -73,13 +73,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return OK
     if given.command == "dev-certs":
         return _dev_certs(given.path, given.name)
+    overrides: list[str] = []
     try:
-        config = configured(given)
+        config = configured(given, overrides)
     except ConfigError as error:
         print(error, file=sys.stderr)
         return WRONG_CONFIG
     if given.check or given.command != "serve":  # a server puts these into its log
-        for warning in ignored_variables(config, os.environ):
+        for warning in (*ignored_variables(config, os.environ), *overrides):
             print(f"cronoq-server: {warning}", file=sys.stderr)
     if given.check:
         for path, pool in pools_outside_file(config):
@@ -97,17 +98,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if sys.platform == "win32":
         print(f"cronoq-server: {UNSUPPORTED_SYSTEM}", file=sys.stderr)
         return WRONG_CONFIG
-    return _serve(config, lambda: configured(given), test_clock=given.test_clock)
+    return _serve(config, lambda: configured(given), overrides, test_clock=given.test_clock)
 
 
-def configured(given: argparse.Namespace) -> Config:
+def configured(given: argparse.Namespace, warnings: list[str] | None = None) -> Config:
     """The configuration with what the command line says on top.
 
     Raises:
         ConfigError: It has mistakes.
     """
     if given.config is not None:
-        config = load(given.config, os.environ)
+        config = load(given.config, os.environ, warnings)
     else:
         config = parse("", "default configuration", os.environ)
     server = config.server
@@ -170,7 +171,9 @@ def _store(store: StoreConfig, text: str, flag: str = "--store") -> StoreConfig:
     return dataclasses.replace(store, **named)  # type: ignore[arg-type]
 
 
-def _serve(config: Config, reread: Callable[[], Config], *, test_clock: bool) -> int:
+def _serve(
+    config: Config, reread: Callable[[], Config], overrides: list[str], *, test_clock: bool
+) -> int:
     fit_address_space()
     if (path := localized(config).store.path) is not None:
         # A rewrite builds a copy there, and a container's /tmp is often memory. SQLite reads the
@@ -191,6 +194,7 @@ def _serve(config: Config, reread: Callable[[], Config], *, test_clock: bool) ->
             config,
             _announce,
             reread=reread,
+            overrides=overrides,
             test_clock=test_clock,
         )
     except AddressInUse as error:

@@ -14,6 +14,7 @@ from __future__ import annotations
 import difflib
 import re
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import fields
 from typing import Any, NamedTuple
 
@@ -75,6 +76,25 @@ def overlay(
         else:
             places[path] = variable
     return places, problems
+
+
+def overriding_variables(document: dict[str, Any], environment: Mapping[str, str]) -> Iterator[str]:
+    """A warning for each variable that contradicts the document. Values may be secrets."""
+    for variable, text in sorted(environment.items()):
+        parts = variable.removeprefix(PREFIX).lower().split("__")
+        if not variable.startswith(PREFIX) or (len(parts) == 1 and parts[0] not in LISTS):
+            continue
+        try:
+            written: Any = document
+            for part in parts:
+                written = written[int(part) if isinstance(written, list) else part]
+        except (LookupError, TypeError, ValueError):
+            continue
+        readings: list[object] = [text]
+        with suppress(ValueError):
+            readings.append(Text(text).as_toml())
+        if written not in readings:
+            yield f"environment variable {variable} overrides the file's {'.'.join(parts)}"
 
 
 def _padded(variable: str) -> list[str]:

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 from cronoq_server.config import toml_text
 from cronoq_server.config.contradictions import contradictions
-from cronoq_server.config.environment import Text, overlay
+from cronoq_server.config.environment import Text, overlay, overriding_variables
 from cronoq_server.config.lines import line_for, lines_of
 from cronoq_server.config.rules import Rule, kind_of
 from cronoq_server.config.sections import Config
@@ -19,12 +19,15 @@ from cronoq_server.config.values import ConfigError, Problem
 T = TypeVar("T")
 
 
-def load(path: Path, environment: Mapping[str, str] | None = None) -> Config:
+def load(
+    path: Path, environment: Mapping[str, str] | None = None, warnings: list[str] | None = None
+) -> Config:
     """Reads a configuration file.
 
     Args:
         path: The file.
         environment: Variables that change it; none if not given.
+        warnings: Gets a line for each variable that contradicts it.
 
     Raises:
         ConfigError: It can't be read, is not TOML, or has errors; all of them are named.
@@ -37,11 +40,14 @@ def load(path: Path, environment: Mapping[str, str] | None = None) -> Config:
         raise ConfigError(source, [Problem("file", reason)]) from error
     except UnicodeDecodeError as error:
         raise ConfigError(source, [Problem("file", "is not UTF-8 text")]) from error
-    return parse(text, source, environment)
+    return parse(text, source, environment, warnings)
 
 
 def parse(
-    text: str, source: str = "configuration", environment: Mapping[str, str] | None = None
+    text: str,
+    source: str = "configuration",
+    environment: Mapping[str, str] | None = None,
+    warnings: list[str] | None = None,
 ) -> Config:
     """Reads a configuration from TOML text.
 
@@ -49,6 +55,7 @@ def parse(
         text: The TOML.
         source: What messages call it.
         environment: Variables that change it; none if not given.
+        warnings: Gets a line for each variable that contradicts it.
 
     Raises:
         ConfigError: It is not TOML, or has errors; all of them are named.
@@ -60,6 +67,8 @@ def parse(
         what, _, where = str(error).rpartition(" (at ")
         path = where.rstrip(")") if what else "TOML"
         raise ConfigError(source, [Problem(path, what or str(error))]) from error
+    if warnings is not None:
+        warnings += overriding_variables(document, environment or {})
     variables, problems = overlay(document, environment or {})
     try:
         config = read(document, source)
