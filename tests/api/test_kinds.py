@@ -238,7 +238,9 @@ async def test_limited_credentials_learn_nothing_of_other_pools_or_tenants():
         ([("a", "b", 0), ("b", "a", 0)], None),
     ],
 )
-async def test_a_default_sequence_that_would_close_a_cycle_is_left_out(edge, batch, expected):
+async def test_a_default_sequence_that_would_close_a_cycle_is_left_out(
+    edge, batch, expected, caplog
+):
     """The options that need the sequence go with it. Other cycles are still refused."""
     kind = {"name": "greet", "options": {"sequence": "s", "hold_on_failure": True, "timeout_s": 9}}
     await edge.admin.DeclareKinds(kinds_pb2.DeclareKindsRequest(kinds=[kind]))
@@ -251,6 +253,7 @@ async def test_a_default_sequence_that_would_close_a_cycle_is_left_out(edge, bat
             await edge.tasks.SubmitBatch(request)
         return
     await edge.tasks.SubmitBatch(request)
+    assert caplog.text.count("without the kind's sequence") == (not all(expected))
     for (key, _, _), sequence in zip(batch, expected, strict=True):
         spec = (await edge.tasks.Describe(tasks_pb2.GetRequest(task={"key": key}))).spec
         assert (spec.sequence, spec.hold_on_failure) == (sequence, bool(sequence))

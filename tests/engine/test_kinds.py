@@ -263,6 +263,24 @@ def test_each_option_has_its_rule(declared, given, added):
     assert world.engine.kind_defaults().fill(spec(**given), False) == spec(**given | added)
 
 
+@pytest.mark.parametrize(
+    ("given", "left_out"),
+    [
+        ({"sequence": "s"}, []),
+        ({}, ["supersede", "hold_on_failure"]),
+        ({"sequence": "s", "dependencies": after(1)}, ["supersede"]),
+        ({"sequence": "s", "delay": 2 * SECOND}, ["max_delay"]),
+    ],
+)
+def test_a_default_that_is_left_out_is_reported(given, left_out):
+    """EN-303: the task lacks a guarantee that its kind's author expects."""
+    world, reports = World(resources=(DB,)), []
+    declare(world, supersede=1, hold_on_failure=True, max_delay=SECOND, resources=(("db", 1),))
+    world.crash(resources=())
+    world.engine.kind_defaults(reports.append).fill(spec(**given), False)
+    assert [report.option for report in reports] == ["resource 'db'", *left_out]
+
+
 def test_defaults_belong_to_one_pool_and_follow_a_changed_resource():
     """A resource that has shrunk still limits the kind; one that is gone does not refuse it."""
     world = World(PoolSettings("default"), PoolSettings("other"), resources=(DB,))

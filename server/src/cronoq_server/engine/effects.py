@@ -688,6 +688,15 @@ class JournalNearlyFull(msgspec.Struct, frozen=True, gc=False):
     size: int
 
 
+class DefaultLeftOut(msgspec.Struct, frozen=True, gc=False):
+    """A task did not get an option that its kind declares, since it would have been invalid."""
+
+    pool: str
+    kind: str
+    option: str
+    why: str
+
+
 class ParentForgotten(msgspec.Struct, frozen=True, gc=False):
     """A task of this kind was admitted with a condition on a parent whose end is not known."""
 
@@ -742,6 +751,7 @@ Effect: TypeAlias = (
     | Scaled
     | KindDeclared
     | JournalNearlyFull
+    | DefaultLeftOut
     | ParentForgotten
     | SupersedeIgnored
     | ReadJournal

@@ -264,12 +264,15 @@ class Engine:
         most = min(state.settings.finished_max, limits.finished_that_fit(state))
         return len(state.tasks.finished) < most
 
-    def kind_defaults(self) -> KindDefaults | None:
+    def kind_defaults(
+        self, report: Callable[[Effect], object] | None = None
+    ) -> KindDefaults | None:
         """The defaults of kinds, for a submit that is about to enter; None if no kind has any.
 
         They may be ahead of the store, but are committed before the tasks that get them.
+        `report` hears of those that are left out.
         """
-        return KindDefaults(self._state) if self._state.kinds.options else None
+        return KindDefaults(self._state, report) if self._state.kinds.options else None
 
     @property
     def tally(self) -> Tally:

@@ -13,6 +13,7 @@ from typing import Any
 
 from cronoq_server.engine.effects import (
     CancelAttempt,
+    DefaultLeftOut,
     Dispatch,
     Dropped,
     Effect,
@@ -61,6 +62,7 @@ class EffectDelivery:
 
         self._handlers: dict[type, Callable[[Any], object]] = {
             CancelAttempt: to_session,
+            DefaultLeftOut: functools.lru_cache(1024)(_warn_of_default),  # once for each case
             Dispatch: to_session,
             Dropped: to_session,
             Joined: to_session,
@@ -112,6 +114,14 @@ def _warn_of_journal(effect: JournalNearlyFull) -> None:
         effect.rows,
         effect.size,
         extra={"action": "journal_nearly_full", "task_id": effect.task_id},
+    )
+
+
+def _warn_of_default(effect: DefaultLeftOut) -> None:
+    log.warning(
+        "a task of kind %r in pool %r goes without the kind's %s: %s",
+        *(effect.kind, effect.pool, effect.option, effect.why),
+        extra={"action": "default_left_out"},
     )
 
 

@@ -12,7 +12,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from cronoq_server._proto import task_pb2
-from cronoq_server.engine import TaskSpec
+from cronoq_server.engine import KindDefaults, TaskSpec
 
 _UNSET: Final = TaskSpec("", "", priority=0)
 _NO_SEQUENCE: Final = {
@@ -22,7 +22,10 @@ _NO_SEQUENCE: Final = {
 
 
 def without_cyclic_defaults(
-    tasks: Sequence[task_pb2.TaskSpec], specs: list[TaskSpec], tenant: str | None
+    tasks: Sequence[task_pb2.TaskSpec],
+    specs: list[TaskSpec],
+    tenant: str | None,
+    defaults: KindDefaults,
 ) -> list[TaskSpec]:
     """The specs of a batch, given its tasks as they were sent and with their defaults.
 
@@ -53,6 +56,8 @@ def without_cyclic_defaults(
     # If that task has named the sequence itself, the others go without it.
     named = {(component[at], names[at]) for at in exits - optional}
     left_out = {at for at in optional if at in exits or (component[at], names[at]) in named}
+    for at in left_out:
+        defaults.left_out(specs[at], "sequence", "with it, its batch would have a cycle")
     return [
         replace(spec, **_NO_SEQUENCE) if at in left_out else spec for at, spec in enumerate(specs)
     ]

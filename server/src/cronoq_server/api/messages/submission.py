@@ -99,7 +99,7 @@ class Submission:
         if self.mode is SubmitMode.MANY:
             return reader.read_many(self.tasks, each)
         specs = reader.read_batch(self.tasks, each)
-        return without_cyclic_defaults(self.tasks, specs, tenant) if each else specs
+        return without_cyclic_defaults(self.tasks, specs, tenant, defaults) if defaults else specs
 
     def sequence_ids(self, pool: str, defaults: KindDefaults | None) -> list[SequenceId]:
         """Like `sequence_ids`, with the sequences that tasks get from their kinds."""

@@ -1,15 +1,17 @@
 """Fills the options that a task leaves unset from those that its kind declares.
 
-A default never makes a valid task invalid: one that would is left out.
+A default never makes a valid task invalid: one that would is left out, and reported.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Final
 
 from msgspec.structs import replace
 
 from cronoq_server.engine.core.state import State
+from cronoq_server.engine.effects import DefaultLeftOut
 from cronoq_server.engine.model import RetryPolicy, TaskSpec
 
 _IF_NONE: Final = ("timeout", "duration_hint", "expires_in")
@@ -23,9 +25,12 @@ class KindDefaults:
         options: By pool and name, of the kinds that declare any.
     """
 
-    __slots__ = ("_state", "options")
+    __slots__ = ("_report", "_state", "options")
 
-    def __init__(self, state: State) -> None:
+    def __init__(
+        self, state: State, report: Callable[[DefaultLeftOut], object] | None = None
+    ) -> None:
+        self._report = report
         self._state = state
         self.options = state.kinds.options
 
@@ -57,36 +62,55 @@ class KindDefaults:
             changes["retry"] = _retry(spec.retry, options.retry)
         if options.resources:
             changes["resources"] = self._resources(spec, options)
-        if spec.sequence or options.sequence:
-            if options.supersede and not spec.supersede and not spec.dependencies:
+        has_sequence = spec.sequence or options.sequence
+        if options.supersede and not spec.supersede:
+            if not has_sequence:
+                self.left_out(spec, "supersede", "it has no sequence")
+            elif spec.dependencies:
+                self.left_out(spec, "supersede", "it has dependencies")
+            else:
                 changes["supersede"] = options.supersede
-            if options.hold_on_failure and self._state.settings.store_holds:
+        if options.hold_on_failure:
+            if not has_sequence:
+                self.left_out(spec, "hold_on_failure", "it has no sequence")
+            elif not self._state.settings.store_holds:
+                self.left_out(spec, "hold_on_failure", "the store keeps no holds")
+            else:
                 changes["hold_on_failure"] = True
         if spec.start_at is None and spec.start_in is None:
-            _add_delays(changes, options, spec)
+            self._add_delays(changes, options, spec)
         return changes
+
+    def left_out(self, spec: TaskSpec, option: str, why: str) -> None:
+        """Reports that a task does not get this default."""
+        if self._report is not None:
+            self._report(DefaultLeftOut(spec.pool, spec.kind, option, why))
 
     def _resources(self, spec: TaskSpec, options: TaskSpec) -> tuple[tuple[str, int], ...]:
         """A resource may have been removed, or have shrunk, since it was declared."""
         capacity, amounts = self._state.capacity, dict(spec.resources)
         for name, amount in options.resources:
             rules = capacity.resources.rules_of(name)
-            if name in amounts or rules is None or name in capacity.orphans:
+            if name in amounts:
+                continue
+            if rules is None or name in capacity.orphans:
+                self.left_out(spec, f"resource {name!r}", "that no longer exists")
                 continue
             amounts[name] = min(amount, capacity.largest_request(name, rules)) if amount > 1 else 1
         return tuple(sorted(amounts.items()))
 
-
-def _add_delays(changes: dict[str, Any], options: TaskSpec, spec: TaskSpec) -> None:
-    delay = spec.delay
-    if options.delay is not None and delay is None and spec.not_before is None:
-        delay = changes["delay"] = options.delay
-    if options.max_delay is None or spec.max_delay is not None:
-        return
-    is_delayed = delay is not None or spec.not_before is not None
-    supersedes = spec.supersede or "supersede" in changes
-    if supersedes and is_delayed and options.max_delay >= (delay or 0):
-        changes["max_delay"] = options.max_delay
+    def _add_delays(self, changes: dict[str, Any], options: TaskSpec, spec: TaskSpec) -> None:
+        delay = spec.delay
+        if options.delay is not None and delay is None and spec.not_before is None:
+            delay = changes["delay"] = options.delay
+        if options.max_delay is None or spec.max_delay is not None:
+            return
+        is_delayed = delay is not None or spec.not_before is not None
+        supersedes = spec.supersede or "supersede" in changes
+        if supersedes and options.max_delay < (delay or 0):
+            self.left_out(spec, "max_delay", "its delay is longer")
+        elif supersedes and is_delayed:
+            changes["max_delay"] = options.max_delay
 
 
 def _retry(own: RetryPolicy | None, declared: RetryPolicy) -> RetryPolicy:

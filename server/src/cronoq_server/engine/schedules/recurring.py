@@ -415,7 +415,7 @@ def _create(
     if behind is None:
         behind = _CHAINS.get(Overlap(stored.spec.overlap))
     parent = _chained_to(state, schedule, behind) if behind is not None else 0
-    spec = _occurrence_spec(state, schedule, key, start, parent, behind)
+    spec = _occurrence_spec(unit, schedule, key, start, parent, behind)
     task = new_task(unit, state.ids.take(), replace(spec, step_key_prefix=step_key_prefix))
     _place(unit, task, parent, behind)
     key_arrived(unit, task)
@@ -448,20 +448,22 @@ def _chained_to(state: State, schedule: Schedule, behind: EdgeCondition) -> int:
 
 
 def _occurrence_spec(
-    state: State,
+    unit: UnitOfWork,
     schedule: Schedule,
     key: str,
     start: Instant | None,
     parent: int,
     behind: EdgeCondition | None,
 ) -> TaskSpec:
-    spec = schedule.stored.spec
+    state, spec = unit.state, schedule.stored.spec
     template = spec.template
     if spec.kind_defaults and (options := state.kinds.options.get((template.pool, template.kind))):
-        if behind is not None:  # occurrences that queue must not cancel each other
+        defaults = KindDefaults(state, unit.effects.append)
+        if behind is not None and options.supersede:
+            defaults.left_out(template, "supersede", "queued occurrences would cancel each other")
             options = replace(options, supersede=0)
         timed = replace(template, start_at=start)
-        changes = KindDefaults(state).changes(options, timed, not spec.lacks_priority)
+        changes = defaults.changes(options, timed, not spec.lacks_priority)
         template = replace(template, **changes)
     tags = [pair for pair in template.tags if pair[0] not in (SCHEDULE_TAG, LEGACY_TAG)]
     tags += [(SCHEDULE_TAG, spec.name), (LEGACY_TAG, spec.name)]
