@@ -11,12 +11,13 @@ import pytest
 from cronoq import Client
 from cronoq.errors import InvalidFieldError
 from cronoq_server.config import MIB, parse, within_store_limits
-from cronoq_server.engine.model import YEAR
+from cronoq_server.engine.model import MILLISECOND, YEAR
 from cronoq_server.stores.base import FinishedQuery, Rejected, Unusable
 from cronoq_server.stores.postgres import reads, session
 from cronoq_server.testing.builders import batch, inserted
 from cronoq_server.testing.store_suite import acquire, ids, lead, recovered
 from tests.api.conftest import ANY_PORT, serving
+from tests.outbox.rig import eventually
 from tests.stores.pg import find_programs
 
 HIGHEST = f"[limits]\nmax_key_len = 4096\nmax_message_bytes = {1024 * MIB}\n"
@@ -138,6 +139,19 @@ async def test_a_publication_of_all_tables_is_warned_of(postgres, database, capl
     await db.close()
     await acquire(postgres.open_with(url=url))
     assert "publication everything includes" in caplog.text
+
+
+async def test_a_leader_warns_once_of_a_later_publication(postgres, database, caplog, monkeypatch):
+    """Replication is often set up long after the server has started."""
+    monkeypatch.setattr("cronoq_server.stores.postgres.store._PROBES_PER_PUBLICATION_CHECK", 1)
+    url = await database("UTF8")
+    await lead(postgres.open_with(url=url, keepalive=100 * MILLISECOND))
+    db = await asyncpg.connect(url)
+    for name in ("one", "two"):
+        await db.execute(f"CREATE PUBLICATION {name} FOR ALL TABLES")
+        await eventually(lambda name=name: f"publication {name} includes" in caplog.text)
+    await db.close()
+    assert caplog.text.count("includes") == 2
 
 
 async def test_slow_searches_leave_a_connection_to_payloads(postgres, monkeypatch):

@@ -27,7 +27,6 @@ from cronoq_server.stores.base import Fenced, StoreError
 from cronoq_server.stores.migrations import MIGRATING, pending
 from cronoq_server.stores.postgres import proxies
 from cronoq_server.stores.postgres.hosts import Instance
-from cronoq_server.stores.postgres.publications import warn_if_published
 from cronoq_server.stores.postgres.session import (
     FAULTS,
     Connection,
@@ -217,7 +216,6 @@ async def migrate(connection: Connection, schema: str) -> None:
             )
     if version and steps:
         log.info("the store has format %d", steps[-1].version, extra=MIGRATING)
-    await warn_if_published(connection, schema)
 
 
 async def _make_schema(connection: Connection, schema: str) -> None:

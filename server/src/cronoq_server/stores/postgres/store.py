@@ -18,6 +18,7 @@ Sessions and errors, the lock, rows, pruning, lookups: `session`, `leader`, `row
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 import sys
 import time
@@ -82,6 +83,7 @@ from cronoq_server.stores.postgres.preflight import (
     check_writable,
 )
 from cronoq_server.stores.postgres.pruning import Pruning
+from cronoq_server.stores.postgres.publications import Publications
 from cronoq_server.stores.postgres.quarantine import quarantine_tasks
 from cronoq_server.stores.postgres.refiltering import rebuild_some
 from cronoq_server.stores.postgres.rows import (
@@ -121,6 +123,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 _POLLS_PER_PREFLIGHT = 10
+_PROBES_PER_PUBLICATION_CHECK = 20
 _KEEPALIVES_PER_PROBE = 3
 _MOVED = "a new connection has reached another database"
 _RIVALS = (
@@ -180,6 +183,7 @@ class PostgresStore:
         self._segments: Segments | None = None
         self._epoch: int | None = None
         self._is_migrated = False
+        self._publications = Publications(settings.schema)
         self._is_indexed = False
         self._has_worked = False
         self._has_more_to_prune = False
@@ -311,6 +315,7 @@ class PostgresStore:
             if not self._is_migrated:
                 await session.run(lambda direct: migrate(direct, settings.schema))
                 self._is_migrated = True
+                await self._publications.warn_of_new(db)
             await check_privileges(db, settings.schema)
             await read_epoch(db)
 
@@ -409,7 +414,7 @@ class PostgresStore:
         opened, the term goes on: the database may only have no room for it.
         """
         pause_s = _KEEPALIVES_PER_PROBE * self._settings.keepalive / SECOND
-        while True:
+        for probes in itertools.count(1):
             await asyncio.sleep(pause_s)
             if term is not self._term:
                 return
@@ -422,6 +427,10 @@ class PostgresStore:
                     if has_changed:  # last, since it may wait behind a commit
                         with closing(ManagedConnection(self._connect)) as fresh:
                             await fresh.run(lambda db: record_replication(db, term.seen))
+                if probes % _PROBES_PER_PUBLICATION_CHECK == 0:
+                    async with self._time_limit():
+                        with closing(ManagedConnection(self._connect)) as fresh:
+                            await fresh.run(self._publications.warn_of_new)
 
     def _stop_probing(self) -> None:
         if self._probing is not None:
