@@ -22,6 +22,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from typing import Any, NamedTuple, TypeAlias, TypeVar
+from weakref import WeakKeyDictionary
 
 import asyncpg
 import msgspec
@@ -573,6 +574,15 @@ async def transaction(connection: Connection, mode: str = "") -> AsyncIterator[N
     await commit(connection)
 
 
+_warning_sources: WeakKeyDictionary[Connection, set[str]] = WeakKeyDictionary()
+"""PostgreSQL's functions that have warned on a connection since its last commit began."""
+
+
+def _note_warning(connection: Connection, warning: asyncpg.PostgresLogMessage) -> None:
+    # Its text is translated and its SQLSTATE generic; its origin is neither.
+    _warning_sources[connection].add(warning.server_source_function)
+
+
 async def commit(connection: Connection, statement: str = "COMMIT", *values: object) -> str:
     """Commits the open transaction, or runs a statement that is its own; returns the status.
 
@@ -580,17 +590,10 @@ async def commit(connection: Connection, statement: str = "COMMIT", *values: obj
         Unavailable: The wait for a synchronous standby was cancelled. PostgreSQL then reports
             success with a warning, though only the primary may have the transaction.
     """
-    sources: list[str] = []
-
-    def note(_: Connection, warning: asyncpg.PostgresLogMessage) -> None:
-        # Its text is translated and its SQLSTATE generic; its origin is neither.
-        sources.append(warning.server_source_function)
-
-    connection.add_log_listener(note)
-    try:
-        status: str = await connection.execute(statement, *values)
-    finally:
-        connection.remove_log_listener(note)
+    if connection not in _warning_sources:  # adding a listener is too slow for every commit
+        connection.add_log_listener(_note_warning)
+    sources = _warning_sources[connection] = set()
+    status: str = await connection.execute(statement, *values)
     if "SyncRepWaitForLSN" in sources:
         raise Unavailable("PostgreSQL committed locally, but no synchronous standby confirmed it")
     return status

@@ -13,6 +13,8 @@ from functools import lru_cache
 from itertools import count
 from typing import Any, TypeAlias
 
+import msgspec
+
 from cronoq_server.stores.blocks import block_bytes
 from cronoq_server.stores.codec import signed
 from cronoq_server.stores.postgres.rows import Plan
@@ -36,6 +38,7 @@ _TYPES = {
     )
     for column in columns.split()
 }
+_INTEGERS = {column for column, kind in _TYPES.items() if kind in ("integer", "bigint")}
 
 _Insert: TypeAlias = tuple[str, tuple[str, ...]]
 
@@ -55,13 +58,21 @@ async def write(db: Connection, epoch: int, holder: str, position: int, plan: Pl
     empty = [block for block, bits in plan.altered.items() if not bits]
     # Arrays cost both sides more than plain values.
     arrays = len(empty) > 1 or any(len(rows) > 1 for _, _, rows in inserts)
-    for _, _, rows in inserts:
-        values += zip(*rows, strict=True) if arrays else rows[0]
+    for _, columns, rows in inserts:
+        values += map(_array, columns, zip(*rows, strict=True)) if arrays else rows[0]
     if empty:
         values.append(empty if arrays else empty[0])
     shape = tuple((table, columns) for table, columns, _ in inserts)
     statement = _statement(shape, deletes=bool(empty), arrays=arrays)
     return await commit(db, statement, *values) == "SELECT 1"
+
+
+def _array(column: str, values: tuple[Any, ...]) -> str | tuple[Any, ...]:
+    """A column as a parameter. asyncpg inspects each element of an array, which is slow."""
+    if column in _INTEGERS:
+        return f"{{{msgspec.json.encode(values)[1:-1].decode()}}}"
+    is_null = values[0] is None and values.count(None) == len(values)
+    return () if is_null else values  # `unnest` pads a shorter array with nulls
 
 
 @lru_cache(maxsize=256)
@@ -76,10 +87,15 @@ def _statement(inserts: tuple[_Insert, ...], *, deletes: bool, arrays: bool) -> 
 
 
 def _insert(table: str, columns: tuple[str, ...], numbers: Iterator[int], *, arrays: bool) -> str:
-    marks = [f"${next(numbers)}::{_TYPES[column]}" for column in columns]
-    if arrays:
-        marks = [f"unnest({mark}[])" for mark in marks]
+    marks = [_mark(column, next(numbers), arrays=arrays) for column in columns]
     text = f"INSERT INTO {table} ({', '.join(columns)}) SELECT {', '.join(marks)} FROM claim"
     if table == _BLOCKS:
         text += " ON CONFLICT (block) DO UPDATE SET alive = EXCLUDED.alive"
     return text
+
+
+def _mark(column: str, number: int, *, arrays: bool) -> str:
+    if not arrays:
+        return f"${number}::{_TYPES[column]}"
+    sent_as = "::text" if column in _INTEGERS else ""
+    return f"unnest(${number}{sent_as}::{_TYPES[column]}[])"
