@@ -40,7 +40,7 @@ from cronoq_server.config import (
     to_toml,
 )
 from cronoq_server.outbox.schema import install_sql, remove_sql
-from cronoq_server.process_memory import fit_address_space
+from cronoq_server.process_memory import fit_address_space, reuse_large_buffers
 from cronoq_server.rescue import arguments as rescue_arguments
 
 OK = 0
@@ -175,6 +175,7 @@ def _serve(
     config: Config, reread: Callable[[], Config], overrides: list[str], *, test_clock: bool
 ) -> int:
     fit_address_space()
+    reuse_large_buffers()
     if (path := localized(config).store.path) is not None:
         # A rewrite builds a copy there, and a container's /tmp is often memory. SQLite reads the
         # variable when it is imported.

@@ -26,6 +26,8 @@ LIBRARIES_BYTES: Final = 64 * MIB
 M_ARENA_MAX: Final = -8
 """The option of glibc's `mallopt`."""
 
+REUSED_BLOCK_MAX: Final = 16 * MIB
+
 LIMIT_MIN: Final = 16 * MIB
 ASSUMED_BYTES: Final = 8192 * MIB
 
@@ -112,6 +114,15 @@ class MemoryGauge:
         for field, kind in (_MAPPED, resource.RLIMIT_AS), (_DATA, resource.RLIMIT_DATA):
             if (limit := resource.getrlimit(kind)[0]) != resource.RLIM_INFINITY:
                 self._caps.append((field, limit))
+
+
+def reuse_large_buffers() -> None:
+    """Has glibc keep the buffers of large messages, instead of faulting in new pages for each.
+
+    It keeps up to twice the largest block that was freed so far; see `mallopt(3)`. This block is
+    never touched, so it takes no memory.
+    """
+    bytes(min(REUSED_BLOCK_MAX, available_bytes() // 256))
 
 
 def fit_address_space() -> None:
