@@ -40,7 +40,7 @@ from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.usage import RequestUsage, RunUsage
 
 import cronoq
-from cronoq.pydantic_ai import CronoqDurability, _deps, _foreign, _snapshots, _unrestored
+from cronoq.pydantic_ai import CronoqDurability, _deps, _foreign, _snapshots, _unrestored, transient
 from cronoq.testing import run_task
 
 CASES = []
@@ -1048,9 +1048,50 @@ async def warnings_of(function):
     return [call.args[1] for call in logger.warning.call_args_list]
 
 
-async def random_run_id(world):
+@case
+async def random_run_ids(world):
+    """Runs in turn with one prompt, one with a history, and concurrent ones with their own deps."""
+    agent = world.agent([("book", {})], "$", "again", tools=[world.book])
+
+    def run(agent=agent, **options):
+        return agent.run("go", run_id=str(uuid.uuid4()), **options)
+
+    results = [await run(), await run()]
+    results.append(await run(message_history=results[0].all_messages()))
+    results += await asyncio.gather(*(run(world.agent("$"), deps=one) for one in "xy"))
+    return [(one.output, len(one.new_messages())) for one in results]
+
+
+@case
+async def own_run_ids_with_one_input(world):
+    """The run that begins first has no record yet, and must not take that of the other."""
+    has_ended = asyncio.Event()
+
+    async def delay(ctx, request):
+        if ctx.run_id == "x":
+            await has_ended.wait()
+        return request
+
+    async def run(name):
+        result = await agent.run("go", run_id=name)
+        has_ended.set()
+        return result.output
+
+    hooks = Hooks(before_model_request=delay)
+    agent = world.agent([("book", {})], "$", tools=[world.book], capabilities=[hooks])
+    return await asyncio.gather(run("x"), run("y"))
+
+
+async def random_run_ids_with_one_input(world):
+    """Must be refused: concurrent runs could swap their results."""
+    agent = world.agent("$")
+    await asyncio.gather(*(agent.run("go", run_id=str(uuid.uuid4())) for _ in "xy"))
+
+
+async def run_with_another_id_and_input(world):
     """Must cause a warning. The id repeats in the end, so that the task does."""
-    return (await world.agent("$").run("go", run_id=str(min(world.book(), 2)))).output
+    name = str(min(world.book(), 2))
+    return (await world.agent("$").run(name, run_id=name)).output
 
 
 class Uncopyable:
@@ -1517,6 +1558,115 @@ public_client = in_turns("public_client", Kiosk, Kiosk.call, Kiosk.call, then=Ki
 case(public_client)
 
 
+class Database:
+    """A client that does not speak HTTP."""
+
+    def __init__(self, schema=None):
+        self.schema, self._badge, self.queries = schema, None, 0
+
+    def enter(self):
+        """Logs in on demand."""
+        self._badge = self._badge or f"{SECRET} {uuid.uuid4()}"
+        return self.query()
+
+    def query(self):
+        """Returns what the server would see."""
+        self.queries += 1
+        return self.schema, bool(self._badge)
+
+    def close(self):
+        """Looks for a login to end."""
+        if self._badge:
+            self._badge = None
+
+
+class Pool(Database):
+    """Is declared as a whole."""
+
+
+class Browser(httpx2.Client):
+    """Its cookies are declared."""
+
+
+transient(Pool)
+transient(Browser, "cookies")
+
+
+class Gate:
+    """Has no usual name for its login, and a flag that is data."""
+
+    def __init__(self):
+        self._http, self._badge, self._until, self._is_paid = http_client(), "", 0, False
+
+    def enter(self):
+        """Logs in on demand."""
+        if self._until < 1:
+            self._badge, self._until = f"{SECRET} {uuid.uuid4()}", 2
+        return bool(self._badge)
+
+    def pay(self):
+        """Returns whether it had paid before."""
+        had_paid, self._is_paid = self._is_paid, True
+        return had_paid
+
+
+def lazily(make, use):
+    """Returns a use of what a `Kiosk` creates on demand."""
+
+    def with_client(kiosk):
+        kiosk.http = kiosk.http or make()
+        return use(kiosk.http)
+
+    return with_client
+
+
+def open_account():
+    """Has a status before any tool sets one."""
+    account = Account()
+    account._status = "open"
+    return account
+
+
+def replace_client(till):
+    """Does not depend on the earlier client."""
+    till._client = http_client()
+    return settings(till._client)
+
+
+async def lost_value_in_a_step(world):
+    """Must be refused before the step is recorded, or the next attempt would pass."""
+    client = await in_turns("", http_client, log_in, then=lambda it: it)(world)
+    return await world.task.step("get", get, client)
+
+
+other_client = in_turns("other_client", Database, Database.query, Database.query)
+declared_client = in_turns("declared_client", Kiosk, *[lazily(Pool, Pool.enter)] * 2)
+declared_cookies = in_turns("declared_cookies", lambda: http_client(Browser), get, get)
+CASES += (
+    other_client,
+    declared_client,
+    declared_cookies,
+    in_turns("other_login_on_demand", Database, *[Database.enter] * 2, then=Database.close),
+    in_turns("login_with_any_names", Gate, Gate.enter, Gate.enter, then=Gate.enter),
+    in_turns("flag_beside_an_http_client", Gate, Gate.pay, Gate.pay, then=Gate.pay),
+    in_turns("login_by_the_handler", http_client, log_in, then=log_in),
+    in_turns("public_wrapper", Kiosk, *[lazily(Api, Api.call)] * 3),
+    in_turns(
+        "public_wrapper_with_a_cache",
+        Kiosk,
+        *[lazily(Gate, one) for one in (Gate.enter, setting("cached", 1), Gate.enter)],
+    ),
+    in_turns("public_wrapper_that_declares", Kiosk, *[lazily(Link, Link.use)] * 2),
+    in_turns("new_client_that_is_replaced", Till, connected(MOVE), replace_client),
+    in_turns(
+        "new_client_that_each_tool_sets",
+        Till,
+        connected(setting("base_url", "http://shop.test/us")),
+        connected(lambda it: MOVE(it) or settings(it)),
+    ),
+)
+
+
 async def leftovers():
     """Returns what outlasts replays whose `deps` hold their attempt."""
 
@@ -1540,7 +1690,19 @@ CHANGES_TO_REFUSE = (
     keeping("flag_beside_a_client", True, queue.Queue()),
     keeping("value_that_is_set_with_a_client", 5),
     keeping("data_with_a_client", {"tea": 1, "to": queue.Queue()}),
-    in_turns("flag_that_guards_an_effect", Api, Api.pay, Api.pay),
+    lost_value_in_a_step,
+    in_turns("outdated_string", open_account, Account.close, lambda it: it._status and it.close()),
+    in_turns(
+        "outdated_setting",
+        lambda: Database("us"),
+        setting("schema", "eu"),
+        lambda it: (it.query(), setattr(it, "schema", "eu")),
+    ),
+    in_turns("setting_of_a_new_client", Till, connected(MOVE), connected(settings)),
+    in_turns("login_of_another_client", Database, Database.enter, Database.query),
+    in_turns("setting_that_was_none", Database, setting("schema", "eu"), Database.query),
+    in_turns("login_in_a_wrapper", Kiosk, *[lazily(Till, connected(one)) for one in (log_in, get)]),
+    in_turns("wrapper_that_is_not_created_again", Kiosk, lazily(Api, Api.call), lambda it: it.http),
     in_turns("token_that_is_not_set_again", Api, Api.call, lambda it: bool(it._token)),
     in_turns("read_in_a_thread", Account, Account.close, status_in_a_thread),
     in_turns("read_of_all_attributes", Api, Api.pay, then=vars),
@@ -1696,10 +1858,17 @@ async def main():
         *CHANGES_TO_REFUSE,
     )
     refused = {one.__name__: (await durably(one))[0] for one in refusals}
-    doubtful = (random_run_id, runs_with_their_own_ids, string_beside_a_client, public_client)
-    warned = [
-        await warnings_of(one) for one in (*doubtful, result_without_its_type, result_by_default)
-    ]
+    doubtful = (
+        *(run_with_another_id_and_input, runs_with_their_own_ids),
+        *(string_beside_a_client, public_client, other_client, declared_client, declared_cookies),
+        in_turns("new_private_client", Till, lambda it: it.keep(None)),
+        in_turns("flag_that_is_set_with_a_client", Api, Api.pay, Api.pay),
+        *(result_without_its_type, result_by_default),
+    )
+    warned = {one.__name__: await warnings_of(one) for one in doubtful}
+    message, effects = await durably(random_run_ids_with_one_input)
+    assert "several runs had its input" in message
+    assert len(effects) <= 2
     assert (await durably(result_by_default))[0] == repr("[1, 2]")
     left = await leftovers()
     json.dump(

@@ -355,17 +355,23 @@ def test_an_agent_behaves_as_it_does_without_the_adapter():
     for message in found["refused"].values():
         assert message.startswith("FAILED")
         assert "cannot be recorded" in message
-    (random_id,), own_ids, (_, private), lost, (untyped,), (by_default,) = found["warned"]
-    assert "as JSON values: SecretStr" in untyped
-    assert "typed_results=True" in by_default
     assert found["left"] == "[]"
-    for what in "put a client into", "changed a header of":
-        assert sum(f"/add' {what} deps.it.http" in one for one in lost) == 1
-    assert "another run_id" in random_id
-    assert own_ids == []
-    for message in private, found["refused"]["string_beside_a_client"]:
-        assert "deps.it._value" in message
-        assert "Till.__cronoq_transient__" in message
+    for name, text in (
+        ("result_without_its_type", "as JSON values: SecretStr"),
+        ("result_by_default", "typed_results=True"),
+        ("public_client", "put a client into deps.it.http"),
+        ("public_client", "changed deps.it.http.headers"),
+        ("new_private_client", "transient(Queue)"),
+        ("other_client", "transient(Database)"),
+        ("string_beside_a_client", "changed deps.it._value"),
+        ("flag_that_is_set_with_a_client", "changed deps.it._is_paid"),
+        ("run_with_another_id_and_input", "tools run again"),
+    ):
+        assert sum(text in one for one in found["warned"][name]) == 1, name
+    for name in "runs_with_their_own_ids", "declared_client", "declared_cookies":
+        assert found["warned"][name] == []
+    for text in "deps.it._value", "Till.__cronoq_transient__":
+        assert text in found["refused"]["string_beside_a_client"]
 
 
 async def test_what_cannot_be_recorded_fails_at_once(client, play):

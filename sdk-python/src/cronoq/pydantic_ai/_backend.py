@@ -15,6 +15,7 @@ from . import _results
 from ._deps import Call, deps_log, without_changes
 from ._failures import FAILURES, Failure, raise_recorded
 from ._names import current_attempt, current_names
+from ._runs import current_runs
 from ._steps import StepOptions, checked, note_of_failure, run_step
 from ._usage import Meter
 
@@ -86,7 +87,7 @@ class _BoundStep:
                 dumped = _results.with_types(
                     outcome, dumped, codec.load, call, typed=self.backend.typed_results
                 )
-            return call.with_changes(dumped)
+            return current_runs().with_note(name, call.with_changes(dumped))
 
         def changes() -> Any:
             return tries[-1].with_changes(None) if tries else None
@@ -101,6 +102,8 @@ class _BoundStep:
             error = withdrawn.__cause__
         else:
             result = without_changes(result) if tries else log.restore(name, meter, result)
+            if call_id is not None and not tries:
+                log.note_skipped_tool()
             if is_call:
                 raise_recorded(result)
             return _results.load(result, codec.load)

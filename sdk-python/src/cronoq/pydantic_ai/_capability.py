@@ -40,6 +40,7 @@ from ._foreign import AGENT_PACKAGES
 from ._live_output import emit_text
 from ._names import current_names, scope
 from ._outcomes import execute_tool, process_output
+from ._runs import current_runs
 from ._steps import StepOptions, checked, is_permanent, marking_permanent
 from ._threads import tracking_threads
 from ._waits import OnPending, SignalWaiter, resolve_calls
@@ -135,7 +136,11 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
         with tracking_threads():
             if not self.in_durable_context:
                 return await handler()
-            with marking_permanent(), current_names().running(self.name, ctx):
+            with (
+                marking_permanent(),
+                current_runs().running(self.name, ctx),
+                current_names().running(self.name, ctx),
+            ):
                 async with deciding_failures():
                     try:
                         return await super().wrap_run(ctx, handler=handler)

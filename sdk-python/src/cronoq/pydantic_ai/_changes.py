@@ -11,14 +11,16 @@ path is the one from before the call: `["queue", 0, "status"]`.
 
 from __future__ import annotations
 
+import dis
+import functools
+import inspect
 import json
-import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any, TypeAlias
 
 from . import _foreign, _order, _values
-from ._logins import Part
+from ._clients import Setting, is_http_client
 from ._snapshots import (
     ABSENT,
     COLLECTIONS,
@@ -31,6 +33,7 @@ from ._snapshots import (
     salted_digest,
     snapshot_in,
 )
+from ._transient import is_transient, transient_names
 
 Change: TypeAlias = dict[str, Any]
 """It has no `value` if that cannot be recorded, and `in_place` if the same object changed. A
@@ -39,18 +42,14 @@ value that are also elsewhere in `deps`: their path, the other path, and their d
 has those that `deps` had before: their path now and then, and their digests. A change to
 an object that is compared by its checksum has the `process` that computed that. `beside_client`
 names the class of an attribute that may describe a client; it `is_watchable` if only that attribute
-leads to the change, and `with_client` if a client was created too.
+leads to the change, and `with_client` if it is a flag or a holder that came with a new client.
+It `is_outdated` if a replay would find an earlier string there.
 `renewed` has the places in the value where equality does not tell which object belongs there, as
 when an equal one has replaced another.
-One that `is_client` has put a client into an empty public place.
+One that `is_client` has put a client, or an object that holds one, into an empty public place.
 A change with `keys` only reorders a dict; see `_order`."""
 
 VALUE_BYTES_MAX = 128 * 1024
-
-_CONNECTION_NAME = re.compile(
-    r"_(token|jwt|bearer|secret|password|credentials?|api_?key|auth|authenticated|logged_in"
-    r"|cookies?|headers|open|opened|closed|connected|initiali[sz]ed|expir[a-z]+)(_at)?$|^_key$"
-)
 
 _Path: TypeAlias = tuple[Any, ...]
 _Difference: TypeAlias = tuple[list[Any], Snapshot, Snapshot]
@@ -67,6 +66,10 @@ def changed(
     `replaced` has the paths that lead to an object which counts as changed even if it is equal.
     """
     if old.text == new.text and path not in replaced:
+        return
+    if all(_is_empty(one) or is_transient(one.value) for one in (old, new)) and not (
+        old.is_data and new.is_data
+    ):
         return
     if old.extras != new.extras:
         yield list(path), old, new
@@ -91,65 +94,99 @@ def _beside_client(
 ) -> Iterator[_Difference]:
     """Marks the changes of a private attribute that may describe the object's client.
 
-    A replay does not connect, so it must not set `_is_open`, nor a value that was first set with
-    the connection, and a `_token` does not belong in a journal. It must set `_is_paid` and
-    `_status`, though, and nothing tells these apart for sure; see `_unrestored`.
+    A string may be a secret. Any other value might tell a replay that it has a connection or a
+    login that it lacks: a flag, what is first set with the client, or an expiry beside a string.
     """
     pairs = [(old.at([name]), new.at([name])) for name in members_of(old) | members_of(new)]
     is_replaced = any(was.value is not now.value and not now.is_data for was, now in pairs)
-    has_new_text = any(was.text != now.text and isinstance(now.value, str) for was, now in pairs)
+    has_new_text = any(
+        was.text != now.text and isinstance(now.value, str | bytes) for was, now in pairs
+    )
+    # Only an HTTP client shows all of its session.
+    is_same_session = not (is_replaced or has_new_text) and all(
+        now.is_data or (now.state and is_http_client(now.value) and was.state == now.state)
+        for was, now in pairs
+    )
+    kind: Any = type(new.value)
     for place, was, now in found:
-        if was.is_data and now.is_data:
-            is_first = is_replaced and (was.value is None or was.value is ABSENT)
-            is_state = isinstance(now.value, bool | str | bytes) and len(place) == length
-            # With its expiry restored, a token that is missing would not be renewed.
-            is_of_login = has_new_text and len(place) == length and names_connection(place[-1])
-            is_doubtful = is_first or is_state or is_of_login
-        elif _holds_data(was) or _holds_data(now):
+        if not (was.is_data and now.is_data):
+            if not (is_doubtful := _holds_data(was) or _holds_data(now)):
+                continue  # Only a client was created or dropped.
+        elif is_replaced and _is_empty(was):
             is_doubtful = True
+        elif len(place) > length or _is_empty(now) or not isinstance(now.value, SCALARS):
+            is_doubtful = False
+        elif isinstance(now.value, bool | str | bytes):
+            is_doubtful = not is_same_session
         else:
-            continue  # Only a client was created or dropped.
-        doubt: Change = {"beside_client": type(new.value).__name__}
+            is_doubtful = has_new_text and place[-1] not in _accumulated(kind)
+        doubt: Change = {"beside_client": kind.__name__}
         if len(place) == length and (was.value is ABSENT or isinstance(was.value, SCALARS)):
             doubt["is_watchable"] = True
-        if is_replaced:
+        if is_replaced and (isinstance(now.value, bool) or _is_holder(now)):
             doubt["with_client"] = True
+        if not is_replaced and isinstance(was.value, str | bytes) and was.value:
+            doubt["is_outdated"] = True
         yield place, was, (now._replace(beside_client=doubt) if is_doubtful else now)
 
 
-def names_connection(attribute: str) -> bool:
-    """Whether the name of a private attribute is a usual one for a connection's state."""
-    return bool(_CONNECTION_NAME.search(attribute))
+@functools.lru_cache(maxsize=256)
+def _accumulated(kind: type) -> set[str]:
+    """The attributes that a class computes from themselves, so that no call can set them anew."""
+    members = (one for base in kind.__mro__ for one in list(vars(base).values()))
+    methods = map(inspect.unwrap, filter(inspect.isfunction, members))
+    uses = {
+        (one.opname, one.argval, method, one.positions and one.positions.lineno)
+        for method in filter(inspect.isfunction, methods)
+        for one in dis.get_instructions(method)
+        if one.opname in ("LOAD_ATTR", "STORE_ATTR")
+    }
+    return {use[1] for use in uses if use[0] == "STORE_ATTR" and ("LOAD_ATTR", *use[1:]) in uses}
 
 
-def logins(old: Snapshot, new: Snapshot) -> Iterator[Change]:
-    """The parts of HTTP clients that differ; `path` is the first that the client had."""
+def of_clients(old: Snapshot, new: Snapshot, also: list[list[Any]]) -> Iterator[Change]:
+    """The parts of clients that differ, or whose `path` and `part` are in `also`.
+
+    Those of a client in a place that had none have no `before`.
+    """
     earlier = _first_places(old)
     for key, (place, client) in _first_places(new).items():
-        if (now := client.login) is None:
+        if (now := client.state) is None:
             continue
-        path, then = earlier.get(key, (place, NOTHING))
-        was = then.login or {}
+        path, then = earlier.get(key) or (place, old.at(place))
+        was = then.state or {}
         for part in was | now:
-            if (before := login_digest(was, part)) != (after := login_digest(now, part)):
-                yield {"path": path, "part": list(part), "before": before, "after": after}
+            if was.get(part) != now.get(part) or [*path, *part] in also:
+                change = {"path": path, "part": list(part), "after": part_digest(now.get(part))}
+                if then.state is not None:
+                    change["before"] = part_digest(was.get(part))
+                yield change | (now[part].recorded if part in now else {})
 
 
-def settings(old: Snapshot, new: Snapshot, also: list[list[Any]]) -> Iterator[Change]:
-    """The settings of clients that differ, or whose paths are in `also`."""
-    present = _first_places(new)
-    for key, (place, client) in _first_places(old).items():
-        found = present.get(key, (place, NOTHING))[1].settings or {}
-        for name, was in (client.settings or {}).items():
-            now, path = found.get(name), [*place, name]
-            if now is not None and (now.text != was.text or path in also):
-                before, after = salted_digest(was.text), salted_digest(now.text)
-                yield {"path": path, "before": before, "after": after} | now.recorded
-
-
-def login_digest(login: dict[Part, str], part: Part) -> str:
+def part_digest(setting: Setting | None) -> str:
     """Empty for a part that is missing."""
-    return salted_digest(login[part]) if part in login else ""
+    return "" if setting is None else salted_digest(setting.text)
+
+
+def opaque_clients(whole: Snapshot) -> Iterator[tuple[str, str]]:
+    """The places and classes of undeclared clients that may have more state than they show."""
+    for path, one in _first_places(whole).values():
+        is_opaque = one.hides or (one.state is not None and not is_http_client(one.value))
+        if is_opaque and type(one.value).__module__.partition(".")[0] != "logging":
+            yield place_of(path), type(one.value).__name__
+
+
+def _is_empty(taken: Snapshot) -> bool:
+    return taken.value is None or taken.value is ABSENT
+
+
+def _is_holder(taken: Snapshot) -> bool:
+    """Whether it is a client, an object that holds one, or a container of nothing else."""
+    held = list(map(_is_holder, members_of(taken).values()))
+    if isinstance(taken.value, COLLECTIONS):
+        return bool(held) and all(held)
+    is_declared = is_transient(taken.value) or bool(transient_names(type(taken.value)))
+    return taken.state is not None or taken.hides or is_declared or any(held)
 
 
 def _holds_data(taken: Snapshot) -> bool:
@@ -251,10 +288,10 @@ def _change(deps: Any, difference: _Difference, origins: list[Any], shared: list
         change |= now.beside_client
         if origins:
             change.pop("is_watchable", None)  # The handler may hold what is in it.
-        _foreign.warn_once(f"a replay may fail if {place_of(path)} changes: {doubt_about(change)}")
+        _foreign.warn_once(
+            f"a replay will lack the change of {place_of(path)}: {doubt_about(change)}"
+        )
         return change
-    if now.is_client() and (was.value is None or was.value is ABSENT):
-        return change | {"is_client": True}
     if was.has_checksum or now.has_checksum:
         change["process"] = process_id()
     is_same_object = was.value is now.value
@@ -268,6 +305,14 @@ def _change(deps: Any, difference: _Difference, origins: list[Any], shared: list
     recorded = _recorded(now.value, "value")
     if "value" in recorded and snapshot_in(deps, _values.load(recorded["value"])).text != now.text:
         recorded = _recorded(now.value, "value", is_exact=True) or recorded
+    # The handler may hold an object that the call has changed and moved into the holder.
+    if (
+        not recorded
+        and _is_empty(was)
+        and _is_holder(now)
+        and all(one[2] == one[3] for one in origins)
+    ):
+        return change | {"is_client": True}
     return change | {"in_place": is_same_object} | recorded
 
 

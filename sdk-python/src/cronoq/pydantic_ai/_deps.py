@@ -26,19 +26,21 @@ import itertools
 import threading
 import types
 import weakref
-from collections.abc import Awaitable, Callable, Generator, Iterator
+from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypeAlias
 
 from cronoq.steps._journal import Journal
 
-from . import _changes, _order, _restoring, _snapshots, _unrestored
+from . import _changes, _order, _restoring, _snapshots
 from ._changes import Change, doubt_about, place_of
-from ._foreign import IncomparableError
+from ._clients import is_restorable
+from ._foreign import IncomparableError, warn_once
 from ._names import current_attempt, current_names
 from ._snapshots import Snapshot
 from ._steps import fail_task, is_recorded, record
+from ._unrestored import current_losses, warn
 from ._usage import Meter
 
 _KEY = "cronoq_deps"
@@ -58,8 +60,8 @@ class Call:
     Attributes:
         beside: The others that have run meanwhile.
         suspected: The paths that changed while it ran and no hook was known to.
-        written: See `_unrestored.checking_uses`.
-        settings: The paths of those that a call beside it has recorded; it may set them back.
+        written: See `Losses.checking`.
+        parts: Those of clients that a call beside it has recorded; it may set them back.
     """
 
     name: str
@@ -68,7 +70,7 @@ class Call:
     beside: set[str] = field(default_factory=set)
     suspected: list[list[Any]] = field(default_factory=list)
     written: list[list[Any]] = field(default_factory=list)
-    settings: list[list[Any]] = field(default_factory=list)
+    parts: list[list[Any]] = field(default_factory=list)
     record: dict[str, Any] | None = None
 
     def with_changes(self, value: Any) -> Any:
@@ -130,7 +132,8 @@ class DepsLog:
         self._replayed: list[_Replayed] = []  # since the last `settle`
         self._made: list[_Replayed] = []
         self._changed_by: dict[str, list[list[Any]]] = {}  # paths, by the calls that ran
-        self._setting_orders: dict[tuple[Any, ...], list[int]] = {}  # of the last record, by path
+        self._last_parts: dict[tuple[Any, ...], _Replayed] = {}
+        self._has_skipped_tool = False
         self._nodes: dict[str, _Node] = {}
         self._seen: Snapshot | None = None
         self._in_hooks: set[asyncio.Task[Any] | None] = set()
@@ -246,7 +249,7 @@ class DepsLog:
 
     def _observe(self, *, by_hooks: bool = False) -> Snapshot:
         """Takes a snapshot, and notes who has made the changes since the last one."""
-        last, self._seen = self._seen, self._snapshot()
+        last, self._seen = self._seen, self.snapshot()
         paths = [path for path, _, _ in _changes.changed(last, self._seen)] if last else []
         if by_hooks or not self._running:
             for node in self._nodes.values():
@@ -256,7 +259,8 @@ class DepsLog:
                 call.suspected += paths
         return self._seen
 
-    def _snapshot(self) -> Snapshot:
+    def snapshot(self) -> Snapshot:
+        """Takes a snapshot, or fails the task."""
         try:
             return _snapshots.snapshot(self._deps)
         except IncomparableError as error:
@@ -288,7 +292,7 @@ class DepsLog:
             other.beside.add(name)
         self._running.append(call)
         try:
-            with _unrestored.checking_uses(call.written), meter.counting():
+            with current_losses().checking(name, call.written), meter.counting():
                 yield call
         finally:
             self.finish(call)
@@ -299,15 +303,16 @@ class DepsLog:
         """Gives a call the record of the changes since it began."""
         now = self._observe()
         changes = list(_changes.differences(call.before, now))
-        settings = list(_changes.settings(call.before, now, call.settings))
+        parts = list(_changes.of_clients(call.before, now, call.parts))
         for other in self._running:
-            other.settings += [one["path"] for one in settings]
-        rest = {
-            "logins": list(_changes.logins(call.before, now)),
+            other.parts += [one["path"] + one["part"] for one in parts]
+        rest: dict[str, Any] = {
+            "clients": parts,
             "written": call.written,
-            "settings": settings,
             "usage": call.meter.dump(),
         }
+        if opaque := set(_changes.opaque_clients(now)):
+            rest["created"] = sorted(opaque.difference(_changes.opaque_clients(call.before)))
         if changes or any(rest.values()):
             order = [current_attempt().number, next(self._numbers)]
             beside = sorted(call.beside - {call.name})
@@ -336,7 +341,7 @@ class DepsLog:
         """Takes the changes from what an earlier attempt recorded; returns the value."""
         if isinstance(recorded, dict) and _KEY in recorded:
             noted = recorded[_KEY]
-            if noted.get("salt") != _snapshots.salt():
+            if noted.get("salt") != _snapshots.salt() or noted.keys() & {"logins", "settings"}:
                 raise fail_task(
                     f"the changes of step {name!r} to deps were recorded for another task or by "
                     "another version, and cannot be restored; redrive from that step"
@@ -345,10 +350,10 @@ class DepsLog:
             replayed = [_Replayed(order, name, beside, one) for one in noted["changes"]]
             self._replayed += replayed
             for path in noted.get("written", ()):
-                _unrestored.note_reached(self._deps, path)
-            for login in noted.get("logins", ()):
-                _unrestored.leave_login(self._deps, name, login)
-            self._restore_settings(name, noted)
+                current_losses().note_reached(self._deps, path)
+            for change in noted.get("clients", ()):
+                self._restore_part(_Replayed(order, name, beside, change))
+            _warn_of_clients(noted.get("created", ()))
             if "usage" in noted:
                 meter.replay(noted["usage"])
             self._pending += [one for one in replayed if "by_hook" not in one.change]
@@ -360,17 +365,21 @@ class DepsLog:
                 self._apply_pending()
         return without_changes(recorded)
 
-    def _restore_settings(self, name: str, noted: dict[str, Any]) -> None:
+    def _restore_part(self, one: _Replayed) -> None:
         """Of parallel calls, the one that ended last decides."""
-        for change in noted.get("settings", ()):
-            path, is_parallel = tuple(change["path"]), bool(noted["beside"])
-            for call in self._running:
-                call.settings.append(change["path"])
-            if noted["order"] > self._setting_orders.get(path, []):
-                self._setting_orders[path] = noted["order"]
-                _unrestored.restore_or_leave_setting(
-                    self._deps, name, change, is_parallel=is_parallel
-                )
+        key = (*one.change["path"], *one.change["part"])
+        for call in self._running:
+            call.parts.append(list(key))
+        last = max(one, self._last_parts.get(key, one), key=lambda other: other.order)
+        self._last_parts[key] = last
+        found = None if one.beside and is_restorable(last.change) else one.change.get("before", "")
+        current_losses().restore_part(self._deps, last.name, last.change, found)
+
+    def note_skipped_tool(self) -> None:
+        """Warns of the clients in which a replayed tool may have left state that nothing shows."""
+        if not self._has_skipped_tool:
+            self._has_skipped_tool = True
+            _warn_of_clients(_changes.opaque_clients(self._seen or self.snapshot()))
 
     def settle(self) -> None:
         """Makes the changes of parallel calls, now that all of them are over."""
@@ -393,7 +402,7 @@ class DepsLog:
         made = {tuple(one.change["path"]) for one in self._made if one.beside}
         for path, last in {tuple(one.change["path"]): one for one in pending}.items():
             if path not in made and self._digest(list(path)) != last.change["after"]:
-                _unrestored.warn(
+                warn(
                     last.name,
                     f"step {last.name!r} changed {place_of(list(path))}, but found another value "
                     "there; begin each attempt with the same deps, and keep a cache outside them",
@@ -430,17 +439,14 @@ class DepsLog:
             self._made += due
             self._share(detached)
             self._arrange(due)
-            start = self._seen = self._snapshot()
+            start = self._seen = self.snapshot()
 
     def _apply(self, name: str, change: Change, start: Snapshot) -> None:
-        if "is_client" in change:
-            _unrestored.leave_client(self._deps, name, change)
-            return
-        is_left = _unrestored.leave_attribute(self._deps, name, change)
+        is_left = current_losses().leave(self._deps, name, change)
         if not is_left and not _restoring.apply(self._deps, change, start):
             raise _unrecordable(name, change)
         if not is_left or self._digest(change["path"]) == change["after"]:
-            _unrestored.note_reached(self._deps, change["path"])
+            current_losses().note_reached(self._deps, change["path"])
 
     def _arrange(self, due: list[_Replayed]) -> None:
         """Parallel calls may have added keys in another order than that of their records."""
@@ -459,7 +465,7 @@ class DepsLog:
         if "keys" in change and one.beside and any(list(at[:-1]) == path for at in made):
             return True
         if start.at(path).digest() == change["after"]:
-            _unrestored.note_reached(self._deps, path)
+            current_losses().note_reached(self._deps, path)
         # A checksum of another process may differ although the object does not.
         is_foreign = change.get("process") not in (None, _snapshots.process_id())
         if is_foreign and start.at(path).digest() != change["after"]:
@@ -483,6 +489,14 @@ class DepsLog:
         for name, change, start in detached:
             if not _restoring.share_detached(self._deps, change, start):
                 raise _unrecordable(name, change)
+
+
+def _warn_of_clients(clients: Iterable[tuple[str, str]]) -> None:
+    for place, kind in clients:
+        warn_once(
+            f"a replay skips tools, so {place} lacks any login, session or setting that they gave "
+            f"it; if no later code relies on that, declare cronoq.pydantic_ai.transient({kind})"
+        )
 
 
 def _begins_at(change: Change, start: Snapshot) -> bool:
@@ -524,7 +538,7 @@ def _unrecordable(name: str, change: Change) -> BaseException:
         return fail_task(f"step {name!r} changed {place}, but {doubt_about(change)}")
     return fail_task(
         f"step {name!r} changed {place}, but the new value cannot be recorded; keep only small "
-        "JSON values, dataclasses or Pydantic models there, a client in a private attribute, and "
+        "JSON values, dataclasses or Pydantic models there, and "
         "a cache outside deps"
     )
 

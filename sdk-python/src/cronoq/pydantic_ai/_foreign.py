@@ -24,6 +24,8 @@ import zlib
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from ._transient import is_transient, transient_names
+
 SIZE_MAX = 10_000
 """Most values in an object that is looked into; each `BYTES_PER_VALUE` of a buffer count as one."""
 BYTES_PER_VALUE = 1024
@@ -75,7 +77,7 @@ def contents_of(value: Any) -> Contents | None:
         # The iterator of a `for` loop is on the frame's stack, and not among its variables.
         loops = [one for one in gc.get_referents(value) if isinstance(one, Iterator)]
         return Contents([frame and [frame.f_lasti, dict(frame.f_locals), loops]])
-    if _is_client(kind):
+    if _is_client(kind) or is_transient(value):
         return None
     if fields := getattr(kind, "__struct_fields__", None):
         return Contents([], attributes=list(fields))
@@ -199,7 +201,10 @@ class _LenientPickler(pickle.Pickler):
         is_of_run = type(value).__module__.partition(".")[0] in RUN_PACKAGES
         if is_of_run or (contents := contents_of(value)) is None:
             return tuple, ([type(value).__name__],)
-        found = {name: getattr(value, name, None) for name in contents.attributes or ()}
+        names = [
+            one for one in contents.attributes or () if one not in transient_names(type(value))
+        ]
+        found = {name: getattr(value, name, None) for name in names}
         private = [one for name, one in found.items() if name.startswith("_")]
         hides = any(_is_client(type(one)) and not isinstance(one, LOCKS) for one in private)
         hides = hides and is_of_library(value)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
-import functools
 import weakref
 from collections import Counter
 from collections.abc import Iterator
@@ -21,10 +20,6 @@ from pydantic_ai.messages import ModelResponse
 from cronoq.attempt import CURRENT, Attempt
 from cronoq.outcomes import Permanent
 from cronoq.steps._journal import Journal
-
-from ._foreign import warn_once
-
-_FIRST_STEP = "/1/model.request"
 
 # The path of the run or tool call that the caller is in, with a trailing slash.
 SCOPE: contextvars.ContextVar[str] = contextvars.ContextVar("cronoq_agent_scope", default="")
@@ -81,6 +76,14 @@ class Names:
         self._runs[run_id], self._unnumbered[run_id] = path, unnumbered
         return run_id
 
+    def has_path(self, ctx: RunContext[Any]) -> bool:
+        """False for a run with a `run_id` that this attempt has not seen."""
+        return ctx.run_id in self._runs
+
+    def assign(self, ctx: RunContext[Any], path: str) -> None:
+        """Gives such a run its path."""
+        self._runs[ctx.run_id] = path
+
     def run(self, agent: str, ctx: RunContext[Any]) -> str:
         """Returns the path of a run."""
         return self._runs.setdefault(ctx.run_id, f"{SCOPE.get()}{agent}:{ctx.run_id}")
@@ -101,25 +104,6 @@ class Names:
                 yield
         finally:
             self._active.remove(key)
-            if ctx.run_id not in self._unnumbered:
-                self._warn_if_renamed(agent, path)
-
-    @functools.cached_property
-    def _recorded_runs(self) -> set[str]:
-        steps = current_attempt()._journal.steps
-        return {name.removesuffix(_FIRST_STEP) for name in steps if name.endswith(_FIRST_STEP)}
-
-    def _warn_if_renamed(self, agent: str, path: str) -> None:
-        """Warns if a run was new, while an earlier attempt had one that this has not begun."""
-        if path in self._recorded_runs:
-            return
-        prefix = f"{SCOPE.get()}{agent}:"
-        unreached = self._recorded_runs.difference(self._runs.values())
-        if any(run.startswith(prefix) for run in unreached):
-            warn_once(
-                f"agent {agent!r} has another run_id than in an earlier attempt, so its requests "
-                "and tools run again; give it the same run_id in every attempt, or none"
-            )
 
     def turn(self, agent: str, ctx: RunContext[Any]) -> str:
         """Returns the path of the run's current model request and its tool calls."""

@@ -69,6 +69,7 @@ async def execute_tool(
     log, meter = deps_log(ctx.deps), Meter(ctx.usage)
     if is_recorded(name):
         names.unique(path)  # The call that failed took a name.
+        log.note_skipped_tool()
         return _load_result(log.restore(name, meter, await record(name, None)))
     with log.watching(path, meter) as call:
         try:

@@ -26,9 +26,9 @@ from uuid import UUID, uuid4
 from pydantic import BaseModel
 
 from . import _foreign
-from ._logins import Part, login_of
+from ._clients import Part, Setting, state_of
 from ._names import current_attempt
-from ._settings import Setting, settings_of
+from ._transient import is_transient, transient_names
 from ._usage import is_separate_usage
 
 DEPTH_MAX = 50
@@ -59,8 +59,7 @@ class Snapshot(NamedTuple):
         beside_client: In a difference, what its change says if it may describe a private client.
         keys: Those of a dict, in their order, which `text` leaves out.
         extras: The part of `text` for what a container has besides its members.
-        login: That of an HTTP client, which `text` leaves out.
-        settings: Those of a client, which `text` leaves out too.
+        state: That of an undeclared client, which `text` leaves out.
     """
 
     value: Any
@@ -74,17 +73,11 @@ class Snapshot(NamedTuple):
     beside_client: dict[str, Any] | None = None
     keys: Sequence[Any] = ()
     extras: str = ""
-    login: dict[Part, str] | None = None
-    settings: dict[str, Setting] | None = None
+    state: dict[Part, Setting] | None = None
 
     def digest(self) -> str:
         """A short form of `text` for the journal."""
         return salted_digest(self.text)
-
-    def is_client(self) -> bool:
-        """Whether it is a client itself, and neither a function nor a holder of one."""
-        is_opaque = not self.is_data and self.parts is None and not self.items
-        return is_opaque and _package_of(self.value) not in _OPAQUE_PACKAGES
 
     def at(self, path: list[Any]) -> Snapshot:
         """What was at a path."""
@@ -185,6 +178,8 @@ class _Walk:
         return None
 
     def _object(self, value: Any, depth: int) -> Snapshot:
+        if is_transient(value):
+            return Snapshot(value, type(value).__name__, is_data=False)
         # Each container is copied in one call first, since a tool's thread may be changing it.
         if (found := _parts_of(value, self.package)) is not None:
             whole = self._with_parts(value, found, depth)
@@ -199,11 +194,7 @@ class _Walk:
             is_opaque = False
         taken = None if is_opaque else self._limited(value, depth)
         return taken or Snapshot(
-            value,
-            type(value).__name__,
-            is_data=False,
-            login=login_of(value),
-            settings=None if is_opaque else settings_of(value),
+            value, type(value).__name__, is_data=False, state=None if is_opaque else state_of(value)
         )
 
     def _container(self, taken: Snapshot, keys: list[Any], depth: int) -> Snapshot:
@@ -308,8 +299,7 @@ def _parts_of(value: Any, own_package: str) -> dict[Any, Any] | None:
 
 
 def _attributes(value: Any, names: list[str]) -> dict[str, Any]:
-    declared = getattr(type(value), "__cronoq_transient__", ())
-    transient = (declared,) if isinstance(declared, str) else declared
+    transient = transient_names(type(value))
     names = [name for name in names if not name.startswith("__") and name not in transient]
     found = {name: getattr(value, name, ABSENT) for name in names}
     return {name: one for name, one in found.items() if one is not ABSENT}

@@ -1,24 +1,18 @@
-"""Fails a replay when it uses a value that was left out of the journal, and only then.
+"""Fails a replay that uses a lost value, unless it finds the value missing and sets it again.
 
-The login of an HTTP client, and a private attribute that may describe a client, can be secrets. A
-replay leaves them as they are, and watches the object by wrapping its class's attribute access
-until the attempt ends. It also warns, since not every use can be noticed.
-
-Code that logs in on demand must see that the login is missing. So a call may use such a value if it
-has set it again by its end. `if not self._is_paid: pay()` has the same shape, though, and only the
-attribute's name tells it apart. With any other name, the read itself is refused.
+A value is lost if a recorded call has changed it, and the journal has only its digest. A replay
+warns of it, and notices its uses by wrapping the attribute access of its owner's class until the
+attempt ends. They are judged when their step ends, so that code can connect and log in on demand.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
-import inspect
 import sys
 import threading
 import types
-from collections.abc import Awaitable, Callable, Iterator
-from contextvars import ContextVar
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -26,22 +20,55 @@ from cronoq.attempt import CURRENT
 from cronoq.outcomes import Retryable
 from cronoq.steps._journal import Journal
 
-from . import _settings
-from ._changes import Change, doubt_about, login_digest, names_connection, place_of
+from . import _clients
+from ._changes import Change, doubt_about, part_digest, place_of
+from ._clients import Part, is_http_client, state_of
 from ._foreign import warn_once
-from ._logins import Part, asks_for_login, is_http_client, login_of
 from ._names import current_attempt
-from ._snapshots import ABSENT, find, salted_digest
+from ._snapshots import ABSENT, find
+from ._transient import is_transient, transient_names
+
+
+@dataclass(eq=False)
+class _Gap:
+    """A lost value.
+
+    Attributes:
+        owner: Held, so that no other object gets its id.
+        is_connection: Whether the handler may find it missing, as it does to close a client.
+        is_outdated: Whether an earlier value is in its place, such as another user's login.
+    """
+
+    owner: Any
+    path: list[Any]
+    message: str
+    is_open: Callable[[], bool]
+    is_connection: bool = False
+    is_outdated: bool = False
 
 
 @dataclass
-class _Gap:
-    """A value that an object lacks in this attempt."""
+class _Awaited:
+    """The parts of a client that a recorded call has created, and that this attempt lacks so far.
 
-    owner: Any  # Held, so that no other object gets its id.
-    change: Change
-    message: str
-    is_open: Callable[[], bool]
+    Attributes:
+        is_sought: Whether code has looked for it. Otherwise a new one does not stand in for it.
+    """
+
+    deps: Any
+    path: list[Any]
+    creator: str
+    parts: dict[Part, tuple[str, Change]]
+    is_sought: bool = False
+
+    def place(self) -> tuple[Any, Any]:
+        """The last object on its path that exists, and the key that leads on."""
+        owner = self.deps
+        for key in self.path[:-1]:
+            if _is_missing(inner := find(owner, [key])):
+                return owner, key
+            owner = inner
+        return owner, self.path[-1]
 
 
 @dataclass
@@ -54,12 +81,9 @@ class _Wrapping:
 
 
 _ACCESSORS = ("__getattribute__", "__setattr__")
-_GAPS: dict[Journal, dict[int, dict[str | Part, _Gap]]] = {}
+_BY_JOURNAL: dict[Journal, Losses] = {}
 _WATCHED: dict[type, _Wrapping] = {}
 _WATCHED_LOCK = threading.Lock()
-_USED = ContextVar[list[_Gap] | None]("cronoq.pydantic_ai.used_gaps", default=None)
-"""Those that the running call must close."""
-_WRITTEN = ContextVar[list[list[Any]] | None]("cronoq.pydantic_ai.written_gaps", default=None)
 
 
 def warn(step: str, message: str) -> None:
@@ -74,177 +98,222 @@ def _warned_steps(_kind: str, _subject: str) -> list[str]:
     return []
 
 
-def leave_client(deps: Any, step: str, change: Change) -> None:
-    """Leaves out a client in a public place. A call that looks for it must create it again."""
-    path = change["path"]
-    message = (
-        f"step {step!r} put a client into {place_of(path)}, but it cannot be recorded; create it "
-        "before agent.run, or on demand in an attribute that its class names in "
-        "__cronoq_transient__"
-    )
-    warn(step, message)
-    owner, name, stale = find(deps, path[:-1]), path[-1], find(deps, path)
-    if not isinstance(owner, dict) and _watch(type(owner), {name}):
-        _gaps_of(owner)[name] = _Gap(owner, change, message, lambda: find(owner, [name]) is stale)
+def current_losses() -> Losses:
+    """Those of the current attempt."""
+    journal = current_attempt()._journal
+    if (losses := _BY_JOURNAL.get(journal)) is None:
+        losses = _BY_JOURNAL[journal] = Losses(journal)
+        journal.guard = losses.judge
+        journal.at_release(losses.release)
+    return losses
 
 
-def leave_attribute(deps: Any, step: str, change: Change) -> bool:
-    """Leaves out a change beside a client; returns False if a use would go unnoticed."""
-    if "is_watchable" not in change:
-        return False
-    *above, name = change["path"]
-    if (owner := find(deps, above)) is ABSENT:
-        return False
-    stale = getattr(owner, name, ABSENT)
-    message = f"step {step!r} changed {place_of(change['path'])}, but {doubt_about(change)}"
-    gap = _Gap(owner, change, message, lambda: getattr(owner, name, ABSENT) is stale)
-    _gaps_of(owner)[name] = gap
-    if is_watched := _watch(type(owner), {name, "__dict__"}):
+class Losses:
+    """The lost values of one attempt, and their uses by step; "" is the code between steps."""
+
+    def __init__(self, journal: Journal) -> None:
+        self._journal = journal
+        self._gaps: dict[int, dict[Part, _Gap]] = {}
+        self._awaited: dict[tuple[Any, ...], _Awaited] = {}
+        self._holders: set[tuple[Any, ...]] = set()
+        self._used: dict[str, dict[_Gap, Part]] = {}
+        self._written: dict[str, list[list[Any]]] = {}
+
+    def release(self) -> None:
+        """The attempt is over."""
+        self._journal.guard = None
+        del _BY_JOURNAL[self._journal]
+
+    def leave(self, deps: Any, step: str, change: Change) -> bool:
+        """Leaves out a new client or a change beside one; returns False for any other change."""
+        path, is_client = change["path"], "is_client" in change
+        if any(
+            (id(deps), *path[:length]) in self._holders and _is_missing(find(deps, path[:length]))
+            for length in range(len(path))
+        ):
+            return True  # It is lost with its holder.
+        if is_client or "with_client" in change:
+            self._holders.add((id(deps), *path))
+        if is_client:
+            message = (
+                f"step {step!r} put a client into {place_of(path)}, but it cannot be recorded, "
+                "nor can its data; create it before agent.run, or on demand in an attribute that "
+                "its class names in __cronoq_transient__"
+            )
+        elif "is_watchable" in change:
+            message = f"step {step!r} changed {place_of(path)}, but {doubt_about(change)}"
+        else:
+            return False
+        owner, name, stale = find(deps, path[:-1]), path[-1], find(deps, path)
+        if _watch(self._journal, type(owner), {name} if is_client else {name, "__dict__"}):
+            gap = _Gap(owner, path, message, lambda: find(owner, [name]) is stale)
+            gap.is_connection = is_client or "with_client" in change
+            gap.is_outdated = "is_outdated" in change
+            self._gaps.setdefault(id(owner), {})[Part(name)] = gap
+        elif not is_client:
+            return False
         warn(step, message)
-    return is_watched
+        return True
 
+    def note_reached(self, deps: Any, path: list[Any]) -> None:
+        """A later call has set an attribute back to the value that it has in this attempt."""
+        if path:
+            self._gaps_of(find(deps, path[:-1])).pop(Part(path[-1]), None)
 
-def note_reached(deps: Any, path: list[Any]) -> None:
-    """A later call has set an attribute back to the value that it has in this attempt."""
-    if path:
-        _gaps_of(find(deps, path[:-1])).pop(path[-1], None)
+    def restore_part(self, deps: Any, step: str, change: Change, found: str | None) -> None:
+        """Restores a part of a client, or leaves it out.
 
+        A client whose part has another digest than `found`, if given, has outlived an attempt.
+        """
+        path, part = change["path"], Part(*change["part"])
+        if _is_missing(client := find(deps, path)):
+            awaited = self._awaited.get(key := (id(deps), *path))
+            if awaited is None or ("before" not in change and awaited.creator != step):
+                awaited = self._awaited[key] = _Awaited(deps, path, step, {})
+                self._watch_place(awaited)
+            awaited.parts[part] = step, change
+            return
+        was_lost = self._gaps_of(client).pop(part, None) is not None
+        if is_due := was_lost or found in (None, _digest(client, part)):
+            _clients.restore(client, part.attribute, change)
+        if gap := self._lose_part(client, step, change, is_due=is_due):
+            gap.is_outdated = _clients.is_configured(client, part)
 
-def leave_login(deps: Any, step: str, change: Change) -> None:
-    """Leaves out a change to an HTTP client, unless the client has outlived the last attempt."""
-    client, part = find(deps, change["path"]), Part(*change["part"])
-    rest = (
-        f"of {place_of(change['path'])}, but it cannot be recorded, so later requests lack it; log "
-        "in before agent.run and outside a step, or give the client an auth that logs in on demand"
-    )
-    message = f"step {step!r} changed the {part.kind} {part.name!r} {rest}"
-    login = login_of(client)
-    if (digest := login_digest(login or {}, part)) != change["after"]:
-        warn(step, f"step {step!r} changed a {part.kind} {rest}")
-    if login is None:
-        _expect_login(deps, change, message)
-    elif digest == change["after"]:
-        _gaps_of(client).pop(part, None)
-    elif digest == change["before"]:
-        _gaps_of(client)[part] = _Gap(
-            client, change, message, lambda: (login_of(client) or {}).get(part) == login.get(part)
+    def _lose_part(self, client: Any, step: str, change: Change, *, is_due: bool) -> _Gap | None:
+        part, kind = Part(*change["part"]), type(client)
+        is_declared = is_transient(client) or part.attribute in transient_names(kind)
+        if is_declared or _digest(client, part) == change["after"]:
+            return None
+        path = [*change["path"], part.attribute]
+        message = (
+            f"step {step!r} changed {place_of(path)}, but it cannot be recorded; set it before "
+            "agent.run and outside a step, or in each tool that needs it, or declare "
+            f"cronoq.pydantic_ai.transient({kind.__name__}, {part.attribute!r})"
         )
-        if not _watch(type(client), {"send"}):
-            raise current_attempt()._journal.fail(message)
-
-
-def restore_or_leave_setting(deps: Any, step: str, change: Change, *, is_parallel: bool) -> None:
-    """Restores a client's setting, or leaves it out if the journal has only its digest."""
-    *above, name = path = change["path"]
-    message = (
-        f"step {step!r} changed the setting {place_of(path)}, but it cannot be recorded; set it "
-        "before agent.run and outside a step, or in each tool that needs it"
-    )
-
-    def digest_in(client: Any) -> str | None:
-        setting = _settings.settings_of(client).get(name)
-        return None if setting is None else salted_digest(setting.text)
-
-    client = find(deps, above)
-    if digest_in(client) is None:
-        # A call has created the client. The one that creates it again must set this too.
-        expected, key = _gaps_of(ABSENT), repr((id(deps), path))
-
-        def is_open() -> bool:
-            if (digest := digest_in(find(deps, above))) == change["after"]:
-                expected.pop(key, None)
-            return digest is not None and key in expected
-
-        expected[key] = _Gap(deps, change, message, is_open)
         warn(step, message)
-        return
-    was_left = _gaps_of(client).pop(name, None) is not None
-    if is_due := was_left or is_parallel or digest_in(client) == change["before"]:
-        _settings.restore(client, name, change)
-    if (stale := digest_in(client)) == change["after"]:
-        return
-    warn(step, message)
-    if is_due:
-        gap = _Gap(client, change, message, lambda: digest_in(client) == stale)
-        _gaps_of(client)[name] = gap
-        if not _watch(type(client), {name, "send"} if is_http_client(client) else {name}):
-            raise current_attempt()._journal.fail(message)
+        if not is_due:
+            return None
+        is_http, stale = is_http_client(client), state_of(client).get(part)
+        if not _watch(self._journal, kind, {part.attribute, *["send"] * is_http}):
+            raise self._journal.fail(message)
+        gap = _Gap(client, path, message, lambda: state_of(client).get(part) == stale)
+        gap.is_connection = not (is_http or stale)
+        self._gaps.setdefault(id(client), {})[part] = gap
+        return gap
+
+    def _watch_place(self, awaited: _Awaited) -> None:
+        owner, name = awaited.place()
+        _watch(self._journal, type(owner), {name})
+
+    def _compare_new_clients(self, unobserved_by: str | None = None) -> None:
+        """Finds what the clients that were created again lack. A step may have used them unseen."""
+        for key, awaited in list(self._awaited.items()):
+            if _is_missing(client := find(awaited.deps, awaited.path)):
+                self._watch_place(awaited)
+                continue
+            self._awaited.pop(key, None)
+            if unobserved_by is None and not awaited.is_sought:
+                continue
+            for part, (step, change) in awaited.parts.items():
+                # A secret may differ with each login.
+                is_comparable = awaited.is_sought and _clients.is_restorable(change)
+                is_changed = "before" in change and not part.name
+                is_due = is_comparable or is_changed or part not in state_of(client)
+                gap = self._lose_part(client, step, change, is_due=is_due)
+                is_always_sent = is_http_client(client) and not part.domain
+                if gap and unobserved_by is not None and is_always_sent:
+                    self._used.setdefault(unobserved_by, {})[gap] = part
+
+    def _gaps_of(self, owner: Any) -> dict[Part, _Gap]:
+        return self._gaps.get(id(owner), {})
+
+    def _steps(self) -> list[str]:
+        """Those that the caller may work for; a thread without a context does not tell."""
+        running = self._journal.running
+        if CURRENT.get() is None:
+            return list(running.by_name) or [""]
+        return [step.name if (step := running.current) else ""]
+
+    def _use(self, part: Part, gap: _Gap) -> None:
+        for step in self._steps():
+            if step or not gap.is_connection:
+                self._used.setdefault(step, {})[gap] = part
+        if gap.is_outdated and gap.is_open():
+            error = self._journal.fail(gap.message)
+            if CURRENT.get() is not None:  # Otherwise the thread may work for another attempt.
+                raise error
+
+    def note_read(self, owner: Any, name: str) -> None:
+        """The program reads a watched attribute."""
+        for awaited in list(self._awaited.values()):
+            holder, key = awaited.place()
+            awaited.is_sought |= holder is owner and key == name
+        for key in list(vars(owner)) if name == "__dict__" else [name]:
+            if gap := self._gaps_of(owner).get(Part(key)):
+                self._use(Part(key), gap)
+
+    def note_written(self, owner: Any, name: str) -> None:
+        """The program has assigned a watched attribute."""
+        if gap := self._gaps_of(owner).pop(Part(name), None):
+            for step in self._steps():
+                self._written.get(step, []).append(gap.path)
+        if CURRENT.get() is not None:
+            self._compare_new_clients()
+
+    def note_request(self, client: Any, request: Any) -> None:
+        """An HTTP client is about to send a request, which uses all of its parts."""
+        for part, gap in list(self._gaps_of(client).items()):
+            if part.goes_with(request):
+                self._use(part, gap)
+
+    def judge(self, step: str, error: BaseException | None) -> BaseException | None:
+        """Ends the attempt if a step has used a value that is still lost; see `Journal.guard`."""
+        for gap, part in list(self._used.pop(step, {}).items()):
+            if part in self._gaps_of(gap.owner) and gap.is_open():
+                if error is None:
+                    return self._journal.fail(gap.message)
+                # The login itself may have failed, so a retry can help.
+                return self._journal.decide(Retryable(f"{error!r}; {gap.message}"))
+        return None
+
+    @contextlib.contextmanager
+    def checking(self, step: str, written: list[list[Any]]) -> Iterator[None]:
+        """Surrounds a call, and judges it before a hook can recover from its error.
+
+        `written` gets the paths of the lost values that it assigns, which may look like no change.
+        """
+        self._written[step] = written
+        try:
+            yield
+        except Exception as error:
+            self._end_call(step, error)
+            raise
+        self._end_call(step, None)
+
+    def _end_call(self, step: str, error: Exception | None) -> None:
+        del self._written[step]
+        self._compare_new_clients(step)
+        if verdict := self.judge(step, error):
+            raise verdict from error
 
 
-def _expect_login(deps: Any, change: Change, message: str) -> None:
-    """A call has created the client. The one that creates it again must give it this part too."""
-    part, expected = Part(*change["part"]), _gaps_of(ABSENT)
-    key = repr((id(deps), change["path"], part))
-
-    def is_open() -> bool:
-        login = login_of(find(deps, change["path"]))
-        if login is not None and part in login:
-            expected.pop(key, None)
-        return login is not None and key in expected
-
-    if not change["after"]:
-        expected.pop(key, None)
-    elif part.kind != "cookie" or part.names_session():
-        expected[key] = _Gap(deps, change, message, is_open)
+def _is_missing(value: Any) -> bool:
+    return value is None or value is ABSENT
 
 
-@contextlib.contextmanager
-def checking_uses(written: list[list[Any]]) -> Iterator[None]:
-    """Surrounds a call. Its outcome does not count if it has used a value that is still missing.
-
-    `written` gets the paths of the missing values that it assigns, which may look like no change.
-    """
-    written_token = _WRITTEN.set(written)
-    used = list(_gaps_of(ABSENT).values())  # See `_expect_login`.
-    token, journal = _USED.set(used), current_attempt()._journal
-    try:
-        yield
-    except Exception as error:
-        # The login itself may have failed, so a retry can help. No hook may recover, though.
-        if gap := next((one for one in used if one.is_open()), None):
-            raise journal.decide(Retryable(f"{error!r}; {gap.message}")) from error
-        raise
-    finally:
-        _USED.reset(token)
-        _WRITTEN.reset(written_token)
-    _require_closed(journal, used)
+def _digest(client: Any, part: Part) -> str:
+    return part_digest(state_of(client).get(part))
 
 
-def _require_closed(journal: Journal, gaps: list[_Gap]) -> None:
-    for gap in gaps:
-        if gap.is_open():
-            _refuse(journal, gap)
-
-
-def _refuse(journal: Journal, gap: _Gap) -> None:
-    """Fails the attempt. A thread without a context may work for another, so it goes on."""
-    error = journal.fail(gap.message)
-    if CURRENT.get() is not None:
-        raise error
-
-
-def _gaps_of(owner: Any) -> dict[str | Part, _Gap]:
-    journal = current_attempt()._journal
-    if (gaps := _GAPS.get(journal)) is None:
-        gaps = _GAPS[journal] = {}
-        journal.at_release(lambda: _GAPS.pop(journal, None))
-    return gaps.setdefault(id(owner), {})
-
-
-def _gaps_in(journal: Journal, owner: Any) -> dict[str | Part, _Gap]:
-    return _GAPS.get(journal, {}).get(id(owner), {})
-
-
-def _journal_with(owner: Any) -> Journal | None:
-    """That of the caller; for a thread without a context, that of any attempt that still runs."""
+def _concerned() -> list[Losses]:
+    """Those of the caller; for a thread without a context, those of all attempts that run."""
     attempt = CURRENT.get()
-    journals = [attempt._journal] if attempt else list(_GAPS)
-    return next((one for one in journals if _gaps_in(one, owner)), None)
+    journals = [attempt._journal] if attempt else list(_BY_JOURNAL)
+    return list(filter(None, map(_BY_JOURNAL.get, journals)))
 
 
-def _watch(kind: Any, names: set[str]) -> bool:
+def _watch(journal: Journal, kind: Any, names: set[str]) -> bool:
     """Makes a class report the uses of these attributes; returns False if it is immutable."""
-    journal = current_attempt()._journal
     with _WATCHED_LOCK:
         if kind not in _WATCHED:
             try:
@@ -275,69 +344,31 @@ def _wrap(kind: Any) -> _Wrapping:
     original, assign, watched = kind.__getattribute__, kind.__setattr__, set[str]()
 
     def read(owner: Any, name: str) -> Any:
-        if name in watched and (journal := _journal_with(owner)) is not None:
+        if name in watched and not _is_adapter(sys._getframe(1), name):
             if name == "send":
-                return functools.partial(_send, journal, owner, original(owner, name))
-            _check_read(journal, owner, name, sys._getframe(1))
+                return functools.partial(_send, owner, original(owner, name))
+            for losses in _concerned():
+                losses.note_read(owner, name)
         return original(owner, name)
 
     def write(owner: Any, name: str, value: Any) -> None:
         assign(owner, name, value)
-        if name in watched and (journal := _journal_with(owner)) is not None:
-            gap = _gaps_in(journal, owner).pop(name, None)
-            if gap is not None and (written := _WRITTEN.get()) is not None:
-                written.append(gap.change["path"])
+        if name in watched:
+            for losses in _concerned():
+                losses.note_written(owner, name)
 
     own_methods = {name: vars(kind)[name] for name in _ACCESSORS if name in vars(kind)}
     kind.__getattribute__, kind.__setattr__ = read, write
     return _Wrapping(watched, own_methods, set())
 
 
-def _check_read(journal: Journal, owner: Any, name: str, reader: types.FrameType) -> None:
-    package = reader.f_globals.get("__name__", "").rpartition(".")[0]
-    if package == __package__ or (name == "__dict__" and _serves_adapter(reader)):
-        return
-    gaps, used = _gaps_in(journal, owner), _USED.get()
-    for key in list(vars(owner)) if name == "__dict__" else [name]:
-        if (gap := gaps.get(key)) is None or not gap.is_open():
-            continue
-        if used is not None:
-            used.append(gap)
-        if "is_client" in gap.change:
-            continue
-        # Without its client, the object is as it was before it connected, which its methods expect.
-        is_unconnected = "with_client" in gap.change and reader.f_locals.get("self") is owner
-        if not (names_connection(f"_{key.lstrip('_')}") and (used is not None or is_unconnected)):
-            _refuse(journal, gap)
+def _is_adapter(reader: types.FrameType, name: str) -> bool:
+    """A snapshot also reads `__dict__` through a `__getstate__` that it calls."""
+    frames = (reader, reader.f_back if name == "__dict__" else None)
+    return any(one and one.f_globals.get("__package__") == __package__ for one in frames)
 
 
-def _serves_adapter(reader: types.FrameType) -> bool:
-    """Whether a snapshot has called this frame, as it calls a `__getstate__`."""
-    return reader.f_back is not None and reader.f_back.f_globals.get("__package__") == __package__
-
-
-def _send(journal: Journal, client: Any, send: Any, request: Any, **options: Any) -> Any:
-    used, cookies = _USED.get(), []
-    for part, gap in list(_gaps_in(journal, client).items()):
-        if isinstance(part, str) and gap.is_open():
-            _refuse(journal, gap)  # The client may read a setting by its private name.
-        if not (isinstance(part, Part) and part.goes_with(request) and gap.is_open()):
-            continue
-        if used is not None:
-            used.append(gap)
-        # It might act for another user, or get an anonymous session that passes for the login.
-        is_wrong = gap.change["before"] or (part.names_session() and not asks_for_login(request))
-        if part.kind == "cookie" and not part.names_session():
-            cookies += [gap] if used is None else []  # The response may set it again.
-        elif used is None or is_wrong:
-            _refuse(journal, gap)
-
-    async def checked(response: Awaitable[Any]) -> Any:
-        received = await response
-        _require_closed(journal, cookies)
-        return received
-
-    if inspect.isawaitable(response := send(request, **options)):
-        return checked(response)
-    _require_closed(journal, cookies)
-    return response
+def _send(client: Any, send: Any, request: Any, *arguments: Any, **options: Any) -> Any:
+    for losses in _concerned():
+        losses.note_request(client, request)
+    return send(request, *arguments, **options)

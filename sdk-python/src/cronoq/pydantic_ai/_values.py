@@ -21,6 +21,7 @@ from pydantic_ai.durable_exec._model_error_codec import decode_model_error, enco
 from pydantic_ai.exceptions import ModelAPIError
 
 from ._foreign import has_only_attributes, slots_of
+from ._transient import transient_names
 
 _CONTAINERS: dict[str, Any] = {"list": list, "tuple": tuple, "set": set, "frozenset": frozenset}
 
@@ -117,7 +118,7 @@ def _dump_exactly(value: Any) -> Any:
     if isinstance(value, tuple) and hasattr(kind, "_fields"):
         return ["named tuple", _name_of(kind), _dump_exactly(list(value))]
     is_record = isinstance(value, BaseModel) or dataclasses.is_dataclass(kind)
-    if is_record and has_only_attributes(kind) and not hasattr(kind, "__cronoq_transient__"):
+    if is_record and has_only_attributes(kind) and not transient_names(kind):
         slots = {name: getattr(value, name) for name in slots_of(kind) if hasattr(value, name)}
         state = [dict(getattr(value, "__dict__", {})), slots]
         return ["attributes", _name_of(kind), _dump_exactly(state)]

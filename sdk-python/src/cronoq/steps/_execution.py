@@ -260,6 +260,8 @@ class StepExecution:
         """Sends the record, if there is one; returns whether to wait for its receipt."""
         journal, running = self._journal, self._running
         record = StepRecord(self._name, b"", "", "", self._on_durable, tries=running.tries)
+        if journal.guard is not None and (verdict := journal.guard(self._name, self._error)):
+            raise verdict
         if self._error is None:
             self._fill_success(record)
         elif not self._fill_failure(record, self._error):

@@ -103,6 +103,8 @@ class Journal:
         called: The steps and waits that the handler has called in this attempt.
         ending: What a `Suspended` verdict reports.
         confirmed: Records of this attempt whose receipt has come.
+        guard: Lets an integration reject what a step has done, given its name and error, or what
+            the handler has done between steps, given "". It returns the verdict that it has set.
     """
 
     def __init__(self, run: LeaseState, host: JournalHost, entries: Iterable[Entry] = ()) -> None:
@@ -121,6 +123,7 @@ class Journal:
         self.called: set[Key] = set()
         self.calls = self.confirmed = 0
         self.dropped_wait: str | None = None
+        self.guard: Callable[[str, BaseException | None], BaseException | None] | None = None
         self._newest: Key | None = None
         self._withheld: dict[Key, None] = {}
         self._delivered: dict[Key, None] = {}
@@ -283,6 +286,8 @@ class Journal:
         """Returns the verdict that keeps the handler from going on or succeeding, if any."""
         if self.dropped_wait is not None:
             return self.fail_unawaited(self.dropped_wait)
+        if self.guard is not None and not self.running.by_name:
+            self.guard("", None)
         return self.verdict
 
     def decide(self, verdict: BaseException) -> BaseException:
