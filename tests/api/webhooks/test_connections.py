@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 import trustme
+from anyio._backends._asyncio import SocketStream
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -188,3 +189,23 @@ async def test_a_413_counts_although_the_request_cannot_be_sent(
                 connections.post({}, bytes(16 << 20), 1000, Transmission()),
             )
     assert (response.status, response.body) == (413, b"too large")
+
+
+async def test_a_request_is_sent_with_older_versions_of_anyio(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Before 4.16, closing an open stream sends an EOF, also for a duplicate of its socket."""
+    close = SocketStream.aclose
+
+    async def close_with_eof(stream: SocketStream) -> None:
+        if not stream._transport.is_closing():
+            await stream.send_eof()
+        await close(stream)
+
+    monkeypatch.setattr(SocketStream, "aclose", close_with_eof)
+    async with (
+        asyncio.timeout(60),
+        listening(answering(b"HTTP/1.1 204 No Content\r\n\r\n", b"{}")) as url,
+        aclosing(Connections(Endpoint.of(WebhookConfig(url=url)))) as connections,
+    ):
+        assert (await connections.post({}, b"{}", 1000, Transmission())).status == 204

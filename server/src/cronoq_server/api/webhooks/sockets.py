@@ -35,6 +35,8 @@ async def take_over(connection: Any) -> None:
         raise httpx.ConnectError("cannot duplicate the socket") from error
     try:
         own.setblocking(False)
+        # Before anyio 4.16, `aclose` alone shuts the connection down for the duplicate too.
+        connection._stream._transport.abort()
         await original.aclose()
     except BaseException:
         own.close()
