@@ -1,15 +1,18 @@
 """Marks: short-lived facts that any process with a client's token can leave in the server.
 
-A mark is a task that is cancelled at once. Its key finds it, without a search, for as long as the
-store keeps it, and is reserved for the server's `limits.key_retention_s`.
+A mark is a task that is superseded at once, so that no redrive brings it back. Its key finds it,
+without a search, for as long as the store keeps it, and is reserved for the server's
+`limits.key_retention_s`.
 """
 
 from __future__ import annotations
 
+import contextlib
+import uuid
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
-from cronoq import Priority, TaskFilter, TaskInfo, TaskSpec
+from cronoq import Priority, TaskFilter, TaskInfo, TaskSpec, new_key
 from cronoq.attempt import CURRENT
 from cronoq.blocking import Client
 from cronoq.errors import (
@@ -60,19 +63,7 @@ def leave_marks(
     Raises:
         CronoqError: None of the pools has taken a mark, or a needed shard does not answer.
     """
-    specs = [
-        TaskSpec(
-            MARK_KIND,
-            reason,
-            pool=pool,
-            key=key,
-            priority=Priority.LOW,
-            delay=_DELAY_S,
-            skip_kind_defaults=True,
-        )
-        for key in keys
-        for pool in pools
-    ]
+    specs = [_spec(reason, pool, key, _sequence(key)) for key in keys for pool in pools]
     outcomes = client.submit_many(specs)
     errors = [each for each in outcomes if isinstance(each, CronoqError)]
     if len(errors) == len(outcomes):
@@ -81,7 +72,15 @@ def leave_marks(
     new = {handle.id for handle in handles if not handle.duplicate}
     earlier = {each: client.get(each) for each in {handle.id for handle in handles} - new}
     # A repeated request finds its own marks as duplicates.
-    own = {t.id for t in earlier.values() if t.kind == MARK_KIND and not t.status.is_terminal}
+    live = {
+        task.id: (task.pool, task.key)
+        for task in earlier.values()
+        if task.kind == MARK_KIND and not task.status.is_terminal
+    } | {
+        each.id: (spec.pool, spec.key)
+        for spec, each in zip(specs, outcomes, strict=True)
+        if not isinstance(each, CronoqError) and not each.duplicate
+    }
     holders = [
         Holder(spec.pool, each.id, earlier.get(each.id))
         for spec, each in zip(specs, outcomes, strict=True)
@@ -89,11 +88,45 @@ def leave_marks(
     ]
     if retain is not None:
         retain(holders)
-    for task_id in new | own:
-        client.cancel(task_id)
+    _supersede(client, live)
     if needs_all_shards and (outage := next((e for e in errors if isinstance(e, OUTAGES)), None)):
         raise outage
     return [each for each in earlier.values() if each.kind != MARK_KIND]
+
+
+def _sequence(key: str) -> str:
+    return f"{MARK_KIND}/{uuid.uuid5(uuid.NAMESPACE_OID, key)}"
+
+
+def _spec(reason: str, pool: str, key: str, sequence: str) -> TaskSpec:
+    return TaskSpec(
+        MARK_KIND,
+        reason,
+        pool=pool,
+        key=key,
+        priority=Priority.LOW,
+        delay=_DELAY_S,
+        sequence=sequence,
+        supersede="waiting",
+        skip_kind_defaults=True,
+    )
+
+
+def _supersede(client: Client, marks: dict[int, tuple[str, str]]) -> None:
+    """Ends marks, given with pool and key, by successors that leave no trace."""
+    specs = [_spec("", pool, new_key(), _sequence(key)) for pool, key in marks.values()]
+    for mark_id, successor in zip(marks, client.submit_many(specs), strict=True):
+        if isinstance(successor, CronoqError):
+            client.cancel(mark_id)
+        else:
+            discard(client, successor.id)
+
+
+def discard(client: Client, task_id: int) -> None:
+    """Cancels a waiting task of our own, and deletes it so that no redrive brings it back."""
+    client.cancel(task_id)
+    with contextlib.suppress(CronoqError):
+        client.delete(task_id)
 
 
 def is_key_taken(client: Client, key: str) -> bool:

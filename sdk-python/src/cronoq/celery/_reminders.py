@@ -26,7 +26,7 @@ from cronoq import Attempt, Dep, EdgeCond, Priority, TaskSpec, new_key
 from cronoq.blocking import Client
 from cronoq.errors import CronoqError
 
-from ._marks import MARK_KIND, Holder
+from ._marks import MARK_KIND, Holder, discard
 from ._outages import while_leased
 
 logger = logging.getLogger("cronoq.celery")
@@ -84,7 +84,7 @@ def _share(client: Client, revocation: _Revocation, pool: str) -> None:
             fits = max(len(holders), len(task_ids)) <= _SHARED_HOLDERS_MAX
             if fits and (reminder_id := _submit(client, both, pool, new_key())):
                 by_pool[pool] = _Shared(reminder_id, both, last.closes_at)
-                client.cancel(last.reminder_id)
+                discard(client, last.reminder_id)
                 return
     if reminder_id := _submit(client, revocation, pool, new_key()):
         by_pool[pool] = _Shared(reminder_id, revocation, revocation.revoked_at + _SHARED_FOR_S)
