@@ -21,6 +21,7 @@ from cronoq.operations import ScheduleInfo
 
 from ._broker import broker_of
 from ._handover import RENAME
+from ._marks import LOOKUP_S
 from ._messages import warn_once
 from ._outages import OUTAGES
 from ._schedules import Beat
@@ -175,6 +176,15 @@ class _BeatProcess:
         # The occurrences stand back while the announcement of an earlier beat holds.
         self._on_server = {} if found and self._handover.is_announced() else found
 
+    def _has_same_call(self, name: str, info: ScheduleInfo) -> bool:
+        try:
+            stored = self._broker.admin_client.schedule(
+                info.name, pool=info.pool, call_deadline=LOOKUP_S
+            )
+        except CronoqError:  # It is compared again when it is next due.
+            return True
+        return self._beat.has_same_call(name, stored.spec.template.tags or {})
+
     def _report(self, name: str, info: ScheduleInfo) -> None:
         if info.paused:
             level, remark = logging.WARNING, ", which is paused"
@@ -182,6 +192,9 @@ class _BeatProcess:
             level, remark = logging.WARNING, f", which a worker has saved for the queue {info.pool}"
         elif not self._beat.has_same_times(name, info):
             level, remark = logging.WARNING, ", which a worker has saved with other times"
+        elif not self._has_same_call(name, info):
+            remark = ", which a worker has saved with another task, other arguments or options"
+            level, remark = logging.WARNING, f"{remark}; if that is another app's, {RENAME}"
         else:
             level, remark = logging.INFO, ""
         line = f"{name} is left to the server's schedule {info.name}{remark}"

@@ -12,7 +12,7 @@ import hashlib
 import json
 import logging
 import uuid
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from celery import beat, schedules
@@ -47,7 +47,7 @@ _CALL_TAG = "celery_call"
 
 def _call_digest(entry: Any) -> str:
     """Of what JSON lacks only the type counts, since each import may make another time or id."""
-    call = [entry.args or [], entry.kwargs or {}]
+    call = [entry.args or [], entry.kwargs or {}, entry.options or {}]
     try:
         text = json.dumps(call, sort_keys=True, default=lambda value: type(value).__name__)
     except (TypeError, ValueError):  # such as keys that have no order
@@ -99,6 +99,15 @@ class Beat:
         self.uses_server = is_default and self._broker.options.schedules
         if self.uses_server and not _needs_no_cleanup(app):
             scheduler.install_default_entries(app.conf.beat_schedule)
+        # Now, since publishing an entry adds to its options.
+        self._tags = {
+            name: {
+                TASK_TAG: entry.task,
+                DEFAULT_QUEUE_TAG: app.conf.task_default_queue,
+                _CALL_TAG: _call_digest(entry),
+            }
+            for name, entry in self._entries.items()
+        }
         self.handover = Handover(app)
         self.kind = self.handover.kind
         self.unsaved: set[str] = set()
@@ -142,6 +151,10 @@ class Beat:
         is_same_interval = abs(seconds(cron.every or 0) - info.every_s) < 0.001
         return is_same_interval and (not cron.cron or (cron.cron, cron.tz) == (info.cron, info.tz))
 
+    def has_same_call(self, name: str, tags: Mapping[str, str]) -> bool:
+        """Whether a schedule's or an occurrence's tags fit this process's entry; 0.5 saves none."""
+        return all(tags.get(tag, own) == own for tag, own in self._tags.get(name, {}).items())
+
     def queues(self) -> set[str]:
         """Returns the queues of the entries."""
         return set(map(self._queue, self._entries.values()))
@@ -168,11 +181,7 @@ class Beat:
                 pool=self._queue(entry),
                 priority=Priority.CRITICAL,  # The published task waits its turn.
                 skip_kind_defaults=True,
-                tags={
-                    TASK_TAG: entry.task,
-                    DEFAULT_QUEUE_TAG: self._app.conf.task_default_queue,
-                    _CALL_TAG: _call_digest(entry),
-                },
+                tags=self._tags[name],
                 expires_in=expires if isinstance(expires, int | float) and expires > 0 else None,
             )
             yield cron.spec(template, name=self.schedule_name(name))
@@ -202,6 +211,10 @@ class Beat:
         """Publishes an entry, unless beat does; returns the Celery id of the published task."""
         name = attempt._host.codec.decode(attempt.payload, "", str)
         if while_leased(self._is_left_to_beat):
+            warn_once(
+                f"this worker leaves the entry {name} to a `celery beat` of {self._app.main}; if "
+                f"that beat is another app's, the entry does not run, so {RENAME}"
+            )
             raise Cancel("`celery beat` runs this entry")
         if name not in self._entries:
             raise Permanent(f"the worker's beat_schedule has no entry {name!r}")
@@ -215,6 +228,7 @@ class Beat:
         client = self._broker.client
         if attempt.number > 1 and while_leased(lambda: is_key_taken(client, first_key(task_id))):
             return task_id
+        self._warn_of_lost_runs(name, attempt)
         entry = self._entries[name]
         options = {"task_id": task_id, **entry.options}
         options["headers"] = dict(options.get("headers") or {})  # Beat and Sentry add to them.
@@ -224,6 +238,25 @@ class Beat:
             may_pass = isinstance(error.__context__, OperationalError)
             raise (Retryable if may_pass else Permanent)(str(error)) from error
         return getattr(publisher.result, "id", None)
+
+    def _warn_of_lost_runs(self, name: str, attempt: Attempt) -> None:
+        if not self.has_same_call(name, attempt.tags):
+            logger.warning(
+                "the entry %s runs as this worker declares it, and not as another has saved it for "
+                "%s; unless a deploy is under way, %s",
+                name,
+                attempt.tags.get(TASK_TAG),
+                RENAME,
+            )
+        task = while_leased(lambda: self._broker.client.get(attempt.task_id))
+        since = task.created_at and task.created_at.astimezone(self._app.timezone)
+        if since and self._entries[name].schedule.is_due(since).is_due:
+            logger.warning(
+                "the entry %s has waited for a worker since %s, and runs once for all the times "
+                "that it was due meanwhile",
+                name,
+                since,
+            )
 
     def stored_notices(self) -> list[str]:
         """Says where the server departs from the database of a beat that has not taken over."""
