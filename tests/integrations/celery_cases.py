@@ -36,8 +36,18 @@ from proj.celery import app
 from redbeat import RedBeatSchedulerEntry
 from test_proj import eventually, get, notes
 
-from cronoq import Cancel, Permanent, Priority, Snooze, TaskFilter, TaskSpec, TaskStatus, Worker
-from cronoq.attempt import CURRENT
+from cronoq import (
+    BulkAction,
+    Cancel,
+    Permanent,
+    Priority,
+    Retryable,
+    Snooze,
+    TaskFilter,
+    TaskSpec,
+    TaskStatus,
+    Worker,
+)
 from cronoq.blocking import Client
 from cronoq.celery import _revoking
 from cronoq.celery._chords import count_if_missing, send_body_if_due
@@ -184,38 +194,6 @@ def test_at_most_once_follows_the_task_then_the_option():
     assert ("at_most_once" in repeat_notice(other), repeat_notice(app)) == (True, None)
 
 
-@pytest.mark.parametrize("at_most_once", [True, False])
-@pytest.mark.parametrize("cut_at", ["link", "body", "body, late"])
-def test_a_chord_whose_body_is_cut_off_unsent_fails_or_goes_on(cut_at, at_most_once, monkeypatch):
-    other, sent = other_app(result_backend=app.conf.result_backend), []
-
-    @other.task(shared=False, at_most_once=at_most_once)
-    def count():
-        return 1
-
-    def submit(_, spec):
-        sent.append(spec)
-        if len(sent) != 2:
-            return SimpleNamespace(duplicate=False)
-        if cut_at == "body, late":  # The claim that Celery 5.7 takes on the body expires.
-            other.backend.client.delete(other.backend.get_key_for_group(result.parent.id, ".c"))
-        raise Interrupted("lease expired")
-
-    monkeypatch.setattr(Client, "submit", submit)
-    member = count.s().set(link=[other.signature("link")] if cut_at == "link" else [])
-    result = chord([member], other.signature("body"), app=other)()
-    attempt = SimpleNamespace(payload=sent[0].payload, key=sent[0].key, number=1, is_cancelled=True)
-    attempt.task_id = 1
-    with pytest.raises(Interrupted):
-        Runner(other, "celery@test").run(attempt)
-    if not at_most_once:
-        Runner(other, "celery@test").run(attempt)
-    else:  # All that its next attempt does.
-        send_body_if_due(read_request(read_message(attempt.payload, other), other))
-    is_sent = "body" in [spec.kind for spec in sent[2:]]
-    assert result.state == ("PENDING" if is_sent or cut_at == "link" else "FAILURE")
-
-
 @pytest.mark.parametrize(
     ("member", "point"),
     [
@@ -247,7 +225,7 @@ def test_a_backend_that_only_counts_sends_the_body_once(other_ends, is_counted):
 
     def run_second():
         attempt = SimpleNamespace(task_id=second.id, key=second.key, number=1, is_cancelled=False)
-        attempt.payload = client.detail(second).spec.payload
+        attempt.payload, attempt.tags = client.detail(second).spec.payload, second.tags
         with on_behalf_of(attempt):
             Runner(other, "celery@test").run(attempt)
 
@@ -292,9 +270,9 @@ def test_a_chord_with_a_lost_count_fails_if_its_last_member_is_a_broken_chain(en
     assert (tasks_of(result), result.state) == ([], "FAILURE")
 
 
-def run_here(other, result, number=1, index=0):
+def run_here(other, result, number=1):
     """Runs a task that waits for its countdown, so that no worker takes it."""
-    task = tasks_of(result)[index]
+    task = tasks_of(result)[0]
     attempt = SimpleNamespace(task_id=task.id, key=task.key, number=number, is_cancelled=False)
     attempt.payload, attempt.tags = client.detail(task).spec.payload, task.tags
     with on_behalf_of(attempt):
@@ -433,7 +411,7 @@ def as_if_started(monkeypatch):
 
 @pytest.mark.usefixtures("as_if_started")
 @pytest.mark.parametrize("end", ["terminate", "cancel"])
-def test_a_successor_that_is_published_after_the_end_runs_only_for_a_redrive(end):
+def test_the_successor_of_a_task_that_has_ended_is_published_only_by_a_redrive(end):
     other, runs = other_app(result_backend="cache+memory://"), []
 
     @other.task(name="link", shared=False)
@@ -448,29 +426,13 @@ def test_a_successor_that_is_published_after_the_end_runs_only_for_a_redrive(end
     result = chain(*(link.si(name).set(countdown=3600) for name in "abc"), app=other)()
     first, second = result.parent.parent, result.parent
     (task,) = tasks_of(first)
-    run_here(other, first)
-    with pytest.raises(Cancel):
-        run_here(other, second)
+    with pytest.raises(Retryable):
+        run_here(other, first)
+    assert tasks_of(second) == []
     assert (runs, second.state, result.state) == (["a"], "REVOKED", "REVOKED")
     run_here(other, first, number=2)
-    run_here(other, second, index=1)
+    run_here(other, second)
     assert runs == ["a", "a", "b"]
-
-
-@pytest.mark.usefixtures("as_if_started")
-def test_a_fenced_successor_replaces_the_state_that_its_publisher_has_stored():
-    other = other_app(result_backend="cache+memory://")
-
-    @other.task(name="link", shared=False)
-    def link():
-        other.control.revoke(link.request.id, terminate=True)
-
-    result = chain(*(link.si().set(countdown=3600) for _ in range(2)), app=other)()
-    run_here(other, result.parent)
-    other.backend.store_result(result.id, None, "SENT")  # as by a receiver of a publish signal
-    with pytest.raises(Cancel):
-        run_here(other, result)
-    assert result.state == "REVOKED"
 
 
 @pytest.mark.usefixtures("as_if_started")
@@ -511,7 +473,7 @@ def test_a_function_that_outlasts_its_cancellation_does_not_continue_its_chain(s
     (task,) = tasks_of(result.parent)
     attempt = SimpleNamespace(task_id=task.id, key=task.key, number=1, is_cancelled=True)
     attempt.payload, attempt.cancel_reason = client.detail(task).spec.payload, "stop"
-    attempt._run = SimpleNamespace(stop=stop)
+    attempt._run, attempt.tags = SimpleNamespace(stop=stop), task.tags
     with on_behalf_of(attempt), contextlib.suppress(Interrupted):
         Runner(other, "celery@test").run(attempt)
     cleanups = tasks_of(SimpleNamespace(id=f"cleanup-{result.parent.id}"))
@@ -600,7 +562,9 @@ def test_a_worker_warns_if_another_servers_worker_has_the_turn(
     assert ("another server" in caplog.text) == warns
 
 
-@pytest.mark.parametrize(("count", "is_taken_over"), [(1, False), (1, True), (600, False)])
+@pytest.mark.parametrize(
+    ("count", "is_taken_over"), [(1, False), (1, True), (600, False), (1100, True)]
+)
 def test_an_end_by_a_clock_that_is_behind_is_recorded(monkeypatch, count, is_taken_over):
     now, ends, recorded = datetime.now(UTC), [], []
     server = SimpleNamespace(client=SimpleNamespace(list=lambda _: ends), endpoint="")
@@ -624,7 +588,23 @@ def test_an_end_by_a_clock_that_is_behind_is_recorded(monkeypatch, count, is_tak
         if is_taken_over:
             watch = EndWatch(other, pool)
     pass_minutes(62)
-    assert (recorded, watch._done) == (list(range(count + 1)), set())
+    assert recorded == list(range(count + 1))
+    assert (watch._done.all, watch._read()["pages"]) == (set(), {})
+
+
+def test_a_worker_that_cannot_read_the_recorded_ends_says_so_and_repeats_none(monkeypatch, caplog):
+    fields, recorded = {"tags": {"celery_id": "x"}, "finished_at": datetime.now(UTC)}, []
+    ends = [SimpleNamespace(id=number, **fields) for number in range(600)]
+    server = SimpleNamespace(client=SimpleNamespace(list=lambda _: ends), endpoint="")
+    monkeypatch.setattr("cronoq.celery._end_watch.broker_of", lambda _: server)
+    monkeypatch.setattr(EndWatch, "_record", lambda _, task_id: recorded.append(task_id))
+    other, pool = other_app(result_backend="cache+memory://"), uuid.uuid4().hex
+    run_rounds(first := EndWatch(other, pool))
+    first._save(turn_s=0)
+    (page,) = first._read()["pages"]
+    other.backend.forget(f"{first._record_id}-{page}")
+    run_rounds(EndWatch(other, pool))
+    assert (len(recorded), caplog.text.count("has lost the list")) == (600, 1)
 
 
 def test_a_chord_that_has_ended_leaves_no_notes_in_redis():
@@ -789,6 +769,40 @@ def test_both_twins_tell_of_an_entry_that_one_takes_from_the_other(entry, caplog
     client.remove_schedule(f"{first.main}:report")
 
 
+@pytest.mark.parametrize("entry", [{}, {"task": "y"}, {"args": [1]}, {"options": {"countdown": 9}}])
+def test_a_beat_tells_of_an_entry_that_it_leaves_to_a_twin(entry, caplog):
+    first = twin(uuid.uuid4().hex, entry)
+    twin(first.main, {})
+    caplog.clear()
+    signals.beat_init.send(sender=(service := beat.Service(first, scheduler_cls=beat.Scheduler)))
+    service.scheduler.apply_entry(service.scheduler.schedule["report"])
+    client.remove_schedule(f"{first.main}:report")
+    assert ("own name" in caplog.text) == bool(entry)
+
+
+@pytest.mark.parametrize(
+    "cause", ["", "not as another has saved", "leaves the entry", "has waited"]
+)
+def test_an_occurrence_tells_of_a_run_that_is_lost(cause, caplog, monkeypatch):
+    later = {"options": {"countdown": 3600}}
+    first = twin(uuid.uuid4().hex, later)
+    if cause == "not as another has saved":
+        twin(first.main, {"task": "y"})
+    elif cause == "leaves the entry":  # to a twin's beat without an admin's token
+        Handover(first).announce(set())
+    elif cause:
+        monkeypatch.setattr(first, "now", lambda: datetime.now(UTC) + timedelta(days=31))
+    template = client.schedule(f"{first.main}:report").spec.template
+    client.remove_schedule(f"{first.main}:report")
+    task = client.get(client.submit(replace(template, delay=3600)).id)
+    attempt = SimpleNamespace(task_id=task.id, key=task.key, tags=task.tags, number=1, payload=b"")
+    attempt._host = SimpleNamespace(codec=SimpleNamespace(decode=lambda *_: "report"))
+    caplog.clear()
+    with contextlib.suppress(Cancel):
+        Beat(first).run_occurrence(attempt)
+    assert (cause in caplog.text, bool(caplog.text)) == (True, bool(cause))
+
+
 def test_arguments_that_each_import_computes_make_no_twin(caplog):
     name = uuid.uuid4().hex
     for _ in range(2):
@@ -943,32 +957,13 @@ def test_the_redrive_of_a_task_that_was_revoked_ahead_says_what_to_do():
     assert "with a new id" in tasks_of(result)[0].message
 
 
-@pytest.mark.parametrize("keeps_count", [False, True])
-def test_a_body_whose_publish_got_no_answer_either_runs_or_fails(monkeypatch, keeps_count):
-    other, submit = other_app(result_backend=app.conf.result_backend), Client.submit
-
-    @other.task(name="step", shared=False, at_most_once=True)
-    def step(*_):
-        pass
-
-    def unanswered(*arguments):
-        submit(*arguments)
-        CURRENT.get().is_cancelled = True
-        raise Interrupted("the lease has expired")
-
-    later = step.s().set(countdown=3600)
-    result = chord([later.clone(), later.clone()], later.clone(), app=other)()
-    first, last = result.parent.results
-    run_here(other, first)
-    with monkeypatch.context() as patch:
-        patch.setattr(Client, "submit", unanswered)
-        patch.setattr("cronoq.celery._chords._keeps_count", lambda *_: keeps_count)
-        with pytest.raises(Interrupted):
-            run_here(other, last)
-    assert other.backend.get_state(result.id) == ("PENDING" if keeps_count else "FAILURE")
-    with contextlib.nullcontext() if keeps_count else pytest.raises(Cancel):
-        run_here(other, result)
-    assert other.backend.get_state(result.id) == ("SUCCESS" if keeps_count else "FAILURE")
+def test_a_bulk_redrive_revives_nothing_that_revoke_has_left():
+    other, since = other_app(), datetime.now(UTC)
+    for _ in range(2):
+        other.send_task("x", countdown=3600).revoke()
+    other.control.revoke(str(uuid.uuid4()))
+    internal = TaskFilter(kinds=["celery.mark", "celery.revocation"], ended_since=since)
+    assert client.bulk(BulkAction.RETRY, internal).matched == 0
 
 
 def reminders(task_id):

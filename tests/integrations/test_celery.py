@@ -59,6 +59,7 @@ def test_the_example_on_cronoq(version, project):
     """The same tests, and those of what only cronoq does, with each supported end of Celery."""
     python = python_with(version)
     shutil.copy(HERE / "celery_cases.py", project["cwd"] / "test_z_cronoq.py")
+    shutil.copy(HERE / "celery_cut_offs.py", project["cwd"] / "test_z_cut_offs.py")
     shutil.copy(HERE / "celery_crashes.py", project["cwd"] / "proj/crashes.py")
     with (project["cwd"] / "proj/tasks.py").open("a") as tasks:
         tasks.write("import proj.crashes\n")

@@ -76,7 +76,7 @@ def test_a_chain_survives_a_server_that_is_down_for_twelve_seconds(tmp_path):
 
 @pytest.mark.parametrize("mode", ["--processes=1", "--slots=1"])
 def test_a_chain_goes_on_after_an_outage_that_outlasts_the_lease(site, mode):
-    """Its first task may be repeated, and must not be recorded as failed meanwhile."""
+    """Its first task has returned, so it is neither repeated nor recorded as failed."""
     site.start_worker(mode, broker_transport_options={"cronoq": {"at_most_once": False}})
     first = site.task("send_newsletter")
     first_id = first.freeze().id
@@ -88,7 +88,7 @@ def test_a_chain_goes_on_after_an_outage_that_outlasts_the_lease(site, mode):
     assert site.app.AsyncResult(first_id).state == "STARTED"
     site.start_broker()
     assert site.get(result) == 3
-    assert site.notes(f"runs:{first_id}") == ["run", "run"]
+    assert site.notes(f"runs:{first_id}") == ["run"]
 
 
 def test_a_drain_ends_although_the_server_is_gone(site):

@@ -9,15 +9,12 @@ the count. The member's next attempt makes up for the steps that are missing:
   results are there. Each side writes before it reads, so at least one of them sends the body.
 - `send_body_if_due` publishes the body of a full count. Celery 5.7 would not, even after a rerun,
   while the dead process holds its claim on the body.
-
-If a lease expires during the publish, Celery may delete the count without having sent the body.
-`fail_unsent_body` then fails the chord, since the results are gone.
+- Celery also deletes the count if the publish is interrupted, but `_outbox` has stored the body.
 """
 
 from __future__ import annotations
 
 import logging
-import traceback
 from types import SimpleNamespace
 from typing import Any
 
@@ -25,11 +22,10 @@ from celery import exceptions, states
 from celery.backends.redis import RedisBackend
 from celery.result import allow_join_result
 
-from cronoq import Attempt, TaskFilter
+from cronoq import TaskFilter
 from cronoq.blocking import Client
 
 from ._broker import broker_of
-from ._chains import fence
 from ._counting import (
     counts_members,
     django_counters,
@@ -39,9 +35,10 @@ from ._counting import (
     uncounted_id,
 )
 from ._messages import first_task_ids
-from ._outages import while_leased
-from ._publishing import first_key, publish, resending
+from ._outages import OUTAGES, while_leased
+from ._publishing import first_key, resending
 from ._revoking import chord_members, revoke_ahead
+from ._settling import fail_chord, send_stored_body
 
 logger = logging.getLogger("cronoq.celery")
 
@@ -66,13 +63,15 @@ def count_if_missing(client: Client, request: Any, state: str) -> None:
     for task_id in sorted(body_ids):  # Another member may be about to publish it.
         revoke_ahead(request.app, client, task_id)
     reason = "was cut off after the result backend had deleted the list of the chord's members"
-    _fail(backend, body, exceptions.ChordError(f"member {request.id} {reason}"))
+    fail_chord(backend, body, exceptions.ChordError(f"member {request.id} {reason}"))
 
 
 def count_if_open(request: Any, state: str) -> None:
     """Does the same long after the end, when the server may have forgotten the body's keys."""
     if request.chord and counts_members(request.task.backend) and _make_up_count(request, state):
         send_body_if_due(request)
+    else:
+        send_stored_body(request)
 
 
 def _make_up_count(request: Any, state: str) -> bool:
@@ -116,8 +115,12 @@ def _lacks_count(request: Any) -> bool:
 
 def send_body_if_due(request: Any) -> None:
     """Publishes those tasks of the body that are missing, if all members have ended."""
-    if not request.chord or not _is_count_full(request):
-        return
+    if request.chord and _is_count_full(request):
+        _send_body(request)
+    send_stored_body(request)  # Last, since it is stored before the count is deleted.
+
+
+def _send_body(request: Any) -> None:
     backend, body = request.task.backend, request.app.signature(request.chord)
     try:
         results = _results(request)
@@ -126,9 +129,11 @@ def send_body_if_due(request: Any) -> None:
         with resending():
             body.delay(results)
     except Exception as error:  # noqa: BLE001 - as in Celery, each of them fails the chord
+        if isinstance(error.__cause__, OUTAGES):  # The body may have arrived.
+            raise error.__cause__ from None
         if not body.id or backend.get_state(body.id) != states.FAILURE:
             is_own = isinstance(error, exceptions.ChordError)
-            _fail(backend, body, error if is_own else exceptions.ChordError(repr(error)))
+            fail_chord(backend, body, error if is_own else exceptions.ChordError(repr(error)))
     if isinstance(backend, RedisBackend):  # The results expire; another member may be reading them.
         backend.client.delete(backend.get_key_for_group(request.group, ".s"))
     elif (counters := django_counters(backend, request.group)) is not None:
@@ -180,37 +185,3 @@ def _results(request: Any) -> Any:
         return [backend._unpack_chord_result(each, backend.decode) for each in entries]
     with allow_join_result():
         return header.join(timeout=request.app.conf.result_chord_join_timeout)
-
-
-def fail_unsent_body(request: Any, interruption: BaseException, attempt: Attempt) -> None:
-    """Fails the request's chord, as Celery does without a broker, if its body was being sent."""
-    calls = [frame.f_code for frame, _ in traceback.walk_tb(interruption.__traceback__)]
-    names = {code.co_name for code in calls}
-    # Only the stack tells the body from other tasks: it may be a chain or a group, with many ids.
-    is_sending = publish.__code__ in calls and "on_chord_part_return" in names
-    if not is_sending or "chord_error_from_stack" in names:  # The latter sends errbacks.
-        return
-    backend, body = request.task.backend, request.app.signature(request.chord)
-    if _keeps_count(backend, request.group):  # The next attempt sends the body.
-        return
-    # The server may have taken the body without answering.
-    fence(backend, first_task_ids(request.chord), attempt.task_id, attempt.number)
-    reason = "was cut off while it published the body"
-    _fail(backend, body, exceptions.ChordError(f"member {request.id} {reason}"))
-
-
-def _fail(backend: Any, body: Any, error: Exception) -> None:
-    try:
-        raise error
-    except exceptions.ChordError:
-        # Stored first, because an errback may need the server too.
-        if body.id:
-            backend.mark_as_failure(body.id, error)
-        backend.chord_error_from_stack(body, error)
-
-
-def _keeps_count(backend: Any, group_id: str) -> bool:
-    """Celery 5.7 leaves a chord in Redis if the publish has outlasted its claim on the body."""
-    return isinstance(backend, RedisBackend) and bool(
-        backend.client.exists(backend.get_key_for_group(group_id, ".s"))
-    )

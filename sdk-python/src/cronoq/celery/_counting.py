@@ -22,6 +22,8 @@ from celery import states
 from celery.backends.base import Backend, BaseKeyValueStoreBackend
 from celery.backends.redis import RedisBackend
 
+from ._outbox import with_stored_body
+
 _DJANGO = "django_celery_results.backends.database"
 _CLAIMED = "CLAIMED"  # Some backends never overwrite SUCCESS.
 _COUNT_IF_NEW = """
@@ -111,7 +113,8 @@ def is_redis_count_full(backend: Any, group_id: str) -> bool:
 
 def _count_once(backend: Any, request: Any, state: str, result: Any, **options: Any) -> Any:
     def count(through: Any) -> Any:
-        return type(backend).on_chord_part_return(through, request, state, result, **options)
+        sender = with_stored_body(backend, request, state, result)
+        return type(backend).on_chord_part_return(through, sender, state, result, **options)
 
     if not request.group or not request.id:
         return count(backend)

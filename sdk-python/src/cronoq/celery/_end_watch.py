@@ -21,7 +21,6 @@ from __future__ import annotations
 import atexit
 import collections
 import contextlib
-import heapq
 import itertools
 import logging
 import math
@@ -40,6 +39,7 @@ from cronoq import TaskFilter
 from cronoq.errors import PermissionDeniedError
 
 from ._broker import broker_of
+from ._done_ends import PAGE_SIZE, DoneEnds, End
 from ._ends import SERVER_ENDS, record_end
 from ._messages import ID_TAG, warn_once
 from ._outages import OUTAGES
@@ -51,14 +51,12 @@ TURN_S = 20.0
 LOOK_BACK_S = 3600.0  # The servers themselves need clocks that differ by less.
 _LOOK_BACK_EVERY_S = 60.0
 _CHECK_HOLDER_AFTER_S = 2 * TURN_S  # By then a killed worker has lost its turn.
-_SAVED_ENDS_MAX = 500  # Backends limit the size of a result.
 # A listing reads all stored failures. The pause keeps it to about a twentieth of the time.
 _PAUSE_PER_LISTING = 20
 _PAUSE_MAX_S = 30.0
 _TRIES = 3
 _EXIT_S = 2.0
 _STATE = "WATCHING"  # Some backends never overwrite SUCCESS.
-_End = tuple[datetime, int]  # The instant and the task's id.
 
 
 class _TurnLostError(Exception):
@@ -96,8 +94,9 @@ class EndWatch:
         self._renew_at = self._list_at = self._listing_s = self._look_back_at = 0.0
         self._holder, self._check_holder_at = "", math.inf
         self._failures = collections.Counter[int]()
-        self._first_listed_at: dict[_End, float] = {}
-        self._done: set[_End] = set()  # Of the ends after `_settled_to`.
+        self._first_listed_at: dict[End, float] = {}
+        self._renew_pages_at = 0.0
+        self._done = DoneEnds(app, self._record_id)  # Of the ends after `_settled_to`.
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="cronoq-ends", daemon=True)
 
@@ -139,16 +138,17 @@ class EndWatch:
                 self._check_holder(record)
             return
         self._keep_turn()
+        self._keep_pages()
         if (started_at := time.monotonic()) < self._list_at:
             return
-        looks_back = len(self._done) <= _SAVED_ENDS_MAX or started_at >= self._look_back_at
+        looks_back = len(self._done.all) <= PAGE_SIZE or started_at >= self._look_back_at
         ends = self._list(self._settled_to if looks_back else self._recorded_to)
         now, earlier = time.monotonic(), self._first_listed_at
-        due = {end for end in ends if end in earlier and end not in self._done}
+        due = {end for end in ends if end in earlier and end not in self._done.all}
         listed_at = {end: earlier.get(end, now) for end in ends}
         if looks_back:
             self._first_listed_at = listed_at
-            if all(end in self._done for end in ends if end[0] <= self._recorded_to):
+            if all(end in self._done.all for end in ends if end[0] <= self._recorded_to):
                 pause_s = max(_LOOK_BACK_EVERY_S, _PAUSE_PER_LISTING * (now - started_at))
                 self._look_back_at = now + pause_s
         else:
@@ -160,14 +160,14 @@ class EndWatch:
                     self._keep_turn()
                     self._record(end[1])
                     self._done.add(end)
-                is_recorded &= end in self._done
+                is_recorded &= end in self._done.all
                 is_settled &= listed_at[end] + LOOK_BACK_S <= started_at
             if is_recorded:
                 self._recorded_to = max(self._recorded_to, ended_at)
             if is_recorded and is_settled:
                 self._settled_to = ended_at
         if looks_back:
-            self._done = {end for end in self._done if end[0] > self._settled_to}
+            self._done.drop_until(self._settled_to)
         if due:
             self._save(TURN_S)
             _close_databases()  # Errbacks may have opened them.
@@ -204,18 +204,34 @@ class EndWatch:
         start = datetime.fromisoformat(saved) if saved else self._not_before or self._horizon()
         self._settled_to = max(self._settled_to, start)
         self._recorded_to = max(self._recorded_to, start)
-        for ended_at, task_id in record.get("done", ()):
-            self._done.add((datetime.fromisoformat(ended_at), int(task_id)))
+        self._done.adopt(record)
+        self._look_back_at = 0.0
+
+    def _keep_pages(self) -> None:
+        if (lost_to := self._done.read_pages(self._keep_turn)) and lost_to > self._settled_to:
+            # Their results may be gone too, so that their errbacks would be called again.
+            self._settled_to, self._recorded_to = lost_to, max(self._recorded_to, lost_to)
+            logger.warning(
+                "the result backend has lost the list of the recorded ends of the queue %s, so a "
+                "task that was cancelled or lost before %s and has no result yet gets none",
+                self._pool,
+                lost_to,
+            )
+        if (lifetime := self._result_lifetime()) and time.monotonic() >= self._renew_pages_at:
+            self._done.renew_pages(self._keep_turn)
+            self._renew_pages_at = time.monotonic() + lifetime.total_seconds() / 3
+
+    def _result_lifetime(self) -> timedelta:
+        """Zero if results do not expire."""
+        expires = self._app.conf.result_expires or 0
+        return expires if isinstance(expires, timedelta) else timedelta(seconds=float(expires))
 
     def _horizon(self) -> datetime:
         """The result of an earlier end may have expired, and it would be recorded again."""
-        expires = self._app.conf.result_expires
-        if not expires:
-            return datetime.fromtimestamp(0, UTC)
-        age = expires if isinstance(expires, timedelta) else timedelta(seconds=float(expires))
-        return datetime.now(UTC) - age
+        lifetime = self._result_lifetime()
+        return datetime.now(UTC) - lifetime if lifetime else datetime.fromtimestamp(0, UTC)
 
-    def _list(self, since: datetime) -> list[_End]:
+    def _list(self, since: datetime) -> list[End]:
         started_at = time.monotonic()
         wanted = TaskFilter(pools=[self._pool], statuses=SERVER_ENDS, ended_since=since)
         ends = []
@@ -227,7 +243,7 @@ class EndWatch:
         # The shorter of two, since one may have been slow for another reason.
         usual_s, self._listing_s = min(self._listing_s, now - started_at), now - started_at
         pause_s = min(_PAUSE_PER_LISTING * usual_s, _PAUSE_MAX_S)
-        self._list_at = now + pause_s if self._done.issuperset(ends) else 0.0
+        self._list_at = now + pause_s if self._done.all.issuperset(ends) else 0.0
         return sorted(ends)
 
     def _record(self, task_id: int) -> None:
@@ -259,17 +275,13 @@ class EndWatch:
         return dict(meta["result"]) if meta["status"] == _STATE else {}
 
     def _write(self, turn_s: float) -> None:
-        start, done = self._settled_to, heapq.nlargest(_SAVED_ENDS_MAX + 1, self._done)
-        if len(done) > _SAVED_ENDS_MAX:  # The next worker looks back only as far as these reach.
-            start = max(start, min(done.pop()[0], self._recorded_to))
-        done = [end for end in done if end[0] > start]
         record = {
             "worker": self._name,
             "session": self._session,
             "server": self._address,
             "until": time.time() + turn_s,
-            "recorded_to": start.isoformat(),
-            "done": [[ended_at.isoformat(), str(task_id)] for ended_at, task_id in done],
+            "recorded_to": self._settled_to.isoformat(),
+            **self._done.fields(),
         }
         self._app.backend.store_result(self._record_id, record, _STATE)
         self._renew_at = time.monotonic() + turn_s / 4

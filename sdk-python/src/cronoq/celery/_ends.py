@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from typing import Any
 
 from celery import exceptions, signals, states
@@ -12,8 +13,7 @@ from cronoq.blocking import Client
 from cronoq.errors import TaskUnknownError
 
 from ._broker import broker_of
-from ._chains import settle_chain
-from ._chords import count_if_open, counted_state, send_body_if_uncounted
+from ._chords import count_if_open, counted_state, send_body_if_due, send_body_if_uncounted
 from ._counting import count_members_once
 from ._messages import ID_TAG, read_message, read_request
 from ._publishing import resending
@@ -21,6 +21,7 @@ from ._reminders import is_random
 from ._repeats import has_successor, is_at_most_once, note_last_attempt, stored_state
 from ._revoking import has_receipt, has_revocation, store_revoked
 from ._runner import record_failure
+from ._settling import settle, spare_published_chain
 
 # A task is `failed` only by the report of a worker, which has stored the failure.
 SERVER_ENDS = (
@@ -44,21 +45,24 @@ def record_end(app: Any, client: Client, task_id: int) -> None:
         return
     celery_id, since = task.tags[ID_TAG], task.created_at or task.finished_at
     assert since is not None
-    # The search is slow, and a purge may have ended a great many tasks that never started.
-    may_have_successor = task.attempt > 0 or not is_random(celery_id)
-    if may_have_successor and has_successor(client, task.id, celery_id, since):
-        return
     try:
         request = read_request(read_message(detail.spec.payload, app), app)
     except (PayloadError, ContentDisallowed, DecodeError):
-        if stored_state(app.backend, celery_id, since) is None:
+        is_open = stored_state(app.backend, celery_id, since) is None
+        if is_open and not _is_id_taken_over(client, task, since):
             app.backend.mark_as_failure(celery_id, _error_of(task), state=_state_of(task))
         return
     count_members_once(request.task.backend)
+    if settle(request, task, task.attempt):
+        with resending(since):
+            send_body_if_due(request)
+        return
+    if _is_id_taken_over(client, task, since):
+        return
     state = stored_state(request.task.backend, celery_id, since)
     if state is None and task.attempt > 0:
         state = counted_state(request)  # With `ignore_result`, only the chord has it.
-        settle_chain(client, request, task.id, task.attempt)
+        spare_published_chain(client, request, task.id)
     is_lost = task.status is TaskStatus.DEAD_LETTERED and state != states.SUCCESS
     if is_lost and is_at_most_once(request.task, broker_of(app).options.at_most_once):
         note_last_attempt(request, task.id, task.attempt)
@@ -81,6 +85,13 @@ def record_end(app: Any, client: Client, task_id: int) -> None:
         backend.on_chord_part_return(request._context, _state_of(task), _error_of(task))
     with resending(since):
         send_body_if_uncounted(request)
+
+
+def _is_id_taken_over(client: Client, task: TaskInfo, since: datetime) -> bool:
+    celery_id = task.tags[ID_TAG]
+    # The search is slow, and a purge may have ended a great many tasks that never started.
+    may_have_successor = task.attempt > 0 or not is_random(celery_id)
+    return may_have_successor and has_successor(client, task.id, celery_id, since)
 
 
 def _was_announced(app: Any, request: Any, task: TaskInfo, outcome: str) -> bool:

@@ -5,7 +5,10 @@ from __future__ import annotations
 import base64
 import functools
 import logging
+import secrets
+import zlib
 from collections.abc import Iterator, Mapping
+from datetime import datetime
 from typing import Any
 
 import msgspec
@@ -52,7 +55,43 @@ def priority_class(priority: int | None, max_priority: int | None) -> Priority:
     return Priority.NORMAL if priority <= 5 else Priority.LOW
 
 
-def task_of(message: dict[str, Any], pool: str, max_priority: int | None) -> TaskSpec:
+class Publish(msgspec.Struct, frozen=True):
+    """A message on its way to a pool. However often it is submitted, it becomes one task."""
+
+    kind: str
+    payload: str
+    pool: str
+    priority: Priority
+    not_before: datetime | None
+    celery_id: str
+    is_retry: bool
+    nonce: str
+
+    def spec(self) -> TaskSpec:
+        """Returns the task, still without its key."""
+        return TaskSpec(
+            self.kind,
+            self.payload.encode(),
+            "application/json",
+            pool=self.pool,
+            priority=self.priority,
+            skip_kind_defaults=True,
+            tags={ID_TAG: self.celery_id},
+            not_before=self.not_before,
+        )
+
+
+def encode_publishes(messages: list[Publish]) -> str:
+    """Returns a text, which every result serializer takes."""
+    return base64.b64encode(zlib.compress(msgspec.json.encode(messages), 1)).decode()
+
+
+def decode_publishes(text: str) -> list[Publish]:
+    """Reverses `encode_publishes`."""
+    return msgspec.json.decode(zlib.decompress(base64.b64decode(text)), type=list[Publish])
+
+
+def task_of(message: dict[str, Any], pool: str, max_priority: int | None) -> Publish:
     """Returns the task for a kombu message. Its payload is the whole message, as JSON."""
     headers, body = message["headers"], message["body"]
     envelope = {name: value for name, value in message.items() if name != "body"}
@@ -61,15 +100,15 @@ def task_of(message: dict[str, Any], pool: str, max_priority: int | None) -> Tas
     else:
         envelope["body_base64"] = base64.b64encode(body).decode()
     eta = maybe_iso8601(headers.get("eta"))
-    return TaskSpec(
-        headers["task"],
-        json.dumps(envelope).encode(),
-        "application/json",
+    return Publish(
+        kind=headers["task"],
+        payload=json.dumps(envelope),
         pool=pool,
         priority=priority_class(priority_number(message["properties"]["priority"]), max_priority),
-        skip_kind_defaults=True,
-        tags={ID_TAG: str(headers["id"])},
         not_before=eta and maybe_make_aware(eta),
+        celery_id=str(headers["id"]),
+        is_retry=bool(headers.get("retries")),
+        nonce=secrets.token_hex(8),
     )
 
 

@@ -9,34 +9,52 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import secrets
 from collections.abc import Iterator
 from contextvars import ContextVar
 from datetime import datetime
 
+from kombu.exceptions import OperationalError
 from msgspec.structs import replace
 
-from cronoq import TaskInfo, TaskSpec
+from cronoq import TaskFilter, TaskInfo
 from cronoq.attempt import CURRENT
 from cronoq.blocking import Client
-from cronoq.errors import KeyInUseError, TaskUnknownError
-from cronoq.steps._lease import Stop
-from cronoq.worker import Interrupted
+from cronoq.errors import (
+    CronoqError,
+    KeyInUseError,
+    PoolUnknownError,
+    TaskUnknownError,
+    TooLargeError,
+)
 
+from ._broker import missing_pools_message
 from ._marks import MARK_KIND
-from ._messages import ID_TAG, as_expired
+from ._messages import Publish, as_expired
 from ._outages import while_leased
 
 # Tells an earlier task with the same id from this one, whose first answer may have been lost.
-_NONCE_TAG = "celery_publish"
+NONCE_TAG = "celery_publish"
 _RESENT_TAG = "celery_resent"
-SENDER_TAG = "celery_sender"
-"""The task and the attempt that have published a task, as `ID/NUMBER`."""
 _PLAIN_ID_MAX = 64
 _IS_RESENDING = ContextVar("cronoq.celery.is_resending", default=False)
 _RESENDING_SINCE = ContextVar[datetime | None]("cronoq.celery.resending_since", default=None)
-NEXT_LINK = ContextVar[set[str] | None]("cronoq.celery.next_link", default=None)
-"""The ids that follow the running task. Celery 5.5 takes them off the request too early."""
+
+
+@contextlib.contextmanager
+def operational_errors(pool: str = "") -> Iterator[None]:
+    """Raises what Celery's callers expect. Kombu does not retry it; the client already has."""
+    try:
+        yield
+    except PoolUnknownError as error:
+        raise OperationalError(missing_pools_message([pool])) from error
+    except TooLargeError as error:
+        raise OperationalError(
+            f"cronoq: {error}: raise max_message_bytes in the server's configuration and in "
+            "broker_transport_options['cronoq'], or pass references instead of large values; "
+            "a chord's body gets all results of its header in one message"
+        ) from error
+    except CronoqError as error:
+        raise OperationalError(f"cronoq: {error}") from error
 
 
 @contextlib.contextmanager
@@ -66,14 +84,13 @@ def is_known_id(key: str, task_id: str) -> bool:
     return key.startswith(f"{first_key(task_id)}:")
 
 
-def publish(client: Client, spec: TaskSpec, *, is_retry: bool) -> None:
+def submit(client: Client, message: Publish) -> None:
     """Submits a task exactly once; inside an attempt, also through an outage."""
-    spec = _with_sender(spec)
+    spec, key, nonce = message.spec(), first_key(message.celery_id), message.nonce
     assert spec.tags is not None
-    key, nonce = first_key(spec.tags[ID_TAG]), secrets.token_hex(8)
-    if not is_retry:
+    if not message.is_retry:
         resent = {_RESENT_TAG: "1"} if _IS_RESENDING.get() else {}
-        first = replace(spec, key=key, tags={**spec.tags, _NONCE_TAG: nonce, **resent})
+        first = replace(spec, key=key, tags={**spec.tags, NONCE_TAG: nonce, **resent})
         try:
             handle = while_leased(lambda: client.submit(first))
             if not handle.duplicate:
@@ -82,7 +99,7 @@ def publish(client: Client, spec: TaskSpec, *, is_retry: bool) -> None:
         except (KeyInUseError, TaskUnknownError):  # The holder is in a pool of another token.
             pass
         else:
-            if holder.tags.get(_NONCE_TAG) == nonce or _is_same_publish(client, holder):
+            if holder.tags.get(NONCE_TAG) == nonce or _is_same_publish(client, holder):
                 return
             if holder.kind == MARK_KIND:
                 # Its chord need not wait for the `eta`. Workers of 0.5 know no marks, but they
@@ -91,21 +108,18 @@ def publish(client: Client, spec: TaskSpec, *, is_retry: bool) -> None:
     while_leased(lambda: client.submit(replace(spec, key=f"{key}:{nonce}")))
 
 
-def _with_sender(spec: TaskSpec) -> TaskSpec:
-    """Tags what an attempt publishes; raises `Interrupted` for the next link of an ended one."""
-    assert spec.tags is not None
-    link, attempt = NEXT_LINK.get(), CURRENT.get()
-    if attempt is None:
-        return spec
-    # A function on a thread outlasts its cancellation.
-    if (
-        link
-        and spec.tags[ID_TAG] in link
-        and attempt.is_cancelled
-        and attempt._run.stop is Stop.ABORTED
-    ):
-        raise Interrupted(attempt.cancel_reason)
-    return replace(spec, tags={**spec.tags, SENDER_TAG: f"{attempt.task_id}/{attempt.number}"})
+def submit_missing(client: Client, messages: list[Publish]) -> None:
+    """Submits those that the server lacks; a listing also finds a task whose key has lapsed."""
+
+    def has_arrived(message: Publish) -> bool:
+        key = first_key(message.celery_id)
+        wanted = TaskFilter(keys=[key, f"{key}:{message.nonce}"], pools=[message.pool])
+        found = while_leased(lambda: list(client.list(wanted)))
+        return any(task.key != key or task.tags.get(NONCE_TAG) == message.nonce for task in found)
+
+    for message in messages:
+        if not has_arrived(message):
+            submit(client, message)
 
 
 def _is_same_publish(client: Client, holder: TaskInfo) -> bool:

@@ -16,11 +16,10 @@ from celery.app.task import Context
 from celery.backends.base import DisabledBackend
 from kombu.exceptions import ContentDisallowed, DecodeError
 
-from cronoq import Attempt, BulkAction, Cancel, TaskFilter, TaskInfo, TaskStatus
+from cronoq import Attempt, BulkAction, TaskFilter, TaskInfo, TaskStatus
 from cronoq.blocking import Client
 from cronoq.errors import CronoqError
 
-from ._chains import is_fenced, marker_id, settle_chain
 from ._counting import count_members_once
 from ._marks import is_key_taken, leave_marks
 from ._messages import ID_TAG, read_message, read_request
@@ -30,6 +29,7 @@ from ._publishing import first_key, is_known_id
 from ._queues import named_queues
 from ._reminders import leave_reminders
 from ._repeats import cut_off_attempt
+from ._settling import settle, spare_published_chain
 
 logger = logging.getLogger("cronoq.celery")
 
@@ -39,6 +39,10 @@ _LIVE = (*WAITING, TaskStatus.RUNNING)
 # work for 0.1 s, so only a task behind an unusually slow one waits this long.
 _UNCHECKED_WAIT_S = 0.15
 _WAITING_CANCELS_MAX = 32
+
+
+def _marker_id(task_id: str) -> str:
+    return f"revoked-{task_id}"
 
 
 def _receipt_id(task: TaskInfo) -> str:
@@ -57,11 +61,7 @@ def _reserved_key(task_id: str) -> str:
 def is_revoked(
     app: Any, client: Client, request: Any, attempt: Attempt, waited_s: float = 0.0
 ) -> bool:
-    """Whether `revoke` came before a task was published, or during its wait or a lost attempt.
-
-    Raises:
-        Cancel: The task's chain has ended before it, and that is recorded already.
-    """
+    """Whether `revoke` came before a task was published, or during its wait or a lost attempt."""
     task_id = str(request.id)
     is_known = is_known_id(attempt.key, task_id)
     has_waited = attempt.number == 1 and waited_s > _UNCHECKED_WAIT_S
@@ -76,21 +76,14 @@ def is_revoked(
         return True
     # A chain or a series of retries may outlast the server's mark.
     is_follow_up = request.parent_id or request.request_dict.get("retries")
-    if not is_follow_up or isinstance(app.backend, DisabledBackend):
-        return False
-    marker = app.backend.get_task_meta(marker_id(task_id))
-    if is_fenced(marker, attempt) and (attempt.number == 1 or cut_off_attempt(client, attempt)):
-        if app.backend.get_state(task_id) in states.PROPAGATE_STATES:
-            raise Cancel("the task before it in its chain was cut off")
-        return True
-    return bool(marker["status"] == states.REVOKED)
+    return bool(is_follow_up) and has_revocation(app, task_id)
 
 
 def has_revocation(app: Any, task_id: str) -> bool:
     """Whether the result backend says that `revoke` was called for an id."""
     if isinstance(app.backend, DisabledBackend):
         return False
-    return bool(app.backend.get_state(marker_id(task_id)) == states.REVOKED)
+    return bool(app.backend.get_state(_marker_id(task_id)) == states.REVOKED)
 
 
 def has_receipt(app: Any, task: TaskInfo) -> bool:
@@ -139,7 +132,7 @@ def _revoke(
     has_backend = not isinstance(app.backend, DisabledBackend)
     if has_backend:
         # The id's own state would not do: a running task overwrites it.
-        app.backend.mark_as_revoked(marker_id(task_id))
+        app.backend.mark_as_revoked(_marker_id(task_id))
     live = TaskFilter(tags={ID_TAG: task_id}, statuses=_LIVE)
 
     def cancel(task: TaskInfo) -> None:
@@ -224,7 +217,11 @@ def _record(
     except (ContentDisallowed, DecodeError):  # This process may lack the worker's serializers.
         app.backend.mark_as_revoked(task_id, "revoked")
         return
-    settle_chain(client, request, task.id, detail.task.attempt)
+    if settle(request, detail.task, detail.task.attempt, is_revoked=True):
+        on_end(request)
+        return
+    if detail.task.attempt:
+        spare_published_chain(client, request, task.id)
     record_revoked(request, "terminated" if is_terminated else "revoked")
     if not request.store_errors and not isinstance(app.backend, DisabledBackend):
         app.backend.mark_as_revoked(_receipt_id(task))

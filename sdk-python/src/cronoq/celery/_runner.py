@@ -2,32 +2,35 @@
 
 from __future__ import annotations
 
+import logging
 from typing import Any
 
 from billiard.einfo import ExceptionInfo
 from celery import exceptions, signals, states
 from celery.app import trace
 
-from cronoq import Attempt, Cancel, PayloadError, Permanent, Reject, Snooze
+from cronoq import Attempt, Cancel, PayloadError, Permanent, Reject, Retryable, Snooze
 from cronoq._tracebacks import error_message
 from cronoq.outcomes import failure_of, with_failure
 from cronoq.views import AttemptRecord
-from cronoq.worker import ChildDeath, set_time_limits
+from cronoq.worker import ChildDeath, Interrupted, set_time_limits
 
 from ._broker import broker_of
-from ._chains import settle_chain
 from ._chords import (
     count_if_missing,
     counted_state,
-    fail_unsent_body,
     send_body_if_due,
     send_body_if_uncounted,
 )
 from ._counting import count_members_once
-from ._messages import first_task_ids, read_message, read_request, warn_once
-from ._publishing import NEXT_LINK, is_known_id
+from ._messages import read_message, read_request, warn_once
+from ._outbox import OUTBOX, AttemptClosed, Outbox, stores_result
+from ._publishing import is_known_id
 from ._repeats import cut_off_attempt, is_at_most_once, state_reached
 from ._revoking import is_revoked, record_revoked
+from ._settling import settle, spare_published_chain
+
+logger = logging.getLogger("cronoq.celery")
 
 
 class _LoggedFailure(Permanent):
@@ -72,6 +75,8 @@ class Runner:
 
     def _run(self, attempt: Attempt, request: Any, waited_s: float) -> dict[str, str]:
         may_repeat = not is_at_most_once(request.task, self._broker.options.at_most_once)
+        if attempt.number > 1 and (end := self._resume(attempt, request, may_repeat=may_repeat)):
+            return end
         if not may_repeat and (
             lost := cut_off_attempt(self._broker.client, attempt, request=request)
         ):
@@ -84,10 +89,15 @@ class Runner:
             traced = self._trace(request, attempt)
         except exceptions.Reject as error:
             raise self._rejected(attempt, request, error, may_repeat=may_repeat) from error
+        except AttemptClosed:
+            if attempt.is_cancelled:
+                raise Interrupted(attempt.cancel_reason) from None
+            raise Retryable("the attempt had ended before its function did") from None
         except BaseException as error:  # such as SystemExit, which the tracer lets through
             if attempt.is_cancelled:
-                fail_unsent_body(request, error, attempt)
                 raise
+            if outcome := settle(request, attempt, attempt.number):
+                return {"state": outcome.state, "reason": f"then the task raised {error!r}"}
             self._fail(attempt, request, exceptions.WorkerLostError(f"the task raised {error!r}"))
             raise Permanent(error_message(error)) from error
         if traced.info is None:
@@ -101,8 +111,27 @@ class Runner:
             raise with_failure(_LoggedFailure(error_message(cause)), failure_of(cause)) from cause
         return {"state": state, "reason": str(cause)[:1000]}
 
+    def _resume(self, attempt: Attempt, request: Any, *, may_repeat: bool) -> dict[str, str] | None:
+        """Completes the outcome of an earlier attempt, if that has stored one."""
+        # The hooks follow the result, so without it they have not run.
+        may_call_hooks = may_repeat or (
+            stores_result(request)
+            and not request.task.ignore_result
+            and request.task.backend.get_state(request.id) != states.SUCCESS
+        )
+        if (outcome := settle(request, attempt, attempt.number - 1)) is None:
+            return None
+        if may_call_hooks and outcome.state == states.SUCCESS and not outcome.is_complete:
+            _set_limits(request, attempt)
+            try:
+                _call_success_hooks(request, outcome.result)
+            finally:
+                set_time_limits(attempt)
+        reason = f"attempt {outcome.attempt} was cut off after the function had ended"
+        return {"state": outcome.state, "reason": reason}
+
     def _discard(self, attempt: Attempt, request: Any, reason: str) -> Cancel:
-        self._settle_earlier(attempt, request)
+        self._spare_chain(attempt, request)
         record_revoked(request, reason)
         if attempt.number > 1 and is_known_id(attempt.key, request.id):
             reason += "; this outlasts a redrive, so publish the task again with a new id"
@@ -117,12 +146,12 @@ class Runner:
         return Permanent(error_message(error))
 
     def _fail(self, attempt: Attempt, request: Any, error: Exception) -> None:
-        self._settle_earlier(attempt, request)
+        self._spare_chain(attempt, request)
         record_failure(request, error)
 
-    def _settle_earlier(self, attempt: Attempt, request: Any) -> None:
+    def _spare_chain(self, attempt: Attempt, request: Any) -> None:
         if attempt.number > 1:
-            settle_chain(self._broker.client, request, attempt.task_id, attempt.number - 1)
+            spare_published_chain(self._broker.client, request, attempt.task_id)
 
     def _end_without_repeat(
         self, attempt: Attempt, request: Any, lost: AttemptRecord
@@ -163,18 +192,14 @@ class Runner:
         return request
 
     def _trace(self, request: Any, attempt: Attempt) -> Any:
-        task, (hard, soft) = request.task, request.time_limits
-        hard, soft = hard or task.time_limit, soft or task.soft_time_limit
+        task = request.task
         fields = {**request.request_dict, "is_eager": False, **(request._payload[2] or {})}
-        if (hard or soft) and not set_time_limits(
-            attempt, soft=soft, hard=hard, soft_error=exceptions.SoftTimeLimitExceeded
-        ):
-            warn_once("time limits are not enforced without --processes")
+        has_limits = _set_limits(request, attempt)
         _let_snooze_pass(task)
-        chain = fields.get("chain")
-        token = NEXT_LINK.set(set(first_task_ids(chain[-1]))) if chain else None
+        has_callbacks = bool(fields.get("chain") or fields.get("callbacks"))
+        token = OUTBOX.set(outbox := Outbox(request, attempt, has_callbacks=has_callbacks))
         try:
-            return trace.trace_task(
+            traced = trace.trace_task(
                 task,
                 request.id,
                 request.args,
@@ -184,25 +209,58 @@ class Runner:
                 hostname=self._hostname,
                 Info=SnoozingInfo,
             )
+        except exceptions.Reject:
+            outbox.finish(has_failed=True)
+            raise
         finally:
-            if token is not None:
-                NEXT_LINK.reset(token)
-            if hard or soft:
+            OUTBOX.reset(token)
+            if has_limits:
                 set_time_limits(attempt)
+        outbox.finish(has_failed=traced.info is not None and not _is_handed_on(traced.info))
+        return traced
 
     def record_death(self, attempt: Attempt, death: ChildDeath) -> None:
         """Tells the result backend, chords and errbacks that a task has died with its child."""
         if not death.is_final:
             return
         request = read_request(read_message(attempt.payload, self._app), self._app, self._hostname)
-        settle_chain(self._broker.client, request, attempt.task_id, attempt.number)
-        if death.cause == "time_limit":
-            limit = request.time_limits[0] or request.task.time_limit
-            record_failure(request, exceptions.TimeLimitExceeded(limit))
-        else:
-            record_failure(request, exceptions.WorkerLostError(death.message))
+        if settle(request, attempt, attempt.number) is None:
+            spare_published_chain(self._broker.client, request, attempt.task_id)
+            if death.cause == "time_limit":
+                limit = request.time_limits[0] or request.task.time_limit
+                record_failure(request, exceptions.TimeLimitExceeded(limit))
+            else:
+                record_failure(request, exceptions.WorkerLostError(death.message))
         send_body_if_due(request)
         send_body_if_uncounted(request)
+
+
+def _is_handed_on(info: Any) -> bool:
+    return isinstance(info.retval, exceptions.Retry | exceptions.Ignore)
+
+
+def _set_limits(request: Any, attempt: Attempt) -> bool:
+    """Returns whether the task has a time limit."""
+    task, (hard, soft) = request.task, request.time_limits
+    hard, soft = hard or task.time_limit, soft or task.soft_time_limit
+    if (hard or soft) and not set_time_limits(
+        attempt, soft=soft, hard=hard, soft_error=exceptions.SoftTimeLimitExceeded
+    ):
+        warn_once("time limits are not enforced without --processes")
+    return bool(hard or soft)
+
+
+def _call_success_hooks(request: Any, result: Any) -> None:
+    task, call = request.task, (request.id, request.args, request.kwargs)
+    task.request_stack.push(request._context)
+    try:
+        task.on_success(result, *call)
+        signals.task_success.send(sender=task, result=result)
+        task.after_return(states.SUCCESS, result, *call, None)
+    except Exception:
+        logger.exception("a hook of %s has raised", request.id)
+    finally:
+        task.request_stack.pop()
 
 
 def _let_snooze_pass(task: Any) -> None:

@@ -16,15 +16,16 @@ from kombu.utils.functional import maybe_list
 from msgspec.structs import replace
 
 from cronoq import BulkAction, TaskFilter, TaskStatus, __version__
-from cronoq.errors import CronoqError, PoolUnknownError, TooLargeError, UnsupportedError
+from cronoq.errors import UnsupportedError
 
-from ._broker import broker_of, find_app, missing_pools_message, read_broker
+from ._broker import broker_of, find_app, read_broker
 from ._chords import send_body_if_uncounted
 from ._connecting import check_if_explicit
 from ._inspecting import QUESTIONS, answer
 from ._marks import MARK_KIND
 from ._messages import priority_number, task_of, warn_once
-from ._publishing import publish
+from ._outbox import publish
+from ._publishing import operational_errors
 from ._reminders import REMINDER_KIND
 from ._revoking import WAITING, revoke
 
@@ -66,23 +67,6 @@ def publishing_muted() -> Iterator[None]:
         _IS_MUTED.reset(token)
 
 
-@contextlib.contextmanager
-def _operational_errors(pool: str = "") -> Iterator[None]:
-    """Raises what Celery's callers expect. Kombu does not retry it; the client already has."""
-    try:
-        yield
-    except PoolUnknownError as error:
-        raise OperationalError(missing_pools_message([pool])) from error
-    except TooLargeError as error:
-        raise OperationalError(
-            f"cronoq: {error}: raise max_message_bytes in the server's configuration and in "
-            "broker_transport_options['cronoq'], or pass references instead of large values; "
-            "a chord's body gets all results of its header in one message"
-        ) from error
-    except CronoqError as error:
-        raise OperationalError(f"cronoq: {error}") from error
-
-
 class Channel(virtual.Channel):
     """Routes a message to its queues, and submits a task to the pool of each."""
 
@@ -112,11 +96,8 @@ class Channel(virtual.Channel):
             message["properties"]["delivery_info"].update(
                 exchange=exchange, routing_key=routing_key
             )
-            is_retry = bool(message["headers"].get("retries"))
             for queue in self._route(exchange, routing_key):
-                spec = task_of(message, queue, self._max_priority(queue))
-                with _operational_errors(queue):
-                    publish(self._broker.client, spec, is_retry=is_retry)
+                publish(self._broker, task_of(message, queue, self._max_priority(queue)))
 
     def _route(self, exchange: str, routing_key: str) -> list[str]:
         if not exchange:
@@ -166,7 +147,7 @@ class Channel(virtual.Channel):
                 f"revoke does not send the signal {signal}: it interrupts the task, and kills its "
                 "child if the task has not stopped after --kill-grace"
             )
-        with _operational_errors():
+        with operational_errors():
             revoke(
                 self._app,
                 self._broker.client,
@@ -204,13 +185,13 @@ class Channel(virtual.Channel):
         return self._broker.client.bulk(BulkAction.CANCEL, wanted, dry_run=True).matched
 
     def _count_waiting(self, pool: str) -> int:
-        with _operational_errors(pool):
+        with operational_errors(pool):
             return max(0, self._count(pool) - self._count(pool, REMINDER_KIND, MARK_KIND))
 
     def _cancel_waiting(self, pool: str) -> int:
         """Spares the reminders of revocations, which takes a call for each other kind."""
         client, waiting = self._broker.client, TaskFilter(pools=[pool], statuses=WAITING)
-        with _operational_errors(pool):
+        with operational_errors(pool):
             filters = [waiting]
             if self._count(pool, REMINDER_KIND):
                 scheduled = replace(waiting, statuses=[TaskStatus.SCHEDULED])
@@ -256,7 +237,7 @@ class Transport(virtual.Transport):
     def drain_events(self, *_: Any, **__: Any) -> None:
         """Delivers the next reply. It waits only for the server, and for nodes that are silent."""
         replies = _REPLIES.get()
-        with _operational_errors():
+        with operational_errors():
             reply = next(replies, None) if replies and self._callbacks else None
         if reply is None:
             raise TimeoutError

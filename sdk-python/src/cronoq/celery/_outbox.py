@@ -1,0 +1,250 @@
+"""Holds back the tasks that follow from an outcome, stores them, and only then submits them.
+
+These are a task's callbacks, the next link of its chain, its retry, its replacement and the body of
+its chord. If the attempt is cut off at any point, either none of them is published, or all are
+stored, and `_settling` sends the missing ones. What the function itself publishes is not held back.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import functools
+import inspect
+import logging
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
+from typing import Any
+
+import msgspec
+from celery import exceptions, states
+from celery.app import trace
+from celery.backends.base import DisabledBackend
+from kombu.exceptions import OperationalError
+
+from cronoq import Attempt
+from cronoq.steps._lease import Stop
+from cronoq.worker import Interrupted
+
+from ._broker import Broker, broker_of
+from ._messages import Publish, encode_publishes
+from ._outages import OUTAGES
+from ._outcomes import Outcome, outcomes_of, write_note
+from ._publishing import operational_errors, submit
+
+logger = logging.getLogger("cronoq.celery")
+
+OUTBOX = ContextVar["Outbox | None"]("cronoq.celery.outbox", default=None)
+_HELD = ContextVar[tuple[Any, list[Publish]] | None]("cronoq.celery.held", default=None)
+_NOT_STORED = "cannot store what follows %s, which may be lost or repeated if it is cut off now: %r"
+
+
+class AttemptClosed(BaseException):
+    """The attempt's end has been dealt with. Celery's tracer records nothing for this."""
+
+
+def publish(broker: Broker, message: Publish) -> None:
+    """Submits a message, unless it has to be stored first."""
+    if (held := _HELD.get()) and broker_of(held[0]).endpoint == broker.endpoint:
+        held[1].append(message)
+    elif (outbox := OUTBOX.get()) is None or not outbox.takes(broker, message):
+        _send(broker, [message])
+
+
+def _send(broker: Broker, messages: list[Publish]) -> None:
+    for message in messages:
+        with operational_errors(message.pool):
+            submit(broker.client, message)
+
+
+@contextlib.contextmanager
+def _holding(app: Any, messages: list[Publish]) -> Iterator[None]:
+    token = _HELD.set((app, messages))
+    try:
+        yield
+    finally:
+        _HELD.reset(token)
+
+
+def stores_result(request: Any) -> bool:
+    """Whether the result backend gets the value that the task returns."""
+    is_ignored = request.request_dict.get("ignore_result", request.task.ignore_result)
+    return not is_ignored and not isinstance(request.task.backend, DisabledBackend)
+
+
+class Outbox:
+    """The outbox of one attempt."""
+
+    __slots__ = ("_attempt", "_callbacks", "_claimed", "_request")
+
+    def __init__(self, request: Any, attempt: Attempt, *, has_callbacks: bool) -> None:
+        """`has_callbacks` includes a chain."""
+        self._request, self._attempt = request, attempt
+        self._claimed: Outcome | None = None
+        self._callbacks: list[Publish] | None = [] if has_callbacks else None
+        task = request.task
+        if "replace" not in vars(task):
+            task.replace = functools.partial(_replace, task)
+        if has_callbacks and "mark_as_done" not in vars(task.backend):
+            task.backend.mark_as_done = functools.partial(_mark_as_done, task.backend)
+
+    def is_of(self, context: Any) -> bool:
+        """Tells the attempt's request from that of a task which it calls directly."""
+        return context is not None and context.id == self._request.id and not context.is_eager
+
+    def takes(self, broker: Broker, message: Publish) -> bool:
+        """Sends the task's retry, and holds back its callbacks."""
+        is_retry = message.is_retry and message.celery_id == self._request.id
+        if not is_retry and (self._callbacks is None or not _has_returned()):
+            return False
+        if broker_of(self._request.app).endpoint != broker.endpoint:
+            return False
+        if is_retry:
+            self.send(states.RETRY, [message])
+        elif self._callbacks is not None:
+            self._callbacks.append(message)
+        return True
+
+    def send_callbacks(self, result: Any) -> None:
+        """Precedes the storing of the result."""
+        messages, self._callbacks = self._callbacks, None
+        if messages:
+            self.send(states.SUCCESS, messages, result)
+
+    def send(self, state: str, messages: list[Publish], result: Any = None) -> None:
+        """Raises `AttemptClosed` instead if the attempt has ended without this outcome."""
+        # A function on a thread outlasts its cancellation.
+        is_aborted = self._attempt.is_cancelled and self._attempt._run.stop is Stop.ABORTED
+        if is_aborted or not self.claim(state, messages, result):
+            raise AttemptClosed
+        try:
+            _send(broker_of(self._request.app), messages)
+        except OperationalError:
+            self.finish(has_failed=True)
+            raise
+
+    def claim(self, state: str, messages: list[Publish], result: Any) -> bool:
+        """Stores the outcome; returns False if that has come too late."""
+        request = self._request
+        if (outcomes := outcomes_of(request, self._attempt)) is None:
+            return True
+        result = _storable(request, result)
+        self._claimed = Outcome(self._attempt.number, state, messages, result)
+        try:
+            return outcomes.claim(self._claimed)
+        except Exception as error:  # noqa: BLE001 - such as a size limit, which Celery would not meet
+            logger.warning(_NOT_STORED, request.id, error)
+            return True
+
+    def finish(self, *, has_failed: bool) -> None:
+        """Follows the tracer, unless that was interrupted."""
+        if self._callbacks:  # A later one has raised, and the errbacks were held back too.
+            try:
+                _send(broker_of(self._request.app), self._callbacks)
+            except OperationalError:
+                logger.exception("cannot publish what follows %s", self._request.id)
+        outcome, self._claimed = self._claimed, None
+        if outcome is not None and (outcomes := outcomes_of(self._request, self._attempt)):
+            try:
+                (outcomes.withdraw if has_failed else outcomes.complete)(outcome)
+            except Exception as error:  # noqa: BLE001 - it would repeat a task that has ended
+                logger.warning("cannot update the outcome of %s: %r", self._request.id, error)
+
+
+def _storable(request: Any, result: Any) -> Any:
+    """An ignored result is only for the hooks, and may not suit the result serializer."""
+    backend = request.task.backend
+    result = backend.prepare_value(result)
+    if not request.chord and not stores_result(request):
+        try:
+            (msgspec.json.encode if isinstance(backend, DisabledBackend) else backend.encode)(
+                result
+            )
+        except Exception:  # noqa: BLE001 - each serializer has its own errors
+            return None
+    return result
+
+
+def _has_returned() -> bool:
+    """Reads the tracer's own variable, since it calls no hook between function and callbacks."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        if frame.f_globals is vars(trace) and frame.f_code.co_name == "trace_task":
+            variables = frame.f_locals
+            if not variables.get("eager"):
+                return bool(variables.get("state") == states.SUCCESS)
+        frame = frame.f_back
+    return False
+
+
+def _mark_as_done(
+    backend: Any, task_id: str, result: Any, request: Any = None, *rest: Any, **options: Any
+) -> Any:
+    if (outbox := OUTBOX.get()) is not None and outbox.is_of(request):
+        outbox.send_callbacks(result)
+    return type(backend).mark_as_done(backend, task_id, result, request, *rest, **options)
+
+
+def _replace(task: Any, *arguments: Any, **options: Any) -> Any:
+    replace = functools.partial(type(task).replace, task, *arguments, **options)
+    if (outbox := OUTBOX.get()) is None or not outbox.is_of(task.request):
+        return replace()
+    messages: list[Publish] = []
+    try:
+        with _holding(task.app, messages):
+            value = replace()
+    except exceptions.Ignore:
+        outbox.send(states.IGNORED, messages)
+        raise
+    except Exception:  # A custom `on_replace` may end in any way.
+        _send(broker_of(task.app), messages)
+        raise
+    _send(broker_of(task.app), messages)
+    return value
+
+
+def body_note_id(group_id: str) -> str:
+    """Returns the id of the note with a chord's body, which exists while that is being sent."""
+    return f"body-{group_id}"
+
+
+def with_stored_body(backend: Any, context: Any, state: str, result: Any) -> Any:
+    """Returns a member's request whose body is stored before Celery deletes the chord's results."""
+    if not context.chord:
+        return context
+    member, body = copy.copy(context), backend.app.signature(context.chord)
+
+    def delay(*arguments: Any) -> Any:
+        outbox = OUTBOX.get()
+        if outbox is not None and outbox.is_of(context) and state == states.SUCCESS:
+            outbox.claim(state, [], result)  # Even if it is too late, the member has been counted.
+        return _send_body(backend, context.group, lambda: type(body).delay(body, *arguments))
+
+    member.chord, body.delay = body, delay
+    return member
+
+
+def _send_body(backend: Any, group_id: str, delay: Callable[[], Any]) -> Any:
+    messages: list[Publish] = []
+    with _holding(backend.app, messages):
+        value = delay()
+    broker, note_id = broker_of(backend.app), body_note_id(group_id)
+    try:
+        write_note(backend, note_id, encode_publishes(messages))
+    except Exception as error:  # noqa: BLE001 - as in `Outbox.claim`
+        logger.warning(_NOT_STORED, f"the chord {group_id}", error)
+        try:
+            _send(broker, messages)
+        except Interrupted as interruption:  # Celery then fails the chord, which would hang.
+            raise OperationalError("cut off while it published the body") from interruption
+        return value
+    try:
+        _send(broker, messages)
+    except OperationalError as error:
+        if isinstance(error.__cause__, OUTAGES):  # Outside an attempt; `record_end` tries again.
+            return value
+        backend.forget(note_id)
+        raise
+    with contextlib.suppress(Exception):  # Celery would fail the chord.
+        backend.forget(note_id)
+    return value

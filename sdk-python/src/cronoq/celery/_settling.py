@@ -1,0 +1,108 @@
+"""Completes what a cut-off attempt has left in its outbox, before anyone repeats or fails it."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+from celery import exceptions, states
+
+from cronoq import Attempt, TaskFilter, TaskInfo
+from cronoq.blocking import Client
+from cronoq.errors import CronoqError
+
+from ._broker import broker_of
+from ._counting import count_members_once, counts_members
+from ._marks import MARK_KIND
+from ._messages import decode_publishes, first_task_ids
+from ._outages import OUTAGES, while_leased
+from ._outbox import body_note_id, stores_result
+from ._outcomes import Outcome, outcomes_of, read_note
+from ._publishing import first_key, resending, submit_missing
+from ._repeats import has_successor
+
+logger = logging.getLogger("cronoq.celery")
+
+
+def settle(
+    request: Any, task: Attempt | TaskInfo, last_attempt: int, *, is_revoked: bool = False
+) -> Outcome | None:
+    """Returns the outcome of an ended attempt as it was found, after completing it.
+
+    If there is none, the attempts up to `last_attempt` can no longer publish what follows the task.
+    """
+    if not last_attempt or (outcomes := outcomes_of(request, task)) is None:
+        return None
+    since = task.created_at if isinstance(task, TaskInfo) else None
+    with resending(since):
+        send_stored_body(request)
+    if (outcome := outcomes.close(last_attempt)) is None:
+        return None
+    if is_revoked and outcome.state == states.RETRY:  # The revocation stops the retry too.
+        outcomes.withdraw(outcome)
+        return None
+    if outcome.is_complete:
+        return outcome
+    try:
+        submit_missing(broker_of(request.app).client, outcome.publishes)
+    except OUTAGES:
+        raise
+    except CronoqError:  # It would have failed the attempt too.
+        logger.exception("cannot publish what follows %s", request.id)
+        outcomes.withdraw(outcome)
+        return None
+    if outcome.state == states.SUCCESS:
+        count_members_once(backend := request.task.backend)
+        with resending(since):
+            is_stored = stores_result(request)
+            backend.mark_as_done(request.id, outcome.result, request._context, is_stored)
+    outcomes.complete(outcome)
+    return outcome
+
+
+def send_stored_body(request: Any) -> None:
+    """Sends the rest of the chord's body, if a member has begun with it."""
+    backend = request.task.backend
+    if not request.chord or not counts_members(backend):
+        return
+    if (note := read_note(backend, body_note_id(request.group))) is None:
+        return
+    try:
+        with resending():
+            submit_missing(broker_of(request.app).client, decode_publishes(note))
+    except OUTAGES:
+        raise
+    except CronoqError as error:
+        body = request.app.signature(request.chord)
+        fail_chord(backend, body, exceptions.ChordError(repr(error)))
+    backend.forget(body_note_id(request.group))
+
+
+def fail_chord(backend: Any, body: Any, error: Exception) -> None:
+    """Stores a `ChordError` for the body, and calls its errbacks."""
+    try:
+        raise error
+    except exceptions.ChordError:
+        # Stored first, because an errback may need the server too.
+        if body.id:
+            backend.mark_as_failure(body.id, error)
+        backend.chord_error_from_stack(body, error)
+
+
+def spare_published_chain(client: Client, request: Any, task_id: int) -> None:
+    """Keeps an end from a chain that went on without a stored outcome, as with a worker of 0.5."""
+    chain = request._context.chain
+    next_ids = list(first_task_ids(chain[-1])) if chain else []
+    # The last one, since a group that is only partly published would never end.
+    if next_ids and _is_published(client, task_id, next_ids[-1]):
+        request._context.chain = None
+
+
+def _is_published(client: Client, task_id: int, next_id: str) -> bool:
+    since = while_leased(lambda: client.get(task_id)).created_at
+    assert since is not None
+    holders = while_leased(lambda: list(client.list(TaskFilter(keys=[first_key(next_id)]))))
+    # A revoked id has a mark in its key, and an id that is used again has another key.
+    return any(
+        task.kind != MARK_KIND and task.created_at and task.created_at >= since for task in holders
+    ) or (bool(holders) and has_successor(client, task_id, next_id, since))

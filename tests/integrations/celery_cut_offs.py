@@ -1,0 +1,192 @@
+"""Attempts that are cut off while they publish what follows them. Runs like `celery_cases.py`."""
+
+# ruff: noqa: D102, D103
+
+import contextlib
+import uuid
+from types import SimpleNamespace
+
+import pytest
+from celery import Task, chain, chord, group
+from msgspec.structs import replace
+from proj.celery import app
+from test_z_cronoq import client, other_app
+
+from cronoq import Cancel, Permanent, Retryable, TaskFilter, TaskStatus
+from cronoq.attempt import CURRENT
+from cronoq.blocking import Client
+from cronoq.celery._ends import record_end
+from cronoq.celery._outages import on_behalf_of
+from cronoq.celery._runner import Runner
+from cronoq.errors import QueueFullError
+from cronoq.views import AttemptRecord
+from cronoq.worker import Interrupted
+
+SHAPES = {"link": "ab", "chain": "ab", "retry": "a", "replace": "abc", "body": "ab"}
+"""The tasks that follow the parent in each."""
+
+
+class Canvas:
+    """A parent and what follows it. All tasks have a countdown, and run in this process."""
+
+    def __init__(self, monkeypatch, shape, backend=app.conf.result_backend, **options):
+        self.app, self.patch = other_app(result_backend=backend), monkeypatch
+        self.runs, self.errors, self.successes = [], [], []
+        self.meanwhile = lambda: None
+        self.kind = uuid.uuid4().hex
+        successes = self.successes
+
+        class Hooked(Task):
+            def on_success(self, value, *_):
+                successes.append(value)
+
+        @self.app.task(name="errback", shared=False)
+        def errback(_request, error, _traceback):
+            self.errors.append(type(error).__name__)
+
+        @self.app.task(name=self.kind, shared=False, bind=True, base=Hooked, **options)
+        def step(task, name):
+            self.runs.append(name)
+            if name == "parent":
+                self.meanwhile()
+                if shape == "retry":
+                    task.retry(args=["a"], countdown=3600)
+                if shape == "replace":
+                    task.replace(chord([a, b], c, app=self.app))
+            return name
+
+        parent, a, b, c = (step.si(name).set(countdown=3600) for name in ("parent", *"abc"))
+        self.id = parent.on_error(errback.s()).freeze().id
+        if shape == "chain":
+            chain(parent, group(a, b, app=self.app), app=self.app)()
+        elif shape == "body":
+            chord([parent], group(a, b, app=self.app), app=self.app)()
+        else:
+            parent.apply_async(link=[a, b] if shape == "link" else None)
+        (self.parent,) = self.tasks()
+
+    def tasks(self):
+        return list(client.list(TaskFilter(kinds=[self.kind])))
+
+    def attempt(self, task, number):
+        made = SimpleNamespace(task_id=task.id, number=number, is_cancelled=False, _host=None)
+        made.key, made.tags, made.pool = task.key, task.tags, task.pool
+        made.payload = client.detail(task).spec.payload
+        return made
+
+    def run(self, task, number=1):
+        attempt = self.attempt(task, number)
+        with on_behalf_of(attempt), contextlib.suppress(Interrupted, Cancel, Permanent, Retryable):
+            Runner(self.app, "celery@test").run(attempt)
+
+    def run_until_first_publish(self, *, arrives=True):
+        submit = Client.submit
+
+        def unanswered(*arguments):
+            if arrives:
+                submit(*arguments)
+            CURRENT.get().is_cancelled = True
+            raise Interrupted("the lease has expired")
+
+        with self.patch.context() as patch:
+            patch.setattr(Client, "submit", unanswered)
+            self.run(self.parent)
+
+    def end(self, how):
+        """Does what follows the loss of the parent's first attempt."""
+        self.meanwhile = lambda: None
+        detail = client.detail(self.parent)
+        times = {"started_at": detail.task.created_at, "ended_at": None}
+        lost = AttemptRecord(number=1, worker="", outcome="lease_expired", message="", **times)
+        info = replace(detail.task, status=TaskStatus.DEAD_LETTERED, attempt=1)
+        ended, read = replace(detail, task=info, attempts=[lost]), Client.detail
+        with self.patch.context() as patch:
+            patch.setattr(Client, "detail", lambda c, t: ended if t == info.id else read(c, t))
+            if how == "next attempt":
+                self.run(self.parent, 2)
+            elif how == "dead letter":
+                record_end(self.app, client, info.id)
+            else:
+                death = SimpleNamespace(is_final=True, cause="crash", message="killed")
+                with on_behalf_of(attempt := self.attempt(self.parent, 1)):
+                    Runner(self.app, "celery@test").record_death(attempt, death)
+
+    def run_the_rest(self):
+        count = 1
+        while rest := self.tasks()[count:]:
+            count += len(rest)
+            for task in rest:
+                self.run(task)
+        return self.runs, self.errors
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+@pytest.mark.parametrize(
+    ("end", "arrives", "options"),
+    [
+        ("next attempt", True, {"at_most_once": True}),
+        ("next attempt", True, {}),
+        ("dead letter", False, {}),
+        ("last crash", True, {"backend": "cache+memory://"}),
+    ],
+)
+def test_what_follows_a_cut_off_publish_runs_once(monkeypatch, shape, end, arrives, options):
+    canvas = Canvas(monkeypatch, shape, **options)
+    canvas.run_until_first_publish(arrives=arrives)
+    canvas.end(end)
+    assert canvas.run_the_rest() == (["parent", *SHAPES[shape]], [])
+    value = {"retry": "a", "replace": "c"}.get(shape, "parent")
+    assert canvas.app.backend.get_result(canvas.id) == value
+
+
+@pytest.mark.parametrize("shape", ["link", "retry"])
+@pytest.mark.parametrize("options", [{"backend": None}, {"ignore_result": True}])
+def test_a_cut_off_publish_needs_no_stored_result(monkeypatch, shape, options):
+    canvas = Canvas(monkeypatch, shape, at_most_once=True, **options)
+    canvas.run_until_first_publish()
+    canvas.end("last crash")
+    assert canvas.run_the_rest() == (["parent", *SHAPES[shape]], [])
+
+
+@pytest.mark.parametrize(
+    ("shape", "options"), [*((shape, {}) for shape in SHAPES), ("link", {"backend": None})]
+)
+def test_a_function_that_ends_after_its_errback_publishes_nothing(monkeypatch, shape, options):
+    canvas = Canvas(monkeypatch, shape, at_most_once=True, **options)
+    canvas.meanwhile = lambda: canvas.end("next attempt")
+    canvas.run(canvas.parent)
+    if not options:
+        canvas.end("dead letter")
+    assert canvas.run_the_rest() == (["parent"], ["WorkerLostError"])
+
+
+@pytest.mark.parametrize("is_cut_off", [True, False])
+def test_the_next_attempt_calls_only_the_hooks_that_are_left(monkeypatch, is_cut_off):
+    canvas = Canvas(monkeypatch, "link")
+    canvas.run_until_first_publish() if is_cut_off else canvas.run(canvas.parent)
+    canvas.end("next attempt")
+    assert (canvas.successes, len(canvas.tasks())) == (["parent"], 3)
+
+
+def test_a_refused_callback_fails_its_task_until_a_redrive(monkeypatch):
+    def refuse(*_):
+        raise QueueFullError("full")
+
+    canvas = Canvas(monkeypatch, "link")
+    with monkeypatch.context() as patch:
+        patch.setattr(Client, "submit", refuse)
+        canvas.run(canvas.parent)
+    canvas.run(canvas.parent, 2)
+    assert canvas.run_the_rest() == (["parent", "parent", "a", "b"], ["OperationalError"])
+
+
+def test_what_the_function_publishes_is_not_held_back(monkeypatch):
+    canvas, counts = Canvas(monkeypatch, "link"), []
+
+    def publish():
+        canvas.app.send_task(canvas.kind, ["own"], countdown=3600)
+        counts.append(len(canvas.tasks()))
+
+    canvas.meanwhile = publish
+    canvas.run(canvas.parent)
+    assert counts == [2]
