@@ -11,8 +11,9 @@ from cronoq_server.engine.memory.table import Memory
 from cronoq_server.engine.model import PENDING, Outcome, Status
 from cronoq_server.engine.mutations import Hold
 from cronoq_server.engine.placement.waiting import OUT, STARTED
-from cronoq_server.engine.sequences.nesting import is_member, turn_to_compensate
+from cronoq_server.engine.sequences.nesting import is_member
 from cronoq_server.engine.sequences.table import Claim
+from cronoq_server.engine.sequences.undoing import awaited_turn
 from cronoq_server.engine.trees.table import Role, walk
 from tests.engine.placement_world import queued
 
@@ -379,8 +380,8 @@ def _check_journals(state: State) -> None:
             branch = state.trees.branches.get(task_id)
             is_waiting = waits or (branch is not None and not branch.is_quiet)
             if not is_waiting and journal.ending:
-                sequence = turn_to_compensate(state, task)
-                is_waiting = task_id in state.sequences.undoing.get(sequence, ())
+                is_noted = any(task_id in each for each in state.sequences.undoing.values())
+                is_waiting = is_noted and awaited_turn(state, task)
             assert is_waiting or journal.reading, "nothing would move it on"
         assert not journal.first or waits
         if waits:

@@ -114,21 +114,19 @@ def test_first_fails_a_head_only_if_all_its_waits_are_stuck(rival):
 
 
 def compensating_behind_a_head(world):
-    """The head of `s`, and the running compensation, in `t`, of a redriven task behind it."""
+    """The head of `s`, and a redriven compensation, in `t`, whose starter has a claim behind it."""
     root = world.add(member("s"))
-    world.registers(root, sequence="t")
+    part = world.starts(root)
+    world.registers(part, sequence="t")
+    world.end(part, failure="no")
+    undo = world.compensation()
+    world.end(undo, failure="no")
     world.waits(root, sleep())
-    world.force(root)
+    world.cancel(root)
     head = world.add(member("s"))
+    world.redrive(task=undo)
     world.redrive(task=root)
     world.cancel(root)
-    # Only a cycle lets it compensate out of turn (EN-239), so make one and remove it again.
-    dependant = world.add(follower(root, sequence="other"))
-    below = world.starts(head, "first", sequence="other")
-    world.advance(CHECK_AFTER)
-    undo = world.compensation()
-    world.cancel(dependant)
-    world.end(below)
     return head, undo
 
 

@@ -568,18 +568,6 @@ def test_compensations_of_a_redriven_task_wait_for_its_turn(is_nested, fails_ove
     assert world.is_clean()
 
 
-@pytest.mark.parametrize("is_nested", [False, True])
-def test_compensations_run_out_of_turn_if_the_head_waits_for_them(is_nested):
-    """EN-239. The head's subtask is behind a dependant of the cancelled task."""
-    world, head = cancelled_at_the_tail(is_nested=is_nested)
-    dependant = world.add(follower(world.task, sequence="other"))
-    below = world.starts(head, sequence="other")
-    world.advance(2 * SECOND)
-
-    world.end(world.compensation())
-    assert world.drain() == [dependant, below, head]
-
-
 @pytest.mark.parametrize("holds", [False, True])
 def test_redrive_warns_that_an_old_task_becomes_the_latest(holds):
     """One that holds its sequence keeps its place."""

@@ -203,6 +203,7 @@ class JournalState(msgspec.Struct, frozen=True, gc=False, array_like=True):
         not_before: The wall instant that a reschedule put in place of its spec's first start.
         has_id_keys: Whether the keys of its steps have its id in spite of a `step_key_prefix`.
         earlier_end: How it ended before its last redrive, if it had live children then.
+        joined: The position at which a reopened subtask joined its sequence; it orders equal ones.
     """
 
     rows: int
@@ -235,6 +236,7 @@ class JournalState(msgspec.Struct, frozen=True, gc=False, array_like=True):
     not_before: Instant | None = None
     has_id_keys: bool = False
     earlier_end: Ending | None = None
+    joined: int = 0
 
 
 class StatusChanged(msgspec.Struct, frozen=True, gc=False):

@@ -75,7 +75,7 @@ def _position(task: StoredTask, held_at: int | None) -> int | None:
     """As `sequences.nesting.position_of`; None if the task is in no sequence."""
     change = task.change
     journal = None if change is None else change.journal
-    if not task.spec.sequence or (journal is not None and journal.dormant):
+    if not task.spec.sequence or (journal and journal.dormant and journal.position is None):
         return None
     if journal is not None and journal.position is not None:
         return journal.position

@@ -48,7 +48,7 @@ from cronoq_server.engine.model import (
 )
 from cronoq_server.engine.mutations import OpenWait, StoredTask
 from cronoq_server.engine.placement.worker_index import CHANGES_LABEL, EXTENDED_LABEL, JOURNAL_LABEL
-from cronoq_server.engine.sequences.nesting import turn_to_compensate
+from cronoq_server.engine.sequences.undoing import awaited_turn
 from cronoq_server.engine.sequences.views import head_before, member_ids, waiting_in_sequence
 from cronoq_server.engine.steps.journal import Journal
 from cronoq_server.engine.tasks.overrides import current_spec
@@ -176,10 +176,8 @@ def _suspended_for(state: State, task: Task, journal: Journal) -> list[str]:
         branch = state.trees.branches.get(task.id)
         if branch is not None and not branch.is_quiet:
             found.append(f"before it compensates, {cancelled_work(branch)}")
-        elif not waits and (sequence := turn_to_compensate(state, task)) is not None:
-            found.append(
-                f"before it compensates, the turn after task {abs(next(sequence.order()))}"
-            )
+        elif not waits and (turn := awaited_turn(state, task)) is not None:
+            found.append(f"before it compensates, the turn after task {abs(turn.ahead)}")
         return found or ["its compensations"]
     return found
 

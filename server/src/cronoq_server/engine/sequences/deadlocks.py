@@ -11,8 +11,8 @@ that it waits for.
 It also starts from the subtasks that `nesting` could not decide. If their cycle has no such head,
 a subtask in it that waits for its turn fails; if possible, one that serves no compensation.
 
-And it starts from compensations that wait for a turn. In a cycle they run out of turn instead, and
-nothing fails.
+And it starts from compensations that wait for a turn. Their tree passes a head that has not begun.
+Otherwise they fail, but only if no other task can: they never run out of turn.
 
 A node of the search is a live task, by its id, or the cancelled work of a tree, by the negated id
 of its root. A member waits only for the first entry of its sequence. If an entry in between is part
@@ -22,15 +22,18 @@ of a cycle, that is found once it is the head.
 from __future__ import annotations
 
 from collections import defaultdict
-from itertools import chain, pairwise
+from collections.abc import Iterator
+from itertools import chain
 
 from cronoq_server.engine.core.lifecycle import Cause
 from cronoq_server.engine.core.records import Task
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.model import SECOND, Status
-from cronoq_server.engine.sequences.nesting import is_member, turn_to_compensate
+from cronoq_server.engine.sequences.nesting import is_member
 from cronoq_server.engine.sequences.table import Claim, Sequence
+from cronoq_server.engine.sequences.undoing import Turn, awaited_turn, pass_head
+from cronoq_server.engine.steps.compensation import is_compensating
 from cronoq_server.engine.tasks.ending import finish
 from cronoq_server.engine.trees.branches import starters_from
 from cronoq_server.engine.trees.following import awaited_tree
@@ -76,7 +79,7 @@ def _search(unit: UnitOfWork) -> bool:
     while watch.unchecked and len(graph.waits) + skipped // 10 < NODES_PER_STEP:
         task = state.tasks.live.get(watch.unchecked.pop())
         if task is not None and (
-            task.id in watch.nested or _is_waiting_head(state, task) or _undo_behind(state, task.id)
+            task.id in watch.nested or _is_waiting_head(state, task) or _undo_turn(state, task.id)
         ):
             heads.append(task.id)
             graph.explore(task.id)
@@ -84,18 +87,21 @@ def _search(unit: UnitOfWork) -> bool:
             skipped += 1
     watch.not_before = unit.now.mono + (len(graph.waits) + skipped // 10) * PAUSE_PER_NODE
     cycles = [cycle for head in reversed(heads) if (cycle := graph.break_cycle_from(head))]
-    messages = {}
-    for first, *rest in cycles:
-        if _undo_behind(state, first):
-            state.steps.journals[first].may_compensate = True
-            unit.waits_changed[first] = state.tasks.live[first]
-        else:
-            messages[first] = _message(state, state.tasks.live[first], rest)
-    for task_id, message in messages.items():
-        task = state.tasks.live.get(task_id)
-        if task is not None:  # else the end of another one has skipped it
-            finish(unit, task, Cause.FAILED_PERMANENTLY, message)
+    for task_id, message in [(first, _message(state, first, rest)) for first, *rest in cycles]:
+        if task_id in state.tasks.live:  # else the end of another one has skipped it
+            _break_at(unit, state.tasks.live[task_id], message)
     return bool(cycles)
+
+
+def _break_at(unit: UnitOfWork, task: Task, message: str) -> None:
+    state = unit.state
+    if not is_compensating(state, task.id):
+        finish(unit, task, Cause.FAILED_PERMANENTLY, message)
+    elif (turn := _undo_turn(state, task.id)) and _can_pass(state, turn):
+        pass_head(unit, turn)
+    elif turn:
+        state.steps.journals[task.id].deadlock = message
+        unit.waits_changed[task.id] = task
 
 
 def _is_waiting_head(state: State, task: Task) -> bool:
@@ -108,18 +114,25 @@ def _is_waiting_head(state: State, task: Task) -> bool:
     return bool(task.unmet) or _tree_before(state, task) is not None
 
 
-def _undo_behind(state: State, node: int) -> list[int]:
-    """The node, if any, behind which a task waits for a turn to compensate."""
-    journal = state.steps.journals.get(node)
-    if journal is None or journal.ending is None:
-        return []
-    sequence = turn_to_compensate(state, state.tasks.live[node])
-    return [] if sequence is None else _first_node(sequence)
+def _undo_turn(state: State, node: int) -> Turn | None:
+    """The turn that is all which keeps a task from its next compensation."""
+    journal, branch = state.steps.journals.get(node), state.trees.branches.get(node)
+    if journal is None or journal.ending is None or journal.waits or journal.deadlock:
+        return None
+    is_quiet = branch is None or branch.is_quiet
+    return awaited_turn(state, state.tasks.live[node]) if is_quiet else None
 
 
-def _first_node(sequence: Sequence) -> list[int]:
-    """The node of a sequence's first entry; a hold has none, since an operator ends it."""
-    key = next(sequence.order())
+def _can_pass(state: State, turn: Turn) -> bool:
+    """Whether a turn is only for compensations, and behind a head of whose tree nothing runs."""
+    head, journal = state.tasks.live.get(turn.ahead), state.steps.journals.get(turn.ahead)
+    if head is None or head.id in state.trees.branches or (journal and journal.suspended):
+        return False
+    return _is_waiting_head(state, head) and (turn.key < 0 or is_compensating(state, turn.key))
+
+
+def _node_of(sequence: Sequence, key: int) -> list[int]:
+    """The node of an entry; a hold has none, since an operator ends it."""
     return [key] if isinstance(sequence.entry(key), Task | Claim) else []
 
 
@@ -129,11 +142,14 @@ def _tree_before(state: State, task: Task) -> Branch | None:
     return branch if branch is not None and task.id in branch.waiting else None
 
 
-def _message(state: State, task: Task, others: list[int]) -> str:
+def _message(state: State, task_id: int, others: list[int]) -> str:
     names = [f"task {node}" if node > 0 else f"the tree of task {-node}" for node in others]
     if len(names) > NAMED_MAX:
         names[NAMED_MAX - 1 : -1] = ["further tasks"]
     path = ", which waits for ".join(names)
+    task = state.tasks.live[task_id]
+    if is_compensating(state, task_id):
+        return f"deadlock: its turn comes after {path}, which waits for it"
     if state.sequences.of(task.spec).head is not task:
         return f"deadlock: in {task.spec.sequence!r} it is behind {path}, which waits for it"
     return f"deadlock: it waits for {path}, which is behind it in {task.spec.sequence!r}"
@@ -181,19 +197,23 @@ class _WaitGraph:
             path.append(node)
             node = next(other for other in self.waits[node] if other in self._missing)
         cycle = path[path.index(node) :] if node in path else []
-        edges = enumerate(pairwise(cycle + cycle[:1]))
-        places = [at for at, (one, ahead) in edges if ahead in _undo_behind(self._state, one)]
-        if not places:
-            places = [at for at, one in enumerate(cycle) if self._blocks_member(one, cycle[at - 1])]
-        if not places:
-            queued = [at for at, each in enumerate(cycle) if self._is_queued_subtask(each)]
-            places = sorted(queued, key=lambda at: self._serves_compensation(cycle[at]))
-        if not places:
+        at = next(self._places_to_break(cycle), None)
+        if at is None:
             return []
-        at = places[0]
         del self._missing[cycle[at]]
         self._free.append(cycle[at])
         return cycle[at:] + cycle[:at]
+
+    def _places_to_break(self, cycle: list[int]) -> Iterator[int]:
+        """The indexes of the tasks at which a cycle can be broken, with the least harm first."""
+        state = self._state
+        turns = {at: turn for at, one in enumerate(cycle) if (turn := _undo_turn(state, one))}
+        yield from (at for at, turn in turns.items() if _can_pass(state, turn))
+        yield from (at for at, one in enumerate(cycle) if self._blocks_member(one, cycle[at - 1]))
+        queued = [at for at, one in enumerate(cycle) if self._is_queued_subtask(one)]
+        yield from (at for at in queued if not self._serves_compensation(cycle[at]))
+        yield from turns
+        yield from queued
 
     def _drop_free(self) -> None:
         """Removes from `_missing` every node whose waits can end."""
@@ -251,16 +271,26 @@ class _WaitGraph:
         subtasks = [w.subtask for w in journal.waits.values() if w.subtask] if journal else []
         if journal is not None and journal.ending is not None:
             awaited = [*subtasks, -task_id] if task_id in state.trees.branches else subtasks
-            awaited += _undo_behind(state, task_id)
+            if turn := _undo_turn(state, task_id):
+                awaited += _node_of(turn.sequence, turn.ahead)
             return awaited, len(awaited)
         if state.steps.is_dormant(task_id):
-            return [], 0
+            awaited = self._before_waking(task) if is_member(state, task) else []
+            return awaited, len(awaited)
         awaited = self._before_start(task)
         if journal is None or not journal.first:
             awaited += subtasks
         elif not awaited and len(subtasks) == len(journal.waits):
             return subtasks, min(1, len(subtasks))
         return awaited, len(awaited)
+
+    def _before_waking(self, task: Task) -> list[int]:
+        """What keeps the starters of a dormant subtask from their turns."""
+        awaited: list[int] = []
+        while self._state.steps.is_dormant(task.id):
+            task = self._state.tasks.live[task.spec.starter]
+            awaited += self._before_start(task)
+        return awaited
 
     def _before_start(self, task: Task) -> list[int]:
         """The parents, the tree and the entry of its sequence that keep a task from its turn."""
@@ -270,7 +300,8 @@ class _WaitGraph:
         if (branch := _tree_before(state, task)) is not None:
             awaited.append(-branch.task_id)
         if is_member(state, task):
-            awaited += [one for one in _first_node(state.sequences.of(task.spec)) if one != task.id]
+            sequence = state.sequences.of(task.spec)
+            awaited += [one for one in _node_of(sequence, next(sequence.order())) if one != task.id]
         return awaited
 
     def _children_of(self, parent: int) -> set[int]:

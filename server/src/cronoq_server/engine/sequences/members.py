@@ -72,7 +72,8 @@ def restore_sequences(state: State, chunks: Iterable[RecoveredChunk], live: Iter
             hold, journal = holds.get(task.id), state.steps.journals.get(task.id)
             position, arrival = (_arrival(task),) * 2 if hold is None else (hold.position, task.id)
             if journal is not None and journal.position is not None:
-                position = journal.position
+                position, arrival = journal.position, journal.joined or arrival
+                state.ids.pass_over(arrival)
             entries.append((position, arrival, 2, task))
     for position, _, _, entry in sorted(entries, key=itemgetter(0, 1, 2)):
         state.ids.pass_over(position)

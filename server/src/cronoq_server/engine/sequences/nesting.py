@@ -25,8 +25,11 @@ from cronoq_server.engine.trees.table import Branch, Role
 
 
 def is_member(state: State, task: Task) -> bool:
-    """Whether a live task is in a sequence; a dormant subtask has not joined its own yet."""
-    return bool(task.spec.sequence) and not state.steps.is_dormant(task.id)
+    """Whether a live task is in a sequence; a dormant subtask joins only for compensations."""
+    if not task.spec.sequence:
+        return False
+    journal = state.steps.journals.get(task.id)
+    return journal is None or not journal.dormant or journal.position is not None
 
 
 def position_of(state: State, entry: Entry) -> int:
@@ -98,7 +101,19 @@ def join_sequence(unit: UnitOfWork, task: Task) -> None:
     """Adds a task to its sequence."""
     unit.state.sequences.join(task)
     if task.spec.starter and (key := key_to_pass(unit.state, task)):
-        _pass(unit, task, key)
+        pass_entry(unit, task, key)
+
+
+def join_late(unit: UnitOfWork, subtask: Task) -> None:
+    """Adds a dormant subtask to its sequence: at the tail, or in the place of its hold."""
+    state = unit.state
+    journal, hold = state.steps.journals[subtask.id], state.sequences.holds.get(subtask.id)
+    if hold is None:
+        journal.position = journal.joined = state.ids.take() if state.ids.left() else state.ids.last
+    else:
+        journal.position = hold.position
+    unit.changed[subtask.id] = subtask
+    join_sequence(unit, subtask)
 
 
 def let_tree_pass(unit: UnitOfWork, head: Task, branch: Branch) -> None:
@@ -107,40 +122,17 @@ def let_tree_pass(unit: UnitOfWork, head: Task, branch: Branch) -> None:
     sequence = state.sequences.of(head.spec)
     for subtask in list((sequence.subtasks or {}).values()):
         if subtask is not head and branch.task_id in starters_from(state, subtask.spec.starter):
-            _pass(unit, subtask, head.id)
+            pass_entry(unit, subtask, head.id)
 
 
-def _pass(unit: UnitOfWork, subtask: Task, key: int) -> None:
+def pass_entry(unit: UnitOfWork, task: Task, key: int) -> None:
+    """Moves a member in front of an earlier entry, and stores its new position."""
     state = unit.state
-    passed = state.sequences.of(subtask.spec).entry(key)
+    passed = state.sequences.of(task.spec).entry(key)
     assert passed is not None
-    state.steps.journal(subtask).position = max(0, position_of(state, passed) - 1)
-    unit.changed[subtask.id] = subtask
-    unit.give_turn(state.sequences.move_before(subtask, key))
-
-
-def turn_to_compensate(state: State, task: Task) -> Sequence | None:
-    """The sequence whose turn a task still needs for its compensations; None if it has that.
-
-    A task that has run keeps its turn. But after a forced cancel, a redrive brings compensations
-    back to the tail, where the task or a dormant subtask may be cancelled again.
-    """
-    journal = state.steps.journals[task.id]
-    if not task.put_back or journal.may_compensate or not journal.compensations:
-        return None
-    for owner in starters_from(state, task.id):
-        if (sequence := _sequence_with(state, owner)) is not None:
-            first = abs(next(sequence.order()))
-            return None if owner in starters_from(state, first) else sequence
-    return None
-
-
-def _sequence_with(state: State, task_id: int) -> Sequence | None:
-    """The sequence in which a task is a member or has a claim."""
-    branch, task = state.trees.branches.get(task_id), state.tasks.live.get(task_id)
-    if branch is not None and branch.sequence is not None and branch.position is not None:
-        return branch.sequence.sequence
-    return state.sequences.of(task.spec) if task is not None and is_member(state, task) else None
+    state.steps.journal(task).position = max(0, position_of(state, passed) - 1)
+    unit.changed[task.id] = task
+    unit.give_turn(state.sequences.move_before(task, key))
 
 
 def deadlock(state: State, subtask: Task) -> str:
@@ -150,6 +142,9 @@ def deadlock(state: State, subtask: Task) -> str:
     before (`unit.newly_awaited`): at a cancel, or at the turn of a redrive that keeps it.
     """
     own_sequence = state.sequences.of(subtask.spec)
+    if state.steps.is_dormant(subtask.id):  # even as the head, it waits for its starters
+        state.sequences.watch.nested[subtask.id] = None
+        return ""
     if own_sequence.head is subtask:
         return ""
     starters = list(starters_from(state, subtask.spec.starter))

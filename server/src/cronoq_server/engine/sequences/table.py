@@ -204,9 +204,10 @@ class Sequences:
         else:
             assert sequence.behind is not None
             del sequence.behind[task.id]
+        if task.spec.starter:
+            self.watch.nested.pop(task.id, None)
         if sequence.subtasks:
             sequence.subtasks.pop(task.id, None)
-            self.watch.nested.pop(task.id, None)
             self._stop_waiting(task, sequence)
         head = self._move_on(sequence, sequence_of(task.spec), was_held)
         return None if head is before else head

@@ -7,6 +7,7 @@ from cronoq_server.engine.core.records import Task
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.model import EntryState, Status
 from cronoq_server.engine.mutations import Ending
+from cronoq_server.engine.sequences.undoing import owes_turn
 from cronoq_server.engine.steps.waits import drop_waits
 from cronoq_server.engine.trees.branches import task_compensates
 
@@ -19,13 +20,15 @@ ENDS_AFTER_COMPENSATION = {
 
 
 def defer_end(unit: UnitOfWork, task: Task, cause: Cause, message: str) -> bool:
-    """Keeps a task live if it has compensations to run; returns whether it does.
+    """Keeps a task live if compensations need it; returns whether it does.
 
     The task must hold no lease and no place in a queue. `compensation.advance` takes it from here.
     """
     state = unit.state
     journal = state.steps.journals.get(task.id)
-    if journal is None or not journal.compensations or journal.ending or task.id in unit.forced:
+    if journal is None or journal.ending or task.id in unit.forced:
+        return False
+    if not (journal.compensations or (journal.dormant and owes_turn(state, task))):
         return False
     status = next_status(task.status, cause)
     if status not in ENDS_AFTER_COMPENSATION:
@@ -62,6 +65,6 @@ def close_journal(unit: UnitOfWork, task: Task) -> None:
             state.timers.wall.disarmed()
     journal.ending = None
     journal.restarting = journal.dormant = False
-    journal.position = None
+    journal.position, journal.joined = None, 0
     unit.waits_changed.pop(task.id, None)
     unit.closed_journals[task.id] = state.steps.remove(task)

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from cronoq_server.engine.core.lifecycle import Cause
 from cronoq_server.engine.core.records import Task
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
@@ -17,7 +18,7 @@ from cronoq_server.engine.filters import COMPENSATION_TAG
 from cronoq_server.engine.model import EntryKind, EntryState, Status
 from cronoq_server.engine.mutations import JournalEntry, OpenWait
 from cronoq_server.engine.schedules.starts import miss_if_late
-from cronoq_server.engine.sequences.nesting import turn_to_compensate
+from cronoq_server.engine.sequences.undoing import take_turns
 from cronoq_server.engine.steps.closing import ENDS_AFTER_COMPENSATION
 from cronoq_server.engine.steps.fold import fold
 from cronoq_server.engine.steps.journal import UNREADABLE, Journal
@@ -31,10 +32,11 @@ def advance(unit: UnitOfWork, task: Task, journal: Journal) -> None:
     branch = unit.state.trees.branches.get(task.id)
     if journal.waits or journal.reading or (branch is not None and not branch.is_quiet):
         return
-    if (sequence := turn_to_compensate(unit.state, task)) is not None:
-        unit.state.sequences.await_move(sequence, task.id)
+    if (turn := take_turns(unit, task)) is None:
+        journal.deadlock = ""
+    elif not journal.deadlock:
+        unit.state.sequences.await_move(turn.sequence, task.id)
         return
-    journal.may_compensate = True
     if journal.registered is None and journal.compensations:
         unit.read_journal(task, journal)
         return
@@ -70,8 +72,13 @@ def _submit(unit: UnitOfWork, task: Task, journal: Journal, registration: Journa
         compensation_ended(unit, journal, row)
         return False
     tags = tuple(sorted({**dict(spec.tags), COMPENSATION_TAG: name}.items()))
+    if journal.deadlock:
+        spec = replace(spec, supersede=0)
     subtask = submit_subtask(unit, task, replace(spec, tags=tags), name, compensates=True)
     open_wait(unit, task, journal, OpenWait(name, subtask=subtask.id, compensates=True))
+    if journal.deadlock:  # it exists only so that an operator can redrive it
+        finish(unit, subtask, Cause.FAILED_PERMANENTLY, journal.deadlock)
+        return True
     miss_if_late(unit, subtask)
     fail_if_deadlocked(unit, subtask)
     return True

@@ -4,6 +4,7 @@ A redrive reopens a whole tree in one commit, but its task is *deferred* until i
 sequence and the cancelled work of its last run has stopped. Meanwhile the relative time limits of
 its waits have not started, and its reopened subtasks are *dormant*: they are live, but in no
 sequence and without timers. Each of them is then deferred in the same way, until its own turn.
+Only compensations make one join its sequence earlier (`sequences.undoing`).
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from msgspec.structs import replace
 from cronoq_server.engine.core.records import Task
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.schedules.starts import book_again
-from cronoq_server.engine.sequences.nesting import join_sequence
+from cronoq_server.engine.sequences.nesting import is_member, join_late, join_sequence
 from cronoq_server.engine.sequences.turns import take_turn
 from cronoq_server.engine.steps.journal import Journal
 from cronoq_server.engine.tasks.admission import arm_instants, drop_past
@@ -51,11 +52,12 @@ def _resume(unit: UnitOfWork, task: Task, journal: Journal) -> None:
 def _wake(unit: UnitOfWork, subtask: Task) -> None:
     state = unit.state
     journal = state.steps.journals[subtask.id]
+    if subtask.spec.sequence and not is_member(state, subtask):
+        join_late(unit, subtask)
     journal.dormant = False
-    if subtask.spec.sequence and subtask.id not in state.sequences.holds:
-        journal.position = state.ids.take() if state.ids.left() else state.ids.last
     if not journal.suspended:
         drop_past(subtask, unit.now.wall)
-    enter(unit, subtask)
+    arm_instants(state, subtask)
+    book_again(state, subtask)
     unit.changed[subtask.id] = subtask
     unit.unblocked.append(subtask)

@@ -41,7 +41,7 @@ class Journal(msgspec.Struct, gc=False, eq=False):
         reading: Number of the read of its rows that is under way; 0 = none.
         late_signals: The rows that were appended since that read was requested.
         registered: The compensations still to run, in order of registration; None until read.
-        may_compensate: Whether its compensations have got their turn, or skip it in a deadlock.
+        deadlock: Why its compensations fail rather than wait for their turn; empty = they wait.
         awaits_newer_worker: The last attempt that outdated code gave back, and the mono instant
             from which on that fails the task.
     """
@@ -72,7 +72,7 @@ class Journal(msgspec.Struct, gc=False, eq=False):
     reading: int = 0
     late_signals: tuple[JournalEntry, ...] = ()
     registered: list[JournalEntry] | None = None
-    may_compensate: bool = False
+    deadlock: str = ""
     tried: tuple[str, ...] = ()
     has_change: bool = False
     has_id_keys: bool = False
@@ -80,6 +80,7 @@ class Journal(msgspec.Struct, gc=False, eq=False):
     priority: int = 0
     not_before: int | None = None
     earlier_end: Ending | None = None
+    joined: int = 0
 
     @classmethod
     def restored(cls, stored: JournalState) -> Journal:
@@ -108,6 +109,7 @@ class Journal(msgspec.Struct, gc=False, eq=False):
             priority=stored.priority,
             not_before=stored.not_before,
             earlier_end=stored.earlier_end,
+            joined=stored.joined,
         )
 
     def stored(self, started: bool, deferred: bool = False) -> JournalState:
@@ -140,6 +142,7 @@ class Journal(msgspec.Struct, gc=False, eq=False):
             priority=self.priority,
             not_before=self.not_before,
             earlier_end=self.earlier_end,
+            joined=self.joined,
         )
 
     def limit_passed(self, settings: EngineSettings, rows: int, size: int) -> str:
