@@ -3,13 +3,30 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from cronoq_server.engine import events
-from cronoq_server.engine.model import SECOND, Status
+from cronoq_server.engine.model import SECOND, Rewind, Status
 from cronoq_server.engine.tasks import readiness
+from cronoq_server.runtime.histories import HistoryLoader
 from tests.engine.harness import spec
 from tests.engine.journals import receive, sleep, subtask
 from tests.engine.trees import Trees
+
+
+class LedgerReader:
+    """The reads of a store that a redrive makes, answered from a world's ledger."""
+
+    def __init__(self, ledger):
+        self._ledger = ledger
+
+    async def load_tasks(self, ids):
+        """See `Store.load_tasks`."""
+        return [self._ledger.stored(each) for each in ids]
+
+    async def load_journal(self, task_id):
+        """See `JournalStore.load_journal`."""
+        return list(self._ledger.journals[task_id])
 
 
 def successes(world, *tasks):
@@ -80,3 +97,33 @@ def test_reopened_first_never_makes_a_loser_of_a_subtask_that_has_succeeded(repa
         assert [name for name, (_, content) in world.entries().items() if content] == ["b"]
     else:
         assert dict(answer.details)["cause"] == "several_winners"
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize("how", ["lost", "interrupted", "loses now", "forgotten", "undone", "runs"])
+async def test_redrive_names_the_skipped_compensation_of_a_subtask_that_it_leaves(how, is_nested):
+    """A subtask that runs again keeps its compensation."""
+    world = Trees()
+    world.task = world.add(spec())
+    late = events.WaitSpec("late", limit_at=world.wall + SECOND)
+    (courier,) = world.waits(world.task, subtask("courier"), late, first="race")
+    undoer = world.starts(courier) if is_nested else courier
+    world.registers(undoer)
+    world.waits(undoer, receive())
+    if how in ("lost", "interrupted", "undone"):
+        world.advance(SECOND)
+    if how == "interrupted":
+        world.compensation()
+    elif how == "undone":
+        world.end(world.compensation())
+    world.force(world.task)
+    if how == "loses now":
+        world.advance(SECOND)
+    event = world.redrive_event(Rewind("") if how == "forgotten" else None, dry_run=True)
+    loader = HistoryLoader(LedgerReader(world.ledger), 2**20)
+    await loader.add(event.found[world.task], event.rewind)
+    await loader.add_left_behind()
+    answer = world.ask(replace(event, histories=loader.histories))
+
+    named = [warning.rpartition(": ")[2] for warning in answer.warnings]
+    assert named == ([] if how in ("undone", "runs") else [f"'undo' of task {undoer}"])

@@ -9,7 +9,10 @@ from msgspec.structs import replace
 from cronoq_server.engine.events import Histories
 from cronoq_server.engine.model import Refusal, Rewind, Status
 from cronoq_server.engine.mutations import JournalEntry, StoredTask
+from cronoq_server.engine.steps.fold import fold
+from cronoq_server.engine.steps.journal import size_of
 from cronoq_server.engine.steps.repair import plan_repair
+from cronoq_server.engine.steps.skipped import rows_to_check, unsuccessful
 from cronoq_server.engine.tasks.redrive import REDRIVABLE
 from cronoq_server.runtime.named import first_outputs
 from cronoq_server.stores.base import JournalStore, Store, Unreadable
@@ -40,6 +43,7 @@ class HistoryLoader:
         self._tree_bytes_max = tree_bytes_max
         self._store = store
         self._rows = self._bytes = 0
+        self._unsuccessful: list[int] = []
 
     @property
     def is_full(self) -> bool:
@@ -70,6 +74,22 @@ class HistoryLoader:
                 self.histories.too_large.add(task.task_id)
                 return
 
+    async def add_left_behind(self) -> None:
+        """Loads the unsuccessful subtasks that are not reopened, for a warning, while they fit."""
+        histories = self.histories
+        wanted = [each for each in self._unsuccessful if each not in histories.subtasks]
+        while wanted:
+            some, wanted = wanted[:SUBTASKS_AT_ONCE], wanted[SUBTASKS_AT_ONCE:]
+            for task in await self._store.load_tasks(some):
+                if self.is_full:
+                    return
+                count = rows_to_check(task)
+                self._rows += 1 + count
+                if count and (rows := await load_rows(self._store, task.task_id, count)):
+                    histories.subtasks[task.task_id], histories.journals[task.task_id] = task, rows
+                    self._bytes += _size(task) + sum(map(size_of, rows))
+                    wanted += unsuccessful(fold(rows))
+
     async def _add_starters(self, task: StoredTask) -> None:
         """Loads the starters above a subtask with their journals, up to the first that is gone."""
         starter_id = task.spec.starter
@@ -93,8 +113,10 @@ class HistoryLoader:
         self._rows += len(rows)
         self._bytes += end.journal.size
         repair = plan_repair(end, rows, rewind)
-        waits = () if isinstance(repair, Refusal) else repair.reopened
-        return [wait.subtask for wait in waits if wait.subtask]
+        if isinstance(repair, Refusal):
+            return []
+        self._unsuccessful += unsuccessful((*repair.kept, *repair.forgotten))
+        return [wait.subtask for wait in repair.reopened if wait.subtask]
 
 
 def _size(task: StoredTask) -> int:

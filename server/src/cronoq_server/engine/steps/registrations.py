@@ -38,7 +38,7 @@ def stale_refusal(task: StoredTask, repair: Repair, rewind: Rewind) -> Refusal |
         return None
     message = (
         f"going back gives the later steps of task {task_id} new idempotency keys, but keeps "
-        f"compensations that may hold the old ones: {_listed(names)}; redrive from the first that "
+        f"compensations that may hold the old ones: {listed(names)}; redrive from the first that "
         "undoes such a step, or confirm that none does with keep_compensations "
         "(--keep-compensations)"
     )
@@ -50,7 +50,7 @@ def skipped_warning(forgotten: Sequence[JournalEntry]) -> str:
     if not (names := _registered(forgotten)):
         return ""
     advice = "undo yourself what the handler does not register again for the same effect"
-    return f"compensations that never ran are forgotten; {advice}: {_listed(names)}"
+    return f"compensations that never ran are forgotten; {advice}: {listed(names)}"
 
 
 def _stable_values(task: StoredTask, repair: Repair) -> set[str]:
@@ -110,5 +110,6 @@ def _registered(entries: Sequence[JournalEntry]) -> list[str]:
     return [repr(entry.name) for entry in entries if entry.spec is not None]
 
 
-def _listed(names: list[str]) -> str:
+def listed(names: list[str]) -> str:
+    """The first few names, and how many more there are."""
     return ", ".join(names[:5]) + (f" and {len(names) - 5} more" if len(names) > 5 else "")

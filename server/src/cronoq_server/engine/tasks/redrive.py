@@ -45,6 +45,7 @@ from cronoq_server.engine.steps.repair import (
     plan_repair,
     repeated_steps,
 )
+from cronoq_server.engine.steps.skipped import left_behind_warning, unsuccessful
 from cronoq_server.engine.steps.suspension import suspend
 from cronoq_server.engine.tasks.admission import derive_instants, drop_past
 from cronoq_server.engine.tasks.ending import refuse_unknown
@@ -130,6 +131,7 @@ def redrive_stored(
     warnings = (
         "" if lineage is None else lineage.warning,
         skipped_warning(repair.forgotten),
+        left_behind_warning(_left_behind(plans), histories),
         _overwrite_warning(unit.state, stored),
     )
     answer = Redriven(
@@ -153,6 +155,13 @@ def redrive_stored(
             _revive(unit, plan, histories)
         unit.newly_awaited.append(stored.task_id)
     return answer
+
+
+def _left_behind(plans: list[_Plan]) -> list[int]:
+    """The unsuccessful subtasks for which no wait opens again."""
+    reopened = {wait.subtask for plan in plans for wait in plan.waits}
+    entries = (entry for plan in plans for entry in (*plan.repair.kept, *plan.repair.forgotten))
+    return [subtask for subtask in unsuccessful(entries) if subtask not in reopened]
 
 
 def _overwrite_warning(state: State, stored: StoredTask) -> str:

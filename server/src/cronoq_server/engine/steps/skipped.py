@@ -1,0 +1,51 @@
+"""Finds the compensations that a forced cancel skipped in subtasks which a redrive leaves behind.
+
+Those subtasks have lost a `first`, are forgotten, or keep their failure, so their effects remain.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from cronoq_server.engine.events import Histories
+from cronoq_server.engine.model import FIRST_TERMINAL, EntryKind, EntryState, Status
+from cronoq_server.engine.mutations import JournalEntry, StoredTask
+from cronoq_server.engine.steps.fold import fold
+from cronoq_server.engine.steps.registrations import listed
+
+
+def unsuccessful(entries: Iterable[JournalEntry]) -> list[int]:
+    """The subtasks of these entries that had not succeeded when their waits ended."""
+    waits = (entry for entry in entries if entry.kind == EntryKind.SUBTASK)
+    return [wait.subtask for wait in waits if wait.subtask and wait.state != EntryState.DONE]
+
+
+def rows_to_check(task: StoredTask) -> int:
+    """How many journal rows a task has, if it has ended without success."""
+    end = task.change
+    if end is None or end.status < FIRST_TERMINAL or end.status == Status.SUCCEEDED:
+        return 0
+    return end.journal.rows if end.journal else 0
+
+
+def left_behind_warning(subtasks: Iterable[int], histories: Histories) -> str:
+    """Names the skipped compensations of these subtasks and of theirs; empty if there are none."""
+    names: list[str] = []
+    queue = list(subtasks)
+    for task_id in queue:
+        if task_id in histories.subtasks and rows_to_check(histories.subtasks[task_id]):
+            entries = fold(histories.journals.get(task_id, ()))
+            names += [f"{each.name!r} of task {task_id}" for each in entries if _is_skipped(each)]
+            queue += unsuccessful(entries)
+    if not names:
+        return ""
+    return (
+        "a forced cancel skipped compensations of subtasks that do not run again; "
+        f"undo their work yourself: {listed(names)}"
+    )
+
+
+def _is_skipped(entry: JournalEntry) -> bool:
+    """Whether a compensation was only registered, or its wait was dropped without an outcome."""
+    is_dropped = entry.state == EntryState.FAILED and bool(entry.subtask) and not entry.status
+    return entry.kind == EntryKind.COMPENSATION and (entry.spec is not None or is_dropped)
