@@ -17,6 +17,7 @@ RARE = (
     "dependant-ignores-the-tree",
     "occurrence-ignores-the-tree",
     "redriven-subtask-outlives-its-starter",
+    "dormant-subtask-does-not-join",
     "subtasks-reopen-at-once",
     "cycles-of-sequences-not-found",
     "cycles-of-dependencies-not-found",

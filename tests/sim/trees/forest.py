@@ -34,6 +34,7 @@ class Node:
         position: Its place in its sequence; None if it is not known.
         has_started: Whether this run has had an attempt, or one of its reopened subtasks has.
         reopened_by: The task whose redrive began this run, if that is another one.
+        within: The starters in whose turns this run takes place.
         remains: What its last end left behind.
         awaited: What has to be quiet before this run starts, each with the invariant that says so.
         part_of: The remains that it belongs to.
@@ -53,6 +54,7 @@ class Node:
     is_live: bool = True
     has_started: bool = False
     reopened_by: Node | None = None
+    within: tuple[Node, ...] = ()
     remains: Remains | None = None
     awaited: list[tuple[str, Remains]] = field(default_factory=list)
     part_of: list[Remains] = field(default_factory=list)
@@ -137,6 +139,7 @@ class Forest:
         self.nodes[node.id] = self.live[node.id] = node
         if starter is not None:
             starter.subtasks.append(node)
+            node.within = (starter, *starter.within)
             node.is_released = starter.is_released
             for remains in starter.part_of:
                 remains.tasks.add(node)

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from cronoq_server.engine.changes import outdated, tried
 from cronoq_server.engine.model import Refusal, Status
-from cronoq_server.engine.sequences import deadlocks, members, nesting, superseding, turns
+from cronoq_server.engine.sequences import deadlocks, members, nesting, superseding, turns, undoing
 from cronoq_server.engine.steps import compensation
 from cronoq_server.engine.steps.repair import not_redrivable
 from cronoq_server.engine.tasks import cancellation, selection
@@ -35,7 +35,7 @@ from tests.sim.trees.oracle import (
     SEQUENCE,
 )
 from tests.sim.trees.redrives import ABANDONED, RECEIVED, REFUSED, UNDONE, WARNED
-from tests.sim.trees.turns import GAP, REOPENED, TURN
+from tests.sim.trees.turns import GAP, REOPENED, TURN, UNDO_TURN
 
 
 def _around(function: Callable[..., Any], wrapper: Callable[..., Any]) -> Mutant:
@@ -143,6 +143,11 @@ BREAKS: dict[str, tuple[Mutant, str]] = {
     "compensation-ignores-the-tree": (
         _around(compensation.advance, _compensates_at_once),
         COMPENSATION,
+    ),
+    "compensation-ignores-its-turn": (_returns(undoing._first_missing), UNDO_TURN),
+    "dormant-subtask-does-not-join": (
+        _around(undoing.take_turns, lambda _, unit, task: undoing.awaited_turn(unit.state, task)),
+        UNDO_TURN,
     ),
     "redriven-subtask-outlives-its-starter": (_returns(branches._abandon_unlinked), ORPHAN),
     "losers-cancelled-after-the-reports": (_losers_cancelled_after_the_reports, LOSER),

@@ -201,6 +201,7 @@ class TreeOracle:
         for each in run:
             if each.is_live and not each.has_started and (each is node or not node.is_compensation):
                 self._check_first_start(each, node, step)
+        self.turns.check_compensations(node)
 
     def _check_first_start(self, node: Node, running: Node, step: Durable) -> None:
         awaited = list(node.awaited)

@@ -348,11 +348,18 @@ class TreeWorld(journals.JournalWorld):
             return any(one and one.journal and one.journal.compensations for one in states)
 
         if node := self._any(lambda n: n.is_live and n.sequence and can_compensate(n)):
-            await self._cancel_by_id(node, force=True)
-            await self._admit(self._root(node.spec.sequence))
+            top = self.rng.choice([n for n in node.path_below(None) if n.is_live])
+            tree = [each for each in (top, *top.below()) if each.is_live]
+            await self._cancel_by_id(top, force=True)
+            names = {each.spec.sequence for each in tree} & {*SHARED, node.spec.sequence}
+            await self._admit(*map(self._root, sorted(names)))
             await self.pause(SECOND)
-            await self.ask(partial(events.Redrive, target=node.id))
-            await self._cancel_by_id(node, force=False)
+            await self.ask(partial(events.Redrive, target=top.id))
+            await self._cancel_by_id(self.rng.choice((top, self.rng.choice(tree))), force=False)
+            if self.leader and self.unlucky(0.2):
+                await self.pause(2 * SECOND)
+                self.count("takeover")
+                self.lapse()
 
     async def _repair(self) -> None:
         if node := self._any(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from itertools import product
 
 from cronoq_server.engine import effects, events
 from cronoq_server.engine.model import EdgeCondition, Status
@@ -14,6 +15,7 @@ from tests.sim.trees.history import Durable
 TURN = "the tasks of a sequence start in order, and one at a time unless one is below the other"
 REOPENED = "reopened subtasks and time limits start at their starter's turn"
 GAP = "nothing passes a task that holds its sequence"
+UNDO_TURN = "a compensation runs beside no other holder of a sequence above it"
 
 _GAPS = (Status.FAILED, Status.DEAD_LETTERED, Status.SKIPPED, Status.MISSED)
 
@@ -21,6 +23,12 @@ _GAPS = (Status.FAILED, Status.DEAD_LETTERED, Status.SKIPPED, Status.MISSED)
 def _is_untaken_branch(node: Node) -> bool:
     conditions = [edge.condition for edge in node.spec.dependencies]
     return node.status == Status.SKIPPED and EdgeCondition.ON_FAILURE in conditions
+
+
+def _are_rivals(one: Node, other: Node) -> bool:
+    """Whether two tasks need separate turns of one sequence."""
+    is_nested = one is other or one in other.starters or other in one.starters
+    return bool(one.sequence) and one.sequence == other.sequence and not is_nested
 
 
 class Turns:
@@ -46,6 +54,10 @@ class Turns:
             for event in step.events(events.Redrive)
             if isinstance(answer := step.answer(event.call), effects.Redriven)
         }
+        for node in sorted(nodes, key=lambda each: each.id):
+            # Only a subtask redriven alone, with nobody waiting, leaves its starters' turns.
+            is_alone = not node.starter or (node.id in by_id and not by_id[node.id].starter_waits)
+            node.within = () if is_alone else (node.starter, *node.starter.within)
         for node in nodes:
             together = [node]
             while together[-1].starter in nodes and together[-1].id not in by_id:
@@ -88,6 +100,14 @@ class Turns:
         )
         if obstacle := self._obstacle(node):
             self._broken(GAP if obstacle in self.holders else TURN, f"{node} passed {obstacle}")
+
+    def check_compensations(self, node: Node) -> None:
+        """A run of any task starts. A compensation holds its turns from its start to its end."""
+        for other in self._forest.live.values():
+            if other.has_started and (node.is_compensation or other.is_compensation):
+                for mine, theirs in product((node, *node.within), (other, *other.within)):
+                    if _are_rivals(mine, theirs):
+                        self._broken(UNDO_TURN, f"{node} of {mine} ran beside {other} of {theirs}")
 
     def check_reopened(self, node: Node, what: str) -> None:
         """Something happens below a redriven task that has had no attempt since."""
