@@ -26,11 +26,15 @@ TEST_TOOLS = (
     "pytest-asyncio",
     "pyyaml",
     "schemathesis",
+    "standardwebhooks",
+    "trustme",
 )
 DEFAULT_TESTS = (
     "tests/api",
     "tests/cli",
     "tests/engine/test_cron.py",
+    "tests/figures",
+    "tests/outbox",
     "tests/stores/test_postgres.py",
     "sdk-python/tests",
 )
