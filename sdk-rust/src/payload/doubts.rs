@@ -17,6 +17,7 @@ pub(crate) enum Doubt {
     TextOrBytes,
     RefusedBytes,
     ChangedNumber,
+    UnseenNumber,
     Undecided,
 }
 
@@ -34,6 +35,10 @@ impl Doubt {
             Self::ChangedNumber => {
                 "an untyped JSON value turns NaN and infinity into null, and an integer beyond 64 bits \
                  into a float; declare the field as f64, i128 or u128, or send a string"
+            }
+            Self::UnseenNumber => {
+                "it has NaN, infinity or an integer beyond 64 bits, and it could not be told whether \
+                 the callback of Codec::decode keeps it; send a string"
             }
             Self::Undecided => {
                 "it could not be told whether a flattened struct or an enum keeps the value; use a \

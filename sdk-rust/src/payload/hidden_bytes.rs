@@ -20,16 +20,15 @@
 
 use rmpv::Value;
 
-use crate::payload::doubts::{Doubt, refuse_or_warn};
+use crate::payload::doubts::Doubt;
 use crate::payload::excerpt::{Cut, Gap};
 use crate::payload::marks::Marks;
 use crate::payload::msgpack::decode_as_json_would;
 use crate::payload::read_typed::ReadTyped;
 use crate::payload::reader::Reader;
-use crate::payload::trials::{
-    PROBE_LENGTH_MAX, Place, Syntax, Trials, cuts_for, find_places, value_at,
-};
-use crate::payload::watched::{Cause, Seen, observe};
+use crate::payload::reading::Reading;
+use crate::payload::trials::{PROBE_LENGTH_MAX, Place, Trials, cuts_for, find_places, value_at};
+use crate::payload::watched::{Cause, observe};
 
 /// A tag takes a number for the index of a variant, but only if it is written with 8 or 64 bits.
 const PROBE_NUMBER: u64 = 1 << 40;
@@ -45,40 +44,33 @@ enum Field {
     Unknown,
 }
 
-/// Corrects the reading that was `seen`. The last call of `read`, if any, has the right value.
-pub(crate) fn correct(
-    payload: &[u8],
-    syntax: Syntax,
-    marks: Marks<'_>,
-    seen: &Seen,
-    is_strict: bool,
-    read: &mut ReadTyped<'_>,
-) -> Result<(), String> {
+/// Corrects `reading`. The last call of `read`, if any, has the right value.
+pub(crate) fn correct(reading: &Reading<'_>, read: &mut ReadTyped<'_>) -> Result<(), String> {
+    let Reading { payload, marks, ref seen, .. } = *reading;
     if !marks.has_base64 || marks.is_all_text() || (seen.type_name.is_some() && !seen.may_buffer) {
         return Ok(());
     }
-    let report = |name: &str, doubt| refuse_or_warn(seen.type_name, name, doubt, is_strict);
-    let Some(mut whole) = (syntax.parse)(payload) else {
-        return report("", Doubt::Undecided);
+    let Some(mut whole) = reading.parse() else {
+        return reading.report("", Doubt::Undecided);
     };
     let places =
         find_places(&whole, marks, &|text, is_base64| is_base64 && text.as_str() != Some(""));
     if places.is_empty() {
         return Ok(());
     }
-    let mut trials = Trials::new(&whole, payload, marks, seen, read);
+    let mut trials = Trials::new(&whole, reading, read);
     let fields = trials.fields(&places, cuts_for(payload, &places));
     let mut with_bytes = Vec::new();
     for (place, field) in places.into_iter().zip(fields) {
         match field {
             Field::Bytes => with_bytes.push(place.path),
             Field::CatchAll | Field::Other => {}
-            Field::TextOrBytes => report(place.name, Doubt::TextOrBytes)?,
-            Field::Unknown => report(place.name, Doubt::Undecided)?,
+            Field::TextOrBytes => reading.report(place.name, Doubt::TextOrBytes)?,
+            Field::Unknown => reading.report(place.name, Doubt::Undecided)?,
         }
     }
     if with_bytes.is_empty() {
-        return (syntax.read)(payload, marks, read);
+        return reading.repeat(read);
     }
     for path in with_bytes {
         let text = value_at(&mut whole, &path);
@@ -87,10 +79,10 @@ pub(crate) fn correct(
     let outcome = read_value(&whole, marks, read);
     // An excerpt may lack what only `serde_json` reads, such as an integer beyond 64 bits.
     if outcome.is_err()
-        && (syntax.parse)(payload).is_some_and(|sent| read_value(&sent, marks, read).is_err())
+        && reading.parse().is_some_and(|sent| read_value(&sent, marks, read).is_err())
     {
-        report("", Doubt::Undecided)?;
-        return (syntax.read)(payload, marks, read);
+        reading.report("", Doubt::Undecided)?;
+        return reading.repeat(read);
     }
     outcome
 }

@@ -360,3 +360,18 @@ fn base64_in_the_details_of_a_failure_is_decoded() {
     let failure = crate::FailureInfo { code: String::new(), details_json };
     assert_eq!(failure.details::<File<ByteBuf>>().unwrap().data, bytes());
 }
+
+#[test]
+fn text_beside_bytes_keeps_its_letters() {
+    let strings = json!(["AAAAAAAA", "abcd", "AP8=", "abcd", "", "éé", "abc"]);
+    let parts: [&[u8]; 7] = [&[0; 6], b"abcd", &[0, 255], b"abcd", b"", "éé".as_bytes(), b"abc"];
+    let (form, data) = ("base64;strings=0+1+1+1", parts.map(ByteBuf::from));
+    let sent = json!({"own": strings, "data": strings});
+    assert_reads_as(form, &sent, &Flattened { own: data.clone(), file: File { data } });
+    let marked = format!("{MARKED};strings=0+1+1");
+    decode::<Vec<Vec<u8>>>(&JsonCodec, br#"["abcd","AP8="]"#, &marked).unwrap_err();
+    let (sent, expected) = (json!(["abcd", "AP8="]), [ByteBuf::from("abcd"), bytes()]);
+    assert_reads_as("base64;strings=0+1+1;text=*", &sent, &expected);
+    // These counts are those of another payload.
+    assert_reads_as("base64;strings=1+1", &json!(["AP8="]), &[bytes()]);
+}

@@ -1,36 +1,34 @@
-//! Finds the values that a type has lost without an error: numbers that a JSON `Value` cannot hold,
+//! Finds the values that a type has lost without an error: numbers that an untyped value cannot hold,
 //! and bytes that a buffered `Vec<u8>` has refused, so that another variant was chosen.
 
 use std::collections::BTreeSet;
 
 use rmpv::Value;
 
-use crate::payload::doubts::{Doubt, refuse_or_warn};
+use crate::payload::doubts::Doubt;
 use crate::payload::excerpt::{Cut, Gap};
-use crate::payload::marks::Marks;
 use crate::payload::read_typed::ReadTyped;
-use crate::payload::trials::{Place, Syntax, Trials, cuts_for, find_places};
-use crate::payload::watched::{Cause, NOT_A_BYTE, Seen};
+use crate::payload::reader::opaque_probe;
+use crate::payload::reading::Reading;
+use crate::payload::trials::{Place, Trials, cuts_for, find_places};
+use crate::payload::watched::{Cause, NOT_A_BYTE};
 
 /// Go and JavaScript write a float below this without an exponent or a fraction.
 const PLAIN_FLOAT_MAX: f64 = 1e21;
 
-/// Checks the reading that was `seen`. The last call of `read`, if any, has the same value again.
-pub(crate) fn check(
-    payload: &[u8],
-    syntax: Syntax,
-    marks: Marks<'_>,
-    seen: &Seen,
-    is_strict: bool,
-    read: &mut ReadTyped<'_>,
-) -> Result<(), String> {
-    let report = |name: &str, doubt| refuse_or_warn(seen.type_name, name, doubt, is_strict);
+/// Checks `reading`. The last call of `read`, if any, has the same value again.
+pub(crate) fn check(reading: &Reading<'_>, read: &mut ReadTyped<'_>) -> Result<(), String> {
+    let Reading { payload, syntax, marks, ref seen, .. } = *reading;
+    if seen.type_name.is_none() {
+        let is_safe = !has_unfit_number(reading);
+        return if is_safe { Ok(()) } else { reading.report("", Doubt::UnseenNumber) };
+    }
     let may_round = syntax.is_json && !seen.extremes.is_empty();
     let rounded = if may_round { rounded_integers(payload) } else { BTreeSet::new() };
     let is_unfit = |number: f64| !number.is_finite() || rounded.contains(&number.to_bits());
     let unfit = || seen.extremes.iter().filter(|it| is_unfit(it.number));
     if unfit().any(|it| it.is_untyped) {
-        report("", Doubt::ChangedNumber)?;
+        reading.report("", Doubt::ChangedNumber)?;
     }
     let has_numbers = unfit().any(|it| !it.is_untyped);
     let has_error = |cause| seen.errors.iter().any(|it| it.cause == cause);
@@ -38,34 +36,49 @@ pub(crate) fn check(
     if !(seen.may_buffer && (has_numbers || has_bytes)) {
         return Ok(());
     }
-    let Some(whole) = (syntax.parse)(payload) else {
-        return report("", Doubt::Undecided);
+    let Some(whole) = reading.parse() else {
+        return reading.report("", Doubt::Undecided);
     };
     let places = find_places(&whole, marks, &|value, is_base64| match value {
         Value::F32(_) | Value::F64(_) => has_numbers && value.as_f64().is_some_and(is_unfit),
         _ => has_bytes && (is_base64 || matches!(value, Value::Binary(_))),
     });
-    let mut trials = Trials::new(&whole, payload, marks, seen, read);
+    let mut trials = Trials::new(&whole, reading, read);
     for place in &places {
         let is_number = place.value.is_number();
-        let is_lost = if is_number { is_json_value } else { is_plain_bytes };
+        let is_lost = if is_number { loses_number } else { is_plain_bytes };
         match cuts_for(payload, &places).iter().find_map(|cut| is_lost(&mut trials, place, *cut)) {
             Some(false) => {}
-            Some(true) if is_number => report(place.name, Doubt::ChangedNumber)?,
-            Some(true) => report(place.name, Doubt::RefusedBytes)?,
-            None => report(place.name, Doubt::Undecided)?,
+            Some(true) if is_number => reading.report(place.name, Doubt::ChangedNumber)?,
+            Some(true) => reading.report(place.name, Doubt::RefusedBytes)?,
+            None => reading.report(place.name, Doubt::Undecided)?,
         }
     }
-    (syntax.read)(payload, marks, read)
+    reading.repeat(read)
 }
 
-/// A JSON `Value` takes other types, unlike a float, and refuses binary, unlike an ignored field.
-fn is_json_value(trials: &mut Trials<'_, '_>, place: &Place<'_>, cut: Cut) -> Option<bool> {
+/// For a callback of the caller's own, whose types cannot be seen.
+fn has_unfit_number(reading: &Reading<'_>) -> bool {
+    if reading.syntax.is_json {
+        return !rounded_integers(reading.payload).is_empty();
+    }
+    let is_unfit = |value: &Value, _| value.as_f64().is_some_and(|it| !it.is_finite());
+    reading.parse().is_some_and(|whole| !find_places(&whole, reading.marks, &is_unfit).is_empty())
+}
+
+/// A rounded integer is lost unless its field is a float or ignored. NaN is lost in a JSON `Value`,
+/// which takes other types, unlike a float, and refuses binary, unlike an `rmpv::Value`.
+fn loses_number(trials: &mut Trials<'_, '_>, place: &Place<'_>, cut: Cut) -> Option<bool> {
     let excerpt = trials.excerpt(place, cut, Gap::Last)?;
     let usual = trials.usual_detours(&excerpt, place, cut)?;
     let mut takes = |probe| trials.answer(&excerpt, &probe).detours() == Some(usual);
     // An earlier variant may take one of the two.
-    Some((takes(true.into()) || takes(Value::Map(Vec::new()))) && !takes(place.binary_probe()))
+    let is_untyped = takes(true.into()) || takes(Value::Map(Vec::new()));
+    Some(match (place.value.as_f64().is_some_and(f64::is_finite), is_untyped) {
+        (true, true) => !takes(opaque_probe()),
+        (true, false) => !takes(f64::NAN.into()),
+        (false, _) => is_untyped && !takes(place.binary_probe()),
+    })
 }
 
 /// A `Vec<u8>` refuses a list for an item that is no byte, and also binary, unlike `serde_bytes`.

@@ -9,7 +9,7 @@ use serde_json::{Value as Json, json};
 
 use crate::payload::hidden_bytes_tests::{Either, File, MARKED};
 use crate::payload::{JSON_TYPE, MSGPACK_TYPE, decode};
-use crate::{JsonCodec, Payload};
+use crate::{Codec, JsonCodec, Payload, Slot};
 
 #[derive(Debug, PartialEq, Deserialize)]
 struct Buffered<T> {
@@ -87,4 +87,52 @@ fn several_plain_vecs_do_not_hide_each_other() {
         assert!(is_refused::<Read>((&payload, MARKED)));
         assert_eq!(decode::<Read>(&JsonCodec, &payload, MARKED).unwrap(), Either::Second(sent));
     }
+}
+
+const WIDE: &[u8] = br#"{"data":18446744073709551617}"#;
+
+#[test]
+fn a_wide_integer_in_any_buffered_untyped_value_is_a_loss() {
+    fn refusals<T: DeserializeOwned + 'static>() -> [bool; 3] {
+        #[derive(Deserialize)]
+        #[serde(tag = "type")]
+        enum Tagged<T> {
+            File(T),
+        }
+        let tagged = br#"{"type":"File","data":18446744073709551617}"#;
+        [
+            is_refused::<Buffered<File<T>>>((WIDE, JSON_TYPE)),
+            is_refused::<Either<File<T>, IgnoredAny>>((WIDE, JSON_TYPE)),
+            is_refused::<Tagged<File<T>>>((tagged, JSON_TYPE)),
+        ]
+    }
+    let untyped = [refusals::<serde_json::Number>(), refusals::<rmpv::Value>(), refusals::<Json>()];
+    assert_eq!(untyped, [[true; 3]; 3]);
+    assert_eq!([refusals::<f64>(), refusals::<IgnoredAny>()], [[false; 3]; 2]);
+}
+
+#[test]
+fn a_callback_of_the_caller_does_not_lose_a_number_unnoticed() {
+    let calls = |codec: &dyn Codec, payload: &[u8], media| {
+        let mut count = 0;
+        let mut read = |source: &mut dyn erased_serde::Deserializer<'_>| {
+            count += 1;
+            erased_serde::deserialize::<Json>(source).map(drop)
+        };
+        codec.decode(payload, media, Slot::Typed(&mut read)).ok().map(|()| count)
+    };
+    for (payload, media) in [(WIDE, JSON_TYPE), (&packed(f64::NAN), MSGPACK_TYPE)] {
+        assert_eq!(calls(&JsonCodec, payload, media), Some(1));
+        assert_eq!(calls(&JsonCodec.strict(), payload, media), None);
+    }
+    assert_eq!(calls(&JsonCodec.strict(), b"1e30", JSON_TYPE), Some(1));
+    assert_eq!(calls(&JsonCodec.strict(), &packed(1e30), MSGPACK_TYPE), Some(1));
+}
+
+#[test]
+fn the_name_of_a_colour_beside_bytes_is_no_loss() {
+    type Read = (Either<[u8; 3], String>, ByteBuf);
+    let payload = br#"["blue","AP8="]"#;
+    assert!(!is_refused::<Read>((payload, &format!("{MARKED};strings=0+1+1"))));
+    assert!(is_refused::<Read>((payload, MARKED)));
 }

@@ -1,9 +1,11 @@
 //! What a content type says about the strings in a payload that stand for bytes.
 
+use std::collections::BTreeSet;
+
 use base64::Engine as _;
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE};
 
-/// The parameters `bytes=base64` or `bytes=base64url`, and `text=body+parts`.
+/// The parameters `bytes=base64` or `bytes=base64url`, `strings=3+1` and `text=body+parts`.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Marks<'a> {
     /// Whether the sender has written bytes as base64.
@@ -12,6 +14,10 @@ pub(crate) struct Marks<'a> {
     has_url_safe: bool,
     /// The fields, at any depth, in which a pydantic model has written bytes as text instead.
     text_fields: &'a str,
+    /// The value of `strings=`.
+    pub(crate) runs: Option<&'a str>,
+    /// The strings of the payload that `runs` marks as text.
+    texts: Option<&'a BTreeSet<Vec<u8>>>,
 }
 
 impl<'a> Marks<'a> {
@@ -23,12 +29,21 @@ impl<'a> Marks<'a> {
             marks.has_base64 |=
                 marks.has_url_safe || parameter.eq_ignore_ascii_case("bytes=base64");
             marks.text_fields = parameter.strip_prefix("text=").unwrap_or(marks.text_fields);
+            marks.runs = parameter.strip_prefix("strings=").or(marks.runs);
         }
         marks
     }
 
-    /// Decodes base64 in the alphabets that the sender has used.
+    /// The texts replace the names, which a field for base64 may share.
+    pub(crate) fn with_texts(self, texts: &'a BTreeSet<Vec<u8>>) -> Self {
+        Self { texts: Some(texts), text_fields: "", ..self }
+    }
+
+    /// Decodes base64 in the alphabets that the sender has used, unless it is marked as text.
     pub(crate) fn decoded(self, text: &[u8]) -> Option<Vec<u8>> {
+        if self.texts.is_some_and(|texts| texts.contains(text)) {
+            return None;
+        }
         match BASE64_STANDARD.decode(text) {
             Err(_) if self.has_url_safe => BASE64_URL_SAFE.decode(text).ok(),
             standard => standard.ok(),

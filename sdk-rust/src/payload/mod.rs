@@ -20,7 +20,9 @@ mod msgpack;
 mod node_buffers;
 pub(crate) mod read_typed;
 mod reader;
+mod reading;
 mod serde_methods;
+mod string_runs;
 mod timestamps;
 mod trials;
 mod watched;
@@ -39,7 +41,7 @@ use crate::payload::lossless::{Format, Lossless};
 use crate::payload::marks::Marks;
 use crate::payload::read_typed::ReadTyped;
 use crate::payload::reader::PAYLOAD_NAME;
-use crate::payload::trials::Syntax;
+use crate::payload::reading::{Reading, Syntax};
 
 const BYTES_TYPE: &str = "application/octet-stream";
 const JSON_TYPE: &str = "application/json";
@@ -329,15 +331,19 @@ fn read_checked(
     is_strict: bool,
     read: &mut ReadTyped<'_>,
 ) -> std::result::Result<(), String> {
-    let (mut outcome, mut seen) = watched::observe(|| (syntax.read)(payload, marks, read));
-    let rewritten = node_buffers::as_lists(payload, syntax, marks, &seen, is_strict, read)?;
-    let payload = rewritten.as_deref().unwrap_or(payload);
-    if rewritten.is_some() {
-        (outcome, seen) = watched::observe(|| (syntax.read)(payload, marks, read));
+    let texts =
+        marks.runs.and_then(|runs| string_runs::marked_texts(&(syntax.parse)(payload)?, runs));
+    let marks = texts.as_ref().map_or(marks, |texts| marks.with_texts(texts));
+    let (mut outcome, seen) = watched::observe(|| (syntax.read)(payload, marks, read));
+    let mut reading = Reading { payload, syntax, marks, seen, is_strict };
+    let rewritten = node_buffers::as_lists(&reading, read)?;
+    if let Some(payload) = &rewritten {
+        reading.payload = payload;
+        (outcome, reading.seen) = watched::observe(|| reading.repeat(read));
     }
     outcome?;
-    losses::check(payload, syntax, marks, &seen, is_strict, read)?;
-    hidden_bytes::correct(payload, syntax, marks, &seen, is_strict, read)
+    losses::check(&reading, read)?;
+    hidden_bytes::correct(&reading, read)
 }
 
 /// Reads text as a JSON string would be read.

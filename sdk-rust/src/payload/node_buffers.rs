@@ -4,41 +4,37 @@
 
 use rmpv::Value;
 
-use crate::payload::doubts::{Doubt, refuse_or_warn};
+use crate::payload::doubts::Doubt;
 use crate::payload::excerpt::{Cut, Gap};
 use crate::payload::losses::rounded_integers;
-use crate::payload::marks::Marks;
 use crate::payload::read_typed::ReadTyped;
-use crate::payload::trials::{Place, Syntax, Trials, cuts_for, find_places, value_at};
-use crate::payload::watched::{Cause, NOT_A_BYTE, Seen};
+use crate::payload::reading::Reading;
+use crate::payload::trials::{Place, Trials, cuts_for, find_places, value_at};
+use crate::payload::watched::{Cause, NOT_A_BYTE};
 
 const TAG: &str = "Buffer";
 
-/// Returns the payload to read again, or `None` if the reading that was `seen` is still the last.
+/// Returns the payload to read again, or `None` if `reading` is still the last.
 pub(crate) fn as_lists(
-    payload: &[u8],
-    syntax: Syntax,
-    marks: Marks<'_>,
-    seen: &Seen,
-    is_strict: bool,
+    reading: &Reading<'_>,
     read: &mut ReadTyped<'_>,
 ) -> Result<Option<Vec<u8>>, String> {
+    let Reading { payload, syntax, marks, ref seen, .. } = *reading;
     let may_be_refused = seen.may_buffer
         && !seen.errors.is_empty()
         && payload.windows(TAG.len()).any(|it| it == TAG.as_bytes());
-    let Some(sent) = may_be_refused.then(|| (syntax.parse)(payload)).flatten() else {
+    let Some(sent) = may_be_refused.then(|| reading.parse()).flatten() else {
         return Ok(None);
     };
-    let report = |name: &str| refuse_or_warn(seen.type_name, name, Doubt::Undecided, is_strict);
     let places = find_places(&sent, marks, &|value, _| is_buffer(value));
     let all_lists = with_lists(&sent, &places);
-    let mut trials = Trials::new(&all_lists, payload, marks, seen, read);
+    let mut trials = Trials::new(&all_lists, reading, read);
     let (cuts, mut for_bytes) = (cuts_for(payload, &places), Vec::new());
     for place in places {
         match cuts.iter().find_map(|cut| wants_bytes(&mut trials, &place, *cut)) {
             Some(true) => for_bytes.push(place),
             Some(false) => {}
-            None => report(place.name)?,
+            None => reading.report(place.name, Doubt::Undecided)?,
         }
     }
     if for_bytes.is_empty() {
@@ -50,7 +46,7 @@ pub(crate) fn as_lists(
     } else if rounded_integers(payload).is_empty() {
         serde_json::to_vec(&wanted).map(Some).map_err(|error| error.to_string())
     } else {
-        report("").map(|()| Some(payload.to_vec()))
+        reading.report("", Doubt::Undecided).map(|()| Some(payload.to_vec()))
     }
 }
 

@@ -17,6 +17,8 @@ pub(crate) const PAYLOAD_NAME: &str = "$cronoq::Payload";
 const DEPTH_MAX: usize = 256;
 /// How Node's JSON form of a `Buffer` begins; the list of its bytes follows.
 const NODE_BUFFER: &[u8] = b"\x82\xa4type\xa6Buffer\xa4data";
+/// [`opaque_probe`] in `MessagePack`.
+const OPAQUE_PROBE: &[u8] = b"\xd4\x80\0";
 
 type Name = &'static str;
 
@@ -27,8 +29,20 @@ pub(crate) struct Reader<'a> {
     marks: Marks<'a>,
     /// Whether the next value is inside a field whose strings are bytes as text.
     is_in_text: bool,
-    /// Whether `hidden_bytes` wants only buffered fields to take its binary.
-    is_trial: bool,
+    purpose: Purpose,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Purpose {
+    Payload,
+    Trial,
+    /// A trial in which only buffered fields take binary.
+    BufferedTrial,
+}
+
+/// A trial gives this to the type as a newtype without content, which only an ignored field takes.
+pub(crate) fn opaque_probe() -> rmpv::Value {
+    rmpv::Value::Ext(i8::MIN, vec![0])
 }
 
 fn invalid(error: impl std::fmt::Display) -> Error {
@@ -45,11 +59,19 @@ macro_rules! by_library {
 impl<'a> Reader<'a> {
     pub(crate) fn new(payload: &'a [u8], marks: Marks<'a>) -> Self {
         let is_in_text = marks.is_all_text();
-        Self { rest: payload, depth: 0, is_key: false, marks, is_in_text, is_trial: false }
+        Self {
+            rest: payload,
+            depth: 0,
+            is_key: false,
+            marks,
+            is_in_text,
+            purpose: Purpose::Payload,
+        }
     }
 
-    pub(crate) fn for_trial(self) -> Self {
-        Self { is_trial: true, ..self }
+    pub(crate) fn for_trial(self, is_buffered_only: bool) -> Self {
+        let purpose = if is_buffered_only { Purpose::BufferedTrial } else { Purpose::Trial };
+        Self { purpose, ..self }
     }
 
     fn marker(&self) -> Result<Marker, Error> {
@@ -151,6 +173,9 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
             M::FixStr(_) | M::Str8 | M::Str16 | M::Str32 => {
                 visitor.visit_borrowed_str(self.text()?)
             }
+            M::FixExt1 if self.purpose != Purpose::Payload && self.skip(OPAQUE_PROBE) => {
+                visitor.visit_newtype_struct(().into_deserializer())
+            }
             M::FixExt4 | M::FixExt8 | M::Ext8 => {
                 let start = self.rest;
                 if let ValueRef::Ext(TIMESTAMP_TYPE, data) = self.scalar()?
@@ -197,7 +222,7 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
         if self.marks.has_base64 && !self.is_key && !self.is_in_text && self.is_text() {
             return visitor.visit_byte_buf(self.marks.bytes_of(self.text()?.as_bytes()));
         }
-        if self.is_trial && self.marker()? == Marker::Bin8 {
+        if self.purpose == Purpose::BufferedTrial && self.marker()? == Marker::Bin8 {
             return Err(invalid("this field asks for its bytes itself"));
         }
         self.skip(NODE_BUFFER);

@@ -9,7 +9,8 @@ use crate::payload::marks::Marks;
 use crate::payload::msgpack::decode_as_json_would;
 use crate::payload::read_typed::ReadTyped;
 use crate::payload::reader::Reader;
-use crate::payload::watched::{Cause, Refusal, Seen, observe};
+use crate::payload::reading::Reading;
+use crate::payload::watched::{Cause, Refusal, observe};
 
 /// Trials use short excerpts if the payload's size times its places is more than this.
 const WHOLE_BYTES_MAX: usize = 64 << 10;
@@ -17,14 +18,6 @@ const WHOLE_BYTES_MAX: usize = 64 << 10;
 const TRIAL_READINGS_MAX: usize = 128;
 const TRIAL_BYTES_MIN: usize = 16 << 20;
 pub(crate) const PROBE_LENGTH_MAX: usize = 64;
-
-/// How to read one of the two formats.
-#[derive(Clone, Copy)]
-pub(crate) struct Syntax {
-    pub(crate) is_json: bool,
-    pub(crate) read: fn(&[u8], Marks<'_>, &mut ReadTyped<'_>) -> Result<(), String>,
-    pub(crate) parse: fn(&[u8]) -> Option<Value>,
-}
 
 /// A value that may be misread, under the nearest key.
 pub(crate) struct Place<'a> {
@@ -69,11 +62,10 @@ pub(crate) struct Trials<'a, 'r> {
 impl<'a, 'r> Trials<'a, 'r> {
     pub(crate) fn new(
         whole: &'a Value,
-        payload: &[u8],
-        marks: Marks<'a>,
-        seen: &Seen,
+        reading: &Reading<'a>,
         read: &'a mut ReadTyped<'r>,
     ) -> Self {
+        let Reading { payload, marks, ref seen, .. } = *reading;
         let bytes_left =
             payload.len().saturating_mul(TRIAL_READINGS_MAX).saturating_add(TRIAL_BYTES_MIN);
         let (is_watched, detours) = (seen.type_name.is_some(), seen.errors.len());
@@ -112,8 +104,7 @@ impl<'a, 'r> Trials<'a, 'r> {
     ) -> Answer {
         let packed = excerpt.with(probe).unwrap_or_default();
         self.bytes_left = self.bytes_left.saturating_sub(packed.len());
-        let reader = Reader::new(&packed, self.marks);
-        let reader = if is_buffered_only { reader.for_trial() } else { reader };
+        let reader = Reader::new(&packed, self.marks).for_trial(is_buffered_only);
         let (outcome, seen) = observe(|| decode_as_json_would(reader, self.read));
         Answer { is_read: outcome.is_ok(), errors: seen.errors }
     }
