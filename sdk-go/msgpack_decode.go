@@ -25,6 +25,8 @@ type msgpackReader struct {
 	forms msgpackForms
 	// bytesForm says whether a pydantic model has written bytes as base64, as it does in JSON.
 	bytesForm string
+	// texts are the strings that only look like base64.
+	texts map[string]bool
 }
 
 func newMsgpackReader(payload []byte, forms msgpackForms) msgpackReader {
@@ -34,12 +36,12 @@ func newMsgpackReader(payload []byte, forms msgpackForms) msgpackReader {
 	return msgpackReader{Decoder: decoder, forms: forms}
 }
 
-func decodeMsgpack(payload []byte, into any, forms msgpackForms, bytesForm string) error {
+func decodeMsgpack(payload []byte, into any, forms msgpackForms, bytesForm string, texts map[string]bool) error {
 	if err := checkMsgpack(payload); err != nil {
 		return err
 	}
 	reader := newMsgpackReader(payload, forms)
-	reader.bytesForm = bytesForm
+	reader.bytesForm, reader.texts = bytesForm, texts
 	return reader.read(reflect.ValueOf(into).Elem())
 }
 
@@ -95,7 +97,7 @@ func (r msgpackReader) read(into reflect.Value) error {
 // readJSONForm reads one value as encoding/json would: through the type's methods, if it has them.
 func (r msgpackReader) readJSONForm(raw []byte, into reflect.Value) error {
 	reader, info := newMsgpackReader(raw, r.forms), infoOf(into.Type())
-	reader.bytesForm = r.bytesForm
+	reader.bytesForm, reader.texts = r.bytesForm, r.texts
 	if !info.readsJSON && !info.readsText {
 		return reader.readByKind(into, raw[0])
 	}
@@ -156,7 +158,7 @@ func (r msgpackReader) readByKind(into reflect.Value, code byte) error {
 	case isBase64(r.bytesForm) && msgpcode.IsString(code) && isByteSlice(into.Type()):
 		text, err := r.DecodeString()
 		data, invalid := fromBase64(text, r.bytesForm)
-		if invalid != nil { // It is text, which the sender may have written beside its bytes.
+		if invalid != nil || r.texts[text] { // It is text, which the sender may have written beside its bytes.
 			data = []byte(text)
 		}
 		into.SetBytes(data)

@@ -66,7 +66,7 @@ func (JSONCodec) Encode(value any) ([]byte, string, error) {
 	}
 	payload, contentType, err := encodeAs(encodeJSON, value)
 	if err == nil && holdsBytes(reflect.ValueOf(value)) {
-		contentType = base64Type
+		contentType = base64Type + stringsMark(value, payload)
 	}
 	return payload, contentType, err
 }
@@ -270,7 +270,7 @@ func decode(payload []byte, contentType string, into any, ownType string, isStri
 			err = refuseOrWarn(checkOmitted(payload, contentType, into, jsonType), reflect.TypeOf(into).Elem(), isStrict)
 		}
 		if err == nil {
-			err = refuseOrWarn(checkTextBytes(contentType, into), reflect.TypeOf(into).Elem(), isStrict)
+			err = refuseOrWarn(checkTextsKept(payload, contentType, into), reflect.TypeOf(into).Elem(), isStrict)
 		}
 		return decoded(err, into, jsonType)
 	case msgpackType:
@@ -278,15 +278,15 @@ func decode(payload []byte, contentType string, into any, ownType string, isStri
 			return decodeNull(into)
 		}
 		// Without the parameter, bytes get the letters of a string, which is right for text.
-		bytesForm := parameterOf(contentType, "bytes")
-		err := decodeMsgpack(payload, into, formsOf(contentType, isStrict), bytesForm)
+		bytesForm, texts := parameterOf(contentType, "bytes"), markedTexts(payload, contentType, media)
+		err := decodeMsgpack(payload, into, formsOf(contentType, isStrict), bytesForm, texts)
 		if err == nil && isStrict {
 			err = decodeStrictly(payload, into, msgpackType)
 		}
 		if err == nil {
 			err = refuseOrWarn(checkOmitted(payload, contentType, into, msgpackType), reflect.TypeOf(into).Elem(), isStrict)
 		}
-		if err == nil && isBase64(bytesForm) {
+		if err == nil && isBase64(bytesForm) && texts == nil {
 			err = refuseOrWarn(checkTextBytes(contentType, into), reflect.TypeOf(into).Elem(), isStrict)
 		}
 		return decoded(err, into, msgpackType)

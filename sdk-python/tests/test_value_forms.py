@@ -296,7 +296,7 @@ def test_text_and_base64_in_one_model_are_told_apart(codec) -> None:
 
     mixed = Mixed(parts=[b"AP8="], note=b"abcd")
     sent = codec.encode(mixed)
-    assert sent[1].endswith(";bytes=base64url;text=note")
+    assert sent[1].endswith(";bytes=base64url;strings=0+2+1;text=note")
     assert codec.decode(*sent, Mixed) == mixed
     assert codec.decode(*sent, Noted) == Noted((b"\0\xff",), "abcd")
     with pytest.raises(PayloadError, match="would take for text"):
@@ -455,7 +455,7 @@ def test_url_safe_base64_is_marked_and_read(codec, raw: bytes) -> None:
         tag: Literal["old"]
 
     sent = codec.encode(Sent(parts=[raw]))
-    assert sent[1].endswith(";bytes=base64url")
+    assert ";bytes=base64url;" in sent[1]
     for wanted in (Sent, Encoded, Parts):
         assert list(codec.decode(*sent, wanted).parts) == [raw]
     read = codec.decode(*sent, Annotated[New | Old, pydantic.Field(discriminator="tag")])

@@ -58,3 +58,20 @@ it("reads URL-safe base64 only if the sender has written it", () => {
   assert.deepEqual(read("application/json;bytes=base64url"), [Buffer.from([251, 255])]);
   assert.throws(() => read("application/json;bytes=base64"), PayloadError);
 });
+
+it("does not take for base64 a string that its sender wrote beside bytes", () => {
+  const bytes = z.instanceof(Uint8Array);
+  for (const codec of [new JsonCodec(), new MsgpackCodec()]) {
+    const { payload, contentType } = codec.encode(["abcd", "AP8=", ["AAAAAAAA", "éé", "", "abcd"]]);
+    const read = (first: z.ZodType, runs: string): unknown[] =>
+      codec.decode(
+        payload,
+        `${contentType};bytes=base64;strings=${runs}`,
+        z.tuple([first, bytes, z.unknown()]),
+      ) as unknown[];
+    assert.deepEqual(read(z.string(), "0+1+1+1").slice(0, 2), ["abcd", Buffer.from([0, 255])]);
+    assert.throws(() => read(bytes, "0+1+1+1"), PayloadError);
+    // These counts are those of another payload.
+    assert.deepEqual(read(z.string(), "1+1")[1], Buffer.from([0, 255]));
+  }
+});

@@ -10,6 +10,9 @@ import { types } from "node:util";
 
 import type { StandardSchemaV1 } from "@standard-schema/spec";
 
+import { checkDigits } from "./instants.js";
+import { markedTexts } from "./string-runs.js";
+
 export type Verdict = StandardSchemaV1.Result<unknown>;
 /** Yields values to validate and is given the verdicts, so that it serves synchronous and other schemas. */
 export type Validating<T> = Generator<unknown, T, Verdict>;
@@ -48,6 +51,7 @@ export function* inAnyForm(given: unknown, contentType = ""): Validating<Verdict
   const untried = new Map<string, Place>();
   const copies = new Set<unknown>();
   const alphabetAt = alphabets(contentType);
+  const texts = markedTexts(given, contentType);
   let value = given;
   for (let round = 0; round < ROUNDS_MAX && verdict.issues !== undefined; round += 1) {
     const paths = new Map(placesOf(verdict.issues, []).map((path) => [keyOf(path), path]));
@@ -57,7 +61,7 @@ export function* inAnyForm(given: unknown, contentType = ""): Validating<Verdict
       const place = untried.get(key) ?? {
         path,
         original,
-        forms: formsOf(original, alphabetAt(path)),
+        forms: formsOf(original, alphabetAt(path), texts),
       };
       untried.set(key, place);
       if (place.forms.length > 0) {
@@ -72,6 +76,9 @@ export function* inAnyForm(given: unknown, contentType = ""): Validating<Verdict
   }
   const mistaken = yield* takenForRecords(value, [...untried.values()]);
   if (verdict.issues === undefined && mistaken.length === 0) {
+    for (const { original, path } of untried.values()) {
+      checkDigits(original, valueAt(value, path));
+    }
     return verdict;
   }
   for (const { original, path } of mistaken) {
@@ -181,7 +188,7 @@ function keyOf(path: Path): string {
   return JSON.stringify(path.map(String));
 }
 
-function formsOf(value: unknown, alphabet: Alphabet): unknown[] {
+function formsOf(value: unknown, alphabet: Alphabet, texts: ReadonlySet<string>): unknown[] {
   if (typeof value === "string") {
     const date = INSTANT.test(value) || DAY.test(value) ? new Date(value) : undefined;
     const bytes = Buffer.from(value, "base64");
@@ -194,7 +201,8 @@ function formsOf(value: unknown, alphabet: Alphabet): unknown[] {
     }
     const standard =
       alphabet === "either" ? value.replaceAll("-", "+").replaceAll("_", "/") : value;
-    return alphabet !== "none" && bytes.toString("base64") === standard ? [bytes] : [];
+    const isText = alphabet === "none" || texts.has(value);
+    return !isText && bytes.toString("base64") === standard ? [bytes] : [];
   }
   if (typeof value === "number") {
     return Number.isSafeInteger(value) ? [BigInt(value)] : [];
@@ -209,7 +217,7 @@ function formsOf(value: unknown, alphabet: Alphabet): unknown[] {
   if (Array.isArray(value)) {
     // zod does not tell which member of a Set it refuses.
     const members = value.map((item: unknown) =>
-      typeof item === "object" ? item : (formsOf(item, alphabet)[0] ?? item),
+      typeof item === "object" ? item : (formsOf(item, alphabet, texts)[0] ?? item),
     );
     return [...(value.every(isByte) ? [Buffer.from(value)] : []), new Set(value), new Set(members)];
   }

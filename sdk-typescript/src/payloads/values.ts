@@ -10,6 +10,7 @@ import { decode as unpack, encode as pack, ExtData } from "@msgpack/msgpack";
 
 import { PayloadError } from "../errors.js";
 import { isView } from "../util/serializable.js";
+import { extensionCodec } from "./instants.js";
 
 // Node 20's JSON has no hook for the text of a number, so long integers pass it as marked strings.
 const MARK = randomUUID();
@@ -185,7 +186,7 @@ function packableObject(value: object, key: string | number, depth: number): unk
 
 /** Returns the value in MessagePack; integers beyond the safe range become bigint. */
 export function readMsgpack(payload: Uint8Array): unknown {
-  const value = unpack(payload, { useBigInt64: true, mapKeyConverter });
+  const value = unpack(payload, { useBigInt64: true, mapKeyConverter, extensionCodec });
   const mayHaveBigints = payload.includes(MSGPACK_UINT64) || payload.includes(MSGPACK_INT64);
   return mayHaveBigints ? narrowed(value) : value;
 }

@@ -9,7 +9,6 @@ PayloadError; a worker fails such an attempt permanently, since no retry can cha
 
 from __future__ import annotations
 
-import functools
 import math
 import re
 import sys
@@ -21,19 +20,19 @@ import msgspec
 
 from cronoq._base_error import PayloadError
 
+from .leaves import leaves_of, may_have_bytes
 from .pydantic import dump_model, model_base
 from .readers import (
     DECODE_ERRORS,
     allows_bytes,
-    base64_mark,
     read,
     reader,
     require_readable,
     takes_no_arguments,
 )
+from .string_runs import doubtful_texts, strings_mark
 from .subclasses import base_of, to_base
-from .text_bytes import BASE64_MARK, WRITTEN, bytes_mark, check_text_kept, text_mark
-from .written_bytes import has_base64
+from .text_bytes import BASE64_MARK, URL_SAFE_MARK, WRITTEN, bytes_mark, check_text_kept, text_mark
 
 BYTES_TYPE = "application/octet-stream"
 JSON_TYPE = "application/json"
@@ -48,7 +47,6 @@ _OTHER_CHARSET = re.compile(
 )
 # Built once: an inline union would be rebuilt for each payload.
 _BYTES = (bytes, bytearray, memoryview)
-_mark_of_class: Callable[[Any], str] = functools.lru_cache(maxsize=1024)(base64_mark)
 
 
 class Codec(Protocol):
@@ -85,7 +83,7 @@ class _ValueCodec:
     strict = False
 
     def __init__(
-        self, encode: Callable[[Any], bytes], parameters: Callable[[Any, set[str]], str]
+        self, encode: Callable[[Any], bytes], parameters: Callable[[Any, bytes, set[str]], str]
     ) -> None:
         self._encode = encode
         self._parameters = parameters
@@ -100,9 +98,12 @@ class _ValueCodec:
         marks.clear()
         try:
             payload = self._encode(value)
-            return payload, self.content_type + self._parameters(value, marks)
+            return payload, self.content_type + self._parameters(value, payload, marks)
         except (TypeError, ValueError, OverflowError, RecursionError) as error:
             raise PayloadError(f"cannot encode {type(value).__name__}: {error}") from error
+        finally:
+            if marks or WRITTEN.texts:
+                WRITTEN.texts, WRITTEN.data = [], []
 
     def decode(self, payload: bytes, content_type: str, wanted: Any) -> Any:
         """Returns the value in `payload`, checked against the type `wanted`."""
@@ -332,17 +333,27 @@ def _encode_json(value: Any) -> bytes:
     return encoded
 
 
-def _msgpack_parameters(_value: Any, of_models: set[str]) -> str:
+def _msgpack_parameters(value: Any, payload: bytes, of_models: set[str]) -> str:
     if not of_models:
         return _PLAIN_FORM
-    return _PLAIN_FORM + bytes_mark(of_models) + text_mark(of_models)
+    return _PLAIN_FORM + _bytes_parameters(value, payload, of_models, is_json=False)
 
 
-def _json_parameters(value: Any, of_models: set[str]) -> str:
-    mark = bytes_mark(of_models)
-    if not mark and (_mark_of_class(type(value)) or has_base64(value)):
-        mark = BASE64_MARK
-    return mark + (text_mark(of_models) if of_models else "")
+def _json_parameters(value: Any, payload: bytes, of_models: set[str]) -> str:
+    if not of_models and not may_have_bytes(value):
+        return ""
+    return _bytes_parameters(value, payload, of_models, is_json=True)
+
+
+def _bytes_parameters(value: Any, payload: bytes, of_models: set[str], *, is_json: bool) -> str:
+    texts, data = leaves_of(value)
+    names = text_mark(of_models) if of_models else ""
+    if mark := bytes_mark(of_models) or (BASE64_MARK if is_json and any(data) else ""):
+        texts, data = texts + WRITTEN.texts, data + WRITTEN.data
+        doubtful = doubtful_texts(texts, data, is_url_safe=mark == URL_SAFE_MARK)
+        if doubtful or names:  # A field for text may share its name with one for base64.
+            mark += strings_mark(payload, doubtful, is_json=is_json)
+    return mark + names
 
 
 def _require_finite(value: Any, path: list[object]) -> None:

@@ -9,15 +9,19 @@ from __future__ import annotations
 
 import collections
 import dataclasses
+import decimal
+import enum
 import functools
 import math
 import sys
+import uuid
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from .text_bytes import ANY_FIELD, note_written, warn_of_text_bytes
+from .text_bytes import ANY_FIELD, WRITTEN, note_written, warn_of_text_bytes
 
 _SCALARS = frozenset({str, int, bool, type(None)})
+_TEXTS = (str, enum.Enum, decimal.Decimal, uuid.UUID)
 _COLLECTIONS = (list, tuple, set, frozenset, collections.deque)
 
 
@@ -47,6 +51,9 @@ def dump_model(model: Any) -> Any:
 
 def _restore(value: Any, dumped: Any, field: _Field) -> Any:
     """Corrects the dump of a value; where a serializer changed its shape, it stays as it is."""
+    is_doubtful = type(dumped) is str and len(dumped) % 4 == 0 and isinstance(value, _TEXTS)
+    if is_doubtful and dumped == str(getattr(value, "value", value)):
+        WRITTEN.texts.append(dumped)
     if type(value) in _SCALARS:
         return dumped
     if isinstance(value, float):

@@ -81,9 +81,17 @@ def _read_binary_as_base64(validate: Reader, payload: bytes) -> Any:
 
 
 def read(
-    payload: bytes, media: str, wanted: Any, content_type: str = "", *, strict: bool = False
+    payload: bytes,
+    media: str,
+    wanted: Any,
+    content_type: str = "",
+    *,
+    strict: bool = False,
+    whole: bytes = b"",
 ) -> Any:
     """Decodes a payload, also if it has the forms of another language.
+
+    If it is part of a larger payload, `whole` is the one that `content_type` describes.
 
     Raises:
         DECODE_ERRORS: It does not match the type.
@@ -97,7 +105,7 @@ def read(
         reason = "it has binary, which a union or a validator decodes as base64"
         refuse_or_warn(str(wanted), reason, strict=strict)
     field = BASE64_MARK in content_type and _text_bytes_field(wanted)
-    if field and has_undecoded(value, payload, content_type, is_json=media == _JSON):
+    if field and has_undecoded(value, whole or payload, content_type, is_json=media == _JSON):
         reason = f"it has bytes as base64, which {field} would take for text; {ADVICE}"
         refuse_or_warn(str(wanted), reason, strict=strict)
     return value
@@ -167,18 +175,6 @@ def _text_bytes_field(wanted: Any) -> str | None:
 @functools.lru_cache(maxsize=1024)
 def _has_encoded_field(wanted: Any) -> bool:
     return _mentions_model(wanted) and has_encoded_field(wanted)
-
-
-def base64_mark(hint: Any) -> str:
-    """Returns the parameter that says that values of a type have bytes as base64 in JSON, or "".
-
-    A type with a model gets none, since the model may write its bytes as text.
-    """
-    try:
-        has_bytes = any(part in (bytes, bytearray, memoryview) for part in _parts(hint))
-        return BASE64_MARK if has_bytes and not _mentions_model(hint) else ""
-    except (NameError, TypeError, AttributeError):
-        return ""  # Its hints cannot be resolved, which does not prevent writing it.
 
 
 def takes_no_arguments(wanted: Any) -> bool:

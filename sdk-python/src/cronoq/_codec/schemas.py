@@ -96,8 +96,7 @@ def _mark_times(
     hint: info.Type, schema: Any, definitions: Mapping[str, Schema], seen: set[str]
 ) -> None:
     """Gives each `datetime` its format, which msgspec states only if a time zone is required."""
-    while isinstance(hint, info.Metadata):
-        hint = hint.type
+    hint = _bare(hint)
     if not isinstance(schema, dict):
         return
     if "$ref" in schema:
@@ -130,13 +129,21 @@ def _parts(hint: info.Type, schema: Schema) -> list[tuple[info.Type, Any]]:
 
 
 def _members(union: info.UnionType, schema: Schema) -> list[tuple[info.Type, Any]]:
-    """The schema lists the other members first, then the structs, and None last."""
+    """The schema lists the structs last, several as a group. None's place varies by version."""
+    others: list[info.Type] = []
+    structs: list[info.Type] = []
+    for member in map(_bare, union.types):
+        if isinstance(member, info.StructType) and not member.array_like:
+            structs.append(member)
+        elif not isinstance(member, info.NoneType):
+            others.append(member)
+    options = [one for one in schema["anyOf"] if one.get("type") != "null"]
+    if structs and "anyOf" in options[-1]:
+        options[-1:] = options[-1]["anyOf"]
+    return list(zip(others + structs, options, strict=False))
 
-    def place(member: info.Type) -> int:
-        while isinstance(member, info.Metadata):
-            member = member.type
-        is_struct = isinstance(member, info.StructType) and not member.array_like
-        return 2 if isinstance(member, info.NoneType) else int(is_struct)
 
-    options = [one for group in schema["anyOf"] for one in group.get("anyOf", [group])]
-    return list(zip(sorted(union.types, key=place), options, strict=False))
+def _bare(hint: info.Type) -> info.Type:
+    while isinstance(hint, info.Metadata):
+        hint = hint.type
+    return hint

@@ -22,6 +22,8 @@ from typing import Any
 
 import msgspec
 
+from .string_runs import STRINGS_MARK, marked_texts
+
 BASE64_MARK = ";bytes=base64"
 # Only the sender can tell that alphabet from a UUID or a slug. It includes the mark above.
 URL_SAFE_MARK = BASE64_MARK + "url"
@@ -32,6 +34,7 @@ ADVICE = 'set val_json_bytes="base64" in its model_config, or use pydantic.Base6
 _logger = logging.getLogger("cronoq")
 # Parts of a core schema that describe no input.
 _SKIPPED = frozenset({"default", "metadata", "serialization", "computed_fields", "config"})
+_SCALARS = frozenset({str, int, float, bool, type(None)})
 _BASE64 = re.compile(rb'"([A-Za-z0-9+/_-]+={0,2})"')
 # Some decoders skip line breaks, or need no padding.
 _LIKE_BASE64 = re.compile(rb"[A-Za-z0-9+/=_\r\n-]+")
@@ -48,11 +51,15 @@ class _Written(threading.local):
 
     Attributes:
         marks: The marks for base64, and the names of the fields whose text looks like base64.
+        texts: The strings that are known not to be base64.
+        data: The bytes that have been written as base64.
         avoids_text: Whether `avoiding_text` applies.
     """
 
     def __init__(self) -> None:
         self.marks: set[str] = set()
+        self.texts: list[str] = []
+        self.data: list[bytes] = []
         self.avoids_text = False
 
 
@@ -65,14 +72,17 @@ def note_written(value: bytes | bytearray, dumped: str, key: str) -> str | list[
         return dumped
     if (written := dumped.encode()) == base64.b64encode(value):
         WRITTEN.marks.add(BASE64_MARK)
+        WRITTEN.data.append(bytes(value))
     elif from_url_safe(written) == value:
         if WRITTEN.avoids_text:
             return base64.b64encode(value).decode()
         WRITTEN.marks.add(URL_SAFE_MARK)
+        WRITTEN.data.append(bytes(value))
     elif WRITTEN.avoids_text and (written == value or dumped == value.hex()):
         return list(value)  # Any other text is a serializer's, which may hide the bytes.
     elif _LIKE_BASE64.fullmatch(written) and _from_base64(written) != value:
         WRITTEN.marks.add(key if _NAME.fullmatch(key) else ANY_FIELD)
+        WRITTEN.texts.append(dumped)
     return dumped
 
 
@@ -133,6 +143,8 @@ def has_undecoded(value: Any, payload: bytes, content_type: str, *, is_json: boo
     else:
         strings = _strings(payload, content_type, is_json=is_json, are_text=False)
     undecoded = set(strings).intersection(bytes_in(value))
+    if undecoded:
+        undecoded -= marked_texts(payload, content_type, is_json=is_json)
     if URL_SAFE_MARK not in content_type:
         undecoded = {text for text in undecoded if b"-" not in text and b"_" not in text}
     return any(len(text) % 4 == 0 and _BASE64.fullmatch(b'"%b"' % text) for text in undecoded)
@@ -167,13 +179,20 @@ def _warn_of_misreading(what: str, reason: str) -> None:
     _logger.warning("a payload for %s may be misread, which strict would refuse: %s", what, reason)
 
 
+def marks_text(content_type: str) -> bool:
+    """Whether a content type says that some strings are not base64."""
+    return TEXT_MARK in content_type or STRINGS_MARK in content_type
+
+
 def check_text_kept(
     value: Any, payload: bytes, content_type: str, what: str, *, is_json: bool, strict: bool
 ) -> None:
-    """Calls `refuse_or_warn` if a decoded value has taken a model's text for base64."""
-    if TEXT_MARK not in content_type or not (found := set(bytes_in(value)) - {b""}):
+    """Calls `refuse_or_warn` if a decoded value has taken its sender's text for base64."""
+    if not marks_text(content_type) or not (found := set(bytes_in(value)) - {b""}):
         return
-    texts = _strings(payload, content_type, is_json=is_json, are_text=True)
+    has_names = TEXT_MARK in content_type
+    texts = _strings(payload, content_type, is_json=is_json, are_text=True) if has_names else []
+    marked = marked_texts(payload, content_type, is_json=is_json)
     # A reader that keeps the text has the sender's model, and decodes only its namesakes.
     if found.isdisjoint(texts) and not found.isdisjoint(map(_from_base64, texts)):
         names = content_type.partition(TEXT_MARK)[2].partition(";")[0]
@@ -181,6 +200,9 @@ def check_text_kept(
             f"its sender wrote bytes as text in {names!r}, which would be taken for base64; use "
             "pydantic.Base64Bytes in the sender's model, or a str here"
         )
+        refuse_or_warn(what, reason, strict=strict)
+    elif not found.isdisjoint(map(_from_base64, marked)):
+        reason = "its sender wrote text, which would be taken for base64; send bytes, or use a str"
         refuse_or_warn(what, reason, strict=strict)
 
 
@@ -199,7 +221,7 @@ def _strings(payload: bytes, content_type: str, *, is_json: bool, are_text: bool
     return found
 
 
-def bytes_in(value: Any) -> Iterator[bytes]:
+def bytes_in(value: Any, seen: dict[int, Any] | None = None) -> Iterator[bytes]:
     """The bytes at any depth of a model, another record or a collection."""
     parts: Collection[Any] = ()
     if isinstance(value, bytes | bytearray | memoryview):
@@ -214,8 +236,13 @@ def bytes_in(value: Any) -> Iterator[bytes]:
         parts = value.values()
     elif isinstance(value, list | tuple | set | frozenset | collections.deque):
         parts = value
+    seen = {} if seen is None else seen
+    seen[id(value)] = value  # A validator may have given a part its parent.
     for part in parts:
-        yield from bytes_in(part)
+        if type(part) is bytes:
+            yield part
+        elif type(part) not in _SCALARS and id(part) not in seen:
+            yield from bytes_in(part, seen)
 
 
 def text_bytes_field(wanted: Any) -> str | None:

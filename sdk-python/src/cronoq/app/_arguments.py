@@ -36,9 +36,9 @@ from cronoq._codec.payload import (
     is_strict,
     plain_type,
 )
-from cronoq._codec.readers import DECODE_ERRORS, base64_mark, read
+from cronoq._codec.readers import DECODE_ERRORS, read
 from cronoq._codec.schemas import Schema, schemas_of, with_definitions
-from cronoq._codec.text_bytes import check_text_kept
+from cronoq._codec.text_bytes import check_text_kept, marks_text
 from cronoq.attempt import Attempt
 from cronoq.errors import PayloadError
 from cronoq.worker._handlers import type_hints
@@ -49,6 +49,7 @@ _NAMED = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONL
 _PLAIN = (numbers.Number, datetime.timedelta, str, bytes, tuple, list, Mapping, set, frozenset)
 # Leaves room for transforms in a content type, which has at most 256 characters.
 _OMITTED_MAX = 128
+_OWN_TYPE_MAX = 206
 _SENT_AS_STRINGS = (decimal.Decimal, uuid.UUID, datetime.date, datetime.time, datetime.timedelta)
 
 _logger = logging.getLogger("cronoq")
@@ -175,17 +176,10 @@ class Arguments:
                 _warn_of_no_hint(self._kind, name, type(value).__name__)
         if check:
             self.decode(*payload, codec)
-        parameters = "" if ";bytes=" in payload[1] else self._base64_mark
-        if omitted := [name for name in self._nonzero_defaults if name not in values]:
-            parameters += _omitted_mark(omitted)
-        if not parameters:
+        if not (omitted := [name for name in self._nonzero_defaults if name not in values]):
             return payload
         own, mark, transforms = payload[1].partition(TRANSFORM_MARK)
-        return payload[0], own + parameters + mark + transforms
-
-    @functools.cached_property
-    def _base64_mark(self) -> str:
-        return base64_mark(types.GenericAlias(tuple, tuple(self._types.values())))
+        return payload[0], own + _omitted_mark(omitted, own) + mark + transforms
 
     @functools.cached_property
     def _nonzero_defaults(self) -> tuple[str, ...]:
@@ -212,19 +206,21 @@ class Arguments:
         except PayloadError as error:
             raise PayloadError(f"task {self._kind!r}: no object of arguments: {error}") from error
         types_, strict = self._types, is_strict(codec)
-        values = {}
+        is_json, values = media == JSON_TYPE, {}
+        # Those marks describe all arguments together, and `payload` may still be transformed.
+        join = msgspec.json.encode if is_json else msgspec.msgpack.encode
+        whole = join(parts) if marks_text(content_type) else b""
         for name, part in parts.items():
             if name not in types_:
                 raise PayloadError(f"task {self._kind!r}: unknown argument {name!r}")
             try:
-                values[name] = read(bytes(part), media, types_[name], content_type, strict=strict)
+                values[name] = read(
+                    bytes(part), media, types_[name], content_type, strict=strict, whole=whole
+                )
             except DECODE_ERRORS as error:
                 raise PayloadError(f"task {self._kind!r}: argument {name!r}: {error}") from error
         try:
-            is_json = media == JSON_TYPE
-            check_text_kept(
-                values, payload, content_type, self._kind, is_json=is_json, strict=strict
-            )
+            check_text_kept(values, whole, content_type, self._kind, is_json=is_json, strict=strict)
         except DECODE_ERRORS as error:
             raise PayloadError(f"task {self._kind!r}: {error}") from error
         return values
@@ -282,10 +278,11 @@ def _is_zero(default: Any) -> bool:
     return default is None or (isinstance(default, _PLAIN) and not default)
 
 
-def _omitted_mark(names: list[str]) -> str:
+def _omitted_mark(names: list[str], own_type: str) -> str:
     """Names omitted arguments for a content type, so that Go does not read them as zero."""
     listed = "+".join(names)
-    return f";omitted={listed if len(listed) <= _OMITTED_MAX and listed.isascii() else '*'}"
+    room = min(_OMITTED_MAX, _OWN_TYPE_MAX - len(own_type))
+    return f";omitted={listed if len(listed) <= room and listed.isascii() else '*'}"
 
 
 def _is_attempt(name: str, hint: Any) -> bool:

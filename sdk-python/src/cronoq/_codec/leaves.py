@@ -1,4 +1,4 @@
-"""Finds the bytes in a value whose type does not declare them, such as a dict.
+"""Finds the bytes and the texts that a value has outside models.
 
 The JSON encoder has no hook for bytes, and a loop in Python costs several times the encoding. So a
 value is searched one level at a time, with calls that each handle a whole level in C.
@@ -7,48 +7,55 @@ value is searched one level at a time, with calls that each handle a whole level
 from __future__ import annotations
 
 import dataclasses
+import decimal
+import enum
 import gc
 import operator
+import uuid
 from collections.abc import Iterable
 from itertools import chain, compress, repeat
 from typing import Any
 
 import msgspec
 
-_SCALARS = frozenset({str, int, float, bool, type(None)})
+_OTHER_SCALARS = frozenset({int, float, bool, type(None)})
 _LISTS = (list, tuple, set, frozenset)
 # The garbage collector knows the members of these, and nothing else that they refer to.
-_PLAIN = _SCALARS | {dict, *_LISTS}
+_PLAIN = _OTHER_SCALARS | {str, dict, *_LISTS}
 _BYTES = (bytes, bytearray, memoryview)
 _pack = msgspec.msgpack.Encoder().encode
 
 
-def has_base64(value: Any) -> bool:
-    """Whether a value that has been encoded, and so has no cycle, has bytes outside models."""
-    if type(value) in _SCALARS or not _may_have_bytes(value):
-        return False
-    level = [value]
+def leaves_of(value: Any) -> tuple[list[str], list[bytes]]:
+    """The texts and bytes, without keys, of a value that has been encoded, and so has no cycle."""
+    texts, data, level = list[str](), list[bytes](), [value]
     while level:
-        if others := set(map(type, level)) - _PLAIN:
-            kinds, below = list(map(type, level)), list[Any]()
-            for kind in others:
-                values = list(compress(level, map(operator.is_, kinds, repeat(kind))))
-                if issubclass(kind, _BYTES) and any(values):
-                    return True
+        kinds, below = list(map(type, level)), list[Any]()
+        for kind in set(kinds) - _OTHER_SCALARS:
+            values = list(compress(level, map(operator.is_, kinds, repeat(kind))))
+            if kind is str:
+                texts += values
+            elif issubclass(kind, _BYTES):
+                data += map(bytes, values)
+            else:
                 below += _parts_of(values, kind)
-            level = below + gc.get_referents(*compress(level, map(_PLAIN.__contains__, kinds)))
-        else:
-            level = gc.get_referents(*level)
-    return False
+        level = below
+    return texts, data
 
 
-def _may_have_bytes(value: Any) -> bool:
-    """Looks for MessagePack's markers of binary, which numbers and text may have by chance."""
+def may_have_bytes(value: Any) -> bool:
+    """Rules out most values faster than `leaves_of` would."""
+    if type(value) is str or type(value) in _OTHER_SCALARS:
+        return False
     try:
         packed = _pack(value)
     except (TypeError, OverflowError):  # It has a model, or another value that needs a conversion.
         return True
-    return 0xC4 in packed or 0xC5 in packed or 0xC6 in packed
+    # MessagePack's markers of binary, which numbers and text may have by chance.
+    level = [value] if 0xC4 in packed or 0xC5 in packed or 0xC6 in packed else []
+    while level and _PLAIN.issuperset(map(type, level)):
+        level = gc.get_referents(*level)
+    return bool(level)
 
 
 def _parts_of(values: list[Any], kind: type) -> Iterable[Any]:
@@ -59,7 +66,13 @@ def _parts_of(values: list[Any], kind: type) -> Iterable[Any]:
         return chain.from_iterable(values)
     if issubclass(kind, msgspec.Struct):
         return chain.from_iterable(map(msgspec.structs.astuple, values))
-    if dataclasses.is_dataclass(kind):
+    if kind in (decimal.Decimal, uuid.UUID):
+        return map(str, values)
+    if issubclass(kind, str):
+        return map(str.__str__, values)
+    if issubclass(kind, enum.Enum):
+        names = ["value"]
+    elif dataclasses.is_dataclass(kind):
         names = [field.name for field in dataclasses.fields(kind)]
     else:  # The private fields of an attrs class are not written, so they may form a cycle.
         fields = getattr(kind, "__attrs_attrs__", ())

@@ -1,0 +1,47 @@
+/** Warns of an instant that is finer than a `Date`. Refusing it would fail Python's and Go's "now". */
+
+import {
+  decodeTimestampExtension,
+  decodeTimestampToTimeSpec,
+  encodeTimestampExtension,
+  EXT_TIMESTAMP,
+  ExtensionCodec,
+} from "@msgpack/msgpack";
+
+const FINER_DIGITS = /\.\d{3}0*[1-9]/;
+const NS_PER_MS = 1_000_000;
+const given = new Set<string>();
+
+/** MessagePack's extensions, with a warning for a timestamp. */
+export const extensionCodec = new ExtensionCodec();
+extensionCodec.register({
+  type: EXT_TIMESTAMP,
+  encode: encodeTimestampExtension,
+  decode(data) {
+    if (decodeTimestampToTimeSpec(data).nsec % NS_PER_MS !== 0) {
+      warnOnce("send it as text");
+    }
+    return decodeTimestampExtension(data);
+  },
+});
+
+/** Checks a value that has been given another form: a text may have become a `Date`, also in a `Set`. */
+export function checkDigits(sent: unknown, form: unknown): void {
+  if (Array.isArray(sent) && form instanceof Set) {
+    const date: unknown = [...form].find((member) => member instanceof Date);
+    for (const item of sent) {
+      checkDigits(item, date);
+    }
+  } else if (typeof sent === "string" && form instanceof Date && FINER_DIGITS.test(sent)) {
+    warnOnce("read it as a string");
+  }
+}
+
+function warnOnce(advice: string): void {
+  if (!given.has(advice)) {
+    given.add(advice);
+    process.emitWarning(
+      `cronoq: a Date holds only milliseconds, so an instant has lost digits; to keep them, ${advice}`,
+    );
+  }
+}
