@@ -6,7 +6,7 @@ import enum
 import json
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 import pydantic
@@ -117,11 +117,19 @@ def test_every_datetime_has_its_format():
     assert order["at"] == TIME
     assert order["due"]["anyOf"] == [TIME, NULL]
     events = schema_of(None | Paid | list[datetime] | Sent)
-    assert events["anyOf"][0]["items"] == TIME
+    assert {"type": "array", "items": TIME} in events["anyOf"]
     assert events["$defs"]["Paid"]["properties"]["paidAt"] == TIME
     times = events["$defs"]["Sent"]["properties"]["times"]
     assert times["additionalProperties"]["prefixItems"][1] == TIME
     assert TIME.items() <= schema_of(Customer)["properties"]["since"].items()
+
+
+@pytest.mark.parametrize("first", [None, Annotated[int | bool, msgspec.Meta(title="count")]])
+def test_only_the_datetime_of_a_union_has_its_format(first):
+    """Older versions of msgspec keep None in its place, and an annotated union stays nested."""
+    schema = schema_of(list[first | datetime])["items"]
+    assert TIME in schema["anyOf"]
+    assert str(schema).count("date-time") == 1
 
 
 @pytest.mark.parametrize(
