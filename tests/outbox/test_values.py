@@ -87,6 +87,20 @@ async def test_a_row_without_a_utf8_form_is_refused(encoded, field, caplog):
     assert "is down" not in caplog.text
 
 
+@pytest.mark.parametrize("encoded", ["SQL_ASCII"], indirect=True)
+async def test_a_refused_row_with_an_unsupported_escape_stops_nothing(encoded):
+    """In this encoding PostgreSQL reads no escape beyond ASCII. The row was edited by hand."""
+    db, outbox = encoded
+    await db.execute(
+        "INSERT INTO cronoq_outbox.refused VALUES (1, 0, now(), '', 'bad', '', $1, 'any', '')",
+        r'{"payload": "caf\u00e9"}',
+    )
+    await db.execute(SUBMIT, '{"key": "held", "sequence": "s", "hold_on_failure": true}')
+    async with relaying(outbox) as (_, client):
+        await eventually(lambda: db.fetchval("SELECT count(*) = 0 FROM cronoq_outbox.tasks"))
+        assert await task_keys(client) == ["held"]
+
+
 async def test_a_row_whose_refusal_quotes_a_nul_is_refused(shop):
     """PostgreSQL's text cannot hold that character. Only a row written by hand has it."""
     await shop.admin.execute(

@@ -174,6 +174,11 @@ _UNCONVERTIBLE: Final = (
     asyncpg.CharacterNotInRepertoireError,
     asyncpg.UntranslatableCharacterError,
 )
+_UNPARSABLE: Final = (
+    asyncpg.DataError,
+    asyncpg.StatementTooComplexError,  # nested too deeply
+    asyncpg.FeatureNotSupportedError,  # an escape beyond ASCII, in SQL_ASCII
+)
 
 
 class OutboxError(Exception):
@@ -355,7 +360,7 @@ class Database:
         async def read(connection: Connection, some: list[str]) -> list[Row]:
             try:
                 return [Row(*record) for record in await connection.fetch(_REFUSED_NAMES, some)]
-            except (asyncpg.DataError, asyncpg.StatementTooComplexError):  # or nested too deeply
+            except _UNPARSABLE:
                 if not (half := len(some) // 2):
                     return []
             return await read(connection, some[:half]) + await read(connection, some[half:])
