@@ -93,7 +93,7 @@ async def test_a_refused_row_with_an_unsupported_escape_stops_nothing(encoded):
     db, outbox = encoded
     await db.execute(
         "INSERT INTO cronoq_outbox.refused VALUES (1, 0, now(), '', 'bad', '', $1, 'any', '')",
-        r'{"payload": "caf\u00e9"}',
+        r'{"payload": "\u00e9"}',
     )
     await db.execute(SUBMIT, '{"key": "held", "sequence": "s", "hold_on_failure": true}')
     async with relaying(outbox) as (_, client):
