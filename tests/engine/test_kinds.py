@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from cronoq_server.engine import effects, events
+from cronoq_server.engine.effects import DefaultLeftOut
 from cronoq_server.engine.kinds import declaring
 from cronoq_server.engine.kinds.spelling import Spellings
 from cronoq_server.engine.model import (
@@ -301,6 +302,9 @@ def test_subtasks_and_compensations_get_defaults_if_they_ask():
     specs = [world.ledger.rows[one].spec for one in world.subtasks]
     assert [(s.timeout, s.priority, s.sequence) for s in specs] == [(SECOND, 4, ""), (None, 4, "")]
     assert world.ledger.journals[world.task][0].spec.timeout == SECOND
+    effects = [effect for taken in world.taken for effect in taken.step.effects]
+    left_out = [(each.pool, each.option) for each in effects if isinstance(each, DefaultLeftOut)]
+    assert left_out == [("default", "sequence"), ("default", "supersede")] * 2
 
 
 def test_each_occurrence_gets_the_defaults_of_its_time():

@@ -20,7 +20,7 @@ def recorded(unit: UnitOfWork, session: Session, attempt: Attempt, report: Recor
     """Appends a step's outcome, a failed try or a registration; fails the task if it cannot."""
     state, task, spec = unit.state, attempt.task, report.compensation
     if spec is not None and report.kind_defaults:
-        spec = with_kind_defaults(state, task, spec)
+        spec = with_kind_defaults(unit, task, spec)
         report = replace(report, compensation=spec)
     journal = state.steps.journals.get(task.id)
     row = _row(unit, task, report, 0 if journal is None else journal.generation)

@@ -39,16 +39,20 @@ def subtask_problem(state: State, starter: Task, spec: TaskSpec, ids_needed: int
     return "" if refusal is None else refusal.message
 
 
-def with_kind_defaults(state: State, starter: Task, spec: TaskSpec) -> TaskSpec:
+def with_kind_defaults(unit: UnitOfWork, starter: Task, spec: TaskSpec) -> TaskSpec:
     """A subtask with the defaults of its kind, except for the priority, which is its starter's."""
+    state = unit.state
     options = state.kinds.options.get((spec.pool or starter.spec.pool, spec.kind))
     if options is None:
         return spec
+    defaults = KindDefaults(state, unit.effects.append)
+    placed = replace(spec, pool=spec.pool or starter.spec.pool)
     if options.sequence and not spec.sequence:
         member = replace(_inherited(starter, spec), sequence=options.sequence)
         if cycle_with_starter(state, member, starters_from(state, starter.id)):
+            defaults.left_out(placed, "sequence", "a starter above it is in that sequence")
             options = replace(options, sequence="")
-    return replace(spec, **KindDefaults(state).changes(options, spec, has_priority=True))
+    return replace(spec, **defaults.changes(options, placed, has_priority=True))
 
 
 def submit_subtask(

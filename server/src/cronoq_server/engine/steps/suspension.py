@@ -40,7 +40,7 @@ def suspended(unit: UnitOfWork, session: Session, attempt: Attempt, report: Susp
     """Ends an attempt without a failure, opens its waits and submits their subtasks."""
     state, task = unit.state, attempt.task
     if state.kinds.options:
-        report = replace(report, waits=tuple(_filled(state, task, wait) for wait in report.waits))
+        report = replace(report, waits=tuple(_filled(unit, task, wait) for wait in report.waits))
     if not _end_attempt(unit, session, attempt, _waits_problem(state, task, report)):
         return
     if not report.waits:
@@ -64,10 +64,10 @@ def suspended(unit: UnitOfWork, session: Session, attempt: Attempt, report: Susp
     suspend(unit, task, journal)
 
 
-def _filled(state: State, task: Task, wait: WaitSpec) -> WaitSpec:
+def _filled(unit: UnitOfWork, task: Task, wait: WaitSpec) -> WaitSpec:
     if wait.subtask is None or not wait.kind_defaults:
         return wait
-    return replace(wait, subtask=with_kind_defaults(state, task, wait.subtask))
+    return replace(wait, subtask=with_kind_defaults(unit, task, wait.subtask))
 
 
 def restarted(unit: UnitOfWork, session: Session, attempt: Attempt, report: Restarted) -> None:
