@@ -255,3 +255,15 @@ def test_a_webhook_id_outlasts_a_loss_but_no_redrive():
         child = call(world, world.task, "pay") if rewind else child
         ids.add(message_id_of(world.lease_of(child)))
     assert len(ids) == 5
+
+
+@pytest.mark.parametrize("protocols", [(4, 8), (8, 4)])
+def test_without_journals_a_prefix_is_only_for_the_webhook_id(protocols):
+    """Any worker may get the retry, and has the same keys."""
+    world = Journals(store_journals=False).start(protocol=protocols[0], step_key_prefix="sabc")
+    assert key_start(world, world.task) == (world.task, 0)
+    fail_and_replace_the_worker(world, world.task, protocols[1])
+
+    assert key_start(world, world.task) == (world.task, 0)
+    assert world.lease_of(world.task).spec.step_key_prefix == "sabc"
+    assert world.ledger.changes[world.task].journal is None

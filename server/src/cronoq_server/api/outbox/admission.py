@@ -106,9 +106,8 @@ class RowAdmission:
         who = Principal(f"outbox {config.name}", Role.CLIENT, config.pools, tenant=config.tenant)
         wall, defaults = self._engine.wall(), self._engine.leader().kind_defaults()
         read = [read_row(self._reader, row, wall, defaults) for row in rows]
-        has_journals = self._engine.leader().store.capabilities.journals
         for index, (row, spec) in enumerate(zip(rows, read, strict=True)):
-            if isinstance(spec, TaskSpec) and has_journals:
+            if isinstance(spec, TaskSpec):
                 prefix = row_prefix(row.key, row.written_at)
                 read[index] = msgspec.structs.replace(spec, step_key_prefix=prefix)
         gaps = set()

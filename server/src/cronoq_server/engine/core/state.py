@@ -238,7 +238,8 @@ class State:
             labels = (EXTENDED_LABEL if journal.extended else JOURNAL_LABEL,)
             if journal.has_change:
                 labels = (CHANGES_LABEL,)
-        if task.spec.step_key_prefix and task.attempt and not (journal and journal.has_id_keys):
+        has_id_keys = not self.settings.store_journals or (journal and journal.has_id_keys)
+        if task.spec.step_key_prefix and task.attempt and not has_id_keys:
             labels = (CHANGES_LABEL,)  # an older worker would give its steps other keys
         before, task.demand = task.demand, self.demand(task.spec, labels)
         self.placement.release(before)

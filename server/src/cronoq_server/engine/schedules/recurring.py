@@ -353,7 +353,7 @@ def _fire(unit: UnitOfWork, schedule: Schedule, times: Timetable, as_of: Instant
         if spec.catch_up == CatchUp.NONE and is_overdrawn(unit.state):
             skipped, reason = skipped + 1, _SKIPPED_FOR_MEMORY
             continue
-        prefix = occurrence_prefix(unit.state, stored, nominal)
+        prefix = occurrence_prefix(stored, nominal)
         _create(unit, schedule, key, instant, behind, prefix)
         latest_at = max(latest_at, nominal)
         lag = max(0, unit.now.wall - instant)

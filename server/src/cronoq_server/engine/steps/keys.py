@@ -16,6 +16,7 @@ Backfills and triggers are new runs on purpose, and keep their ids.
 
 Workers before protocol 8 always use the id, so the worker of the first attempt decides. If it is an
 older one, the task keeps keys with its id on all workers. Otherwise older ones no longer get it.
+A store without journals cannot keep that choice, so there the prefix is only for the `webhook-id`.
 """
 
 from __future__ import annotations
@@ -41,12 +42,12 @@ def prefix_for(state: State, starter: Task, name: str, *, compensates: bool) -> 
     return _digest(above, journal.generation, group, name)
 
 
-def occurrence_prefix(state: State, schedule: StoredSchedule, nominal: Instant) -> str:
+def occurrence_prefix(schedule: StoredSchedule, nominal: Instant) -> str:
     """The prefix for a due occurrence; none if the clock was set back and repeats its instant.
 
     The time of its first put tells a schedule from namesakes: earlier ones, and other deployments'.
     """
-    if nominal <= schedule.latest_at or not state.settings.store_journals:
+    if nominal <= schedule.latest_at:
         return ""
     return _digest(schedule.spec.name, schedule.first_put_at or schedule.put_at, nominal)
 

@@ -141,7 +141,9 @@ def _start(unit: UnitOfWork, started: list[tuple[Task, int]], *, is_ahead: bool 
         waited = mono - task.since
         journal_rows = journal_bytes = generation = 0
         tried: tuple[str, ...] = ()
-        if (key_prefix := spec.step_key_prefix) and is_first:
+        if (key_prefix := spec.step_key_prefix) and not state.settings.store_journals:
+            key_prefix = ""
+        if key_prefix and is_first:
             choose_keys(state, task, session)
         if journals and (journal := journals.get(task.id)):
             journal_rows = journal.rows if journal.has_handler_rows else 0
