@@ -6,6 +6,7 @@ import pytest
 
 from cronoq_server.engine.model import Status
 from cronoq_server.engine.sequences.deadlocks import CHECK_AFTER
+from tests.engine.harness import spec
 from tests.engine.journals import receive, subtask
 from tests.engine.sequences import member
 from tests.engine.trees import Trees, follower
@@ -173,3 +174,127 @@ def test_of_compensations_that_wait_for_each_other_one_fails_and_can_be_redriven
     world.redrive(task=failed)
     assert world.drain() == [failed]
     assert world.is_clean()
+
+
+@pytest.mark.parametrize("how", ["subtask", "itself", "subtask redriven alone"])
+def test_tree_of_a_parent_does_not_pass_a_head_that_compensates(how, fails_over):
+    """EN-239: the parent has run again since, and its compensation needs the head's sequence."""
+    world = Trees()
+    parent = world.add(spec())
+    world.end(parent, failure="broken")
+    head = world.add(follower(parent, sequence="s"))
+    undoer = head if how == "itself" else world.starts(head)
+    world.registers(undoer)
+    world.waits(undoer, receive())
+    world.force(head)
+    world.redrive(task=parent)
+    part = world.starts(parent)
+    world.registers(part)
+    world.waits(part, receive())
+    world.cancel(parent)
+    other = world.compensation()
+    world.waits(other, receive())
+    if how == "subtask redriven alone":
+        before = idle_head(world, "s")
+        world.redrive(task=head)
+        world.force(undoer)
+        world.cancel(before)
+        world.redrive(task=undoer)
+    else:
+        world.redrive(task=head)
+    for task in world.running():
+        world.waits(task, receive())
+    pause(world, fails_over)
+    world.cancel(undoer)
+    undo = world.compensation()
+    world.task = other
+    world.signal()
+    behind = world.starts(other, sequence="s")
+    world.advance(CHECK_AFTER)
+
+    assert world.running() == [undo]
+    assert behind in world.drain()
+    assert world.is_clean()
+
+
+@pytest.mark.parametrize("both_compensate", [False, True])
+@pytest.mark.parametrize("below", [("t",), ("t", "")])
+def test_cycle_fails_one_subtask(below, both_compensate, fails_over):
+    """EN-243: one with compensations keeps its place for those, so its failure frees nothing."""
+    world = Trees()
+    root, part, *_ = forced(world, "s", *below)
+    if both_compensate:
+        other, rival = forced(world, "t", "s")
+    head = idle_head(world, "s")
+    world.redrive(task=root)
+    if both_compensate:
+        world.redrive(task=other)
+    else:
+        other = world.add(member("t"))
+        rival = world.starts(other, sequence="s")
+    world.cancel(head)
+    pause(world, fails_over)
+    for _ in range(4):
+        world.advance(CHECK_AFTER)
+        while world.reads:
+            world.read_journals()
+        world.drain()
+
+    failed = [each for each in (part, rival) if world.view(each).message]
+    assert len(failed) == 1
+    assert both_compensate or failed == [rival]
+    assert world.status(failed[0]) == Status.FAILED
+
+
+@pytest.mark.parametrize("is_redriven", [False, True])
+def test_hold_of_a_compensation_does_not_stop_the_next_one(is_redriven, fails_over):
+    """EN-239: that hold is within the tree's own turn."""
+    world = Trees()
+    root = world.add(member())
+    if is_redriven:
+        world.end(root, failure="broken")
+        world.redrive(task=root)
+    world.registers(root)
+    part = world.starts(root)
+    world.registers(part)
+    world.waits(part, receive())
+    world.cancel(root)
+    entry = world.starts(world.compensation(), sequence="s", hold_on_failure=True)
+    world.end(entry, failure="broken")
+    world.drain()
+    pause(world, fails_over)
+    world.end(world.compensation())
+
+    assert (world.status(root), world.holds()) == (Status.CANCELLED, [(entry, 0)])
+
+
+def test_compensation_waits_behind_the_hold_of_another_task(fails_over):
+    """EN-239."""
+    world = Trees()
+    root, _ = forced(world, "s", "t")
+    world.end(world.add(member("t", hold_on_failure=True)), failure="broken")
+    world.redrive(task=root)
+    world.cancel(root)
+    pause(world, fails_over)
+    assert not world.reads
+    world.release_sequence("t")
+    world.end(world.compensation())
+    assert world.is_clean()
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_redrive_of_a_subtask_names_the_sequences_that_it_runs_outside(has_ended, fails_over):
+    """A starter that is still at work keeps its turn for it."""
+    world = Trees()
+    root = world.add(member())
+    middle, *_ = world.waits(root, subtask(sequence="t"), receive())
+    leaf = world.starts(middle)
+    for task in leaf, middle:
+        world.end(task, failure="broken")
+    if has_ended:
+        world.cancel(root)
+    pause(world, fails_over)
+
+    for dry_run in True, False:
+        warning = world.redrive(task=leaf, dry_run=dry_run).warnings[-1]
+        assert warning.rpartition(": ")[2] == ("'t', 's'" if has_ended else "'t'")

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from cronoq_server.engine import events
-from cronoq_server.engine.model import SECOND, Rewind, Status
+from cronoq_server.engine.model import SECOND, BulkAction, Rewind, Status, TaskFilter
 from cronoq_server.engine.tasks import readiness
 from cronoq_server.runtime.histories import HistoryLoader
 from tests.engine.harness import spec
@@ -122,8 +122,27 @@ async def test_redrive_names_the_skipped_compensation_of_a_subtask_that_it_leave
     event = world.redrive_event(Rewind("") if how == "forgotten" else None, dry_run=True)
     loader = HistoryLoader(LedgerReader(world.ledger), 2**20)
     await loader.add(event.found[world.task], event.rewind)
-    await loader.add_left_behind()
     answer = world.ask(replace(event, histories=loader.histories))
 
     named = [warning.rpartition(": ")[2] for warning in answer.warnings]
     assert named == ([] if how in ("undone", "runs") else [f"'undo' of task {undoer}"])
+
+
+async def test_redrive_says_that_it_has_not_checked_all_that_it_leaves(monkeypatch):
+    """Each tree of a page has its own limit, and a bulk redrive warns too."""
+    monkeypatch.setattr("cronoq_server.runtime.histories.ROWS_AT_ONCE", 2)
+    world = Trees()
+    loader = HistoryLoader(LedgerReader(world.ledger), 2**20)
+    for names, is_cut in ("abc", True), ("ab", False):
+        world.task = world.add(spec())
+        world.waits(world.task, *map(subtask, names))
+        world.force(world.task)
+        event = world.redrive_event(Rewind(""), dry_run=True)
+        stored = event.found[world.task]
+        await loader.add(stored, event.rewind)
+        single = world.ask(replace(event, histories=loader.histories))
+        page = events.Bulk(world.call(), TaskFilter(), BulkAction.RETRY, 9, found=(stored,))
+        bulk = world.ask(replace(page, rewind=event.rewind, histories=loader.histories))
+
+        assert ["to check them all" in each for each in single.warnings] == [True] * is_cut
+        assert ["skipped compensations" in each for each in bulk.warnings] == [True] * is_cut

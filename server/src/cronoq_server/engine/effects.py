@@ -65,6 +65,7 @@ class Redriven(msgspec.Struct, frozen=True, gc=False):
         starter_waits: Whether its starter waits for it again.
         repeated_steps: Names of the successful steps and subtasks that will run again.
         warnings: Notes for the operator.
+        may_leave_work: Whether one is about compensations of subtasks that do not run again.
     """
 
     changed: bool
@@ -77,6 +78,7 @@ class Redriven(msgspec.Struct, frozen=True, gc=False):
     starter_waits: bool = False
     repeated_steps: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
+    may_leave_work: bool = False
 
 
 class TaskView(msgspec.Struct, frozen=True, gc=False):

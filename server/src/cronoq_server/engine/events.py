@@ -132,6 +132,7 @@ class Histories(msgspec.Struct, frozen=True):
         outputs: The outputs of those that have succeeded.
         starters: The starters above a subtask that is redriven by its id, live or finished.
         too_large: Tasks whose subtasks were not all read, since they would not fit in memory.
+        unchecked: Tasks of which not all subtasks that stay behind were read.
     """
 
     journals: dict[int, Sequence[JournalEntry]] = {}
@@ -139,6 +140,7 @@ class Histories(msgspec.Struct, frozen=True):
     outputs: dict[int, Output] = {}
     starters: dict[int, StoredTask] = {}
     too_large: set[int] = set()
+    unchecked: set[int] = set()
 
 
 class Redrive(msgspec.Struct, frozen=True, gc=False):

@@ -52,6 +52,7 @@ class HistoryLoader:
 
     async def add(self, task: StoredTask, rewind: Rewind | None) -> None:
         """Loads a task's journal, and the subtasks that its redrive reopens, starters first."""
+        self._unsuccessful.clear()
         await self._add_starters(task)
         wanted = await self._add_journal(task, rewind)
         most = self._bytes + self._tree_bytes_max
@@ -73,15 +74,18 @@ class HistoryLoader:
             if self._bytes > most:
                 self.histories.too_large.add(task.task_id)
                 return
+        await self._add_left_behind(task.task_id)
 
-    async def add_left_behind(self) -> None:
+    async def _add_left_behind(self, root: int) -> None:
         """Loads the unsuccessful subtasks that are not reopened, for a warning, while they fit."""
         histories = self.histories
+        rows_max, bytes_max = self._rows + ROWS_AT_ONCE, self._bytes + BYTES_AT_ONCE
         wanted = [each for each in self._unsuccessful if each not in histories.subtasks]
         while wanted:
             some, wanted = wanted[:SUBTASKS_AT_ONCE], wanted[SUBTASKS_AT_ONCE:]
             for task in await self._store.load_tasks(some):
-                if self.is_full:
+                if self._rows >= rows_max or self._bytes >= bytes_max:
+                    histories.unchecked.add(root)
                     return
                 count = rows_to_check(task)
                 self._rows += 1 + count

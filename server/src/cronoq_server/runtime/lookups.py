@@ -244,7 +244,6 @@ class Lookups:
         for event in redrives:
             loader = self._history_loader()
             await loader.add(found[event.target], event.rewind)
-            await loader.add_left_behind()
             histories[event.call] = loader.histories
             if loader.is_full:
                 break  # the others are looked up again

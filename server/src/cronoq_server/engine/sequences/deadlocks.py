@@ -9,10 +9,11 @@ least harm, because it has not run: the sequence goes on, and a redrive puts it 
 that it waits for.
 
 It also starts from the subtasks that `nesting` could not decide. If their cycle has no such head,
-a subtask in it that waits for its turn fails; if possible, one that serves no compensation.
+a subtask in it that waits for its turn fails; if possible, one that neither has nor serves a
+compensation.
 
 And it starts from compensations that wait for a turn. Their tree passes a head that has not begun.
-Otherwise they fail, but only if no other task can: they never run out of turn.
+Otherwise they fail, but only if no such task can: they never run out of turn.
 
 A node of the search is a live task, by its id, or the cancelled work of a tree, by the negated id
 of its root. A member waits only for the first entry of its sequence. If an entry in between is part
@@ -35,7 +36,7 @@ from cronoq_server.engine.sequences.table import Claim, Sequence
 from cronoq_server.engine.sequences.undoing import Turn, awaited_turn, pass_head
 from cronoq_server.engine.steps.compensation import is_compensating
 from cronoq_server.engine.tasks.ending import finish
-from cronoq_server.engine.trees.branches import starters_from
+from cronoq_server.engine.trees.branches import has_compensations, starters_from
 from cronoq_server.engine.trees.following import awaited_tree
 from cronoq_server.engine.trees.table import Branch, Role
 
@@ -211,8 +212,11 @@ class _WaitGraph:
         yield from (at for at, turn in turns.items() if _can_pass(state, turn))
         yield from (at for at, one in enumerate(cycle) if self._blocks_member(one, cycle[at - 1]))
         queued = [at for at, one in enumerate(cycle) if self._is_queued_subtask(one)]
-        yield from (at for at in queued if not self._serves_compensation(cycle[at]))
+        # A subtask with compensations keeps its place for them, so those would have to fail too.
+        leaving = [at for at in queued if not has_compensations(state, cycle[at])]
+        yield from (at for at in leaving if not self._serves_compensation(cycle[at]))
         yield from turns
+        yield from leaving
         yield from queued
 
     def _drop_free(self) -> None:

@@ -7,7 +7,7 @@ for it:
 - In the sequence of a starter that no longer is, it goes in front of that starter's entry, and so
   runs within its turn. It also passes a dependant that waits for a starter or for its tree.
 - If it would close a cycle through several sequences, it fails. Where that depends on the order
-  within a starter's sequence, `deadlocks` decides.
+  within a starter's sequence, or it would keep its place for compensations, `deadlocks` decides.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.model import TaskSpec
 from cronoq_server.engine.sequences.options import sequence_of
 from cronoq_server.engine.sequences.table import Entry, Sequence, first_key
-from cronoq_server.engine.trees.branches import starters_from
+from cronoq_server.engine.trees.branches import has_compensations, starters_from
 from cronoq_server.engine.trees.table import Branch, Role
 
 
@@ -155,6 +155,9 @@ def deadlock(state: State, subtask: Task) -> str:
         # It has passed its starter, but may be behind others. `waits_for` cannot tell them apart.
         state.sequences.watch.nested[subtask.id] = None
     if not above or own_sequence in above:
+        return ""
+    if has_compensations(state, subtask.id):
+        state.sequences.watch.nested[subtask.id] = None
         return ""
     seen, queue = {own_sequence}, [own_sequence]
     for sequence in queue:

@@ -12,6 +12,7 @@ from typing import NamedTuple
 from cronoq_server.engine.core.records import Task
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
+from cronoq_server.engine.mutations import Hold
 from cronoq_server.engine.sequences.nesting import (
     is_member,
     join_late,
@@ -19,8 +20,8 @@ from cronoq_server.engine.sequences.nesting import (
     pass_entry,
     position_of,
 )
-from cronoq_server.engine.sequences.table import Sequence
-from cronoq_server.engine.trees.branches import starters_from
+from cronoq_server.engine.sequences.table import Entry, Sequence
+from cronoq_server.engine.trees.branches import has_compensations, starters_from
 from cronoq_server.engine.trees.table import Role
 
 
@@ -74,23 +75,26 @@ def _turn_of(state: State, sequence: Sequence, key: int) -> Turn | None:
     for ahead in sequence.order():
         if ahead == key:
             break
-        if abs(key) not in starters_from(state, abs(ahead)):
+        is_own = abs(key) in starters_from(state, abs(ahead))
+        if not (is_own or _is_hold_within(state, sequence.entry(ahead), sequence.entry(key))):
             return Turn(sequence, key, ahead)
     return None
 
 
+def _is_hold_within(state: State, hold: Entry | None, entry: Entry | None) -> bool:
+    """Whether a subtask has passed an entry and failed; its starters are no longer known.
+
+    Only by passing does a task get a position below its id.
+    """
+    if not isinstance(hold, Hold) or entry is None:
+        return False
+    return position_of(state, entry) - 1 == hold.position < hold.task_id
+
+
 def owes_turn(state: State, task: Task) -> bool:
     """Whether a dormant task has yet to join its sequence for compensations below it."""
-    if not task.spec.sequence or is_member(state, task):
-        return False
-    queue = [task.id]
-    for task_id in queue:
-        journal, branch = state.steps.journals.get(task_id), state.trees.branches.get(task_id)
-        if journal is not None and journal.compensations:
-            return True
-        awaited = [w.subtask for w in journal.waits.values() if w.subtask] if journal else []
-        queue += {*awaited, *(branch.below if branch else ())}
-    return False
+    is_outside = bool(task.spec.sequence) and not is_member(state, task)
+    return is_outside and has_compensations(state, task.id)
 
 
 def pass_head(unit: UnitOfWork, turn: Turn) -> None:

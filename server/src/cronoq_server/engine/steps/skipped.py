@@ -5,7 +5,7 @@ Those subtasks have lost a `first`, are forgotten, or keep their failure, so the
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from cronoq_server.engine.events import Histories
 from cronoq_server.engine.model import FIRST_TERMINAL, EntryKind, EntryState, Status
@@ -28,8 +28,8 @@ def rows_to_check(task: StoredTask) -> int:
     return end.journal.rows if end.journal else 0
 
 
-def left_behind_warning(subtasks: Iterable[int], histories: Histories) -> str:
-    """Names the skipped compensations of these subtasks and of theirs; empty if there are none."""
+def left_behind_warnings(root: int, subtasks: Iterable[int], histories: Histories) -> Iterator[str]:
+    """Names the skipped compensations of these subtasks of a tree, and of theirs."""
     names: list[str] = []
     queue = list(subtasks)
     for task_id in queue:
@@ -37,12 +37,16 @@ def left_behind_warning(subtasks: Iterable[int], histories: Histories) -> str:
             entries = fold(histories.journals.get(task_id, ()))
             names += [f"{each.name!r} of task {task_id}" for each in entries if _is_skipped(each)]
             queue += unsuccessful(entries)
-    if not names:
-        return ""
-    return (
-        "a forced cancel skipped compensations of subtasks that do not run again; "
-        f"undo their work yourself: {listed(names)}"
-    )
+    if names:
+        yield (
+            "a forced cancel skipped compensations of subtasks that do not run again; "
+            f"undo their work yourself: {listed(names)}"
+        )
+    if root in histories.unchecked:
+        yield (
+            "the subtasks that do not run again are too many or too large to check them all "
+            "for compensations that a forced cancel skipped"
+        )
 
 
 def _is_skipped(entry: JournalEntry) -> bool:

@@ -45,14 +45,14 @@ from cronoq_server.engine.steps.repair import (
     plan_repair,
     repeated_steps,
 )
-from cronoq_server.engine.steps.skipped import left_behind_warning, unsuccessful
+from cronoq_server.engine.steps.skipped import left_behind_warnings, unsuccessful
 from cronoq_server.engine.steps.suspension import suspend
 from cronoq_server.engine.tasks.admission import derive_instants, drop_past
 from cronoq_server.engine.tasks.ending import refuse_unknown
 from cronoq_server.engine.tasks.overrides import apply_overrides, keep_overrides
 from cronoq_server.engine.tasks.readiness import settle
 from cronoq_server.engine.tasks.validation import resources_refusal
-from cronoq_server.engine.trees.lineage import plan_lineage, return_to_tree
+from cronoq_server.engine.trees.lineage import out_of_turn_warning, plan_lineage, return_to_tree
 from cronoq_server.engine.trees.table import Role
 
 REDRIVABLE = tuple(s for s in Status if s >= FIRST_TERMINAL and s != Status.SUCCEEDED)
@@ -128,10 +128,12 @@ def redrive_stored(
     if isinstance(plans, Refusal):
         return plans
     repair, journal = plans[0].repair, plans[0].end.journal
+    left_behind = list(left_behind_warnings(stored.task_id, _left_behind(plans), histories))
     warnings = (
         "" if lineage is None else lineage.warning,
+        "" if lineage is None else out_of_turn_warning(unit.state, stored, lineage),
         skipped_warning(repair.forgotten),
-        left_behind_warning(_left_behind(plans), histories),
+        *left_behind,
         _overwrite_warning(unit.state, stored),
     )
     answer = Redriven(
@@ -147,6 +149,7 @@ def redrive_stored(
         repeats_failure=any(plan.repair.repeats_failure for plan in plans),
         starter_waits=lineage is not None and lineage.role == Role.NONE,
         warnings=tuple(filter(None, warnings)),
+        may_leave_work=bool(left_behind),
     )
     if not dry_run:
         if lineage is not None:
@@ -324,6 +327,7 @@ def _revive(unit: UnitOfWork, plan: _Plan, histories: Histories) -> None:
     if journal is not None and plan.waits:
         task.due_at = task.miss_at = None
         state.unbook(task)
+        journal.suspended = True  # which `take_turn` has to know before the waits open
         take_turn(unit, task)
         reopen_waits(unit, task, journal, plan.repair.reopened, plan.waits, histories.outputs)
         suspend(unit, task, journal)

@@ -24,6 +24,18 @@ def starters_from(state: State, task_id: int) -> Iterator[int]:
             task_id = 0 if task is None else task.spec.starter
 
 
+def has_compensations(state: State, root: int) -> bool:
+    """Whether a task or a live one below it has a compensation that is not submitted yet."""
+    queue = [root]
+    for task_id in queue:
+        journal, branch = state.steps.journals.get(task_id), state.trees.branches.get(task_id)
+        if journal is not None and journal.compensations:
+            return True
+        awaited = [w.subtask for w in journal.waits.values() if w.subtask] if journal else []
+        queue += {*awaited, *(branch.below if branch else ())}
+    return False
+
+
 def branch_of(state: State, task: Task) -> Branch:
     """The branch of a task, which may just have ended; creates it with those above it."""
     trees = state.trees

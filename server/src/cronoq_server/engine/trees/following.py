@@ -18,6 +18,11 @@ def awaited_tree(state: State, task: Task) -> Branch | None:
         last_run = trees.branches.get(task.id)
         if last_run is not None and last_run.blocks:
             return last_run
+        # It goes on where it was, whatever its parents do. If it waited for their trees, those
+        # would pass it in its sequence, and run beside its compensations.
+        journal = state.steps.journals.get(task.id)
+        if journal is not None and (journal.suspended or journal.waits or journal.compensations):
+            return None
     elif task.attempt:
         return None
     if not trees.ended:

@@ -23,7 +23,8 @@ from cronoq_server.engine.model import (
     Status,
 )
 from cronoq_server.engine.mutations import JournalEntry, OpenWait, StoredTask
-from cronoq_server.engine.sequences.nesting import cycle_with_starter
+from cronoq_server.engine.sequences.nesting import cycle_with_starter, is_member
+from cronoq_server.engine.sequences.options import sequence_of
 from cronoq_server.engine.steps.compensation import is_compensating
 from cronoq_server.engine.steps.fold import Fold, marker
 from cronoq_server.engine.steps.repair import changed_meanwhile, has_compensated, not_redrivable
@@ -96,6 +97,21 @@ def plan_lineage(state: State, subtask: StoredTask, histories: Histories) -> Lin
     if is_compensation(subtask.spec):
         return Lineage(starters, Role.UNDOING, warning)
     return Lineage(starters, Role.REDRIVEN, f"{warning}; it is cancelled when its starter ends")
+
+
+def out_of_turn_warning(state: State, subtask: StoredTask, lineage: Lineage) -> str:
+    """Names the sequences above a subtask whose turn no starter keeps for it."""
+    if lineage.role == Role.NONE:
+        return ""
+    names: dict[str, None] = {}
+    for starter in lineage.starters:
+        spec, task = starter.stored.spec, state.tasks.live.get(starter.stored.task_id)
+        if not spec.sequence or sequence_of(spec) == sequence_of(subtask.spec):
+            continue
+        if not (task and is_member(state, task) and state.sequences.of(spec).head is task):
+            names[repr(spec.sequence)] = None
+    warning = "it may run beside or after later tasks in the sequences of its starters"
+    return f"{warning}: {', '.join(names)}" if names else ""
 
 
 def _read_starters(
@@ -210,6 +226,9 @@ def _wait_again(unit: UnitOfWork, starter: _Starter) -> None:
     unit.append(task, journal, forget)
     wait = OpenWait(entry.name, subtask=entry.subtask)
     open_wait(unit, task, journal, wait, opened_in=entry.opened_in or entry.attempt)
+    if task.id in state.trees.deferred:
+        state.trees.unfollow(task)
+        unit.unblocked.append(task)
     if journal.suspended:
         unit.waits_changed[task.id] = task
         return

@@ -207,6 +207,12 @@ class Trees:
         branch.waiting.clear()
         return waiting
 
+    def unfollow(self, task: Task) -> None:
+        """Ends the waits of a task for the trees of its parents."""
+        for branch in self._ended.values():
+            if branch.task_id != task.id:
+                branch.waiting.pop(task.id, None)
+
     def defer(self, task: Task) -> None:
         """Notes that a redriven task has not gone on yet."""
         self._deferred[task.id] = task
