@@ -244,6 +244,31 @@ def test_followers_wait_for_the_work_that_is_left(offline: Offline, work: str) -
     assert world.is_clean()
 
 
+def test_a_dormant_subtask_keeps_the_turn_that_it_took_to_compensate(offline: Offline) -> None:
+    """The handler of its compensation may still run."""
+    world = Trees(checks=False)
+    world.jump_wall(time.time_ns() - world.wall)
+    root = world.add(spec("tree", sequence="s"))
+    part = world.starts(root, sequence="t")
+    world.registers(part)
+    world.waits(part, sleep())
+    world.force(root)
+    head = world.add(spec(sequence="s"))
+    world.redrive(task=root)
+    world.cancel(root)
+    world.end(head)
+    world.compensation()
+    later = world.add(spec("next", sequence="t"))
+    offline.save(world)
+    assert "cancelled: 1" in offline.run("cancel", "--kind", "sub", "--force")
+    offline.reopen(world)
+    world.work()
+    assert world.status(later) == Status.BLOCKED
+    world.hang(2 * TTL)
+    assert later in world.drain()
+    assert world.is_clean()
+
+
 def test_a_redriven_subtask_below_an_ended_starter_is_not_orphaned(offline: Offline) -> None:
     """No leader would cancel it afterwards, so the live starter above it is left."""
     world = Trees(checks=False)
