@@ -14,7 +14,7 @@ def ask(call: PendingCall) -> None:
 agent = Agent(
     TestModel(custom_output_text="Your refund is on its way."),  # or "provider:model"
     name="support",
-    capabilities=[CronoqDurability(on_pending=ask, pending_timeout=86400)],
+    capabilities=[CronoqDurability(strict=True, on_pending=ask, pending_timeout=86400)],
 )
 
 

@@ -40,8 +40,17 @@ from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.usage import RequestUsage, RunUsage
 
 import cronoq
-from cronoq.pydantic_ai import CronoqDurability, _deps, _foreign, _snapshots, _unrestored, transient
+from cronoq.pydantic_ai import (
+    CronoqDurability,
+    _deps,
+    _foreign,
+    _runs,
+    _snapshots,
+    _unrestored,
+    transient,
+)
 from cronoq.testing import run_task
+from cronoq.testing._simulated_task import SimulatedTask
 
 CASES = []
 
@@ -83,9 +92,9 @@ class ResponseError(Exception):
 class World:
     """The surroundings of one case, which outlive its attempts."""
 
-    def __init__(self, is_durable):
+    def __init__(self, is_durable, is_strict=False):
         self.is_durable, self.effects, self.counter = is_durable, [], itertools.count(1)
-        self.task = None
+        self.is_strict, self.task, self.attempts = is_strict, None, 0
 
     def model(self, *turns, name="model"):
         """Plays turns: an error, text in which `$` is what the model was told, or tool calls."""
@@ -102,11 +111,13 @@ class World:
 
         return FunctionModel(respond, model_name=name)
 
-    def agent(self, *turns, capabilities=(), models=None, typed=True, **options):
+    def agent(self, *turns, capabilities=(), models=None, typed=True, name="a", **options):
         """An agent that is durable or plain."""
-        adapter = CronoqDurability(models=models, event_stream_handler=None, typed_results=typed)
+        adapter = CronoqDurability(
+            models=models, event_stream_handler=None, typed_results=typed, strict=self.is_strict
+        )
         capabilities = [*capabilities, *[adapter] * self.is_durable]
-        return Agent(self.model(*turns), name="a", capabilities=capabilities, **options)
+        return Agent(self.model(*turns), name=name, capabilities=capabilities, **options)
 
     def failing(self, error):
         """A tool that raises."""
@@ -1049,17 +1060,19 @@ async def warnings_of(function):
 
 
 @case
-async def random_run_ids(world):
-    """Runs in turn with one prompt, one with a history, and concurrent ones with their own deps."""
-    agent = world.agent([("book", {})], "$", "again", tools=[world.book])
+async def own_run_ids_in_another_order(world):
+    """With one input. A replay begins with the run that has no record."""
 
-    def run(agent=agent, **options):
-        return agent.run("go", run_id=str(uuid.uuid4()), **options)
+    def whose(ctx: RunContext) -> str:
+        return ctx.run_id
 
-    results = [await run(), await run()]
-    results.append(await run(message_history=results[0].all_messages()))
-    results += await asyncio.gather(*(run(world.agent("$"), deps=one) for one in "xy"))
-    return [(one.output, len(one.new_messages())) for one in results]
+    agent, found = world.agent([("whose", {})], "$", tools=[whose]), {}
+    for name in "yx" if vars(world).get("has_x") else "xy":
+        found[name] = (await agent.run("go", run_id=name)).output
+        if not vars(world).get("has_x") and world.is_durable:
+            world.has_x = True
+            raise OSError("try again")
+    return sorted(found.items())
 
 
 @case
@@ -1082,16 +1095,18 @@ async def own_run_ids_with_one_input(world):
     return await asyncio.gather(run("x"), run("y"))
 
 
-async def random_run_ids_with_one_input(world):
-    """Must be refused: concurrent runs could swap their results."""
-    agent = world.agent("$")
-    await asyncio.gather(*(agent.run("go", run_id=str(uuid.uuid4())) for _ in "xy"))
+@case
+async def agents_with_one_run_id(world, later="abc"):
+    """Must be refused if `later` is another order, in which they would swap their records."""
+    order = vars(world).get("order", "abc")
+    found = [(await world.agent(one, name=one).run("go", run_id="x")).output for one in order]
+    world.order = later
+    return found
 
 
-async def run_with_another_id_and_input(world):
+async def run_with_another_id(world):
     """Must cause a warning. The id repeats in the end, so that the task does."""
-    name = str(min(world.book(), 2))
-    return (await world.agent("$").run(name, run_id=name)).output
+    return (await world.agent("$").run("go", run_id=str(min(world.attempts, 2)))).output
 
 
 class Uncopyable:
@@ -1283,11 +1298,11 @@ class Api:
         self._is_paid = self._is_paid or self.call()
 
 
-def connected(use):
+def connected(use, make=http_client):
     """Returns a use of a `Till` that creates its HTTP client on demand."""
 
     def with_client(till):
-        till._client = till._client or http_client()
+        till._client = till._client or make()
         return use(till._client)
 
     return with_client
@@ -1627,6 +1642,62 @@ def open_account():
     return account
 
 
+def api_with_a_token():
+    """Begins with one that has expired."""
+    api = Api()
+    api._client, api._token = queue.Queue(), "expired"
+    return api
+
+
+def renew(api):
+    """Looks at the old token first."""
+    if api._token == "expired":
+        api._token = f"{SECRET} {uuid.uuid4()}"
+    return SECRET in api._token
+
+
+class Feed(Database):
+    """Has its token as a setting."""
+
+    def __init__(self, token="expired"):
+        super().__init__()
+        self.token = token
+
+    def renew(self):
+        """Looks at the old token first."""
+        self.token = SECRET if self.token == "expired" else self.token
+
+
+def site_with_guests():
+    """Gives a session to every visitor who has none."""
+
+    def respond(request):
+        cookie = f"sid={SECRET}" if request.url.path == "/login" else "sid=guest"
+        return httpx2.Response(200, headers={"set-cookie": request.headers.get("cookie", cookie)})
+
+    return httpx2.Client(base_url="http://shop.test", transport=httpx2.MockTransport(respond))
+
+
+def count(till):
+    """Changes data beside a client."""
+    return till.keep(None)
+
+
+def in_dict(make, use):
+    """Returns a use of what a dict gets on demand."""
+    return lambda it: use(it.setdefault("made", make()))
+
+
+async def check_late_replays():
+    """All calls run in one attempt, so the second changes a wrapper that exists."""
+    create, change = (lazily(lambda: Till(queue.Queue()), one) for one in (bool, count))
+    with mock.patch.object(SimulatedTask, "is_stopping", mock.PropertyMock(return_value=False)):
+        unread, _ = await durably(in_turns("", Kiosk, create, change, then=create))
+        read, _ = await durably(in_turns("", Kiosk, create, change, then=change))
+    assert unread == "True", unread
+    assert "deps.it.http._count is lost" in read, read
+
+
 def replace_client(till):
     """Does not depend on the earlier client."""
     till._client = http_client()
@@ -1647,14 +1718,16 @@ CASES += (
     declared_client,
     declared_cookies,
     in_turns("other_login_on_demand", Database, *[Database.enter] * 2, then=Database.close),
-    in_turns("login_with_any_names", Gate, Gate.enter, Gate.enter, then=Gate.enter),
+    in_turns("initial_token_that_is_renewed", api_with_a_token, renew, renew),
+    in_turns("initial_setting_that_is_renewed", Feed, Feed.renew, Feed.renew),
+    in_turns("private_wrapper", Till, *[connected(Api.call, Api)] * 2),
     in_turns("flag_beside_an_http_client", Gate, Gate.pay, Gate.pay, then=Gate.pay),
     in_turns("login_by_the_handler", http_client, log_in, then=log_in),
     in_turns("public_wrapper", Kiosk, *[lazily(Api, Api.call)] * 3),
     in_turns(
         "public_wrapper_with_a_cache",
         Kiosk,
-        *[lazily(Gate, one) for one in (Gate.enter, setting("cached", 1), Gate.enter)],
+        *[lazily(api_with_a_token, one) for one in (Api.call, setting("cached", 1), Api.call)],
     ),
     in_turns("public_wrapper_that_declares", Kiosk, *[lazily(Link, Link.use)] * 2),
     in_turns("new_client_that_is_replaced", Till, connected(MOVE), replace_client),
@@ -1691,6 +1764,19 @@ CHANGES_TO_REFUSE = (
     keeping("value_that_is_set_with_a_client", 5),
     keeping("data_with_a_client", {"tea": 1, "to": queue.Queue()}),
     lost_value_in_a_step,
+    in_turns("flag_that_guards_an_effect", Api, Api.pay, Api.pay),
+    in_turns("flag_that_guards_the_handler", Api, Api.pay, then=lambda it: it._is_paid),
+    in_turns("login_with_other_names", Gate, Gate.enter, Gate.enter),
+    in_turns("anonymous_session", site_with_guests, lambda it: it.get("/login"), get),
+    in_turns("session_in_a_dict", dict, in_dict(http_client, visit), in_dict(http_client, get)),
+    in_turns("data_in_a_wrapper", Kiosk, *[lazily(Till, count)] * 2),
+    in_turns("data_in_a_private_wrapper", Till, *[connected(count, Till)] * 2),
+    in_turns("data_in_a_wrapper_in_a_dict", dict, *[in_dict(Till, count)] * 2),
+    in_turns("data_for_the_handler", Kiosk, lazily(Till, count), then=lambda it: bool(it.http)),
+    in_turns(
+        "data_after_two_replays", Kiosk, *[lazily(Api, one) for one in (Api.pay, Api.call, Api.pay)]
+    ),
+    in_turns("login_after_two_replays", Till, *map(connected, (log_in, bool, settings))),
     in_turns("outdated_string", open_account, Account.close, lambda it: it._status and it.close()),
     in_turns(
         "outdated_setting",
@@ -1822,12 +1908,12 @@ async def unrecordable_error(world):
     return await world.agent(FETCH, "$", tools=tools, capabilities=[hooks]).run("go")
 
 
-async def durably(function):
+async def durably(function, *, is_strict=False):
     """Returns a case's result or its task's message, and its effects."""
-    world = World(is_durable=True)
+    world = World(is_durable=True, is_strict=is_strict)
 
     async def handler(task: cronoq.Attempt) -> str:
-        world.task = task
+        world.task, world.attempts = task, world.attempts + 1
         result = repr(await function(world))
         await task.sleep("replay", 1)
         return result
@@ -1841,6 +1927,37 @@ async def durably(function):
         run = await run_task(handler)
     succeeded = run.status is cronoq.TaskStatus.SUCCEEDED
     return run.value() if succeeded else f"{run.status.name}: {run.message}", world.effects
+
+
+async def check_strict_runs():
+    """What is declared works. All else fails after so many requests, and names its remedy."""
+    for function in (
+        *(declared_client, declared_cookies, private_data_beside_a_private_client),
+        *(settings_that_parallel_calls_change, own_run_ids_with_one_input),
+        value_that_parallel_calls_and_a_hook_change,
+    ):
+        plain = World(is_durable=False)
+        expected = repr(await function(plain)), plain.effects
+        with mock.patch.object(_runs, "WAIT_S", None):
+            assert await durably(function, is_strict=True) == expected, function.__name__
+    for function, requests, remedy in (
+        (other_client, 0, "transient(Database)"),
+        (in_turns("", large_object), 0, "transient(UserList)"),
+        (in_turns("", lambda: iter([Database()])), 0, "transient(list_iterator)"),
+        (in_turns("", lambda: http_client(auth=httpx2.Auth())), 0, "transient(Client, 'auth')"),
+        (in_turns("", http_client, get), 1, "transient(Client, 'cookies')"),
+        (public_client, 1, "transient(Kiosk, 'http')"),
+        (in_turns("", Till, connected(bool)), 1, "transient(Till, '_client')"),
+        (in_turns("", Api, Api.call), 1, "Api.__cronoq_transient__"),
+        (in_turns("", lambda: Guest(uuid.uuid4().hex), setting("name", "")), 1, "(Guest, 'name')"),
+        (result_by_default, 1, "typed_results=True"),
+        (run_with_another_id, 1, "same run_id"),
+    ):
+        with mock.patch.object(_runs, "WAIT_S", 0):
+            message, effects = await durably(function, is_strict=True)
+        assert message.startswith("FAILED"), (remedy, message)
+        assert remedy in message, (remedy, message)
+        assert len(effects) == requests, (remedy, effects)
 
 
 async def main():
@@ -1859,16 +1976,16 @@ async def main():
     )
     refused = {one.__name__: (await durably(one))[0] for one in refusals}
     doubtful = (
-        *(run_with_another_id_and_input, runs_with_their_own_ids),
+        *(run_with_another_id, runs_with_their_own_ids),
         *(string_beside_a_client, public_client, other_client, declared_client, declared_cookies),
         in_turns("new_private_client", Till, lambda it: it.keep(None)),
-        in_turns("flag_that_is_set_with_a_client", Api, Api.pay, Api.pay),
         *(result_without_its_type, result_by_default),
     )
     warned = {one.__name__: await warnings_of(one) for one in doubtful}
-    message, effects = await durably(random_run_ids_with_one_input)
-    assert "several runs had its input" in message
-    assert len(effects) <= 2
+    message, _ = await durably(lambda world: agents_with_one_run_id(world, "acb"))
+    assert "its own run_id" in message, message
+    await check_strict_runs()
+    await check_late_replays()
     assert (await durably(result_by_default))[0] == repr("[1, 2]")
     left = await leftovers()
     json.dump(

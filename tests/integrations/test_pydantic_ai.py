@@ -364,10 +364,10 @@ def test_an_agent_behaves_as_it_does_without_the_adapter():
         ("new_private_client", "transient(Queue)"),
         ("other_client", "transient(Database)"),
         ("string_beside_a_client", "changed deps.it._value"),
-        ("flag_that_is_set_with_a_client", "changed deps.it._is_paid"),
-        ("run_with_another_id_and_input", "tools run again"),
+        ("run_with_another_id", "tools run again"),
     ):
         assert sum(text in one for one in found["warned"][name]) == 1, name
+        assert all("strict=True" in one for one in found["warned"][name]), name
     for name in "runs_with_their_own_ids", "declared_client", "declared_cookies":
         assert found["warned"][name] == []
     for text in "deps.it._value", "Till.__cronoq_transient__":

@@ -87,7 +87,9 @@ class _BoundStep:
                 dumped = _results.with_types(
                     outcome, dumped, codec.load, call, typed=self.backend.typed_results
                 )
-            return current_runs().with_note(name, call.with_changes(dumped))
+            elif isinstance(kind, durable.ModelRequestId):
+                dumped = current_runs().with_owner(ctx, dumped)
+            return call.with_changes(dumped)
 
         def changes() -> Any:
             return tries[-1].with_changes(None) if tries else None
@@ -105,6 +107,7 @@ class _BoundStep:
             if call_id is not None and not tries:
                 log.note_skipped_tool()
             if is_call:
+                current_runs().require_own(ctx, name, result)
                 raise_recorded(result)
             return _results.load(result, codec.load)
         assert failures is not None

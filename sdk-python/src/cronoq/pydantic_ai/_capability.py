@@ -42,6 +42,7 @@ from ._names import current_names, scope
 from ._outcomes import execute_tool, process_output
 from ._runs import current_runs
 from ._steps import StepOptions, checked, is_permanent, marking_permanent
+from ._strict import IS_STRICT, strictness
 from ._threads import tracking_threads
 from ._waits import OnPending, SignalWaiter, resolve_calls
 
@@ -81,6 +82,7 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
         pending_timeout: Seconds | None = None,
         event_stream_handler: EventStreamHandler[Any] | None = emit_text,
         typed_results: bool | None = None,
+        strict: bool = False,
     ) -> None:
         """Configures the steps and waits of an agent.
 
@@ -95,6 +97,8 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
             event_stream_handler: Gets the events that are not replayed; None turns streaming off.
             typed_results: Whether hooks and the message history get the results of tools with their
                 types, or as JSON values. None is False, with a warning when a type is lost.
+            strict: Fails the task wherever a replay could differ and the default only warns: for an
+                undeclared client or lost value in `deps`, a lost type, or a changed `run_id`.
 
         Raises:
             UserError: The step options are invalid.
@@ -106,6 +110,7 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
         self._on_pending = on_pending
         self._pending_timeout = pending_timeout
         self._typed_results = typed_results
+        self._is_strict = strict
 
     @property
     def in_durable_context(self) -> bool:
@@ -136,18 +141,21 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
         with tracking_threads():
             if not self.in_durable_context:
                 return await handler()
-            with (
-                marking_permanent(),
-                current_runs().running(self.name, ctx),
-                current_names().running(self.name, ctx),
-            ):
-                async with deciding_failures():
-                    try:
-                        return await super().wrap_run(ctx, handler=handler)
-                    finally:
-                        log = deps_log(ctx.deps)
-                        log.settle()
-                        log.leave_node(current_names().run(self.name, ctx))
+            with marking_permanent(), strictness(is_strict=self._is_strict):
+                if IS_STRICT.get():
+                    deps_log(ctx.deps).doubt_clients()
+                async with current_runs().running(self.name, ctx):
+                    return await self._run(ctx, handler)
+
+    async def _run(self, ctx: RunContext[Any], handler: WrapRunHandler) -> AgentRunResult[Any]:
+        with current_names().running(self.name, ctx):
+            async with deciding_failures():
+                try:
+                    return await super().wrap_run(ctx, handler=handler)
+                finally:
+                    log = deps_log(ctx.deps)
+                    log.settle()
+                    log.leave_node(current_names().run(self.name, ctx))
 
     async def before_node_run(self, ctx: RunContext[Any], *, node: Any) -> Any:
         """Notes what `deps` holds before a node's tool calls."""

@@ -11,22 +11,21 @@ path is the one from before the call: `["queue", 0, "status"]`.
 
 from __future__ import annotations
 
-import dis
-import functools
-import inspect
 import json
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any, TypeAlias
 
 from . import _foreign, _order, _values
-from ._clients import Setting, is_http_client
+from ._clients import Setting, is_http_client, unseen_in
+from ._logins import names_login
 from ._snapshots import (
     ABSENT,
     COLLECTIONS,
     NOTHING,
     SCALARS,
     Snapshot,
+    find,
     is_private,
     members_of,
     process_id,
@@ -42,11 +41,11 @@ value that are also elsewhere in `deps`: their path, the other path, and their d
 has those that `deps` had before: their path now and then, and their digests. A change to
 an object that is compared by its checksum has the `process` that computed that. `beside_client`
 names the class of an attribute that may describe a client; it `is_watchable` if only that attribute
-leads to the change, and `with_client` if it is a flag or a holder that came with a new client.
-It `is_outdated` if a replay would find an earlier string there.
+leads to the change, and `with_client` if it is a flag that came with a new client.
 `renewed` has the places in the value where equality does not tell which object belongs there, as
 when an equal one has replaced another.
 One that `is_client` has put a client, or an object that holds one, into an empty public place.
+`held` has the keys and digests of the data in such a holder, whether its place is public or not.
 A change with `keys` only reorders a dict; see `_order`."""
 
 VALUE_BYTES_MAX = 128 * 1024
@@ -107,7 +106,6 @@ def _beside_client(
         now.is_data or (now.state and is_http_client(now.value) and was.state == now.state)
         for was, now in pairs
     )
-    kind: Any = type(new.value)
     for place, was, now in found:
         if not (was.is_data and now.is_data):
             if not (is_doubtful := _holds_data(was) or _holds_data(now)):
@@ -117,31 +115,22 @@ def _beside_client(
         elif len(place) > length or _is_empty(now) or not isinstance(now.value, SCALARS):
             is_doubtful = False
         elif isinstance(now.value, bool | str | bytes):
-            is_doubtful = not is_same_session
+            is_doubtful = not is_same_session or names_login(place[-1])
         else:
-            is_doubtful = has_new_text and place[-1] not in _accumulated(kind)
-        doubt: Change = {"beside_client": kind.__name__}
+            is_doubtful = has_new_text and names_login(place[-1])
+        doubt: Change = {"beside_client": type(new.value).__name__}
         if len(place) == length and (was.value is ABSENT or isinstance(was.value, SCALARS)):
             doubt["is_watchable"] = True
-        if is_replaced and (isinstance(now.value, bool) or _is_holder(now)):
+        if is_replaced and isinstance(now.value, bool):
             doubt["with_client"] = True
-        if not is_replaced and isinstance(was.value, str | bytes) and was.value:
-            doubt["is_outdated"] = True
+        elif is_replaced and _is_holder(now):
+            doubt["held"] = _data_in(now)
         yield place, was, (now._replace(beside_client=doubt) if is_doubtful else now)
 
 
-@functools.lru_cache(maxsize=256)
-def _accumulated(kind: type) -> set[str]:
-    """The attributes that a class computes from themselves, so that no call can set them anew."""
-    members = (one for base in kind.__mro__ for one in list(vars(base).values()))
-    methods = map(inspect.unwrap, filter(inspect.isfunction, members))
-    uses = {
-        (one.opname, one.argval, method, one.positions and one.positions.lineno)
-        for method in filter(inspect.isfunction, methods)
-        for one in dis.get_instructions(method)
-        if one.opname in ("LOAD_ATTR", "STORE_ATTR")
-    }
-    return {use[1] for use in uses if use[0] == "STORE_ATTR" and ("LOAD_ATTR", *use[1:]) in uses}
+def _data_in(holder: Snapshot) -> list[list[Any]]:
+    members = members_of(holder).items()
+    return [[key, one.digest()] for key, one in members if one.is_data or members_of(one)]
 
 
 def of_clients(old: Snapshot, new: Snapshot, also: list[list[Any]]) -> Iterator[Change]:
@@ -169,11 +158,14 @@ def part_digest(setting: Setting | None) -> str:
 
 
 def opaque_clients(whole: Snapshot) -> Iterator[tuple[str, str]]:
-    """The places and classes of undeclared clients that may have more state than they show."""
+    """The places of undeclared clients that may have more state than they show; see `unseen_in`."""
     for path, one in _first_places(whole).values():
-        is_opaque = one.hides or (one.state is not None and not is_http_client(one.value))
-        if is_opaque and type(one.value).__module__.partition(".")[0] != "logging":
+        if type(one.value).__module__.partition(".")[0] == "logging":
+            continue
+        if one.hides or one.conceals:
             yield place_of(path), type(one.value).__name__
+        elif one.state is not None and (unseen := unseen_in(one.value)):
+            yield place_of(path), unseen
 
 
 def _is_empty(taken: Snapshot) -> bool:
@@ -185,8 +177,8 @@ def _is_holder(taken: Snapshot) -> bool:
     held = list(map(_is_holder, members_of(taken).values()))
     if isinstance(taken.value, COLLECTIONS):
         return bool(held) and all(held)
-    is_declared = is_transient(taken.value) or bool(transient_names(type(taken.value)))
-    return taken.state is not None or taken.hides or is_declared or any(held)
+    declares = is_transient(taken.value) or bool(transient_names(type(taken.value)))
+    return taken.state is not None or taken.hides or declares or any(held)
 
 
 def _holds_data(taken: Snapshot) -> bool:
@@ -203,6 +195,21 @@ def doubt_about(change: Change) -> str:
         f"hold or describe the client in {change['beside_client']}.__cronoq_transient__, and all "
         "others are restored"
     )
+
+
+def declaration_for(deps: Any, path: list[Any]) -> str:
+    """Says how to make a replay ignore a place."""
+    for length in reversed(range(len(path))):
+        owner = find(deps, path[:length])
+        if owner is not ABSENT and not isinstance(owner, (*COLLECTIONS, *SCALARS)):
+            return f"declare cronoq.pydantic_ai.transient({type(owner).__name__}, {path[length]!r})"
+    return "keep it in an attribute that its class names in __cronoq_transient__"
+
+
+def is_declared(deps: Any, path: list[Any]) -> bool:
+    """Whether a place is transient, as one in a record from before its declaration may be."""
+    owners = ((find(deps, path[:length]), key) for length, key in enumerate(path))
+    return any(is_transient(one) or key in transient_names(type(one)) for one, key in owners)
 
 
 def place_of(path: list[Any]) -> str:
@@ -288,9 +295,6 @@ def _change(deps: Any, difference: _Difference, origins: list[Any], shared: list
         change |= now.beside_client
         if origins:
             change.pop("is_watchable", None)  # The handler may hold what is in it.
-        _foreign.warn_once(
-            f"a replay will lack the change of {place_of(path)}: {doubt_about(change)}"
-        )
         return change
     if was.has_checksum or now.has_checksum:
         change["process"] = process_id()
@@ -312,7 +316,7 @@ def _change(deps: Any, difference: _Difference, origins: list[Any], shared: list
         and _is_holder(now)
         and all(one[2] == one[3] for one in origins)
     ):
-        return change | {"is_client": True}
+        return change | {"is_client": True, "held": _data_in(now)}
     return change | {"in_place": is_same_object} | recorded
 
 

@@ -18,7 +18,8 @@ from http.cookiejar import CookieJar
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
-from ._transient import transient_names
+from ._foreign import is_of_library
+from ._transient import is_transient, transient_names
 
 _LOGIN_ATTRIBUTES = ("headers", "params", "cookies", "auth")
 _URL_WITHOUT_LOGIN = re.compile(r"https?://[^@?#\s]+")
@@ -50,6 +51,20 @@ class Setting(NamedTuple):
 def is_http_client(client: Any) -> bool:
     """Whether it has the methods of one, as in `httpx` and `requests`."""
     return all(callable(getattr(type(client), name, None)) for name in ("send", "request"))
+
+
+def unseen_in(client: Any) -> str | None:
+    """The arguments of `transient` for what `state_of` may miss; None if it misses nothing."""
+    kind, declared = type(client).__name__, transient_names(type(client))
+    if not (is_http_client(client) and (is_of_library(client) or declared)):
+        return kind
+    auth = getattr(client, "auth", None)
+    is_seen = auth is None or isinstance(auth, tuple) or _is_basic(auth) or is_transient(auth)
+    return None if is_seen or "auth" in declared else f"{kind}, 'auth'"
+
+
+def _is_basic(auth: Any) -> bool:
+    return type(auth).__name__.endswith("BasicAuth")
 
 
 def state_of(client: Any) -> dict[Part, Setting]:
@@ -85,8 +100,7 @@ def _login_of(client: Any) -> dict[Part, str]:
             found |= {Part("cookies", one.name, one.domain): str(one.value) for one in jar}
     if (auth := getattr(client, "auth", None)) is not None:
         # Other classes may log in on demand, so their state is their own.
-        is_basic = type(auth).__name__.endswith("BasicAuth")
-        text = auth if isinstance(auth, tuple) else vars(auth) if is_basic else type(auth)
+        text = auth if isinstance(auth, tuple) else vars(auth) if _is_basic(auth) else type(auth)
         found[Part("auth")] = repr(text)
     return found
 

@@ -34,13 +34,14 @@ from typing import Any, NamedTuple, TypeAlias
 from cronoq.steps._journal import Journal
 
 from . import _changes, _order, _restoring, _snapshots
-from ._changes import Change, doubt_about, place_of
+from ._changes import Change, declaration_for, doubt_about, is_declared, place_of
 from ._clients import is_restorable
-from ._foreign import IncomparableError, warn_once
+from ._foreign import IncomparableError
 from ._names import current_attempt, current_names
 from ._snapshots import Snapshot
 from ._steps import fail_task, is_recorded, record
-from ._unrestored import current_losses, warn
+from ._strict import IS_STRICT, doubt
+from ._unrestored import current_losses, foresee, warn
 from ._usage import Meter
 
 _KEY = "cronoq_deps"
@@ -103,6 +104,12 @@ class _Node:
     parallel: list[list[Any]] = field(default_factory=list)
     replayed: list[_Replayed] = field(default_factory=list)
     by_hooks: list[list[Any]] = field(default_factory=list)
+
+    def decides(self, change: Change) -> bool:
+        """Whether hooks have changed the same value, which its end then restores or refuses."""
+        path = change["path"]
+        has_same_start = self.before.at(path).digest() == change.get("node_start")
+        return has_same_start and _touches(path, self.by_hooks)
 
 
 def without_changes(recorded: Any) -> Any:
@@ -295,8 +302,10 @@ class DepsLog:
             with current_losses().checking(name, call.written), meter.counting():
                 yield call
         finally:
-            self.finish(call)
-            self._running.remove(call)
+            try:
+                self.finish(call)
+            finally:
+                self._running.remove(call)
         self._require_no_repeat(name)
 
     def finish(self, call: Call) -> None:
@@ -325,6 +334,9 @@ class DepsLog:
             self._changed_by[call.name] = [
                 one["path"] for one in changes if not one.keys() & {"by_hook", "is_client"}
             ]
+        foresee(self._deps, call.name, changes, parts)
+        if IS_STRICT.get():
+            _doubt_clients(sorted(opaque))
 
     def _mark_parallel(self, call: Call, changes: list[Change]) -> None:
         for change in changes:
@@ -347,13 +359,20 @@ class DepsLog:
                     "another version, and cannot be restored; redrive from that step"
                 )
             order, beside = noted["order"], noted["beside"]
-            replayed = [_Replayed(order, name, beside, one) for one in noted["changes"]]
+            replayed, parts = (
+                [
+                    _Replayed(order, name, beside, one)
+                    for one in noted.get(key, ())
+                    if not is_declared(self._deps, one["path"])
+                ]
+                for key in ("changes", "clients")
+            )
             self._replayed += replayed
             for path in noted.get("written", ()):
                 current_losses().note_reached(self._deps, path)
-            for change in noted.get("clients", ()):
-                self._restore_part(_Replayed(order, name, beside, change))
-            _warn_of_clients(noted.get("created", ()))
+            for part in parts:
+                self._restore_part(part)
+            _doubt_clients(noted.get("created", ()))
             if "usage" in noted:
                 meter.replay(noted["usage"])
             self._pending += [one for one in replayed if "by_hook" not in one.change]
@@ -379,7 +398,11 @@ class DepsLog:
         """Warns of the clients in which a replayed tool may have left state that nothing shows."""
         if not self._has_skipped_tool:
             self._has_skipped_tool = True
-            _warn_of_clients(_changes.opaque_clients(self._seen or self.snapshot()))
+            self.doubt_clients()
+
+    def doubt_clients(self) -> None:
+        """Refuses or warns of the undeclared clients whose state cannot be seen."""
+        _doubt_clients(_changes.opaque_clients(self.snapshot()))
 
     def settle(self) -> None:
         """Makes the changes of parallel calls, now that all of them are over."""
@@ -401,11 +424,14 @@ class DepsLog:
         pending, self._pending = self._pending, []
         made = {tuple(one.change["path"]) for one in self._made if one.beside}
         for path, last in {tuple(one.change["path"]): one for one in pending}.items():
-            if path not in made and self._digest(list(path)) != last.change["after"]:
+            if path in made or any(node.decides(last.change) for node in self._nodes.values()):
+                continue
+            if self._digest(list(path)) != last.change["after"]:
                 warn(
                     last.name,
                     f"step {last.name!r} changed {place_of(list(path))}, but found another value "
-                    "there; begin each attempt with the same deps, and keep a cache outside them",
+                    "there; begin each attempt with the same deps, or for a cache, "
+                    + declaration_for(self._deps, list(path)),
                 )
         return pending
 
@@ -466,6 +492,8 @@ class DepsLog:
             return True
         if start.at(path).digest() == change["after"]:
             current_losses().note_reached(self._deps, path)
+        elif current_losses().leave_with_holder(self._deps, change):
+            return False
         # A checksum of another process may differ although the object does not.
         is_foreign = change.get("process") not in (None, _snapshots.process_id())
         if is_foreign and start.at(path).digest() != change["after"]:
@@ -491,9 +519,9 @@ class DepsLog:
                 raise _unrecordable(name, change)
 
 
-def _warn_of_clients(clients: Iterable[tuple[str, str]]) -> None:
+def _doubt_clients(clients: Iterable[tuple[str, str]]) -> None:
     for place, kind in clients:
-        warn_once(
+        doubt(
             f"a replay skips tools, so {place} lacks any login, session or setting that they gave "
             f"it; if no later code relies on that, declare cronoq.pydantic_ai.transient({kind})"
         )

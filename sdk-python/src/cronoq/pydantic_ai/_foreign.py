@@ -193,6 +193,8 @@ class _Checksum:
 class _LenientPickler(pickle.Pickler):
     """Writes what cannot be pickled, such as a lock or a lambda, by its contents or its name."""
 
+    has_client = False
+
     def reducer_override(self, value: Any) -> Any:
         if value is tuple or value is list or isinstance(value, pickle.PickleBuffer):
             return NotImplemented
@@ -200,6 +202,7 @@ class _LenientPickler(pickle.Pickler):
             return tuple, ([str(getattr(value, "__qualname__", ""))],)
         is_of_run = type(value).__module__.partition(".")[0] in RUN_PACKAGES
         if is_of_run or (contents := contents_of(value)) is None:
+            self.has_client |= not (is_of_run or is_transient(value) or isinstance(value, LOCKS))
             return tuple, ([type(value).__name__],)
         names = [
             one for one in contents.attributes or () if one not in transient_names(type(value))
@@ -208,24 +211,26 @@ class _LenientPickler(pickle.Pickler):
         private = [one for name, one in found.items() if name.startswith("_")]
         hides = any(_is_client(type(one)) and not isinstance(one, LOCKS) for one in private)
         hides = hides and is_of_library(value)
+        self.has_client |= hides
         attributes = [one for name, one in found.items() if not (hides and name.startswith("_"))]
         # As a state, they are written after the object is in the memo, which ends cycles.
         return list, (), [contents.state, contents.arguments, attributes]
 
 
-def checksum(value: Any) -> int:
-    """Tells whether a large object changes.
+def checksum(value: Any) -> tuple[int, bool]:
+    """What tells whether a large object changes, and whether it holds an undeclared client.
 
     Raises:
         IncomparableError: It is nested too deeply, or reading it raises an error.
     """
     file, started = _Checksum(), time.thread_time()
+    pickler = _LenientPickler(file, 5)
     try:
-        _LenientPickler(file, 5).dump(value)
+        pickler.dump(value)
     except RecursionError as error:
         raise IncomparableError(type(value).__name__) from error
     except RuntimeError:  # A thread has resized a dict or a set in it, so it differs from any.
-        return secrets.randbits(64)
+        return secrets.randbits(64), pickler.has_client
     except Exception as error:
         raise IncomparableError(type(value).__name__) from error
     if time.thread_time() - started > _SLOW_S:
@@ -233,7 +238,7 @@ def checksum(value: Any) -> int:
             f"a {type(value).__name__} in deps is so large that comparing it slows every call of "
             "the agent; if no tool changes it, keep it outside deps"
         )
-    return file.value
+    return file.value, pickler.has_client
 
 
 @functools.lru_cache(maxsize=1024)

@@ -80,9 +80,9 @@ class Names:
         """False for a run with a `run_id` that this attempt has not seen."""
         return ctx.run_id in self._runs
 
-    def assign(self, ctx: RunContext[Any], path: str) -> None:
-        """Gives such a run its path."""
-        self._runs[ctx.run_id] = path
+    def is_numbered(self, ctx: RunContext[Any]) -> bool:
+        """Whether the program gave the run no `run_id`."""
+        return ctx.run_id in self._unnumbered
 
     def run(self, agent: str, ctx: RunContext[Any]) -> str:
         """Returns the path of a run."""

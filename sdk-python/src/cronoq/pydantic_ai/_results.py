@@ -5,7 +5,7 @@ That record stays as it is, and gets a list of the places that JSON has changed:
     {"result": [{"row": 3}], "cronoq_types": [[["result", 0], ["content", "shop:Seat"]]]}
 
 A place whose type cannot be restored keeps its JSON value, with a warning. Failing the task would
-stop the many agents in which only the model reads it.
+stop the many agents in which only the model reads it, so only a strict run does.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from typing import Any
 
 from . import _values
 from ._deps import Call
-from ._foreign import warn_once
 from ._names import current_attempt
 from ._snapshots import find
+from ._strict import doubt
 
 _KEY = "cronoq_types"
 # Where `ToolReturn` and the framework's records hold what a tool has returned.
@@ -36,18 +36,18 @@ def with_types(
     types = []
     for path, value, plain in _changed(outcome.result, load_json(dumped).result, ["result"]):
         if typed is None:  # the hooks of a released program may expect JSON values
-            _warn("set typed_results=True to keep its types, or False to accept that")
+            _doubt("set typed_results=True to keep its types")
             return dumped
         try:
             types.append([path, _dump(value, plain)])
         except _values.NotRecordableError as error:
-            _warn(str(error))
+            _doubt(str(error))
     if not types:
         return dumped
     typed = dumped | {_KEY: types}
     text = json.dumps(call.with_changes(typed), ensure_ascii=False)
     if len(text.encode(errors="replace")) > current_attempt()._journal.host.max_output_bytes:
-        _warn("with its types, it exceeds the size limit of a step's result")
+        _doubt("with its types, it exceeds the size limit of a step's result")
         return dumped
     return typed
 
@@ -62,7 +62,7 @@ def load(recorded: Any, load_json: Callable[[Any], Any]) -> Any:
             value = _load(dumped, find(outcome, path))
         except Exception as error:  # noqa: BLE001 - a class's validators may raise anything
             is_missing = type(error) is LookupError
-            _warn(str(error) if is_missing else "its class no longer accepts the recorded value")
+            _doubt(str(error) if is_missing else "its class no longer accepts the recorded value")
             continue
         if isinstance(owner := find(outcome, path[:-1]), dict | list):
             owner[path[-1]] = value
@@ -107,5 +107,8 @@ def _load(dumped: Any, plain: Any) -> Any:
             return _values.load(dumped)
 
 
-def _warn(reason: str) -> None:
-    warn_once(f"a tool's result reaches hooks and the message history as JSON values: {reason}")
+def _doubt(reason: str) -> None:
+    doubt(
+        f"a tool's result reaches hooks and the message history as JSON values: {reason}; "
+        "typed_results=False accepts that"
+    )

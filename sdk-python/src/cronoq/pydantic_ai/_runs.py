@@ -1,32 +1,32 @@
-"""Finds the records of a run whose `run_id` differs from that of an earlier attempt.
+"""Keeps each run with a `run_id` to its own records, and notices those that are left behind.
 
-The first request of a run with a `run_id` records a digest of the run's input. A run with a new id
-continues the first recorded one that has the same input and that this attempt has not reached. With
-another input it may really be another run, as when runs begin in another order.
+A run without records never continues another's, even with the same input: its id may be stable,
+and the other run may begin later in this attempt.
 """
 
 from __future__ import annotations
 
+import asyncio
+import bisect
 import contextlib
+import re
 import weakref
-from collections.abc import Iterator
+from collections.abc import AsyncIterator
 from typing import Any
 
 from pydantic_ai import RunContext
 
-from cronoq._proto import task_pb2
 from cronoq.steps._journal import Journal
 
-from ._deps import deps_log
-from ._foreign import warn_once
 from ._names import SCOPE, current_attempt, current_names
-from ._snapshots import digest_of, salted_digest
 from ._steps import fail_task
+from ._strict import IS_STRICT, doubt
 
-_KEY = "cronoq_run"
-_FIRST_STEP = "/1/model.request"
-_ADVICE = "give each run the same run_id in every attempt"
+WAIT_S = 10.0
+"""How long a new strict run waits for concurrent branches to begin the recorded ones."""
 
+_KEY = "cronoq_owner"
+_IN_RUN_WITH_ID = re.compile(r":.*/\d+/")
 _BY_JOURNAL: weakref.WeakKeyDictionary[Journal, Runs] = weakref.WeakKeyDictionary()
 
 
@@ -37,83 +37,70 @@ def current_runs() -> Runs:
 
 
 class Runs:
-    """The runs with a `run_id` in one attempt.
-
-    The note of a run has its `input`, and the `twins` that ran beside it with the same input.
-    """
+    """The runs with a `run_id` in one attempt."""
 
     def __init__(self, journal: Journal) -> None:
-        self._unreached = {
-            name.removesuffix(_FIRST_STEP): _note_in(journal, name)
-            for name in journal.steps
-            if name.endswith(_FIRST_STEP)
-        }
-        self._twins = {one for note in self._unreached.values() for one in note.get("twins", ())}
-        self._notes: dict[str, dict[str, Any]] = {}  # of those that are running, by path
-        self._stable: set[str] = set()  # the inputs of runs that have kept their ids
-        self._taken: set[str] = set()
+        self._recorded = sorted(filter(_IN_RUN_WITH_ID.search, (*journal.steps, *journal.waits)))
+        self._unreached = set(self._recorded)
+        self._waiting: list[asyncio.Event] = []
+        # Runs that use an id again are numbered below the path of the first, whatever their agent.
+        self._owners: dict[str | None, str] = {}
 
-    @contextlib.contextmanager
-    def running(self, agent: str, ctx: RunContext[Any]) -> Iterator[None]:
-        """Surrounds a run, and decides on its path."""
-        if current_names().has_path(ctx):
-            yield
-            return
-        prefix = f"{SCOPE.get()}{agent}:"
-        note: dict[str, Any] = {"input": _input_of(prefix, ctx), "twins": []}
-        path = self._path(agent, prefix, f"{prefix}{ctx.run_id}", note["input"])
-        current_names().assign(ctx, path)
-        for other, its in self._notes.items():
-            if its["input"] == note["input"]:
-                its["twins"].append(digest_of(path))
-                note["twins"].append(digest_of(other))
-        self._notes[path] = note
+    @contextlib.asynccontextmanager
+    async def running(self, agent: str, ctx: RunContext[Any]) -> AsyncIterator[None]:
+        """Surrounds a run."""
+        names, owner = current_names(), SCOPE.get() + agent
+        is_new = False
+        if names.has_path(ctx):
+            self._owners[ctx.run_id] = owner
+        else:
+            is_new = not self._reach(names.run(agent, ctx))
+        if is_new and IS_STRICT.get():
+            await self._wait_for_recorded(owner, ctx)
+            self._doubt_if_left(owner, ctx)
         try:
             yield
         finally:
-            self._notes.pop(path, None)
+            if is_new:
+                self._doubt_if_left(owner, ctx)
 
-    def with_note(self, step: str, dumped: Any) -> Any:
-        """What to record for a step. Readers of a model's response ignore the extra key."""
-        note = self._notes.get(step.removesuffix(_FIRST_STEP))
-        return dumped if note is None else dumped | {_KEY: note}
+    def with_owner(self, ctx: RunContext[Any], response: Any) -> Any:
+        """What to record for a model's response, whose readers ignore the extra key."""
+        owner = None if current_names().is_numbered(ctx) else self._owners.get(ctx.run_id)
+        return response if owner is None else response | {_KEY: owner}
 
-    def _path(self, agent: str, prefix: str, own: str, given: str) -> str:
-        if own in self._taken:
+    def require_own(self, ctx: RunContext[Any], step: str, response: Any) -> None:
+        """Fails the task if another run with the same id has recorded this response."""
+        owner = response.get(_KEY) if isinstance(response, dict) else None
+        if owner not in (None, self._owners.get(ctx.run_id)):
             raise fail_task(
-                f"a run with the same input and another run_id has replayed {own!r}; begin such "
-                "runs in the same order in every attempt"
+                f"step {step!r} was recorded by a run of {owner!r} with the same run_id; give each "
+                "run its own run_id"
             )
-        if self._unreached.pop(own, None) is not None or digest_of(own) in self._twins:
-            self._stable.add(given)
-        if given in self._stable:
-            return own
-        renamed = f"agent {agent!r} has another run_id than in an earlier attempt"
-        for path, note in self._unreached.items():
-            if note.get("input") == given:
-                if note["twins"]:
-                    raise fail_task(f"{renamed}, and several runs had its input; {_ADVICE}")
-                del self._unreached[path]
-                self._taken.add(path)
-                warn_once(f"{renamed}, so it continues the run with the same input; {_ADVICE}")
-                return path
-        if any(
-            path.startswith(prefix) and "/" not in path[len(prefix) :] for path in self._unreached
-        ):
-            warn_once(f"if {renamed}, its requests and tools run again; {_ADVICE}")
-        return own
 
+    def _reach(self, path: str) -> bool:
+        """Returns whether the run has records."""
+        first, end = (bisect.bisect_left(self._recorded, path + one) for one in "/0")  # neighbours
+        self._unreached.difference_update(self._recorded[first:end])
+        while self._waiting:
+            self._waiting.pop().set()
+        return first < end
 
-def _note_in(journal: Journal, step: str) -> dict[str, Any]:
-    entry = journal.steps[step]
-    if ":" not in step or entry.state != task_pb2.ENTRY_STATE_DONE:
-        return {}
-    recorded = journal.decode(("step", step), entry, Any)
-    return recorded.get(_KEY, {}) if isinstance(recorded, dict) else {}
+    def _is_any_left(self, owner: str, ctx: RunContext[Any]) -> bool:
+        prefix, same_id = f"{owner}:", f":{ctx.run_id}/"
+        return any(name.startswith(prefix) or same_id in name for name in self._unreached)
 
+    async def _wait_for_recorded(self, owner: str, ctx: RunContext[Any]) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(WAIT_S):
+                while self._is_any_left(owner, ctx):
+                    self._waiting.append(has_begun := asyncio.Event())
+                    await has_begun.wait()
 
-def _input_of(prefix: str, ctx: RunContext[Any]) -> str:
-    """Leaves out the times and ids of messages, which differ between attempts."""
-    history = [getattr(part, "content", None) for one in ctx.messages for part in one.parts]
-    deps = deps_log(ctx.deps).snapshot().text
-    return salted_digest(repr((prefix, ctx.model.model_name, ctx.prompt, history, deps)))
+    def _doubt_if_left(self, owner: str, ctx: RunContext[Any]) -> None:
+        if self._is_any_left(owner, ctx):
+            doubt(
+                f"agent {owner!r} begins a new run before a recorded one; if its run_id has "
+                "changed, its requests and tools run again; give each run the same run_id in every "
+                "attempt, or none, and begin consecutive runs in the same order"
+            )

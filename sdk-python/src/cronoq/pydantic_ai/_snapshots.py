@@ -28,6 +28,7 @@ from pydantic import BaseModel
 from . import _foreign
 from ._clients import Part, Setting, state_of
 from ._names import current_attempt
+from ._strict import doubt
 from ._transient import is_transient, transient_names
 from ._usage import is_separate_usage
 
@@ -60,6 +61,7 @@ class Snapshot(NamedTuple):
         keys: Those of a dict, in their order, which `text` leaves out.
         extras: The part of `text` for what a container has besides its members.
         state: That of an undeclared client, which `text` leaves out.
+        conceals: Whether it holds such a client to which no path leads.
     """
 
     value: Any
@@ -74,6 +76,7 @@ class Snapshot(NamedTuple):
     keys: Sequence[Any] = ()
     extras: str = ""
     state: dict[Part, Setting] | None = None
+    conceals: bool = False
 
     def digest(self) -> str:
         """A short form of `text` for the journal."""
@@ -236,6 +239,7 @@ class _Walk:
             is_data=all(one.is_data for one in taken),
             items=taken if isinstance(value, COLLECTIONS) else (),
             has_checksum=any(one.has_checksum for one in taken),
+            conceals=not isinstance(value, COLLECTIONS) and any(map(_holds_client, taken)),
         )
 
     def _limited(self, value: Any, depth: int) -> Snapshot | None:
@@ -248,14 +252,17 @@ class _Walk:
         except _TooLargeError:
             while len(self.known) > count:
                 self.known.popitem()
-            checksum = _foreign.checksum(value)
-            return Snapshot(value, f"{type(value).__name__}{checksum}", has_checksum=True)
+            checksum, conceals = _foreign.checksum(value)
+            return Snapshot(
+                value, f"{type(value).__name__}{checksum}", has_checksum=True, conceals=conceals
+            )
         finally:
             self.room = None
         if taken is None and _foreign.is_hidden(value):
-            _foreign.warn_once(
+            doubt(
                 f"a {type(value).__name__} in deps shows none of its state, so it counts as a "
-                "client: if a tool changes it, a replay will not"
+                "client: if a tool changes it, a replay will not; if none does, declare "
+                f"cronoq.pydantic_ai.transient({type(value).__name__})"
             )
         return taken
 
@@ -266,6 +273,12 @@ class _Walk:
             taken = self._with_parts(value, _attributes(value, contents.attributes), depth)
             return None if contents.refuses_copy and not taken.is_data else taken
         return self._with_members(value, [contents.state, *contents.arguments], depth)
+
+
+def _holds_client(taken: Snapshot) -> bool:
+    if taken.state is not None or taken.hides or taken.conceals:
+        return True
+    return not taken.is_data and any(map(_holds_client, members_of(taken).values()))
 
 
 def is_private(owner: Any, key: Any) -> bool:

@@ -1,8 +1,9 @@
-"""Fails a replay that uses a lost value, unless it finds the value missing and sets it again.
+"""Fails a replay that uses a lost value, unless it connects or logs in on demand.
 
-A value is lost if a recorded call has changed it, and the journal has only its digest. A replay
-warns of it, and notices its uses by wrapping the attribute access of its owner's class until the
-attempt ends. They are judged when their step ends, so that code can connect and log in on demand.
+A value is lost if a recorded call has changed it, and the journal has only its digest. A strict run
+fails at that call. Otherwise a replay warns, and notices the value's uses by wrapping the attribute
+access of its owner's class until the attempt ends. A use fails at once, except that of a client or
+a login (see `_logins`), which must be set again when the step ends.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import sys
 import threading
 import types
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from cronoq.attempt import CURRENT
@@ -21,11 +22,12 @@ from cronoq.outcomes import Retryable
 from cronoq.steps._journal import Journal
 
 from . import _clients
-from ._changes import Change, doubt_about, part_digest, place_of
+from ._changes import Change, declaration_for, doubt_about, part_digest, place_of
 from ._clients import Part, is_http_client, state_of
-from ._foreign import warn_once
+from ._logins import asks_for_login, names_login, names_session
 from ._names import current_attempt
-from ._snapshots import ABSENT, find
+from ._snapshots import ABSENT, COLLECTIONS, digest_at, find
+from ._strict import doubt, refuse_if_strict
 from ._transient import is_transient, transient_names
 
 
@@ -37,6 +39,7 @@ class _Gap:
         owner: Held, so that no other object gets its id.
         is_connection: Whether the handler may find it missing, as it does to close a client.
         is_outdated: Whether an earlier value is in its place, such as another user's login.
+        is_data: Whether a read is wrong even if the value is then set again.
     """
 
     owner: Any
@@ -45,6 +48,30 @@ class _Gap:
     is_open: Callable[[], bool]
     is_connection: bool = False
     is_outdated: bool = False
+    is_data: bool = False
+
+
+@dataclass
+class _Holder:
+    """An object with a client that a recorded call has created, and that this attempt lacks so far.
+
+    Attributes:
+        digests: All that each attribute has had, since a later record may be of a replay that
+            lacked the value already.
+        is_sought: See `_Awaited`.
+        is_assigned: Whether a thread is assigning a new one, which it will then compare.
+    """
+
+    deps: Any
+    gap: _Gap
+    digests: dict[Any, set[str]] = field(default_factory=dict)
+    is_sought: bool = False
+    is_assigned: bool = False
+
+    def note(self, held: list[list[Any]]) -> None:
+        for key, digest in held:
+            self.digests.setdefault(key, set()).add(digest)
+        self.gap.is_connection = all(map(names_login, self.digests))
 
 
 @dataclass
@@ -57,7 +84,6 @@ class _Awaited:
 
     deps: Any
     path: list[Any]
-    creator: str
     parts: dict[Part, tuple[str, Change]]
     is_sought: bool = False
 
@@ -88,9 +114,44 @@ _WATCHED_LOCK = threading.Lock()
 
 def warn(step: str, message: str) -> None:
     """Says that a replay lacks a value, once for all steps of a kind of task that changed it."""
+    refuse_if_strict(message)
     if not (steps := _warned_steps(current_attempt().kind, message.replace(repr(step), ""))):
         steps.append(step)
-        warn_once(f"a replay goes on without a value: {message}")
+        doubt(f"a replay goes on without a value: {message}")
+
+
+def foresee(deps: Any, step: str, changes: list[Change], parts: list[Change]) -> None:
+    """Refuses or warns of what a replay will lack of the call that has just run."""
+    for change in changes:
+        if "by_hook" in change:
+            continue
+        if "beside_client" in change:
+            place = place_of(change["path"])
+            doubt(f"a replay will lack the change of {place}: {doubt_about(change)}")
+        elif "is_client" in change:
+            refuse_if_strict(_about_client(deps, step, change["path"]))
+    for change in parts:
+        if "before" not in change:
+            refuse_if_strict(_about_client(deps, step, change["path"]))
+        elif not _clients.is_restorable(change):
+            refuse_if_strict(_about_part(find(deps, change["path"]), step, change))
+
+
+def _about_client(deps: Any, step: str, path: list[Any]) -> str:
+    return (
+        f"step {step!r} put a client into {place_of(path)}, but it cannot be recorded, nor can its "
+        "data; create it before agent.run, or if it is created on demand and keeps no data, "
+        + declaration_for(deps, path)
+    )
+
+
+def _about_part(client: Any, step: str, change: Change) -> str:
+    name = change["part"][0]
+    return (
+        f"step {step!r} changed {place_of([*change['path'], name])}, but it cannot be recorded; "
+        "set it before agent.run and outside a step, or set it in each tool that needs it and "
+        f"declare cronoq.pydantic_ai.transient({type(client).__name__}, {name!r})"
+    )
 
 
 @functools.lru_cache(maxsize=1024)
@@ -115,7 +176,7 @@ class Losses:
         self._journal = journal
         self._gaps: dict[int, dict[Part, _Gap]] = {}
         self._awaited: dict[tuple[Any, ...], _Awaited] = {}
-        self._holders: set[tuple[Any, ...]] = set()
+        self._holders: dict[tuple[Any, ...], _Holder] = {}
         self._used: dict[str, dict[_Gap, Part]] = {}
         self._written: dict[str, list[list[Any]]] = {}
 
@@ -127,33 +188,72 @@ class Losses:
     def leave(self, deps: Any, step: str, change: Change) -> bool:
         """Leaves out a new client or a change beside one; returns False for any other change."""
         path, is_client = change["path"], "is_client" in change
-        if any(
-            (id(deps), *path[:length]) in self._holders and _is_missing(find(deps, path[:length]))
-            for length in range(len(path))
-        ):
-            return True  # It is lost with its holder.
-        if is_client or "with_client" in change:
-            self._holders.add((id(deps), *path))
+        if _is_missing(find(deps, path[:-1])):
+            return self.leave_with_holder(deps, change)
         if is_client:
-            message = (
-                f"step {step!r} put a client into {place_of(path)}, but it cannot be recorded, "
-                "nor can its data; create it before agent.run, or on demand in an attribute that "
-                "its class names in __cronoq_transient__"
-            )
+            message = _about_client(deps, step, path)
         elif "is_watchable" in change:
             message = f"step {step!r} changed {place_of(path)}, but {doubt_about(change)}"
         else:
             return False
-        owner, name, stale = find(deps, path[:-1]), path[-1], find(deps, path)
-        if _watch(self._journal, type(owner), {name} if is_client else {name, "__dict__"}):
-            gap = _Gap(owner, path, message, lambda: find(owner, [name]) is stale)
-            gap.is_connection = is_client or "with_client" in change
-            gap.is_outdated = "is_outdated" in change
-            self._gaps.setdefault(id(owner), {})[Part(name)] = gap
-        elif not is_client:
-            return False
+        if (gap := self._lose(deps, path, message, is_client=is_client)) is None:
+            if not is_client:
+                return False
+            if change.get("held"):
+                raise self._journal.fail(message)
+        elif is_client or "held" in change:
+            holder = self._holders.setdefault((id(deps), *path), _Holder(deps, gap))
+            holder.gap, gap.is_data = gap, False
+            holder.note(change.get("held", []))
+        else:
+            gap.is_connection = "with_client" in change
         warn(step, message)
         return True
+
+    def _lose(
+        self, deps: Any, path: list[Any], message: str, *, is_client: bool = False
+    ) -> _Gap | None:
+        """Watches an attribute; None if its uses cannot be noticed."""
+        owner, name, stale = find(deps, path[:-1]), path[-1], find(deps, path)
+        names = {name} if is_client else {name, "__dict__"}
+        if isinstance(owner, COLLECTIONS) or not _watch(self._journal, type(owner), names):
+            return None
+        gap = _Gap(owner, path, message, lambda: find(owner, [name]) is stale)
+        gap.is_data = not names_login(name)
+        self._gaps.setdefault(id(owner), {})[Part(name)] = gap
+        return gap
+
+    def leave_with_holder(self, deps: Any, change: Change) -> bool:
+        """Leaves out a change inside a holder that is lost; returns False for any other change."""
+        path = change["path"]
+        above = ((id(deps), *path[:length]) for length in range(len(path) + 1))
+        if (holder := next(filter(None, map(self._holders.get, above)), None)) is None:
+            return False
+        length = len(holder.gap.path)
+        inner = path[length:]
+        # The handler may hold an object that the call has changed and moved there.
+        has_moved = any(
+            source[:length] != holder.gap.path and then != now
+            for _, source, then, now in change.get("origins", ())
+        )
+        if has_moved or (holder.digests and not inner):
+            raise self._journal.fail(holder.gap.message)
+        if inner and change.get("held") != []:
+            is_whole = len(inner) == 1 and "keys" not in change
+            holder.note([[inner[0], change["after"] if is_whole else ""]])
+        return bool(inner)
+
+    def _compare_new_holder(self, holder: _Holder) -> None:
+        """Finds the data that a holder lacks, now that it has been created again."""
+        for key, digests in holder.digests.items():
+            if digests != {digest_at(holder.deps, path := [*holder.gap.path, key])}:
+                message = f"{place_of(path)} is lost: {holder.gap.message}"
+                if self._lose(holder.deps, path, message) is None:
+                    raise self._journal.fail(message)
+
+    def _holders_at(self, owner: Any, name: str) -> list[tuple[tuple[Any, ...], _Holder]]:
+        found = list(self._holders.items())
+        return [(key, one) for key, one in found if one.gap.owner is owner and key[-1] == name]
 
     def note_reached(self, deps: Any, path: list[Any]) -> None:
         """A later call has set an attribute back to the value that it has in this attempt."""
@@ -168,8 +268,8 @@ class Losses:
         path, part = change["path"], Part(*change["part"])
         if _is_missing(client := find(deps, path)):
             awaited = self._awaited.get(key := (id(deps), *path))
-            if awaited is None or ("before" not in change and awaited.creator != step):
-                awaited = self._awaited[key] = _Awaited(deps, path, step, {})
+            if awaited is None:
+                awaited = self._awaited[key] = _Awaited(deps, path, {})
                 self._watch_place(awaited)
             awaited.parts[part] = step, change
             return
@@ -177,19 +277,17 @@ class Losses:
         if is_due := was_lost or found in (None, _digest(client, part)):
             _clients.restore(client, part.attribute, change)
         if gap := self._lose_part(client, step, change, is_due=is_due):
-            gap.is_outdated = _clients.is_configured(client, part)
+            gap.is_outdated = _clients.is_configured(client, part) or (
+                names_session(part) and part in state_of(client)
+            )
+            gap.is_data = gap.is_outdated and not names_login(part.attribute)
 
     def _lose_part(self, client: Any, step: str, change: Change, *, is_due: bool) -> _Gap | None:
         part, kind = Part(*change["part"]), type(client)
         is_declared = is_transient(client) or part.attribute in transient_names(kind)
         if is_declared or _digest(client, part) == change["after"]:
             return None
-        path = [*change["path"], part.attribute]
-        message = (
-            f"step {step!r} changed {place_of(path)}, but it cannot be recorded; set it before "
-            "agent.run and outside a step, or in each tool that needs it, or declare "
-            f"cronoq.pydantic_ai.transient({kind.__name__}, {part.attribute!r})"
-        )
+        path, message = [*change["path"], part.attribute], _about_part(client, step, change)
         warn(step, message)
         if not is_due:
             return None
@@ -220,9 +318,13 @@ class Losses:
                 is_changed = "before" in change and not part.name
                 is_due = is_comparable or is_changed or part not in state_of(client)
                 gap = self._lose_part(client, step, change, is_due=is_due)
-                is_always_sent = is_http_client(client) and not part.domain
-                if gap and unobserved_by is not None and is_always_sent:
-                    self._used.setdefault(unobserved_by, {})[gap] = part
+                if is_http_client(client):
+                    is_needed = not part.domain or names_session(part)
+                else:
+                    is_needed = is_changed and _clients.is_configured(client, part)
+                # Even if it is not used now: the record of this call would hide the loss.
+                if gap and is_needed and (creator := unobserved_by or self._steps()[0]):
+                    self._used.setdefault(creator, {})[gap] = part
 
     def _gaps_of(self, owner: Any) -> dict[Part, _Gap]:
         return self._gaps.get(id(owner), {})
@@ -234,11 +336,11 @@ class Losses:
             return list(running.by_name) or [""]
         return [step.name if (step := running.current) else ""]
 
-    def _use(self, part: Part, gap: _Gap) -> None:
+    def _use(self, part: Part, gap: _Gap, *, is_wrong: bool) -> None:
         for step in self._steps():
             if step or not gap.is_connection:
                 self._used.setdefault(step, {})[gap] = part
-        if gap.is_outdated and gap.is_open():
+        if is_wrong and gap.is_open():
             error = self._journal.fail(gap.message)
             if CURRENT.get() is not None:  # Otherwise the thread may work for another attempt.
                 raise error
@@ -248,9 +350,16 @@ class Losses:
         for awaited in list(self._awaited.values()):
             holder, key = awaited.place()
             awaited.is_sought |= holder is owner and key == name
+        for _, lost in self._holders_at(owner, name):
+            lost.is_sought = True
         for key in list(vars(owner)) if name == "__dict__" else [name]:
             if gap := self._gaps_of(owner).get(Part(key)):
-                self._use(Part(key), gap)
+                self._use(Part(key), gap, is_wrong=gap.is_data)
+
+    def note_writing(self, owner: Any, name: str, value: Any) -> None:
+        """The program is about to assign a watched attribute."""
+        for _, holder in self._holders_at(owner, name):
+            holder.is_assigned = value is not None and CURRENT.get() is not None
 
     def note_written(self, owner: Any, name: str) -> None:
         """The program has assigned a watched attribute."""
@@ -258,16 +367,26 @@ class Losses:
             for step in self._steps():
                 self._written.get(step, []).append(gap.path)
         if CURRENT.get() is not None:
+            for key, holder in self._holders_at(owner, name):
+                if not holder.gap.is_open():
+                    self._holders.pop(key, None)
+                    if holder.is_sought:
+                        self._compare_new_holder(holder)
             self._compare_new_clients()
 
     def note_request(self, client: Any, request: Any) -> None:
         """An HTTP client is about to send a request, which uses all of its parts."""
         for part, gap in list(self._gaps_of(client).items()):
             if part.goes_with(request):
-                self._use(part, gap)
+                # The site might begin an anonymous session, which would pass for the lost one.
+                is_anonymous = names_session(part) and not asks_for_login(request)
+                self._use(part, gap, is_wrong=gap.is_outdated or is_anonymous)
 
     def judge(self, step: str, error: BaseException | None) -> BaseException | None:
         """Ends the attempt if a step has used a value that is still lost; see `Journal.guard`."""
+        for holder in list(self._holders.values()):
+            if holder.digests and not (holder.gap.is_open() or holder.is_assigned):
+                return self._journal.fail(holder.gap.message)  # It was created again unobserved.
         for gap, part in list(self._used.pop(step, {}).items()):
             if part in self._gaps_of(gap.owner) and gap.is_open():
                 if error is None:
@@ -352,10 +471,12 @@ def _wrap(kind: Any) -> _Wrapping:
         return original(owner, name)
 
     def write(owner: Any, name: str, value: Any) -> None:
+        concerned = _concerned() if name in watched else []
+        for losses in concerned:
+            losses.note_writing(owner, name, value)
         assign(owner, name, value)
-        if name in watched:
-            for losses in _concerned():
-                losses.note_written(owner, name)
+        for losses in concerned:
+            losses.note_written(owner, name)
 
     own_methods = {name: vars(kind)[name] for name in _ACCESSORS if name in vars(kind)}
     kind.__getattribute__, kind.__setattr__ = read, write
