@@ -114,3 +114,42 @@ def test_too_many_runs_are_warned_of(caplog: pytest.LogCaptureFixture) -> None:
     assert sent[1].endswith(";strings=0" + "+1" * 22 + "+176")
     assert STRICT.decode(*sent, list[Note]) == value
     assert "MessagePack" in caplog.text
+
+
+def test_long_counts_leave_room_in_the_content_type() -> None:
+    """The server cuts off an output's content type, whose end names the transforms."""
+    texts = [f"{number:04}" for number in range(2400)]
+    value = [base64.b64decode(text) if int(text) // 100 % 2 else text for text in texts]
+    assert STRICT.encode(value)[1].endswith(";strings=" + "100+" * 15 + "900")
+
+
+@pytest.mark.parametrize("raw", [b"1e999", rb'"\ud800"'])
+def test_raw_json_needs_no_python_value(raw: bytes) -> None:
+    """0.5.1 wrote it without parsing it."""
+    assert raw in STRICT.encode([DATA, "abcd", msgspec.Raw(raw)])[0]
+
+
+def test_an_ignored_number_may_be_out_of_range() -> None:
+    """The marks still apply."""
+    sent = STRICT.encode({"text": "abcd", "data": DATA, "more": msgspec.Raw(b"1e999")})
+    assert sent[1].endswith(";strings=0+1+1")
+    assert STRICT.decode(*sent, Note) == Note("abcd", DATA)
+
+
+def test_a_key_may_be_a_record() -> None:
+    """Such MessagePack can be read only with a type."""
+
+    class Key(msgspec.Struct, frozen=True):
+        id: int
+
+    sent = MsgpackCodec().encode({Key(1): Encoded(text="abcd", data=b"AP8=")})
+    assert MsgpackCodec().decode(*sent, dict[Key, Any])[Key(1)]["text"] == "abcd"
+
+
+def test_marks_do_not_depend_on_the_order_of_keys() -> None:
+    """A proxy or a `jsonb` column may rewrite the JSON."""
+    _, marked = STRICT.encode(Note("abcd", DATA))
+    rewritten = rb'{"data": "AP8=", "text": "\u0061bcd"}'
+    assert STRICT.decode(rewritten, marked, Note) == Note("abcd", DATA)
+    with pytest.raises(PayloadError, match="wrote text"):
+        STRICT.decode(rewritten, marked, dict[str, bytes])

@@ -13,6 +13,7 @@ import logging
 import re
 import string
 from collections.abc import Iterable
+from typing import Any
 
 import msgspec
 
@@ -21,9 +22,12 @@ from .leaves import leaves_of
 STRINGS_MARK = ";strings="
 # Keeps a content type short. It is even, so that the last run is not text.
 _RUNS_MAX = 24
+# Leaves room for `text`, `omitted` and transforms.
+_LENGTH_MAX = 64
 _RUNS = re.compile(r";[ \t]*strings=([0-9]+(?:\+[0-9]+)*)[ \t]*(?:;|\Z)")
 _LETTERS = (string.ascii_letters + string.digits + "+/-_=").encode()
 
+_read_json = msgspec.json.Decoder(float_hook=float).decode  # Takes 1e999 too.
 _logger = logging.getLogger("cronoq")
 
 
@@ -45,10 +49,12 @@ def strings_mark(payload: bytes, texts: set[str], *, is_json: bool) -> str:
     are_text = map(texts.__contains__, _ordered(payload, is_json=is_json))
     runs = [len(list(run)) for _, run in itertools.groupby([True, *are_text])]
     runs[0] -= 1  # The first run is text, and may be empty.
-    if len(runs) > _RUNS_MAX:
+    last = _RUNS_MAX - 1
+    while len(runs) > _RUNS_MAX or len(counts := "+".join(map(str, runs))) > _LENGTH_MAX:
         _warn_of_unmarked_text()
-        runs[_RUNS_MAX - 1 :] = [sum(runs[_RUNS_MAX - 1 :])]
-    return STRINGS_MARK + "+".join(map(str, runs))
+        runs[last:] = [sum(runs[last:])]
+        last -= 2
+    return STRINGS_MARK + counts
 
 
 def marked_texts(payload: bytes, content_type: str, *, is_json: bool) -> set[bytes]:
@@ -63,9 +69,17 @@ def marked_texts(payload: bytes, content_type: str, *, is_json: bool) -> set[byt
     return {text.encode() for start, end in runs for text in strings[start:end]}
 
 
+def untyped(payload: bytes, *, is_json: bool) -> Any:
+    """The value in a payload; None if only a type can read it, as when a key is a record."""
+    try:
+        return (_read_json if is_json else msgspec.msgpack.decode)(payload)
+    except (msgspec.DecodeError, ValueError, TypeError):
+        return None
+
+
 def _ordered(payload: bytes, *, is_json: bool) -> list[str]:
     """The distinct strings that have the form of base64, by length and then by their letters."""
-    texts, _ = leaves_of((msgspec.json.decode if is_json else msgspec.msgpack.decode)(payload))
+    texts, _ = leaves_of(untyped(payload, is_json=is_json))
     return sorted(sorted(_like_base64(texts)), key=len)
 
 

@@ -22,7 +22,7 @@ from typing import Any
 
 import msgspec
 
-from .string_runs import STRINGS_MARK, marked_texts
+from .string_runs import STRINGS_MARK, marked_texts, untyped
 
 BASE64_MARK = ";bytes=base64"
 # Only the sender can tell that alphabet from a UUID or a slug. It includes the mark above.
@@ -209,7 +209,7 @@ def check_text_kept(
 def _strings(payload: bytes, content_type: str, *, is_json: bool, are_text: bool) -> list[bytes]:
     """The strings in a payload that are, or are not, inside a field that `TEXT_MARK` names."""
     names = set(content_type.partition(TEXT_MARK)[2].partition(";")[0].split("+")) - {""}
-    whole = (msgspec.json.decode if is_json else msgspec.msgpack.decode)(payload)
+    whole = untyped(payload, is_json=is_json)
     found, pending = [], [(whole, ANY_FIELD in names)]
     for part, is_named in pending:
         if isinstance(part, dict):
