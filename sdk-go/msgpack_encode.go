@@ -7,11 +7,13 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"log/slog"
 	"math/big"
 	"reflect"
 	"slices"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/vmihailenco/msgpack/v5"
@@ -71,7 +73,9 @@ func (w *msgpackWriter) write(value reflect.Value, depth int) error {
 	}
 	switch info := infoOf(of); {
 	case !value.CanInterface():
-	case of == timeType, of == errorInterface:
+	case of == timeType:
+		return w.writeTime(value)
+	case of == errorInterface:
 		return w.EncodeValue(value)
 	case of == numberType:
 		return w.writeNumber(or(value.String(), "0"))
@@ -111,6 +115,19 @@ func (w *msgpackWriter) writeByKind(value reflect.Value, depth int) error {
 		return w.writeStruct(value, depth)
 	}
 	return fmt.Errorf("unsupported type %s", value.Type())
+}
+
+var hasWarnedOfOffset atomic.Bool
+
+// writeTime writes a timestamp. Text would keep the offset, but released readers would then get a
+// string where they expect a time.
+func (w *msgpackWriter) writeTime(value reflect.Value) error {
+	instant, _ := value.Interface().(time.Time)
+	if _, offset := instant.Zone(); offset != 0 && !hasWarnedOfOffset.Swap(true) {
+		slog.Warn("cronoq: MessagePack sends a time.Time without its UTC offset; to keep the offset, " +
+			"use JSON or send text, and otherwise call UTC()")
+	}
+	return w.EncodeValue(value)
 }
 
 func (w *msgpackWriter) writeList(list reflect.Value, depth int) error {

@@ -1,4 +1,4 @@
-"""Finds the bytes and the texts that a value has outside models.
+"""Finds the bytes, texts and times that a value has outside models.
 
 The JSON encoder has no hook for bytes, and a loop in Python costs several times the encoding. So a
 value is searched one level at a time, with calls that each handle a whole level in C.
@@ -12,7 +12,7 @@ import enum
 import gc
 import operator
 import uuid
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from itertools import chain, compress, repeat
 from typing import Any
 
@@ -28,19 +28,28 @@ _pack = msgspec.msgpack.Encoder().encode
 
 def leaves_of(value: Any) -> tuple[list[str], list[bytes]]:
     """The texts and bytes, without keys, of a value that has been encoded, and so has no cycle."""
-    texts, data, level = list[str](), list[bytes](), [value]
+    texts, data = list[str](), list[bytes]()
+    for kind, values in by_class(value):
+        if kind is str:
+            texts += values
+        elif issubclass(kind, _BYTES):
+            data += map(bytes, values)
+    return texts, data
+
+
+def by_class(value: Any, *, with_keys: bool = False) -> Iterator[tuple[type, list[Any]]]:
+    """The parts of a value without a cycle, in groups of one class; no numbers or None."""
+    level = [value]
     while level:
         kinds, below = list(map(type, level)), list[Any]()
         for kind in set(kinds) - _OTHER_SCALARS:
             values = list(compress(level, map(operator.is_, kinds, repeat(kind))))
-            if kind is str:
-                texts += values
-            elif issubclass(kind, _BYTES):
-                data += map(bytes, values)
-            else:
+            yield kind, values
+            if kind is not str and not issubclass(kind, _BYTES):
                 below += _parts_of(values, kind)
+            if with_keys and issubclass(kind, dict):
+                below += chain.from_iterable(values)
         level = below
-    return texts, data
 
 
 def may_have_bytes(value: Any) -> bool:

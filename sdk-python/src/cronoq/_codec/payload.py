@@ -33,6 +33,7 @@ from .readers import (
 from .string_runs import doubtful_texts, strings_mark
 from .subclasses import base_of, to_base
 from .text_bytes import BASE64_MARK, URL_SAFE_MARK, WRITTEN, bytes_mark, check_text_kept, text_mark
+from .times import check_offsets
 
 BYTES_TYPE = "application/octet-stream"
 JSON_TYPE = "application/json"
@@ -334,6 +335,7 @@ def _encode_json(value: Any) -> bytes:
 
 
 def _msgpack_parameters(value: Any, payload: bytes, of_models: set[str]) -> str:
+    check_offsets(value, payload)
     if not of_models:
         return _PLAIN_FORM
     return _PLAIN_FORM + _bytes_parameters(value, payload, of_models, is_json=False)

@@ -31,6 +31,7 @@ from .text_bytes import (
     url_safe_strings,
     with_skipped_letters,
 )
+from .times import checking_digits
 
 _JSON = "application/json"
 DECODE_ERRORS = (msgspec.MsgspecError, ValueError, TypeError, RecursionError)
@@ -56,6 +57,11 @@ def reader(media: str, wanted: Any) -> Reader:
     Raises:
         TypeError: There is none.
     """
+    decode, has_model = _unchecked_reader(media, wanted), _mentions_model(wanted)
+    return checking_digits(decode, wanted, is_json=media == _JSON, has_model=has_model)
+
+
+def _unchecked_reader(media: str, wanted: Any) -> Reader:
     if _mentions_model(wanted):
         validate = validator(wanted, from_json=media == _JSON)
         if media == _JSON:

@@ -1,0 +1,25 @@
+package cronoq
+
+import (
+	"log/slog"
+	"strings"
+	"testing"
+	"time"
+)
+
+func TestMsgpackCodec_WarnsOnceOfALostOffset(t *testing.T) {
+	var log strings.Builder
+	defer slog.SetDefault(slog.Default())
+	slog.SetDefault(slog.New(slog.NewTextHandler(&log, nil)))
+	hasWarnedOfOffset.Store(false)
+	east := time.Unix(1, 0).In(time.FixedZone("", 7200))
+	for index, instant := range []time.Time{east.UTC(), east, east} {
+		payload, _, err := MsgpackCodec{}.Encode([]*time.Time{&instant})
+		if err != nil || string(payload) != "\x91\xd6\xff\x00\x00\x00\x01" {
+			t.Errorf("got %x, %v; want a timestamp", payload, err)
+		}
+		if strings.Count(log.String(), "UTC offset") != min(index, 1) {
+			t.Errorf("after instant %d the log is %q", index, log.String())
+		}
+	}
+}

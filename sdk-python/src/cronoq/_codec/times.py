@@ -1,0 +1,134 @@
+"""Warns once when a time loses digits or its UTC offset.
+
+Refusing it would fail every "now" of Go and Rust. Text would keep the offset in MessagePack, but
+released readers would then get a string where they expect a time.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import re
+from collections.abc import Callable, Iterator
+from datetime import datetime, time, timedelta
+from typing import Any
+
+import msgspec
+from msgspec import inspect as info
+
+from .leaves import by_class
+
+_DIGITS = (
+    "a payload has a time with digits below a microsecond, which Python's time types lose; "
+    "to keep them, send it as text and read it as a str"
+)
+_OFFSET = (
+    "MessagePack sends a datetime without its UTC offset; to keep the offset, use JSON or send "
+    "text, and otherwise convert it to UTC"
+)
+# Each begins with a literal, which makes the search several times faster.
+_FINER_TEXT = re.compile(rb"\.(?:(?<=\d\d:\d\d:\d\d\.)|(?=\d++S))\d{6}0*[1-9]")
+_TIMESTAMP = re.compile(rb"\xff(?:(?<=[\xd6\xd7]\xff)|(?<=\xc7\x0c\xff))")
+_FRACTIONAL_TIMESTAMP = re.compile(rb"\xff(?:(?<=\xd7\xff)|(?<=\xc7\x0c\xff))")
+_OFFSET_TEXT = re.compile(rb":(?<=[+-]\d\d:)")
+_SHORT_BYTES = 512
+_STAND_IN_TYPE = 127
+_NS_PER_US = 1000
+_TIMES = (datetime, time, timedelta)
+_TIME_NODES = (
+    "datetime",
+    "time",
+    "timedelta",
+    info.DateTimeType,
+    info.TimeType,
+    info.TimeDeltaType,
+)
+
+_logger = logging.getLogger("cronoq")
+_warned: set[str] = set()
+
+
+def checking_digits(
+    decode: Callable[[bytes], Any], wanted: Any, *, is_json: bool, has_model: bool
+) -> Callable[[bytes], Any]:
+    """Adds the check to a decoder whose type declares a time, so that others pay nothing."""
+    nodes = set(_pydantic_nodes(wanted) if has_model else _msgspec_nodes(wanted))
+    if nodes.isdisjoint(_TIME_NODES):
+        return decode
+
+    def decode_and_check(payload: bytes) -> Any:
+        value = decode(payload)
+        if _DIGITS not in _warned and _FINER_TEXT.search(payload):
+            _warn_once(_DIGITS)
+        if not is_json:
+            check_timestamps(payload)
+        return value
+
+    return decode_and_check
+
+
+def check_timestamps(payload: bytes) -> None:
+    """Warns if MessagePack has a timestamp that is finer than a `datetime`."""
+    if _DIGITS in _warned or 0xFF not in payload:
+        return
+    # msgspec has no hook for timestamps, so they get another extension type. Decoding then tells
+    # them from binary and numbers that match by chance.
+    renamed, count = _FRACTIONAL_TIMESTAMP.subn(bytes([_STAND_IN_TYPE]), payload)
+    if count:
+        with contextlib.suppress(msgspec.DecodeError):
+            msgspec.msgpack.decode(renamed, ext_hook=_check_timestamp)
+
+
+def _check_timestamp(code: int, data: memoryview) -> None:
+    nanoseconds = int.from_bytes(data[:4]) >> (2 if len(data) == 8 else 0)
+    if code == _STAND_IN_TYPE and nanoseconds % _NS_PER_US:
+        _warn_once(_DIGITS)
+
+
+def check_offsets(value: Any, payload: bytes) -> None:
+    """Warns if a value has lost a UTC offset in its MessagePack."""
+    if 0xFF not in payload or _OFFSET in _warned or not _TIMESTAMP.search(payload):
+        return
+    if len(payload) < _SHORT_BYTES:  # A second pass in C is then much cheaper than the walk.
+        with contextlib.suppress(TypeError, ValueError, msgspec.EncodeError):
+            if not _OFFSET_TEXT.search(msgspec.json.encode(value)):
+                return
+    for kind, values in by_class(value, with_keys=True):
+        if issubclass(kind, datetime) and any(map(datetime.utcoffset, values)):
+            _warn_once(_OFFSET)
+
+
+def _warn_once(message: str) -> None:
+    if message not in _warned:
+        _warned.add(message)
+        _logger.warning(message)
+
+
+def _msgspec_nodes(wanted: Any) -> Iterator[object]:
+    try:
+        pending: list[Any] = [info.type_info(wanted)]
+    except TypeError:  # It is read in parts, each with a decoder of its own.
+        return
+    seen = set()
+    for part in pending:
+        if isinstance(part, tuple):
+            pending += part
+        elif isinstance(part, type) and issubclass(part, _TIMES):  # That of a `CustomType`.
+            yield info.DateTimeType
+        elif isinstance(part, info.Type | info.Field) and id(part) not in seen:
+            seen.add(id(part))
+            yield type(part)
+            pending += msgspec.structs.astuple(part)
+
+
+def _pydantic_nodes(wanted: Any) -> Iterator[object]:
+    import pydantic
+
+    pending: list[Any] = [pydantic.TypeAdapter(wanted).core_schema]
+    for part in pending:
+        if isinstance(part, dict):
+            if isinstance(kind := part.get("type"), str):
+                yield kind
+            pending += part.values()
+        elif isinstance(part, list | tuple):
+            pending += part

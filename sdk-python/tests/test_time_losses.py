@@ -1,0 +1,86 @@
+"""The digits and offsets that a time loses on its way."""
+
+import dataclasses
+from datetime import UTC, datetime, time, timedelta, timezone
+from typing import Any, NamedTuple
+
+import msgspec
+import pydantic
+import pytest
+
+from cronoq import JsonCodec, MsgpackCodec
+from cronoq._codec import times
+
+EAST = datetime(2020, 1, 1, tzinfo=timezone(timedelta(hours=2)))
+
+
+@dataclasses.dataclass
+class Event:
+    """A recursive type."""
+
+    at: datetime
+    cause: "Event | None" = None
+
+
+class Row(NamedTuple):
+    """Travels as a list."""
+
+    at: datetime
+
+
+class Model(pydantic.BaseModel):
+    """Writes its time as text in both codecs."""
+
+    at: pydantic.AwareDatetime
+
+
+@pytest.fixture(autouse=True)
+def _forget_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(times, "_warned", set())
+
+
+@pytest.mark.parametrize("codec", [JsonCodec(strict=True), MsgpackCodec()], ids=["json", "pack"])
+@pytest.mark.parametrize(
+    ("wanted", "sent", "warnings"),
+    [
+        (Event, {"at": "2020-01-01T00:00:00.123456789Z"}, 1),
+        (Model, {"at": "2020-01-01T00:00:00.123456001+02:00"}, 1),
+        (Row, ["2020-01-01T00:00:00.1234567Z"], 1),
+        (time, "00:00:00.1234567", 1),
+        (timedelta, "PT0.0000001S", 1),
+        (Event, {"at": "2020-01-01T00:00:00.123456000Z", "size": 12.123456789}, 0),
+        (str, "2020-01-01T00:00:00.123456789Z", 0),
+        (Any, "2020-01-01T00:00:00.123456789Z", 0),
+    ],
+)
+def test_lost_digits_of_a_text_warn_once(codec, wanted, sent, warnings, caplog) -> None:
+    """Even a strict codec reads them, since Go's and Rust's "now" has nanoseconds."""
+    for _ in range(2):
+        codec.decode(*codec.encode(sent), wanted)
+    assert caplog.text.count("microsecond") == warnings
+
+
+@pytest.mark.parametrize("wanted", [Event, Model, dict[str, str]])
+@pytest.mark.parametrize(("shift", "size"), [(34, 8), (64, 12)])
+def test_lost_digits_of_a_timestamp_warn_once(wanted, shift, size, caplog) -> None:
+    """Binary that only looks like a timestamp does not."""
+    codec = MsgpackCodec()
+    whole, finer = (msgspec.msgpack.Ext(-1, (ns << shift).to_bytes(size)) for ns in (1000, 1001))
+    codec.decode(*codec.encode([msgspec.msgpack.encode(finer)]), list[bytes | Event])
+    for stamp, warnings in ((whole, 0), (finer, 1), (finer, 1)):
+        codec.decode(*codec.encode({"at": stamp}), wanted)
+        assert caplog.text.count("microsecond") == warnings
+
+
+@pytest.mark.parametrize(
+    "value", [EAST, [Event(EAST.replace(microsecond=1))], {EAST.replace(year=1900): 1}]
+)
+def test_a_lost_offset_warns_once(value, caplog) -> None:
+    """The payload stays a timestamp, which released readers expect."""
+    codec = MsgpackCodec()
+    JsonCodec().encode(value)
+    codec.encode([EAST.astimezone(UTC), EAST.replace(tzinfo=None), Model(at=EAST)])
+    assert not caplog.text
+    for _ in range(2):
+        assert codec.encode(value)[0] == msgspec.msgpack.encode(value)
+    assert caplog.text.count("UTC offset") == 1
