@@ -324,6 +324,7 @@ async def test_wait_of_a_caller_who_left_is_forgotten(edge: Edge, web: httpx.Asy
     [
         (b'{"a": 1}', "application/json", "application/json", None),
         (b"x,y", "text/csv; charset=utf-8", "text/csv; charset=utf-8", "attachment"),
+        (b"1", "application/json;strings=0+1;text=*", "application/json;strings=0+1;text=*", None),
         (b"<script>", "text/html", "text/html", "attachment"),
         (b"\x00\xff", "", "application/octet-stream", "attachment"),
         (b"z", "not a type", "application/octet-stream", "attachment"),
