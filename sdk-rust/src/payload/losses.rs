@@ -15,6 +15,8 @@ use crate::payload::watched::{Cause, NOT_A_BYTE};
 
 /// Go and JavaScript write a float below this without an exponent or a fraction.
 const PLAIN_FLOAT_MAX: f64 = 1e21;
+/// A shorter integer, with its sign, fits in 64 bits.
+const ROUNDED_LENGTH_MIN: usize = 20;
 
 /// Checks `reading`. The last call of `read`, if any, has the same value again.
 pub(crate) fn check(reading: &Reading<'_>, read: &mut ReadTyped<'_>) -> Result<(), String> {
@@ -63,6 +65,11 @@ fn has_unfit_number(reading: &Reading<'_>) -> bool {
         return !rounded_integers(reading.payload).is_empty();
     }
     let is_unfit = |value: &Value, _| value.as_f64().is_some_and(|it| !it.is_finite());
+    // The start of a float with all exponent bits set; other bytes may match by chance.
+    let may_be_unfit = |it: &[u8]| matches!(it, [0xca | 0xcb, 0x7f | 0xff, 0x80..=0xff]);
+    if !reading.payload.windows(3).any(may_be_unfit) {
+        return false;
+    }
     reading.parse().is_some_and(|whole| !find_places(&whole, reading.marks, &is_unfit).is_empty())
 }
 
@@ -113,5 +120,5 @@ pub(crate) fn rounded_integers(json: &[u8]) -> BTreeSet<u64> {
             || (number.abs() < PLAIN_FLOAT_MAX && number.to_string() == word);
         (!is_kept).then_some(number.to_bits())
     };
-    words.filter_map(rounded).collect()
+    words.filter(|word| word.len() >= ROUNDED_LENGTH_MIN).filter_map(rounded).collect()
 }
