@@ -84,3 +84,29 @@ def test_a_lost_offset_warns_once(value, caplog) -> None:
     for _ in range(2):
         assert codec.encode(value)[0] == msgspec.msgpack.encode(value)
     assert caplog.text.count("UTC offset") == 1
+
+
+END_OF_JANUARY = datetime(2020, 1, 31, 23, 59, 59, 999999, tzinfo=UTC)
+
+
+@pytest.mark.parametrize("codec", [JsonCodec(), MsgpackCodec()], ids=["json", "pack"])
+def test_the_end_of_a_month_as_text_stays_in_it(codec) -> None:
+    """Go and Rust write it as the next month minus a nanosecond. Strings keep their digits."""
+    text = "2020-01-31T23:59:59.999999999Z"
+    for wanted in (Event, Model):
+        assert codec.decode(*codec.encode({"at": text}), wanted).at == END_OF_JANUARY
+    read = codec.decode(*codec.encode([text, text, {text: 1}]), tuple[str, datetime, dict])
+    assert read == (text, END_OF_JANUARY, {text: 1})
+
+
+@pytest.mark.parametrize("ns", [999_999_499, 999_999_500, 999_999_999])
+@pytest.mark.parametrize(("shift", "size"), [(34, 8), (64, 12)])
+def test_the_end_of_a_month_as_a_timestamp_stays_in_it(ns, shift, size) -> None:
+    """Binary that only looks like one is unchanged."""
+    codec, seconds = MsgpackCodec(), int(END_OF_JANUARY.replace(microsecond=0).timestamp())
+    stamp = msgspec.msgpack.Ext(-1, (ns << shift | seconds).to_bytes(size))
+    sent = {"blob": msgspec.msgpack.encode(stamp), "at": stamp}
+    for wanted in (Event, Model):
+        assert codec.decode(*codec.encode(sent), wanted).at == END_OF_JANUARY
+    for wanted in (Any, dict):
+        assert codec.decode(*codec.encode(sent), wanted) == sent | {"at": END_OF_JANUARY}

@@ -18,7 +18,7 @@ from typing import Any
 import msgspec
 from msgspec import inspect as info
 
-from .times import check_timestamps
+from .times import check_timestamps, without_carries
 
 _JSON = "application/json"
 # Fractions stay unparsed, so that a `Decimal` keeps every digit.
@@ -33,6 +33,7 @@ def in_wanted_form(payload: bytes, media: str, wanted: Any, *, has_url_safe: boo
     altchars = b"-_" if has_url_safe else None
     if media == _JSON:
         return msgspec.json.encode(_converted(_read_json(payload), hint, altchars))
+    payload = without_carries(payload)
     check_timestamps(payload)
     return msgspec.msgpack.encode(_converted(msgspec.msgpack.decode(payload), hint, altchars))
 

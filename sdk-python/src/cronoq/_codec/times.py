@@ -2,6 +2,9 @@
 
 Refusing it would fail every "now" of Go and Rust. Text would keep the offset in MessagePack, but
 released readers would then get a string where they expect a time.
+
+msgspec rounds to microseconds, which would turn the end of a month, 23:59:59.999999999, into the
+next month. Such fractions are cut before it sees them.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ import logging
 import re
 from collections.abc import Callable, Iterator
 from datetime import datetime, time, timedelta
+from itertools import islice
 from typing import Any
 
 import msgspec
@@ -31,7 +35,15 @@ _FINER_TEXT = re.compile(rb"\.(?:(?<=\d\d:\d\d:\d\d\.)|(?=\d++S))\d{6}0*[1-9]")
 _TIMESTAMP = re.compile(rb"\xff(?:(?<=[\xd6\xd7]\xff)|(?<=\xc7\x0c\xff))")
 _FRACTIONAL_TIMESTAMP = re.compile(rb"\xff(?:(?<=\xd7\xff)|(?<=\xc7\x0c\xff))")
 _OFFSET_TEXT = re.compile(rb":(?<=[+-]\d\d:)")
+_CARRYING_TEXT = re.compile(rb"\.999999(?<=\d\d:\d\d:\d\d\.999999)[5-9](?=\d*+[Z+\x22-]|\d\d)")
+# The 64-bit and 96-bit forms from 999 999 488 nanoseconds on.
+_CARRYING_TIMESTAMP = re.compile(
+    rb"\xff(?:(?<=\xd7\xff)\xee\x6b[\x20-\x27]|(?<=\xc7\x0c\xff)\x3b\x9a[\xc8\xc9])"
+)
+_CUT_TIMESTAMP = {b"\xff\xee\x6b": b"\xff\xee\x6b\x19", b"\xff\x3b\x9a": b"\xff\x3b\x9a\xc7"}
+"""Their first bytes, and those of an instant that rounds down to 999 999 microseconds."""
 _SHORT_BYTES = 512
+_TRIALS_MAX = 32
 _STAND_IN_TYPE = 127
 _NS_PER_US = 1000
 _TIMES = (datetime, time, timedelta)
@@ -54,10 +66,17 @@ def checking_digits(
     """Adds the check to a decoder whose type declares a time, so that others pay nothing."""
     nodes = set(_pydantic_nodes(wanted) if has_model else _msgspec_nodes(wanted))
     if nodes.isdisjoint(_TIME_NODES):
-        return decode
+        if is_json or nodes.isdisjoint(("any", info.AnyType)):
+            return decode
+        return lambda payload: decode(without_carries(payload))
 
     def decode_and_check(payload: bytes) -> Any:
+        if not is_json:
+            payload = without_carries(payload)
         value = decode(payload)
+        if not has_model and _CARRYING_TEXT.search(payload):  # Pydantic cuts a text itself.
+            with contextlib.suppress(RecursionError, OverflowError, ValueError):  # not comparable
+                value = _read_cut(decode, payload, value)
         if _DIGITS not in _warned and _FINER_TEXT.search(payload):
             _warn_once(_DIGITS)
         if not is_json:
@@ -65,6 +84,44 @@ def checking_digits(
         return value
 
     return decode_and_check
+
+
+def _read_cut(decode: Callable[[bytes], Any], payload: bytes, rounded: Any) -> Any:
+    """Reads again with smaller fractions, except for those that `rounded` has kept as they are."""
+    cut = decode(_CARRYING_TEXT.sub(b".9999990", payload))
+    if _kept_fractions(cut) == (kept := _kept_fractions(rounded)):
+        return cut
+    # A string has one too. Only a trial shows which, so their number is bounded.
+    for found in islice(_CARRYING_TEXT.finditer(payload), _TRIALS_MAX):
+        trial = payload[: found.end() - 1] + b"0" + payload[found.end() :]
+        if _kept_fractions(cut := decode(trial)) == kept:
+            payload, rounded = trial, cut
+    return rounded
+
+
+def _kept_fractions(value: Any) -> int:
+    """Counts the carrying fractions in the strings and bytes of a value."""
+    return len(_CARRYING_TEXT.findall(msgspec.msgpack.encode(value, enc_hook=str)))
+
+
+def without_carries(payload: bytes) -> bytes:
+    """MessagePack in which no timestamp rounds into the next second."""
+    if not any(start in payload for start in _CUT_TIMESTAMP):
+        return payload
+    # Each match gets its number, so that decoding shows which of them are timestamps.
+    found = list(_CARRYING_TIMESTAMP.finditer(payload))
+    numbered, cut = bytearray(payload), bytearray(payload)
+    for number, one in enumerate(found):
+        numbered[one.start() : one.end()] = bytes([_STAND_IN_TYPE]) + number.to_bytes(3)
+
+    def cut_timestamp(code: int, data: memoryview) -> None:
+        if code == _STAND_IN_TYPE and (number := int.from_bytes(data[:3])) < len(found):
+            one = found[number]
+            cut[one.start() : one.end()] = _CUT_TIMESTAMP[one[0][:3]]
+
+    with contextlib.suppress(msgspec.DecodeError):
+        msgspec.msgpack.decode(numbered, ext_hook=cut_timestamp)
+    return bytes(cut)
 
 
 def check_timestamps(payload: bytes) -> None:
