@@ -74,3 +74,19 @@ def test_a_body_without_a_length_must_be_complete() -> None:
     assert output(b"{", "", "text/plain", framing="")[0] == b"{"
     for framing in ("content-length", "transfer-encoding"):
         assert output(b"{", framing=framing)[0] == b"{"
+
+
+def test_deflate_may_lack_its_header() -> None:
+    """Some servers omit zlib's wrapper. Without a checksum, nothing may follow the stream."""
+    for content in (b"", b'{"a": 1}', NOISE * 2, bytes(100_000)):
+        for level in (0, 1, 9):
+            assert output(zlib.compress(content, level, -zlib.MAX_WBITS), "deflate")[0] == content
+    assert output(ONE, "deflate")[0] == b"one\n"
+    raw = zlib.compress(b'{"a": 1}', wbits=-zlib.MAX_WBITS)
+    for damaged in (raw[:-2], raw + raw, b'{"a": 1}', zlib.compress(b"one")[:-1] + b"?"):
+        with pytest.raises(ValueError, match="'deflate' can't be decoded"):
+            output(damaged, "deflate")
+    with pytest.raises(CutOff):
+        output(raw[:-2], "deflate", framing="")
+    with pytest.raises(ValueError, match="too large"):
+        output(zlib.compress(bytes(BYTES_MAX + 1), wbits=-zlib.MAX_WBITS), "deflate")
