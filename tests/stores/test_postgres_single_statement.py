@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cronoq_server.stores.base import Fenced
+from cronoq_server.stores.postgres import single_statement
 from cronoq_server.stores.postgres.rows import Plan
 from cronoq_server.testing.builders import batch, inserted
 from cronoq_server.testing.store_suite import finished, ids, recovered, written
@@ -45,3 +46,13 @@ async def test_it_writes_nothing_after_its_term(postgres, name, change):
     with pytest.raises(Fenced):
         await store.commit(term, batch(2, *BATCHES[name][0]))
     assert await rows(postgres) == before
+
+
+@pytest.mark.parametrize("given", [{"payload": bytes(40_000)}, {"tags": (("a", "b" * 1000),)}])
+async def test_a_batch_of_many_bytes_is_streamed(postgres, monkeypatch, given):
+    """PostgreSQL refuses a statement of 1 GiB, and nothing bounds what one step writes."""
+    store, term = await written(postgres, inserted(1))
+    monkeypatch.setattr(single_statement, "BYTES_MAX", 10_000)
+    monkeypatch.delattr(single_statement, "write")
+    await store.commit(term, batch(2, *(inserted(n, key=str(n), **given) for n in range(2, 22))))
+    assert ids((await recovered(store, term)).live) == list(range(1, 22))

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import lru_cache
 from itertools import count
+from operator import itemgetter
 from typing import Any, TypeAlias
 
 import msgspec
@@ -21,7 +22,8 @@ from cronoq_server.stores.postgres.rows import Plan
 from cronoq_server.stores.postgres.session import Connection, commit
 
 ROWS_MAX = 20_000
-"""Larger batches go by COPY, which does not hold all of their encoded rows at once."""
+BYTES_MAX = 16 << 20
+"""Larger batches go by COPY. A statement is encoded as a whole, and cannot reach 1 GiB."""
 
 _CLAIM = (
     "WITH claim AS (UPDATE cronoq_leader SET position = $1, high_water = $2, segment_rows = $3 "
@@ -45,7 +47,15 @@ _Insert: TypeAlias = tuple[str, tuple[str, ...]]
 
 def fits(plan: Plan) -> bool:
     """Whether `write` can commit this plan."""
-    return plan.only_appends and sum(len(rows) for _, _, rows in plan.inserts()) <= ROWS_MAX
+    if not plan.only_appends:
+        return False
+    row_count = size = 0
+    for _, columns, rows in plan.inserts():
+        row_count += len(rows)
+        for index, column in enumerate(columns):
+            if _TYPES[column] == "bytea":
+                size += sum(map(len, filter(None, map(itemgetter(index), rows))))
+    return row_count <= ROWS_MAX and size <= BYTES_MAX
 
 
 async def write(db: Connection, epoch: int, holder: str, position: int, plan: Plan) -> bool:
