@@ -108,3 +108,12 @@ def test_the_cap_follows_others_and_stays_at_what_the_process_has(tmp_path: Path
         write_cgroup(tmp_path, 2, {"memory.stat": {"active_anon": anon}})
         now[0] += 1
         assert gauge() == (100 * MIB, cap * MIB, (anon - 100) * MIB)
+
+
+def test_buffers_are_not_reused_under_a_limit_that_leaves_nothing():
+    """The allowance for stacks can exceed the limit."""
+    code = (
+        "import resource; from cronoq_server.process_memory import reuse_large_buffers; "
+        f"resource.setrlimit(resource.RLIMIT_DATA, ({90 * MIB}, -1)); reuse_large_buffers()"
+    )
+    subprocess.run([sys.executable, "-c", code], check=True)

@@ -122,7 +122,7 @@ def reuse_large_buffers() -> None:
     It keeps up to twice the largest block that was freed so far; see `mallopt(3)`. This block is
     never touched, so it takes no memory.
     """
-    bytes(min(REUSED_BLOCK_MAX, available_bytes() // 256))
+    bytes(min(REUSED_BLOCK_MAX, max(0, available_bytes()) // 256))
 
 
 def fit_address_space() -> None:
