@@ -10,7 +10,6 @@ BENCHES = {
     "figures": "the cost of recording figures and errors",
     "defaults": "the cost of the defaults that kinds declare",
     "e2e": "the whole system",
-    "engine": "the engine alone",
     "failover": "the outage when the leader ends",
     "live": "the cost and latency of logs and live output",
     "memory": "backlogs far larger than the server's memory: admission, failover, drain",

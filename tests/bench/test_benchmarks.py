@@ -37,7 +37,6 @@ def long(*values):
     ("arguments", "figures"),
     [
         ("e2e --compare production --tasks 200 --rounds 1 --workers 1", "tasks_per_s"),
-        ("engine --pending 1000 --steps 100 --rounds 1", "tasks_per_s p99_step_ms"),
         ("chat --users 10 --seconds 0.6", "tokens_per_s"),
         ("figures --tasks 1000 --rounds 1 --store memory", "percent"),
         ("defaults --tasks 1000 --rounds 1 --store memory", "percent"),
@@ -113,9 +112,9 @@ def test_a_benchmark_can_be_imported(name):
 
 def test_an_unknown_benchmark_is_refused_with_the_list():
     """The exit code is that of a usage error."""
-    run = bench("engines")
+    run = bench("stores")
     assert run.returncode == 2
-    assert "  engine " in run.stdout
+    assert "  store " in run.stdout
 
 
 @pytest.mark.parametrize("path", PAGES, ids=lambda path: path.name)
