@@ -1,6 +1,6 @@
-"""Builds and caches the Helm binary that checks the chart.
+"""Installs and caches the Helm binary that checks the chart.
 
-It is pinned, comes through the Go module proxy, and lives in the user's cache, never in the
+It is pinned, comes from conda-forge or is built by Go, and lives in the user's cache, never in the
 checkout. Run as a program it passes its arguments on: ``python -m tools.helm lint PATH``.
 """
 
@@ -14,7 +14,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-VERSION = "v3.20.2"
+VERSION = "v3.19.0"
 PACKAGE = f"helm.sh/helm/v3/cmd/helm@{VERSION}"
 BUILD_TIMEOUT_S = 1200
 
@@ -30,7 +30,7 @@ def cache() -> Path:
 
 
 def helm() -> Path:
-    """Return the program, built if it is not there yet, which takes some minutes.
+    """Return the program, installed if it is not there yet.
 
     Raises:
         HelmMissing: Go is not installed, or the build failed.
@@ -39,9 +39,27 @@ def helm() -> Path:
     cache().mkdir(parents=True, exist_ok=True)
     with (cache() / ".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if not program.exists():
+        if not program.exists() and not download(program):
             build(program.parent)
     return program
+
+
+def download(program: Path) -> bool:
+    """Link conda-forge's build, which saves minutes of compiling; return whether that worked."""
+    if (micromamba := shutil.which("micromamba")) is None:
+        return False
+    prefix, package = program.parent / "env", f"kubernetes-helm={VERSION.removeprefix('v')}"
+    options = ("--quiet", "--yes", "--override-channels", "--channel=conda-forge")
+    done = subprocess.run(
+        [micromamba, "create", *options, "--prefix", prefix, package],
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.DEVNULL,
+        check=False,
+    )
+    if done.returncode == 0:
+        program.unlink(missing_ok=True)
+        program.symlink_to(prefix / "bin/helm")
+    return done.returncode == 0
 
 
 def build(place: Path) -> None:
