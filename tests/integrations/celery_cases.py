@@ -226,6 +226,7 @@ def test_a_backend_that_only_counts_sends_the_body_once(other_ends, is_counted):
     def run_second():
         attempt = SimpleNamespace(task_id=second.id, key=second.key, number=1, is_cancelled=False)
         attempt.payload, attempt.tags = client.detail(second).spec.payload, second.tags
+        attempt.pool = second.pool
         with on_behalf_of(attempt):
             Runner(other, "celery@test").run(attempt)
 
@@ -275,6 +276,7 @@ def run_here(other, result, number=1):
     task = tasks_of(result)[0]
     attempt = SimpleNamespace(task_id=task.id, key=task.key, number=number, is_cancelled=False)
     attempt.payload, attempt.tags = client.detail(task).spec.payload, task.tags
+    attempt.pool = task.pool
     with on_behalf_of(attempt):
         return Runner(other, "celery@test").run(attempt)
 
@@ -473,7 +475,7 @@ def test_a_function_that_outlasts_its_cancellation_does_not_continue_its_chain(s
     (task,) = tasks_of(result.parent)
     attempt = SimpleNamespace(task_id=task.id, key=task.key, number=1, is_cancelled=True)
     attempt.payload, attempt.cancel_reason = client.detail(task).spec.payload, "stop"
-    attempt._run, attempt.tags = SimpleNamespace(stop=stop), task.tags
+    attempt._run, attempt.tags, attempt.pool = SimpleNamespace(stop=stop), task.tags, task.pool
     with on_behalf_of(attempt), contextlib.suppress(Interrupted):
         Runner(other, "celery@test").run(attempt)
     cleanups = tasks_of(SimpleNamespace(id=f"cleanup-{result.parent.id}"))
@@ -897,7 +899,7 @@ def test_revoke_warns_of_a_signal_that_it_does_not_send(caplog):
 
 def test_a_thread_warns_of_the_time_limit_of_a_call(caplog):
     (task,) = tasks_of(tasks.add.apply_async((1, 1), countdown=3600, time_limit=60))
-    attempt = SimpleNamespace(key=task.key, number=1, is_cancelled=False, _host=None)
+    attempt = SimpleNamespace(task_id=1, key=task.key, number=1, is_cancelled=False, _host=None)
     attempt.payload = client.detail(task).spec.payload
     warn_once.cache_clear()
     Runner(app, "celery@test").run(attempt)
@@ -1347,7 +1349,9 @@ def test_the_redrive_of_a_task_that_was_revoked_while_reserved_runs(monkeypatch)
     monkeypatch.setattr(_revoking, "is_reserved", lambda _: True)
     result.revoke()
     assert statuses(result) == [TaskStatus.CANCELLED]
-    attempt = SimpleNamespace(payload=payload, key=task.key, number=1, is_cancelled=False)
+    attempt = SimpleNamespace(
+        task_id=1, payload=payload, key=task.key, number=1, is_cancelled=False
+    )
     assert Runner(app, "celery@test").run(attempt, waited_s=0.5) == {"state": "SUCCESS"}
 
 
@@ -1360,7 +1364,9 @@ def test_a_long_wait_in_the_worker_stops_only_a_task_revoked_there(is_reserved, 
     if is_reserved:
         monkeypatch.setattr("cronoq.celery._revoking._cancel", lambda *_: False)
     result.revoke()
-    attempt = SimpleNamespace(payload=payload, key=task.key, number=1, is_cancelled=False)
+    attempt = SimpleNamespace(
+        task_id=1, payload=payload, key=task.key, number=1, is_cancelled=False
+    )
     if is_reserved:
         client.cancel(task.id)
         with pytest.raises(Cancel, match="revoked"):

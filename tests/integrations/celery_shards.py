@@ -1,4 +1,4 @@
-"""A Celery project of whose server one shard is down. As a program, it revokes a task."""
+"""A Celery project on two shards. As a program, it revokes a task in one that is down."""
 
 import os
 from pathlib import Path
@@ -18,6 +18,14 @@ def report(self):
     if not self.request.retries:
         raise self.retry(countdown=0)
     Path("reported").touch()
+
+
+def revoke_in_an_unnamed_queue():
+    """Revokes one task before it is published and one after, and spares a third."""
+    app.control.revoke("before")
+    for task_id in ("before", "after", "never"):
+        app.send_task("celery.accumulate", queue="mail", task_id=task_id)
+    app.control.revoke("after")
 
 
 if __name__ == "__main__":

@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from cronoq import ScheduleSpec, TaskSpec
+from cronoq import ScheduleSpec, TaskFilter, TaskSpec
 from cronoq.blocking import Client
 from tests.bench.peers.brokers import redis
 from tests.campaigns.celery import operations_tests
@@ -102,6 +102,30 @@ def test_a_shard_that_is_down_holds_up_no_other(tmp_path):
             [python, "celery_shards.py"], capture_output=True, text=True, timeout=110, **options
         )
     assert "OperationalError" in done.stderr
+
+
+@pytest.mark.long
+def test_a_revocation_reaches_a_shard_that_only_a_call_site_names(tmp_path):
+    """A redrive still overrides the revocation of a task that existed."""
+    python, own, other = python_with("newest"), free_port(), free_port()
+    shutil.copy(HERE / "celery_shards.py", tmp_path)
+    config = SERVER + SHARDS.format(own=own, down=other)
+    env = {"CRONOQ_URL": f"cronoq://127.0.0.1:{own}", "PYTHONPATH": str(ROOT / "sdk-python/src")}
+    options = {"cwd": tmp_path, "env": os.environ | env}
+    with (
+        running_server(config.replace(":0", f":{other}"), "--shard=down") as server,
+        running_server(config.replace(":0", f":{own}"), "--shard=up"),
+        Client(server.address) as client,
+    ):
+        while client.pools().unavailable_shards:
+            pass
+        run(python, "-c", "import celery_shards as s; s.revoke_in_an_unnamed_queue()", **options)
+        tasks = list(client.list(TaskFilter(kinds=["celery.accumulate"])))
+        client.retry(tasks[1])
+        command = "-m", "cronoq.cli", "worker", "celery_shards:app", "--slots=1", "--pool=mail"
+        run(python, *command, "--max-tasks=3", **options)
+        ends = [client.get(task).status.name for task in tasks]
+    assert ends == ["CANCELLED", "SUCCEEDED", "SUCCEEDED"]
 
 
 def test_django_with_sentry_and_tokens(tmp_path):

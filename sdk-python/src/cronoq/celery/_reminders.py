@@ -17,12 +17,23 @@ import uuid
 import weakref
 from collections import defaultdict
 from collections.abc import Sequence
+from datetime import datetime
 from typing import NamedTuple
 
 import msgspec
 from celery.worker import state
 
-from cronoq import Attempt, Dep, EdgeCond, Priority, TaskSpec, new_key
+from cronoq import (
+    Attempt,
+    Dep,
+    EdgeCond,
+    Priority,
+    TaskFilter,
+    TaskInfo,
+    TaskSpec,
+    TaskStatus,
+    new_key,
+)
 from cronoq.blocking import Client
 from cronoq.errors import CronoqError
 
@@ -114,6 +125,18 @@ def _submit(client: Client, revocation: _Revocation, pool: str, key: str) -> int
         skip_kind_defaults=True,
     )
     return client.submit(spec).id
+
+
+def is_in_force(client: Client, mark: TaskInfo, published_at: datetime | None) -> bool:
+    """Whether a revocation covers a task; the store keeps its mark for longer."""
+    assert mark.created_at is not None
+    assert published_at is not None
+    if (published_at - mark.created_at).total_seconds() < state.REVOKE_EXPIRES:
+        return True
+    # Revoking the id again leaves only another reminder.
+    children = client.detail(mark).children
+    waiting = TaskFilter(kinds=[REMINDER_KIND], statuses=[TaskStatus.SCHEDULED])
+    return any(reminder.id in children for reminder in client.list(waiting))
 
 
 def is_random(task_id: str) -> bool:

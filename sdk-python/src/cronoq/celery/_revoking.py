@@ -26,8 +26,8 @@ from ._messages import ID_TAG, read_message, read_request
 from ._outages import OUTAGES, while_leased
 from ._prefetch import is_reserved
 from ._publishing import first_key, is_known_id
-from ._queues import named_queues
-from ._reminders import leave_reminders
+from ._queues import configured_queues, named_queues
+from ._reminders import is_in_force, leave_reminders
 from ._repeats import cut_off_attempt
 from ._settling import settle, spare_published_chain
 
@@ -39,6 +39,9 @@ _LIVE = (*WAITING, TaskStatus.RUNNING)
 # work for 0.1 s, so only a task behind an unusually slow one waits this long.
 _UNCHECKED_WAIT_S = 0.15
 _WAITING_CANCELS_MAX = 32
+# The top 8 bits of an id are its shard's number. Without shards they are 0, except on the memory
+# store and after very many restarts, which costs a needless listing.
+_SHARD_SHIFT = 56
 
 
 def _marker_id(task_id: str) -> str:
@@ -74,9 +77,27 @@ def is_revoked(
         and (is_known or cut_off_attempt(client, attempt, or_snoozed=True))
     ):
         return True
+    if (
+        attempt.task_id >> _SHARD_SHIFT
+        and attempt.pool not in configured_queues(app)
+        and while_leased(lambda: _is_revoked_elsewhere(client, attempt, task_id))
+    ):
+        return True
     # A chain or a series of retries may outlast the server's mark.
     is_follow_up = request.parent_id or request.request_dict.get("retries")
     return bool(is_follow_up) and has_revocation(app, task_id)
+
+
+def _is_revoked_elsewhere(client: Client, attempt: Attempt, task_id: str) -> bool:
+    """`revoke` leaves no mark in a shard of which it knows no queue."""
+    # A listing, since a look-up would wait for every shard that is down.
+    marks = list(client.list(TaskFilter(keys=[_mark_key(task_id)])))
+    if not marks:
+        return False
+    published_at = client.get(attempt.task_id).created_at
+    shards = {mark.id >> _SHARD_SHIFT for mark in marks if is_in_force(client, mark, published_at)}
+    # With a mark in its own shard, the usual rules have decided, such as that for a redrive.
+    return bool(shards) and attempt.task_id >> _SHARD_SHIFT not in shards
 
 
 def has_revocation(app: Any, task_id: str) -> bool:
