@@ -4,10 +4,12 @@
 
 import contextlib
 import uuid
+from datetime import timedelta
 from types import SimpleNamespace
 
 import pytest
 from celery import Task, chain, chord, group
+from celery.app.trace import build_tracer
 from msgspec.structs import replace
 from proj.celery import app
 from test_z_cronoq import client, other_app
@@ -16,6 +18,8 @@ from cronoq import Cancel, Permanent, Retryable, TaskFilter, TaskStatus
 from cronoq.attempt import CURRENT
 from cronoq.blocking import Client
 from cronoq.celery._ends import record_end
+from cronoq.celery._messages import warn_once
+from cronoq.celery._notes import read_note, write_note
 from cronoq.celery._outages import on_behalf_of
 from cronoq.celery._runner import Runner
 from cronoq.errors import QueueFullError
@@ -160,24 +164,87 @@ def test_a_function_that_ends_after_its_errback_publishes_nothing(monkeypatch, s
     assert canvas.run_the_rest() == (["parent"], ["WorkerLostError"])
 
 
+@pytest.mark.parametrize("options", [{}, {"backend": None}])
 @pytest.mark.parametrize("is_cut_off", [True, False])
-def test_the_next_attempt_calls_only_the_hooks_that_are_left(monkeypatch, is_cut_off):
-    canvas = Canvas(monkeypatch, "link")
+def test_the_next_attempt_calls_only_the_hooks_that_are_left(monkeypatch, is_cut_off, options):
+    canvas = Canvas(monkeypatch, "link", **options)
     canvas.run_until_first_publish() if is_cut_off else canvas.run(canvas.parent)
     canvas.end("next attempt")
     assert (canvas.successes, len(canvas.tasks())) == (["parent"], 3)
 
 
-def test_a_refused_callback_fails_its_task_until_a_redrive(monkeypatch):
-    def refuse(*_):
-        raise QueueFullError("full")
+def refuse(*_):
+    raise QueueFullError("full")
 
-    canvas = Canvas(monkeypatch, "link")
+
+@pytest.mark.parametrize("options", [{}, {"backend": None}])
+def test_a_refused_callback_fails_its_task_until_a_redrive(monkeypatch, options):
+    canvas = Canvas(monkeypatch, "link", **options)
+    ends = []
+    type(canvas.app.tasks[canvas.kind]).after_return = lambda _, state, *__: ends.append(state)
     with monkeypatch.context() as patch:
         patch.setattr(Client, "submit", refuse)
         canvas.run(canvas.parent)
+    assert ends == ["FAILURE"]
     canvas.run(canvas.parent, 2)
     assert canvas.run_the_rest() == (["parent", "parent", "a", "b"], ["OperationalError"])
+
+
+def test_a_refused_resend_fails_the_task_and_repeats_nothing(monkeypatch):
+    canvas = Canvas(monkeypatch, "link")
+    canvas.run_until_first_publish()
+    monkeypatch.setattr(Client, "submit", refuse)
+    canvas.end("next attempt")
+    assert canvas.run_the_rest() == (["parent", "a"], ["OperationalError"])
+
+
+def test_a_second_attempt_needs_no_room_in_the_queue(monkeypatch):
+    canvas = Canvas(monkeypatch, "alone", backend=None)
+    monkeypatch.setattr(Client, "submit_many", refuse)
+    canvas.end("next attempt")
+    assert canvas.runs == ["parent"]
+
+
+def test_no_other_task_keeps_a_copy_of_the_messages(monkeypatch):
+    canvas = Canvas(monkeypatch, "link", backend=None)
+    canvas.run(canvas.parent)
+    marks = client.list(TaskFilter(kinds=["celery.mark"]), after=canvas.parent.id)
+    assert not any(canvas.kind.encode() in client.detail(mark).spec.payload for mark in marks)
+
+
+@pytest.mark.parametrize("is_too_late", [False, True])
+def test_no_note_keeps_the_value(monkeypatch, is_too_late):
+    canvas = Canvas(monkeypatch, "link", backend="cache+memory://", at_most_once=True)
+    if is_too_late:
+        canvas.meanwhile = lambda: canvas.end("next attempt")
+    (stored := canvas.app.backend.client.cache).clear()
+    canvas.run(canvas.parent)
+    notes = [str(value) for key, value in dict(stored.data).items() if "outcome-" in str(key)]
+    assert {'"parent"' in note for note in notes} == {False}
+
+
+def test_notes_expire_in_a_database(tmp_path):
+    pytest.importorskip("sqlalchemy")
+    backend = other_app(result_backend=f"db+sqlite:///{tmp_path}/results").backend
+    write_note(backend, "note", 1)
+    backend.cleanup()
+    assert read_note(backend, "note") == 1
+    backend.expires = timedelta(days=-1)
+    backend.cleanup()
+    assert read_note(backend, "note") is None
+
+
+@pytest.mark.parametrize("name", ["state", "renamed"])
+def test_a_tracer_that_cannot_be_followed_is_reported(monkeypatch, caplog, name):
+    canvas = Canvas(monkeypatch, "link")
+    task = canvas.app.tasks[canvas.kind]
+    tracer = task.__trace__ = build_tracer(task.name, task, app=canvas.app)
+    names = tuple(name if each == "state" else each for each in tracer.__code__.co_varnames)
+    tracer.__code__ = tracer.__code__.replace(co_varnames=names)
+    warn_once.cache_clear()
+    canvas.run(canvas.parent)
+    assert canvas.run_the_rest() == (["parent", "a", "b"], [])
+    assert ("cannot follow the tracer" in caplog.text) == (name != "state")
 
 
 def test_what_the_function_publishes_is_not_held_back(monkeypatch):

@@ -22,9 +22,9 @@ from celery import states
 from celery.backends.base import Backend, BaseKeyValueStoreBackend
 from celery.backends.redis import RedisBackend
 
+from ._notes import DJANGO, is_django_database
 from ._outbox import with_stored_body
 
-_DJANGO = "django_celery_results.backends.database"
 _CLAIMED = "CLAIMED"  # Some backends never overwrite SUCCESS.
 _COUNT_IF_NEW = """
 local member, entry, score, expires = ARGV[1], ARGV[2], ARGV[3], tonumber(ARGV[4])
@@ -71,12 +71,7 @@ def django_counters(backend: Any, group_id: str) -> Any:
     """Returns the query for the row in which django-celery-results counts a chord's members."""
     if not is_django_database(backend):
         return None
-    return sys.modules[_DJANGO].ChordCounter.objects.filter(group_id=group_id)
-
-
-def is_django_database(backend: Any) -> bool:
-    """Does not import django-celery-results, which needs a Django project."""
-    return _DJANGO in sys.modules and isinstance(backend, sys.modules[_DJANGO].DatabaseBackend)
+    return sys.modules[DJANGO].ChordCounter.objects.filter(group_id=group_id)
 
 
 def kept_header_id(group_id: str) -> str:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from datetime import datetime
 from typing import Any
 
-from ._outcomes import read_note, write_note
+from ._notes import read_note, write_note
 
 PAGE_SIZE = 500
 End = tuple[datetime, int]  # The instant and the task's id.

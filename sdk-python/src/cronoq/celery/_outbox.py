@@ -16,20 +16,22 @@ from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from typing import Any
 
+import celery
 import msgspec
 from celery import exceptions, states
 from celery.app import trace
 from celery.backends.base import DisabledBackend
-from kombu.exceptions import OperationalError
+from kombu.exceptions import EncodeError, OperationalError
 
 from cronoq import Attempt
 from cronoq.steps._lease import Stop
 from cronoq.worker import Interrupted
 
 from ._broker import Broker, broker_of
-from ._messages import Publish, encode_publishes
+from ._messages import Publish, encode_publishes, warn_once
+from ._notes import forget_note, write_note
 from ._outages import OUTAGES
-from ._outcomes import Outcome, outcomes_of, write_note
+from ._outcomes import Outcome, outcomes_of
 from ._publishing import operational_errors, submit
 
 logger = logging.getLogger("cronoq.celery")
@@ -41,6 +43,10 @@ _NOT_STORED = "cannot store what follows %s, which may be lost or repeated if it
 
 class AttemptClosed(BaseException):
     """The attempt's end has been dealt with. Celery's tracer records nothing for this."""
+
+
+class CallbackRefusedError(EncodeError):
+    """Carries its cause out of `mark_as_done`; for other types, the tracer skips `after_return`."""
 
 
 def publish(broker: Broker, message: Publish) -> None:
@@ -107,6 +113,16 @@ class Outbox:
 
     def send_callbacks(self, result: Any) -> None:
         """Precedes the storing of the result."""
+        if self._callbacks is None:
+            return
+        if (has_returned := _has_returned()) is None:
+            warn_once(
+                f"cronoq cannot follow the tracer of Celery {celery.__version__}, so the callbacks "
+                "and the chain of a task that is cut off may run twice, or beside its errbacks: "
+                "use a supported version of Celery"
+            )
+        elif not has_returned:  # The function stores a result itself.
+            return
         messages, self._callbacks = self._callbacks, None
         if messages:
             self.send(states.SUCCESS, messages, result)
@@ -141,7 +157,9 @@ class Outbox:
         if self._callbacks:  # A later one has raised, and the errbacks were held back too.
             try:
                 _send(broker_of(self._request.app), self._callbacks)
-            except OperationalError:
+            except OperationalError as error:
+                if not has_failed:  # Celery has skipped a duplicate, and would requeue it.
+                    raise exceptions.Reject(error, requeue=True) from error
                 logger.exception("cannot publish what follows %s", self._request.id)
         outcome, self._claimed = self._claimed, None
         if outcome is not None and (outcomes := outcomes_of(self._request, self._attempt)):
@@ -165,23 +183,31 @@ def _storable(request: Any, result: Any) -> Any:
     return result
 
 
-def _has_returned() -> bool:
-    """Reads the tracer's own variable, since it calls no hook between function and callbacks."""
+def _has_returned() -> bool | None:
+    """Reads the tracer's own variable, since it calls no hook between function and callbacks.
+
+    Returns None if the tracer or its variables are not found.
+    """
     frame = inspect.currentframe()
     while frame is not None:
         if frame.f_globals is vars(trace) and frame.f_code.co_name == "trace_task":
             variables = frame.f_locals
-            if not variables.get("eager"):
-                return bool(variables.get("state") == states.SUCCESS)
+            if "eager" not in variables or "state" not in variables:
+                return None
+            if not variables["eager"]:
+                return bool(variables["state"] == states.SUCCESS)
         frame = frame.f_back
-    return False
+    return None
 
 
 def _mark_as_done(
     backend: Any, task_id: str, result: Any, request: Any = None, *rest: Any, **options: Any
 ) -> Any:
     if (outbox := OUTBOX.get()) is not None and outbox.is_of(request):
-        outbox.send_callbacks(result)
+        try:
+            outbox.send_callbacks(result)
+        except OperationalError as error:
+            raise CallbackRefusedError(str(error)) from error
     return type(backend).mark_as_done(backend, task_id, result, request, *rest, **options)
 
 
@@ -243,8 +269,8 @@ def _send_body(backend: Any, group_id: str, delay: Callable[[], Any]) -> Any:
     except OperationalError as error:
         if isinstance(error.__cause__, OUTAGES):  # Outside an attempt; `record_end` tries again.
             return value
-        backend.forget(note_id)
+        forget_note(backend, note_id)
         raise
     with contextlib.suppress(Exception):  # Celery would fail the chord.
-        backend.forget(note_id)
+        forget_note(backend, note_id)
     return value

@@ -7,24 +7,26 @@ outcome, or `claim` fails and nothing is published.
 
 from __future__ import annotations
 
+import contextlib
 import uuid
 from typing import Any
 
 import msgspec
 from celery.backends.base import DisabledBackend
-from celery.backends.redis import RedisBackend
 
-from cronoq import Attempt, BulkAction, TaskFilter, TaskInfo
+from cronoq import Attempt, TaskInfo
+from cronoq.blocking import Client
+from cronoq.errors import MailboxFullError, TaskEndedError, TaskUnknownError
+from cronoq.views import TaskDetail
 
 from ._broker import broker_of
-from ._marks import leave_marks
 from ._messages import Publish, decode_publishes, encode_publishes
+from ._notes import read_note, write_note
 from ._outages import while_leased
 from ._publishing import NONCE_TAG
 
-_STATE = "NOTED"  # Some backends never overwrite SUCCESS.
-_KEEP_S = 86_400
-_CLOSED = "closed"
+_CLAIMED, _CLOSED = "celery.claimed", "celery.closed"
+_COMPLETED, _WITHDRAWN = "celery.completed", "celery.withdrawn"
 
 
 class Outcome(msgspec.Struct, frozen=True):
@@ -37,27 +39,14 @@ class Outcome(msgspec.Struct, frozen=True):
     is_complete: bool = False
 
 
-def write_note(backend: Any, note_id: str, value: Any) -> None:
-    """Stores a value as a result."""
-    backend.store_result(note_id, value, _STATE)
-    if isinstance(backend, RedisBackend) and not backend.expires:  # Nobody would forget it.
-        backend.expire(backend.get_key_for_task(note_id), _KEEP_S)
-
-
-def read_note(backend: Any, note_id: str) -> Any:
-    """Returns None if there is none."""
-    meta = backend.get_task_meta(note_id, cache=False)
-    return meta["result"] if meta["status"] == _STATE else None
-
-
 def outcomes_of(request: Any, task: Attempt | TaskInfo) -> Outcomes | None:
     """Returns None if neither a result nor an errback could contradict what the task publishes."""
     task_id = task.id if isinstance(task, TaskInfo) else task.task_id
+    if isinstance(backend := request.task.backend, DisabledBackend):
+        return _InJournal(broker_of(request.app).client, task_id) if request.errbacks else None
     # A Celery id may be used again, and so may the task ids of a server without a store.
     name = uuid.uuid5(uuid.NAMESPACE_OID, f"{task_id}/{task.key}/{task.tags.get(NONCE_TAG)}")
-    if not isinstance(backend := request.task.backend, DisabledBackend):
-        return _InBackend(backend, f"outcome-{name}")
-    return _InMarks(request.app, task.pool, f"outcome-{name}") if request.errbacks else None
+    return _InBackend(backend, f"outcome-{name}")
 
 
 class _InBackend:
@@ -72,7 +61,11 @@ class _InBackend:
 
     def claim(self, outcome: Outcome) -> bool:
         self._write(outcome)
-        return self._fence()[0] < outcome.attempt
+        closed_to, void_to = self._fence()
+        if outcome.attempt <= void_to:  # Nobody else would remove its arguments.
+            with contextlib.suppress(Exception):
+                self.withdraw(outcome)
+        return closed_to < outcome.attempt
 
     def close(self, last_attempt: int) -> Outcome | None:
         closed_to, void_to = self._fence()
@@ -102,44 +95,66 @@ class _InBackend:
         write_note(self._backend, f"{self._name}-{outcome.attempt}", note)
 
 
-class _InMarks:
-    """Both sides leave a mark with the attempt's key, and the first one stands."""
+class _InJournal:
+    """Both sides send the task signals, which the server orders, and deletes with the task.
 
-    def __init__(self, app: Any, pool: str, name: str) -> None:
-        self._client, self._pool, self._name = broker_of(app).client, pool, name
+    A signal's name is an event and the attempt's number. A task that has ended takes none.
+    """
+
+    def __init__(self, client: Client, task_id: int) -> None:
+        self._client, self._task_id = client, task_id
 
     def claim(self, outcome: Outcome) -> bool:
-        return self._leave(outcome.attempt, msgspec.json.encode(outcome).decode()) != _CLOSED
+        try:
+            self._add(_CLAIMED, outcome.attempt, msgspec.json.encode(outcome))
+            content = _claims(self._detail()).get(outcome.attempt, b"")
+        except (TaskEndedError, TaskUnknownError):
+            return False
+        if content is None:
+            raise ValueError("together with the task, it exceeds max_message_bytes")
+        return bool(content)
 
     def close(self, last_attempt: int) -> Outcome | None:
-        for number in range(1, last_attempt + 1):
-            if (text := self._leave(number, _CLOSED)) != _CLOSED:
-                return msgspec.json.decode(text, type=Outcome)
+        detail = self._detail()
+        # An attempt that has snoozed claims nothing more, and there may be any number of them.
+        if (last_attempt, "snoozed") not in ((a.number, a.outcome) for a in detail.attempts):
+            with contextlib.suppress(TaskEndedError, MailboxFullError):  # A claim fails too.
+                self._add(_CLOSED, last_attempt)
+            detail = self._detail()
+        for number, content in _claims(detail).items():
+            if content and number <= last_attempt:
+                outcome = msgspec.json.decode(content, type=Outcome)
+                is_complete = any(each.name == f"{_COMPLETED}:{number}" for each in detail.entries)
+                return msgspec.structs.replace(outcome, is_complete=is_complete)
         return None
 
     def complete(self, outcome: Outcome) -> None:
-        """A mark cannot change, and sending its tasks again adds none."""
+        with contextlib.suppress(TaskEndedError, MailboxFullError):
+            self._add(_COMPLETED, outcome.attempt)
 
     def withdraw(self, outcome: Outcome) -> None:
-        mark = self._mark(outcome.attempt)
-        while_leased(lambda: self._client.bulk(BulkAction.DELETE, mark))
+        with contextlib.suppress(TaskEndedError, MailboxFullError):
+            self._add(_WITHDRAWN, outcome.attempt)
 
-    def _mark(self, number: int) -> TaskFilter:
-        return TaskFilter(keys=[f"celery-{self._name}-{number}"], pools=[self._pool])
+    def _add(self, event: str, number: int, content: bytes = b"") -> None:
+        while_leased(lambda: self._client.signal(self._task_id, f"{event}:{number}", content))
 
-    def _leave(self, number: int, text: str) -> str:
-        client, mark = self._client, self._mark(number)
-
-        def first_text() -> str:
-            # A listing also finds a mark whose key has lapsed.
-            if not (found := list(client.list(mark))):
-                leave_marks(client, mark.keys, mark.pools, text)
-                found = list(client.list(mark))
-            if not found:  # The store keeps no finished tasks.
-                return text
-            return msgspec.json.decode(client.detail(found[0].id).spec.payload, type=str)
-
-        return while_leased(first_text)
+    def _detail(self) -> TaskDetail:
+        return while_leased(lambda: self._client.detail(self._task_id))
 
 
-Outcomes = _InBackend | _InMarks
+def _claims(detail: TaskDetail) -> dict[int, bytes | None]:
+    """Returns those that stand, by attempt; None for one that is too large to be read."""
+    closed_to, claims = 0, dict[int, bytes | None]()
+    for entry in detail.entries:
+        event, _, number = entry.name.partition(":")
+        if event == _CLOSED:
+            closed_to = max(closed_to, int(number))
+        elif event == _CLAIMED and int(number) > closed_to:
+            claims[int(number)] = entry.content
+        elif event == _WITHDRAWN:
+            claims.pop(int(number), None)
+    return claims
+
+
+Outcomes = _InBackend | _InJournal

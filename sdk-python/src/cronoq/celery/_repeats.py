@@ -17,8 +17,8 @@ from cronoq import Attempt, TaskFilter, TaskStatus
 from cronoq.blocking import Client
 from cronoq.views import AttemptRecord
 
-from ._counting import is_django_database
 from ._messages import ID_TAG
+from ._notes import is_django_database
 from ._outages import while_leased
 
 # These end a task, so only an operator's redrive can follow them.

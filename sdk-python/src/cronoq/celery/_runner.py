@@ -8,6 +8,7 @@ from typing import Any
 from billiard.einfo import ExceptionInfo
 from celery import exceptions, signals, states
 from celery.app import trace
+from kombu.exceptions import OperationalError
 
 from cronoq import Attempt, Cancel, PayloadError, Permanent, Reject, Retryable, Snooze
 from cronoq._tracebacks import error_message
@@ -24,7 +25,7 @@ from ._chords import (
 )
 from ._counting import count_members_once
 from ._messages import read_message, read_request, warn_once
-from ._outbox import OUTBOX, AttemptClosed, Outbox, stores_result
+from ._outbox import OUTBOX, AttemptClosed, CallbackRefusedError, Outbox, stores_result
 from ._publishing import is_known_id
 from ._repeats import cut_off_attempt, is_at_most_once, state_reached
 from ._revoking import is_revoked, record_revoked
@@ -38,12 +39,19 @@ class _LoggedFailure(Permanent):
 
 
 class SnoozingInfo(trace.TraceInfo):
-    """Keeps Celery's tracer from recording `Snooze` as a failure."""
+    """Keeps Celery's tracer from recording `Snooze` as a failure, and unwraps a refusal."""
 
     state: str
+    retval: Any
 
     def handle_error_state(self, task: Any, req: Any, *arguments: Any, **options: Any) -> Any:
         """Stores RETRY for a snooze, and calls no errback or chord."""
+        if isinstance(self.retval, CallbackRefusedError):
+            try:
+                raise OperationalError(str(self.retval)) from self.retval.__cause__
+            except OperationalError as error:  # Celery takes the traceback from the current one.
+                self.retval = error
+                return super().handle_error_state(task, req, *arguments, **options)
         if not isinstance(self.retval, Snooze):
             return super().handle_error_state(task, req, *arguments, **options)
         self.state = states.RETRY
@@ -119,7 +127,12 @@ class Runner:
             and not request.task.ignore_result
             and request.task.backend.get_state(request.id) != states.SUCCESS
         )
-        if (outcome := settle(request, attempt, attempt.number - 1)) is None:
+        try:
+            outcome = settle(request, attempt, attempt.number - 1, raises_refusal=True)
+        except OperationalError as error:  # A repeat would publish the earlier ones again.
+            self._fail(attempt, request, error)
+            raise Permanent(error_message(error)) from error
+        if outcome is None:
             return None
         if may_call_hooks and outcome.state == states.SUCCESS and not outcome.is_complete:
             _set_limits(request, attempt)

@@ -6,6 +6,7 @@ import logging
 from typing import Any
 
 from celery import exceptions, states
+from kombu.exceptions import OperationalError
 
 from cronoq import Attempt, TaskFilter, TaskInfo
 from cronoq.blocking import Client
@@ -15,9 +16,10 @@ from ._broker import broker_of
 from ._counting import count_members_once, counts_members
 from ._marks import MARK_KIND
 from ._messages import decode_publishes, first_task_ids
+from ._notes import forget_note, read_note
 from ._outages import OUTAGES, while_leased
 from ._outbox import body_note_id, stores_result
-from ._outcomes import Outcome, outcomes_of, read_note
+from ._outcomes import Outcome, outcomes_of
 from ._publishing import first_key, resending, submit_missing
 from ._repeats import has_successor
 
@@ -25,11 +27,17 @@ logger = logging.getLogger("cronoq.celery")
 
 
 def settle(
-    request: Any, task: Attempt | TaskInfo, last_attempt: int, *, is_revoked: bool = False
+    request: Any,
+    task: Attempt | TaskInfo,
+    last_attempt: int,
+    *,
+    is_revoked: bool = False,
+    raises_refusal: bool = False,
 ) -> Outcome | None:
     """Returns the outcome of an ended attempt as it was found, after completing it.
 
     If there is none, the attempts up to `last_attempt` can no longer publish what follows the task.
+    An outcome of which the server refuses a task is dropped, with `OperationalError` if asked for.
     """
     if not last_attempt or (outcomes := outcomes_of(request, task)) is None:
         return None
@@ -47,9 +55,11 @@ def settle(
         submit_missing(broker_of(request.app).client, outcome.publishes)
     except OUTAGES:
         raise
-    except CronoqError:  # It would have failed the attempt too.
+    except CronoqError as error:  # It would have failed the attempt too.
         logger.exception("cannot publish what follows %s", request.id)
         outcomes.withdraw(outcome)
+        if raises_refusal:
+            raise OperationalError(f"cronoq: {error}") from error
         return None
     if outcome.state == states.SUCCESS:
         count_members_once(backend := request.task.backend)
@@ -75,7 +85,7 @@ def send_stored_body(request: Any) -> None:
     except CronoqError as error:
         body = request.app.signature(request.chord)
         fail_chord(backend, body, exceptions.ChordError(repr(error)))
-    backend.forget(body_note_id(request.group))
+    forget_note(backend, body_note_id(request.group))
 
 
 def fail_chord(backend: Any, body: Any, error: Exception) -> None:
