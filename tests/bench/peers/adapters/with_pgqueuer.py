@@ -16,7 +16,7 @@ from pgqueuer.db import AsyncpgDriver, AsyncpgPoolDriver
 from pgqueuer.models import Job
 from pgqueuer.queries import Queries
 
-BATCH = 100
+BATCH = 2000
 
 
 class Client:
