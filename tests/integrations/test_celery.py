@@ -31,6 +31,7 @@ shards = [
 TOKENS = """
 auth.tokens = [
   {token = "the-web-apps-token", role = "client"},
+  {token = "the-one-queues-token", role = "client", pools = ["celery"]},
   {token = "the-workers-token", role = "worker"},
   {token = "the-operators-token", role = "admin"},
 ]
@@ -102,6 +103,17 @@ def test_a_shard_that_is_down_holds_up_no_other(tmp_path):
             [python, "celery_shards.py"], capture_output=True, text=True, timeout=110, **options
         )
     assert "OperationalError" in done.stderr
+
+
+def test_revocations_in_shards_that_cannot_be_read(tmp_path):
+    """Runs the cases of `celery_other_shards.py`."""
+    own, down = free_port(), free_port()
+    shutil.copy(HERE / "celery_other_shards.py", tmp_path / "test_shards.py")
+    config = SERVER.replace(":0", f":{own}") + SHARDS.format(own=own, down=down) + TOKENS
+    with running_server(config, "--shard=up") as sharded, running_server(SERVER) as plain:
+        env = {"SHARDED": sharded.address, "UNSHARDED": plain.address, "DOWN": f"127.0.0.1:{down}"}
+        env = os.environ | env | {"PYTHONPATH": str(ROOT / "sdk-python/src")}
+        run(python_with("newest"), "-m", "pytest", "--tb=short", cwd=tmp_path, env=env)
 
 
 @pytest.mark.long

@@ -22,7 +22,7 @@ from cronoq.errors import CronoqError
 
 from ._counting import count_members_once
 from ._marks import is_key_taken, leave_marks
-from ._messages import ID_TAG, read_message, read_request
+from ._messages import ID_TAG, read_message, read_request, warn_once
 from ._outages import OUTAGES, while_leased
 from ._prefetch import is_reserved
 from ._publishing import first_key, is_known_id
@@ -30,6 +30,7 @@ from ._queues import configured_queues, named_queues
 from ._reminders import is_in_force, leave_reminders
 from ._repeats import cut_off_attempt
 from ._settling import settle, spare_published_chain
+from ._shards import shard_of, shards_of
 
 logger = logging.getLogger("cronoq.celery")
 
@@ -39,9 +40,6 @@ _LIVE = (*WAITING, TaskStatus.RUNNING)
 # work for 0.1 s, so only a task behind an unusually slow one waits this long.
 _UNCHECKED_WAIT_S = 0.15
 _WAITING_CANCELS_MAX = 32
-# The top 8 bits of an id are its shard's number. Without shards they are 0, except on the memory
-# store and after very many restarts, which costs a needless listing.
-_SHARD_SHIFT = 56
 
 
 def _marker_id(task_id: str) -> str:
@@ -77,27 +75,34 @@ def is_revoked(
         and (is_known or cut_off_attempt(client, attempt, or_snoozed=True))
     ):
         return True
-    if (
-        attempt.task_id >> _SHARD_SHIFT
-        and attempt.pool not in configured_queues(app)
-        and while_leased(lambda: _is_revoked_elsewhere(client, attempt, task_id))
-    ):
+    if shard_of(attempt.task_id) and _is_revoked_elsewhere(app, client, attempt, task_id):
         return True
     # A chain or a series of retries may outlast the server's mark.
     is_follow_up = request.parent_id or request.request_dict.get("retries")
     return bool(is_follow_up) and has_revocation(app, task_id)
 
 
-def _is_revoked_elsewhere(client: Client, attempt: Attempt, task_id: str) -> bool:
+def _is_revoked_elsewhere(app: Any, client: Client, attempt: Attempt, task_id: str) -> bool:
     """`revoke` leaves no mark in a shard of which it knows no queue."""
-    # A listing, since a look-up would wait for every shard that is down.
-    marks = list(client.list(TaskFilter(keys=[_mark_key(task_id)])))
-    if not marks:
+    if attempt.pool in (queues := configured_queues(app)):
         return False
+    own = shard_of(attempt.task_id)
+    marks, gap = shards_of(client, own).find(_mark_key(task_id), queues)
+    if marks:
+        shards = while_leased(lambda: _shards_in_force(client, attempt, marks))
+        # With a mark in its own shard, the usual rules have decided, such as that for a redrive.
+        return bool(shards) and own not in shards
+    if gap and isinstance(app.backend, DisabledBackend):
+        warn_once(
+            f"tasks of the queue {attempt.pool} may run even if revoked ahead ({gap}): "
+            "name the queue in task_queues or task_routes, in every process"
+        )
+    return bool(gap) and has_revocation(app, task_id)
+
+
+def _shards_in_force(client: Client, attempt: Attempt, marks: list[TaskInfo]) -> set[int]:
     published_at = client.get(attempt.task_id).created_at
-    shards = {mark.id >> _SHARD_SHIFT for mark in marks if is_in_force(client, mark, published_at)}
-    # With a mark in its own shard, the usual rules have decided, such as that for a redrive.
-    return bool(shards) and attempt.task_id >> _SHARD_SHIFT not in shards
+    return {shard_of(mark.id) for mark in marks if is_in_force(client, mark, published_at)}
 
 
 def has_revocation(app: Any, task_id: str) -> bool:

@@ -40,6 +40,8 @@ from ._trust import system_roots
 from ._versions import lacks_call, too_old
 
 SHARD_ENDPOINT_KEY = "cronoq-shard-endpoint"
+# A health check's answer as bytes, which saves a dependency.
+_SERVING = b"\x08\x01"
 # Messages a stream may be ahead of its reader; beyond it the server feels the back pressure.
 STREAM_BUFFER = 64
 # A connection is this old, in seconds, before a client leaves it because nobody leads there: so it
@@ -218,6 +220,16 @@ class Channel:
         except ValueError as error:
             raise self._closed() from error
         return answer  # type: ignore[no-any-return]
+
+    def is_sharded(self, timeout: float) -> bool | None:
+        """Asks with a health check, which needs no role; None unless a leader answers."""
+        try:
+            check: Any = self._channel.unary_unary("/grpc.health.v1.Health/Check")
+            answer, call = check.with_call(b"", timeout=timeout)
+        except (grpc.RpcError, ValueError):
+            return None
+        # Only the leader of a shard names its epoch, for its peers.
+        return "cronoq-epoch" in dict(call.trailing_metadata()) if answer == _SERVING else None
 
     def read_stream(
         self, method: Method[Response], request: _Message, timeout: float | None

@@ -1,0 +1,67 @@
+"""A worker's look for a revocation in other shards. `test_celery.py` starts the servers."""
+
+import os
+import uuid
+from types import SimpleNamespace
+
+import pytest
+from celery import Celery
+
+from cronoq.celery._broker import broker_of
+from cronoq.celery._messages import warn_once
+from cronoq.celery._revoking import _marker_id, is_revoked
+from cronoq.transport._connection import Channel
+
+
+@pytest.fixture(autouse=True)
+def patience(monkeypatch):
+    """A slow machine must not count as a shard that is down."""
+    for name in ("LOOKUP_S", "_DEADLINE_S", "_PAUSE_S"):
+        monkeypatch.setattr(f"cronoq.celery._shards.{name}", 600)
+
+
+def look(app, task_id):
+    """Checks a task whose id could be of a shard, in a queue that the settings do not name."""
+    request = SimpleNamespace(id=task_id, parent_id=None, request_dict={})
+    attempt = SimpleNamespace(task_id=1 << 56, key="", number=1, pool="celery")
+    return is_revoked(app, broker_of(app).client, request, attempt)
+
+
+def project(server, token="", backend=None):
+    """Its default queue is in the shard that is down."""
+    app = Celery(broker=f"cronoq://:{token}@{os.environ[server]}", backend=backend)
+    app.conf.task_default_queue = "mail"
+    if server == "DOWN":
+        app.conf.broker_transport_options = {"cronoq": {"timeout": 0.1}}
+    return app
+
+
+@pytest.mark.parametrize(
+    ("server", "token", "reason"),
+    [
+        ("SHARDED", "the-web-apps-token", "unavailable shards: down"),
+        ("SHARDED", "the-one-queues-token", "may not use pool 'mail'"),
+        ("SHARDED", "the-workers-token", "the role worker"),
+        ("DOWN", "", "does not answer"),
+    ],
+)
+def test_a_shard_that_cannot_be_read(server, token, reason, caplog):
+    """The result backend answers for it. Without one the task runs, with a warning."""
+    warn_once.cache_clear()
+    app, revoked = project(server, token, "cache+memory://"), str(uuid.uuid4())
+    app.backend.mark_as_revoked(_marker_id(revoked))
+    assert (look(app, revoked), look(app, "other")) == (True, False)
+    assert "even if revoked" not in caplog.text
+    assert not look(project(server, token), revoked)
+    (warning,) = (each for each in caplog.messages if "even if revoked" in each)
+    assert reason in warning
+
+
+@pytest.mark.parametrize("server", ["UNSHARDED", "DOWN"])
+def test_a_server_is_not_asked_for_each_task(server, monkeypatch):
+    """One has no other shards, and the other would hold up every task."""
+    app = project(server)
+    assert not look(app, "first")
+    monkeypatch.delattr(Channel, "_callable")
+    monkeypatch.delattr(Channel, "is_sharded")
+    assert not look(app, "second")
