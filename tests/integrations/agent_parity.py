@@ -9,6 +9,7 @@ import array
 import asyncio
 import concurrent.futures
 import contextlib
+import functools
 import gc
 import hashlib
 import http.client
@@ -18,6 +19,7 @@ import json
 import logging
 import queue
 import random
+import sqlite3
 import sys
 import threading
 import uuid
@@ -1757,8 +1759,153 @@ async def leftovers():
     return repr(wrapped + [one for one in gc.get_objects() if type(one) is Kiosk])
 
 
+def half(number):
+    """A function that a replay finds by its name."""
+    return number // 2
+
+
+def times(factor):
+    """Returns one that it cannot find."""
+    return lambda number: number * factor
+
+
+def row(number):
+    """Shows none of its state."""
+    with contextlib.closing(sqlite3.connect(":memory:")) as database:
+        database.row_factory = sqlite3.Row
+        return database.execute("select ? as number", [number]).fetchone()
+
+
+class Desk:
+    """Has opaque objects that only their identity tells apart."""
+
+    def __init__(self):
+        self.clients = [http_client(headers={"region": one}) for one in ("us", "eu")]
+        self.http, self.spare = self.clients
+        self._http, self.get, self.chosen = self.http, self.http.get, None
+        self.policy, self._policy, self.kind, self.rules = times(1), None, int, {1.5: times(3)}
+        self.pool, self.replica = Pool("main"), Pool("replica")
+
+    def swap(self):
+        """Must not take effect twice."""
+        self.http, self.spare = self.spare, self.http
+
+    def reconnect(self):
+        """Makes equivalent objects."""
+        self.http = http_client(headers={"region": "us"})
+        self.get, self.policy, self.pool = self.http.get, times(1), Pool("main")
+
+    def show(self):
+        """Tells which object each place has."""
+        clients = *self.clients, self.http, self.spare, self._http, self.get.__self__, self.chosen
+        functions = self.policy, self._policy, self.kind, *self.rules.values()
+        regions = [one and one.headers.get("region") for one in clients]
+        return regions, [one and one(8) for one in functions], self.pool.schema
+
+
+exchanged_objects = in_turns(
+    "exchanged_objects",
+    Desk,
+    Desk.swap,
+    lambda it: it.clients.reverse(),
+    lambda it: vars(it).update(_http=it.http, chosen=it.http, get=it.http.get, pool=it.replica),
+    lambda it: vars(it).update(policy=half, _policy=it.rules[1.5], kind=float),
+    lambda it: it.rules.update({1.5: half}),
+    then=Desk.show,
+)
+
+
+@case
+async def swap_in_deps_that_outlive_attempts(world):
+    """It is not made again."""
+    desk = vars(world).setdefault("desk", Desk())
+    uses = Desk.swap, setting("policy", times(2))
+    return await in_turns("", lambda: desk, *uses, then=Desk.show)(world)
+
+
+@case
+async def functions_of_deps_itself(world):
+    """Unlike those of a foreign object, they all have the same snapshot."""
+
+    def add(ctx: RunContext, item: str) -> str:
+        vars(ctx.deps).update(policy=half, _policy=ctx.deps.policy, kind=float)
+        return item
+
+    await world.agent(adding("tea"), "$", tools=[add]).run("go", deps=(desk := Desk()))
+    return desk.show()
+
+
+@case
+async def swap_that_parallel_calls_record(world):
+    """It is made once."""
+    desk, barrier = Desk(), asyncio.Barrier(2)
+
+    async def add(item: str) -> None:
+        await barrier.wait()
+        if item == "tea":
+            desk.swap()
+        await barrier.wait()
+
+    await world.agent(adding("tea", "jam"), "$", tools=[add]).run("go", deps=desk)
+    return desk.show()
+
+
+@case
+async def values_that_are_set_back_after_a_parallel_call(world):
+    """That call's record has them as they were meanwhile."""
+    desk, has_changed, is_recorded = Desk(), asyncio.Event(), asyncio.Event()
+    desk.is_busy = False
+
+    async def add(item: str) -> None:
+        if item == "tea":
+            await has_changed.wait()
+            return
+        desk.is_busy, desk.http, desk.note = True, desk.spare, "busy"
+        has_changed.set()
+        await is_recorded.wait()
+        desk.is_busy, desk.http = False, desk.clients[0]
+        del desk.note
+
+    async def note(_ctx, *, result, **_):
+        is_recorded.set()
+        return result
+
+    hooks = Hooks(after_tool_execute=note)
+    agent = world.agent(adding("tea", "jam"), "$", tools=[add], capabilities=[hooks])
+    await agent.run("go", deps=desk)
+    return desk.is_busy, hasattr(desk, "note"), desk.show()
+
+
+class Branch(Shop):
+    """Adds to the declaration of its base."""
+
+    __cronoq_transient__ = "_printer"
+
+
+CASES += (
+    exchanged_objects,
+    in_turns(
+        "chosen_lock",
+        lambda: {1: asyncio.Lock(), 2: asyncio.Lock()},
+        lambda it: it.update({1: it[2]}),
+        then=lambda it: it[1] is it[2],
+    ),
+    in_turns("reconnect", Desk, Desk.reconnect, then=Desk.show),
+    in_turns(
+        "dropped_function", Desk, *[setting("_policy", one) for one in (half, None)], then=Desk.show
+    ),
+    in_turns("closure_that_is_not_read", Desk, setting("policy", times(2))),
+    in_turns("row_on_demand", Kiosk, *[lazily(lambda: row(1), tuple)] * 2),
+    in_turns("untouched_partial", lambda: functools.partial(half, 8), lambda it: it()),
+    in_turns("inherited_declaration", lambda: Branch(None), *[lambda it: it.add("tea")] * 2),
+)
 string_beside_a_client = keeping("string_beside_a_client", SECRET, queue.Queue())
 CHANGES_TO_REFUSE = (
+    in_turns("other_closure", Desk, setting("policy", times(2)), Desk.show),
+    in_turns("closure_in_a_dict", Desk, lambda it: it.rules.update({1.5: times(2)})),
+    in_turns("client_from_outside", Desk, setting("http", http_client(timeout=1)), Desk.show),
+    in_turns("new_row", Kiosk, setting("http", row(1)), lambda it: it.http[0]),
+    in_turns("other_row", lambda: Guest(row(1)), setting("name", row(2)), lambda it: it.name[0]),
     string_beside_a_client,
     keeping("flag_beside_a_client", True, queue.Queue()),
     keeping("value_that_is_set_with_a_client", 5),
@@ -1934,7 +2081,7 @@ async def check_strict_runs():
     for function in (
         *(declared_client, declared_cookies, private_data_beside_a_private_client),
         *(settings_that_parallel_calls_change, own_run_ids_with_one_input),
-        value_that_parallel_calls_and_a_hook_change,
+        *(value_that_parallel_calls_and_a_hook_change, exchanged_objects),
     ):
         plain = World(is_durable=False)
         expected = repr(await function(plain)), plain.effects
@@ -1946,6 +2093,8 @@ async def check_strict_runs():
         (in_turns("", lambda: iter([Database()])), 0, "transient(list_iterator)"),
         (in_turns("", lambda: http_client(auth=httpx2.Auth())), 0, "transient(Client, 'auth')"),
         (in_turns("", http_client, get), 1, "transient(Client, 'cookies')"),
+        (in_turns("", Desk, Desk.reconnect), 1, "transient(Desk, 'http')"),
+        (in_turns("", Desk, setting("policy", times(2))), 1, "transient(Desk, 'policy')"),
         (public_client, 1, "transient(Kiosk, 'http')"),
         (in_turns("", Till, connected(bool)), 1, "transient(Till, '_client')"),
         (in_turns("", Api, Api.call), 1, "Api.__cronoq_transient__"),

@@ -359,7 +359,7 @@ def test_an_agent_behaves_as_it_does_without_the_adapter():
     for name, text in (
         ("result_without_its_type", "as JSON values: SecretStr"),
         ("result_by_default", "typed_results=True"),
-        ("public_client", "put a client into deps.it.http"),
+        ("public_client", "put a new Client into deps.it.http"),
         ("public_client", "changed deps.it.http.headers"),
         ("new_private_client", "transient(Queue)"),
         ("other_client", "transient(Database)"),

@@ -11,6 +11,7 @@ path is the one from before the call: `["queue", 0, "status"]`.
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -19,13 +20,16 @@ from typing import Any, TypeAlias
 from . import _foreign, _order, _values
 from ._clients import Setting, is_http_client, unseen_in
 from ._logins import names_login
+from ._references import Identities, paired_members, token_of
 from ._snapshots import (
     ABSENT,
     COLLECTIONS,
     NOTHING,
     SCALARS,
+    Homes,
     Snapshot,
     find,
+    first_places,
     is_private,
     members_of,
     process_id,
@@ -46,6 +50,8 @@ leads to the change, and `with_client` if it is a flag that came with a new clie
 when an equal one has replaced another.
 One that `is_client` has put a client, or an object that holds one, into an empty public place.
 `held` has the keys and digests of the data in such a holder, whether its place is public or not.
+A value that cannot be copied has its `kind`, and a `reference` if a replay may find it again; see
+`_references`. With a `token`, it is otherwise lost, and a replay fails only if it reads the place.
 A change with `keys` only reorders a dict; see `_order`."""
 
 VALUE_BYTES_MAX = 128 * 1024
@@ -54,20 +60,24 @@ _Path: TypeAlias = tuple[Any, ...]
 _Difference: TypeAlias = tuple[list[Any], Snapshot, Snapshot]
 _Keys: TypeAlias = dict[int, list[Any]]
 _Pair: TypeAlias = tuple[_Path, Snapshot, Snapshot]
-_Homes: TypeAlias = dict[int, tuple[list[Any], Snapshot]]
 
 
 def changed(
-    old: Snapshot, new: Snapshot, path: _Path = (), replaced: Collection[_Path] = ()
+    old: Snapshot,
+    new: Snapshot,
+    path: _Path = (),
+    replaced: Collection[_Path] = (),
+    exchanged: Collection[_Path] = (),
 ) -> Iterator[_Difference]:
     """Each place that differs between a snapshot and a later one, with what both have there.
 
     `replaced` has the paths that lead to an object which counts as changed even if it is equal.
+    `exchanged` has those of them that lead to another opaque object.
     """
     if old.text == new.text and path not in replaced:
         return
     if all(_is_empty(one) or is_transient(one.value) for one in (old, new)) and not (
-        old.is_data and new.is_data
+        (old.is_data and new.is_data) or path in exchanged
     ):
         return
     if old.extras != new.extras:
@@ -77,19 +87,23 @@ def changed(
             if (old.hides or new.hides) and is_private(new.value, key):
                 continue
             was, now = old.parts.get(key, NOTHING), new.parts.get(key, NOTHING)
-            found = changed(was, now, (*path, key), replaced)
+            found = changed(was, now, (*path, key), replaced, exchanged)
             if (old.has_client or new.has_client) and is_private(new.value, key):
-                found = _beside_client(old, new, found, len(path) + 1)
+                found = _beside_client(old, new, found, len(path) + 1, exchanged)
             yield from found
     elif old.value is new.value and isinstance(new.value, tuple) and old.items and new.items:
         for index, (was, now) in enumerate(zip(old.items, new.items, strict=True)):
-            yield from changed(was, now, (*path, index), replaced)
+            yield from changed(was, now, (*path, index), replaced, exchanged)
     else:
         yield list(path), old, new
 
 
 def _beside_client(
-    old: Snapshot, new: Snapshot, found: Iterator[_Difference], length: int
+    old: Snapshot,
+    new: Snapshot,
+    found: Iterator[_Difference],
+    length: int,
+    exchanged: Collection[_Path],
 ) -> Iterator[_Difference]:
     """Marks the changes of a private attribute that may describe the object's client.
 
@@ -108,7 +122,8 @@ def _beside_client(
     )
     for place, was, now in found:
         if not (was.is_data and now.is_data):
-            if not (is_doubtful := _holds_data(was) or _holds_data(now)):
+            is_doubtful = _holds_data(was) or _holds_data(now)
+            if not is_doubtful and tuple(place) not in exchanged:
                 continue  # Only a client was created or dropped.
         elif is_replaced and _is_empty(was):
             is_doubtful = True
@@ -133,14 +148,20 @@ def _data_in(holder: Snapshot) -> list[list[Any]]:
     return [[key, one.digest()] for key, one in members if one.is_data or members_of(one)]
 
 
-def of_clients(old: Snapshot, new: Snapshot, also: list[list[Any]]) -> Iterator[Change]:
+def of_clients(
+    old: Snapshot, new: Snapshot, also: list[list[Any]], changes: list[Change]
+) -> Iterator[Change]:
     """The parts of clients that differ, or whose `path` and `part` are in `also`.
 
-    Those of a client in a place that had none have no `before`.
+    Those of a client in a place that had none have no `before`. A client that one of the `changes`
+    loses has none, since the old one does not stand in for it.
     """
-    earlier = _first_places(old)
-    for key, (place, client) in _first_places(new).items():
+    lost = [one["path"] for one in changes if "token" in one]
+    earlier = first_places(old)
+    for key, (place, client) in first_places(new).items():
         if (now := client.state) is None:
+            continue
+        if key not in earlier and any(place[: len(one)] == one for one in lost):
             continue
         path, then = earlier.get(key) or (place, old.at(place))
         was = then.state or {}
@@ -152,6 +173,14 @@ def of_clients(old: Snapshot, new: Snapshot, also: list[list[Any]]) -> Iterator[
                 yield change | (now[part].recorded if part in now else {})
 
 
+def reconnected(old: Snapshot, new: Snapshot) -> Iterator[list[Any]]:
+    """The places where a new undeclared client has replaced another."""
+    earlier = first_places(old)
+    for key, (path, one) in first_places(new).items():
+        if key not in earlier and one.state is not None and old.at(path).state is not None:
+            yield path
+
+
 def part_digest(setting: Setting | None) -> str:
     """Empty for a part that is missing."""
     return "" if setting is None else salted_digest(setting.text)
@@ -159,7 +188,7 @@ def part_digest(setting: Setting | None) -> str:
 
 def opaque_clients(whole: Snapshot) -> Iterator[tuple[str, str]]:
     """The places of undeclared clients that may have more state than they show; see `unseen_in`."""
-    for path, one in _first_places(whole).values():
+    for path, one in first_places(whole).values():
         if type(one.value).__module__.partition(".")[0] == "logging":
             continue
         if one.hides or one.conceals:
@@ -222,13 +251,13 @@ def differences(old: Snapshot, new: Snapshot, *, is_parallel: bool = False) -> I
 
     `is_parallel` says that a replay may have added the new keys of a dict in another order.
     """
-    earlier, present = _first_places(old), _first_places(new)
+    earlier, present = first_places(old), first_places(new)
     displaced = _Displaced(old, new, present).found
     pairs = [
         (tuple(at), was, present[key][1]) for key, (at, was) in earlier.items() if key in present
     ]
     pairs += [one for one in displaced if id(one[1].value) not in present]
-    yield from _of_values(old, new, earlier, displaced, pairs)
+    yield from _of_values(Identities(old, earlier, present), new, displaced, pairs)
     for path, was, now in pairs:
         if moved := _order.moved_keys(new.value, was, now, with_new=is_parallel):
             change = {"path": list(path), "before": was.digest(), "after": now.digest()}
@@ -237,18 +266,22 @@ def differences(old: Snapshot, new: Snapshot, *, is_parallel: bool = False) -> I
 
 
 def _of_values(
-    old: Snapshot, new: Snapshot, earlier: _Homes, displaced: list[_Pair], pairs: list[_Pair]
+    identities: Identities, new: Snapshot, displaced: list[_Pair], pairs: list[_Pair]
 ) -> Iterator[Change]:
-    """`pairs` has each object of `old`: its path there, and its snapshots then and now."""
+    """`pairs` has each earlier object: its path then, and its snapshots then and now."""
+    old, earlier = identities.old, identities.earlier
     renewed_keys: _Keys = {}
+    exchanged: set[_Path] = set()
     places = [path for path, was, now in displaced if was.text != now.text]
     for holder, was, now in pairs:
-        for key, part in members_of(was).items():
-            if _is_renewed(part, now.at([key])):
+        for key, part, successor in paired_members(was, now):
+            if is_exchanged := identities.is_exchanged(part, successor):
+                exchanged |= on_the_way([(*holder, key)])
+            if is_exchanged or (not part.is_opaque and _is_renewed(part, successor)):
                 renewed_keys.setdefault(id(was.value), []).append(key)
                 places.append((*holder, key))
     replaced = on_the_way(places)
-    found = list(changed(old, new, (), replaced))
+    found = list(changed(old, new, (), replaced, exchanged))
     if not found:
         return
     homes: dict[int, list[Any]] = {}
@@ -268,13 +301,14 @@ def _of_values(
             [place, home, old.at(home).digest(), one.digest()]
             for place, home, one in _repeated(now, path, homes, set())
         ]
-        changes[tuple(path)] = describe((path, was, now), placed, shared)
+        changes[tuple(path)] = change = describe((path, was, now), placed, shared)
+        change |= _of_opaque(identities, change, was, now)
     kept = set(homes)
     for source, then, since in displaced:
         above = (source[:length] for length in range(len(source) + 1))
         if (removal := next(filter(None, map(changes.get, above)), None)) is None:
             continue  # It belongs to a client.
-        for path, was, now in changed(then, since, source, replaced):
+        for path, was, now in changed(then, since, source, replaced, exchanged):
             again = [one for one in _repeated(now, path, homes, set()) if _is_new(one[2], earlier)]
             shared = [[place, home, one.digest()] for place, home, one in again]
             change = describe((path, was, now), set(), shared)
@@ -284,7 +318,27 @@ def _of_values(
     yield from changes.values()
 
 
-def _is_new(taken: Snapshot, earlier: _Homes) -> bool:
+def _of_opaque(identities: Identities, change: Change, was: Snapshot, now: Snapshot) -> Change:
+    """What a change gets in place of a value that cannot be copied."""
+    if change.keys() & {"value", "state", "removed", "beside_client"}:
+        return {}
+    is_in_place, found = was.value is now.value, dict[str, Any]()
+    shared = (now.at(one[0][len(change["path"]) :]) for one in change.get("shared", ()))
+    if not any(
+        isinstance(one.value, COLLECTIONS) and _is_new(one, identities.earlier) for one in shared
+    ):
+        with contextlib.suppress(_values.NotRecordableError):
+            reference = identities.reference(now, is_in_place=is_in_place)
+            if len(json.dumps(reference)) <= VALUE_BYTES_MAX:
+                found["reference"] = reference
+    # The handler may hold a changed object, and then its uses cannot be noticed.
+    is_held = is_in_place or any(one[2] != one[3] for one in change.get("origins", ()))
+    if now.is_opaque and not (is_held or "is_client" in change):
+        found["token"] = token_of(now.value)
+    return found | {"kind": type(now.value).__name__}
+
+
+def _is_new(taken: Snapshot, earlier: Homes) -> bool:
     return id(taken.value) not in earlier
 
 
@@ -327,7 +381,7 @@ class _Displaced:
         found: Their earlier path, and their snapshots then and now; inner objects come first.
     """
 
-    def __init__(self, old: Snapshot, new: Snapshot, present: _Homes) -> None:
+    def __init__(self, old: Snapshot, new: Snapshot, present: Homes) -> None:
         self.found: list[_Pair] = []
         self._deps = new.value
         self._present = {key: taken for key, (_, taken) in present.items()}
@@ -346,7 +400,7 @@ class _Displaced:
             now = present or self._taken_again(was)
         for key, part in members_of(was).items():
             self._visit(part, now.at([key]), (*path, key))
-        if is_displaced:
+        if is_displaced and not _is_leaf(was, now):
             self.found.append((path, was, now))
 
     def _taken_again(self, was: Snapshot) -> Snapshot:
@@ -362,10 +416,16 @@ class _Displaced:
         return snapshot_in(self._deps, was.value, self._known)
 
 
+def _is_leaf(was: Snapshot, now: Snapshot) -> bool:
+    """Whether an object shows nothing that could have changed."""
+    is_same = was.text == now.text and was.is_opaque and not members_of(was)
+    return is_same or isinstance(was.value, (*_foreign.CODE, *_foreign.LOCKS))
+
+
 def _origins(
     now: Snapshot,
     path: list[Any],
-    earlier: _Homes,
+    earlier: Homes,
     seen: set[int],
     opened: set[_Path],
     *,
@@ -418,17 +478,6 @@ def _renewed_in(now: Snapshot, path: _Path, keys: _Keys, seen: set[int]) -> Iter
 def on_the_way(paths: Iterable[Sequence[Any]]) -> set[_Path]:
     """These paths, and all that lead to them."""
     return {tuple(path[:length]) for path in paths for length in range(len(path) + 1)}
-
-
-def _first_places(whole: Snapshot) -> _Homes:
-    """The shortest path of each object, by its id."""
-    found: _Homes = {}
-    pending: list[tuple[list[Any], Snapshot]] = [([], whole)]
-    for path, taken in pending:
-        if not isinstance(taken.value, SCALARS) and id(taken.value) not in found:
-            found[id(taken.value)] = path, taken
-            pending += (([*path, key], part) for key, part in members_of(taken).items())
-    return found
 
 
 def _repeated(

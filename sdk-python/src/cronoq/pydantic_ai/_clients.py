@@ -13,7 +13,7 @@ import functools
 import inspect
 import math
 import re
-from collections.abc import Hashable, Mapping
+from collections.abc import Hashable, Mapping, Sequence
 from http.cookiejar import CookieJar
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
@@ -51,6 +51,12 @@ class Setting(NamedTuple):
 def is_http_client(client: Any) -> bool:
     """Whether it has the methods of one, as in `httpx` and `requests`."""
     return all(callable(getattr(type(client), name, None)) for name in ("send", "request"))
+
+
+def is_fetched(value: Any) -> bool:
+    """Whether an opaque object is a row, a match or a response, for which no other can stand in."""
+    is_row = isinstance(value, Sequence | Mapping | re.Match) and not hasattr(type(value), "close")
+    return is_row or hasattr(type(value), "raise_for_status")
 
 
 def unseen_in(client: Any) -> str | None:

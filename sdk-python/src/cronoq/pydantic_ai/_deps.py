@@ -33,7 +33,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from cronoq.steps._journal import Journal
 
-from . import _changes, _order, _restoring, _snapshots
+from . import _changes, _order, _references, _restoring, _snapshots
 from ._changes import Change, declaration_for, doubt_about, is_declared, place_of
 from ._clients import is_restorable
 from ._foreign import IncomparableError
@@ -41,7 +41,7 @@ from ._names import current_attempt, current_names
 from ._snapshots import Snapshot
 from ._steps import fail_task, is_recorded, record
 from ._strict import IS_STRICT, doubt
-from ._unrestored import current_losses, foresee, warn
+from ._unrestored import about_object, current_losses, foresee, warn
 from ._usage import Meter
 
 _KEY = "cronoq_deps"
@@ -63,6 +63,7 @@ class Call:
         suspected: The paths that changed while it ran and no hook was known to.
         written: See `Losses.checking`.
         parts: Those of clients that a call beside it has recorded; it may set them back.
+        interim: Likewise the paths that each such call has recorded, after `deps` as it left them.
     """
 
     name: str
@@ -72,7 +73,18 @@ class Call:
     suspected: list[list[Any]] = field(default_factory=list)
     written: list[list[Any]] = field(default_factory=list)
     parts: list[list[Any]] = field(default_factory=list)
+    interim: list[tuple[Snapshot, list[list[Any]]]] = field(default_factory=list)
     record: dict[str, Any] | None = None
+
+    def changes_until(self, now: Snapshot) -> list[Change]:
+        """Includes the values that it has set back after a call beside it recorded them."""
+        changes = list(_changes.differences(self.before, now))
+        for then, paths in reversed(self.interim):
+            own = [one["path"] for one in changes if "keys" not in one]
+            if undone := [path for path in paths if not _touches(path, own)]:
+                since = _changes.differences(then, now)
+                changes += [one for one in since if one["path"] in undone]
+        return changes
 
     def with_changes(self, value: Any) -> Any:
         """What to record for a value after the call; the value itself if nothing has changed."""
@@ -160,7 +172,7 @@ class DepsLog:
             detached = []
             for change in await record(name, None):
                 is_reached = self._digest(change["path"]) == change["after"]
-                is_needed = "detached" in change or "keys" in change or not is_reached
+                is_needed = change.keys() & {"detached", "keys", "reference"} or not is_reached
                 if is_needed and _begins_at(change, before):
                     detached += self._detach(name, change, [before])
                     self._apply(name, change, before)
@@ -311,8 +323,8 @@ class DepsLog:
     def finish(self, call: Call) -> None:
         """Gives a call the record of the changes since it began."""
         now = self._observe()
-        changes = list(_changes.differences(call.before, now))
-        parts = list(_changes.of_clients(call.before, now, call.parts))
+        changes = call.changes_until(now)
+        parts = list(_changes.of_clients(call.before, now, call.parts, changes))
         for other in self._running:
             other.parts += [one["path"] + one["part"] for one in parts]
         rest: dict[str, Any] = {
@@ -334,8 +346,12 @@ class DepsLog:
             self._changed_by[call.name] = [
                 one["path"] for one in changes if not one.keys() & {"by_hook", "is_client"}
             ]
+            for other in self._running:
+                other.interim.append((now, self._changed_by[call.name]))
         foresee(self._deps, call.name, changes, parts)
         if IS_STRICT.get():
+            for path in _changes.reconnected(call.before, now):
+                doubt(about_object(self._deps, call.name, {"path": path}))
             _doubt_clients(sorted(opaque))
 
     def _mark_parallel(self, call: Call, changes: list[Change]) -> None:
@@ -468,11 +484,26 @@ class DepsLog:
             start = self._seen = self.snapshot()
 
     def _apply(self, name: str, change: Change, start: Snapshot) -> None:
+        if self._find_again(change, start):
+            current_losses().note_reached(self._deps, change["path"])
+            return
         is_left = current_losses().leave(self._deps, name, change)
         if not is_left and not _restoring.apply(self._deps, change, start):
             raise _unrecordable(name, change)
-        if not is_left or self._digest(change["path"]) == change["after"]:
+        if not is_left or (
+            "token" not in change and self._digest(change["path"]) == change["after"]
+        ):
             current_losses().note_reached(self._deps, change["path"])
+
+    def _find_again(self, change: Change, start: Snapshot) -> bool:
+        """Whether the place now has the object that the call put there."""
+        if "reference" in change:
+            value = _references.resolve(
+                change["reference"], start, lambda path: current_losses().is_lost(start, path)
+            )
+            return _restoring.put(self._deps, change, value)
+        present = _snapshots.find(self._deps, change["path"])
+        return "token" in change and change["token"] == _references.token_of(present)
 
     def _arrange(self, due: list[_Replayed]) -> None:
         """Parallel calls may have added keys in another order than that of their records."""
@@ -491,6 +522,8 @@ class DepsLog:
         if "keys" in change and one.beside and any(list(at[:-1]) == path for at in made):
             return True
         if start.at(path).digest() == change["after"]:
+            if "token" in change:
+                return True  # Its digest does not tell it from another object.
             current_losses().note_reached(self._deps, path)
         elif current_losses().leave_with_holder(self._deps, change):
             return False

@@ -44,7 +44,7 @@ _CLIENT_METHODS = (
 # What an ORM keeps beside a row's fields belongs to a connection.
 _ORM_MODULES = ("django.db.", "sqlalchemy.")
 _FRAMES = {types.GeneratorType: "gi_frame", types.AsyncGeneratorType: "ag_frame"}
-_CODE = (type, types.FunctionType, types.BuiltinFunctionType, types.MethodType, types.ModuleType)
+CODE = (type, types.FunctionType, types.BuiltinFunctionType, types.MethodType, types.ModuleType)
 
 _logger = logging.getLogger("cronoq")
 
@@ -82,6 +82,8 @@ def contents_of(value: Any) -> Contents | None:
     if fields := getattr(kind, "__struct_fields__", None):
         return Contents([], attributes=list(fields))
     try:
+        # The first read creates it, which changes the state of a `partial` or an exception.
+        getattr(value, "__dict__", None)
         reduced = value.__reduce_ex__(5)
     except Exception:  # noqa: BLE001 - each class refuses with an error of its own choice
         return _shown(value)
@@ -198,7 +200,7 @@ class _LenientPickler(pickle.Pickler):
     def reducer_override(self, value: Any) -> Any:
         if value is tuple or value is list or isinstance(value, pickle.PickleBuffer):
             return NotImplemented
-        if isinstance(value, _CODE):
+        if isinstance(value, CODE):
             return tuple, ([str(getattr(value, "__qualname__", ""))],)
         is_of_run = type(value).__module__.partition(".")[0] in RUN_PACKAGES
         if is_of_run or (contents := contents_of(value)) is None:

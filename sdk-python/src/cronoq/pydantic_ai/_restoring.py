@@ -41,6 +41,21 @@ def apply(deps: Any, change: Change, start: Snapshot) -> bool:
     return "shared" not in change or _share(deps, change["shared"], deps, ())
 
 
+def put(deps: Any, change: Change, value: Any) -> bool:
+    """Makes a change with the value of its `reference`; returns False if that is impossible."""
+    path = change["path"]
+    if value is ABSENT:
+        return False
+    try:
+        if change.get("in_place"):
+            _refill(find(deps, path), value)
+        else:
+            _set(find(deps, path[:-1]), path[-1], value)
+    except (AttributeError, IndexError, TypeError, ValueError):  # It is frozen, or a tuple.
+        return False
+    return True
+
+
 def apply_detached(deps: Any, change: Change, start: Snapshot) -> bool:
     """Changes an object that `deps` had at `start`, before the change that takes it out."""
     path = change["path"]

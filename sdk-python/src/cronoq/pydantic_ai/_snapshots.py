@@ -20,7 +20,7 @@ from numbers import Number
 from pathlib import PurePath
 from pickle import PickleBuffer
 from types import BuiltinFunctionType, FunctionType, SimpleNamespace
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 from uuid import UUID, uuid4
 
 from pydantic import BaseModel
@@ -78,6 +78,11 @@ class Snapshot(NamedTuple):
     state: dict[Part, Setting] | None = None
     conceals: bool = False
 
+    @property
+    def is_opaque(self) -> bool:
+        """Whether it is no data, or a function that a foreign object's snapshot only names."""
+        return not self.is_data or isinstance(self.value, _foreign.CODE)
+
     def digest(self) -> str:
         """A short form of `text` for the journal."""
         return salted_digest(self.text)
@@ -95,6 +100,7 @@ class Snapshot(NamedTuple):
 
 
 NOTHING = Snapshot(ABSENT, "absent")
+Homes: TypeAlias = dict[int, tuple[list[Any], Snapshot]]
 
 
 def process_id() -> str:
@@ -321,6 +327,17 @@ def _attributes(value: Any, names: list[str]) -> dict[str, Any]:
 def members_of(taken: Snapshot) -> dict[Any, Snapshot]:
     """The parts or the items of a value, by their key in a path."""
     return taken.parts if taken.parts is not None else dict(enumerate(taken.items))
+
+
+def first_places(whole: Snapshot) -> Homes:
+    """The shortest path of each object, by its id."""
+    found: Homes = {}
+    pending: list[tuple[list[Any], Snapshot]] = [([], whole)]
+    for path, taken in pending:
+        if not isinstance(taken.value, SCALARS) and id(taken.value) not in found:
+            found[id(taken.value)] = path, taken
+            pending += (([*path, key], part) for key, part in members_of(taken).items())
+    return found
 
 
 def find(deps: Any, path: list[Any]) -> Any:

@@ -32,7 +32,9 @@ def is_transient(value: Any) -> bool:
 
 
 def transient_names(kind: type) -> set[str]:
-    """The declared attributes of a class."""
-    own = getattr(kind, "__cronoq_transient__", ())
-    names = {own} if isinstance(own, str) else set(own)
-    return names.union(*(_ATTRIBUTES.get(base, ()) for base in kind.__mro__))
+    """The declared attributes of a class and its bases."""
+    names: set[str] = set()
+    for base in kind.__mro__:
+        own = vars(base).get("__cronoq_transient__", ())
+        names.update([own] if isinstance(own, str) else own, _ATTRIBUTES.get(base, ()))
+    return names

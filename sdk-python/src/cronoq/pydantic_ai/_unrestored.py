@@ -26,7 +26,7 @@ from ._changes import Change, declaration_for, doubt_about, part_digest, place_o
 from ._clients import Part, is_http_client, state_of
 from ._logins import asks_for_login, names_login, names_session
 from ._names import current_attempt
-from ._snapshots import ABSENT, COLLECTIONS, digest_at, find
+from ._snapshots import ABSENT, COLLECTIONS, Snapshot, digest_at, find
 from ._strict import doubt, refuse_if_strict
 from ._transient import is_transient, transient_names
 
@@ -128,19 +128,22 @@ def foresee(deps: Any, step: str, changes: list[Change], parts: list[Change]) ->
         if "beside_client" in change:
             place = place_of(change["path"])
             doubt(f"a replay will lack the change of {place}: {doubt_about(change)}")
-        elif "is_client" in change:
-            refuse_if_strict(_about_client(deps, step, change["path"]))
+        elif change.keys() & {"is_client", "token"} and "reference" not in change:
+            refuse_if_strict(about_object(deps, step, change))
     for change in parts:
         if "before" not in change:
-            refuse_if_strict(_about_client(deps, step, change["path"]))
+            refuse_if_strict(about_object(deps, step, change))
         elif not _clients.is_restorable(change):
             refuse_if_strict(_about_part(find(deps, change["path"]), step, change))
 
 
-def _about_client(deps: Any, step: str, path: list[Any]) -> str:
+def about_object(deps: Any, step: str, change: Change) -> str:
+    """Says that a replay lacks the object that a call has put into a place."""
+    path, kind = change["path"], change.get("kind", "client")
     return (
-        f"step {step!r} put a client into {place_of(path)}, but it cannot be recorded, nor can its "
-        "data; create it before agent.run, or if it is created on demand and keeps no data, "
+        f"step {step!r} put a new {kind} into {place_of(path)}, but it cannot be recorded; keep "
+        "data as JSON values, dataclasses or Pydantic models, and put a client or function into "
+        "deps before agent.run, or if it is created on demand and keeps no data, "
         + declaration_for(deps, path)
     )
 
@@ -186,12 +189,12 @@ class Losses:
         del _BY_JOURNAL[self._journal]
 
     def leave(self, deps: Any, step: str, change: Change) -> bool:
-        """Leaves out a new client or a change beside one; returns False for any other change."""
+        """Leaves out an opaque object or a change beside a client; returns False for any other."""
         path, is_client = change["path"], "is_client" in change
         if _is_missing(find(deps, path[:-1])):
             return self.leave_with_holder(deps, change)
-        if is_client:
-            message = _about_client(deps, step, path)
+        if is_client or "token" in change:
+            message = about_object(deps, step, change)
         elif "is_watchable" in change:
             message = f"step {step!r} changed {place_of(path)}, but {doubt_about(change)}"
         else:
@@ -205,6 +208,8 @@ class Losses:
             holder = self._holders.setdefault((id(deps), *path), _Holder(deps, gap))
             holder.gap, gap.is_data = gap, False
             holder.note(change.get("held", []))
+        elif "token" in change:
+            gap.is_data = not _is_missing(find(deps, path))  # An empty place is filled on demand.
         else:
             gap.is_connection = "with_client" in change
         warn(step, message)
@@ -254,6 +259,11 @@ class Losses:
     def _holders_at(self, owner: Any, name: str) -> list[tuple[tuple[Any, ...], _Holder]]:
         found = list(self._holders.items())
         return [(key, one) for key, one in found if one.gap.owner is owner and key[-1] == name]
+
+    def is_lost(self, whole: Snapshot, path: list[Any]) -> bool:
+        """Whether a path leads through an attribute whose value is lost."""
+        owners = ((whole.at(path[:length]).value, key) for length, key in enumerate(path))
+        return any(Part(key) in self._gaps_of(owner) for owner, key in owners)
 
     def note_reached(self, deps: Any, path: list[Any]) -> None:
         """A later call has set an attribute back to the value that it has in this attempt."""
@@ -389,7 +399,8 @@ class Losses:
                 return self._journal.fail(holder.gap.message)  # It was created again unobserved.
         for gap, part in list(self._used.pop(step, {}).items()):
             if part in self._gaps_of(gap.owner) and gap.is_open():
-                if error is None:
+                # These errors come of using None in its place, which every retry would do again.
+                if error is None or isinstance(error, AttributeError | TypeError | AssertionError):
                     return self._journal.fail(gap.message)
                 # The login itself may have failed, so a retry can help.
                 return self._journal.decide(Retryable(f"{error!r}; {gap.message}"))
