@@ -117,6 +117,25 @@ describe("a prefetching worker", () => {
     assert.deepEqual(events, ["start 1"]);
   });
 
+  it("lets the event loop poll for aborts after a handler has blocked it", async () => {
+    accept(8);
+    const first = await lease(1, 2);
+    now += 900;
+    setImmediate(() => setImmediate(() => events.push("polled")));
+    first.resolve(undefined);
+    await finishNext();
+    await expectReports("complete 1", "complete 2");
+    assert.deepEqual(events, ["start 1", "polled", "start 2"]);
+  });
+
+  it("writes the report that frees a slot before it starts a lease with a timeout", async () => {
+    accept(8);
+    stream.lease(...[1, 2, 3].map((number) => makeLease(number, { kind: "brief", timeoutS: 9 })));
+    for (const number of [1, 2, 3]) {
+      await expectReports(`complete ${number}`);
+    }
+  });
+
   it("drops an aborted lease without its handler", async () => {
     accept(8);
     const first = await lease(1, 2, 3);
@@ -145,6 +164,9 @@ describe("a prefetching worker", () => {
 describe("the backlog", () => {
   it("gives prefetched leases back when the oldest has waited for a second", (test) => {
     test.mock.timers.enable({ apis: ["setTimeout"] });
+    test.mock.method(globalThis, "setImmediate", (call: () => void) => {
+      call();
+    });
     const returned: bigint[] = [];
     const backlog = new Backlog((run) => returned.push(run.lease));
     const add = (lease: number, isPrefetched = true): void => {

@@ -26,6 +26,11 @@ export class Backlog {
     return this.#runs.length === 0;
   }
 
+  /** The lease that starts next. */
+  get first(): RunningAttempt | undefined {
+    return this.#runs[0];
+  }
+
   /** Appends leases. */
   add(runs: readonly RunningAttempt[]): void {
     this.#runs.push(...runs);
@@ -55,6 +60,13 @@ export class Backlog {
     this.giveBack(reason, (run) => run.isPrefetched);
   }
 
+  /** Gives the prefetched leases back if the oldest has waited for too long. */
+  giveBackOverdue(now: number): void {
+    if (isOverdue(this.#oldestPrefetched(), now)) {
+      this.giveBackPrefetched("no slot became free");
+    }
+  }
+
   /** A timer whose lease has started by then sets the next, so a busy worker sets one a second. */
   #arm(): void {
     const oldest = this.#timer === undefined ? this.#oldestPrefetched() : undefined;
@@ -64,12 +76,11 @@ export class Backlog {
     const leftMs = Math.ceil(oldest.arrivedAt + PREFETCH_WAIT_MAX_MS - monotonicMs());
     const onTime = (): void => {
       this.#timer = undefined;
-      if (isOverdue(this.#oldestPrefetched(), monotonicMs())) {
-        this.giveBackPrefetched("no slot became free");
-      }
+      this.giveBackOverdue(monotonicMs());
       this.#arm();
     };
-    this.#timer = setTimeout(onTime, Math.max(1, leftMs)).unref();
+    // After a blocked event loop, younger leases may still be unread.
+    this.#timer = setTimeout(() => setImmediate(onTime), Math.max(1, leftMs)).unref();
   }
 
   #oldestPrefetched(): RunningAttempt | undefined {

@@ -54,6 +54,32 @@ export interface Listener {
 
 type WorkStream = ClientDuplexStream<WorkerMessage, ServerMessage>;
 
+/** Counts the writes of one stream, for one waiter at a time. */
+class Writes {
+  queued = 0;
+  #done = 0;
+  #awaited = 0;
+  #wake: (() => void) | undefined;
+
+  readonly noteDone = (): void => {
+    if (++this.#done === this.#awaited) {
+      this.#wake?.();
+    }
+  };
+
+  async wait(): Promise<void> {
+    if (this.#done < this.queued) {
+      this.#awaited = this.queued;
+      await new Promise<void>((resolve) => (this.#wake = resolve));
+    }
+  }
+
+  end(): void {
+    this.#done = Infinity;
+    this.#wake?.();
+  }
+}
+
 /** One worker's connection, across reconnects. */
 export class WorkerConnection {
   readonly #session: Session;
@@ -71,6 +97,7 @@ export class WorkerConnection {
   #heartbeatTimer: NodeJS.Timeout | undefined;
   #tickAt = 0;
   #beatIntervalMs = 0;
+  #writes = new Writes();
   #wake: () => void = () => undefined;
 
   /** True when the connection will not connect again. */
@@ -102,6 +129,11 @@ export class WorkerConnection {
   /** True while a stream is open whose Register has no answer yet. */
   get isRegistering(): boolean {
     return this.#stream !== undefined && !this.#session.isRegistered;
+  }
+
+  /** Resolves once the messages so far have left this process, or their stream has ended. */
+  written(): Promise<void> {
+    return this.#writes.wait();
   }
 
   // --- connecting -------------------------------------------------------------------------------
@@ -182,6 +214,7 @@ export class WorkerConnection {
       return await this.#follow(stream, channel, endpoint.toString());
     } finally {
       this.#session.broken();
+      this.#writes.end();
       this.#stream = this.#channel = undefined;
       channel.close();
     }
@@ -265,9 +298,11 @@ export class WorkerConnection {
     const now = monotonicMs();
     this.#policy.decide({ type: "registered" }, now);
     this.#declarations.registered(answer);
+    const writes = (this.#writes = new Writes());
     const write = (message: WorkerMessage): void => {
       if (!stream.writableEnded) {
-        stream.write(message);
+        writes.queued += 1;
+        stream.write(message, writes.noteDone);
       }
     };
     const lost = this.#session.registered(answer, write, now);

@@ -6,6 +6,7 @@
  */
 
 import { AsyncResource } from "node:async_hooks";
+import { setImmediate as nextTurn } from "node:timers/promises";
 
 import { ClosedError, type CronoqError, GaveUpError } from "../errors.js";
 import { FAILURE_INFO_SINCE } from "../failure-info.js";
@@ -37,8 +38,8 @@ const UNKNOWN_MAX = 1024;
 const STOP_GRACE_MS = 1_000;
 // How long the server gets to end a stream that this side has half-closed.
 const END_MS = 2_000;
-// Handlers that compute are started for so long before heartbeats get their turn.
-const TURN_MS = 20;
+// Handlers that compute are started for so long before heartbeats and aborts get their turn.
+const TURN_MS = 5;
 // Waiting leases start one after another for so long before their reports get a turn. The server
 // refills the backlog only for reports, and should do so before it is empty.
 const REPORT_DELAY_MAX_MS = 1;
@@ -64,7 +65,11 @@ export class WorkerRun implements Listener, Host {
   #limits: JournalLimits | undefined;
   /** When the reports that are queued should go out; `Infinity` if there are none. */
   #flushDueAt = Infinity;
-  #isStarting = false;
+  /** Until when handlers may start without a pause for IO. */
+  #turnEndsAt = 0;
+  #isPaused = false;
+  /** Attempts that have ended since the last wait for the stream's writes. */
+  #unwritten = 0;
   readonly #unknown = new Set<bigint>();
   #waiters = new Set<() => void>();
   #stopping: Promise<void> | undefined;
@@ -129,6 +134,9 @@ export class WorkerRun implements Listener, Host {
   // --- connection events ------------------------------------------------------------------------
 
   begin(runs: readonly RunningAttempt[]): void {
+    if (this.#settings.prefetch === 0 && this.#backlog.isEmpty) {
+      this.#turnEndsAt = monotonicMs() + TURN_MS;
+    }
     this.#backlog.add(runs);
     this.#startWaiting();
   }
@@ -229,27 +237,54 @@ export class WorkerRun implements Listener, Host {
 
   /** WP-11: starts what waits while there are slots, some at a time: handlers may compute. */
   #startWaiting(): void {
-    if (this.#isStarting || this.#backlog.isEmpty) {
+    if (this.#isPaused || this.#backlog.isEmpty) {
       return;
     }
     let now = monotonicMs();
-    const turnEnds = now + TURN_MS;
-    while (this.#running.size < this.#settings.slots) {
-      const run = this.#backlog.next(now);
+    while (now < this.#turnEndsAt && !this.#mustWriteFirst()) {
+      const run = this.#running.size < this.#settings.slots ? this.#backlog.next(now) : undefined;
       if (run === undefined) {
         return;
       }
       this.#start(run);
       now = monotonicMs();
-      if (now >= turnEnds) {
-        this.#isStarting = true;
-        setImmediate(() => {
-          this.#isStarting = false;
-          this.#startWaiting();
-        });
-        return;
-      }
     }
+    void this.#pauseForIo();
+  }
+
+  /**
+   * WP-101: the server starts a timeout at the report that frees the slot, and a handler that
+   * computes would keep that report from leaving.
+   */
+  #mustWriteFirst(): boolean {
+    const run = this.#backlog.first;
+    const free = this.#settings.slots - this.#running.size;
+    const isTimed = run?.isPrefetched === true && run.message.timeoutS !== undefined;
+    return isTimed && free > 0 && free <= this.#unwritten;
+  }
+
+  /** Reads aborts and writes reports before the next handler can block the event loop. */
+  async #pauseForIo(): Promise<void> {
+    if (this.#isPaused || this.#backlog.isEmpty) {
+      return;
+    }
+    this.#isPaused = true;
+    // A report ahead of the overdue leases would be answered with tasks that overtake them.
+    this.session.cork();
+    await nextTurn();
+    await nextTurn(); // Only between two turns are the sockets sure to be polled.
+    this.#backlog.giveBackOverdue(monotonicMs());
+    this.#flush();
+    const awaited = this.#mustWriteFirst() ? this.#unwritten : 0;
+    this.session.uncork(awaited > 0);
+    if (awaited > 0) {
+      await this.#connection.written();
+      this.#unwritten -= awaited;
+    }
+    await nextTurn();
+    this.#isPaused = false;
+    this.#turnEndsAt = monotonicMs() + TURN_MS;
+    this.#startWaiting();
   }
 
   #start(run: RunningAttempt): void {
@@ -266,10 +301,9 @@ export class WorkerRun implements Listener, Host {
     void running.then((outcome) => {
       this.#running.delete(run);
       this.#end(run, outcome);
-      // WP-101. Handlers that never wait would not let the event loop turn, so `#flush` takes over.
-      if (!this.#backlog.isEmpty && monotonicMs() < this.#flushDueAt) {
-        this.#startWaiting();
-      }
+      // WP-101. Handlers that never wait would not let the event loop turn.
+      this.#turnEndsAt = Math.min(this.#turnEndsAt, this.#flushDueAt);
+      this.#startWaiting();
     });
   }
 
@@ -313,6 +347,7 @@ export class WorkerRun implements Listener, Host {
       feeds.log(run, traceOf(run.thrown ?? ended.message), "error"); // WP-61
     }
     run.end();
+    this.#unwritten += 1;
     this.#ended.push([run, ended]);
     this.#flushSoon();
   }
@@ -345,7 +380,6 @@ export class WorkerRun implements Listener, Host {
     const ended = this.#ended;
     this.#ended = [];
     this.session.report(ended, monotonicMs(), this.#steps.splice(0));
-    this.#startWaiting();
     if (this.#stopping !== undefined) {
       this.changed();
     }

@@ -88,6 +88,8 @@ export class Session {
   #sawShutdown = false;
   #held: (Ended | Stepped)[] = [];
   #holdTimer: NodeJS.Timeout | undefined;
+  #isHoldOver = false;
+  #isCorked = false;
   #reportNumber = 0n;
   #confirmedNumber = 0n;
   #lastLease = 0n;
@@ -407,15 +409,32 @@ export class Session {
     this.#flushUnlessAhead();
   }
 
+  /** Holds reports until `uncork`. */
+  cork(): void {
+    this.#isCorked = true;
+  }
+
+  /** Lets reports go again; urgent ones also to a server that is behind. */
+  uncork(isUrgent: boolean): void {
+    this.#isCorked = false;
+    this.#isHoldOver ||= isUrgent;
+    this.#flushUnlessAhead();
+  }
+
   /** WP-27: a server that is behind gets fewer, larger messages. */
   #flushUnlessAhead(): void {
+    if (this.#isCorked && !this.#isDraining) {
+      return;
+    }
     const isAhead =
       this.#sent.size >= REPORT_WINDOW && this.#write !== undefined && !this.#isDraining;
-    if (!isAhead || this.#held.length >= REPORTS_PER_MESSAGE) {
+    if (!isAhead || this.#isHoldOver || this.#held.length >= REPORTS_PER_MESSAGE) {
       this.#flush();
     } else if (this.#held.length > 0) {
       this.#holdTimer ??= setTimeout(() => {
-        this.#flush();
+        this.#holdTimer = undefined;
+        this.#isHoldOver = true;
+        this.#flushUnlessAhead();
       }, REPORT_HOLD_MAX_MS).unref();
     }
   }
@@ -423,6 +442,7 @@ export class Session {
   #flush(): void {
     clearTimeout(this.#holdTimer);
     this.#holdTimer = undefined;
+    this.#isHoldOver = false;
     const held = this.#held.splice(0);
     this.feeds.hurry(held.map(([run, reported]) => [run, reported.type !== "recorded"])); // WP-60
     this.#report(held);
