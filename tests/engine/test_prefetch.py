@@ -673,3 +673,17 @@ def test_a_pause_is_answered_once_nothing_of_it_can_start(kind):
     assert (answer is None) == (kind != "other")
     world.give_back(waiting)
     assert (world.replies[call].changed, world.held()) == (True, [running])
+
+
+@pytest.mark.parametrize(
+    ("name", "permits", "waits"),
+    [("user:1", 0, True), ("user", 0, True), ("user", 1, False), ("user:2", 0, False)],
+)
+def test_a_resize_is_answered_once_nothing_can_start_beyond_it(name, permits, waits):
+    """EN-411."""
+    world, running, waiting = with_one_waiting(resources=(("user:1", 1),))
+    call = world.call()
+    assert (world.ask(events.ResizeResource(call, name, permits)) is None) == waits
+    world.give_back(waiting)
+    assert (world.replies[call].permits, world.replies[call].held > 0) == (permits, permits > 0)
+    assert world.held() == [running]

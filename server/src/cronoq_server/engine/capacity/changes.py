@@ -64,7 +64,7 @@ def resize_resource(unit: UnitOfWork, event: ResizeResource) -> None:
         return
     if event.restore:
         _restore_size(unit, event.name, rules)
-        unit.reply(event.call, _view(state, event.name, _paused_waiters(state)))
+        _answer_resize(unit, event)
         return
     wrong = _wrong_figure(rules, event)
     if wrong is not None:
@@ -85,7 +85,29 @@ def resize_resource(unit: UnitOfWork, event: ResizeResource) -> None:
     resized = ResourceResized(event.name, *size, _configured(state, rules.name), earlier_max)
     state.capacity.override(resized)
     unit.others.append(resized)
-    unit.reply(event.call, _view(state, event.name, _paused_waiters(state)))
+    _answer_resize(unit, event)
+
+
+def _answer_resize(unit: UnitOfWork, event: ResizeResource) -> None:
+    """Answers once no prefetched task can start with permits that are gone."""
+    state = unit.state
+    overdrawn = {
+        account.name
+        for account in state.capacity.resources.all()
+        if account.available < 0 and event.name in (account.name, account.template)
+    }
+    prefetched = (
+        task
+        for pool in (state.capacity.pools if overdrawn else ())
+        for task in state.workers.prefetched(pool)
+        if any(name in overdrawn for name, _ in task.spec.resources)
+    )
+    answer_after(unit, event, resource_view(state, event.name), prefetched)
+
+
+def resource_view(state: State, name: str) -> ResourceView:
+    """The present figures of a resource or of one of its values."""
+    return _view(state, name, _paused_waiters(state))
 
 
 def _rules_of(state: State, name: str) -> ResourceRules | None:

@@ -6,10 +6,11 @@ from collections import Counter
 
 from msgspec.structs import replace
 
+from cronoq_server.engine.capacity.changes import resource_view
 from cronoq_server.engine.core.records import Task
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.effects import Answer, BulkResult
-from cronoq_server.engine.events import Bulk, Reschedule
+from cronoq_server.engine.events import Bulk, Reschedule, ResizeResource
 from cronoq_server.engine.model import FIRST_TERMINAL, BulkAction, Status
 from cronoq_server.engine.tasks.cancellation import cancel_abandoned, cancel_task
 from cronoq_server.engine.tasks.rescheduling import reschedule_live, reschedule_page
@@ -42,6 +43,8 @@ def _apply(unit: UnitOfWork, call: UndecidedCall, tasks: list[Task]) -> Answer:
     event, answer = call.event, call.answer
     if isinstance(event, Reschedule):
         return reschedule_live(unit, event, tasks[0])
+    if isinstance(event, ResizeResource) and not call.leases:
+        return resource_view(unit.state, event.name)
     if not isinstance(event, Bulk):
         return answer
     assert isinstance(answer, BulkResult)

@@ -12,7 +12,13 @@ from cronoq_server.engine import ids
 from cronoq_server.engine.core.records import Attempt, HeldPermits, Session, Task, TimerKind
 from cronoq_server.engine.core.timers import ExpiryList, TimerHeap
 from cronoq_server.engine.effects import Answer
-from cronoq_server.engine.events import Bulk, Reschedule, SetKindPaused, SetPoolPaused
+from cronoq_server.engine.events import (
+    Bulk,
+    Reschedule,
+    ResizeResource,
+    SetKindPaused,
+    SetPoolPaused,
+)
 from cronoq_server.engine.model import Duration, Instant, Status
 from cronoq_server.engine.workers.lost import LostWorkers
 
@@ -27,7 +33,7 @@ class UndecidedCall(msgspec.Struct, eq=False):
         until: Mono instant at which it stops waiting.
     """
 
-    event: Bulk | Reschedule | SetKindPaused | SetPoolPaused
+    event: Bulk | Reschedule | ResizeResource | SetKindPaused | SetPoolPaused
     answer: Answer
     leases: dict[int, Task]
     until: Instant

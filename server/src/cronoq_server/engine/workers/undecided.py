@@ -8,7 +8,7 @@ worker starts it or gives it back. A call does the rest of its work at once, and
 | --- | --- | --- | --- |
 | a bulk cancel of ready tasks | is cancelled | is not matched | is aborted |
 | a reschedule | is moved | is refused as running | is refused as running |
-| a pause | stays in the queue | runs on | is not waited for any longer |
+| a pause, or fewer permits | stays in the queue | runs on | is not waited for any longer |
 
 `tasks/deciding.py` completes these calls.
 """
@@ -20,7 +20,13 @@ from collections.abc import Iterable
 from cronoq_server.engine.core.records import Task
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.effects import Answer
-from cronoq_server.engine.events import Bulk, Reschedule, SetKindPaused, SetPoolPaused
+from cronoq_server.engine.events import (
+    Bulk,
+    Reschedule,
+    ResizeResource,
+    SetKindPaused,
+    SetPoolPaused,
+)
 from cronoq_server.engine.model import Duration
 from cronoq_server.engine.workers.prefetch import WAIT_MAX
 from cronoq_server.engine.workers.table import UndecidedCall
@@ -31,7 +37,7 @@ PATIENCE: Duration = 2 * WAIT_MAX
 
 def answer_after(
     unit: UnitOfWork,
-    event: Bulk | Reschedule | SetKindPaused | SetPoolPaused,
+    event: Bulk | Reschedule | ResizeResource | SetKindPaused | SetPoolPaused,
     answer: Answer,
     prefetched: Iterable[Task],
 ) -> None:
