@@ -113,3 +113,12 @@ it("MessagePack refuses what could not be read back", () => {
     assert.throws(() => new MsgpackCodec().encode(value), PayloadError);
   }
 });
+
+it("keeps a U+FEFF at the start of strings and keys of any length", () => {
+  const texts = [0, 197, 198, 252, 70_000].map((length) => "\ufeff" + "x".repeat(length));
+  const value = texts.map((text) => ({ [text]: [text, "\ufeff" + text, 1] }));
+  for (const codec of [new JsonCodec(), new MsgpackCodec()]) {
+    const { payload, contentType } = codec.encode(value);
+    assert.deepEqual(codec.decode(payload, contentType, undefined), value);
+  }
+});

@@ -17,7 +17,7 @@ import { PayloadError } from "../errors.js";
 import { shared } from "../util/shared.js";
 import { textOf } from "../util/thrown.js";
 import { inAnyForm, runSync } from "./forms.js";
-import { isTextUtf8 } from "./msgpack-utf8.js";
+import { isTextUtf8, withSpareBoms } from "./msgpack-utf8.js";
 import { readJson, readMsgpack, writeJson, writeMsgpack } from "./values.js";
 import { accepted, verdictOf } from "./verdicts.js";
 
@@ -335,7 +335,8 @@ function parseMsgpack(payload: Uint8Array): unknown {
   if (!isTextUtf8(payload)) {
     throw new TypeError("its text is not UTF-8");
   }
-  return value;
+  const spared = withSpareBoms(payload);
+  return spared === payload ? value : readMsgpack(spared);
 }
 
 function parseJson(payload: Uint8Array): unknown {

@@ -1,9 +1,13 @@
 /**
- * Checks that the strings in a MessagePack value are valid UTF-8. The library decodes invalid bytes
- * leniently, but all SDKs must refuse them.
+ * Corrects how the MessagePack library reads strings. It decodes invalid UTF-8 leniently, which all
+ * SDKs must refuse, and drops a U+FEFF from the start of a long string.
  */
 
 import { isUtf8 } from "node:buffer";
+
+import { decode as unpack, encode as pack } from "@msgpack/msgpack";
+
+const BOM = "\ufeff";
 
 interface Head {
   /** Bytes of the count that follows. */
@@ -16,6 +20,32 @@ interface Head {
 
 /** True unless a string is not UTF-8. A truncated value is checked as far as it goes. */
 export function isTextUtf8(payload: Uint8Array): boolean {
+  return everyText(payload, (text) => isUtf8(text));
+}
+
+/** Doubles each U+FEFF that the library would drop from a valid payload; without any, returns it. */
+export function withSpareBoms(payload: Uint8Array): Uint8Array {
+  if (!payload.includes(0xef)) {
+    return payload;
+  }
+  const parts: Uint8Array[] = [];
+  let copied = 0;
+  everyText(payload, (bytes, start, end) => {
+    const text = bytes[0] === 0xef ? Buffer.from(bytes).toString() : "";
+    if (text.startsWith(BOM) && unpack(payload.subarray(start, end)) !== text) {
+      parts.push(payload.subarray(copied, start), pack(BOM + text));
+      copied = end;
+    }
+    return true;
+  });
+  return copied === 0 ? payload : Buffer.concat([...parts, payload.subarray(copied)]);
+}
+
+/** Visits strings until `visit` returns false. Their bounds include the head. */
+function everyText(
+  payload: Uint8Array,
+  visit: (text: Uint8Array, start: number, end: number) => boolean,
+): boolean {
   let at = 0;
   while (at < payload.length) {
     const first = payload[at] ?? 0;
@@ -26,7 +56,7 @@ export function isTextUtf8(payload: Uint8Array): boolean {
     }
     const begin = at + 1 + counter;
     at = begin + size + (counts === "values" ? 0 : count);
-    if (counts === "text" && !isUtf8(payload.subarray(begin, at))) {
+    if (counts === "text" && !visit(payload.subarray(begin, at), begin - counter - 1, at)) {
       return false;
     }
   }

@@ -15,7 +15,8 @@ export function textOf(holder, field) {
 // Bytes without a type are mostly text all the same.
 function decoded(base64) {
   try {
-    return new TextDecoder("utf-8", { fatal: true }).decode(Uint8Array.from(atob(base64), (one) => one.charCodeAt(0)));
+    const decoder = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
+    return decoder.decode(Uint8Array.from(atob(base64), (one) => one.charCodeAt(0)));
   } catch {
     return null;
   }
