@@ -153,3 +153,9 @@ def test_marks_do_not_depend_on_the_order_of_keys() -> None:
     assert STRICT.decode(rewritten, marked, Note) == Note("abcd", DATA)
     with pytest.raises(PayloadError, match="wrote text"):
         STRICT.decode(rewritten, marked, dict[str, bytes])
+
+
+def test_base64_with_plus_and_slash_causes_no_warning() -> None:
+    """Python 3.15 warns of them in the URL-safe decoder, and warnings are errors here."""
+    codec, sent = JsonCodec(strict=True), (b"\xfb\xef\xff", "ab+/", "abcd")
+    assert codec.decode(*codec.encode(sent), tuple[bytes, str, str]) == sent

@@ -83,9 +83,10 @@ def _converted(value: Any, hint: info.Type, altchars: bytes | None) -> Any:
 
 def _bytes(value: Any, altchars: bytes | None) -> Any:
     if isinstance(value, str):
-        for alphabet in (None, altchars):
-            with contextlib.suppress(ValueError):
-                return base64.b64decode(value, alphabet, validate=True)
+        # Translated here, since `b64decode` warns of a text with letters of both alphabets.
+        letters = bytes.maketrans(altchars, b"+/") if altchars else None
+        with contextlib.suppress(ValueError):
+            return base64.b64decode(value.encode().translate(letters), validate=True)
     return value if (data := listed_bytes(value)) is None else data
 
 

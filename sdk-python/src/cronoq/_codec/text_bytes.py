@@ -39,6 +39,7 @@ _BASE64 = re.compile(rb'"([A-Za-z0-9+/_-]+={0,2})"')
 # Some decoders skip line breaks, or need no padding.
 _LIKE_BASE64 = re.compile(rb"[A-Za-z0-9+/=_\r\n-]+")
 _URL_SAFE = re.compile(rb"[A-Za-z0-9]*[_-][A-Za-z0-9_-]*={0,2}")
+_TO_STANDARD = bytes.maketrans(b"-_", b"+/")
 _NAME = re.compile(r"[A-Za-z0-9_-]+")
 # Leaves room for other parameters in a content type, which has at most 256 characters.
 _NAMES_MAX = 40
@@ -113,7 +114,7 @@ def text_mark(marks: set[str]) -> str:
 def _from_base64(text: bytes) -> bytes | None:
     """What a lenient decoder makes of a text, in either alphabet."""
     try:
-        return base64.urlsafe_b64decode(text + b"==")
+        return base64.b64decode(text.translate(_TO_STANDARD) + b"==")
     except binascii.Error:
         return None
 
@@ -156,10 +157,9 @@ def has_decoded_binary(value: Any, plain: Any) -> bool:
     found = collections.Counter(bytes_in(value))
     sent = collections.Counter(bytes_in(plain))
     gained = found - sent
-    decoders = (base64.b64decode, base64.urlsafe_b64decode)
-    for lost, decode in itertools.product(sent - found, decoders):
+    for lost, letters in itertools.product(sent - found, (None, _TO_STANDARD)):
         with contextlib.suppress(binascii.Error):
-            if decode(lost + b"==") in gained:
+            if base64.b64decode(lost.translate(letters) + b"==") in gained:
                 return True
     return False
 
