@@ -44,6 +44,7 @@ _CUT_TIMESTAMP = {b"\xff\xee\x6b": b"\xff\xee\x6b\x19", b"\xff\x3b\x9a": b"\xff\
 """Their first bytes, and those of an instant that rounds down to 999 999 microseconds."""
 _SHORT_BYTES = 512
 _TRIALS_MAX = 32
+_NOT_COMPARABLE = (RecursionError, OverflowError, TypeError, ValueError)
 _STAND_IN_TYPE = 127
 _NS_PER_US = 1000
 _TIMES = (datetime, time, timedelta)
@@ -75,8 +76,8 @@ def checking_digits(
             payload = without_carries(payload)
         value = decode(payload)
         if not has_model and _CARRYING_TEXT.search(payload):  # Pydantic cuts a text itself.
-            with contextlib.suppress(RecursionError, OverflowError, ValueError):  # not comparable
-                value = _read_cut(decode, payload, value)
+            with contextlib.suppress(*_NOT_COMPARABLE):
+                value = _read_cut(decode, payload, value, is_json=is_json)
         if _DIGITS not in _warned and _FINER_TEXT.search(payload):
             _warn_once(_DIGITS)
         if not is_json:
@@ -86,27 +87,30 @@ def checking_digits(
     return decode_and_check
 
 
-def _read_cut(decode: Callable[[bytes], Any], payload: bytes, rounded: Any) -> Any:
+def _read_cut(
+    decode: Callable[[bytes], Any], payload: bytes, rounded: Any, *, is_json: bool
+) -> Any:
     """Reads again with smaller fractions, except for those that `rounded` has kept as they are."""
+    # In the payload's format, since the pattern looks at what follows a string.
+    encode = msgspec.json.encode if is_json else msgspec.msgpack.encode
+
+    def kept_fractions(value: Any) -> int:
+        return len(_CARRYING_TEXT.findall(encode(value, enc_hook=str)))
+
     cut = decode(_CARRYING_TEXT.sub(b".9999990", payload))
-    if _kept_fractions(cut) == (kept := _kept_fractions(rounded)):
+    if kept_fractions(cut) == (kept := kept_fractions(rounded)):
         return cut
     # A string has one too. Only a trial shows which, so their number is bounded.
     for found in islice(_CARRYING_TEXT.finditer(payload), _TRIALS_MAX):
         trial = payload[: found.end() - 1] + b"0" + payload[found.end() :]
-        if _kept_fractions(cut := decode(trial)) == kept:
+        if kept_fractions(cut := decode(trial)) == kept:
             payload, rounded = trial, cut
     return rounded
 
 
-def _kept_fractions(value: Any) -> int:
-    """Counts the carrying fractions in the strings and bytes of a value."""
-    return len(_CARRYING_TEXT.findall(msgspec.msgpack.encode(value, enc_hook=str)))
-
-
 def without_carries(payload: bytes) -> bytes:
     """MessagePack in which no timestamp rounds into the next second."""
-    if not any(start in payload for start in _CUT_TIMESTAMP):
+    if 0xFF not in payload or not any(start in payload for start in _CUT_TIMESTAMP):
         return payload
     # Each match gets its number, so that decoding shows which of them are timestamps.
     found = list(_CARRYING_TIMESTAMP.finditer(payload))
