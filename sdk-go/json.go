@@ -23,8 +23,8 @@ const (
 
 func encodeJSON(value any) ([]byte, string, error) {
 	payload, err := marshalJSON(value)
-	if err == nil && bytes.Contains(payload, []byte("null")) {
-		if filled, isChanged := withoutNil(reflect.ValueOf(value)); isChanged {
+	if err == nil && (bytes.Contains(payload, []byte("null")) || mayHaveOffsetSeconds(payload)) {
+		if filled, isChanged := corrected(reflect.ValueOf(value)); isChanged {
 			payload, err = marshalJSON(filled.Interface())
 		}
 	}

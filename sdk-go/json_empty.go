@@ -2,40 +2,45 @@ package cronoq
 
 import "reflect"
 
-// withoutNil returns a copy of a value in which nil slices and maps are empty ones, and false if it has
-// none. encoding/json writes them as null, which other languages do not take for a list or a map. Only
-// the parts that lead to them are copied. The value must not be circular.
-func withoutNil(value reflect.Value) (reflect.Value, bool) {
+// corrected returns a copy of a value in which nil slices and maps are empty ones and UTC offsets are
+// whole minutes, and false if nothing changes. encoding/json writes nil as null, which other languages
+// do not take for a list or a map. Only the parts that lead to changes are copied. The value must not
+// be circular.
+func corrected(value reflect.Value) (reflect.Value, bool) {
 	if !value.IsValid() || isScalar(value.Kind()) {
 		return value, false
 	}
 	of := value.Type()
-	if info := infoOf(of); (info.writesJSON || info.writesText) && of.Kind() != reflect.Interface {
+	if of == timeType {
+		return withWholeOffset(value)
+	}
+	isWrapper := of.Kind() == reflect.Interface || (of.Kind() == reflect.Pointer && of.Elem() == timeType)
+	if info := infoOf(of); (info.writesJSON || info.writesText) && !isWrapper {
 		return value, false
 	}
 	switch of.Kind() {
 	case reflect.Interface:
-		return withoutNil(value.Elem())
+		return corrected(value.Elem())
 	case reflect.Pointer:
 		if value.IsNil() || (isNullable(of.Elem().Kind()) && value.Elem().IsNil()) {
 			return value, false // A pointer says null on purpose.
 		}
-		if held, isChanged := withoutNil(value.Elem()); isChanged {
+		if held, isChanged := corrected(value.Elem()); isChanged {
 			made := reflect.New(of.Elem())
 			made.Elem().Set(held)
 			return made, true
 		}
 	case reflect.Slice, reflect.Array:
-		return listWithoutNil(value)
+		return correctedList(value)
 	case reflect.Map:
-		return mapWithoutNil(value)
+		return correctedMap(value)
 	case reflect.Struct:
-		return structWithoutNil(value)
+		return correctedStruct(value)
 	}
 	return value, false
 }
 
-func listWithoutNil(list reflect.Value) (made reflect.Value, isChanged bool) {
+func correctedList(list reflect.Value) (made reflect.Value, isChanged bool) {
 	of := list.Type()
 	if of.Kind() == reflect.Slice && list.IsNil() {
 		return reflect.MakeSlice(of, 0, 0), true
@@ -44,7 +49,7 @@ func listWithoutNil(list reflect.Value) (made reflect.Value, isChanged bool) {
 		return list, false
 	}
 	for index := range list.Len() {
-		item, isNew := withoutNil(list.Index(index))
+		item, isNew := corrected(list.Index(index))
 		if !isNew {
 			continue
 		}
@@ -59,12 +64,12 @@ func listWithoutNil(list reflect.Value) (made reflect.Value, isChanged bool) {
 	return made, isChanged
 }
 
-func mapWithoutNil(pairs reflect.Value) (made reflect.Value, isChanged bool) {
+func correctedMap(pairs reflect.Value) (made reflect.Value, isChanged bool) {
 	if pairs.IsNil() {
 		return reflect.MakeMap(pairs.Type()), true
 	}
 	for key, held := range pairs.Seq2() {
-		item, isNew := withoutNil(held)
+		item, isNew := corrected(held)
 		if !isNew {
 			continue
 		}
@@ -79,7 +84,7 @@ func mapWithoutNil(pairs reflect.Value) (made reflect.Value, isChanged bool) {
 	return made, isChanged
 }
 
-func structWithoutNil(record reflect.Value) (made reflect.Value, isChanged bool) {
+func correctedStruct(record reflect.Value) (made reflect.Value, isChanged bool) {
 	fields := infoOf(record.Type()).jsonFields
 	for index := range fields {
 		field := &fields[index]
@@ -90,7 +95,7 @@ func structWithoutNil(record reflect.Value) (made reflect.Value, isChanged bool)
 		if err != nil || !held.CanInterface() || field.isOmitted(held) {
 			continue
 		}
-		item, isNew := withoutNil(held)
+		item, isNew := corrected(held)
 		if !isNew {
 			continue
 		}

@@ -23,3 +23,14 @@ func TestMsgpackCodec_WarnsOnceOfALostOffset(t *testing.T) {
 		}
 	}
 }
+
+func TestJSON_KeepsTheInstantOfAnOffsetWithSeconds(t *testing.T) {
+	for year, offset := range map[int]int{1: 3208, 1890: 10, 1971: -2670, 2020: 3208} {
+		at := time.Date(year, 1, 1, 0, 0, 0, 5, time.FixedZone("", offset))
+		payload, _, err := encodeJSON([]any{at, &at})
+		var read [2]time.Time
+		if or(err, decodeJSON(payload, &read)) != nil || !read[0].Equal(at) || !read[1].Equal(at) || read[0].Day() != 1 {
+			t.Errorf("%v became %s, %v", at, payload, err)
+		}
+	}
+}

@@ -110,3 +110,21 @@ def test_the_end_of_a_month_as_a_timestamp_stays_in_it(ns, shift, size) -> None:
         assert codec.decode(*codec.encode(sent), wanted).at == END_OF_JANUARY
     for wanted in (Any, dict):
         assert codec.decode(*codec.encode(sent), wanted) == sent | {"at": END_OF_JANUARY}
+
+
+def test_a_string_without_a_zone_keeps_its_seventh_digit() -> None:
+    """As .NET writes the end of a day. A large integer beside it changes nothing."""
+    codec, text = JsonCodec(), "2020-01-31T23:59:59.9999999"
+    for number in (1, 2**70):
+        read = codec.decode(*codec.encode([text, text + "Z", number]), tuple[str, datetime, int])
+        assert read == (text, END_OF_JANUARY, number)
+
+
+@pytest.mark.parametrize("codec", [JsonCodec(), MsgpackCodec()], ids=["json", "pack"])
+@pytest.mark.parametrize(("year", "offset_s"), [(1971, -2670), (1890, 10), (2020, 3208)])
+def test_an_offset_with_seconds_keeps_its_instant(codec, year, offset_s) -> None:
+    """RFC 3339 has only hours and minutes."""
+    at = datetime(year, 1, 1, tzinfo=timezone(timedelta(seconds=offset_s)))
+    for sent in (Event(at), Model(at=at)):
+        assert codec.decode(*codec.encode(sent), Event).at == at
+    assert codec.decode(*codec.encode({at: [at]}), dict[datetime, list[datetime]]) == {at: [at]}

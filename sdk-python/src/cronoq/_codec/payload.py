@@ -14,6 +14,7 @@ import re
 import sys
 import zlib
 from collections.abc import Callable, Sequence
+from datetime import datetime
 from typing import Any, Protocol
 
 import msgspec
@@ -21,6 +22,7 @@ import msgspec
 from cronoq._base_error import PayloadError
 
 from .leaves import leaves_of, may_have_bytes
+from .offsets import has_offset_seconds, with_whole_offsets
 from .pydantic import dump_model, model_base
 from .readers import (
     DECODE_ERRORS,
@@ -315,6 +317,7 @@ def _to_plain(value: Any) -> Any:
 
 _write_json = msgspec.json.Encoder(enc_hook=_to_plain).encode
 _encode_msgpack = msgspec.msgpack.Encoder(enc_hook=_to_plain).encode
+_TIME_SEPARATOR = ord("T")
 # A MessagePack float64 with all exponent bits set; other bytes may match by chance.
 _NON_FINITE = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
 
@@ -322,6 +325,11 @@ _NON_FINITE = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
 def _encode_json(value: Any) -> bytes:
     """Refuses NaN and the infinities, which msgspec writes as null."""
     encoded = _write_json(value)
+    if _TIME_SEPARATOR in encoded and has_offset_seconds(value, encoded):
+        plain = msgspec.to_builtins(
+            value, builtin_types=[datetime, msgspec.Raw], enc_hook=_to_plain
+        )
+        encoded = _write_json(with_whole_offsets(plain))
     if value is None or encoded.find(b"null") < 0:
         return encoded
     # A second pass in C is much cheaper than a walk in Python.

@@ -16,8 +16,10 @@ import math
 import sys
 import uuid
 from collections.abc import Callable, Mapping
+from datetime import datetime
 from typing import Any
 
+from .offsets import with_whole_offsets
 from .text_bytes import ANY_FIELD, WRITTEN, note_written, warn_of_text_bytes
 
 _SCALARS = frozenset({str, int, bool, type(None)})
@@ -71,12 +73,23 @@ def _restore(value: Any, dumped: Any, field: _Field) -> Any:
             return {key: _restore(value.get(key, item), part, field) for item, (key, part) in pairs}
     elif isinstance(value, bytes | bytearray) and isinstance(dumped, str):
         return note_written(value, dumped, field.key)
+    elif isinstance(value, datetime):
+        dumped = _restore_instant(value, dumped)
     elif hasattr(value, "get_secret_value") and dumped and dumped in (str(value), "*" * 10):
         raise ValueError(
             f"{field.name} is a secret and would arrive as asterisks; to store it with the task, "
             "give the field a serializer that returns get_secret_value()"
         )
     return dumped
+
+
+def _restore_instant(value: datetime, dumped: Any) -> Any:
+    if (whole := with_whole_offsets(value)) is value:
+        return dumped
+    import pydantic
+
+    dump = functools.partial(pydantic.TypeAdapter(datetime).dump_python, mode="json")
+    return dump(whole) if dumped == dump(value) else dumped
 
 
 def _restore_fields(model: Any, dumped: dict[str, Any]) -> dict[str, Any]:
