@@ -46,7 +46,7 @@ def count(attempt: Attempt, steps: int) -> int:
     """A long handler reports its progress and stops when asked."""
     for step in range(steps):
         if attempt.is_cancelled:
-            break
+            raise Retryable(attempt.cancel_reason)  # Returning would count as a success.
         attempt.progress(fraction=step / steps)
         time.sleep(0.1)
     return steps

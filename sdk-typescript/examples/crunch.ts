@@ -6,7 +6,10 @@ import { z } from "zod";
 serveThread(
   (limit, attempt) => {
     let sum = 0;
-    for (let n = 0; n < limit && !attempt.isCancelled; n += 1) {
+    for (let n = 0; n < limit; n += 1) {
+      if (attempt.isCancelled) {
+        throw new Error("stopped"); // A partial sum would count as a success.
+      }
       sum += n;
     }
     return sum;

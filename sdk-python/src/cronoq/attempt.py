@@ -163,7 +163,10 @@ class Attempt(JournalCalls):
 
     @property
     def is_cancelled(self) -> bool:
-        """True once the handler, or the step that asks, should stop; coroutines are cancelled."""
+        """True once the handler, or the step that asks, should stop; coroutines are cancelled.
+
+        Stop by raising: a value that is returned may be recorded as a success.
+        """
         return bool(self.cancel_reason)
 
     def wait_cancelled(self, timeout: Seconds | None = None) -> bool:
