@@ -22,7 +22,7 @@ from cronoq.celery._messages import warn_once
 from cronoq.celery._notes import read_note, write_note
 from cronoq.celery._outages import on_behalf_of
 from cronoq.celery._runner import Runner
-from cronoq.errors import QueueFullError
+from cronoq.errors import PermissionDeniedError, QueueFullError, TaskUnknownError
 from cronoq.views import AttemptRecord
 from cronoq.worker import Interrupted
 
@@ -171,6 +171,29 @@ def test_the_next_attempt_calls_only_the_hooks_that_are_left(monkeypatch, is_cut
     canvas.run_until_first_publish() if is_cut_off else canvas.run(canvas.parent)
     canvas.end("next attempt")
     assert (canvas.successes, len(canvas.tasks())) == (["parent"], 3)
+
+
+@pytest.mark.parametrize("shape", ["link", "chain", "retry"])
+def test_what_follows_runs_once_without_a_backend_or_errbacks(monkeypatch, shape):
+    monkeypatch.setattr("celery.canvas.Signature.on_error", lambda signature, _: signature)
+    canvas = Canvas(monkeypatch, shape, backend=None)
+    canvas.run_until_first_publish()
+    canvas.end("next attempt")
+    assert canvas.run_the_rest() == (["parent", *SHAPES[shape]], [])
+
+
+@pytest.mark.parametrize("error", [PermissionDeniedError, TaskUnknownError])
+def test_a_token_that_cannot_use_the_journal_stops_no_callback(monkeypatch, caplog, error):
+    canvas = Canvas(monkeypatch, "link", backend=None)
+
+    def deny(*_):
+        raise error("not for this token")
+
+    attempt = canvas.attempt(canvas.parent, 2)
+    monkeypatch.setattr(Client, "detail", deny)
+    monkeypatch.setattr(Client, "signal", deny)
+    assert Runner(canvas.app, "celery@test").run(attempt) == {"state": "SUCCESS"}
+    assert (len(canvas.tasks()), "not for this token" in caplog.text) == (3, True)
 
 
 def refuse(*_):

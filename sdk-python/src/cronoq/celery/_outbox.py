@@ -142,8 +142,7 @@ class Outbox:
     def claim(self, state: str, messages: list[Publish], result: Any) -> bool:
         """Stores the outcome; returns False if that has come too late."""
         request = self._request
-        if (outcomes := outcomes_of(request, self._attempt)) is None:
-            return True
+        outcomes = outcomes_of(request, self._attempt)
         result = _storable(request, result)
         self._claimed = Outcome(self._attempt.number, state, messages, result)
         try:
@@ -162,7 +161,8 @@ class Outbox:
                     raise exceptions.Reject(error, requeue=True) from error
                 logger.exception("cannot publish what follows %s", self._request.id)
         outcome, self._claimed = self._claimed, None
-        if outcome is not None and (outcomes := outcomes_of(self._request, self._attempt)):
+        if outcome is not None:
+            outcomes = outcomes_of(self._request, self._attempt)
             try:
                 (outcomes.withdraw if has_failed else outcomes.complete)(outcome)
             except Exception as error:  # noqa: BLE001 - it would repeat a task that has ended

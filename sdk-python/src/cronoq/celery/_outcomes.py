@@ -16,7 +16,13 @@ from celery.backends.base import DisabledBackend
 
 from cronoq import Attempt, TaskInfo
 from cronoq.blocking import Client
-from cronoq.errors import MailboxFullError, TaskEndedError, TaskUnknownError
+from cronoq.errors import (
+    MailboxFullError,
+    PermissionDeniedError,
+    TaskEndedError,
+    TaskUnknownError,
+    UnsupportedError,
+)
 from cronoq.views import TaskDetail
 
 from ._broker import broker_of
@@ -39,11 +45,11 @@ class Outcome(msgspec.Struct, frozen=True):
     is_complete: bool = False
 
 
-def outcomes_of(request: Any, task: Attempt | TaskInfo) -> Outcomes | None:
-    """Returns None if neither a result nor an errback could contradict what the task publishes."""
+def outcomes_of(request: Any, task: Attempt | TaskInfo) -> Outcomes:
+    """Returns where a task's outcomes are kept."""
     task_id = task.id if isinstance(task, TaskInfo) else task.task_id
     if isinstance(backend := request.task.backend, DisabledBackend):
-        return _InJournal(broker_of(request.app).client, task_id) if request.errbacks else None
+        return _InJournal(broker_of(request.app).client, task_id)
     # A Celery id may be used again, and so may the task ids of a server without a store.
     name = uuid.uuid5(uuid.NAMESPACE_OID, f"{task_id}/{task.key}/{task.tags.get(NONCE_TAG)}")
     return _InBackend(backend, f"outcome-{name}")
@@ -108,13 +114,19 @@ class _InJournal:
         try:
             self._add(_CLAIMED, outcome.attempt, msgspec.json.encode(outcome))
             content = _claims(self._detail()).get(outcome.attempt, b"")
-        except (TaskEndedError, TaskUnknownError):
+        except TaskEndedError:  # An unknown task may be one that the token does not see.
             return False
         if content is None:
             raise ValueError("together with the task, it exceeds max_message_bytes")
         return bool(content)
 
     def close(self, last_attempt: int) -> Outcome | None:
+        try:
+            return self._close(last_attempt)
+        except (PermissionDeniedError, TaskUnknownError, UnsupportedError):
+            return None  # A claim is refused too, and warns.
+
+    def _close(self, last_attempt: int) -> Outcome | None:
         detail = self._detail()
         # An attempt that has snoozed claims nothing more, and there may be any number of them.
         if (last_attempt, "snoozed") not in ((a.number, a.outcome) for a in detail.attempts):

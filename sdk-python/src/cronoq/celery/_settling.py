@@ -39,8 +39,9 @@ def settle(
     If there is none, the attempts up to `last_attempt` can no longer publish what follows the task.
     An outcome of which the server refuses a task is dropped, with `OperationalError` if asked for.
     """
-    if not last_attempt or (outcomes := outcomes_of(request, task)) is None:
+    if not last_attempt:
         return None
+    outcomes = outcomes_of(request, task)
     since = task.created_at if isinstance(task, TaskInfo) else None
     with resending(since):
         send_stored_body(request)
