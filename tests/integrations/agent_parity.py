@@ -1876,6 +1876,54 @@ async def values_that_are_set_back_after_a_parallel_call(world):
     return desk.is_busy, hasattr(desk, "note"), desk.show()
 
 
+def interrupted_loan(items, *, is_in_task=False, is_shared=False, is_early=False):
+    """Returns a case where "jam" sets values back after "tea" is recorded, and then runs again."""
+
+    async def function(world):
+        desk, has_begun, has_changed, is_recorded = Desk(), *(asyncio.Event() for _ in range(3))
+        desk.user, desk.busy = "ann", 0
+
+        async def borrow():
+            before = desk.user, desk.http, desk.spare.max_redirects
+            desk.user, desk.http, desk.spare.max_redirects = "root", desk.spare, 1
+            desk.busy += is_shared
+            has_changed.set()
+            await is_recorded.wait()
+            await asyncio.sleep(0)
+            desk.busy -= is_shared
+            desk.user, desk.http, desk.spare.max_redirects = before
+
+        async def add(item: str) -> None:
+            if item == "tea":
+                has_begun.set()
+                await has_changed.wait()
+                desk.busy, desk.chosen = desk.busy + 10, desk.spare
+                return
+            is_first = world.is_durable and next(world.counter) == 1
+            if is_first and not is_early:
+                await has_begun.wait()
+            await (asyncio.create_task(borrow()) if is_in_task else borrow())
+            if is_first:
+                raise OSError("try again")
+
+        async def note(_ctx, *, result, **_):
+            is_recorded.set()
+            return result
+
+        hooks = Hooks(after_tool_execute=note)
+        agent = world.agent(adding(*items), "$", tools=[add], capabilities=[hooks])
+        await agent.run("go", deps=desk)
+        return desk.user, desk.busy, desk.spare.max_redirects, desk.show()
+
+    function.__name__ = f"interrupted_loan_{items[0]}"
+    return function
+
+
+ORDERS = ("tea", "jam"), ("jam", "tea")
+loan_in_a_task = interrupted_loan(ORDERS[0], is_in_task=True)
+cached_row = in_turns("cached_row", dict, *[in_dict(lambda: row(1), tuple)] * 2)
+
+
 class Branch(Shop):
     """Adds to the declaration of its base."""
 
@@ -1884,6 +1932,7 @@ class Branch(Shop):
 
 CASES += (
     exchanged_objects,
+    cached_row,
     in_turns(
         "chosen_lock",
         lambda: {1: asyncio.Lock(), 2: asyncio.Lock()},
@@ -1901,6 +1950,7 @@ CASES += (
 )
 string_beside_a_client = keeping("string_beside_a_client", SECRET, queue.Queue())
 CHANGES_TO_REFUSE = (
+    *(interrupted_loan(one, is_shared=True) for one in ORDERS),
     in_turns("other_closure", Desk, setting("policy", times(2)), Desk.show),
     in_turns("closure_in_a_dict", Desk, lambda it: it.rules.update({1.5: times(2)})),
     in_turns("client_from_outside", Desk, setting("http", http_client(timeout=1)), Desk.show),
@@ -2082,6 +2132,7 @@ async def check_strict_runs():
         *(declared_client, declared_cookies, private_data_beside_a_private_client),
         *(settings_that_parallel_calls_change, own_run_ids_with_one_input),
         *(value_that_parallel_calls_and_a_hook_change, exchanged_objects),
+        *(*map(interrupted_loan, ORDERS), interrupted_loan(ORDERS[1], is_early=True)),
     ):
         plain = World(is_durable=False)
         expected = repr(await function(plain)), plain.effects
@@ -2095,6 +2146,8 @@ async def check_strict_runs():
         (in_turns("", http_client, get), 1, "transient(Client, 'cookies')"),
         (in_turns("", Desk, Desk.reconnect), 1, "transient(Desk, 'http')"),
         (in_turns("", Desk, setting("policy", times(2))), 1, "transient(Desk, 'policy')"),
+        (loan_in_a_task, 1, "sequential=True"),
+        (cached_row, 1, "put a new Row"),
         (public_client, 1, "transient(Kiosk, 'http')"),
         (in_turns("", Till, connected(bool)), 1, "transient(Till, '_client')"),
         (in_turns("", Api, Api.call), 1, "Api.__cronoq_transient__"),
@@ -2128,7 +2181,8 @@ async def main():
         *(run_with_another_id, runs_with_their_own_ids),
         *(string_beside_a_client, public_client, other_client, declared_client, declared_cookies),
         in_turns("new_private_client", Till, lambda it: it.keep(None)),
-        *(result_without_its_type, result_by_default),
+        *(result_without_its_type, result_by_default, loan_in_a_task, cached_row),
+        in_turns("similar_client", Desk, setting("spare", http_client(headers={"region": "eu"}))),
     )
     warned = {one.__name__: await warnings_of(one) for one in doubtful}
     message, _ = await durably(lambda world: agents_with_one_run_id(world, "acb"))

@@ -12,6 +12,7 @@ from pydantic_ai import durable_exec as durable
 from cronoq.steps._execution import Withdrawn
 
 from . import _results
+from ._authors import in_turns
 from ._deps import Call, deps_log, without_changes
 from ._failures import FAILURES, Failure, raise_recorded
 from ._names import current_attempt, current_names
@@ -81,7 +82,10 @@ class _BoundStep:
         async def body() -> Any:
             with log.running(name, meter) as call:
                 tries.append(call)
-                outcome = await operation.handler(params)
+                execution = operation.handler(params)
+                if isinstance(kind, durable.ToolsetCallToolId):
+                    execution = in_turns(execution, lambda: log.turn_of(call))
+                outcome = await execution
                 dumped = codec.dump(outcome)
             if isinstance(kind, durable.ToolsetCallToolId):
                 dumped = _results.with_types(

@@ -6,8 +6,8 @@ process, is not set back.
 
 Parallel calls see each other's changes, and may be replayed in another order. Their changes are
 therefore made when all have been replayed, in the order of their records. If one of them has no
-record, runs again and changes `deps`, that change may be in the other's record already, and the
-task fails.
+record and runs again, its changes may be in the other's record already. Unless `_authors` tells
+them apart, the task fails.
 
 Hooks run again in a replay, but not between the changes of parallel calls as they did. So the
 values that such calls have changed are recorded once more when all calls and hooks of a node are
@@ -24,16 +24,18 @@ import asyncio
 import contextlib
 import itertools
 import threading
+import time
 import types
 import weakref
 from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator
+from concurrent.futures import Future
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypeAlias
 
 from cronoq.steps._journal import Journal
 
-from . import _changes, _order, _references, _restoring, _snapshots
+from . import _authors, _changes, _order, _references, _restoring, _snapshots
 from ._changes import Change, declaration_for, doubt_about, is_declared, place_of
 from ._clients import is_restorable
 from ._foreign import IncomparableError
@@ -45,8 +47,11 @@ from ._unrestored import about_object, current_losses, foresee, warn
 from ._usage import Meter
 
 _KEY = "cronoq_deps"
+_HOOK = ""
 HOLD_S = 0.05
 """The longest time for which the event loop waits for a hook's thread; see `DepsLog.holding`."""
+OBSERVING_S = 0.25
+"""The processor time after which a call's turns are no longer observed; see `DepsLog.turn_of`."""
 
 HOOKS_LOG = ContextVar["DepsLog | None"]("cronoq.pydantic_ai.hooks_log", default=None)
 """The log of the tool call whose hooks may be running."""
@@ -64,6 +69,7 @@ class Call:
         written: See `Losses.checking`.
         parts: Those of clients that a call beside it has recorded; it may set them back.
         interim: Likewise the paths that each such call has recorded, after `deps` as it left them.
+        authors: The paths that changed while it ran, with the calls that may have changed them.
     """
 
     name: str
@@ -74,7 +80,15 @@ class Call:
     written: list[list[Any]] = field(default_factory=list)
     parts: list[list[Any]] = field(default_factory=list)
     interim: list[tuple[Snapshot, list[list[Any]]]] = field(default_factory=list)
+    authors: list[tuple[list[list[Any]], set[str]]] = field(default_factory=list)
+    observing_s: float = 0
     record: dict[str, Any] | None = None
+
+    def authors_of(self, change: Change) -> set[str]:
+        """The calls that may have changed the same place while it ran; none if nothing showed."""
+        path = change["path"] + change.get("part", [])
+        seen = [] if "keys" in change else self.authors
+        return {name for paths, names in seen if _touches(path, paths) for name in names}
 
     def changes_until(self, now: Snapshot) -> list[Change]:
         """Includes the values that it has set back after a call beside it recorded them."""
@@ -147,6 +161,9 @@ class DepsLog:
         self._numbers = itertools.count()
         self._running: list[Call] = []
         self._watching: list[Call] = []
+        self._ended: list[Call] = []  # since the last `settle`, like the next two
+        self._threads: list[Future[Any]] = []
+        self._of_others: list[_Replayed] = []
         self._pending: list[_Replayed] = []
         self._replayed: list[_Replayed] = []  # since the last `settle`
         self._made: list[_Replayed] = []
@@ -217,6 +234,30 @@ class DepsLog:
         finally:
             self._end_hooks_of(task)
 
+    def note_thread(self, thread: Future[Any]) -> None:
+        """Notes a plain tool or hook, which may change `deps` during another call's turn."""
+        self._threads.append(thread)
+
+    @contextlib.contextmanager
+    def turn_of(self, call: Call) -> Iterator[None]:
+        """Surrounds what a tool does between two waits, to tell its changes from others."""
+
+        def observe(author: Call | None) -> None:
+            start = time.thread_time()
+            self._observe(author=author)
+            call.observing_s += time.thread_time() - start
+
+        is_needed = len(self._running) > 1 or self._of_others
+        is_alone = all(one.done() for one in self._threads)
+        if not (is_needed and is_alone and call.observing_s < OBSERVING_S):
+            yield
+            return
+        observe(None)
+        try:
+            yield
+        finally:
+            observe(call)
+
     def is_in_hooks(self) -> bool:
         """Whether the current task runs the hooks of a tool, and not the tool."""
         return asyncio.current_task() in self._in_hooks
@@ -266,7 +307,7 @@ class DepsLog:
             if self._running:
                 self._observe(by_hooks=True)
 
-    def _observe(self, *, by_hooks: bool = False) -> Snapshot:
+    def _observe(self, *, by_hooks: bool = False, author: Call | None = None) -> Snapshot:
         """Takes a snapshot, and notes who has made the changes since the last one."""
         last, self._seen = self._seen, self.snapshot()
         paths = [path for path, _, _ in _changes.changed(last, self._seen)] if last else []
@@ -276,6 +317,12 @@ class DepsLog:
         else:
             for call in self._running:
                 call.suspected += paths
+        if last and self._running:
+            paths = [*paths, *_authors.opaque_changes(last, self._seen, [])]
+            names = {one.name for one in ([author] if author else self._running)}
+            for call in self._running if paths else ():
+                # What a hook has changed cannot be left to another call.
+                call.authors.append((paths, {call.name, _HOOK} if by_hooks else names))
         return self._seen
 
     def snapshot(self) -> Snapshot:
@@ -318,7 +365,9 @@ class DepsLog:
                 self.finish(call)
             finally:
                 self._running.remove(call)
+        self._ended.append(call)
         self._require_no_repeat(name)
+        self._check_authors(call)
 
     def finish(self, call: Call) -> None:
         """Gives a call the record of the changes since it began."""
@@ -343,15 +392,18 @@ class DepsLog:
             # A call that has ended may still wait for its record, and run its hooks later.
             if beside or len(self._watching) > 1:
                 self._mark_parallel(call, changes)
+                for one in (*changes, *parts):
+                    authors = call.authors_of(one) or {call.name, *beside}
+                    _authors.mark(one, call.name, authors - {_HOOK})
             self._changed_by[call.name] = [
-                one["path"] for one in changes if not one.keys() & {"by_hook", "is_client"}
+                one["path"] for one in changes if not one.keys() & {"by", "by_hook", "is_client"}
             ]
             for other in self._running:
                 other.interim.append((now, self._changed_by[call.name]))
         foresee(self._deps, call.name, changes, parts)
+        for path in _changes.reconnected(call.before, now):
+            warn(call.name, about_object(self._deps, call.name, {"path": path}))
         if IS_STRICT.get():
-            for path in _changes.reconnected(call.before, now):
-                doubt(about_object(self._deps, call.name, {"path": path}))
             _doubt_clients(sorted(opaque))
 
     def _mark_parallel(self, call: Call, changes: list[Change]) -> None:
@@ -364,6 +416,9 @@ class DepsLog:
             for node in self._nodes.values():
                 node.parallel.append(change["path"])
                 change["node_start"] = node.before.at(change["path"]).digest()
+                # A call beside it may have moved the object before this one began.
+                if "reference" in change and len(self._nodes) == 1:
+                    change["node_held"] = _references.held_in(node.before, change["reference"])
 
     def restore(self, name: str, meter: Meter, recorded: Any) -> Any:
         """Takes the changes from what an earlier attempt recorded; returns the value."""
@@ -384,14 +439,18 @@ class DepsLog:
                 for key in ("changes", "clients")
             )
             self._replayed += replayed
+            self._of_others += [
+                one for one in (*replayed, *parts) if one.change.keys() & {"by", "suspects"}
+            ]
             for path in noted.get("written", ()):
                 current_losses().note_reached(self._deps, path)
             for part in parts:
-                self._restore_part(part)
+                if "by" not in part.change:
+                    self._restore_part(part)
             _doubt_clients(noted.get("created", ()))
             if "usage" in noted:
                 meter.replay(noted["usage"])
-            self._pending += [one for one in replayed if "by_hook" not in one.change]
+            self._pending += [one for one in replayed if not one.change.keys() & {"by", "by_hook"}]
             for node in self._nodes.values():
                 parallel = [one for one in replayed if "node_start" in one.change]
                 node.replayed += parallel
@@ -434,6 +493,25 @@ class DepsLog:
             path = one.change["path"]
             if _touches(path, changed) and self._digest(path) != one.change["after"]:
                 raise _entangled(one.name)
+        while self._ended:
+            self._check_authors(self._ended.pop())
+        self._of_others.clear()
+        self._threads = [one for one in self._threads if not one.done()]
+
+    def _check_authors(self, call: Call) -> None:
+        """Checks the records that may have a change from an earlier run of this call."""
+        for one in self._of_others:
+            change, authors = one.change, call.authors_of(one.change)
+            is_suspect = call.name in change.get("suspects", ())
+            if is_suspect and authors == {call.name} and "part" not in change:
+                raise _entangled(one.name)
+            # If it does not repeat its change, a thread of the other call may have made that.
+            if is_suspect or (call.name in change.get("by", ()) and not authors):
+                doubt(
+                    f"{place_of(change['path'])} changed during parallel calls, one of which ran "
+                    "again, and their changes cannot be recorded apart; declare tools that "
+                    "change deps with sequential=True"
+                )
 
     def _drop_pending(self) -> list[_Replayed]:
         """Gives up the changes to values that seem to have outlived the last attempt."""
@@ -498,10 +576,10 @@ class DepsLog:
     def _find_again(self, change: Change, start: Snapshot) -> bool:
         """Whether the place now has the object that the call put there."""
         if "reference" in change:
-            value = _references.resolve(
-                change["reference"], start, lambda path: current_losses().is_lost(start, path)
-            )
-            return _restoring.put(self._deps, change, value)
+            for node in self._nodes.values() if len(self._nodes) == 1 else ():
+                for held in change.get("node_held", ()):
+                    _resolve(held, node.before)  # Its token now leads to that object.
+            return _restoring.put(self._deps, change, _resolve(change["reference"], start))
         present = _snapshots.find(self._deps, change["path"])
         return "token" in change and change["token"] == _references.token_of(present)
 
@@ -550,6 +628,10 @@ class DepsLog:
         for name, change, start in detached:
             if not _restoring.share_detached(self._deps, change, start):
                 raise _unrecordable(name, change)
+
+
+def _resolve(reference: list[Any], start: Snapshot) -> Any:
+    return _references.resolve(reference, start, lambda path: current_losses().is_lost(start, path))
 
 
 def _doubt_clients(clients: Iterable[tuple[str, str]]) -> None:

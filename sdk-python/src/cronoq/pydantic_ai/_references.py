@@ -164,6 +164,17 @@ class Identities:
         raise _values.NotRecordableError
 
 
+def held_in(start: Snapshot, reference: list[Any]) -> list[list[Any]]:
+    """References to the same objects, by their places in an earlier snapshot."""
+    text = repr(reference)
+    tokens = {id(one): token for token, one in _objects_by_token().items()} | _TOKENS
+    return [
+        ["held", path, one.digest(), token]
+        for key, (path, one) in first_places(start).items()
+        if (token := tokens.get(key)) and token in text
+    ]
+
+
 def paired_members(was: Snapshot, now: Snapshot) -> list[tuple[Any, Snapshot, Snapshot]]:
     """Each key of either, with what both have there."""
     return [(key, was.at([key]), now.at([key])) for key in members_of(was) | members_of(now)]

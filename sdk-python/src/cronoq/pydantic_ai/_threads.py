@@ -54,6 +54,8 @@ class _TrackingExecutor(concurrent.futures.Executor):
             starter.add_done_callback(_STARTERS.discard)
         if not is_hook:
             self._of_tools = {one for one in self._of_tools if not one.done()} | {future}
+        if log is not None:
+            log.note_thread(future)
         track_thread(self._run, future)
         return future
 

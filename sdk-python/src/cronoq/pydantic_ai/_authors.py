@@ -1,0 +1,57 @@
+"""Tells which of several parallel calls has changed a value, in case one of them runs again.
+
+Async tools take turns, so a change between two waits of one is its own. Any running call may have
+made another change, such as that of a thread. A recorded change names the other calls in `by` if
+only they have made it, and a replay leaves it to them. Otherwise it names them in `suspects`.
+"""
+
+from __future__ import annotations
+
+import types
+from collections.abc import Awaitable, Callable, Generator, Iterator
+from contextlib import AbstractContextManager
+from typing import Any
+
+from ._changes import Change
+from ._references import paired_members
+from ._snapshots import COLLECTIONS, Snapshot
+
+
+@types.coroutine
+def in_turns(
+    execution: Awaitable[Any], turn: Callable[[], AbstractContextManager[None]]
+) -> Generator[Any, Any, Any]:
+    """Awaits something, and surrounds each stretch between its waits."""
+    steps = execution.__await__()
+    resume: Any = steps.send
+    given: Any = None
+    while True:
+        with turn():
+            try:
+                awaited = resume(given)
+            except StopIteration as end:
+                return end.value
+        try:
+            resume, given = steps.send, (yield awaited)
+        except BaseException as error:  # noqa: BLE001 - it is passed on to the execution
+            resume, given = steps.throw, error
+
+
+def opaque_changes(old: Snapshot, new: Snapshot, path: list[Any]) -> Iterator[list[Any]]:
+    """The places with another opaque object or setting, which a snapshot's text does not show."""
+    if not (old.is_opaque or new.is_opaque):
+        return
+    if old.value is not new.value and not isinstance(new.value, COLLECTIONS):
+        yield path
+        return
+    was, now = old.state or {}, new.state or {}
+    yield from ([*path, *part] for part in was | now if was.get(part) != now.get(part))
+    for key, before, after in paired_members(old, new):
+        yield from opaque_changes(before, after, [*path, key])
+
+
+def mark(change: Change, own: str, authors: set[str]) -> None:
+    """Names the others who may have made a change. A lost value has its own checks."""
+    is_restored = change.keys() & {"value", "state", "removed", "reference", "attributes", "moved"}
+    if is_restored and "by_hook" not in change and (others := sorted(authors - {own})):
+        change["suspects" if own in authors else "by"] = others
