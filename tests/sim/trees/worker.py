@@ -91,7 +91,7 @@ class TreeWorker(Worker):
         return program(lease.spec.kind, payload, b"%d.%d" % (lease.task_id, lease.generation))
 
     async def _handle(self, lease: effects.Lease) -> events.Report:
-        if lease.spec.kind == HANGS and lease.attempt == 1:
+        if lease.spec.kind == HANGS and lease.attempt == 1 and not lease.put_back:
             self._hanging.add(lease.lease)
             await asyncio.Event().wait()
         report = await super()._handle(lease)

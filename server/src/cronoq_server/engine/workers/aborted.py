@@ -45,7 +45,7 @@ def hold_permits(unit: UnitOfWork, task: Task) -> HeldPermits:
 
 
 def handler_left_running(unit: UnitOfWork, session: Session, lease: int) -> None:
-    """A worker exits without having stopped a handler: it counts as running for one more TTL."""
+    """Nobody will report the end of this handler: it counts as running for one more TTL."""
     attempt = session.leases.get(lease)
     if attempt is not None:
         task = attempt.task

@@ -20,7 +20,7 @@ from cronoq_server.engine.model import SECOND, ErrorReason, Outcome, Refusal
 from cronoq_server.engine.placement.worker_index import CHANGES_LABEL, EXTENDED_LABEL, JOURNAL_LABEL
 from cronoq_server.engine.steps.journal import CHANGES_PROTOCOL, EXTENDED_PROTOCOL, JOURNAL_PROTOCOL
 from cronoq_server.engine.workers import prefetch
-from cronoq_server.engine.workers.aborted import handler_ended, renew_permits
+from cronoq_server.engine.workers.aborted import handler_ended, handler_left_running, renew_permits
 from cronoq_server.engine.workers.attempts import fail_retryable, give_back
 from cronoq_server.engine.workers.isolation import is_suspect
 
@@ -167,11 +167,13 @@ def _resume_aborted(unit: UnitOfWork, old: Session, session: Session, named: set
 
     A worker never reports the end of a lease that is not adopted, so these are adopted and
     aborted again. Not so one with a dropped step: its worker would read `reports_seen` before the
-    abort, and take the step for durable.
+    abort, and take the step for durable. It counts as running for one more lease TTL instead.
     """
     adopted = []
     for lease, held in list(old.stuck.items()):
         if lease not in named or lease in old.unrecorded:
+            if lease in named:
+                handler_left_running(unit, old, lease)
             handler_ended(unit, old, lease)
             continue
         session.stuck[lease] = held
