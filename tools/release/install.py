@@ -26,7 +26,7 @@ BUILD_SETTINGS = {
     "npm_config_audit": "false",
     "npm_config_prefer_offline": "true",
     # With the SDK's profile and locked versions, Rust's dependencies are already compiled.
-    "CARGO_PROFILE_DEV_DEBUG": "line-tables-only",
+    "CARGO_PROFILE_DEV_DEBUG": "false",
 }
 FIXTURE_TEST = "def test_fixture(cronoq_server):\n    cronoq_server.advance_blocking(60)\n"
 MANIFEST = """\
