@@ -22,7 +22,7 @@ from cronoq.celery._messages import warn_once
 from cronoq.celery._notes import read_note, write_note
 from cronoq.celery._outages import on_behalf_of
 from cronoq.celery._runner import Runner
-from cronoq.errors import PermissionDeniedError, QueueFullError, TaskUnknownError
+from cronoq.errors import PermissionDeniedError, QueueFullError
 from cronoq.views import AttemptRecord
 from cronoq.worker import Interrupted
 
@@ -182,12 +182,19 @@ def test_what_follows_runs_once_without_a_backend_or_errbacks(monkeypatch, shape
     assert canvas.run_the_rest() == (["parent", *SHAPES[shape]], [])
 
 
-@pytest.mark.parametrize("error", [PermissionDeniedError, TaskUnknownError])
-def test_a_token_that_cannot_use_the_journal_stops_no_callback(monkeypatch, caplog, error):
+@pytest.mark.parametrize("shape", ["link", "retry"])
+def test_a_task_that_was_deleted_meanwhile_publishes_nothing(monkeypatch, shape):
+    canvas = Canvas(monkeypatch, shape, backend=None)
+    canvas.meanwhile = lambda: (client.cancel(canvas.parent), client.delete(canvas.parent))
+    canvas.run(canvas.parent)
+    assert (canvas.tasks(), canvas.errors) == ([], [])
+
+
+def test_a_token_that_cannot_use_the_journal_stops_no_callback(monkeypatch, caplog):
     canvas = Canvas(monkeypatch, "link", backend=None)
 
     def deny(*_):
-        raise error("not for this token")
+        raise PermissionDeniedError("not for this token")
 
     attempt = canvas.attempt(canvas.parent, 2)
     monkeypatch.setattr(Client, "detail", deny)

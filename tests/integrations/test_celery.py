@@ -32,6 +32,7 @@ TOKENS = """
 auth.tokens = [
   {token = "the-web-apps-token", role = "client"},
   {token = "the-one-queues-token", role = "client", pools = ["celery"]},
+  {token = "the-one-tenants-token", role = "client", tenant = "a"},
   {token = "the-workers-token", role = "worker"},
   {token = "the-operators-token", role = "admin"},
 ]

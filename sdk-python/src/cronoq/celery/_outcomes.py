@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 from celery.backends.base import DisabledBackend
 
-from cronoq import Attempt, TaskInfo
+from cronoq import Attempt, TaskFilter, TaskInfo
 from cronoq.blocking import Client
 from cronoq.errors import (
     MailboxFullError,
@@ -49,7 +49,7 @@ def outcomes_of(request: Any, task: Attempt | TaskInfo) -> Outcomes:
     """Returns where a task's outcomes are kept."""
     task_id = task.id if isinstance(task, TaskInfo) else task.task_id
     if isinstance(backend := request.task.backend, DisabledBackend):
-        return _InJournal(broker_of(request.app).client, task_id)
+        return _InJournal(broker_of(request.app).client, task_id, task)
     # A Celery id may be used again, and so may the task ids of a server without a store.
     name = uuid.uuid5(uuid.NAMESPACE_OID, f"{task_id}/{task.key}/{task.tags.get(NONCE_TAG)}")
     return _InBackend(backend, f"outcome-{name}")
@@ -107,15 +107,18 @@ class _InJournal:
     A signal's name is an event and the attempt's number. A task that has ended takes none.
     """
 
-    def __init__(self, client: Client, task_id: int) -> None:
-        self._client, self._task_id = client, task_id
+    def __init__(self, client: Client, task_id: int, task: Attempt | TaskInfo) -> None:
+        self._client, self._task_id, self._task = client, task_id, task
 
     def claim(self, outcome: Outcome) -> bool:
         try:
             self._add(_CLAIMED, outcome.attempt, msgspec.json.encode(outcome))
             content = _claims(self._detail()).get(outcome.attempt, b"")
-        except TaskEndedError:  # An unknown task may be one that the token does not see.
+        except TaskEndedError:
             return False
+        except TaskUnknownError:
+            self._require_access()
+            return False  # It has been deleted.
         if content is None:
             raise ValueError("together with the task, it exceeds max_message_bytes")
         return bool(content)
@@ -147,6 +150,15 @@ class _InJournal:
     def withdraw(self, outcome: Outcome) -> None:
         with contextlib.suppress(TaskEndedError, MailboxFullError):
             self._add(_WITHDRAWN, outcome.attempt)
+
+    def _require_access(self) -> None:
+        """Raises `PermissionDeniedError` if the task may be hidden from the token."""
+        # A lease does not name its tenant. A token that is bound to one may not list two.
+        wanted = TaskFilter(keys=[self._task.key], pools=[self._task.pool], tenants=["a", "b"])
+        try:
+            while_leased(lambda: list(self._client.list(wanted)))
+        except PermissionDeniedError as error:
+            raise PermissionDeniedError("the token may not use its queue or all tenants") from error
 
     def _add(self, event: str, number: int, content: bytes = b"") -> None:
         while_leased(lambda: self._client.signal(self._task_id, f"{event}:{number}", content))

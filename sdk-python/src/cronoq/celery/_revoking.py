@@ -50,6 +50,11 @@ def _receipt_id(task: TaskInfo) -> str:
     return f"revoked-task-{uuid.uuid5(uuid.NAMESPACE_OID, f'{task.tags[ID_TAG]}/{task.id}')}"
 
 
+def _found_id(celery_id: str, task_id: int) -> str:
+    """Says that `revoke` has found a task, and so has left a mark in its shard."""
+    return f"revoked-found-{uuid.uuid5(uuid.NAMESPACE_OID, f'{celery_id}/{task_id}')}"
+
+
 def _mark_key(task_id: str) -> str:
     return f"revoked:{first_key(task_id)}"
 
@@ -97,7 +102,9 @@ def _is_revoked_elsewhere(app: Any, client: Client, attempt: Attempt, task_id: s
             f"tasks of the queue {attempt.pool} may run even if revoked ahead ({gap}): "
             "name the queue in task_queues or task_routes, in every process"
         )
-    return bool(gap) and has_revocation(app, task_id)
+    if not gap or not has_revocation(app, task_id):
+        return False
+    return bool(app.backend.get_state(_found_id(task_id, attempt.task_id)) != states.REVOKED)
 
 
 def _shards_in_force(client: Client, attempt: Attempt, marks: list[TaskInfo]) -> set[int]:
@@ -162,6 +169,8 @@ def _revoke(
     live = TaskFilter(tags={ID_TAG: task_id}, statuses=_LIVE)
 
     def cancel(task: TaskInfo) -> None:
+        if has_backend and shard_of(task.id):
+            app.backend.mark_as_revoked(_found_id(task_id, task.id))
         if is_reserved(task) and not terminate:
             _mark_reserved(client, task, task_id)  # It finds this if it starts before the cancel.
             cancel_reserved(task)
