@@ -70,14 +70,22 @@ func correctedMap(pairs reflect.Value) (made reflect.Value, isChanged bool) {
 	}
 	for key, held := range pairs.Seq2() {
 		item, isNew := corrected(held)
-		if !isNew {
+		newKey, isMoved := corrected(key)
+		if !isNew && !isMoved {
 			continue
+		}
+		if !isNew {
+			item = held
 		}
 		if !isChanged {
 			made, isChanged = reflect.MakeMapWithSize(pairs.Type(), pairs.Len()), true
 			for key, item := range pairs.Seq2() {
 				made.SetMapIndex(key, item)
 			}
+		}
+		if isMoved {
+			made.SetMapIndex(key, reflect.Value{})
+			key = newKey
 		}
 		made.SetMapIndex(key, item)
 	}

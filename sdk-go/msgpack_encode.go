@@ -158,6 +158,9 @@ func (w *msgpackWriter) writeMap(pairs reflect.Value, depth int) error {
 		case key.Kind() == reflect.String:
 			key = reflect.ValueOf(key.String())
 		case infoOf(key.Type()).writesText:
+			if moved, isMoved := corrected(key); isMoved {
+				key = moved
+			}
 			text, err := textOf(key)
 			if err != nil {
 				return err

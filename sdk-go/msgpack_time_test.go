@@ -34,3 +34,17 @@ func TestJSON_KeepsTheInstantOfAnOffsetWithSeconds(t *testing.T) {
 		}
 	}
 }
+
+func TestCodecs_KeepTheInstantOfAKey(t *testing.T) {
+	at := time.Date(1971, 1, 1, 0, 0, 0, 0, time.FixedZone("", -2670))
+	for held, sent := range map[string]any{"1": map[time.Time]int{at: 1}, "[]": map[*time.Time][]int{&at: nil}, "[2]": map[time.Time][]int{at: {2}}} {
+		payload, _, err := encodeJSON(sent)
+		if err != nil || string(payload) != `{"1971-01-01T00:00:30-00:44":`+held+"}" {
+			t.Errorf("%v became %s, %v", sent, payload, err)
+		}
+		payload, _, err = MsgpackCodec{}.Encode(sent)
+		if err != nil || !strings.Contains(string(payload), "00:00:30-00:44") {
+			t.Errorf("%v became %q, %v", sent, payload, err)
+		}
+	}
+}

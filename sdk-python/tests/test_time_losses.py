@@ -2,13 +2,13 @@
 
 import dataclasses
 from datetime import UTC, datetime, time, timedelta, timezone
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 import pydantic
 import pytest
 
-from cronoq import JsonCodec, MsgpackCodec
+from cronoq import JsonCodec, MsgpackCodec, PayloadError
 from cronoq._codec import times
 
 EAST = datetime(2020, 1, 1, tzinfo=timezone(timedelta(hours=2)))
@@ -128,3 +128,26 @@ def test_an_offset_with_seconds_keeps_its_instant(codec, year, offset_s) -> None
     for sent in (Event(at), Model(at=at)):
         assert codec.decode(*codec.encode(sent), Event).at == at
     assert codec.decode(*codec.encode({at: [at]}), dict[datetime, list[datetime]]) == {at: [at]}
+    keyed = pydantic.RootModel[dict[datetime, int]]({at: 1, EAST: 2})
+    assert codec.decode(*codec.encode(keyed), type(keyed)) == keyed
+
+
+@pytest.mark.parametrize("codec", [JsonCodec(), MsgpackCodec()], ids=["json", "pack"])
+@pytest.mark.parametrize("end", ["99Z", "", "9"])
+def test_any_number_of_ends_of_a_day_beside_strings(codec, end) -> None:
+    """The last string has a fraction that could be taken for the number of a time."""
+    clock = "23:59:59.9999999" + end
+    text, other = "2020-01-31T" + clock, "23:59:59.9999994Z"
+    at = END_OF_JANUARY.replace(tzinfo=UTC if "Z" in end else None)
+    sent = codec.encode([[text, text, clock, other]] * 100)
+    read = codec.decode(*sent, list[tuple[str, datetime, time, str]])
+    assert read == [(text, at, at.timetz(), other)] * 100
+
+
+def test_an_end_of_a_day_that_cannot_be_cut_is_refused() -> None:
+    """The type rejects every other fraction in its string, which alone is no reason."""
+    codec, text = JsonCodec(), "23:59:59.999999999"
+    wanted = tuple[Literal["23:59:59.999999999"], time]
+    assert codec.decode(*codec.encode([text, "01:00:00"]), wanted) == (text, time(1))
+    with pytest.raises(PayloadError, match="next second"):
+        codec.decode(*codec.encode([text, text]), wanted)

@@ -69,8 +69,12 @@ def _restore(value: Any, dumped: Any, field: _Field) -> Any:
         if hasattr(value, "__pydantic_fields__") or dataclasses.is_dataclass(value):
             return _restore_fields(value, dumped)
         if isinstance(value, Mapping) and len(value) == len(dumped):
-            pairs = zip(value.values(), dumped.items(), strict=True)
-            return {key: _restore(value.get(key, item), part, field) for item, (key, part) in pairs}
+            return {
+                _restore_instant(own, key) if isinstance(own, datetime) else key: (
+                    _restore(value.get(key, item), part, field)
+                )
+                for (own, item), (key, part) in zip(value.items(), dumped.items(), strict=True)
+            }
     elif isinstance(value, bytes | bytearray) and isinstance(dumped, str):
         return note_written(value, dumped, field.key)
     elif isinstance(value, datetime):

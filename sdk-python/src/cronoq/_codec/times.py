@@ -12,9 +12,9 @@ from __future__ import annotations
 import contextlib
 import logging
 import re
+from collections import Counter
 from collections.abc import Callable, Iterator
 from datetime import datetime, time, timedelta
-from itertools import islice
 from typing import Any
 
 import msgspec
@@ -35,7 +35,14 @@ _FINER_TEXT = re.compile(rb"\.(?:(?<=\d\d:\d\d:\d\d\.)|(?=\d++S))\d{6}0*[1-9]")
 _TIMESTAMP = re.compile(rb"\xff(?:(?<=[\xd6\xd7]\xff)|(?<=\xc7\x0c\xff))")
 _FRACTIONAL_TIMESTAMP = re.compile(rb"\xff(?:(?<=\xd7\xff)|(?<=\xc7\x0c\xff))")
 _OFFSET_TEXT = re.compile(rb":(?<=[+-]\d\d:)")
-_CARRYING_TEXT = re.compile(rb"\.999999(?<=\d\d:\d\d:\d\d\.999999)[5-9](?=\d*+[Z+\x22-]|\d\d)")
+# In MessagePack a number may follow six digits, so the last two forms look at the string's length.
+_CARRYING_TEXT = re.compile(
+    rb"\.999999(?<=\d\d:\d\d:\d\d\.999999)[5-9]"
+    rb"(?=\d*+[Z+\x22-]|\d\d|(?<=[\xbb\xbc]\d{4}-.{22})|(?<=[\xb0\xb1].{16}))"
+)
+_SEVEN_DIGITS = re.compile(rb"\.(?<=\d\d:\d\d:\d\d\.)\d{7}")
+_CUT_TEXT = b".9999990"
+_FIRST_CARRY = 9_999_995
 # The 64-bit and 96-bit forms from 999 999 488 nanoseconds on.
 _CARRYING_TIMESTAMP = re.compile(
     rb"\xff(?:(?<=\xd7\xff)\xee\x6b[\x20-\x27]|(?<=\xc7\x0c\xff)\x3b\x9a[\xc8\xc9])"
@@ -43,7 +50,6 @@ _CARRYING_TIMESTAMP = re.compile(
 _CUT_TIMESTAMP = {b"\xff\xee\x6b": b"\xff\xee\x6b\x19", b"\xff\x3b\x9a": b"\xff\x3b\x9a\xc7"}
 """Their first bytes, and those of an instant that rounds down to 999 999 microseconds."""
 _SHORT_BYTES = 512
-_TRIALS_MAX = 32
 _NOT_COMPARABLE = (RecursionError, OverflowError, TypeError, ValueError)
 _STAND_IN_TYPE = 127
 _NS_PER_US = 1000
@@ -76,8 +82,7 @@ def checking_digits(
             payload = without_carries(payload)
         value = decode(payload)
         if not has_model and _CARRYING_TEXT.search(payload):  # Pydantic cuts a text itself.
-            with contextlib.suppress(*_NOT_COMPARABLE):
-                value = _read_cut(decode, payload, value, is_json=is_json)
+            value = _read_cut(decode, payload, value, is_json=is_json)
         if _DIGITS not in _warned and _FINER_TEXT.search(payload):
             _warn_once(_DIGITS)
         if not is_json:
@@ -91,21 +96,30 @@ def _read_cut(
     decode: Callable[[bytes], Any], payload: bytes, rounded: Any, *, is_json: bool
 ) -> Any:
     """Reads again with smaller fractions, except for those that `rounded` has kept as they are."""
-    # In the payload's format, since the pattern looks at what follows a string.
     encode = msgspec.json.encode if is_json else msgspec.msgpack.encode
 
-    def kept_fractions(value: Any) -> int:
-        return len(_CARRYING_TEXT.findall(encode(value, enc_hook=str)))
+    def kept_fractions(value: Any) -> Counter[bytes]:
+        return Counter(_SEVEN_DIGITS.findall(encode(value, enc_hook=str)))
 
-    cut = decode(_CARRYING_TEXT.sub(b".9999990", payload))
-    if kept_fractions(cut) == (kept := kept_fractions(rounded)):
-        return cut
-    # A string has one too. Only a trial shows which, so their number is bounded.
-    for found in islice(_CARRYING_TEXT.finditer(payload), _TRIALS_MAX):
-        trial = payload[: found.end() - 1] + b"0" + payload[found.end() :]
-        if kept_fractions(cut := decode(trial)) == kept:
-            payload, rounded = trial, cut
-    return rounded
+    try:
+        kept = kept_fractions(rounded)
+    except _NOT_COMPARABLE:
+        return rounded
+    cut_payload, count = _CARRYING_TEXT.subn(_CUT_TEXT, payload)
+    try:
+        if kept_fractions(cut := decode(cut_payload)) == kept:
+            return cut
+        # A string has one too. Each gets a fraction of its own, so that decoding shows which.
+        numbers = [b".%07d" % each for each in range(_FIRST_CARRY - count, _FIRST_CARRY)]
+        unused = iter(numbers)
+        numbered = _CARRYING_TEXT.sub(lambda _: next(unused), payload)
+        in_strings = kept_fractions(decode(numbered)) - kept
+        is_kept = (number in in_strings for number in numbers)
+        return decode(_CARRYING_TEXT.sub(lambda m: m[0] if next(is_kept) else _CUT_TEXT, payload))
+    except (msgspec.DecodeError, *_NOT_COMPARABLE) as error:  # The type checks these digits.
+        if sum(n for digits, n in kept.items() if int(digits[1:]) >= _FIRST_CARRY) >= count:
+            return rounded  # All are in strings.
+        raise ValueError("a time would round into the next second; send six digits") from error
 
 
 def without_carries(payload: bytes) -> bytes:
