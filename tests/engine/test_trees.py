@@ -480,6 +480,25 @@ def test_handler_that_outlives_its_worker_keeps_sequence_and_permits(option, fai
     assert world.running() == [world.task]
 
 
+@pytest.mark.parametrize("is_named", [False, True])
+@pytest.mark.parametrize("option", [{"sequence": "s"}, {"resources": (("db", 1),)}])
+def test_aborted_handler_that_a_resume_cannot_adopt_keeps_sequence_and_permits(option, is_named):
+    """EN-161."""
+    world = Trees(PoolSettings("default"), resources=ONE_PERMIT)
+    world.task, second = world.add(spec(**option), spec(**option))
+    world.cancel(world.task)
+    world.record("late")
+    world.advance(SECOND)
+    session = world.resume(world.worker, *[world.held] * is_named, protocol=7)
+    world.advance(TTL - 1)
+
+    assert world.joined[session].adopted == ()
+    assert (world.status(second) == Status.RUNNING) != is_named
+    if is_named:
+        world.advance(1)
+        assert world.status(second) == Status.RUNNING
+
+
 @pytest.mark.parametrize("still_running", [False, True])
 def test_aborted_handler_may_outlive_its_worker_too(still_running):
     """EN-241."""
