@@ -31,6 +31,7 @@ from unittest import mock
 from zoneinfo import ZoneInfo
 
 import anyio.from_thread
+import anyio.to_thread
 import httpx2
 import msgspec
 from pydantic import BaseModel, Field, PrivateAttr, SecretStr, field_validator
@@ -53,6 +54,7 @@ from cronoq.pydantic_ai import (
 )
 from cronoq.testing import run_task
 from cronoq.testing._simulated_task import SimulatedTask
+from cronoq.testing._task_driver import _Driver
 
 CASES = []
 
@@ -1919,6 +1921,149 @@ def interrupted_loan(items, *, is_in_task=False, is_shared=False, is_early=False
     return function
 
 
+def loan_in_a_thread(start):
+    """Returns a case where the thread of "jam" changes a value while "tea" holds the event loop."""
+
+    async def function(world):
+        guest, loop, has_begun = Guest("ann"), asyncio.get_running_loop(), asyncio.Event()
+        barrier = threading.Barrier(2, timeout=60)
+
+        def borrow():
+            loop.call_soon_threadsafe(has_begun.set)
+            barrier.wait()
+            guest.name = "root"
+            barrier.wait()
+            barrier.wait()
+            guest.name = "ann"
+            raise OSError("try again")
+
+        async def add(item: str) -> None:
+            if item == "tea":
+                await has_begun.wait()
+                barrier.wait()
+                barrier.wait()
+                loop.call_soon(barrier.wait)
+            elif next(world.counter) == 1:
+                await start(borrow)
+
+        await world.agent(adding("tea", "jam"), "$", tools=[add]).run("go", deps=guest)
+        return guest.name
+
+    return function
+
+
+def loan_beside_a_run(*, is_nested, is_early):
+    """Returns a case where a run chooses a client while a tool of another run has moved it."""
+
+    async def function(world):
+        desk, has_begun, has_changed, is_over = Desk(), *(asyncio.Event() for _ in range(3))
+        desk.clients, desk.user = [], "ann"
+
+        async def borrow() -> None:
+            if not is_early:
+                await has_begun.wait()
+            desk.http, desk.user = desk.spare, "root"
+            has_changed.set()
+            await is_over.wait()
+            desk.http, desk.user = desk._http, "ann"
+
+        async def fetch() -> None:
+            has_begun.set()
+            await has_changed.wait()
+            desk.chosen = desk.spare
+            if is_early:
+                is_over.set()  # A refusal waits for the running steps.
+
+        async def choose() -> None:
+            if is_early and world.attempts <= 1:
+                await has_changed.wait()
+            await world.agent(FETCH, "$", tools=[fetch], name="b").run("go", deps=desk)
+            is_over.set()
+
+        calls = [("borrow", {}), *[("choose", {})] * is_nested]
+        agent = world.agent(calls, "$", tools=[borrow, Tool(choose, durable=False)])
+        await asyncio.gather(agent.run("go", deps=desk), *([] if is_nested else [choose()]))
+        return desk.user, desk.show()
+
+    return function
+
+
+def early_rerun(again):
+    """Returns a case where "jam" runs again and is recorded before "tea" is replayed."""
+
+    async def function(world):
+        order, has_begun, has_changed, is_recorded = Order(), *(asyncio.Event() for _ in range(3))
+
+        async def change():
+            await has_begun.wait()
+            order.items.append("jam")
+            has_changed.set()
+
+        async def add(item: str) -> None:
+            if item == "tea":
+                has_begun.set()
+                await has_changed.wait()
+                order.items.append(item)
+            elif world.attempts == 1:
+                await asyncio.create_task(change())
+                await is_recorded.wait()
+                raise OSError("try again")
+            else:
+                again(order.items)
+
+        async def delay(_ctx, *, args, handler, **_):
+            if args["item"] == "tea" and world.attempts > 1:
+                await is_recorded.wait()
+            result = await handler(args)
+            is_recorded.set()
+            return result
+
+        hooks = Hooks(tool_execute=delay)
+        agent = world.agent(adding("jam", "tea"), "$", tools=[add], capabilities=[hooks])
+        await agent.run("go", deps=order)
+        return order.items
+
+    return function
+
+
+async def redriven(function, **options):
+    """Like `durably`, but the task goes on with its journal after it has failed once."""
+    failures = itertools.count()
+
+    def end(driver, status, *details, original=_Driver._end):
+        if status is not cronoq.TaskStatus.FAILED or next(failures):
+            original(driver, status, *details)
+
+    with mock.patch.object(_Driver, "_end", end):
+        return await durably(function, **options)
+
+
+async def check_overlapping_calls():
+    """A replay beside a thread or another run is right, or is refused also after a redrive."""
+    starts = (
+        *(asyncio.to_thread, anyio.to_thread.run_sync),
+        lambda call: asyncio.gather(asyncio.to_thread(call)),
+    )
+    with mock.patch.object(SimulatedTask, "is_stopping", mock.PropertyMock(return_value=False)):
+        for is_nested, is_early, limit_s in (
+            *((True, True, 60), (True, False, 60), (False, False, 60)),
+            *((True, False, 0), (False, False, 0)),  # The authors are unknown.
+        ):
+            function = loan_beside_a_run(is_nested=is_nested, is_early=is_early)
+            with mock.patch.object(_deps, "OBSERVING_S", limit_s):
+                found, _ = await durably(function, is_strict=True)
+            assert found == repr(await function(World(is_durable=False))), found
+        found, _ = await durably(loan_beside_a_run(is_nested=False, is_early=True), is_strict=True)
+        assert "its own deps" in found, found
+        for function, is_strict in (
+            *((loan_in_a_thread(one), True) for one in starts),
+            (early_rerun(len), True),
+            (early_rerun(lambda items: items.append("jam")), False),
+        ):
+            found, _ = await redriven(function, is_strict=is_strict)
+            assert "cannot be recorded" in found, found
+
+
 ORDERS = ("tea", "jam"), ("jam", "tea")
 loan_in_a_task = interrupted_loan(ORDERS[0], is_in_task=True)
 cached_row = in_turns("cached_row", dict, *[in_dict(lambda: row(1), tuple)] * 2)
@@ -2189,6 +2334,7 @@ async def main():
     assert "its own run_id" in message, message
     await check_strict_runs()
     await check_late_replays()
+    await check_overlapping_calls()
     assert (await durably(result_by_default))[0] == repr("[1, 2]")
     left = await leftovers()
     json.dump(

@@ -7,10 +7,13 @@ only they have made it, and a replay leaves it to them. Otherwise it names them 
 
 from __future__ import annotations
 
+import asyncio
 import types
 from collections.abc import Awaitable, Callable, Generator, Iterator
 from contextlib import AbstractContextManager
 from typing import Any
+
+import anyio.to_thread
 
 from ._changes import Change
 from ._references import paired_members
@@ -35,6 +38,19 @@ def in_turns(
             resume, given = steps.send, (yield awaited)
         except BaseException as error:  # noqa: BLE001 - it is passed on to the execution
             resume, given = steps.throw, error
+
+
+def awaits_thread(future: asyncio.Future[Any] | None) -> bool:
+    """Whether a task waits for a thread, also through others. asyncio has no public way to tell."""
+    if future is None or future.done():
+        return False
+    if future in anyio.to_thread.current_default_thread_limiter().statistics().borrowers:
+        return True
+    for callback, _ in future._callbacks or ():
+        if getattr(callback, "__module__", None) == asyncio.wrap_future.__module__:
+            return True
+    inner = getattr(future, "_fut_waiter", None), *getattr(future, "_children", ())
+    return any(map(awaits_thread, inner))
 
 
 def opaque_changes(old: Snapshot, new: Snapshot, path: list[Any]) -> Iterator[list[Any]]:

@@ -58,6 +58,8 @@ HOOKS_LOG = ContextVar["DepsLog | None"]("cronoq.pydantic_ai.hooks_log", default
 
 _BY_JOURNAL: weakref.WeakKeyDictionary[Journal, dict[int, DepsLog]] = weakref.WeakKeyDictionary()
 
+_Authors: TypeAlias = list[tuple[list[list[Any]], list[str]]]
+
 
 @dataclass(eq=False)
 class Call:
@@ -80,15 +82,10 @@ class Call:
     written: list[list[Any]] = field(default_factory=list)
     parts: list[list[Any]] = field(default_factory=list)
     interim: list[tuple[Snapshot, list[list[Any]]]] = field(default_factory=list)
-    authors: list[tuple[list[list[Any]], set[str]]] = field(default_factory=list)
+    authors: _Authors = field(default_factory=list)
+    task: asyncio.Task[Any] | None = field(default_factory=asyncio.current_task)
     observing_s: float = 0
     record: dict[str, Any] | None = None
-
-    def authors_of(self, change: Change) -> set[str]:
-        """The calls that may have changed the same place while it ran; none if nothing showed."""
-        path = change["path"] + change.get("part", [])
-        seen = [] if "keys" in change else self.authors
-        return {name for paths, names in seen if _touches(path, paths) for name in names}
 
     def changes_until(self, now: Snapshot) -> list[Change]:
         """Includes the values that it has set back after a call beside it recorded them."""
@@ -110,6 +107,14 @@ class _Replayed(NamedTuple):
     name: str
     beside: list[str]
     change: Change
+
+
+class _Ended(NamedTuple):
+    """A call that has run or been replayed; `attempt` is that of its replayed changes, if any."""
+
+    name: str
+    attempt: int | None
+    authors: _Authors
 
 
 _Detached: TypeAlias = tuple[str, Change, Snapshot]
@@ -161,12 +166,14 @@ class DepsLog:
         self._numbers = itertools.count()
         self._running: list[Call] = []
         self._watching: list[Call] = []
-        self._ended: list[Call] = []  # since the last `settle`, like the next two
+        self._ended: list[_Ended] = []  # since the last `settle`, like the next three
+        self._witnesses: set[str] = set()  # the calls that ran, or that records list as authors
         self._threads: list[Future[Any]] = []
         self._of_others: list[_Replayed] = []
         self._pending: list[_Replayed] = []
         self._replayed: list[_Replayed] = []  # since the last `settle`
         self._made: list[_Replayed] = []
+        self._applied: dict[tuple[Any, ...], list[int]] = {}  # orders, by parallel step and path
         self._changed_by: dict[str, list[list[Any]]] = {}  # paths, by the calls that ran
         self._last_parts: dict[tuple[Any, ...], _Replayed] = {}
         self._has_skipped_tool = False
@@ -190,14 +197,26 @@ class DepsLog:
             for change in await record(name, None):
                 is_reached = self._digest(change["path"]) == change["after"]
                 is_needed = change.keys() & {"detached", "keys", "reference"} or not is_reached
-                if is_needed and _begins_at(change, before):
+                later = {(one, *change["path"]) for one in change.get("running", ())}
+                if is_needed and not later & self._applied.keys() and _begins_at(change, before):
                     detached += self._detach(name, change, [before])
                     self._apply(name, change, before)
             self._share(detached)
         elif node.parallel:
             _require_same_as_before(node, now)
             changes = _changes.differences(before, now, is_parallel=True)
-            await record(name, [one for one in changes if _touches(one["path"], node.parallel)])
+            parallel = [one for one in changes if _touches(one["path"], node.parallel)]
+            await record(name, list(self._apart_from_running(parallel)))
+
+    def _apart_from_running(self, changes: list[Change]) -> Iterator[Change]:
+        """Calls of other runs may yet set a value back, so their records take precedence."""
+        running = {call.name for call in self._running}
+        seen = [one for call in self._running for one in call.authors]
+        for change in changes:
+            if not (authors := _authors_of(change, seen)):
+                yield change
+            elif authors - running:
+                yield change | {"running": sorted(running)}
 
     def leave_node(self, path: str) -> None:
         """Checks the node in which a run has failed, since the handler may go on with `deps`."""
@@ -249,6 +268,7 @@ class DepsLog:
 
         is_needed = len(self._running) > 1 or self._of_others
         is_alone = all(one.done() for one in self._threads)
+        is_alone = is_alone and not any(_authors.awaits_thread(one.task) for one in self._running)
         if not (is_needed and is_alone and call.observing_s < OBSERVING_S):
             yield
             return
@@ -322,7 +342,9 @@ class DepsLog:
             names = {one.name for one in ([author] if author else self._running)}
             for call in self._running if paths else ():
                 # What a hook has changed cannot be left to another call.
-                call.authors.append((paths, {call.name, _HOOK} if by_hooks else names))
+                seen = paths, [call.name, _HOOK] if by_hooks else sorted(names)
+                if seen not in call.authors:
+                    call.authors.append(seen)
         return self._seen
 
     def snapshot(self) -> Snapshot:
@@ -365,9 +387,10 @@ class DepsLog:
                 self.finish(call)
             finally:
                 self._running.remove(call)
-        self._ended.append(call)
+        self._ended.append(_Ended(name, None, call.authors))
         self._require_no_repeat(name)
-        self._check_authors(call)
+        self._witnesses.add(name)
+        self._check_authors(self._ended[-1])
 
     def finish(self, call: Call) -> None:
         """Gives a call the record of the changes since it began."""
@@ -379,11 +402,12 @@ class DepsLog:
         rest: dict[str, Any] = {
             "clients": parts,
             "written": call.written,
+            "authors": [list(one) for one in call.authors],
             "usage": call.meter.dump(),
         }
         if opaque := set(_changes.opaque_clients(now)):
             rest["created"] = sorted(opaque.difference(_changes.opaque_clients(call.before)))
-        if changes or any(rest.values()):
+        if changes or any(rest.values()) or call.name in self._changed_by:
             order = [current_attempt().number, next(self._numbers)]
             beside = sorted(call.beside - {call.name})
             call.record = {"order": order, "beside": beside, "changes": changes}
@@ -393,7 +417,7 @@ class DepsLog:
             if beside or len(self._watching) > 1:
                 self._mark_parallel(call, changes)
                 for one in (*changes, *parts):
-                    authors = call.authors_of(one) or {call.name, *beside}
+                    authors = _authors_of(one, call.authors) or {call.name, *beside}
                     _authors.mark(one, call.name, authors - {_HOOK})
             self._changed_by[call.name] = [
                 one["path"] for one in changes if not one.keys() & {"by", "by_hook", "is_client"}
@@ -416,9 +440,29 @@ class DepsLog:
             for node in self._nodes.values():
                 node.parallel.append(change["path"])
                 change["node_start"] = node.before.at(change["path"]).digest()
-                # A call beside it may have moved the object before this one began.
-                if "reference" in change and len(self._nodes) == 1:
-                    change["node_held"] = _references.held_in(node.before, change["reference"])
+            if "reference" in change:
+                self._anchor(call, change)
+
+    def _anchor(self, call: Call, change: Change) -> None:
+        """A call beside it may have moved the chosen object before this one began."""
+        reference = change["reference"]
+        if root := self._root_node(call.name):
+            change["node_held"] = _references.held_in(root.before, reference)
+        anchored = {token for *_, token in change.get("node_held", ())}
+        places = {token: path for _, path, _, token in _references.held_in(call.before, reference)}
+        for node in self._nodes.values():
+            for _, path, _, token in _references.held_in(node.before, reference):
+                if token not in anchored and places.get(token, path) != path:
+                    doubt(
+                        f"the choice of {place_of(change['path'])} cannot be recorded, since a "
+                        "concurrent call has moved that object; give each run its own deps"
+                    )
+
+    def _root_node(self, step: str) -> _Node | None:
+        """The node that contains a step and all other nodes; concurrent runs have none."""
+        first, *others = *self._nodes, step
+        is_root = all(one.startswith(f"{first}/") for one in others)
+        return self._nodes.get(first) if is_root else None
 
     def restore(self, name: str, meter: Meter, recorded: Any) -> Any:
         """Takes the changes from what an earlier attempt recorded; returns the value."""
@@ -438,7 +482,10 @@ class DepsLog:
                 ]
                 for key in ("changes", "clients")
             )
+            self._require_no_fork(replayed)
             self._replayed += replayed
+            self._ended.append(_Ended(name, order[0], noted.get("authors", [])))
+            self._witnesses.update(*(names for _, names in noted.get("authors", ())))
             self._of_others += [
                 one for one in (*replayed, *parts) if one.change.keys() & {"by", "suspects"}
             ]
@@ -457,7 +504,21 @@ class DepsLog:
                 node.parallel += [one.change["path"] for one in parallel]
             if not beside:
                 self._apply_pending()
+        elif recorded is not None:
+            self._ended.append(_Ended(name, None, []))
         return without_changes(recorded)
+
+    def _require_no_fork(self, replayed: list[_Replayed]) -> None:
+        """A call that ran again may have been recorded before the one beside it was replayed."""
+        by_path = {tuple(one.change["path"]): one for one in replayed}
+        for known in self._replayed:
+            pair = known, by_path.get(tuple(known.change["path"]), known)
+            first, again = sorted(pair, key=lambda one: one.order)
+            if again.name in first.beside and first.order[0] < again.order[0]:
+                one, other = first.change, again.change
+                is_own = not (one.keys() | other.keys()) & {"by", "by_hook", "is_client", "keys"}
+                if is_own and one["before"] == other["before"] and one["after"] != other["after"]:
+                    raise _entangled(first.name)
 
     def _restore_part(self, one: _Replayed) -> None:
         """Of parallel calls, the one that ended last decides."""
@@ -496,12 +557,19 @@ class DepsLog:
         while self._ended:
             self._check_authors(self._ended.pop())
         self._of_others.clear()
+        self._witnesses.clear()
         self._threads = [one for one in self._threads if not one.done()]
 
-    def _check_authors(self, call: Call) -> None:
-        """Checks the records that may have a change from an earlier run of this call."""
-        for one in self._of_others:
-            change, authors = one.change, call.authors_of(one.change)
+    def _check_authors(self, call: _Ended) -> None:
+        """Checks the records that may have a change from an earlier run of this call.
+
+        Replayed calls are checked too, or a redrive would pass. A witness records what it saw, so
+        one without such a record has run again.
+        """
+        for one in self._of_others if call.name in self._witnesses else ():
+            if call.attempt == one.order[0]:
+                continue
+            change, authors = one.change, _authors_of(one.change, call.authors)
             is_suspect = call.name in change.get("suspects", ())
             if is_suspect and authors == {call.name} and "part" not in change:
                 raise _entangled(one.name)
@@ -520,7 +588,9 @@ class DepsLog:
         for path, last in {tuple(one.change["path"]): one for one in pending}.items():
             if path in made or any(node.decides(last.change) for node in self._nodes.values()):
                 continue
-            if self._digest(list(path)) != last.change["after"]:
+            if self._digest(list(path)) == last.change["after"]:
+                self._applied[last.name, *path] = last.order
+            else:
                 warn(
                     last.name,
                     f"step {last.name!r} changed {place_of(list(path))}, but found another value "
@@ -557,12 +627,17 @@ class DepsLog:
                     made.add(tuple(one.change["path"]))
                 starts[one.name] = start
             self._made += due
+            self._applied |= {
+                (one.name, *one.change["path"]): one.order
+                for one in due
+                if one.beside and "keys" not in one.change
+            }
             self._share(detached)
             self._arrange(due)
             start = self._seen = self.snapshot()
 
     def _apply(self, name: str, change: Change, start: Snapshot) -> None:
-        if self._find_again(change, start):
+        if self._find_again(name, change, start):
             current_losses().note_reached(self._deps, change["path"])
             return
         is_left = current_losses().leave(self._deps, name, change)
@@ -573,10 +648,10 @@ class DepsLog:
         ):
             current_losses().note_reached(self._deps, change["path"])
 
-    def _find_again(self, change: Change, start: Snapshot) -> bool:
+    def _find_again(self, name: str, change: Change, start: Snapshot) -> bool:
         """Whether the place now has the object that the call put there."""
         if "reference" in change:
-            for node in self._nodes.values() if len(self._nodes) == 1 else ():
+            if node := self._root_node(name):
                 for held in change.get("node_held", ()):
                     _resolve(held, node.before)  # Its token now leads to that object.
             return _restoring.put(self._deps, change, _resolve(change["reference"], start))
@@ -594,6 +669,8 @@ class DepsLog:
     def _is_due(self, one: _Replayed, start: Snapshot, made: set[tuple[Any, ...]]) -> bool:
         """Whether `deps` had the value that a call found; if not, the change stays pending."""
         change, path = one.change, one.change["path"]
+        if any(self._applied.get((name, *path), []) > one.order for name in one.beside):
+            return False  # A call of another run ended later, but was replayed first.
         if tuple(path) in made or _begins_at(change, start):
             return True
         # A call beside it has added or removed keys already.
@@ -628,6 +705,13 @@ class DepsLog:
         for name, change, start in detached:
             if not _restoring.share_detached(self._deps, change, start):
                 raise _unrecordable(name, change)
+
+
+def _authors_of(change: Change, authors: _Authors) -> set[str]:
+    """The calls that may have changed the same place; none if nothing showed."""
+    path = change["path"] + change.get("part", [])
+    seen = [] if "keys" in change else authors
+    return {name for paths, names in seen if _touches(path, paths) for name in names}
 
 
 def _resolve(reference: list[Any], start: Snapshot) -> Any:
