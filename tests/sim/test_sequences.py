@@ -22,12 +22,11 @@ def test_no_invariant_of_sequences_is_broken():
 
 @pytest.mark.parametrize("name", BREAKS)
 def test_mutant_breaks_its_invariant(name):
-    """Every invariant can fail."""
+    """Every invariant can fail, though a mutant may break another one in some seeds."""
     mutant, invariant = BREAKS[name]
-    caught = mutants.catch(mutant, 1, 30, simulate)
-
-    assert caught is not None
-    assert invariant in [each.invariant for each in caught.violations]
+    with mutants.patched(mutant):
+        broken = (each.invariant for seed in range(1, 31) for each in simulate(seed).violations)
+        assert invariant in broken
 
 
 def test_no_world_that_once_broke_breaks_again() -> None:

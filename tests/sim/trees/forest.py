@@ -193,7 +193,8 @@ class Forest:
                 return True
             awaited = [each for each in node.below() if each.is_live]
             if node.is_live and node.sequence and not node.has_started:
-                awaited += self.members(node.sequence)
+                # A member that has ended keeps its turn while its tree is live.
+                awaited += [each for each in self.nodes.values() if each.sequence == node.sequence]
             queue += [each for each in awaited if each not in seen]
             seen.update(awaited)
         return False
