@@ -2051,7 +2051,7 @@ async def check_overlapping_calls():
         ):
             function = loan_beside_a_run(is_nested=is_nested, is_early=is_early)
             with mock.patch.object(_deps, "OBSERVING_S", limit_s):
-                found, _ = await durably(function, is_strict=True)
+                found, _ = await durably(function)
             assert found == repr(await function(World(is_durable=False))), found
         found, _ = await durably(loan_beside_a_run(is_nested=False, is_early=True), is_strict=True)
         assert "its own deps" in found, found
@@ -2277,12 +2277,14 @@ async def check_strict_runs():
         *(declared_client, declared_cookies, private_data_beside_a_private_client),
         *(settings_that_parallel_calls_change, own_run_ids_with_one_input),
         *(value_that_parallel_calls_and_a_hook_change, exchanged_objects),
-        *(*map(interrupted_loan, ORDERS), interrupted_loan(ORDERS[1], is_early=True)),
     ):
         plain = World(is_durable=False)
         expected = repr(await function(plain)), plain.effects
         with mock.patch.object(_runs, "WAIT_S", None):
             assert await durably(function, is_strict=True) == expected, function.__name__
+    for function in (*map(interrupted_loan, ORDERS), interrupted_loan(ORDERS[1], is_early=True)):
+        assert (await durably(function))[0] == repr(await function(World(is_durable=False)))
+        assert "sequential=True" in (await durably(function, is_strict=True))[0]
     for function, requests, remedy in (
         (other_client, 0, "transient(Database)"),
         (in_turns("", large_object), 0, "transient(UserList)"),

@@ -177,6 +177,8 @@ class DepsLog:
         self._changed_by: dict[str, list[list[Any]]] = {}  # paths, by the calls that ran
         self._last_parts: dict[tuple[Any, ...], _Replayed] = {}
         self._has_skipped_tool = False
+        self._ran: set[str] = set()
+        self._beside_changes: set[str] = set()  # the calls beside replayed ones that have changes
         self._nodes: dict[str, _Node] = {}
         self._seen: Snapshot | None = None
         self._in_hooks: set[asyncio.Task[Any] | None] = set()
@@ -372,6 +374,8 @@ class DepsLog:
     def running(self, name: str, meter: Meter) -> Iterator[Call]:
         """Surrounds a call that is not replayed; afterwards it has its record."""
         self.end_hooks()  # A hook may make a recorded call itself.
+        self._ran.add(name)
+        self._doubt_reruns()
         if not self._running:
             self._apply_pending()
             self._drop_pending()
@@ -483,6 +487,9 @@ class DepsLog:
                 for key in ("changes", "clients")
             )
             self._require_no_fork(replayed)
+            if replayed or parts:
+                self._beside_changes.update(beside)
+                self._doubt_reruns()
             self._replayed += replayed
             self._ended.append(_Ended(name, order[0], noted.get("authors", [])))
             self._witnesses.update(*(names for _, names in noted.get("authors", ())))
@@ -507,6 +514,15 @@ class DepsLog:
         elif recorded is not None:
             self._ended.append(_Ended(name, None, []))
         return without_changes(recorded)
+
+    def _doubt_reruns(self) -> None:
+        """Telling their changes apart usually works, but threads and races can defeat it."""
+        if not self._ran.isdisjoint(self._beside_changes):
+            doubt(
+                "a call runs again beside one that changed deps, and their changes cannot be "
+                "recorded apart with certainty; declare tools that change deps with "
+                "sequential=True, and give each concurrent run its own deps"
+            )
 
     def _require_no_fork(self, replayed: list[_Replayed]) -> None:
         """A call that ran again may have been recorded before the one beside it was replayed."""
