@@ -1988,7 +1988,7 @@ def loan_beside_a_run(*, is_nested, is_early):
     return function
 
 
-def early_rerun(again):
+def early_rerun(again, *, is_seen=True):
     """Returns a case where "jam" runs again and is recorded before "tea" is replayed."""
 
     async def function(world):
@@ -1996,7 +1996,7 @@ def early_rerun(again):
 
         async def change():
             await has_begun.wait()
-            order.items.append("jam")
+            order.items += ["jam"] * is_seen
             has_changed.set()
 
         async def add(item: str) -> None:
@@ -2058,6 +2058,7 @@ async def check_overlapping_calls():
         for function, is_strict in (
             *((loan_in_a_thread(one), True) for one in starts),
             (early_rerun(len), True),
+            (early_rerun(len, is_seen=False), True),
             (early_rerun(lambda items: items.append("jam")), False),
         ):
             found, _ = await redriven(function, is_strict=is_strict)

@@ -72,6 +72,7 @@ class Call:
         parts: Those of clients that a call beside it has recorded; it may set them back.
         interim: Likewise the paths that each such call has recorded, after `deps` as it left them.
         authors: The paths that changed while it ran, with the calls that may have changed them.
+        witnesses: The calls that ran during those changes, and so get a record too.
     """
 
     name: str
@@ -83,6 +84,7 @@ class Call:
     parts: list[list[Any]] = field(default_factory=list)
     interim: list[tuple[Snapshot, list[list[Any]]]] = field(default_factory=list)
     authors: _Authors = field(default_factory=list)
+    witnesses: set[str] = field(default_factory=set)
     task: asyncio.Task[Any] | None = field(default_factory=asyncio.current_task)
     observing_s: float = 0
     record: dict[str, Any] | None = None
@@ -179,6 +181,8 @@ class DepsLog:
         self._has_skipped_tool = False
         self._ran: set[str] = set()
         self._beside_changes: set[str] = set()  # the calls beside replayed ones that have changes
+        self._witnessed: set[tuple[str, int]] = set()  # their witnesses, with the attempt
+        self._attempts: dict[str, int | None] = {}  # those of the replayed calls' records
         self._nodes: dict[str, _Node] = {}
         self._seen: Snapshot | None = None
         self._in_hooks: set[asyncio.Task[Any] | None] = set()
@@ -343,6 +347,7 @@ class DepsLog:
             paths = [*paths, *_authors.opaque_changes(last, self._seen, [])]
             names = {one.name for one in ([author] if author else self._running)}
             for call in self._running if paths else ():
+                call.witnesses.update(one.name for one in self._running if one is not call)
                 # What a hook has changed cannot be left to another call.
                 seen = paths, [call.name, _HOOK] if by_hooks else sorted(names)
                 if seen not in call.authors:
@@ -407,6 +412,7 @@ class DepsLog:
             "clients": parts,
             "written": call.written,
             "authors": [list(one) for one in call.authors],
+            "witnesses": sorted(call.witnesses),
             "usage": call.meter.dump(),
         }
         if opaque := set(_changes.opaque_clients(now)):
@@ -489,7 +495,9 @@ class DepsLog:
             self._require_no_fork(replayed)
             if replayed or parts:
                 self._beside_changes.update(beside)
-                self._doubt_reruns()
+                self._witnessed.update((one, order[0]) for one in noted.get("witnesses", ()))
+            self._attempts[name] = order[0]
+            self._doubt_reruns()
             self._replayed += replayed
             self._ended.append(_Ended(name, order[0], noted.get("authors", [])))
             self._witnesses.update(*(names for _, names in noted.get("authors", ())))
@@ -512,16 +520,21 @@ class DepsLog:
             if not beside:
                 self._apply_pending()
         elif recorded is not None:
+            self._attempts[name] = None
+            self._doubt_reruns()
             self._ended.append(_Ended(name, None, []))
         return without_changes(recorded)
 
     def _doubt_reruns(self) -> None:
         """Telling their changes apart usually works, but threads and races can defeat it."""
-        if not self._ran.isdisjoint(self._beside_changes):
+        # A call may have been recorded before the refusal, which a redrive must not pass.
+        has_rerun = any(self._attempts.get(name, at) != at for name, at in self._witnessed)
+        if has_rerun or not self._ran.isdisjoint(self._beside_changes):
             doubt(
                 "a call runs again beside one that changed deps, and their changes cannot be "
                 "recorded apart with certainty; declare tools that change deps with "
-                "sequential=True, and give each concurrent run its own deps"
+                "sequential=True, give each concurrent run its own deps, and redrive a failed task "
+                "from the first of these calls"
             )
 
     def _require_no_fork(self, replayed: list[_Replayed]) -> None:
