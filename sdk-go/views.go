@@ -220,11 +220,11 @@ type BulkOutcome struct {
 	UnavailableShards []string
 	// SkippedSubtasks counts the subtasks that a redrive left to their starters; Matched leaves them out.
 	SkippedSubtasks uint64
-	// Refused counts the matched tasks that could not be redriven or rescheduled.
+	// Refused counts the matched tasks that could not be redriven, rescheduled or cancelled.
 	Refused uint64
 	// Unchanged counts the matched tasks that were already as a reschedule wants them.
 	Unchanged uint64
-	// RefusedByCause counts the refused tasks of a reschedule by the cause of each refusal.
+	// RefusedByCause counts the refused tasks of a reschedule or cancel by cause.
 	RefusedByCause map[string]uint64
 	// RepeatedSteps counts, in the dry run of a redrive, the finished steps that would run again.
 	RepeatedSteps uint64

@@ -293,11 +293,11 @@ pub struct BulkOutcome {
     pub changed: u64,
     /// Subtasks that a redrive found and skipped; `matched` leaves them out.
     pub skipped_subtasks: u64,
-    /// Matched tasks that could not be redriven or rescheduled.
+    /// Matched tasks that could not be redriven, rescheduled or cancelled.
     pub refused: u64,
     /// Matched tasks that were already as a reschedule wants them.
     pub unchanged: u64,
-    /// The refused tasks of a reschedule, by the cause of each refusal.
+    /// The refused tasks of a reschedule or cancel, by cause.
     pub refused_by_cause: BTreeMap<String, u64>,
     /// In the dry run of a redrive, the finished steps that would run again.
     pub repeated_steps: u64,

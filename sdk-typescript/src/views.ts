@@ -190,11 +190,11 @@ export interface BulkOutcome {
   readonly changed: number;
   /** Subtasks that a redrive skipped; they return through their starter, or by id. */
   readonly skippedSubtasks?: number;
-  /** Matched tasks that could not be redriven or rescheduled. */
+  /** Matched tasks that could not be redriven, rescheduled or cancelled. */
   readonly refused?: number;
   /** Matched tasks that were already as a reschedule wants them; absent if there are none. */
   readonly unchanged?: number;
-  /** The refused tasks of a reschedule, by the cause of each refusal; absent if there are none. */
+  /** The refused tasks of a reschedule or cancel, by cause; absent if there are none. */
   readonly refusedByCause?: Readonly<Record<string, number>>;
   /** In a redrive's dry run, the finished steps that would run again; absent if there are none. */
   readonly repeatedSteps?: number;

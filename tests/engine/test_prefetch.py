@@ -643,7 +643,19 @@ def test_a_silent_worker_holds_calls_up_for_two_seconds():
     world.step(events.Bulk(cancel, READY, BulkAction.CANCEL, 10))
     world.advance(2 * SECOND)
     assert world.replies[move].details == (("cause", "running"),)
-    assert (world.replies[cancel].changed, world.status(waiting)) == (1, Status.CANCELLED)
+    answer = world.replies[cancel]
+    assert (answer.matched, answer.changed, answer.refused) == (1, 0, 1)
+    assert answer.refused_by_cause == (("running", 1),)
+
+
+@pytest.mark.parametrize("force", [False, True])
+def test_a_bulk_cancel_of_ready_tasks_keeps_the_result_of_a_silent_worker(force):
+    """EN-411: a handler that blocks its worker had started the task."""
+    world, _, waiting = with_one_waiting()
+    world.step(events.Bulk(world.call(), READY, BulkAction.CANCEL, 10, force=force))
+    world.advance(2 * SECOND)
+    world.finish(2)
+    assert world.status(waiting) == Status.SUCCEEDED
 
 
 @pytest.mark.parametrize("in_bulk", [False, True])

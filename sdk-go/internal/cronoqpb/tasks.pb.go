@@ -1121,11 +1121,12 @@ type BulkResponse struct {
 	UnavailableShards []string `protobuf:"bytes,4,rep,name=unavailable_shards,json=unavailableShards,proto3" json:"unavailable_shards,omitempty"`
 	// Subtasks that passed the filter of a redrive and were skipped; `matched` leaves them out.
 	SkippedSubtasks uint64 `protobuf:"varint,5,opt,name=skipped_subtasks,json=skippedSubtasks,proto3" json:"skipped_subtasks,omitempty"`
-	// Matched tasks that could not be redriven or rescheduled, also in a dry run.
+	// Matched tasks that could not be redriven or rescheduled, also in a dry run. A cancel of ready
+	// tasks refuses those that a silent worker has prefetched, since it may have started them.
 	Refused uint64 `protobuf:"varint,6,opt,name=refused,proto3" json:"refused,omitempty"`
 	// Of RescheduleMany: matched tasks that were already as the request wants them.
 	Unchanged uint64 `protobuf:"varint,7,opt,name=unchanged,proto3" json:"unchanged,omitempty"`
-	// Of RescheduleMany: the refused tasks by the `cause` of NOT_RESCHEDULABLE.
+	// Of RescheduleMany or a cancel: the refused tasks by the `cause` of NOT_RESCHEDULABLE.
 	RefusedByCause map[string]uint64 `protobuf:"bytes,8,rep,name=refused_by_cause,json=refusedByCause,proto3" json:"refused_by_cause,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// Of a redrive's dry run: the successful steps and subtasks that would run again, in all tasks.
 	RepeatedSteps uint64 `protobuf:"varint,9,opt,name=repeated_steps,json=repeatedSteps,proto3" json:"repeated_steps,omitempty"`

@@ -3171,13 +3171,14 @@ pub struct BulkResponse {
     /// Subtasks that passed the filter of a redrive and were skipped; `matched` leaves them out.
     #[prost(uint64, tag="5")]
     pub skipped_subtasks: u64,
-    /// Matched tasks that could not be redriven or rescheduled, also in a dry run.
+    /// Matched tasks that could not be redriven or rescheduled, also in a dry run. A cancel of ready
+    /// tasks refuses those that a silent worker has prefetched, since it may have started them.
     #[prost(uint64, tag="6")]
     pub refused: u64,
     /// Of RescheduleMany: matched tasks that were already as the request wants them.
     #[prost(uint64, tag="7")]
     pub unchanged: u64,
-    /// Of RescheduleMany: the refused tasks by the `cause` of NOT_RESCHEDULABLE.
+    /// Of RescheduleMany or a cancel: the refused tasks by the `cause` of NOT_RESCHEDULABLE.
     #[prost(map="string, uint64", tag="8")]
     pub refused_by_cause: ::std::collections::HashMap<::prost::alloc::string::String, u64>,
     /// Of a redrive's dry run: the successful steps and subtasks that would run again, in all tasks.

@@ -7,7 +7,7 @@ Exit codes:
     2   the command line, the configuration or a value is wrong
     3   there is no such task, schedule, pool or resource
     4   the credential is missing, unknown, or not enough
-    5   the server can't be reached or did not answer in time, or a bulk change left out a shard
+    5   the server can't be reached or did not answer in time, or a bulk change is incomplete
     130 interrupted
 """
 

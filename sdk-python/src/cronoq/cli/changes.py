@@ -26,6 +26,7 @@ TaskOrFilter = Annotated[str | None, typer.Argument(help="Id, or key:KEY; or giv
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Only say what it would do.")]
 
+_SILENT = "their worker does not answer, and may have started them; try again later"
 _BULK_REWIND_WARNING = (
     "interrupted steps and skipped compensations are not counted: such a step may take effect "
     "twice, and forgotten compensations never run, so undo their steps yourself; "
@@ -62,7 +63,8 @@ def cancel(
         raise typer.BadParameter("--release takes one task, not a filter")
     if task is None:
         pages = _bulk(BulkAction.CANCEL, chosen, force=force)
-        _change_all(here, pages, "cancelled", chosen, yes, dry_run=dry_run)
+        if _change_all(here, pages, "cancelled", chosen, yes, dry_run=dry_run, refusal=_SILENT):
+            here.output.is_incomplete = True
         return
     if dry_run:
         _preview(here, task, "cancelled", needs_end=False, releases=force or release)
@@ -272,8 +274,12 @@ def _change_all(
     yes: bool,
     *,
     dry_run: bool = False,
-) -> None:
-    """Counts, asks, and changes all tasks that were found; `word` says what is done to them."""
+    refusal: str = "`cronoq redrive ID --dry-run` with these options says why",
+) -> int:
+    """Counts, asks, and changes all tasks that were found; returns how many were refused.
+
+    `word` says what is done to the tasks, and `refusal` explains the refused ones.
+    """
     output = here.output
 
     def run(*, dry_run: bool) -> Counter[str]:
@@ -297,7 +303,7 @@ def _change_all(
     matched, refused, skipped = counts["matched"], counts["refused"], counts["skipped_subtasks"]
     if output.as_json:
         output.value({"matched": 0, "changed": 0, **+counts})
-        return
+        return refused
     if dry_run:
         output.say(f"{matched - refused} of {matched} would be {word}")
     else:
@@ -305,12 +311,13 @@ def _change_all(
     if counts["repeated_steps"]:
         output.say(f"{counts['repeated_steps']} finished steps would run again")
     if refused:
-        output.say(f"{refused} refused; `cronoq redrive ID --dry-run` with these options says why")
+        output.say(f"{refused} refused; {refusal}")
     if skipped:
         output.say(
             f"{skipped} subtasks skipped; a subtask returns with its starter or by its id, "
             "a compensation only by its id"
         )
+    return refused
 
 
 async def _all_pages(page: Page, output: Output, word: str, *, dry_run: bool) -> Counter[str]:

@@ -57,7 +57,7 @@ class Output:
         as_json: Whether they are for programs.
         console: Standard output.
         errors: Standard error.
-        is_incomplete: Whether a bulk change left out a shard.
+        is_incomplete: Whether a bulk change left out a shard or a worker that did not answer.
     """
 
     def __init__(self, *, as_json: bool) -> None:

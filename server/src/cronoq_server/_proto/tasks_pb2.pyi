@@ -652,7 +652,9 @@ class BulkResponse(_message.Message):
     skipped_subtasks: _builtins.int
     """Subtasks that passed the filter of a redrive and were skipped; `matched` leaves them out."""
     refused: _builtins.int
-    """Matched tasks that could not be redriven or rescheduled, also in a dry run."""
+    """Matched tasks that could not be redriven or rescheduled, also in a dry run. A cancel of ready
+    tasks refuses those that a silent worker has prefetched, since it may have started them.
+    """
     unchanged: _builtins.int
     """Of RescheduleMany: matched tasks that were already as the request wants them."""
     repeated_steps: _builtins.int
@@ -663,7 +665,7 @@ class BulkResponse(_message.Message):
 
     @_builtins.property
     def refused_by_cause(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """Of RescheduleMany: the refused tasks by the `cause` of NOT_RESCHEDULABLE."""
+        """Of RescheduleMany or a cancel: the refused tasks by the `cause` of NOT_RESCHEDULABLE."""
 
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:

@@ -283,11 +283,14 @@ export interface BulkResponse {
   unavailableShards: string[];
   /** Subtasks that passed the filter of a redrive and were skipped; `matched` leaves them out. */
   skippedSubtasks: bigint;
-  /** Matched tasks that could not be redriven or rescheduled, also in a dry run. */
+  /**
+   * Matched tasks that could not be redriven or rescheduled, also in a dry run. A cancel of ready
+   * tasks refuses those that a silent worker has prefetched, since it may have started them.
+   */
   refused: bigint;
   /** Of RescheduleMany: matched tasks that were already as the request wants them. */
   unchanged: bigint;
-  /** Of RescheduleMany: the refused tasks by the `cause` of NOT_RESCHEDULABLE. */
+  /** Of RescheduleMany or a cancel: the refused tasks by the `cause` of NOT_RESCHEDULABLE. */
   refusedByCause: Map<string, bigint>;
   /** Of a redrive's dry run: the successful steps and subtasks that would run again, in all tasks. */
   repeatedSteps: bigint;

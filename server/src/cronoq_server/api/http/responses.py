@@ -206,7 +206,7 @@ class Bulked(Answer, kw_only=True):
     ] = 0
     warnings: Annotated[list[str], Meta(description="Of a redrive, for people.")] = []
     refused_by_cause: Annotated[
-        dict[str, Counted], Meta(description="Of a reschedule: the refused tasks by cause.")
+        dict[str, Counted], Meta(description="Of a reschedule or cancel: refused tasks by cause.")
     ] = msgspec.field(default_factory=dict)
     next_after: Annotated[
         Digits | None, Meta(description="Pass as `after` to continue. null: there is nothing left.")

@@ -49,9 +49,9 @@ def _apply(unit: UnitOfWork, call: UndecidedCall, tasks: list[Task]) -> Answer:
         return answer
     assert isinstance(answer, BulkResult)
     if event.action == BulkAction.CANCEL:
-        count = _cancel(unit, event, tasks)
-        return replace(answer, matched=answer.matched + count, changed=answer.changed + count)
-    more = reschedule_page(unit, event, tasks, 0)
+        more = _cancel(unit, event, tasks)
+    else:
+        more = reschedule_page(unit, event, tasks, 0)
     causes = Counter(dict(answer.refused_by_cause)) + Counter(dict(more.refused_by_cause))
     return replace(
         answer,
@@ -63,12 +63,18 @@ def _apply(unit: UnitOfWork, call: UndecidedCall, tasks: list[Task]) -> Answer:
     )
 
 
-def _cancel(unit: UnitOfWork, event: Bulk, tasks: list[Task]) -> int:
-    """Cancels the tasks that have not started, and counts them."""
-    shown_status = unit.state.workers.shown_status
-    unstarted = [task for task in tasks if shown_status(task) == Status.READY]
-    for task in unstarted:
+def _cancel(unit: UnitOfWork, event: Bulk, tasks: list[Task]) -> BulkResult:
+    """Cancels the tasks that came back, and refuses those that a silent worker may have started."""
+    refused = sum(map(unit.state.workers.is_prefetched, tasks))
+    returned = [task for task in tasks if task.status == Status.READY]
+    for task in returned:
         if task.status < FIRST_TERMINAL:
             cancel_task(unit, task, force=event.force)
     cancel_abandoned(unit)
-    return len(unstarted)
+    return BulkResult(
+        matched=len(returned) + refused,
+        changed=len(returned),
+        next_after=0,
+        refused=refused,
+        refused_by_cause=(("running", refused),) if refused else (),
+    )

@@ -6,7 +6,7 @@ worker starts it or gives it back. A call does the rest of its work at once, and
 
 | the call | a task that is given back | one that starts | one whose worker is silent |
 | --- | --- | --- | --- |
-| a bulk cancel of ready tasks | is cancelled | is not matched | is aborted |
+| a bulk cancel of ready tasks | is cancelled | is not matched | is refused as running |
 | a reschedule | is moved | is refused as running | is refused as running |
 | a pause, or fewer permits | stays in the queue | runs on | is not waited for any longer |
 
