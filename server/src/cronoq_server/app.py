@@ -375,7 +375,8 @@ class Server:
             assert self._leadership is not None
             store = store_settings(localized(self._config))
             claimant = claimant_of(store, shard_number(self._config))
-            await stack.enter_async_context(self.api.outboxes.leading(claimant))
+            created = getattr(self._leadership, "store_created", "")  # only SQL stores have it
+            await stack.enter_async_context(self.api.outboxes.leading(claimant, created))
             volumes = volumes_of(store, self._leadership.high_water)
             since = self._clock.now().wall
             assert self._current_engine is not None

@@ -39,7 +39,7 @@ from cronoq_server.config import (
     sharding_problems,
     to_toml,
 )
-from cronoq_server.outbox.schema import install_sql, remove_sql
+from cronoq_server.outbox.schema import install_sql, pin_sql, remove_sql
 from cronoq_server.process_memory import fit_address_space, reuse_large_buffers
 from cronoq_server.rescue import arguments as rescue_arguments
 
@@ -69,7 +69,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         sys.stdout.reconfigure(errors="backslashreplace")
     given = read_arguments(arguments)
     if given.command == "outbox-sql":
-        print(remove_sql() if given.remove else install_sql(given.app, given.relay), end="")
+        adding = pin_sql(given.relay) if given.pin else install_sql(given.app, given.relay)
+        print(remove_sql() if given.remove else adding, end="")
         return OK
     if given.command == "dev-certs":
         return _dev_certs(given.path, given.name)

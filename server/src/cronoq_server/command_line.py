@@ -96,7 +96,9 @@ def _add_own_flags(name: str, command: argparse.ArgumentParser) -> None:
     elif name == "outbox-sql":
         for flag, who in ("--app", "submits tasks"), ("--relay", "the server connects as"):
             add(flag, action="append", default=[], metavar="ROLE", help=f"a role that {who}")
-        add("--remove", action="store_true", help="uninstall instead")
+        instead = command.add_mutually_exclusive_group().add_argument
+        instead("--pin", action="store_true", help="keep an installed outbox to one store instead")
+        instead("--remove", action="store_true", help="uninstall instead")
 
 
 def _add_shared_flags(name: str, command: argparse.ArgumentParser) -> None:

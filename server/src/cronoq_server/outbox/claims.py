@@ -27,7 +27,8 @@ from typing import Final
 
 import asyncpg
 
-from cronoq_server.outbox.database import OutboxError
+from cronoq_server.outbox.database import InUse
+from cronoq_server.outbox.pins import Pin
 from cronoq_server.stores import StoreSettings
 from cronoq_server.stores.postgres.hosts import WITHHELD, route_to
 from cronoq_server.stores.postgres.session import Connection
@@ -76,10 +77,6 @@ END $$
 log = logging.getLogger(__name__)
 
 
-class InUse(OutboxError):
-    """Another cluster has the claim, or had it until this relay gave up."""
-
-
 def claimant_of(store: StoreSettings, shard: int | None) -> int:
     """The lower half of the key, for a store that this server leads."""
     if store.postgres is not None:
@@ -100,7 +97,8 @@ def claimant_of(store: StoreSettings, shard: int | None) -> int:
 class Claim:
     """One relay's claim on its outbox."""
 
-    def __init__(self, outbox: str, claimant: int) -> None:
+    def __init__(self, outbox: str, claimant: int, store_created: str = "") -> None:
+        self._pin = Pin(outbox, claimant >> 24, store_created)
         self._outbox = outbox
         self._query = _CLAIM.format(
             claimant=claimant, prefix=PREFIX, tick_s=TICK_S, valid_ticks=VALID_TICKS
@@ -121,11 +119,13 @@ class Claim:
             raise InUse(self._final_refusal)
 
     async def hold(self, connection: Connection) -> None:
-        """Makes or renews the claim if that is due; raises `InUse` if another has one."""
+        """Makes or renews the claim if that is due; raises `InUse` if the outbox is another's."""
         self.check()
         now = time.monotonic()
         if connection is self._held_on and now < self._renew_at:
             return
+        # First, so that a cluster which the pin refuses never has a claim.
+        is_vacant = await self._pin.is_vacant(connection)
         try:
             await connection.execute(self._query)
         except asyncpg.ObjectInUseError as error:
@@ -145,4 +145,6 @@ class Claim:
                 extra = {"action": "outbox_unguarded", "outbox": self._outbox}
                 log.warning(text, self._outbox, str(error), extra=extra)
             self._has_warned = True
+        if is_vacant:
+            await self._pin.take(connection)
         self._held_on, self._renew_at, self._refused_since = connection, now + RENEW_EVERY_S, None

@@ -185,6 +185,10 @@ class OutboxError(Exception):
     """The outbox cannot be used now; the message says why."""
 
 
+class InUse(OutboxError):
+    """A claim or a pin keeps this cluster out."""
+
+
 class Row(NamedTuple):
     """A waiting row; its times are by the database's clock."""
 

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 from typing import Any, Final
 
 from cronoq_server.config import OutboxConfig
+from cronoq_server.outbox.claims import Claim
 from cronoq_server.outbox.database import Database, Entry, OutboxError
 from cronoq_server.outbox.relay import Admission, Relay
 
@@ -17,9 +18,9 @@ LOOKUP_TIMEOUT_S: Final = 2.0
 class Outbox:
     """A running relay, and a second connection for look-ups by key."""
 
-    def __init__(self, config: OutboxConfig, admission: Admission, claimant: int) -> None:
+    def __init__(self, config: OutboxConfig, admission: Admission, claim: Claim) -> None:
         self.config = config
-        self.relay = Relay(config, admission, claimant)
+        self.relay = Relay(config, admission, claim)
         self.database = Database(config.database(), LOOKUP_TIMEOUT_S)
         self._tasks: set[asyncio.Task[Any]] = {asyncio.create_task(self.relay.run())}
         self._wanted: set[str] = set()
@@ -69,6 +70,7 @@ class Outboxes:
         self._admission = admission
         self._configs: Sequence[OutboxConfig] = ()
         self._claimant: int | None = None  # while it leads
+        self._store_created = ""
         self._stopping: set[asyncio.Task[Any]] = set()
 
     def configure(self, configs: Sequence[OutboxConfig]) -> None:
@@ -80,16 +82,18 @@ class Outboxes:
             for config in configs:
                 if kept := before.pop(config, None):
                     kept.relay.claim.try_again()
-                self.running[config.name] = kept or Outbox(config, self._admission, self._claimant)
+                self.running[config.name] = kept or Outbox(
+                    config, self._admission, Claim(config.name, self._claimant, self._store_created)
+                )
         for outbox in before.values():
             for task in outbox.stop():
                 self._stopping.add(task)
                 task.add_done_callback(self._stopping.discard)
 
     @asynccontextmanager
-    async def leading(self, claimant: int) -> AsyncIterator[None]:
-        """Relays for as long as the block lasts; see `claims.claimant_of`."""
-        self._claimant = claimant
+    async def leading(self, claimant: int, store_created: str) -> AsyncIterator[None]:
+        """Relays for as long as the block lasts; see `claims.claimant_of` and `pins`."""
+        self._claimant, self._store_created = claimant, store_created
         self.configure(self._configs)
         try:
             yield

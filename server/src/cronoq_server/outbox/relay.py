@@ -23,8 +23,8 @@ from typing import Final, NamedTuple, NoReturn, Protocol
 
 from cronoq_server.config import OutboxConfig
 from cronoq_server.engine import FAR_FUTURE_DETAIL, SECOND, Duration, ErrorReason, Refusal
-from cronoq_server.outbox.claims import RENEW_EVERY_S, Claim, InUse
-from cronoq_server.outbox.database import Database, Head, OutboxError, Position, Row
+from cronoq_server.outbox.claims import RENEW_EVERY_S, Claim
+from cronoq_server.outbox.database import Database, Head, InUse, OutboxError, Position, Row
 from cronoq_server.outbox.gaps import Gaps, may_hold
 from cronoq_server.outbox.sequences import Listing, Name, sequences_of
 from cronoq_server.runtime.clock import cancel_and_wait
@@ -136,8 +136,8 @@ class Relay:
         claim: Keeps other clusters away.
     """
 
-    def __init__(self, config: OutboxConfig, admission: Admission, claimant: int) -> None:
-        self.claim = Claim(config.name, claimant)
+    def __init__(self, config: OutboxConfig, admission: Admission, claim: Claim) -> None:
+        self.claim = claim
         self.error = ""
         self.oldest_s = 0.0
         self.refused = 0

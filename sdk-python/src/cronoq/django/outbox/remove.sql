@@ -6,6 +6,7 @@ BEGIN
   END IF;
   DROP FUNCTION cronoq_outbox.submit, cronoq_outbox.find, cronoq_outbox.version;
   DROP TABLE cronoq_outbox.tasks, cronoq_outbox.refused;
+  DROP TABLE IF EXISTS cronoq_outbox.pins;
   DROP SEQUENCE cronoq_outbox.ids;
   DROP SCHEMA cronoq_outbox;
 END $$;

@@ -494,3 +494,12 @@ async def page(db: Connection, segments: Segments, query: FinishedQuery) -> Fini
         else:
             step = steps.send(_ended(await db.fetch(step.sql, *step.values)))
     return step
+
+
+async def created(db: Connection) -> str:
+    """When the store was created, in UTC, whatever the session's settings."""
+    at: str = await db.fetchval(
+        "SELECT to_char(applied_at AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS.US') "
+        "FROM cronoq_schema_version ORDER BY version LIMIT 1"
+    )
+    return at

@@ -142,6 +142,7 @@ class PostgresLeadership:
         self.epoch = seen.epoch
         self.seen = seen
         self.lineage = lineage
+        self.store_created = ""
         self.end = "its lock session is gone"
         self.holder = holder
         self.position = ledger.position
@@ -388,12 +389,15 @@ class PostgresStore:
         self._writer.drop()
         self._reader.drop()
         await self._writer.run(check_writable)  # connects before reads can take the last place
+        created = await self._reader.run(reads.created)
         ledger = await self._reader.run(reads.ledger)
         if instance != self._instance:
             raise Unavailable(_MOVED)
         self._witness.lead(seen, lineage, ledger.position, instance)
         self._route.stores[self] = instance
-        return PostgresLeadership(self, seen, lineage, holder, ledger)
+        term = PostgresLeadership(self, seen, lineage, holder, ledger)
+        term.store_created = created
+        return term
 
     async def check(self, term: PostgresLeadership) -> None:
         """See `Leadership.check`."""

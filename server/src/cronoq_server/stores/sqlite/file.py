@@ -286,7 +286,11 @@ def _apply(db: sqlite3.Connection, step: Step) -> None:
         db.set_progress_handler(partial(report, number), _PROGRESS_INSTRUCTIONS)
         db.execute(statement)
     db.set_progress_handler(None, 0)
-    db.execute("INSERT INTO cronoq_schema_version (version) VALUES (?)", (step.version,))
+    # With milliseconds, since the first step's time tells stores apart; see outbox/pins.py.
+    db.execute(
+        "INSERT INTO cronoq_schema_version VALUES (?, strftime('%Y-%m-%d %H:%M:%f'))",
+        (step.version,),
+    )
 
 
 def schema_version(db: sqlite3.Connection) -> int:

@@ -102,6 +102,7 @@ class SqliteLeadership:
         self.high_water = 0 if highest is None else unsigned(highest)
         self.holder = holder
         self.lineage = Lineage()
+        self.store_created = ""
         self.top = self.high_water
         self.blocks = blocks
         self.blocks_position = self.position
@@ -230,8 +231,11 @@ class SqliteStore:
                 ),
             ).fetchone()
             blocks = live.take_over(db)
+            (created,) = db.execute(
+                "SELECT applied_at FROM cronoq_schema_version ORDER BY version LIMIT 1"
+            ).fetchone()
         term = SqliteLeadership(self, row, holder, blocks)
-        term.lineage = lineage
+        term.lineage, term.store_created = lineage, created
         term.renewed_at = term.truncated_at = clock.mono()
         return term
 
