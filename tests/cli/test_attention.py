@@ -118,3 +118,16 @@ async def test_a_search_warns_of_an_older_server(serve, capsys, monkeypatch) -> 
     monkeypatch.setattr(Client, "backlogs", unimplemented)
     await terminal.type("cancel", "--text", "acme", "--dry-run")
     assert (terminal.code, "too old to search" in terminal.errors) == (0, True)
+
+
+async def test_a_bulk_cancel_says_what_a_silent_worker_may_have_started(serve, capsys) -> None:
+    """The exit code tells a script that ready tasks are left."""
+    terminal = Terminal(await serve("[[pools]]\nname = 'default'\nlease_ttl_s = 3600"), capsys)
+    for _ in range(4):
+        await terminal.edge.submit()
+    worker = await terminal.edge.worker(protocol_version=8, prefetch=1)
+    await worker.complete(1, *await worker.leases(1))
+    await worker.leases(2)
+    said = await terminal.type("cancel", "--status=ready", "--yes")
+    assert said.startswith("1 of 2 cancelled\n1 refused; their worker does not answer")
+    assert terminal.code == 5
