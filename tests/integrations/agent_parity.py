@@ -45,8 +45,9 @@ from pydantic_ai.usage import RequestUsage, RunUsage
 import cronoq
 from cronoq.pydantic_ai import (
     CronoqDurability,
-    _deps,
+    _calls,
     _foreign,
+    _observer,
     _runs,
     _snapshots,
     _unrestored,
@@ -622,7 +623,7 @@ async def interrupted_turn_whose_hook_is_a_plain_function(world):
     def count(order, _item):
         order.calls += 1
 
-    with mock.patch.object(_deps, "HOLD_S", 60):
+    with mock.patch.object(_observer, "HOLD_S", 60):
         return await interrupted_turn(world, count, is_plain=True)
 
 
@@ -2109,7 +2110,7 @@ async def check_overlapping_calls():
             *((True, False, 0), (False, False, 0)),  # The authors are unknown.
         ):
             function = loan_beside_a_run(is_nested=is_nested, is_early=is_early)
-            with mock.patch.object(_deps, "OBSERVING_S", limit_s):
+            with mock.patch.object(_observer, "OBSERVING_S", limit_s):
                 found, _ = await durably(function)
             assert found == repr(await function(World(is_durable=False))), found
         found, _ = await durably(loan_beside_a_run(is_nested=False, is_early=True), is_strict=True)
@@ -2324,12 +2325,12 @@ async def durably(function, *, is_strict=False):
         await task.sleep("replay", 1)
         return result
 
-    def without_secret(call, value, record=_deps.Call.with_changes):
+    def without_secret(call, value, record=_calls.Call.with_changes):
         for text in SECRET, _snapshots.digest_of(SECRET), _snapshots.digest_of(repr(SECRET)):
             assert text not in repr(call.record)
         return record(call, value)
 
-    with mock.patch.object(_deps.Call, "with_changes", without_secret):
+    with mock.patch.object(_calls.Call, "with_changes", without_secret):
         run = await run_task(handler)
     succeeded = run.status is cronoq.TaskStatus.SUCCEEDED
     return run.value() if succeeded else f"{run.status.name}: {run.message}", world.effects

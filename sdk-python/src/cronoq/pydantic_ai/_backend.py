@@ -13,7 +13,8 @@ from cronoq.steps._execution import Withdrawn
 
 from . import _results
 from ._authors import in_turns
-from ._deps import Call, deps_log, without_changes
+from ._calls import Call, without_changes
+from ._deps import deps_log
 from ._failures import FAILURES, Failure, raise_recorded
 from ._names import current_attempt, current_names
 from ._runs import current_runs
@@ -84,7 +85,7 @@ class _BoundStep:
                 tries.append(call)
                 execution = operation.handler(params)
                 if isinstance(kind, durable.ToolsetCallToolId):
-                    execution = in_turns(execution, lambda: log.turn_of(call))
+                    execution = in_turns(execution, lambda: log.observer.turn_of(call))
                 outcome = await execution
                 dumped = codec.dump(outcome)
             if isinstance(kind, durable.ToolsetCallToolId):

@@ -213,13 +213,13 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
     async def before_tool_execute(self, ctx: RunContext[Any], **arguments: Any) -> Any:
         """Runs after the same hook of other capabilities."""
         if self.in_durable_context:
-            deps_log(ctx.deps).end_hooks()
+            deps_log(ctx.deps).observer.end_hooks()
         return await super().before_tool_execute(ctx, **arguments)
 
     async def after_tool_execute(self, ctx: RunContext[Any], **arguments: Any) -> Any:
         """Runs before the same hook of other capabilities."""
         if self.in_durable_context:
-            deps_log(ctx.deps).begin_hooks()
+            deps_log(ctx.deps).observer.begin_hooks()
         return await super().after_tool_execute(ctx, **arguments)
 
     async def wrap_output_process(

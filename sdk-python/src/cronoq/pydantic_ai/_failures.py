@@ -18,7 +18,7 @@ from typing import Any
 from cronoq.steps._meaning import results_from
 
 from . import _values
-from ._deps import Call
+from ._calls import Call
 from ._steps import StepOptions, fail_task, is_permanent, record, run_step
 
 _ERROR_KEY = "cronoq_error"

@@ -21,7 +21,8 @@ from pydantic_ai.exceptions import ApprovalRequired, CallDeferred, ToolFailed, T
 from cronoq.steps._running_steps import watching_calls
 
 from . import _results, _values
-from ._deps import deps_log, without_changes
+from ._calls import without_changes
+from ._deps import deps_log
 from ._failures import Failures
 from ._names import current_names
 from ._steps import fail_task, is_recorded, record
@@ -73,7 +74,7 @@ async def execute_tool(
         return _load_result(log.restore(name, meter, await record(name, None)))
     with log.watching(path, meter) as call:
         try:
-            value = await log.with_hooks(execute())
+            value = await log.observer.with_hooks(execute())
         except Exception as error:
             if (told := _for_the_model(error)) is None or not failures.drop_call(call_id):
                 raise

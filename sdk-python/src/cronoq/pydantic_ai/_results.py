@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from . import _values
-from ._deps import Call
+from ._calls import Call
 from ._names import current_attempt
 from ._snapshots import find
 from ._strict import doubt

@@ -21,7 +21,7 @@ from cronoq.attempt import CURRENT
 from cronoq.steps._attempt_threads import fulfil, track_thread
 from cronoq.steps._lease import LeaseState
 
-from ._deps import HOOKS_LOG
+from ._observer import HOOKS_OBSERVER
 
 T = TypeVar("T")
 
@@ -40,10 +40,10 @@ class _TrackingExecutor(concurrent.futures.Executor):
         self, fn: Callable[..., T], /, *args: Any, **kwargs: Any
     ) -> concurrent.futures.Future[T]:
         call: Callable[[], T] = functools.partial(fn, *args, **kwargs)
-        log = HOOKS_LOG.get()
-        is_hook = log is not None and log.is_in_hooks()
-        if log is not None and is_hook:
-            call = log.holding(call, lambda: all(one.done() for one in self._of_tools))
+        observer = HOOKS_OBSERVER.get()
+        is_hook = observer is not None and observer.is_in_hooks()
+        if observer is not None and is_hook:
+            call = observer.holding(call, lambda: all(one.done() for one in self._of_tools))
         if self._inner is not None:
             future = self._inner.submit(call)
         else:
@@ -54,8 +54,8 @@ class _TrackingExecutor(concurrent.futures.Executor):
             starter.add_done_callback(_STARTERS.discard)
         if not is_hook:
             self._of_tools = {one for one in self._of_tools if not one.done()} | {future}
-        if log is not None:
-            log.note_thread(future)
+        if observer is not None:
+            observer.note_thread(future)
         track_thread(self._run, future)
         return future
 
