@@ -1326,6 +1326,16 @@ def test_all_reserved_tasks_are_marked_while_the_first_cancel_waits(monkeypatch)
     assert (marked, [result.state for result in results]) == ([True] * 2, ["REVOKED"] * 2)
 
 
+def test_revoke_outlasts_a_silent_worker(monkeypatch):
+    """The server refuses the cancel until the worker gives the task back."""
+    result = tasks.add.apply_async((1, 1), countdown=3600)
+    bulk, refusals = Client.bulk, [SimpleNamespace(changed=0, refused=1)] * 2
+    monkeypatch.setattr(_revoking, "is_reserved", lambda _: True)
+    monkeypatch.setattr(Client, "bulk", lambda *given: refusals.pop() if refusals else bulk(*given))
+    result.revoke()
+    assert (result.state, tasks_of(result)[0].status) == ("REVOKED", TaskStatus.CANCELLED)
+
+
 def test_a_cancel_that_fails_keeps_no_other_reserved_task_from_its_record(monkeypatch):
     first, second = (tasks.add.apply_async((1, 1), countdown=3600) for _ in range(2))
     cancel = _revoking._cancel

@@ -215,7 +215,12 @@ def _unmark_reserved(client: Client, cancelled: list[TaskInfo], marked: list[Tas
 def _cancel(client: Client, task: TaskInfo, statuses: tuple[TaskStatus, ...]) -> bool:
     # The status is checked again by the server, since the task may have started meanwhile.
     wanted = TaskFilter(keys=[task.key], pools=[task.pool], statuses=statuses)
-    return bool(client.bulk(BulkAction.CANCEL, wanted).changed)
+    while True:
+        # A silent worker may yet give the task back, and its next worker would look for no mark.
+        # The server waits before each refusal, and the lease's end bounds their number.
+        outcome = client.bulk(BulkAction.CANCEL, wanted)
+        if not outcome.refused:
+            return bool(outcome.changed)
 
 
 def revoke_ahead(app: Any, client: Client, task_id: str) -> None:
