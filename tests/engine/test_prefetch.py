@@ -626,6 +626,19 @@ def test_a_bulk_cancel_of_ready_tasks_cancels_one_that_is_given_back():
     assert (world.held(), world.held(other)) == ([running], [])
 
 
+@pytest.mark.parametrize("also", [Status.RETRYING, Status.SCHEDULED])
+def test_a_bulk_cancel_applies_its_statuses_to_a_task_whose_worker_is_lost(also):
+    """EN-411: a task that it selects both before and after the loss does not escape."""
+    world, _, waiting = with_one_waiting()
+    call, wanted = world.call(), TaskFilter(statuses=(Status.READY, also))
+    world.lose(world.worker)
+    world.advance(world.joined[world.worker].lease_ttl - SECOND)
+    world.step(events.Bulk(call, wanted, BulkAction.CANCEL, 10))
+    world.advance(SECOND)
+    expected = (1, Status.CANCELLED) if also == Status.RETRYING else (0, Status.RETRYING)
+    assert (world.replies[call].changed, world.status(waiting)) == expected
+
+
 def test_a_bulk_cancel_of_ready_tasks_interrupts_no_handler():
     """EN-411: the report that started it was on its way."""
     world, _, waiting = with_one_waiting()

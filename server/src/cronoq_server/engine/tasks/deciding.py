@@ -11,7 +11,7 @@ from cronoq_server.engine.core.records import Task
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.effects import Answer, BulkResult
 from cronoq_server.engine.events import Bulk, Reschedule, ResizeResource
-from cronoq_server.engine.model import FIRST_TERMINAL, BulkAction, Status
+from cronoq_server.engine.model import FIRST_TERMINAL, BulkAction
 from cronoq_server.engine.tasks.cancellation import cancel_abandoned, cancel_task
 from cronoq_server.engine.tasks.rescheduling import reschedule_live, reschedule_page
 from cronoq_server.engine.workers.prefetch import fill_slots
@@ -66,7 +66,9 @@ def _apply(unit: UnitOfWork, call: UndecidedCall, tasks: list[Task]) -> Answer:
 def _cancel(unit: UnitOfWork, event: Bulk, tasks: list[Task]) -> BulkResult:
     """Cancels the tasks that came back, and refuses those that a silent worker may have started."""
     refused = sum(map(unit.state.workers.is_prefetched, tasks))
-    returned = [task for task in tasks if task.status == Status.READY]
+    # One whose lease was lost is retrying, which the filter may select too.
+    statuses = [status for status in event.filter.statuses if status < FIRST_TERMINAL]
+    returned = [task for task in tasks if task.status in statuses]
     for task in returned:
         if task.status < FIRST_TERMINAL:
             cancel_task(unit, task, force=event.force)
