@@ -9,7 +9,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager, closing
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Any
 
+import anyio
 import pytest
 import trustme
 from anyio._backends._asyncio import SocketStream
@@ -122,6 +124,24 @@ async def test_a_request_in_an_open_tunnel_counts_as_sent(tmp_path: Path) -> Non
     async with listening(tunnel) as proxy:
         url, ca_file = f"https://{BEHIND_PROXY}", str(tmp_path / "ca.pem")
         assert (await failure_of(WebhookConfig(url=url, proxy=proxy, ca=ca_file))).was_sent
+
+
+def test_a_connection_that_is_lost_at_once_has_sent_nothing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """After a reset, uvloop's transport has no socket any more, unlike that of asyncio."""
+    uvloop, connect = pytest.importorskip("uvloop"), anyio.connect_tcp
+
+    async def connect_and_lose(**options: Any) -> Any:
+        stream = await connect(**options)
+        await stream.aclose()
+        return stream
+
+    monkeypatch.setattr(anyio, "connect_tcp", connect_and_lose)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        config = WebhookConfig(url=f"http://127.0.0.1:{listener.getsockname()[1]}")
+        failure = uvloop.run(failure_of(config))
+    assert not failure.was_sent, failure
 
 
 async def test_a_ca_needs_no_key_usage(tmp_path: Path) -> None:

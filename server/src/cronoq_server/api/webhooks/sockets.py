@@ -23,11 +23,14 @@ async def take_over(connection: Any) -> None:
     """Puts a `_SocketStream` under a TCP connection that httpcore has just made.
 
     Raises:
-        httpx.ConnectError: The process has too many open files.
+        httpx.ConnectError: The connection is already lost, or the process has too many open files.
     """
     if sys.platform == "win32":
         return  # there a reset empties the buffer, and a socket stays bound to its transport
     original: ByteStream = connection._stream  # httpx has no option for this
+    if connection._stream._transport.is_closing():  # uvloop's then has no socket
+        await original.aclose()
+        raise httpx.ConnectError("the connection was lost at once")
     try:
         own = socket.socket(fileno=socket.dup(connection.get_extra_info("socket").fileno()))
     except OSError as error:
