@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import msgspec
+import pytest
 
 from cronoq import Attempt, BulkAction, Client, TaskFilter, TaskSpec, Worker
 from cronoq_server import config
@@ -154,6 +155,61 @@ async def test_the_same_file_with_another_token_in_the_environment_differs(monke
         await servers.refresh()
 
     assert servers.listing()[1].differing == ["auth.tokens"]
+
+
+LISTS = """[server]
+shard = "a"
+[[auth.tokens]]
+token = "the-administrators-token"
+role = "admin"
+[[pools]]
+name = "default"
+{pool}
+[[pools]]
+name = "alerts"
+[[resources]]
+name = "seats"
+permits = 1
+shard = "a"
+[[shards]]
+name = "a"
+number = 1
+{shard}
+pools = ["default", "alerts"]
+endpoint = "http://127.0.0.1:1"
+[[outboxes]]
+name = "shop"
+url = "postgres://127.0.0.1:1/shop"
+"""
+RELEASED_DIGESTS = {
+    "auth.tokens": "d76a",
+    "pools": "f21f",
+    "resources": "acaf",
+    "shards": "8ea8",
+    "outboxes": "8075",
+}
+"""What release 0.5.1 reports for `LISTS`."""
+
+
+@pytest.mark.parametrize(
+    ("pool", "shard", "differing"),
+    [
+        ("", "", []),
+        ("webhook = { url = 'http://127.0.0.1:1', body = 'payload' }", "", ["pools"]),
+        ("", "alert_pool = 'alerts'", ["shards"]),
+    ],
+)
+async def test_a_released_server_differs_only_in_keys_that_are_set(pool, shard, differing) -> None:
+    """`servers --check` gates a rolling upgrade. A new key belongs in `ADDED_KEYS`."""
+
+    async def exchange(_name: str, _report: bytes | None):
+        return [("released", 0.0, msgspec.json.encode({"settings": RELEASED_DIGESTS}))]
+
+    settings = config.parse(LISTS.format(pool=pool, shard=shard))
+    servers = Servers(1, "1", settings, lambda: None, exchange, OSError)
+    await servers.refresh()
+
+    assert servers.listing()[1].differing == differing
 
 
 async def test_reports_that_keep_failing_are_logged_once(caplog) -> None:

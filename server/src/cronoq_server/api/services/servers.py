@@ -20,7 +20,14 @@ from typing import Any, Final, NoReturn, TypeAlias
 import msgspec
 
 from cronoq_server._proto import admin_pb2
-from cronoq_server.config import Config, TokenConfig, token_digest
+from cronoq_server.config import (
+    Config,
+    PoolConfig,
+    ShardConfig,
+    TokenConfig,
+    WebhookConfig,
+    token_digest,
+)
 from cronoq_server.stores.forks import Fork, recent_losses
 
 log = logging.getLogger(__name__)
@@ -32,6 +39,11 @@ FAILURES_BEFORE_WARNING: Final = 3
 """The first report can come before the store is open."""
 PER_HOST: Final = ("server.grpc_addr", "server.http_addr", "server.metrics_addr", "store.path")
 """Settings in which replicas differ as a rule."""
+ADDED_KEYS: Final = ((PoolConfig, "webhook", WebhookConfig()), (ShardConfig, "alert_pool", None))
+"""Keys that lists of tables have gained since 0.5, with their defaults.
+
+A digest leaves them out while they are unset, so that one file agrees across a rolling upgrade.
+"""
 
 Row: TypeAlias = tuple[str, float, bytes]
 Exchange: TypeAlias = Callable[[str, bytes | None], Awaitable[list[Row]]]
@@ -236,7 +248,9 @@ def _canonical(value: Any) -> str:
         digest = (token_digest(value) or b"").hex()
         value = dataclasses.replace(value, token=None, token_env=None, token_sha256=digest)
     if dataclasses.is_dataclass(value):
-        return repr([_canonical(getattr(value, one.name)) for one in dataclasses.fields(value)])
+        keys = [(one.name, getattr(value, one.name)) for one in dataclasses.fields(value)]
+        counted = [given for key, given in keys if (type(value), key, given) not in ADDED_KEYS]
+        return repr([_canonical(given) for given in counted])
     if isinstance(value, tuple | frozenset):
         return repr(sorted(map(_canonical, value)))
     return repr(value)
