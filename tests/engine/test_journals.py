@@ -367,6 +367,8 @@ def test_old_workers_get_signalled_tasks_but_none_with_steps():
 
     assert world.lease(world.join(5)).task_id == world.task
     assert world.view(stepped).waiting_for == ("a worker that reads journals (protocol 5)",)
+    (unserved,) = world.ask(events.GetLoad(world.call(), 10)).unserved
+    assert unserved.waiting_for == world.view(stepped).waiting_for
     assert world.lease(world.join(protocol=5)).task_id == stepped
 
 

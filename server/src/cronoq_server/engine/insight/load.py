@@ -12,6 +12,7 @@ from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.effects import LoadView, TenantView, UnservedView
 from cronoq_server.engine.events import GetLoad
 from cronoq_server.engine.insight.tenants import TenantUsage
+from cronoq_server.engine.insight.views import in_plain_words
 from cronoq_server.engine.model import Instant
 
 KINDS_MAX = 200
@@ -74,7 +75,7 @@ def _unserved(state: State, pool: str) -> list[UnservedView]:
             continue
         key = (demand.kind, demand.labels, demand.is_possible)
         if key not in reasons:
-            reasons[key] = state.placement.unserved(demand)
+            reasons[key] = in_plain_words(state.placement.unserved(demand))
         if reasons[key]:
             counts[demand.kind, reasons[key]] += demand.refs
     return [UnservedView(pool, *group, count) for group, count in counts.most_common(UNSERVED_MAX)]

@@ -71,6 +71,11 @@ _PLAIN_WORDS = {
 }
 
 
+def in_plain_words(lacks: tuple[str, ...]) -> tuple[str, ...]:
+    """Placement's reasons, without the labels that only the server sets."""
+    return tuple(_PLAIN_WORDS.get(lack, lack) for lack in lacks)
+
+
 def task_view(state: State, task: Task, lacks: tuple[str, ...] | None = None) -> TaskView:
     """A live task; `lacks` is its `waiting_for`, if the caller knows that."""
     journal = state.steps.journals.get(task.id)
@@ -109,7 +114,7 @@ def waiting_for(
     if task.status == Status.READY:
         if outage := state.workers.outage_of(task.spec.pool):
             return (f"the pool's webhook is down: {outage}",)
-        lacks = tuple(_PLAIN_WORDS.get(lack, lack) for lack in state.placement.waiting_for(task))
+        lacks = in_plain_words(state.placement.waiting_for(task))
         pool, silent = task.spec.pool, {} if silent is None else silent
         if pool not in silent:
             sessions, mono = len(state.workers.sessions), state.timers.last_mono
