@@ -1,5 +1,6 @@
 """`cronoq erase` removes one customer from tasks, schedules, outboxes and logs, and nobody else."""
 
+import asyncio
 import re
 import shlex
 
@@ -64,6 +65,23 @@ async def test_rows_match_by_all_tags_and_by_the_tenant_of_their_outbox(shop):
             answer = await web.post("/v1/outboxes/shop/drop", json={"matching": {"tags": ACME}})
         assert int(answer.json()["changed"]) == 2
     assert await shop.count("refused") == 2
+
+
+async def test_a_row_that_is_being_refused_is_erased(shop):
+    """It changes tables while the erasure waits for its lock."""
+    refuse = (
+        "WITH moved AS (DELETE FROM cronoq_outbox.tasks RETURNING *) "
+        "INSERT INTO cronoq_outbox.refused SELECT *, 'invalid_field', '' FROM moved"
+    )
+    blocked = "SELECT 1 FROM pg_locks WHERE NOT granted AND locktype = 'transactionid'"
+    async with relaying(POOLS + shop.outbox()) as (_, client):
+        await client.submit("job", key="filler", pool="small")
+        await shop.submit(tenant="acme", pool="small")
+        async with shop.admin.transaction():
+            await shop.admin.execute(refuse)
+            erasing = asyncio.create_task(client.erase_outbox_rows("shop", tenant="acme"))
+            await eventually(lambda: shop.admin.fetchval(blocked))
+        assert (await erasing, await shop.count("refused")) == (1, 0)
 
 
 async def test_rows_that_the_database_cannot_parse_match_by_their_tags(shop):

@@ -67,20 +67,18 @@ class Customer(NamedTuple):
 async def erase_rows(connection: Connection, customer: Customer, *, dry_run: bool) -> int:
     """Deletes the customer's waiting and refused rows, or only counts them."""
     tenant, default_tenant, tags = customer
-    part = "SELECT FROM {} WHERE {}" if dry_run else "DELETE FROM {} WHERE {} RETURNING id"
-    waiting, refused = (part.format(table, _OF_CUSTOMER) for table in _TABLES)
-    query = (
-        f"WITH w AS ({waiting}), r AS ({refused}) "
-        "SELECT (SELECT count(*) FROM w) + (SELECT count(*) FROM r)"
-    )
     await connection.execute("BEGIN ISOLATION LEVEL READ COMMITTED")
     matches = await _match_unparsable(connection, tags) if tags else {}
     matching = [row for row, is_match in matches.items() if is_match]
-    count = await connection.fetchval(
-        query, tenant, default_tenant, [*tags], [*tags.values()], [*matches], matching
-    )
+    values = tenant, default_tenant, [*tags], [*tags.values()], [*matches], matching
+    part = "SELECT FROM {} WHERE {}" if dry_run else "DELETE FROM {} WHERE {} RETURNING id"
+    count = 0
+    # One statement has one snapshot, and would miss a row that the relay refuses meanwhile.
+    for table in _TABLES:
+        query = f"WITH found AS ({part.format(table, _OF_CUSTOMER)}) SELECT count(*) FROM found"
+        count += await connection.fetchval(query, *values)
     await connection.execute("COMMIT")
-    return int(count)
+    return count
 
 
 async def _match_unparsable(connection: Connection, tags: Mapping[str, str]) -> dict[str, bool]:
