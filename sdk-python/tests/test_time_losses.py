@@ -34,6 +34,10 @@ class Model(pydantic.BaseModel):
     at: pydantic.AwareDatetime
 
 
+class Open(pydantic.BaseModel, extra="allow"):
+    """Declares no field."""
+
+
 @pytest.fixture(autouse=True)
 def _forget_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(times, "_warned", set())
@@ -60,13 +64,14 @@ def test_lost_digits_of_a_text_warn_once(codec, wanted, sent, warnings, caplog) 
     assert caplog.text.count("microsecond") == warnings
 
 
-@pytest.mark.parametrize("wanted", [Event, Model, dict[str, str]])
+@pytest.mark.parametrize("wanted", [Event, Model, dict[str, str], Any, object, dict, Open])
 @pytest.mark.parametrize(("shift", "size"), [(34, 8), (64, 12)])
 def test_lost_digits_of_a_timestamp_warn_once(wanted, shift, size, caplog) -> None:
     """Binary that only looks like a timestamp does not."""
     codec = MsgpackCodec()
     whole, finer = (msgspec.msgpack.Ext(-1, (ns << shift).to_bytes(size)) for ns in (1000, 1001))
     codec.decode(*codec.encode([msgspec.msgpack.encode(finer)]), list[bytes | Event])
+    codec.decode(*codec.encode([msgspec.msgpack.encode(finer)]), Any)
     for stamp, warnings in ((whole, 0), (finer, 1), (finer, 1)):
         codec.decode(*codec.encode({"at": stamp}), wanted)
         assert caplog.text.count("microsecond") == warnings
@@ -108,7 +113,7 @@ def test_the_end_of_a_month_as_a_timestamp_stays_in_it(ns, shift, size) -> None:
     sent = {"blob": msgspec.msgpack.encode(stamp), "at": stamp}
     for wanted in (Event, Model):
         assert codec.decode(*codec.encode(sent), wanted).at == END_OF_JANUARY
-    for wanted in (Any, dict):
+    for wanted in (Any, object, dict):
         assert codec.decode(*codec.encode(sent), wanted) == sent | {"at": END_OF_JANUARY}
 
 
@@ -121,7 +126,14 @@ def test_a_string_without_a_zone_keeps_its_seventh_digit() -> None:
 
 
 @pytest.mark.parametrize("codec", [JsonCodec(), MsgpackCodec()], ids=["json", "pack"])
-@pytest.mark.parametrize(("year", "offset_s"), [(1971, -2670), (1890, 10), (2020, 3208)])
+@pytest.mark.parametrize(
+    ("year", "offset_s"),
+    [
+        (1971, -2670),
+        (1890, 10),
+        *((2020, s) for s in (3208, 3610, 3590, 10, -10, 0.5, 86390, -86390)),
+    ],
+)
 def test_an_offset_with_seconds_keeps_its_instant(codec, year, offset_s) -> None:
     """RFC 3339 has only hours and minutes."""
     at = datetime(year, 1, 1, tzinfo=timezone(timedelta(seconds=offset_s)))
@@ -151,3 +163,53 @@ def test_an_end_of_a_day_that_cannot_be_cut_is_refused() -> None:
     assert codec.decode(*codec.encode([text, "01:00:00"]), wanted) == (text, time(1))
     with pytest.raises(PayloadError, match="next second"):
         codec.decode(*codec.encode([text, text]), wanted)
+
+
+@dataclasses.dataclass(slots=True)
+class Ring:
+    """Refers to itself once it is read."""
+
+    at: datetime
+    notes: dict[str, str]
+    owner: Any = None
+
+    def __post_init__(self) -> None:
+        self.owner = [self]
+
+
+@pytest.mark.parametrize("codec", [JsonCodec(), MsgpackCodec()], ids=["json", "pack"])
+def test_an_end_of_a_day_in_a_cyclic_value_stays_in_it(codec) -> None:
+    """Its strings and keys keep their digits."""
+    text = "2020-01-31T23:59:59.999999999Z"
+    for notes in ({}, {text: text}):
+        read = codec.decode(*codec.encode([{"at": text, "notes": notes}] * 2), list[Ring])
+        assert [(ring.at, ring.notes) for ring in read] == [(END_OF_JANUARY, notes)] * 2
+
+
+class Serialized(pydantic.BaseModel):
+    """Has times that pass through its own code."""
+
+    rows: dict[datetime, list[Model]]
+    clock: datetime
+
+    @pydantic.field_serializer("rows", mode="wrap")
+    def _rows(self, value, write):
+        return write(value)
+
+    @pydantic.field_serializer("clock")
+    def _clock(self, value):
+        return value.isoformat()
+
+    @pydantic.computed_field
+    @property
+    def at(self) -> datetime:
+        """Is written, but not stored."""
+        return self.clock
+
+
+def test_serialized_and_computed_fields_keep_their_instant() -> None:
+    """Text that a serializer has formatted itself is left alone."""
+    at = datetime(2020, 1, 1, tzinfo=timezone(timedelta(seconds=3610)))
+    codec, text = JsonCodec(), "2020-01-01T00:00:50+01:01"
+    read = codec.decode(*codec.encode(Serialized(rows={at: [Model(at=at)]}, clock=at)), Any)
+    assert read == {"rows": {text: [{"at": text}]}, "clock": at.isoformat(), "at": text}

@@ -9,10 +9,13 @@ from __future__ import annotations
 import dataclasses
 import decimal
 import enum
+import functools
 import gc
 import operator
+import sys
 import uuid
 from collections.abc import Iterable, Iterator
+from datetime import datetime
 from itertools import chain, compress, repeat
 from typing import Any
 
@@ -22,6 +25,7 @@ _OTHER_SCALARS = frozenset({int, float, bool, type(None)})
 _LISTS = (list, tuple, set, frozenset)
 # The garbage collector knows the members of these, and nothing else that they refer to.
 _PLAIN = _OTHER_SCALARS | {str, dict, *_LISTS}
+_SCALARS = _OTHER_SCALARS | {str}
 _BYTES = (bytes, bytearray, memoryview)
 _pack = msgspec.msgpack.Encoder().encode
 
@@ -52,6 +56,46 @@ def by_class(value: Any, *, with_keys: bool = False) -> Iterator[tuple[type, lis
         level = below
 
 
+def datetimes_of(value: Any) -> list[datetime]:
+    """The datetimes, also in keys, of a value without a cycle. Faster than `by_class`."""
+    found, level = list[datetime](), [value]
+    while level:
+        groups: dict[type, list[Any]] = {}
+        for part in level:
+            if (kind := type(part)) not in _SCALARS:
+                groups.setdefault(kind, []).append(part)
+        level = []
+        for kind, values in groups.items():
+            if kind in _PLAIN:
+                level += gc.get_referents(*values)
+            elif issubclass(kind, datetime):
+                found += values
+            elif (numpy := sys.modules.get("numpy")) and issubclass(kind, numpy.ndarray):
+                level += [array.tolist() for array in values if array.dtype.hasobject]
+            elif kind not in (decimal.Decimal, uuid.UUID):
+                level += _parts_of(values, kind)
+                if issubclass(kind, dict):
+                    level += chain.from_iterable(values)
+    return found
+
+
+def leaves_as_bytes(value: Any) -> Iterator[bytes]:
+    """The leaves and keys, except numbers, of a value that may have cycles."""
+    pending, seen = [value], set[int]()
+    for part in pending:
+        if isinstance(part, str):
+            yield part.encode(errors="replace")
+        elif isinstance(part, (*_BYTES, msgspec.Raw)):
+            yield bytes(part)
+        elif isinstance(part, msgspec.msgpack.Ext):
+            yield bytes(part.data)
+        elif type(part) not in _OTHER_SCALARS and id(part) not in seen:
+            seen.add(id(part))
+            pending += list(_parts_of([part], type(part))) or [str(part)]
+            if isinstance(part, dict):
+                pending += part
+
+
 def may_have_bytes(value: Any) -> bool:
     """Rules out most values faster than `leaves_of` would."""
     if type(value) is str or type(value) in _OTHER_SCALARS:
@@ -67,7 +111,7 @@ def may_have_bytes(value: Any) -> bool:
     return bool(level)
 
 
-def _parts_of(values: list[Any], kind: type) -> Iterable[Any]:
+def _parts_of(values: list[Any], kind: Any) -> Iterable[Any]:
     """What the encoder writes for some values of one class."""
     if issubclass(kind, dict):
         return chain.from_iterable(map(dict.values, values))
@@ -79,11 +123,16 @@ def _parts_of(values: list[Any], kind: type) -> Iterable[Any]:
         return map(str, values)
     if issubclass(kind, str):
         return map(str.__str__, values)
-    if issubclass(kind, enum.Enum):
-        names = ["value"]
-    elif dataclasses.is_dataclass(kind):
-        names = [field.name for field in dataclasses.fields(kind)]
-    else:  # The private fields of an attrs class are not written, so they may form a cycle.
-        fields = getattr(kind, "__attrs_attrs__", ())
-        names = [field.name for field in fields if not field.name.startswith("_")]
+    names = _written_attributes(kind)
     return chain.from_iterable(map(getattr, values, repeat(name), repeat(None)) for name in names)
+
+
+@functools.lru_cache(maxsize=1024)
+def _written_attributes(kind: type) -> tuple[str, ...]:
+    if issubclass(kind, enum.Enum):
+        return ("value",)
+    if dataclasses.is_dataclass(kind):
+        return tuple(field.name for field in dataclasses.fields(kind))
+    # The private fields of an attrs class are not written, so they may form a cycle.
+    fields = getattr(kind, "__attrs_attrs__", ())
+    return tuple(field.name for field in fields if not field.name.startswith("_"))

@@ -9,22 +9,19 @@ import re
 from datetime import datetime, timedelta, timezone
 from typing import Any
 
-from .leaves import by_class
+from .leaves import datetimes_of
 
 _MINUTE = timedelta(minutes=1)
-# A time before 1973, or with an offset that no zone has today. The literal makes the search fast.
-_DOUBTFUL = re.compile(
-    rb"T(?<=-\d\dT)(?:(?<=(?:0...|1[0-8]..|19[0-6].|197[0-2])-..-..T)"
-    rb"|[\d:.]++[+-]\d\d:(?!00|30|45))"
-)
+_DAY = timedelta(days=1)
+# Any offset may have been rounded, even to Z. The literal makes the search fast.
+ZONED_TEXT = re.compile(rb"T(?<=-\d\dT)[\d:.]++[Z+-]")
 
 
 def has_offset_seconds(value: Any, encoded: bytes) -> bool:
     """Whether a value with this JSON has such a time outside models."""
-    if not _DOUBTFUL.search(encoded):
+    if not ZONED_TEXT.search(encoded):
         return False
-    groups = by_class(value, with_keys=True)
-    return any(issubclass(kind, datetime) and any(map(_lacking, times)) for kind, times in groups)
+    return any(map(_lacking, set(map(datetime.utcoffset, datetimes_of(value)))))
 
 
 def with_whole_offsets(value: Any) -> Any:
@@ -33,13 +30,13 @@ def with_whole_offsets(value: Any) -> Any:
         return dict(map(with_whole_offsets, value.items()))
     if isinstance(value, list | tuple):
         return list(map(with_whole_offsets, value))
-    if isinstance(value, datetime) and (offset := value.utcoffset()) and (more := _lacking(value)):
-        if datetime.max - value.replace(tzinfo=None) < more:
+    if isinstance(value, datetime) and (offset := value.utcoffset()) and (more := _lacking(offset)):
+        if datetime.max - value.replace(tzinfo=None) < more or offset + more == _DAY:
             more -= _MINUTE
         return value.replace(tzinfo=timezone(offset + more)) + more
     return value
 
 
-def _lacking(time: datetime) -> timedelta:
-    """What its offset lacks to a whole minute."""
-    return -(time.utcoffset() or _MINUTE) % _MINUTE
+def _lacking(offset: timedelta | None) -> timedelta:
+    """What an offset lacks to a whole minute."""
+    return -(offset or _MINUTE) % _MINUTE

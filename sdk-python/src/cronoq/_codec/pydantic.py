@@ -19,7 +19,9 @@ from collections.abc import Callable, Mapping
 from datetime import datetime
 from typing import Any
 
-from .offsets import with_whole_offsets
+import msgspec
+
+from .offsets import ZONED_TEXT, with_whole_offsets
 from .text_bytes import ANY_FIELD, WRITTEN, note_written, warn_of_text_bytes
 
 _SCALARS = frozenset({str, int, bool, type(None)})
@@ -96,6 +98,28 @@ def _restore_instant(value: datetime, dumped: Any) -> Any:
     return dump(whole) if dumped == dump(value) else dumped
 
 
+def _has_zoned_text(dumped: Any) -> bool:
+    if isinstance(dumped, str) and "T" not in dumped:
+        return False
+    return bool(ZONED_TEXT.search(msgspec.json.encode(dumped)))
+
+
+def _restore_instants(value: Any, dumped: Any) -> Any:
+    """Corrects only the times, in what a model's own code has passed on to pydantic."""
+    if isinstance(value, datetime):
+        return _restore_instant(value, dumped)
+    if isinstance(dumped, list) and isinstance(value, _COLLECTIONS) and len(value) == len(dumped):
+        return list(map(_restore_instants, value, dumped))
+    if not isinstance(dumped, dict):
+        return dumped
+    if isinstance(value, Mapping) and len(value) == len(dumped):
+        return dict(map(_restore_instants, value.items(), map(list, dumped.items())))
+    return {
+        key: _restore_instants(getattr(value, key, None), part) if _has_zoned_text(part) else part
+        for key, part in dumped.items()
+    }
+
+
 def _restore_fields(model: Any, dumped: dict[str, Any]) -> dict[str, Any]:
     layout = _layout(model.__class__)
     extra = getattr(model, "__pydantic_extra__", None) or {}
@@ -103,9 +127,13 @@ def _restore_fields(model: Any, dumped: dict[str, Any]) -> dict[str, Any]:
     for key, part in dumped.items():
         if key not in layout:
             restored[key] = _restore(extra.get(key), part, _Field(key, key))
+            if key not in extra and _has_zoned_text(part):  # A computed field.
+                restored[key] = _restore_instants(getattr(model, key, None), part)
         elif (field := layout[key]) is not None:
             value = None if field.has_serializer else getattr(model, field.name)
             restored[field.key] = _restore(value, part, field)
+            if field.has_serializer and _has_zoned_text(part):
+                restored[field.key] = _restore_instants(getattr(model, field.name), part)
     return restored
 
 

@@ -20,7 +20,7 @@ from typing import Any
 import msgspec
 from msgspec import inspect as info
 
-from .leaves import by_class
+from .leaves import by_class, leaves_as_bytes
 
 _DIGITS = (
     "a payload has a time with digits below a microsecond, which Python's time types lose; "
@@ -49,6 +49,9 @@ _CARRYING_TIMESTAMP = re.compile(
 )
 _CUT_TIMESTAMP = {b"\xff\xee\x6b": b"\xff\xee\x6b\x19", b"\xff\x3b\x9a": b"\xff\x3b\x9a\xc7"}
 """Their first bytes, and those of an instant that rounds down to 999 999 microseconds."""
+_FRACTION_SHIFTS = {b"\xd7\xff": 2, b"\xc7\x0c\xff": 0}
+"""Their headers, and how many bits of the next four bytes are not nanoseconds."""
+_INVALID_MARKER = 0xC1
 _SHORT_BYTES = 512
 _NOT_COMPARABLE = (RecursionError, OverflowError, TypeError, ValueError)
 _STAND_IN_TYPE = 127
@@ -70,12 +73,12 @@ _warned: set[str] = set()
 def checking_digits(
     decode: Callable[[bytes], Any], wanted: Any, *, is_json: bool, has_model: bool
 ) -> Callable[[bytes], Any]:
-    """Adds the check to a decoder whose type declares a time, so that others pay nothing."""
+    """Adds the check to a decoder that can return a time, so that others pay nothing."""
     nodes = set(_pydantic_nodes(wanted) if has_model else _msgspec_nodes(wanted))
     if nodes.isdisjoint(_TIME_NODES):
         if is_json or nodes.isdisjoint(("any", info.AnyType)):
             return decode
-        return lambda payload: decode(without_carries(payload))
+        return lambda payload: decode(_checked_timestamps(payload))
 
     def decode_and_check(payload: bytes) -> Any:
         if not is_json:
@@ -92,6 +95,31 @@ def checking_digits(
     return decode_and_check
 
 
+def _checked_timestamps(payload: bytes) -> bytes:
+    """Prepares MessagePack for a reader without a type, which makes times only of timestamps."""
+    if 0xFF not in payload:
+        return payload
+    if _DIGITS in _warned:
+        return without_carries(payload)
+    # Long binary and lists of floats match by chance. Skipping over a copy rules them out cheaply:
+    # it fails if one of the matches begins a value.
+    spoiled, may_carry = bytearray(), False
+    for header, shift in _FRACTION_SHIFTS.items():
+        end = 0
+        while (start := payload.find(header, end)) >= 0:
+            end = start + len(header)
+            if (nanoseconds := int.from_bytes(payload[end : end + 4]) >> shift) % _NS_PER_US:
+                spoiled = spoiled or bytearray(payload)
+                spoiled[start] = _INVALID_MARKER
+                may_carry |= nanoseconds // _NS_PER_US == time.max.microsecond
+    if spoiled:
+        try:
+            msgspec.msgpack.decode(spoiled, type=msgspec.Raw)
+        except msgspec.DecodeError:
+            check_timestamps(payload)
+    return without_carries(payload) if may_carry else payload
+
+
 def _read_cut(
     decode: Callable[[bytes], Any], payload: bytes, rounded: Any, *, is_json: bool
 ) -> Any:
@@ -99,12 +127,13 @@ def _read_cut(
     encode = msgspec.json.encode if is_json else msgspec.msgpack.encode
 
     def kept_fractions(value: Any) -> Counter[bytes]:
-        return Counter(_SEVEN_DIGITS.findall(encode(value, enc_hook=str)))
+        try:
+            written = encode(value, enc_hook=str)
+        except _NOT_COMPARABLE:  # Such as a cycle that `__post_init__` has made.
+            written = b" ".join(leaves_as_bytes(value))
+        return Counter(_SEVEN_DIGITS.findall(written))
 
-    try:
-        kept = kept_fractions(rounded)
-    except _NOT_COMPARABLE:
-        return rounded
+    kept = kept_fractions(rounded)
     cut_payload, count = _CARRYING_TEXT.subn(_CUT_TEXT, payload)
     try:
         if kept_fractions(cut := decode(cut_payload)) == kept:
@@ -190,6 +219,8 @@ def _msgspec_nodes(wanted: Any) -> Iterator[object]:
             pending += part
         elif isinstance(part, type) and issubclass(part, _TIMES):  # That of a `CustomType`.
             yield info.DateTimeType
+        elif part is object:
+            yield info.AnyType
         elif isinstance(part, info.Type | info.Field) and id(part) not in seen:
             seen.add(id(part))
             yield type(part)
@@ -204,6 +235,8 @@ def _pydantic_nodes(wanted: Any) -> Iterator[object]:
         if isinstance(part, dict):
             if isinstance(kind := part.get("type"), str):
                 yield kind
+            if part.get("extra_fields_behavior") == "allow":
+                yield "any"
             pending += part.values()
         elif isinstance(part, list | tuple):
             pending += part
