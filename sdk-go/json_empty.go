@@ -12,11 +12,14 @@ func corrected(value reflect.Value) (reflect.Value, bool) {
 	}
 	of := value.Type()
 	if of == timeType {
-		return withWholeOffset(value)
+		return correctedTime(value, jsonOf)
 	}
-	isWrapper := of.Kind() == reflect.Interface || (of.Kind() == reflect.Pointer && of.Elem() == timeType)
-	if info := infoOf(of); (info.writesJSON || info.writesText) && !isWrapper {
-		return value, false
+	if of.Kind() != reflect.Interface && of.Kind() != reflect.Pointer {
+		if info := infoOf(of); info.timeIndex != nil && (info.writesJSON || info.writesText) {
+			return correctedTime(value, jsonOf)
+		} else if info.writesJSON || info.writesText {
+			return value, false
+		}
 	}
 	switch of.Kind() {
 	case reflect.Interface:
@@ -70,7 +73,7 @@ func correctedMap(pairs reflect.Value) (made reflect.Value, isChanged bool) {
 	}
 	for key, held := range pairs.Seq2() {
 		item, isNew := corrected(held)
-		newKey, isMoved := corrected(key)
+		newKey, isMoved := correctedKey(key)
 		if !isNew && !isMoved {
 			continue
 		}
@@ -111,11 +114,24 @@ func correctedStruct(record reflect.Value) (made reflect.Value, isChanged bool) 
 			made, isChanged = reflect.New(record.Type()).Elem(), true
 			made.Set(record)
 		}
-		if place, err := ownField(made, field.index); err == nil {
-			place.Set(item)
-		}
+		fieldOfCopy(made, field.index).Set(item)
 	}
 	return made, isChanged
+}
+
+// fieldOfCopy is ownField for a copy that only the encoder sees, so it also replaces unexported embedded
+// pointers. None may be nil.
+func fieldOfCopy(record reflect.Value, index []int) reflect.Value {
+	for _, position := range index {
+		if record.Kind() == reflect.Pointer {
+			pointer := reflect.NewAt(record.Type(), record.Addr().UnsafePointer()).Elem()
+			record = reflect.New(pointer.Type().Elem()).Elem()
+			record.Set(pointer.Elem())
+			pointer.Set(record.Addr())
+		}
+		record = record.Field(position)
+	}
+	return record
 }
 
 // ownField returns a field to set. Embedded pointers on the way are replaced by pointers to copies.

@@ -37,6 +37,7 @@ type typeInfo struct {
 	// The library lays its embedded structs out differently: one has a name, or a hidden field.
 	embedsDifferently         bool
 	jsonFields, msgpackFields []jsonField
+	timeIndex                 []int // Of an embedded time.Time.
 }
 
 var typeInfos sync.Map
@@ -63,6 +64,7 @@ func infoOf(of reflect.Type) *typeInfo {
 	}
 	if of.Kind() == reflect.Struct {
 		info.jsonFields, info.msgpackFields = fieldsOf(of, "json"), fieldsOf(of, "msgpack")
+		info.timeIndex = embeddedTime(of, nil)
 		hasHidden := len(collectFields(of, "msgpack", nil, []reflect.Type{of})) > len(info.msgpackFields)
 		for field := range of.Fields() {
 			isNamed := !strings.HasPrefix(field.Tag.Get("json")+",", ",") || field.Tag.Get("msgpack") != ""

@@ -85,8 +85,14 @@ func (w *msgpackWriter) write(value reflect.Value, depth int) error {
 		return w.EncodeValue(pointer.Elem())
 	case info.writesJSON:
 		w.usedJSON = w.usedJSON || !(info.writesText || info.writesBinary)
+		if info.timeIndex != nil {
+			value, _ = correctedTime(value, marshalledOf)
+		}
 		return w.writeMarshalled(value)
 	case info.writesText:
+		if info.timeIndex != nil {
+			value, _ = correctedTime(value, textOf)
+		}
 		return w.writeText(value)
 	}
 	return w.writeByKind(value, depth)
@@ -158,7 +164,7 @@ func (w *msgpackWriter) writeMap(pairs reflect.Value, depth int) error {
 		case key.Kind() == reflect.String:
 			key = reflect.ValueOf(key.String())
 		case infoOf(key.Type()).writesText:
-			if moved, isMoved := corrected(key); isMoved {
+			if moved, isMoved := correctedKey(key); isMoved {
 				key = moved
 			}
 			text, err := textOf(key)
@@ -220,6 +226,12 @@ func textOf(value reflect.Value) (string, error) {
 func (w *msgpackWriter) writeText(value reflect.Value) error {
 	text, err := textOf(value)
 	return or(err, w.EncodeString(text))
+}
+
+func marshalledOf(value reflect.Value) (string, error) {
+	own, _ := methodsOf[json.Marshaler](value)
+	text, err := own.MarshalJSON()
+	return string(text), err
 }
 
 // writeMarshalled writes the value that MarshalJSON returns.
