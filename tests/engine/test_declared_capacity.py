@@ -109,3 +109,14 @@ def test_what_cannot_be_kept_is_refused():
     many = tuple(PoolSettings(f"p{n}") for n in range(101))
     assert dict(world.ask(events.DeclareCapacity(world.call(), many)).details)["field"] == "pools"
     assert not world.ledger.declarations
+
+
+def test_removing_a_resource_in_use_gets_a_warning():
+    """The removal does not lift the limit: it stops the tasks."""
+    world = World()
+    for in_use in (False, True):
+        deploy(world)
+        if in_use:
+            world.add(SEND)
+        done = world.ask(events.DeclareCapacity(world.call(), (), (), (), ("smtp",)))
+        assert ("declared again" in "".join(done.warnings)) == in_use

@@ -7,6 +7,7 @@ none of that name. It ends neither a resize nor a pause.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import chain
 from typing import Final
 
 import msgspec
@@ -135,3 +136,20 @@ def _resource_warnings(state: State, event: DeclareCapacity) -> Iterator[str]:
             yield f"resource {name}: a change of its kind applies after a restart or failover"
         elif name in state.capacity.overrides:
             yield f"resource {name}: an operator's resize applies until it is restored"
+    for name in sorted(_in_use(state, set(event.remove_resources) - in_file.keys())):
+        yield (
+            f"resource {name}: tasks or schedules still use it, and wait until it is declared "
+            "again; to lift the limit, raise its size"
+        )
+
+
+def _in_use(state: State, resources: set[str]) -> set[str]:
+    """Those of the resources that a live task or a schedule names."""
+    if not resources:
+        return set()
+    specs = chain(
+        (task.spec for task in state.tasks.live.values()),
+        (schedule.stored.spec.template for schedule in state.schedules.by_name.values()),
+    )
+    names = {name for spec in specs for name, _ in spec.resources}
+    return resources & {one.name for one in map(state.capacity.resources.rules_of, names) if one}
