@@ -263,3 +263,33 @@ async def test_a_handler_that_blocks_the_task_it_awaits_is_logged(
     assert f"waits for task {inner.id}" in line
     assert reason in line
     assert lines.empty()
+
+
+async def test_a_redrive_warns_that_the_outcome_of_a_parent_is_gone(client):
+    """Also if no condition depends on it."""
+    parent = await client.submit("part", key="part")
+    child = await client.submit("join", deps=[Dep("part", EdgeCond.ON_COMPLETE)])
+    await child.cancel()
+    await parent.cancel()
+    await client.delete(parent)
+    assert "cannot be read" in await bulk_warnings(client, "join")
+    (warning,) = (await client.redrive(child)).warnings
+    assert warning.endswith("cannot be read: 'part'")
+
+
+@pytest.mark.parametrize(
+    ("overlap", "sequence", "warns"),
+    [(Overlap.SKIP, "", True), (Overlap.SKIP, "sync", False), (Overlap.ALLOW, "", False)],
+)
+async def test_a_redrive_warns_that_occurrences_may_overlap(client, overlap, sequence, warns):
+    """That of a single task does so only while another one is live."""
+    template = TaskSpec("sync", sequence=sequence)
+    await client.put_schedule(
+        ScheduleSpec(name="sync", every=86400, overlap=overlap, template=template)
+    )
+    first, second = [await client.trigger_schedule("sync") for _ in range(2)]
+    await client.cancel(first)
+    await client.cancel(second)
+    assert ("overlap" in await bulk_warnings(client, "sync")) == warns
+    assert not (await client.redrive(first)).warnings
+    assert bool((await client.redrive(second)).warnings) == warns

@@ -48,6 +48,9 @@ async def redrive_warnings(
     # A redrive also checks the parents that its caller may not see.
     if gone := await _with_outcome(engine, None, parents, ErrorReason.TASK_UNKNOWN):
         found.append(f"parents that are not found count as satisfied, however they ended: {gone}")
+    others = [e.target for e in before.parents if not e.status and e.target not in parents]
+    if gone := await _with_outcome(engine, None, others, ErrorReason.TASK_UNKNOWN):
+        found.append(f"the outcomes of parents that are not found cannot be read: {gone}")
     if skipped := await _with_outcome(engine, who, before.children, Status.SKIPPED):
         found.append(f"skipped children need a redrive of their own: {skipped}")
     if rewind is None and done.dropped_signals:

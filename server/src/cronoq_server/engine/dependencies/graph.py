@@ -23,7 +23,8 @@ class Graph:
         children: The open edges of each live parent. Children that have ended may still be listed.
         awaited: The edges that name a key which nobody has submitted, by key and child.
         awaiting: How many such edges each child has, if any.
-        parents: The known parents of each live child.
+        parents: The parents of each live child, in the order of its dependencies; 0 stands for one
+            that it names by key and that is not stored.
         pinned: How many live children each parent has; it is not forgotten meanwhile.
         expired: Pinned parents whose retention is over.
         child_ids: For display, the first children of each parent, also after both have ended.
@@ -71,9 +72,10 @@ class Graph:
         waiting = self._awaited.pop(key, None)
         return [] if waiting is None else [edge for edges in waiting.values() for edge in edges]
 
-    def pin(self, child: int, parents: Sequence[int]) -> None:
-        """Adds to the known parents of a live child."""
-        self._parents[child] = (*self._parents.get(child, ()), *parents)
+    def pin(self, child: int, parents: Sequence[int], at: int | None = None) -> None:
+        """Adds to the parents of a live child, at that position or else at the end."""
+        old = self._parents.get(child, ())
+        self._parents[child] = (*old, *parents) if at is None else (*old[:at], *parents, *old[at:])
         for parent in parents:
             self._pinned[parent] = self._pinned.get(parent, 0) + 1
             self.show_child(parent, child)

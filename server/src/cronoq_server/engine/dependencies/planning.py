@@ -35,6 +35,7 @@ class PlannedTask(msgspec.Struct, gc=False, eq=False):
     spec: TaskSpec
     edges: list[OpenEdge]
     parents: list[int]
+    """In the order of its dependencies, without awaited ones; numbered as `OpenEdge.parent`."""
     unsatisfiable_reason: str = ""
     is_not_taken: bool = False
     """Whether it follows an `on_failure` branch that was not taken, as far as the store tells."""
@@ -65,6 +66,7 @@ def plan_edges(
         target, condition = dependency.target, dependency.condition
         if isinstance(target, str) and target in in_batch:
             planned.edges.append(OpenEdge(-in_batch[target] - 1, condition, target))
+            planned.parents.append(-in_batch[target] - 1)
             continue
         task_id = state.tasks.keys.get(target) if isinstance(target, str) else target
         owner = owner_of(state, target, task_id, found) if is_limited else None
@@ -179,7 +181,7 @@ def plan_batch_edges(
                         existing, edge.condition, status
                     )
                     planned.is_not_taken |= _follows_untaken(state, edge.key, edge.condition, found)
-            planned.parents.append(existing)
+            planned.parents[planned.parents.index(edge.parent)] = existing
         planned.edges = [edge for edge in planned.edges if edge.parent >= -len(specs)]
     return inner or any(planned.spec.key in state.graph.awaited for planned in plan)
 

@@ -92,7 +92,7 @@ def pin_parents(state: State, child: Task, parents: tuple[int, ...]) -> None:
     """Keeps parents in memory and in the store while a child is live."""
     state.graph.pin(child.id, parents)
     for parent in parents:
-        if parent not in state.tasks.live and parent not in state.tasks.finished:
+        if parent and parent not in state.tasks.live and parent not in state.tasks.finished:
             state.graph.mark_expired(parent)  # only the store knows it
 
 

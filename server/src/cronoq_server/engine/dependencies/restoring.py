@@ -42,7 +42,7 @@ def restore_edges(
     """
     state = unit.state
     came = task.put_back or task.id
-    parents: dict[int, None] = {}
+    parents: dict[TaskRef, None] = {}
     unsatisfiable_reason: str | None = None
     for edge in task.spec.dependencies:
         target, condition = edge.target, edge.condition
@@ -51,8 +51,11 @@ def restore_edges(
             if change is None and _still_awaits(unit, task):
                 state.graph.await_key(str(target), task, condition)
                 task.unmet += 1
+            else:
+                parents[target] = None
             continue
         if parent > came and _came_too_late(unit, parent, task):
+            parents[target] = None
             continue
         parents[parent] = None
         if came < redrive_ids.get(parent, 0):
@@ -65,13 +68,18 @@ def restore_edges(
             unsatisfiable_reason = unsatisfiable_reason or skip_message(
                 parent, condition, ended.status
             )
-    pin_parents(state, task, tuple(parents))
+    pin_parents(state, task, _ids(parents))
     if change is None and not task.unmet and unsatisfiable_reason is None:
         ahead = _ahead(state, task, redrive_ids)
         if ahead:
             queue_behind(state, task, ahead)
             task.unmet = 1
     return unsatisfiable_reason
+
+
+def _ids(parents: dict[TaskRef, None]) -> tuple[int, ...]:
+    """A key without a task becomes 0: if it were left out, a join would miss an input unnoticed."""
+    return tuple(one if isinstance(one, int) else 0 for one in parents)
 
 
 def _came_too_late(unit: UnitOfWork, other: int, task: Task) -> bool:
@@ -128,10 +136,10 @@ def show_as_child(state: State, stored: StoredTask) -> None:
 
 def check_edges(
     state: State, stored: StoredTask, found: Found
-) -> tuple[list[tuple[int, int]], dict[int, None]] | Refusal:
-    """Looks at a task's edges again: which parents still live, which are known."""
+) -> tuple[list[tuple[int, int]], tuple[int, ...]] | Refusal:
+    """Looks at a task's edges again: returns the open ones, and all parents."""
     live: list[tuple[int, int]] = []
-    parents: dict[int, None] = {}
+    parents: dict[TaskRef, None] = {}
     journal = None if stored.change is None else stored.change.journal
     was_not_taken = journal is not None and journal.not_taken
     for edge in stored.spec.dependencies:
@@ -147,6 +155,7 @@ def check_edges(
             if was_not_taken and edge.condition == EdgeCondition.ON_FAILURE:
                 message = f"dependencies: task {target!r} is not stored, and may not have failed"
                 return Refusal(ErrorReason.DEPENDENCY_UNKNOWN, message)
+            parents[target] = None
             continue
         parents[parent] = None
         if not edge_holds(edge.condition, status):
@@ -155,18 +164,19 @@ def check_edges(
                 f"dependencies: task {parent} ended {Status(status).name.lower()}, so that "
                 "this task could not run",
             )
-    return live, parents
+    return live, _ids(parents)
 
 
-def has_forgotten_parent(state: State, stored: StoredTask, found: Found) -> bool:
-    """Whether `check_edges` lets a condition pass because the parent's end is not known."""
+def unchecked_conditions(state: State, stored: StoredTask, found: Found) -> set[int]:
+    """The conditions that `check_edges` lets pass because the parent's end is not known."""
+    conditions: set[int] = set()
     for edge in stored.spec.dependencies:
         parent, known = _parent(state, edge.target, found)
-        if edge.condition == EdgeCondition.ON_COMPLETE or parent in state.tasks.live:
+        if parent in state.tasks.live:
             continue
         if parent is None or not _ended_status(state, parent, known):
-            return True
-    return False
+            conditions.add(edge.condition)
+    return conditions
 
 
 def _parent(state: State, target: TaskRef, found: Found) -> tuple[int | None, StoredTask | None]:

@@ -224,6 +224,10 @@ def get_output(unit: UnitOfWork, event: GetOutput) -> None:
         message = f"lease {event.lease} does not run a task that depends on {event.task_id}"
         unit.refuse(event.call, ErrorReason.TASK_UNKNOWN, message)
         return
+    if not event.task_id:
+        message = "a parent that this task names by key is not stored, so its outcome is unknown"
+        unit.refuse(event.call, ErrorReason.TASK_UNKNOWN, message)
+        return
     journal = state.steps.journals.get(event.task_id)
     if journal is not None and (end := journal.earlier_end) is not None:
         unit.reply(event.call, Result(event.task_id, end.status, end.message, failure=end.failure))

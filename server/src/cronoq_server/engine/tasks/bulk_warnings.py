@@ -5,20 +5,26 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from cronoq_server.engine.core.state import State
-from cronoq_server.engine.dependencies.restoring import has_forgotten_parent
+from cronoq_server.engine.dependencies.restoring import unchecked_conditions
 from cronoq_server.engine.effects import Redriven
 from cronoq_server.engine.events import Bulk
-from cronoq_server.engine.model import Status
+from cronoq_server.engine.model import EdgeCondition, Status
 from cronoq_server.engine.mutations import StoredTask
 from cronoq_server.engine.steps.registrations import skipped_warning
+from cronoq_server.engine.tasks.redrive import exclusive_schedule
 
 
 def warnings_before(state: State, event: Bulk, stored: StoredTask) -> Iterator[str]:
     """Those that follow from the state before a task's redrive."""
     # The conditions of a task that has run were met then.
     has_run = stored.change is not None and stored.change.attempt > 0
-    if not has_run and has_forgotten_parent(state, stored, event.parents):
+    unchecked = unchecked_conditions(state, stored, event.parents)
+    if not has_run and unchecked - {EdgeCondition.ON_COMPLETE}:
         yield "some parents are not found, and count as satisfied however they ended"
+    elif unchecked:
+        yield "some parents are not found, so their outcomes cannot be read"
+    if exclusive_schedule(state, stored):
+        yield "some tasks may run beside others of their schedule, whatever its overlap"
     if stored.spec.supersede and stored.task_id not in state.sequences.holds:
         yield "some tasks run after any newer task of their sequence, and may overwrite its work"
 

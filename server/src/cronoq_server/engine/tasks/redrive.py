@@ -23,7 +23,16 @@ from cronoq_server.engine.dependencies.resolution import pin_parents
 from cronoq_server.engine.dependencies.restoring import check_edges
 from cronoq_server.engine.effects import Redriven
 from cronoq_server.engine.events import Found, Histories, Redrive
-from cronoq_server.engine.model import FIRST_TERMINAL, ErrorReason, Refusal, Rewind, Status, TaskRef
+from cronoq_server.engine.filters import SCHEDULE_TAG
+from cronoq_server.engine.model import (
+    FIRST_TERMINAL,
+    ErrorReason,
+    Overlap,
+    Refusal,
+    Rewind,
+    Status,
+    TaskRef,
+)
 from cronoq_server.engine.mutations import (
     Ending,
     JournalEntry,
@@ -68,7 +77,7 @@ class _Plan(msgspec.Struct, frozen=True):
     repair: Repair
     waits: tuple[JournalEntry, ...]
     live_parents: list[tuple[int, int]]
-    parents: dict[int, None]
+    parents: tuple[int, ...]
 
 
 def redrive(unit: UnitOfWork, event: Redrive) -> None:
@@ -135,6 +144,7 @@ def redrive_stored(
         skipped_warning(repair.forgotten),
         *left_behind,
         _overwrite_warning(unit.state, stored),
+        _overlap_warning(unit.state, stored),
     )
     answer = Redriven(
         changed=True,
@@ -173,6 +183,22 @@ def _overwrite_warning(state: State, stored: StoredTask) -> str:
         return ""
     name = stored.spec.sequence
     return f"it runs after any newer task of sequence {name!r}, and may overwrite that one's work"
+
+
+def exclusive_schedule(state: State, stored: StoredTask) -> str:
+    """A task's schedule, if only its `overlap` keeps its tasks apart, which a redrive bypasses."""
+    name = dict(stored.spec.tags).get(SCHEDULE_TAG, "")
+    schedule = state.schedules.by_name.get(name)
+    if schedule is None or schedule.stored.spec.overlap == Overlap.ALLOW or stored.spec.sequence:
+        return ""
+    return name
+
+
+def _overlap_warning(state: State, stored: StoredTask) -> str:
+    name = exclusive_schedule(state, stored)
+    if not name or not state.schedules.occurrences.get(name):
+        return ""
+    return f"it may run beside another task of schedule {name!r}, whatever its overlap"
 
 
 def _plan_tree(
@@ -323,7 +349,7 @@ def _revive(unit: UnitOfWork, plan: _Plan, histories: Histories) -> None:
         state.graph.add_edge(parent, task, condition)
     task.unmet = len(plan.live_parents)
     if spec.dependencies:
-        pin_parents(state, task, tuple(plan.parents))
+        pin_parents(state, task, plan.parents)
     if journal is not None and plan.waits:
         task.due_at = task.miss_at = None
         state.unbook(task)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from itertools import chain
-
 from cronoq_server.engine.core.records import Task
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.model import Overlap
@@ -27,9 +25,7 @@ def awaited_tree(state: State, task: Task) -> Branch | None:
         return None
     if not trees.ended:
         return None
-    # The graph lacks the parents that were deleted, so the spec's are checked too.
-    by_id = (edge.target for edge in task.spec.dependencies if isinstance(edge.target, int))
-    for parent in chain(state.graph.parents.get(task.id, ()), by_id):
+    for parent in state.graph.parents.get(task.id, ()):
         if parent in trees.ended:
             return trees.ended[parent]
     if trees.occurrences and not task.put_back and _avoids_overlap(state, task):

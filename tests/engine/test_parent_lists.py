@@ -1,0 +1,67 @@
+"""A lease lists all parents of its task, in the order of its dependencies."""
+
+from __future__ import annotations
+
+from itertools import permutations
+
+import pytest
+
+from cronoq_server.engine.events import GetOutput
+from cronoq_server.engine.model import EdgeCondition, ErrorReason, PoolSettings
+from tests.engine.harness import World, after, spec
+from tests.engine.test_redrive import DONE, HOUR, REDRIVEN, delete, redrive, refused
+
+AWAITING = PoolSettings("default", await_unknown_dependencies=HOUR)
+
+
+def assert_parents(world: World, expected: list[int]) -> None:
+    """This leader and the next one give the child these parents."""
+    for leader in (world.successor(), world):
+        assert list(leader.lease(leader.join(kinds=("join",))).parents) == expected
+
+
+@pytest.mark.parametrize("by_key", [True, False])
+def test_a_redriven_child_keeps_the_parents_that_are_gone(by_key: bool) -> None:
+    """EN-112: otherwise a join would succeed with a part of its inputs."""
+    world = World()
+    ids = list(world.add(*(spec(key=key) for key in "abc")))
+    child = world.add(spec("join", dependencies=after(*("abc" if by_key else ids))))
+    session = world.join(kinds=("work",))
+    for _ in ids:
+        world.complete(session)
+    world.cancel(child)
+    assert delete(world, "a") == delete(world, "c") == DONE
+    assert redrive(world, child) == REDRIVEN
+    assert_parents(world, [0, ids[1], 0] if by_key else ids)
+
+
+def test_a_parent_without_an_id_has_no_output() -> None:
+    """The refusal explains the id 0."""
+    world = World(AWAITING)
+    child = world.add(spec(dependencies=after("never")))
+    world.cancel(child)
+    redrive(world, child)
+    answer = world.ask(GetOutput(world.call(), None, world.lease(world.join()).lease, 0))
+    refused(answer, ErrorReason.TASK_UNKNOWN)
+    assert "by key" in answer.message
+
+
+def test_parents_are_in_the_order_of_the_dependencies() -> None:
+    """However each was submitted: before, again or first in the batch, or after it."""
+    for keys in permutations(("before", "again", "new", "late", "later"), 4):
+        world = World(AWAITING)
+        world.add(spec(key="before"), spec(key="again"))
+        world.add(spec(key="again"), spec("join", dependencies=after(*keys)), spec(key="new"))
+        world.add(spec(key="late"), spec(key="later"))
+        session = world.join(kinds=("work",))
+        for _ in range(5):
+            world.complete(session)
+        assert_parents(world, [world.view(key).task_id for key in keys])
+
+
+def test_an_awaited_parent_that_is_skipped_at_once_is_listed() -> None:
+    """Its child has to see that it did not succeed."""
+    world = World(AWAITING)
+    world.add(spec("join", dependencies=after("late", on=EdgeCondition.ON_COMPLETE)))
+    world.cancel(cancelled := world.add(spec()))
+    assert_parents(world, [world.add(spec(key="late", dependencies=after(cancelled)))])
