@@ -78,7 +78,7 @@ WORDS = {
     "limits.max_waiters": "concurrent waits",
     "limits.max_concurrent_streams": "open worker and watch streams",
     "limits.max_slots_per_worker": "slots that one worker is granted at most",
-    "limits.key_retention_s": "how long the key of an ended task still finds it",
+    "limits.key_retention_s": "how long ended tasks stay in memory; stored keys stay reserved",
     "limits.finished_max": "ended tasks kept in memory, oldest out first",
     "limits.max_list": "tasks on one page of a listing",
     "limits.watch_buffer": "events that may wait for a slow watcher before its stream ends",
