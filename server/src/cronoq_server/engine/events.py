@@ -208,6 +208,7 @@ class Bulk(msgspec.Struct, frozen=True, gc=False):
         force: For `CANCEL`: whether compensations are skipped.
         selected: For live tasks: the page's ids, if its text was looked for in evicted messages.
         change: For `RESCHEDULE`: what changes.
+        earlier_parents: For a dry `RETRY`: the ids of `parents` that earlier pages have matched.
     """
 
     call: int
@@ -225,6 +226,7 @@ class Bulk(msgspec.Struct, frozen=True, gc=False):
     force: bool = False
     selected: tuple[int, ...] | None = None
     change: Rescheduling | None = None
+    earlier_parents: frozenset[int] = frozenset()
 
 
 class Reschedule(msgspec.Struct, frozen=True, gc=False):

@@ -37,12 +37,13 @@ from cronoq_server.engine.insight.queries import within
 from cronoq_server.engine.model import BulkAction, Instant, TaskRef
 from cronoq_server.engine.mutations import StoredTask
 from cronoq_server.engine.sequences.options import SequenceId, sequence_of
+from cronoq_server.engine.tasks.bulk import matches_redrive
 from cronoq_server.engine.tasks.redrive import REDRIVABLE
 from cronoq_server.runtime.clock import Clock, after, cancel_and_wait
 from cronoq_server.runtime.evicted_histories import complete_matches
 from cronoq_server.runtime.histories import BYTES_AT_ONCE, ROWS_AT_ONCE, HistoryLoader, load_rows
 from cronoq_server.runtime.inbox import Inbox
-from cronoq_server.runtime.named import by_name, find_outlines
+from cronoq_server.runtime.named import by_name, find_outlines, finished_parts
 from cronoq_server.runtime.writer import BACKOFF_MAX, BACKOFF_MIN
 from cronoq_server.stores.base import FinishedPage, FinishedQuery, Store, Unavailable
 
@@ -258,6 +259,20 @@ class Lookups:
         names = dict.fromkeys(edge.target for task in tasks for edge in task.spec.dependencies)
         return await find_outlines(self._store, names)
 
+    async def _earlier_parents(self, event: Bulk, tasks: Sequence[StoredTask]) -> frozenset[int]:
+        """The parents that a dry run has passed; their outlines lack what a filter reads."""
+        if not (event.dry_run and event.after):
+            return frozenset()
+        wanted = within(event.filter, event.scope)
+        names = dict.fromkeys(edge.target for task in tasks for edge in task.spec.dependencies)
+        ids = {
+            one.task_id
+            async for part in finished_parts(self._store, names)
+            for one in part.values()
+            if one.task_id <= event.after and not one.spec.starter and matches_redrive(one, wanted)
+        }
+        return frozenset(ids)
+
     async def _page(self, event: Bulk) -> Bulk:
         """The event with the ids of live tasks, the tasks to delete, or whole ones to redrive."""
         if event.action in _OF_LIVE_TASKS:
@@ -289,6 +304,7 @@ class Lookups:
             found=tuple(whole),
             found_next=following,
             parents=await self._parents_of(whole),
+            earlier_parents=await self._earlier_parents(event, whole),
             histories=loader.histories,
         )
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
+
 from msgspec.structs import replace
 
 from cronoq_server.engine.core.records import Task
@@ -12,7 +14,7 @@ from cronoq_server.engine.events import Bulk
 from cronoq_server.engine.filters import may_pass, passes
 from cronoq_server.engine.insight.queries import within
 from cronoq_server.engine.insight.views import scan
-from cronoq_server.engine.model import FIRST_TERMINAL, BulkAction, Refusal, Status
+from cronoq_server.engine.model import FIRST_TERMINAL, BulkAction, Refusal, Status, TaskFilter
 from cronoq_server.engine.mutations import StoredFence, StoredTask
 from cronoq_server.engine.steps.compensation import serves_compensation
 from cronoq_server.engine.steps.repair import needs_fresh_rows
@@ -140,24 +142,26 @@ def _redrive_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
     matching = [
         stored
         for stored in event.found or ()
-        if (end := stored.change) is not None
-        and end.status in REDRIVABLE
-        and not end.superseded_by
+        if matches_redrive(stored, wanted)
         and stored.task_id not in state.tasks.live
         and stored.task_id not in state.tasks.deleted
-        and passes(stored.spec, end.status, wanted, end.message, end.at)
     ]
     roots = subtasks = refused = repeated = 0
     following = event.found_next
     warnings: set[str] = set()
-    accepted: list[StoredTask] = []
+    accepted: dict[int, StoredTask] = {}
     for stored in matching:
         if stored.spec.starter:
             subtasks += 1
             continue
         if_accepted = list(warnings_before(state, event, stored))
+        # The real call has made these parents live by now, so their ends refuse nothing.
+        known = _without_parents(event, stored, accepted) if event.dry_run else stored
+        assumed = _without_parents(event, known, event.earlier_parents)
+        if assumed is not known:
+            if_accepted.append("some tasks were counted as if none of their parents is refused")
         answer = redrive_stored(
-            unit, stored, event.parents, event.histories, event.rewind, event.dry_run
+            unit, assumed, event.parents, event.histories, event.rewind, event.dry_run
         )
         if isinstance(answer, Refusal):
             if needs_fresh_rows(answer) and event.after < stored.task_id - 1:
@@ -165,7 +169,7 @@ def _redrive_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
                 break
             refused += 1
         else:
-            accepted.append(stored)
+            accepted[stored.task_id] = stored
             warnings.update(if_accepted, warnings_after(event, answer))
             if event.dry_run:
                 repeated += len(answer.repeated_steps)
@@ -179,5 +183,26 @@ def _redrive_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
         refused=refused,
         repeated_steps=repeated,
         warnings=tuple(sorted(warnings)),
-        ended_children=ended_children(state, accepted),
+        ended_children=ended_children(state, list(accepted.values())),
     )
+
+
+def matches_redrive(stored: StoredTask, wanted: TaskFilter) -> bool:
+    """Whether a redrive by this filter selects a task, as the store has it."""
+    return (
+        (end := stored.change) is not None
+        and end.status in REDRIVABLE
+        and not end.superseded_by
+        and passes(stored.spec, end.status, wanted, end.message, end.at)
+    )
+
+
+def _without_parents(event: Bulk, stored: StoredTask, ids: Container[int]) -> StoredTask:
+    """A task without its edges to these parents; the same object if it has none."""
+    parents, edges = event.parents or {}, stored.spec.dependencies
+    kept = tuple(
+        e for e in edges if e.target not in parents or parents[e.target].task_id not in ids
+    )
+    if len(kept) == len(edges):
+        return stored
+    return replace(stored, spec=replace(stored.spec, dependencies=kept))

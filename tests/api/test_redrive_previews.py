@@ -1,0 +1,45 @@
+"""The dry run of a bulk redrive counts what the redrive then does."""
+
+import pytest
+
+from cronoq import BulkAction, Client, TaskFilter
+
+
+async def redrive(client, wanted, **options):
+    """The tasks that all pages have matched and refused, and the number of their warnings."""
+    pages = [await client.bulk(BulkAction.RETRY, wanted, **options)]
+    while after := pages[-1].next_after:
+        pages.append(await client.bulk(BulkAction.RETRY, wanted, after=after, **options))
+    warnings = {warning for page in pages for warning in page.warnings}
+    return sum(page.matched for page in pages), sum(page.refused for page in pages), len(warnings)
+
+
+@pytest.mark.parametrize("limit", [1, 100])
+@pytest.mark.parametrize("by_key", [False, True])
+async def test_a_child_follows_its_redriven_parent(edge, limit, by_key):
+    """Also from an earlier page; a parent outside the filter still keeps its child back."""
+    async with Client(str(edge.server.address)) as client:
+        tags = {"release": "2"}
+        inside, outside = await client.submit("a", key="in", tags=tags), await client.submit("a")
+        child = await client.submit("b", deps=["in" if by_key else inside.id], tags=tags)
+        await client.submit("c", deps=[child.id], tags=tags)
+        await client.submit("b", deps=[inside.id, outside.id], tags=tags)
+        await inside.cancel()
+        await outside.cancel()
+        wanted = TaskFilter(tags=tags)
+        for dry_run in (True, False):
+            done = await redrive(client, wanted, limit=limit, dry_run=dry_run)
+            assert done[:2] == (4, 1)
+
+
+@pytest.mark.parametrize(("limit", "refused", "warnings"), [(100, 2, 0), (1, 1, 1)])
+async def test_a_child_shares_its_parents_refusal(edge, limit, refused, warnings):
+    """A later page does not know of that refusal, and says so."""
+    async with Client(str(edge.server.address)) as client:
+        root = await client.submit("a")
+        child = await client.submit("b", deps=[root.id])
+        await client.submit("b", deps=[child.id])
+        await root.cancel()
+        wanted = TaskFilter(kinds=["b"])
+        done = await redrive(client, wanted, limit=limit, dry_run=True)
+        assert done == (2, refused, warnings)
