@@ -58,6 +58,8 @@ export function Charts({ pool, span }) {
 
 // An axis is as wide as its longest label.
 const axisWidth = (_, labels) => 10 + 6.5 * Math.max(2, ...(labels ?? []).map((text) => text.length));
+// A single value makes no line, however long the axis is.
+const hasFewValues = (chart, line) => chart.data[line].filter((value) => value !== null).length < 3;
 
 export function Chart({ title, at, series, format }) {
   const place = useRef(null);
@@ -84,7 +86,7 @@ export function Chart({ title, at, series, format }) {
           values: (_, ticks, _axis, _space, step) => ticks.map((tick) => (step >= DAY_S ? day : clock).format(tick * 1000)) },
         { ...axis, size: axisWidth, space: 28, values: (_, ticks) => ticks.map(format) },
       ],
-      series: [{}, ...series.map((one) => ({ stroke: one.color, fill: `${one.color}1a`, width: 1.5, spanGaps: Boolean(one.spansGaps), points: { show: (self) => self.data[0].length < 3 } }))],
+      series: [{}, ...series.map((one) => ({ stroke: one.color, fill: `${one.color}1a`, width: 1.5, spanGaps: Boolean(one.spansGaps), points: { show: hasFewValues } }))],
     }, data, box);
     plot.current = chart;
     const watch = new ResizeObserver(() => chart.setSize({ width: box.clientWidth, height: HEIGHT }));

@@ -6,9 +6,11 @@ import { counted } from "./format.js";
 import { ENDED, isRedrivable } from "./links.js";
 import { Outages, SKIPS_NOTHING, waitsForTime } from "./reschedule.js";
 
+// Tasks are started oldest first, so that sequences keep their order and children follow their parents.
+// They are ended as listed, newest first, so that the end of one does not start the next.
 const ACTIONS = [
-  { verb: "Run", when: " now", past: "rescheduled", kind: "", method: "POST", suffix: "/reschedule", flag: "changed", appliesTo: waitsForTime, effect: SKIPS_NOTHING },
-  { verb: "Redrive", past: "redriven", kind: "", method: "POST", suffix: "/retry", flag: "retried", appliesTo: isRedrivable,
+  { verb: "Run", when: " now", past: "rescheduled", kind: "", method: "POST", suffix: "/reschedule", flag: "changed", appliesTo: waitsForTime, isOldestFirst: true, effect: SKIPS_NOTHING },
+  { verb: "Redrive", past: "redriven", kind: "", method: "POST", suffix: "/retry", flag: "retried", appliesTo: isRedrivable, isOldestFirst: true,
     effect: "They run again. A task with steps continues where it stopped." },
   { verb: "Cancel", past: "cancelled", kind: "danger", method: "POST", suffix: "/cancel", flag: "cancelled", appliesTo: (task) => !ENDED.includes(task.status) && !task.compensating,
     effect: "They end, after their compensations if they have any. Running handlers are told to stop." },
@@ -54,7 +56,7 @@ export function SelectionActions({ selection, done }) {
     const { action, tasks } = job;
     const result = { changed: 0, problems: [], isBusy: true };
     const show = () => setJob((shown) => (shown?.tasks === tasks ? { action, tasks, ...result } : shown));
-    for (const task of tasks) {
+    for (const task of action.isOldestFirst ? tasks.toReversed() : tasks) {
       if (!isOpen.current) break;
       show();
       try {

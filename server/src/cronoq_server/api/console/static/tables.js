@@ -21,7 +21,6 @@ export function Counted({ value, filter, what }) {
 }
 
 const Slots = ({ busy, of }) => html`${busy} of ${of}<${Meter} value=${busy} of=${of} label=${`${busy} of ${of} slots busy`}/>`;
-export const isUnserved = (reasons = []) => reasons.some((reason) => /^(label |kind |no worker )/.test(reason));
 export const pending = (pool) => Object.values(pool.pending_by_class).reduce((a, b) => a + b, 0);
 
 export function Tags({ tags, pool }) {
@@ -63,8 +62,12 @@ export function TaskTable({ page, label = "Tasks", first }) {
   ]}/>`;
 }
 
-export function PoolTable({ pools, who, changed }) {
-  const state = (pool) => (pool.paused ? "paused" : !pool.capacity ? "no workers" : isUnserved(pool.waiting_for) ? "worker missing" : "running");
+export function PoolTable({ pools, unserved = [], who, changed }) {
+  function state(pool) {
+    if (pool.paused) return "paused";
+    if (!pool.capacity) return "no workers";
+    return unserved.some((tasks) => tasks.pool === pool.name) ? "worker missing" : "running";
+  }
   return html`<${Table} label="Pools" rows=${pools} id=${(pool) => pool.name} empty="No such pool." columns=${[
     ["Pool", (pool) => html`<${Named} of="pool" name=${pool.name}/>`, "bare"],
     ["State", (pool) => html`<span class=${`badge status ${state(pool) === "running" ? "good" : "warn"}`}>${state(pool)}</span>`, "bare"],

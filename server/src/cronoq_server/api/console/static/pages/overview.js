@@ -32,7 +32,7 @@ export function Overview({ who, values }) {
       <${Charts} span=${span}/>
       <${Attention} values=${values}/>
     </div>
-    <section class="card"><h2>Pools</h2><${PoolTable} pools=${view?.pools} who=${who} changed=${again}/>
+    <section class="card"><h2>Pools</h2><${PoolTable} pools=${view?.pools} unserved=${load?.unserved} who=${who} changed=${again}/>
       <p class="dim small">Succeeded and Failed count since the leader took over; a redrive does not lower them.</p></section>
     <${Backlogs}/>
     ${seesAll(who) && html`<${RecentErrors}/>`}

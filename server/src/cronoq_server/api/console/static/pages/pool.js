@@ -12,6 +12,7 @@ import { seesAll } from "../roles.js";
 export function Pool({ who, values }) {
   const name = values.get("name") ?? "";
   const [view, error, again] = usePoll("/v1/pools", 2000);
+  const [load] = usePoll("/v1/load?limit=1", 5000);
   const [workers] = useListing("workers", { pool: name }, 3000);
   const pools = view?.pools.filter((one) => one.name === name);
   const [span, period] = usePeriod();
@@ -20,7 +21,7 @@ export function Pool({ who, values }) {
     <div class="head"><h1>Pool ${name}</h1>${period}</div>
     <${Trouble} error=${error}/>
     <${Missing} shards=${view?.unavailable_shards}/>
-    <section class="card"><${PoolTable} pools=${pools} who=${who} changed=${again}/></section>
+    <section class="card"><${PoolTable} pools=${pools} unserved=${load?.unserved} who=${who} changed=${again}/></section>
     ${pools?.length > 0 && html`
       <div class="lookout">
         <${Charts} pool=${name} span=${span}/>

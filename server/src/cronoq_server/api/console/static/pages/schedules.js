@@ -159,6 +159,8 @@ function Schedule({ name, pool, changed }) {
 function Backfill({ path, named, zone }) {
   const [plan, setPlan] = useState(null);
   const [note, setNote] = useState(null);
+  // A plan is offered only while the form shows the range that was counted.
+  const [edits, setEdits] = useState(0);
   async function run(body, dry) {
     let created = 0;
     let from = body.from_unix_ns;
@@ -173,18 +175,18 @@ function Backfill({ path, named, zone }) {
     event.preventDefault();
     const form = new FormData(event.target);
     const body = { from_unix_ns: instantIn(form.get("from"), zone), to_unix_ns: instantIn(form.get("to"), zone) };
-    try { setPlan({ body, created: await run(body, true) }); setNote(null); } catch (error) { setNote({ kind: "bad", text: error.message }); }
+    try { setPlan({ body, edits, created: await run(body, true) }); setNote(null); } catch (error) { setNote({ kind: "bad", text: error.message }); }
   }
   async function go() {
     const { body } = plan;
     setPlan(null);
     try { setNote({ kind: "good", text: `${count(await run(body, false))} created.` }); } catch (error) { setNote({ kind: "bad", text: error.message }); }
   }
-  return html`<form class="row" onSubmit=${preview}>
+  return html`<form class="row" onSubmit=${preview} onInput=${() => setEdits(edits + 1)}>
     <label>Backfill from<input type="datetime-local" name="from" required/></label>
     <label>to (in ${zone})<input type="datetime-local" name="to" required/></label>
     <button>Count…</button>
-    ${plan && html`<span class="note warn" role="status">${count(plan.created)} would be created. <button type="button" class="main" disabled=${!plan.created} onClick=${go}>Create them</button></span>`}
+    ${plan?.edits === edits && html`<span class="note warn" role="status">${count(plan.created)} would be created. <button type="button" class="main" disabled=${!plan.created} onClick=${go}>Create them</button></span>`}
     ${note && html`<span class=${`note ${note.kind}`} role="status">${note.text}</span>`}
   </form>`;
 }

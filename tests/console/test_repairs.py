@@ -1,0 +1,78 @@
+"""What the console does and shows while an incident is repaired."""
+
+from __future__ import annotations
+
+from playwright.async_api import expect
+
+from cronoq import Client, ScheduleSpec, TaskSpec, TaskStatus
+
+
+async def test_selected_tasks_are_redriven_oldest_first(visit):
+    """A sequence keeps its order, and a skipped child follows its parent."""
+    tab = await visit()
+    page = tab.page
+    async with Client(str(tab.edge.server.address)) as client:
+        first, second = await client.submit_batch([TaskSpec("book", sequence="account")] * 2)
+        child = await client.submit("mail", deps=[second.id])
+        await second.cancel()
+        await first.cancel()
+        await tab.go("tasks", "Tasks")
+        await page.get_by_label("Select all on this page").check()
+        await page.get_by_role("button", name="Redrive 3").click()
+        await page.get_by_role("button", name="Redrive 3 tasks").click()
+        await expect(page.get_by_role("group", name="Selected tasks")).to_be_hidden()
+        statuses = [(await client.get(one.id)).status for one in (first, second, child)]
+        assert statuses == [TaskStatus.READY, TaskStatus.BLOCKED, TaskStatus.BLOCKED]
+    assert not tab.complaints
+
+
+async def test_a_backfill_is_counted_again_after_an_edit(visit):
+    """Otherwise it would run another range than the form shows."""
+    tab = await visit()
+    page = tab.page
+    async with Client(str(tab.edge.server.address)) as client:
+        await client.put_schedule(ScheduleSpec(name="sync", cron="@daily", template=TaskSpec("a")))
+    await tab.go("schedules?open=sync", "Schedule sync")
+    await page.get_by_label("to (in UTC)").fill("2023-04-10T00:00")
+    for day, created in ((1, 9), (8, 2)):
+        await page.get_by_label("Backfill from").fill(f"2023-04-0{day}T00:00")
+        await expect(page.get_by_role("button", name="Create them")).to_be_hidden()
+        await page.get_by_role("button", name="Count…").click()
+        await page.get_by_text(f"{created} would be created").wait_for()
+    assert not tab.complaints
+
+
+async def test_a_paused_kind_lacks_no_worker(visit):
+    """A kind that nobody takes does."""
+    tab = await visit()
+    state = tab.page.get_by_role("table", name="Pools").locator("td[data-label=State]")
+    await tab.edge.worker(kinds=["book"])
+    async with Client(str(tab.edge.server.address)) as client:
+        await client.pause_kind("book")
+        await client.submit("book")
+        async with tab.page.expect_response("**/v1/load*"):
+            await tab.go("", "Overview")
+        await expect(state).to_have_text("running")
+        await client.submit("mail")
+        await tab.go("pool?name=default", "Pool default")
+        await expect(state).to_have_text("worker missing")
+    assert not tab.complaints
+
+
+async def test_a_chart_shows_a_single_value(visit):
+    """The run time of a nightly task is one point in a day, which makes no line."""
+    tab = await visit()
+    await tab.go("servers", "Servers")
+    await tab.page.evaluate("""async () => {
+        const { render } = await import("./console/lib/preact.js");
+        const { html } = await import("./console/markup.js");
+        const { Chart } = await import("./console/charts.js");
+        const series = [{ label: "a", color: "#ff0000", values: [null, 5, null], spansGaps: true }];
+        const box = document.body.appendChild(document.createElement("div"));
+        render(html`<${Chart} at=${[0, 600, 1200]} series=${series} format=${String}/>`, box);
+    }""")
+    assert await tab.page.locator("canvas").evaluate("""async (canvas) => {
+        await new Promise(requestAnimationFrame);
+        const { data } = canvas.getContext("2d").getImageData(0, 0, canvas.width, canvas.height);
+        return data.some((red, at) => at % 4 === 0 && red > 200 && data[at + 1] < 100);
+    }""")
