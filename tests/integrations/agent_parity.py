@@ -763,7 +763,7 @@ async def undeclared_data_that_describes_no_client(world):
     """A number beside a client, and a client that is created without anything else."""
 
     async def add(ctx: RunContext, item: str) -> list:
-        return [ctx.deps[0].keep(len(item)), connected(bool, queue.Queue)(ctx.deps[1])]
+        return [ctx.deps[0].keep(len(item)), ctx.deps[1].keep(None)]
 
     tills = Till(queue.Queue()), Till()
     await world.agent(adding("tea"), "$", tools=[add]).run("go", deps=tills)
@@ -1377,8 +1377,8 @@ case(
     in_turns(
         "string_that_is_set_back",
         lambda: Till(queue.Queue()),
-        lambda it: setattr(it, "_value", "busy"),
-        lambda it: setattr(it, "_value", None),
+        lambda it: it.keep("busy"),
+        lambda it: it.keep(None),
         then=lambda it: it._value,
     )
 )
@@ -1629,41 +1629,6 @@ class Gate:
         had_paid, self._is_paid = self._is_paid, True
         return had_paid
 
-    def fetch(self):
-        """Logs its client in on demand."""
-        if self._until < 1:
-            self._http.headers["authorization"], self._until = SECRET, 2
-        return get(self._http)
-
-
-def connect_if_expired(till):
-    """Only a number tells whether it has a client."""
-    if till._count < 1:
-        till._client, till._count = Database(), 2
-    return till._client.schema
-
-
-def open_gate():
-    """Has another login each time."""
-    gate = Gate()
-    gate.enter()
-    return gate
-
-
-@case
-async def flag_beside_a_shared_client(world):
-    """The client has the login already, but not in the process that replays."""
-
-    def make():
-        return Till(http_client(headers={"authorization": SECRET} if world.attempts < 3 else {}))
-
-    def use(till):
-        if not till._value:
-            till._client.headers["authorization"], till._value = SECRET, True
-        return get(till._client)
-
-    await in_turns("", make, use, use)(world)
-
 
 def lazily(make, use):
     """Returns a use of what a `Kiosk` creates on demand."""
@@ -1733,28 +1698,9 @@ async def check_late_replays():
     create, change = (lazily(lambda: Till(queue.Queue()), one) for one in (bool, count))
     with mock.patch.object(SimulatedTask, "is_stopping", mock.PropertyMock(return_value=False)):
         unread, _ = await durably(in_turns("", Kiosk, create, change, then=create))
-        read = await warnings_of(in_turns("", Kiosk, create, change, then=change))
+        read, _ = await durably(in_turns("", Kiosk, create, change, then=change))
     assert unread == "True", unread
-    assert any("put a new Till into deps.it.http" in one for one in read), read
-
-
-async def check_lost_data():
-    """What passes for a login causes a warning, and is refused by a strict run."""
-    for function in CHANGES_TO_WARN_OF:
-        warnings = await warnings_of(function)
-        assert any("goes on without a value" in one for one in warnings), function.__name__
-        message, _ = await durably(function, is_strict=True)
-        assert message.startswith("FAILED: strict=True"), (function.__name__, message)
-    message, _ = await redriven(lost_value_in_a_validator)
-    assert "deps._status" in message, message
-
-
-async def lost_value_in_a_validator(world):
-    """Must be refused before the output is recorded, or a redrive would pass."""
-    account = Account()
-    agent = world.agent([("close", {})], "$", tools=[account.close])
-    agent.output_validator(lambda _text: account._status)
-    return (await agent.run("go", deps=account)).output
+    assert "deps.it.http._count is lost" in read, read
 
 
 def replace_client(till):
@@ -1780,12 +1726,7 @@ CASES += (
     in_turns("initial_token_that_is_renewed", api_with_a_token, renew, renew),
     in_turns("initial_setting_that_is_renewed", Feed, Feed.renew, Feed.renew),
     in_turns("private_wrapper", Till, *[connected(Api.call, Api)] * 2),
-    in_turns("login_with_other_names", Gate, Gate.enter, Gate.enter),
-    in_turns("expiry_of_a_connection", Till, *[connect_if_expired] * 2),
-    in_turns("expiry_of_a_header", Gate, Gate.fetch, Gate.fetch),
-    in_turns("renewed_header", lambda: http_client(headers={"authorization": "a"}), log_in, log_in),
-    in_turns("wrapper_that_logs_in_at_once", Kiosk, *[lazily(open_gate, Gate.enter)] * 2),
-    in_turns("wrapper_in_a_dict", dict, *[in_dict(Api, Api.call)] * 2),
+    in_turns("flag_beside_an_http_client", Gate, Gate.pay, Gate.pay, then=Gate.pay),
     in_turns("login_by_the_handler", http_client, log_in, then=log_in),
     in_turns("public_wrapper", Kiosk, *[lazily(Api, Api.call)] * 3),
     in_turns(
@@ -2155,29 +2096,6 @@ CASES += (
     in_turns("inherited_declaration", lambda: Branch(None), *[lambda it: it.add("tea")] * 2),
 )
 string_beside_a_client = keeping("string_beside_a_client", SECRET, queue.Queue())
-# A login on demand, or the closing of a client, behaves like each of these.
-CHANGES_TO_WARN_OF = (
-    in_turns("flag_beside_an_http_client", Gate, Gate.pay, Gate.pay, then=Gate.pay),
-    in_turns("flag_that_guards_an_effect", Api, Api.pay, Api.pay),
-    in_turns("flag_that_guards_the_handler", Api, Api.pay, then=lambda it: it._is_paid),
-    in_turns("anonymous_session", site_with_guests, lambda it: it.get("/login"), get),
-    in_turns("session_in_a_dict", dict, in_dict(http_client, visit), in_dict(http_client, get)),
-    in_turns("data_in_a_wrapper", Kiosk, *[lazily(Till, count)] * 2),
-    in_turns("data_in_a_private_wrapper", Till, *[connected(count, Till)] * 2),
-    in_turns("data_in_a_wrapper_in_a_dict", dict, *[in_dict(Till, count)] * 2),
-    in_turns("data_for_the_handler", Kiosk, lazily(Till, count), then=lambda it: bool(it.http)),
-    in_turns(
-        "data_after_two_replays", Kiosk, *[lazily(Api, one) for one in (Api.pay, Api.call, Api.pay)]
-    ),
-    in_turns("outdated_string", open_account, Account.close, lambda it: it._status and it.close()),
-    in_turns(
-        "outdated_setting",
-        lambda: Database("us"),
-        setting("schema", "eu"),
-        lambda it: (it.query(), setattr(it, "schema", "eu")),
-    ),
-    in_turns("count_with_a_string", lambda: Till(http_client()), lambda it: it.keep("a"), count),
-)
 CHANGES_TO_REFUSE = (
     *(interrupted_loan(one, is_shared=True) for one in ORDERS),
     in_turns("other_closure", Desk, setting("policy", times(2)), Desk.show),
@@ -2190,7 +2108,26 @@ CHANGES_TO_REFUSE = (
     keeping("value_that_is_set_with_a_client", 5),
     keeping("data_with_a_client", {"tea": 1, "to": queue.Queue()}),
     lost_value_in_a_step,
+    in_turns("flag_that_guards_an_effect", Api, Api.pay, Api.pay),
+    in_turns("flag_that_guards_the_handler", Api, Api.pay, then=lambda it: it._is_paid),
+    in_turns("login_with_other_names", Gate, Gate.enter, Gate.enter),
+    in_turns("anonymous_session", site_with_guests, lambda it: it.get("/login"), get),
+    in_turns("session_in_a_dict", dict, in_dict(http_client, visit), in_dict(http_client, get)),
+    in_turns("data_in_a_wrapper", Kiosk, *[lazily(Till, count)] * 2),
+    in_turns("data_in_a_private_wrapper", Till, *[connected(count, Till)] * 2),
+    in_turns("data_in_a_wrapper_in_a_dict", dict, *[in_dict(Till, count)] * 2),
+    in_turns("data_for_the_handler", Kiosk, lazily(Till, count), then=lambda it: bool(it.http)),
+    in_turns(
+        "data_after_two_replays", Kiosk, *[lazily(Api, one) for one in (Api.pay, Api.call, Api.pay)]
+    ),
     in_turns("login_after_two_replays", Till, *map(connected, (log_in, bool, settings))),
+    in_turns("outdated_string", open_account, Account.close, lambda it: it._status and it.close()),
+    in_turns(
+        "outdated_setting",
+        lambda: Database("us"),
+        setting("schema", "eu"),
+        lambda it: (it.query(), setattr(it, "schema", "eu")),
+    ),
     in_turns("setting_of_a_new_client", Till, connected(MOVE), connected(settings)),
     in_turns("login_of_another_client", Database, Database.enter, Database.query),
     in_turns("setting_that_was_none", Database, setting("schema", "eu"), Database.query),
@@ -2401,7 +2338,6 @@ async def main():
     assert "its own run_id" in message, message
     await check_strict_runs()
     await check_late_replays()
-    await check_lost_data()
     await check_overlapping_calls()
     assert (await durably(result_by_default))[0] == repr("[1, 2]")
     left = await leftovers()

@@ -18,7 +18,8 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any, TypeAlias
 
 from . import _foreign, _order, _values
-from ._clients import Setting, unseen_in
+from ._clients import Setting, is_http_client, unseen_in
+from ._logins import names_login
 from ._references import Identities, paired_members, token_of
 from ._snapshots import (
     ABSENT,
@@ -44,10 +45,11 @@ value that are also elsewhere in `deps`: their path, the other path, and their d
 has those that `deps` had before: their path now and then, and their digests. A change to
 an object that is compared by its checksum has the `process` that computed that. `beside_client`
 names the class of an attribute that may describe a client; it `is_watchable` if only that attribute
-leads to the change, and `with_client` if it holds a new client or is a flag that came with one.
+leads to the change, and `with_client` if it is a flag that came with a new client.
 `renewed` has the places in the value where equality does not tell which object belongs there, as
 when an equal one has replaced another.
 One that `is_client` has put a client, or an object that holds one, into an empty public place.
+`held` has the keys and digests of the data in such a holder, whether its place is public or not.
 A value that cannot be copied has its `kind`, and a `reference` if a replay may find it again; see
 `_references`. With a `token`, it is otherwise lost, and a replay fails only if it reads the place.
 A change with `keys` only reorders a dict; see `_order`."""
@@ -106,12 +108,18 @@ def _beside_client(
     """Marks the changes of a private attribute that may describe the object's client.
 
     A string may be a secret. Any other value might tell a replay that it has a connection or a
-    login that it lacks: a flag, what is first set with the client, or a number such as an expiry
-    that changes together with a lost value.
+    login that it lacks: a flag, what is first set with the client, or an expiry beside a string.
     """
-    pairs = paired_members(old, new)
-    is_replaced = any(was.value is not now.value and not now.is_data for _, was, now in pairs)
-    has_loss = any(_is_lost(was, now) for name, was, now in pairs if is_private(new.value, name))
+    pairs = [(old.at([name]), new.at([name])) for name in members_of(old) | members_of(new)]
+    is_replaced = any(was.value is not now.value and not now.is_data for was, now in pairs)
+    has_new_text = any(
+        was.text != now.text and isinstance(now.value, str | bytes) for was, now in pairs
+    )
+    # Only an HTTP client shows all of its session.
+    is_same_session = not (is_replaced or has_new_text) and all(
+        now.is_data or (now.state and is_http_client(now.value) and was.state == now.state)
+        for was, now in pairs
+    )
     for place, was, now in found:
         if not (was.is_data and now.is_data):
             is_doubtful = _holds_data(was) or _holds_data(now)
@@ -121,23 +129,23 @@ def _beside_client(
             is_doubtful = True
         elif len(place) > length or _is_empty(now) or not isinstance(now.value, SCALARS):
             is_doubtful = False
+        elif isinstance(now.value, bool | str | bytes):
+            is_doubtful = not is_same_session or names_login(place[-1])
         else:
-            is_doubtful = has_loss or isinstance(now.value, bool)
+            is_doubtful = has_new_text and names_login(place[-1])
         doubt: Change = {"beside_client": type(new.value).__name__}
         if len(place) == length and (was.value is ABSENT or isinstance(was.value, SCALARS)):
             doubt["is_watchable"] = True
-        if is_replaced and (isinstance(now.value, bool) or _is_holder(now)):
+        if is_replaced and isinstance(now.value, bool):
             doubt["with_client"] = True
+        elif is_replaced and _is_holder(now):
+            doubt["held"] = _data_in(now)
         yield place, was, (now._replace(beside_client=doubt) if is_doubtful else now)
 
 
-def _is_lost(was: Snapshot, now: Snapshot) -> bool:
-    """Whether it is a new string or client, or has a new part that a replay cannot restore."""
-    if isinstance(now.value, str | bytes):
-        return was.text != now.text
-    if was.state is None or now.state is None:
-        return now.state is not None
-    return any(one != was.state.get(part) and not one.recorded for part, one in now.state.items())
+def _data_in(holder: Snapshot) -> list[list[Any]]:
+    members = members_of(holder).items()
+    return [[key, one.digest()] for key, one in members if one.is_data or members_of(one)]
 
 
 def of_clients(
@@ -362,7 +370,7 @@ def _change(deps: Any, difference: _Difference, origins: list[Any], shared: list
         and _is_holder(now)
         and all(one[2] == one[3] for one in origins)
     ):
-        return change | {"is_client": True}
+        return change | {"is_client": True, "held": _data_in(now)}
     return change | {"in_place": is_same_object} | recorded
 
 

@@ -1,11 +1,9 @@
-"""Fails a replay that uses a lost value, unless it sets that value again.
+"""Fails a replay that uses a lost value, unless it connects or logs in on demand.
 
 A value is lost if a recorded call has changed it, and the journal has only its digest. A strict run
 fails at that call. Otherwise a replay warns, and notices the value's uses by wrapping the attribute
-access of its owner's class until the attempt ends. A step that uses it must also set it.
-
-`if not self._token: log_in()` is correct in a replay, and `if not self._is_paid: pay()` is not.
-They behave alike, so both pass with the warning.
+access of its owner's class until the attempt ends. A use fails at once, except that of a client or
+a login (see `_logins`), which must be set again when the step ends.
 """
 
 from __future__ import annotations
@@ -16,7 +14,7 @@ import sys
 import threading
 import types
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from cronoq.attempt import CURRENT
@@ -26,8 +24,9 @@ from cronoq.steps._journal import Journal
 from . import _clients
 from ._changes import Change, declaration_for, doubt_about, part_digest, place_of
 from ._clients import Part, is_http_client, state_of
+from ._logins import asks_for_login, names_login, names_session
 from ._names import current_attempt
-from ._snapshots import ABSENT, COLLECTIONS, Snapshot, find
+from ._snapshots import ABSENT, COLLECTIONS, Snapshot, digest_at, find
 from ._strict import doubt, refuse_if_strict
 from ._transient import is_transient, transient_names
 
@@ -39,6 +38,8 @@ class _Gap:
     Attributes:
         owner: Held, so that no other object gets its id.
         is_connection: Whether the handler may find it missing, as it does to close a client.
+        is_outdated: Whether an earlier value is in its place, such as another user's login.
+        is_data: Whether a read is wrong even if the value is then set again.
     """
 
     owner: Any
@@ -46,6 +47,31 @@ class _Gap:
     message: str
     is_open: Callable[[], bool]
     is_connection: bool = False
+    is_outdated: bool = False
+    is_data: bool = False
+
+
+@dataclass
+class _Holder:
+    """An object with a client that a recorded call has created, and that this attempt lacks so far.
+
+    Attributes:
+        digests: All that each attribute has had, since a later record may be of a replay that
+            lacked the value already.
+        is_sought: See `_Awaited`.
+        is_assigned: Whether a thread is assigning a new one, which it will then compare.
+    """
+
+    deps: Any
+    gap: _Gap
+    digests: dict[Any, set[str]] = field(default_factory=dict)
+    is_sought: bool = False
+    is_assigned: bool = False
+
+    def note(self, held: list[list[Any]]) -> None:
+        for key, digest in held:
+            self.digests.setdefault(key, set()).add(digest)
+        self.gap.is_connection = all(map(names_login, self.digests))
 
 
 @dataclass
@@ -153,7 +179,7 @@ class Losses:
         self._journal = journal
         self._gaps: dict[int, dict[Part, _Gap]] = {}
         self._awaited: dict[tuple[Any, ...], _Awaited] = {}
-        self._holders: dict[tuple[Any, ...], str] = {}  # messages, by lost object with a client
+        self._holders: dict[tuple[Any, ...], _Holder] = {}
         self._used: dict[str, dict[_Gap, Part]] = {}
         self._written: dict[str, list[list[Any]]] = {}
 
@@ -173,39 +199,66 @@ class Losses:
             message = f"step {step!r} changed {place_of(path)}, but {doubt_about(change)}"
         else:
             return False
-        gap = self._lose(deps, path, message, is_client=is_client)
-        if gap is not None:
-            gap.is_connection = is_client or "with_client" in change
-        elif not is_client:
-            return False
-        if gap is None or gap.is_connection:
-            self._holders[id(deps), *path] = message
+        if (gap := self._lose(deps, path, message, is_client=is_client)) is None:
+            if not is_client:
+                return False
+            if change.get("held"):
+                raise self._journal.fail(message)
+        elif is_client or "held" in change:
+            holder = self._holders.setdefault((id(deps), *path), _Holder(deps, gap))
+            holder.gap, gap.is_data = gap, False
+            holder.note(change.get("held", []))
+        elif "token" in change:
+            gap.is_data = not _is_missing(find(deps, path))  # An empty place is filled on demand.
+        else:
+            gap.is_connection = "with_client" in change
         warn(step, message)
         return True
 
-    def _lose(self, deps: Any, path: list[Any], message: str, *, is_client: bool) -> _Gap | None:
+    def _lose(
+        self, deps: Any, path: list[Any], message: str, *, is_client: bool = False
+    ) -> _Gap | None:
         """Watches an attribute; None if its uses cannot be noticed."""
         owner, name, stale = find(deps, path[:-1]), path[-1], find(deps, path)
         names = {name} if is_client else {name, "__dict__"}
         if isinstance(owner, COLLECTIONS) or not _watch(self._journal, type(owner), names):
             return None
         gap = _Gap(owner, path, message, lambda: find(owner, [name]) is stale)
+        gap.is_data = not names_login(name)
         self._gaps.setdefault(id(owner), {})[Part(name)] = gap
         return gap
 
     def leave_with_holder(self, deps: Any, change: Change) -> bool:
         """Leaves out a change inside a holder that is lost; returns False for any other change."""
         path = change["path"]
-        for holder in (path[:length] for length in range(len(path) + 1)):
-            message = self._holders.get((id(deps), *holder))
-            if message is None or not _is_missing(find(deps, holder)):
-                continue
-            # The handler may hold an object that the call has changed and moved there.
-            for _, source, then, now in change.get("origins", ()):
-                if source[: len(holder)] != holder and then != now:
+        above = ((id(deps), *path[:length]) for length in range(len(path) + 1))
+        if (holder := next(filter(None, map(self._holders.get, above)), None)) is None:
+            return False
+        length = len(holder.gap.path)
+        inner = path[length:]
+        # The handler may hold an object that the call has changed and moved there.
+        has_moved = any(
+            source[:length] != holder.gap.path and then != now
+            for _, source, then, now in change.get("origins", ())
+        )
+        if has_moved or (holder.digests and not inner):
+            raise self._journal.fail(holder.gap.message)
+        if inner and change.get("held") != []:
+            is_whole = len(inner) == 1 and "keys" not in change
+            holder.note([[inner[0], change["after"] if is_whole else ""]])
+        return bool(inner)
+
+    def _compare_new_holder(self, holder: _Holder) -> None:
+        """Finds the data that a holder lacks, now that it has been created again."""
+        for key, digests in holder.digests.items():
+            if digests != {digest_at(holder.deps, path := [*holder.gap.path, key])}:
+                message = f"{place_of(path)} is lost: {holder.gap.message}"
+                if self._lose(holder.deps, path, message) is None:
                     raise self._journal.fail(message)
-            return holder != path
-        return False
+
+    def _holders_at(self, owner: Any, name: str) -> list[tuple[tuple[Any, ...], _Holder]]:
+        found = list(self._holders.items())
+        return [(key, one) for key, one in found if one.gap.owner is owner and key[-1] == name]
 
     def is_lost(self, whole: Snapshot, path: list[Any]) -> bool:
         """Whether a path leads through an attribute whose value is lost."""
@@ -233,7 +286,11 @@ class Losses:
         was_lost = self._gaps_of(client).pop(part, None) is not None
         if is_due := was_lost or found in (None, _digest(client, part)):
             _clients.restore(client, part.attribute, change)
-        self._lose_part(client, step, change, is_due=is_due)
+        if gap := self._lose_part(client, step, change, is_due=is_due):
+            gap.is_outdated = _clients.is_configured(client, part) or (
+                names_session(part) and part in state_of(client)
+            )
+            gap.is_data = gap.is_outdated and not names_login(part.attribute)
 
     def _lose_part(self, client: Any, step: str, change: Change, *, is_due: bool) -> _Gap | None:
         part, kind = Part(*change["part"]), type(client)
@@ -272,7 +329,7 @@ class Losses:
                 is_due = is_comparable or is_changed or part not in state_of(client)
                 gap = self._lose_part(client, step, change, is_due=is_due)
                 if is_http_client(client):
-                    is_needed = not part.domain  # A cookie is needed only by a request.
+                    is_needed = not part.domain or names_session(part)
                 else:
                     is_needed = is_changed and _clients.is_configured(client, part)
                 # Even if it is not used now: the record of this call would hide the loss.
@@ -289,19 +346,30 @@ class Losses:
             return list(running.by_name) or [""]
         return [step.name if (step := running.current) else ""]
 
-    def _use(self, part: Part, gap: _Gap) -> None:
+    def _use(self, part: Part, gap: _Gap, *, is_wrong: bool) -> None:
         for step in self._steps():
             if step or not gap.is_connection:
                 self._used.setdefault(step, {})[gap] = part
+        if is_wrong and gap.is_open():
+            error = self._journal.fail(gap.message)
+            if CURRENT.get() is not None:  # Otherwise the thread may work for another attempt.
+                raise error
 
     def note_read(self, owner: Any, name: str) -> None:
         """The program reads a watched attribute."""
         for awaited in list(self._awaited.values()):
             holder, key = awaited.place()
             awaited.is_sought |= holder is owner and key == name
+        for _, lost in self._holders_at(owner, name):
+            lost.is_sought = True
         for key in list(vars(owner)) if name == "__dict__" else [name]:
             if gap := self._gaps_of(owner).get(Part(key)):
-                self._use(Part(key), gap)
+                self._use(Part(key), gap, is_wrong=gap.is_data)
+
+    def note_writing(self, owner: Any, name: str, value: Any) -> None:
+        """The program is about to assign a watched attribute."""
+        for _, holder in self._holders_at(owner, name):
+            holder.is_assigned = value is not None and CURRENT.get() is not None
 
     def note_written(self, owner: Any, name: str) -> None:
         """The program has assigned a watched attribute."""
@@ -309,16 +377,26 @@ class Losses:
             for step in self._steps():
                 self._written.get(step, []).append(gap.path)
         if CURRENT.get() is not None:
+            for key, holder in self._holders_at(owner, name):
+                if not holder.gap.is_open():
+                    self._holders.pop(key, None)
+                    if holder.is_sought:
+                        self._compare_new_holder(holder)
             self._compare_new_clients()
 
     def note_request(self, client: Any, request: Any) -> None:
         """An HTTP client is about to send a request, which uses all of its parts."""
         for part, gap in list(self._gaps_of(client).items()):
             if part.goes_with(request):
-                self._use(part, gap)
+                # The site might begin an anonymous session, which would pass for the lost one.
+                is_anonymous = names_session(part) and not asks_for_login(request)
+                self._use(part, gap, is_wrong=gap.is_outdated or is_anonymous)
 
     def judge(self, step: str, error: BaseException | None) -> BaseException | None:
         """Ends the attempt if a step has used a value that is still lost; see `Journal.guard`."""
+        for holder in list(self._holders.values()):
+            if holder.digests and not (holder.gap.is_open() or holder.is_assigned):
+                return self._journal.fail(holder.gap.message)  # It was created again unobserved.
         for gap, part in list(self._used.pop(step, {}).items()):
             if part in self._gaps_of(gap.owner) and gap.is_open():
                 # These errors come of using None in its place, which every retry would do again.
@@ -404,8 +482,11 @@ def _wrap(kind: Any) -> _Wrapping:
         return original(owner, name)
 
     def write(owner: Any, name: str, value: Any) -> None:
+        concerned = _concerned() if name in watched else []
+        for losses in concerned:
+            losses.note_writing(owner, name, value)
         assign(owner, name, value)
-        for losses in _concerned() if name in watched else ():
+        for losses in concerned:
             losses.note_written(owner, name)
 
     own_methods = {name: vars(kind)[name] for name in _ACCESSORS if name in vars(kind)}
