@@ -3,11 +3,13 @@
 import asyncio
 import re
 import shlex
+from contextlib import closing
 
 import pytest
 
 from cronoq import Attempt, Dep, EdgeCond, ScheduleSpec, TaskSpec, Worker
 from cronoq.errors import InvalidFieldError
+from cronoq_server.outbox.database import Database
 from tests.api.web import browsing
 from tests.cli.test_cli import Terminal
 from tests.outbox.rig import POOLS, eventually, relaying, task_keys
@@ -82,6 +84,24 @@ async def test_a_row_that_is_being_refused_is_erased(shop):
             erasing = asyncio.create_task(client.erase_outbox_rows("shop", tenant="acme"))
             await eventually(lambda: shop.admin.fetchval(blocked))
         assert (await erasing, await shop.count("refused")) == (1, 0)
+
+
+async def test_a_row_that_another_shard_retries_meanwhile_is_erased(shop):
+    """It would return to the table that the erasure has already read."""
+    blocked = "SELECT 1 FROM pg_locks WHERE NOT granted AND locktype = $1"
+    await shop.submit_many(1, tenant="acme", priority="invalid")
+    async with relaying(POOLS + shop.outbox()):
+        await shop.drained()
+    await shop.submit(tenant="acme")
+    url = shop.url("relay")
+    with closing(Database(url, 60)) as one, closing(Database(url, 60)) as other:
+        async with shop.admin.transaction():
+            await shop.admin.execute("SELECT FROM cronoq_outbox.tasks FOR UPDATE")
+            erasing = asyncio.create_task(one.erase("acme", "", {}, dry_run=False))
+            await eventually(lambda: shop.admin.fetchval(blocked, "transactionid"))
+            retrying = asyncio.create_task(other.retry_refused(None))
+            await eventually(lambda: retrying.done() or shop.admin.fetchval(blocked, "advisory"))
+        assert (await erasing, await retrying) == (2, 0)
 
 
 async def test_rows_that_the_database_cannot_parse_match_by_their_tags(shop):

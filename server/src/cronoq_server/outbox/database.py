@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 import asyncpg
 
 from cronoq_server.engine import Duration, Refusal
-from cronoq_server.outbox.erasure import Customer, erase_rows
+from cronoq_server.outbox.erasure import BEGIN_EXCLUSIVE, Customer, erase_rows
 from cronoq_server.outbox.schema import VERSION
 from cronoq_server.stores.postgres.hosts import (
     WITHHELD,
@@ -376,7 +376,15 @@ class Database:
 
     async def retry_refused(self, keys: Sequence[str] | None) -> int:
         """Puts refused rows (None = all) back in their places; returns how many."""
-        return await self._change(_RETRY, keys and await self._storable(keys))
+        storable = keys and await self._storable(keys)
+
+        async def retry(connection: Connection) -> int:
+            await connection.execute(BEGIN_EXCLUSIVE)
+            status = await connection.execute(_RETRY, storable)
+            await connection.execute("COMMIT")
+            return int(status.split()[-1])
+
+        return await self._run(retry)
 
     async def drop_refused(self, keys: Sequence[str] | None) -> int:
         """Deletes refused rows (None = all); returns how many."""

@@ -14,6 +14,11 @@ from typing import Final, NamedTuple
 
 from cronoq_server.stores.postgres.session import Connection
 
+BEGIN_EXCLUSIVE: Final = (
+    f"BEGIN ISOLATION LEVEL READ COMMITTED; SELECT pg_advisory_xact_lock({0x6371_0000}, 1)"
+)
+"""Begins an erasure, or a retry, which could move a row to the table that was already erased."""
+
 _TABLES: Final = ("cronoq_outbox.tasks", "cronoq_outbox.refused")
 _ALL_ROWS: Final = " UNION ALL ".join(f"SELECT tx, id, task FROM {table}" for table in _TABLES)
 
@@ -67,7 +72,7 @@ class Customer(NamedTuple):
 async def erase_rows(connection: Connection, customer: Customer, *, dry_run: bool) -> int:
     """Deletes the customer's waiting and refused rows, or only counts them."""
     tenant, default_tenant, tags = customer
-    await connection.execute("BEGIN ISOLATION LEVEL READ COMMITTED")
+    await connection.execute(BEGIN_EXCLUSIVE)
     matches = await _match_unparsable(connection, tags) if tags else {}
     matching = [row for row, is_match in matches.items() if is_match]
     values = tenant, default_tenant, [*tags], [*tags.values()], [*matches], matching
