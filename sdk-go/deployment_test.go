@@ -91,3 +91,24 @@ func TestWorker_AnswersProbesAndPutsItsSchedules(t *testing.T) {
 		t.Errorf("got %v", err)
 	}
 }
+
+func TestWorker_LeavesAWarningOnAScheduleThatItNoLongerDeclares(t *testing.T) {
+	endpoint, ctx := StartServer(t), within(t)
+	client := must(NewClient(ClientOptions{Endpoint: endpoint}))
+	defer client.Close()
+	for _, name := range []string{"old", "new"} {
+		worker := must(NewWorker(WorkerOptions{Endpoint: endpoint, Logger: slog.New(slog.DiscardHandler)}))
+		NewKind[int, int]("report", TaskOptions{}).HandleScheduled(worker, ScheduleSpec{Name: name, Cron: "@yearly"}, 1,
+			func(context.Context, int) (int, error) { return 0, nil })
+		if err := errors.Join(worker.Start(), worker.WaitReady(ctx)); err != nil {
+			t.Fatal(err)
+		}
+		for _, other := range must(client.Schedules(ctx)).Items {
+			warnings := must(client.Schedule(ctx, ScheduleRef{Name: other.Name})).Warnings
+			if (len(warnings) > 0) != (other.Name != name) {
+				t.Errorf("%s beside %s: got %v", other.Name, name, warnings)
+			}
+		}
+		worker.Stop(ctx)
+	}
+}

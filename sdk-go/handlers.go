@@ -55,7 +55,8 @@ type handlerSet struct {
 	byKind     map[string]handler
 	fallback   handler
 	typedKinds []AnyKind
-	isFixed    bool // The worker was started.
+	schedules  []string // The names of the declared ones.
+	isFixed    bool     // The worker was started.
 }
 
 func (h *handlerSet) add(kind string, made handler) {

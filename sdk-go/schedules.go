@@ -14,20 +14,20 @@ import (
 // ErrCronNeverFires or ErrZoneUnknown, and with ErrUnsupported if the server is too old for one of the
 // fields. Warnings about the expression go to the client's Logger, and stay in [ScheduleDetail].
 func (c *Client) PutSchedule(ctx context.Context, spec ScheduleSpec) error {
-	return c.putSchedule(ctx, spec, false)
+	return c.putSchedule(ctx, spec, false, nil)
 }
 
 // declareSchedule puts a worker's schedule: a restart must not resume one that a failure has stopped.
-func (c *Client) declareSchedule(ctx context.Context, spec ScheduleSpec) error {
-	return c.putSchedule(ctx, spec, spec.Overlap == OverlapQueueOnSuccess)
+func (c *Client) declareSchedule(ctx context.Context, spec ScheduleSpec, workerPool string) error {
+	return c.putSchedule(ctx, spec, spec.Overlap == OverlapQueueOnSuccess, new(spec.Template.Pool == workerPool))
 }
 
-func (c *Client) putSchedule(ctx context.Context, spec ScheduleSpec, keepBrokenChain bool) error {
+func (c *Client) putSchedule(ctx context.Context, spec ScheduleSpec, keepBrokenChain bool, declared *bool) error {
 	request, err := c.writeSchedule(&spec)
 	if err != nil {
 		return err
 	}
-	request.KeepBrokenChain = keepBrokenChain
+	request.KeepBrokenChain, request.Declared = keepBrokenChain, declared
 	ctx, cancel := c.caller.within(ctx)
 	defer cancel()
 	if !spec.Template.SkipKindDefaults {

@@ -91,7 +91,7 @@ func TestPutSchedule_SendsNoFieldThatAnOlderServerWouldIgnore(t *testing.T) {
 		}
 	}
 	chained := ScheduleSpec{Cron: "@daily", Overlap: OverlapQueueOnSuccess}
-	if err := client.declareSchedule(within(t), chained); !errors.Is(err, ErrUnsupported) {
+	if err := client.declareSchedule(within(t), chained, ""); !errors.Is(err, ErrUnsupported) {
 		t.Errorf("a declared chain: %v", err)
 	}
 	if err := client.PutSchedule(within(t), chained); err != nil || admin.added.Load() != 1 {

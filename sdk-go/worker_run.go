@@ -68,7 +68,7 @@ func newWorkerRun(
 		ProtocolVersion: protocolVersion, Labels: options.Labels, Sdk: "go/" + Version,
 		Kinds: handlers.kinds(), Columns: true, TaskColumns: true, AttachedReceipts: true,
 		Prefetch:    uint32(options.Prefetch),
-		HeartbeatMs: idleBeatMs,
+		HeartbeatMs: idleBeatMs, Schedules: handlers.schedules,
 	}, options.MaxMessageBytes)
 	made.session.codesLogger = options.Logger
 	settings := reconnectSettings{

@@ -13,7 +13,7 @@ import (
 //
 // The declaration replaces the stored schedule, but a pause or a broken chain stays. The worker is
 // not ready before that is done, and gives up if the server refuses it; its token needs the role admin.
-// A schedule that is no longer declared stays until [Client.RemoveSchedule].
+// A schedule that is no longer declared is reported, and stays until [Client.RemoveSchedule].
 //
 // It panics when the name is declared already or the worker was started.
 func (w *Worker) Schedule(spec ScheduleSpec) {
@@ -24,6 +24,7 @@ func (w *Worker) Schedule(spec ScheduleSpec) {
 		panic(fmt.Sprintf("cronoq: schedule %q is already declared; give it a Name", spec.Name))
 	}
 	w.schedules = append(w.schedules, spec)
+	w.handlers.schedules = append(w.handlers.schedules, spec.Name)
 }
 
 // HandleScheduled is [Kind.Handle] and [Worker.Schedule] in one call. Each occurrence has the kind's
@@ -77,14 +78,14 @@ func (w *Worker) putSchedules(ctx context.Context) error {
 	}
 	defer client.Close()
 	for _, spec := range w.schedules {
-		err := client.declareSchedule(ctx, spec)
+		err := client.declareSchedule(ctx, spec, o.Pool)
 		// As the worker itself does, wait for a server however long it takes.
 		for errors.Is(err, ErrUnavailable) || errors.Is(err, ErrDeadline) {
 			select {
 			case <-ctx.Done():
 				return ctx.Err()
 			case <-time.After(w.connection.backoff.Maximum):
-				err = client.declareSchedule(ctx, spec)
+				err = client.declareSchedule(ctx, spec, o.Pool)
 			}
 		}
 		if err != nil {

@@ -115,6 +115,15 @@ it("a worker answers probes and puts its schedules", async () => {
   await client.putSchedule(chained);
   assert.equal((await client.schedule("chain")).chainBroken, false);
 
+  // A schedule that has left the code is reported.
+  await client.resumeSchedule("report");
+  await soon(worker.stop());
+  await using renamed = new Worker({ endpoint, logger });
+  renamed.handler("report", () => 1, { schedule: { name: "new", cron: "@yearly" } }).start();
+  await soon(renamed.waitReady());
+  assert.equal((await client.schedule("report")).schedule.warnings?.length, 1);
+  assert.equal((await client.schedule("new")).schedule.warnings?.length, 0);
+
   await using refused = new Worker({ endpoint, logger });
   await soon(
     assert.rejects(refused.handler("a", () => 1, { schedule: "often" }).run(), GaveUpError),

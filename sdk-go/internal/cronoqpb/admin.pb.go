@@ -1140,8 +1140,11 @@ type RecurringRequest struct {
 	// Whether a schedule that OVERLAP_QUEUE_ON_SUCCESS has stopped stays stopped, if it keeps that policy.
 	// For programs that save their schedules at every start. It is not stored. False: the chain begins anew.
 	KeepBrokenChain bool `protobuf:"varint,17,opt,name=keep_broken_chain,json=keepBrokenChain,proto3" json:"keep_broken_chain,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// Whether a worker of its pool puts it from its code, and names it in `Register.schedules`.
+	// Absent: false. A server from version 8 on always sets it in its responses.
+	Declared      *bool `protobuf:"varint,18,opt,name=declared,proto3,oneof" json:"declared,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RecurringRequest) Reset() {
@@ -1282,6 +1285,13 @@ func (x *RecurringRequest) GetKindDefaults() bool {
 func (x *RecurringRequest) GetKeepBrokenChain() bool {
 	if x != nil {
 		return x.KeepBrokenChain
+	}
+	return false
+}
+
+func (x *RecurringRequest) GetDeclared() bool {
+	if x != nil && x.Declared != nil {
+		return *x.Declared
 	}
 	return false
 }
@@ -2648,7 +2658,9 @@ type RecurringInfo struct {
 	// Seconds between occurrences. 0: it has a cron expression.
 	EveryS float64 `protobuf:"fixed64,16,opt,name=every_s,json=everyS,proto3" json:"every_s,omitempty"`
 	// As in PutRecurringResponse.
-	Warnings      []string `protobuf:"bytes,17,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	Warnings []string `protobuf:"bytes,17,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	// Whether it was put as declared and still fires, although no connected worker declares it.
+	Undeclared    bool `protobuf:"varint,18,opt,name=undeclared,proto3" json:"undeclared,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2800,6 +2812,13 @@ func (x *RecurringInfo) GetWarnings() []string {
 		return x.Warnings
 	}
 	return nil
+}
+
+func (x *RecurringInfo) GetUndeclared() bool {
+	if x != nil {
+		return x.Undeclared
+	}
+	return false
 }
 
 // The schedules.
@@ -4531,7 +4550,7 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"overridden\x12\x1b\n" +
 	"\tper_value\x18\n" +
 	" \x01(\bR\bperValue\x12\x16\n" +
-	"\x06values\x18\v \x01(\x04R\x06values\"\x90\x05\n" +
+	"\x06values\x18\v \x01(\x04R\x06values\"\xc8\x05\n" +
 	"\x10RecurringRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04cron\x18\x02 \x01(\tR\x04cron\x12\x0e\n" +
@@ -4549,10 +4568,12 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\bjitter_s\x18\x0e \x01(\x01B\x04\xa0\x9f\x19\x06R\ajitterS\x12!\n" +
 	"\tboth_days\x18\x0f \x01(\bB\x04\xa0\x9f\x19\x06R\bbothDays\x12.\n" +
 	"\rkind_defaults\x18\x10 \x01(\bB\x04\xa0\x9f\x19\bH\x02R\fkindDefaults\x88\x01\x01\x120\n" +
-	"\x11keep_broken_chain\x18\x11 \x01(\bB\x04\xa0\x9f\x19\bR\x0fkeepBrokenChainB\x10\n" +
+	"\x11keep_broken_chain\x18\x11 \x01(\bB\x04\xa0\x9f\x19\bR\x0fkeepBrokenChain\x12)\n" +
+	"\bdeclared\x18\x12 \x01(\bB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01H\x03R\bdeclared\x88\x01\x01B\x10\n" +
 	"\x0e_start_unix_nsB\x0e\n" +
 	"\f_end_unix_nsB\x10\n" +
-	"\x0e_kind_defaultsJ\x04\b\x05\x10\x06\"2\n" +
+	"\x0e_kind_defaultsB\v\n" +
+	"\t_declaredJ\x04\b\x05\x10\x06\"2\n" +
 	"\x14PutRecurringResponse\x12\x1a\n" +
 	"\bwarnings\x18\x01 \x03(\tR\bwarnings\"N\n" +
 	"\x16RemoveRecurringRequest\x12\x12\n" +
@@ -4657,7 +4678,7 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\aworkers\x18\x01 \x03(\v2\x15.cronoq.v1.WorkerInfoR\aworkers\x12-\n" +
 	"\x12unavailable_shards\x18\x02 \x03(\tR\x11unavailableShards\x12\x1d\n" +
 	"\n" +
-	"next_after\x18\x03 \x01(\tR\tnextAfter\"\xd4\x04\n" +
+	"next_after\x18\x03 \x01(\tR\tnextAfter\"\xfa\x04\n" +
 	"\rRecurringInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04cron\x18\x02 \x01(\tR\x04cron\x12\x0e\n" +
@@ -4679,7 +4700,10 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"skipReason\x12 \n" +
 	"\vquarantined\x18\x0f \x01(\bR\vquarantined\x12\x17\n" +
 	"\aevery_s\x18\x10 \x01(\x01R\x06everyS\x12\x1a\n" +
-	"\bwarnings\x18\x11 \x03(\tR\bwarningsB\x0f\n" +
+	"\bwarnings\x18\x11 \x03(\tR\bwarnings\x12$\n" +
+	"\n" +
+	"undeclared\x18\x12 \x01(\bB\x04\xa0\x9f\x19\bR\n" +
+	"undeclaredB\x0f\n" +
 	"\r_next_unix_nsB\x0f\n" +
 	"\r_last_task_idB\x12\n" +
 	"\x10_skipped_unix_ns\"\x9d\x01\n" +

@@ -2746,9 +2746,12 @@ type FeedPart struct {
 	// Whether the attempt began with a journal, so that it continues the output of the one before.
 	Continues bool `protobuf:"varint,7,opt,name=continues,proto3" json:"continues,omitempty"`
 	// The task, for continuing by id after a read by key.
-	TaskId        uint64 `protobuf:"varint,8,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	TaskId uint64 `protobuf:"varint,8,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
+	// Attempts whose last entries may be missing, among those that the reader leaves behind with this
+	// part. Empty: none are known.
+	IncompleteAttempts []uint32 `protobuf:"varint,9,rep,packed,name=incomplete_attempts,json=incompleteAttempts,proto3" json:"incomplete_attempts,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *FeedPart) Reset() {
@@ -2835,6 +2838,13 @@ func (x *FeedPart) GetTaskId() uint64 {
 		return x.TaskId
 	}
 	return 0
+}
+
+func (x *FeedPart) GetIncompleteAttempts() []uint32 {
+	if x != nil {
+		return x.IncompleteAttempts
+	}
+	return nil
 }
 
 // Up to 1000 positions in live output, as columns of equal length.
@@ -3969,7 +3979,7 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\x06wait_s\x18\x05 \x01(\x01H\x00R\x05waitS\x88\x01\x01\x12\x1b\n" +
 	"\tmax_bytes\x18\x06 \x01(\rR\bmaxBytes\x12\x12\n" +
 	"\x04last\x18\a \x01(\rR\x04lastB\t\n" +
-	"\a_wait_s\"\xe6\x01\n" +
+	"\a_wait_s\"\x9d\x02\n" +
 	"\bFeedPart\x12\x18\n" +
 	"\aattempt\x18\x01 \x01(\rR\aattempt\x12\x14\n" +
 	"\x05first\x18\x02 \x01(\x04R\x05first\x12\x14\n" +
@@ -3978,7 +3988,8 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\x06missed\x18\x05 \x01(\x04R\x06missed\x12+\n" +
 	"\x05ended\x18\x06 \x01(\x0e2\x15.cronoq.v1.TaskStatusR\x05ended\x12\x1c\n" +
 	"\tcontinues\x18\a \x01(\bR\tcontinues\x12\x17\n" +
-	"\atask_id\x18\b \x01(\x04R\x06taskId\"`\n" +
+	"\atask_id\x18\b \x01(\x04R\x06taskId\x125\n" +
+	"\x13incomplete_attempts\x18\t \x03(\rB\x04\xa0\x9f\x19\bR\x12incompleteAttempts\"`\n" +
 	"\x0fPollLiveRequest\x12\x19\n" +
 	"\btask_ids\x18\x01 \x03(\x04R\ataskIds\x12\x1a\n" +
 	"\battempts\x18\x02 \x03(\rR\battempts\x12\x16\n" +

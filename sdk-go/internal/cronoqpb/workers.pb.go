@@ -303,8 +303,10 @@ type Register struct {
 	Prefetch uint32 `protobuf:"varint,15,opt,name=prefetch,proto3" json:"prefetch,omitempty"`
 	// Whether the worker reads `ServerMessage.attached_receipt`, which halves a busy worker's messages.
 	AttachedReceipts bool `protobuf:"varint,16,opt,name=attached_receipts,json=attachedReceipts,proto3" json:"attached_receipts,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// Names of the schedules that its code declares; see `RecurringInfo.undeclared`. Empty: none.
+	Schedules     []string `protobuf:"bytes,17,rep,name=schedules,proto3" json:"schedules,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Register) Reset() {
@@ -447,6 +449,13 @@ func (x *Register) GetAttachedReceipts() bool {
 		return x.AttachedReceipts
 	}
 	return false
+}
+
+func (x *Register) GetSchedules() []string {
+	if x != nil {
+		return x.Schedules
+	}
+	return nil
 }
 
 // The disconnected session that a worker wants to resume.
@@ -3394,7 +3403,7 @@ const file_cronoq_v1_workers_proto_rawDesc = "" +
 	"heartbeats\x12(\n" +
 	"\x05feeds\x18\n" +
 	" \x01(\v2\x10.cronoq.v1.FeedsH\x00R\x05feedsB\t\n" +
-	"\amessage\"\xab\x05\n" +
+	"\amessage\"\xd3\x05\n" +
 	"\bRegister\x12\x12\n" +
 	"\x04pool\x18\x01 \x01(\tR\x04pool\x12\x14\n" +
 	"\x05slots\x18\x02 \x01(\rR\x05slots\x12\x1f\n" +
@@ -3414,7 +3423,8 @@ const file_cronoq_v1_workers_proto_rawDesc = "" +
 	"\treconnect\x18\f \x01(\bB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\treconnect\x12+\n" +
 	"\fheartbeat_ms\x18\x0e \x01(\rB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\vheartbeatMs\x12$\n" +
 	"\bprefetch\x18\x0f \x01(\rB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\bprefetch\x125\n" +
-	"\x11attached_receipts\x18\x10 \x01(\bB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\x10attachedReceipts\x1a9\n" +
+	"\x11attached_receipts\x18\x10 \x01(\bB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\x10attachedReceipts\x12&\n" +
+	"\tschedules\x18\x11 \x03(\tB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\tschedules\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"E\n" +

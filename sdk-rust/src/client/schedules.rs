@@ -47,21 +47,28 @@ impl Client {
     /// [`ZoneUnknown`](crate::ErrorReason::ZoneUnknown), and with
     /// [`Unsupported`](crate::ErrorKind::Unsupported) if the server is too old for an option.
     pub async fn save_schedule(&self, schedule: &NewSchedule) -> Result<Vec<String>> {
-        self.send_schedule(schedule, false).await
+        self.send_schedule(schedule, false, None).await
     }
 
     /// Saves a worker's schedule: a restart must not resume one that a failure has stopped.
-    pub(crate) async fn declare_schedule(&self, schedule: &NewSchedule) -> Result<Vec<String>> {
-        self.send_schedule(schedule, schedule.overlap == Some(Overlap::QueueOnSuccess)).await
+    pub(crate) async fn declare_schedule(
+        &self,
+        schedule: &NewSchedule,
+        worker_pool: &str,
+    ) -> Result<Vec<String>> {
+        let is_chain = schedule.overlap == Some(Overlap::QueueOnSuccess);
+        self.send_schedule(schedule, is_chain, Some(schedule.task.spec.pool == worker_pool)).await
     }
 
     async fn send_schedule(
         &self,
         schedule: &NewSchedule,
         keep_broken_chain: bool,
+        declared: Option<bool>,
     ) -> Result<Vec<String>> {
         let mut request = write_schedule(schedule, self.caller.options.codec.as_ref())?;
         request.keep_broken_chain = keep_broken_chain;
+        request.declared = declared;
         if schedule.task.spec.asks_for_kind_defaults() {
             let asking = proto::RecurringRequest { kind_defaults: Some(true), ..request.clone() };
             match self.send_request(asking).await {

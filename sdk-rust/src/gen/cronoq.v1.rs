@@ -1866,6 +1866,10 @@ pub struct RecurringRequest {
     /// For programs that save their schedules at every start. It is not stored. False: the chain begins anew.
     #[prost(bool, tag="17")]
     pub keep_broken_chain: bool,
+    /// Whether a worker of its pool puts it from its code, and names it in `Register.schedules`.
+    /// Absent: false. A server from version 8 on always sets it in its responses.
+    #[prost(bool, optional, tag="18")]
+    pub declared: ::core::option::Option<bool>,
 }
 /// The outcome of putting a schedule.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2199,6 +2203,9 @@ pub struct RecurringInfo {
     /// As in PutRecurringResponse.
     #[prost(string, repeated, tag="17")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether it was put as declared and still fires, although no connected worker declares it.
+    #[prost(bool, tag="18")]
+    pub undeclared: bool,
 }
 /// The schedules.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3564,6 +3571,10 @@ pub struct FeedPart {
     /// The task, for continuing by id after a read by key.
     #[prost(uint64, tag="8")]
     pub task_id: u64,
+    /// Attempts whose last entries may be missing, among those that the reader leaves behind with this
+    /// part. Empty: none are known.
+    #[prost(uint32, repeated, packed="false", tag="9")]
+    pub incomplete_attempts: ::prost::alloc::vec::Vec<u32>,
 }
 /// Up to 1000 positions in live output, as columns of equal length.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3991,6 +4002,9 @@ pub struct Register {
     /// Whether the worker reads `ServerMessage.attached_receipt`, which halves a busy worker's messages.
     #[prost(bool, tag="16")]
     pub attached_receipts: bool,
+    /// Names of the schedules that its code declares; see `RecurringInfo.undeclared`. Empty: none.
+    #[prost(string, repeated, tag="17")]
+    pub schedules: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// The disconnected session that a worker wants to resume.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

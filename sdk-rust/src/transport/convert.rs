@@ -240,6 +240,7 @@ pub(crate) fn write_schedule(
         both_days: spec.both_days,
         kind_defaults: None,
         keep_broken_chain: false,
+        declared: None,
     })
 }
 

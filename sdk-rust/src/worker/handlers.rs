@@ -138,6 +138,8 @@ pub(crate) struct Handlers {
     fallback: Option<Handler>,
     /// Of those handlers that are typed.
     pub(crate) definitions: Vec<KindSpec>,
+    /// The names of the declared schedules.
+    pub(crate) schedules: Vec<String>,
 }
 
 impl Handlers {

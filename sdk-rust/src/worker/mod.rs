@@ -195,7 +195,7 @@ impl Worker {
     ///
     /// The declaration replaces the stored schedule, but a pause or a broken chain stays. The worker
     /// is not ready before that is done, and gives up if the server refuses it; its token needs the
-    /// role `admin`. A schedule that is no longer declared stays until it is removed.
+    /// role `admin`. A schedule that is no longer declared is reported, and stays until it is removed.
     pub fn schedule(&mut self, mut spec: NewSchedule) -> Result<&mut Self> {
         self.require_stopped("schedule")?;
         if spec.name.is_empty() {
@@ -208,6 +208,7 @@ impl Worker {
             let text = format!("schedule {:?} is declared already; give it a name", spec.name);
             return Err(Error::new(ErrorKind::InvalidOption, text));
         }
+        self.handlers.schedules.push(spec.name.clone());
         self.schedules.push(spec);
         Ok(self)
     }

@@ -43,7 +43,7 @@ async fn put_all(schedules: &[NewSchedule], options: &WorkerOptions) -> Result<(
     })?;
     for spec in schedules {
         loop {
-            match client.declare_schedule(spec).await {
+            match client.declare_schedule(spec, &options.pool).await {
                 // As the worker itself does, wait for a server however long it takes.
                 Err(error) if error.is_unavailable() || error.is_deadline() => {
                     tokio::time::sleep(options.backoff.capped().maximum).await;

@@ -99,3 +99,17 @@ fn default_options_come_from_the_environment() {
         assert!(String::from_utf8_lossy(&output.stdout).contains(expected), "{output:?}");
     }
 }
+
+#[tokio::test]
+async fn a_schedule_that_has_left_the_code_is_reported() -> cronoq::Result<()> {
+    let Some(bench) = Bench::new().await else { return Ok(()) };
+    let worker = declaring(bench.server.endpoint(), "@yearly", TaskSpec::new("square", 3))?;
+    worker.start()?;
+    soon(worker.wait_ready()).await?;
+    let warnings = async || bench.client.schedule("square").await.unwrap().schedule.warnings;
+    assert!(warnings().await.is_empty());
+    soon(worker.stop()).await;
+    // The bench's own worker takes this kind too.
+    soon(async { while warnings().await.is_empty() {} }).await;
+    Ok(())
+}

@@ -159,7 +159,7 @@ export class AdminCalls {
    * @throws {UnsupportedError} The server is too old for one of the fields.
    */
   async putSchedule(spec: ScheduleSpec, options: CallOptions = {}): Promise<void> {
-    await this.#putSchedule(spec, options, false);
+    await this.#putSchedule(spec, options, {});
   }
 
   /**
@@ -167,11 +167,22 @@ export class AdminCalls {
    *
    * @internal
    */
-  async declareSchedule(spec: ScheduleSpec, options: CallOptions): Promise<void> {
-    await this.#putSchedule(spec, options, spec.overlap === "queue_on_success");
+  async declareSchedule(
+    spec: ScheduleSpec,
+    workerPool: string,
+    options: CallOptions,
+  ): Promise<void> {
+    await this.#putSchedule(spec, options, {
+      keepBrokenChain: spec.overlap === "queue_on_success",
+      declared: spec.template.pool === workerPool,
+    });
   }
 
-  async #putSchedule(spec: ScheduleSpec, options: CallOptions, keepsChain: boolean): Promise<void> {
+  async #putSchedule(
+    spec: ScheduleSpec,
+    options: CallOptions,
+    flags: Partial<RecurringRequest>,
+  ): Promise<void> {
     const template = validated(
       (Object(spec) as ScheduleSpec).template,
       this.caller.settings.codec,
@@ -180,7 +191,7 @@ export class AdminCalls {
     const request = this.#scheduleRequest(
       template instanceof Promise ? { ...spec, template: await template } : spec,
     );
-    request.keepBrokenChain = keepsChain;
+    Object.assign(request, flags);
     if (spec.template.skipKindDefaults !== true) {
       try {
         await this.#saveSchedule({ ...request, kindDefaults: true }, options);

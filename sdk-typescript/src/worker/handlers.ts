@@ -255,6 +255,8 @@ export class Handlers {
   #default: Handler | undefined;
   /** Those of the handlers that have one. */
   readonly definitions: TaskDefinition[] = [];
+  /** The names of the schedules that they declare. */
+  readonly schedules: string[] = [];
 
   get isEmpty(): boolean {
     return this.#byKind.size === 0 && this.#default === undefined;

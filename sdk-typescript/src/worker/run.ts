@@ -95,6 +95,7 @@ export class WorkerRun implements Listener, Host {
       taskColumns: true,
       attachedReceipts: true,
       knownKinds: [],
+      schedules: handlers.schedules,
       declarations: [],
       reconnect: false,
       heartbeatMs: IDLE_BEAT_MS,

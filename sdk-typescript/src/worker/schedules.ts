@@ -50,13 +50,13 @@ export function scheduleOf(
 export async function putSchedules(
   specs: readonly ScheduleSpec[],
   options: WorkerOptions,
-  { backoff }: WorkerSettings,
+  { backoff, pool }: WorkerSettings,
   signal: AbortSignal,
 ): Promise<void> {
   const client = new Client(options);
   try {
     for (const spec of specs) {
-      while (!(await tryPut(client, spec, signal))) {
+      while (!(await tryPut(client, spec, pool, signal))) {
         await sleep(backoff.maximumMs, undefined, { signal });
       }
     }
@@ -65,9 +65,14 @@ export async function putSchedules(
   }
 }
 
-async function tryPut(client: Client, spec: ScheduleSpec, signal: AbortSignal): Promise<boolean> {
+async function tryPut(
+  client: Client,
+  spec: ScheduleSpec,
+  pool: string,
+  signal: AbortSignal,
+): Promise<boolean> {
   try {
-    await client.declareSchedule(spec, { signal });
+    await client.declareSchedule(spec, pool, { signal });
     return true;
   } catch (cause) {
     if (cause instanceof UnavailableError || cause instanceof DeadlineError) {

@@ -93,7 +93,10 @@ export class Worker implements AsyncDisposable {
     }
     this.#handlers.add(kind, made);
     this.#handlers.definitions.push(...(isDefinition(task) ? [task] : []));
-    this.#schedules.push(...(schedule ? [schedule] : []));
+    if (schedule) {
+      this.#schedules.push(schedule);
+      this.#handlers.schedules.push(schedule.name);
+    }
     this.#warnIfStarted(`the handler of '${kind}'`);
     return this;
   }

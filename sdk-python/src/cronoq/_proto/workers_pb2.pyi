@@ -151,6 +151,7 @@ class Register(_message.Message):
     HEARTBEAT_MS_FIELD_NUMBER: _builtins.int
     PREFETCH_FIELD_NUMBER: _builtins.int
     ATTACHED_RECEIPTS_FIELD_NUMBER: _builtins.int
+    SCHEDULES_FIELD_NUMBER: _builtins.int
     pool: _builtins.str
     """Pool to work for. Empty: "default", or the only pool there is."""
     slots: _builtins.int
@@ -210,6 +211,10 @@ class Register(_message.Message):
         register without declarations then. Empty: it declares nothing.
         """
 
+    @_builtins.property
+    def schedules(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Names of the schedules that its code declares; see `RecurringInfo.undeclared`. Empty: none."""
+
     def __init__(
         self,
         *,
@@ -229,10 +234,11 @@ class Register(_message.Message):
         heartbeat_ms: _builtins.int = ...,
         prefetch: _builtins.int = ...,
         attached_receipts: _builtins.bool = ...,
+        schedules: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["resume", b"resume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached_receipts", b"attached_receipts", "columns", b"columns", "declarations", b"declarations", "heartbeat_ms", b"heartbeat_ms", "kinds", b"kinds", "known_kinds", b"known_kinds", "labels", b"labels", "pool", b"pool", "prefetch", b"prefetch", "protocol_version", b"protocol_version", "reconnect", b"reconnect", "resume", b"resume", "sdk", b"sdk", "slots", b"slots", "task_columns", b"task_columns", "worker_name", b"worker_name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached_receipts", b"attached_receipts", "columns", b"columns", "declarations", b"declarations", "heartbeat_ms", b"heartbeat_ms", "kinds", b"kinds", "known_kinds", b"known_kinds", "labels", b"labels", "pool", b"pool", "prefetch", b"prefetch", "protocol_version", b"protocol_version", "reconnect", b"reconnect", "resume", b"resume", "schedules", b"schedules", "sdk", b"sdk", "slots", b"slots", "task_columns", b"task_columns", "worker_name", b"worker_name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -375,6 +375,14 @@ class App:
             for warning in declared.warnings:
                 logger.warning("pools and resources: %s", warning)
         await self.put_schedules()
+        for name in self._schedule_names():
+            try:
+                await self.client._mark_declared(name)
+            except CronoqError as error:  # An unchanged schedule needs no right to put it.
+                logger.info("schedule %r is not marked as declared: %s", name, error)
+
+    def _schedule_names(self) -> list[str]:
+        return [task.schedule.name or kind for kind, task in self._tasks.items() if task.schedule]
 
     async def close(self) -> None:
         """Closes the client; the next use makes another."""
@@ -417,6 +425,7 @@ class App:
         worker = Worker(**whole)
         for kind, task in self._tasks.items():
             worker.handler(kind)(task.handler())
+        worker._handlers.schedules = self._schedule_names()
         # Functions without a pool belong to the default one, unless this worker's is theirs too:
         # one that no function names, as with `cronoq worker --pool staging`.
         unnamed = DEFAULT_POOL if worker.options.pool in self.pools() else ""

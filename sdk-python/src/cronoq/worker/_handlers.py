@@ -188,6 +188,7 @@ class Handlers:
 
     Attributes:
         known_kinds: What the default handler is known to handle, for listings of workers.
+        schedules: The names of the schedules that the program declares.
         heartbeat_s: Heartbeats are sent this often also while no handler runs, so that listings
             show a frozen worker. Keepalive pings would end at a proxy.
         background_kinds: Kinds whose tasks `until_empty` does not wait for.
@@ -195,6 +196,7 @@ class Handlers:
 
     def __init__(self) -> None:
         self.known_kinds: list[str] = []
+        self.schedules: list[str] = []
         self.heartbeat_s = 20.0
         self.background_kinds: set[str] = set()
         self._by_kind: dict[str, Handler] = {}

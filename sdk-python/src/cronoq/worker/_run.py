@@ -153,6 +153,7 @@ class WorkerRun:
             sdk=f"python/{__version__}",
             kinds=self._handlers.declared_kinds(),
             known_kinds=self._handlers.known_kinds,
+            schedules=self._handlers.schedules,
             heartbeat_ms=round(self._handlers.heartbeat_s * 1000),
             columns=True,
             task_columns=True,

@@ -441,6 +441,7 @@ fn register_of(options: &WorkerOptions, handlers: &Handlers) -> proto::Register 
         resume: None,
         sdk: concat!("rust/", env!("CARGO_PKG_VERSION")).to_owned(),
         kinds: handlers.kinds(),
+        schedules: handlers.schedules.clone(),
         columns: true,
         task_columns: true,
         attached_receipts: true,

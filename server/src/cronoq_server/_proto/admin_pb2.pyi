@@ -585,6 +585,7 @@ class RecurringRequest(_message.Message):
     BOTH_DAYS_FIELD_NUMBER: _builtins.int
     KIND_DEFAULTS_FIELD_NUMBER: _builtins.int
     KEEP_BROKEN_CHAIN_FIELD_NUMBER: _builtins.int
+    DECLARED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name, unique within the shard of the template's pool. Required."""
     cron: _builtins.str
@@ -624,6 +625,10 @@ class RecurringRequest(_message.Message):
     """Whether a schedule that OVERLAP_QUEUE_ON_SUCCESS has stopped stays stopped, if it keeps that policy.
     For programs that save their schedules at every start. It is not stored. False: the chain begins anew.
     """
+    declared: _builtins.bool
+    """Whether a worker of its pool puts it from its code, and names it in `Register.schedules`.
+    Absent: false. A server from version 8 on always sets it in its responses.
+    """
     @_builtins.property
     def template(self) -> _task_pb2.TaskSpec:
         """Task template for each occurrence; without dependencies and absolute times. Required."""
@@ -647,17 +652,22 @@ class RecurringRequest(_message.Message):
         both_days: _builtins.bool = ...,
         kind_defaults: _builtins.bool | None = ...,
         keep_broken_chain: _builtins.bool = ...,
+        declared: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_end_unix_ns", b"_end_unix_ns", "_kind_defaults", b"_kind_defaults", "_start_unix_ns", b"_start_unix_ns", "end_unix_ns", b"end_unix_ns", "kind_defaults", b"kind_defaults", "start_unix_ns", b"start_unix_ns", "template", b"template"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_declared", b"_declared", "_end_unix_ns", b"_end_unix_ns", "_kind_defaults", b"_kind_defaults", "_start_unix_ns", b"_start_unix_ns", "declared", b"declared", "end_unix_ns", b"end_unix_ns", "kind_defaults", b"kind_defaults", "start_unix_ns", b"start_unix_ns", "template", b"template"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_end_unix_ns", b"_end_unix_ns", "_kind_defaults", b"_kind_defaults", "_start_unix_ns", b"_start_unix_ns", "both_days", b"both_days", "catch_up", b"catch_up", "cron", b"cron", "end_unix_ns", b"end_unix_ns", "every_s", b"every_s", "fold", b"fold", "gap", b"gap", "jitter_s", b"jitter_s", "keep_broken_chain", b"keep_broken_chain", "kind_defaults", b"kind_defaults", "name", b"name", "overlap", b"overlap", "paused", b"paused", "start_unix_ns", b"start_unix_ns", "template", b"template", "tz", b"tz"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_declared", b"_declared", "_end_unix_ns", b"_end_unix_ns", "_kind_defaults", b"_kind_defaults", "_start_unix_ns", b"_start_unix_ns", "both_days", b"both_days", "catch_up", b"catch_up", "cron", b"cron", "declared", b"declared", "end_unix_ns", b"end_unix_ns", "every_s", b"every_s", "fold", b"fold", "gap", b"gap", "jitter_s", b"jitter_s", "keep_broken_chain", b"keep_broken_chain", "kind_defaults", b"kind_defaults", "name", b"name", "overlap", b"overlap", "paused", b"paused", "start_unix_ns", b"start_unix_ns", "template", b"template", "tz", b"tz"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__declared: _TypeAlias = _typing.Literal["declared"]  # noqa: Y015
+    _WhichOneofArgType__declared: _TypeAlias = _typing.Literal["_declared", b"_declared"]  # noqa: Y015
     _WhichOneofReturnType__end_unix_ns: _TypeAlias = _typing.Literal["end_unix_ns"]  # noqa: Y015
     _WhichOneofArgType__end_unix_ns: _TypeAlias = _typing.Literal["_end_unix_ns", b"_end_unix_ns"]  # noqa: Y015
     _WhichOneofReturnType__kind_defaults: _TypeAlias = _typing.Literal["kind_defaults"]  # noqa: Y015
     _WhichOneofArgType__kind_defaults: _TypeAlias = _typing.Literal["_kind_defaults", b"_kind_defaults"]  # noqa: Y015
     _WhichOneofReturnType__start_unix_ns: _TypeAlias = _typing.Literal["start_unix_ns"]  # noqa: Y015
     _WhichOneofArgType__start_unix_ns: _TypeAlias = _typing.Literal["_start_unix_ns", b"_start_unix_ns"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__declared) -> _WhichOneofReturnType__declared | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__end_unix_ns) -> _WhichOneofReturnType__end_unix_ns | None: ...
     @_typing.overload
@@ -1380,6 +1390,7 @@ class RecurringInfo(_message.Message):
     QUARANTINED_FIELD_NUMBER: _builtins.int
     EVERY_S_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    UNDECLARED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name."""
     cron: _builtins.str
@@ -1414,6 +1425,8 @@ class RecurringInfo(_message.Message):
     """
     every_s: _builtins.float
     """Seconds between occurrences. 0: it has a cron expression."""
+    undeclared: _builtins.bool
+    """Whether it was put as declared and still fires, although no connected worker declares it."""
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """As in PutRecurringResponse."""
@@ -1438,10 +1451,11 @@ class RecurringInfo(_message.Message):
         quarantined: _builtins.bool = ...,
         every_s: _builtins.float = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        undeclared: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_last_task_id", b"_last_task_id", "_next_unix_ns", b"_next_unix_ns", "_skipped_unix_ns", b"_skipped_unix_ns", "last_task_id", b"last_task_id", "next_unix_ns", b"next_unix_ns", "skipped_unix_ns", b"skipped_unix_ns"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_task_id", b"_last_task_id", "_next_unix_ns", b"_next_unix_ns", "_skipped_unix_ns", b"_skipped_unix_ns", "catch_up", b"catch_up", "cron", b"cron", "every_s", b"every_s", "fold", b"fold", "gap", b"gap", "kind", b"kind", "last_task_id", b"last_task_id", "name", b"name", "next_unix_ns", b"next_unix_ns", "overlap", b"overlap", "paused", b"paused", "pool", b"pool", "quarantined", b"quarantined", "skip_reason", b"skip_reason", "skipped_unix_ns", b"skipped_unix_ns", "tz", b"tz", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_task_id", b"_last_task_id", "_next_unix_ns", b"_next_unix_ns", "_skipped_unix_ns", b"_skipped_unix_ns", "catch_up", b"catch_up", "cron", b"cron", "every_s", b"every_s", "fold", b"fold", "gap", b"gap", "kind", b"kind", "last_task_id", b"last_task_id", "name", b"name", "next_unix_ns", b"next_unix_ns", "overlap", b"overlap", "paused", b"paused", "pool", b"pool", "quarantined", b"quarantined", "skip_reason", b"skip_reason", "skipped_unix_ns", b"skipped_unix_ns", "tz", b"tz", "undeclared", b"undeclared", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__last_task_id: _TypeAlias = _typing.Literal["last_task_id"]  # noqa: Y015
     _WhichOneofArgType__last_task_id: _TypeAlias = _typing.Literal["_last_task_id", b"_last_task_id"]  # noqa: Y015

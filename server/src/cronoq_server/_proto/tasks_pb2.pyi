@@ -1549,6 +1549,7 @@ class FeedPart(_message.Message):
     ENDED_FIELD_NUMBER: _builtins.int
     CONTINUES_FIELD_NUMBER: _builtins.int
     TASK_ID_FIELD_NUMBER: _builtins.int
+    INCOMPLETE_ATTEMPTS_FIELD_NUMBER: _builtins.int
     attempt: _builtins.int
     """The attempt; may be later than the one asked for."""
     first: _builtins.int
@@ -1565,6 +1566,12 @@ class FeedPart(_message.Message):
     """Whether the attempt began with a journal, so that it continues the output of the one before."""
     task_id: _builtins.int
     """The task, for continuing by id after a read by key."""
+    @_builtins.property
+    def incomplete_attempts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Attempts whose last entries may be missing, among those that the reader leaves behind with this
+        part. Empty: none are known.
+        """
+
     def __init__(
         self,
         *,
@@ -1576,10 +1583,11 @@ class FeedPart(_message.Message):
         ended: _task_pb2.TaskStatus.ValueType = ...,
         continues: _builtins.bool = ...,
         task_id: _builtins.int = ...,
+        incomplete_attempts: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "continues", b"continues", "count", b"count", "ended", b"ended", "entries", b"entries", "first", b"first", "missed", b"missed", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "continues", b"continues", "count", b"count", "ended", b"ended", "entries", b"entries", "first", b"first", "incomplete_attempts", b"incomplete_attempts", "missed", b"missed", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

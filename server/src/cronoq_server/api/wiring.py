@@ -83,7 +83,12 @@ class Api(NamedTuple):
         """The handlers of all services of the contract."""
         declarations = self.backend.kinds.declarations
         work = WorkApi(
-            self.engine, self.reader, self.backend.check_worker, self.feeds, declarations
+            self.engine,
+            self.reader,
+            self.backend.check_worker,
+            self.feeds,
+            declarations,
+            self.backend.operators.declarers,
         )
         bodies = bodies_of(self.backend)
         bodies[calls.WORK] = lambda _requests, context: work.serve(caller(), context)

@@ -25,8 +25,8 @@ CONDITIONS = (
     *("shard_unavailable", "sequence_held", "tasks_failed", "tasks_retrying", "pool_paused"),
     *("webhook_down", "pool_without_workers", "no_suitable_worker", "pool_behind", "worker_lost"),
     *("worker_unresponsive", "resource_used_up", "schedule_quarantined", "schedule_paused"),
-    *("schedule_skipped", "store_loss", "leader_changed", "standby_blocked", "reload_refused"),
-    *("settings_differ", "restart_required", "outbox_blocked"),
+    *("schedule_skipped", "schedule_undeclared", "store_loss", "leader_changed", "standby_blocked"),
+    *("reload_refused", "settings_differ", "restart_required", "outbox_blocked"),
 )
 """Conditions that can cause an alert."""
 

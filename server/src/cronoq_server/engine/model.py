@@ -485,6 +485,7 @@ class ScheduleSpec(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         both_days: Whether a day must match both day fields of the expression.
         kind_defaults: Whether each occurrence gets the defaults of its kind.
         lacks_priority: With `kind_defaults`, whether the template was put without a priority.
+        is_declared: Whether a worker put it from its code; the engine only stores this.
     """
 
     name: str
@@ -502,6 +503,7 @@ class ScheduleSpec(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     both_days: bool = False
     kind_defaults: bool = False
     lacks_priority: bool = False
+    is_declared: bool = False
 
 
 class AutoscaleSettings(msgspec.Struct, frozen=True):

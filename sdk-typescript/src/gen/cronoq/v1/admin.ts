@@ -326,6 +326,11 @@ export interface RecurringRequest {
    * For programs that save their schedules at every start. It is not stored. False: the chain begins anew.
    */
   keepBrokenChain: boolean;
+  /**
+   * Whether a worker of its pool puts it from its code, and names it in `Register.schedules`.
+   * Absent: false. A server from version 8 on always sets it in its responses.
+   */
+  declared?: boolean | undefined;
 }
 
 /** The outcome of putting a schedule. */
@@ -609,6 +614,8 @@ export interface RecurringInfo {
   everyS: number;
   /** As in PutRecurringResponse. */
   warnings: string[];
+  /** Whether it was put as declared and still fires, although no connected worker declares it. */
+  undeclared: boolean;
 }
 
 /** The schedules. */
@@ -2300,6 +2307,7 @@ function createBaseRecurringRequest(): RecurringRequest {
     bothDays: false,
     kindDefaults: undefined,
     keepBrokenChain: false,
+    declared: undefined,
   };
 }
 
@@ -2358,6 +2366,9 @@ export const RecurringRequest: MessageFns<RecurringRequest> = {
     }
     if (message.keepBrokenChain !== false) {
       writer.uint32(136).bool(message.keepBrokenChain);
+    }
+    if (message.declared !== undefined) {
+      writer.uint32(144).bool(message.declared);
     }
     return writer;
   },
@@ -2503,6 +2514,14 @@ export const RecurringRequest: MessageFns<RecurringRequest> = {
             message.keepBrokenChain = reader.bool();
             continue;
           }
+          case 18: {
+            if (tag !== 144) {
+              break;
+            }
+
+            message.declared = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2542,6 +2561,7 @@ export const RecurringRequest: MessageFns<RecurringRequest> = {
     message.bothDays = object.bothDays ?? false;
     message.kindDefaults = object.kindDefaults ?? undefined;
     message.keepBrokenChain = object.keepBrokenChain ?? false;
+    message.declared = object.declared ?? undefined;
     return message;
   },
 };
@@ -4320,6 +4340,7 @@ function createBaseRecurringInfo(): RecurringInfo {
     quarantined: false,
     everyS: 0,
     warnings: [],
+    undeclared: false,
   };
 }
 
@@ -4384,6 +4405,9 @@ export const RecurringInfo: MessageFns<RecurringInfo> = {
     }
     for (const v of message.warnings) {
       writer.uint32(138).string(v!);
+    }
+    if (message.undeclared !== false) {
+      writer.uint32(144).bool(message.undeclared);
     }
     return writer;
   },
@@ -4537,6 +4561,14 @@ export const RecurringInfo: MessageFns<RecurringInfo> = {
             message.warnings.push(reader.string());
             continue;
           }
+          case 18: {
+            if (tag !== 144) {
+              break;
+            }
+
+            message.undeclared = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -4577,6 +4609,7 @@ export const RecurringInfo: MessageFns<RecurringInfo> = {
     message.quarantined = object.quarantined ?? false;
     message.everyS = object.everyS ?? 0;
     message.warnings = object.warnings?.map((e) => e) || [];
+    message.undeclared = object.undeclared ?? false;
     return message;
   },
 };

@@ -639,6 +639,11 @@ export interface FeedPart {
   continues: boolean;
   /** The task, for continuing by id after a read by key. */
   taskId: bigint;
+  /**
+   * Attempts whose last entries may be missing, among those that the reader leaves behind with this
+   * part. Empty: none are known.
+   */
+  incompleteAttempts: number[];
 }
 
 /** Up to 1000 positions in live output, as columns of equal length. */
@@ -4591,6 +4596,7 @@ function createBaseFeedPart(): FeedPart {
     ended: 0,
     continues: false,
     taskId: 0n,
+    incompleteAttempts: [],
   };
 }
 
@@ -4628,6 +4634,9 @@ export const FeedPart: MessageFns<FeedPart> = {
         throw new globalThis.Error("value provided for field message.taskId of type uint64 too large");
       }
       writer.uint32(64).uint64(message.taskId);
+    }
+    for (const v of message.incompleteAttempts) {
+      writer.uint32(72).uint32(v!);
     }
     return writer;
   },
@@ -4709,6 +4718,24 @@ export const FeedPart: MessageFns<FeedPart> = {
             message.taskId = reader.uint64() as bigint;
             continue;
           }
+          case 9: {
+            if (tag === 72) {
+              message.incompleteAttempts.push(reader.uint32());
+
+              continue;
+            }
+
+            if (tag === 74) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.incompleteAttempts.push(reader.uint32());
+              }
+
+              continue;
+            }
+
+            break;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -4734,6 +4761,7 @@ export const FeedPart: MessageFns<FeedPart> = {
     message.ended = object.ended ?? 0;
     message.continues = object.continues ?? false;
     message.taskId = (object.taskId !== undefined && object.taskId !== null) ? BigInt(object.taskId) : 0n;
+    message.incompleteAttempts = object.incompleteAttempts?.map((e) => e) || [];
     return message;
   },
 };

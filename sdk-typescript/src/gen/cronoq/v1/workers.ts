@@ -145,6 +145,8 @@ export interface Register {
   prefetch: number;
   /** Whether the worker reads `ServerMessage.attached_receipt`, which halves a busy worker's messages. */
   attachedReceipts: boolean;
+  /** Names of the schedules that its code declares; see `RecurringInfo.undeclared`. Empty: none. */
+  schedules: string[];
 }
 
 export interface Register_LabelsEntry {
@@ -1027,6 +1029,7 @@ function createBaseRegister(): Register {
     heartbeatMs: 0,
     prefetch: 0,
     attachedReceipts: false,
+    schedules: [],
   };
 }
 
@@ -1079,6 +1082,9 @@ export const Register: MessageFns<Register> = {
     }
     if (message.attachedReceipts !== false) {
       writer.uint32(128).bool(message.attachedReceipts);
+    }
+    for (const v of message.schedules) {
+      writer.uint32(138).string(v!);
     }
     return writer;
   },
@@ -1227,6 +1233,14 @@ export const Register: MessageFns<Register> = {
             message.attachedReceipts = reader.bool();
             continue;
           }
+          case 17: {
+            if (tag !== 138) {
+              break;
+            }
+
+            message.schedules.push(reader.string());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1270,6 +1284,7 @@ export const Register: MessageFns<Register> = {
     message.heartbeatMs = object.heartbeatMs ?? 0;
     message.prefetch = object.prefetch ?? 0;
     message.attachedReceipts = object.attachedReceipts ?? false;
+    message.schedules = object.schedules?.map((e) => e) || [];
     return message;
   },
 };

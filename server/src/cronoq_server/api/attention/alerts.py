@@ -33,7 +33,12 @@ TAKEOVER_GRACE: Final = LONG_WAIT_S * SECOND
 """A new leader measures waits anew, so it takes this long to see again that a pool is behind."""
 
 OF_SCHEDULES: Final = frozenset(
-    {Condition.SCHEDULE_QUARANTINED, Condition.SCHEDULE_PAUSED, Condition.SCHEDULE_SKIPPED}
+    {
+        Condition.SCHEDULE_QUARANTINED,
+        Condition.SCHEDULE_PAUSED,
+        Condition.SCHEDULE_SKIPPED,
+        Condition.SCHEDULE_UNDECLARED,
+    }
 )
 _MARKUP: Final = re.compile(r"[<>]|@(?=\w)|\](?=\()")
 _HARMLESS: Final = {"<": "\u2039", ">": "\u203a", "@": "@\u200b", "]": "] "}
@@ -169,7 +174,9 @@ def names_schedule(alert: OpenAlert) -> bool:
 
 def unnamed(alert: OpenAlert) -> OpenAlert:
     """The alert of a schedule, without its name."""
-    title = f"A schedule of pool {alert.pool} did not run"
+    is_undeclared = alert.condition == Condition.SCHEDULE_UNDECLARED
+    problem = "is no longer declared" if is_undeclared else "did not run"
+    title = f"A schedule of pool {alert.pool} {problem}"
     return msgspec.structs.replace(alert, title=title, name="")
 
 

@@ -34,6 +34,7 @@ class Condition(StrEnum):
     SCHEDULE_QUARANTINED = "schedule_quarantined"
     SCHEDULE_PAUSED = "schedule_paused"
     SCHEDULE_SKIPPED = "schedule_skipped"
+    SCHEDULE_UNDECLARED = "schedule_undeclared"
     STORE_LOSS = "store_loss"
     LEADER_CHANGED = "leader_changed"
     STANDBY_BLOCKED = "standby_blocked"
@@ -239,7 +240,7 @@ def of_resources(resources: Iterable[admin_pb2.Resource]) -> Iterator[Item]:
 
 
 def of_schedule(one: admin_pb2.RecurringInfo, since: Instant, now: Instant) -> Iterator[Item]:
-    """A schedule that should have run, or that skipped an occurrence after `since`."""
+    """A schedule that should have run, has left the code, or skipped a run after `since`."""
     title, facts = f"Schedule {one.name} did not run", {"name": one.name, "pool": one.pool}
     if one.quarantined:
         detail = f"It is quarantined: {one.skip_reason}."
@@ -252,6 +253,10 @@ def of_schedule(one: admin_pb2.RecurringInfo, since: Instant, now: Instant) -> I
         at = one.skipped_unix_ns
         detail = f"Skipped {_ago(at, now)}: {one.skip_reason}."
         yield _warning(Condition.SCHEDULE_SKIPPED, title, detail, since_unix_ns=at, **facts)
+    if one.undeclared:
+        title = f"Schedule {one.name} is no longer declared"
+        detail = "It still fires. Remove it, or put it with a client to keep it."
+        yield _warning(Condition.SCHEDULE_UNDECLARED, title, detail, **facts)
 
 
 def of_takeover(at: Instant, now: Instant) -> Item:

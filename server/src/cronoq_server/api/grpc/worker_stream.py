@@ -31,6 +31,7 @@ from cronoq_server.api.messages.kinds import DeclarationReader
 from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.api.messages.worker_frames import Registration, ReportReader
 from cronoq_server.api.services.kinds import declarer
+from cronoq_server.api.services.schedule_declarers import ScheduleDeclarers
 from cronoq_server.engine import (
     CancelAttempt,
     Declaration,
@@ -76,7 +77,9 @@ class WorkApi:
         check_pool: Callable[[str], None],
         feeds: Feeds,
         declarations: DeclarationReader,
+        declarers: ScheduleDeclarers,
     ) -> None:
+        self._declarers = declarers
         self._engine = engine
         self._check_pool = check_pool
         self._feeds = feeds
@@ -102,6 +105,7 @@ class WorkApi:
             session, quarantine = self._join(
                 who, registration, declarations, is_reconnect=message.reconnect
             )
+            schedules = frozenset(message.schedules)
             del message, declarations  # the engine keeps one copy for all workers of a release
             stream = WorkerStream(
                 session,
@@ -113,7 +117,8 @@ class WorkApi:
                 refused_kinds,
                 quarantine,
             )
-            await stream.run()
+            with self._declarers.connected(registration, schedules):
+                await stream.run()
 
     def _report_reader(self, who: Principal, registration: Registration) -> ReportReader:
         journals = None

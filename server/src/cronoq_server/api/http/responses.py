@@ -373,6 +373,7 @@ class Schedule(Answer, kw_only=True):
     ] = False
     every_s: Annotated[float, Meta(description="Its interval, if `cron` is empty.")] = 0.0
     warnings: Annotated[list[str], Meta(description="Settings without the intended effect.")] = []
+    undeclared: Annotated[bool, Meta(description="It has left the workers' code.")] = False
 
 
 class ScheduleDetail(Answer, kw_only=True):

@@ -85,6 +85,7 @@ def read_schedule(
         both_days=message.both_days,
         kind_defaults=message.kind_defaults,
         lacks_priority=message.kind_defaults and not message.template.priority,
+        is_declared=message.declared,
     )
     if message.every_s and (spec.cron or spec.both_days):
         raise validators.conflict(f"{field}every_s", "cron" if spec.cron else "both_days")
@@ -210,6 +211,7 @@ def fill_schedule_spec(
     target.jitter_s = spec.jitter / SECOND
     target.both_days = spec.both_days
     target.kind_defaults = spec.kind_defaults
+    target.declared = spec.is_declared
     if spec.lacks_priority:
         target.template.ClearField("priority")
     if spec.start_at is not None:

@@ -17,6 +17,7 @@ from cronoq_server.api.engine_client import EngineClient, Scope
 from cronoq_server.api.messages import admin, validators
 from cronoq_server.api.messages.listings import SCHEDULES, WORKERS, Listing, cap_values
 from cronoq_server.api.messages.read import SpecReader
+from cronoq_server.api.services.schedule_declarers import ScheduleDeclarers
 from cronoq_server.engine import (
     Backfilled,
     BackfillSchedule,
@@ -65,6 +66,7 @@ class OperatorCalls:
     """`cronoq.v1.Admin`."""
 
     def __init__(self, engine: EngineClient, reader: SpecReader) -> None:
+        self.declarers = ScheduleDeclarers()
         self._engine = engine
         self._reader = reader
 
@@ -226,14 +228,23 @@ class OperatorCalls:
     async def list_schedules(self, request: ListRequest) -> admin_pb2.ListRecurringResponse:
         """One page of the schedules, by name."""
         response = admin_pb2.ListRecurringResponse()
-        await self._fill_page(response, request, SCHEDULES, ListSchedules, _schedule_info)
+        await self._fill_page(response, request, SCHEDULES, ListSchedules, self._schedule_info)
         return response
+
+    def _schedule_info(self, view: ScheduleView) -> admin_pb2.RecurringInfo:
+        info = admin_pb2.RecurringInfo()
+        admin.fill_schedule(info, view.stored)
+        self.declarers.annotate(info, view.stored)
+        return info
 
     async def get_schedule(
         self, request: admin_pb2.GetRecurringRequest
     ) -> admin_pb2.RecurringDetail:
         """Shows one schedule."""
-        return admin.schedule_detail(await self._stored(request))
+        stored = await self._stored(request)
+        detail = admin.schedule_detail(stored)
+        self.declarers.annotate(detail.info, stored)
+        return detail
 
     async def _stored(self, request: ScheduleRequest) -> StoredSchedule:
         name, scope = _schedule(request)
@@ -300,12 +311,6 @@ class OperatorCalls:
             raise Refused(Refusal(ErrorReason.ZONE_UNKNOWN, message))
         instants = times.upcoming(self._engine.wall(), request.count or PREVIEW_DEFAULT)
         return admin_pb2.PreviewRecurringResponse(at_unix_ns=instants)
-
-
-def _schedule_info(view: ScheduleView) -> admin_pb2.RecurringInfo:
-    info = admin_pb2.RecurringInfo()
-    admin.fill_schedule(info, view.stored)
-    return info
 
 
 def _schedule(request: ScheduleRequest) -> tuple[str, Scope]:

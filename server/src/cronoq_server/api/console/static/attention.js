@@ -42,6 +42,7 @@ const LOOKS = {
   schedule_quarantined: schedule("missed"),
   schedule_paused: schedule("paused"),
   schedule_skipped: schedule("missed"),
+  schedule_undeclared: schedule("undeclared"),
   store_loss: server("database"),
   outbox_blocked: () => ({ noun: "outbox problem", label: "outbox" }),
 };
