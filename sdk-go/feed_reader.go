@@ -147,6 +147,12 @@ func (r *feedReader) next(ctx context.Context) ([]Chunk[*pb.FeedEntry], error) {
 	if err != nil {
 		return nil, err
 	}
+	for _, attempt := range part.GetIncompleteAttempts() {
+		if r.options.Attempt == 0 || r.options.Attempt == int(attempt) {
+			r.caller.options.Logger.WarnContext(ctx, "cronoq: the end of an attempt's feed may be missing",
+				"task", part.GetTaskId(), "attempt", attempt)
+		}
+	}
 	var list pb.FeedEntries
 	if err := proto.Unmarshal(part.GetEntries(), &list); err != nil {
 		return nil, failure(ErrInternal, "the server sent unreadable entries: %s", err)

@@ -2,6 +2,8 @@ package cronoq
 
 import (
 	"context"
+	"log/slog"
+	"strings"
 	"testing"
 
 	"google.golang.org/grpc"
@@ -21,7 +23,7 @@ func (b *busyTasks) ReadFeed(context.Context, *pb.ReadFeedRequest, ...grpc.CallO
 	if b.reads++; b.reads == 1 {
 		return nil, b.busy
 	}
-	return &pb.FeedPart{Ended: pb.TaskStatus_TASK_STATUS_SUCCEEDED}, nil
+	return &pb.FeedPart{Ended: pb.TaskStatus_TASK_STATUS_SUCCEEDED, IncompleteAttempts: []uint32{1, 2}}, nil
 }
 
 func TestFollowing_OutlastsABusyServer(t *testing.T) {
@@ -33,5 +35,17 @@ func TestFollowing_OutlastsABusyServer(t *testing.T) {
 	}
 	if tasks.reads != 2 {
 		t.Errorf("got %d reads", tasks.reads)
+	}
+}
+
+func TestLogs_WarnOfTheLostEndOfTheirAttempt(t *testing.T) {
+	var logged strings.Builder
+	client := newTestClient(t, &scriptedTasks{}, ClientOptions{})
+	client.caller.tasks, client.caller.options.Logger = &busyTasks{reads: 1}, slog.New(slog.NewTextHandler(&logged, nil))
+	for _, err := range client.Logs(within(t), ByID(1), LogOptions{Attempt: 1}) {
+		t.Errorf("got %v", err)
+	}
+	if !strings.HasSuffix(logged.String(), "attempt=1\n") {
+		t.Errorf("got %q", logged.String())
 	}
 }

@@ -193,6 +193,12 @@ impl<T> Feed<T> {
     }
 
     fn accept(&mut self, part: proto::FeedPart) -> Result<()> {
+        for &attempt in &part.incomplete_attempts {
+            if [0, attempt].contains(&self.only_attempt) {
+                let task = part.task_id;
+                tracing::warn!(task, attempt, "the end of an attempt's feed may be missing");
+            }
+        }
         if self.only_attempt > 0 && part.attempt > self.only_attempt {
             self.is_over = true;
             return Ok(());

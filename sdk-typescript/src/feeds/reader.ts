@@ -144,6 +144,11 @@ async function* entries(
       request.task = writeRef(part.taskId); // A key may pass to another task.
     }
     request.last = 0;
+    for (const attempt of part.incompleteAttempts.filter((one) => only === 0 || only === one)) {
+      caller.settings.logger.warn(
+        `task ${part.taskId}: the end of attempt ${attempt}'s feed may be missing`,
+      );
+    }
     if (part.count > 0) {
       if (only > 0 && part.attempt > only) {
         return;

@@ -19,6 +19,7 @@ from cronoq.feeds._reader import Chunk, LogLine, read_chunks
 from cronoq.spec import TaskStatus
 from cronoq.transport._calls import Caller
 
+from .client_warnings import showing_warnings
 from .inputs import target, words
 from .root import FAILED, app, session
 from .show import Output, content, json_escaped, printable
@@ -88,7 +89,9 @@ def logs(
                 here.output.warn(NO_CHUNKS if live else NO_LINES)
         return info.status
 
-    raise typer.Exit(FAILED if here.run(work) > TaskStatus.SUCCEEDED else 0)
+    with showing_warnings(here.output):
+        status = here.run(work)
+    raise typer.Exit(FAILED if status > TaskStatus.SUCCEEDED else 0)
 
 
 async def _before_last(lines: AsyncIterator[LogLine], lowest: Level, count: int) -> str:

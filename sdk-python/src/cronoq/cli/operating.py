@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -13,6 +12,7 @@ from cronoq.client import Client
 from cronoq.operations import PoolSnapshot, ResourceInfo, ScheduleInfo, WorkerInfo
 from cronoq.spec import CatchUp, Fold, Gap, Overlap, Priority, RetryPolicy, ScheduleSpec, TaskSpec
 
+from .client_warnings import showing_warnings
 from .durations import UNITS, duration_option, seconds
 from .inputs import (
     Encoding,
@@ -174,22 +174,12 @@ def put_schedule(
         fold=words(Fold, fold, "--fold"), catch_up=words(CatchUp, catch_up, "--catch-up"),
     )  # fmt: skip
 
-    def show_warning(record: logging.LogRecord) -> bool:
-        """Shows the server's warnings in the command's own form, instead of logging them."""
-        if warning := getattr(record, "warning", ""):
-            here.output.warn(warning)
-        return not warning
-
     async def put(client: Client) -> None:
         await client.put_schedule(spec)
         await KindHints(client, here.output).check([template])
 
-    logger = logging.getLogger("cronoq.client")
-    logger.addFilter(show_warning)
-    try:
+    with showing_warnings(here.output):
         here.run(put)
-    finally:
-        logger.removeFilter(show_warning)
     here.output.value({"name": name}) if here.output.as_json else here.output.say(f"{name} is put")
 
 

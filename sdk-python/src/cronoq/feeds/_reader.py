@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import re
 from collections.abc import AsyncIterator, Iterator
 from datetime import datetime
@@ -29,6 +30,8 @@ MARGIN_S = 15.0
 LEVELS = {1: "debug", 2: "info", 3: "warning", 4: "error"}
 
 _POSITION = re.compile(r"([0-9]{1,9})-([0-9]{1,19})")
+
+log = logging.getLogger("cronoq.client")
 
 
 class _Entry(msgspec.Struct, frozen=True):
@@ -142,6 +145,11 @@ async def _parts(
         read = await (_wait_for_part if follow else _read_part)(caller, request)
         task_id = request.task.id = read.task_id
         request.last = 0
+        for number in read.incomplete_attempts:
+            if only_attempt in (0, number):
+                what = "log" if request.feed == task_pb2.FEED_LOG else "live output"
+                warning = f"the end of attempt {number}'s {what} may be missing"
+                log.warning("task %d: %s", task_id, warning, extra={"warning": warning})
         if not read.count:
             if read.ended or not follow:
                 return

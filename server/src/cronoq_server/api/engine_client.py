@@ -35,6 +35,7 @@ from cronoq_server.engine import (
     Rewind,
     Submit,
     SubmitMode,
+    TaskDetail,
     TaskFilter,
     TaskRef,
     TaskSpec,
@@ -105,6 +106,11 @@ class EngineClient:
         """Like `get`, as a part of another call: it does not count as a request."""
         timeout_s = self.limits.request_timeout_s
         return await self._ask(TaskView, lambda call: Get(call, target, scope=scope), timeout_s)
+
+    async def look_up_detail(self, task_id: int) -> TaskDetail:
+        """Like `look_up`, with the task's attempts."""
+        timeout_s = self.limits.request_timeout_s
+        return await self._ask(TaskDetail, lambda call: Get(call, task_id, detail=True), timeout_s)
 
     async def redrive(
         self, task_id: int, scope: Scope, rewind: Rewind | None, *, dry_run: bool

@@ -141,6 +141,18 @@ class Memory:
             return end.number
         return int(attempt > max(position.attempt, 1) and submitted_at <= self._complete_since)
 
+    def may_lack_end(self, key: Key, attempt: int, started_at: int) -> bool:
+        """Whether an attempt's feed may be gone without a trace, evicted or with another leader.
+
+        One that is here has its end: the oldest entries go first, and workers resend the newest.
+        """
+        feed = self.newest(key)
+        return self.may_have_dropped(started_at) and (feed is None or feed.attempt < attempt)
+
+    def may_have_dropped(self, since: int) -> bool:
+        """Whether any feed that began at this instant or later may be gone whole."""
+        return since <= self._complete_since
+
     def extents(self, key: Key) -> Iterator[Extent]:
         """What is here of a task."""
         for feed in self._feeds(key):

@@ -252,6 +252,12 @@ class Feeds:
         """The live output of the current leadership."""
         return self._live
 
+    def may_lack_end(self, feed: int, key: Key, attempt: int, started_at: Instant) -> bool:
+        """See `Memory.may_lack_end`; stored logs outlast their leader."""
+        if feed == LOG:
+            return not self.stores_logs and self._logs.may_lack_end(key, attempt, started_at)
+        return self._live.may_lack_end(key, attempt, started_at)
+
     def complete_at(self, finished_at: Instant | None) -> float:
         """The loop time until which a worker may resend entries of a task that ended then."""
         is_recent = finished_at is not None and 0 < self._since - finished_at < RESEND_HORIZON

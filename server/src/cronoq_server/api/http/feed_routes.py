@@ -46,6 +46,7 @@ class _Cursor:
     Attributes:
         request: The next read.
         ended: The task's status, once it has ended and everything was read.
+        incomplete: The attempts so far whose last entries may be missing.
         is_done: Whether nothing more can come.
         has_more: Whether the last read found entries.
         may_poll: Whether the last read found chunks, and no backlog.
@@ -62,6 +63,7 @@ class _Cursor:
             max_bytes=PART_BYTES,
         )
         self.ended: Any = None
+        self.incomplete: set[int] = set()
         self.is_done = self.has_more = self.may_poll = False
         self.size = 0
         self._read_feed = backend[calls.READ_FEED]
@@ -92,6 +94,7 @@ class _Cursor:
         request.wait_s = wait_s
         part = await self._read_feed(request)
         request.task.id, request.last = part.task_id, 0
+        self.incomplete.update(one for one in part.incomplete_attempts if self._only in (0, one))
         self.may_poll = False
         if not part.count or 0 < self._only < part.attempt:
             self.is_done, self.has_more = bool(part.count), False
@@ -123,13 +126,19 @@ class _Format(NamedTuple):
     media: str
     entries: Callable[[list[FeedEntry]], bytes]
     chunks: Render
-    end: Callable[[str | None], bytes]
+    end: Callable[[str | None, list[int]], bytes]
     error: Callable[[Refusal], bytes]
 
 
-def _end_event(status: str | None) -> bytes:
+def _end_event(status: str | None, incomplete: list[int]) -> bytes:
     value = f'"{status}"' if status else "null"
+    if incomplete:
+        value += f',"incomplete_attempts":{incomplete}'
     return f'event: end\nid: {END_ID}\ndata: {{"status":{value}}}\n\n'.encode()
+
+
+def _end_text(_status: str | None, incomplete: list[int]) -> bytes:
+    return b"".join(b"\n[the end of attempt %d may be missing]\n" % one for one in incomplete)
 
 
 def _text(entries: list[FeedEntry]) -> bytes:
@@ -146,7 +155,7 @@ _TEXT: Final = _Format(
     lambda parts: [
         _text(shapes.entries_of(attempt, first, raw)) for attempt, first, _, raw in parts
     ],
-    lambda _: b"",
+    _end_text,
     lambda refusal: f"\n[cut off: {refusal.message}]\n".encode(),
 )
 
@@ -215,6 +224,7 @@ async def _page(cursor: _Cursor, query: LiveQuery) -> shapes.FeedPage:
         next_after=f"{request.attempt}-{request.after}",
         more=cursor.has_more,
         ended=cursor.ended,
+        incomplete_attempts=sorted(cursor.incomplete),
     )
 
 
@@ -236,7 +246,7 @@ async def _stream(
                 await write(form.entries(await cursor.read(KEEPALIVE_S if follow else 0)))
                 if follow and cursor.may_poll:
                     cursor.end_with(await poller.forward(cursor.request, call.try_write))
-        last = form.end(cursor.ended)
+        last = form.end(cursor.ended, sorted(cursor.incomplete))
     except Refused as refused:
         last = form.error(_with_position(refused.refusal, cursor))
     await write(last)

@@ -86,6 +86,10 @@ class FeedPage(Answer, kw_only=True):
     ended: Annotated[
         StatusName | None, Meta(description="Set if the task has ended and nothing follows.")
     ]
+    incomplete_attempts: Annotated[
+        list[int],
+        Meta(description="Attempts that end in this page, and may lack their last entries."),
+    ] = msgspec.field(default_factory=list)
 
 
 def entries_of(

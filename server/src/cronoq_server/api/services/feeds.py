@@ -2,7 +2,7 @@
 
 A feed is read only through its task, so that of a deleted or foreign task is unknown. All readers
 of a task share one wait for its end; while that stands, a read does not ask the engine. A poll
-never does: it declines tasks without such a wait, unless the wait has just seen their end.
+never does: it declines tasks without such a wait, unless the wait has just seen them succeed.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from contextlib import aclosing
 from itertools import count
 from typing import Final
 
-from cronoq_server._proto import tasks_pb2
+from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.api.access.auth import Principal
 from cronoq_server.api.call_context import call_context
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.config import LimitsConfig
-from cronoq_server.engine import SECOND, ErrorReason, Refusal, Status, TaskRef, TaskView
+from cronoq_server.engine import SECOND, ErrorReason, Outcome, Refusal, Status, TaskRef, TaskView
 from cronoq_server.feeds.blocks import LIVE, LOG, NUMBER_MAX, Block, Position
 from cronoq_server.feeds.buffer import FeedBuffer
 from cronoq_server.feeds.losses import SPAN
@@ -44,6 +44,17 @@ POLL_BYTES_MAX: Final = 16 * 1024
 
 ENDED_FOR_S = 5.0
 """For this long after a task's end, polls are told of it."""
+
+UNREPORTED: Final = frozenset(
+    {
+        Outcome.CANCELLED_BY_CLIENT,
+        Outcome.TIMED_OUT,
+        Outcome.LEASE_EXPIRED,
+        Outcome.WORKER_LOST,
+        Outcome.LEADER_LOST,
+    }
+)
+"""Only a worker's report proves that all entries have arrived, and these ends have none."""
 
 DISABLED: Final = Refusal(
     ErrorReason.UNSUPPORTED, "logs and live output are disabled on this server (feeds.enabled)"
@@ -130,6 +141,7 @@ class FeedCalls:
                 position = max(position, tail)
             max_bytes = min(request.max_bytes or PART_BYTES, PART_BYTES)
             part = await self._read(task, feed, position, max_bytes, wait_s)
+            part.incomplete_attempts.extend(await self._incomplete(task, feed, position, part))
         if task.numbering is not None and part.count:
             part.first += task.numbering.base
         return part
@@ -152,6 +164,7 @@ class FeedCalls:
                     or (feed := task.feed) is None
                     or feed.attempt != attempt
                     or feed.is_mixed
+                    or task.ended > Status.SUCCEEDED  # its end may be missing
                     or not (feed.is_newest and (sees_all or task.is_visible_to(who)))
                 ):
                     declined.append(index)
@@ -228,6 +241,32 @@ class FeedCalls:
                     await changed.wait()
                 finally:
                     timer.cancel()
+
+    async def _incomplete(
+        self, task: _Task, feed: int, position: Position, part: tasks_pb2.FeedPart
+    ) -> list[int]:
+        """The attempts that a part leaves behind, and whose last entries may be missing.
+
+        Of live output only the last counts, since a retry emits again what was not recorded.
+        """
+        if not (part.ended or (feed == LOG and part.attempt > max(position.attempt, 1))):
+            return []
+        is_answer = feed == LIVE and part.ended == task_pb2.TASK_STATUS_SUCCEEDED
+        if is_answer and not self._feeds.live.may_have_dropped(task.created_at):
+            return []
+        try:
+            detail = await self._engine.look_up_detail(task.key[0])
+        except Refused as refused:
+            if refused.refusal.reason != ErrorReason.TASK_UNKNOWN:
+                raise
+            return []  # deleted or expired since it ended
+        last, started_at = detail.view.attempt, detail.view.started_at
+        found = {past.number for past in detail.attempts if past.outcome in UNREPORTED}
+        if last and self._feeds.may_lack_end(feed, task.key, last, started_at or task.created_at):
+            found.add(last)
+        start = position.attempt if feed == LOG else max(position.attempt, last)
+        stop = last + 1 if part.ended else part.attempt
+        return sorted(number for number in found if start <= number < stop)
 
     def _complete_live(
         self, part: tasks_pb2.FeedPart, task: _Task, position: Position, ended: int

@@ -23,6 +23,7 @@ function useFeed(task, feed, filter) {
     const { signal } = control;
     // A feed that has ended continues when a redrive starts another attempt.
     let [entries, after, endedWith] = [null, null, null];
+    const incomplete = new Set();
     async function read() {
       const { attempt } = latest.current;
       // Lines of a level may lie anywhere, so a filtered log is read from its start.
@@ -31,7 +32,9 @@ function useFeed(task, feed, filter) {
       const page = await call(`/v1/tasks/${task.id}/${feed}${query({ ...filter, ...from, wait_s: entries?.length ? 5 : 0 })}`, { signal });
       entries = [...(entries ?? []), ...page.entries].slice(-KEPT[feed]);
       [after, endedWith] = [page.next_after, page.ended ? attempt : null];
-      if (!signal.aborted) setState({ entries });
+      if (feed === "live") incomplete.clear(); // A redrive replaces the output.
+      for (const one of page.incomplete_attempts ?? []) incomplete.add(one);
+      if (!signal.aborted) setState({ entries, incomplete });
       return page.more ? 0 : page.entries.length ? 200 : 1000;
     }
     (async () => {
@@ -41,7 +44,7 @@ function useFeed(task, feed, filter) {
           await pause(document.hidden || endedWith === latest.current.attempt ? 500 : await read());
         } catch (error) {
           if (signal.aborted) return;
-          setState({ entries, error });
+          setState({ entries, error, incomplete });
           if (error.reason === "unsupported" || [400, 403, 404].includes(error.status)) return;
           await pause(2000);
         }
@@ -61,11 +64,13 @@ function Tail({ label, children }) {
   return html`<div class="log" ref=${box} role="log" aria-live="off" aria-label=${label} tabindex="0" onScroll=${scrolled}>${children}</div>`;
 }
 
+const lostEnds = (attempts = []) => [...attempts].map((one) => html`<p class="dim">The end of attempt ${one} may be missing.</p>`);
+
 export function Log({ task, attempt, setAttempt }) {
   const [level, setLevel] = useState("debug");
   const [failure, setFailure] = useState(null);
   const filter = { attempt: attempt || "", level: level === "debug" ? "" : level };
-  const { entries, error } = useFeed(task, "log", filter);
+  const { entries, error, incomplete } = useFeed(task, "log", filter);
   const numbers = Array.from({ length: Math.min(task.attempt, 200) }, (_, index) => task.attempt - index);
   async function download() {
     try {
@@ -91,6 +96,7 @@ export function Log({ task, attempt, setAttempt }) {
       <div class=${`line ${line.level}`}><${Time} ns=${line.at_unix_ns}/><b>${line.level}</b>
         <div>${line.level === "error" && line.text.includes("\n") ? html`<${Traceback} text=${line.text}/><${Copy} text=${line.text} label="Copy"/>` : line.text}</div></div>
     </div>`)}<//>`}
+    ${lostEnds(incomplete)}
     ${entries?.length === 0 && (query(filter) ? html`<p class="dim">No matching lines.</p>`
       : html`<p class="dim">No lines. To see here what handlers log, add one line to the worker:</p><pre tabindex="0">${CAPTURE}</pre>`)}
   </section>`;
@@ -102,8 +108,8 @@ function chunkText(chunk) {
 }
 
 export function LiveOutput({ task }) {
-  const { entries } = useFeed(task, "live", {});
+  const { entries, incomplete } = useFeed(task, "live", {});
   if (!entries?.length) return null;
   const start = Math.max(0, entries.findLastIndex((chunk) => chunk.first));
-  return html`<section class="card"><h2>Live output</h2><${Tail} label="Live output">${entries.slice(start).map(chunkText).join("")}<//></section>`;
+  return html`<section class="card"><h2>Live output</h2><${Tail} label="Live output">${entries.slice(start).map(chunkText).join("")}<//>${lostEnds(incomplete)}</section>`;
 }

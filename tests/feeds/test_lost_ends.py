@@ -1,0 +1,80 @@
+"""A reader is told when the end of an attempt's feed may be missing."""
+
+import json
+
+import cronoq
+from cronoq_server._proto import tasks_pb2
+from cronoq_server.feeds import service
+from cronoq_server.feeds.memory import Memory
+from tests.api.conftest import serving
+from tests.cli.test_cli import Terminal
+from tests.feeds.test_http import events
+from tests.feeds.writer import LIVE, LOG, Writer, block, poll, read, running
+
+
+async def test_output_that_went_with_its_leader_is_not_an_empty_answer(
+    tmp_path, monkeypatch, caplog
+):
+    """Its log was stored, and output that a worker has resent is complete again."""
+    monkeypatch.setattr(service, "RESEND_WAIT_S", 0)
+    store = f"[store]\nkind = 'sqlite'\npath = '{tmp_path / 'queue.db'}'\n"
+    async with serving(store) as edge:
+        task, writer = await running(edge)
+        await writer.send(block(task, LIVE, 1, "ab"), until="feeds_read")
+        await writer.complete()
+    async with serving(store) as edge, cronoq.Client(str(edge.server.address)) as client:
+        assert [chunk async for chunk in client.follow(task, bytes)] == []
+        assert "the end of attempt 1's live output may be missing" in caplog.text
+        assert not (await read(edge, task, LOG)).incomplete_attempts
+        await Writer(await edge.worker()).send(block(task, LIVE, 2, "b"), until="feeds_read")
+        part = await read(edge, task, LIVE)
+        assert (bool(part.ended), part.missed, part.incomplete_attempts) == (True, 1, [])
+
+
+async def test_a_lost_workers_log_is_marked_when_the_reader_passes_it(edge, web):
+    """Attempts that were reported are complete, and the retry replaces the live output."""
+    task, lost = await running(edge)
+    await lost.retry()
+    await lost.send(block(task, LOG, 1, "a", attempt=2))
+    await lost.worker.stream.done_writing()
+    writer = Writer(await edge.worker())
+    await writer.lease()
+    await writer.send(block(task, LOG, 1, "b", attempt=3))
+    await writer.complete()
+    for path, expected in {
+        "log": [2],
+        "log?attempt=2": [2],
+        "log?attempt=1": None,
+        "log?attempt=3": None,
+        "live": None,
+    }.items():
+        page = (await web.get(f"/v1/tasks/{task}/{path}")).json()
+        assert page.get("incomplete_attempts") == expected, path
+
+
+async def test_every_reader_learns_of_an_attempt_that_was_ended_from_outside(edge, web, capsys):
+    """A poll cannot say it, so it leaves the end to a read."""
+    task, writer = await running(edge)
+    await writer.send(block(task, LIVE, 1, "a"))
+    assert not (await read(edge, task, LIVE)).incomplete_attempts
+    await edge.tasks.Cancel(tasks_pb2.CancelRequest(task={"id": task}))
+    text = (await web.get(f"/v1/tasks/{task}/live?format=text&follow=true")).text
+    assert text == "a\n[the end of attempt 1 may be missing]\n"
+    assert await poll(edge, [(task, 1, 1)]) == [None]
+    end = events((await web.get(f"/v1/tasks/{task}/live?format=sse")).text)[-1]
+    assert json.loads(end["data"]) == {"status": "cancelled", "incomplete_attempts": [1]}
+    terminal = Terminal(edge, capsys)
+    await terminal.type("logs", str(task))
+    assert "the end of attempt 1's log may be missing" in terminal.errors
+
+
+def test_an_end_is_known_until_its_remnant_is_evicted():
+    """Attempts that start later are not affected."""
+    memory, key = Memory(1000), (1, "default")
+    memory.add([(key, 1, 1, 2, block(1, LIVE, 1, "ab").entries, False)])
+    started_at = memory.newest(key).created_at
+    memory.evict()
+    assert not memory.may_lack_end(key, 1, started_at)
+    memory.evict()
+    assert memory.may_lack_end(key, 1, started_at)
+    assert not memory.may_lack_end(key, 2, started_at + 1)
