@@ -19,6 +19,7 @@ pub(crate) enum Doubt {
     ChangedNumber,
     UnseenNumber,
     Undecided,
+    RoundedOffset,
 }
 
 impl Doubt {
@@ -39,6 +40,10 @@ impl Doubt {
             Self::UnseenNumber => {
                 "it has NaN, infinity or an integer beyond 64 bits, and it could not be told whether \
                  the callback of Codec::decode keeps it; send a string"
+            }
+            Self::RoundedOffset => {
+                "a time's UTC offset may have had seconds, which chrono rounds away without moving \
+                 the clock; call to_utc(), or send a string"
             }
             Self::Undecided => {
                 "it could not be told whether a flattened struct or an enum keeps the value; use a \

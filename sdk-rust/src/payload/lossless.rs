@@ -4,7 +4,12 @@
 //! integer as bytes: those that fit in 64 bits become integers, which other languages can read.
 //! It also differs from JSON in `f32`, unit structs and `is_human_readable`, and is made to agree.
 
+use std::fmt::Display;
+
 use serde::ser::{self, Serialize, Serializer};
+
+use crate::payload::doubts::{Doubt, refuse_or_warn};
+use crate::payload::offsets::may_be_rounded;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Format {
@@ -12,8 +17,14 @@ pub(crate) enum Format {
     Msgpack,
 }
 
+#[derive(Clone, Copy)]
+pub(crate) struct Writing {
+    pub(crate) format: Format,
+    pub(crate) is_strict: bool,
+}
+
 /// Wraps a value, a serializer or one of its compound states, and everything nested in it.
-pub(crate) struct Lossless<T>(pub(crate) T, pub(crate) Format);
+pub(crate) struct Lossless<T>(pub(crate) T, pub(crate) Writing);
 
 impl<T: Serialize + ?Sized> Serialize for Lossless<&T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -23,7 +34,7 @@ impl<T: Serialize + ?Sized> Serialize for Lossless<&T> {
 
 impl<S: Serializer> Lossless<S> {
     fn check_float(&self, value: f64) -> Result<(), S::Error> {
-        if value.is_finite() || self.1 == Format::Msgpack {
+        if value.is_finite() || self.1.format == Format::Msgpack {
             return Ok(());
         }
         Err(ser::Error::custom(format!("JSON cannot hold {value}; use an Option or MsgpackCodec")))
@@ -61,7 +72,7 @@ impl<S: Serializer> Serializer for Lossless<S> {
 
     fn serialize_f32(self, value: f32) -> Result<S::Ok, S::Error> {
         self.check_float(value.into())?;
-        if self.1 == Format::Json {
+        if self.1.format == Format::Json {
             return self.0.serialize_f32(value);
         }
         // By its shortest digits, so that 0.1 does not arrive as 0.10000000149.
@@ -90,6 +101,16 @@ impl<S: Serializer> Serializer for Lossless<S> {
 
     fn serialize_unit_struct(self, _: Name) -> Result<S::Ok, S::Error> {
         self.0.serialize_unit()
+    }
+
+    /// `chrono` writes its times this way, and strings do not.
+    fn collect_str<T: Display + ?Sized>(self, value: &T) -> Result<S::Ok, S::Error> {
+        let text = value.to_string();
+        if may_be_rounded(&text) {
+            refuse_or_warn(None, "", Doubt::RoundedOffset, self.1.is_strict)
+                .map_err(ser::Error::custom)?;
+        }
+        self.0.serialize_str(&text)
     }
 
     fn is_human_readable(&self) -> bool {

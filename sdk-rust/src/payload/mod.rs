@@ -18,6 +18,7 @@ mod lossless;
 mod marks;
 mod msgpack;
 mod node_buffers;
+mod offsets;
 pub(crate) mod read_typed;
 mod reader;
 mod reading;
@@ -37,7 +38,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::enums::TaskStatus;
 use crate::errors::{Error, ErrorKind, Result};
-use crate::payload::lossless::{Format, Lossless};
+use crate::payload::lossless::{Format, Lossless, Writing};
 use crate::payload::marks::Marks;
 use crate::payload::read_typed::ReadTyped;
 use crate::payload::reader::PAYLOAD_NAME;
@@ -109,9 +110,7 @@ pub struct JsonCodec;
 
 impl Codec for JsonCodec {
     fn encode(&self, value: Value<'_>) -> Result<Encoded> {
-        encode_with(value, JSON_TYPE, |typed| {
-            serde_json::to_vec(&Lossless(typed, Format::Json)).map_err(|error| error.to_string())
-        })
+        encode_json(value, false)
     }
 
     fn decode(&self, payload: &[u8], content_type: &str, slot: Slot<'_>) -> Result<()> {
@@ -125,7 +124,7 @@ pub struct MsgpackCodec;
 
 impl Codec for MsgpackCodec {
     fn encode(&self, value: Value<'_>) -> Result<Encoded> {
-        encode_with(value, MSGPACK_WRITTEN, msgpack::encode)
+        encode_msgpack(value, false)
     }
 
     fn decode(&self, payload: &[u8], content_type: &str, slot: Slot<'_>) -> Result<()> {
@@ -134,7 +133,8 @@ impl Codec for MsgpackCodec {
 }
 
 /// A built-in codec that refuses a value which its sender may have meant differently, such as base64
-/// that an untagged enum of text and bytes would take for text. The plain codec logs one warning.
+/// that an untagged enum of text and bytes would take for text. It also refuses to write a time whose
+/// UTC offset `chrono` may have rounded. The plain codec logs one warning.
 ///
 /// ```
 /// use cronoq::{JsonCodec, TransformingCodec, ZlibTransform};
@@ -165,7 +165,7 @@ impl MsgpackCodec {
 
 impl Codec for StrictCodec {
     fn encode(&self, value: Value<'_>) -> Result<Encoded> {
-        if self.is_msgpack { MsgpackCodec.encode(value) } else { JsonCodec.encode(value) }
+        if self.is_msgpack { encode_msgpack(value, true) } else { encode_json(value, true) }
     }
 
     fn decode(&self, payload: &[u8], content_type: &str, slot: Slot<'_>) -> Result<()> {
@@ -266,6 +266,17 @@ impl Transform for ZlibTransform {
 
 fn not_configured(transform: &str) -> Error {
     payload_error(format!("payload needs transform {transform:?}, which is not configured"))
+}
+
+fn encode_json(value: Value<'_>, is_strict: bool) -> Result<Encoded> {
+    let writing = Writing { format: Format::Json, is_strict };
+    encode_with(value, JSON_TYPE, |typed| {
+        serde_json::to_vec(&Lossless(typed, writing)).map_err(|error| error.to_string())
+    })
+}
+
+fn encode_msgpack(value: Value<'_>, is_strict: bool) -> Result<Encoded> {
+    encode_with(value, MSGPACK_WRITTEN, |typed| msgpack::encode(typed, is_strict))
 }
 
 fn encode_with(

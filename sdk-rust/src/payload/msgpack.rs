@@ -5,14 +5,19 @@ use rmp::Marker;
 use rmpv::Value;
 use serde::Serialize as _;
 
-use crate::payload::lossless::{Format, Lossless};
+use crate::payload::lossless::{Format, Lossless, Writing};
 use crate::payload::marks::Marks;
 use crate::payload::read_typed::ReadTyped;
 use crate::payload::reader::Reader;
 
-pub(crate) fn encode(value: &dyn erased_serde::Serialize) -> Result<Vec<u8>, String> {
+pub(crate) fn encode(
+    value: &dyn erased_serde::Serialize,
+    is_strict: bool,
+) -> Result<Vec<u8>, String> {
     let mut writer = rmp_serde::Serializer::new(Vec::new()).with_struct_map();
-    Lossless(value, Format::Msgpack).serialize(&mut writer).map_err(|error| error.to_string())?;
+    Lossless(value, Writing { format: Format::Msgpack, is_strict })
+        .serialize(&mut writer)
+        .map_err(|error| error.to_string())?;
     Ok(writer.into_inner())
 }
 

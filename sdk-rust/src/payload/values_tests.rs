@@ -212,3 +212,27 @@ fn integer_keys_and_their_digits_are_the_same_key() {
     assert!(by_number[&-1] && by_name["-1"]);
     decode::<(u8,)>(&MsgpackCodec, b"\x91\xa11", "").unwrap_err();
 }
+
+#[test]
+fn an_offset_that_may_be_rounded_warns_or_is_refused() {
+    use chrono::{FixedOffset, TimeZone as _};
+
+    use crate::payload::doubts::{Doubt, WARNED};
+
+    let at = |(year, offset_s)| {
+        FixedOffset::east_opt(offset_s).unwrap().with_ymd_and_hms(year, 1, 1, 0, 0, 0).unwrap()
+    };
+    for (plain, strict) in
+        [(&JsonCodec as &dyn Codec, JsonCodec.strict()), (&MsgpackCodec, MsgpackCodec.strict())]
+    {
+        for time in [(1890, 3208), (1934, -20712), (1972, -2670), (2020, 3208), (2020, -10)].map(at)
+        {
+            assert_eq!(encode(&strict, &[Some(time)]).unwrap_err().kind(), ErrorKind::Payload);
+            encode(&strict, &Payload::new(BTreeMap::from([(time, 1)]))).unwrap_err();
+            encode(&strict, &time.to_utc()).unwrap();
+            assert_eq!(encode(plain, &time).unwrap(), encode(&strict, &time.to_rfc3339()).unwrap());
+        }
+        encode(&strict, &[(1890, 0), (1935, 3600), (2020, 20700)].map(at)).unwrap();
+    }
+    assert!(WARNED.lock().unwrap().iter().any(|(.., doubt)| *doubt == Doubt::RoundedOffset));
+}
