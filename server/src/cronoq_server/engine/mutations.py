@@ -259,7 +259,7 @@ class StatusChanged(msgspec.Struct, frozen=True, gc=False):
         put_back: An otherwise unused task id, allocated at its last redrive; 0 = never. A task with
             a lower id, or redriven earlier, has already seen this one end.
         lease: The lease of a `RUNNING` task, else 0.
-        holder: Digest that identifies the session holding the lease; empty if it can't resume. A
+        holder: Opaque description of the session holding the lease; empty if it can't resume. A
             store that drops this and `lease` works, but a failover then ends running attempts.
         children: Of a finished task, the first 100 tasks that depended on it when it ended.
         journal: The state of its journal, if it has one.

@@ -263,6 +263,10 @@ class Pace:
         return self._total
 
 
+HOLDER_BYTES = 12
+"""The length of `Session.holder`."""
+
+
 class Session:
     """One worker's session.
 
@@ -281,7 +285,7 @@ class Session:
         outage: Of a webhook: why its endpoint is down; empty while it is up.
         heartbeat: The interval of its heartbeats, also while it is idle; 0 if it states none.
         heard_at: With that or with aborted handlers, when it was last heard of, on the lease clock.
-        asked: Slots its worker asked for.
+        asked: Slots its worker asked for; if it is recovered, 0 unless that worker prefetches.
         granted: Slots it may use.
         withheld: Slots that a bulk cancel keeps free until its last page.
         connected: Whether its stream stands; without one it has no capacity.
@@ -371,6 +375,13 @@ class Session:
     def is_recovered(self) -> bool:
         """Whether it stands for a session of an earlier leader; those have negative numbers."""
         return self.number < 0
+
+    @property
+    def stored_holder(self) -> bytes:
+        """`holder`, then its slots if it prefetches, which tell a new leader what only waits."""
+        if self.holder and self.asked and (self.prefetch or self.is_recovered):
+            return self.holder + self.asked.to_bytes(4)
+        return self.holder
 
     @property
     def is_draining(self) -> bool:

@@ -42,6 +42,7 @@ from cronoq_server.engine.tasks.overrides import apply_overrides
 from cronoq_server.engine.tasks.readiness import all_became_ready, became_ready, settle
 from cronoq_server.engine.tasks.selection import restore_fences
 from cronoq_server.engine.trees.recovery import restore_trees
+from cronoq_server.engine.workers.prefetch import restore_lines
 from cronoq_server.engine.workers.takeover import take_over
 
 _AT_ONCE = 256
@@ -133,6 +134,7 @@ class Restoration:
         started.reverse()
         while started:  # each change is freed as its task gets its timer
             _go_on(unit, *started.pop())
+        restore_lines(unit)
         if unit.state.settings.payload_budget is not None:
             unit.state.memory.evict_far_future(unit.now.wall, self._live)
         for task_id, unsatisfiable_reason in unsatisfiable.items():

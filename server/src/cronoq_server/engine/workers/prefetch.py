@@ -265,14 +265,25 @@ def named_while_draining(unit: UnitOfWork, session: Session, named: Iterable[int
 
 
 def resume_line(unit: UnitOfWork, old: Session, session: Session, slots: int) -> None:
-    """Moves the waiting leases to the session that has adopted them.
-
-    The store does not say which leases waited under an earlier leader. Since they start in order,
-    it was those beyond the worker's slots.
-    """
+    """Moves the waiting leases to the session that has adopted them."""
     if not old.is_recovered:
         session.waiting = old.waiting
-    elif session.prefetch and slots:
+        return
+    # The worker's slots may have changed since they were stored.
+    unit.state.capacity.pools[session.pool].ahead -= len(session.leases.keys() & old.waiting)
+    if session.prefetch:
+        _infer_line(unit, session, slots)
+
+
+def restore_lines(unit: UnitOfWork) -> None:
+    """Finds the waiting leases of recovered sessions, since calls may come before their workers."""
+    for session in unit.state.workers.sessions.values():
+        _infer_line(unit, session, session.asked)
+
+
+def _infer_line(unit: UnitOfWork, session: Session, slots: int) -> None:
+    """Starts are not stored. But leases start in order, so those beyond the slots wait."""
+    if slots:
         behind = sorted([*session.leases, *session.stuck])[slots:]
         session.waiting = dict.fromkeys(behind, 0)
         unit.state.capacity.pools[session.pool].ahead += len(session.leases.keys() & behind)

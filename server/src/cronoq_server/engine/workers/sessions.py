@@ -10,7 +10,14 @@ from __future__ import annotations
 
 from hashlib import blake2b
 
-from cronoq_server.engine.core.records import RESUMABLE_PROTOCOL, Attempt, Pool, Session, TimerKind
+from cronoq_server.engine.core.records import (
+    HOLDER_BYTES,
+    RESUMABLE_PROTOCOL,
+    Attempt,
+    Pool,
+    Session,
+    TimerKind,
+)
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.effects import Dropped, Joined, NotJoined
@@ -103,7 +110,8 @@ def _holder(token: bytes, event: WorkerJoined) -> bytes:
 
     The same token under another credential or for another pool is another holder.
     """
-    return blake2b(ascii((token, event.credential, event.pool)).encode(), digest_size=12).digest()
+    identity = ascii((token, event.credential, event.pool)).encode()
+    return blake2b(identity, digest_size=HOLDER_BYTES).digest()
 
 
 def _resume(unit: UnitOfWork, session: Session, event: WorkerJoined) -> tuple[int, ...]:

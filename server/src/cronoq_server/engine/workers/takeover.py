@@ -9,6 +9,7 @@ aborted handlers, which branches name.
 from __future__ import annotations
 
 from cronoq_server.engine.core.records import (
+    HOLDER_BYTES,
     RESUMABLE_PROTOCOL,
     Attempt,
     HeldPermits,
@@ -25,8 +26,9 @@ from cronoq_server.engine.workers.attempts import LEADER_LOST, record_attempt, r
 def take_over(unit: UnitOfWork, task: Task, change: StatusChanged) -> None:
     """Keeps a recovered attempt for its worker, or counts it as used if it can't be resumed."""
     if change.holder and change.lease:
-        session = _session_of(unit, task.spec.pool, change.holder)
+        session = _session_of(unit, task.spec.pool, change.holder[:HOLDER_BYTES])
         if session.pool == task.spec.pool and change.lease not in session.leases:
+            session.asked = max(session.asked, int.from_bytes(change.holder[HOLDER_BYTES:]))
             _keep(unit, session, task, change)
             return
     if not change.lease:
