@@ -65,3 +65,18 @@ def test_an_awaited_parent_that_is_skipped_at_once_is_listed() -> None:
     world.add(spec("join", dependencies=after("late", on=EdgeCondition.ON_COMPLETE)))
     world.cancel(cancelled := world.add(spec()))
     assert_parents(world, [world.add(spec(key="late", dependencies=after(cancelled)))])
+
+
+@pytest.mark.parametrize("by_key", [True, False])
+def test_a_parent_that_only_the_store_knows_is_not_deleted(by_key: bool) -> None:
+    """EN-115: it had left memory before its child came."""
+    world = World(finished_max=0)
+    parent = world.add(spec(key="old"))
+    world.complete(world.join(kinds=("work",)))
+    world.step()
+    target = "old" if by_key else parent
+    child = world.add(spec("join", dependencies=after(target)))
+    refused(delete(world, target), ErrorReason.NOT_TERMINAL)
+    assert_parents(world, [parent])
+    world.cancel(child)
+    assert delete(world, target) == DONE

@@ -53,10 +53,6 @@ def delete(unit: UnitOfWork, event: Delete) -> None:
         return
     if known is not None:
         task_id = known.task_id
-        if state.graph.pinned.get(task_id):
-            unit.refuse(event.call, ErrorReason.NOT_TERMINAL, _pinned(state, task_id, event.scope))
-            return
-        forget_task(state, known)
     else:
         stored = event.found.get(event.target) if event.found else None
         hidden = event.scope is not None and stored and stored.spec.pool not in event.scope
@@ -68,6 +64,11 @@ def delete(unit: UnitOfWork, event: Delete) -> None:
             # The store lookup is stale: events of this or an earlier step came after it.
             refuse_unknown(unit, event.call, event.target)
             return
+    if task_id in state.graph.pinned:
+        unit.refuse(event.call, ErrorReason.NOT_TERMINAL, _pinned(state, task_id, event.scope))
+        return
+    if known is not None:
+        forget_task(state, known)
     delete_stored(unit, task_id)
     unit.reply(event.call, Done(True))
 
