@@ -120,3 +120,16 @@ def test_removing_a_resource_in_use_gets_a_warning():
             world.add(SEND)
         done = world.ask(events.DeclareCapacity(world.call(), (), (), (), ("smtp",)))
         assert ("declared again" in "".join(done.warnings)) == in_use
+
+
+def test_the_tasks_of_a_removed_resource_stop_only_under_the_next_leader():
+    """The warning says so, since an operator who sees them run would take it for a false alarm."""
+    world = World()
+    deploy(world)
+    task = world.add(SEND)
+    (warning,) = world.ask(events.DeclareCapacity(world.call(), (), (), (), ("smtp",))).warnings
+    for leader, status in ((world.successor(), Status.READY), (world, Status.RUNNING)):
+        leader.join(pool="mail")
+        assert leader.status(task) == status
+        assert leader.submit(SEND).reason is ErrorReason.RESOURCE_UNKNOWN
+    assert "after a restart or failover" in warning

@@ -138,8 +138,8 @@ def _resource_warnings(state: State, event: DeclareCapacity) -> Iterator[str]:
             yield f"resource {name}: an operator's resize applies until it is restored"
     for name in sorted(_in_use(state, set(event.remove_resources) - in_file.keys())):
         yield (
-            f"resource {name}: tasks or schedules still use it, and wait until it is declared "
-            "again; to lift the limit, raise its size"
+            f"resource {name}: tasks or schedules still use it, and after a restart or failover "
+            "they wait until it is declared again; to lift the limit, raise its size"
         )
 
 
