@@ -158,6 +158,19 @@ async def test_a_parent_that_is_gone_is_reported_as_unknown(receiver: Receiver) 
         assert statuses == {gone: "unknown", kept: "succeeded"}
 
 
+async def test_a_parent_whose_key_is_gone_is_reported_with_the_id_0(receiver: Receiver) -> None:
+    """Its redriven child is delivered all the same."""
+    async with served(pool(receiver.url)) as server:
+        parent = await server.submit(key="gone")
+        child = await server.submit(deps=[{"key": "gone"}])
+        (await receiver.next()).answer(400)
+        await server.reaches(child, "skipped")
+        (await server.web.delete(f"/v1/tasks/{parent}")).raise_for_status()
+        (await server.web.post(f"/v1/tasks/{child}/redrive", json={})).raise_for_status()
+        (outcome,) = (await receiver.next()).task["parents"]
+        assert (outcome["id"], outcome["status"]) == ("0", "unknown")
+
+
 async def test_parents_are_reported_after_their_retention() -> None:
     """They ended long before the child starts, and memory keeps no ended task."""
     retention = "[store]\nretention_s = 1\nkeep_finished_s = 1\nprune_interval_s = 1\n"
