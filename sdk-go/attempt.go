@@ -102,7 +102,8 @@ func (a *Attempt) TraceContext() map[string]string {
 // LastProgress is the last progress that the previous attempt reported; nil if there is none.
 func (a *Attempt) LastProgress() *Progress { return readProgress(a.run.message.GetLastProgress()) }
 
-// Parents are the ids of the tasks that this one depended on.
+// Parents are the ids of the tasks that this one depended on, each once, in the order of its
+// dependencies. 0 stands for one that was named by key and is not stored; reading its output fails.
 func (a *Attempt) Parents() []uint64 { return slices.Clone(a.run.message.GetParents()) }
 
 // IsCancelled is true once the handler should stop; its context has ended then.

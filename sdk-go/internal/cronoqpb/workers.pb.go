@@ -1867,7 +1867,8 @@ type Lease struct {
 	TraceContext map[string]string `protobuf:"bytes,14,rep,name=trace_context,json=traceContext,proto3" json:"trace_context,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Last progress of the attempt before. Absent: none.
 	LastProgress *Progress `protobuf:"bytes,15,opt,name=last_progress,json=lastProgress,proto3" json:"last_progress,omitempty"`
-	// Ids of the tasks it depends on, whose outputs GetOutput yields. Empty: none.
+	// Ids of the tasks it depends on, each once, in the order of its dependencies; GetOutput yields
+	// their outputs. 0 stands for one that was named by key and is not stored. Empty: none.
 	Parents []uint64 `protobuf:"varint,16,rep,packed,name=parents,proto3" json:"parents,omitempty"`
 	// Rows in the task's journal (version 5). Above 0: fetch it before the handler starts.
 	Journal uint32 `protobuf:"varint,17,opt,name=journal,proto3" json:"journal,omitempty"`

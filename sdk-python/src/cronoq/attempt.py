@@ -158,7 +158,10 @@ class Attempt(JournalCalls):
 
     @property
     def parents(self) -> Sequence[int]:
-        """Ids of the tasks this one depended on."""
+        """Ids of the tasks this one depended on, each once, in the order of its dependencies.
+
+        0 stands for one that was named by key and is not stored; reading its output fails.
+        """
         return tuple(self._message.parents)
 
     @property

@@ -163,7 +163,9 @@ impl Attempt {
         self.run.message.last_progress.clone().map(read_progress)
     }
 
-    /// Ids of the tasks this one depended on.
+    /// Ids of the tasks this one depended on, each once, in the order of its dependencies.
+    ///
+    /// 0 stands for one that was named by key and is not stored; reading its output fails.
     #[must_use]
     pub fn parents(&self) -> &[u64] {
         &self.run.message.parents

@@ -4369,7 +4369,8 @@ pub struct Lease {
     /// Last progress of the attempt before. Absent: none.
     #[prost(message, optional, tag="15")]
     pub last_progress: ::core::option::Option<Progress>,
-    /// Ids of the tasks it depends on, whose outputs GetOutput yields. Empty: none.
+    /// Ids of the tasks it depends on, each once, in the order of its dependencies; GetOutput yields
+    /// their outputs. 0 stands for one that was named by key and is not stored. Empty: none.
     #[prost(uint64, repeated, tag="16")]
     pub parents: ::prost::alloc::vec::Vec<u64>,
     /// Rows in the task's journal (version 5). Above 0: fetch it before the handler starts.

@@ -160,7 +160,10 @@ export class Attempt extends JournalCalls {
     return readProgress(this.#run.message.lastProgress);
   }
 
-  /** Ids of the tasks this one depended on. */
+  /**
+   * Ids of the tasks this one depended on, each once, in the order of its dependencies.
+   * 0 stands for one that was named by key and is not stored; reading its output fails.
+   */
   get parents(): readonly bigint[] {
     return this.#run.message.parents;
   }

@@ -1032,7 +1032,9 @@ class Lease(_message.Message):
 
     @_builtins.property
     def parents(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Ids of the tasks it depends on, whose outputs GetOutput yields. Empty: none."""
+        """Ids of the tasks it depends on, each once, in the order of its dependencies; GetOutput yields
+        their outputs. 0 stands for one that was named by key and is not stored. Empty: none.
+        """
 
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[_task_pb2.JournalEntry]:

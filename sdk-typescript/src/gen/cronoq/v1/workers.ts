@@ -492,7 +492,10 @@ export interface Lease {
   lastProgress:
     | Progress
     | undefined;
-  /** Ids of the tasks it depends on, whose outputs GetOutput yields. Empty: none. */
+  /**
+   * Ids of the tasks it depends on, each once, in the order of its dependencies; GetOutput yields
+   * their outputs. 0 stands for one that was named by key and is not stored. Empty: none.
+   */
   parents: bigint[];
   /** Rows in the task's journal (version 5). Above 0: fetch it before the handler starts. */
   journal: number;
