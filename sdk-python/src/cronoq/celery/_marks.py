@@ -1,8 +1,7 @@
 """Marks: short-lived facts that any process with a client's token can leave in the server.
 
 A mark is a task that is superseded at once, so that no redrive brings it back. Its key finds it,
-without a search, for as long as the store keeps it, and is reserved for the server's
-`limits.key_retention_s`.
+without a search, and is reserved for as long as the store keeps it.
 """
 
 from __future__ import annotations

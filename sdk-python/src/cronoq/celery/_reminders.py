@@ -1,4 +1,4 @@
-"""Keeps a revocation for as long as Celery does, whatever the server's `limits.key_retention_s`.
+"""Keeps a revocation for as long as Celery does, whatever the server's retention.
 
 The server forgets no key of a task on which a waiting task depends. A reminder is such a task: it
 depends on the holders of a revoked id's keys, and is due after `CELERY_WORKER_REVOKE_EXPIRES`.
@@ -80,7 +80,7 @@ def leave_reminders(client: Client, task_id: str, holders: Sequence[Holder]) -> 
             else:
                 _submit(client, revocation, pool, new_key())
         except CronoqError as error:  # such as a full queue; the marks hold without it
-            logger.warning("%s is revoked only for limits.key_retention_s: %s", task_id, error)
+            logger.warning("%s is revoked only while its marks are stored: %s", task_id, error)
 
 
 def _share(client: Client, revocation: _Revocation, pool: str) -> None:
