@@ -285,7 +285,7 @@ class Session:
         outage: Of a webhook: why its endpoint is down; empty while it is up.
         heartbeat: The interval of its heartbeats, also while it is idle; 0 if it states none.
         heard_at: With that or with aborted handlers, when it was last heard of, on the lease clock.
-        asked: Slots its worker asked for; if it is recovered, 0 unless that worker prefetches.
+        asked: Slots its worker asked for; if it is recovered, 0 unless a lease was sent ahead.
         granted: Slots it may use.
         withheld: Slots that a bulk cancel keeps free until its last page.
         connected: Whether its stream stands; without one it has no capacity.
@@ -376,10 +376,9 @@ class Session:
         """Whether it stands for a session of an earlier leader; those have negative numbers."""
         return self.number < 0
 
-    @property
-    def stored_holder(self) -> bytes:
-        """`holder`, then its slots if it prefetches, which tell a new leader what only waits."""
-        if self.holder and self.asked and (self.prefetch or self.is_recovered):
+    def stored_holder(self, lease: int) -> bytes:
+        """`holder`, then its slots if the lease waits: with those a new leader infers its start."""
+        if lease in self.waiting and self.holder and self.asked:
             return self.holder + self.asked.to_bytes(4)
         return self.holder
 

@@ -357,7 +357,7 @@ class UnitOfWork:
             holder = b""
             children: tuple[int, ...] = ()
             if status == _RUNNING:
-                holder = sessions[task.session].stored_holder
+                holder = sessions[task.session].stored_holder(task.lease)
             elif status < _RUNNING:
                 # What is derived from spec and parents is not written: a redrive says only that
                 # the task lives again, and an open attempt is a retry without `retry_at`.

@@ -85,9 +85,16 @@ def _superseded_by(state: State, spec: TaskSpec) -> tuple[list[Task], Task | Non
         for task in candidates.values()
         if task.spec.supersede and not (task.attempt or task.put_back or _is_spared(state, task))
     ]
-    if head is None or not state.workers.shown_attempt(head) or _is_spared(state, head):
+    if head is None or not _counts_as_started(state, head) or _is_spared(state, head):
         return waiting, None
     return waiting, head
+
+
+def _counts_as_started(state: State, task: Task) -> bool:
+    """A prefetched task does if its worker is disconnected, and so cannot report the start."""
+    if task.lease and not state.workers.sessions[task.session].connected:
+        return True
+    return state.workers.shown_attempt(task) > 0
 
 
 def _is_spared(state: State, task: Task) -> bool:

@@ -42,7 +42,7 @@ from cronoq_server.engine.tasks.overrides import apply_overrides
 from cronoq_server.engine.tasks.readiness import all_became_ready, became_ready, settle
 from cronoq_server.engine.tasks.selection import restore_fences
 from cronoq_server.engine.trees.recovery import restore_trees
-from cronoq_server.engine.workers.prefetch import restore_lines
+from cronoq_server.engine.workers.prefetch import restore_lines, stored_slots
 from cronoq_server.engine.workers.takeover import take_over
 
 _AT_ONCE = 256
@@ -131,10 +131,11 @@ class Restoration:
         for start in range(0, len(self._live), _AT_ONCE):
             started += self._place_all(unit, self._live[start : start + _AT_ONCE], unsatisfiable)
         self._changes.clear()
+        slots = stored_slots(change for _, change in started)
         started.reverse()
         while started:  # each change is freed as its task gets its timer
             _go_on(unit, *started.pop())
-        restore_lines(unit)
+        restore_lines(unit, slots)
         if unit.state.settings.payload_budget is not None:
             unit.state.memory.evict_far_future(unit.now.wall, self._live)
         for task_id, unsatisfiable_reason in unsatisfiable.items():

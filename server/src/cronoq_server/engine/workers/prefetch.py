@@ -29,7 +29,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice
 from typing import cast
 
-from cronoq_server.engine.core.records import Attempt, Session, Task, TimerKind
+from cronoq_server.engine.core.records import HOLDER_BYTES, Attempt, Session, Task, TimerKind
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.events import (
     AttemptsReported,
@@ -40,6 +40,7 @@ from cronoq_server.engine.events import (
     WorkerJoined,
 )
 from cronoq_server.engine.model import SECOND, Duration, Instant, Status, TaskSpec
+from cronoq_server.engine.mutations import StatusChanged
 
 PREFETCH_PROTOCOL = 8
 PREFETCH_MAX = 10_000
@@ -264,26 +265,25 @@ def named_while_draining(unit: UnitOfWork, session: Session, named: Iterable[int
     _start(unit, session, [lease for lease in dict.fromkeys(named) if lease in session.waiting])
 
 
-def resume_line(unit: UnitOfWork, old: Session, session: Session, slots: int) -> None:
-    """Moves the waiting leases to the session that has adopted them."""
-    if not old.is_recovered:
-        session.waiting = old.waiting
-        return
-    # The worker's slots may have changed since they were stored.
-    unit.state.capacity.pools[session.pool].ahead -= len(session.leases.keys() & old.waiting)
-    if session.prefetch:
-        _infer_line(unit, session, slots)
+def stored_slots(changes: Iterable[StatusChanged]) -> dict[int, int]:
+    """The slots of its worker, for each lease that waited when its row was written."""
+    return {
+        change.lease: int.from_bytes(slots)
+        for change in changes
+        if (slots := change.holder[HOLDER_BYTES:])
+    }
 
 
-def restore_lines(unit: UnitOfWork) -> None:
-    """Finds the waiting leases of recovered sessions, since calls may come before their workers."""
+def restore_lines(unit: UnitOfWork, slots: Mapping[int, int]) -> None:
+    """Finds the waiting leases of recovered sessions, given their `stored_slots`.
+
+    A start writes no row. But leases start in order, so a lease waits only if it is beyond the
+    slots, and behind all that were stored as started.
+    """
     for session in unit.state.workers.sessions.values():
-        _infer_line(unit, session, session.asked)
-
-
-def _infer_line(unit: UnitOfWork, session: Session, slots: int) -> None:
-    """Starts are not stored. But leases start in order, so those beyond the slots wait."""
-    if slots:
-        behind = sorted([*session.leases, *session.stuck])[slots:]
-        session.waiting = dict.fromkeys(behind, 0)
-        unit.state.capacity.pools[session.pool].ahead += len(session.leases.keys() & behind)
+        if ahead := [lease for lease in session.leases if lease in slots]:
+            session.asked = slots[max(ahead)]
+            last_started = max(session.leases.keys() - ahead, default=0)
+            beyond = sorted([*session.leases, *session.stuck])[session.asked :]
+            session.waiting = {lease: 0 for lease in beyond if lease > last_started}
+            unit.state.capacity.pools[session.pool].ahead += len(session.waiting.keys() & ahead)

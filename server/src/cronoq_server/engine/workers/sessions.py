@@ -153,7 +153,7 @@ def _resume(unit: UnitOfWork, session: Session, event: WorkerJoined) -> tuple[in
             unit.receipts[session.number] = session  # a step may wait for one that was lost
         adopted.append(lease)
     adopted += _resume_aborted(unit, old, session, named)
-    prefetch.resume_line(unit, old, session, event.slots)
+    session.waiting = old.waiting
     session.last_lease = max(adopted, default=0)
     unit.touched.pop(old.number, None)
     state.workers.remove(old)

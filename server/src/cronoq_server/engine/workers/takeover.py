@@ -28,7 +28,6 @@ def take_over(unit: UnitOfWork, task: Task, change: StatusChanged) -> None:
     if change.holder and change.lease:
         session = _session_of(unit, task.spec.pool, change.holder[:HOLDER_BYTES])
         if session.pool == task.spec.pool and change.lease not in session.leases:
-            session.asked = max(session.asked, int.from_bytes(change.holder[HOLDER_BYTES:]))
             _keep(unit, session, task, change)
             return
     if not change.lease:
