@@ -2,7 +2,8 @@
 
 import pytest
 
-from cronoq import BulkAction, Client, TaskFilter
+from cronoq import BulkAction, Client, Dep, EdgeCond, TaskFilter
+from tests.api.orders import shop_of
 
 
 async def redrive(client, wanted, **options):
@@ -43,3 +44,31 @@ async def test_a_child_shares_its_parents_refusal(edge, limit, refused, warnings
         wanted = TaskFilter(kinds=["b"])
         done = await redrive(client, wanted, limit=limit, dry_run=True)
         assert done == (2, refused, warnings)
+
+
+async def test_an_edge_that_holds_anyway_needs_no_warning(edge):
+    """Such as those between the queued occurrences of a schedule."""
+    async with Client(str(edge.server.address)) as client:
+        parent = await client.submit("a")
+        child = await client.submit("b", deps=[Dep(parent.id, EdgeCond.ON_COMPLETE)])
+        await parent.cancel()
+        await child.cancel()
+        wanted = TaskFilter(kinds=["a", "b"])
+        assert await redrive(client, wanted, limit=1, dry_run=True) == (2, 0, 0)
+
+
+async def test_a_child_follows_a_subtask_that_is_redriven_with_its_starter(edge):
+    """Although the filter selects no subtask."""
+    async with shop_of(edge) as shop:
+        client = shop.client
+        shop.broken.add("invoice")
+        order = await shop.failed_order()
+        (invoice,) = await client.list(starter=order).first()
+        await client.pause_kind("effect")
+        await client.retry(order)
+        await client.submit("mail", deps=[invoice.id])
+        await client.resume_kind("effect")
+        await client.wait(order)
+        wanted = TaskFilter(kinds=["order", "mail"])
+        for dry_run in (True, False):
+            assert await redrive(client, wanted, dry_run=dry_run) == (2, 0, 0)

@@ -149,27 +149,32 @@ def _redrive_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
     roots = subtasks = refused = repeated = 0
     following = event.found_next
     warnings: set[str] = set()
-    accepted: dict[int, StoredTask] = {}
+    accepted: list[StoredTask] = []
+    revived: set[int] = set()
     for stored in matching:
         if stored.spec.starter:
             subtasks += 1
             continue
         if_accepted = list(warnings_before(state, event, stored))
         # The real call has made these parents live by now, so their ends refuse nothing.
-        known = _without_parents(event, stored, accepted) if event.dry_run else stored
-        assumed = _without_parents(event, known, event.earlier_parents)
-        if assumed is not known:
-            if_accepted.append("some tasks were counted as if none of their parents is refused")
+        known = _without_parents(event, stored, revived) if event.dry_run else stored
         answer = redrive_stored(
-            unit, assumed, event.parents, event.histories, event.rewind, event.dry_run
+            unit, known, event.parents, event.histories, event.rewind, event.dry_run
         )
+        if isinstance(answer, Refusal) and event.earlier_parents:
+            if_accepted.append("some tasks were counted as if none of their parents is refused")
+            assumed = _without_parents(event, known, event.earlier_parents)
+            answer = redrive_stored(
+                unit, assumed, event.parents, event.histories, event.rewind, event.dry_run
+            )
         if isinstance(answer, Refusal):
             if needs_fresh_rows(answer) and event.after < stored.task_id - 1:
                 following = stored.task_id - 1  # the next page begins with it, and reads it again
                 break
             refused += 1
         else:
-            accepted[stored.task_id] = stored
+            accepted.append(stored)
+            revived.update((stored.task_id, *answer.redriven_subtasks))
             warnings.update(if_accepted, warnings_after(event, answer))
             if event.dry_run:
                 repeated += len(answer.repeated_steps)
@@ -183,7 +188,7 @@ def _redrive_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
         refused=refused,
         repeated_steps=repeated,
         warnings=tuple(sorted(warnings)),
-        ended_children=ended_children(state, list(accepted.values())),
+        ended_children=ended_children(state, accepted),
     )
 
 
@@ -198,11 +203,9 @@ def matches_redrive(stored: StoredTask, wanted: TaskFilter) -> bool:
 
 
 def _without_parents(event: Bulk, stored: StoredTask, ids: Container[int]) -> StoredTask:
-    """A task without its edges to these parents; the same object if it has none."""
+    """A task without its edges to these parents."""
     parents, edges = event.parents or {}, stored.spec.dependencies
     kept = tuple(
         e for e in edges if e.target not in parents or parents[e.target].task_id not in ids
     )
-    if len(kept) == len(edges):
-        return stored
     return replace(stored, spec=replace(stored.spec, dependencies=kept))
