@@ -8,6 +8,9 @@ import pytest
 from cronoq.cli.app import run
 from cronoq.cli.root import CommandSession
 from cronoq.errors import NotLeaderError, UnsupportedError
+from tests.api.webhooks.receiver import reserved_port
+from tests.api.webhooks.servers import pool, served
+from tests.cli.test_cli import Terminal
 
 
 def test_top_once_names_missing_shards(monkeypatch, capsys):
@@ -26,3 +29,11 @@ def test_errors_without_a_cause_get_a_hint(monkeypatch, capsys, error, code, hin
     monkeypatch.setattr(CommandSession, "run", Mock(side_effect=error("refused")))
     assert run(["servers"]) == code
     assert hint in capsys.readouterr().err.splitlines()[1]
+
+
+async def test_a_pool_whose_webhook_is_down_lacks_no_worker(capsys):
+    """Like a draining worker, the webhook is there but offers no slot."""
+    with reserved_port() as port:
+        async with served(pool(f"http://127.0.0.1:{port.getsockname()[1]}/")) as server:
+            await server.reaches(await server.submit(), "retrying")
+            assert "no slots" in await Terminal(server.edge, capsys).type("pools", "list")

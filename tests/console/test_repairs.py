@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
+
 from playwright.async_api import expect
 
 from cronoq import Client, ScheduleSpec, TaskSpec, TaskStatus
+from tests.api.webhooks.receiver import reserved_port
+from tests.api.webhooks.servers import pool, served
 
 
 async def test_selected_tasks_are_redriven_oldest_first(visit):
@@ -76,3 +80,42 @@ async def test_a_chart_shows_a_single_value(visit):
         const { data } = canvas.getContext("2d").getImageData(0, 0, canvas.width, canvas.height);
         return data.some((red, at) => at % 4 === 0 && red > 200 && data[at + 1] < 100);
     }""")
+
+
+async def test_a_pool_says_that_its_webhook_is_down(shared_browser):
+    """Also while it offers a slot for a probe."""
+    with reserved_port() as port:
+        config = pool(f"http://127.0.0.1:{port.getsockname()[1]}/")
+        async with served(config) as server, await shared_browser.new_page() as page:
+            task = await server.submit()
+            await server.reaches(task, "retrying")
+            table = page.get_by_role("table", name="Pools")
+            await page.goto(f"http://{server.edge.server.http_address}/")
+            await expect(table).to_contain_text("webhook down")
+            async with Client(str(server.edge.server.address)) as client:
+                await client.cancel(int(task))
+            await server.clock.advance(seconds=5)
+            await page.reload()
+            await expect(table).to_contain_text("0 of 1")
+            await expect(table).to_contain_text("webhook down")
+
+
+async def test_the_last_run_names_its_occurrence(visit):
+    """A backfilled one must not pass for last night's."""
+    tab = await visit()
+    async with Client(str(tab.edge.server.address)) as client:
+        await client.put_schedule(ScheduleSpec(name="sync", cron="@daily", template=TaskSpec("a")))
+        start, end = (datetime(2023, 4, day, tzinfo=UTC) for day in (1, 3))
+        await client.backfill_schedule("sync", start, end)
+    await tab.go("schedules", "Schedules")
+    due = tab.page.locator("td[data-label='Last run'] time").last
+    await expect(due).to_have_attribute("datetime", "2023-04-02T00:00:00.000Z")
+    assert not tab.complaints
+
+
+async def test_a_search_without_matches_says_what_it_covers(visit):
+    """The typed text hides the field's hint."""
+    tab = await visit()
+    await tab.go("tasks?text=out_of_stock", "Tasks")
+    await expect(tab.page.get_by_role("main")).to_contain_text("failure codes")
+    assert not tab.complaints

@@ -288,7 +288,8 @@ def pool_rows(found: Any) -> list[tuple[Any, ...]]:
     """Pools as rows of a table."""
 
     def row(pool: PoolSnapshot) -> tuple[Any, ...]:
-        state = "paused" if pool.paused else "runs" if pool.capacity else "no workers"
+        lack = "no slots" if pool.workers_connected else "no workers"
+        state = "paused" if pool.paused else "runs" if pool.capacity else lack
         if pool.held and not pool.paused:
             state = f"runs, {pool.held} held"
         if f"pool {pool.name} is not in the configuration" in pool.waiting_for:

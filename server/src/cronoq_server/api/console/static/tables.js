@@ -1,7 +1,9 @@
 // The tables that several pages show.
 import { html, visible } from "./markup.js";
+import { query } from "./api.js";
 import { attemptOf, count, duration, lacks, pairs, seconds } from "./format.js";
 import { headline } from "./frames.js";
+import { usePoll } from "./hooks.js";
 import { Link, Named, PENDING, to } from "./links.js";
 import { Act, Meter, Status, Time } from "./parts.js";
 
@@ -63,9 +65,15 @@ export function TaskTable({ page, label = "Tasks", first }) {
 }
 
 export function PoolTable({ pools, unserved = [], who, changed }) {
+  // A webhook that is down offers at most one slot, for a probe. Other pools need no listing.
+  const mayBeDown = (pool) => pool.workers_connected > 0 && pool.capacity <= 1;
+  const suspects = pools?.filter(mayBeDown) ?? [];
+  const filter = { pool: suspects.length === 1 ? suspects[0].name : "", limit: 500 };
+  const [view] = usePoll(suspects.length > 0 && `/v1/workers${query(filter)}`, 5000);
   function state(pool) {
     if (pool.paused) return "paused";
-    if (!pool.capacity) return "no workers";
+    if (mayBeDown(pool) && view?.workers.some((one) => one.outage && one.pool === pool.name)) return "webhook down";
+    if (!pool.capacity) return pool.workers_connected ? "no slots" : "no workers";
     return unserved.some((tasks) => tasks.pool === pool.name) ? "worker missing" : "running";
   }
   return html`<${Table} label="Pools" rows=${pools} id=${(pool) => pool.name} empty="No such pool." columns=${[

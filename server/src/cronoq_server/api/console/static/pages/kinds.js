@@ -15,7 +15,7 @@ const pathOf = ({ pool, name }) => `/v1/kinds/${encodeURIComponent(pool)}/${enco
 
 const Badges = ({ kind }) => html`${kind.paused && html` <span class="badge warn">paused</span>`}${!kind.declared && html` <span class="badge">not declared</span>`}`;
 
-const Waiting = ({ kind }) => html`<${Counted} value=${kind.waiting} what=${`waiting of ${kind.name}`} filter=${{ pool: kind.pool, kind: kind.name, status: "ready" }}/>`;
+const Ready = ({ kind }) => html`<${Counted} value=${kind.waiting} what=${`ready of ${kind.name}`} filter=${{ pool: kind.pool, kind: kind.name, status: "ready" }}/>`;
 
 function Pause({ kind, changed }) {
   if (useWho().role !== "admin") return null;
@@ -40,7 +40,7 @@ export function Kinds({ who, values }) {
           ${one.description && html`<div class="dim small">${one.description.split("\n")[0].slice(0, 200)}</div>`}`, "text lead bare"],
         ["Pool", (one) => html`<${Named} of="pool" name=${one.pool}/>`],
         ["Workers", (one) => count(one.workers), "number"],
-        ["Waiting", (one) => html`<${Waiting} kind=${one}/>`, "number"],
+        ["Ready", (one) => html`<${Ready} kind=${one}/>`, "number"],
         who.role === "admin" && ["Actions", (one) => html`<${Pause} kind=${one} changed=${again}/>`, "bare actions"],
       ]}/>
       <${Pager} path="kinds" filter=${filter} next=${view?.next_after}/>
@@ -80,7 +80,7 @@ function About({ kind }) {
   const facts = {
     Pool: html`<${Named} of="pool" name=${kind.pool}/>`,
     Workers: count(kind.workers),
-    Waiting: html`<${Waiting} kind=${kind}/>`,
+    Ready: html`<${Ready} kind=${kind}/>`,
     Declared: kind.declared && html`<${Time} ns=${kind.declared_unix_ns} relative/>${kind.declared_by && ` by ${kind.declared_by}`}`,
     SDK: kind.sdk,
   };

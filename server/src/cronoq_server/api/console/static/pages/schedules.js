@@ -14,7 +14,7 @@ import { mayChange, seesAll, useWho } from "../roles.js";
 function missed(one) {
   if (one.quarantined) return `It is quarantined: ${one.skip_reason}.`;
   if (one.paused && one.next_unix_ns && millis(one.next_unix_ns) < Date.now()) return html`It is paused, and was due at <${Time} ns=${one.next_unix_ns}/>.`;
-  return one.skipped_unix_ns ? html`Skipped at <${Time} ns=${one.skipped_unix_ns}/>: ${one.skip_reason}.` : null;
+  return one.skipped_unix_ns ? html`Skipped at <${Time} ns=${one.skipped_unix_ns}/>: ${one.skip_reason}. A backfill does not clear this note.` : null;
 }
 
 const NEXT = 6;
@@ -64,8 +64,11 @@ function LastRun({ id, task }) {
   if (!id) return html`<span class="dim">none yet</span>`;
   if (task === GONE) return html`<span class="dim">no longer kept</span>`;
   if (!task) return html`<${Named} of="task" name=${id}/>`;
+  // The key ends with the due instant, which after a backfill may be long ago.
+  const due = Date.parse(task.key?.split("@").at(-1));
   return html`<a href=${to.task(id)}><${Status} of=${task.status} isSuperseded=${task.superseded_by}/> <span class="dim">
-    <${Time} ns=${task.finished_unix_ns ?? task.started_unix_ns ?? task.created_unix_ns} relative/></span></a>`;
+    <${Time} ns=${task.finished_unix_ns ?? task.started_unix_ns ?? task.created_unix_ns} relative/></span></a>
+    ${Number.isFinite(due) && html`<div class="dim small">for <${Time} ns=${nanos(due)}/></div>`}`;
 }
 
 export function Schedules({ who, values }) {

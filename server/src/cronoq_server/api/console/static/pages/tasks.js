@@ -69,6 +69,7 @@ export function Tasks({ who, values }) {
       This long search is seldom repeated. It last ran at <${Time} ns=${nanos(page.at)}/>. <button onClick=${again}>Search again</button></p>`}
     ${!(error && !page?.tasks.length) && html`<section class="card">
       <${TaskTable} page=${page} first=${mayChange(who) && !page?.searching && selectColumn(selection)}/>
+      ${given.text.length > 0 && html`<p class="dim small">The search covers keys, kinds, tags, tenants, sequences and messages, but not payloads, outputs, logs, or failure codes and details.</p>`}
       <div class="pager">
         ${after && html`<a href=${to.tasks(given)}>Newest</a>`}
         ${!page?.searching && page?.next_after && html`<a href=${to.tasks({ ...given, after: page.next_after })}>Older</a>`}
