@@ -213,3 +213,62 @@ def test_serialized_and_computed_fields_keep_their_instant() -> None:
     codec, text = JsonCodec(), "2020-01-01T00:00:50+01:01"
     read = codec.decode(*codec.encode(Serialized(rows={at: [Model(at=at)]}, clock=at)), Any)
     assert read == {"rows": {text: [{"at": text}]}, "clock": at.isoformat(), "at": text}
+
+
+def test_the_search_for_offsets_runs_no_other_code_of_a_model() -> None:
+    """Properties may be slow or raise, and a deprecated field warns when it is read."""
+    calls = []
+
+    class Lazy:
+        at = property(lambda _: calls.append("property"))
+
+    class Order(pydantic.BaseModel):
+        row: Any = pydantic.Field(deprecated=True)
+
+        @pydantic.field_serializer("row")
+        def _row(self, _):
+            calls.append("serializer")
+            return {"at": EAST}
+
+        @pydantic.computed_field
+        @property
+        def due(self) -> datetime:
+            calls.append("computed")
+            return END_OF_JANUARY
+
+    JsonCodec().encode(Order(row=Lazy()))
+    assert calls == ["serializer", "computed"]
+
+
+def test_stored_times_behind_a_serializer_keep_their_instant() -> None:
+    """In a slot, a named tuple and an extra field."""
+
+    class Holder(pydantic.BaseModel):
+        rows: Any
+
+        @pydantic.field_serializer("rows")
+        def _rows(self, rows):
+            return [{"at": row.at} for row in rows]
+
+    codec, at = JsonCodec(), EAST.replace(tzinfo=timezone(timedelta(seconds=10)))
+    sent = codec.encode(Holder(rows=[Ring(at, {}), Row(at), Open(at=at)]))
+    assert codec.decode(*sent, dict[str, list[Event]]) == {"rows": [Event(at)] * 3}
+
+
+@pytest.mark.parametrize("codec", [JsonCodec(), MsgpackCodec()], ids=["json", "pack"])
+@pytest.mark.parametrize("offset_s", [3208, 3610, -2670, 10, -10])
+@pytest.mark.parametrize("clock", [time.min, time.max], ids=str)
+def test_a_time_without_a_date_stays_equal(codec, offset_s, clock) -> None:
+    """Its clock moves with the offset, but not across midnight."""
+    at = clock.replace(tzinfo=timezone(timedelta(seconds=offset_s)))
+    for sent in ({at: [at]}, pydantic.RootModel[dict[time, list[time]]]({at: [at]})):
+        assert codec.decode(*codec.encode(sent), dict[time, list[time]]) == {at: [at]}
+
+
+def test_values_beside_a_moved_time_keep_their_messagepack() -> None:
+    """Including those that JSON does not have."""
+    others = [b"a", bytearray(1), memoryview(b"b"), msgspec.msgpack.Ext(1, b""), {(1, 2): EAST}]
+    others += [EAST.timetz(), time(1), float("inf")]
+    at = time(1, tzinfo=timezone(timedelta(seconds=10)))
+    expected = msgspec.msgpack.encode(["01:00:50+00:01", others])
+    assert MsgpackCodec().encode([at, others])[0] == expected

@@ -15,12 +15,13 @@ import operator
 import sys
 import uuid
 from collections.abc import Iterable, Iterator
-from datetime import datetime
+from datetime import datetime, time
 from itertools import chain, compress, repeat
 from typing import Any
 
 import msgspec
 
+TIMES = (datetime, time)
 _OTHER_SCALARS = frozenset({int, float, bool, type(None)})
 _LISTS = (list, tuple, set, frozenset)
 # The garbage collector knows the members of these, and nothing else that they refer to.
@@ -56,9 +57,10 @@ def by_class(value: Any, *, with_keys: bool = False) -> Iterator[tuple[type, lis
         level = below
 
 
-def datetimes_of(value: Any) -> list[datetime]:
-    """The datetimes, also in keys, of a value without a cycle. Faster than `by_class`."""
-    found, level = list[datetime](), [value]
+def times_of(value: Any) -> list[datetime | time]:
+    """The times, also in keys, of a value without a cycle. Faster than `by_class`."""
+    found: list[datetime | time] = []
+    level = [value]
     while level:
         groups: dict[type, list[Any]] = {}
         for part in level:
@@ -68,7 +70,7 @@ def datetimes_of(value: Any) -> list[datetime]:
         for kind, values in groups.items():
             if kind in _PLAIN:
                 level += gc.get_referents(*values)
-            elif issubclass(kind, datetime):
+            elif issubclass(kind, TIMES):
                 found += values
             elif (numpy := sys.modules.get("numpy")) and issubclass(kind, numpy.ndarray):
                 level += [array.tolist() for array in values if array.dtype.hasobject]

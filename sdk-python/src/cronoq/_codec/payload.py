@@ -14,15 +14,14 @@ import re
 import sys
 import zlib
 from collections.abc import Callable, Sequence
-from datetime import datetime
 from typing import Any, Protocol
 
 import msgspec
 
 from cronoq._base_error import PayloadError
 
-from .leaves import leaves_of, may_have_bytes
-from .offsets import has_offset_seconds, with_whole_offsets
+from .leaves import TIMES, leaves_of, may_have_bytes
+from .offsets import is_shifted_in_json, is_shifted_in_msgpack, with_whole_offsets
 from .pydantic import dump_model, model_base
 from .readers import (
     DECODE_ERRORS,
@@ -316,8 +315,7 @@ def _to_plain(value: Any) -> Any:
 
 
 _write_json = msgspec.json.Encoder(enc_hook=_to_plain).encode
-_encode_msgpack = msgspec.msgpack.Encoder(enc_hook=_to_plain).encode
-_TIME_SEPARATOR = ord("T")
+_write_msgpack = msgspec.msgpack.Encoder(enc_hook=_to_plain).encode
 # A MessagePack float64 with all exponent bits set; other bytes may match by chance.
 _NON_FINITE = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
 
@@ -325,21 +323,30 @@ _NON_FINITE = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
 def _encode_json(value: Any) -> bytes:
     """Refuses NaN and the infinities, which msgspec writes as null."""
     encoded = _write_json(value)
-    if _TIME_SEPARATOR in encoded and has_offset_seconds(value, encoded):
-        plain = msgspec.to_builtins(
-            value, builtin_types=[datetime, msgspec.Raw], enc_hook=_to_plain
-        )
-        encoded = _write_json(with_whole_offsets(plain))
+    if is_shifted_in_json(value, encoded):
+        encoded = _write_json(_without_offset_seconds(value))
     if value is None or encoded.find(b"null") < 0:
         return encoded
     # A second pass in C is much cheaper than a walk in Python.
     try:
-        if not _NON_FINITE.search(_encode_msgpack(value)):
+        if not _NON_FINITE.search(_write_msgpack(value)):
             return encoded
     except OverflowError:
         pass  # An integer beyond 64 bits, which only JSON holds.
     _require_finite(msgspec.to_builtins(value, builtin_types=[msgspec.Raw], enc_hook=_to_plain), [])
     return encoded
+
+
+def _encode_msgpack(value: Any) -> bytes:
+    encoded = _write_msgpack(value)
+    if is_shifted_in_msgpack(value, encoded):
+        return _write_msgpack(_without_offset_seconds(value))
+    return encoded
+
+
+def _without_offset_seconds(value: Any) -> Any:
+    kept = [*TIMES, *_BYTES, msgspec.Raw, msgspec.msgpack.Ext]
+    return with_whole_offsets(msgspec.to_builtins(value, builtin_types=kept, enc_hook=_to_plain))
 
 
 def _msgpack_parameters(value: Any, payload: bytes, of_models: set[str]) -> str:

@@ -12,16 +12,18 @@ import dataclasses
 import decimal
 import enum
 import functools
+import inspect
 import math
 import sys
 import uuid
 from collections.abc import Callable, Mapping
-from datetime import datetime
+from datetime import datetime, time
 from typing import Any
 
 import msgspec
 
-from .offsets import ZONED_TEXT, with_whole_offsets
+from .leaves import TIMES
+from .offsets import has_offset_text, with_whole_offsets
 from .text_bytes import ANY_FIELD, WRITTEN, note_written, warn_of_text_bytes
 
 _SCALARS = frozenset({str, int, bool, type(None)})
@@ -72,14 +74,14 @@ def _restore(value: Any, dumped: Any, field: _Field) -> Any:
             return _restore_fields(value, dumped)
         if isinstance(value, Mapping) and len(value) == len(dumped):
             return {
-                _restore_instant(own, key) if isinstance(own, datetime) else key: (
+                _restore_instant(own, key) if isinstance(own, TIMES) else key: (
                     _restore(value.get(key, item), part, field)
                 )
                 for (own, item), (key, part) in zip(value.items(), dumped.items(), strict=True)
             }
     elif isinstance(value, bytes | bytearray) and isinstance(dumped, str):
         return note_written(value, dumped, field.key)
-    elif isinstance(value, datetime):
+    elif isinstance(value, TIMES):
         dumped = _restore_instant(value, dumped)
     elif hasattr(value, "get_secret_value") and dumped and dumped in (str(value), "*" * 10):
         raise ValueError(
@@ -89,24 +91,40 @@ def _restore(value: Any, dumped: Any, field: _Field) -> Any:
     return dumped
 
 
-def _restore_instant(value: datetime, dumped: Any) -> Any:
+def _restore_instant(value: datetime | time, dumped: Any) -> Any:
     if (whole := with_whole_offsets(value)) is value:
         return dumped
     import pydantic
 
-    dump = functools.partial(pydantic.TypeAdapter(datetime).dump_python, mode="json")
+    dump = functools.partial(pydantic.TypeAdapter(Any).dump_python, mode="json")
     return dump(whole) if dumped == dump(value) else dumped
 
 
-def _has_zoned_text(dumped: Any) -> bool:
-    if isinstance(dumped, str) and "T" not in dumped:
+def _has_offset(dumped: Any) -> bool:
+    """Pydantic writes Z only for exactly zero."""
+    if isinstance(dumped, str) and ":" not in dumped:
         return False
-    return bool(ZONED_TEXT.search(msgspec.json.encode(dumped)))
+    return has_offset_text(msgspec.json.encode(dumped))
+
+
+def _field_value(owner: Any, name: str) -> Any:
+    """A stored or computed field, or None. Other properties are not run: they may load or raise."""
+    if name in (stored := getattr(owner, "__dict__", {})):
+        return stored[name]
+    decorators = getattr(type(owner), "__pydantic_decorators__", None)
+    if decorators and name in (extra := getattr(owner, "__pydantic_extra__", None) or {}):
+        return extra[name]
+    is_field = (
+        (decorators and name in decorators.computed_fields)
+        or (isinstance(owner, tuple) and name in getattr(owner, "_fields", ()))
+        or inspect.ismemberdescriptor(inspect.getattr_static(owner, name, None))
+    )
+    return getattr(owner, name, None) if is_field else None
 
 
 def _restore_instants(value: Any, dumped: Any) -> Any:
     """Corrects only the times, in what a model's own code has passed on to pydantic."""
-    if isinstance(value, datetime):
+    if isinstance(value, TIMES):
         return _restore_instant(value, dumped)
     if isinstance(dumped, list) and isinstance(value, _COLLECTIONS) and len(value) == len(dumped):
         return list(map(_restore_instants, value, dumped))
@@ -115,7 +133,7 @@ def _restore_instants(value: Any, dumped: Any) -> Any:
     if isinstance(value, Mapping) and len(value) == len(dumped):
         return dict(map(_restore_instants, value.items(), map(list, dumped.items())))
     return {
-        key: _restore_instants(getattr(value, key, None), part) if _has_zoned_text(part) else part
+        key: _restore_instants(_field_value(value, key), part) if _has_offset(part) else part
         for key, part in dumped.items()
     }
 
@@ -127,13 +145,13 @@ def _restore_fields(model: Any, dumped: dict[str, Any]) -> dict[str, Any]:
     for key, part in dumped.items():
         if key not in layout:
             restored[key] = _restore(extra.get(key), part, _Field(key, key))
-            if key not in extra and _has_zoned_text(part):  # A computed field.
-                restored[key] = _restore_instants(getattr(model, key, None), part)
+            if key not in extra and _has_offset(part):  # A computed field.
+                restored[key] = _restore_instants(_field_value(model, key), part)
         elif (field := layout[key]) is not None:
             value = None if field.has_serializer else getattr(model, field.name)
             restored[field.key] = _restore(value, part, field)
-            if field.has_serializer and _has_zoned_text(part):
-                restored[field.key] = _restore_instants(getattr(model, field.name), part)
+            if field.has_serializer and _has_offset(part):
+                restored[field.key] = _restore_instants(_field_value(model, field.name), part)
     return restored
 
 
