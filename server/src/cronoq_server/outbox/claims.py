@@ -98,7 +98,7 @@ class Claim:
     """One relay's claim on its outbox."""
 
     def __init__(self, outbox: str, claimant: int, store_created: str = "") -> None:
-        self._pin = Pin(outbox, claimant >> 24, store_created)
+        self.pin = Pin(outbox, claimant >> 24, store_created)
         self._outbox = outbox
         self._query = _CLAIM.format(
             claimant=claimant, prefix=PREFIX, tick_s=TICK_S, valid_ticks=VALID_TICKS
@@ -125,7 +125,7 @@ class Claim:
         if connection is self._held_on and now < self._renew_at:
             return
         # First, so that a cluster which the pin refuses never has a claim.
-        is_vacant = await self._pin.is_vacant(connection)
+        is_vacant = await self.pin.is_vacant(connection)
         try:
             await connection.execute(self._query)
         except asyncpg.ObjectInUseError as error:
@@ -146,5 +146,5 @@ class Claim:
                 log.warning(text, self._outbox, str(error), extra=extra)
             self._has_warned = True
         if is_vacant:
-            await self._pin.take(connection)
+            await self.pin.take(connection)
         self._held_on, self._renew_at, self._refused_since = connection, now + RENEW_EVERY_S, None

@@ -2,7 +2,7 @@
 
 A claim ends with its server, so this takes a table. The user adds it, because it forbids what an
 outbox otherwise allows: going on with a new store. A store is known by its creation time, which
-survives a restore and a change of address.
+survives a restore, `copy-store` and a change of address.
 """
 
 from __future__ import annotations
@@ -53,6 +53,10 @@ class Pin:
     async def take(self, connection: Connection) -> None:
         """Pins the outbox; raises `InUse` if another store was faster."""
         await connection.execute(_PIN, self._shard, self._store)
+        await self.check(connection)
+
+    async def check(self, connection: Connection) -> None:
+        """Raises `InUse` if the rows are not this store's to change."""
         await self.is_vacant(connection)
 
     def _warn(self) -> None:

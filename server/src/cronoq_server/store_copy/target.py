@@ -30,7 +30,13 @@ from cronoq_server.stores.postgres.session import (
     quoted,
     transaction,
 )
+from cronoq_server.stores.sqlite.store import SqliteLeadership
 
+# Outboxes are pinned to this time; see outbox/pins.py.
+_KEEP_CREATED: Final = """
+UPDATE cronoq_schema_version SET applied_at = $1::text::timestamp AT TIME ZONE 'UTC'
+WHERE version = (SELECT min(version) FROM cronoq_schema_version)
+"""
 _MARK: Final = f"cronoq_schema_version WHERE version = {UNFINISHED}"
 _STAMP: Final = "extract(epoch FROM applied_at)::text"
 _IS_USED: Final = (
@@ -99,10 +105,11 @@ class Target:
         await self._connection.run(mark)
 
     async def mark_verified(self, own: Leadership, source: Leadership) -> str:
-        """Takes over the source's counters, and returns the mark's new timestamp.
+        """Takes over the source's counters and creation time, and returns the mark's new timestamp.
 
         Positions differ from the source's, so a new history begins and old cursors are refused.
         """
+        assert isinstance(source, SqliteLeadership)
         position = history_of(max(own.position, source.position)) + 1 << HISTORY_BITS
 
         async def mark(db: Connection) -> str:
@@ -121,6 +128,7 @@ class Target:
                 await db.execute("DELETE FROM cronoq_forks")
                 for fork in lineage_of(source).forks:  # so that the ids of lost tasks stay unknown
                     await insert_fork(db, replace(fork, kept_position=-1, keeps_cursors=False))
+                await db.execute(_KEEP_CREATED, source.store_created)
                 stamp: str = await db.fetchval(
                     "UPDATE cronoq_schema_version SET applied_at = clock_timestamp() "
                     f"WHERE version = {UNFINISHED} RETURNING {_STAMP}"

@@ -14,7 +14,7 @@ from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.read import NAMES_MAX
 from cronoq_server.engine import SECOND, ErrorReason, Refusal
-from cronoq_server.outbox.database import Database, OutboxError
+from cronoq_server.outbox.database import Database, InUse, OutboxError
 from cronoq_server.outbox.registry import Outbox, Outboxes
 from cronoq_server.runtime.refusals import Refused
 
@@ -74,7 +74,7 @@ class OutboxCalls:
                     change = database.retry_refused if action == "retry" else database.drop_refused
                     changed = await change(keys)
         except OutboxError as error:
-            raise Refused(unreachable(name, error)) from error
+            raise _refused(name, error) from error
         outbox.relay.wake()
         facts = {"filter": {"keys": len(keys)} if keys else {}, "changed": changed}
         audit.record(caller(), Operation.OUTBOXES, outbox=name, action=action, **facts)
@@ -96,7 +96,7 @@ class OutboxCalls:
                         tenant, default_tenant, tags, dry_run=wanted.dry_run
                     )
         except OutboxError as error:
-            raise Refused(unreachable(name, error)) from error
+            raise _refused(name, error) from error
         if count and not wanted.dry_run:
             facts = {"filter": {"tenant": tenant, "tags": tags}, "changed": count}
             audit.record(caller(), Operation.OUTBOXES, outbox=name, action="erase", **facts)
@@ -109,7 +109,14 @@ class OutboxCalls:
         return outbox
 
     def _connect(self, outbox: Outbox) -> closing[Database]:
-        return closing(Database(outbox.config.database(), self._engine.limits.request_timeout_s))
+        timeout_s = self._engine.limits.request_timeout_s
+        return closing(Database(outbox.config.database(), timeout_s, outbox.relay.claim.pin.check))
+
+
+def _refused(name: str, error: OutboxError) -> Refused:
+    if isinstance(error, InUse):  # no retry would help
+        return validators.invalid("name", f"this cluster may not change outbox {name!r}: {error}")
+    return Refused(unreachable(name, error))
 
 
 def unreachable(name: str, cause: object = "see `cronoq outbox`") -> Refusal:

@@ -231,8 +231,10 @@ class SqliteStore:
                 ),
             ).fetchone()
             blocks = live.take_over(db)
+            # Formatted as by PostgreSQL, so that an outbox's pin outlasts `copy-store`.
             (created,) = db.execute(
-                "SELECT applied_at FROM cronoq_schema_version ORDER BY version LIMIT 1"
+                "SELECT strftime('%Y-%m-%d %H:%M:%f000', applied_at) "
+                "FROM cronoq_schema_version ORDER BY version LIMIT 1"
             ).fetchone()
         term = SqliteLeadership(self, row, holder, blocks)
         term.lineage, term.store_created = lineage, created
