@@ -4,7 +4,8 @@ from contextlib import asynccontextmanager
 
 from cronoq import App, Client
 from cronoq_server._proto import admin_pb2
-from tests.outbox.rig import eventually
+from tests.api.conftest import serving
+from tests.outbox.rig import POOLS, eventually
 
 
 def release(edge, schedule):
@@ -64,3 +65,21 @@ async def test_only_workers_that_would_run_it_and_name_their_schedules_count(edg
     assert await warnings(edge)
     workers.append(await edge.worker(protocol_version=7))
     assert not await warnings(edge)
+
+
+async def test_a_worker_marks_only_the_schedules_of_its_pools():
+    """Another pool's shard never sees it, and that pool's workers may be another program."""
+    async with serving(POOLS) as edge:
+        app = release(edge, "@yearly")
+        for pool in "small", "default":
+            async with app.running(worker=True, pools=[pool]):
+                request = admin_pb2.GetRecurringRequest(name="report")
+                assert (await edge.admin.GetRecurring(request)).spec.declared == (pool == "default")
+
+
+async def test_marking_does_not_repeat_the_warnings_of_a_schedule(edge, caplog):
+    """A step that exceeds its field gets one."""
+    async with release(edge, "*/90 0 1 1 *") as app:
+        await app.prepare_workers()
+    (warning,) = await warnings(edge)
+    assert [one.warning for one in caplog.records if one.name == "cronoq.client"] == [warning]

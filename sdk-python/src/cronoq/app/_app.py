@@ -351,12 +351,16 @@ class App:
             keep_existing=keep_existing,
         )
 
-    async def prepare_workers(self) -> None:
+    async def prepare_workers(self, pools: Sequence[str] = ()) -> None:
         """Declares the app's new `capacity` and saves its schedules, before workers start.
 
         Only `declare` changes an earlier declaration, since this may be an old worker that restarts
         during a rollout. If one differs, or the server refuses the capacity, perhaps because only
         the deploy script has the role admin, this logs a warning and goes on.
+
+        Args:
+            pools: Those of the workers; all when empty. Only their schedules are reported once no
+                worker declares them, since another pool's shard would not see these workers.
 
         Raises:
             CronoqError: The schedules cannot be saved, or no server answers.
@@ -377,7 +381,7 @@ class App:
         await self.put_schedules()
         for name in self._schedule_names():
             try:
-                await self.client._mark_declared(name)
+                await self.client._mark_declared(name, [pool or DEFAULT_POOL for pool in pools])
             except CronoqError as error:  # An unchanged schedule needs no right to put it.
                 logger.info("schedule %r is not marked as declared: %s", name, error)
 
@@ -477,7 +481,7 @@ class App:
         try:
             async with self, contextlib.AsyncExitStack() as stack:
                 if worker:
-                    await self.prepare_workers()
+                    await self.prepare_workers(pools)
                     for pool in pools or self.pools():
                         await stack.enter_async_context(self.worker(pool))
                 yield self

@@ -150,14 +150,17 @@ class Operations:
             request.ClearField("kind_defaults")
         return await self._save_schedule(request, ends_at)
 
-    async def _mark_declared(self, name: str) -> None:
-        """Has the server report a stored schedule once no worker declares it any more."""
+    async def _mark_declared(self, name: str, pools: Sequence[str]) -> None:
+        """Has the server report a schedule of these pools (or any) once no worker declares it."""
         request, ends_at = admin_pb2.GetRecurringRequest(name=name), self._ends_at(None)
         call = self._caller.call
         spec = (await call(_admin.GET_RECURRING, request, idempotent=True, ends_at=ends_at)).spec
+        if pools and spec.template.pool not in pools:
+            return
         if spec.HasField("declared") and not spec.declared:  # An older server lacks the field.
             spec.declared = spec.keep_broken_chain = True
-            await self._save_schedule(spec, ends_at)
+            # Its warnings were logged when it was put.
+            await call(_admin.SAVE_RECURRING, spec, idempotent=True, ends_at=ends_at)
 
     async def _save_schedule(self, request: admin_pb2.RecurringRequest, ends_at: float) -> None:
         need = needs.of_recurring_request(request)

@@ -67,8 +67,9 @@ class WorkerSource(Protocol):
 
     It may have a `client_token`, if its workers' token is not allowed to list tasks, a
     `before_fork` method that closes the connections which forked children must not inherit, and a
-    `prepare_workers` method that is called instead of `put_schedules`. A `signalled` method is told
-    of each SIGTERM and SIGINT, and returns whether handlers may still finish.
+    `prepare_workers` method that is called instead of `put_schedules`, with the pools that the user
+    names. A `signalled` method is told of each SIGTERM and SIGINT, and returns whether handlers may
+    still finish.
     """
 
     def pools(self) -> list[str]:
@@ -160,7 +161,9 @@ class WorkerGroup:
                     raise ValueError("processes: load is required")
                 load_worker = functools.partial(_load_worker, load, pool)
                 worker._use_processes(count or options.processes or 1, load_worker, options)
-        prepare = getattr(source, "prepare_workers", source.put_schedules)
+        prepare = source.put_schedules
+        if hasattr(source, "prepare_workers"):
+            prepare = functools.partial(source.prepare_workers, list(options.pools or ()))
         group = cls(workers, options, prepare, getattr(source, "client_token", None))
         group._before_fork = getattr(source, "before_fork", None)
         group._signalled = getattr(source, "signalled", None)
