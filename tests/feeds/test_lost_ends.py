@@ -64,8 +64,8 @@ async def test_every_reader_learns_of_an_attempt_that_was_ended_from_outside(edg
     end = events((await web.get(f"/v1/tasks/{task}/live?format=sse")).text)[-1]
     assert json.loads(end["data"]) == {"status": "cancelled", "incomplete_attempts": [1]}
     terminal = Terminal(edge, capsys)
-    await terminal.type("logs", str(task))
-    assert "the end of attempt 1's log may be missing" in terminal.errors
+    await terminal.type("logs", str(task), "--last", "1", "--level", "info")  # reads twice
+    assert terminal.errors.count("the end of attempt 1's log may be missing") == 1
 
 
 def test_an_end_is_known_until_its_remnant_is_evicted():

@@ -11,10 +11,12 @@ from .show import Output
 
 @contextmanager
 def showing_warnings(output: Output) -> Iterator[None]:
-    """Applies to the records that have a `warning`, for as long as the block lasts."""
+    """Shows each `warning` of a record once, for as long as the block lasts."""
+    shown: set[str] = set()
 
     def show(record: logging.LogRecord) -> bool:
-        if warning := getattr(record, "warning", ""):
+        if (warning := getattr(record, "warning", "")) and warning not in shown:
+            shown.add(warning)
             output.warn(warning)
         return not warning
 
