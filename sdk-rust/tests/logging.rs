@@ -13,6 +13,12 @@ use cronoq::{
 use tracing_subscriber::fmt::format::debug_fn;
 use tracing_subscriber::prelude::*;
 
+async fn start_server() -> TestServer {
+    let beside = concat!(env!("CARGO_MANIFEST_DIR"), "/../.venv/bin/cronoq-server");
+    let program = std::env::var("CRONOQ_SERVER").unwrap_or(beside.to_owned());
+    TestServer::start_program(program).await.unwrap()
+}
+
 async fn log_in(_attempt: Attempt, (): ()) -> Result<(), HandlerError> {
     tracing::info!(password = "hunter2", "logging in");
     Ok(())
@@ -86,9 +92,7 @@ async fn only_the_failure_that_ends_a_task_is_an_error() {
         return;
     }
     tracing_subscriber::fmt().without_time().with_writer(std::io::stderr).init();
-    let beside = concat!(env!("CARGO_MANIFEST_DIR"), "/../.venv/bin/cronoq-server");
-    let program = std::env::var("CRONOQ_SERVER").unwrap_or(beside.to_owned());
-    let server = TestServer::start_program(program).await.unwrap();
+    let server = start_server().await;
     let endpoint = server.endpoint().to_owned();
     let mut worker =
         Worker::new(WorkerOptions { endpoint: endpoint.clone(), ..Default::default() }).unwrap();
@@ -99,5 +103,45 @@ async fn only_the_failure_that_ends_a_task_is_an_error() {
     let retry = Some(RetryPolicy { max_attempts: 2, ..Default::default() });
     let task = client.submit_task(TaskSpec { retry, ..TaskSpec::of("busy") }).await.unwrap();
     client.wait_within(&task, Duration::from_secs(60)).await.unwrap();
+    worker.stop().await;
+}
+
+#[tokio::test]
+async fn a_reader_warns_of_the_lost_end_of_its_attempt() {
+    const CHILD: &str = "LOGGING_TEST_LOST_END";
+    if std::env::var_os(CHILD).is_none() {
+        let name = "a_reader_warns_of_the_lost_end_of_its_attempt";
+        let mut child = Command::new(std::env::current_exe().unwrap());
+        let output = child.args(["--exact", name]).env(CHILD, "1").output().unwrap();
+        let printed = String::from_utf8_lossy(&output.stderr);
+        let warnings = printed.lines().filter(|line| line.contains("may be missing"));
+        let attempts: Vec<_> = warnings.filter_map(|line| line.rsplit('=').next()).collect();
+        assert!(output.status.success() && attempts == ["1", "2", "1"], "{output:?}");
+        return;
+    }
+    tracing_subscriber::fmt().with_ansi(false).with_writer(std::io::stderr).init();
+    let server = start_server().await;
+    let endpoint = server.endpoint().to_owned();
+    let mut worker =
+        Worker::new(WorkerOptions { endpoint: endpoint.clone(), ..Default::default() }).unwrap();
+    let (began, mut begins) = tokio::sync::mpsc::unbounded_channel();
+    let stall = move |attempt: Attempt, (): ()| {
+        began.send(()).unwrap();
+        async move {
+            attempt.cancelled().await;
+            Ok::<_, HandlerError>(())
+        }
+    };
+    worker.handler("stall", stall).unwrap().start().unwrap();
+    let client = Client::new(ClientOptions { endpoint, ..Default::default() }).unwrap();
+    let task = client.submit_task(TaskSpec::of("stall")).await.unwrap();
+    begins.recv().await.unwrap();
+    client.cancel(&task).await.unwrap();
+    client.redrive(task.id(), cronoq::RedriveOptions::default()).await.unwrap();
+    begins.recv().await.unwrap();
+    client.cancel(&task).await.unwrap();
+    for attempt in [0, 1] {
+        assert!(client.logs(&task).attempt(attempt).next().await.is_none());
+    }
     worker.stop().await;
 }

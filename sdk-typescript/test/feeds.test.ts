@@ -1,0 +1,39 @@
+/** Tests what readers of logs and live output are told about losses. */
+
+import assert from "node:assert/strict";
+import { EventEmitter, once } from "node:events";
+import { it } from "node:test";
+
+import { Client, Worker } from "../src/index.js";
+import { startTestServer } from "../src/testing.js";
+import { soon } from "./scripted-server.js";
+
+const logger = { debug: String, info: String, warn: String, error: String };
+
+it("a reader warns of the lost end of its attempt", async () => {
+  await using server = await soon(startTestServer());
+  const { endpoint } = server;
+  const warnings: string[] = [];
+  const warn = (text: string): void => void warnings.push(text);
+  await using client = new Client({ endpoint, logger: { ...logger, warn } });
+  await using worker = new Worker({ endpoint, logger });
+  const handler = new EventEmitter();
+  worker.handler("stall", async (_payload, { signal }) => {
+    handler.emit("began");
+    await once(signal, "abort");
+  });
+  const { id } = await client.submit("stall", null);
+  worker.start();
+  await soon(once(handler, "began"));
+  await client.cancel(id);
+  await soon(Promise.all([once(handler, "began"), client.redrive(id)]));
+  await client.cancel(id);
+
+  await soon(client.logs(id, { follow: true }).next());
+  await soon(client.logs(id, { attempt: 1 }).next());
+  await soon(client.follow(id).next());
+  assert.deepEqual(
+    warnings,
+    [1, 2, 1, 2].map((one) => `task ${id}: the end of attempt ${one}'s feed may be missing`),
+  );
+});
