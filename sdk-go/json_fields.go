@@ -23,6 +23,7 @@ type jsonField struct {
 	isQuoted  bool // The option "string".
 	omitEmpty bool
 	omitZero  bool
+	keepsNull bool
 	aliases   []string
 }
 
@@ -120,7 +121,7 @@ func collectFields(of reflect.Type, key string, index []int, outer []reflect.Typ
 			continue
 		}
 		made := jsonField{
-			name: or(name, field.Name), index: path, of: field.Type, isTagged: name != "",
+			name: or(name, field.Name), index: path, of: field.Type, isTagged: name != "", keepsNull: keepsNull(field),
 			isQuoted: slices.Contains(options, "string") && isScalar(held.Kind()) &&
 				!implements[json.Marshaler](held) && !implements[encoding.TextMarshaler](held),
 			omitEmpty: slices.Contains(options, "omitempty"), omitZero: slices.Contains(options, "omitzero"),

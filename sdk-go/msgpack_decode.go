@@ -289,7 +289,12 @@ func (r msgpackReader) readField(record reflect.Value, field *jsonField) error {
 			return err
 		}
 	}
-	if code, _ := r.PeekCode(); !field.isQuoted || !msgpcode.IsString(code) {
+	code, _ := r.PeekCode()
+	if field.keepsNull && code == msgpcode.Nil {
+		into.Set(reflect.New(into.Type().Elem()))
+		return r.Skip()
+	}
+	if !field.isQuoted || !msgpcode.IsString(code) {
 		return r.read(into)
 	}
 	text, err := r.DecodeString()

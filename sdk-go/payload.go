@@ -263,6 +263,9 @@ func decode(payload []byte, contentType string, into any, ownType string, isStri
 		if err != nil && parameterOf(contentType, "bytes") == urlSafe && decodeURLSafeJSON(payload, into) {
 			err = nil
 		}
+		if err == nil {
+			err = restoreNulls(payload, into)
+		}
 		if err == nil && isStrict {
 			err = decodeStrictly(payload, into, jsonType)
 		}

@@ -122,6 +122,9 @@ func (b *schemaBuilder) object(of reflect.Type) *jsonschema.Schema {
 			property = orNull(property)
 		}
 		property.Description = of.FieldByIndex(field.index).Tag.Get("jsonschema")
+		if field.keepsNull {
+			property.Extra = map[string]any{"x-cronoq-null-differs": true}
+		}
 		object.Properties[field.name] = property
 		object.PropertyOrder = append(object.PropertyOrder, field.name)
 		if !field.omitEmpty && !field.omitZero && !isBehindPointer(of, field.index) {

@@ -15,6 +15,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from cronoq import App
+from cronoq._codec.schemas import schema_of
 from cronoq._codegen import WRITERS, KindSchemas, generate
 
 STRING = {"type": "string"}
@@ -49,8 +51,31 @@ def test_null_and_absent_stay_apart_where_the_default_is_not_null(load):
     for made, limit in ((query(), 10), (query(limit=None), None), (query(limit=3), 3)):
         assert Query.model_validate_json(msgspec.json.encode(made)) == Query(limit=limit)
     kinds = [KindSchemas("p", "job", "", Query.model_json_schema())]
-    assert "Limit **int64" in generate(kinds, "go").source
+    assert 'Limit **int64 `json:"limit,omitzero" cronoq:"keepnull"`' in generate(kinds, "go").source
     assert "limit: Option<Option<i64>>" in generate(kinds, "rust").source
+
+
+def test_null_is_sent_where_the_schema_does_not_show_the_default(load):
+    """Neither a factory's value nor a parameter's default string is declared."""
+
+    class Model(pydantic.BaseModel):
+        to: str | None = pydantic.Field(default_factory=lambda: "all")
+        note: str | None = None
+
+    class Struct(msgspec.Struct):
+        to: Literal["all", None] = msgspec.field(default_factory=lambda: "all")
+        note: str | None = None
+
+    @App().task
+    def mail(to: str | None = "all", note: str | None = None) -> None: ...
+
+    for payload in (
+        load(schema_of(Model)).Model,
+        load(schema_of(Struct)).Struct,
+        load(mail.declaration().payload_schema).MailArguments,
+    ):
+        assert msgspec.to_builtins(payload()) == {}
+        assert msgspec.to_builtins(payload(to=None, note=None)) == {"to": None}
 
 
 def test_a_tag_with_a_default_still_tells_members_apart(load):

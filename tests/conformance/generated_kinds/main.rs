@@ -147,6 +147,10 @@ async fn main() -> anyhow::Result<()> {
         return Ok(worker.run_forever().await?);
     };
     let client = Client::new(ClientOptions { endpoint, ..Default::default() })?;
+    for text in ["{}", r#"{"limit":null}"#, r#"{"limit":3}"#] {
+        let read: awkward_kinds::Limited = serde_json::from_str(text)?;
+        assert_eq!(serde_json::to_string(&read)?, text);
+    }
     ship!(client, python_kinds);
     ship!(client, go_kinds);
     ship!(client, typescript_kinds);

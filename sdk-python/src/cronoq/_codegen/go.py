@@ -120,7 +120,9 @@ class GoWriter(Writer):
             rows += [[line] for line in _comment(field.description)]
             option = ",omitzero" if not field.is_required else "," * (field.key == "-")
             own = scope.take(_exported(field.key, "field"))
-            rows.append([own, self._field_type(field, of), f'`json:"{field.key}{option}"`'])
+            found = self._field_type(field, of)
+            nulls = ' cronoq:"keepnull"' if found.startswith("**") else ""
+            rows.append([own, found, f'`json:"{field.key}{option}"{nulls}`'])
         body = ["struct {", *_aligned(rows), "}"] if rows else ["struct{}"]
         return "\n".join([*_documented(name, of.description), f"type {name} {body[0]}", *body[1:]])
 

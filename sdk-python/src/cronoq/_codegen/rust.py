@@ -50,6 +50,15 @@ _ALLOWED = """\
 #![allow(clippy::enum_variant_names, clippy::large_enum_variant)]
 #![allow(clippy::pedantic, clippy::type_complexity)]
 #![allow(clippy::upper_case_acronyms)]"""
+_PRESENT = """\
+/// Reads null as `Some(None)`; serde would take it for a missing field.
+fn present<'de, D, T>(from: D) -> Result<Option<T>, D::Error>
+where
+    D: serde::Deserializer<'de>,
+    T: Deserialize<'de>,
+{
+    T::deserialize(from).map(Some)
+}"""
 
 
 class RustWriter(Writer):
@@ -122,6 +131,9 @@ class RustWriter(Writer):
             body += [*_comment(field.description, "    "), *_renamed(own, field.key)]
             if not field.is_required:
                 body.append('    #[serde(default, skip_serializing_if = "Option::is_none")]')
+            if field.null_differs:
+                self._imports.add("present")
+                body.append('    #[serde(deserialize_with = "present")]')
             body.append(f"    pub {own}: {self._field_type(field, record)},")
         if not body:
             return [_DERIVE, f"pub struct {name} {{}}"]
@@ -166,6 +178,7 @@ class RustWriter(Writer):
         blocks = [f"// {HEADER}", _ALLOWED]
         blocks += ["use std::collections::BTreeMap;"] if "BTreeMap" in self._imports else []
         blocks += ["use serde::{Deserialize, Serialize};"] if kinds else []
+        blocks += [_PRESENT] if "present" in self._imports else []
         return "\n\n".join([*blocks, *kinds, *self._declarations]) + "\n"
 
 

@@ -41,7 +41,8 @@ PARTS_MAX = 1000
 _SAFE = 2**53
 _WIDTH = re.compile(r"(u?)int(8|16|32|64|128)")
 _SCALARS = {"null": Scalar.NULL, "boolean": Scalar.BOOLEAN, "number": Scalar.NUMBER}
-_NOT_THE_TYPE = ("$defs", "definitions", "$schema", "$id", "default", "description")
+_NULL_DIFFERS = "x-cronoq-null-differs"
+_NOT_THE_TYPE = ("$defs", "definitions", "$schema", "$id", "default", "description", _NULL_DIFFERS)
 _DEFAULT_SHOWN_MAX = 40
 
 Schema = dict[str, Any]
@@ -335,7 +336,8 @@ class _Reader:
             has_default = not is_required and notes.get("default") is not None
             if has_default and len(shown := json.dumps(notes["default"])) <= _DEFAULT_SHOWN_MAX:
                 description = f"{description} Default: {shown}.".lstrip()
-            null_differs = has_default and isinstance(found, Nullable)
+            is_marked = not is_required and notes.get(_NULL_DIFFERS) is True
+            null_differs = (has_default or is_marked) and isinstance(found, Nullable)
             record.fields.append(Field(key, found, is_required, description, null_differs))
 
     def _array(self, schema: Schema, at: _At) -> Type:
