@@ -12,7 +12,7 @@ import msgspec
 import pydantic
 import pytest
 
-from cronoq import NO_PAYLOAD, App, Attempt, Kind, RetryPolicy, TaskSpec
+from cronoq import NO_PAYLOAD, App, Attempt, Kind, RetryPolicy, TaskSpec, Worker
 from cronoq._codec.schemas import schema_of, schemas_of
 
 TIME = {"type": "string", "format": "date-time"}
@@ -191,3 +191,11 @@ async def test_a_worker_of_an_app_declares_the_functions_of_its_pool(server, poo
         await worker.wait_ready()
     assert [one.name for one in stream.register.declarations] == declared
     assert json.loads(stream.register.declarations[0].payload_schema)["x-cronoq-arguments"]
+
+
+def test_a_kind_refuses_a_handler_that_needs_more_than_the_payload():
+    """Other handlers may take the attempt; this one would dead-letter every task."""
+    kind, worker = Kind[int, int]("square"), Worker()
+    with pytest.raises(TypeError, match="current_attempt"):
+        kind.handle(worker, lambda number, attempt: number * attempt.number)
+    kind.handle(worker, int)  # It has no signature.

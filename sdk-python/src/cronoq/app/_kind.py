@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import inspect
 import typing
 from collections.abc import Awaitable, Callable
 from typing import Any, Generic, Protocol, Self, TypeVar, Unpack
@@ -119,8 +120,19 @@ class Kind(Generic[In, Out]):
         The function gets the payload; `current_attempt()` returns its attempt.
 
         Raises:
+            TypeError: The function cannot be called with the payload alone.
             ValueError: The kind has a handler already.
         """
+        try:
+            # A decorator may supply the other arguments of what it wraps.
+            inspect.signature(function, follow_wrapped=False).bind(None)
+        except ValueError:
+            pass  # Some builtins have no signature.
+        except TypeError as error:
+            raise TypeError(
+                f"the handler of kind {self.name!r} gets only the payload ({error}); "
+                "cronoq.current_attempt() returns its attempt"
+            ) from None
         definition = Definition(self.pool, self.declaration)
         worker._handle_typed(self.name, function, self._types[0], definition)
 
