@@ -116,6 +116,18 @@ def test_types_are_shared_only_if_they_are_equal(language):
     assert generate(reversed(kinds), language).source == source
 
 
+@pytest.mark.parametrize("language", ["go", "rust"])
+def test_the_name_of_an_enum_value_does_not_depend_on_its_position(language):
+    """Otherwise a caller's constant for A+ would mean A- after the handler reorders them."""
+
+    def names(values: list[str]) -> set[str]:
+        source = generate([KindSchemas("p", "job", "", {"enum": values})], language).source
+        return set(source.replace(")]\n", ")]").splitlines())
+
+    values = ["A+", "A-", "name", "-name", "<", ">", "男", "女", "m", "M"]
+    assert names(values) == names(values[::-1])
+
+
 def test_a_name_in_two_pools_belongs_to_neither():
     """Otherwise a new kind in staging could take over the calls to production."""
     source = generate([KindSchemas(pool, "mail") for pool in ("prod", "dev")], "python").source

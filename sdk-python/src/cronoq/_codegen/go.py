@@ -20,7 +20,7 @@ from .model import (
     Union,
     reachable,
 )
-from .text import Scope, fixed_escape, pascal, quoted, word_set, words, wrapped
+from .text import Scope, fixed_escape, pascal, quoted, value_labels, word_set, words, wrapped
 from .writer import HEADER, Writer, about
 
 SDK = "github.com/cronoq/cronoq/sdk-go"
@@ -139,13 +139,20 @@ class GoWriter(Writer):
         return f"*{found}"
 
     def _enumeration(self, name: str, of: Enumeration) -> str:
-        rows = []
-        for value in of.values:
-            label = str(value) if of.is_text or value >= 0 else f"minus {-value}"
-            constant = self._scope.take(
+        if of.is_text:
+            labels = value_labels(of.values)
+        else:
+            labels = {value: str(value).replace("-", "minus ") for value in of.values}
+        constants = {
+            value: self._scope.take(
                 _exported(f"{name} {label if words(label) else 'value'}", "type")
             )
-            rows.append([constant, name, f"= {_string(value) if of.is_text else value}"])
+            for value, label in labels.items()
+        }
+        rows = [
+            [constants[value], name, f"= {_string(value) if of.is_text else value}"]
+            for value in of.values
+        ]
         return "\n".join(
             [
                 *_documented(name, of.description),

@@ -21,7 +21,7 @@ from .model import (
     parts,
     reachable,
 )
-from .text import Scope, braced_escape, pascal, quoted, snake, word_set, wrapped
+from .text import Scope, braced_escape, pascal, quoted, snake, value_labels, word_set, wrapped
 from .writer import HEADER, Writer, about
 
 # rustfmt breaks attributes, chains and tuples before a line is full.
@@ -112,9 +112,10 @@ class RustWriter(Writer):
         scope, body = Scope({"Self"}), []
         if isinstance(of, Enumeration):
             head = [_DERIVE_COPY]
+            labels = value_labels(of.values)
+            variants = {value: scope.take(pascal(labels[value], "value")) for value in labels}
             for value in of.values:
-                variant = scope.take(pascal(value, "value"))
-                body += [*_renamed(variant, value), f"    {variant},"]
+                body += [*_renamed(variants[value], value), f"    {variants[value]},"]
         else:
             head = [_DERIVE, "#[serde(untagged)]"]
             # A float would take integers too, and a record would take a list of its fields.

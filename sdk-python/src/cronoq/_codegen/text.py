@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import textwrap
 import unicodedata
+from collections import Counter
 from collections.abc import Callable, Iterable
 
 _WORD = re.compile(r"[A-Z]+[0-9]*(?![a-z])|[A-Z]?[a-z]+[0-9]*|[0-9]+")
@@ -94,3 +95,20 @@ def summary(description: str) -> str:
 def wrapped(text: str, width: int = 72) -> list[str]:
     """The lines of a comment."""
     return textwrap.wrap(text, width, break_long_words=False, break_on_hyphens=False)
+
+
+def value_labels(values: list[str]) -> dict[str, str]:
+    """The text to name each value of an enum after, in the order in which they take names.
+
+    Values such as `A+` and `A-` spell out their signs. Numbered by position, their names would
+    swap meanings when the handler reorders them, and callers would still compile.
+    """
+    uses = Counter(pascal(value, "value") for value in values)
+    return {
+        value: value if uses[pascal(value, "value")] == 1 else _spelled_out(value)
+        for value in sorted(values)
+    }
+
+
+def _spelled_out(text: str) -> str:
+    return re.sub(r"[^a-zA-Z0-9]", lambda sign: f" {unicodedata.name(sign[0], '').lower()} ", text)
