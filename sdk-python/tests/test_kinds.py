@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import enum
+import functools
+import inspect
 import json
+import sys
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Annotated, Any
@@ -199,3 +202,24 @@ def test_a_kind_refuses_a_handler_that_needs_more_than_the_payload():
     with pytest.raises(TypeError, match="current_attempt"):
         kind.handle(worker, lambda number, attempt: number * attempt.number)
     kind.handle(worker, int)  # It has no signature.
+
+
+def test_a_kind_accepts_a_handler_whose_signature_is_not_its_own():
+    """A decorator may supply an argument and still advertise it."""
+
+    def scale(number, factor): ...
+
+    injected = functools.wraps(scale)(lambda number: scale(number, 2))
+    injected.__signature__ = inspect.signature(scale)
+    Kind[int, int]("scale").handle(Worker(), injected)
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated at once")
+def test_registering_does_not_evaluate_annotations():
+    """Their types may be defined further down."""
+    module = {"__name__": __name__}
+    exec(compile("def bill(order: Later): ...", "shop", "exec", dont_inherit=True), module)
+    task = App().task(module["bill"])
+    Kind[int, None]("bill").handle(Worker(), module["bill"])
+    module["Later"] = int
+    assert task.declaration().payload_schema["properties"] == {"order": {"type": "integer"}}

@@ -41,7 +41,7 @@ from cronoq._codec.schemas import Schema, schemas_of, with_definitions
 from cronoq._codec.text_bytes import check_text_kept, marks_text
 from cronoq.attempt import Attempt
 from cronoq.errors import PayloadError
-from cronoq.worker._handlers import type_hints
+from cronoq.worker._handlers import signature_of, type_hints
 
 # Null is how some SDKs send a task without arguments.
 _PARTS = dict[str, msgspec.Raw] | None
@@ -74,7 +74,7 @@ class Arguments:
         """
         self._function = function
         self._kind = kind
-        whole = inspect.signature(function)
+        whole = signature_of(function)
         if "self" in whole.parameters:
             raise TypeError(f"task {kind!r}: a method cannot be a task; use a function")
         self._whole = whole

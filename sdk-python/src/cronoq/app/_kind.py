@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import inspect
 import typing
 from collections.abc import Awaitable, Callable
 from typing import Any, Generic, Protocol, Self, TypeVar, Unpack
@@ -16,6 +15,7 @@ from cronoq.spec import NO_PAYLOAD, TaskCall, TaskSpec
 from cronoq.transport._convert import enum_values
 from cronoq.worker import Worker
 from cronoq.worker._declarations import Definition
+from cronoq.worker._handlers import signature_of
 
 from ._blocking import BlockingApp
 from ._handles import AppHandle, BlockingHandle
@@ -123,16 +123,11 @@ class Kind(Generic[In, Out]):
             TypeError: The function cannot be called with the payload alone.
             ValueError: The kind has a handler already.
         """
-        try:
-            # A decorator may supply the other arguments of what it wraps.
-            inspect.signature(function, follow_wrapped=False).bind(None)
-        except ValueError:
-            pass  # Some builtins have no signature.
-        except TypeError as error:
+        if not _takes_one_argument(function):
             raise TypeError(
-                f"the handler of kind {self.name!r} gets only the payload ({error}); "
+                f"the handler of kind {self.name!r} must be callable with the payload alone; "
                 "cronoq.current_attempt() returns its attempt"
-            ) from None
+            )
         definition = Definition(self.pool, self.declaration)
         worker._handle_typed(self.name, function, self._types[0], definition)
 
@@ -146,3 +141,19 @@ class Kind(Generic[In, Out]):
             payload_schema=schema_of(payload_type),
             result_schema=schema_of(result_type),
         )
+
+
+def _takes_one_argument(function: Callable[..., Any]) -> bool:
+    """False only if such a call is sure to fail."""
+    # A decorator may supply arguments of what it wraps, whose signature it may also advertise.
+    if hasattr(function, "__signature__"):
+        return True
+    try:
+        signature = signature_of(function, follow_wrapped=False)
+    except (TypeError, ValueError):
+        return callable(function)  # Some builtins have no signature.
+    try:
+        signature.bind(None)
+    except TypeError:
+        return False
+    return True

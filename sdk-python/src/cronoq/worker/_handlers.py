@@ -13,6 +13,7 @@ import contextlib
 import inspect
 import logging
 import operator
+import sys
 import typing
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -266,6 +267,16 @@ def _read_signature(function: AnyHandler) -> tuple[tuple[str, ...], Any]:
     if roles.count("payload") > 1 or roles.count("attempt") > 1:
         raise TypeError(f"handler {name}: takes at most the attempt and one payload")
     return tuple(roles), payload_type
+
+
+def signature_of(function: AnyHandler, *, follow_wrapped: bool = True) -> inspect.Signature:
+    """Returns a signature, even if its annotations name types that are not defined yet."""
+    options: dict[str, Any] = {}
+    if sys.version_info >= (3, 14):
+        import annotationlib
+
+        options["annotation_format"] = annotationlib.Format.FORWARDREF
+    return inspect.signature(function, follow_wrapped=follow_wrapped, **options)
 
 
 def type_hints(function: AnyHandler, name: str) -> dict[str, Any]:
