@@ -1,6 +1,7 @@
 package cronoq
 
 import (
+	"encoding/json"
 	"reflect"
 	"strings"
 	"testing"
@@ -33,10 +34,32 @@ func TestATaggedFieldTellsNullFromMissing(t *testing.T) {
 	}
 }
 
+// These are what the generator writes for a field of any type, and for a union.
+func TestUntypedFieldsKeepNull(t *testing.T) {
+	for _, codec := range []Codec{JSONCodec{}, MsgpackCodec{}} {
+		for _, want := range []map[string]any{{}, {"any": nil, "raw": nil}, {"any": "a", "raw": "b"}} {
+			var held struct {
+				Any **any           `json:"any,omitzero" cronoq:"keepnull"`
+				Raw json.RawMessage `json:"raw,omitzero"`
+			}
+			var got map[string]any
+			for _, step := range [][2]any{{want, &held}, {&held, &got}} {
+				payload, contentType, err := codec.Encode(step[0])
+				if err = or(err, codec.Decode(payload, contentType, step[1])); err != nil {
+					t.Fatal(err)
+				}
+			}
+			if !reflect.DeepEqual(got, want) {
+				t.Errorf("%#v passed %v on as %v", codec, want, got)
+			}
+		}
+	}
+}
+
 // Definitions that are generated from a Go worker's declaration keep the three states.
 func TestATaggedFieldIsDeclared(t *testing.T) {
 	text, err := schemaText(reflect.TypeFor[keptNulls]())
-	if err != nil || strings.Count(*text, `"x-cronoq-null-differs":true`) != 1 {
+	if err != nil || strings.Contains(*text, `"limit":{"default"`) || !strings.Contains(*text, `"plain":{"default":null`) {
 		t.Error(*text, err)
 	}
 }

@@ -1,11 +1,13 @@
 package cronoq
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"math/big"
 	"reflect"
 	"regexp"
+	"slices"
 	"time"
 
 	"github.com/google/jsonschema-go/jsonschema"
@@ -114,7 +116,10 @@ func (b *schemaBuilder) composite(of reflect.Type) *jsonschema.Schema {
 
 func (b *schemaBuilder) object(of reflect.Type) *jsonschema.Schema {
 	object := &jsonschema.Schema{Type: "object", Properties: map[string]*jsonschema.Schema{}}
-	for _, field := range infoOf(of).jsonFields {
+	fields := infoOf(of).jsonFields
+	// Sorted, so that types of one name keep their numbers when the fields are reordered.
+	byName := func(one, other jsonField) int { return cmp.Compare(one.name, other.name) }
+	for _, field := range slices.SortedFunc(slices.Values(fields), byName) {
 		property := &jsonschema.Schema{Type: "string"}
 		if !field.isQuoted {
 			property = b.schema(field.of)
@@ -122,13 +127,15 @@ func (b *schemaBuilder) object(of reflect.Type) *jsonschema.Schema {
 			property = orNull(property)
 		}
 		property.Description = of.FieldByIndex(field.index).Tag.Get("jsonschema")
-		if field.keepsNull {
-			property.Extra = map[string]any{"x-cronoq-null-differs": true}
-		}
 		object.Properties[field.name] = property
+	}
+	for _, field := range fields {
 		object.PropertyOrder = append(object.PropertyOrder, field.name)
 		if !field.omitEmpty && !field.omitZero && !isBehindPointer(of, field.index) {
 			object.Required = append(object.Required, field.name)
+		} else if kind := field.of.Kind(); !field.keepsNull && (kind == reflect.Pointer || kind == reflect.Interface) {
+			// Null and a missing field are both nil, so generated types need not tell them apart.
+			object.Properties[field.name].Default = json.RawMessage("null")
 		}
 	}
 	return object

@@ -47,7 +47,7 @@ func TestSchema_DescribesWhatTheCodecWrites(t *testing.T) {
 			"at": {"type": "string", "format": "date-time"},
 			"speed": {"$ref": "#/$defs/speed"},
 			"label": {"type": "string", "contentEncoding": "base64"},
-			"inside": {"anyOf": [{"$ref": "#/$defs/parcel"}, {"type": "null"}]},
+			"inside": {"default": null, "anyOf": [{"$ref": "#/$defs/parcel"}, {"type": "null"}]},
 			"counts": {"type": "object", "additionalProperties": {"type": "string"}},
 			"quoted": {"type": "string"}, "address": {"type": "string"}, "raw": true,
 			"page": {"$ref": "#/$defs/pagedStamp"}},

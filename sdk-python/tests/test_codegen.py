@@ -16,7 +16,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cronoq import App
-from cronoq._codec.schemas import schema_of
+from cronoq._codec.schemas import schema_of, schemas_of
 from cronoq._codegen import WRITERS, KindSchemas, generate
 
 STRING = {"type": "string"}
@@ -78,6 +78,27 @@ def test_null_is_sent_where_the_schema_does_not_show_the_default(load):
         assert msgspec.to_builtins(payload(to=None, note=None)) == {"to": None}
 
 
+@pytest.mark.parametrize(
+    ("field", "is_sent"),
+    [
+        ({"anyOf": [STRING, {"type": "null"}]}, True),  # zod's nullish()
+        ({"anyOf": [record(a=STRING), record(b=STRING), {"type": "null"}]}, True),
+        ({"enum": ["a", 1, None]}, True),
+        ({"default": 5}, True),
+        ({"default": None}, False),
+        ({"type": ["string", "null"], "default": None, "x-cronoq-null-differs": True}, True),
+        ({"type": ["string", "null"], "x-cronoq-null-differs": False}, False),
+        (STRING, False),
+    ],
+)
+def test_null_is_left_out_only_where_that_means_the_same(load, field, is_sent):
+    """In an update, null clears a field and leaving it out keeps it."""
+    payload = load({"properties": {"to": field}}).JobPayload
+    assert msgspec.to_builtins(payload()) == {}
+    read = msgspec.convert({"to": None}, payload)
+    assert msgspec.to_builtins(read) == ({"to": None} if is_sent else {})
+
+
 def test_a_tag_with_a_default_still_tells_members_apart(load):
     """Such a tag is not required by pydantic's schema."""
 
@@ -126,6 +147,36 @@ def test_the_name_of_an_enum_value_does_not_depend_on_its_position(language):
 
     values = ["A+", "A-", "name", "-name", "<", ">", "男", "女", "m", "M"]
     assert names(values) == names(values[::-1])
+
+
+@pytest.mark.parametrize("language", ["python", "go", "rust"])
+@pytest.mark.parametrize(
+    "schema",
+    [
+        lambda keys: record(**dict.fromkeys(keys, STRING)),
+        lambda keys: record(**{key: record("Part", of={"const": key}) for key in keys}),
+        lambda keys: {"oneOf": [record(api={"const": "v1"}, op={"const": key}) for key in keys]},
+        lambda keys: {"oneOf": [record("Part", op={"const": key}) for key in keys]},
+        lambda keys: {"anyOf": [record(**{key: STRING}, other=STRING) for key in keys]},
+    ],
+    ids=["fields", "types", "tags", "titled members", "untagged members"],
+)
+def test_similar_names_do_not_depend_on_their_positions(language, schema):
+    """Otherwise a caller would count +1 as -1 after the handler reorders them."""
+
+    def declarations(keys: list[str]) -> set[frozenset[str]]:
+        source = generate([KindSchemas("p", "job", "", schema(keys))], language).source
+        blocks = source.replace(")]\n", ")]").split("\n\n")
+        return {frozenset(one.strip().splitlines()) for one in blocks if "= Kind[" not in one}
+
+    keys = ["+1", "-1", "id", "_id", "userId", "user_id", "user_id_2", "m", "M"]
+    assert declarations(keys) == declarations(keys[::-1])
+
+
+def test_parameter_types_of_one_name_are_not_numbered_by_position():
+    """The numbers become part of the generated names."""
+    hints = {key: msgspec.defstruct("Address", [(key, str)]) for key in ("home", "work")}
+    assert schemas_of(hints) == schemas_of(dict(reversed(hints.items())))
 
 
 def test_a_name_in_two_pools_belongs_to_neither():

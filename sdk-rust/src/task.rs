@@ -149,10 +149,51 @@ impl Schemas {
         T: Task<Output: schemars::JsonSchema> + schemars::JsonSchema,
     {
         let settings = schemars::generate::SchemaSettings::draft2020_12;
-        let payload = settings().for_deserialize().into_generator().into_root_schema_for::<T>();
-        let output =
-            settings().for_serialize().into_generator().into_root_schema_for::<T::Output>();
-        Self::new(Some(payload.to_value().to_string()), Some(output.to_value().to_string()))
+        let writer = || settings().for_serialize().into_generator();
+        let mut payload =
+            settings().for_deserialize().into_generator().into_root_schema_for::<T>().to_value();
+        state_null_defaults(&mut payload, writer().into_root_schema_for::<T>().as_value());
+        let output = writer().into_root_schema_for::<T::Output>();
+        Self::new(Some(payload.to_string()), Some(output.to_value().to_string()))
+    }
+}
+
+/// Leaves `"default": null` on just the fields that are known to read null as a missing field.
+///
+/// schemars describes `Option<Option<T>>` like `Option<T>`. But to tell null apart, a field needs
+/// `#[serde(default)]`, which shows as a default, unless `written` says that it may be skipped.
+#[cfg(feature = "schemars")]
+fn state_null_defaults(read: &mut serde_json::Value, written: &serde_json::Value) {
+    use serde_json::Value;
+
+    let lists = |names: &Value, name: &str| {
+        names.as_array().is_some_and(|names| names.iter().any(|one| one == name))
+    };
+    let required = read["required"].clone();
+    for (keyword, part) in read.as_object_mut().into_iter().flatten() {
+        match (keyword.as_str(), part) {
+            ("default" | "examples" | "const" | "enum", _) => {}
+            ("properties" | "$defs", Value::Object(named)) => {
+                for (name, inner) in named {
+                    state_null_defaults(inner, &written[keyword][name]);
+                    let is_optional = keyword == "properties" && !lists(&required, name);
+                    let Some(field) = inner.as_object_mut().filter(|_| is_optional) else {
+                        continue;
+                    };
+                    if field.get("default") == Some(&Value::Null) {
+                        field.remove("default");
+                    } else if lists(&written["required"], name) {
+                        field.entry("default").or_insert(Value::Null);
+                    }
+                }
+            }
+            (_, Value::Array(members)) => {
+                for (index, member) in members.iter_mut().enumerate() {
+                    state_null_defaults(member, &written[keyword][index]);
+                }
+            }
+            (_, inner) => state_null_defaults(inner, &written[keyword]),
+        }
     }
 }
 

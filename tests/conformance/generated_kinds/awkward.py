@@ -83,7 +83,7 @@ def kind(name: str, payload: Any = None, result: Any = None, pool: str = "shop")
 KINDS = [
     kind("names", NAMES, VALUES),
     kind("recursive", RECURSIVE, RECURSIVE),
-    kind("limited", {"properties": {"limit": {"type": ["integer", "null"], "default": 10}}}),
+    kind("limited", {"properties": {"limit": {"type": ["integer", "null"]}, "raw": {}}}),
     kind("delete", NULL, NULL),
     kind("delete", record("Option", other=STRING), pool='staging "2"'),
     kind("send-mail", STRING, {"type": "array", "items": TIME}),

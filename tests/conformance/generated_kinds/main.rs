@@ -91,6 +91,16 @@ macro_rules! task {
     };
 }
 
+#[derive(Deserialize, JsonSchema, Serialize)]
+struct Patch {
+    plain: Option<u8>,
+    #[serde(default)]
+    defaulted: Option<Option<u8>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    skipped: Option<Option<u8>>,
+}
+
+task!(Patch, "patch", ());
 task!(Order, "ship", Receipt);
 task!(Draw, "draw", Drawing);
 
@@ -147,10 +157,13 @@ async fn main() -> anyhow::Result<()> {
         return Ok(worker.run_forever().await?);
     };
     let client = Client::new(ClientOptions { endpoint, ..Default::default() })?;
-    for text in ["{}", r#"{"limit":null}"#, r#"{"limit":3}"#] {
+    for text in ["{}", r#"{"limit":null,"raw":null}"#, r#"{"limit":3}"#] {
         let read: awkward_kinds::Limited = serde_json::from_str(text)?;
         assert_eq!(serde_json::to_string(&read)?, text);
     }
+    let patch: serde_json::Value = serde_json::from_str(&Patch::schemas().payload.unwrap())?;
+    let has_default = |name| patch["properties"][name].get("default").is_some();
+    assert_eq!(["plain", "defaulted", "skipped"].map(has_default), [true, false, false]);
     ship!(client, python_kinds);
     ship!(client, go_kinds);
     ship!(client, typescript_kinds);

@@ -25,22 +25,7 @@ def schema_of(hint: Any) -> Schema | None:
 
 def with_definitions(schema: Schema, definitions: Mapping[str, Schema]) -> Schema:
     """Returns a schema together with the named types that it refers to."""
-    for part in (schema, *definitions.values()):
-        _mark_unstated_defaults(part, definitions)
     return {**schema, "$defs": dict(definitions)} if definitions else schema
-
-
-def _mark_unstated_defaults(record: Schema, definitions: Mapping[str, Schema]) -> None:
-    """Tells generated callers to send null where omitting it could give another value.
-
-    A default of None is always stated; that of a factory, or a parameter's string, is not.
-    """
-    for name, field in record.get("properties", {}).items():
-        if not isinstance(field, dict) or "default" in field or name in record.get("required", ()):
-            continue
-        target = definitions.get(field.get("$ref", "").removeprefix(_DEFS), field)
-        if {"type": "null"} in target.get("anyOf", ()) or None in target.get("enum", ()):
-            field["x-cronoq-null-differs"] = True
 
 
 def schemas_of(hints: Mapping[str, Any]) -> tuple[dict[str, Schema], dict[str, Schema]]:
@@ -49,7 +34,9 @@ def schemas_of(hints: Mapping[str, Any]) -> tuple[dict[str, Schema], dict[str, S
     A hint that its library cannot describe gets the empty schema, which allows any value.
     """
     definitions: dict[str, Schema] = {}
-    return {name: _add(hint, definitions) for name, hint in hints.items()}, definitions
+    # Sorted, so that types of one name keep their numbers when the hints are reordered.
+    schemas = {name: _add(hints[name], definitions) for name in sorted(hints)}
+    return {name: schemas[name] for name in hints}, definitions
 
 
 def _add(hint: Any, definitions: dict[str, Schema]) -> Schema:

@@ -20,7 +20,17 @@ from .model import (
     Union,
     reachable,
 )
-from .text import Scope, fixed_escape, pascal, quoted, value_labels, word_set, words, wrapped
+from .text import (
+    Scope,
+    field_labels,
+    fixed_escape,
+    pascal,
+    quoted,
+    value_labels,
+    word_set,
+    words,
+    wrapped,
+)
 from .writer import HEADER, Writer, about
 
 SDK = "github.com/cronoq/cronoq/sdk-go"
@@ -116,18 +126,21 @@ class GoWriter(Writer):
             return self._enumeration(name, of)
         assert isinstance(of, Record)
         scope, rows = Scope(), []
+        labels = field_labels([field.key for field in of.fields])
+        names = {key: scope.take(_exported(label, "field")) for key, label in labels.items()}
         for field in of.fields:
             rows += [[line] for line in _comment(field.description)]
             option = ",omitzero" if not field.is_required else "," * (field.key == "-")
-            own = scope.take(_exported(field.key, "field"))
             found = self._field_type(field, of)
             nulls = ' cronoq:"keepnull"' if found.startswith("**") else ""
-            rows.append([own, found, f'`json:"{field.key}{option}"{nulls}`'])
+            rows.append([names[field.key], found, f'`json:"{field.key}{option}"{nulls}`'])
         body = ["struct {", *_aligned(rows), "}"] if rows else ["struct{}"]
         return "\n".join([*_documented(name, of.description), f"type {name} {body[0]}", *body[1:]])
 
     def _field_type(self, field: Field, owner: Record) -> str:
         found = self._type(field.type)
+        if found == "any" and field.null_differs:
+            return "**any"
         if found in _INCLUDES_NULL:
             return found
         if field.null_differs:

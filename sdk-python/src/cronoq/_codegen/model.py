@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import itertools
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias
@@ -91,11 +92,13 @@ class Named:
         place: Where it was first found, for warnings.
         names: The names that it may take, the best first.
         description: The schema's.
+        rank: Of types that want one name, the lowest gets it. It counts up as they are read.
     """
 
     place: str
     names: list[str]
     description: str
+    rank: int = field(init=False, default_factory=itertools.count().__next__)
 
 
 @dataclass(eq=False)
@@ -119,7 +122,7 @@ class Field:
         type: Its type.
         is_required: Whether it must be present.
         description: The schema's, followed by the default.
-        null_differs: Whether null is allowed and means something else than leaving it out.
+        null_differs: Whether null is allowed and may mean something else than leaving it out.
     """
 
     key: str

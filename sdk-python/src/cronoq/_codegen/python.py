@@ -20,7 +20,7 @@ from .model import (
     Type,
     Union,
 )
-from .text import Scope, best_quote, fixed_escape, quoted, snake, wrapped
+from .text import best_quote, fixed_escape, quoted, snake, snake_names, wrapped
 from .writer import HEADER, Writer, about
 
 _WIDTH = 79
@@ -114,11 +114,11 @@ class PythonWriter(Writer):
         head = f"class {name}({', '.join(options)}):"
         if len(head) > _WIDTH:
             head = _stable(_exploded(f"class {name}(", options, "):"))
-        scope, fields = Scope(_NOT_FIELDS | {"l"}, "_"), []
+        names = snake_names([field.key for field in record.fields], _NOT_FIELDS | {"l"})
+        fields = []
         for field in record.fields:
             if field.key != record.tag:
-                wanted = snake(field.key)
-                fields.append(_stable(self._field(scope.take(wanted, f"{wanted}_"), field)))
+                fields.append(_stable(self._field(names[field.key], field)))
                 fields += _docstring(field.description, "    ")
         docstring = _docstring(record.description, "    ")
         body = [*docstring, "", *fields] if docstring and fields else docstring or fields
@@ -126,11 +126,10 @@ class PythonWriter(Writer):
 
     def _field(self, name: str, field: Field) -> str:
         hint, default = self._type(field.type), ""
-        if field.null_differs and hint != "Any":
-            hint, default = (
-                f"{hint.removesuffix(' | None')} | msgspec.UnsetType | None",
-                "msgspec.UNSET",
-            )
+        if field.null_differs:
+            default = "msgspec.UNSET"
+            if hint != "Any":
+                hint = f"{hint.removesuffix(' | None')} | msgspec.UnsetType | None"
         elif not field.is_required:
             hint, default = _or_none(hint), "None"
         if name != field.key:

@@ -12,6 +12,7 @@ from .model import (
     Integer,
     ListOf,
     MapOf,
+    Named,
     Nullable,
     Record,
     Scalar,
@@ -21,7 +22,7 @@ from .model import (
     parts,
     reachable,
 )
-from .text import Scope, braced_escape, pascal, quoted, snake, value_labels, word_set, wrapped
+from .text import Scope, braced_escape, pascal, quoted, snake_names, value_labels, word_set, wrapped
 from .writer import HEADER, Writer, about
 
 # rustfmt breaks attributes, chains and tuples before a line is full.
@@ -118,17 +119,18 @@ class RustWriter(Writer):
                 body += [*_renamed(variants[value], value), f"    {variants[value]},"]
         else:
             head = [_DERIVE, "#[serde(untagged)]"]
+            names = _variants(of, scope)
             # A float would take integers too, and a record would take a list of its fields.
             for member in sorted(
                 of.members, key=lambda one: (isinstance(one, Record), one is Scalar.NUMBER)
             ):
-                body.append(f"    {scope.take(_variant(member))}({self._type(member)}),")
+                body.append(f"    {names[member]}({self._type(member)}),")
         return _item(of.description, [*head, f"pub enum {name} {{", *body, "}"])
 
     def _struct(self, name: str, record: Record) -> list[str]:
-        scope, body = Scope(_KEYWORDS, "_"), []
+        names, body = snake_names([field.key for field in record.fields], _KEYWORDS), []
         for field in record.fields:
-            own = scope.take(snake(field.key), f"{snake(field.key)}_")
+            own = names[field.key]
             body += [*_comment(field.description, "    "), *_renamed(own, field.key)]
             if not field.is_required:
                 body.append('    #[serde(default, skip_serializing_if = "Option::is_none")]')
@@ -147,7 +149,8 @@ class RustWriter(Writer):
             found = f"Box<{found}>"
         if held is not field.type or not field.is_required:
             found = f"Option<{found}>"
-        return f"Option<{found}>" if field.null_differs else found
+        # Raw JSON has a null of its own.
+        return f"Option<{found}>" if field.null_differs and held is not field.type else found
 
     def _kind_name(self, label: str) -> str:
         name = pascal(label, "kind")
@@ -196,10 +199,19 @@ def _held_by_value(of: Type) -> list[Type]:
     return [] if isinstance(of, ListOf | MapOf) else parts(of)
 
 
+def _variants(union: Union, scope: Scope) -> dict[Type, str]:
+    tags: dict[Type, str] = {
+        one: one.constants()[one.tag] for one in union.records if one.tag is not None
+    }
+    labels = value_labels(list(tags.values()))
+    return {
+        one: scope.take(pascal(labels[tags[one]], "value") if one in tags else _variant(one))
+        for one in sorted(union.members, key=lambda one: one.rank if isinstance(one, Named) else -1)
+    }
+
+
 def _variant(member: Type) -> str:
     match member:
-        case Record(tag=str(tag)):
-            return pascal(member.constants()[tag], "value")
         case Record() | Enumeration():
             return member.names[0]
         case Scalar():

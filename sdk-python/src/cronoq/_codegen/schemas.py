@@ -31,7 +31,7 @@ from .model import (
     Unsupported,
     parts,
 )
-from .text import pascal, summary
+from .text import Scope, field_labels, pascal, summary, value_labels
 
 DEPTH_MAX = 48
 """Levels of arrays, maps, unions and references between two records."""
@@ -102,6 +102,8 @@ class _Reader:
 
     A record's fields are read after everything around it. So a reference that is met while it is
     being read is a cycle without a record, which no generated type can express.
+
+    Fields and a union's members are read in a sorted order, so no name depends on a position.
     """
 
     def __init__(self, root: Any, prefix: str, shared: dict[str, Type]) -> None:
@@ -255,12 +257,14 @@ class _Reader:
         others = [one for one in schemas if not _is_null(one)]
         members: list[Type] = []
         has_null = len(others) < len(schemas)
-        for number, one in enumerate(others, 1):
+        by_index = {}
+        for index, name in _member_names(others).items():
             if len(others) == 1:
                 inner = at.again(at.title or _text(schema, "title"), _text(schema, "description"))
             else:
-                inner = at.item("", _member_name(one) or str(number))
-            member = self._type(one, inner)
+                inner = at.item("", name)
+            by_index[index] = self._type(others[index], inner)
+        for _, member in sorted(by_index.items()):
             if isinstance(member, Nullable):
                 has_null, member = True, member.item
             has_null |= member is Scalar.NULL
@@ -325,9 +329,11 @@ class _Reader:
 
     def _read_fields(self, record: Record, schema: Schema) -> None:
         required = {key for key in _list(schema, "required") if isinstance(key, str)}
-        for key, one in _dict(schema, "properties").items():
+        properties, fields = _dict(schema, "properties"), {}
+        for key, label in field_labels(list(properties)).items():
+            one = properties[key]
             notes = one if isinstance(one, dict) else {}
-            at = _At(f"{record.place}.{key}", record.names[0] + pascal(key))
+            at = _At(f"{record.place}.{key}", record.names[0] + pascal(label))
             # pydantic gives the tags of all of a union's members one title.
             found = self._type({"const": notes["const"]} if "const" in notes else one, at)
             description = summary(_text(notes, "description"))
@@ -336,9 +342,9 @@ class _Reader:
             has_default = not is_required and notes.get("default") is not None
             if has_default and len(shown := json.dumps(notes["default"])) <= _DEFAULT_SHOWN_MAX:
                 description = f"{description} Default: {shown}.".lstrip()
-            is_marked = not is_required and notes.get(_NULL_DIFFERS) is True
-            null_differs = (has_default or is_marked) and isinstance(found, Nullable)
-            record.fields.append(Field(key, found, is_required, description, null_differs))
+            null_differs = not is_required and _null_differs(found, notes)
+            fields[key] = Field(key, found, is_required, description, null_differs)
+        record.fields += (fields[key] for key in properties)
 
     def _array(self, schema: Schema, at: _At) -> Type:
         items = schema.get("items", True)
@@ -354,6 +360,14 @@ class _Reader:
         if item == Integer(8, is_signed=False, is_safe=True) and "maxItems" not in schema:
             return Scalar.BYTES
         return ListOf(item)
+
+
+def _null_differs(of: Type, notes: Schema) -> bool:
+    """Whether an optional field's null must be kept: yes, unless the schema says otherwise."""
+    if not isinstance(of, Nullable | Unsupported) and of is not Scalar.ANY:
+        return False
+    defaults_to_null = "default" in notes and notes["default"] is None
+    return bool(notes.get(_NULL_DIFFERS, not defaults_to_null))
 
 
 def _find_tag(union: Union) -> None:
@@ -397,13 +411,27 @@ def _map_values(schema: Schema) -> list[Any]:
     return [*_dict(schema, "patternProperties").values(), *([further] if further else [])]
 
 
-def _member_name(schema: Any) -> str:
-    """What a union's member is called after: its tag, or its only property."""
-    properties = _dict(schema, "properties") if isinstance(schema, dict) else {}
-    for one in properties.values():
-        if isinstance(one, dict) and _text(one, "const"):
-            return pascal(one["const"])
-    return pascal(next(iter(properties))) if len(properties) == 1 else ""
+def _member_names(schemas: list[Any]) -> dict[int, str]:
+    """What a union's members are called after, by index: a tag, the only property, or a number."""
+    members = [_dict(one, "properties") if isinstance(one, dict) else {} for one in schemas]
+    uses = Counter(text for properties in members for text in _constant_texts(properties))
+    texts = []
+    for properties in members:
+        choices = _constant_texts(properties) or (list(properties) if len(properties) == 1 else [])
+        texts.append(min(choices, key=uses.__getitem__, default=""))
+    order = sorted(
+        range(len(schemas)), key=lambda n: (texts[n], sorted(members[n]), _canonical(schemas[n]))
+    )
+    labels, scope = value_labels(texts), Scope()
+    return {
+        index: scope.take(pascal(labels[texts[index]]) if texts[index] else str(number))
+        for number, index in enumerate(order, 1)
+    }
+
+
+def _constant_texts(properties: Schema) -> list[str]:
+    schemas = (properties[key] for key in sorted(properties))
+    return [one["const"] for one in schemas if isinstance(one, dict) and _text(one, "const")]
 
 
 def _is_null(schema: Any) -> bool:

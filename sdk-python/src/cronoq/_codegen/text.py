@@ -106,8 +106,20 @@ def value_labels(values: list[str]) -> dict[str, str]:
     uses = Counter(pascal(value, "value") for value in values)
     return {
         value: value if uses[pascal(value, "value")] == 1 else _spelled_out(value)
-        for value in sorted(values)
+        for value in sorted(values, key=lambda value: (uses[pascal(value, "value")] > 1, value))
     }
+
+
+def field_labels(keys: list[str]) -> dict[str, str]:
+    """Like `value_labels`, but a key that is a name as it stands, such as `user_id`, keeps it."""
+    plain = {key: key for key in sorted(keys) if key == snake(key)}
+    return plain | {key: label for key, label in value_labels(keys).items() if key not in plain}
+
+
+def snake_names(keys: list[str], reserved: Iterable[str]) -> dict[str, str]:
+    """The name of each field of a record, in snake case."""
+    scope, labels = Scope(reserved, "_"), field_labels(keys)
+    return {key: scope.take(snake(label), f"{snake(label)}_") for key, label in labels.items()}
 
 
 def _spelled_out(text: str) -> str:
