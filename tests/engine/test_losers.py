@@ -99,6 +99,27 @@ def test_reopened_first_never_makes_a_loser_of_a_subtask_that_has_succeeded(repa
         assert dict(answer.details)["cause"] == "several_winners"
 
 
+@pytest.mark.parametrize("read", ["cancelled", "running", "without its output"])
+def test_reopened_first_does_not_overlook_a_success(read):
+    """EN-237: the timer would win, since the redrive has read no output of the subtask."""
+    world = Trees()
+    world.task = world.add(spec())
+    late = events.WaitSpec("late", limit_at=world.wall + SECOND)
+    (courier,) = world.waits(world.task, subtask("courier"), late, first="race")
+    world.force(world.task)
+    world.handler_returns(courier)
+    world.advance(SECOND)
+    redrives = {"cancelled": world.redrive_event(None)}
+    world.redrive(task=courier)
+    redrives["running"] = world.redrive_event(None)
+    world.end(courier, b"done")
+    redrives["without its output"] = world.redrive_event(None)
+    redrives[read].histories.outputs.clear()
+    cause = dict(world.ask(redrives[read]).details)["cause"]
+
+    assert cause == ("subtask_gone" if read == "without its output" else "changed")
+
+
 @pytest.mark.parametrize("is_nested", [False, True])
 @pytest.mark.parametrize("how", ["lost", "interrupted", "loses now", "forgotten", "undone", "runs"])
 async def test_redrive_names_the_skipped_compensation_of_a_subtask_that_it_leaves(how, is_nested):

@@ -214,13 +214,26 @@ def _plan_tree(
                 return plan
             return Refusal(plan.reason, f"subtask {stored.task_id}: {plan.message}", plan.details)
         plans.append(plan)
-        for wait in plan.waits:
+        for wait in (*plan.waits, *_doubtful_losers(unit.state, plan, histories)):
             subtask = _ended_subtask(unit.state, wait, histories) if wait.subtask else None
             if isinstance(subtask, Refusal):
                 return subtask
             if subtask is not None:
                 queue.append(subtask)
     return plans
+
+
+def _doubtful_losers(state: State, plan: _Plan, histories: Histories) -> list[JournalEntry]:
+    """The losers of a reopened `first` that may have succeeded; `_ended_subtask` refuses each."""
+    contending = {wait.subtask for wait in plan.waits}
+    return [
+        entry
+        for entry in plan.repair.reopened
+        if entry.subtask not in contending
+        and entry.subtask not in state.tasks.live
+        and (stored := histories.subtasks.get(entry.subtask)) is not None
+        and (_has_succeeded(stored) or _has_ended_since(state, stored))
+    ]
 
 
 def _ended_subtask(
