@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from cronoq_server.engine import events
-from cronoq_server.engine.model import SECOND, BulkAction, Rewind, Status, TaskFilter
+from cronoq_server.engine.model import SECOND, BulkAction, ErrorReason, Rewind, Status, TaskFilter
 from cronoq_server.engine.tasks import readiness
 from cronoq_server.runtime.histories import HistoryLoader
 from tests.engine.harness import spec
@@ -99,16 +99,44 @@ def test_reopened_first_never_makes_a_loser_of_a_subtask_that_has_succeeded(repa
         assert dict(answer.details)["cause"] == "several_winners"
 
 
-@pytest.mark.parametrize("read", ["cancelled", "running", "without its output"])
-def test_reopened_first_does_not_overlook_a_success(read):
-    """EN-237: the timer would win, since the redrive has read no output of the subtask."""
-    world = Trees()
+def expired_race(**settings):
+    """A world whose task was cancelled in a race with a timer that has passed, and the subtask."""
+    world = Trees(**settings)
     world.task = world.add(spec())
     late = events.WaitSpec("late", limit_at=world.wall + SECOND)
     (courier,) = world.waits(world.task, subtask("courier"), late, first="race")
     world.force(world.task)
     world.handler_returns(courier)
     world.advance(SECOND)
+    return world, courier
+
+
+def test_reopened_first_warns_of_a_loser_that_is_gone():
+    """It may have succeeded, but a refusal would also block every pruned, cancelled one."""
+    world, courier = expired_race()
+    event = world.redrive_event(None)
+    del event.histories.subtasks[courier]
+    (warning,) = world.ask(event).warnings
+
+    assert str(courier) in warning
+
+
+@pytest.mark.parametrize("of_starter", [False, True])
+def test_redrive_that_was_overtaken_is_refused_after_the_record_has_left_memory(of_starter):
+    """It would run a succeeded task again, or make a loser of it."""
+    world, courier = expired_race(finished_max=0)
+    overtaken = world.redrive_event(None, task=world.task if of_starter else courier)
+    world.redrive(task=courier)
+    world.end(courier, b"done")
+    world.advance(1)
+
+    assert world.ask(overtaken).reason == ErrorReason.NOT_TERMINAL
+
+
+@pytest.mark.parametrize("read", ["cancelled", "running", "without its output"])
+def test_reopened_first_does_not_overlook_a_success(read):
+    """EN-237: the timer would win, since the redrive has read no output of the subtask."""
+    world, courier = expired_race()
     redrives = {"cancelled": world.redrive_event(None)}
     world.redrive(task=courier)
     redrives["running"] = world.redrive_event(None)

@@ -58,7 +58,7 @@ def weigh_shared(state: State) -> int:
         + _SCHEDULE * len(state.schedules.by_name)
         + state.kinds.weight
         + _PAUSE * len(state.capacity.paused_kinds)
-        + ENTRY * (len(state.schedules.live) + len(state.tasks.deleted))
+        + ENTRY * (len(state.schedules.live) + len(state.tasks.deleted) + len(state.tasks.redriven))
         + 2 * ENTRY * len(state.memory.held.tasks)
     )
 

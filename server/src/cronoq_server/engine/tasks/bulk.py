@@ -122,7 +122,7 @@ def _delete_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
         if change is None or task_id in state.tasks.live or task_id in state.tasks.deleted:
             continue
         ended = state.tasks.finished.get(task_id)
-        if ended is not None and is_outdated(change, ended):
+        if is_outdated(state, change):
             continue  # redriven and ended again since the look-up
         if not passes(stored.spec, change.status, wanted, change.message, change.at):
             continue

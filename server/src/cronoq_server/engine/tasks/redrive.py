@@ -15,7 +15,7 @@ import msgspec
 from cronoq_server.engine.changes.tried import note_tried, take_late
 from cronoq_server.engine.core.lifecycle import Cause
 from cronoq_server.engine.core.policies import effective_retry
-from cronoq_server.engine.core.records import Finished, Task
+from cronoq_server.engine.core.records import Task
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.dependencies.linking import key_arrived
@@ -138,6 +138,7 @@ def redrive_stored(
         return plans
     repair, journal = plans[0].repair, plans[0].end.journal
     left_behind = list(left_behind_warnings(stored.task_id, _left_behind(plans), histories))
+    left_behind += _unknown_loser_warnings(unit.state, plans, histories)
     warnings = (
         "" if lineage is None else lineage.warning,
         "" if lineage is None else out_of_turn_warning(unit.state, stored, lineage),
@@ -175,6 +176,20 @@ def _left_behind(plans: list[_Plan]) -> list[int]:
     reopened = {wait.subtask for plan in plans for wait in plan.waits}
     entries = (entry for plan in plans for entry in (*plan.repair.kept, *plan.repair.forgotten))
     return [subtask for subtask in unsuccessful(entries) if subtask not in reopened]
+
+
+def _unknown_loser_warnings(state: State, plans: list[_Plan], histories: Histories) -> list[str]:
+    """A subtask that is gone and still contends has refused the redrive, so these all lose."""
+    return [
+        f"subtask {entry.subtask} loses {entry.first!r}, but was pruned or deleted; "
+        "if a redrive of its own had made it succeed, undo its work yourself"
+        for plan in plans
+        for entry in plan.repair.reopened
+        if entry.subtask
+        and entry.subtask not in histories.subtasks
+        and entry.subtask not in histories.outputs
+        and entry.subtask not in state.tasks.live
+    ]
 
 
 def _overwrite_warning(state: State, stored: StoredTask) -> str:
@@ -251,7 +266,8 @@ def _ended_subtask(
     if task_id in histories.outputs:
         return None
     if stored is None or task_id in state.tasks.deleted or _has_succeeded(stored):
-        message = f"{name} was pruned or deleted; a redrive from that entry starts a new one"
+        entry = f"entry {wait.first!r}" if wait.first else "that entry"
+        message = f"{name} was pruned or deleted; a redrive from {entry} starts a new one"
         return not_redrivable(task_id, "subtask_gone", message)
     return stored
 
@@ -260,8 +276,7 @@ def _has_ended_since(state: State, stored: StoredTask) -> bool:
     """Whether a task that is not live has ended, or ended again, since it was read."""
     if stored.change is None or stored.change.status < FIRST_TERMINAL:
         return True
-    ended = state.tasks.finished.get(stored.task_id)
-    return ended is not None and not _has_succeeded(stored) and is_outdated(stored.change, ended)
+    return not _has_succeeded(stored) and is_outdated(state, stored.change)
 
 
 def _has_succeeded(stored: StoredTask) -> bool:
@@ -318,8 +333,7 @@ def _refusal(state: State, stored: StoredTask, end: StatusChanged) -> Refusal | 
         return not_redrivable(stored.task_id, "superseded", message)
     if not state.capacity.has_pool(spec.pool):
         return Refusal(ErrorReason.POOL_UNKNOWN, f"pool: there is no pool {spec.pool!r} any more")
-    ended = state.tasks.finished.get(stored.task_id)
-    if ended is not None and is_outdated(end, ended):
+    if is_outdated(state, end):
         return Refusal(
             ErrorReason.NOT_TERMINAL, f"task {stored.task_id} was redriven and has ended since"
         )
@@ -399,6 +413,7 @@ def _adopt(unit: UnitOfWork, stored: StoredTask, end: StatusChanged) -> Task:
     )
     derive_instants(task)
     state.adopt(task)
+    state.tasks.note_redriven(task)
     apply_overrides(state, task, end.journal)
     drop_past(task, unit.now.wall)
     if task.id in state.trees.branches:
@@ -407,8 +422,11 @@ def _adopt(unit: UnitOfWork, stored: StoredTask, end: StatusChanged) -> Task:
     return task
 
 
-def is_outdated(change: StatusChanged, ended: Finished) -> bool:
+def is_outdated(state: State, change: StatusChanged) -> bool:
     """Whether a task was redriven and has ended again since this change was looked up."""
+    ended = state.tasks.finished.get(change.task_id)
+    if ended is None:
+        return change.put_back < state.tasks.redriven.get(change.task_id, 0)
     if change.journal is not None and change.at != ended.finished_at:
         return True  # its journal has grown, even without an attempt
     return (ended.status, ended.attempt) != (change.status, change.attempt)

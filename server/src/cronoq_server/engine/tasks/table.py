@@ -12,7 +12,7 @@ from cronoq_server.engine.model import Instant, TaskRef
 from cronoq_server.engine.tasks.index import IdIndex
 
 DELETED_MAX = 50_000
-"""Deleted tasks remembered: more than can be deleted while a look-up is under way."""
+"""Deletions remembered, and as many redrives: more than happen while a look-up is under way."""
 
 
 class Tasks:
@@ -23,6 +23,7 @@ class Tasks:
         finished: Compact records, until their retention is over.
         keys: The id of the task that has each key.
         deleted: Tasks deleted lately, for events whose look-ups came before.
+        redriven: Likewise, the `put_back` of each task that was redriven lately.
     """
 
     def __init__(self) -> None:
@@ -30,12 +31,14 @@ class Tasks:
         self._finished: dict[int, Finished] = {}
         self._keys: dict[str, int] = {}
         self._deleted: OrderedDict[int, None] = OrderedDict()
+        self._redriven: OrderedDict[int, int] = OrderedDict()
         self._retention: deque[tuple[Instant, int]] = deque()
         self._index = IdIndex(self._live)
         self.live: Final[Mapping[int, Task]] = self._live
         self.finished: Final[Mapping[int, Finished]] = self._finished
         self.keys: Final[Mapping[str, int]] = self._keys
         self.deleted: Final[Mapping[int, None]] = self._deleted
+        self.redriven: Final[Mapping[int, int]] = self._redriven
 
     def resolve(self, target: TaskRef, scope: Scope) -> Task | Finished | None:
         """The task, live or finished, if the caller may know of it."""
@@ -116,6 +119,13 @@ class Tasks:
         self._deleted[task_id] = None
         if len(self._deleted) > DELETED_MAX:
             self._deleted.popitem(last=False)
+
+    def note_redriven(self, task: Task) -> None:
+        """Notes a redrive, which outdates the rows that were read before it."""
+        self._redriven[task.id] = task.put_back
+        self._redriven.move_to_end(task.id)
+        if len(self._redriven) > DELETED_MAX:
+            self._redriven.popitem(last=False)
 
     def close(self) -> None:
         """Drops all tasks."""

@@ -187,7 +187,8 @@ def _is_outdated(state: State, stored: StoredTask) -> bool:
         return True
     if task is None:
         ended = state.tasks.finished.get(stored.task_id)
-        is_same_end = ended is None or ended.finished_at == change.at
+        is_same_run = change.put_back >= state.tasks.redriven.get(stored.task_id, 0)
+        is_same_end = is_same_run if ended is None else ended.finished_at == change.at
         return change.status < FIRST_TERMINAL or not is_same_end
     journal = state.steps.journals.get(task.id)
     if journal is None or change.journal is None or change.put_back != task.put_back:
