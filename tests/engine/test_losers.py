@@ -9,6 +9,7 @@ from cronoq_server.engine import events
 from cronoq_server.engine.model import SECOND, BulkAction, ErrorReason, Rewind, Status, TaskFilter
 from cronoq_server.engine.tasks import readiness
 from cronoq_server.runtime.histories import HistoryLoader
+from cronoq_server.stores.codec import quarantined
 from tests.engine.harness import spec
 from tests.engine.journals import receive, sleep, subtask
 from tests.engine.trees import Trees
@@ -131,6 +132,18 @@ def test_redrive_that_was_overtaken_is_refused_after_the_record_has_left_memory(
     world.advance(1)
 
     assert world.ask(overtaken).reason == ErrorReason.NOT_TERMINAL
+
+
+def test_bulk_delete_takes_a_redriven_task_whose_end_is_damaged():
+    """The store's stand-in for that end names no redrive."""
+    world, courier = expired_race(finished_max=0)
+    world.redrive(task=courier)
+    world.end(courier, b"done")
+    world.advance(1)
+    damaged = replace(world.ledger.stored(courier), change=quarantined(courier, world.wall))
+    page = events.Bulk(world.call(), TaskFilter(), BulkAction.DELETE, 10, found=(damaged,))
+
+    assert world.ask(page).changed == 1
 
 
 @pytest.mark.parametrize("read", ["cancelled", "running", "without its output"])

@@ -34,7 +34,10 @@ def warnings_after(event: Bulk, done: Redriven) -> Iterator[str]:
     if skipped_warning(done.forgotten):
         yield "some compensations that never ran are forgotten; a task's own dry run names them"
     if done.may_leave_work:
-        yield "some subtasks may be left with skipped compensations; see a task's own dry run"
+        yield (
+            "some subtasks may be left with skipped compensations or an unknown end; "
+            "see a task's own dry run"
+        )
     if event.rewind is None and done.dropped_signals:
         yield "some signals are dropped; if one had an id, send it again with a new one"
     if done.repeats_failure:

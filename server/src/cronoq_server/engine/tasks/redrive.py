@@ -426,7 +426,8 @@ def is_outdated(state: State, change: StatusChanged) -> bool:
     """Whether a task was redriven and has ended again since this change was looked up."""
     ended = state.tasks.finished.get(change.task_id)
     if ended is None:
-        return change.put_back < state.tasks.redriven.get(change.task_id, 0)
+        is_readable = change.attempts_max > 0  # the stand-in for a damaged row has no `put_back`
+        return is_readable and change.put_back < state.tasks.redriven.get(change.task_id, 0)
     if change.journal is not None and change.at != ended.finished_at:
         return True  # its journal has grown, even without an attempt
     return (ended.status, ended.attempt) != (change.status, change.attempt)
