@@ -130,7 +130,7 @@ WORDS = {
     "pools.retry.max_attempts": "attempts in total",
     "pools.retry.initial_backoff_s": "backoff after the first attempt",
     "pools.retry.multiplier": "growth of the backoff per attempt",
-    "pools.retry.max_backoff_s": "longest backoff",
+    "pools.retry.max_backoff_s": "longest backoff; if not given, 60 or a longer initial backoff",
     "pools.retry.jitter": "randomize the delay between zero and the backoff",
     "resources.name": "name of the resource",
     "resources.kind": "`semaphore` limits how many at once, `token_bucket` how many per second",

@@ -411,6 +411,19 @@ def test_failed_attempt_is_tried_again_after_its_backoff() -> None:
     assert history[0].worker == "worker-1"
 
 
+@pytest.mark.parametrize(
+    ("own_max_s", "pool_max_s", "expected_s"),
+    [(0, 0, 300), (0, 10, 300), (0, 900, 900), (20, 900, 20)],
+)
+def test_only_its_own_cap_cuts_an_initial_backoff(
+    own_max_s: int, pool_max_s: int, expected_s: int
+) -> None:
+    """EN-44: an inherited cap is raised to it."""
+    own = RetryPolicy(initial_backoff=300 * SECOND, max_backoff=own_max_s * SECOND)
+    pool = RetryPolicy(max_backoff=pool_max_s * SECOND)
+    assert policies.effective_retry(own, pool).max_backoff == expected_s * SECOND
+
+
 def test_numbers_left_at_zero_come_from_the_pool_then_the_default() -> None:
     """EN-44: field by field; jitter is the task's own word."""
     pool = RetryPolicy(max_attempts=7, initial_backoff=5 * SECOND, jitter=False)

@@ -235,6 +235,12 @@ RETRY = RetryPolicy(7, 3, jitter=False)
         ({"tags": (("a", "1"),)}, {"tags": (("b", "2"),)}, {}),
         ({"labels": (("a", "1"),), "priority": 1}, {}, {"labels": (("a", "1"),), "priority": 1}),
         ({"retry": RETRY}, {}, {"retry": RETRY}),
+        ({"retry": RETRY}, {"retry": RetryPolicy(2, 9)}, {}),
+        (
+            {"retry": RetryPolicy(max_backoff=5)},
+            {"retry": RetryPolicy(2, 9)},
+            {"retry": RetryPolicy(2, 9, max_backoff=9)},
+        ),
         (
             {"retry": RETRY},
             {"retry": RetryPolicy(1, inherit_jitter=True)},

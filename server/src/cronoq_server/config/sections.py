@@ -190,8 +190,13 @@ class RetryConfig:
     max_attempts: int = rules.entry(rules.whole(1, 4_294_967_295), 3)
     initial_backoff_s: float = rules.entry(rules.seconds(above_zero=True), 1.0)
     multiplier: float = rules.entry(rules.number(0, 1e6, above=True), 2.0)
-    max_backoff_s: float = rules.entry(rules.seconds(above_zero=True), 60.0)
+    max_backoff_s: float | None = rules.entry(rules.seconds(above_zero=True), None)
     jitter: bool = rules.entry(rules.boolean, True)
+
+    def __post_init__(self) -> None:
+        """Defaults to a cap that does not cut the initial backoff."""
+        if self.max_backoff_s is None:
+            object.__setattr__(self, "max_backoff_s", max(60.0, self.initial_backoff_s))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

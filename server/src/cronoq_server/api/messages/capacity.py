@@ -49,7 +49,7 @@ def pool_settings(pool: PoolConfig) -> PoolSettings:
             max_attempts=pool.retry.max_attempts,
             initial_backoff=nanoseconds(pool.retry.initial_backoff_s),
             multiplier=pool.retry.multiplier,
-            max_backoff=nanoseconds(pool.retry.max_backoff_s),
+            max_backoff=nanoseconds(pool.retry.max_backoff_s or 0),
             jitter=pool.retry.jitter,
         ),
         default_duration=nanoseconds(pool.default_duration_s),

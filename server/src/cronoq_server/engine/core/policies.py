@@ -28,15 +28,21 @@ def effective_retry(task: RetryPolicy | None, pool: RetryPolicy) -> RetryPolicy:
     """Fills a policy's zeros from the pool's, then from the default."""
     if task is None:
         task = pool
+    inherited_max = pool.max_backoff or DEFAULT_RETRY.max_backoff
     return RetryPolicy(
         max_attempts=task.max_attempts or pool.max_attempts or DEFAULT_RETRY.max_attempts,
         initial_backoff=(
             task.initial_backoff or pool.initial_backoff or DEFAULT_RETRY.initial_backoff
         ),
         multiplier=task.multiplier or pool.multiplier or DEFAULT_RETRY.multiplier,
-        max_backoff=task.max_backoff or pool.max_backoff or DEFAULT_RETRY.max_backoff,
+        max_backoff=max_backoff_of(task, inherited_max),
         jitter=pool.jitter if task.inherit_jitter else task.jitter,
     )
+
+
+def max_backoff_of(own: RetryPolicy, inherited: Duration) -> Duration:
+    """A policy's cap, or 0 if unset. An inherited one never cuts its own initial backoff."""
+    return own.max_backoff or (inherited and max(inherited, own.initial_backoff))
 
 
 def backoff(policy: RetryPolicy, attempt: int, rng: Random) -> Duration:

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from cronoq_server.engine.core.policies import max_backoff_of
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.effects import DefaultLeftOut
 from cronoq_server.engine.model import RetryPolicy, TaskSpec
@@ -122,7 +123,7 @@ def _retry(own: RetryPolicy | None, declared: RetryPolicy) -> RetryPolicy:
         max_attempts=own.max_attempts or declared.max_attempts,
         initial_backoff=own.initial_backoff or declared.initial_backoff,
         multiplier=own.multiplier or declared.multiplier,
-        max_backoff=own.max_backoff or declared.max_backoff,
+        max_backoff=max_backoff_of(own, declared.max_backoff),
         jitter=on_jitter.jitter,
         inherit_jitter=on_jitter.inherit_jitter,
     )
