@@ -80,3 +80,17 @@ def test_a_parent_that_only_the_store_knows_is_not_deleted(by_key: bool) -> None
     assert_parents(world, [parent])
     world.cancel(child)
     assert delete(world, target) == DONE
+
+
+def test_a_parent_that_is_named_by_id_and_key_takes_one_place() -> None:
+    """Also if only the store knows that both mean the same task."""
+    for names in permutations(("id", "old", "late", "other")):
+        world = World(AWAITING, finished_max=0)
+        old = world.add(spec(key="old"))
+        world.complete(session := world.join(kinds=("work",)))
+        other = world.add(spec(key="other"))
+        world.add(spec("join", dependencies=after(*(old if n == "id" else n for n in names))))
+        ids = {"id": old, "old": old, "other": other, "late": world.add(spec(key="late"))}
+        world.complete(session)
+        world.complete(session)
+        assert_parents(world, list(dict.fromkeys(ids[name] for name in names)))

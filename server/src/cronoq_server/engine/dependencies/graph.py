@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain
 from typing import Final, TypeAlias
 
 from cronoq_server.engine.core.records import CHILDREN_SHOWN, Task
-from cronoq_server.engine.model import Status
+from cronoq_server.engine.model import Status, TaskRef
 
 Edge: TypeAlias = tuple[Task, int]
 """A waiting child, and the `EdgeCondition` that its parent's end must satisfy."""
@@ -36,6 +36,7 @@ class Graph:
         self._awaited: dict[str, dict[int, list[Edge]]] = {}
         self._awaiting: dict[int, int] = {}
         self._parents: dict[int, tuple[int, ...]] = {}
+        self._order: dict[int, list[TaskRef]] = {}
         self._pinned: dict[int, int] = {}
         self._expired: dict[int, None] = {}
         self._child_ids: dict[int, list[int]] = {}
@@ -65,17 +66,32 @@ class Graph:
         """Counts down an edge that `take_awaiting` returned."""
         self._awaiting[child.id] -= 1
         if not self._awaiting[child.id]:
-            del self._awaiting[child.id]
+            del self._awaiting[child.id], self._order[child.id]
+
+    def keep_order(self, child: int, parents: Iterable[TaskRef]) -> None:
+        """Notes where the keys that a child awaits stand among the ids of its other parents."""
+        self._order[child] = list(parents)
+
+    def pin_awaited(self, child: int, key: str, parent: int) -> None:
+        """Adds a parent in the place of its key; one that is named twice keeps the earlier one."""
+        order = self._order[child]
+        if key not in order:
+            return
+        order[order.index(key)] = parent
+        if parent in self._parents[child]:
+            del order[order.index(parent, order.index(parent) + 1)]
+        else:
+            self.pin(child, (parent,))
+        self._parents[child] = tuple(one for one in order if isinstance(one, int))
 
     def take_awaiting(self, key: str) -> list[Edge]:
         """Removes and returns the edges that await a key."""
         waiting = self._awaited.pop(key, None)
         return [] if waiting is None else [edge for edges in waiting.values() for edge in edges]
 
-    def pin(self, child: int, parents: Sequence[int], at: int | None = None) -> None:
-        """Adds to the parents of a live child, at that position or else at the end."""
-        old = self._parents.get(child, ())
-        self._parents[child] = (*old, *parents) if at is None else (*old[:at], *parents, *old[at:])
+    def pin(self, child: int, parents: Sequence[int]) -> None:
+        """Adds to the parents of a live child."""
+        self._parents[child] = (*self._parents.get(child, ()), *parents)
         for parent in parents:
             self._pinned[parent] = self._pinned.get(parent, 0) + 1
             self.show_child(parent, child)
@@ -91,6 +107,7 @@ class Graph:
 
     def _stop_awaiting(self, child: Task) -> None:
         self._awaiting.pop(child.id, None)
+        self._order.pop(child.id, None)
         for edge in child.spec.dependencies:
             if isinstance(edge.target, str) and edge.target in self._awaited:
                 self._awaited[edge.target].pop(child.id, None)

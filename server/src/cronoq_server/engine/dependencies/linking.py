@@ -4,19 +4,20 @@ from __future__ import annotations
 
 from cronoq_server.engine.core.lifecycle import Cause
 from cronoq_server.engine.core.records import Task, TimerKind
-from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.dependencies.planning import PlannedTask
 from cronoq_server.engine.dependencies.resolution import edge_holds, pin_parents, skip_message
 from cronoq_server.engine.effects import ParentForgotten
-from cronoq_server.engine.model import FIRST_TERMINAL, Status, TaskRef
+from cronoq_server.engine.model import FIRST_TERMINAL, Status
 from cronoq_server.engine.tasks.ending import finish
 
 
 def link(unit: UnitOfWork, task: Task, planned: PlannedTask, created: dict[int, Task]) -> None:
     """Registers a task with the parents it waits for."""
     state = unit.state
-    parents = dict.fromkeys(one if one > 0 else created[-one - 1].id for one in planned.parents)
+    parents = dict.fromkeys(
+        one if isinstance(one, str) or one > 0 else created[-one - 1].id for one in planned.parents
+    )
     for edge in planned.edges:
         if edge.parent == 0:
             state.graph.await_key(edge.key, task, edge.condition)
@@ -26,8 +27,9 @@ def link(unit: UnitOfWork, task: Task, planned: PlannedTask, created: dict[int, 
     task.unmet = len(planned.edges)
     if planned.forgotten_parent and not planned.unsatisfiable_reason:
         unit.effects.append(ParentForgotten(task.spec.kind, planned.forgotten_parent))
-    pin_parents(state, task, tuple(parents))
+    pin_parents(state, task, tuple(one for one in parents if isinstance(one, int)))
     if task.id in state.graph.awaiting:
+        state.graph.keep_order(task.id, parents)
         until = state.capacity.pools[task.spec.pool].settings.await_unknown_dependencies
         state.timers.mono.arm(unit.now.mono + until, TimerKind.AWAIT, task)
 
@@ -38,11 +40,10 @@ def key_arrived(unit: UnitOfWork, parent: Task) -> None:
     for child, condition in state.graph.take_awaiting(parent.spec.key):
         if child.status != Status.BLOCKED:
             continue  # it ended with one of the others
+        state.graph.pin_awaited(child.id, parent.spec.key, parent.id)
         state.graph.count_down_awaiting(child)
         if child.id not in state.graph.awaiting:
             state.timers.mono.disarmed()
-        if parent.id not in state.graph.parents[child.id]:
-            state.graph.pin(child.id, (parent.id,), _position(state, child, parent.spec.key))
         if parent.status < FIRST_TERMINAL:
             state.graph.add_edge(parent.id, child, condition)
         elif edge_holds(condition, parent.status):
@@ -52,17 +53,3 @@ def key_arrived(unit: UnitOfWork, parent: Task) -> None:
         else:
             why = skip_message(parent.id, condition, parent.status)
             finish(unit, child, Cause.PARENT_IMPOSSIBLE, why)
-
-
-def _position(state: State, child: Task, key: str) -> int:
-    """How many of the parents that a child has so far come before the one with this key."""
-    before: set[TaskRef] = set()
-    for edge in child.spec.dependencies:
-        target = edge.target
-        if target == key:
-            break
-        if isinstance(target, int):
-            before.add(target)
-        elif child.id not in state.graph.awaited.get(target, ()):
-            before.add(state.tasks.keys.get(target, target))
-    return len(before)

@@ -34,8 +34,8 @@ class PlannedTask(msgspec.Struct, gc=False, eq=False):
     index: int
     spec: TaskSpec
     edges: list[OpenEdge]
-    parents: list[int]
-    """In the order of its dependencies, without awaited ones; numbered as `OpenEdge.parent`."""
+    parents: list[TaskRef]
+    """In the order of its dependencies: awaited keys, and others numbered as `OpenEdge.parent`."""
     unsatisfiable_reason: str = ""
     is_not_taken: bool = False
     """Whether it follows an `on_failure` branch that was not taken, as far as the store tells."""
@@ -146,6 +146,7 @@ def _unknown_parent(
         and state.capacity.pools[spec.pool].settings.await_unknown_dependencies
     ):
         planned.edges.append(OpenEdge(0, condition, target))
+        planned.parents.append(target)
         return None
     return _no_parent(target)
 

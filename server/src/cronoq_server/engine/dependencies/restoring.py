@@ -43,6 +43,7 @@ def restore_edges(
     state = unit.state
     came = task.put_back or task.id
     parents: dict[TaskRef, None] = {}
+    awaited: set[TaskRef] = set()
     unsatisfiable_reason: str | None = None
     for edge in task.spec.dependencies:
         target, condition = edge.target, edge.condition
@@ -51,8 +52,8 @@ def restore_edges(
             if change is None and _still_awaits(unit, task):
                 state.graph.await_key(str(target), task, condition)
                 task.unmet += 1
-            else:
-                parents[target] = None
+                awaited.add(target)
+            parents[target] = None
             continue
         if parent > came and _came_too_late(unit, parent, task):
             parents[target] = None
@@ -68,6 +69,10 @@ def restore_edges(
             unsatisfiable_reason = unsatisfiable_reason or skip_message(
                 parent, condition, ended.status
             )
+    if awaited:
+        order = (one if isinstance(one, int) or one in awaited else 0 for one in parents)
+        state.graph.keep_order(task.id, order)
+        parents = {one: None for one in parents if one not in awaited}
     pin_parents(state, task, _ids(parents))
     if change is None and not task.unmet and unsatisfiable_reason is None:
         ahead = _ahead(state, task, redrive_ids)
