@@ -345,6 +345,8 @@ def resource_row(one: ResourceInfo) -> tuple[Any, ...]:
     """A resource as a row of a table."""
     if one.kind == "semaphore":
         use, size = f"{one.held} held", str(one.permits)
+        if not (one.permits or one.overridden):  # a configured size is at least 1
+            size = "not configured"
     else:
         use, size = f"{one.tokens:.1f} tokens left", f"{one.rate:g}/s, burst {one.burst}"
         if one.per_value and ":" not in one.name:

@@ -227,6 +227,13 @@ def of_resources(resources: Iterable[admin_pb2.Resource]) -> Iterator[Item]:
     for one in resources:
         if not one.waiting or (one.per_value and ":" not in one.name):  # that row only has sums
             continue
+        if one.kind == "semaphore" and not (one.permits or one.overridden):  # no valid setting
+            title = f"Resource {one.name} is not in the configuration"
+            detail = "Its tasks cannot start. Configure or declare it again, or cancel them."
+            yield _critical(
+                Condition.RESOURCE_USED_UP, title, detail, count=one.waiting, name=one.name
+            )
+            continue
         if one.kind == "semaphore":
             is_used_up = one.held >= one.permits
             detail = f"{one.held} of {one.permits} permits are held."

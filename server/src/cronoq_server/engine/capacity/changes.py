@@ -15,6 +15,7 @@ from itertools import takewhile
 import msgspec
 
 from cronoq_server.engine.capacity.adding import add_pool
+from cronoq_server.engine.capacity.placeholders import replace_placeholders
 from cronoq_server.engine.capacity.table import largest_size, resource_rules
 from cronoq_server.engine.core.records import Pool
 from cronoq_server.engine.core.state import State
@@ -162,6 +163,7 @@ def apply_resources(unit: UnitOfWork, *, keeps_resizes: bool) -> None:
     capacity = unit.state.capacity
     before = dict(capacity.configured)
     capacity.set_configured(_base_rules(unit.state))
+    replace_placeholders(unit)
     for name, rules in capacity.configured.items():
         known, resized = capacity.resources.configured(name), capacity.overrides.get(name)
         if known is None:

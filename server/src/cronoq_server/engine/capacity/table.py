@@ -30,6 +30,7 @@ class Capacity:
         configured: The rules of each resource as the configuration has them.
         overrides: Resizes made at run time, by resource or value.
         orphans: Resources that tasks use and the configuration lacks.
+        placeholders: Those of them whose rules this leader has never known.
         bucket_levels: The token buckets whose levels are stored.
         declared_pools: What applications have declared, whether or not it is in effect.
         declared_resources: Likewise.
@@ -42,6 +43,7 @@ class Capacity:
         self._pools = {pool.name: Pool(pool, leases(pool.lease_ttl)) for pool in settings.pools}
         self._configured = {each.name: resource_rules(each) for each in settings.resources}
         self._overrides: dict[str, ResourceResized] = {}
+        self._placeholders: dict[str, None] = {}
         self._orphans: dict[str, None] = {}
         self._dormant_pauses: set[str] = set()
         self._dormant_resizes: dict[str, ResourceResized] = {}
@@ -53,6 +55,7 @@ class Capacity:
         self.configured: Final[Mapping[str, ResourceRules]] = self._configured
         self.overrides: Final[Mapping[str, ResourceResized]] = self._overrides
         self.orphans: Final[Mapping[str, None]] = self._orphans
+        self.placeholders: Final[Mapping[str, None]] = self._placeholders
         self.declared_pools: Final[Mapping[str, PoolSettings]] = self._declared_pools
         self.declared_resources: Final[Mapping[str, ResourceSettings]] = self._declared_resources
         self.paused_kinds: Final[Mapping[tuple[str, str], None]] = self._paused_kinds
@@ -140,8 +143,14 @@ class Capacity:
             self._create(PoolSettings(spec.pool)).configured = False
         for name, _ in spec.resources:
             if self.resources.rules_of(name) is None:
-                self._orphans[name] = None
+                self._orphans[name] = self._placeholders[name] = None
                 self.resources.add(ResourceRules(name, 0))
+
+    def replace_placeholder(self, name: str, rules: ResourceRules) -> None:
+        """Lets a name that no demand refers to fall under its configured rules."""
+        del self._orphans[name], self._placeholders[name]
+        self.resources.remove(name)
+        self.add_resource(rules)
 
     def set_configured(self, rules: Iterable[ResourceRules]) -> None:
         """Takes the resources of a reloaded configuration; those that it lacks become orphans."""

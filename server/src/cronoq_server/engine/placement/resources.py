@@ -158,6 +158,10 @@ class Resources:
         if not rules.per_value:
             self._open_account(rules.name, rules, None)
 
+    def remove(self, name: str) -> None:
+        """Removes a resource that has no values, and that no demand refers to."""
+        del self._rules[name], self._accounts[name]
+
     @property
     def mono(self) -> int:
         """The latest monotonic instant passed to `advance`."""
