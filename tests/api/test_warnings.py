@@ -279,17 +279,22 @@ async def test_a_redrive_warns_that_the_outcome_of_a_parent_is_gone(client):
 
 @pytest.mark.parametrize(
     ("overlap", "sequence", "warns"),
-    [(Overlap.SKIP, "", True), (Overlap.SKIP, "sync", False), (Overlap.ALLOW, "", False)],
+    [
+        (Overlap.SKIP, "old", True),
+        (Overlap.SKIP, "sync", False),
+        (Overlap.SKIP, "", False),
+        (Overlap.ALLOW, "old", False),
+    ],
 )
 async def test_a_redrive_warns_that_occurrences_may_overlap(client, overlap, sequence, warns):
-    """That of a single task does so only while another one is live."""
-    template = TaskSpec("sync", sequence=sequence)
-    await client.put_schedule(
-        ScheduleSpec(name="sync", every=86400, overlap=overlap, template=template)
-    )
-    first, second = [await client.trigger_schedule("sync") for _ in range(2)]
-    await client.cancel(first)
-    await client.cancel(second)
+    """Only if neither the schedule nor a common sequence keeps them apart."""
+    tasks = []
+    for name in (sequence, "sync"):
+        template = TaskSpec("sync", sequence=name)
+        await client.put_schedule(
+            ScheduleSpec(name="sync", every=86400, overlap=overlap, template=template)
+        )
+        tasks.append(await client.trigger_schedule("sync"))
+    await client.cancel(tasks[0])
     assert ("overlap" in await bulk_warnings(client, "sync")) == warns
-    assert not (await client.redrive(first)).warnings
-    assert bool((await client.redrive(second)).warnings) == warns
+    assert bool((await client.redrive(tasks[0])).warnings) == warns

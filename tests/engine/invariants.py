@@ -11,6 +11,7 @@ from cronoq_server.engine.memory.table import Memory
 from cronoq_server.engine.model import PENDING, Outcome, Status
 from cronoq_server.engine.mutations import Hold
 from cronoq_server.engine.placement.waiting import OUT, STARTED
+from cronoq_server.engine.schedules.redriven import occurrence_before
 from cronoq_server.engine.sequences.nesting import is_member
 from cronoq_server.engine.sequences.table import Claim
 from cronoq_server.engine.sequences.undoing import awaited_turn
@@ -287,6 +288,8 @@ def _is_suspended(state: State, task: Task) -> bool:
 
 def has_turn(state: State, task: Task) -> bool:
     """Whether nothing that will wake a task keeps it from starting."""
+    if occurrence_before(state, task):
+        return False
     if state.steps.is_dormant(task.id):
         assert state.steps.subtasks[task.id][0].id in state.trees.deferred
         return False

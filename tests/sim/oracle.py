@@ -390,6 +390,7 @@ class Occurrences:
                 name = _schedule_of(history.rows[task_id].spec)
                 if name:
                     self._is_in_line(name, task_id)
+                    self._has_waited(name, change)
         self._specs = {name: stored.spec for name, stored in history.schedules.items()}
 
     def _overlap(self, name: str) -> int:
@@ -421,6 +422,16 @@ class Occurrences:
                     continue  # redriven by hand, maybe later in this very batch
                 self._known.broken(self.invariant, f"{name}: {row.task_id} beside live {other}")
 
+    def _has_waited(self, name: str, change: StatusChanged) -> None:
+        """EN-118: a redriven occurrence starts after all that were live at its redrive."""
+        history, task_id = self._known.history, change.task_id
+        if self._overlap(name) in (0, Overlap.ALLOW) or history.rows[task_id].spec.sequence:
+            return
+        for other in history.occurrences[name] if change.put_back else ():
+            last = history.changes.get(other)
+            if other in history.live and max(other, last.put_back if last else 0) < change.put_back:
+                self._known.broken(self.invariant, f"{name}: redriven {task_id} passes {other}")
+
     def _is_in_line(self, name: str, task_id: int) -> None:
         history = self._known.history
         if self._overlap(name) not in (Overlap.QUEUE, Overlap.QUEUE_ON_SUCCESS):
@@ -428,7 +439,8 @@ class Occurrences:
         for other in history.occurrences[name]:
             if other == task_id or other not in history.running:
                 continue
-            if task_id in history.redriven or other in history.redriven:
+            pair = (task_id, other)
+            if any(one in history.redriven and history.rows[one].spec.sequence for one in pair):
                 continue
             self._known.broken(self.invariant, f"{name}: {task_id} runs beside {other}")
 

@@ -216,9 +216,16 @@ class TreeOracle:
         if node.schedule and not node.put_back:
             earlier = self._of_schedule[node.schedule]
             awaited += [(OCCURRENCE, each) for each in earlier if each.root.id < node.id]
+        elif node.schedule and not any(each.sequence for each in (node, *node.below())):
+            self._check_redriven_occurrence(node, running)
         node.has_started = True
         for invariant, remains in awaited:
             self._check_quiet(invariant, remains, running, step)
+
+    def _check_redriven_occurrence(self, node: Node, running: Node) -> None:
+        for other in self.forest.live.values():
+            if other.schedule == node.schedule and (other.put_back or other.id) < node.put_back:
+                self._broken(OCCURRENCE, f"{running} of redriven {node} started beside {other}")
 
     def _check_quiet(self, invariant: str, remains: Remains, node: Node, step: Durable) -> None:
         text = f"{node} started after {remains.root}"

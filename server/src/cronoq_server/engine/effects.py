@@ -66,6 +66,7 @@ class Redriven(msgspec.Struct, frozen=True, gc=False):
         repeated_steps: Names of the successful steps and subtasks that will run again.
         warnings: Notes for the operator.
         may_leave_work: Whether one is about compensations of subtasks that do not run again.
+        may_overlap: Whether one is about other occurrences of its schedule.
     """
 
     changed: bool
@@ -79,6 +80,7 @@ class Redriven(msgspec.Struct, frozen=True, gc=False):
     repeated_steps: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
     may_leave_work: bool = False
+    may_overlap: bool = False
 
 
 class TaskView(msgspec.Struct, frozen=True, gc=False):
@@ -162,7 +164,8 @@ class BulkResult(msgspec.Struct, frozen=True, gc=False):
     A redrive also counts the subtasks that it skipped and the matched tasks that it refused. A
     reschedule counts the refused ones also by cause, and those that needed no change. The dry run
     of a redrive counts the finished steps that would run again. `ended_children` are those children
-    of its tasks that may be skipped; some are only in the store.
+    of its tasks that may be skipped; some are only in the store. `revived` answers `Bulk.revived`
+    with the tasks that this page adds.
     """
 
     matched: int
@@ -175,6 +178,7 @@ class BulkResult(msgspec.Struct, frozen=True, gc=False):
     repeated_steps: int = 0
     warnings: tuple[str, ...] = ()
     ended_children: tuple[int, ...] = ()
+    revived: tuple[int, ...] = ()
 
 
 class ScheduleView(msgspec.Struct, frozen=True, gc=False):

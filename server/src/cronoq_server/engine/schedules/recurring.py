@@ -66,6 +66,7 @@ from cronoq_server.engine.schedules.cron import (
     parse,
     trigger_key,
 )
+from cronoq_server.engine.schedules.redriven import release_all
 from cronoq_server.engine.schedules.starts import miss_if_late, tolerance_of
 from cronoq_server.engine.schedules.table import Schedule
 from cronoq_server.engine.schedules.timetable import EVERY_MIN, Timetable, stored_timetable
@@ -140,6 +141,8 @@ def put(unit: UnitOfWork, event: PutSchedule) -> None:
         unit.others.remove(removal)
     schedule.stored = replace(schedule.stored, paused=paused, paused_by_put=paused_by_put)
     _save(unit, schedule)
+    if spec.overlap == Overlap.ALLOW:
+        release_all(unit, spec.name)
     unit.reply(event.call, Done(True))
 
 

@@ -40,8 +40,9 @@ class Schedules:
 
     Attributes:
         by_name: All schedules.
-        occurrences: The ids of each schedule's live tasks, oldest first.
+        occurrences: The ids of each schedule's live tasks, in order of creation or redrive.
         live: The ids of all of those.
+        redriven: The ids of the redriven ones among them.
         held: Names of those that are due, and wait for memory.
     """
 
@@ -49,6 +50,7 @@ class Schedules:
         self._by_name: dict[str, Schedule] = {}
         self._occurrences: dict[str, dict[int, None]] = {}
         self._live: dict[int, None] = {}
+        self._redriven: set[int] = set()
         self._due: deque[tuple[str, Instant]] = deque()
         self._late: deque[str] = deque()
         self._held: dict[str, None] = {}
@@ -56,6 +58,7 @@ class Schedules:
         self.by_name: Final[Mapping[str, Schedule]] = self._by_name
         self.occurrences: Final[Mapping[str, Reversible[int]]] = self._occurrences
         self.live: Final[Mapping[int, None]] = self._live
+        self.redriven: Final[Set[int]] = self._redriven
 
     def put(self, schedule: Schedule) -> None:
         """Adds or replaces a schedule."""
@@ -69,11 +72,21 @@ class Schedules:
     def add_occurrence(self, task: Task) -> None:
         """Notes a live task of the schedule that it names."""
         self._occurrences.setdefault(task.schedule, {})[task.id] = self._live[task.id] = None
+        if task.put_back:
+            self._redriven.add(task.id)
+
+    def restore_order(self, live: Mapping[int, Task]) -> None:
+        """Moves recovered occurrences to the places that their redrives gave them."""
+        tasks = sorted((live[each] for each in self._live), key=lambda t: t.put_back or t.id)
+        self._occurrences.clear()
+        for task in tasks:
+            self.add_occurrence(task)
 
     def remove_occurrence(self, task: Task) -> None:
         """Notes that an occurrence has ended."""
         alive = self._occurrences[task.schedule]
         del alive[task.id], self._live[task.id]
+        self._redriven.discard(task.id)
         if not alive:
             del self._occurrences[task.schedule]
 

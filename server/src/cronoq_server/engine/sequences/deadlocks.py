@@ -31,6 +31,7 @@ from cronoq_server.engine.core.records import Task
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.model import SECOND, Status
+from cronoq_server.engine.schedules.redriven import occurrence_before
 from cronoq_server.engine.sequences.nesting import is_member
 from cronoq_server.engine.sequences.table import Claim, Sequence
 from cronoq_server.engine.sequences.undoing import Turn, awaited_turn, pass_head
@@ -297,10 +298,12 @@ class _WaitGraph:
         return awaited
 
     def _before_start(self, task: Task) -> list[int]:
-        """The parents, the tree and the entry of its sequence that keep a task from its turn."""
+        """The parents, occurrence, tree and sequence entry that keep a task from its turn."""
         state = self._state
         parents = state.graph.parents.get(task.id, ()) if task.unmet else ()
         awaited = [parent for parent in parents if task.id in self._children_of(parent)]
+        if ahead := occurrence_before(state, task):
+            awaited.append(ahead)
         if (branch := _tree_before(state, task)) is not None:
             awaited.append(-branch.task_id)
         if is_member(state, task):

@@ -1,9 +1,9 @@
 """Lets a task become scheduled or ready only on its turn.
 
 It is a task's turn while it is the head of its sequence, no aborted handler of the sequence may
-still run, it waits for no tree, and no bulk cancel is about to reach it. Until then it is blocked:
-in no queue, with no timer for its start and no booking. Whoever removes one of these obstacles puts
-the task into `unit.unblocked`, and it is checked again.
+still run, it waits for no tree or earlier occurrence, and no bulk cancel is about to reach it.
+Until then it is blocked: in no queue, with no timer for its start and no booking. Whoever removes
+one of these obstacles puts the task into `unit.unblocked`, and it is checked again.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from cronoq_server.engine.core.records import Task
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.model import Status
+from cronoq_server.engine.schedules.redriven import occurrence_before
 from cronoq_server.engine.schedules.starts import book_again
 from cronoq_server.engine.sequences.nesting import let_tree_pass
 from cronoq_server.engine.tasks.fences import Fence
@@ -26,12 +27,12 @@ _BLOCKED = Status.BLOCKED
 
 def has_turns(state: State) -> bool:
     """Whether any task may have to wait for its turn."""
-    trees = state.trees
-    return bool(state.sequences.by_owner or trees.ended or trees.deferred or state.fences.by_id)
+    return bool(state.sequences.by_owner) or _has_obstacles(state)
 
 
 def _has_obstacles(state: State) -> bool:
-    return bool(state.trees.ended or state.trees.deferred or state.fences.by_id)
+    trees = state.trees
+    return bool(trees.ended or trees.deferred or state.fences.by_id or state.schedules.redriven)
 
 
 def on_their_turn(unit: UnitOfWork, tasks: Iterable[Task]) -> list[Task]:
@@ -76,6 +77,8 @@ def take_turn(unit: UnitOfWork, task: Task) -> bool:
     if is_deferred and state.steps.is_dormant(task.id):
         return False
     if task.spec.sequence and not _is_first(state, task):
+        return False
+    if task.put_back and occurrence_before(state, task):
         return False
     if is_deferred:
         unit.newly_awaited.append(task.id)

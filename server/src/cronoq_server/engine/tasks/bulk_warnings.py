@@ -11,7 +11,6 @@ from cronoq_server.engine.events import Bulk
 from cronoq_server.engine.model import EdgeCondition, Status
 from cronoq_server.engine.mutations import StoredTask
 from cronoq_server.engine.steps.registrations import skipped_warning
-from cronoq_server.engine.tasks.redrive import exclusive_schedule
 
 
 def warnings_before(state: State, event: Bulk, stored: StoredTask) -> Iterator[str]:
@@ -23,8 +22,6 @@ def warnings_before(state: State, event: Bulk, stored: StoredTask) -> Iterator[s
         yield "some parents are not found, and count as satisfied however they ended"
     elif unchecked:
         yield "some parents are not found, so their outcomes cannot be read"
-    if exclusive_schedule(state, stored):
-        yield "some tasks may run beside others of their schedule, whatever its overlap"
     if stored.spec.supersede and stored.task_id not in state.sequences.holds:
         yield "some tasks run after any newer task of their sequence, and may overwrite its work"
 
@@ -40,6 +37,8 @@ def warnings_after(event: Bulk, done: Redriven) -> Iterator[str]:
         )
     if event.rewind is None and done.dropped_signals:
         yield "some signals are dropped; if one had an id, send it again with a new one"
+    if done.may_overlap:
+        yield "some tasks may run beside others of their schedule, whatever its overlap"
     if done.repeats_failure:
         yield "some tasks will replay to the same recorded failure unless their code has changed"
 

@@ -19,6 +19,7 @@ from cronoq_server.engine.dependencies.resolution import child_ended, is_not_tak
 from cronoq_server.engine.effects import Result
 from cronoq_server.engine.model import ErrorReason, FailureInfo, Overlap, Status, no_task_with
 from cronoq_server.engine.mutations import OutputStored
+from cronoq_server.engine.schedules.redriven import pass_turns
 from cronoq_server.engine.sequences.members import member_ended, with_superseder
 from cronoq_server.engine.sequences.nesting import is_member, position_of
 from cronoq_server.engine.steps.closing import close_journal, defer_end
@@ -131,6 +132,8 @@ def _end_all(
     if failure is not None:
         records = [FailedWithInfo.of(records[0], failure)]
     state.retire_all(tasks, records)
+    if state.schedules.redriven:
+        pass_turns(unit, tasks)
     journals, branches = state.steps.journals, state.trees.branches
     has_trees = bool(journals or branches)
     waiters, children = state.calls.waiters, state.graph.children

@@ -109,6 +109,7 @@ class Restoration:
 
     def settle(self, unit: UnitOfWork) -> None:
         """Derives the status of everything that was loaded."""
+        unit.state.schedules.restore_order(unit.state.tasks.live)
         restore_capacity(unit, self._settings)
         restore_trees(unit, self._settings, self._subtasks, self._changes)
         restore_sequences(unit.state, self._settings, self._tied)

@@ -27,7 +27,6 @@ from cronoq_server.engine.filters import SCHEDULE_TAG
 from cronoq_server.engine.model import (
     FIRST_TERMINAL,
     ErrorReason,
-    Overlap,
     Refusal,
     Rewind,
     Status,
@@ -40,7 +39,9 @@ from cronoq_server.engine.mutations import (
     StatusChanged,
     StoredTask,
 )
+from cronoq_server.engine.schedules.redriven import forbids_overlap, uses_sequence
 from cronoq_server.engine.sequences.cycles import redrive_cycle
+from cronoq_server.engine.sequences.options import sequence_of
 from cronoq_server.engine.sequences.turns import take_turn
 from cronoq_server.engine.steps.compensation import is_compensating
 from cronoq_server.engine.steps.deferral import enter
@@ -66,6 +67,11 @@ from cronoq_server.engine.trees.table import Role
 
 REDRIVABLE = tuple(s for s in Status if s >= FIRST_TERMINAL and s != Status.SUCCEEDED)
 """Statuses from which a task can be redriven."""
+
+_OVERLAP_WARNING = (
+    "it or a subtask takes its turn in a sequence, so it may run beside another task of its "
+    "schedule, whatever the overlap"
+)
 
 
 class _Plan(msgspec.Struct, frozen=True):
@@ -139,13 +145,14 @@ def redrive_stored(
     repair, journal = plans[0].repair, plans[0].end.journal
     left_behind = list(left_behind_warnings(stored.task_id, _left_behind(plans), histories))
     left_behind += _unknown_loser_warnings(unit.state, plans, histories)
+    may_overlap = _may_overlap(unit.state, plans)
     warnings = (
         "" if lineage is None else lineage.warning,
         "" if lineage is None else out_of_turn_warning(unit.state, stored, lineage),
         skipped_warning(repair.forgotten),
         *left_behind,
         _overwrite_warning(unit.state, stored),
-        _overlap_warning(unit.state, stored),
+        _OVERLAP_WARNING if may_overlap else "",
     )
     answer = Redriven(
         changed=True,
@@ -161,6 +168,7 @@ def redrive_stored(
         starter_waits=lineage is not None and lineage.role == Role.NONE,
         warnings=tuple(filter(None, warnings)),
         may_leave_work=bool(left_behind),
+        may_overlap=may_overlap,
     )
     if not dry_run:
         if lineage is not None:
@@ -168,6 +176,8 @@ def redrive_stored(
         for plan in plans:
             _revive(unit, plan, histories)
         unit.newly_awaited.append(stored.task_id)
+        if may_overlap:  # `needs_turn` could not see its subtasks before they were live
+            unit.give_turn(unit.state.tasks.live.get(stored.task_id))
     return answer
 
 
@@ -200,20 +210,17 @@ def _overwrite_warning(state: State, stored: StoredTask) -> str:
     return f"it runs after any newer task of sequence {name!r}, and may overwrite that one's work"
 
 
-def exclusive_schedule(state: State, stored: StoredTask) -> str:
-    """A task's schedule, if only its `overlap` keeps its tasks apart, which a redrive bypasses."""
-    name = dict(stored.spec.tags).get(SCHEDULE_TAG, "")
-    schedule = state.schedules.by_name.get(name)
-    if schedule is None or schedule.stored.spec.overlap == Overlap.ALLOW or stored.spec.sequence:
-        return ""
-    return name
-
-
-def _overlap_warning(state: State, stored: StoredTask) -> str:
-    name = exclusive_schedule(state, stored)
-    if not name or not state.schedules.occurrences.get(name):
-        return ""
-    return f"it may run beside another task of schedule {name!r}, whatever its overlap"
+def _may_overlap(state: State, plans: list[_Plan]) -> bool:
+    """Whether an occurrence is kept apart from others neither by `needs_turn` nor by a sequence."""
+    spec = plans[0].stored.spec
+    name = dict(spec.tags).get(SCHEDULE_TAG, "")
+    if not forbids_overlap(state, name):
+        return False
+    if spec.sequence:
+        first = next(iter(state.schedules.occurrences.get(name, ())), 0)
+        return bool(first) and sequence_of(state.tasks.live[first].spec) != sequence_of(spec)
+    awaited = (wait.subtask for plan in plans for wait in plan.waits)
+    return any(plan.stored.spec.sequence for plan in plans) or uses_sequence(state, awaited)
 
 
 def _plan_tree(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from cronoq_server.engine.core.records import Task
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.model import Overlap
+from cronoq_server.engine.schedules.redriven import needs_turn
 from cronoq_server.engine.sequences.options import name_digest
 from cronoq_server.engine.trees.table import Branch
 
@@ -20,7 +21,7 @@ def awaited_tree(state: State, task: Task) -> Branch | None:
         # would pass it in its sequence, and run beside its compensations.
         journal = state.steps.journals.get(task.id)
         if journal is not None and (journal.suspended or journal.waits or journal.compensations):
-            return None
+            return _tree_of_schedule(state, task)
     elif task.attempt:
         return None
     if not trees.ended:
@@ -28,12 +29,19 @@ def awaited_tree(state: State, task: Task) -> Branch | None:
     for parent in state.graph.parents.get(task.id, ()):
         if parent in trees.ended:
             return trees.ended[parent]
-    if trees.occurrences and not task.put_back and _avoids_overlap(state, task):
+    return _tree_of_schedule(state, task)
+
+
+def _tree_of_schedule(state: State, task: Task) -> Branch | None:
+    trees = state.trees
+    if trees.occurrences and _avoids_overlap(state, task):
         return next(iter(trees.occurrences.get(name_digest(task.schedule), {}).values()), None)
     return None
 
 
 def _avoids_overlap(state: State, task: Task) -> bool:
+    if task.put_back:
+        return needs_turn(state, task)
     schedule = state.schedules.by_name.get(task.schedule)
     if schedule is None:
         return bool(task.schedule)  # it was removed, and its overlap is unknown

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from cronoq_server.engine.core.records import Task
 from cronoq_server.engine.core.state import State
+from cronoq_server.engine.schedules.redriven import occurrence_before
 from cronoq_server.engine.trees.following import awaited_tree
 from cronoq_server.engine.trees.table import Branch, Role, walk
 
@@ -24,6 +25,8 @@ def waiting_for_trees(state: State, task: Task) -> tuple[str, ...]:
     """What keeps a blocked task from going on, besides its sequence and its live parents."""
     if state.steps.is_dormant(task.id):
         return (f"the turn of its starter, task {task.spec.starter}",)
+    if ahead := occurrence_before(state, task):
+        return (f"schedule {task.schedule}: behind task {ahead}",)
     branch = awaited_tree(state, task)
     if branch is not None:
         return (cancelled_work(branch),)

@@ -1,0 +1,102 @@
+"""A redriven occurrence waits for its turn, unless its schedule allows overlap."""
+
+from __future__ import annotations
+
+import pytest
+
+from cronoq_server.engine.events import TriggerSchedule
+from cronoq_server.engine.model import SECOND, Overlap, Status
+from tests.engine.harness import World
+from tests.engine.test_redrive import redrive
+from tests.engine.test_schedules import put
+from tests.engine.trees import Trees
+
+
+def trigger(world: World) -> int:
+    """Creates an occurrence."""
+    world.advance(SECOND)
+    return int(world.ask(TriggerSchedule(world.call(), "s")).task_id)
+
+
+def failed(world: World) -> int:
+    """Creates an occurrence that fails in its first attempt."""
+    task = trigger(world)
+    world.fail(session := world.join(), permanent=True)
+    world.lose(session, clean=True)
+    return task
+
+
+def assert_run_alone(world: World, *tasks: int) -> None:
+    """These run one at a time in this order, under this leader and the next."""
+    for leader in (world.successor(), world):
+        session = leader.join(5)
+        for task in tasks:
+            assert leader.lease(session).task_id == task
+            leader.complete(session)
+
+
+@pytest.mark.parametrize("overlap", [Overlap.SKIP, Overlap.QUEUE, Overlap.QUEUE_ON_SUCCESS])
+def test_it_waits_for_the_live_occurrences(overlap: Overlap) -> None:
+    """EN-118: in the order of the redrives, whether or not it has had an attempt."""
+    world = World()
+    put(world, overlap=overlap)
+    first = failed(world)
+    put(world, overlap=overlap)
+    world.cancel(second := trigger(world))
+    put(world, overlap=overlap)
+    live = trigger(world)
+    assert not redrive(world, second).warnings
+    redrive(world, first)
+    assert world.view(second).waiting_for == (f"schedule s: behind task {live}",)
+    assert_run_alone(world, live, second, first)
+
+
+def test_it_has_a_place_in_the_queue() -> None:
+    """EN-118: only the occurrences that come later wait for it."""
+    world = World()
+    put(world, overlap=Overlap.QUEUE)
+    old, live, queued = failed(world), trigger(world), trigger(world)
+    redrive(world, old)
+    assert_run_alone(world, live, queued, old, trigger(world))
+
+
+def test_it_waits_for_the_aborted_handler_of_another() -> None:
+    """EN-231: as a new occurrence does."""
+    world = World()
+    put(world)
+    old, live = failed(world), trigger(world)
+    lease = world.lease(session := world.join(2)).lease
+    redrive(world, old)
+    world.cancel(live)
+    assert world.status(old) == world.successor().status(old) == Status.BLOCKED
+    world.complete(session, lease)
+    assert world.status(old) == Status.RUNNING
+
+
+def test_allowing_overlap_releases_it() -> None:
+    """EN-118: at the put."""
+    world = World()
+    put(world)
+    old, _ = failed(world), trigger(world)
+    redrive(world, old)
+    assert world.status(old) == Status.BLOCKED
+    put(world, overlap=Overlap.ALLOW)
+    assert world.status(old) == Status.READY
+
+
+@pytest.mark.parametrize("holds", [False, True])
+def test_its_subtasks_wait_with_it_unless_they_are_in_a_sequence(holds: bool) -> None:
+    """EN-118: there the live occurrence may wait for their hold, so the redrive only warns."""
+    world = Trees()
+    put(world)
+    fields = {"sequence": "q", "hold_on_failure": True} if holds else {}
+    part = world.starts(old := trigger(world), **fields)
+    world.end(part, failure="broken")
+    with world.acting_as(old):
+        world.give_up(waits=["sub"])
+    other = world.starts(live := trigger(world), **fields)
+    assert world.redrive(task=old).may_overlap == holds
+    assert world.status(part) == (Status.RUNNING if holds else Status.BLOCKED)
+    for task in (part, old, other, live) if holds else (other, live, part, old):
+        world.end(task)
+        assert world.status(task) == Status.SUCCEEDED
