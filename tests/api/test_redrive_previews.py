@@ -10,7 +10,7 @@ async def redrive(client, wanted, **options):
     """The tasks that all pages have matched and refused, and the number of their warnings."""
     pages = [await client.bulk(BulkAction.RETRY, wanted, **options)]
     while after := pages[-1].next_after:
-        pages.append(await client.bulk(BulkAction.RETRY, wanted, after=after, **options))
+        pages.append(await client.bulk(BulkAction.RETRY, wanted, **options | {"after": after}))
     warnings = {warning for page in pages for warning in page.warnings}
     return sum(page.matched for page in pages), sum(page.refused for page in pages), len(warnings)
 
@@ -33,17 +33,18 @@ async def test_a_child_follows_its_redriven_parent(edge, limit, by_key):
             assert done[:2] == (4, 1)
 
 
-@pytest.mark.parametrize(("limit", "refused", "warnings"), [(100, 2, 0), (1, 1, 1)])
-async def test_a_child_shares_its_parents_refusal(edge, limit, refused, warnings):
-    """A later page does not know of that refusal, and says so."""
+@pytest.mark.parametrize("limit", [1, 100])
+async def test_a_child_shares_its_parents_refusal(edge, limit):
+    """A page whose predecessor the server has not seen cannot know of it, and says so."""
     async with Client(str(edge.server.address)) as client:
         root = await client.submit("a")
         child = await client.submit("b", deps=[root.id])
         await client.submit("b", deps=[child.id])
         await root.cancel()
         wanted = TaskFilter(kinds=["b"])
-        done = await redrive(client, wanted, limit=limit, dry_run=True)
-        assert done == (2, refused, warnings)
+        assert await redrive(client, wanted, after=child.id, dry_run=True) == (1, 0, 1)
+        for dry_run in (True, False):
+            assert await redrive(client, wanted, limit=limit, dry_run=dry_run) == (2, 2, 0)
 
 
 async def test_an_edge_that_holds_anyway_needs_no_warning(edge):
@@ -70,5 +71,6 @@ async def test_a_child_follows_a_subtask_that_is_redriven_with_its_starter(edge)
         await client.resume_kind("effect")
         await client.wait(order)
         wanted = TaskFilter(kinds=["order", "mail"])
+        assert await redrive(client, wanted, limit=1, dry_run=True) == (2, 0, 0)
         for dry_run in (True, False):
             assert await redrive(client, wanted, dry_run=dry_run) == (2, 0, 0)

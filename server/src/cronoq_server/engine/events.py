@@ -209,6 +209,7 @@ class Bulk(msgspec.Struct, frozen=True, gc=False):
         selected: For live tasks: the page's ids, if its text was looked for in evicted messages.
         change: For `RESCHEDULE`: what changes.
         earlier_parents: For a dry `RETRY`: the ids of `parents` that earlier pages have matched.
+        revived: In their place, if known: all tasks that earlier pages would have made live.
     """
 
     call: int
@@ -227,6 +228,7 @@ class Bulk(msgspec.Struct, frozen=True, gc=False):
     selected: tuple[int, ...] | None = None
     change: Rescheduling | None = None
     earlier_parents: frozenset[int] = frozenset()
+    revived: set[int] | None = None
 
 
 class Reschedule(msgspec.Struct, frozen=True, gc=False):

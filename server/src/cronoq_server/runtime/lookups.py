@@ -261,7 +261,7 @@ class Lookups:
 
     async def _earlier_parents(self, event: Bulk, tasks: Sequence[StoredTask]) -> frozenset[int]:
         """The parents that a dry run has passed; their outlines lack what a filter reads."""
-        if not (event.dry_run and event.after):
+        if not (event.dry_run and event.after) or event.revived is not None:
             return frozenset()
         wanted = within(event.filter, event.scope)
         names = dict.fromkeys(edge.target for task in tasks for edge in task.spec.dependencies)

@@ -17,6 +17,7 @@ from cronoq_server.api.engine_client import WAIT_TIMEOUT, EngineClient
 from cronoq_server.api.messages import columns, journal, redrive, rescheduling, validators, write
 from cronoq_server.api.messages.read import SpecReader, is_search
 from cronoq_server.api.services import Messages, previews, tenancy
+from cronoq_server.api.services.dry_redrives import DryRedrives
 from cronoq_server.api.services.redrive_warnings import (
     bulk_warnings,
     detail_before,
@@ -63,6 +64,7 @@ class TaskCalls:
         self._engine = engine
         self._reader = reader
         self._bytes_max = engine.limits.max_message_bytes
+        self._dry_redrives = DryRedrives()
 
     # Single tasks
 
@@ -250,6 +252,9 @@ class TaskCalls:
         if change is not None:
             wanted = rescheduling.only_waiting(wanted, change)
         size, after, dry_run = self._engine.page_size(request.limit), request.after, request.dry_run
+        run, revived = (wanted, rewind, who.pools), None
+        if dry_run and action is BulkAction.RETRY:
+            revived = self._dry_redrives.take(run, after)
         done = await self._engine.ask(
             BulkResult,
             lambda call: Bulk(
@@ -263,8 +268,12 @@ class TaskCalls:
                 rewind=rewind,
                 force=force,
                 change=change,
+                revived=revived,
             ),
         )
+        if revived is not None and done.next_after:
+            revived.update(done.revived)
+            self._dry_redrives.keep(run, done.next_after, revived)
         if not dry_run:
             how: dict[str, object] = {"force": True} if force else {**_audited(rewind)}
             if change is not None:

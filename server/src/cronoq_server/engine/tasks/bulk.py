@@ -139,10 +139,12 @@ def _delete_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
 def _redrive_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
     """Subtasks are skipped, since their starters may have handled the failure."""
     state, wanted = unit.state, within(event.filter, event.scope)
+    earlier = event.revived or ()
     matching = [
         stored
         for stored in event.found or ()
         if matches_redrive(stored, wanted)
+        and stored.task_id not in earlier
         and stored.task_id not in state.tasks.live
         and stored.task_id not in state.tasks.deleted
     ]
@@ -150,7 +152,7 @@ def _redrive_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
     following = event.found_next
     warnings: set[str] = set()
     accepted: list[StoredTask] = []
-    revived: set[int] = set()
+    revived = {one.task_id for one in (event.parents or {}).values() if one.task_id in earlier}
     for stored in matching:
         if stored.spec.starter:
             subtasks += 1
@@ -189,6 +191,7 @@ def _redrive_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
         repeated_steps=repeated,
         warnings=tuple(sorted(warnings)),
         ended_children=ended_children(state, accepted),
+        revived=() if event.revived is None else tuple(sorted(revived)),
     )
 
 
