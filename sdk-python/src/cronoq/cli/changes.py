@@ -30,6 +30,7 @@ _SILENT = "their worker does not answer, and may have started them; try again la
 _BULK_REWIND_WARNING = (
     "interrupted steps and skipped compensations are not counted: such a step may take effect "
     "twice, and forgotten compensations never run, so undo their steps yourself; "
+    "redrive failed compensations first, since forgotten ones cannot be redriven; "
     "`cronoq redrive ID --dry-run` with these options names a task's compensations"
 )
 
@@ -282,16 +283,18 @@ def _change_all(
     """
     output = here.output
 
-    def run(*, dry_run: bool) -> Counter[str]:
-        counts = here.run(lambda client: _all_pages(pages(client), output, word, dry_run=dry_run))
+    def run(*, dry_run: bool) -> tuple[Counter[str], set[str]]:
+        counts, missing = here.run(
+            lambda client: _all_pages(pages(client), output, word, dry_run=dry_run)
+        )
         if chosen.signature and not counts["matched"]:
             output.warn(
                 "no task matches; a signature must be exactly as `cronoq failures` prints it"
             )
-        return counts
+        return counts, missing
 
     if not (yes or dry_run):
-        preview = run(dry_run=True)
+        preview, uncounted = run(dry_run=True)
         found = f"{preview['matched']} tasks were found"
         if preview["repeated_steps"]:
             found += f", and {preview['repeated_steps']} finished steps would run again"
@@ -299,7 +302,8 @@ def _change_all(
             output.error(f"{found}; pass --yes to continue")
             raise typer.Exit(WRONG)
         typer.confirm(f"{found}. Continue?", abort=True, err=True)
-    counts = run(dry_run=dry_run)
+        require_missing(here, pages, uncounted)
+    counts, _ = run(dry_run=dry_run)
     matched, refused, skipped = counts["matched"], counts["refused"], counts["skipped_subtasks"]
     if output.as_json:
         output.value({"matched": 0, "changed": 0, **+counts})
@@ -320,8 +324,25 @@ def _change_all(
     return refused
 
 
-async def _all_pages(page: Page, output: Output, word: str, *, dry_run: bool) -> Counter[str]:
-    """Sums the counts of all pages."""
+def require_missing(
+    here: CommandSession, pages: Callable[[Client], Page], uncounted: set[str]
+) -> None:
+    """Exits if a shard is back whose tasks were not part of the count that was confirmed."""
+    if not uncounted:
+        return
+    now = here.run(lambda client: pages(client)(after=0, limit=1, dry_run=True))
+    if back := ", ".join(sorted(uncounted.difference(now.unavailable_shards))):
+        here.output.error(
+            f"nothing was changed, because shards that were not counted answer again: {back}; "
+            "repeat the command"
+        )
+        raise typer.Exit(FAILED)
+
+
+async def _all_pages(
+    page: Page, output: Output, word: str, *, dry_run: bool
+) -> tuple[Counter[str], set[str]]:
+    """Sums the counts of all pages, and names the shards that they lack."""
     counts: Counter[str] = Counter()
     warnings: set[str] = set()
     missing: set[str] = set()
@@ -347,4 +368,4 @@ async def _all_pages(page: Page, output: Output, word: str, *, dry_run: bool) ->
             output.warn(f"stopped early: at least {counts['changed']} tasks were {word}")
     output.missing(missing)
     output.is_incomplete = bool(missing)
-    return counts
+    return counts, missing

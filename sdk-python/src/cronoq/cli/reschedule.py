@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from contextlib import suppress
+from functools import partial
 from typing import Annotated, Any
 
 import typer
@@ -12,7 +13,7 @@ from cronoq.errors import CronoqError
 from cronoq.spec import Priority, TaskFilter
 from cronoq.views import BulkOutcome
 
-from .changes import TaskOrFilter, Yes
+from .changes import TaskOrFilter, Yes, require_missing
 from .filters import task_filter, with_filter
 from .inputs import instant, target, words
 from .operating import _seconds
@@ -85,11 +86,18 @@ def _reschedule_all(
         return here.run(lambda client: client.reschedule_many(chosen, **change, dry_run=dry_run))
 
     if asks:
-        found = f"{_movable(run(dry_run=True))} tasks would be rescheduled"
+        preview = run(dry_run=True)
+        output.missing(preview.unavailable_shards)
+        found = f"{_movable(preview)} tasks would be rescheduled"
         if not sys.stdin.isatty():
             output.error(f"{found}; pass --yes to continue")
             raise typer.Exit(WRONG)
         typer.confirm(f"{found}. Continue?", abort=True, err=True)
+        require_missing(
+            here,
+            lambda client: partial(client.reschedule_many, chosen, **change),
+            set(preview.unavailable_shards),
+        )
     done = run(dry_run=dry_run)
     output.missing(done.unavailable_shards)
     output.is_incomplete = bool(done.unavailable_shards)

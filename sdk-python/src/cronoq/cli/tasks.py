@@ -11,6 +11,7 @@ from typing import Annotated
 import msgspec
 import typer
 
+from cronoq import TaskPages
 from cronoq.client import Client
 from cronoq.errors import WaitTimeoutError
 from cronoq.spec import (
@@ -39,6 +40,7 @@ from .inputs import (
     words,
 )
 from .kind_hints import KindHints
+from .listing import by_age
 from .ndjson import open_lines, submit_lines
 from .root import FAILED, UNAVAILABLE, app, session
 from .show import (
@@ -334,17 +336,27 @@ def list_tasks(
         size = min(limit or PAGE_SIZE, PAGE_SIZE)
         named = 0 if starter is None else target(starter)
         starter_id = (await client.get(named)).id if isinstance(named, str) else named
-        pages = client.list(
-            chosen,
-            page_size=size,
-            newest_first=not oldest,
-            starter=starter_id,
-            payload_previews=not here.output.as_json,
-        )
+        listings: list[TaskPages] = []
+
+        def listing(after: int) -> TaskPages:
+            pages = client.list(
+                chosen,
+                after=after,
+                page_size=size,
+                newest_first=not oldest,
+                starter=starter_id,
+                payload_previews=not here.output.as_json,
+            )
+            listings.append(pages)
+            return pages
+
+        def progress() -> str:
+            return f"{count} found in about {sum(pages.scanned for pages in listings)} tasks"
+
         found: list[TaskInfo] = []
         count = 0
-        with here.output.working(lambda: f"{count} found in about {pages.scanned} tasks"):
-            async for task in pages:
+        with here.output.working(progress):
+            async for task in by_age(listing, newest_first=not oldest):
                 count += 1
                 if here.output.as_json:
                     here.output.value(task)
@@ -356,7 +368,7 @@ def list_tasks(
             here.output.table(TASK_HEAD, task_rows(found))
             if limit and count == limit:
                 here.output.warn(f"stopped at {limit} tasks; --limit 0 lists all")
-        here.output.missing(pages.unavailable_shards)
+        here.output.missing({name for pages in listings for name in pages.unavailable_shards})
 
     here.run(work)
 
