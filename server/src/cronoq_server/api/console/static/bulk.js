@@ -15,6 +15,13 @@ const PAGE = 1000;
 const DUE = ["ready", "retrying"];
 const WAITING = ["blocked", "scheduled", ...DUE];
 
+// The tasks of a shard that was down for the count would be changed in place of the counted ones.
+async function requireMissing(shards, path, body) {
+  const now = await call(path, { method: "POST", body: { ...body, limit: 1, dry_run: true } });
+  const back = shards.filter((name) => !now.unavailable_shards?.includes(name));
+  if (back.length) throw new Error(`Stopped, because shards that were not counted answer again: ${back.join(", ")}. Close this and count again.`);
+}
+
 // Give it the filter as its key: what was counted for one filter must not be done to another.
 export function Bulk({ filter, description, disabled, done }) {
   const [job, setJob] = useState(null);
@@ -31,6 +38,7 @@ export function Bulk({ filter, description, disabled, done }) {
   async function run(action, how = {}, total = undefined) {
     stop();
     const counting = total === undefined;
+    const uncounted = counting ? [] : [...current.current.missing];
     const mine = { action, how, total, counting, matched: 0, changed: 0, refused: 0, skipped: 0, repeated: 0, unchanged: 0, causes: {}, missing: new Set(), warnings: new Set(), busy: true };
     const wanted = action === "reschedule" && !hasStatus ? { ...filter, statuses: withLater.current ? WAITING : DUE } : filter;
     current.current = mine;
@@ -43,6 +51,8 @@ export function Bulk({ filter, description, disabled, done }) {
         const page = { ...how, filter: wanted, after, limit, dry_run: counting };
         const own = action === "reschedule" ? "/v1/reschedules" : (how.from_entry || how.from_start) && "/v1/redrives";
         const [path, body] = own ? [own, page] : ["/v1/bulk", { action, ...page }];
+        if (uncounted.length) await requireMissing(uncounted, path, body);
+        if (mine.stopped) break;
         const step = await call(path, { method: "POST", body });
         mine.refused += step.refused ?? 0;
         mine.skipped += step.skipped_subtasks ?? 0;
@@ -71,6 +81,7 @@ export function Bulk({ filter, description, disabled, done }) {
     <dialog ref=${box} aria-labelledby="bulk-title" onClose=${stop}>
       <h2 id="bulk-title">${verb} all matching tasks</h2>
       ${job && (description ? html`<p class="note">${description}</p>` : html`<p class="note warn">No filter is set: this covers every task.</p>`)}
+      ${job && filter.sequence && !filter.tenants?.length && html`<p class="note warn">This covers every tenant's sequence of this name.</p>`}
       <p>${effect}</p>
       ${job?.counting && html`<${Options} action=${job.action} how=${job.how} changed=${(how) => run(job.action, how)}/>`}
       ${job?.counting && isReschedule && !hasStatus && html`<fieldset><label><input type="checkbox" checked=${withLater.current}
@@ -85,9 +96,9 @@ export function Bulk({ filter, description, disabled, done }) {
       ${job?.counting && !isReschedule && job.refused > 0 && html`<p class="note warn">${count(job.refused)} of them cannot be redriven this way.</p>`}
       ${job?.action === "cancel" && !job.counting && !job.busy && job.matched < job.total && (job.stopped || job.error) && html`<p class="note">Matching tasks that waited for the cancelled ones go on in 30 seconds.</p>`}
       ${job?.repeated > 0 && html`<p class="note warn">${counted(job.repeated, "finished step")} will run again.</p>`}
-      ${(job?.how.from_entry || job?.how.from_start) && html`<p class="note warn">Interrupted steps and skipped compensations are not counted. Such a step may take effect twice, and forgotten compensations never run, so undo their steps yourself.</p>`}
+      ${(job?.how.from_entry || job?.how.from_start) && html`<p class="note warn">Interrupted steps and skipped compensations are not counted. Such a step may take effect twice, and forgotten compensations never run, so undo their steps yourself. Redrive failed compensations first: they cannot be redriven once they are forgotten.</p>`}
       ${[...job?.warnings ?? []].map((text) => html`<p class="note warn">Warning: ${text}.</p>`)}
-      ${job?.skipped > 0 && html`<p class="note">${counted(job.skipped, "subtask")} skipped: a subtask returns with its starter, or from its own page.</p>`}
+      ${job?.skipped > 0 && html`<p class="note">${counted(job.skipped, "subtask")} skipped: a subtask returns with its starter, or from its own page. Compensations do not return with their starter: select their rows.</p>`}
       ${job?.missing.size > 0 && html`<p class="note warn">Shards that don't answer are not included: ${[...job.missing].join(", ")}.</p>`}
       ${job?.error && html`<p class="note bad" role="alert">${job.error}</p>`}
       <div class="row">

@@ -73,3 +73,8 @@ export function lacks(reasons = []) {
 export const attemptOf = (task, separator) => (task.journal ? `${task.attempt}` : `${task.attempt}${separator}${task.max_attempts}`);
 
 export const entryName = (entry) => (entry.first ? `${entry.first}/${entry.name}` : entry.name);
+
+export const isTime = (text) => !Number.isNaN(Date.parse(text));
+export const forInput = (text) => new Date(Date.parse(text) - new Date(text).getTimezoneOffset() * 60_000).toISOString().slice(0, 16);
+// An input has neither seconds nor an offset, so one that was not edited keeps the instant that filled it.
+export const fromInput = (text, initial) => (isTime(initial) && text === forInput(initial) ? initial : new Date(text).toISOString());

@@ -72,21 +72,55 @@ function idsBetween(from, to) {
   return step < 2 ** 32 ? step : 0;
 }
 
-// Up to `limit` tasks. Pages may be short or empty, so their cursors are followed until it is full.
-export function useTasks(filter, limit, everyMs) {
+const SHARD_SHIFT = 56n;
+const shardOf = (id) => BigInt(id) >> SHARD_SHIFT;
+const lastIdOf = (shard) => String(((BigInt(shard.number) + 1n) << SHARD_SHIFT) - 1n);
+const NO_TASKS = { tasks: [], unavailable_shards: [], scanned: 0, pages: 0 };
+
+// Pages may be short or empty, so their cursors are followed until there are `limit` tasks or ids are no longer within range.
+async function readTasks(filter, limit, signal, showPartial, soFar = NO_TASKS, isWithin = () => true) {
+  let found = { ...soFar, tasks: [], next_after: filter.after };
+  do {
+    showPartial({ ...found, searching: true });
+    const page = await call(`/v1/tasks${query({ ...filter, after: found.next_after, limit: limit - found.tasks.length })}`, { signal });
+    found = {
+      tasks: [...found.tasks, ...page.tasks.filter((task) => isWithin(task.id))],
+      next_after: page.next_after && isWithin(page.next_after) ? page.next_after : null,
+      pages: found.pages + 1,
+      scanned: found.scanned + idsBetween(found.next_after, page.next_after),
+      unavailable_shards: [...new Set([...found.unavailable_shards, ...page.unavailable_shards])],
+    };
+  } while (found.next_after && found.tasks.length < limit);
+  return found;
+}
+
+// Ids tell age only within a shard, so each is read from a cursor of its own, and the lists are merged.
+async function readNewest(filter, limit, signal, showPartial, cursors) {
+  const parts = [];
+  let found = { ...NO_TASKS, pages: 1 };
+  for (const after of cursors) {
+    // The first pages of all shards count as one: many shards do not make a search long.
+    found = await readTasks({ ...filter, after }, limit, signal, showPartial, { ...found, pages: found.pages - 1 }, (id) => shardOf(id) === shardOf(after));
+    parts.push({ after, rest: [...found.tasks], hasMore: Boolean(found.next_after) });
+  }
+  const created = (part) => BigInt(part.rest[0].created_unix_ns ?? 0);
+  const tasks = [];
+  while (tasks.length < limit && parts.some((part) => part.rest.length)) {
+    const newest = parts.filter((part) => part.rest.length).reduce((best, part) => (created(part) > created(best) ? part : best));
+    tasks.push(newest.rest.shift());
+    newest.after = tasks.at(-1).id;
+  }
+  const hasMore = parts.some((part) => part.hasMore || part.rest.length);
+  return { ...found, tasks, next_after: hasMore ? parts.map((part) => part.after).join(",") : null };
+}
+
+// Up to `limit` tasks. A listing with `newest_first` that may span shards needs `mergesShards`.
+export function useTasks(filter, limit, everyMs, mergesShards = false) {
   return useLoad(filter && `tasks${query(filter)}`, async (signal, showPartial, defer) => {
-    let found = { tasks: [], next_after: filter.after, unavailable_shards: [], scanned: 0, pages: 0 };
-    do {
-      showPartial({ ...found, searching: true });
-      const page = await call(`/v1/tasks${query({ ...filter, after: found.next_after, limit: limit - found.tasks.length })}`, { signal });
-      found = {
-        tasks: [...found.tasks, ...page.tasks],
-        next_after: page.next_after,
-        pages: found.pages + 1,
-        scanned: found.scanned + idsBetween(found.next_after, page.next_after),
-        unavailable_shards: [...new Set([...found.unavailable_shards, ...page.unavailable_shards])],
-      };
-    } while (found.next_after && found.tasks.length < limit);
+    // Asked each time, since a shard may be added while the page is open.
+    const shards = mergesShards && !filter.after ? (await call("/console-data/server", { signal })).shards : [];
+    const cursors = filter.after ? filter.after.split(",") : shards.map(lastIdOf);
+    const found = await (cursors.length > 1 ? readNewest(filter, limit, signal, showPartial, cursors) : readTasks(filter, limit, signal, showPartial));
     defer((found.pages - 1) * REST_PER_PAGE_MS);
     return { ...found, at: Date.now() };
   }, everyMs);

@@ -124,7 +124,7 @@ function Console({ server, onLeave }) {
       </div>
     </header>
     <main id="content" tabindex="-1"><${Allowed.Provider} value=${pages.map((one) => one.path)}><${Who.Provider} value=${server.who}>
-      <${current.page} key=${at.parts.join("/")} who=${server.who} parts=${at.parts} values=${at.values}/><//><//></main>`;
+      <${current.page} key=${at.parts.join("/")} who=${server.who} shards=${server.shards} parts=${at.parts} values=${at.values}/><//><//></main>`;
 }
 
 // "g" and a letter goes to a page, "/" to the first field.

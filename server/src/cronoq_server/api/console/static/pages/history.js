@@ -4,7 +4,7 @@ import { html } from "../markup.js";
 import { call, query } from "../api.js";
 import { Chart, COLORS, colored } from "../charts.js";
 import { ErrorTable, KindFigureTable, course } from "../figures.js";
-import { count, nanos, rate, seconds } from "../format.js";
+import { count, forInput, fromInput, isTime, nanos, rate, seconds } from "../format.js";
 import { useLoad, useTitle } from "../hooks.js";
 import { to } from "../links.js";
 import { Choice, Missing, Time, Trouble } from "../parts.js";
@@ -17,8 +17,6 @@ const FIELDS = ["span", "compare", ...Object.keys(TIMES), ...Object.keys(NAMES)]
 const DAY_S = 86_400;
 const EVERY_MS = 15_000;
 
-const isTime = (text) => !Number.isNaN(Date.parse(text));
-const forInput = (text) => new Date(Date.parse(text) - new Date(text).getTimezoneOffset() * 60_000).toISOString().slice(0, 16);
 const chosen = (options, text) => options.find(([value]) => value === Number(text))?.[0] ?? DAY_S;
 
 // Loads a window that ends now, unless it has an end. The server refuses a time that is none.
@@ -43,7 +41,7 @@ export function History({ who, values }) {
   useTitle("History");
   function apply(event) {
     event.preventDefault();
-    const entered = [...new FormData(event.target)].map(([field, text]) => [field, field in TIMES && text ? new Date(text).toISOString() : text.trim()]);
+    const entered = [...new FormData(event.target)].map(([field, text]) => [field, field in TIMES && text ? fromInput(text, given[field]) : text.trim()]);
     go(Object.fromEntries(entered));
   }
   return html`
@@ -61,7 +59,7 @@ export function History({ who, values }) {
     <${Missing} shards=${view?.unavailable_shards}/>
     ${view && html`<p class="dim">From <${Time} ns=${view.since_unix_ns} other=${view.before_unix_ns}/> to <${Time} ns=${view.before_unix_ns} other=${view.since_unix_ns}/>.
       ${given.tenant && " Only errors are recorded by tenant."}</p>`}
-    ${figures && html`<${Course} view=${figures}/>`}
+    ${figures && html`<${Course} view=${figures} kind=${given.kind}/>`}
     ${seesErrors && (errors || !errorsTrouble) && html`<section class="card"><h2>Errors</h2><${ErrorTable} groups=${errors?.groups}/>
       <p class="dim small">${errors?.groups_omitted > 0 && `${count(errors.groups_omitted)} smaller groups are left out. `}
         Failed counts tasks that ended with the error. Redriven and Recovered include what has happened since.</p></section>`}
@@ -72,7 +70,7 @@ export function History({ who, values }) {
         Slowdown is the ratio of the median run times.</p></section>`}`;
 }
 
-function Course({ view }) {
+function Course({ view, kind }) {
   const data = useMemo(() => {
     const { at, flow, failures, run, ready } = course(view);
     const alarming = failures.map((one, index) => ({ ...one, color: COLORS[index ? 4 : 1] }));
@@ -82,6 +80,6 @@ function Course({ view }) {
     <${Chart} title="Tasks" at=${data.at} series=${data.flow} format=${rate}/>
     <${Chart} title="Failures" at=${data.at} series=${data.failures} format=${rate}/>
     <${Chart} title="Run time, p95" at=${data.at} series=${data.run} format=${seconds}/>
-    <${Chart} title="Ready tasks" at=${data.at} series=${data.ready} format=${count}/>
+    <${Chart} title=${kind ? "Ready tasks of all kinds" : "Ready tasks"} at=${data.at} series=${data.ready} format=${count}/>
   </div></section>`;
 }

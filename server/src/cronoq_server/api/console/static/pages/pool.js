@@ -15,13 +15,14 @@ export function Pool({ who, values }) {
   const [load] = usePoll("/v1/load?limit=1", 5000);
   const [workers] = useListing("workers", { pool: name }, 3000);
   const pools = view?.pools.filter((one) => one.name === name);
+  const mayBeDown = pools?.length === 0 && view.unavailable_shards?.length > 0;
   const [span, period] = usePeriod();
   useTitle(`Pool ${name}`);
   return html`
     <div class="head"><h1>Pool ${name}</h1>${period}</div>
     <${Trouble} error=${error}/>
     <${Missing} shards=${view?.unavailable_shards}/>
-    <section class="card"><${PoolTable} pools=${pools} unserved=${load?.unserved} who=${who} changed=${again}/></section>
+    ${!mayBeDown && html`<section class="card"><${PoolTable} pools=${pools} unserved=${load?.unserved} who=${who} changed=${again}/></section>`}
     ${pools?.length > 0 && html`
       <div class="lookout">
         <${Charts} pool=${name} span=${span}/>

@@ -3,7 +3,7 @@ import { useLayoutEffect, useState } from "../lib/preact.js";
 import { html } from "../markup.js";
 import { call } from "../api.js";
 import { Bulk } from "../bulk.js";
-import { instant, nanos, words } from "../format.js";
+import { forInput, fromInput, instant, isTime, nanos, words } from "../format.js";
 import { usePoll, useTasks, useTitle } from "../hooks.js";
 import { ENDED, PENDING, to } from "../links.js";
 import { Missing, Time, Trouble } from "../parts.js";
@@ -20,9 +20,6 @@ const FIELDS = ["text", ...Object.keys(LISTS), "signature", "status", ...Object.
 const LIMIT = 50;
 const LONG_SEARCH_PAGES = 3;
 
-const isTime = (text) => !Number.isNaN(Date.parse(text));
-const forInput = (text) => new Date(Date.parse(text) - new Date(text).getTimezoneOffset() * 60_000).toISOString().slice(0, 16);
-
 // The same filter as a listing's query and as a bulk call's body. An unreadable time is passed on
 // and refused: dropping it would widen the filter.
 function requests({ pool, status, kind, key, tag, tenant, ...rest }) {
@@ -38,11 +35,11 @@ function described(field, values) {
   return `${{ signature: "error", starter: "subtask of" }[field] ?? field}: ${(field === "status" ? values.map(words) : values).join(", ")}`;
 }
 
-export function Tasks({ who, values }) {
+export function Tasks({ who, shards, values }) {
   const given = Object.fromEntries(FIELDS.map((field) => [field, values.getAll(field).filter(Boolean)]));
   const after = values.get("after");
   const [listing, filter] = requests(given);
-  const [livePage, error, listAgain] = useTasks({ ...listing, after, newest_first: true, payload_previews: true }, LIMIT, after ? 0 : 3000);
+  const [livePage, error, listAgain] = useTasks({ ...listing, after, newest_first: true, payload_previews: true }, LIMIT, after ? 0 : 3000, shards.length > 1);
   const [counts, , countAgain] = useCounts(listing, who);
   const again = () => { listAgain(); countAgain(); };
   const selection = useSelection(to.tasks({ ...given, after }), livePage);
@@ -95,7 +92,7 @@ function Search({ given, who, tasks, setEdited }) {
     event.preventDefault();
     const form = new FormData(event.target);
     const next = Object.fromEntries(FIELDS.map((field) => [field, form.getAll(field).map((text) => text.trim()).filter(Boolean)]));
-    for (const field of Object.keys(TIMES)) next[field] = next[field].map((text) => new Date(text).toISOString());
+    for (const field of Object.keys(TIMES)) next[field] = next[field].map((text) => fromInput(text, given[field][0]));
     // "#42" is always an id. Long numbers are tried as one; short ones are more often part of a key.
     const [, sign, digits] = /^(#?)(\d{1,20})$/.exec(next.text[0] ?? "") ?? [];
     const isId = sign || (digits?.length > 9 && await call(`/v1/tasks/${digits}`).catch(() => null));
