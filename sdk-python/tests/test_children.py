@@ -228,6 +228,46 @@ def test_forked_children_import_nothing_and_keep_their_numbers(site):
     assert parent.wait(PATIENCE_S) == 0
 
 
+STATEFUL_APP = """
+import multiprocessing, multiprocessing.util, pathlib, signal, tempfile
+from cronoq import App
+
+def start(target):
+    process = multiprocessing.get_context("forkserver").Process(target=target, daemon=True)
+    process.start()
+    return process
+
+app, helper = App(), start(signal.pause)
+folders = [tempfile.TemporaryDirectory(dir=".")]
+
+@app.task
+def leave_work() -> list[str]:
+    start(int).join()
+    folders.append(tempfile.TemporaryDirectory(dir="."))
+    multiprocessing.util.Finalize(None, pathlib.Path("flushed").touch, exitpriority=0)
+    return [str(multiprocessing.current_process().pid), str(helper.pid), *(f.name for f in folders)]
+"""
+
+
+def test_a_forked_child_has_its_own_fork_server_and_finalizers(site):
+    """Its exit completes its own work, and leaves the worker's folders and processes alone."""
+    (site.folder / "stateful.py").write_text(STATEFUL_APP)
+    site.worker("--processes 1 --max-tasks-per-child 1 --start-method fork", "stateful:app")
+    child, helper, inherited, own = site.call("leave_work")
+    until(lambda: is_gone(int(child)))
+    assert (site.has("flushed"), site.has(inherited), site.has(own)) == (True, True, False)
+    assert not is_gone(int(helper))
+
+
+@BOTH_METHODS
+def test_a_default_socket_timeout_does_not_end_a_child(site, method):
+    """A child takes a failed read for the death of its parent."""
+    program = "import socket; from child_app import app; socket.setdefaulttimeout(1e-6)"
+    (site.folder / "impatient.py").write_text(program)
+    site.worker(f"--processes 1 --start-method {method}", "impatient:app")
+    assert site.call("pid") == site.call("pid")
+
+
 HANGING_START = """
 import asyncio, pathlib, time
 from cronoq import App

@@ -67,6 +67,7 @@ class Link:
         self.interrupter = Interrupter()
         self.is_draining = False
         self._socket = socket.socket(fileno=descriptor)
+        self._socket.setblocking(True)  # The program may have set a default timeout.
         self._socket.set_inheritable(False)
         self._lock = threading.Lock()
         self._pid = os.getpid()

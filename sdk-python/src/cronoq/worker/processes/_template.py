@@ -28,6 +28,7 @@ import sys
 import threading
 import traceback
 import warnings
+import weakref
 from collections.abc import Callable, Sequence
 from typing import Final, NoReturn
 
@@ -140,7 +141,7 @@ class _Forker:
         os.setpgid(0, 0)
         with open(os.devnull, "rb") as nothing:
             os.dup2(nothing.fileno(), 0)
-        atexit._clear()  # They are the worker's: one may delete a folder that it still uses.
+        _drop_exit_handlers()
         signal.signal(signal.SIGCHLD, lambda *_: None)
         signal.set_wakeup_fd(self._wake.fileno(), warn_on_full_buffer=False)
         poller = select.poll()
@@ -193,13 +194,26 @@ class _Forker:
                     _send(status, os.waitstatus_to_exitcode(state))
 
 
+def _drop_exit_handlers() -> None:
+    """They are the worker's: one may delete a folder that it still uses."""
+    atexit._clear()
+    for finalizer in list(weakref.finalize._registry):  # type: ignore[attr-defined]
+        finalizer.atexit = False
+    # A child's first finalizer then registers the exit handler again.
+    weakref.finalize._registered_with_atexit = False  # type: ignore[attr-defined]
+
+
 def _run_child(program: RunChild, link: int) -> None:
     """First does what `multiprocessing` and Celery's pool do in a forked process.
 
     With `register_after_fork`, programs drop inherited connections and reset queues and locks.
     """
+    if (forkserver := sys.modules.get("multiprocessing.forkserver")) is not None:
+        forkserver._forkserver._forkserver_pid = None  # Only its parent can use a fork server.
     if (util := sys.modules.get("multiprocessing.util")) is not None:
         util._finalizer_registry.clear()
+        util.process._children.clear()
+        atexit.register(util._exit_function)  # It flushes queues and joins processes.
         util._run_after_forkers()
     program(link)
 
