@@ -23,7 +23,7 @@ from django.conf import settings
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
-from django.db import connection, connections, transaction
+from django.db import DataError, connection, connections, transaction
 from django.test import TestCase, override_settings
 from django.utils import timezone
 from shop import added, tasks
@@ -214,6 +214,21 @@ class ThroughOutbox(Case):
                 self.assert_runs(kept)
                 self.assert_runs(later)
                 self.assert_discarded(undone)
+
+    def test_a_commit_hook_that_raises_loses_no_task(self):
+        """Django skips the hooks after it."""
+        with self.assertRaises(ZeroDivisionError), transaction.atomic():
+            transaction.on_commit(lambda: 1 / 0)
+            result = self.using(tasks.echo).enqueue()
+        self.assert_runs(result)
+
+    def test_the_commit_of_an_aborted_transaction_discards_its_tasks(self):
+        """PostgreSQL rolls it back without an error."""
+        with transaction.atomic(), connection.cursor() as cursor:
+            result = self.using(tasks.echo).enqueue()
+            with self.assertRaises(DataError):
+                cursor.execute("SELECT 1 / 0")
+        self.assert_discarded(result)
 
     def test_manual_transactions(self):
         for alias in "default", "lite":

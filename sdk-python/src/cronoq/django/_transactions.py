@@ -10,10 +10,14 @@ from typing import Any
 
 from django.db import connections
 
+from cronoq.errors import DeadlineError, UnavailableError
+
 _MANUAL: weakref.WeakSet[Any] = weakref.WeakSet()
 """The connections that report their manual commits."""
-_WITH_SAVEPOINTS: weakref.WeakSet[Any] = weakref.WeakSet()
-"""The connections that report their rollbacks to savepoints."""
+_FOLLOWED: weakref.WeakSet[Any] = weakref.WeakSet()
+"""The connections that report rollbacks to savepoints, aborted transactions and failed hooks."""
+_IN_ERROR = 3
+"""The status of an aborted transaction in libpq, and so in both versions of psycopg."""
 _ORDER = itertools.count(1)
 """Numbers hooks and savepoints in the order of their creation."""
 
@@ -85,9 +89,12 @@ class _Hook:
 
 
 def _register(connection: Any, hook: _Hook) -> None:
-    if connection not in _WITH_SAVEPOINTS:
-        _WITH_SAVEPOINTS.add(connection)
+    if connection not in _FOLLOWED:
+        _FOLLOWED.add(connection)
         _follow_savepoints(connection)
+        _follow_failed_hooks(connection)
+        if connection.vendor == "postgresql":
+            _follow_aborts(connection)
     if not hook.is_manual:
         connection.on_commit(hook)
         return
@@ -123,6 +130,41 @@ def _follow_savepoints(connection: Any) -> None:
             ]
 
     connection.savepoint, connection.savepoint_rollback = savepoint, savepoint_rollback
+
+
+def _follow_aborts(connection: Any) -> None:
+    """After a failed statement, PostgreSQL rolls back at COMMIT, and Django sees a success."""
+    original = connection.commit
+
+    def commit() -> None:
+        session = connection.connection
+        is_aborted = session is not None and session.info.transaction_status == _IN_ERROR
+        original()
+        if is_aborted:
+            connection.run_on_commit = [
+                entry for entry in connection.run_on_commit if not isinstance(entry[1], _Hook)
+            ]
+
+    connection.commit = commit
+
+
+def _follow_failed_hooks(connection: Any) -> None:
+    """Django drops the hooks after one that raises, although their data is committed."""
+    original = connection.run_and_clear_commit_hooks
+
+    def run_and_clear_commit_hooks() -> None:
+        connection.validate_no_atomic_block()
+        hooks = [entry[1] for entry in connection.run_on_commit if isinstance(entry[1], _Hook)]
+        try:
+            original()
+        except (UnavailableError, DeadlineError):
+            raise  # The next submit would wait as long, and fail too.
+        except Exception:
+            for hook in hooks:
+                hook()  # One that has run does nothing.
+            raise
+
+    connection.run_and_clear_commit_hooks = run_and_clear_commit_hooks
 
 
 def _then_manual_hooks(connection: Any, method: Callable[..., None]) -> Callable[..., None]:
