@@ -6,7 +6,7 @@ import asyncio
 import socket
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import aclosing, asynccontextmanager, closing
+from contextlib import aclosing, asynccontextmanager, closing, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -229,3 +229,58 @@ async def test_a_request_is_sent_with_older_versions_of_anyio(
         aclosing(Connections(Endpoint.of(WebhookConfig(url=url)))) as connections,
     ):
         assert (await connections.post({}, b"{}", 1000, Transmission())).status == 204
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+@pytest.mark.parametrize("surplus", [b"", b"null", REFUSAL], ids=["none", "body", "response"])
+async def test_bytes_after_a_response_do_not_answer_the_next_request(
+    scheme: str, surplus: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only a connection without them is used again. With TLS they are a record of their own."""
+    monkeypatch.setattr("cronoq_server.api.webhooks.endpoint.KEEPALIVE_S", 600)
+    ca, tls = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    ca.cert_pem.write_to_path(tmp_path / "ca.pem")
+    ca.issue_cert("127.0.0.1").configure_cert(tls)
+    writers = []
+
+    async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writers.append(writer)
+        with closing(writer), suppress(asyncio.IncompleteReadError, ConnectionError):
+            while await reader.readuntil(b"{}"):
+                writer.writelines([b"HTTP/1.1 204 No Content\r\n\r\n", *filter(None, [surplus])])
+
+    context = tls if scheme == "https" else None
+    async with await asyncio.start_server(handle, "127.0.0.1", 0, ssl=context) as server:
+        url = f"{scheme}://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        endpoint = Endpoint.of(WebhookConfig(url=url, ca=str(tmp_path / "ca.pem")))
+        async with aclosing(Connections(endpoint)) as connections:
+            for _ in range(2):
+                assert (await connections.post({}, b"{}", 1000, Transmission())).status == 204
+    assert len(writers) == (2 if surplus else 1)
+
+
+@pytest.mark.parametrize(
+    ("scheme", "line"), [("http", b"POST http://[::1]:1/a?b "), ("https", b"CONNECT [::1]:1 ")]
+)
+async def test_a_proxy_gets_an_ipv6_address_in_brackets(scheme: str, line: bytes) -> None:
+    """Without them, the port is part of the address."""
+    heads = []
+
+    async def handle(reader: asyncio.StreamReader, _: asyncio.StreamWriter) -> None:
+        heads.append(await reader.readuntil(b"\r\n\r\n"))
+
+    async with listening(handle) as proxy:
+        await failure_of(WebhookConfig(url=f"{scheme}://[::1]:1/a?b", proxy=proxy))
+    assert heads[0].startswith(line)
+    assert b"host: [::1]:1\r\n" in heads[0].lower()
+
+
+async def test_a_repeated_content_type_counts_once() -> None:
+    """No SDK could decode an output whose type is a list."""
+    answer = b"HTTP/1.1 200 OK\r\n" + b"content-type: application/json\r\n" * 2 + b"\r\n1"
+    async with (
+        listening(answering(answer, b"{}")) as url,
+        aclosing(Connections(Endpoint.of(WebhookConfig(url=url)))) as connections,
+    ):
+        response = await connections.post({}, b"{}", 1000, Transmission())
+    assert response.headers["content-type"] == "application/json"

@@ -205,7 +205,7 @@ class Connections:
             async with aclosing(await transport.handle_async_request(request)) as response:
                 has_head = True
                 content = await _read(response, bytes_max)
-            is_reusable = not self._is_closed
+            is_reusable = not self._is_closed and not _has_surplus(response)
         except (httpx.ConnectError, httpx.ConnectTimeout, httpx.ProxyError) as error:
             message = f"cannot connect to the endpoint: {_cause(error)}"
             raise NoResponse(message, was_sent=False) from None
@@ -225,7 +225,10 @@ class Connections:
         if self._is_forwarded and response.status_code == httpx.codes.PROXY_AUTHENTICATION_REQUIRED:
             message = "cannot connect to the endpoint: the proxy requires authentication (407)"
             raise NoResponse(message, was_sent=False)
-        return Response(response.status_code, dict(response.headers), content)
+        received = dict(response.headers)
+        if types := response.headers.get_list("content-type"):
+            received["content-type"] = types[-1]  # a gateway may add one, and a list is no type
+        return Response(response.status_code, received, content)
 
     def _extensions(self, transmission: Transmission) -> dict[str, Any]:
         """A request's options for httpcore. Opening a tunnel counts as connecting."""
@@ -238,6 +241,8 @@ class Connections:
 
         async def trace(event: str, details: dict[str, Any]) -> None:
             is_start = event == "http11.send_request_headers.started"
+            if is_start and self.endpoint.proxy is not None and b":" in self._url.raw_host:
+                _restore_brackets(details["request"], self._url)
             if is_start and details["request"].method != b"CONNECT":
                 transmission.awaits_tunnel = False
                 timeouts.pop("read", None)
@@ -257,6 +262,32 @@ class Connections:
         self._is_closed = True
         while self._idle:
             await self._idle.pop().aclose()
+
+
+def _restore_brackets(request: Any, url: httpx.URL) -> None:
+    """Corrects a request to a proxy, in which httpcore writes an IPv6 address without them."""
+    if request.method == b"CONNECT":
+        request.url.target = target = b"[%b]:%d" % (url.raw_host, url.port or 443)
+        request.headers = [
+            (name, target if name.lower() == b"host" else value) for name, value in request.headers
+        ]
+    elif url.scheme == "http":
+        request.url.target = b"http://" + url.netloc + url.raw_path
+
+
+def _has_surplus(response: Any) -> bool:
+    """Whether bytes followed a response, such as the body of a 204.
+
+    They would be read as the next response. httpcore notices only those still in the socket.
+    """
+    try:
+        if response.stream._httpcore_stream._stream._connection._h11_state.trailing_data[0]:
+            return True
+        stream = response.extensions["network_stream"]
+        tls = stream.get_extra_info("ssl_object")
+        return tls is not None and bool(tls.pending() or stream._stream._read_bio.pending)
+    except AttributeError:  # other versions of the libraries; a new connection is always safe
+        return True
 
 
 async def _read(response: httpx.Response, bytes_max: int) -> bytes:
