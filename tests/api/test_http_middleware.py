@@ -169,6 +169,9 @@ async def test_large_answers_are_compressed_if_wanted(web: httpx.AsyncClient) ->
         path = f"/v1/task-by-key/detail?key=k{size}"
         packed = await web.get(path, headers={"accept-encoding": "br, gzip"})
         plain = await web.get(path, headers={"accept-encoding": "identity"})
+        for codings, like in ("gzip;q=0", plain), ("gzip; Q=0.0,br", plain), ("GZIP;q=0.5", packed):
+            weighed = await web.get(path, headers={"accept-encoding": codings})
+            assert weighed.headers.get("content-encoding") == like.headers.get("content-encoding")
         is_packed = packed.headers.get("content-encoding") == "gzip"
         assert is_packed == (len(plain.content) >= answers.GZIP_MIN)
         assert packed.json() | {"queue": None} == plain.json() | {"queue": None}  # it waits on

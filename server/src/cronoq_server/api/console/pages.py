@@ -134,7 +134,7 @@ class _File:
         if headers.get("if-none-match") == self.tag:
             return answers.Reply(b"", 304, common)
         body = self.plain
-        if "gzip" in headers.get("accept-encoding", ""):
+        if answers.allows_gzip(headers):
             body = self.packed
             common.append((b"content-encoding", b"gzip"))
         common.append((b"content-length", str(len(body)).encode()))
@@ -217,7 +217,7 @@ def _after(text: str) -> int:
 
 
 async def _json(request: Request, value: msgspec.Struct) -> Response:
-    accepts = "gzip" in request.scope[HEADERS].get("accept-encoding", "")
+    accepts = answers.allows_gzip(request.scope[HEADERS])
     return await answers.finish(answers.json(value), accepts_gzip=accepts)
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import re
 import zlib
+from collections.abc import Mapping
 from functools import partial
 from typing import Any, Final
 
@@ -32,6 +33,7 @@ RETRY_LATER: Final = {429: b"1", 503: b"1"}
 
 _SHARD_HEADERS: Final = {"shard": b"cronoq-shard", "endpoint": b"cronoq-shard-endpoint"}
 _HEADER_SAFE: Final = re.compile(r"[\x21-\x7e]{1,512}")
+_GZIP_REFUSED: Final = re.compile(r"gzip\s*;\s*q=0(\.0*)?\s*(,|$)")
 _gzip = partial(zlib.compress, level=GZIP_LEVEL, wbits=zlib.MAX_WBITS | 16)
 _encode = msgspec.json.Encoder().encode
 
@@ -91,6 +93,12 @@ def _retry_after(refused: Refusal, default: bytes) -> bytes:
         return str(max(1, round(float(given)))).encode()
     except ValueError:
         return default
+
+
+def allows_gzip(headers: Mapping[str, str]) -> bool:
+    """Whether a request names gzip, and not with the weight 0 (RFC 9110, 12.5.3)."""
+    codings = headers.get("accept-encoding", "").lower()
+    return "gzip" in codings and not _GZIP_REFUSED.search(codings)
 
 
 async def finish(reply: Reply, accepts_gzip: bool) -> Reply:

@@ -138,7 +138,7 @@ def _add(app: Starlette, path: str, method: str, serve: Endpoint) -> None:
 
 
 async def _finish(reply: Reply, request: Request) -> Response:
-    return await answers.finish(reply, "gzip" in request.scope[HEADERS].get("accept-encoding", ""))
+    return await answers.finish(reply, answers.allows_gzip(request.scope[HEADERS]))
 
 
 async def _not_served(request: Request, error: Exception) -> Response:

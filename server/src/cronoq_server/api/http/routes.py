@@ -214,7 +214,7 @@ class Route:
         for name, value in missing_metadata():
             response.raw_headers.append((name.encode(), value.encode()))
         if isinstance(response, answers.Reply):
-            accepts = "gzip" in scope[HEADERS].get("accept-encoding", "")
+            accepts = answers.allows_gzip(scope[HEADERS])
             return await answers.finish(response, accepts)
         return response
 
