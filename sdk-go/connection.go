@@ -5,15 +5,15 @@ import (
 	"errors"
 	"io"
 	"log/slog"
-	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/metadata"
-	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/stats"
 	"google.golang.org/grpc/status"
 )
 
@@ -26,9 +26,6 @@ const leaveAfter = 100 * time.Millisecond
 // streamAccepted is how long a stream must stay open to count as served: a wait may get no answer
 // for minutes.
 const streamAccepted = time.Second
-
-// dialFailed begins gRPC's message for a connection that could not be opened.
-const dialFailed = `connection error: desc = "transport: Error while dialing`
 
 // dialled is a connection with the calls on it. Its fields are guarded by that of the connection.
 type dialled struct {
@@ -62,7 +59,7 @@ func newConnection(options connectOptions, logger *slog.Logger) (*connection, er
 
 // dial makes a connection the current one; the lock is held.
 func (c *connection) dial() error {
-	conn, err := dial(c.options, c.options.endpoint)
+	conn, err := dial(c.options, c.options.endpoint, grpc.WithStatsHandler(sendTracker{}))
 	if err != nil {
 		return err
 	}
@@ -124,13 +121,27 @@ func (c *connection) logIfSlow(on *dialled) (stop func()) {
 	return func() { timer.Stop() }
 }
 
-// wasNeverSent reports whether a call failed without reaching a server. gRPC names a peer once it has
-// opened a stream; it dials again after that only if the server left the stream unprocessed.
-func wasNeverSent(err error, server peer.Peer, trailer metadata.MD) bool {
-	if status.Code(err) != codes.Unavailable || len(trailer) > 0 {
-		return false
+// sendTracker notes whether a call may have reached a server. It is also the key of that flag in the
+// call's context.
+type sendTracker struct{}
+
+func (sendTracker) TagRPC(ctx context.Context, _ *stats.RPCTagInfo) context.Context   { return ctx }
+func (sendTracker) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context { return ctx }
+func (sendTracker) HandleConn(context.Context, stats.ConnStats)                       {}
+
+func (sendTracker) HandleRPC(ctx context.Context, event stats.RPCStats) {
+	isSent, isTracked := ctx.Value(sendTracker{}).(*atomic.Bool)
+	if !isTracked {
+		return
 	}
-	return server.Addr == nil || strings.HasPrefix(status.Convert(err).Message(), dialFailed)
+	switch event := event.(type) {
+	case *stats.OutHeader:
+		isSent.Store(true)
+	case *stats.Begin:
+		if event.IsTransparentRetryAttempt { // The server left the previous stream unprocessed.
+			isSent.Store(false)
+		}
+	}
 }
 
 // indicatesOtherLeader reports whether an answer means that another server leads, or will.
@@ -149,12 +160,13 @@ func (c *connection) Invoke(
 	}
 	defer c.logIfSlow(on)()
 	var trailer metadata.MD
-	var server peer.Peer
-	options = append(options, grpc.Trailer(&trailer), grpc.Peer(&server))
+	var isSent atomic.Bool
+	ctx = context.WithValue(ctx, sendTracker{}, &isSent)
+	options = append(options, grpc.Trailer(&trailer))
 	err = on.conn.Invoke(ctx, method, request, answer, options...)
 	if err == nil {
 		c.outage.connected(c.address)
-	} else if wasNeverSent(err, server, trailer) {
+	} else if status.Code(err) == codes.Unavailable && !isSent.Load() {
 		err = unsentError{err}
 	}
 	c.leave(on, err, trailer)

@@ -3,6 +3,7 @@ package cronoq
 import (
 	"context"
 	"errors"
+	"io"
 	"math"
 	"net"
 	"strings"
@@ -12,7 +13,6 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
@@ -95,6 +95,7 @@ func TestInvalidArguments_AreRefusedByName(t *testing.T) {
 }
 
 func TestSubmit_IsNotRepeatedBecauseOfAnErrorsText(t *testing.T) {
+	const dialFailed = `connection error: desc = "transport: Error while dialing`
 	for _, failure := range []error{
 		refusal(t, codes.Unavailable, "STORE_UNAVAILABLE", dialFailed, nil),
 		status.Error(codes.Unavailable, dialFailed),
@@ -112,9 +113,38 @@ func TestSubmit_IsNotRepeatedBecauseOfAnErrorsText(t *testing.T) {
 			t.Errorf("got %v after %d requests", err, requests.Load())
 		}
 	}
-	broken := status.Error(codes.Unavailable, `connection error: desc = "error reading from server: EOF"`)
-	if wasNeverSent(broken, peer.Peer{Addr: &net.TCPAddr{}}, nil) {
-		t.Error("a call on a connection that broke may have been executed")
+}
+
+// lastWords accepts one HTTP/2 connection, and answers its first DATA frame with these bytes.
+func lastWords(listener net.Listener, words string) {
+	conn := must(listener.Accept())
+	defer func() { _ = conn.Close() }()
+	_ = listener.Close()
+	must(io.WriteString(conn, "\x00\x00\x00\x04\x00\x00\x00\x00\x00")) // SETTINGS
+	must(io.CopyN(io.Discard, conn, 24))                               // the client's preface
+	for isData := false; !isData; {
+		var head [9]byte
+		must(io.ReadFull(conn, head[:]))
+		must(io.CopyN(io.Discard, conn, int64(head[1])<<8|int64(head[2])))
+		isData = head[3] == 0
+	}
+	if must(io.WriteString(conn, words)) > 0 {
+		_, _ = io.Copy(io.Discard, conn)
+	}
+}
+
+// A call on a connection that broke may have been executed, unless the server has disowned it.
+func TestCall_IsUnsentOnlyIfItsStreamWasUnprocessed(t *testing.T) {
+	goAway := "\x00\x00\x08\x07" + strings.Repeat("\x00", 13)
+	for words, isUnsent := range map[string]bool{"": false, goAway: true} {
+		listener := must(new(net.ListenConfig).Listen(within(t), "tcp", "127.0.0.1:0"))
+		go lastWords(listener, words)
+		client := must(NewClient(ClientOptions{Endpoint: listener.Addr().String()}))
+		_, err := pb.NewTasksClient(client.caller.channel).SubmitMany(within(t), &pb.SubmitManyRequest{})
+		if callError(err).NotExecuted != isUnsent {
+			t.Errorf("after %q: got %v", words, err)
+		}
+		_ = client.Close()
 	}
 }
 

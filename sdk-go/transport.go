@@ -24,13 +24,13 @@ import (
 const shardEndpointKey = "cronoq-shard-endpoint"
 
 // dial returns a new connection; nothing is sent before its first call.
-func dial(options connectOptions, to endpoint) (*grpc.ClientConn, error) {
+func dial(options connectOptions, to endpoint, more ...grpc.DialOption) (*grpc.ClientConn, error) {
 	transport := insecure.NewCredentials()
 	if to.isEncrypted() {
 		transport = fileCredentials{files: options.tls}
 	}
 	// Names are resolved by the dialer, at each connection: a server may have moved.
-	return grpc.NewClient("passthrough:///"+to.target(),
+	return grpc.NewClient("passthrough:///"+to.target(), append(more,
 		grpc.WithTransportCredentials(transport),
 		grpc.WithDisableRetry(),
 		grpc.WithDisableServiceConfig(),
@@ -52,7 +52,7 @@ func dial(options connectOptions, to endpoint) (*grpc.ClientConn, error) {
 		grpc.WithDefaultCallOptions(
 			grpc.MaxCallRecvMsgSize(math.MaxInt32), grpc.MaxCallSendMsgSize(math.MaxInt32),
 		),
-	)
+	)...)
 }
 
 // withToken returns a context whose calls carry the token.
