@@ -261,6 +261,11 @@ def engine_settings(config: Config, leadership: Leadership, store: Store) -> Eng
         max_unread_signals=limits.max_unread_signals,
         max_memory_bytes=memory,
         payload_budget=memory // 4 if isinstance(store, PayloadStore) else None,
+        webhook_timeouts=tuple(
+            (pool.name, nanoseconds(pool.webhook.timeout_s))
+            for pool in config.pools
+            if pool.webhook.is_set
+        ),
     )
 
 

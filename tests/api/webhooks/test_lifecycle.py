@@ -141,3 +141,20 @@ async def test_a_retry_keeps_its_webhook_id_after_a_restart(
         await clock.advance(seconds=1)
         async with serving(text, clock=clock):
             assert (await receiver.next()).headers["webhook-id"] == first.headers["webhook-id"]
+
+
+async def test_an_interrupted_request_holds_its_sequence_for_the_timeout() -> None:
+    """Its handler outlives the leader, and may take longer than the lease TTL."""
+    async with receiving() as receiver, served(pool(receiver.url, "timeout_s = 60")) as server:
+        task_id = await server.submit(sequence="s")
+        await receiver.next()
+        await server.submit()
+        await receiver.next()
+        stopping = asyncio.create_task(server.edge.server.leader().stop(10 * SECOND))
+        await server.clock.advance(seconds=10)
+        await stopping
+        (await receiver.next()).answer()  # the other task, from the next leader
+        await server.clock.advance(seconds=45)
+        assert (await server.get(f"tasks/{task_id}"))["attempt"] == 1
+        await server.clock.advance(seconds=15)
+        assert (await receiver.next()).task["id"] == task_id

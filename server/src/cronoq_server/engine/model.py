@@ -609,6 +609,7 @@ class EngineSettings(msgspec.Struct, frozen=True):
         max_memory_bytes: Bytes of tasks and calls from which on submits are refused.
         payload_budget: Bytes of live tasks beyond which new ones leave large payloads to the
             store; None = every payload stays, as the store is in memory too.
+        webhook_timeouts: The pools that have a webhook, each with how long a request may take.
     """
 
     pools: tuple[PoolSettings, ...]
@@ -639,3 +640,4 @@ class EngineSettings(msgspec.Struct, frozen=True):
     store_trees: bool = True
     lease_floor: int = 0
     store_declarations: bool = True
+    webhook_timeouts: tuple[tuple[str, Duration], ...] = ()

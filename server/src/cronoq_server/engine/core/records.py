@@ -172,6 +172,7 @@ class HeldPermits(Node, gc=False, eq=False, kw_only=True):
     it, with the mono instants at which its backoff ends and at which it starts regardless.
     `of_task` is the id of the task whose lease it had, also once no branch waits for it; 0 if
     that was deleted. `holder` is that of its session, while a new leader should expect the lease.
+    Before the mono instant `kept_until`, it is renewed without a heartbeat.
     """
 
     pool: str
@@ -182,6 +183,7 @@ class HeldPermits(Node, gc=False, eq=False, kw_only=True):
     retry: tuple[Task, Instant, Instant] | None = None
     of_task: int = 0
     holder: bytes = b""
+    kept_until: Instant | None = None
 
 
 class Finished(msgspec.Struct, gc=False, eq=False):

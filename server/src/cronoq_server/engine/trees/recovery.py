@@ -12,7 +12,7 @@ from cronoq_server.engine.filters import is_compensation
 from cronoq_server.engine.mutations import RecoveredChunk, StatusChanged, StoredBranch
 from cronoq_server.engine.trees.branches import await_handler, branch_of
 from cronoq_server.engine.trees.table import Branch, Role
-from cronoq_server.engine.workers.aborted import hold_unknown
+from cronoq_server.engine.workers.aborted import hold_unknown, webhook_deadline
 from cronoq_server.engine.workers.takeover import expect_aborted
 
 
@@ -84,6 +84,8 @@ def _restore(unit: UnitOfWork, row: StoredBranch) -> Branch:
         branch.sequence, branch.position = state.sequences.unnamed(row.sequence), row.position
     for lease, holder in row.leases or ((0, b""),) * row.has_handlers:
         held = hold_unknown(unit, _pool(state, row), task)
+        if held.needs or row.sequence:  # the row does not say when its request was sent
+            held.kept_until = webhook_deadline(state, row.pool, unit.now.mono)
         if holder and held.pool == row.pool:
             expect_aborted(unit, held, row.id, lease, holder)
         await_handler(unit, branch, held, is_hung=row.is_hung)

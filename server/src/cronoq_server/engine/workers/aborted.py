@@ -34,6 +34,25 @@ def hold_unknown(unit: UnitOfWork, pool: str, task: Task | None) -> HeldPermits:
     return held
 
 
+def webhook_deadline(state: State, pool: str, sent_at: Instant) -> Instant | None:
+    """Until when a request of an earlier leader may be at work; None without a webhook.
+
+    An endpoint resumes no lease, so its silence does not mean that its handler is gone.
+    """
+    timeout = dict(state.settings.webhook_timeouts).get(pool)
+    return None if timeout is None else sent_at + timeout
+
+
+def kept_until(state: State, attempt: Attempt) -> Instant | None:
+    """The `webhook_deadline` of a recovered attempt that has a sequence or permits."""
+    task = attempt.task
+    if not state.workers.sessions[task.session].is_recovered:
+        return None
+    if not task.spec.sequence and all(account.is_bucket for account, _ in task.demand.needs):
+        return None
+    return webhook_deadline(state, task.spec.pool, attempt.began)
+
+
 def hold_permits(unit: UnitOfWork, task: Task) -> HeldPermits:
     """Takes a task's permits on behalf of its handler, and makes its tree wait for that."""
     held = hold_unknown(unit, task.spec.pool, task)

@@ -52,6 +52,7 @@ from cronoq_server.engine.workers.aborted import (
     delay_retry,
     handler_ended,
     hold_permits,
+    kept_until,
     permits_expired,
     renew_permits,
 )
@@ -391,6 +392,7 @@ def end_from_outside(
             session.unresponsive = True
         else:
             permits = session.stuck[lease] = hold_permits(unit, task)
+            permits.kept_until = kept_until(unit.state, attempt)
             if not attempt.released:
                 unit.state.workers.note_aborted_early(permits)
             unit.aborted.append((session, task))
@@ -463,8 +465,11 @@ def expire(unit: UnitOfWork) -> None:
     state = unit.state
     for leases in state.workers.lease_lists.values():
         while (node := leases.first_due(unit.lease_now)) is not None:
-            if not isinstance(node, HeldPermits):
-                assert isinstance(node, Attempt)
+            assert isinstance(node, Attempt | HeldPermits)
+            until = kept_until(state, node) if isinstance(node, Attempt) else node.kept_until
+            if until is not None and unit.now.mono < until:
+                leases.renew(node, unit.lease_now)
+            elif isinstance(node, Attempt):
                 _lease_expired(unit, node)
             elif node.lease in state.workers.aborted_early:
                 leases.renew(node, unit.lease_now)
