@@ -391,3 +391,28 @@ async def test_a_subtask_of_an_alert_causes_no_alert() -> None:
             assert "post" in {group.kind for group in await client.failures()}
             await watch.after(0)
             assert await watch.after(0) == [{}, {}]
+
+
+async def test_a_subtask_of_other_work_in_the_alert_pool_causes_an_alert() -> None:
+    """Also if an alert has since started a subtask of the same kind."""
+    clock = ManualClock()
+    async with serving(POOLS + PATIENT, clock=clock) as edge:
+        watch = Watch(edge, clock, "after_s = 0")
+        worker = Worker(pool="alerts", endpoint=str(edge.server.address))
+
+        async def start(_: object, attempt: Attempt) -> None:
+            await attempt.all_settled(attempt.subtask(TaskSpec("post", {}), name="post"))
+
+        for kind in ("report", "alert"):
+            worker.handler(kind)(start)
+
+        @worker.handler("post")
+        async def post(_: object) -> None:
+            raise Permanent("broken")
+
+        async with worker, Client(str(edge.server.address)) as client, asyncio.timeout(60):
+            for kind in ("report", "alert"):
+                await client.wait(await client.submit(kind, {}, pool="alerts"))
+        await watch.after(0)
+        fired = [one["alert"] for one in await watch.after(0) if one]
+        assert [(one["condition"], one["kind"]) for one in fired] == [("tasks_failed", "post")]

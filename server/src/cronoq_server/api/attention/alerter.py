@@ -8,6 +8,8 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final, NoReturn
 
+from msgspec.structs import replace
+
 from cronoq_server._proto import task_pb2
 from cronoq_server.api.access.auth import Principal
 from cronoq_server.api.attention import conditions
@@ -22,8 +24,9 @@ from cronoq_server.api.attention.alerts import (
     unnamed,
 )
 from cronoq_server.api.attention.conditions import Condition, Item
-from cronoq_server.api.attention.survey import PAGES_MAX, Findings, Survey
+from cronoq_server.api.attention.survey import KIND_FAILURES_MAX, PAGES_MAX, Findings, Survey
 from cronoq_server.api.call_context import CallContext, current
+from cronoq_server.api.services.insight import FAILURES
 from cronoq_server.config import Config, alert_pool
 from cronoq_server.engine import (
     SECOND,
@@ -34,6 +37,7 @@ from cronoq_server.engine import (
     ListAlerts,
     Now,
     SetAlert,
+    Status,
     TaskFilter,
 )
 from cronoq_server.figures.intervals import OTHER
@@ -191,11 +195,32 @@ class Alerter:
         """Whether an item of the alert pool is of other work than alerts and their subtasks."""
         if item.condition not in (Condition.TASKS_FAILED, Condition.NO_SUITABLE_WORKER):
             return item.condition in OF_SCHEDULES or item.condition == Condition.SEQUENCE_HELD
-        wanted, after = TaskFilter(pools=(pool,), kinds=(item.kind,)), 0
+        wanted = TaskFilter(pools=(pool,), kinds=(item.kind,), statuses=(Status.READY,))
+        if item.condition == Condition.TASKS_FAILED:
+            wanted = replace(wanted, statuses=FAILURES, ended_since=item.since_unix_ns)
+        after, left = 0, KIND_FAILURES_MAX
         for _ in range(0 if item.kind == config.alerts.kind else PAGES_MAX):
-            page = await self._engine.list_tasks(wanted, after, 1, newest_first=True)
-            if page.tasks or not (after := page.next_after):
-                return any(not task.spec.starter for task in page.tasks)
+            page = await self._engine.list_tasks(wanted, after, left, newest_first=True)
+            for starter in {task.spec.starter for task in page.tasks}:
+                if not await self._may_be_of_alert(starter, config.alerts.kind):
+                    return True
+            after, left = page.next_after, left - len(page.tasks)
+            if not after or left <= 0:
+                break
+        return False
+
+    async def _may_be_of_alert(self, starter: int, alert_kind: str) -> bool:
+        """Whether this starter, or one above it, is an alert or is gone."""
+        while starter:
+            try:
+                spec = (await self._engine.look_up(starter, None)).spec
+            except Refused as refused:
+                if refused.refusal.reason is not ErrorReason.TASK_UNKNOWN:
+                    raise
+                return True
+            if spec.kind == alert_kind:
+                return True
+            starter = spec.starter
         return False
 
     async def _add_hidden_kinds(self, found: Findings, since: Instant, excluded: str) -> None:
