@@ -5,6 +5,7 @@ tests/conformance/test_generated_kinds.py compiles, lints and runs its output in
 
 from __future__ import annotations
 
+import re
 import sys
 import types
 from typing import Annotated, Any, Literal
@@ -227,3 +228,23 @@ def test_any_json_can_stand_for_a_schema(schema):
     kinds = [KindSchemas("p", "job", "", schema, record(field=schema))]
     sources = {language: generate(kinds, language).source for language in WRITERS}
     compile(sources["python"], "generated", "exec")
+
+
+@pytest.mark.parametrize("language", ["go", "rust"])
+@pytest.mark.parametrize(
+    ("old", "new"), [("m", "M"), ("Mb", "MB"), ("-name", "name"), ("userId", "user_id")]
+)
+def test_a_new_enum_value_does_not_take_over_a_name(language, old, new):
+    """Otherwise a caller's minutes would become months, and it would still compile."""
+
+    def meanings(keys: list[str]) -> dict[str, str]:
+        source = generate([KindSchemas("p", "job", "", {"enum": [*keys, "x"]})], language).source
+        if language == "go":
+            return dict(re.findall(r'^\t(\w+) .*= "(.+)"', source, re.M))
+        found = re.findall(r'(?:rename = "(.+)"\)]\n)?    (\w+),', source)
+        return {name: key or name for key, name in found}
+
+    before, after = meanings([old]), meanings([old, new])
+    assert old in before.values()
+    assert {old, new} <= set(after.values())
+    assert all(after.get(name, key) == key for name, key in before.items())

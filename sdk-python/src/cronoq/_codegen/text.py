@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import textwrap
 import unicodedata
+import zlib
 from collections import Counter
 from collections.abc import Callable, Iterable
 
@@ -101,13 +102,17 @@ def value_labels(values: list[str]) -> dict[str, str]:
     """The text to name each value of an enum after, in the order in which they take names.
 
     Values such as `A+` and `A-` spell out their signs. Numbered by position, their names would
-    swap meanings when the handler reorders them, and callers would still compile.
+    swap meanings when the handler reorders them, and callers would still compile. None of them
+    gets the name that they share, which may have been another's before this one was added.
     """
-    uses = Counter(pascal(value, "value") for value in values)
-    return {
-        value: value if uses[pascal(value, "value")] == 1 else _spelled_out(value)
-        for value in sorted(values, key=lambda value: (uses[pascal(value, "value")] > 1, value))
-    }
+    names = {value: pascal(value, "value") for value in sorted(values)}
+    uses = Counter(names.values())
+    labels = {value: value for value, name in names.items() if uses[name] == 1}
+    similar = {value: _spelled_out(value) for value in names if value not in labels}
+    uses.update(pascal(label, "value") for label in similar.values())
+    for value, label in similar.items():
+        labels[value] = label if uses[pascal(label, "value")] == 1 else f"{label} {_casing(value)}"
+    return labels
 
 
 def field_labels(keys: list[str]) -> dict[str, str]:
@@ -120,6 +125,13 @@ def snake_names(keys: list[str], reserved: Iterable[str]) -> dict[str, str]:
     """The name of each field of a record, in snake case."""
     scope, labels = Scope(reserved, "_"), field_labels(keys)
     return {key: scope.take(snake(label), f"{snake(label)}_") for key, label in labels.items()}
+
+
+def _casing(text: str) -> str:
+    """A word that tells a text from those with the same letters and signs."""
+    if text.islower():
+        return "lower"
+    return "upper" if text.isupper() else f"mixed{zlib.crc32(ascii(text).encode()) % 10_000}"
 
 
 def _spelled_out(text: str) -> str:
