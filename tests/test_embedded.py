@@ -404,3 +404,10 @@ def test_arguments_of_the_wrong_type_are_named(given: dict[str, Any], said: str)
     """What was meant is said where it was given, not later by something else."""
     with pytest.raises(TypeError, match=said):
         Scheduler(**{"pools": [Pool("default")], **given})
+
+
+@pytest.mark.parametrize("table", ["outboxes", "alerts", "figures"])
+def test_settings_that_need_a_server_are_refused(table: str) -> None:
+    """They would have no effect."""
+    with pytest.raises(ConfigError, match=f"{table}: .* only by cronoq-server"):
+        Scheduler(pools=[Pool("default")], settings={table: {}})

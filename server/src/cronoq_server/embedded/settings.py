@@ -89,12 +89,10 @@ def check_types(pools: Sequence[object], store: object) -> None:
 
 def document(pools: Sequence[Pool], store: object, settings: Mapping[str, Any]) -> dict[str, Any]:
     """The equivalent server configuration."""
-    if "outboxes" in settings:
-        problem = configuration.Problem("outboxes", "are relayed only by cronoq-server")
-        raise configuration.ConfigError("scheduler", [problem])
-    if "alerts" in settings:
-        problem = configuration.Problem("alerts", "are submitted only by cronoq-server")
-        raise configuration.ConfigError("scheduler", [problem])
+    for table, verb in ("outboxes", "relayed"), ("alerts", "submitted"), ("figures", "recorded"):
+        if table in settings:
+            problem = configuration.Problem(table, f"are {verb} only by cronoq-server")
+            raise configuration.ConfigError("scheduler", [problem])
     tables: dict[str, Any] = dict(settings)
     tables["pools"] = [{"name": pool.name, **pool.options} for pool in pools]
     own = dict(tables.get("store", {}))
