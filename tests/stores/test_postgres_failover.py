@@ -100,6 +100,41 @@ async def test_a_former_leader_reports_what_a_new_server_could_not_know(
         await acquire(quick(place, url))
 
 
+@pytest.mark.parametrize("is_restarted", [False, True])
+async def test_a_replica_that_lacks_the_upgrade_is_migrated_and_reuses_no_id(
+    made: Databases, place: PostgresPlace, is_restarted: bool
+) -> None:
+    """Its last term is one of format 5, which noted neither an origin nor a first id."""
+    url = url_of(made.address.port)
+    old = quick(place, url)
+    await old.release_leadership(await lead(old))
+    for statement in (
+        "DROP TABLE cronoq_forks, cronoq_buckets, cronoq_trees",
+        "DROP TABLE cronoq_figures, cronoq_declarations",
+        "ALTER TABLE cronoq_leader DROP first_id, DROP origin",
+        "ALTER TABLE cronoq_holds DROP position",
+        "DELETE FROM cronoq_schema_version WHERE version > 5",
+    ):
+        await place.execute(statement)
+    replica = await made.replica()
+    await place.execute("UPDATE cronoq_leader SET since = 1")
+    await until(replica, f"since = 1 FROM {quoted(place.settings.schema)}.cronoq_leader")
+    await made.fall_behind(replica)
+    store = quick(place, url)
+    term = await lead(store)
+    assert not store.forks
+    lost = await submit(store, term, range(3))
+    await made.promote(replica)
+    await until_fenced(term)
+
+    if is_restarted:
+        store = quick(place, url)
+    term = await lead(store)
+    assert lineage_of(term).first_id > lost[-1]
+    (fork,) = store.forks
+    assert (fork.is_doubtful, fork.lost_tasks) == ((True, 0) if is_restarted else (False, 3))
+
+
 async def test_a_synchronous_promotion_raises_no_alarm_and_keeps_cursors(
     made: Databases, place: PostgresPlace
 ) -> None:

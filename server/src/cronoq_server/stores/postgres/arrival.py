@@ -21,6 +21,7 @@ FAILOVER_MAX_S: Final = 300
 away while another one confirmed commits."""
 
 _STATISTICS_SINCE: Final = "SELECT extract(epoch FROM stats_reset)::text FROM pg_stat_archiver"
+_REPLAYED_UNTIL: Final = "SELECT (extract(epoch FROM pg_last_xact_replay_timestamp()) * 1e9)::int8"
 _STREAMED_AGO: Final = """
 SELECT extract(epoch FROM now() - pg_last_xact_replay_timestamp())::float8
 WHERE pg_last_wal_receive_lsn() IS NOT NULL
@@ -34,15 +35,21 @@ class Arrival(NamedTuple):
     Attributes:
         statistics_since: When its statistics were reset; empty if withheld.
         streamed_ago_s: The age of the last commit that it followed as a running standby, if any.
+        replayed_until: When the last commit that it replayed was made, in Unix nanoseconds; or 0.
     """
 
     statistics_since: str
     streamed_ago_s: float | None
+    replayed_until: int = 0
 
 
 async def read_arrival(db: Connection) -> Arrival:
     """Asks within a transaction."""
-    return Arrival(await _value(db, _STATISTICS_SINCE) or "", await _value(db, _STREAMED_AGO))
+    return Arrival(
+        await _value(db, _STATISTICS_SINCE) or "",
+        await _value(db, _STREAMED_AGO),
+        await _value(db, _REPLAYED_UNTIL) or 0,
+    )
 
 
 async def _value(db: Connection, query: str) -> Any:

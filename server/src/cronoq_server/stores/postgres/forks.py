@@ -117,7 +117,7 @@ class Witness:
         marks = kept = _marks(row)
         arrival = await read_arrival(db)
         here = _origin(instance, row, arrival)
-        issued = issued_until(row, shard, now) or ids.pack(shard, kept.epoch + 1, 1)
+        issued = issued_until(row, shard, now) or _first_clock_id(row, shard, now)
         taken = _taken(row)
         first_id = max(issued, taken + 1)
         if row["first_id"] is not None:  # the gap is for ids of other things than tasks
@@ -261,6 +261,9 @@ def _cause(
     A server that `watched` the last term would have noticed a restore, though not the last moments
     that an asynchronous standby lacks.
     """
+    # Terms before format 6 note no origin. One whose commits were replayed ran on another instance.
+    if row["origin"] is None and row["since"] and arrival.replayed_until >= row["since"]:
+        return "the database was promoted or recovered during an upgrade", True
     before = here if row["origin"] is None else msgspec.json.decode(row["origin"], type=Origin)
     move = before.move_to(here)
     if not move and before.instance == here.instance:
@@ -299,6 +302,11 @@ def issued_until(row: Any, shard: int | None, now: Instant) -> int:
         return 0
     ahead = row["origin"] and msgspec.json.decode(row["origin"], type=Origin).ids_ahead
     return forks.clock_id(shard, unsigned(row["first_id"]) - (ahead or 0), row["since"], now)
+
+
+def _first_clock_id(row: Any, shard: int | None, now: Instant) -> int:
+    """Where ids begin to follow the clock. It rises with time, since that term may be lost too."""
+    return forks.clock_id(shard, ids.pack(shard, row["epoch"] + 1, 1), row["since"] or now, now)
 
 
 def _advance(row: Any, shard: int | None, now: Instant) -> int:

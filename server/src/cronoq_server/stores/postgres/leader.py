@@ -218,6 +218,13 @@ async def migrate(connection: Connection, schema: str) -> None:
         log.info("the store has format %d", steps[-1].version, extra=MIGRATING)
 
 
+async def is_outdated(connection: Connection) -> bool:
+    """Whether there is a store, and it lacks a migration."""
+    if await connection.fetchval("SELECT to_regclass('cronoq_schema_version')") is None:
+        return False
+    return 0 < await _version(connection) < pending("postgres", 0)[-1].version
+
+
 async def _make_schema(connection: Connection, schema: str) -> None:
     """Creates what is missing. Checks first, since a role may have USAGE without CREATE."""
     there = await connection.fetchval("SELECT to_regnamespace($1)", quoted(schema))

@@ -72,6 +72,7 @@ from cronoq_server.stores.postgres.leader import (
     LockSession,
     beginning_term,
     check_compatible,
+    is_outdated,
     migrate,
     read_epoch,
 )
@@ -183,7 +184,7 @@ class PostgresStore:
         self._term: PostgresLeadership | None = None
         self._segments: Segments | None = None
         self._epoch: int | None = None
-        self._is_migrated = False
+        self._migrated_on: Instance | None = None
         self._publications = Publications(settings.schema)
         self._is_indexed = False
         self._has_worked = False
@@ -244,6 +245,7 @@ class PostgresStore:
         before, self._instance = self._instance, instance
         if before in (None, instance):
             return
+        self._preflight_due = 0
         self._writer.drop()
         self._reader.drop()
         if (term := self._term) is not None:
@@ -306,17 +308,19 @@ class PostgresStore:
         return term
 
     async def _preflight(self) -> None:
-        """Checks that this replica could lead, and migrates the tables the first time."""
+        """Checks that this replica could lead, and migrates the tables once on each primary."""
         settings, session = self._settings, self._session
 
         async def check(db: Connection) -> None:
             await check_writable(db)
             if settings.lock_url:
                 await check_same_database(db, session)
-            if not self._is_migrated:
+            # A promoted replica may lack the migration. A store that is gone is not created anew.
+            instance, migrated_on = self._instance, self._migrated_on
+            if migrated_on is None or (instance != migrated_on and await is_outdated(db)):
                 await session.run(lambda direct: migrate(direct, settings.schema))
-                self._is_migrated = True
                 await self._publications.warn_of_new(db)
+            self._migrated_on = instance
             await check_privileges(db, settings.schema)
             await read_epoch(db)
 
