@@ -220,6 +220,45 @@ def test_a_redrive_keeps_the_changes():
         assert (view.status, view.spec.priority) == (Status.READY, Priority.HIGH)
 
 
+@pytest.mark.parametrize("is_behind", [False, True])
+@pytest.mark.parametrize("fails_over", [False, True])
+def test_a_redrive_keeps_the_new_start_of_a_later_attempt(is_behind, fails_over):
+    """EN-323: also through a second redrive, and after a wait for its turn."""
+    world = Trees()
+    world.task = world.add(spec(retry=SLOW, sequence="account"))
+    world.fail(world.worker)
+    start = world.wall + 2 * HOUR
+    move(world, world.task, Rescheduling(2 * HOUR))
+    ahead = [world.add(spec(sequence="account", delay=SECOND))] if is_behind else []
+    for _ in range(2):
+        world.cancel(world.task)
+        world.redrive()
+    if fails_over:
+        world.fail_over()
+    world.advance(SECOND)
+    assert world.drain() == ahead
+    for leader in (world.successor(), world):
+        view = leader.view(world.task)
+        assert (view.status, view.next_run_at) == (Status.RETRYING, start)
+    world.advance(2 * HOUR)
+    assert world.drain() == [world.task]
+
+
+@pytest.mark.parametrize("changes", [(), (LATER, NOW)])
+def test_a_redrive_keeps_no_backoff_and_no_replaced_start(changes):
+    """EN-323: only a start that a reschedule has set, and that is still ahead, lasts."""
+    world = Trees()
+    world.checks = False  # a backoff of zero ends in the next step, but at once for a new leader
+    world.task = world.add(spec(retry=SLOW))
+    world.step(SlotsSet(world.worker, 0))
+    world.fail(world.worker)
+    for change in changes:
+        move(world, world.task, change)
+    world.cancel(world.task)
+    world.redrive()
+    assert world.status(world.task) == Status.READY
+
+
 @pytest.mark.parametrize("fails_over", [False, True])
 def test_a_postponed_starter_stays_so_when_its_subtask_is_redriven(fails_over):
     """EN-323: it waits for the subtask again, and then for its new start."""

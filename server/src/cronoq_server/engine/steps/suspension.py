@@ -32,7 +32,7 @@ from cronoq_server.engine.steps.subtasks import (
 from cronoq_server.engine.steps.waits import expire_waits, is_over_at_once, open_wait, subtask_ended
 from cronoq_server.engine.tasks.cancellation import cancel_abandoned
 from cronoq_server.engine.tasks.ending import finish
-from cronoq_server.engine.tasks.readiness import became_ready
+from cronoq_server.engine.tasks.readiness import became_ready, postpone
 from cronoq_server.engine.workers.attempts import end_attempt, record_attempt
 
 
@@ -203,10 +203,10 @@ def _settle(unit: UnitOfWork, task: Task, journal: Journal) -> None:
         state.capacity.pools[task.spec.pool].suspended -= 1
         overdue = 0 if before is None else max(0, unit.now.wall - before)
         if journal.not_before is not None and journal.not_before > unit.now.wall:
-            _postpone(unit, task, journal.not_before)
+            postpone(unit, task, journal.not_before)
         else:
             became_ready(unit, task, max(state.timers.last_mono, unit.now.mono - overdue))
-        journal.not_before = None
+            journal.not_before = None
     elif task.status != Status.SCHEDULED:
         unit.transition(task, Cause.WAITS_FOR_TIME)
     if task.due_at != before:
@@ -214,12 +214,3 @@ def _settle(unit: UnitOfWork, task: Task, journal: Journal) -> None:
             state.timers.wall.disarmed()
         if task.due_at is not None:
             state.timers.wall.arm(task.due_at, TimerKind.WAIT_LIMIT, task)
-
-
-def _postpone(unit: UnitOfWork, task: Task, start: Instant) -> None:
-    """Wakes a starter that had been postponed when the redrive of its subtask suspended it."""
-    task.since, task.retry_at = unit.now.mono + start - unit.now.wall, start
-    unit.transition(task, Cause.BECAME_READY)
-    unit.transition(task, Cause.POSTPONED)
-    unit.changed[task.id] = task
-    unit.state.timers.mono.arm(task.since, TimerKind.BACKOFF, task)

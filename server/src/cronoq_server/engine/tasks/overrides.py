@@ -1,9 +1,9 @@
 """Applies what a reschedule has put in place of a spec's priority and first start.
 
 A task's row is written once, so the new values are stored in the state of its journal, which needs
-no rows for that. They also last through a redrive, the start only until the first attempt.
+no rows for that. They also last through a redrive, the start only if it is still ahead.
 
-A postponed starter that waits for a redriven subtask keeps its next start in the same field.
+The new start of a later attempt is kept in the same field, for a redrive of the task or a subtask.
 """
 
 from __future__ import annotations
@@ -39,4 +39,10 @@ def keep_overrides(state: State, task: Task, stored: JournalState | None) -> Non
     if stored is not None and (stored.priority or stored.not_before is not None):
         journal = state.steps.journal(task)
         journal.priority = stored.priority
-        journal.not_before = None if task.attempt else stored.not_before
+        journal.not_before = stored.not_before
+
+
+def forget_start(state: State, task: Task) -> None:
+    """Drops the new start of a later attempt, which has come."""
+    if (journal := state.steps.journals.get(task.id)) is not None:
+        journal.not_before = None

@@ -17,11 +17,12 @@ from cronoq_server.engine.core.records import Task, TimerKind
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.effects import Results
-from cronoq_server.engine.model import Now, Status
+from cronoq_server.engine.model import Instant, Now, Status
 from cronoq_server.engine.schedules.starts import hold, start_missed, watch_start
 from cronoq_server.engine.sequences.turns import has_turns, inherit_ages, on_their_turn
 from cronoq_server.engine.steps.waits import expire_waits
 from cronoq_server.engine.tasks.ending import finish
+from cronoq_server.engine.tasks.overrides import forget_start
 from cronoq_server.engine.tasks.selection import lift_fence
 from cronoq_server.engine.workers.isolation import extend_exclusions
 
@@ -73,7 +74,30 @@ def all_became_ready(unit: UnitOfWork, tasks: Sequence[Task]) -> None:
     _make_ready(unit, on_their_turn(unit, tasks) if tasks and has_turns(unit.state) else tasks)
 
 
+def postpone(unit: UnitOfWork, task: Task, start: Instant) -> None:
+    """Puts off the next attempt of a task that has had one, and is in no queue."""
+    task.since, task.retry_at = unit.now.mono + start - unit.now.wall, start
+    if task.status != _READY:
+        unit.transition(task, _BECAME_READY)
+    unit.transition(task, Cause.POSTPONED)
+    unit.changed[task.id] = task
+    unit.state.timers.mono.arm(task.since, TimerKind.BACKOFF, task)
+
+
+def _postpone_redriven(unit: UnitOfWork, task: Task) -> bool:
+    """Puts off a redriven task whose rescheduled start is still ahead; returns whether it is."""
+    journal = unit.state.steps.journals.get(task.id)
+    if journal is None or not task.attempt or task.status == Status.RETRYING:
+        return False
+    if journal.not_before is None or journal.not_before <= unit.now.wall:
+        return False
+    postpone(unit, task, journal.not_before)
+    return True
+
+
 def _make_ready(unit: UnitOfWork, tasks: Sequence[Task]) -> None:
+    if unit.state.steps.journals:
+        tasks = [task for task in tasks if not (task.put_back and _postpone_redriven(unit, task))]
     if unit.state.sequences.by_owner:
         inherit_ages(unit, tasks)
     pools = unit.state.capacity.pools
@@ -187,6 +211,7 @@ def wake(unit: UnitOfWork) -> bool:
                 _wait_over(unit, owner)
         elif kind == TimerKind.BACKOFF:
             owner.retry_at = None
+            forget_start(state, owner)
             became_ready(unit, owner, max(at, last_mono))
         elif kind == TimerKind.AWAIT:
             missing = next(

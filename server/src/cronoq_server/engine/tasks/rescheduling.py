@@ -6,7 +6,7 @@ task waits for stays, and a request that cannot be met as a whole changes nothin
 | the task | its start is | and is stored as |
 | --- | --- | --- |
 | has had no attempt | `due_at`; a fixed start becomes a plain one | an override, see `overrides` |
-| is between attempts | the end of its backoff | `retry_at` |
+| is between attempts | the end of its backoff | `retry_at`, and an override for a redrive |
 | is suspended | not changed | |
 """
 
@@ -33,7 +33,8 @@ from cronoq_server.engine.model import (
 )
 from cronoq_server.engine.sequences.views import waiting_in_sequence
 from cronoq_server.engine.tasks.ending import refuse_unknown
-from cronoq_server.engine.tasks.readiness import became_ready, enqueue_ready
+from cronoq_server.engine.tasks.overrides import forget_start
+from cronoq_server.engine.tasks.readiness import became_ready, enqueue_ready, postpone
 from cronoq_server.engine.workers.aborted import move_retry
 from cronoq_server.engine.workers.undecided import answer_after
 
@@ -217,6 +218,10 @@ def _move_first_attempt(unit: UnitOfWork, task: Task, start: Instant) -> None:
 
 def _move_next_attempt(unit: UnitOfWork, task: Task, start: Instant) -> None:
     at = unit.now.mono + start - unit.now.wall
+    if start > unit.now.wall:
+        unit.state.steps.journal(task).not_before = start
+    else:
+        forget_start(unit.state, task)
     if task.status == Status.RETRYING:
         move_retry(unit, task, at)
         return
@@ -224,6 +229,4 @@ def _move_next_attempt(unit: UnitOfWork, task: Task, start: Instant) -> None:
     if task.same_attempt:  # a stored retry cannot say that it keeps its number
         task.own_offers().same_attempt = False
         task.attempts_max += 1
-    task.since, task.retry_at = at, start
-    unit.transition(task, Cause.POSTPONED)
-    unit.state.timers.mono.arm(at, TimerKind.BACKOFF, task)
+    postpone(unit, task, start)
