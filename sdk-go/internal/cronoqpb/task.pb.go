@@ -759,7 +759,8 @@ type RetryPolicy struct {
 	InitialBackoffS float64 `protobuf:"fixed64,2,opt,name=initial_backoff_s,json=initialBackoffS,proto3" json:"initial_backoff_s,omitempty"`
 	// Factor by which the backoff grows with each attempt. 0: the pool's, then 2.
 	Multiplier float64 `protobuf:"fixed64,3,opt,name=multiplier,proto3" json:"multiplier,omitempty"`
-	// Upper bound of the backoff in seconds; at most a year. 0: the pool's, then 60.
+	// Upper bound of the backoff in seconds; at most a year. 0: the pool's, then 60, but at least
+	// this policy's initial backoff.
 	MaxBackoffS float64 `protobuf:"fixed64,4,opt,name=max_backoff_s,json=maxBackoffS,proto3" json:"max_backoff_s,omitempty"`
 	// Whether the wait is drawn uniformly between 0 and the backoff.
 	Jitter bool `protobuf:"varint,5,opt,name=jitter,proto3" json:"jitter,omitempty"`

@@ -405,7 +405,8 @@ pub struct RetryPolicy {
     /// Factor by which the backoff grows with each attempt. 0: the pool's, then 2.
     #[prost(double, tag="3")]
     pub multiplier: f64,
-    /// Upper bound of the backoff in seconds; at most a year. 0: the pool's, then 60.
+    /// Upper bound of the backoff in seconds; at most a year. 0: the pool's, then 60, but at least
+    /// this policy's initial backoff.
     #[prost(double, tag="4")]
     pub max_backoff_s: f64,
     /// Whether the wait is drawn uniformly between 0 and the backoff.

@@ -424,7 +424,9 @@ class RetryPolicy(_message.Message):
     multiplier: _builtins.float
     """Factor by which the backoff grows with each attempt. 0: the pool's, then 2."""
     max_backoff_s: _builtins.float
-    """Upper bound of the backoff in seconds; at most a year. 0: the pool's, then 60."""
+    """Upper bound of the backoff in seconds; at most a year. 0: the pool's, then 60, but at least
+    this policy's initial backoff.
+    """
     jitter: _builtins.bool
     """Whether the wait is drawn uniformly between 0 and the backoff."""
     inherit_jitter: _builtins.bool

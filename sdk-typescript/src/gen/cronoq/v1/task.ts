@@ -202,7 +202,10 @@ export interface RetryPolicy {
   initialBackoffS: number;
   /** Factor by which the backoff grows with each attempt. 0: the pool's, then 2. */
   multiplier: number;
-  /** Upper bound of the backoff in seconds; at most a year. 0: the pool's, then 60. */
+  /**
+   * Upper bound of the backoff in seconds; at most a year. 0: the pool's, then 60, but at least
+   * this policy's initial backoff.
+   */
   maxBackoffS: number;
   /** Whether the wait is drawn uniformly between 0 and the backoff. */
   jitter: boolean;
