@@ -63,6 +63,7 @@ class StepExecution:
 
     kind = task_pb2.ENTRY_KIND_STEP
     yields_to_stop = True
+    keeps_order = True
 
     def __init__(self, journal: Journal, options: Step[Any], call: functools.partial[Any]) -> None:
         self._journal = journal
@@ -90,6 +91,8 @@ class StepExecution:
                         await self._execute()
                 finally:
                     self._journal.running.end(self._running)
+            if self.keeps_order:
+                await self._journal.await_turn(self._name)
             return self._result()
         except asyncio.CancelledError:
             self._journal.deliver([self._key])
@@ -129,7 +132,6 @@ class StepExecution:
                     f"{self._name!r} is recorded as another kind; give it a new name"
                 )
             if entry is not None and self._has_outcome(entry):
-                journal.note_replayed(self._key)
                 self._replay(entry)
                 return False
             journal.end_replay()
@@ -172,10 +174,11 @@ class StepExecution:
     def _replay(self, entry: Entry) -> None:
         if entry.state == task_pb2.ENTRY_STATE_FAILED:
             self._journal.withhold([self._key])
-            raise StepFailedError(
+            self._error = StepFailedError(
                 entry.message, entry.name, entry.error_type, failure=read_failure(entry)
             )
-        self._value = self._journal.decode(self._key, entry, self._as_type)
+        else:
+            self._value = self._journal.decode(self._key, entry, self._as_type)
 
     # --- running --------------------------------------------------------------------------------
 
@@ -341,6 +344,7 @@ class StepExecution:
         return True
 
     def _result(self) -> Any:
+        self._journal.note_replayed(self._key)
         # WP-52: after an abort, a receipt does not mean that the record was taken.
         is_unrecorded = self._error is not None and self._error is self._journal.verdict
         if self._journal.run.stop is not None and not is_unrecorded:
@@ -370,7 +374,13 @@ class ChangedExecution(StepExecution):
         record.before = self._before if self._value else ""
 
 
-class LateRecord(StepExecution):
+class UnorderedExecution(StepExecution):
+    """A step of an integration that orders its replay itself."""
+
+    keeps_order = False
+
+
+class LateRecord(UnorderedExecution):
     """A step whose work is done already, so that even a stopping worker records it."""
 
     yields_to_stop = False

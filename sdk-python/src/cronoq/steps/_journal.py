@@ -32,6 +32,7 @@ from cronoq.transport._reported import (
 from ._changes import Changes
 from ._lease import LeaseState, Stop
 from ._meaning import drop_tracebacks, meaning_of
+from ._replay_order import ReplayOrder
 from ._running_steps import RunningSteps
 
 JOURNALS_SINCE = 5
@@ -113,6 +114,7 @@ class Journal:
         self.codec = host.codec
         self.running = RunningSteps()
         self.lock = self.running.lock
+        self.order = ReplayOrder()
         self.verdict: BaseException | None = None
         self.ending: Suspension | Restarted = Suspension(())
         self.version_needed = JOURNALS_SINCE
@@ -144,6 +146,7 @@ class Journal:
             self.changes.load(("step", name), entry.before)
             if kind != task_pb2.ENTRY_KIND_STEP or entry.state != task_pb2.ENTRY_STATE_OPEN:
                 self._newest = ("step", name)
+                self.order.load(name)
         elif kind == task_pb2.ENTRY_KIND_RESTART:
             self.run.payload, self.run.content_type = entry.content, entry.content_type
         elif kind in _WAIT_KINDS:
@@ -352,6 +355,15 @@ class Journal:
                 if self._withheld.pop(key, True) is None:
                     self._delivered[key] = None
 
+    async def await_turn(self, step: str) -> None:
+        """Waits until the caller may have a step's outcome: after those recorded before it."""
+        try:
+            await self.order.turn(step)
+        except asyncio.CancelledError:
+            if not self.running.is_failure_propagating:
+                self.note_cancelled(step)
+            raise
+
     async def hold_back(self, error: BaseException, keys: list[Key]) -> None:
         """Waits until the caller may raise the error of a call: when no step is running."""
         self._raised.append(error)
@@ -361,7 +373,8 @@ class Journal:
             if self.verdict is None:
                 for _ in range(BEGINNING_TURNS):
                     await asyncio.sleep(0)
-            await self.running.idle()
+            while self.order.is_busy or self.running.by_name:
+                await (asyncio.sleep(0) if self.order.is_busy else self.running.idle())
             if self.verdict is None:
                 self.running.note_failure_raised()
         except asyncio.CancelledError:
