@@ -222,6 +222,28 @@ func encodeOwned(codec Codec, value any) ([]byte, string, error) {
 	return bytes.Clone(payload), contentType, err
 }
 
+// isPlainBytes reports whether a type is a slice of bytes without an encoding of its own.
+func isPlainBytes(of reflect.Type) bool {
+	info := infoOf(of)
+	return isByteSlice(of) && !info.readsJSON && !info.readsText && !info.writesJSON && !info.writesText
+}
+
+// setRawBytes sets plain bytes or a pointer to them, and reports false for any other type.
+func setRawBytes(into reflect.Value, payload []byte) bool {
+	if into.Kind() == reflect.Pointer && isPlainBytes(into.Type().Elem()) {
+		into.Set(reflect.New(into.Type().Elem()))
+		into = into.Elem()
+	}
+	if !isPlainBytes(into.Type()) {
+		return false
+	}
+	if payload == nil { // A pointer to nil would be written as null.
+		payload = []byte{}
+	}
+	into.SetBytes(payload)
+	return true
+}
+
 func decode(payload []byte, contentType string, into any, ownType string, isStrict bool) error {
 	if _, name, isWrapped := strings.Cut(contentType, transformMark); isWrapped {
 		return failure(ErrPayload, "payload needs transform %q, which is not configured", name)
@@ -246,11 +268,11 @@ func decode(payload []byte, contentType string, into any, ownType string, isStri
 	}
 	switch media {
 	case bytesType:
-		wanted, isAny := into.(*any)
-		if !isAny {
+		if wanted, isAny := into.(*any); isAny {
+			*wanted = payload
+		} else if !setRawBytes(reflect.ValueOf(into).Elem(), payload) {
 			return failure(ErrPayload, "payload is bytes, but %T is wanted", elem(into))
 		}
-		*wanted = payload
 		return nil
 	case jsonType:
 		if !utf8.Valid(payload) { // encoding/json would replace what is not.

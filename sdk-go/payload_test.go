@@ -152,3 +152,19 @@ func TestTryHandler_ShowsHowParentsEnded(t *testing.T) {
 		t.Errorf("got %s, %v", outcome.Output, err)
 	}
 }
+
+// TestCodecs_ReadRawBytesAsOptionalOrNamedBytes reads what other languages send for such types.
+func TestCodecs_ReadRawBytesAsOptionalOrNamedBytes(t *testing.T) {
+	var empty *[]byte
+	if err := (JSONCodec{}).Decode(nil, bytesType, &empty); err != nil || !reflect.DeepEqual(empty, &[]byte{}) {
+		t.Errorf("zero bytes: got %v, %v", empty, err)
+	}
+	type pdf []byte
+	for _, want := range []any{new([]byte("a")), pdf("a"), new(pdf("a"))} {
+		into := reflect.New(reflect.TypeOf(want))
+		err := JSONCodec{}.Decode([]byte("a"), bytesType, into.Interface())
+		if got := into.Elem().Interface(); err != nil || !reflect.DeepEqual(got, want) {
+			t.Errorf("%T: got %v, %v", want, got, err)
+		}
+	}
+}

@@ -34,6 +34,11 @@ func schemaText(of reflect.Type) (*string, error) {
 	if of != reflect.TypeFor[struct{}]() {
 		schema = builder.schema(of)
 	}
+	if of != reflect.TypeFor[[]byte]() && isPlainBytes(of) {
+		// The codec encodes a named type. A reader of optional bytes decodes it, while one of bytes
+		// would get the encoding.
+		schema = orNull(schema)
+	}
 	if reflect.ValueOf(*schema).IsZero() {
 		return nil, nil
 	}
@@ -55,7 +60,8 @@ func (b *schemaBuilder) schema(of reflect.Type) *jsonschema.Schema {
 	case reflect.TypeFor[time.Time]():
 		return &jsonschema.Schema{Type: "string", Format: "date-time"}
 	case reflect.TypeFor[json.Number]():
-		return &jsonschema.Schema{Type: "number"}
+		// A number alone is generated as a float, which rounds large integers.
+		return &jsonschema.Schema{Types: []string{"integer", "number"}}
 	case reflect.TypeFor[big.Int]():
 		return &jsonschema.Schema{Type: "integer"}
 	}

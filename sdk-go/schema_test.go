@@ -101,3 +101,22 @@ func parsed[T any](t *testing.T, text string) (value T) {
 	}
 	return value
 }
+
+// TestSchema_OfTypesThatAPlainReaderWouldChange covers named bytes and exact numbers.
+func TestSchema_OfTypesThatAPlainReaderWouldChange(t *testing.T) {
+	type pdf []byte
+	const data = `{"type":"string","contentEncoding":"base64"}`
+	for of, want := range map[reflect.Type]string{
+		reflect.TypeFor[[]byte]():      data,
+		reflect.TypeFor[pdf]():         `{"anyOf":[{"$ref":"#/$defs/pdf"},{"type":"null"}],"$defs":{"pdf":` + data + `}}`,
+		reflect.TypeFor[json.Number](): `{"type":["integer","number"]}`,
+	} {
+		text, err := schemaText(of)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if !reflect.DeepEqual(parsed[any](t, *text), parsed[any](t, want)) {
+			t.Errorf("%s: got %s", of, *text)
+		}
+	}
+}
