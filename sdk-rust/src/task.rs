@@ -103,9 +103,15 @@ pub trait Task: Serialize + DeserializeOwned + Send + Sync + 'static {
         Schemas::default()
     }
 
+    /// What is sent for a task. Return [`Payload::bytes`] if its handler takes raw bytes.
+    #[must_use]
+    fn payload_of(task: Self) -> Payload {
+        Payload::new(task)
+    }
+
     /// A task with this payload, whose options can be changed.
     fn spec(self) -> TypedSpec<Self> {
-        let (kind, payload) = (Self::KIND.to_owned(), Payload::new(self));
+        let (kind, payload) = (Self::KIND.to_owned(), Self::payload_of(self));
         let spec = TaskSpec { kind, payload, ..Self::defaults() };
         let has_own_options = has_declarable(&spec);
         TypedSpec { spec: spec.skip_kind_defaults(has_own_options), task: PhantomData }
@@ -153,8 +159,24 @@ impl Schemas {
         let mut payload =
             settings().for_deserialize().into_generator().into_root_schema_for::<T>().to_value();
         state_null_defaults(&mut payload, writer().into_root_schema_for::<T>().as_value());
-        let output = writer().into_root_schema_for::<T::Output>();
-        Self::new(Some(payload.to_string()), Some(output.to_value().to_string()))
+        let mut output = writer().into_root_schema_for::<T::Output>().to_value();
+        state_encoded_bytes::<T>(&mut payload);
+        state_encoded_bytes::<T::Output>(&mut output);
+        Self::new(Some(payload.to_string()), Some(output.to_string()))
+    }
+}
+
+/// Bounds a whole list of bytes that the codec encodes, such as a newtype of `Vec<u8>`.
+///
+/// Generated callers take an unbounded one for raw bytes, and a bounded one for numbers.
+#[cfg(feature = "schemars")]
+fn state_encoded_bytes<T: 'static>(schema: &mut serde_json::Value) {
+    use std::any::TypeId;
+
+    let raw = [TypeId::of::<Vec<u8>>(), TypeId::of::<Option<Vec<u8>>>()];
+    let has_bytes = schema.pointer("/items/format").is_some_and(|format| format == "uint8");
+    if has_bytes && !raw.contains(&TypeId::of::<T>()) && schema.get("maxItems").is_none() {
+        schema["maxItems"] = u32::MAX.into();
     }
 }
 

@@ -319,8 +319,7 @@ fn decode_known(
             .map_err(|error| payload_error(format!("the task has no payload: {error}")));
     }
     let named = if content_type.is_empty() { own_type } else { content_type };
-    let media = named.split(';').next().unwrap_or_default();
-    let media = media.trim_matches([' ', '\t']).to_ascii_lowercase();
+    let media = media_of(named);
     let decoded = match media.as_str() {
         JSON_TYPE => read_checked(payload, JSON_SYNTAX, Marks::of(named), is_strict, read),
         MSGPACK_TYPE => read_checked(payload, MSGPACK_SYNTAX, Marks::of(named), is_strict, read),
@@ -407,6 +406,11 @@ fn read_json(
     }
 }
 
+fn media_of(content_type: &str) -> String {
+    let media = content_type.split(';').next().unwrap_or_default();
+    media.trim_matches([' ', '\t']).to_ascii_lowercase()
+}
+
 /// Encodes a value; a `Vec<u8>` stays bytes.
 pub(crate) fn encode<T: Serialize + 'static>(codec: &dyn Codec, value: &T) -> Result<Encoded> {
     let any: &dyn Any = value;
@@ -439,6 +443,10 @@ pub(crate) fn decode<T: DeserializeOwned + 'static>(
         }
     } else if let Some(bytes) = place.downcast_mut::<Option<Vec<u8>>>() {
         codec.decode(payload, content_type, Slot::Bytes(bytes.insert(Vec::new())))?;
+    } else if let Some(optional) = place.downcast_mut::<Option<Option<Vec<u8>>>>()
+        && media_of(content_type) == BYTES_TYPE
+    {
+        *optional = Some(Some(decode(codec, payload, content_type)?));
     } else {
         let mut read = |source: &mut dyn erased_serde::Deserializer<'_>| {
             value = Some(watched::deserialize(source)?);

@@ -158,3 +158,35 @@ fn payloads_take_whatever_there_is() {
     let nothing: Payload = decode(&JsonCodec, b"", "").unwrap();
     assert_eq!(serde_json::to_value(nothing).unwrap(), serde_json::Value::Null);
 }
+
+/// Python and TypeScript send optional bytes raw, and Rust as a list.
+#[test]
+fn optional_bytes_are_read_raw_or_encoded() {
+    let read = |payload: &[u8], media| decode::<Option<Vec<u8>>>(&JsonCodec, payload, media);
+    assert_eq!(read(b"null", BYTES_TYPE).unwrap(), Some(b"null".to_vec()));
+    assert_eq!(read(b"null", JSON_TYPE).unwrap(), None);
+    assert_eq!(read(b"[7]", JSON_TYPE).unwrap(), Some(vec![7]));
+}
+
+/// A task can send raw bytes, and a wrapper that is encoded is not declared as raw bytes.
+#[cfg(feature = "schemars")]
+#[test]
+fn a_wrapper_of_bytes_is_told_from_raw_bytes() {
+    #[derive(Deserialize, Serialize, schemars::JsonSchema)]
+    struct Scan(Vec<u8>);
+
+    impl crate::Task for Scan {
+        const KIND: &str = "scan";
+        type Output = Vec<u8>;
+
+        fn payload_of(task: Self) -> Payload {
+            Payload::bytes(task.0)
+        }
+    }
+
+    let spec: crate::TaskSpec = Scan(vec![7]).into();
+    assert_eq!(spec.payload.as_bytes(), Some([7].as_slice()));
+    let schemas = crate::Schemas::of::<Scan>();
+    assert!(schemas.payload.unwrap().contains("maxItems"));
+    assert!(!schemas.output.unwrap().contains("maxItems"));
+}
