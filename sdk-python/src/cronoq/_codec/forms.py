@@ -58,6 +58,8 @@ def _converted(value: Any, hint: info.Type, altchars: bytes | None) -> Any:
             return _converted(value, hint.type, altchars)
         case info.UnionType(), _:
             members = [one for one in hint.types if not isinstance(one, info.NoneType)]
+            if len(members) > 1:
+                members = [one for one in members if _is_member_for(value, one)]
             return _converted(value, members[0], altchars) if len(members) == 1 else value
         case info.BytesType() | info.ByteArrayType(), _:
             return _bytes(value, altchars)
@@ -79,6 +81,19 @@ def _converted(value: Any, hint: info.Type, altchars: bytes | None) -> Any:
                 for key, item in value.items()
             }
     return value
+
+
+def _is_member_for(value: Any, member: info.Type) -> bool:
+    """Whether a union reads an object or an array as this member."""
+    if isinstance(member, info.Metadata):
+        return _is_member_for(value, member.type)
+    if isinstance(value, list):
+        return isinstance(member, (*_LISTS, info.TupleType))
+    if not isinstance(value, dict):
+        return False
+    if isinstance(member, info.StructType) and member.tag_field is not None:
+        return bool(value.get(member.tag_field, member.tag) == member.tag)
+    return isinstance(member, (*_RECORDS, info.DictType))
 
 
 def _bytes(value: Any, altchars: bytes | None) -> Any:

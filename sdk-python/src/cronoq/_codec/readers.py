@@ -210,6 +210,8 @@ def require_readable(wanted: Any) -> None:
 
 
 def _is_opaque(cls: type) -> bool:
+    if cls is msgspec.UnsetType:  # It stands for a missing field.
+        return False
     if base_of(cls) or not isinstance(msgspec.inspect.type_info(cls), msgspec.inspect.CustomType):
         return False
     try:

@@ -134,10 +134,17 @@ class Field:
 
 @dataclass(eq=False)
 class Record(Named):
-    """An object with known properties; `tag` is the one that identifies it in a union."""
+    """An object with known properties.
+
+    Attributes:
+        fields: Those properties.
+        tag: The one that identifies it in a union.
+        is_open: Whether its schema says that it also holds others.
+    """
 
     fields: list[Field] = field(default_factory=list)
     tag: str | None = None
+    is_open: bool = False
 
     def constants(self) -> dict[str, str]:
         """The required properties that can have only one value, a string."""

@@ -51,6 +51,12 @@ _ALLOWED = """\
 #![allow(clippy::enum_variant_names, clippy::large_enum_variant)]
 #![allow(clippy::pedantic, clippy::type_complexity)]
 #![allow(clippy::upper_case_acronyms)]"""
+_AS_BYTES = (
+    "",
+    "    fn payload_of(task: Self) -> cronoq::Payload {",
+    "        cronoq::Payload::bytes(task.0)",
+    "    }",
+)
 _PRESENT = """\
 /// Reads null as `Some(None)`; serde would take it for a missing field.
 fn present<'de, D, T>(from: D) -> Result<Option<T>, D::Error>
@@ -160,20 +166,25 @@ class RustWriter(Writer):
         # A type can be the payload of only one kind, so each kind has its own.
         kind, payload = definition.kind, definition.payload
         if isinstance(payload, Record) and not self._obstacle(payload):
+            self._warn_if_open(payload)
             struct = self._struct(name, payload)
         elif payload is Scalar.NULL:
             struct = [_DERIVE, f"pub struct {name};"]
         else:
             wrapper = f"pub struct {name}(pub {self._type(payload)});"
             struct = [_DERIVE, "#[serde(transparent)]", wrapper]
+        output = self._type(definition.result)
+        if isinstance(definition.result, ListOf) and output == _SCALARS[Scalar.BYTES]:
+            output = "Vec<u16>"  # A whole `Vec<u8>` would get the list's encoding.
         task = [
             f"impl cronoq::Task for {name} {{",
             f"    const KIND: &str = {_string(kind.name)};",
-            f"    type Output = {self._type(definition.result)};",
+            f"    type Output = {output};",
             "",
             "    fn defaults() -> cronoq::TaskSpec {",
             f"        cronoq::TaskSpec::default().pool({_string(kind.pool)})",
             "    }",
+            *(_AS_BYTES if payload is Scalar.BYTES else ()),
             "}",
         ]
         return f"{_item(about(definition), struct)}\n\n{_item('', task)}"

@@ -323,7 +323,8 @@ class _Reader:
         is_closed = schema.get("additionalProperties", "properties" not in schema) is False
         if not _dict(schema, "properties") and not is_closed:
             return MapOf(Scalar.ANY)
-        record = Record(*self._naming(schema, at))
+        is_open = schema.get("additionalProperties") in (True, {})
+        record = Record(*self._naming(schema, at), is_open=is_open)
         self._unread.append((record, schema))
         return record
 

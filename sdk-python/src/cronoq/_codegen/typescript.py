@@ -43,6 +43,7 @@ class TypeScriptWriter(Writer):
     language = "TypeScript"
     suffix = ".ts"
     raw_name = "unknown"
+    keeps_unknown_properties = True
     reserved = word_set(
         "Array BigInt Boolean Date Error Function Infinity Map NaN Number Object Promise Record "
         "Set String Symbol Uint8Array arguments await break case catch class const continue "

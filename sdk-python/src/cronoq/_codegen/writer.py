@@ -21,13 +21,14 @@ class Writer(ABC):
     line width.
 
     Attributes:
-        warnings: One for each place that became raw JSON.
+        warnings: One for each place that became raw JSON, or whose type drops properties.
     """
 
     language: ClassVar[str]
     suffix: ClassVar[str]
     raw_name: ClassVar[str]
     reserved: ClassVar[frozenset[str]]
+    keeps_unknown_properties: ClassVar[bool] = False
 
     def __init__(self, package: str) -> None:
         self.warnings: dict[str, None] = {}
@@ -64,10 +65,16 @@ class Writer(ABC):
                 return self._instead(of.place, reason)
             if self._nesting > NESTING_MAX and of not in self._names:
                 return self._instead(of.place, f"a type inside over {NESTING_MAX} others")
+        self._warn_if_open(of)
         self._nesting += 1
         expression = self._expression(of)
         self._nesting -= 1
         return expression
+
+    def _warn_if_open(self, of: Type) -> None:
+        if isinstance(of, Record) and of.is_open and not self.keeps_unknown_properties:
+            loss = f"which its {self.language} type neither sends nor reads"
+            self.warnings[f"{of.place} allows further properties, {loss}"] = None
 
     def _instead(self, place: str, reason: str) -> str:
         self.warnings[f"{place} is {self.raw_name}: {self.language} has no type for {reason}"] = (
