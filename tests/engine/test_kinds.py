@@ -298,6 +298,16 @@ def test_defaults_belong_to_one_pool_and_follow_a_changed_resource():
         assert world.engine.kind_defaults().fill(spec(), False).resources == amounts
 
 
+@pytest.mark.parametrize(("permits", "left_out"), [(2, []), (1, ["amount of 2 for resource 'db'"])])
+def test_a_lowered_amount_is_reported(permits, left_out):
+    """EN-303."""
+    world, reports = World(resources=(DB,)), []
+    declare(world, resources=(("db", 2),))
+    world.crash(resources=(replace(DB, permits=permits),))
+    world.engine.kind_defaults(reports.append).fill(spec(), False)
+    assert [report.option for report in reports] == left_out
+
+
 def test_subtasks_and_compensations_get_defaults_if_they_ask():
     """Not the priority, and not a sequence in which they would wait for their starter."""
     world = Journals().start(protocol=6, priority=4, sequence="s")

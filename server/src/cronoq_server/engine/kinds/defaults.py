@@ -98,6 +98,9 @@ class KindDefaults:
                 self.left_out(spec, f"resource {name!r}", "that no longer exists")
                 continue
             amounts[name] = min(amount, capacity.largest_request(name, rules)) if amount > 1 else 1
+            if amounts[name] < amount:
+                why = f"it gets {amounts[name]}, the most that the resource can hold"
+                self.left_out(spec, f"amount of {amount} for resource {name!r}", why)
         return tuple(sorted(amounts.items()))
 
     def _add_delays(self, changes: dict[str, Any], options: TaskSpec, spec: TaskSpec) -> None:
