@@ -345,7 +345,9 @@ def _check_trees(state: State) -> None:
     )
     assert waited_for == Counter(b.task_id for b in trees.branches.values() for _ in b.handlers)
     for task_id, branch in trees.branches.items():
-        assert branch.role or branch.handlers or branch.below, "it costs nothing when over"
+        assert all(held in state.capacity.pools[held.pool].leases for held in branch.released)
+        handlers = branch.handlers + branch.released
+        assert branch.role or handlers or branch.below, "it costs nothing when over"
         assert not branch.starter or trees.branches[branch.starter].below[task_id] is branch
         counts = [sum(each.share[n] for each in branch.below.values()) for n in range(3)]
         assert counts == [branch.unquiet, branch.blocking, branch.redriven]

@@ -18,7 +18,7 @@ def with_webhook():
 
 
 @pytest.mark.parametrize("held", [SEQUENCE, PERMIT], ids=["sequence", "permit"])
-@pytest.mark.parametrize("how", ["crash", "shutdown", "crash, then cancel"])
+@pytest.mark.parametrize("how", ["crash", "shutdown", "crash, then cancel", "cancel"])
 def test_a_new_leader_waits_out_the_timeout(held, how):
     """Neither the retry nor the next task runs beside the handler."""
     world = with_webhook()
@@ -27,6 +27,8 @@ def test_a_new_leader_waits_out_the_timeout(held, how):
     if how == "shutdown":
         lease = world.lease_of(first).lease
         world.report(session, Failed(lease, "stopped", interrupted=True, still_running=True))
+    if how == "cancel":
+        world.cancel(first)
     world.crash()
     session = world.join(2)
     if how == "crash, then cancel":

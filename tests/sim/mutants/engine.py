@@ -174,6 +174,11 @@ def permits_lost_at_failover(patch: Patch) -> None:
     patch(Placement, "restore_running", without_permits)
 
 
+def permits_of_ended_lost_at_failover(patch: Patch) -> None:
+    """A new leader holds no permits for the aborted handler of a task that has ended."""
+    patch(Resources, "occupy_stored", lambda *_: ())
+
+
 def permits_freed_at_abort(patch: Patch) -> None:
     """A handler that was told to stop loses its permits while it still runs."""
     patch(attempts, "hold_permits", lambda _unit, _task, **_: None)

@@ -535,6 +535,8 @@ class StoredBranch(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=1
         owner: Digests of the tenant and of each tag of an ended task with branches below it.
         forced_at: Wall instant at which a forced cancel of this task ended it; 0 = none did.
         leases: Lease and holder of each aborted handler; (0, b"") if its worker cannot resume it.
+        permits: Digest of the name of each semaphore, and what each handler holds of it.
+        released: Like `leases`, of the handlers that keep permits although nothing waits for them.
     """
 
     id: int
@@ -550,6 +552,8 @@ class StoredBranch(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=1
     owner: tuple[bytes, ...] = ()
     forced_at: Instant = 0
     leases: tuple[tuple[int, bytes], ...] = ()
+    permits: tuple[tuple[bytes, int], ...] = ()
+    released: tuple[tuple[int, bytes], ...] = ()
 
 
 class StoredFence(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=2):

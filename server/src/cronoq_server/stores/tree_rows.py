@@ -40,7 +40,9 @@ def _read(row_id: int, blob: bytes) -> TreeRow | None:
     except (msgspec.DecodeError, UnicodeDecodeError):
         return None
     if isinstance(row, StoredBranch) and not (
-        0 <= row.starter < row_id and (row.position or 0) >= 0
+        0 <= row.starter < row_id
+        and (row.position or 0) >= 0
+        and all(amount > 0 for _, amount in row.permits)
     ):
         return None
     return row if row.id == row_id else None

@@ -61,8 +61,10 @@ def _move_held_permits(state: State) -> None:
     for name, pool in state.capacity.pools.items():
         for held in pool.leases:
             if isinstance(held, HeldPermits) and held.pool == name:
-                old = held.needs
+                old = tuple(pair for pair in held.needs if pair[0].name)
+                unnamed = tuple(pair for pair in held.needs if not pair[0].name)
                 held.needs = resources.needs((one.name, amount // one.one) for one, amount in old)
                 resources.occupy(held.needs)
+                held.needs += unnamed
                 resources.give(old)
                 resources.unneed(old)

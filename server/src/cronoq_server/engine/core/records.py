@@ -173,6 +173,7 @@ class HeldPermits(Node, gc=False, eq=False, kw_only=True):
     `of_task` is the id of the task whose lease it had, also once no branch waits for it; 0 if
     that was deleted. `holder` is that of its session, while a new leader should expect the lease.
     Before the mono instant `kept_until`, it is renewed without a heartbeat.
+    `released_from` names the branch that no longer waits for it, but stores its permits.
     """
 
     pool: str
@@ -184,6 +185,7 @@ class HeldPermits(Node, gc=False, eq=False, kw_only=True):
     of_task: int = 0
     holder: bytes = b""
     kept_until: Instant | None = None
+    released_from: int = 0
 
 
 class Finished(msgspec.Struct, gc=False, eq=False):

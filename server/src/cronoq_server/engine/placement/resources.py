@@ -15,7 +15,8 @@ This module does not know who waits, nor in which order: that is `placement`.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from hashlib import blake2b
 from heapq import heappop, heappush
 from typing import TypeAlias
 
@@ -47,7 +48,8 @@ class Resource:
 
     `one` is the size of a whole permit or token in these amounts; `waiting` counts the waiting
     tasks that want some; `pools` numbers the pools whose tasks may want some; `closed` says that
-    placement starts no task that needs it for now.
+    placement starts no task that needs it for now. A semaphore that is known only from a stored
+    branch has an empty name, and `stored_digest` instead.
     """
 
     __slots__ = (
@@ -63,12 +65,14 @@ class Resource:
         "refilled_at",
         "refs",
         "remainder",
+        "stored_digest",
         "template",
         "waiting",
     )
 
     def __init__(self, name: str, rules: ResourceRules, mono: int, template: str | None) -> None:
         self.name = name
+        self.stored_digest = b""
         self.is_bucket = rules.permits is None
         self.one = NANO if rules.permits is None else 1
         self.capacity = rules.burst * NANO if rules.permits is None else rules.permits
@@ -82,6 +86,11 @@ class Resource:
         self.pools: tuple[int, ...] = ()
         self.claimed = False
         self.closed = False
+
+    @property
+    def digest(self) -> bytes:
+        """Stands for its name in a stored branch, which may outlast the erasure of a value."""
+        return self.stored_digest or _digest(self.name)
 
     @property
     def is_private(self) -> bool:
@@ -121,12 +130,17 @@ class Resource:
 Needs: TypeAlias = tuple[tuple[Resource, int], ...]
 
 
+def _digest(name: str) -> bytes:
+    return blake2b(ascii(name).encode(), digest_size=16).digest()
+
+
 class Resources:
     """All accounts of one engine, by name."""
 
     def __init__(self, rules: Iterable[ResourceRules] = (), mono: int = 0) -> None:
         self._rules: dict[str, ResourceRules] = {}
         self._accounts: dict[str, Resource] = {}
+        self._unnamed: dict[bytes, Resource] = {}  # by digest, until their names come up
         self._value_rules: dict[str, ResourceRules] = {}  # of values with a size of their own
         self._mono = mono
         # Accounts whose amounts changed other than by take(): placement looks at them again.
@@ -208,6 +222,24 @@ class Resources:
                 account = self._open_account(name, rules, rules.name)
             account.refs += 1
             found.append((account, amount * account.one))
+        return tuple(found)
+
+    def occupy_stored(
+        self, permits: Iterable[tuple[bytes, int]], known: Mapping[bytes, Resource]
+    ) -> Needs:
+        """`needs` and `occupy` for amounts by digest; `known` has `all` accounts by theirs."""
+        found = []
+        for digest, amount in permits:
+            account = known.get(digest) or self._unnamed.get(digest)
+            if account is None:
+                account = self._unnamed[digest] = Resource("", ResourceRules("", 0), 0, None)
+                account.stored_digest = digest
+            if not account.is_bucket:
+                account.refs += 1
+                account.available -= amount
+                found.append((account, amount))
+                if account.name:
+                    self.touched.append(account)
         return tuple(found)
 
     def unneed(self, needs: Needs) -> None:
@@ -330,6 +362,10 @@ class Resources:
 
     def _open_account(self, name: str, rules: ResourceRules, template: str | None) -> Resource:
         account = Resource(name, rules, self._mono, template)
+        if self._unnamed and not account.is_bucket and account.digest in self._unnamed:
+            size, account = account.capacity, self._unnamed.pop(account.digest)
+            account.name, account.template, account.capacity = name, template, size
+            account.available += size
         self._accounts[name] = account
         if account.available < account.one:
             self.touched.append(account)
@@ -337,6 +373,8 @@ class Resources:
 
     def _drop_if_idle(self, account: Resource) -> None:
         """Drops an account made by first use, unless that would forget what was taken."""
+        if not account.name:
+            self._unnamed.pop(account.digest, None)
         if account.template is None or account.held or account.name in self._value_rules:
             return
         if account.is_bucket:

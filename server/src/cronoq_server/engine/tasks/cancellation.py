@@ -98,3 +98,5 @@ def release_tree(unit: UnitOfWork, root: Branch) -> None:
     for branch in walk(root):
         for held in list(branch.handlers):
             handler_released(unit, held)
+            if held.needs:
+                unit.state.trees.add_released(branch, held)

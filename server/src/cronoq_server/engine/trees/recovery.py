@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from cronoq_server.engine.core.records import Task
+from cronoq_server.engine.core.records import HeldPermits, Task
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.dependencies.restoring import has_started
 from cronoq_server.engine.filters import is_compensation
 from cronoq_server.engine.mutations import RecoveredChunk, StatusChanged, StoredBranch
+from cronoq_server.engine.placement.resources import Resource
 from cronoq_server.engine.trees.branches import await_handler, branch_of
 from cronoq_server.engine.trees.table import Branch, Role
 from cronoq_server.engine.workers.aborted import hold_unknown, webhook_deadline
@@ -33,8 +34,10 @@ def restore_trees(
     state = unit.state
     rows = {row.id: row for c in chunks for row in c.trees if isinstance(row, StoredBranch)}
     noted = _noted_in_journals(unit, changes)
+    has_permits = any(row.permits for row in rows.values())
+    accounts = {one.digest: one for one in state.capacity.resources.all()} if has_permits else {}
     for task_id in sorted(rows.keys() | noted.keys()):  # a starter has a lower id than its subtask
-        _restore(unit, rows.get(task_id) or noted[task_id]).stored = rows.get(task_id)
+        _restore(unit, rows.get(task_id) or noted[task_id], accounts).stored = rows.get(task_id)
     for task in subtasks:
         if task.id not in state.steps.subtasks:
             _restore_role(unit, task)
@@ -69,7 +72,7 @@ def _noted_in_journals(
     return found
 
 
-def _restore(unit: UnitOfWork, row: StoredBranch) -> Branch:
+def _restore(unit: UnitOfWork, row: StoredBranch, accounts: Mapping[bytes, Resource]) -> Branch:
     state = unit.state
     task = state.tasks.live.get(row.id)
     if row.starter in state.tasks.live:
@@ -83,15 +86,32 @@ def _restore(unit: UnitOfWork, row: StoredBranch) -> Branch:
     if row.sequence and (row.has_handlers or row.position is not None):
         branch.sequence, branch.position = state.sequences.unnamed(row.sequence), row.position
     for lease, holder in row.leases or ((0, b""),) * row.has_handlers:
-        held = hold_unknown(unit, _pool(state, row), task)
-        if held.needs or row.sequence:  # the row does not say when its request was sent
-            held.kept_until = webhook_deadline(state, row.pool, unit.now.mono)
-        if holder and held.pool == row.pool:
-            expect_aborted(unit, held, row.id, lease, holder)
-        await_handler(unit, branch, held, is_hung=row.is_hung)
+        await_handler(unit, branch, _hold(unit, row, lease, holder, accounts), is_hung=row.is_hung)
+    for lease, holder in row.released:
+        state.trees.add_released(branch, _hold(unit, row, lease, holder, accounts))
     if row.blocks_followers:
         state.trees.block_followers(branch, row.schedule)
     return branch
+
+
+def _hold(
+    unit: UnitOfWork,
+    row: StoredBranch,
+    lease: int,
+    holder: bytes,
+    accounts: Mapping[bytes, Resource],
+) -> HeldPermits:
+    """Takes the permits of one aborted handler, and expects its worker."""
+    state = unit.state
+    task = state.tasks.live.get(row.id)
+    held = hold_unknown(unit, _pool(state, row), task)
+    if task is None:
+        held.needs = state.capacity.resources.occupy_stored(row.permits, accounts)
+    if held.needs or row.sequence:  # the row does not say when its request was sent
+        held.kept_until = webhook_deadline(state, row.pool, unit.now.mono)
+    if holder and held.pool == row.pool:
+        expect_aborted(unit, held, row.id, lease, holder)
+    return held
 
 
 def _pool(state: State, row: StoredBranch) -> str:

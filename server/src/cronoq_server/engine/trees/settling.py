@@ -85,7 +85,7 @@ def _settle_branch(unit: UnitOfWork, branch: Branch) -> None:
     journal = state.steps.journals.get(task_id)
     if journal is not None and journal.ending is not None:
         unit.waits_changed[task_id] = state.tasks.live[task_id]
-    if not (branch.role or branch.below):
+    if not (branch.role or branch.below or branch.released):
         state.trees.remove(branch)
 
 

@@ -36,6 +36,7 @@ class Branch(msgspec.Struct, gc=False, eq=False):
         pool: Its pool.
         role: A `Role`.
         handlers: Its aborted handlers that may still run.
+        released: Those that it waits for no more, while they keep permits.
         hung_at: Mono instant from which they count as hung; 0 = they do, or there are none.
         below: The branches of its subtasks.
         unquiet: How many of those are cancelled work or have some.
@@ -55,6 +56,7 @@ class Branch(msgspec.Struct, gc=False, eq=False):
     pool: str
     role: int = Role.NONE
     handlers: list[HeldPermits] = []
+    released: list[HeldPermits] = []
     hung_at: Instant = 0
     below: dict[int, Branch] = {}
     unquiet: int = 0
@@ -164,11 +166,24 @@ class Trees:
             branch.hung_at = 0
         self._count(branch, before)
 
+    def add_released(self, branch: Branch, held: HeldPermits) -> None:
+        """Stores the permits of a handler that nothing waits for."""
+        branch.released.append(held)
+        held.released_from = branch.task_id
+        self.touch(branch)
+
+    def remove_released(self, held: HeldPermits) -> None:
+        """Undoes `add_released`."""
+        branch = self._branches[held.released_from]
+        branch.released.remove(held)
+        held.released_from = 0
+        self.touch(branch)
+
     def forget_holder(self, held: HeldPermits) -> None:
         """Keeps a new leader from expecting a handler's lease, so that it waits a full TTL."""
         held.holder = b""
-        if held.task_id:
-            self.touch(self._branches[held.task_id])
+        if task_id := held.task_id or held.released_from:
+            self.touch(self._branches[task_id])
 
     def mark_hung(self, branch: Branch) -> None:
         """Notes that a lease TTL has passed since the last abort of a branch."""
@@ -243,8 +258,10 @@ class Trees:
     def _row(self, branch: Branch, is_live: bool) -> StoredBranch | None:
         """None for a live task that only leads upwards, which its spec does too."""
         blocks, is_undoing = branch.task_id in self._ended, branch.role == Role.UNDOING
-        if is_live and not (branch.handlers or blocks or is_undoing or branch.sequence):
+        handlers = branch.released + branch.handlers
+        if is_live and not (handlers or blocks or is_undoing or branch.sequence):
             return None
+        needs = handlers[-1].needs if handlers else ()  # all attempts need the same
         return StoredBranch(
             id=branch.task_id,
             starter=branch.starter,
@@ -258,7 +275,9 @@ class Trees:
             schedule=branch.schedule,
             owner=() if is_live else branch.owner,
             forced_at=branch.forced_at,
-            leases=tuple((h.lease, h.holder) if h.holder else (0, b"") for h in branch.handlers),
+            leases=_leases(branch.handlers),
+            permits=tuple((one.digest, amount) for one, amount in needs if not one.is_bucket),
+            released=_leases(branch.released),
         )
 
     def close(self) -> None:
@@ -266,6 +285,10 @@ class Trees:
         for table in (self._branches, self._ended, self._deferred, self._changed, self._unsaved):
             table.clear()
         self._occurrences.clear()
+
+
+def _leases(handlers: list[HeldPermits]) -> tuple[tuple[int, bytes], ...]:
+    return tuple((held.lease, held.holder) if held.holder else (0, b"") for held in handlers)
 
 
 def walk(root: Branch, enters: Callable[[Branch], bool] = lambda _: True) -> Iterator[Branch]:

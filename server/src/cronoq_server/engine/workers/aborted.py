@@ -143,6 +143,8 @@ def _release(unit: UnitOfWork, held: HeldPermits) -> None:
     state.capacity.resources.unneed(held.needs)
     if held.task_id:
         handler_released(unit, held)
+    elif held.released_from:
+        state.trees.remove_released(held)
     if held.retry is not None:
         task, due, latest = held.retry
         if task.status == Status.RETRYING and task.since == latest:

@@ -196,6 +196,8 @@ class TestTrees:
                 sequence=b"\0s",
                 position=high,
                 leases=((high, b"\0h"),),
+                permits=((b"\0p", 2),),
+                released=((5, b"\0r"),),
             )
             for n in (1, 2, high)
         ]
