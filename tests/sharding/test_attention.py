@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 
-from cronoq_server._proto import attention_pb2
+from cronoq import Attempt, Client, Permanent, Worker
+from cronoq_server._proto import attention_pb2, tasks_pb2
 from cronoq_server.api import calls
 from cronoq_server.api.attention.alerter import Alerter
 from cronoq_server.config import AlertsConfig
+from cronoq_server.runtime.clock import cancel_and_wait
 from tests.api.test_alerts import payloads
 from tests.sharding.conftest import Cluster
 
@@ -37,3 +40,32 @@ async def test_a_listing_spans_shards_and_alerts_keep_to_their_own(cluster: Clus
         "[shard cpu] Critical: Pool default has no workers",
         "[shard cpu] Critical: Shard web is unavailable",
     ]
+
+
+async def test_a_forgotten_subtask_needs_no_attention_through_any_shard(cluster: Cluster) -> None:
+    """A plain listing still has it."""
+    address, is_broken = str(cluster.servers["cpu"].address), True
+    worker = Worker(endpoint=address)
+
+    @worker.handler("tree")
+    async def tree(depth: int, task: Attempt) -> None:
+        if depth:
+            await task.subtask("tree", depth - 1, name="below")
+        elif is_broken:
+            raise Permanent("broken")
+
+    running = asyncio.create_task(worker.run())
+    try:
+        async with Client(address) as client:
+            for _ in range(2):
+                root = await client.submit("tree", 1)
+                await client.wait(root.id)
+            is_broken = False
+            await client.redrive(root.id, from_start=True)
+            await client.wait(root.id)
+    finally:
+        await cancel_and_wait(running)
+    for edge in cluster.edges.values():
+        found = await edge.admin.GetAttention(attention_pb2.GetAttentionRequest())
+        assert sum(one.count for one in found.items if one.condition == "tasks_failed") == 2
+        assert len((await edge.tasks.ListTasks(tasks_pb2.ListTasksRequest())).tasks) == 5

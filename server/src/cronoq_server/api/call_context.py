@@ -18,6 +18,9 @@ FORWARDED_KEY = "cronoq-forwarded"
 FORWARDED_TO_KEY = "cronoq-forwarded-to"
 """Metadata key of forwarded calls: the shard that they are meant for."""
 
+OMIT_FORGOTTEN_KEY = "cronoq-omit-forgotten"
+"""Metadata key of forwarded calls: see `CallContext.omits_forgotten`. Older shards ignore it."""
+
 MISSING_KEY = "cronoq-unavailable-shards"
 """Metadata key, and HTTP header, that names the shards which an answer lacks."""
 
@@ -35,9 +38,18 @@ class CallContext:
         until: Loop time of the caller's deadline, in seconds; None = it has none.
         parked_s: How long a submit may wait for room; None = the deadline decides.
         missing: Names of the shards that the answer lacks, in the order found.
+        omits_forgotten: Whether listings leave out the subtasks that their starters forgot.
     """
 
-    __slots__ = ("authorization", "forwarded", "missing", "parked_s", "until", "who")
+    __slots__ = (
+        "authorization",
+        "forwarded",
+        "missing",
+        "omits_forgotten",
+        "parked_s",
+        "until",
+        "who",
+    )
 
     def __init__(
         self,
@@ -46,10 +58,12 @@ class CallContext:
         remaining_s: float | None = None,
         *,
         forwarded: bool = False,
+        omits_forgotten: bool = False,
     ) -> None:
         self.who = who
         self.authorization = authorization
         self.forwarded = forwarded
+        self.omits_forgotten = omits_forgotten
         self.until = None if remaining_s is None else _loop_time() + remaining_s
         self.parked_s: float | None = None
         self.missing: list[str] = []

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import suppress
+from copy import copy
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias, TypeVar
 
@@ -13,13 +12,11 @@ from cronoq_server._proto import admin_pb2, attention_pb2, task_pb2, tasks_pb2
 from cronoq_server.api.access.auth import PERMISSIONS, Operation, require_pools
 from cronoq_server.api.attention import conditions
 from cronoq_server.api.attention.conditions import Condition, Item
-from cronoq_server.api.call_context import caller, missing_shards
+from cronoq_server.api.call_context import call_context, caller, current, missing_shards
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.messages import validators
 from cronoq_server.api.services.insight import list_failures
-from cronoq_server.engine import COMPENSATION_TAG, SECOND, Instant
-from cronoq_server.runtime.forgotten import forgotten_among
-from cronoq_server.stores.base import StoreError
+from cronoq_server.engine import SECOND, Instant
 
 SPAN_MIN_S: Final = 60
 SPAN_DEFAULT_S: Final = 86_400
@@ -168,21 +165,14 @@ class Survey:
     async def _unforgotten(
         self, request: tasks_pb2.ListTasksRequest
     ) -> tasks_pb2.ListTasksResponse:
-        """A page without this shard's forgotten subtasks, about which nothing can be done."""
-        page = await self.list_tasks(request)
-        starters = {
-            task.id: task.starter
-            for task in page.tasks
-            if task.starter and COMPENSATION_TAG not in task.tags
-        }
-        forgotten: set[int] = set()
-        with suppress(StoreError, TimeoutError):  # too many failures are better than no survey
-            async with asyncio.timeout(self.engine.limits.request_timeout_s):
-                forgotten = await forgotten_among(self.engine.leader().store, starters)
-        for index in reversed(range(len(page.tasks) if forgotten else 0)):
-            if page.tasks[index].id in forgotten:
-                del page.tasks[index]
-        return page
+        """A page without forgotten subtasks, about which nothing can be done."""
+        context = copy(call_context())  # it shares the list of missing shards
+        context.omits_forgotten = True
+        token = current.set(context)
+        try:
+            return await self.list_tasks(request)
+        finally:
+            current.reset(token)
 
     async def _add_failures(self, found: Findings, pool: str, since: Instant, most: int) -> None:
         groups: dict[tuple[str, str], tasks_pb2.FailureGroup] = {}

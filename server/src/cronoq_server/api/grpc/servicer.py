@@ -27,6 +27,7 @@ from cronoq_server.api.backend import Backend, Call, Rpc, Stream
 from cronoq_server.api.call_context import (
     FORWARDED_KEY,
     FORWARDED_TO_KEY,
+    OMIT_FORGOTTEN_KEY,
     CallContext,
     caller,
     current,
@@ -251,13 +252,21 @@ def _call_context(who: Principal, context: Context, shard: str) -> CallContext:
     Raises:
         Refused: It was forwarded to another shard, whose endpoint leads here.
     """
-    authorization, forwarded = None, False
+    authorization, forwarded, omits_forgotten = None, False, False
     for key, value in context.invocation_metadata() or ():
         if key == "authorization":
             authorization = value if isinstance(value, str) else value.decode("latin-1")
         elif key == FORWARDED_KEY:
             forwarded = True
+        elif key == OMIT_FORGOTTEN_KEY:
+            omits_forgotten = True
         elif key == FORWARDED_TO_KEY and value != shard:
             text = f"the endpoint of shard {value!r} leads to a server that does not belong to it"
             raise Refused(Refusal(ErrorReason.SHARD_UNAVAILABLE, f"{text}; nothing was executed"))
-    return CallContext(who, authorization, context.time_remaining(), forwarded=forwarded)
+    return CallContext(
+        who,
+        authorization,
+        context.time_remaining(),
+        forwarded=forwarded,
+        omits_forgotten=omits_forgotten,
+    )

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from cronoq_server._proto import task_pb2, tasks_pb2, workers_pb2
 from cronoq_server.api.access import audit
 from cronoq_server.api.access.auth import Operation, Principal, require_pools
-from cronoq_server.api.call_context import caller
+from cronoq_server.api.call_context import call_context, caller
 from cronoq_server.api.engine_client import WAIT_TIMEOUT, EngineClient
 from cronoq_server.api.messages import columns, journal, redrive, rescheduling, validators, write
 from cronoq_server.api.messages.read import SpecReader, is_search
@@ -24,6 +24,7 @@ from cronoq_server.api.services.redrive_warnings import (
     redrive_warnings,
 )
 from cronoq_server.engine import (
+    COMPENSATION_TAG,
     Bulk,
     BulkAction,
     BulkResult,
@@ -44,8 +45,10 @@ from cronoq_server.engine import (
     TaskFilter,
     TaskRef,
 )
+from cronoq_server.runtime.forgotten import forgotten_among
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.runtime.watchers import WatchStream
+from cronoq_server.stores.base import StoreError
 
 BulkPage: TypeAlias = (
     tasks_pb2.BulkRequest | tasks_pb2.RedriveManyRequest | tasks_pb2.RescheduleManyRequest
@@ -219,7 +222,23 @@ class TaskCalls:
             await previews.add_previews(self._engine.leader().store, response.tasks, page.tasks)
         response.searched = is_search(request)
         response.by_sequence = bool(request.sequence)
+        if call_context().omits_forgotten:
+            await self._omit_forgotten(response)
         return response
+
+    async def _omit_forgotten(self, page: tasks_pb2.ListTasksResponse) -> None:
+        starters = {
+            task.id: task.starter
+            for task in page.tasks
+            if task.starter and COMPENSATION_TAG not in task.tags
+        }
+        forgotten: set[int] = set()
+        with suppress(StoreError, TimeoutError):  # too many failures are better than no survey
+            async with asyncio.timeout(self._engine.limits.request_timeout_s):
+                forgotten = await forgotten_among(self._engine.leader().store, starters)
+        for index in reversed(range(len(page.tasks) if forgotten else 0)):
+            if page.tasks[index].id in forgotten:
+                del page.tasks[index]
 
     async def bulk(self, request: tasks_pb2.BulkRequest) -> tasks_pb2.BulkResponse:
         """Cancels, redrives or deletes one page of tasks."""

@@ -20,7 +20,12 @@ from google.protobuf import message_factory
 from google.protobuf.message import Message
 
 from cronoq_server._proto import admin_pb2, needs, tasks_pb2
-from cronoq_server.api.call_context import FORWARDED_KEY, FORWARDED_TO_KEY, call_context
+from cronoq_server.api.call_context import (
+    FORWARDED_KEY,
+    FORWARDED_TO_KEY,
+    OMIT_FORGOTTEN_KEY,
+    call_context,
+)
 from cronoq_server.api.engine_client import WAIT_TIMEOUT
 from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.runtime.refusals import Refused
@@ -132,10 +137,12 @@ class RemoteShard:
         return left if most_s is None else min(most_s, left)
 
     def _metadata(self) -> Metadata:
-        authorization = call_context().authorization
-        if authorization is None:
-            return self._marks
-        return (*self._marks, ("authorization", authorization))
+        context, metadata = call_context(), list(self._marks)
+        if context.omits_forgotten:
+            metadata.append((OMIT_FORGOTTEN_KEY, "1"))
+        if context.authorization is not None:
+            metadata.append(("authorization", context.authorization))
+        return tuple(metadata)
 
     def _refused(self, method: str, need: needs.Need, error: grpc.aio.AioRpcError) -> Refused:
         if need.suffix and error.code() is grpc.StatusCode.UNIMPLEMENTED and not reason_of(error):
