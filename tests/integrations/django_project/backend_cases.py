@@ -31,8 +31,9 @@ from shop import added, tasks
 from cronoq import Priority, RetryPolicy, TaskFailedError, TaskFilter, TaskStatus
 from cronoq.django import Backend
 from cronoq.django._tasks_api import exceptions, task_backends
+from cronoq.django._transactions import Pending
 from cronoq.django._worker import DjangoWorkers
-from cronoq.errors import TooLargeError
+from cronoq.errors import CronoqError, TooLargeError, UnavailableError, WaitTimeoutError
 
 client = task_backends["default"].client
 
@@ -274,6 +275,41 @@ class OnCommit(ThroughOutbox):
     """The same without an outbox."""
 
     alias = "direct"
+
+    def enqueue_after_refused_tasks(self):
+        for _ in range(2):
+            self.using(tasks.echo, queue_name="missing").enqueue()
+        return self.using(tasks.echo).enqueue()
+
+    def test_refused_tasks_lose_no_other(self):
+        with self.assertRaisesRegex(CronoqError, "missing"), transaction.atomic():
+            result = self.enqueue_after_refused_tasks()
+        self.assert_runs(result)
+
+    def test_refused_tasks_lose_no_other_at_a_manual_commit(self):
+        with without_autocommit("default"), self.assertRaisesRegex(CronoqError, "missing"):
+            result = self.enqueue_after_refused_tasks()
+            transaction.commit()
+        self.assert_runs(result)
+
+    def test_a_timeout_in_another_commit_hook_loses_no_task(self):
+        idle = self.idle(tasks.echo)
+        with self.assertRaises(WaitTimeoutError), transaction.atomic():
+            transaction.on_commit(lambda: client.wait(idle.id, timeout=0.01))
+            result = self.using(tasks.echo).enqueue()
+        self.assert_runs(result)
+
+    def test_a_commit_waits_for_an_unreachable_server_once(self):
+        calls = []
+
+        def submit(_):
+            calls.append(1)
+            raise UnavailableError("no server")
+
+        with self.assertRaises(UnavailableError), transaction.atomic():
+            for _ in range(3):
+                Pending(None, [connections["default"]], submit)
+        assert calls == [1]
 
 
 class InTestCase(TestCase):

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import functools
 import itertools
+import logging
 import weakref
 from collections.abc import Callable, Collection
 from typing import Any
 
 from django.db import connections
 
-from cronoq.errors import DeadlineError, UnavailableError
+from cronoq.errors import DeadlineError, ExhaustedError, ShedNoneError, UnavailableError
+
+logger = logging.getLogger("cronoq.client")
 
 _MANUAL: weakref.WeakSet[Any] = weakref.WeakSet()
 """The connections that report their manual commits."""
@@ -83,9 +86,25 @@ class _Hook:
         self.number = next(_ORDER)
         self.is_manual = not (connection.in_atomic_block and connection.commit_on_exit)
         self._connection = connection
+        self.has_timed_out = False
 
     def __call__(self) -> None:
-        self._pending.committed(self._connection)
+        try:
+            self._pending.committed(self._connection)
+        except (UnavailableError, DeadlineError, ExhaustedError) as error:
+            self.has_timed_out = not isinstance(error, ShedNoneError)
+            raise
+
+
+def _run_remaining(hooks: list[_Hook]) -> None:
+    """Runs the hooks that an error has skipped. The caller raises it; later ones are logged."""
+    for hook in hooks:
+        try:
+            hook()  # One that has run does nothing.
+        except Exception:
+            logger.exception("enqueueing a task failed after the commit")
+        if hook.has_timed_out:
+            return  # Each further submit could wait as long.
 
 
 def _register(connection: Any, hook: _Hook) -> None:
@@ -157,11 +176,8 @@ def _follow_failed_hooks(connection: Any) -> None:
         hooks = [entry[1] for entry in connection.run_on_commit if isinstance(entry[1], _Hook)]
         try:
             original()
-        except (UnavailableError, DeadlineError):
-            raise  # The next submit would wait as long, and fail too.
         except Exception:
-            for hook in hooks:
-                hook()  # One that has run does nothing.
+            _run_remaining(hooks)
             raise
 
     connection.run_and_clear_commit_hooks = run_and_clear_commit_hooks
@@ -182,7 +198,11 @@ def _then_manual_hooks(connection: Any, method: Callable[..., None]) -> Callable
             else:
                 others.append(entry)
         connection.run_on_commit = others
-        for hook in hooks:
-            hook()
+        try:
+            for hook in hooks:
+                hook()
+        except Exception:
+            _run_remaining(hooks)
+            raise
 
     return wrapper
