@@ -87,6 +87,14 @@ async def test_retries_keep_the_id_and_follow_retry_after(receiver: Receiver) ->
         assert len({one.headers["webhook-id"] for one in receiver.deliveries}) == 1
 
 
+async def test_too_early_is_retried(receiver: Receiver) -> None:
+    """425 asks for the same request later (RFC 8470)."""
+    async with served(pool(receiver.url)) as server:
+        task_id = await server.submit()
+        (await receiver.next()).answer(425)
+        await server.reaches(task_id, "retrying")
+
+
 async def test_retry_after_does_not_shorten_the_backoff(receiver: Receiver) -> None:
     """Otherwise an endpoint could use up all attempts within seconds."""
     async with served(pool(receiver.url)) as server:

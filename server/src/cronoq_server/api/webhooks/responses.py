@@ -34,7 +34,7 @@ class Result(StrEnum):
     REJECTED = "rejected"
     """The response fails the task at once."""
     FAILED = "failed"
-    """A 5xx that is not listed below: the application ran, and failed."""
+    """425, or a 5xx that is not listed below: the application ran, and failed."""
     TIMED_OUT = "timed_out"
     """408, 504, or no complete response in time: the application may still be at work."""
     UNAVAILABLE = "unavailable"
@@ -47,6 +47,7 @@ class Result(StrEnum):
 
 _RETRIED: Final = {
     408: Result.TIMED_OUT,
+    425: Result.FAILED,
     429: Result.UNAVAILABLE,
     502: Result.DISCONNECTED,
     503: Result.UNAVAILABLE,
