@@ -198,6 +198,8 @@ def _type(schema: dict[str, Any]) -> str:
     if "anyOf" in schema:
         return " or ".join(dict.fromkeys(_type(one) for one in schema["anyOf"]))
     match schema.get("type"):
+        case [*kinds]:
+            return " or ".join(_type(schema | {"type": kind}) for kind in kinds)
         case "array":
             return f"list of {_type(schema['items'])}"
         case "object":

@@ -179,3 +179,4 @@ async def test_no_field_has_several_types(routes: list[Route]) -> None:
         for field, part in schema["properties"].items():
             options = part.get("items", part).get("anyOf", [])
             assert len([one for one in options if one != {"type": "null"}]) <= 1, (name, field)
+            assert "object" not in [one.get("type") for one in options], (name, field)

@@ -63,6 +63,7 @@ def document(version: str, routes: Sequence[Route]) -> dict[str, Any]:
         shapes.update(dict.fromkeys(_shapes(route)))
     _, schemas = msgspec.json.schema_components(list(shapes), ref_template=REFERENCE)
     schemas = _with_string_ids(schemas)
+    _flatten_nullable_maps(schemas)
     paths: dict[str, dict[str, Any]] = {}
     for route in routes:
         paths.setdefault(route.path, {})[route.method.lower()] = _operation(route)
@@ -107,6 +108,16 @@ def _with_string_ids(schema: Any) -> Any:
         if isinstance(result.get("default"), int):
             result["default"] = str(result["default"])
     return result
+
+
+def _flatten_nullable_maps(schemas: dict[str, Any]) -> None:
+    """For a map within `anyOf`, OpenAPI Generator writes Java that does not compile."""
+    for schema in schemas.values():
+        for part in schema.get("properties", {}).values():
+            options = [one for one in part.get("anyOf", ()) if one != {"type": "null"}]
+            if len(options) == 1 and options[0].get("type") == "object":
+                del part["anyOf"]
+                part.update(options[0], type=["object", "null"])
 
 
 def _shapes(route: Route) -> list[type]:
