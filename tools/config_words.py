@@ -49,7 +49,9 @@ WORDS = {
     "store.schema": "PostgreSQL: the schema of the tables; with shards it must hold `{shard}`; "
     "`public` if not given, or `cronoq_{shard}`",
     "store.keep_finished_s": "how long the store keeps ended tasks; at least `retention_s`",
-    "store.retention_s": "how far back a new leader loads finished tasks",
+    "store.retention_s": (
+        "how far back a new leader loads finished tasks; at least `limits.key_retention_s`"
+    ),
     "store.commit_timeout_s": "a slower commit counts as an outage, and callers get an error",
     "store.lock_poll_s": "how often a standby tries to become leader",
     "store.keepalive_s": "PostgreSQL: how often the leader checks its lock's session",
@@ -78,7 +80,10 @@ WORDS = {
     "limits.max_waiters": "concurrent waits",
     "limits.max_concurrent_streams": "open worker and watch streams",
     "limits.max_slots_per_worker": "slots that one worker is granted at most",
-    "limits.key_retention_s": "how long ended tasks stay in memory; stored keys stay reserved",
+    "limits.key_retention_s": (
+        "how long ended tasks stay in memory; stored keys stay reserved; "
+        "at most `store.retention_s`, and at least 60 with `[[outboxes]]`"
+    ),
     "limits.finished_max": "ended tasks kept in memory, oldest out first",
     "limits.max_list": "tasks on one page of a listing",
     "limits.watch_buffer": "events that may wait for a slow watcher before its stream ends",
