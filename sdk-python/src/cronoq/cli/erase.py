@@ -188,7 +188,6 @@ class Erasure:
         await self._name_sizes()
         await self._name_buckets()
         await self._replace_keys(keys)  # for children that have ended since
-        await self._remove_quotations()
         await self._scrub(rewrite=rewrite)
         return self._report()
 
@@ -451,14 +450,6 @@ class Erasure:
             part = ids[start : start + IDS_PER_CALL]
             await self._note_left(self._client.scrub(rewrite=False, erased_ids=part))
 
-    async def _remove_quotations(self) -> None:
-        """Removes the errors of expired tasks, and alerts. No new alert can quote deleted tasks."""
-        tenant, tags = self._customer
-        tenants = [tenant] if tenant else []
-        await self._note_left(
-            self._client.scrub(rewrite=False, erased_tenants=tenants, erased_tags=tags)
-        )
-
     async def _note_left(self, scrub: Awaitable[Scrubbed]) -> None:
         try:
             left = await scrub
@@ -472,15 +463,28 @@ class Erasure:
             self._note_shards(left.unavailable_shards)
 
     async def _scrub(self, *, rewrite: bool) -> None:
+        """Also removes alerts, and expired tasks' errors. No new alert can quote deleted tasks."""
         try:
-            left = await self._client.scrub(rewrite=rewrite)
+            left = await self._scrub_customer(rewrite=rewrite)
         except UnsupportedError:
             self._warning = "this server is too old to scrub: a SQLite file may keep stale bytes"
         except CronoqError as error:
-            self._left["logs and stale bytes"] = str(error)
+            self._left["stored errors, alerts, logs and stale bytes"] = str(error)
         else:
+            self._also_removed += left.also_removed
             self._on_disk += left
             self._note_shards(left.unavailable_shards)
+
+    async def _scrub_customer(self, *, rewrite: bool) -> Scrubbed:
+        """A scrub that names nobody would remove the errors of everybody's expired tasks."""
+        tenant, tags = self._customer
+        tenants = [tenant] if tenant else []
+        try:
+            return await self._client.scrub(
+                rewrite=rewrite, erased_tenants=tenants, erased_tags=tags
+            )
+        except UnsupportedError:  # such a server has neither stored errors nor alerts
+            return await self._client.scrub(rewrite=rewrite)
 
 
 async def _for_each(call: Callable[[int], Awaitable[None]], ids: Sequence[int]) -> None:

@@ -486,7 +486,9 @@ class Operations:
         that no live task needs are forgotten, and so are full again. `erased_tenants` and
         `erased_ids` are removed from the stored errors, as are the tasks with all `erased_tags`;
         tenants then only narrow those. With tenants or tags, ended alerts that quote anything are
-        deleted. Returns a line for each place that may still hold something.
+        deleted. If all five are empty, so are those alerts, and the error texts and the names of
+        tenants and buckets of all tasks that are gone. Returns a line for each place that may still
+        hold something.
         """
         request = admin_pb2.ScrubRequest(
             skip_rewrite=not rewrite,

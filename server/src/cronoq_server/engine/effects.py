@@ -51,6 +51,13 @@ class Done(msgspec.Struct, frozen=True, gc=False):
     """Of a forced cancel: whether the task had ended, and its tree was not quiet."""
 
 
+class IdleNames(msgspec.Struct, frozen=True, gc=False):
+    """Tenants in a pool's statistics, and values of token buckets, that no live task has there."""
+
+    tenants: tuple[str, ...]
+    buckets: tuple[str, ...]
+
+
 class Redriven(msgspec.Struct, frozen=True, gc=False):
     """The answer to a redrive: what it did, or would do.
 
@@ -505,6 +512,7 @@ class CapacityDeclared(msgspec.Struct, frozen=True, gc=False):
 Answer: TypeAlias = (
     Admitted
     | Done
+    | IdleNames
     | Redriven
     | TaskView
     | TaskDetail

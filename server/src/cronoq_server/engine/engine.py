@@ -53,6 +53,7 @@ import msgspec
 from cronoq_server.engine import events
 from cronoq_server.engine.alerts.changes import list_alerts, set_alert
 from cronoq_server.engine.capacity import changes, declared
+from cronoq_server.engine.capacity.idle_names import forget_idle_names, list_idle_names
 from cronoq_server.engine.core.policies import Random
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.timers import NEVER
@@ -158,6 +159,8 @@ class Engine:
             events.ReplaceKeys: deletion.replace_keys,
             events.ForgetBuckets: deletion.forget_buckets,
             events.ForgetCustomer: deletion.forget_customer,
+            events.ListIdleNames: list_idle_names,
+            events.ForgetIdleNames: forget_idle_names,
             events.Bulk: bulk.bulk,
             events.PutSchedule: recurring.put,
             events.RemoveSchedule: recurring.remove,

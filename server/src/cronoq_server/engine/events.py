@@ -181,6 +181,20 @@ class ForgetBuckets(msgspec.Struct, frozen=True, gc=False):
     names: tuple[str, ...]
 
 
+class ListIdleNames(msgspec.Struct, frozen=True, gc=False):
+    """Asks for the `IdleNames`."""
+
+    call: int
+
+
+class ForgetIdleNames(msgspec.Struct, frozen=True, gc=False):
+    """Forgets those of some `IdleNames` that are still idle, but refills no bucket."""
+
+    call: int
+    tenants: tuple[str, ...]
+    buckets: tuple[str, ...]
+
+
 class ForgetCustomer(msgspec.Struct, frozen=True, gc=False):
     """Forgets the statistics of idle tenants, and the sizes of values whose resource is gone."""
 
@@ -884,6 +898,8 @@ Event: TypeAlias = (
     | ReplaceKeys
     | ForgetBuckets
     | ForgetCustomer
+    | ListIdleNames
+    | ForgetIdleNames
     | Bulk
     | PutSchedule
     | RemoveSchedule

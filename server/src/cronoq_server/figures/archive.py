@@ -172,6 +172,24 @@ class Archive:
 
         Returns the groups whose signature someone else may have lost.
         """
+
+        async def erase(errors: Errors) -> dict[Group, bool]:
+            own, doubtful = await _erased_examples(errors, customer, ids, missing)
+            return errors.erase(customer, own | doubtful, doubtful)
+
+        return await self._erase_each(erase, now)
+
+    async def erase_missing(self, missing: Missing, now: int) -> set[Group]:
+        """Like `erase`, with `Errors.erase_missing`."""
+
+        async def erase(errors: Errors) -> dict[Group, bool]:
+            return errors.erase_missing(await missing(dict(errors.examples())))
+
+        return await self._erase_each(erase, now)
+
+    async def _erase_each(
+        self, erase: Callable[[Errors], Awaitable[dict[Group, bool]]], now: int
+    ) -> set[Group]:
         shared: set[Group] = set()
         async with self._lock:
             await self._write(now)
@@ -181,8 +199,7 @@ class Archive:
                     changes = []
                     for row in page:
                         errors = _decoded(row, Errors)
-                        own, doubtful = await _erased_examples(errors, customer, ids, missing)
-                        if changed := errors.erase(customer, own | doubtful, doubtful):
+                        if changed := await erase(errors):
                             shared.update(filter(changed.get, changed))
                             new = Row(row.key, _new_stamp(), msgspec.msgpack.encode(errors))
                             changes.append(Change(new, row.stamp))

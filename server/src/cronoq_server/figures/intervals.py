@@ -13,7 +13,7 @@ from typing import Final, TypeAlias
 import msgspec
 
 from cronoq_server.engine.marks import UNKNOWN, split
-from cronoq_server.figures.owners import Customer
+from cronoq_server.figures.owners import NOBODY, Customer
 from cronoq_server.figures.times import Times
 
 OTHER: Final = "(other)"
@@ -180,6 +180,13 @@ class Hits(msgspec.Struct, array_like=True, gc=False):
             self.rest = None
         return before != (self.examples, self.others, self.rest)
 
+    def forget_missing(self, missing: Container[int]) -> bool:
+        """Forgets these examples, and the marks of further tasks; true if there were any."""
+        has_further = bool(self.others or self.rest)
+        if has_further:
+            self.others, self.rest = [], b""
+        return self.forget(NOBODY, missing, is_whole=False) or has_further
+
 
 class Errors(msgspec.Struct, array_like=True):
     """Hits by group and tenant; `named` is how many there are."""
@@ -245,10 +252,28 @@ class Errors(msgspec.Struct, array_like=True):
                 changed.setdefault(group, False)
                 if not hits.examples and not hits.others:
                     changed[group] |= is_doubtful or hits.rest is not None
-                    hits.rest = None
-                    del by_tenant[tenant]
-                    erased = self.groups.setdefault((*group[:2], ERASED), {})
-                    erased.setdefault("", Hits()).add(hits)
-            if not by_tenant:
-                del self.groups[group]
+                    self._keep_only_counts(group, tenant)
         return changed
+
+    def erase_missing(self, missing: Container[int]) -> dict[Group, bool]:
+        """Like `erase`, for tasks that are gone, whoever's they were.
+
+        Only examples have ids, so only they can show that a signature hit a task that exists.
+        """
+        changed: dict[Group, bool] = {}
+        for group, by_tenant in list(self.groups.items()):
+            for tenant, hits in list(by_tenant.items()):
+                if hits.forget_missing(missing):
+                    changed.setdefault(group, False)
+                    if not hits.examples:
+                        changed[group] = True
+                        self._keep_only_counts(group, tenant)
+        return changed
+
+    def _keep_only_counts(self, group: Group, tenant: str) -> None:
+        hits = self.groups[group].pop(tenant)
+        hits.rest = None
+        erased = self.groups.setdefault((*group[:2], ERASED), {})
+        erased.setdefault("", Hits()).add(hits)
+        if not self.groups[group]:
+            del self.groups[group]

@@ -39,3 +39,6 @@ class Customer:
 
     def _has_tenant(self, marks: bytes) -> bool:
         return not self._tenants or any(one in marks for one in self._tenants)
+
+
+NOBODY: Final = Customer((), {})

@@ -181,6 +181,11 @@ class Recorder:
         self.collect()
         return await self.archive.erase(customer, frozenset(ids), missing, self.wall // SECOND)
 
+    async def erase_missing(self, missing: Missing) -> set[Group]:
+        """See `Archive.erase_missing`. Raises `StoreError`."""
+        self.collect()
+        return await self.archive.erase_missing(missing, self.wall // SECOND)
+
     async def _keep_collecting(self) -> NoReturn:
         while True:
             await asyncio.sleep(COLLECT_EVERY_S)

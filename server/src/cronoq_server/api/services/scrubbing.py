@@ -1,4 +1,8 @@
-"""`Scrub`, which completes an erasure in this server's own shard."""
+"""`Scrub`, which completes an erasure in this server's own shard.
+
+A request that names nothing is all that the command `erase` of 0.5 sends. Any task that is gone may
+then have been the customer's, so whatever no stored task accounts for is removed.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,10 @@ from cronoq_server.engine import (
     Duration,
     ForgetBuckets,
     ForgetCustomer,
+    ForgetIdleNames,
+    IdleNames,
     KeysReplaced,
+    ListIdleNames,
     Prune,
     ReplaceKeys,
     TaskFilter,
@@ -29,6 +36,7 @@ from cronoq_server.engine import (
 )
 from cronoq_server.feeds.expiry import KnownTasks
 from cronoq_server.feeds.service import Feeds
+from cronoq_server.figures.archive import Pace
 from cronoq_server.figures.intervals import Group
 from cronoq_server.figures.owners import Customer
 from cronoq_server.figures.recorder import Recorder
@@ -39,6 +47,7 @@ from cronoq_server.stores.base import FinishedQuery, PruneProgress, Store, Store
 CHILDREN_PER_COMMIT = 500
 EXPIRED_PER_COMMIT = 1000
 KINDS_NAMED = 100
+TASKS_PER_PAGE = 1000
 
 
 class Scrubbed(NamedTuple):
@@ -109,12 +118,22 @@ class ScrubCalls:
     ) -> admin_pb2.ScrubResponse:
         rewrite = not request.skip_rewrite
         customer = Customer(request.erased_tenants, request.erased_tags)
-        alerts, left = await scrubbed.delete_alerts() if customer else (0, [])
+        names_nothing = not (
+            customer or request.erased_ids or request.erased_keys or request.erased_buckets
+        )
+        alerts, left = await scrubbed.delete_alerts() if customer or names_nothing else (0, [])
         also = [f"alerts: {alerts}, since nothing tells whose text they quote"] if alerts else []
 
         async def erase_errors() -> None:
             ids, missing = request.erased_ids, scrubbed.tasks.missing
-            also.extend(_lost_signatures(await scrubbed.figures.erase(customer, ids, missing)))
+            if names_nothing:
+                lost = await scrubbed.figures.erase_missing(missing)
+            else:
+                lost = await scrubbed.figures.erase(customer, ids, missing)
+            also.extend(_lost_signatures(lost))
+
+        async def forget_names() -> None:
+            also.extend(await self._forget_unused_names())
 
         parts: dict[str, Callable[[], Awaitable[None]]] = {
             "keys in dependencies": lambda: self._replace_keys(scrubbed, request.erased_keys),
@@ -124,6 +143,8 @@ class ScrubCalls:
             "logs": lambda: self._feeds.scrub(rewrite=rewrite),
             "stored errors": erase_errors,
         }
+        if names_nothing:
+            parts["names of tenants and token buckets"] = forget_names
         if rewrite:
             parts = {"expired tasks": lambda: self._remove_expired(scrubbed), **parts}
             parts["stale bytes in the figures"] = scrubbed.figures.archive.scrub
@@ -183,6 +204,29 @@ class ScrubCalls:
         if bool(tenants) + len(tags) == 1:
             values = tuple(filter(None, (*tenants, *tags.values())))
             await self._engine.ask(Done, partial(ForgetCustomer, tenants=tenants, values=values))
+
+    async def _forget_unused_names(self) -> list[str]:
+        """Forgets the tenants and buckets that no task has, and says how many.
+
+        Neither has an index, so one scan looks for all of them.
+        """
+        idle = await self._engine.ask(IdleNames, ListIdleNames)
+        tenants, buckets = set(idle.tenants), set(idle.buckets)
+        after, pace = 0, Pace()
+        while tenants or buckets:
+            is_narrow = not buckets and len(tenants) <= NAMES_MAX
+            wanted = TaskFilter(tenants=tuple(tenants) if is_narrow else ())
+            page = await self._engine.list_tasks(wanted, after, TASKS_PER_PAGE, newest_first=True)
+            for task in page.tasks:
+                tenants.discard(task.spec.tenant)
+                buckets.difference_update(name for name, _ in task.spec.resources)
+            if not (after := page.next_after):
+                break
+            await pace.rest()
+        forget = partial(ForgetIdleNames, tenants=tuple(tenants), buckets=tuple(buckets))
+        await self._engine.ask(Done, forget)
+        found = {"statistics of tenants": tenants, "stored levels of token buckets": buckets}
+        return [f"{what} without tasks: {len(names)}" for what, names in found.items() if names]
 
     async def _redact_events(self, tasks: KnownTasks) -> None:
         watchers = self._engine.leader().watchers

@@ -266,7 +266,7 @@ async def scrub(
             if shard is shards.own:
                 part = await method.local(request)
             else:
-                part = await shards.remotes[shard.name].ask(method, request, None)
+                part = await _scrub_remote(shards, shard, method, request)
         except Refused as refused:
             part = admin_pb2.ScrubResponse(left=[refused.refusal.message])
         left += (f"shard {shard.name}: {line}" for line in part.left)
@@ -274,6 +274,26 @@ async def scrub(
     return admin_pb2.ScrubResponse(
         left=left, also_removed=also, unavailable_shards=missing_shards()
     )
+
+
+async def _scrub_remote(
+    shards: ShardClient,
+    shard: Shard,
+    method: Unary[admin_pb2.ScrubRequest, admin_pb2.ScrubResponse],
+    request: admin_pb2.ScrubRequest,
+) -> admin_pb2.ScrubResponse:
+    """A shard that is too old to be told a customer still removes its logs and stale bytes."""
+    remote = shards.remotes[shard.name]
+    try:
+        return await remote.ask(method, request, None)
+    except Refused as refused:
+        has_customer = request.erased_tenants or request.erased_tags
+        if refused.refusal.reason is not ErrorReason.UNSUPPORTED or not has_customer:
+            raise
+        plain = admin_pb2.ScrubRequest(skip_rewrite=request.skip_rewrite)
+        part = await remote.ask(method, plain, None)
+        part.left.append(refused.refusal.message)
+        return part
 
 
 def fitted(fit: Callable[[Response, int], None]) -> Rule[Request, Response]:

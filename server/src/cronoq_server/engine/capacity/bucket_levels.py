@@ -54,7 +54,7 @@ class BucketLevels:
                 resources.unsaved[restored] = True  # it was written by a clock that was ahead
 
     def forget(self, name: str) -> None:
-        """Has this step remove the stored level of a bucket that was made full."""
+        """Has this step remove the stored level of a bucket that was made full or dropped."""
         if self._full_at.pop(name, None) is not None:
             self._forgotten.append(name)
 

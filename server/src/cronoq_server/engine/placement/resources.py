@@ -148,6 +148,7 @@ class Resources:
         # Buckets that were drawn from (False) or resized (True) since their levels were saved.
         self.unsaved: dict[Resource, bool] = {}
         self._filling: list[tuple[int, str]] = []  # unused buckets, by the instant they are full
+        self._forgotten: dict[bytes, Resource] = {}  # see `forget_names`
         for rule in rules:
             self.add(rule)
 
@@ -348,6 +349,33 @@ class Resources:
         if self._value_rules.pop(name, None) is not None and not self._accounts[name].refs:
             self._drop_if_idle(self._accounts[name])
 
+    def is_idle_bucket(self, account: Resource) -> bool:
+        """Whether an account of a value exists only because it is still refilling."""
+        is_needed = account.refs or account.name in self._value_rules
+        return account.is_bucket and account.is_private and not is_needed
+
+    def forget_names(self, names: Iterable[str]) -> list[str]:
+        """Drops those that are idle buckets, and returns them.
+
+        Each level is kept under a digest of the name, where the bucket's next use finds it.
+        """
+        for digest, kept in list(self._forgotten.items()):
+            kept.refill(self._mono)
+            if kept.available >= kept.capacity:
+                del self._forgotten[digest]
+        dropped = []
+        for name in names:
+            account = self._accounts.get(name)
+            if account is not None and self.is_idle_bucket(account):
+                del self._accounts[name]
+                self.unsaved.pop(account, None)
+                rules = ResourceRules("", rate=account.rate, burst=account.capacity // NANO)
+                kept = Resource("", rules, account.refilled_at, None)
+                kept.available, kept.remainder = account.available, account.remainder
+                self._forgotten[account.digest] = kept
+                dropped.append(name)
+        return dropped
+
     def _resize_account(self, account: Resource, rules: ResourceRules, mono: int) -> None:
         if rules.permits is not None:
             account.available = rules.permits - account.held
@@ -367,6 +395,11 @@ class Resources:
             account.name, account.template, account.capacity = name, template, size
             account.available += size
         self._accounts[name] = account
+        if self._forgotten and (kept := self._forgotten.pop(_digest(name), None)):
+            kept.refill(self._mono)
+            if kept.available < min(kept.capacity, account.capacity):
+                account.available, account.remainder = kept.available, kept.remainder
+                self.unsaved[account] = False
         if account.available < account.one:
             self.touched.append(account)
         return account
