@@ -100,3 +100,27 @@ def test_its_subtasks_wait_with_it_unless_they_are_in_a_sequence(holds: bool) ->
     for task in (part, old, other, live) if holds else (other, live, part, old):
         world.end(task)
         assert world.status(task) == Status.SUCCEEDED
+
+
+def test_a_subtask_with_the_tags_of_its_starter_does_not_wait_for_it() -> None:
+    """EN-118: they name the schedule, but it is no occurrence."""
+    world = Trees()
+    put(world)
+    part = world.starts(old := trigger(world), tags=world.view(old).spec.tags)
+    world.end(part, failure="broken")
+    with world.acting_as(old):
+        world.give_up(waits=["sub"])
+    world.redrive(task=old)
+    assert world.drain() == [part, old]
+
+
+def test_a_compensation_with_those_tags_does_not_wait_for_its_own_tree() -> None:
+    """EN-231: only the next occurrence does."""
+    world = Trees()
+    put(world, overlap=Overlap.QUEUE)
+    part = world.starts(old := trigger(world))
+    world.registers(part, tags=world.view(old).spec.tags)
+    world.cancel(old)
+    world.end(part)
+    undo = world.compensation()
+    assert world.status(undo) == Status.RUNNING

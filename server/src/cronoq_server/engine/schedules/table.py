@@ -72,7 +72,7 @@ class Schedules:
     def add_occurrence(self, task: Task) -> None:
         """Notes a live task of the schedule that it names."""
         self._occurrences.setdefault(task.schedule, {})[task.id] = self._live[task.id] = None
-        if task.put_back:
+        if task.put_back and not task.spec.starter:  # a subtask may have its starter's tags
             self._redriven.add(task.id)
 
     def restore_order(self, live: Mapping[int, Task]) -> None:

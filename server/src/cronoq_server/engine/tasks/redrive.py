@@ -214,7 +214,7 @@ def _may_overlap(state: State, plans: list[_Plan]) -> bool:
     """Whether an occurrence is kept apart from others neither by `needs_turn` nor by a sequence."""
     spec = plans[0].stored.spec
     name = dict(spec.tags).get(SCHEDULE_TAG, "")
-    if not forbids_overlap(state, name):
+    if spec.starter or not forbids_overlap(state, name):
         return False
     if spec.sequence:
         first = next(iter(state.schedules.occurrences.get(name, ())), 0)

@@ -40,6 +40,8 @@ def _tree_of_schedule(state: State, task: Task) -> Branch | None:
 
 
 def _avoids_overlap(state: State, task: Task) -> bool:
+    if task.spec.starter:  # it may have the tags of the occurrence that waits for it
+        return False
     if task.put_back:
         return needs_turn(state, task)
     schedule = state.schedules.by_name.get(task.schedule)
