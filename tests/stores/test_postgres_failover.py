@@ -20,6 +20,7 @@ from cronoq_server.testing.store_suite import acquire, ids, lead
 from tests.e2e.features.process import install_outbox
 from tests.stores.pg_pair import Databases, ask, databases, until, url_of
 from tests.stores.pg_place import PostgresPlace
+from tests.stores.test_raise_epoch import postgres_kept
 
 
 @pytest.fixture
@@ -100,14 +101,8 @@ async def test_a_former_leader_reports_what_a_new_server_could_not_know(
         await acquire(quick(place, url))
 
 
-@pytest.mark.parametrize("is_restarted", [False, True])
-async def test_a_replica_that_lacks_the_upgrade_is_migrated_and_reuses_no_id(
-    made: Databases, place: PostgresPlace, is_restarted: bool
-) -> None:
-    """Its last term is one of format 5, which noted neither an origin nor a first id."""
-    url = url_of(made.address.port)
-    old = quick(place, url)
-    await old.release_leadership(await lead(old))
+async def make_format_5(place: PostgresPlace) -> None:
+    """Undoes the migration."""
     for statement in (
         "DROP TABLE cronoq_forks, cronoq_buckets, cronoq_trees",
         "DROP TABLE cronoq_figures, cronoq_declarations",
@@ -116,6 +111,39 @@ async def test_a_replica_that_lacks_the_upgrade_is_migrated_and_reuses_no_id(
         "DELETE FROM cronoq_schema_version WHERE version > 5",
     ):
         await place.execute(statement)
+
+
+async def test_a_dump_from_the_middle_of_an_upgrade_is_noticed(
+    made: Databases, place: PostgresPlace
+) -> None:
+    """It has the new format, but its last term began in the old one."""
+    kept, old, new = postgres_kept(place, made.primary), place.open_with(), place.open_with()
+    term = await lead(old)
+    await make_format_5(place)
+    assert await acquire(new) is None
+    await kept.back_up()
+    await old.release_leadership(term)
+    term = await lead(new)
+    assert not new.forks
+    (lost,) = await submit(new, term, range(1))
+    await new.release_leadership(term)
+    await kept.restore()
+
+    again = await lead(restored := place.open_with())
+    assert [fork.is_doubtful for fork in restored.forks] == [True]
+    assert again.epoch > term.epoch
+    assert restored.forks[0].kept_id < lost < lineage_of(again).first_id
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+async def test_a_replica_that_lacks_the_upgrade_is_migrated_and_reuses_no_id(
+    made: Databases, place: PostgresPlace, is_restarted: bool
+) -> None:
+    """Its last term is one of format 5, which noted neither an origin nor a first id."""
+    url = url_of(made.address.port)
+    old = quick(place, url)
+    await old.release_leadership(await lead(old))
+    await make_format_5(place)
     replica = await made.replica()
     await place.execute("UPDATE cronoq_leader SET since = 1")
     await until(replica, f"since = 1 FROM {quoted(place.settings.schema)}.cronoq_leader")

@@ -128,7 +128,7 @@ async def _raise_schema(settings: PostgresSettings, above: int) -> tuple[Marks, 
         table = f"{quoted(settings.schema)}.cronoq_leader"
         if await db.fetchval("SELECT to_regclass($1)", table) is None:
             raise Unusable(f"schema {settings.schema}: {_ABSENT}")
-        await migrate(db, settings.schema)
+        await migrate(db, settings.schema, session.instance)
 
     async def write(db: Connection) -> None:
         async with pg_transaction(db):

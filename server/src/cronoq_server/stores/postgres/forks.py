@@ -261,8 +261,7 @@ def _cause(
     A server that `watched` the last term would have noticed a restore, though not the last moments
     that an asynchronous standby lacks.
     """
-    # Terms before format 6 note no origin. One whose commits were replayed ran on another instance.
-    if row["origin"] is None and row["since"] and arrival.replayed_until >= row["since"]:
+    if arrival.replayed_until and _is_old_term(row) and arrival.replayed_until >= row["since"]:
         return "the database was promoted or recovered during an upgrade", True
     before = here if row["origin"] is None else msgspec.json.decode(row["origin"], type=Origin)
     move = before.move_to(here)
@@ -282,6 +281,20 @@ def _cause(
     if was_watched:
         return cause, may_lag and bool(move)
     return move or "the database recovered from a crash or from a snapshot", True
+
+
+def _is_old_term(row: Any) -> bool:
+    """Whether the last term did not note where it began, as none does before format 6."""
+    return bool(row["since"]) and (row["origin"] is None or row["first_id"] is None)
+
+
+async def note_migration(db: Connection, instance: Instance) -> None:
+    """Gives the last term an origin, so that a dump from before the next one is noticed."""
+    row = await db.fetchrow(_ROW)
+    if row is not None and row["origin"] is None:
+        # Its leader would not record the end of synchronous replication.
+        here = replace(_origin(instance, row, await read_arrival(db)), is_synchronous=False)
+        await db.execute("UPDATE cronoq_leader SET origin = $1", msgspec.json.encode(here).decode())
 
 
 async def has_replication_changed(db: Connection) -> bool:

@@ -26,6 +26,7 @@ from cronoq_server.stores import leader_row
 from cronoq_server.stores.base import Fenced, StoreError
 from cronoq_server.stores.migrations import MIGRATING, pending
 from cronoq_server.stores.postgres import proxies
+from cronoq_server.stores.postgres.forks import note_migration
 from cronoq_server.stores.postgres.hosts import Instance
 from cronoq_server.stores.postgres.session import (
     FAULTS,
@@ -194,7 +195,7 @@ class LockSession:
             self.close()
 
 
-async def migrate(connection: Connection, schema: str) -> None:
+async def migrate(connection: Connection, schema: str, instance: Instance) -> None:
     """Migrates the tables to the current schema version, one process at a time.
 
     Raises:
@@ -214,6 +215,8 @@ async def migrate(connection: Connection, schema: str) -> None:
             await connection.execute(
                 "INSERT INTO cronoq_schema_version (version) VALUES ($1)", step.version
             )
+        if version and steps:
+            await note_migration(connection, instance)
     if version and steps:
         log.info("the store has format %d", steps[-1].version, extra=MIGRATING)
 

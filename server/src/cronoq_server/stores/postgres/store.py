@@ -318,7 +318,7 @@ class PostgresStore:
             # A promoted replica may lack the migration. A store that is gone is not created anew.
             instance, migrated_on = self._instance, self._migrated_on
             if migrated_on is None or (instance != migrated_on and await is_outdated(db)):
-                await session.run(lambda direct: migrate(direct, settings.schema))
+                await session.run(lambda direct: migrate(direct, settings.schema, session.instance))
                 await self._publications.warn_of_new(db)
             self._migrated_on = instance
             await check_privileges(db, settings.schema)
