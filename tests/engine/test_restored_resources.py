@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from cronoq_server.engine.model import SECOND, ResourceSettings, Status
+from cronoq_server.engine.model import SECOND, ErrorReason, ResourceSettings, Status
 from tests.engine.harness import World, spec
 from tests.engine.test_capacity import reconfigure
+from tests.engine.test_kinds import declare
+from tests.engine.test_redriven_occurrences import trigger
+from tests.engine.test_schedules import put
 
 PER_VALUE = ResourceSettings("api", permits=1, per_value=True)
 
@@ -48,3 +51,16 @@ def test_a_handler_keeps_its_permit_of_a_restored_resource(is_aborted: bool) -> 
     assert world.status(waiting) == Status.READY
     world.complete(session, lease)
     assert world.status(waiting) == Status.RUNNING
+
+
+def test_the_values_of_a_removed_resource_get_no_new_tasks() -> None:
+    """The next leader could not start them. A kind's default is left out."""
+    world = World(resources=(PER_VALUE,))
+    needs = (("api:a", 1),)
+    declare(world, resources=needs)
+    put(world, kind_defaults=True)
+    reconfigure(world)
+    assert world.submit(spec(resources=needs)).reason == ErrorReason.RESOURCE_UNKNOWN
+    assert not world.view(trigger(world)).spec.resources
+    reconfigure(world, PER_VALUE)
+    assert world.view(trigger(world)).spec.resources == needs

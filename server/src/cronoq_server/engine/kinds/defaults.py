@@ -94,7 +94,7 @@ class KindDefaults:
             rules = capacity.resources.rules_of(name)
             if name in amounts:
                 continue
-            if rules is None or name in capacity.orphans:
+            if rules is None or rules.name in capacity.orphans:
                 self.left_out(spec, f"resource {name!r}", "that no longer exists")
                 continue
             amounts[name] = min(amount, capacity.largest_request(name, rules)) if amount > 1 else 1

@@ -160,7 +160,7 @@ def resources_refusal(state: State, spec: TaskSpec) -> Refusal | None:
     """Every resource must exist and be large enough to ever hold what is asked."""
     for name, amount in spec.resources:
         rules = state.capacity.resources.rules_of(name)
-        if rules is None or name in state.capacity.orphans:
+        if rules is None or rules.name in state.capacity.orphans:
             return Refusal(
                 ErrorReason.RESOURCE_UNKNOWN, f"resources: there is no resource {name!r}"
             )
