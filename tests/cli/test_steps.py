@@ -108,6 +108,15 @@ async def test_a_bulk_redrive_that_goes_back_warns_of_what_it_does_not_count(me,
         assert me.errors.count(warning) == 1
 
 
+@pytest.mark.parametrize("is_skipped", [False, True])
+async def test_a_bulk_dry_run_warns_of_the_compensations_that_it_would_forget(me, shop, is_skipped):
+    """The server does, and so every SDK hears of it."""
+    await (shop.abandoned_trip() if is_skipped else shop.failed_trip())
+    await me.type("redrive", "--kind", "trip", "--from-start", "--dry-run")
+    assert ("some compensations that never ran" in me.errors) == is_skipped
+    assert ("some compensations that had failed" in me.errors) != is_skipped
+
+
 @pytest.mark.parametrize("in_bulk", [False, True])
 async def test_keeping_a_compensation_needs_a_confirmation(me, shop, in_bulk):
     """A forced cancel has skipped `release`, which was registered before `refund`."""
