@@ -296,3 +296,56 @@ def test_setting_without_effect_gets_a_warning(fields: dict[str, Any], setting: 
 
     assert len(warnings) == (setting is not None)
     assert setting is None or setting in warnings[0]
+
+
+def backfill(world: Schedules, first: int, last: int, dry_run: bool = False) -> int:
+    """Backfills a range of days; returns when the last skip that is left was."""
+    start, end = MIDNIGHT + first * DAY, MIDNIGHT + last * DAY
+    world.ask(events.BackfillSchedule(world.call(), "s", start, end, dry_run))
+    return world.stored().skipped_at
+
+
+@pytest.mark.parametrize("jitter", [0, 6 * HOUR])
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_backfills_clear_a_skip_once_they_cover_all_of_it(jitter: int, is_edited: bool) -> None:
+    """SC-72: in any order and in pages, across a put and a failover."""
+    world, schedule = Schedules(backfill_max=2, catch_up_max=2), daily(jitter=jitter)
+    world.put(schedule)
+    world.pause(True)
+    world.run_until(MIDNIGHT + 5 * DAY + 12 * HOUR)
+    world.put(replace(schedule, jitter=HOUR) if is_edited else schedule)
+    world.pause(False)
+    world.run_until(world.wall)
+    assert backfill(world, 1, 1)
+    world.put(schedule)
+    world.crash()
+    assert backfill(world, 0, 0)
+    assert backfill(world, 2, 4), "a page has two"
+    assert backfill(world, 4, 4, dry_run=True)
+    assert not backfill(world, 4, 4)
+    assert (world.stored().skipped, world.stored().skip_reason) == (5, "")
+
+
+def test_an_earlier_skip_shows_again_and_ranges_are_bounded() -> None:
+    """SC-72: the first occurrence never ends, so overlap skips all others."""
+    world = Schedules()
+    world.put(daily(overlap=Overlap.SKIP))
+    world.leap(MIDNIGHT - world.wall)
+    for _ in range(12):
+        world.leap(DAY)
+    assert len(world.stored().skips) == 8
+    assert backfill(world, 12, 12) == MIDNIGHT + 11 * DAY
+    assert backfill(world, 2, 11)
+    assert not backfill(world, 1, 1)
+
+
+def test_a_skip_of_an_older_server_is_not_cleared() -> None:
+    """SC-72: its row does not say which occurrences it was."""
+    world = Schedules()
+    world.put(daily(overlap=Overlap.SKIP))
+    world.leap(MIDNIGHT - world.wall)
+    world.ledger.schedules["s"] = replace(world.stored(), skipped_at=MIDNIGHT)
+    world.crash()
+    assert backfill(world, 0, 0) == MIDNIGHT
+    world.leap(DAY)
+    assert backfill(world, 0, 1) == MIDNIGHT

@@ -369,6 +369,15 @@ class KeysReplaced(msgspec.Struct, frozen=True, gc=False):
     parents: tuple[tuple[str, int], ...]
 
 
+class Skip(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """A range of nominal instants with skipped occurrences, and when and why the last one was."""
+
+    first: Instant
+    last: Instant
+    at: Instant
+    reason: str
+
+
 class StoredSchedule(msgspec.Struct, frozen=True, gc=False):
     """A schedule with its durable state.
 
@@ -386,7 +395,7 @@ class StoredSchedule(msgspec.Struct, frozen=True, gc=False):
         paused_by_put: Whether the pause came with a put; only then does another put end it.
         latest_at: The latest nominal instant it created. A clock that passes it again creates
             nothing, even if the key is forgotten.
-        skipped_at: Wall instant at which it last skipped an occurrence; 0 = never.
+        skipped_at: Wall instant of the last skip that no backfill has covered; 0 = none.
         skip_reason: Human-readable reason.
         is_quarantined: Whether this stands in for a row that cannot be read. Only its name is
             real, and it is never saved.
@@ -396,6 +405,7 @@ class StoredSchedule(msgspec.Struct, frozen=True, gc=False):
         owed: The nominal and the due instant of each occurrence that an edit found waiting.
         counts_local_days: Whether its interval follows the clocks of its zone.
         first_put_at: Its `put_at` before the first edit; 0 = that is `put_at`.
+        skips: What no backfill has covered, oldest first. Empty in rows of older servers.
     """
 
     spec: ScheduleSpec
@@ -417,6 +427,7 @@ class StoredSchedule(msgspec.Struct, frozen=True, gc=False):
     owed: tuple[tuple[Instant, Instant], ...] = ()
     counts_local_days: bool = False
     first_put_at: Instant = 0
+    skips: tuple[Skip, ...] = ()
 
 
 class ScheduleSaved(msgspec.Struct, frozen=True, gc=False):

@@ -165,6 +165,7 @@ def is_valid_schedule(stored: StoredSchedule) -> bool:
             is_instant(at) and is_instant(due) and at % MILLISECOND == 0 for at, due in stored.owed
         )
         and is_instant(stored.skipped_at)
+        and all(is_instant(at) for one in stored.skips for at in (one.first, one.last, one.at))
         and 0 <= stored.last_task < ID_BOUND
         and 0 <= stored.first_task < ID_BOUND
         and 0 <= stored.skipped < COUNT_BOUND

@@ -258,7 +258,7 @@ def of_schedule(one: admin_pb2.RecurringInfo, since: Instant, now: Instant) -> I
         yield _warning(Condition.SCHEDULE_PAUSED, title, detail, since_unix_ns=at, **facts)
     elif one.HasField("skipped_unix_ns") and one.skipped_unix_ns >= since:
         at = one.skipped_unix_ns
-        detail = f"Skipped {_ago(at, now)}: {one.skip_reason}. A backfill does not clear this."
+        detail = f"Skipped {_ago(at, now)}: {one.skip_reason}."
         yield _warning(Condition.SCHEDULE_SKIPPED, title, detail, since_unix_ns=at, **facts)
     if one.undeclared:
         title = f"Schedule {one.name} is no longer declared"

@@ -22,8 +22,9 @@ from collections.abc import Set
 from msgspec.structs import replace
 
 from cronoq_server.engine.model import Instant, Overlap, ScheduleSpec
-from cronoq_server.engine.mutations import StoredSchedule
+from cronoq_server.engine.mutations import Skip, StoredSchedule
 from cronoq_server.engine.schedules.cron import Calendar
+from cronoq_server.engine.schedules.skips import with_skip
 from cronoq_server.engine.schedules.table import Schedule
 from cronoq_server.engine.schedules.timetable import Timetable, has_local_days, stored_timetable
 
@@ -83,6 +84,7 @@ def edited(old: Schedule, new: Schedule, owed_max: int) -> Schedule:
         skipped=before.skipped,
         skipped_at=before.skipped_at,
         skip_reason=before.skip_reason,
+        skips=before.skips,
     )
     if old.timetable is None or times is None:
         return Schedule(stored, times)
@@ -90,14 +92,16 @@ def edited(old: Schedule, new: Schedule, owed_max: int) -> Schedule:
         remaining = Timetable(stored.spec, times.nominal, before.nominal_at, before.owed)
         return continued(stored, remaining, before.processed_at)
     edit_at, waiting, dropped = _waiting(old.timetable, before.processed_at, wall, owed_max)
-    stored = _with_skipped(stored, dropped, wall, _TOO_MANY)
+    if dropped:
+        stored = with_skip(stored, dropped, _too_many(old, waiting, wall))
     owed = [
         (nominal, due if due <= edit_at else max(edit_at, times.due_of(nominal)))
         for nominal, due in waiting
         if _is_within_bounds(stored.spec, nominal)
     ]
-    reason = "an edit moved its start or end past an occurrence that was waiting"
-    stored = _with_skipped(stored, len(waiting) - len(owed), wall, reason)
+    if outside := [at for at, _ in waiting if not _is_within_bounds(stored.spec, at)]:
+        reason = "an edit moved its start or end past an occurrence that was waiting"
+        stored = with_skip(stored, len(outside), Skip(outside[0], outside[-1], wall, reason))
     return _owing(stored, times, edit_at, owed)
 
 
@@ -109,7 +113,9 @@ def backfilled(schedule: Schedule, created: Set[Instant], wall: Instant, owed_ma
     owed = [pair for pair in waiting if pair[0] not in created]
     if len(owed) == len(waiting):
         return schedule
-    return _owing(_with_skipped(stored, dropped, wall, _TOO_MANY), times, until, owed)
+    if dropped:
+        stored = with_skip(stored, dropped, _too_many(schedule, waiting, wall))
+    return _owing(stored, times, until, owed)
 
 
 def is_ahead_of(stored: StoredSchedule, wall: Instant) -> bool:
@@ -127,7 +133,16 @@ def rewound(stored: StoredSchedule, times: Timetable, wall: Instant) -> Schedule
     return continued(stored, remaining, min(stored.processed_at, _before(owed, wall)))
 
 
-_TOO_MANY = "more occurrences were waiting than catch_up may create"
+def _too_many(schedule: Schedule, kept: _Owed, wall: Instant) -> Skip:
+    """The waiting occurrences before those that are kept; there must be some."""
+    assert schedule.timetable is not None
+    times, end = schedule.timetable.advanced(schedule.stored.processed_at), kept[0][0] - 1
+    assert times.after is not None
+    punctual = Timetable(replace(times.spec, jitter=0), times.nominal, times.after)
+    dropped = [at for at, _ in times.owed if at <= end]
+    dropped += punctual.between(times.after, end, 1) + punctual.latest(times.after, end, 1)
+    reason = "more occurrences were waiting than catch_up may create"
+    return Skip(min(dropped, default=0), max(dropped, default=end), wall, reason)
 
 
 def _waiting(
@@ -156,12 +171,6 @@ def _owing(stored: StoredSchedule, times: Timetable, after: Instant, owed: _Owed
 def _before(owed: _Owed, instant: Instant) -> Instant:
     """This instant, or an earlier one at which none of these was due yet."""
     return min(instant, owed[0][1] - 1) if owed else instant
-
-
-def _with_skipped(stored: StoredSchedule, count: int, wall: Instant, reason: str) -> StoredSchedule:
-    if not count:
-        return stored
-    return replace(stored, skipped=stored.skipped + count, skipped_at=wall, skip_reason=reason)
 
 
 def _is_within_bounds(spec: ScheduleSpec, nominal: Instant) -> bool:

@@ -54,7 +54,7 @@ from cronoq_server.engine.model import (
     ScheduleSpec,
     TaskSpec,
 )
-from cronoq_server.engine.mutations import RecoveredChunk, ScheduleRemoved, StoredSchedule
+from cronoq_server.engine.mutations import RecoveredChunk, ScheduleRemoved, Skip, StoredSchedule
 from cronoq_server.engine.schedules import progress
 from cronoq_server.engine.schedules.cron import (
     Calendar,
@@ -67,6 +67,7 @@ from cronoq_server.engine.schedules.cron import (
     trigger_key,
 )
 from cronoq_server.engine.schedules.redriven import release_all
+from cronoq_server.engine.schedules.skips import covered, with_skip
 from cronoq_server.engine.schedules.starts import miss_if_late, tolerance_of
 from cronoq_server.engine.schedules.table import Schedule
 from cronoq_server.engine.schedules.timetable import EVERY_MIN, Timetable, stored_timetable
@@ -253,14 +254,17 @@ def backfill(unit: UnitOfWork, event: BackfillSchedule) -> None:
         unit.refuse(event.call, ErrorReason.CRON_INVALID, message)
         return
     most = unit.state.settings.backfill_max
-    instants = _nominal(schedule.timetable, event, most + 1)
+    times = schedule.timetable
+    instants = _nominal(times, event, most + 1)
     following = instants[most] if len(instants) > most else None
+    end = event.end if following is None else following - 1
     created: set[Instant] = set()
     for instant in instants[:most]:
         key = occurrence_key(_key_base(schedule), instant)
         if key in unit.state.tasks.keys or (event.found and key in event.found):
             continue
         if not unit.state.ids.left():
+            end = instant - 1
             break
         created.add(instant)
         if not event.dry_run:
@@ -270,7 +274,11 @@ def backfill(unit: UnitOfWork, event: BackfillSchedule) -> None:
             _create(unit, schedule, key, None, behind)
     if created and not event.dry_run:
         owed_max = unit.state.settings.catch_up_max
-        _save(unit, progress.backfilled(schedule, created, unit.now.wall, owed_max))
+        schedule = progress.backfilled(schedule, created, unit.now.wall, owed_max)
+    if instants and not event.dry_run:
+        stored = covered(schedule.stored, times, event.start, end)
+        if created or stored is not schedule.stored:
+            _save(unit, Schedule(stored, schedule.timetable))
     unit.reply(event.call, Backfilled(len(created), following))
 
 
@@ -341,6 +349,11 @@ def _fire(unit: UnitOfWork, schedule: Schedule, times: Timetable, as_of: Instant
         settings.catch_up_window,
     )
     skipped, reason, latest_at = due.skipped, _SKIPPED_AS_MISSED, stored.latest_at
+    passed: list[Instant] = []  # includes the first and the last skipped due instant
+    if skipped:
+        kept_from = due.late[0] if due.late else as_of - tolerance_of(spec.template)
+        missed = stored.processed_at + 1, kept_from - 1
+        passed = times.between(*missed, 1) + times.latest(*missed, 1)
     skips, behind = spec.overlap == Overlap.SKIP, None
     if skips and spec.catch_up == CatchUp.ALL and (due.late or _is_catching_up(unit.state, spec)):
         skips, behind = False, EdgeCondition.ON_COMPLETE
@@ -352,9 +365,11 @@ def _fire(unit: UnitOfWork, schedule: Schedule, times: Timetable, as_of: Instant
             continue
         if skips and unit.state.schedules.occurrences.get(spec.name):
             skipped, reason = skipped + 1, _SKIPPED_FOR_OVERLAP
+            passed.append(instant)
             continue
         if spec.catch_up == CatchUp.NONE and is_overdrawn(unit.state):
             skipped, reason = skipped + 1, _SKIPPED_FOR_MEMORY
+            passed.append(instant)
             continue
         prefix = occurrence_prefix(stored, nominal)
         _create(unit, schedule, key, instant, behind, prefix)
@@ -363,7 +378,9 @@ def _fire(unit: UnitOfWork, schedule: Schedule, times: Timetable, as_of: Instant
         unit.state.capacity.pools[spec.template.pool].quality.lagged.count(lag)
     stored = schedule.stored
     if skipped:
-        stored = replace(stored, skipped_at=as_of, skip_reason=reason)
+        ends = [times.nominal_of(at) for at in (*passed[:1], *passed[-1:])]
+        skip = Skip(min(ends, default=0), max(ends, default=as_of), as_of, reason)
+        stored = with_skip(stored, skipped, skip)
     schedule.timetable = remaining = times.advanced(due.processed)
     schedule.stored = replace(
         stored,
@@ -371,7 +388,6 @@ def _fire(unit: UnitOfWork, schedule: Schedule, times: Timetable, as_of: Instant
         nominal_at=remaining.after,
         owed=remaining.owed,
         next_at=due.next_at,
-        skipped=stored.skipped + skipped,
         latest_at=latest_at,
     )
     _save(unit, schedule)
