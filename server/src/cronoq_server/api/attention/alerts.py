@@ -160,6 +160,10 @@ def _alert_of(item: Item) -> OpenAlert:
             return _with_id(condition, severity, f"Pool {pool} has lost busy workers", pool)
         case Condition.WORKER_UNRESPONSIVE:
             return _with_id(condition, severity, f"Workers of pool {pool} do not respond", pool)
+        case Condition.RESOURCE_MISSING:
+            name = item.name.partition(":")[0]
+            title = f"Resource {name} is not in the configuration"
+            return _with_id(condition, severity, title, name=name)
         case Condition.RESOURCE_USED_UP:
             name = item.name.partition(":")[0]
             return _with_id(condition, severity, f"Resource {name} is used up", name=name)
@@ -190,7 +194,7 @@ def _detail(largest: Item, items: Sequence[Item]) -> str:
         case Condition.SEQUENCE_HELD:
             held = counted(len(items), "sequence")
             return f"{held}, with {tasks} waiting. Task {largest.task_id} holds the longest."
-        case Condition.RESOURCE_USED_UP:
+        case Condition.RESOURCE_MISSING | Condition.RESOURCE_USED_UP:
             return f"{tasks} waiting. {largest.detail}"
         case Condition.WORKER_LOST | Condition.WORKER_UNRESPONSIVE if largest.name:
             return f"{largest.name}{others}: {largest.detail}"

@@ -30,6 +30,7 @@ class Condition(StrEnum):
     POOL_BEHIND = "pool_behind"
     WORKER_LOST = "worker_lost"
     WORKER_UNRESPONSIVE = "worker_unresponsive"
+    RESOURCE_MISSING = "resource_missing"
     RESOURCE_USED_UP = "resource_used_up"
     SCHEDULE_QUARANTINED = "schedule_quarantined"
     SCHEDULE_PAUSED = "schedule_paused"
@@ -231,7 +232,7 @@ def of_resources(resources: Iterable[admin_pb2.Resource]) -> Iterator[Item]:
             title = f"Resource {one.name} is not in the configuration"
             detail = "Its tasks cannot start. Configure or declare it again, or cancel them."
             yield _critical(
-                Condition.RESOURCE_USED_UP, title, detail, count=one.waiting, name=one.name
+                Condition.RESOURCE_MISSING, title, detail, count=one.waiting, name=one.name
             )
             continue
         if one.kind == "semaphore":

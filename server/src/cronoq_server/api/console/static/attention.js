@@ -23,6 +23,7 @@ const queue = (item) => ({
   noun: "pool problem", label: waiting(item), more: ["Show the pool", to.pool(item.pool)],
   href: to.tasks({ pool: item.pool, kind: item.kind, status: item.kind ? PENDING : "ready" }),
 });
+const resource = (item) => ({ noun: "resource", label: waiting(item), href: to.tasks({ resource: item.name, status: "ready" }), more: ["Show the resource", to.resource(item.name)] });
 const schedule = (label) => (item) => ({ noun: "schedule", label, href: to.schedule(item.name, item.pool) });
 const server = (label) => () => ({ noun: "server problem", label, href: "#/servers" });
 
@@ -38,7 +39,8 @@ const LOOKS = {
   pool_behind: queue,
   worker_lost: (item) => ({ noun: "worker", label: "worker", href: item.severity === "critical" ? to.tasks({ pool: item.pool, status: "running" }) : to.worker(item.name, item.pool) }),
   worker_unresponsive: (item) => ({ noun: "worker", label: "worker", href: to.worker(item.name, item.pool) }),
-  resource_used_up: (item) => ({ noun: "resource", label: waiting(item), href: to.tasks({ resource: item.name, status: "ready" }), more: ["Show the resource", to.resource(item.name)] }),
+  resource_missing: resource,
+  resource_used_up: resource,
   schedule_quarantined: schedule("missed"),
   schedule_paused: schedule("paused"),
   schedule_skipped: schedule("missed"),
