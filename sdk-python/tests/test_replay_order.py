@@ -91,3 +91,131 @@ async def test_a_removed_step_holds_up_no_other():
 
     journal = {"bad": Permanent("no"), "removed": "", "early": "early", "late": "late"}
     assert (await run_handler(handler, journal=journal)).value() == ["early", "late", "failed"]
+
+
+async def test_a_timeout_does_not_hide_a_recorded_outcome():
+    """It expires while the outcome waits for its turn, and leaves no cancellation behind."""
+
+    async def handler(task: Attempt):
+        async with asyncio.timeout(0):
+            result = await task.step("kept", str)
+        return await task.step("new", after, 3, result)
+
+    assert (await run_handler(handler, journal={"removed": "", "kept": "x"})).value() == "x"
+
+
+async def test_a_background_task_is_cancelled_after_its_recorded_steps():
+    """The cancellation neither fails the attempt nor gets lost."""
+
+    async def handler(task: Attempt):
+        seen = []
+
+        async def background():
+            seen.append(await task.step("one", str))
+            seen.append(await task.step("two", str))
+            await after(1000, None)
+
+        running = asyncio.create_task(background())
+        await asyncio.sleep(0)
+        running.cancel()
+        await asyncio.wait([running])
+        return [*seen, running.cancelled(), running.cancelling()]
+
+    journal = {"removed": "", "one": "1", "two": "2"}
+    assert (await run_handler(handler, journal=journal)).value() == ["1", "2", True, 1]
+
+
+async def test_a_step_that_fails_at_once_does_not_starve_a_replayed_branch():
+    """Its retries wait for an effect of that branch."""
+    uploads = []
+
+    async def handler(task: Attempt):
+        async def upload():
+            await task.step("slow", after, 90, None)
+            await task.step("upload", uploads.append, "file")
+
+        check = task.step("check", lambda: uploads[0])
+        return await asyncio.gather(upload(), task.step("fast", str), check)
+
+    await run_handler(handler, journal={"fast": "", "slow": None})
+    assert uploads == ["file"]
+
+
+async def test_a_new_step_does_not_end_the_replay_of_its_siblings():
+    """They would write their log lines again."""
+
+    async def handler(task: Attempt):
+        async def branch(name):
+            inside = await task.step(name, lambda: task.is_replaying)
+            return inside or task.is_replaying
+
+        return await asyncio.gather(*map(branch, ["b", "a", "last", "new"]))
+
+    journal = dict.fromkeys(["a", "b", "last"], False)
+    assert (await run_handler(handler, journal=journal)).value() == [True, True, False, False]
+
+
+async def test_a_replayed_branch_is_not_beside_a_wait():
+    """Its steps were over when the task first came to the wait."""
+
+    async def handler(task: Attempt):
+        async def background():
+            await task.step("one", str)
+            await task.step("two", str)
+
+        async def main():
+            await task.step("main", str)
+            await task.sleep("pause", 1)
+
+        await asyncio.gather(background(), main())
+
+    outcome = await run_handler(handler, journal={"main": "", "one": "", "two": ""})
+    assert list(outcome.waits) == ["pause"]
+
+
+async def test_each_event_loop_of_a_sync_handler_keeps_the_order():
+    """It calls `asyncio.run` twice."""
+
+    def handler(task: Attempt):
+        seen = []
+
+        async def branch(name):
+            seen.append(await task.step(name, str))
+
+        async def together(names):
+            await asyncio.gather(*map(branch, names))
+
+        asyncio.run(together("ba"))
+        asyncio.run(together("dc"))
+        return "".join(seen)
+
+    assert (await run_handler(handler, journal={name: name for name in "abcd"})).value() == "abcd"
+
+
+@pytest.mark.parametrize("seed", range(10))
+async def test_caught_failures_arrive_in_their_recorded_order(seed):
+    """None overtakes another while they are held back."""
+    rng, orders, recorded = random.Random(seed), [], []
+
+    async def work(name):
+        await after(rng.randrange(1, 20), None)
+        if rng.random() < 0.5:
+            recorded.append(name)
+            raise Permanent(name)
+
+    async def handler(task: Attempt):
+        failed = []
+
+        async def branch(name):
+            for part in (f"{name}{index}" for index in range(3)):
+                try:
+                    await task.step(part, work, part)
+                except StepFailedError:
+                    failed.append(part)
+
+        await asyncio.gather(*map(branch, "abcdef"))
+        orders.append(failed)
+        await task.sleep("pause", 1)
+
+    (await run_task(handler)).value()
+    assert orders == [recorded, recorded]

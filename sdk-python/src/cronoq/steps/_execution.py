@@ -92,7 +92,7 @@ class StepExecution:
                 finally:
                     self._journal.running.end(self._running)
             if self.keeps_order:
-                await self._journal.await_turn(self._name)
+                await self._journal.order.turn(self._name)
             return self._result()
         except asyncio.CancelledError:
             self._journal.deliver([self._key])
@@ -134,7 +134,8 @@ class StepExecution:
             if entry is not None and self._has_outcome(entry):
                 self._replay(entry)
                 return False
-            journal.end_replay()
+            if not journal.order.is_busy:
+                journal.end_replay()
             self._check_type()
             if journal.host.is_stopping and self.yields_to_stop:
                 raise journal.decide(Suspended())
@@ -186,6 +187,9 @@ class StepExecution:
         running = self._running
         running.task = asyncio.current_task()
         try:
+            if self._journal.order.is_busy:
+                await self._await_replay()
+            self._journal.end_replay()
             token = INSIDE.set(running)
             try:
                 with AROUND_STEP.get()(self._name):
@@ -203,6 +207,13 @@ class StepExecution:
             running.cancel()
             self._journal.note_cancelled(self._name)
             raise
+
+    async def _await_replay(self) -> None:
+        """Lets the other branches reach their new steps, which a failure here would prevent."""
+        await self._journal.order.drained()
+        if self._journal.run.stop is not None:
+            raise asyncio.CancelledError
+        self._running.began_at = time.monotonic()
 
     async def _execute_shielded(self) -> None:
         """Lets the step finish if it is cancelled because a sibling has failed."""

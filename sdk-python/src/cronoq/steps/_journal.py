@@ -130,6 +130,7 @@ class Journal:
         self._withheld: dict[Key, None] = {}
         self._delivered: dict[Key, None] = {}
         self._raised: list[BaseException] = []
+        self._held: dict[asyncio.AbstractEventLoop, list[object]] = {}
         self._sent = self._sent_bytes = 0
         self._has_new_outcome = self._is_closed = False
         self._cleanups: tuple[Callable[[], object], ...] | None = ()
@@ -355,26 +356,13 @@ class Journal:
                 if self._withheld.pop(key, True) is None:
                     self._delivered[key] = None
 
-    async def await_turn(self, step: str) -> None:
-        """Waits until the caller may have a step's outcome: after those recorded before it."""
-        try:
-            await self.order.turn(step)
-        except asyncio.CancelledError:
-            if not self.running.is_failure_propagating:
-                self.note_cancelled(step)
-            raise
-
     async def hold_back(self, error: BaseException, keys: list[Key]) -> None:
         """Waits until the caller may raise the error of a call: when no step is running."""
         self._raised.append(error)
         if self.running.current is not None:
             return
         try:
-            if self.verdict is None:
-                for _ in range(BEGINNING_TURNS):
-                    await asyncio.sleep(0)
-            while self.order.is_busy or self.running.by_name:
-                await (asyncio.sleep(0) if self.order.is_busy else self.running.idle())
+            await self._await_failure_turn()
             if self.verdict is None:
                 self.running.note_failure_raised()
         except asyncio.CancelledError:
@@ -383,6 +371,26 @@ class Journal:
             raise
         finally:
             self.deliver(keys)
+
+    async def _await_failure_turn(self) -> None:
+        """Waits for the running steps, the waiting outcomes and the earlier failures."""
+        held, token = self._held.setdefault(asyncio.get_running_loop(), []), object()
+        held.append(token)
+        try:
+            if self.verdict is None:
+                for _ in range(BEGINNING_TURNS):
+                    await asyncio.sleep(0)
+            while True:
+                if self.order.is_busy:
+                    await self.order.drained()
+                elif self.running.by_name:
+                    await self.running.idle()
+                elif self.verdict is None and held[0] is not token:
+                    await asyncio.sleep(0)
+                else:
+                    return
+        finally:
+            held.remove(token)
 
     def hold_back_blocking(self, error: BaseException, keys: list[Key]) -> None:
         """See `hold_back`."""

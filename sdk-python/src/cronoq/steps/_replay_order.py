@@ -9,22 +9,32 @@ until `fast` has been answered.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import heapq
+from collections.abc import Iterator
+from dataclasses import dataclass, field
 
 # asyncio cannot tell when a handler has gone as far as it can. An entry that nobody has asked for
 # within so many turns of the loop is passed over, as it must be if newer code lacks its step.
 SKIP_AFTER_TURNS = 32
 
 
+@dataclass
+class _Queue:
+    """The outcomes that wait for their turn on one event loop."""
+
+    heap: list[tuple[int, asyncio.Future[None]]] = field(default_factory=list)
+    waiting: int = 0  # Includes those that have left the heap and have yet to resume.
+    drained: asyncio.Event = field(default_factory=asyncio.Event)
+
+
 class ReplayOrder:
-    """The order of one attempt's outcomes. It applies on the first event loop that asks."""
+    """The order of one attempt's outcomes. A sync handler may ask on several event loops."""
 
     def __init__(self) -> None:
         self._positions: dict[str, int] = {}
         self._end = self._next = 0
-        self._queue: list[tuple[int, asyncio.Future[None]]] = []
-        self._waiting = 0  # Includes those that have left the queue and have yet to resume.
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self._queues: dict[asyncio.AbstractEventLoop, _Queue] = {}
 
     def load(self, name: str) -> None:
         """Adds the journal's next outcome."""
@@ -33,8 +43,13 @@ class ReplayOrder:
 
     @property
     def is_busy(self) -> bool:
-        """Whether an outcome waits for its turn on the caller's loop."""
-        return self._waiting > 0 and self._loop is asyncio.get_running_loop()
+        """Whether outcomes are being delivered on the caller's loop."""
+        return asyncio._get_running_loop() in self._queues
+
+    async def drained(self) -> None:
+        """Returns once the outcomes that wait now, and those that they lead to, are delivered."""
+        if queue := self._queues.get(asyncio.get_running_loop()):
+            await queue.drained.wait()
 
     async def turn(self, name: str) -> None:
         """Returns once the earlier outcomes have been delivered; at once in sequential code."""
@@ -44,31 +59,56 @@ class ReplayOrder:
                 return
             position, self._end = self._end, self._end + 1
         loop = asyncio.get_running_loop()
-        self._loop = self._loop or loop
-        if loop is not self._loop:
-            return
-        if not self._waiting and position <= self._next:
+        queue = self._queues.get(loop)
+        if position <= self._next and not (queue and queue.waiting):
             self._next = max(self._next, position + 1)
             return
-        if not self._queue:
-            loop.call_soon(self._release, 0)
+        if queue is None:
+            queue = self._queues[loop] = _Queue()
+            loop.call_soon(self._release, loop, 0)
         released: asyncio.Future[None] = loop.create_future()
-        heapq.heappush(self._queue, (position, released))
-        self._waiting += 1
+        heapq.heappush(queue.heap, (position, released))
+        queue.waiting += 1
         try:
-            await released
+            with deferring_cancellation():
+                await released
         finally:
-            self._waiting -= 1
+            queue.waiting -= 1
 
-    def _release(self, idle_turns: int) -> None:
-        """Runs once in each turn of the loop while the queue has entries."""
-        queue = self._queue
+    def _release(self, loop: asyncio.AbstractEventLoop, idle_turns: int) -> None:
+        """Runs once in each turn of the loop, after those that it released in the turn before."""
+        heap = self._queues[loop].heap
+        if not heap:
+            self._queues.pop(loop).drained.set()
+            return
         if idle_turns >= SKIP_AFTER_TURNS:
-            self._next = max(self._next, queue[0][0])
-        while queue and queue[0][0] <= self._next:
-            position, released = heapq.heappop(queue)
+            self._next = max(self._next, heap[0][0])
+        while heap and heap[0][0] <= self._next:
+            position, released = heapq.heappop(heap)
             self._next, idle_turns = max(self._next, position + 1), 0
             if not released.cancelled():
                 released.set_result(None)
-        if queue:
-            asyncio.get_running_loop().call_soon(self._release, idle_turns + 1)
+        loop.call_soon(self._release, loop, idle_turns + 1)
+
+
+@contextlib.contextmanager
+def deferring_cancellation() -> Iterator[None]:
+    """Moves a cancellation to the task's next `await`, unless it is withdrawn by then.
+
+    A recorded outcome is never hidden from the handler: a timeout around a step that once finished
+    in time must not expire because the replay is long.
+    """
+    task = asyncio.current_task()
+    earlier = task.cancelling() if task else 0
+    try:
+        yield
+    except asyncio.CancelledError as error:
+        if task is None:
+            raise
+        earlier = min(earlier, task.cancelling() - 1)  # This one may have been deferred before.
+        task.get_loop().call_soon(_cancel_again, task, earlier, *error.args[:1])
+
+
+def _cancel_again(task: asyncio.Task[object], earlier: int, message: object = None) -> None:
+    if task.cancelling() > earlier and task.cancel(message):
+        task.uncancel()  # It is still the same request.

@@ -14,6 +14,7 @@ from cronoq.transport._reported import Suspension
 
 from ._execution import CALL_ERRORS
 from ._journal import CONCURRENCY_HINT, NAME_RULE, WORKFLOWS_SINCE, Entry, Journal, Key, is_name
+from ._replay_order import deferring_cancellation
 
 T_co = TypeVar("T_co", covariant=True)
 
@@ -95,6 +96,9 @@ class _WaitCall:
 
     async def run(self) -> Any:
         """Returns the call's result, or unwinds the handler."""
+        with deferring_cancellation():
+            # A branch that is still being replayed must not count as beside this wait.
+            await self._journal.order.drained()
         try:
             result = self._resolve()
         except CALL_ERRORS as error:
