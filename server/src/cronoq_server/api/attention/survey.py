@@ -18,6 +18,7 @@ from cronoq_server.api.messages import validators
 from cronoq_server.api.services.insight import list_failures
 from cronoq_server.engine import SECOND, Instant
 
+SHARD_IDS: Final = 1 << 56
 SPAN_MIN_S: Final = 60
 SPAN_DEFAULT_S: Final = 86_400
 SPAN_MAX_S: Final = 31 * 86_400
@@ -174,11 +175,23 @@ class Survey:
         finally:
             current.reset(token)
 
+    async def _of_one_shard(
+        self, request: tasks_pb2.ListTasksRequest
+    ) -> tasks_pb2.ListTasksResponse:
+        """A page, newest first, that ends with the shard of its first task."""
+        page = await self._unforgotten(request)
+        if page.tasks:
+            edge = page.tasks[0].id // SHARD_IDS * SHARD_IDS
+            if page.tasks[-1].id < edge or 0 < page.next_after < edge:
+                del page.tasks[sum(task.id > edge for task in page.tasks) :]
+                page.next_after = edge
+        return page
+
     async def _add_failures(self, found: Findings, pool: str, since: Instant, most: int) -> None:
         groups: dict[tuple[str, str], tasks_pb2.FailureGroup] = {}
-        after = total = 0
-        # A page may be short or empty, so the number of pages is bounded as well.
-        for _ in range(2 * -(-most // FAILURES_PAGE)):
+        after = total = pages = 0
+        is_partial = False
+        while True:
             request = tasks_pb2.ListTasksRequest(
                 pools=[pool] if pool else (),
                 after=after,
@@ -186,17 +199,22 @@ class Survey:
                 newest_first=True,
                 ended_since_unix_ns=since,
             )
-            page = await list_failures(self._unforgotten, request)
+            page = await list_failures(self._of_one_shard, request)
             for group in page.groups:
                 total += group.count
                 if (known := groups.setdefault((group.kind, group.signature), group)) is not group:
                     _merge(known, group)
-            after = page.next_after
-            if not after or total >= most:
+            after, pages = page.next_after, pages + 1
+            # A page may be short or empty, so the number of pages is bounded as well.
+            if after % SHARD_IDS and (total >= most or pages >= 2 * -(-most // FAILURES_PAGE)):
+                after, is_partial = after - after % SHARD_IDS, True
+            if not after:
                 break
-        found.more_failures, now = bool(after), self.engine.wall()
+            if not after % SHARD_IDS:  # the next shard's failures may be newer
+                total = pages = 0
+        found.more_failures, now = is_partial, self.engine.wall()
         found.items += (
-            conditions.of_failures(group, now, pool, is_retrying=False, is_partial=bool(after))
+            conditions.of_failures(group, now, pool, is_retrying=False, is_partial=is_partial)
             for group in groups.values()
         )
 
