@@ -174,3 +174,18 @@ def test_a_tenant_whose_examples_are_all_erased_can_still_be_erased():
     assert (list(errors.groups), list(errors.examples())) == ([group], [])
     assert errors.erase(Customer(["bobby"], {}), ())
     assert errors.groups == {("pool", "kind", ERASED): {"": Hits(10, first_at=1)}}
+
+
+@pytest.mark.parametrize("status", [Status.MISSED, Status.SHED])
+@pytest.mark.parametrize("fails_later", [False, True])
+def test_a_task_recovers_from_an_end_without_an_attempt(status, fails_later):
+    """Only its last error counts."""
+    tally, task = Tally(), SimpleNamespace(id=1, spec=spec(), history=(), put_back=1)
+    tally.is_on = True
+    tally.redriven(task, SimpleNamespace(status=status, message="not run", at=1), 2)
+    if fails_later:
+        tally.attempt_ended(task, Outcome.FAILED, "broken", 3)
+        task.history = (PastAttempt(1, "w", 2, 3, Outcome.FAILED, "broken"),)
+    tally.ended([task], Status.SUCCEEDED, "", 4)
+    (note,) = (one for one in tally.take()[1] if one.fate is Fate.RECOVERED)
+    assert (note.at, note.headline) == ((3, "broken") if fails_later else (1, "not run"))

@@ -23,7 +23,7 @@ class ErrorGroup(msgspec.Struct, frozen=True, kw_only=True):
         attempts: Attempts that failed with it.
         failed: Tasks that ended with it.
         redriven: Those of them that were redriven.
-        recovered: Tasks that succeeded after this was their last failed attempt.
+        recovered: Tasks that succeeded after this was their last error.
         tenants: The worst hit first.
         example_ids: Some of the tasks; they may have expired or been deleted.
     """

@@ -87,13 +87,15 @@ class Tally:
         repaired: Redriven tasks that have succeeded. The store has the subtasks that they forgot.
     """
 
-    __slots__ = ("_errors", "_minutes", "is_on", "repaired")
+    __slots__ = ("_errors", "_minutes", "_unstarted", "is_on", "repaired")
 
     def __init__(self) -> None:
         self.is_on = False
         self.repaired: deque[int] = deque(maxlen=_REPAIRED_MAX)
         self._minutes: Minutes = {}
         self._errors: list[ErrorNote] = []
+        # The ends of redriven tasks that were missed or shed, which no attempt records.
+        self._unstarted: dict[int, tuple[Instant, str]] = {}
 
     def take(self) -> tuple[Minutes, list[ErrorNote]]:
         """Returns all notes, and forgets them."""
@@ -125,6 +127,7 @@ class Tally:
         if self.is_on and outcome not in _HARMLESS:
             notes = self._at(wall)[task.spec.pool, task.spec.kind]
             notes.failed_attempts += 1
+            self._unstarted.pop(task.id, None)
             if outcome is Outcome.TIMED_OUT and task.spec.timeout is not None:
                 notes.runs.append(task.spec.timeout)
             self._error(Fate.ATTEMPT_FAILED, task, message, wall)
@@ -132,12 +135,16 @@ class Tally:
     def ended(self, tasks: Sequence[Task], status: int, message: str, wall: Instant) -> None:
         """Notes tasks that ended alike."""
         if not self.is_on:
+            self._unstarted.clear()
             return
         notes, has_succeeded = self._at(wall), status == Status.SUCCEEDED
         for task in tasks:
             ended = notes[task.spec.pool, task.spec.kind].ended
             ended[status] = ended.get(status, 0) + 1
-            if task.history and has_succeeded and (past := last_error(task.history)):
+            if self._unstarted and (end := self._unstarted.pop(task.id, None)) and has_succeeded:
+                at, error = end
+                self._error(Fate.RECOVERED, task, error, at)
+            elif task.history and has_succeeded and (past := last_error(task.history)):
                 self._error(Fate.RECOVERED, task, past.message, past.ended_at)
             if task.put_back and has_succeeded:
                 self.repaired.append(task.id)
@@ -151,6 +158,8 @@ class Tally:
             self._at(wall)[task.spec.pool, task.spec.kind].redriven += 1
             if end.status in FAILURES:
                 self._error(Fate.REDRIVEN, task, end.message, end.at)
+            if end.status in (Status.MISSED, Status.SHED):
+                self._unstarted[task.id] = end.at, end.message
 
     def _at(self, wall: Instant) -> _ByKind:
         minute = wall // _MINUTE * 60
