@@ -2,7 +2,13 @@
 
 import re
 
+import pytest
 from playwright.async_api import expect
+
+from cronoq import Client, TaskFilter, TaskSpec
+from cronoq.errors import InvalidFieldError
+from tests.api.conftest import serving
+from tests.cli.test_cli import Terminal
 
 
 async def test_a_time_that_was_not_edited_is_kept(visit):
@@ -29,3 +35,46 @@ async def test_pages_say_where_a_filter_does_not_narrow(visit):
     await dialog.get_by_text("Run finished steps again").click()
     await dialog.get_by_label("From the start").check()
     await expect(dialog).to_contain_text("Redrive failed compensations first")
+
+
+async def test_a_sequence_without_a_tenant_is_selected_alone(visit, capsys, tmp_path):
+    """Its link and the command leave a tenant's sequence of that name alone, live or ended."""
+    tab = await visit(f"[store]\nkind = 'sqlite'\npath = '{tmp_path / 'queue.db'}'\n")
+    page, me = tab.page, Terminal(tab.edge, capsys)
+    async with Client(str(tab.edge.server.address)) as client:
+        specs = [TaskSpec("k", sequence="account", tenant=name) for name in ("", "", "acme")]
+        await client.submit_many(specs)
+        await tab.go("tasks", "Tasks")
+        await page.get_by_role("link", name="account", exact=True).last.click()
+        await expect(page.locator("tbody tr")).to_have_count(2)
+        await page.locator("input[name=text]").fill("acc")
+        await page.keyboard.press("Enter")
+        await page.get_by_role("link", name="Remove filter text").wait_for()
+        await page.get_by_role("button", name="Cancel all").click()
+        await expect(page.get_by_role("button", name="Cancel 2 tasks")).to_be_enabled()
+
+        assert "2 of 2" in await me.type("cancel", "--sequence=account", "--without-tenant", "-y")
+        assert "1 of 1" in await me.type("cancel", "--sequence=account", "-y")
+        assert "every tenant's sequence" in me.errors
+        assert "2 of 2" in await me.type("delete", "--without-tenant", "-y")
+        assert [task.tenant async for task in client.list()] == ["acme"]
+        for wrong in (
+            TaskFilter(tenants=["acme"], without_tenant=True),
+            TaskFilter(excluded_shards=["cpu"]),
+        ):
+            with pytest.raises(InvalidFieldError):
+                await client.list(wrong).first()
+
+
+async def test_only_a_removed_resource_is_not_configured(visit, tmp_path):
+    """One that was resized to nothing has no permits either."""
+    kept = f"[store]\nkind = 'sqlite'\npath = '{tmp_path / 'queue.db'}'\n"
+    kept += "[[resources]]\nname = 'oven'\npermits = 1\n"
+    config = f"{kept}[[resources]]\nname = 'press'\npermits = 1\n"
+    async with serving(config) as edge, Client(str(edge.server.address)) as client:
+        await client.submit("print", resources={"press": 1})
+        await client.set_resource("oven", permits=0)
+    tab = await visit(kept)
+    await tab.go("resources", "Resources")
+    await expect(tab.page.locator("tbody tr")).to_have_count(2)
+    await expect(tab.page.locator("tr", has_text="not configured")).to_contain_text("press")

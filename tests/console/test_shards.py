@@ -3,11 +3,17 @@
 import asyncio
 import json
 import sys
+from datetime import UTC, datetime
 
+import pytest
 import typer
 from playwright.async_api import expect
 
-from cronoq import Client, TaskSpec, TaskStatus
+from cronoq import Client, MissPolicy, TaskFilter, TaskSpec, TaskStatus
+from cronoq.cli import changes
+from cronoq.cli.operating import POOL_HEAD, pool_rows
+from cronoq.cli.top import FAILURES, Failures, Rates
+from cronoq.errors import InvalidFieldError
 from tests.cli.test_cli import Terminal
 from tests.sharding.conftest import sharded
 
@@ -35,7 +41,10 @@ async def test_tasks_are_listed_by_age_across_shards(shared_browser, capsys):
             assert [json.loads(line)["key"] for line in lines] == wanted
 
 
-async def test_a_shard_that_was_not_counted_is_not_changed(shared_browser, capsys, monkeypatch):
+@pytest.mark.parametrize("command", [["cancel"], ["reschedule", "--delay=1h", "--status=ready"]])
+async def test_a_shard_that_was_not_counted_is_not_changed(
+    shared_browser, capsys, monkeypatch, command
+):
     """It returns while the dialog and the command's question are open."""
     async with sharded() as cluster, await shared_browser.new_page() as page:
         edge, loop = cluster.edges["web"], asyncio.get_running_loop()
@@ -62,10 +71,99 @@ async def test_a_shard_that_was_not_counted_is_not_changed(shared_browser, capsy
             monkeypatch.setattr(sys.stdin, "isatty", lambda: True)
             monkeypatch.setattr(typer, "confirm", confirm)
             me = Terminal(edge, capsys)
-            await me.type("cancel", "--kind=k")
+            await me.type(*command, "--kind=k")
             assert me.code == 1
             assert "answer again: cpu" in me.errors
 
             await dialog.get_by_role("button", name="Cancel 1 task").click()
             await expect(dialog).to_contain_text("answer again: cpu")
             assert [(await client.get(one.id)).status for one in tasks] == [TaskStatus.READY] * 2
+
+
+async def test_a_shard_that_returns_after_the_recheck_is_not_changed(
+    shared_browser, capsys, monkeypatch
+):
+    """The requests that change tasks are held back until it answers again."""
+    async with sharded() as cluster, await shared_browser.new_page() as page:
+        edge, loop = cluster.edges["web"], asyncio.get_running_loop()
+        async with Client(str(edge.server.address)) as client:
+            tasks = [await client.submit(TaskSpec(kind, pool="llm")) for kind in "ab"]
+            await cluster.stop("cpu")
+            for name in "tenants", "workers", "resources", "kinds", "schedules", "tasks":
+                await page.goto(f"http://{edge.server.http_address}/#/{name}?text=absent")
+                await expect(page.locator("h1")).to_have_text(name.title())
+                await expect(page.get_by_role("main")).to_contain_text("None in the shards that")
+            await page.evaluate("location.hash = '#/'")
+            await expect(page.locator(".tile").first).to_contain_text("2+")
+
+            held = loop.create_future()
+
+            async def hold(route):
+                if route.request.post_data_json["dry_run"] or held.done():
+                    await route.continue_()
+                else:
+                    held.set_result(route)
+
+            await page.route("**/v1/bulk", hold)
+            await page.evaluate("location.hash = '#/tasks?kind=a'")
+            await page.get_by_role("button", name="Cancel all").click()
+            await page.get_by_role("button", name="Cancel 1 task").click()
+            route, recheck = await held, changes.only_counted
+
+            async def come_back():
+                await cluster.start("cpu")
+                await cluster.agree()
+                tasks.extend([await client.submit(TaskSpec(kind)) for kind in "ab"])
+
+            def recheck_and_come_back(*arguments):
+                chosen = recheck(*arguments)
+                asyncio.run_coroutine_threadsafe(come_back(), loop).result()
+                return chosen
+
+            monkeypatch.setattr(sys.stdin, "isatty", lambda: True)
+            monkeypatch.setattr(typer, "confirm", lambda *_, **__: True)
+            monkeypatch.setattr(changes, "only_counted", recheck_and_come_back)
+            me = Terminal(edge, capsys)
+            assert "1 of 1" in await me.type("cancel", "--kind=b")
+            assert me.code == 5
+            assert route.request.post_data_json["filter"]["excluded_shards"] == ["cpu"]
+            async with page.expect_response("**/v1/bulk") as answer:
+                await route.continue_()
+            assert (await (await answer.value).json())["unavailable_shards"] == ["cpu"]
+            assert {(await client.get(one.id)).status for one in tasks[2:]} == {TaskStatus.READY}
+
+            others = client.list(TaskFilter(excluded_shards=["cpu"]))
+            assert {task.pool async for task in others} == {"llm"}
+            with pytest.raises(InvalidFieldError):
+                await client.list(TaskFilter(excluded_shards=["absent"])).first()
+
+
+async def test_failures_of_a_shard_with_lower_ids_are_shown(shared_browser):
+    """They are missed tasks, which count as failed in every table."""
+    async with sharded() as cluster, await shared_browser.new_page() as page:
+        edge, past = cluster.edges["web"], datetime(2020, 1, 1, tzinfo=UTC)
+        async with Client(str(edge.server.address)) as client:
+            for pool in ["llm"] * FAILURES + ["default"]:
+                spec = TaskSpec(
+                    pool, pool=pool, tenant="acme", start_at=past, on_miss=MissPolicy.SKIP
+                )
+                last = await client.submit(spec)
+                assert (await client.wait(last.id)).status is TaskStatus.MISSED
+            view = await client.snapshot()
+            assert (await Failures().look(client, view))[0].id == last.id
+            failed = {row[0]: row[POOL_HEAD.index("failed")] for row in pool_rows(view.pools)}
+            assert failed["llm"] == FAILURES
+            for most in 5, FAILURES + 1:
+                found = await client.attention(max_failures=most)
+                counts = {item.kind: item.count for item in found.items if item.signature}
+                assert counts == {"llm": min(most, FAILURES), "default": 1}
+                assert found.more_failures == (most < FAILURES)
+            await page.goto(f"http://{edge.server.http_address}/#/")
+            await page.get_by_role("link", name=f"{FAILURES} failed in llm").wait_for()
+            await page.get_by_role("link", name=f"{FAILURES} failed of acme").wait_for()
+
+            await cluster.stop("cpu")
+            rates = Rates()
+            rates.take(await client.snapshot(), 0)
+            rates.take(view, 1)
+            assert not any(rates.failed)

@@ -63,6 +63,8 @@ async def test_compensations_are_repaired_or_skipped(visit, axe):
         shop.broken.remove("refund")
         await alarm.get_by_role("button", name="Redrive").click()
         await expect(alarm).to_contain_text("succeeded")
+        await expect(alarm).to_contain_text("1 compensation repaired")
+        await expect(alarm).not_to_contain_text("may not have been undone")
 
         await tab.open_task(stuck)
         await me.sees("compensating", "Compensating", "refund running", "release registered")
@@ -88,6 +90,7 @@ async def test_a_bulk_redrive_can_begin_at_the_start(visit):
         await page.get_by_role("button", name="Redrive all").click()
         await page.get_by_text("Run finished steps again").click()
         await me.sees("bulk", "1 of them cannot be redriven", "1 subtask skipped")
+        await expect(page.get_by_role("button", name="Redrive 0 tasks")).to_be_disabled()
         warning = page.get_by_text("forgotten compensations never run")
         await expect(warning).to_have_count(0)
         await page.get_by_label("From the start").check()

@@ -280,6 +280,8 @@ type PoolSnapshot struct {
 	Succeeded uint64 `protobuf:"varint,9,opt,name=succeeded,proto3" json:"succeeded,omitempty"`
 	// Tasks that ended as failed or dead-lettered.
 	Failed uint64 `protobuf:"varint,10,opt,name=failed,proto3" json:"failed,omitempty"`
+	// Tasks that ended as missed or shed.
+	MissedOrShed uint64 `protobuf:"varint,42,opt,name=missed_or_shed,json=missedOrShed,proto3" json:"missed_or_shed,omitempty"`
 	// Share of recent starts that overtook no task with a higher score, 0 to 1.
 	PriorityAdherence float64 `protobuf:"fixed64,11,opt,name=priority_adherence,json=priorityAdherence,proto3" json:"priority_adherence,omitempty"`
 	// Share of fixed starts that were on time, 0 to 1.
@@ -418,6 +420,13 @@ func (x *PoolSnapshot) GetSucceeded() uint64 {
 func (x *PoolSnapshot) GetFailed() uint64 {
 	if x != nil {
 		return x.Failed
+	}
+	return 0
+}
+
+func (x *PoolSnapshot) GetMissedOrShed() uint64 {
+	if x != nil {
+		return x.MissedOrShed
 	}
 	return 0
 }
@@ -3350,6 +3359,8 @@ type TenantLoad struct {
 	Succeeded uint64 `protobuf:"varint,6,opt,name=succeeded,proto3" json:"succeeded,omitempty"`
 	// Tasks that ended as failed or dead-lettered.
 	Failed uint64 `protobuf:"varint,7,opt,name=failed,proto3" json:"failed,omitempty"`
+	// Tasks that ended as missed or shed.
+	MissedOrShed uint64 `protobuf:"varint,10,opt,name=missed_or_shed,json=missedOrShed,proto3" json:"missed_or_shed,omitempty"`
 	// Slot seconds used by attempts that have ended.
 	UsedS float64 `protobuf:"fixed64,8,opt,name=used_s,json=usedS,proto3" json:"used_s,omitempty"`
 	// The same for attempts that ended in the last five to ten minutes.
@@ -3433,6 +3444,13 @@ func (x *TenantLoad) GetSucceeded() uint64 {
 func (x *TenantLoad) GetFailed() uint64 {
 	if x != nil {
 		return x.Failed
+	}
+	return 0
+}
+
+func (x *TenantLoad) GetMissedOrShed() uint64 {
+	if x != nil {
+		return x.MissedOrShed
 	}
 	return 0
 }
@@ -4456,7 +4474,7 @@ var File_cronoq_v1_admin_proto protoreflect.FileDescriptor
 
 const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\n" +
-	"\x15cronoq/v1/admin.proto\x12\tcronoq.v1\x1a\x19cronoq/v1/attention.proto\x1a\x17cronoq/v1/figures.proto\x1a\x15cronoq/v1/kinds.proto\x1a\x14cronoq/v1/task.proto\x1a\x18cronoq/v1/versions.proto\"\xed\a\n" +
+	"\x15cronoq/v1/admin.proto\x12\tcronoq.v1\x1a\x19cronoq/v1/attention.proto\x1a\x17cronoq/v1/figures.proto\x1a\x15cronoq/v1/kinds.proto\x1a\x14cronoq/v1/task.proto\x1a\x18cronoq/v1/versions.proto\"\x99\b\n" +
 	"\fPoolSnapshot\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\bcapacity\x18\x02 \x01(\rR\bcapacity\x12\x12\n" +
@@ -4470,7 +4488,8 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"dispatched\x12\x1c\n" +
 	"\tsucceeded\x18\t \x01(\x04R\tsucceeded\x12\x16\n" +
 	"\x06failed\x18\n" +
-	" \x01(\x04R\x06failed\x12-\n" +
+	" \x01(\x04R\x06failed\x12*\n" +
+	"\x0emissed_or_shed\x18* \x01(\x04B\x04\xa0\x9f\x19\bR\fmissedOrShed\x12-\n" +
 	"\x12priority_adherence\x18\v \x01(\x01R\x11priorityAdherence\x12/\n" +
 	"\x14fixed_start_hit_rate\x18\f \x01(\x01R\x11fixedStartHitRate\x12 \n" +
 	"\vutilization\x18\r \x01(\x01R\vutilization\x12/\n" +
@@ -4744,7 +4763,7 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\achanged\x18\x01 \x01(\x04R\achanged\":\n" +
 	"\x0eGetLoadRequest\x12\x12\n" +
 	"\x04text\x18\x01 \x01(\tR\x04text\x12\x14\n" +
-	"\x05limit\x18\x02 \x01(\rR\x05limit\"\xea\x01\n" +
+	"\x05limit\x18\x02 \x01(\rR\x05limit\"\x96\x02\n" +
 	"\n" +
 	"TenantLoad\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x12\n" +
@@ -4753,7 +4772,9 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\x05ready\x18\x04 \x01(\x04R\x05ready\x12\x18\n" +
 	"\arunning\x18\x05 \x01(\x04R\arunning\x12\x1c\n" +
 	"\tsucceeded\x18\x06 \x01(\x04R\tsucceeded\x12\x16\n" +
-	"\x06failed\x18\a \x01(\x04R\x06failed\x12\x15\n" +
+	"\x06failed\x18\a \x01(\x04R\x06failed\x12*\n" +
+	"\x0emissed_or_shed\x18\n" +
+	" \x01(\x04B\x04\xa0\x9f\x19\bR\fmissedOrShed\x12\x15\n" +
 	"\x06used_s\x18\b \x01(\x01R\x05usedS\x12\x19\n" +
 	"\brecent_s\x18\t \x01(\x01R\arecentS\"\xf0\x01\n" +
 	"\x0fGetLoadResponse\x12/\n" +

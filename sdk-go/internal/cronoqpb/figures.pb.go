@@ -136,7 +136,7 @@ type ErrorGroup struct {
 	Failed uint64 `protobuf:"varint,5,opt,name=failed,proto3" json:"failed,omitempty"`
 	// Those of `failed` that were redriven, within the window or later.
 	Redriven uint64 `protobuf:"varint,6,opt,name=redriven,proto3" json:"redriven,omitempty"`
-	// Tasks that succeeded, by a retry or a redrive, after this was their last failed attempt.
+	// Tasks that succeeded, by a retry or a redrive, after this was their last error.
 	Recovered uint64 `protobuf:"varint,7,opt,name=recovered,proto3" json:"recovered,omitempty"`
 	// When it first occurred within the window, in Unix nanoseconds.
 	FirstUnixNs int64 `protobuf:"varint,8,opt,name=first_unix_ns,json=firstUnixNs,proto3" json:"first_unix_ns,omitempty"`

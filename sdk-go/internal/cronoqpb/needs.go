@@ -203,6 +203,12 @@ func (x *ListTasksRequest) Need() (need Need) {
 	if len(x.Sequence) > 0 {
 		need = need.Or(Need{7, "sequence"})
 	}
+	if x.WithoutTenant {
+		need = need.Or(Need{8, "without_tenant"})
+	}
+	if len(x.ExcludedShards) > 0 {
+		need = need.Or(Need{8, "excluded_shards"})
+	}
 	return need
 }
 
@@ -228,6 +234,12 @@ func (x *TaskFilter) Need() (need Need) {
 	}
 	if len(x.Sequence) > 0 {
 		need = need.Or(Need{8, "sequence"})
+	}
+	if x.WithoutTenant {
+		need = need.Or(Need{8, "without_tenant"})
+	}
+	if len(x.ExcludedShards) > 0 {
+		need = need.Or(Need{8, "excluded_shards"})
 	}
 	return need
 }
@@ -294,6 +306,8 @@ func RequestNeed(request any) Need {
 	case *ScrubRequest:
 		return x.Need()
 	case *CancelRequest:
+		return x.Need()
+	case *ListTasksRequest:
 		return x.Need()
 	case *BulkRequest:
 		return x.Need()

@@ -880,9 +880,13 @@ type TaskFilter struct {
 	// Search: needs this resource, or any value of it. Empty: no condition.
 	Resource string `protobuf:"bytes,15,opt,name=resource,proto3" json:"resource,omitempty"`
 	// In a sequence of this name. Empty: no condition.
-	Sequence      string `protobuf:"bytes,17,opt,name=sequence,proto3" json:"sequence,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Sequence string `protobuf:"bytes,17,opt,name=sequence,proto3" json:"sequence,omitempty"`
+	// Only tasks that have no tenant. It cannot be combined with `tenants`.
+	WithoutTenant bool `protobuf:"varint,19,opt,name=without_tenant,json=withoutTenant,proto3" json:"without_tenant,omitempty"`
+	// Treat these shards as unavailable, such as those that a dry run could not count. Empty: none.
+	ExcludedShards []string `protobuf:"bytes,20,rep,name=excluded_shards,json=excludedShards,proto3" json:"excluded_shards,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *TaskFilter) Reset() {
@@ -1004,6 +1008,20 @@ func (x *TaskFilter) GetSequence() string {
 		return x.Sequence
 	}
 	return ""
+}
+
+func (x *TaskFilter) GetWithoutTenant() bool {
+	if x != nil {
+		return x.WithoutTenant
+	}
+	return false
+}
+
+func (x *TaskFilter) GetExcludedShards() []string {
+	if x != nil {
+		return x.ExcludedShards
+	}
+	return nil
 }
 
 // One page of a bulk action on the tasks that match a filter.
@@ -1417,8 +1435,12 @@ type ListTasksRequest struct {
 	Sequence string `protobuf:"bytes,17,opt,name=sequence,proto3" json:"sequence,omitempty"`
 	// Whether to fill in `TaskInfo.payload_preview`. A page then has at most 100 tasks.
 	PayloadPreviews bool `protobuf:"varint,18,opt,name=payload_previews,json=payloadPreviews,proto3" json:"payload_previews,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// Only tasks that have no tenant. It cannot be combined with `tenants`.
+	WithoutTenant bool `protobuf:"varint,19,opt,name=without_tenant,json=withoutTenant,proto3" json:"without_tenant,omitempty"`
+	// Treat these shards as unavailable, such as those that a dry run could not count. Empty: none.
+	ExcludedShards []string `protobuf:"bytes,20,rep,name=excluded_shards,json=excludedShards,proto3" json:"excluded_shards,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ListTasksRequest) Reset() {
@@ -1575,6 +1597,20 @@ func (x *ListTasksRequest) GetPayloadPreviews() bool {
 		return x.PayloadPreviews
 	}
 	return false
+}
+
+func (x *ListTasksRequest) GetWithoutTenant() bool {
+	if x != nil {
+		return x.WithoutTenant
+	}
+	return false
+}
+
+func (x *ListTasksRequest) GetExcludedShards() []string {
+	if x != nil {
+		return x.ExcludedShards
+	}
+	return nil
 }
 
 // One page of a listing. It may be short, or empty, and still not be the last.
@@ -3811,7 +3847,7 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\fRetryRequest\x12&\n" +
 	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\")\n" +
 	"\rRetryResponse\x12\x18\n" +
-	"\aretried\x18\x01 \x01(\bR\aretried\"\xcc\x04\n" +
+	"\aretried\x18\x01 \x01(\bR\aretried\"\xa8\x05\n" +
 	"\n" +
 	"TaskFilter\x12\x14\n" +
 	"\x05pools\x18\x01 \x03(\tR\x05pools\x121\n" +
@@ -3826,7 +3862,9 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\x14ended_before_unix_ns\x18\r \x01(\x03B\x04\xa0\x9f\x19\x05H\x01R\x11endedBeforeUnixNs\x88\x01\x01\x12\"\n" +
 	"\tsignature\x18\x0e \x01(\tB\x04\xa0\x9f\x19\x05R\tsignature\x12 \n" +
 	"\bresource\x18\x0f \x01(\tB\x04\xa0\x9f\x19\x05R\bresource\x12 \n" +
-	"\bsequence\x18\x11 \x01(\tB\x04\xa0\x9f\x19\bR\bsequence\x1a7\n" +
+	"\bsequence\x18\x11 \x01(\tB\x04\xa0\x9f\x19\bR\bsequence\x12+\n" +
+	"\x0ewithout_tenant\x18\x13 \x01(\bB\x04\xa0\x9f\x19\bR\rwithoutTenant\x12-\n" +
+	"\x0fexcluded_shards\x18\x14 \x03(\tB\x04\xa0\x9f\x19\bR\x0eexcludedShards\x1a7\n" +
 	"\tTagsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x16\n" +
@@ -3862,7 +3900,7 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\adeleted\x18\x01 \x01(\bR\adeleted\"4\n" +
 	"\n" +
 	"GetRequest\x12&\n" +
-	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\"\xfc\x05\n" +
+	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\"\xd8\x06\n" +
 	"\x10ListTasksRequest\x12\x14\n" +
 	"\x05pools\x18\x01 \x03(\tR\x05pools\x121\n" +
 	"\bstatuses\x18\x02 \x03(\x0e2\x15.cronoq.v1.TaskStatusR\bstatuses\x12\x14\n" +
@@ -3882,7 +3920,9 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\bresource\x18\x0f \x01(\tB\x04\xa0\x9f\x19\x05R\bresource\x12\x1e\n" +
 	"\astarter\x18\x10 \x01(\x04B\x04\xa0\x9f\x19\x06R\astarter\x12 \n" +
 	"\bsequence\x18\x11 \x01(\tB\x04\xa0\x9f\x19\aR\bsequence\x123\n" +
-	"\x10payload_previews\x18\x12 \x01(\bB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\x0fpayloadPreviews\x1a7\n" +
+	"\x10payload_previews\x18\x12 \x01(\bB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\x0fpayloadPreviews\x12+\n" +
+	"\x0ewithout_tenant\x18\x13 \x01(\bB\x04\xa0\x9f\x19\bR\rwithoutTenant\x12-\n" +
+	"\x0fexcluded_shards\x18\x14 \x03(\tB\x04\xa0\x9f\x19\bR\x0eexcludedShards\x1a7\n" +
 	"\tTagsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x16\n" +

@@ -43,6 +43,7 @@ class TenantLoad(msgspec.Struct, frozen=True, kw_only=True):
     failed: int
     used_s: float
     recent_s: float
+    missed_or_shed: int = 0
 
 
 class ServerInfo(msgspec.Struct, frozen=True, kw_only=True):

@@ -79,6 +79,7 @@ class PoolSnapshot(msgspec.Struct, frozen=True, kw_only=True):
         waiting_for: What that task waits for.
         groups_omitted: Groups of workers beyond those with the most slots.
         lost_workers: The latest workers that were lost within the last hour.
+        missed_or_shed: Tasks that ended so; `failed` has the failed and dead-lettered ones.
     """
 
     name: str
@@ -108,6 +109,7 @@ class PoolSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     waiting_for: Sequence[str] = ()
     groups_omitted: int = 0
     lost_workers: Sequence[LostWorker] = ()
+    missed_or_shed: int = 0
 
 
 class Totals(msgspec.Struct, frozen=True, kw_only=True):

@@ -290,7 +290,9 @@ class TaskFilter(msgspec.Struct, frozen=True, kw_only=True):
         ended_before: Ended before this instant.
         signature: Failed with this signature, see `TaskDetail`.
         resource: Needs this resource, or any value of it.
-        sequence: In a sequence of this name.
+        sequence: In a sequence of this name, of any pool and tenant.
+        without_tenant: Has no tenant; cannot be combined with `tenants`.
+        excluded_shards: Shards to treat as unavailable, such as those that a dry run lacked.
     """
 
     pools: Sequence[str] = ()
@@ -306,6 +308,8 @@ class TaskFilter(msgspec.Struct, frozen=True, kw_only=True):
     signature: str = ""
     resource: str = ""
     sequence: str = ""
+    without_tenant: bool = False
+    excluded_shards: Sequence[str] = ()
 
 
 class ScheduleSpec(msgspec.Struct, frozen=True, kw_only=True):

@@ -141,7 +141,7 @@ impl Client {
             newest_first: options.newest_first,
             starter,
             sequence: filter.sequence,
-            payload_previews: false,
+            ..Default::default()
         };
         TaskPages::new(Arc::clone(&self.caller), request, wanted.is_search(), self.deadline)
     }

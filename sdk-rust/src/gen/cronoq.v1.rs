@@ -11,7 +11,7 @@ pub struct GetAttentionRequest {
     /// How far back failures and skipped occurrences count, in seconds, 60 to 31 days. 0: a day.
     #[prost(uint32, tag="2")]
     pub span_s: u32,
-    /// How many of the newest failed tasks are counted, up to 50000. 0: 500.
+    /// How many of each shard's newest failed tasks are counted, up to 50000. 0: 500.
     #[prost(uint32, tag="3")]
     pub max_failures: u32,
 }
@@ -132,7 +132,7 @@ pub struct ErrorGroup {
     /// Those of `failed` that were redriven, within the window or later.
     #[prost(uint64, tag="6")]
     pub redriven: u64,
-    /// Tasks that succeeded, by a retry or a redrive, after this was their last failed attempt.
+    /// Tasks that succeeded, by a retry or a redrive, after this was their last error.
     #[prost(uint64, tag="7")]
     pub recovered: u64,
     /// When it first occurred within the window, in Unix nanoseconds.
@@ -1613,6 +1613,9 @@ pub struct PoolSnapshot {
     /// Tasks that ended as failed or dead-lettered.
     #[prost(uint64, tag="10")]
     pub failed: u64,
+    /// Tasks that ended as missed or shed.
+    #[prost(uint64, tag="42")]
+    pub missed_or_shed: u64,
     /// Share of recent starts that overtook no task with a higher score, 0 to 1.
     #[prost(double, tag="11")]
     pub priority_adherence: f64,
@@ -2336,6 +2339,9 @@ pub struct TenantLoad {
     /// Tasks that ended as failed or dead-lettered.
     #[prost(uint64, tag="7")]
     pub failed: u64,
+    /// Tasks that ended as missed or shed.
+    #[prost(uint64, tag="10")]
+    pub missed_or_shed: u64,
     /// Slot seconds used by attempts that have ended.
     #[prost(double, tag="8")]
     pub used_s: f64,
@@ -3133,6 +3139,12 @@ pub struct TaskFilter {
     /// In a sequence of this name. Empty: no condition.
     #[prost(string, tag="17")]
     pub sequence: ::prost::alloc::string::String,
+    /// Only tasks that have no tenant. It cannot be combined with `tenants`.
+    #[prost(bool, tag="19")]
+    pub without_tenant: bool,
+    /// Treat these shards as unavailable, such as those that a dry run could not count. Empty: none.
+    #[prost(string, repeated, tag="20")]
+    pub excluded_shards: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// One page of a bulk action on the tasks that match a filter.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3278,6 +3290,12 @@ pub struct ListTasksRequest {
     /// Whether to fill in `TaskInfo.payload_preview`. A page then has at most 100 tasks.
     #[prost(bool, tag="18")]
     pub payload_previews: bool,
+    /// Only tasks that have no tenant. It cannot be combined with `tenants`.
+    #[prost(bool, tag="19")]
+    pub without_tenant: bool,
+    /// Treat these shards as unavailable, such as those that a dry run could not count. Empty: none.
+    #[prost(string, repeated, tag="20")]
+    pub excluded_shards: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// One page of a listing. It may be short, or empty, and still not be the last.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -138,6 +138,8 @@ impl ListTasksRequest {
         if !self.r#resource.is_empty() { need = need.or(Need { version: 5, field: "resource" }); }
         if self.r#starter != 0 { need = need.or(Need { version: 6, field: "starter" }); }
         if !self.r#sequence.is_empty() { need = need.or(Need { version: 7, field: "sequence" }); }
+        if self.r#without_tenant != false { need = need.or(Need { version: 8, field: "without_tenant" }); }
+        if !self.r#excluded_shards.is_empty() { need = need.or(Need { version: 8, field: "excluded_shards" }); }
         need
     }
 }
@@ -151,6 +153,8 @@ impl TaskFilter {
         if !self.r#signature.is_empty() { need = need.or(Need { version: 5, field: "signature" }); }
         if !self.r#resource.is_empty() { need = need.or(Need { version: 5, field: "resource" }); }
         if !self.r#sequence.is_empty() { need = need.or(Need { version: 8, field: "sequence" }); }
+        if self.r#without_tenant != false { need = need.or(Need { version: 8, field: "without_tenant" }); }
+        if !self.r#excluded_shards.is_empty() { need = need.or(Need { version: 8, field: "excluded_shards" }); }
         need
     }
 }
@@ -227,7 +231,7 @@ impl CallRequest for SubmitBatchRequest {}
 impl CallRequest for SubmitTasksRequest {}
 impl CallRequest for CancelRequest { fn request_need(&self) -> Need { self.need() } }
 impl CallRequest for GetRequest {}
-impl CallRequest for ListTasksRequest {}
+impl CallRequest for ListTasksRequest { fn request_need(&self) -> Need { self.need() } }
 impl CallRequest for WaitRequest {}
 impl CallRequest for WaitManyRequest {}
 impl CallRequest for WatchRequest {}

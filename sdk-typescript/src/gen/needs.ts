@@ -123,6 +123,8 @@ export function needOfListTasksRequest(message: tasks.ListTasksRequest | undefin
   if (message.resource) need = higher(need, { version: 5, field: "resource" });
   if (message.starter) need = higher(need, { version: 6, field: "starter" });
   if (message.sequence) need = higher(need, { version: 7, field: "sequence" });
+  if (message.withoutTenant) need = higher(need, { version: 8, field: "without_tenant" });
+  if (message.excludedShards.length > 0) need = higher(need, { version: 8, field: "excluded_shards" });
   return need;
 }
 
@@ -135,6 +137,8 @@ export function needOfTaskFilter(message: tasks.TaskFilter | undefined): Need {
   if (message.signature) need = higher(need, { version: 5, field: "signature" });
   if (message.resource) need = higher(need, { version: 5, field: "resource" });
   if (message.sequence) need = higher(need, { version: 8, field: "sequence" });
+  if (message.withoutTenant) need = higher(need, { version: 8, field: "without_tenant" });
+  if (message.excludedShards.length > 0) need = higher(need, { version: 8, field: "excluded_shards" });
   return need;
 }
 
@@ -182,7 +186,9 @@ export const VERSIONED_CALLS = new Map<string, (request: never) => Need>([
   ["/cronoq.v1.Admin/AddRecurring", needOfRecurringRequest],
   ["/cronoq.v1.Admin/PutRecurring", needOfRecurringRequest],
   ["/cronoq.v1.Tasks/Cancel", needOfCancelRequest],
+  ["/cronoq.v1.Tasks/ListTasks", needOfListTasksRequest],
   ["/cronoq.v1.Tasks/Bulk", needOfBulkRequest],
+  ["/cronoq.v1.Tasks/ListFailures", needOfListTasksRequest],
   ["/cronoq.v1.Tasks/Redrive", needOfRedriveRequest],
   ["/cronoq.v1.Tasks/RedriveMany", needOfRedriveManyRequest],
   ["/cronoq.v1.Tasks/RescheduleMany", needOfRescheduleManyRequest],

@@ -386,6 +386,8 @@ export function writeFilter(wanted: TaskFilter): WireFilter {
     keys: [...(wanted.keys ?? [])],
     tags: writeMap(wanted.tags, "tags"),
     tenants: [...(wanted.tenants ?? [])],
+    withoutTenant: false,
+    excludedShards: [],
     schedule: wanted.schedule ?? "",
     text: wanted.text ?? "",
     endedSinceUnixNs: maybeNs(wanted.endedSince, "endedSince"),

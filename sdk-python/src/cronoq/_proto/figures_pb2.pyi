@@ -111,7 +111,7 @@ class ErrorGroup(_message.Message):
     redriven: _builtins.int
     """Those of `failed` that were redriven, within the window or later."""
     recovered: _builtins.int
-    """Tasks that succeeded, by a retry or a redrive, after this was their last failed attempt."""
+    """Tasks that succeeded, by a retry or a redrive, after this was their last error."""
     first_unix_ns: _builtins.int
     """When it first occurred within the window, in Unix nanoseconds."""
     last_unix_ns: _builtins.int

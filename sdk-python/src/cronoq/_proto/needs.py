@@ -163,6 +163,10 @@ def of_list_tasks_request(message: tasks_pb2.ListTasksRequest) -> Need:
         need = Need(6, "starter")
     if message.sequence and need.version < 7:
         need = Need(7, "sequence")
+    if message.without_tenant and need.version < 8:
+        need = Need(8, "without_tenant")
+    if message.excluded_shards and need.version < 8:
+        need = Need(8, "excluded_shards")
     return need
 
 
@@ -180,6 +184,10 @@ def of_task_filter(message: tasks_pb2.TaskFilter) -> Need:
         need = Need(5, "resource")
     if message.sequence and need.version < 8:
         need = Need(8, "sequence")
+    if message.without_tenant and need.version < 8:
+        need = Need(8, "without_tenant")
+    if message.excluded_shards and need.version < 8:
+        need = Need(8, "excluded_shards")
     return need
 
 
@@ -229,6 +237,7 @@ _VERSIONED: dict[type, Callable[[Any], Need]] = {
     admin_pb2.PreviewRecurringRequest: of_preview_recurring_request,
     admin_pb2.ScrubRequest: of_scrub_request,
     tasks_pb2.CancelRequest: of_cancel_request,
+    tasks_pb2.ListTasksRequest: of_list_tasks_request,
     tasks_pb2.BulkRequest: of_bulk_request,
     tasks_pb2.RedriveRequest: of_redrive_request,
     tasks_pb2.RedriveManyRequest: of_redrive_many_request,

@@ -42,6 +42,9 @@ class Page(Protocol):
         """Changes, or only counts, up to `limit` tasks."""
 
 
+Pages = Callable[[Client, TaskFilter], Page]
+
+
 @app.command()
 @with_filter
 def cancel(
@@ -63,7 +66,7 @@ def cancel(
     if task is None and release:
         raise typer.BadParameter("--release takes one task, not a filter")
     if task is None:
-        pages = _bulk(BulkAction.CANCEL, chosen, force=force)
+        pages = _bulk(BulkAction.CANCEL, force=force)
         if _change_all(here, pages, "cancelled", chosen, yes, dry_run=dry_run, refusal=_SILENT):
             here.output.is_incomplete = True
         return
@@ -128,16 +131,16 @@ def redrive(
     is_plain = not (entry or from_start)
     if task is None:
 
-        def rewind(client: Client) -> Page:
+        def rewind(client: Client, wanted: TaskFilter) -> Page:
             return partial(
                 client.redrive_many,
-                chosen,
+                wanted,
                 from_entry=entry,
                 from_start=from_start,
                 keep_compensations=keep_compensations,
             )
 
-        pages = _bulk(BulkAction.RETRY, chosen) if is_plain else rewind
+        pages = _bulk(BulkAction.RETRY) if is_plain else rewind
         if not is_plain:
             here.output.warn(_BULK_REWIND_WARNING)
         _change_all(here, pages, "put back", chosen, yes, dry_run=dry_run)
@@ -224,7 +227,7 @@ def delete(
     here = session(context)
     _require_one(task, chosen)
     if task is None:
-        _change_all(here, _bulk(BulkAction.DELETE, chosen), "deleted", chosen, yes, dry_run=dry_run)
+        _change_all(here, _bulk(BulkAction.DELETE), "deleted", chosen, yes, dry_run=dry_run)
         return
     if dry_run:
         _preview(here, task, "deleted", needs_end=True)
@@ -261,15 +264,13 @@ def _require_one(task: str | None, chosen: TaskFilter) -> None:
         raise typer.BadParameter("name a task, or give a filter such as --status or --kind")
 
 
-def _bulk(
-    action: BulkAction, chosen: TaskFilter, *, force: bool = False
-) -> Callable[[Client], Page]:
-    return lambda client: partial(client.bulk, action, chosen, force=force)
+def _bulk(action: BulkAction, *, force: bool = False) -> Pages:
+    return lambda client, wanted: partial(client.bulk, action, wanted, force=force)
 
 
 def _change_all(
     here: CommandSession,
-    pages: Callable[[Client], Page],
+    pages: Pages,
     word: str,
     chosen: TaskFilter,
     yes: bool,
@@ -285,7 +286,7 @@ def _change_all(
 
     def run(*, dry_run: bool) -> tuple[Counter[str], set[str]]:
         counts, missing = here.run(
-            lambda client: _all_pages(pages(client), output, word, dry_run=dry_run)
+            lambda client: _all_pages(pages(client, chosen), output, word, dry_run=dry_run)
         )
         if chosen.signature and not counts["matched"]:
             output.warn(
@@ -296,13 +297,15 @@ def _change_all(
     if not (yes or dry_run):
         preview, uncounted = run(dry_run=True)
         found = f"{preview['matched']} tasks were found"
+        if preview["refused"]:
+            found += f", of which {preview['refused']} would be refused"
         if preview["repeated_steps"]:
             found += f", and {preview['repeated_steps']} finished steps would run again"
         if not sys.stdin.isatty():
             output.error(f"{found}; pass --yes to continue")
             raise typer.Exit(WRONG)
         typer.confirm(f"{found}. Continue?", abort=True, err=True)
-        require_missing(here, pages, uncounted)
+        chosen = only_counted(here, pages, chosen, uncounted)
     counts, _ = run(dry_run=dry_run)
     matched, refused, skipped = counts["matched"], counts["refused"], counts["skipped_subtasks"]
     if output.as_json:
@@ -324,19 +327,20 @@ def _change_all(
     return refused
 
 
-def require_missing(
-    here: CommandSession, pages: Callable[[Client], Page], uncounted: set[str]
-) -> None:
-    """Exits if a shard is back whose tasks were not part of the count that was confirmed."""
+def only_counted(
+    here: CommandSession, pages: Pages, chosen: TaskFilter, uncounted: set[str]
+) -> TaskFilter:
+    """The filter without the shards that the confirmed count lacked; exits if one is back."""
     if not uncounted:
-        return
-    now = here.run(lambda client: pages(client)(after=0, limit=1, dry_run=True))
+        return chosen
+    now = here.run(lambda client: pages(client, chosen)(after=0, limit=1, dry_run=True))
     if back := ", ".join(sorted(uncounted.difference(now.unavailable_shards))):
         here.output.error(
             f"nothing was changed, because shards that were not counted answer again: {back}; "
             "repeat the command"
         )
         raise typer.Exit(FAILED)
+    return msgspec.structs.replace(chosen, excluded_shards=sorted(uncounted))
 
 
 async def _all_pages(

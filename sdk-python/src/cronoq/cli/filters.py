@@ -73,6 +73,9 @@ def task_filter(
         str | None, typer.Option(help="Needs this resource, or NAME:VALUE.")
     ] = None,
     sequence: Annotated[str | None, typer.Option(help="In a sequence of this name.")] = None,
+    without_tenant: Annotated[
+        bool, typer.Option("--without-tenant", help="Has no tenant.")
+    ] = False,
 ) -> TaskFilter:
     """The filter that these options describe."""
     ended_since, ended_before = window(since, before)
@@ -90,6 +93,7 @@ def task_filter(
         signature=signature or "",
         resource=resource or "",
         sequence=sequence or "",
+        without_tenant=without_tenant,
     )
 
 
@@ -137,6 +141,11 @@ def with_filter(command: Callable[..., None]) -> Callable[..., None]:
         here = session(given["context"])
         if reason := _why_empty(chosen, command.__name__):
             here.output.warn(f"no task can match: {reason}")
+        if is_change and chosen.sequence and not (chosen.tenants or chosen.without_tenant):
+            here.output.warn(
+                "this covers every tenant's sequence of this name; "
+                "--tenant or --without-tenant selects one"
+            )
         if chosen.text and _searches_less(here):
             here.output.warn("--text: this server is too old to search tenants and sequences")
         command(chosen=chosen, **given)

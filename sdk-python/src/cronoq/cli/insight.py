@@ -68,7 +68,7 @@ def tenants(
     """Show which tenants cause the load, the busiest first."""
 
     def row(one: TenantLoad) -> Sequence[Any]:
-        counts = (one.pending, one.running, one.succeeded, one.failed)
+        counts = (one.pending, one.running, one.succeeded, one.failed + one.missed_or_shed)
         return one.tenant, one.pool, *counts, duration(one.recent_s), duration(one.used_s)
 
     here = session(context)

@@ -296,8 +296,8 @@ def pool_rows(found: Any) -> list[tuple[Any, ...]]:
             state = "not configured"
         return (
             pool.name, state, sum(pool.pending_by_class), pool.busy, pool.capacity, pool.desired,
-            pool.succeeded, pool.failed, duration(pool.wait_p50_s), duration(pool.wait_p99_s),
-            duration(pool.oldest_ready_s),
+            pool.succeeded, pool.failed + pool.missed_or_shed, duration(pool.wait_p50_s),
+            duration(pool.wait_p99_s), duration(pool.oldest_ready_s),
         )  # fmt: skip
 
     return [row(pool) for pool in found]

@@ -13,7 +13,7 @@ from cronoq.errors import CronoqError
 from cronoq.spec import Priority, TaskFilter
 from cronoq.views import BulkOutcome
 
-from .changes import TaskOrFilter, Yes, require_missing
+from .changes import TaskOrFilter, Yes, only_counted
 from .filters import task_filter, with_filter
 from .inputs import instant, target, words
 from .operating import _seconds
@@ -93,9 +93,10 @@ def _reschedule_all(
             output.error(f"{found}; pass --yes to continue")
             raise typer.Exit(WRONG)
         typer.confirm(f"{found}. Continue?", abort=True, err=True)
-        require_missing(
+        chosen = only_counted(
             here,
-            lambda client: partial(client.reschedule_many, chosen, **change),
+            lambda client, wanted: partial(client.reschedule_many, wanted, **change),
+            chosen,
             set(preview.unavailable_shards),
         )
     done = run(dry_run=dry_run)

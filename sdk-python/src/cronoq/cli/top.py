@@ -23,11 +23,12 @@ from .show import escaped
 
 KEPT = 120
 FAILURES = 12
+POOLS_PER_LOOK = 4
 EVERY_S = 1.0
 WORKERS_EVERY = 5
 """Workers come and go seldom: they are asked for with every so many looks only."""
 
-FAILED = TaskFilter(statuses=[TaskStatus.FAILED, TaskStatus.DEAD_LETTERED])
+FAILED = (TaskStatus.FAILED, TaskStatus.DEAD_LETTERED, TaskStatus.MISSED, TaskStatus.SHED)
 
 
 class Rates:
@@ -42,11 +43,15 @@ class Rates:
         self.done: deque[float] = deque([0.0] * KEPT, maxlen=KEPT)
         self.failed: deque[float] = deque([0.0] * KEPT, maxlen=KEPT)
         self._last: tuple[float, int, int] | None = None
+        self._missing: set[str] = set()
 
     def take(self, view: Snapshot, now: float) -> None:
         """Takes a snapshot in; counters that fell belong to a new leader."""
         totals = view.totals
-        counts = (now, totals.succeeded, totals.failed + totals.dead_lettered)
+        failed = totals.failed + totals.dead_lettered + totals.missed + totals.shed
+        counts = (now, totals.succeeded, failed)
+        if (missing := set(view.unavailable_shards)) != self._missing:
+            self._missing, self._last = missing, None  # the sums cover other shards
         if self._last is not None and counts[1] >= self._last[1]:
             passed = max(0.001, now - self._last[0])
             self.done.append((counts[1] - self._last[1]) / passed)
@@ -62,18 +67,28 @@ class Failures:
 
     def __init__(self) -> None:
         self._known: dict[int, TaskInfo] = {}
-        self._count = 0
+        self._counts: dict[str, int] = {}
+        self._due: dict[str, int] = {}
 
     async def look(self, client: Client, view: Snapshot) -> list[TaskInfo]:
         """Returns the latest ones, newest first."""
-        count = view.totals.failed + view.totals.dead_lettered
-        if count != self._count:
-            pages = client.list(FAILED, page_size=FAILURES, newest_first=True)
+        for pool in view.pools:
+            if (count := pool.failed + pool.missed_or_shed) != self._counts.get(pool.name, 0):
+                self._due[pool.name] = count
+        # By pool, since one listing would be filled by the shard with the highest ids.
+        for name in list(self._due)[:POOLS_PER_LOOK]:
+            count, wanted = self._due.pop(name), TaskFilter(pools=[name], statuses=FAILED)
+            pages = client.list(wanted, page_size=FAILURES, newest_first=True)
             self._known |= {task.id: task for task in await pages.first()}
-            self._count = count
-        newest = sorted(self._known, reverse=True)[:FAILURES]
-        self._known = {task_id: self._known[task_id] for task_id in newest}
+            if not pages.unavailable_shards:
+                self._counts[name] = count
+        newest = sorted(self._known.values(), key=_end_order, reverse=True)[:FAILURES]
+        self._known = {task.id: task for task in newest}
         return list(self._known.values())
+
+
+def _end_order(task: TaskInfo) -> tuple[float, int]:
+    return task.finished_at.timestamp() if task.finished_at else 0.0, task.id
 
 
 class Top(App[int]):

@@ -328,7 +328,7 @@ def fill_filter(
     for name in TaskFilter.__struct_fields__:
         value = getattr(wanted, name)
         try:
-            if name in ("schedule", "text", "signature", "resource", "sequence"):
+            if name in ("schedule", "text", "signature", "resource", "sequence", "without_tenant"):
                 setattr(message, name, value)
             elif name in ("ended_since", "ended_before"):
                 if value is not None:

@@ -157,6 +157,7 @@ class PoolSnapshot(_message.Message):
     DISPATCHED_FIELD_NUMBER: _builtins.int
     SUCCEEDED_FIELD_NUMBER: _builtins.int
     FAILED_FIELD_NUMBER: _builtins.int
+    MISSED_OR_SHED_FIELD_NUMBER: _builtins.int
     PRIORITY_ADHERENCE_FIELD_NUMBER: _builtins.int
     FIXED_START_HIT_RATE_FIELD_NUMBER: _builtins.int
     UTILIZATION_FIELD_NUMBER: _builtins.int
@@ -194,6 +195,8 @@ class PoolSnapshot(_message.Message):
     """Tasks that succeeded."""
     failed: _builtins.int
     """Tasks that ended as failed or dead-lettered."""
+    missed_or_shed: _builtins.int
+    """Tasks that ended as missed or shed."""
     priority_adherence: _builtins.float
     """Share of recent starts that overtook no task with a higher score, 0 to 1."""
     fixed_start_hit_rate: _builtins.float
@@ -255,6 +258,7 @@ class PoolSnapshot(_message.Message):
         dispatched: _builtins.int = ...,
         succeeded: _builtins.int = ...,
         failed: _builtins.int = ...,
+        missed_or_shed: _builtins.int = ...,
         priority_adherence: _builtins.float = ...,
         fixed_start_hit_rate: _builtins.float = ...,
         utilization: _builtins.float = ...,
@@ -277,7 +281,7 @@ class PoolSnapshot(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["busy", b"busy", "capacity", b"capacity", "cost", b"cost", "desired", b"desired", "dispatched", b"dispatched", "failed", b"failed", "fixed_start_hit_rate", b"fixed_start_hit_rate", "groups", b"groups", "groups_omitted", b"groups_omitted", "held", b"held", "lost_workers", b"lost_workers", "name", b"name", "oldest_ready_s", b"oldest_ready_s", "paused", b"paused", "pending_by_class", b"pending_by_class", "priority_adherence", b"priority_adherence", "ready", b"ready", "reservations", b"reservations", "retrying", b"retrying", "schedule_efficiency", b"schedule_efficiency", "snoozed", b"snoozed", "succeeded", b"succeeded", "utilization", b"utilization", "wait_p50_s", b"wait_p50_s", "wait_p90_s", b"wait_p90_s", "wait_p99_s", b"wait_p99_s", "waiting_for", b"waiting_for", "workers_connected", b"workers_connected", "workers_disconnected", b"workers_disconnected"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["busy", b"busy", "capacity", b"capacity", "cost", b"cost", "desired", b"desired", "dispatched", b"dispatched", "failed", b"failed", "fixed_start_hit_rate", b"fixed_start_hit_rate", "groups", b"groups", "groups_omitted", b"groups_omitted", "held", b"held", "lost_workers", b"lost_workers", "missed_or_shed", b"missed_or_shed", "name", b"name", "oldest_ready_s", b"oldest_ready_s", "paused", b"paused", "pending_by_class", b"pending_by_class", "priority_adherence", b"priority_adherence", "ready", b"ready", "reservations", b"reservations", "retrying", b"retrying", "schedule_efficiency", b"schedule_efficiency", "snoozed", b"snoozed", "succeeded", b"succeeded", "utilization", b"utilization", "wait_p50_s", b"wait_p50_s", "wait_p90_s", b"wait_p90_s", "wait_p99_s", b"wait_p99_s", "waiting_for", b"waiting_for", "workers_connected", b"workers_connected", "workers_disconnected", b"workers_disconnected"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1759,6 +1763,7 @@ class TenantLoad(_message.Message):
     RUNNING_FIELD_NUMBER: _builtins.int
     SUCCEEDED_FIELD_NUMBER: _builtins.int
     FAILED_FIELD_NUMBER: _builtins.int
+    MISSED_OR_SHED_FIELD_NUMBER: _builtins.int
     USED_S_FIELD_NUMBER: _builtins.int
     RECENT_S_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
@@ -1775,6 +1780,8 @@ class TenantLoad(_message.Message):
     """Tasks that succeeded."""
     failed: _builtins.int
     """Tasks that ended as failed or dead-lettered."""
+    missed_or_shed: _builtins.int
+    """Tasks that ended as missed or shed."""
     used_s: _builtins.float
     """Slot seconds used by attempts that have ended."""
     recent_s: _builtins.float
@@ -1789,12 +1796,13 @@ class TenantLoad(_message.Message):
         running: _builtins.int = ...,
         succeeded: _builtins.int = ...,
         failed: _builtins.int = ...,
+        missed_or_shed: _builtins.int = ...,
         used_s: _builtins.float = ...,
         recent_s: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["failed", b"failed", "pending", b"pending", "pool", b"pool", "ready", b"ready", "recent_s", b"recent_s", "running", b"running", "succeeded", b"succeeded", "tenant", b"tenant", "used_s", b"used_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failed", b"failed", "missed_or_shed", b"missed_or_shed", "pending", b"pending", "pool", b"pool", "ready", b"ready", "recent_s", b"recent_s", "running", b"running", "succeeded", b"succeeded", "tenant", b"tenant", "used_s", b"used_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -483,6 +483,8 @@ class TaskFilter(_message.Message):
     SIGNATURE_FIELD_NUMBER: _builtins.int
     RESOURCE_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
+    WITHOUT_TENANT_FIELD_NUMBER: _builtins.int
+    EXCLUDED_SHARDS_FIELD_NUMBER: _builtins.int
     schedule: _builtins.str
     """Created by the schedule of this name. Empty: no condition."""
     text: _builtins.str
@@ -499,6 +501,8 @@ class TaskFilter(_message.Message):
     """Search: needs this resource, or any value of it. Empty: no condition."""
     sequence: _builtins.str
     """In a sequence of this name. Empty: no condition."""
+    without_tenant: _builtins.bool
+    """Only tasks that have no tenant. It cannot be combined with `tenants`."""
     @_builtins.property
     def pools(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Any of these pools. Empty: all that the caller may use."""
@@ -523,6 +527,10 @@ class TaskFilter(_message.Message):
     def tenants(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Any of these tenants. Empty: all."""
 
+    @_builtins.property
+    def excluded_shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Treat these shards as unavailable, such as those that a dry run could not count. Empty: none."""
+
     def __init__(
         self,
         *,
@@ -539,10 +547,12 @@ class TaskFilter(_message.Message):
         signature: _builtins.str = ...,
         resource: _builtins.str = ...,
         sequence: _builtins.str = ...,
+        without_tenant: _builtins.bool = ...,
+        excluded_shards: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_ended_before_unix_ns", b"_ended_before_unix_ns", "_ended_since_unix_ns", b"_ended_since_unix_ns", "ended_before_unix_ns", b"ended_before_unix_ns", "ended_since_unix_ns", b"ended_since_unix_ns"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ended_before_unix_ns", b"_ended_before_unix_ns", "_ended_since_unix_ns", b"_ended_since_unix_ns", "ended_before_unix_ns", b"ended_before_unix_ns", "ended_since_unix_ns", b"ended_since_unix_ns", "keys", b"keys", "kinds", b"kinds", "pools", b"pools", "resource", b"resource", "schedule", b"schedule", "sequence", b"sequence", "signature", b"signature", "statuses", b"statuses", "tags", b"tags", "tenants", b"tenants", "text", b"text"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ended_before_unix_ns", b"_ended_before_unix_ns", "_ended_since_unix_ns", b"_ended_since_unix_ns", "ended_before_unix_ns", b"ended_before_unix_ns", "ended_since_unix_ns", b"ended_since_unix_ns", "excluded_shards", b"excluded_shards", "keys", b"keys", "kinds", b"kinds", "pools", b"pools", "resource", b"resource", "schedule", b"schedule", "sequence", b"sequence", "signature", b"signature", "statuses", b"statuses", "tags", b"tags", "tenants", b"tenants", "text", b"text", "without_tenant", b"without_tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__ended_before_unix_ns: _TypeAlias = _typing.Literal["ended_before_unix_ns"]  # noqa: Y015
     _WhichOneofArgType__ended_before_unix_ns: _TypeAlias = _typing.Literal["_ended_before_unix_ns", b"_ended_before_unix_ns"]  # noqa: Y015
@@ -807,6 +817,8 @@ class ListTasksRequest(_message.Message):
     STARTER_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
     PAYLOAD_PREVIEWS_FIELD_NUMBER: _builtins.int
+    WITHOUT_TENANT_FIELD_NUMBER: _builtins.int
+    EXCLUDED_SHARDS_FIELD_NUMBER: _builtins.int
     after: _builtins.int
     """Continue after this id, from `next_after` of the page before. 0: from the start."""
     limit: _builtins.int
@@ -839,6 +851,8 @@ class ListTasksRequest(_message.Message):
     """
     payload_previews: _builtins.bool
     """Whether to fill in `TaskInfo.payload_preview`. A page then has at most 100 tasks."""
+    without_tenant: _builtins.bool
+    """Only tasks that have no tenant. It cannot be combined with `tenants`."""
     @_builtins.property
     def pools(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Any of these pools. Empty: all that the caller may use."""
@@ -863,6 +877,10 @@ class ListTasksRequest(_message.Message):
     def tenants(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Any of these tenants. Empty: all."""
 
+    @_builtins.property
+    def excluded_shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Treat these shards as unavailable, such as those that a dry run could not count. Empty: none."""
+
     def __init__(
         self,
         *,
@@ -884,10 +902,12 @@ class ListTasksRequest(_message.Message):
         starter: _builtins.int = ...,
         sequence: _builtins.str = ...,
         payload_previews: _builtins.bool = ...,
+        without_tenant: _builtins.bool = ...,
+        excluded_shards: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_ended_before_unix_ns", b"_ended_before_unix_ns", "_ended_since_unix_ns", b"_ended_since_unix_ns", "ended_before_unix_ns", b"ended_before_unix_ns", "ended_since_unix_ns", b"ended_since_unix_ns"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ended_before_unix_ns", b"_ended_before_unix_ns", "_ended_since_unix_ns", b"_ended_since_unix_ns", "after", b"after", "ended_before_unix_ns", b"ended_before_unix_ns", "ended_since_unix_ns", b"ended_since_unix_ns", "keys", b"keys", "kinds", b"kinds", "limit", b"limit", "newest_first", b"newest_first", "payload_previews", b"payload_previews", "pools", b"pools", "resource", b"resource", "schedule", b"schedule", "sequence", b"sequence", "signature", b"signature", "starter", b"starter", "statuses", b"statuses", "tags", b"tags", "tenants", b"tenants", "text", b"text"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ended_before_unix_ns", b"_ended_before_unix_ns", "_ended_since_unix_ns", b"_ended_since_unix_ns", "after", b"after", "ended_before_unix_ns", b"ended_before_unix_ns", "ended_since_unix_ns", b"ended_since_unix_ns", "excluded_shards", b"excluded_shards", "keys", b"keys", "kinds", b"kinds", "limit", b"limit", "newest_first", b"newest_first", "payload_previews", b"payload_previews", "pools", b"pools", "resource", b"resource", "schedule", b"schedule", "sequence", b"sequence", "signature", b"signature", "starter", b"starter", "statuses", b"statuses", "tags", b"tags", "tenants", b"tenants", "text", b"text", "without_tenant", b"without_tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__ended_before_unix_ns: _TypeAlias = _typing.Literal["ended_before_unix_ns"]  # noqa: Y015
     _WhichOneofArgType__ended_before_unix_ns: _TypeAlias = _typing.Literal["_ended_before_unix_ns", b"_ended_before_unix_ns"]  # noqa: Y015

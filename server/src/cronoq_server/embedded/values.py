@@ -95,6 +95,10 @@ def filter_of(wanted: TaskFilter | cronoq.TaskFilter | None, starter: int = 0) -
     try:
         fields = {} if wanted is None else msgspec.to_builtins(msgspec.structs.asdict(wanted))
         fields["tags"] = sorted(dict(fields.get("tags") or ()).items())
+        if fields.get("excluded_shards"):
+            raise ValueError("excluded_shards: an embedded scheduler has no shards")
+        if fields.get("without_tenant") and fields["tenants"]:
+            raise ValueError("without_tenant: cannot be combined with tenants")
         if starter:
             fields["starter"] = starter
         return msgspec.convert(fields, TaskFilter)

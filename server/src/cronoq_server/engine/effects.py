@@ -452,6 +452,7 @@ class TenantView(msgspec.Struct, frozen=True, gc=False):
     running: int
     succeeded: int
     failed: int
+    missed_or_shed: int
     used: int
     recent: int
 

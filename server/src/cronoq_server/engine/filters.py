@@ -35,6 +35,7 @@ def passes(
         and (not wanted.kinds or spec.kind in wanted.kinds)
         and (not wanted.keys or spec.key in wanted.keys)
         and (not wanted.tenants or spec.tenant in wanted.tenants)
+        and not (wanted.without_tenant and spec.tenant)
         and (not wanted.tags or all(pair in spec.tags for pair in wanted.tags))
         and (not wanted.schedule or (SCHEDULE_TAG, wanted.schedule) in spec.tags)
         and (not wanted.starter or spec.starter == wanted.starter)

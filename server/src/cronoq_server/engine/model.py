@@ -447,6 +447,7 @@ class TaskFilter(msgspec.Struct, frozen=True):
         starter: Only subtasks and compensations of this task.
         sequence: Only tasks in a sequence of this name.
         has_dependencies: Only tasks that depend on others.
+        without_tenant: Only tasks that have no tenant.
     """
 
     pools: tuple[str, ...] = ()
@@ -464,6 +465,7 @@ class TaskFilter(msgspec.Struct, frozen=True):
     starter: int = 0
     sequence: str = ""
     has_dependencies: bool = False
+    without_tenant: bool = False
 
 
 class ScheduleSpec(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):

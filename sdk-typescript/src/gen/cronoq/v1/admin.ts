@@ -124,6 +124,8 @@ export interface PoolSnapshot {
   succeeded: bigint;
   /** Tasks that ended as failed or dead-lettered. */
   failed: bigint;
+  /** Tasks that ended as missed or shed. */
+  missedOrShed: bigint;
   /** Share of recent starts that overtook no task with a higher score, 0 to 1. */
   priorityAdherence: number;
   /** Share of fixed starts that were on time, 0 to 1. */
@@ -719,6 +721,8 @@ export interface TenantLoad {
   succeeded: bigint;
   /** Tasks that ended as failed or dead-lettered. */
   failed: bigint;
+  /** Tasks that ended as missed or shed. */
+  missedOrShed: bigint;
   /** Slot seconds used by attempts that have ended. */
   usedS: number;
   /** The same for attempts that ended in the last five to ten minutes. */
@@ -932,6 +936,7 @@ function createBasePoolSnapshot(): PoolSnapshot {
     dispatched: 0n,
     succeeded: 0n,
     failed: 0n,
+    missedOrShed: 0n,
     priorityAdherence: 0,
     fixedStartHitRate: 0,
     utilization: 0,
@@ -1004,6 +1009,12 @@ export const PoolSnapshot: MessageFns<PoolSnapshot> = {
         throw new globalThis.Error("value provided for field message.failed of type uint64 too large");
       }
       writer.uint32(80).uint64(message.failed);
+    }
+    if (message.missedOrShed !== 0n) {
+      if (BigInt.asUintN(64, message.missedOrShed) !== message.missedOrShed) {
+        throw new globalThis.Error("value provided for field message.missedOrShed of type uint64 too large");
+      }
+      writer.uint32(336).uint64(message.missedOrShed);
     }
     if (message.priorityAdherence !== 0) {
       writer.uint32(89).double(message.priorityAdherence);
@@ -1184,6 +1195,14 @@ export const PoolSnapshot: MessageFns<PoolSnapshot> = {
             }
 
             message.failed = reader.uint64() as bigint;
+            continue;
+          }
+          case 42: {
+            if (tag !== 336) {
+              break;
+            }
+
+            message.missedOrShed = reader.uint64() as bigint;
             continue;
           }
           case 11: {
@@ -1369,6 +1388,9 @@ export const PoolSnapshot: MessageFns<PoolSnapshot> = {
       : 0n;
     message.succeeded = (object.succeeded !== undefined && object.succeeded !== null) ? BigInt(object.succeeded) : 0n;
     message.failed = (object.failed !== undefined && object.failed !== null) ? BigInt(object.failed) : 0n;
+    message.missedOrShed = (object.missedOrShed !== undefined && object.missedOrShed !== null)
+      ? BigInt(object.missedOrShed)
+      : 0n;
     message.priorityAdherence = object.priorityAdherence ?? 0;
     message.fixedStartHitRate = object.fixedStartHitRate ?? 0;
     message.utilization = object.utilization ?? 0;
@@ -5336,7 +5358,18 @@ export const GetLoadRequest: MessageFns<GetLoadRequest> = {
 };
 
 function createBaseTenantLoad(): TenantLoad {
-  return { tenant: "", pool: "", pending: 0n, ready: 0n, running: 0n, succeeded: 0n, failed: 0n, usedS: 0, recentS: 0 };
+  return {
+    tenant: "",
+    pool: "",
+    pending: 0n,
+    ready: 0n,
+    running: 0n,
+    succeeded: 0n,
+    failed: 0n,
+    missedOrShed: 0n,
+    usedS: 0,
+    recentS: 0,
+  };
 }
 
 export const TenantLoad: MessageFns<TenantLoad> = {
@@ -5376,6 +5409,12 @@ export const TenantLoad: MessageFns<TenantLoad> = {
         throw new globalThis.Error("value provided for field message.failed of type uint64 too large");
       }
       writer.uint32(56).uint64(message.failed);
+    }
+    if (message.missedOrShed !== 0n) {
+      if (BigInt.asUintN(64, message.missedOrShed) !== message.missedOrShed) {
+        throw new globalThis.Error("value provided for field message.missedOrShed of type uint64 too large");
+      }
+      writer.uint32(80).uint64(message.missedOrShed);
     }
     if (message.usedS !== 0) {
       writer.uint32(65).double(message.usedS);
@@ -5455,6 +5494,14 @@ export const TenantLoad: MessageFns<TenantLoad> = {
             message.failed = reader.uint64() as bigint;
             continue;
           }
+          case 10: {
+            if (tag !== 80) {
+              break;
+            }
+
+            message.missedOrShed = reader.uint64() as bigint;
+            continue;
+          }
           case 8: {
             if (tag !== 65) {
               break;
@@ -5495,6 +5542,9 @@ export const TenantLoad: MessageFns<TenantLoad> = {
     message.running = (object.running !== undefined && object.running !== null) ? BigInt(object.running) : 0n;
     message.succeeded = (object.succeeded !== undefined && object.succeeded !== null) ? BigInt(object.succeeded) : 0n;
     message.failed = (object.failed !== undefined && object.failed !== null) ? BigInt(object.failed) : 0n;
+    message.missedOrShed = (object.missedOrShed !== undefined && object.missedOrShed !== null)
+      ? BigInt(object.missedOrShed)
+      : 0n;
     message.usedS = object.usedS ?? 0;
     message.recentS = object.recentS ?? 0;
     return message;

@@ -22,7 +22,7 @@ export interface GetAttentionRequest {
   pool: string;
   /** How far back failures and skipped occurrences count, in seconds, 60 to 31 days. 0: a day. */
   spanS: number;
-  /** How many of the newest failed tasks are counted, up to 50000. 0: 500. */
+  /** How many of each shard's newest failed tasks are counted, up to 50000. 0: 500. */
   maxFailures: number;
 }
 

@@ -54,7 +54,7 @@ export interface ErrorGroup {
   failed: bigint;
   /** Those of `failed` that were redriven, within the window or later. */
   redriven: bigint;
-  /** Tasks that succeeded, by a retry or a redrive, after this was their last failed attempt. */
+  /** Tasks that succeeded, by a retry or a redrive, after this was their last error. */
   recovered: bigint;
   /** When it first occurred within the window, in Unix nanoseconds. */
   firstUnixNs: bigint;

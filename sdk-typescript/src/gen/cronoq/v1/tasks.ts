@@ -238,6 +238,10 @@ export interface TaskFilter {
   resource: string;
   /** In a sequence of this name. Empty: no condition. */
   sequence: string;
+  /** Only tasks that have no tenant. It cannot be combined with `tenants`. */
+  withoutTenant: boolean;
+  /** Treat these shards as unavailable, such as those that a dry run could not count. Empty: none. */
+  excludedShards: string[];
 }
 
 export interface TaskFilter_TagsEntry {
@@ -375,6 +379,10 @@ export interface ListTasksRequest {
   sequence: string;
   /** Whether to fill in `TaskInfo.payload_preview`. A page then has at most 100 tasks. */
   payloadPreviews: boolean;
+  /** Only tasks that have no tenant. It cannot be combined with `tenants`. */
+  withoutTenant: boolean;
+  /** Treat these shards as unavailable, such as those that a dry run could not count. Empty: none. */
+  excludedShards: string[];
 }
 
 export interface ListTasksRequest_TagsEntry {
@@ -1721,6 +1729,8 @@ function createBaseTaskFilter(): TaskFilter {
     signature: "",
     resource: "",
     sequence: "",
+    withoutTenant: false,
+    excludedShards: [],
   };
 }
 
@@ -1774,6 +1784,12 @@ export const TaskFilter: MessageFns<TaskFilter> = {
     }
     if (message.sequence !== "") {
       writer.uint32(138).string(message.sequence);
+    }
+    if (message.withoutTenant !== false) {
+      writer.uint32(152).bool(message.withoutTenant);
+    }
+    for (const v of message.excludedShards) {
+      writer.uint32(162).string(v!);
     }
     return writer;
   },
@@ -1908,6 +1924,22 @@ export const TaskFilter: MessageFns<TaskFilter> = {
             message.sequence = reader.string();
             continue;
           }
+          case 19: {
+            if (tag !== 152) {
+              break;
+            }
+
+            message.withoutTenant = reader.bool();
+            continue;
+          }
+          case 20: {
+            if (tag !== 162) {
+              break;
+            }
+
+            message.excludedShards.push(reader.string());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1950,6 +1982,8 @@ export const TaskFilter: MessageFns<TaskFilter> = {
     message.signature = object.signature ?? "";
     message.resource = object.resource ?? "";
     message.sequence = object.sequence ?? "";
+    message.withoutTenant = object.withoutTenant ?? false;
+    message.excludedShards = object.excludedShards?.map((e) => e) || [];
     return message;
   },
 };
@@ -2618,6 +2652,8 @@ function createBaseListTasksRequest(): ListTasksRequest {
     starter: 0n,
     sequence: "",
     payloadPreviews: false,
+    withoutTenant: false,
+    excludedShards: [],
   };
 }
 
@@ -2692,6 +2728,12 @@ export const ListTasksRequest: MessageFns<ListTasksRequest> = {
     }
     if (message.payloadPreviews !== false) {
       writer.uint32(144).bool(message.payloadPreviews);
+    }
+    if (message.withoutTenant !== false) {
+      writer.uint32(152).bool(message.withoutTenant);
+    }
+    for (const v of message.excludedShards) {
+      writer.uint32(162).string(v!);
     }
     return writer;
   },
@@ -2866,6 +2908,22 @@ export const ListTasksRequest: MessageFns<ListTasksRequest> = {
             message.payloadPreviews = reader.bool();
             continue;
           }
+          case 19: {
+            if (tag !== 152) {
+              break;
+            }
+
+            message.withoutTenant = reader.bool();
+            continue;
+          }
+          case 20: {
+            if (tag !== 162) {
+              break;
+            }
+
+            message.excludedShards.push(reader.string());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2913,6 +2971,8 @@ export const ListTasksRequest: MessageFns<ListTasksRequest> = {
     message.starter = (object.starter !== undefined && object.starter !== null) ? BigInt(object.starter) : 0n;
     message.sequence = object.sequence ?? "";
     message.payloadPreviews = object.payloadPreviews ?? false;
+    message.withoutTenant = object.withoutTenant ?? false;
+    message.excludedShards = object.excludedShards?.map((e) => e) || [];
     return message;
   },
 };

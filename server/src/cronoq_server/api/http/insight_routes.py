@@ -72,6 +72,7 @@ class TenantLoad(Answer, kw_only=True):
     failed: Counted
     used_s: Annotated[float, Meta(description="Slot seconds of attempts that have ended.")]
     recent_s: Annotated[float, Meta(description="The same for the last five to ten minutes.")]
+    missed_or_shed: Annotated[Counted, Meta(description="Not part of `failed`.")] = 0
 
 
 class UnservedTasks(Answer, kw_only=True):

@@ -271,6 +271,8 @@ def filter_message(wanted: TaskFilter) -> tasks_pb2.TaskFilter:
         signature=wanted.signature,
         resource=wanted.resource,
         sequence=wanted.sequence,
+        without_tenant=wanted.without_tenant,
+        excluded_shards=wanted.excluded_shards,
         ended_since_unix_ns=_instant(wanted.ended_since_unix_ns, "ended_since_unix_ns"),
         ended_before_unix_ns=_instant(wanted.ended_before_unix_ns, "ended_before_unix_ns"),
     )

@@ -169,6 +169,8 @@ class Search(Request, kw_only=True):
     ended_since_unix_ns: Annotated[Whole | None, Meta(description="Ended then or later.")] = None
     ended_before_unix_ns: Annotated[Whole | None, Meta(description="Ended earlier.")] = None
     sequence: Annotated[str, Meta(description="In a sequence of this name.")] = ""
+    without_tenant: Annotated[bool, Meta(description="Has no tenant.")] = False
+    excluded_shards: Annotated[list[str], Meta(description="Treat these as unavailable.")] = []
 
 
 class TaskFilter(Search):

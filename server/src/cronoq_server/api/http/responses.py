@@ -484,6 +484,7 @@ class Pool(Answer, kw_only=True):
     groups: Annotated[list[WorkerGroup], Meta(description="At most the 100 largest.")]
     groups_omitted: Counted = 0
     lost_workers: list[LostWorker] = []
+    missed_or_shed: Annotated[Counted, Meta(description="Not part of `failed`.")] = 0
     snoozed: Annotated[Counted, Meta(description="Retrying tasks that have snoozed.")] = 0
     oldest_ready_s: float
     ready: Counted

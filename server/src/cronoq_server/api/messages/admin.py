@@ -291,6 +291,7 @@ def _fill_pool(target: admin_pb2.PoolSnapshot, pool: PoolView, now: Instant) -> 
     target.dispatched = pool.dispatched
     target.succeeded = pool.succeeded
     target.failed = pool.failed
+    target.missed_or_shed = pool.by_status[Status.MISSED] + pool.by_status[Status.SHED]
     target.workers_connected = pool.workers_connected
     target.workers_disconnected = pool.workers_disconnected
     for lost in pool.lost_workers:

@@ -104,6 +104,10 @@ class SpecReader:
         if since is not None and before is not None and before < since:
             text = "must not be earlier than ended_since_unix_ns: no task could match"
             raise validators.invalid("ended_before_unix_ns", text)
+        if request.without_tenant and request.tenants:
+            raise validators.invalid("without_tenant", "cannot be combined with tenants")
+        if request.excluded_shards:  # routing takes them out of the request
+            raise validators.invalid("excluded_shards", "this server has no shards")
         return TaskFilter(
             pools=tuple(validators.name(pool, "pools") for pool in request.pools),
             statuses=tuple(
@@ -120,6 +124,7 @@ class SpecReader:
             ended_since=since,
             ended_before=before,
             starter=_starter(request),
+            without_tenant=request.without_tenant,
             sequence=request.sequence and self.key(request.sequence, "sequence"),
         )
 

@@ -71,6 +71,7 @@ class InsightCalls:
                 running=one.running,
                 succeeded=one.succeeded,
                 failed=one.failed,
+                missed_or_shed=one.missed_or_shed,
                 used_s=one.used / SECOND,
                 recent_s=one.recent / SECOND,
             )

@@ -360,14 +360,14 @@ async def list_tasks(
     request: tasks_pb2.ListTasksRequest,
 ) -> tasks_pb2.ListTasksResponse:
     """One page in the order of ids, from the cursor's shard on until it is full."""
-    route = shards.fan_out(OnAll(shards.reader.filter(request).pools))
+    asked = _selected(shards, request)
     after, size = request.after, shards.engine.page_size(request.limit)
     bytes_max = shards.engine.limits.max_message_bytes - PAGE_MARGIN
     page = tasks_pb2.ListTasksResponse(
         searched=is_search(request), by_sequence=bool(request.sequence)
     )
     passed = 0  # the cursor behind the shards that are in the page
-    for shard in _from_cursor(route.ask, after, request.newest_first):
+    for shard in _from_cursor(asked, after, request.newest_first):
         if len(page.tasks) >= size:
             page.next_after = passed
             break
@@ -410,8 +410,7 @@ async def by_cursor(
     shards: ShardClient, method: Unary[OfFilter, tasks_pb2.BulkResponse], request: OfFilter
 ) -> tasks_pb2.BulkResponse:
     """A call works on one shard; its cursor leads to the next."""
-    route = shards.fan_out(OnAll(shards.reader.filter(request.filter).pools))
-    left = _from_cursor(route.ask, request.after, newest_first=False)
+    left = _from_cursor(_selected(shards, request.filter), request.after, newest_first=False)
     response = tasks_pb2.BulkResponse()
     if left:
         if not _holds(left[0], request.after):
@@ -433,6 +432,20 @@ async def by_cursor(
             response.next_after = left[0].last_id()
     response.unavailable_shards.extend(missing_shards())
     return response
+
+
+def _selected(
+    shards: ShardClient, wanted: tasks_pb2.ListTasksRequest | tasks_pb2.TaskFilter
+) -> list[Shard]:
+    """The shards to ask. Exclusions are taken out of the filter, so older shards can serve it."""
+    excluded = set(wanted.excluded_shards)
+    if unknown := excluded.difference(shard.name for shard in shards.topology.shards):
+        text = f"there is no shard {validators.shown(min(unknown))}"
+        raise validators.invalid("excluded_shards", text)
+    del wanted.excluded_shards[:]
+    route = shards.fan_out(OnAll(shards.reader.filter(wanted).pools))
+    call_context().add_missing([shard.name for shard in route.ask if shard.name in excluded])
+    return [shard for shard in route.ask if shard.name not in excluded]
 
 
 def _for_text(method: Unary[Request, Response], text: str, field: str) -> Unary[Request, Response]:

@@ -56,6 +56,7 @@ def _tenant_view(
         running=usage.running - ahead,
         succeeded=usage.succeeded,
         failed=usage.failed,
+        missed_or_shed=usage.missed_or_shed,
         used=usage.used,
         recent=usage.recent(mono),
     )

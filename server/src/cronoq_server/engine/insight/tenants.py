@@ -17,6 +17,7 @@ _READY = int(Status.READY)
 _RUNNING = int(Status.RUNNING)
 _SUCCEEDED = int(Status.SUCCEEDED)
 _FAILED = (Status.FAILED, Status.DEAD_LETTERED)
+_MISSED_OR_SHED = (Status.MISSED, Status.SHED)
 
 
 class TenantUsage(msgspec.Struct, gc=False, eq=False):
@@ -35,6 +36,7 @@ class TenantUsage(msgspec.Struct, gc=False, eq=False):
     running: int = 0
     succeeded: int = 0
     failed: int = 0
+    missed_or_shed: int = 0
     used: Duration = 0
     window: int = 0
     current: Duration = 0
@@ -69,9 +71,11 @@ class Tenants:
             usage.running += running
         if after >= FIRST_TERMINAL:
             succeeded, failed = after == _SUCCEEDED, after in _FAILED
+            missed_or_shed = after in _MISSED_OR_SHED
             for tenant, usage in zip(tenants, usages, strict=True):
                 usage.succeeded += succeeded
                 usage.failed += failed
+                usage.missed_or_shed += missed_or_shed
                 usage.live -= 1
                 if not usage.live:
                     self._idle[tenant] = None

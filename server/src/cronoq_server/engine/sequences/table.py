@@ -158,6 +158,7 @@ class Sequences:
                 wanted.sequence in named
                 and (not wanted.pools or pool in wanted.pools)
                 and (not wanted.tenants or tenant in wanted.tenants)
+                and not (wanted.without_tenant and tenant)
             ):
                 yield named[wanted.sequence]
 

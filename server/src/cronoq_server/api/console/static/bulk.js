@@ -15,7 +15,7 @@ const PAGE = 1000;
 const DUE = ["ready", "retrying"];
 const WAITING = ["blocked", "scheduled", ...DUE];
 
-// The tasks of a shard that was down for the count would be changed in place of the counted ones.
+// A change excludes the shards that were down for its count. Once one is back, a new count is better.
 async function requireMissing(shards, path, body) {
   const now = await call(path, { method: "POST", body: { ...body, limit: 1, dry_run: true } });
   const back = shards.filter((name) => !now.unavailable_shards?.includes(name));
@@ -53,6 +53,7 @@ export function Bulk({ filter, description, disabled, done }) {
         const [path, body] = own ? [own, page] : ["/v1/bulk", { action, ...page }];
         if (uncounted.length) await requireMissing(uncounted, path, body);
         if (mine.stopped) break;
+        if (uncounted.length) body.filter = { ...wanted, excluded_shards: uncounted };
         const step = await call(path, { method: "POST", body });
         mine.refused += step.refused ?? 0;
         mine.skipped += step.skipped_subtasks ?? 0;
@@ -75,13 +76,13 @@ export function Bulk({ filter, description, disabled, done }) {
   const { verb, past, effect, left } = ACTIONS[job?.action ?? "retry"];
   const changing = job?.busy && !job.counting;
   const isReschedule = job?.action === "reschedule";
-  const affected = isReschedule ? isChange(job.how) && job.matched - job.refused - job.unchanged : job?.matched;
+  const affected = job && (!isReschedule || isChange(job.how)) && job.matched - job.refused - job.unchanged;
   return html`<div class="row" role="group" aria-label="All matching tasks">
     ${Object.entries(ACTIONS).map(([action, one]) => html`<button class="quiet" disabled=${disabled} onClick=${() => { withLater.current = false; run(action, one.how); box.current.showModal(); }}>${one.label ?? `${one.verb} all…`}</button>`)}
     <dialog ref=${box} aria-labelledby="bulk-title" onClose=${stop}>
       <h2 id="bulk-title">${verb} all matching tasks</h2>
       ${job && (description ? html`<p class="note">${description}</p>` : html`<p class="note warn">No filter is set: this covers every task.</p>`)}
-      ${job && filter.sequence && !filter.tenants?.length && html`<p class="note warn">This covers every tenant's sequence of this name.</p>`}
+      ${job && filter.sequence && !filter.tenants?.length && !filter.without_tenant && html`<p class="note warn">This covers every tenant's sequence of this name.</p>`}
       <p>${effect}</p>
       ${job?.counting && html`<${Options} action=${job.action} how=${job.how} changed=${(how) => run(job.action, how)}/>`}
       ${job?.counting && isReschedule && !hasStatus && html`<fieldset><label><input type="checkbox" checked=${withLater.current}

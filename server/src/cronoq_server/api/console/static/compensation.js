@@ -1,15 +1,31 @@
 // What a task's page says while it compensates, and when a compensation has failed.
+import { useRef } from "./lib/preact.js";
 import { html } from "./markup.js";
+import { call } from "./api.js";
 import { Traceback } from "./content.js";
 import { counted } from "./format.js";
-import { usePoll } from "./hooks.js";
+import { useLoad, usePoll } from "./hooks.js";
 import { Named, isRedrivable } from "./links.js";
 import { Act, Status } from "./parts.js";
 
 const SHOWN = 5;
 
+// Whether the tasks of all these compensations have succeeded since.
+function useRepaired(failed) {
+  const ids = failed.map((entry) => entry.task_id);
+  const known = useRef(new Set()).current;
+  return useLoad(ids.every(Boolean) && ids.join(), async (signal) => {
+    for (const id of ids.filter((one) => !known.has(one))) {
+      if ((await call(`/v1/tasks/${id}`, { signal })).status !== "succeeded") return false;
+      known.add(id);
+    }
+    return true;
+  }, 3000)[0];
+}
+
 export function Compensations({ task, entries, changed }) {
   const failed = entries.filter((one) => one.kind === "compensation" && one.state === "failed");
+  const isRepaired = useRepaired(failed);
   return html`
     ${task.compensating && html`<section class="card" aria-label="Compensating">
       <div class="head"><h2>Compensating</h2>
@@ -17,9 +33,9 @@ export function Compensations({ task, entries, changed }) {
           ask="The task ends now. Its remaining compensations, and those of its subtasks, never run."/></div>
       <p>It will not succeed, and ends when its compensations have run, the last registered first.</p>
     </section>`}
-    ${failed.length > 0 && html`<section class="card alarm" aria-label="Failed compensations">
-      <h2>${counted(failed.length, "compensation")} failed</h2>
-      <p>An effect of this task may not have been undone.</p>
+    ${failed.length > 0 && html`<section class=${isRepaired ? "card" : "card alarm"} aria-label="Failed compensations">
+      <h2>${counted(failed.length, "compensation")} ${isRepaired ? "repaired" : "failed"}</h2>
+      <p>${isRepaired ? "Each has succeeded after a redrive." : "An effect of this task may not have been undone."}</p>
       ${failed.slice(0, SHOWN).map((entry) => html`<${Failed} key=${entry.name} entry=${entry}/>`)}
       ${failed.length > SHOWN && html`<p class="dim">The others are in the journal.</p>`}
     </section>`}`;

@@ -24,8 +24,8 @@ function Tenants({ group }) {
     ${more > 0 && html`<details><summary>${count(more)} more</summary>${rest.map(name)}</details>`}`;
 }
 
-export function ErrorTable({ groups }) {
-  return html`<${Table} label="Errors" rows=${groups} id=${(one) => JSON.stringify([one.pool, one.kind, one.signature])} empty="No errors in this time." columns=${[
+export function ErrorTable({ groups, missing }) {
+  return html`<${Table} label="Errors" missing=${missing} rows=${groups} id=${(one) => JSON.stringify([one.pool, one.kind, one.signature])} empty="No errors in this time." columns=${[
     ["Error", (one) => html`<span class="name" title=${visible(one.signature)}>${one.signature}</span>
       ${one.example_ids.length > 0 && html`<div class="dim small">Examples: ${one.example_ids.slice(0, 3).map((id) => html`<${Named} of="task" name=${id}/> `)}</div>`}`, "text bare"],
     ["Kind", kindOf],
@@ -40,11 +40,11 @@ export function ErrorTable({ groups }) {
   ]}/>`;
 }
 
-export function KindFigureTable({ kinds }) {
+export function KindFigureTable({ kinds, missing }) {
   const times = (of) => (of.count ? `${seconds(of.p50_s)} / ${seconds(of.p95_s)}` : "–");
   const both = (field) => (one) => html`${times(one.figures[field])}<div class="dim">was ${times(one.earlier[field])}</div>`;
   const slowdown = (one) => (one.slowdown ? html`<span class=${one.slowdown >= SLOWER_FROM ? "badge warn" : ""}>${one.slowdown.toFixed(2)}×</span>` : "–");
-  return html`<${Table} label="Kinds" rows=${kinds} id=${(one) => `${one.pool}/${one.kind}`} empty="No tasks in this time." columns=${[
+  return html`<${Table} label="Kinds" missing=${missing} rows=${kinds} id=${(one) => `${one.pool}/${one.kind}`} empty="No tasks in this time." columns=${[
     ["Kind", kindOf, "text bare"],
     ["Pool", (one) => html`<${Named} of="pool" name=${one.pool}/>`],
     ["Slowdown", slowdown, "number"],
@@ -87,7 +87,7 @@ export function Backlogs({ pool }) {
   if (error && !view) return null; // figures are off, or the page already shows the trouble
   const rows = view?.backlogs.filter((one) => !pool || one.pool === pool);
   return html`<section class="card"><h2>Keeping up</h2>
-    <${Table} label="Backlogs" rows=${rows} id=${(one) => one.pool} empty="No such pool." columns=${[
+    <${Table} label="Backlogs" missing=${view?.unavailable_shards} rows=${rows} id=${(one) => one.pool} empty="No such pool." columns=${[
       ["Pool", (one) => html`<span class="name">${one.pool}</span>`, "bare"],
       ["Trend", (one) => html`<span class=${`badge status ${TRENDS[one.trend] ?? ""}`}>${words(one.trend)}</span>`, "bare"],
       ["Drained in", (one) => seconds(one.drained_in_s), "number"],

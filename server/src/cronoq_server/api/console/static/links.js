@@ -13,7 +13,7 @@ export const isRedrivable = (task) => ENDED.includes(task.status) && task.status
 export const to = {
   task: (id) => `#/task/${id}`,
   tasks: (filter) => `#/tasks${query(filter)}`,
-  sequence: ({ sequence, pool, tenant }) => `#/tasks${query({ sequence, pool, tenant })}`,
+  sequence: ({ sequence, pool, tenant }) => `#/tasks${query({ sequence, pool, tenant, without_tenant: !tenant })}`,
   kind: (name, pool) => `#/kind${query({ name, pool })}`,
   history: (filter) => `#/history${query(filter)}`,
   pool: (name) => `#/pool${query({ name })}`,

@@ -4,11 +4,13 @@ import { query } from "./api.js";
 import { attemptOf, count, duration, lacks, pairs, seconds } from "./format.js";
 import { headline } from "./frames.js";
 import { usePoll } from "./hooks.js";
-import { Link, Named, PENDING, to } from "./links.js";
+import { FAILURES, Link, Named, PENDING, to } from "./links.js";
 import { Act, Meter, Status, Time } from "./parts.js";
 
 // `columns` are [name, cell(row), class, heading if not the name]; `rows` is absent while they load.
-export function Table({ label, columns, rows, id, empty }) {
+// `missing` names the shards that the rows lack: `empty` might then be untrue.
+export function Table({ label, columns, rows, id, empty, missing }) {
+  if (rows?.length === 0 && missing?.length) return html`<p class="dim">None in the shards that answer.</p>`;
   if (!rows?.length) return html`<p class="dim">${rows ? empty : "Loading…"}</p>`;
   const shown = columns.filter(Boolean);
   return html`<div class="wide" tabindex="0" role="group" aria-label=${label}><table aria-label=${label}>
@@ -50,7 +52,7 @@ export function TaskTable({ page, label = "Tasks", first }) {
   const progress = page?.searching && html`<p class="dim" role="progressbar" aria-label="Search">Searching…
     ${page.scanned > 0 && ` ${count(page.tasks.length)} found in about ${count(Number(page.scanned.toPrecision(2)))} tasks so far.`}</p>`;
   if (progress && !page.tasks.length) return progress;
-  return html`${progress}<${Table} label=${label} rows=${page?.tasks} id=${(task) => task.id} empty="No tasks." columns=${[
+  return html`${progress}<${Table} label=${label} rows=${page?.tasks} id=${(task) => task.id} empty="No tasks." missing=${page?.unavailable_shards} columns=${[
     first,
     ["Task", (task) => html`<${Summary} task=${task}/>`, "text lead bare"],
     ["Status", (task) => html`<${Status} of=${task.status} isSuperseded=${task.superseded_by}/>${task.compensating && html` <span class="badge warn">compensating</span>`}`, "bare"],
@@ -64,7 +66,7 @@ export function TaskTable({ page, label = "Tasks", first }) {
   ]}/>`;
 }
 
-export function PoolTable({ pools, unserved = [], who, changed }) {
+export function PoolTable({ pools, missing, unserved = [], who, changed }) {
   // A webhook that is down offers at most one slot, for a probe. Other pools need no listing.
   const mayBeDown = (pool) => pool.workers_connected > 0 && pool.capacity <= 1;
   const suspects = pools?.filter(mayBeDown) ?? [];
@@ -76,14 +78,14 @@ export function PoolTable({ pools, unserved = [], who, changed }) {
     if (!pool.capacity) return pool.workers_connected ? "no slots" : "no workers";
     return unserved.some((tasks) => tasks.pool === pool.name) ? "worker missing" : "running";
   }
-  return html`<${Table} label="Pools" rows=${pools} id=${(pool) => pool.name} empty="No such pool." columns=${[
+  return html`<${Table} label="Pools" missing=${missing} rows=${pools} id=${(pool) => pool.name} empty="No such pool." columns=${[
     ["Pool", (pool) => html`<${Named} of="pool" name=${pool.name}/>`, "bare"],
     ["State", (pool) => html`<span class=${`badge status ${state(pool) === "running" ? "good" : "warn"}`}>${state(pool)}</span>`, "bare"],
     ["Pending", (pool) => html`<${Counted} value=${pending(pool)} what=${`pending in ${pool.name}`} filter=${{ pool: pool.name, status: PENDING }}/>`, "number"],
     ["Slots", (pool) => html`<${Slots} busy=${pool.busy} of=${pool.capacity}/>${pool.held > 0 && html`<div class="dim">${pool.held} held for fixed starts</div>`}`],
     ["Wanted", (pool) => count(pool.desired), "number hide-small"],
     ["Succeeded", (pool) => count(pool.succeeded), "number hide-small"],
-    ["Failed", (pool) => html`<${Counted} value=${pool.failed} what=${`failed in ${pool.name}`} filter=${{ pool: pool.name, status: ["failed", "dead_lettered"] }}/>`, "number"],
+    ["Failed", (pool) => html`<${Counted} value=${pool.failed + (pool.missed_or_shed ?? 0)} what=${`failed in ${pool.name}`} filter=${{ pool: pool.name, status: FAILURES }}/>`, "number"],
     ["Wait p50", (pool) => seconds(pool.wait_p50_s), "number hide-small"],
     ["p99", (pool) => seconds(pool.wait_p99_s), "number hide-small"],
     ["Oldest ready", (pool) => seconds(pool.oldest_ready_s), "number"],
@@ -93,23 +95,23 @@ export function PoolTable({ pools, unserved = [], who, changed }) {
   ]}/>`;
 }
 
-export function TenantTable({ tenants, most }) {
+export function TenantTable({ tenants, most, missing }) {
   const rows = tenants && [...tenants].sort((a, b) => b.pending + b.running - a.pending - a.running || b.recent_s - a.recent_s).slice(0, most);
   const tasks = (field, status) => (one) => html`<${Counted} value=${one[field]} what=${`${field} of ${one.tenant}`} filter=${{ tenant: one.tenant, pool: one.pool, status }}/>`;
-  return html`<${Table} label="Tenants" rows=${rows} id=${(one) => `${one.pool}/${one.tenant}`} empty="No tenant found. Tasks are counted here if they are submitted with a tenant." columns=${[
+  return html`<${Table} label="Tenants" missing=${missing} rows=${rows} id=${(one) => `${one.pool}/${one.tenant}`} empty="No tenant found. Tasks are counted here if they are submitted with a tenant." columns=${[
     ["Tenant", (one) => html`<${Link} kind="name" href=${to.tasks({ tenant: one.tenant })}>${one.tenant}<//>`, "text bare"],
     ["Pool", (one) => html`<${Named} of="pool" name=${one.pool}/>`],
     ["Pending", tasks("pending", PENDING), "number"],
     ["Running", tasks("running", "running"), "number"],
     ["Succeeded", tasks("succeeded", "succeeded"), "number hide-small"],
-    ["Failed", tasks("failed", ["failed", "dead_lettered"]), "number"],
+    ["Failed", (one) => tasks("failed", FAILURES)({ ...one, failed: one.failed + (one.missed_or_shed ?? 0) }), "number"],
     ["Recent slot time", (one) => seconds(one.recent_s), "number"],
     ["Total slot time", (one) => seconds(one.used_s), "number hide-small"],
   ]}/>`;
 }
 
-export function WorkerTable({ workers }) {
-  return html`<${Table} label="Workers" rows=${workers} id=${(one) => `${one.pool}/${one.id}`} empty="No such worker is connected." columns=${[
+export function WorkerTable({ workers, missing }) {
+  return html`<${Table} label="Workers" missing=${missing} rows=${workers} id=${(one) => `${one.pool}/${one.id}`} empty="No such worker is connected." columns=${[
     ["Name", (one) => html`<${Named} of="worker" name=${one.name} pool=${one.pool}/>`, "text bare"],
     ["State", (one) => html`<span class=${`badge status ${one.unresponsive ? "bad" : one.busy ? "good" : ""}`}>${one.outage ? "down" : one.unresponsive ? "unresponsive" : one.busy ? "working" : "idle"}</span>${one.outage && html`<div class="dim">${visible(one.outage)}</div>`}`, "bare"],
     ["Pool", (one) => html`<${Named} of="pool" name=${one.pool}/>`],

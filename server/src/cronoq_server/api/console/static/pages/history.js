@@ -60,12 +60,12 @@ export function History({ who, values }) {
     ${view && html`<p class="dim">From <${Time} ns=${view.since_unix_ns} other=${view.before_unix_ns}/> to <${Time} ns=${view.before_unix_ns} other=${view.since_unix_ns}/>.
       ${given.tenant && " Only errors are recorded by tenant."}</p>`}
     ${figures && html`<${Course} view=${figures} kind=${given.kind}/>`}
-    ${seesErrors && (errors || !errorsTrouble) && html`<section class="card"><h2>Errors</h2><${ErrorTable} groups=${errors?.groups}/>
+    ${seesErrors && (errors || !errorsTrouble) && html`<section class="card"><h2>Errors</h2><${ErrorTable} groups=${errors?.groups} missing=${errors?.unavailable_shards}/>
       <p class="dim small">${errors?.groups_omitted > 0 && `${count(errors.groups_omitted)} smaller groups are left out. `}
         Failed counts tasks that ended with the error. Redriven and Recovered include what has happened since.</p></section>`}
     ${seesFigures && (figures || !figuresTrouble) && html`<section class="card">
       <div class="head"><h2>Kinds</h2><${Choice} label="Compared with" value=${compare} options=${SHIFTS} onChange=${(shift) => go({ compare: shift })}/></div>
-      <${KindFigureTable} kinds=${figures?.kinds}/>
+      <${KindFigureTable} kinds=${figures?.kinds} missing=${figures?.unavailable_shards}/>
       <p class="dim small">${figures?.omitted > 0 && `${count(figures.omitted)} kinds or pools are left out. `}
         Slowdown is the ratio of the median run times.</p></section>`}`;
 }

@@ -35,7 +35,7 @@ export function Kinds({ who, values }) {
     <${Trouble} error=${error}/>
     <${Missing} shards=${view?.unavailable_shards}/>
     <section class="card">
-      <${Table} label="Kinds" rows=${view?.kinds} id=${pathOf} empty=${filter.text ? "No kind matches." : "No kinds yet. A worker declares its typed definitions when it starts."} columns=${[
+      <${Table} label="Kinds" missing=${view?.unavailable_shards} rows=${view?.kinds} id=${pathOf} empty=${filter.text ? "No kind matches." : "No kinds yet. A worker declares its typed definitions when it starts."} columns=${[
         ["Kind", (one) => html`<${Named} of="kind" name=${one.name} pool=${one.pool}/><${Badges} kind=${one}/>
           ${one.description && html`<div class="dim small">${one.description.split("\n")[0].slice(0, 200)}</div>`}`, "text lead bare"],
         ["Pool", (one) => html`<${Named} of="pool" name=${one.pool}/>`],

@@ -15,7 +15,8 @@ export function Overview({ who, values }) {
   const [load] = usePoll("/v1/load?limit=20", 5000);
   useTitle("Overview");
   const [span, period] = usePeriod();
-  const total = (of) => (view ? count(view.pools.reduce((sum, pool) => sum + (of(pool) ?? 0), 0)) : "–");
+  const orMore = view?.unavailable_shards?.length ? "+" : "";
+  const total = (of) => (view ? count(view.pools.reduce((sum, pool) => sum + (of(pool) ?? 0), 0)) + orMore : "–");
   const tile = (label, href, of, limit) => html`<div class="tile"><${Link} href=${href}>
     <span class="dim">${label}</span> <b>${total(of)} ${limit && html`<span class="dim">of ${total(limit)}</span>`}</b><//></div>`;
   return html`
@@ -32,7 +33,7 @@ export function Overview({ who, values }) {
       <${Charts} span=${span}/>
       <${Attention} values=${values}/>
     </div>
-    <section class="card"><h2>Pools</h2><${PoolTable} pools=${view?.pools} unserved=${load?.unserved} who=${who} changed=${again}/>
+    <section class="card"><h2>Pools</h2><${PoolTable} pools=${view?.pools} missing=${view?.unavailable_shards} unserved=${load?.unserved} who=${who} changed=${again}/>
       <p class="dim small">Succeeded and Failed count since the leader took over; a redrive does not lower them.</p></section>
     <${Backlogs}/>
     ${seesAll(who) && html`<${RecentErrors}/>`}

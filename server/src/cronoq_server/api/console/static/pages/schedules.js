@@ -88,7 +88,7 @@ export function Schedules({ who, values }) {
     <${Missing} shards=${view?.unavailable_shards}/>
     ${why && html`<p class="note warn">${why}</p>`}
     ${open && rows?.[0]?.warnings?.map((text) => html`<p class="note warn" key=${text}>${text}</p>`)}
-    <section class="card"><${Table} label="Schedules" rows=${rows} id=${(one) => `${one.pool}/${one.name}`} empty="No schedules." columns=${[
+    <section class="card"><${Table} label="Schedules" missing=${view?.unavailable_shards} rows=${rows} id=${(one) => `${one.pool}/${one.name}`} empty="No schedules." columns=${[
       ["Name", (one) => html`<${Named} of="schedule" name=${one.name} pool=${one.pool}/>`, "text bare"],
       ["State", state, "bare"],
       ["Last run", (one) => html`<${LastRun} id=${one.last_task_id} task=${lastRuns.get(one.last_task_id)}/>`, "whole"],
@@ -105,7 +105,7 @@ export function Schedules({ who, values }) {
 }
 
 function Recent({ filter, last }) {
-  const [page, error, again] = useTasks({ ...filter, newest_first: true }, 5, 5000);
+  const [page, error, again] = useTasks({ ...filter, newest_first: true }, 5, 5000, !filter.pool);
   // Finding rare occurrences is a long search, which is seldom repeated; a new one must not wait for that.
   useEffect(() => { if (page?.pages > 1 && !page.searching) again(); }, [last]);
   return html`<section class="card"><div class="head"><h2>Latest occurrences</h2><a href=${to.tasks(filter)}>All its tasks</a></div>

@@ -16,7 +16,7 @@ const STATUSES = [...PENDING, "running", ...ENDED];
 const LISTS = { kind: "Kind", pool: "Pool", tenant: "Tenant", key: "Exact key", tag: "Tag (name=value)" };
 const SINGLES = { sequence: "Sequence", schedule: "Schedule", resource: "Resource", starter: "Subtask of (id)" };
 const TIMES = { since: "Ended since", before: "Ended before" };
-const FIELDS = ["text", ...Object.keys(LISTS), "signature", "status", ...Object.keys(SINGLES), ...Object.keys(TIMES)];
+const FIELDS = ["text", ...Object.keys(LISTS), "without_tenant", "signature", "status", ...Object.keys(SINGLES), ...Object.keys(TIMES)];
 const LIMIT = 50;
 const LONG_SEARCH_PAGES = 3;
 
@@ -25,12 +25,14 @@ const LONG_SEARCH_PAGES = 3;
 function requests({ pool, status, kind, key, tag, tenant, ...rest }) {
   const time = ([text]) => (isTime(text) ? nanos(text) : text);
   const common = { text: rest.text[0], signature: rest.signature[0], schedule: rest.schedule[0], resource: rest.resource[0],
+    without_tenant: rest.without_tenant[0] === "true" || rest.without_tenant[0],
     sequence: rest.sequence[0], ended_since_unix_ns: time(rest.since), ended_before_unix_ns: time(rest.before) };
   const tags = Object.fromEntries(tag.map((text) => { const [name, ...value] = text.split("="); return [name, value.join("=")]; }));
   return [{ ...common, pool, status, kind, key, tag, tenant, starter: rest.starter[0] }, { ...common, pools: pool, statuses: status, kinds: kind, keys: key, tags, tenants: tenant }];
 }
 
 function described(field, values) {
+  if (field === "without_tenant" && values[0] === "true") return "no tenant";
   if (field in TIMES) return `ended ${field} ${isTime(values[0]) ? instant(nanos(values[0])) : values[0]}`;
   return `${{ signature: "error", starter: "subtask of" }[field] ?? field}: ${(field === "status" ? values.map(words) : values).join(", ")}`;
 }
@@ -108,6 +110,7 @@ function Search({ given, who, tasks, setEdited }) {
     <div class="card" id="filters" hidden=${!open}>
       <fieldset><legend>Status</legend>${STATUSES.map((status) => html`
         <label><input type="checkbox" name="status" value=${status} defaultChecked=${given.status.includes(status)}/> ${words(status)}</label>`)}</fieldset>
+      <fieldset><label><input type="checkbox" name="without_tenant" value="true" defaultChecked=${given.without_tenant[0] === "true"}/> Only tasks without a tenant</label></fieldset>
       <div class="fields">
         ${Object.entries({ ...LISTS, ...SINGLES }).map(([field, label]) => html`
           ${(field in LISTS ? [...given[field], ""] : [given[field][0] ?? ""]).map((value) => html`

@@ -17,6 +17,6 @@ export function Tenants({ values }) {
     <${Find} label="Part of a tenant's name" text=${text} address=${to.tenant}/>
     <${Trouble} error=${error}/>
     <${Missing} shards=${view?.unavailable_shards}/>
-    <section class="card"><${TenantTable} tenants=${view?.tenants} most=${SHOWN}/>
+    <section class="card"><${TenantTable} tenants=${view?.tenants} most=${SHOWN} missing=${view?.unavailable_shards}/>
       <p class="dim">Up to ${SHOWN}, the busiest first. Tasks without a tenant are left out. Totals count since the leader took over, and a redrive does not lower them; recent means the last five to ten minutes.</p></section>`;
 }

@@ -22,7 +22,7 @@ export function Workers({ who, values }) {
     ${!name && html`<${Find} label="Part of a worker's name" text=${filter.text} address=${(text) => `#/workers${query({ pool, text })}`}/>`}
     <${Trouble} error=${error ?? tasksError}/>
     <${Missing} shards=${view?.unavailable_shards}/>
-    <section class="card"><${WorkerTable} workers=${view?.workers.filter((one) => !name || one.name === name)}/>
+    <section class="card"><${WorkerTable} missing=${view?.unavailable_shards} workers=${view?.workers.filter((one) => !name || one.name === name)}/>
       <${Pager} path="workers" filter=${filter} next=${view?.next_after}/></section>
     <${LostWorkers} pools=${all?.pools} matches=${matches}/>
     ${running && html`<section class="card"><h2>Running now</h2><${TaskTable} page=${{ ...running, tasks: running.tasks.filter((task) => task.worker === name) }}/></section>`}`;
