@@ -19,6 +19,7 @@ mod marks;
 mod msgpack;
 mod node_buffers;
 mod offsets;
+mod raw_bytes;
 pub(crate) mod read_typed;
 mod reader;
 mod reading;
@@ -323,10 +324,7 @@ fn decode_known(
     let decoded = match media.as_str() {
         JSON_TYPE => read_checked(payload, JSON_SYNTAX, Marks::of(named), is_strict, read),
         MSGPACK_TYPE => read_checked(payload, MSGPACK_SYNTAX, Marks::of(named), is_strict, read),
-        BYTES_TYPE => {
-            let erased = &mut <dyn erased_serde::Deserializer<'_>>::erase(RawBytes(payload));
-            read(erased).map_err(|error| error.to_string())
-        }
+        BYTES_TYPE => raw_bytes::decode(payload, read),
         _ if media.starts_with("text/") => decode_text(payload, named, read),
         _ => return Err(payload_error(format!("unknown content type {content_type:?}"))),
     };
@@ -577,37 +575,6 @@ impl<'de> Visitor<'de> for PayloadVisitor {
         let mut value = rmpv::Value::deserialize(source)?;
         timestamps::replace_timestamps(&mut value);
         Ok(Payload::new(value))
-    }
-}
-
-/// Bytes that only a [`Payload`] can take; a `Vec<u8>` does not come this way.
-struct RawBytes<'a>(&'a [u8]);
-
-impl<'de> Deserializer<'de> for RawBytes<'_> {
-    type Error = serde::de::value::Error;
-
-    fn deserialize_any<V: Visitor<'de>>(
-        self,
-        _visitor: V,
-    ) -> std::result::Result<V::Value, Self::Error> {
-        Err(serde::de::Error::custom("payload is bytes, but another type is wanted"))
-    }
-
-    fn deserialize_newtype_struct<V: Visitor<'de>>(
-        self,
-        name: &'static str,
-        visitor: V,
-    ) -> std::result::Result<V::Value, Self::Error> {
-        if name == PAYLOAD_NAME {
-            visitor.visit_bytes(self.0)
-        } else {
-            self.deserialize_any(visitor)
-        }
-    }
-
-    serde::forward_to_deserialize_any! {
-        bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char str string bytes byte_buf option
-        unit unit_struct seq tuple tuple_struct map struct enum identifier ignored_any
     }
 }
 

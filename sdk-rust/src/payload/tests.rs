@@ -190,3 +190,25 @@ fn a_wrapper_of_bytes_is_told_from_raw_bytes() {
     assert!(schemas.payload.unwrap().contains("maxItems"));
     assert!(!schemas.output.unwrap().contains("maxItems"));
 }
+
+/// A task that sends raw bytes can be handled with its own type.
+#[test]
+fn raw_bytes_are_read_only_by_wrappers_of_bytes() {
+    #[derive(Deserialize)]
+    struct Scan(Vec<u8>);
+    #[derive(Deserialize)]
+    #[serde(transparent)]
+    struct Generated<T>(T);
+
+    fn read<T: DeserializeOwned + 'static>(bytes: &[u8]) -> Result<T> {
+        decode(&JsonCodec, bytes, BYTES_TYPE)
+    }
+
+    for bytes in [b"".as_slice(), b"[7]"] {
+        assert_eq!(read::<Scan>(bytes).unwrap().0, bytes);
+        assert_eq!(read::<Generated<Vec<u8>>>(bytes).unwrap().0, bytes);
+        assert_eq!(read::<Generated<Option<Vec<u8>>>>(bytes).unwrap().0.unwrap(), bytes);
+        assert!(read::<Vec<i64>>(bytes).is_err());
+        assert!(read::<Option<String>>(bytes).is_err());
+    }
+}
