@@ -25,6 +25,7 @@ import msgspec
 from .leaves import TIMES
 from .offsets import has_offset_text, with_whole_offsets
 from .text_bytes import ANY_FIELD, WRITTEN, note_written, warn_of_text_bytes
+from .unions import with_exact_members
 
 _SCALARS = frozenset({str, int, bool, type(None)})
 _TEXTS = (str, enum.Enum, decimal.Decimal, uuid.UUID)
@@ -42,11 +43,11 @@ def validator(wanted: Any, *, from_json: bool) -> Callable[[Any], Any]:
     import pydantic
 
     adapter = pydantic.TypeAdapter(wanted)
-    validate = adapter.validate_json if from_json else adapter.validate_python
-    if "validate_by_name" not in pydantic.ConfigDict.__annotations__:  # before pydantic 2.11
-        return validate
-    # Earlier SDK versions wrote field names, and a field with an AliasPath has no other key.
-    return functools.partial(validate, by_name=True)
+    validate: Callable[..., Any] = adapter.validate_json if from_json else adapter.validate_python
+    if "validate_by_name" in pydantic.ConfigDict.__annotations__:  # since pydantic 2.11
+        # Earlier SDK versions wrote field names, and a field with an AliasPath has no other key.
+        validate = functools.partial(validate, by_name=True)
+    return validate if from_json else with_exact_members(validate, adapter.core_schema)
 
 
 def dump_model(model: Any) -> Any:

@@ -1,0 +1,29 @@
+"""Searches pydantic's core schemas."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+Node = Mapping[str, Any]
+
+
+def nodes_in(root: Node, definitions: Mapping[str, Node]) -> Iterator[Node]:
+    """A schema and those inside it, also through references to `definitions`."""
+    pending: list[Any] = [root]
+    seen = set[int]()
+    for part in pending:
+        if id(part) in seen:
+            continue
+        seen.add(id(part))
+        if isinstance(part, dict) and isinstance(part.get("type"), str):
+            yield part
+            pending += (part[key] for key in part if key not in ("default", "metadata"))
+            pending.append(definitions.get(part.get("schema_ref", "")))
+        elif isinstance(part, dict | list | tuple):
+            pending += part.values() if isinstance(part, dict) else part
+
+
+def definitions_of(root: Node) -> dict[str, Node]:
+    """The schemas that references name."""
+    return {node["ref"]: node for node in root.get("definitions", ())}

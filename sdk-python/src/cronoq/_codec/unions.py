@@ -1,0 +1,127 @@
+"""Lets a pydantic union choose the same member for a text in MessagePack as in JSON.
+
+Only in JSON is a text the exact form of a date or a decimal. From plain values, the first member
+that can convert it wins, so `datetime | date` makes midnight of a date.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Callable, Iterable, Iterator
+from datetime import date, datetime
+from decimal import Decimal
+from typing import Any
+
+import msgspec
+
+from .core_schemas import Node, definitions_of, nodes_in
+
+_RIVALS: tuple[tuple[set[str], Any], ...] = (
+    ({"date", "datetime"}, date | datetime),
+    ({"decimal", "float"}, Decimal),
+    ({"decimal", "int"}, Decimal),
+)
+_PASS_ON = ("definitions", "model", "dataclass", "default", "nullable", "function-after")
+_LISTS = ("list", "set", "frozenset", "deque")
+_RECORDS = ("model-fields", "dataclass-args", "typed-dict")
+_SCALARS = ("none", "bool", "int", "float", "decimal", "date", "datetime", "time", "timedelta")
+# Any other schema, such as a string's or a validator's, gets its value unchanged.
+_KNOWN = frozenset((*_SCALARS, *_LISTS, *_RECORDS, "tuple", "dict", "uuid", "literal"))
+_ANY: Node = {"type": "any"}
+
+
+def with_exact_members(validate: Callable[[Any], Any], schema: Node) -> Callable[[Any], Any]:
+    """Adds the conversion to a validator with such a union, so that others pay nothing."""
+    walk = _Walk(definitions_of(schema))
+    unions = (node for node in nodes_in(schema, {}) if node["type"] == "union")
+    if not any(_exact_types(list(walk.readers([union]))) for union in unions):
+        return validate
+    return lambda value: validate(walk.converted(value, [schema]))
+
+
+class _Walk:
+    """Follows plain values through a schema, without running the program's validators."""
+
+    def __init__(self, definitions: dict[str, Node]) -> None:
+        self._definitions = definitions
+
+    def readers(self, nodes: Iterable[Node]) -> Iterator[Node]:
+        """The schemas that a value reaches as it is."""
+        pending, seen = list(nodes), set[int]()
+        for node in pending:
+            if id(node) in seen:
+                continue
+            seen.add(id(node))
+            match node["type"]:
+                case "definition-ref":
+                    pending.append(self._definitions.get(node["schema_ref"], _ANY))
+                case "union":
+                    pending += (c[0] if isinstance(c, tuple) else c for c in node["choices"])
+                case "tagged-union" if not callable(node["discriminator"]):
+                    pending += node["choices"].values()
+                case "json-or-python":  # Such as a `Sequence`.
+                    pending.append(node["json_schema"])
+                case kind if kind in _PASS_ON and not node.get("custom_init"):
+                    pending.append(node["schema"])
+                case _:
+                    yield node
+
+    def converted(self, value: Any, nodes: Iterable[Node]) -> Any:
+        """A value in which the texts for such unions are parsed."""
+        if not isinstance(value, str | list | dict):
+            return value
+        readers = list(self.readers(nodes))
+        if not readers or any(node["type"] not in _KNOWN for node in readers):
+            return value
+        if isinstance(value, str):
+            return _parsed(value, readers)
+        if isinstance(value, list):
+            return [self.converted(item, _of_item(readers, n)) for n, item in enumerate(value)]
+        of_keys = [node.get("keys_schema", _ANY) for node in readers]
+        return {
+            self.converted(key, of_keys): self.converted(item, _of_value(readers, key))
+            for key, item in value.items()
+        }
+
+
+def _of_item(readers: list[Node], index: int) -> Iterator[Node]:
+    for node in readers:
+        if node["type"] in _LISTS:
+            yield node.get("items_schema", _ANY)
+        elif node["type"] == "tuple":
+            items, rest = node["items_schema"], node.get("variadic_item_index", index + 1)
+            yield from items[rest:] if index >= rest else items[index : index + 1]
+
+
+def _of_value(readers: list[Node], key: object) -> Iterator[Node]:
+    for node in readers:
+        if node["type"] == "dict":
+            yield node.get("values_schema", _ANY)
+        elif node["type"] in _RECORDS:
+            fields = node["fields"]
+            named = fields.items() if isinstance(fields, dict) else ((f["name"], f) for f in fields)
+            for name, field in named:
+                alias = field.get("validation_alias")
+                if key in (name, alias) or (isinstance(alias, list) and [key] in (alias, *alias)):
+                    yield field["schema"]
+
+
+def _exact_types(readers: list[Node]) -> list[Any]:
+    kinds = {node["type"] for node in readers}
+    return [exact for rivals, exact in _RIVALS if rivals <= kinds]
+
+
+def _parsed(text: str, readers: list[Node]) -> Any:
+    if not any(text in node.get("expected", ()) for node in readers):  # Those of a `Literal`.
+        for exact in _exact_types(readers):
+            with contextlib.suppress(ValueError):
+                return _parser(exact)(msgspec.json.encode(text))
+    return text
+
+
+@functools.cache
+def _parser(exact: Any) -> Callable[[bytes], Any]:
+    import pydantic
+
+    return functools.partial(pydantic.TypeAdapter(exact).validate_json, strict=True)
