@@ -79,10 +79,12 @@ class Deploys:
         self._silent.clear()
         for lease, _ in list(self._handlers.values()):
             task = state.tasks.live.get(lease.task_id)
-            if not self._is_running(lease):
-                self.ended(lease.lease)  # aborted earlier: a new leader can't know of it
-            elif task is None or task.status != Status.RUNNING:
+            if self._is_running(lease) and (task is None or task.status != Status.RUNNING):
                 broken("a worker keeps its attempts", f"a failover ended that of {lease.task_id}")
+        for name, used in self._used(()).items():
+            account = state.capacity.resources.find(name)
+            if account is not None and not account.is_bucket and account.held < used:
+                broken("a failover frees no permit", f"{name}: {used} used, {account.held} held")
         ahead = [
             f"schedule {name}"
             for name, schedule in state.schedules.by_name.items()
@@ -110,11 +112,15 @@ class Deploys:
         if started:
             self._check_permits(state, started)
 
-    def _check_permits(self, state: State, started: list[Lease]) -> None:
+    def _used(self, started: Sequence[Lease]) -> Counter[str]:
         running = [lease for lease, _ in self._handlers.values() if self._is_valid(lease.lease)]
         used: Counter[str] = Counter()
         for lease in (*running, *started):
             used.update(dict(lease.spec.resources))
+        return used
+
+    def _check_permits(self, state: State, started: list[Lease]) -> None:
+        used = self._used(started)
         for name in {name: None for lease in started for name, _ in lease.spec.resources}:
             permits = state.capacity.resources.rules_of(name).permits
             if permits is not None and used[name] > permits:

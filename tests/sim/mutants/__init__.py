@@ -35,6 +35,7 @@ MUTANTS: dict[str, Mutant] = {
     "attempts-ended-by-failover": engine.attempts_ended_by_failover,
     "token-bound-to-its-leader": engine.token_bound_to_its_leader,
     "permits-lost-at-failover": engine.permits_lost_at_failover,
+    "permits-of-ended-lost-at-failover": engine.permits_of_ended_lost_at_failover,
     "permits-freed-at-abort": engine.permits_freed_at_abort,
     "undelivered-lease-counted": engine.undelivered_lease_counted,
     "interruption-counted": engine.interruption_counted,
