@@ -2657,9 +2657,9 @@ type RecurringInfo struct {
 	Fold Fold `protobuf:"varint,11,opt,name=fold,proto3,enum=cronoq.v1.Fold" json:"fold,omitempty"`
 	// Occurrences that were missed.
 	CatchUp CatchUp `protobuf:"varint,12,opt,name=catch_up,json=catchUp,proto3,enum=cronoq.v1.CatchUp" json:"catch_up,omitempty"`
-	// When an occurrence was last skipped, in Unix nanoseconds. Absent: never.
+	// The last skip that no backfill has covered, in Unix nanoseconds. Absent: there is none.
 	SkippedUnixNs *int64 `protobuf:"varint,13,opt,name=skipped_unix_ns,json=skippedUnixNs,proto3,oneof" json:"skipped_unix_ns,omitempty"`
-	// Human-readable reason. Empty: none was skipped.
+	// Human-readable reason for that skip. Empty: there is none.
 	SkipReason string `protobuf:"bytes,14,opt,name=skip_reason,json=skipReason,proto3" json:"skip_reason,omitempty"`
 	// Whether its stored row cannot be read. It then has only a name and a skip_reason, and never fires
 	// until it is put again.
@@ -4310,10 +4310,11 @@ func (x *ReleaseSequenceResponse) GetReleased() bool {
 	return false
 }
 
-// How much to scrub.
+// How much to scrub. Without any `erased_` field, the error texts, tenant names and token buckets that
+// no stored task accounts for are removed, and so are ended alerts that quote anything.
 type ScrubRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Only delete logs, and rewrite no file.
+	// Rewrite no file.
 	SkipRewrite bool `protobuf:"varint,1,opt,name=skip_rewrite,json=skipRewrite,proto3" json:"skip_rewrite,omitempty"`
 	// Keys of tasks that are being erased, each with its task's id. Finished tasks that depend on one of
 	// these keys name the id from now on. Empty: no dependency changes.

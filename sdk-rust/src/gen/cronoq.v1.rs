@@ -2191,10 +2191,10 @@ pub struct RecurringInfo {
     /// Occurrences that were missed.
     #[prost(enumeration="CatchUp", tag="12")]
     pub catch_up: i32,
-    /// When an occurrence was last skipped, in Unix nanoseconds. Absent: never.
+    /// The last skip that no backfill has covered, in Unix nanoseconds. Absent: there is none.
     #[prost(int64, optional, tag="13")]
     pub skipped_unix_ns: ::core::option::Option<i64>,
-    /// Human-readable reason. Empty: none was skipped.
+    /// Human-readable reason for that skip. Empty: there is none.
     #[prost(string, tag="14")]
     pub skip_reason: ::prost::alloc::string::String,
     /// Whether its stored row cannot be read. It then has only a name and a skip_reason, and never fires
@@ -2530,10 +2530,11 @@ pub struct ReleaseSequenceResponse {
     #[prost(bool, tag="1")]
     pub released: bool,
 }
-/// How much to scrub.
+/// How much to scrub. Without any `erased_` field, the error texts, tenant names and token buckets that
+/// no stored task accounts for are removed, and so are ended alerts that quote anything.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ScrubRequest {
-    /// Only delete logs, and rewrite no file.
+    /// Rewrite no file.
     #[prost(bool, tag="1")]
     pub skip_rewrite: bool,
     /// Keys of tasks that are being erased, each with its task's id. Finished tasks that depend on one of

@@ -1420,9 +1420,9 @@ class RecurringInfo(_message.Message):
     catch_up: Global___CatchUp.ValueType
     """Occurrences that were missed."""
     skipped_unix_ns: _builtins.int
-    """When an occurrence was last skipped, in Unix nanoseconds. Absent: never."""
+    """The last skip that no backfill has covered, in Unix nanoseconds. Absent: there is none."""
     skip_reason: _builtins.str
-    """Human-readable reason. Empty: none was skipped."""
+    """Human-readable reason for that skip. Empty: there is none."""
     quarantined: _builtins.bool
     """Whether its stored row cannot be read. It then has only a name and a skip_reason, and never fires
     until it is put again.
@@ -2258,7 +2258,9 @@ Global___ReleaseSequenceResponse: _TypeAlias = ReleaseSequenceResponse  # noqa: 
 
 @_typing.final
 class ScrubRequest(_message.Message):
-    """How much to scrub."""
+    """How much to scrub. Without any `erased_` field, the error texts, tenant names and token buckets that
+    no stored task accounts for are removed, and so are ended alerts that quote anything.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2309,7 +2311,7 @@ class ScrubRequest(_message.Message):
     ERASED_IDS_FIELD_NUMBER: _builtins.int
     ERASED_TAGS_FIELD_NUMBER: _builtins.int
     skip_rewrite: _builtins.bool
-    """Only delete logs, and rewrite no file."""
+    """Rewrite no file."""
     @_builtins.property
     def erased_keys(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Keys of tasks that are being erased, each with its task's id. Finished tasks that depend on one of

@@ -601,11 +601,11 @@ export interface RecurringInfo {
   fold: Fold;
   /** Occurrences that were missed. */
   catchUp: CatchUp;
-  /** When an occurrence was last skipped, in Unix nanoseconds. Absent: never. */
+  /** The last skip that no backfill has covered, in Unix nanoseconds. Absent: there is none. */
   skippedUnixNs?:
     | bigint
     | undefined;
-  /** Human-readable reason. Empty: none was skipped. */
+  /** Human-readable reason for that skip. Empty: there is none. */
   skipReason: string;
   /**
    * Whether its stored row cannot be read. It then has only a name and a skip_reason, and never fires
@@ -873,9 +873,12 @@ export interface ReleaseSequenceResponse {
   released: boolean;
 }
 
-/** How much to scrub. */
+/**
+ * How much to scrub. Without any `erased_` field, the error texts, tenant names and token buckets that
+ * no stored task accounts for are removed, and so are ended alerts that quote anything.
+ */
 export interface ScrubRequest {
-  /** Only delete logs, and rewrite no file. */
+  /** Rewrite no file. */
   skipRewrite: boolean;
   /**
    * Keys of tasks that are being erased, each with its task's id. Finished tasks that depend on one of
