@@ -165,6 +165,8 @@ func (r msgpackReader) readByKind(into reflect.Value, code byte) error {
 		return err
 	case (kind == reflect.Slice || kind == reflect.Array) && isMsgpackArray(code):
 		return r.readList(into)
+	case msgpcode.IsBin(code) && isWideIntegerSlice(into.Type()):
+		return r.readBinaryAsList(into)
 	case kind == reflect.Map && isMsgpackMap(code):
 		return r.readMap(into)
 	case kind == reflect.Struct && isMsgpackMap(code):
@@ -223,6 +225,25 @@ func (r msgpackReader) readList(into reflect.Value) error {
 			into.SetLen(index + 1)
 		}
 		err = r.read(into.Index(index))
+	}
+	return err
+}
+
+// isWideIntegerSlice reports whether a type is a slice of built-in integers larger than a byte.
+func isWideIntegerSlice(of reflect.Type) bool {
+	if of.Kind() != reflect.Slice || of.Elem().PkgPath() != "" || of.Elem().Size() == 1 {
+		return false
+	}
+	item := reflect.Zero(of.Elem())
+	return item.CanInt() || item.CanUint()
+}
+
+// readBinaryAsList reads an array of bytes, which is a list of numbers in JSON and in its schema.
+func (r msgpackReader) readBinaryAsList(into reflect.Value) error {
+	data, err := r.DecodeBytes()
+	into.Set(reflect.MakeSlice(into.Type(), len(data), len(data)))
+	for index, item := range data {
+		into.Index(index).Set(reflect.ValueOf(item).Convert(into.Type().Elem()))
 	}
 	return err
 }

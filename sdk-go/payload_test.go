@@ -168,3 +168,24 @@ func TestCodecs_ReadRawBytesAsOptionalOrNamedBytes(t *testing.T) {
 		}
 	}
 }
+
+// TestMsgpack_ReadsAnArrayOfBytesAsNumbers reads it into the types that are generated for its schema.
+func TestMsgpack_ReadsAnArrayOfBytesAsNumbers(t *testing.T) {
+	codec := MsgpackCodec{Strict: true}
+	payload, contentType, err := codec.Encode([2]byte{1, 255})
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, want := range []any{[]int64{1, 255}, []uint16{1, 255}, [2]byte{1, 255}} {
+		into := reflect.New(reflect.TypeOf(want))
+		err := codec.Decode(payload, contentType, into.Interface())
+		if got := into.Elem().Interface(); err != nil || !reflect.DeepEqual(got, want) {
+			t.Errorf("%T: got %v, %v", want, got, err)
+		}
+	}
+	for _, into := range []any{new([]int8), new([]string), new([]time.Duration)} {
+		if err := codec.Decode(payload, contentType, into); !errors.Is(err, ErrPayload) {
+			t.Errorf("%T: got %v", into, err)
+		}
+	}
+}

@@ -3,6 +3,7 @@
 Only a payload that its decoder has refused comes here:
 
     bytes       a list of numbers (Rust), a `Buffer` object (TypeScript), base64 text
+    list[int]   binary, which Go writes in MessagePack for an array of bytes
     str         a MessagePack timestamp, which is text in JSON
     dict keys   integers and their digits, which are the same key in JSON
 """
@@ -25,6 +26,7 @@ _JSON = "application/json"
 _read_json = msgspec.json.Decoder(float_hook=lambda text: msgspec.Raw(text.encode())).decode
 _RECORDS = (info.StructType, info.DataclassType, info.TypedDictType)
 _LISTS = (info.ListType, info.SetType, info.FrozenSetType, info.VarTupleType)
+_BINARY = (info.BytesType, info.ByteArrayType, info.MemoryViewType)
 
 
 def in_wanted_form(payload: bytes, media: str, wanted: Any, *, has_url_safe: bool) -> bytes:
@@ -66,10 +68,15 @@ def _converted(value: Any, hint: info.Type, altchars: bytes | None) -> Any:
         case info.StrType(), datetime():
             return msgspec.to_builtins(value)
         case info.DictType(), dict():
-            return {
+            pairs = {
                 _key(key, hint.key_type, altchars): _converted(item, hint.value_type, altchars)
                 for key, item in value.items()
             }
+            if len(pairs) < len(value):
+                raise ValueError("two keys would become one")
+            return pairs
+        case _, bytes() if _is_integer_list(hint):
+            return list(value)
         case info.TupleType(), list() if len(value) == len(hint.item_types):
             return list(map(_converted, value, hint.item_types, repeat(altchars)))
         case _, list() if isinstance(hint, _LISTS):
@@ -84,9 +91,11 @@ def _converted(value: Any, hint: info.Type, altchars: bytes | None) -> Any:
 
 
 def _is_member_for(value: Any, member: info.Type) -> bool:
-    """Whether a union reads an object or an array as this member."""
+    """Whether a union reads an object, an array or binary as this member."""
     if isinstance(member, info.Metadata):
         return _is_member_for(value, member.type)
+    if isinstance(value, bytes):
+        return isinstance(member, _BINARY) or _is_integer_list(member)
     if isinstance(value, list):
         return isinstance(member, (*_LISTS, info.TupleType))
     if not isinstance(value, dict):
@@ -94,6 +103,10 @@ def _is_member_for(value: Any, member: info.Type) -> bool:
     if isinstance(member, info.StructType) and member.tag_field is not None:
         return bool(value.get(member.tag_field, member.tag) == member.tag)
     return isinstance(member, (*_RECORDS, info.DictType))
+
+
+def _is_integer_list(hint: info.Type) -> bool:
+    return isinstance(hint, info.ListType) and isinstance(hint.item_type, info.IntType)
 
 
 def _bytes(value: Any, altchars: bytes | None) -> Any:
