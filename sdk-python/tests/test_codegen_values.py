@@ -3,9 +3,11 @@
 from typing import Any
 
 import msgspec
+import pydantic
 import pytest
 
-from cronoq import Attempt, JsonCodec, MsgpackCodec
+from cronoq import Attempt, JsonCodec, MsgpackCodec, PayloadError
+from cronoq._codec.schemas import schema_of
 from cronoq._codegen import WRITERS, KindSchemas, generate
 from cronoq.testing import run_task
 
@@ -43,11 +45,13 @@ def test_bytes_are_read_inside_a_union(codec, data):
 
 @pytest.mark.parametrize("language", WRITERS)
 @pytest.mark.parametrize("further", [True, {}, False])
-def test_a_type_that_drops_allowed_properties_is_named(language, further):
+def test_an_open_object_is_raw_json(language, further):
     """As for pydantic's `extra="allow"` and zod's `looseObject`. TypeScript keeps them."""
     schema = {"properties": {"source": {"type": "string"}}, "additionalProperties": further}
-    warnings = generate([KindSchemas("p", "job", "", schema, schema)], language).warnings
-    assert len(warnings) == (0 if further is False or language == "typescript" else 2)
+    is_typed = further is False or language == "typescript"
+    for whole in (schema, {"anyOf": [schema, {"type": "null"}]}, {"allOf": [schema, {}]}):
+        made = generate([KindSchemas("p", "job", "", whole, whole)], language)
+        assert ("source" in made.source, len(made.warnings)) == (is_typed, 0 if is_typed else 2)
 
 
 def test_rust_tells_whole_bytes_from_a_list_of_numbers():
@@ -57,3 +61,49 @@ def test_rust_tells_whole_bytes_from_a_list_of_numbers():
     source = generate([KindSchemas("p", "hash", "", file, digest)], "rust").source
     assert "cronoq::Payload::bytes(task.0)" in source
     assert "type Output = Vec<u16>;" in source
+
+
+def test_binary_is_read_as_a_list_of_integers():
+    """Go declares `[2]byte` as such a list, and writes binary in MessagePack."""
+    codec = MsgpackCodec()
+    wanted = tuple[list[int], list[int] | int, list[int] | bytes]
+    assert codec.decode(*codec.encode([b"\1\xff"] * 3), wanted) == ([1, 255], [1, 255], b"\1\xff")
+    with pytest.raises(PayloadError):
+        codec.decode(*codec.encode([b"\1"]), list[list[float]])
+
+
+@pytest.mark.parametrize("wanted", [dict[str, int], dict[int, int]])
+def test_keys_are_not_converted_into_one(wanted):
+    """One of the values would be lost."""
+    codec = MsgpackCodec()
+    with pytest.raises(PayloadError):
+        codec.decode(*codec.encode({1: 1, "1": 2}), wanted)
+
+
+@pytest.mark.parametrize("extra", ["ignore", "allow", "forbid"])
+@pytest.mark.parametrize("by_alias", [False, True])
+def test_a_result_declares_the_computed_fields_that_are_sent(extra, by_alias):
+    """A computed model with aliases is written in another form than it reads, so it is untyped."""
+
+    class Tax(pydantic.BaseModel):
+        rate: int = pydantic.Field(7, alias="Rate")
+
+    class Bill(pydantic.BaseModel, extra=extra, serialize_by_alias=by_alias):
+        net: int = pydantic.Field(1, alias="Net")
+
+        @pydantic.computed_field(alias="Total")
+        def total(self) -> int:
+            return 2
+
+        @pydantic.computed_field
+        def tax(self) -> Tax:
+            return Tax(Rate=7)
+
+    payload, result = schema_of(Bill), schema_of(Bill, is_result=True)
+    assert payload is not None
+    assert result is not None
+    sent = msgspec.json.decode(JsonCodec().encode(Bill(Net=1))[0])
+    assert list(payload["properties"]) == ["Net"]
+    assert list(result["properties"]) == list(sent)
+    source = generate([KindSchemas("p", "job", "", payload, result)], "python").source
+    assert ("total: int | None" in source) == ("tax: Any" in source) == (extra == "ignore")

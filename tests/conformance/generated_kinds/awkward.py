@@ -58,6 +58,7 @@ VALUES = record(
     merged={"allOf": [record(a=STRING), record(b=TIME)]},
     empty={"type": "object", "additionalProperties": False},
     open={"type": "object"},
+    loose={**record(a=STRING), "additionalProperties": True},
     comma=record(**{'a,"b"': STRING, "": STRING}),
     proto=record(__proto__=STRING),
     elsewhere={"$ref": "other.json"},

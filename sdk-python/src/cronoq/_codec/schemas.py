@@ -17,10 +17,11 @@ _DEFS = "#/$defs/"
 _RECORDS = (info.StructType, info.DataclassType, info.TypedDictType, info.NamedTupleType)
 
 
-def schema_of(hint: Any) -> Schema | None:
+def schema_of(hint: Any, *, is_result: bool = False) -> Schema | None:
     """Returns the schema of a type, or None if nothing is known of its values."""
-    schemas, definitions = schemas_of({"": hint})
-    return with_definitions(schemas[""], definitions) if schemas[""] else None
+    definitions: dict[str, Schema] = {}
+    schema = _add(hint, definitions, is_result=is_result)
+    return with_definitions(schema, definitions) if schema else None
 
 
 def with_definitions(schema: Schema, definitions: Mapping[str, Schema]) -> Schema:
@@ -39,12 +40,18 @@ def schemas_of(hints: Mapping[str, Any]) -> tuple[dict[str, Schema], dict[str, S
     return {name: schemas[name] for name in hints}, definitions
 
 
-def _add(hint: Any, definitions: dict[str, Schema]) -> Schema:
+def _add(hint: Any, definitions: dict[str, Schema], *, is_result: bool = False) -> Schema:
     try:
-        schema, own = _by_pydantic(hint) if _mentions_model(hint) else _by_msgspec(hint)
+        schema, own = (
+            _by_pydantic(hint, is_result=is_result) if _mentions_model(hint) else _by_msgspec(hint)
+        )
     except Exception:  # noqa: BLE001 - both libraries run code of the user's types
         # msgspec refuses a union of dataclasses, which this SDK decodes member by member.
-        members = [_add(member, definitions) for member in get_args(hint) if is_union(hint)]
+        members = [
+            _add(member, definitions, is_result=is_result)
+            for member in get_args(hint)
+            if is_union(hint)
+        ]
         return {"anyOf": members} if members and all(members) else {}
     names = _free_names(own, definitions)
     definitions.update({names[name]: _renamed(part, names) for name, part in own.items()})
@@ -74,11 +81,15 @@ def _renamed(part: Any, names: Mapping[str, str]) -> Any:
     return part
 
 
-def _by_pydantic(hint: Any) -> tuple[Schema, dict[str, Schema]]:
+def _by_pydantic(hint: Any, *, is_result: bool) -> tuple[Schema, dict[str, Schema]]:
     import pydantic
+    from pydantic.json_schema import GenerateJsonSchema
 
+    from .computed_fields import WithComputedFields
+
+    generator = WithComputedFields if is_result else GenerateJsonSchema
     # Also for results: this SDK writes models in the form that validates back.
-    schema = pydantic.TypeAdapter(hint).json_schema(mode="validation")
+    schema = pydantic.TypeAdapter(hint).json_schema(mode="validation", schema_generator=generator)
     return schema, schema.pop("$defs", {})
 
 

@@ -165,8 +165,7 @@ class RustWriter(Writer):
     def _kind(self, name: str, definition: Definition) -> str:
         # A type can be the payload of only one kind, so each kind has its own.
         kind, payload = definition.kind, definition.payload
-        if isinstance(payload, Record) and not self._obstacle(payload):
-            self._warn_if_open(payload)
+        if isinstance(payload, Record) and not self._loss(payload):
             struct = self._struct(name, payload)
         elif payload is Scalar.NULL:
             struct = [_DERIVE, f"pub struct {name};"]

@@ -312,6 +312,8 @@ class _Reader:
                 return Unsupported(at.place, "an intersection of types other than plain objects")
             properties.update(_dict(member, "properties"))
             required += _list(member, "required")
+            if _is_open(member):
+                own.setdefault("additionalProperties", True)
         return self._object({**own, "properties": properties, "required": required}, at)
 
     def _object(self, schema: Schema, at: _At) -> Type:
@@ -323,8 +325,7 @@ class _Reader:
         is_closed = schema.get("additionalProperties", "properties" not in schema) is False
         if not _dict(schema, "properties") and not is_closed:
             return MapOf(Scalar.ANY)
-        is_open = schema.get("additionalProperties") in (True, {})
-        record = Record(*self._naming(schema, at), is_open=is_open)
+        record = Record(*self._naming(schema, at), is_open=_is_open(schema))
         self._unread.append((record, schema))
         return record
 
@@ -404,6 +405,10 @@ def _integer(schema: Schema) -> Type:
     if low >= 0 and high > 2**63:
         return Integer(64, is_signed=False)
     return Integer(is_safe=low > -_SAFE and high < _SAFE)
+
+
+def _is_open(schema: Schema) -> bool:
+    return schema.get("additionalProperties") in (True, {})
 
 
 def _map_values(schema: Schema) -> list[Any]:

@@ -21,7 +21,7 @@ class Writer(ABC):
     line width.
 
     Attributes:
-        warnings: One for each place that became raw JSON, or whose type drops properties.
+        warnings: One for each place that became raw JSON.
     """
 
     language: ClassVar[str]
@@ -61,20 +61,22 @@ class Writer(ABC):
         if isinstance(of, Unsupported):
             return self._instead(of.place, of.reason)
         if isinstance(of, TupleOf | Enumeration | Record | Union):
-            if reason := self._obstacle(of):
+            if reason := self._loss(of) or self._obstacle(of):
                 return self._instead(of.place, reason)
             if self._nesting > NESTING_MAX and of not in self._names:
                 return self._instead(of.place, f"a type inside over {NESTING_MAX} others")
-        self._warn_if_open(of)
         self._nesting += 1
         expression = self._expression(of)
         self._nesting -= 1
         return expression
 
-    def _warn_if_open(self, of: Type) -> None:
-        if isinstance(of, Record) and of.is_open and not self.keeps_unknown_properties:
-            loss = f"which its {self.language} type neither sends nor reads"
-            self.warnings[f"{of.place} allows further properties, {loss}"] = None
+    def _loss(self, of: Type) -> str | None:
+        """What a type of the language would drop. Raw JSON in a union would hide other members."""
+        members = of.members if isinstance(of, Union) else [of]
+        is_open = any(isinstance(one, Record) and one.is_open for one in members)
+        if is_open and not self.keeps_unknown_properties:
+            return "an object with both named and arbitrary properties"
+        return None
 
     def _instead(self, place: str, reason: str) -> str:
         self.warnings[f"{place} is {self.raw_name}: {self.language} has no type for {reason}"] = (

@@ -139,7 +139,7 @@ class Kind(Generic[In, Out]):
             description=self.description or None,
             options=self._declared,
             payload_schema=schema_of(payload_type),
-            result_schema=schema_of(result_type),
+            result_schema=schema_of(result_type, is_result=True),
         )
 
 

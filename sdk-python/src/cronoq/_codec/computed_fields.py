@@ -1,0 +1,53 @@
+"""Adds pydantic's computed fields to the schema of a result. Import it only for a model."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Any
+
+from pydantic import PydanticInvalidForJsonSchema
+from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
+
+from .core_schemas import Node, definitions_of, nodes_in
+
+# With these, a computed value is written in another form than its type validates.
+_OWN_FORMS = frozenset({"validation_alias", "serialization_alias", "serialization"})
+
+
+class WithComputedFields(GenerateJsonSchema):
+    """Describes what `dump_model` writes.
+
+    The fields are optional, since a subclass or a serializer may leave them out.
+    """
+
+    def generate(self, schema: Any, mode: Any = "validation") -> JsonSchemaValue:
+        """See the base class."""
+        self._referenced = definitions_of(schema)
+        return super().generate(schema, mode)
+
+    def model_schema(self, schema: Any) -> JsonSchemaValue:
+        """See the base class."""
+        return self._with_computed(super().model_schema(schema), schema)
+
+    def dataclass_schema(self, schema: Any) -> JsonSchemaValue:
+        """See the base class."""
+        return self._with_computed(super().dataclass_schema(schema), schema)
+
+    def _with_computed(self, described: JsonSchemaValue, node: Node) -> JsonSchemaValue:
+        config = node.get("config", {})
+        is_written = config.get("extra_fields_behavior") not in ("forbid", "allow")
+        if not is_written or "properties" not in described:
+            return described
+        while "schema" in node:  # Validators wrap the fields.
+            node = node["schema"]
+        for field in node.get("computed_fields", ()):
+            alias = config.get("serialize_by_alias") and field.get("alias")
+            value = self._of_computed(field["return_schema"]) | {"x-cronoq-null-differs": False}
+            described["properties"][alias or field["property_name"]] = value
+        return described
+
+    def _of_computed(self, schema: Any) -> JsonSchemaValue:
+        if all(map(_OWN_FORMS.isdisjoint, nodes_in(schema, self._referenced))):
+            with contextlib.suppress(PydanticInvalidForJsonSchema):
+                return self.generate_inner(schema)
+        return {}
