@@ -91,6 +91,7 @@ class Edge:
         self.tasks: Any = tasks_pb2_grpc.TasksStub(channel)
         self.workers: Any = workers_pb2_grpc.WorkersStub(channel)
         self.admin: Any = admin_pb2_grpc.AdminStub(channel)
+        self._opened: list[WireWorker] = []  # gRPC cancels a call that is garbage-collected
 
     async def keep_busy(self) -> Any:
         """Opens a watch, so that no idle timeout closes the connection under a later call."""
@@ -119,6 +120,7 @@ class Edge:
         register.setdefault("protocol_version", 4)
         register.setdefault("slots", 1)
         worker = WireWorker(self.workers.Work())
+        self._opened.append(worker)
         await worker.say(register=workers_pb2.Register(**register))
         worker.registered = await worker.hear("registered")
         return worker
