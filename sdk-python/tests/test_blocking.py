@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import importlib.util
 import inspect
+import sys
 import threading
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -142,3 +143,70 @@ def test_a_blocking_call_on_its_own_loop_is_refused() -> None:
         thread.run(inner())
     thread.close()
     thread.close()
+
+
+async def test_lazy_arguments_are_read_on_the_calling_thread(server: ScriptedServer) -> None:
+    """Generators see their thread's state, and one that fails leaves the client usable."""
+    _play(server)
+    local = threading.local()
+
+    def specs() -> Iterator[TaskSpec]:
+        reused = [0]
+        for number in local.numbers:
+            reused[0] = number
+            yield TaskSpec("echo", reused)
+
+    def script() -> None:
+        local.numbers = [1, 2]
+        with blocking.Client(server.endpoint) as client:
+            with pytest.raises(RuntimeError, match="pass a list"):
+                client.submit_many(TaskSpec("echo", task.id) for task in client.list())
+            client.submit_many(specs())
+            assert len(client.wait_many(client.list())) == 2
+
+    await asyncio.to_thread(script)
+    sent = [task.payload for request in server.requests("SubmitMany") for task in request.tasks]
+    assert sent == [b"[1]", b"[2]"]
+
+
+def test_an_iterator_may_be_collected_on_the_loop() -> None:
+    """Its source is closed, whichever thread drops it."""
+    thread, closed = LoopThread(), threading.Event()
+
+    async def numbers() -> AsyncIterator[int]:
+        try:
+            yield 1
+        finally:
+            closed.set()
+
+    async def drop() -> None:
+        held.clear()
+
+    source = numbers()
+    held = [thread.iterate(source)]
+    next(held[0])
+    thread.run(drop())
+    assert closed.wait(PATIENCE_S)
+    thread.close()
+
+
+async def test_a_program_exits_with_unfinished_iterators(server: ScriptedServer) -> None:
+    """Nothing waits for the loop's thread at exit, whether or not the client was closed."""
+    _play(server)
+    program = f"""
+from cronoq.blocking import Client
+one, other = Client({server.endpoint!r}), Client({server.endpoint!r})
+held = [one.list(), one.watch(), other.list(), other.watch()]
+list(map(next, held))
+other.close()
+"""
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-c", program, stderr=asyncio.subprocess.PIPE
+    )
+    try:
+        _, errors = await asyncio.wait_for(process.communicate(), PATIENCE_S)
+    finally:
+        if process.returncode is None:
+            process.kill()
+    assert b"Traceback" not in errors
+    assert process.returncode == 0

@@ -90,11 +90,16 @@ def public_methods(body: list[ast.stmt]) -> Iterator[Function]:
             yield item
 
 
+def _passed(argument: ast.arg) -> str:
+    is_lazy = argument.annotation and ast.unparse(argument.annotation).startswith("Iterable[")
+    return f"read_here({argument.arg})" if is_lazy else argument.arg
+
+
 def call_of(function: Function) -> str:
     """The arguments of a call that passes all parameters on."""
     spec = function.args
-    parts = [argument.arg for argument in spec.args[1:]]
-    parts += [f"{argument.arg}={argument.arg}" for argument in spec.kwonlyargs]
+    parts = [_passed(argument) for argument in spec.args[1:]]
+    parts += [f"{argument.arg}={_passed(argument)}" for argument in spec.kwonlyargs]
     if spec.kwarg is not None:
         parts.append(f"**{spec.kwarg.arg}")
     return ", ".join(parts)
@@ -108,7 +113,9 @@ def blocking_method(function: Function, inner: str) -> str:
     """The text of one blocking method around `inner`, the attribute with the async one."""
     returns = ast.unparse(function.returns) if function.returns is not None else "None"
     call = f"self.{inner}.{function.name}({call_of(function)})"
-    if isinstance(function, ast.AsyncFunctionDef):
+    if function.name == "submit_many":
+        call = f"self._thread.feed(lambda fed: {call.replace('read_here(tasks)', 'fed')}, tasks)"
+    elif isinstance(function, ast.AsyncFunctionDef):
         call = f"self._thread.run({call})"
     if returns.startswith("AsyncIterator["):
         call, returns = f"self._thread.iterate({call})", returns.removeprefix("Async")
@@ -143,7 +150,7 @@ def imports_for(tree: ast.Module, text: str) -> str:
         "from collections.abc import Iterator",
         "from typing import TypeVar",
         "from . import client as _client",
-        "from .client._loop_thread import LoopThread",
+        "from .client._loop_thread import LoopThread, read_here",
         "from datetime import datetime",
     ]
     for item in tree.body:

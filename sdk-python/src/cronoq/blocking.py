@@ -14,7 +14,7 @@ from typing import Any, Self, TypeVar, Unpack, overload
 
 from . import client as _client
 from ._codec.payload import Codec
-from .client._loop_thread import LoopThread
+from .client._loop_thread import LoopThread, read_here
 from .errors import CronoqError
 from .feeds._reader import Chunk, LogLine
 from .figures import Backlog, ErrorReport, FiguresReport
@@ -204,7 +204,9 @@ class Client:
         """
         return [
             h if isinstance(h, CronoqError) else self._wrap(h)
-            for h in self._thread.run(self._client.submit_many(tasks, call_deadline=call_deadline))
+            for h in self._thread.feed(
+                lambda fed: self._client.submit_many(fed, call_deadline=call_deadline), tasks
+            )
         ]
 
     def submit_batch(
@@ -243,7 +245,7 @@ class Client:
             WaitTimeoutError: Some had not ended by then.
             TaskUnknownError: One of them does not exist.
         """
-        return self._thread.run(self._client.wait_many(targets, timeout=timeout))
+        return self._thread.run(self._client.wait_many(read_here(targets), timeout=timeout))
 
     @overload
     def result(self, target: Target, *, timeout: Seconds | None = None) -> Any: ...
@@ -995,7 +997,7 @@ class Client:
             InvalidRequestError: A declaration is past a limit, or names an unknown resource.
         """
         return self._thread.run(
-            self._client.declare_kinds(pool, kinds, call_deadline=call_deadline)
+            self._client.declare_kinds(pool, read_here(kinds), call_deadline=call_deadline)
         )
 
     def declare_capacity(
@@ -1022,8 +1024,8 @@ class Client:
         """
         return self._thread.run(
             self._client.declare_capacity(
-                pools=pools,
-                resources=resources,
+                pools=read_here(pools),
+                resources=read_here(resources),
                 remove_pools=remove_pools,
                 remove_resources=remove_resources,
                 keep_existing=keep_existing,

@@ -7,15 +7,21 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import contextlib
 import os
+import queue
+import sys
 import threading
-from collections.abc import AsyncIterator, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
 from typing import Any, TypeVar
 
 from cronoq.errors import ClosedError
 from cronoq.transport._gevent import run_loop
 
 T = TypeVar("T")
+
+_END = object()
+_ABANDONED = object()
 
 
 class LoopThread:
@@ -26,12 +32,24 @@ class LoopThread:
         self._pid = 0
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
+        self._feeders: set[threading.Thread] = set()
 
     def _begin(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
+        if sys.is_finalizing():  # Daemon threads no longer run.
+            work.close()
+            raise ClosedError("the client is closed, since the interpreter is shutting down")
+        caller = threading.current_thread()
+        if (caller is self._thread or caller in self._feeders) and self._pid == os.getpid():
+            work.close()
+            raise RuntimeError(
+                "a blocking call on its own event loop never ends; "
+                "if a generator for submit_many makes it, pass a list instead"
+            )
         if self._pid != os.getpid():
             # Forked: the parent's loop has no thread here, and its lock may be held for ever.
             self._lock = threading.Lock()
             self._loop = None
+            self._feeders = set()
             self._pid = os.getpid()
         with self._lock:
             if self._loop is None:
@@ -50,17 +68,45 @@ class LoopThread:
             ClosedError: The loop was ended meanwhile.
             RuntimeError: Called from the loop itself, which would wait for ever.
         """
-        if threading.current_thread() is self._thread and self._pid == os.getpid():
-            work.close()
-            raise RuntimeError("a blocking call on its own event loop never ends")
-        future = self._begin(work)
+        return _result(self._begin(work))
+
+    def feed(
+        self, call: Callable[[Iterable[Any]], Coroutine[Any, Any, T]], items: Iterable[Any]
+    ) -> T:
+        """Runs `call(items)`, but reads each item on this thread, when the call asks for it.
+
+        A generator may use a database cursor or thread-local state. Reading ahead would hold the
+        whole list in memory, and corrupt payloads that the generator reuses.
+        """
+        if isinstance(items, list | tuple):
+            return self.run(call(items))
+        unread, caller = iter(items), threading.current_thread()
+        wanted: queue.SimpleQueue[bool] = queue.SimpleQueue()
+        answers: queue.SimpleQueue[Any] = queue.SimpleQueue()
+
+        def take() -> Any:
+            wanted.put(True)
+            item = answers.get()
+            if item is _ABANDONED:
+                raise asyncio.CancelledError
+            return item
+
+        future = None
         try:
-            return future.result()
-        except concurrent.futures.CancelledError as error:
-            raise ClosedError("the client is closed") from error
+            future = self._begin(call(iter(take, _END)))
+            future.add_done_callback(lambda _: wanted.put(False))
+            try:
+                self._feeders.add(caller)
+                while wanted.get():
+                    answers.put(next(unread, _END))
+            finally:
+                self._feeders.discard(caller)
         except BaseException:
-            future.cancel()
+            answers.put(_ABANDONED)
+            if future is not None:
+                future.cancel()
             raise
+        return _result(future)
 
     def iterate(self, items: AsyncIterator[T]) -> Iterator[T]:
         """Iterates over an async iterator; leaving early closes it."""
@@ -68,9 +114,13 @@ class LoopThread:
             while (item := self.run(_next(items))) is not None:
                 yield item[0]
         finally:
-            close = getattr(items, "aclose", None)
-            if close is not None:
-                self.run(close())
+            # The collector gets here on any thread, and at exit, so this must not lock or wait.
+            loop, close = self._loop, getattr(items, "aclose", None)
+            if loop is not None and close is not None:
+                with contextlib.suppress(RuntimeError):  # The loop has just been closed.
+                    loop.call_soon_threadsafe(
+                        lambda: asyncio.run_coroutine_threadsafe(_close(close), loop)
+                    )
 
     def close(self) -> None:
         """Ends the loop and its thread, and with them the calls that other threads wait for."""
@@ -85,6 +135,26 @@ class LoopThread:
         loop.call_soon_threadsafe(loop.stop)
         thread.join()
         loop.close()
+
+
+def read_here(items: Iterable[T]) -> Iterable[T]:
+    """Reads a lazy argument on the calling thread; a single value stays as it is."""
+    is_single = isinstance(items, str | bytes) or not isinstance(items, Iterable)
+    return items if is_single else list(items)
+
+
+def _result(future: concurrent.futures.Future[T]) -> T:
+    try:
+        return future.result()
+    except concurrent.futures.CancelledError as error:
+        raise ClosedError("the client is closed") from error
+    except BaseException:
+        future.cancel()
+        raise
+
+
+async def _close(close: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    await close()
 
 
 async def _cancel_others() -> None:
