@@ -4,6 +4,7 @@
 
 import asyncio
 import contextlib
+import contextvars
 import ctypes
 import logging
 import multiprocessing
@@ -29,6 +30,8 @@ if is_child() and Path("break-import").exists():
 
 seen: list[str] = []
 leaked: list[bytes] = []
+tenant = contextvars.ContextVar[str]("tenant")
+tenant.set("from the import")
 
 
 @contextlib.contextmanager
@@ -58,6 +61,11 @@ def pid() -> int:
     assert "started" in seen
     assert seen[-1] == "pid"
     return os.getpid()
+
+
+@task
+def swap_tenant() -> str:
+    return tenant.set("from a task").old_value
 
 
 @task
