@@ -41,6 +41,7 @@ from cronoq_server.embedded.errors import InvalidArgument, TaskFailed, refusals,
 from cronoq_server.embedded.executor import STOP_GRACE_S, Executor
 from cronoq_server.embedded.forwarding import Forwarder, needing, socket_path
 from cronoq_server.embedded.handlers import Handlers
+from cronoq_server.embedded.loops import on_own_loop, stream_on_own_loop
 from cronoq_server.embedded.settings import (
     MemoryStore,
     Pool,
@@ -217,6 +218,7 @@ class Scheduler:
         """Whether this process leads, and its store answers."""
         return self._replica.ready
 
+    @on_own_loop
     async def leading_again(self) -> None:
         """Returns when `is_leading` is true.
 
@@ -301,6 +303,7 @@ class Scheduler:
 
     # --- tasks -----------------------------------------------------------------------------------
 
+    @on_own_loop
     async def submit(self, payload: object = None, **options: Unpack[TaskOptions]) -> int:
         """Submits a task and returns its id once it is durable.
 
@@ -316,6 +319,7 @@ class Scheduler:
         with refusals():
             return (await self._submit([(payload, options)], SubmitMode.ONE))[0]
 
+    @on_own_loop
     async def submit_batch(self, tasks: Sequence[tuple[object, TaskOptions]]) -> list[int]:
         """Submits tasks, all or none, and returns their ids in order.
 
@@ -336,6 +340,7 @@ class Scheduler:
         ids: list[int] = await needing(self._calls, "submit", need)(specs, mode)
         return ids
 
+    @on_own_loop
     async def get(self, target: TaskRef) -> TaskView:
         """Shows a task by id or key.
 
@@ -345,6 +350,7 @@ class Scheduler:
         with refusals():
             return with_status(await self._calls.get(reference_of(target)))
 
+    @on_own_loop
     async def wait(self, target: TaskRef, timeout: cronoq.Seconds | None = None) -> Result:
         """Waits until a task has ended, for at most `timeout` seconds.
 
@@ -424,6 +430,7 @@ class Scheduler:
             raise OutputUnavailableError(f"the output of task {result.task_id} is no longer kept")
         return self._codec.decode(result.output, result.content_type, as_type)
 
+    @on_own_loop
     async def cancel(self, target: TaskRef, *, force: bool = False) -> bool:
         """Cancels a task and its running handler; `force` skips its compensations.
 
@@ -434,6 +441,7 @@ class Scheduler:
             call = self._calls.force_cancel if force else self._calls.cancel
             return await call(reference_of(target))
 
+    @on_own_loop
     async def signal(
         self,
         target: TaskRef,
@@ -458,11 +466,13 @@ class Scheduler:
             is_new = await self._calls.signal(reference_of(target), request.SerializeToString())
         return is_new or not id
 
+    @on_own_loop
     async def retry(self, target: TaskRef) -> bool:
         """Requeues a finished task with a fresh attempt budget; false if it had succeeded."""
         with refusals():
             return await self._calls.retry(reference_of(target))
 
+    @on_own_loop
     async def redrive(
         self,
         target: TaskRef,
@@ -490,6 +500,7 @@ class Scheduler:
             response = await self._calls.redrive(reference_of(target), request.SerializeToString())
         return read_redrive(cast(Any, tasks_pb2.RedriveResponse.FromString(response)))
 
+    @on_own_loop
     async def reschedule(
         self,
         target: TaskRef,
@@ -514,11 +525,13 @@ class Scheduler:
             answer = await self._calls.reschedule(reference_of(target), request.SerializeToString())
         return read_reschedule(cast(Any, tasks_pb2.RescheduleResponse.FromString(answer)))
 
+    @on_own_loop
     async def delete(self, target: TaskRef) -> bool:
         """Deletes a finished task."""
         with refusals():
             return await self._calls.delete(reference_of(target))
 
+    @on_own_loop
     async def held_sequences(self) -> list[HeldSequence]:
         """Returns the sequences that a failed task holds."""
         held: list[HeldSequence] = []
@@ -527,6 +540,7 @@ class Scheduler:
                 held += map(held_sequence_of, page)
         return held
 
+    @on_own_loop
     async def release_sequence(self, name: str, *, pool: str = "", tenant: str = "") -> bool:
         """Lets a held sequence continue without the task that failed; false if it was not held."""
         try:
@@ -536,6 +550,7 @@ class Scheduler:
         with refusals():
             return await self._calls.release_sequence(request.SerializeToString())
 
+    @stream_on_own_loop
     async def list(
         self, wanted: TaskFilter | cronoq.TaskFilter | None = None, *, starter: int = 0
     ) -> AsyncGenerator[TaskView, None]:
@@ -550,6 +565,7 @@ class Scheduler:
             if not after:
                 return
 
+    @stream_on_own_loop
     async def watch(
         self,
         wanted: WatchFilter = WatchFilter(),  # noqa: B008 - it is frozen
@@ -569,6 +585,7 @@ class Scheduler:
 
     # --- schedules -------------------------------------------------------------------------------
 
+    @on_own_loop
     async def put_schedule(
         self,
         name: str,
@@ -599,6 +616,7 @@ class Scheduler:
         with refusals():
             await put(request.SerializeToString())
 
+    @on_own_loop
     async def remove_schedule(self, name: str) -> bool:
         """Removes a schedule; false if there is none. What it created stays."""
         with refusals():

@@ -1,0 +1,55 @@
+"""Moves calls from other threads to the scheduler's event loop, the only one that may touch it."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
+from typing import Any, Protocol, TypeVar, cast
+
+Call = TypeVar("Call", bound=Callable[..., Coroutine[Any, Any, Any]])
+Stream = TypeVar("Stream", bound=Callable[..., AsyncGenerator[Any, None]])
+
+
+class _Owner(Protocol):
+    _running: asyncio.Task[Any] | None
+
+
+def _moved(owner: _Owner, work: Coroutine[Any, Any, Any]) -> Awaitable[Any]:
+    running = owner._running
+    if running is None or running.done() or running.get_loop() is asyncio.get_running_loop():
+        return work
+    return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, running.get_loop()))
+
+
+def on_own_loop(method: Call) -> Call:
+    """Lets any event loop await a method of the scheduler."""
+
+    @functools.wraps(method)
+    async def call(self: _Owner, *args: Any, **kwargs: Any) -> Any:
+        return await _moved(self, method(self, *args, **kwargs))
+
+    return cast(Call, call)
+
+
+def stream_on_own_loop(method: Stream) -> Stream:
+    """Lets any event loop iterate over a method of the scheduler, which must not yield None."""
+
+    @functools.wraps(method)
+    async def stream(self: _Owner, *args: Any, **kwargs: Any) -> AsyncGenerator[Any, None]:
+        items = method(self, *args, **kwargs)
+
+        async def take() -> Any:
+            return await anext(items, None)
+
+        async def close() -> None:
+            if not cast(Any, items).ag_running:  # else a cancelled `take` is ending it
+                await items.aclose()
+
+        try:
+            while (item := await _moved(self, take())) is not None:
+                yield item
+        finally:
+            await _moved(self, close())
+
+    return cast(Stream, stream)
