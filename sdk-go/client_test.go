@@ -587,3 +587,12 @@ func TestClient_WaitsOutAnOutboxAndNoticesAnIgnoredSearch(t *testing.T) {
 		t.Fatal(last)
 	}
 }
+
+// TestWithToken_ReplacesTheCredentialOfTheContext: a gateway's context carries its caller's header.
+func TestWithToken_ReplacesTheCredentialOfTheContext(t *testing.T) {
+	ctx := metadata.AppendToOutgoingContext(t.Context(), "Authorization", "Bearer other", "route", "a")
+	sent, _ := metadata.FromOutgoingContext(withToken(ctx, "own"))
+	if !slices.Equal(sent.Get("authorization"), []string{"Bearer own"}) || len(sent.Get("route")) != 1 {
+		t.Errorf("sent %v", sent)
+	}
+}

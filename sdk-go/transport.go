@@ -60,6 +60,10 @@ func withToken(ctx context.Context, token string) context.Context {
 	if token == "" {
 		return ctx
 	}
+	if inherited, isSet := metadata.FromOutgoingContext(ctx); isSet {
+		inherited.Delete("authorization") // The server would take it in place of the token.
+		ctx = metadata.NewOutgoingContext(ctx, inherited)
+	}
 	return metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+token)
 }
 
