@@ -150,7 +150,7 @@ func Tracing(tracer trace.Tracer) cronoq.Interceptor {
 	return func(
 		ctx context.Context, attempt *cronoq.Attempt, next func(context.Context) error,
 	) (err error) {
-		submitted := propagator.Extract(ctx, propagation.MapCarrier(attempt.TraceContext()))
+		submitted := propagator.Extract(context.Background(), propagation.MapCarrier(attempt.TraceContext()))
 		options := []trace.SpanStartOption{
 			trace.WithNewRoot(), trace.WithSpanKind(trace.SpanKindConsumer),
 			trace.WithAttributes(

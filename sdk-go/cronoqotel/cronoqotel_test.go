@@ -150,3 +150,17 @@ func TestTracing_StepsThatRunAreSpansAndSuspensionIsNoError(t *testing.T) {
 		t.Fatal(spans)
 	}
 }
+
+// TestTracing_LinksNothingWithoutASubmitter: the span of an outer interceptor did not submit the task.
+func TestTracing_LinksNothingWithoutASubmitter(t *testing.T) {
+	recorder := tracetest.NewSpanRecorder()
+	tracer := sdktrace.NewTracerProvider(sdktrace.WithSpanProcessor(recorder)).Tracer("test")
+	fake := cronoq.FakeAttempt{Interceptors: []cronoq.Interceptor{Tracing(tracer), Tracing(tracer)}}
+	handle := func(context.Context, struct{}) (any, error) { return nil, nil }
+	if _, err := cronoq.TryHandler(t.Context(), handle, nil, fake); err != nil {
+		t.Fatal(err)
+	}
+	if links := recorder.Ended()[0].Links(); len(links) != 0 {
+		t.Errorf("links are %v", links)
+	}
+}

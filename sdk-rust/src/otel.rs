@@ -117,7 +117,9 @@ fn context_of<S: AsRef<str>>(fields: impl IntoIterator<Item = (S, S)>) -> Contex
         .into_iter()
         .map(|(name, value)| (name.as_ref().to_owned(), value.as_ref().to_owned()))
         .collect();
-    global::get_text_map_propagator(|propagator| propagator.extract(&carrier))
+    global::get_text_map_propagator(|propagator| {
+        propagator.extract_with_context(&Context::new(), &carrier)
+    })
 }
 
 /// Makes a span of each attempt; see [`tracing()`].

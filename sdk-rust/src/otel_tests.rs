@@ -70,6 +70,8 @@ fn submissions_are_spans() {
     let failed = submitted("submit", &[], Some(&crate::Error::of(ErrorReason::QueueFull, "full")));
     assert_eq!(attribute(&failed, "error.type"), "queue_full");
     assert!(matches!(failed.status, Status::Error { .. }));
+    let _current = context_of([("traceparent", TRACE_PARENT)]).attach();
+    assert!(!context_of::<&str>([]).has_active_span(), "the current span is not a task's");
 }
 
 /// An attempt is a trace of its own, linked to its submitter's; it records a failure. A submission is
