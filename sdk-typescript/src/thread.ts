@@ -111,11 +111,15 @@ class ThreadPool {
 
   async run(attempt: Attempt): Promise<EncodedOutput> {
     this.#logger = insideOf(attempt).host.logger;
-    const thread = await this.#take();
+    const thread = await this.#take(attempt.signal);
     thread.ref();
     let isAlive = true;
     try {
-      return outputOrThrow(await runIn(thread, attempt, this.#options.terminateAfterMs), attempt);
+      const end = await runIn(thread, attempt, this.#options.terminateAfterMs, () => {
+        this.#ended.add(thread); // Its outcome may still arrive before its exit.
+        void thread.terminate();
+      });
+      return outputOrThrow(end, attempt);
     } catch (error) {
       isAlive = !(error instanceof ThreadEndedError);
       throw error;
@@ -124,7 +128,7 @@ class ThreadPool {
     }
   }
 
-  #take(): Thread | Promise<Thread> {
+  #take(signal: AbortSignal): Thread | Promise<Thread> {
     const idle = this.#idle.pop();
     if (idle !== undefined) {
       return idle;
@@ -133,7 +137,16 @@ class ThreadPool {
       return this.#make();
     }
     return new Promise((resolve, reject) => {
-      this.#waiting.push({ resolve, reject });
+      signal.throwIfAborted();
+      const waiting: Waiting = { resolve, reject };
+      this.#waiting.push(waiting);
+      signal.addEventListener("abort", () => {
+        const place = this.#waiting.indexOf(waiting);
+        if (place >= 0) {
+          this.#waiting.splice(place, 1);
+          waiting.reject(signal.reason);
+        }
+      });
     });
   }
 
@@ -227,6 +240,7 @@ function runIn(
   thread: Thread,
   attempt: Attempt,
   terminateAfterMs: number | undefined,
+  terminate: () => void,
 ): Promise<ThreadEnd> {
   const { host, run } = insideOf(attempt);
   const flag = new SharedArrayBuffer(4);
@@ -256,7 +270,7 @@ function runIn(
         thread.unref(); // A handler that ignores the stop must not keep the process alive.
       }
       if (terminateAfterMs !== undefined) {
-        termination = setTimeout(() => void thread.terminate(), clamped(terminateAfterMs));
+        termination = setTimeout(terminate, clamped(terminateAfterMs));
       }
     };
     // Bound, so that the spans of steps become children of this attempt's.

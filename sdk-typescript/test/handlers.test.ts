@@ -321,6 +321,43 @@ describe("threads", () => {
     );
   });
 
+  it("are not waited for by an attempt that was stopped", async () => {
+    const crunch = threadHandler(file, { threads: 1 });
+    const [first, second] = [new AbortController(), new AbortController()];
+    const onProgress = (): void => {
+      second.abort();
+    };
+    const busy = runHandler(crunch, { act: "spin" }, { signal: first.signal, onProgress });
+    const stopped = runHandler(crunch, { act: "room" }, { signal: second.signal });
+    const next = runHandler(crunch, { act: "room" });
+    try {
+      assert.equal((await soon(stopped)).failure, "aborted by the server");
+    } finally {
+      first.abort();
+    }
+    await soon(busy);
+    assert.equal((await soon(next)).value(), 0);
+  });
+
+  it("are not reused when a handler ends while they are terminated", async (t) => {
+    t.mock.timers.enable({ apis: ["setTimeout"] });
+    process.once("worker", (thread) => {
+      thread.prependListener("message", ({ type }: { type: string }) => {
+        t.mock.timers.tick(type === "ended" ? 10 : 0);
+      });
+    });
+    const crunch = threadHandler(file, { threads: 1, terminateAfterMs: 10 });
+    const ending = new AbortController();
+    const onProgress = (): void => {
+      ending.abort();
+    };
+    const [stopped, next] = await Promise.all([
+      runHandler(crunch, { act: "spin" }, { signal: ending.signal, onProgress }),
+      runHandler(crunch, { act: "room" }),
+    ]);
+    assert.deepEqual([stopped.value(), next.failure], ["seen", undefined]);
+  });
+
   it("that cannot be made fail their attempts, each of them", async () => {
     const unknown = threadHandler("no-path.js", { threads: 1 });
     for (const payload of [1, 2]) {
