@@ -498,3 +498,15 @@ def test_missing_go_is_named(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) ->
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(helm.HelmMissing, match="install Go"):
         helm.build(tmp_path)
+
+
+def test_long_and_numeric_names_stay_valid() -> None:
+    """A Service's name has at most 63 characters, and names and labels are strings."""
+    shards = f'--set-json=shards=[{{"name": "{"s" * 20}", "number": 1, "pools": ["default"]}}]'
+    values = [*BASE, shards, f"--set=insecurePeerHttp=true,fullnameOverride={'n' * 40}"]
+    done = helm.run(["template", "12", str(CHART), "--namespace=34", FOR, *values])
+    documents = [document for document in yaml.safe_load_all(done.stdout) if document]
+    assert {len(one["metadata"]["name"]) for one in of_kind("Service", documents)} == {61, 63}
+    for document in documents:
+        assert document["metadata"]["namespace"] == "34"
+        assert document["metadata"]["labels"]["app.kubernetes.io/instance"] == "12"

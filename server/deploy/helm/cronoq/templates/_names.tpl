@@ -22,7 +22,7 @@
 
 {{- define "cronoq.selector" -}}
 app.kubernetes.io/name: {{ include "cronoq.name" .root }}
-app.kubernetes.io/instance: {{ .root.Release.Name }}
+app.kubernetes.io/instance: {{ .root.Release.Name | quote }}
 app.kubernetes.io/component: server
 {{- if .shard }}
 cronoq/shard: {{ .shard | quote }}

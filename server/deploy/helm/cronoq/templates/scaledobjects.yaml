@@ -9,7 +9,7 @@ apiVersion: keda.sh/v1alpha1
 kind: ScaledObject
 metadata:
   name: {{ .name }}
-  namespace: {{ $.Release.Namespace }}
+  namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "cronoq.labels" (dict "root" $ "shard" "") | nindent 4 }}
 spec:

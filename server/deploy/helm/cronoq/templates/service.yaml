@@ -6,7 +6,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ include "cronoq.memberName" $member }}
-  namespace: {{ $.Release.Namespace }}
+  namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "cronoq.labels" $member | nindent 4 }}
   {{- with $.Values.service.annotations }}
@@ -25,8 +25,8 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ include "cronoq.memberName" $member }}-metrics
-  namespace: {{ $.Release.Namespace }}
+  name: {{ include "cronoq.memberName" $member | printf "%s-metrics" | trunc 63 }}
+  namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "cronoq.labels" $member | nindent 4 }}
     cronoq/metrics: "true"

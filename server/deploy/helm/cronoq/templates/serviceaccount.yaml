@@ -3,7 +3,7 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: {{ include "cronoq.serviceAccountName" . }}
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ .Release.Namespace | quote }}
   labels:
     {{- include "cronoq.labels" (dict "root" . "shard" "") | nindent 4 }}
   {{- with .Values.serviceAccount.annotations }}
