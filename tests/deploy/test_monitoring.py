@@ -160,6 +160,15 @@ def test_alerts_keep_installations_apart() -> None:
             assert group.startswith("namespace, release, shard"), rule["alert"]
 
 
+def test_alerts_cover_paused_pools_vanished_targets_and_rare_schedules() -> None:
+    """A vanished target has no `up`, and a single event must outlast the rule's `for`."""
+    rules = {rule["alert"]: rule for rule in RULES}
+    assert "cronoq_pool_paused" in rules["CronoqNoWorkers"]["expr"].partition("unless")[2]
+    assert "max_over_time(up" in rules["CronoqShardUnavailable"]["expr"]
+    late = rules["CronoqSchedulesLate"]
+    assert int(METRIC.findall(late["expr"])[0][2].strip("[m]")) > int(late["for"].strip("m"))
+
+
 def test_every_alert_is_in_the_guide_and_no_other() -> None:
     """An alert nobody can look up helps nobody at night."""
     rows = re.findall(r"^\| `(Cronoq\w+)` \|", GUIDE.read_text("utf-8"), re.MULTILINE)

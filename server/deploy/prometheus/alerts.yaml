@@ -60,7 +60,10 @@ groups:
           summary: Of 100 commits one takes {{ $value | humanizeDuration }} or longer
 
       - alert: CronoqShardUnavailable
-        expr: max by (namespace, release, shard) (up{job="cronoq"}) == 0
+        # Service discovery drops the targets of pods that are gone, and their `up` with them.
+        expr: >-
+          max by (namespace, release, shard) (max_over_time(up{job="cronoq"}[1h]))
+          unless max by (namespace, release, shard) (up{job="cronoq"}) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -102,6 +105,7 @@ groups:
         expr: >-
           max by (namespace, release, shard, pool) (cronoq_oldest_ready_seconds) > 60
           and on (namespace, release, shard, pool) sum by (namespace, release, shard, pool) (cronoq_workers) == 0
+          unless on (namespace, release, shard, pool) max by (namespace, release, shard, pool) (cronoq_pool_paused) == 1
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -126,7 +130,7 @@ groups:
       - alert: CronoqSchedulesLate
         expr: >-
           histogram_quantile(0.95, sum by (namespace, release, shard, pool, le)
-          (rate(cronoq_schedule_lag_seconds_bucket[10m]))) > 5
+          (rate(cronoq_schedule_lag_seconds_bucket[20m]))) > 5
         for: 10m
         labels: {severity: warning}
         annotations:
