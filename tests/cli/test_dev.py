@@ -100,3 +100,40 @@ def test_virtual_environments_are_not_watched(tmp_path: Path) -> None:
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).touch()
     assert set(stamps(tmp_path)) == {tmp_path / "shop.py", tmp_path / "lib/mail.py"}
+
+
+def test_the_worker_gets_the_credentials_of_the_command(tmp_path: Path) -> None:
+    """The token and the TLS files apply as they do for `cronoq worker`."""
+    show = "app.run_forever = lambda: print(app._token, app._tls.ca)"
+    (tmp_path / "hello.py").write_text(MODULE + show)
+    flags = [f"--endpoint=https://127.0.0.1:{free_port()}", "--token=secret", "--tls-ca=ca.pem"]
+    arguments = [*flags, "dev", "hello:app", "--no-server", "--no-reload"]
+    said = subprocess.check_output([sys.executable, "-m", "cronoq.cli", *arguments], cwd=tmp_path)
+    assert said == b"secret ca.pem\n"
+
+
+@pytest.mark.parametrize("arguments", ["dev --no-server --no-reload", "worker --reload"])
+def test_the_worker_is_no_background_job_of_the_terminal(tmp_path: Path, arguments: str) -> None:
+    """The terminal would suspend it at `breakpoint()`."""
+    (tmp_path / "hello.py").write_text("import os\nprint(os.getsid(0), flush=True)\nos._exit(0)")
+    command = [sys.executable, "-m", "cronoq.cli", *arguments.split(), "hello:app"]
+    assert int(subprocess.check_output(command, cwd=tmp_path)) != os.getsid(0)
+
+
+DRAINING = """
+import os, signal
+
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+os.kill(os.getppid(), signal.SIGTERM)
+signal.sigwait([signal.SIGTERM])
+os.execvp("echo", ["echo", "drained"])
+"""
+
+
+def test_reload_waits_for_the_drain_timeout(tmp_path: Path) -> None:
+    """The supervisor's own time limit, here zero, does not cut the drain short."""
+    (tmp_path / "hello.py").write_text(DRAINING)
+    program = "from cronoq.cli import dev, main; dev.STOP_S = 0; main()"
+    arguments = ["worker", "hello:app", "--reload", "--drain-timeout=1h"]
+    said = subprocess.check_output([sys.executable, "-c", program, *arguments], cwd=tmp_path)
+    assert said == b"drained\n"

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
+import json
 import os
 import shutil
 import signal
@@ -19,14 +21,31 @@ from .root import INTERRUPTED, WRONG, app, session
 
 LOOK_EVERY_S = 0.5
 STOP_S = 10.0
+_FLAGS = {
+    "endpoint": "endpoint",
+    "token": "token",
+    "tls_ca": "ca",
+    "tls_cert": "cert",
+    "tls_key": "key",
+}
 
 RUN = """
-import importlib, logging, sys
+import importlib, json, logging, os, sys
+target, flags = json.loads(os.environ.pop("CRONOQ_DEV_ACCESS"))
 sys.path.insert(0, "")
 logging.basicConfig(level=logging.INFO, format="%(levelname)s %(message)s")
 name, _, attribute = sys.argv[1].partition(":")
-getattr(importlib.import_module(name), attribute or "worker").run_forever()
+found = getattr(importlib.import_module(name), attribute or "worker")
+from cronoq.cli import connection, sources
+sources.fill_in_access(found, connection.Target(**target), flags, keep_endpoint=True)
+found.run_forever()
 """
+
+
+def connection_flags(context: typer.Context) -> dict[str, str]:
+    """What the command line alone says, by the fields of `Target`."""
+    given = context.find_root().params
+    return {field: given[flag] for flag, field in _FLAGS.items() if given[flag]}
 
 
 def stamps(folder: Path) -> dict[Path, int]:
@@ -61,12 +80,16 @@ class Children:
     def _count(self, *_: object) -> None:
         self.signals += 1
 
-    def stop(self, process: subprocess.Popen[bytes] | None) -> None:
-        """Stops a process gracefully; kills its group after `STOP_S` or a second signal."""
+    def start_worker(self, command: list[str], env: dict[str, str]) -> subprocess.Popen[bytes]:
+        """Starts it in a new session: a background group would be suspended at `breakpoint()`."""
+        return subprocess.Popen(command, env={**os.environ, **env}, start_new_session=True)
+
+    def stop(self, process: subprocess.Popen[bytes] | None, drain_s: float = 0.0) -> None:
+        """Stops a process; kills its group `STOP_S` after the drain, or at a second signal."""
         if process is None:
             return
         process.terminate()
-        deadline = time.monotonic() + STOP_S
+        deadline = time.monotonic() + drain_s + STOP_S
         while process.poll() is None and self.signals < 2 and time.monotonic() < deadline:
             time.sleep(0.02)
         if process.poll() is None:
@@ -95,6 +118,11 @@ def dev(
     children = Children()
     seen = stamps(Path.cwd())
     endpoint = here.target.endpoint
+    flags = connection_flags(context)
+    flags.pop("endpoint", None)  # The module may set another.
+    # A profile's credentials are not for a server that is started here.
+    target = {"endpoint": endpoint, **flags} if server else dataclasses.asdict(here.target)
+    env = {"CRONOQ_ENDPOINT": endpoint, "CRONOQ_DEV_ACCESS": json.dumps([target, flags])}
     serving: subprocess.Popen[bytes] | None = None
     working: subprocess.Popen[bytes] | None = None
     if server:
@@ -112,11 +140,7 @@ def dev(
     try:
         while not children.signals:
             if working is None:
-                working = subprocess.Popen(
-                    [sys.executable, "-c", RUN, worker],
-                    env={**os.environ, "CRONOQ_ENDPOINT": endpoint},
-                    process_group=0,
-                )
+                working = children.start_worker([sys.executable, "-c", RUN, worker], env)
             time.sleep(LOOK_EVERY_S)
             if serving is not None and serving.poll() is not None:
                 raise typer.Exit(serving.returncode or 1)

@@ -85,23 +85,30 @@ def load_source(name: str, target: Target, flags: dict[str, str], log_level: str
         if is_name_wrong:
             raise Misconfigured(f"cannot import {name}: {error}") from error
         raise
-    if isinstance(found, App):
-        _, token, tls = _access(found.endpoint, target, flags)
-        found._token, found._tls = found._token or token, found._tls or tls
-    elif isinstance(found, Worker):
-        own = found.options
-        wanted = target.endpoint if own.endpoint == ENDPOINT else own.endpoint
-        endpoint, token, tls = _access(wanted, target, flags)
-        # The worker has read CRONOQ_TOKEN itself, and the command line comes before that.
-        is_own = own.token != or_environment(None, None)[1]
-        token = (own.token or token) if is_own else (token or own.token)
-        found._set_options(endpoint=endpoint, token=token, tls=own.tls or tls)
+    fill_in_access(found, target, flags)
     try:
         source = _celery_source(found, flags, log_level) or source_of(found)
     except ValueError as error:
         raise Misconfigured(str(error)) from error
     logging.basicConfig(level=log_level, format=LOG_FORMAT)
     return source
+
+
+def fill_in_access(
+    found: object, target: Target, flags: dict[str, str], *, keep_endpoint: bool = False
+) -> None:
+    """Gives an App or a Worker the connection options that its code leaves out."""
+    if isinstance(found, App):
+        _, token, tls = _access(found.endpoint, target, flags)
+        found._token, found._tls = found._token or token, found._tls or tls
+    elif isinstance(found, Worker):
+        own = found.options
+        wanted = target.endpoint if own.endpoint == ENDPOINT and not keep_endpoint else own.endpoint
+        endpoint, token, tls = _access(wanted, target, flags)
+        # The worker has read CRONOQ_TOKEN itself, and the command line comes before that.
+        is_own = own.token != or_environment(None, None)[1]
+        token = (own.token or token) if is_own else (token or own.token)
+        found._set_options(endpoint=endpoint, token=token, tls=own.tls or tls)
 
 
 def _access(

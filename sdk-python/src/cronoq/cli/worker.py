@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import logging
 import os
-import subprocess
 import sys
 import time
 import traceback
@@ -18,7 +17,7 @@ from cronoq.errors import ChildStartError, CronoqError
 from cronoq.worker import RunOptions, StartMethod, WorkerGroup, parse_pools
 
 from .connection import Misconfigured
-from .dev import LOOK_EVERY_S, Children, stamps
+from .dev import LOOK_EVERY_S, Children, connection_flags, stamps
 from .durations import duration_option
 from .root import FAILED, app, session
 from .sources import load_source
@@ -27,13 +26,6 @@ logger = logging.getLogger("cronoq.worker")
 
 # Set for the process that `--reload` restarts.
 _RELOADED = "CRONOQ_RELOADED"
-_FLAGS = {
-    "endpoint": "endpoint",
-    "token": "token",
-    "tls_ca": "ca",
-    "tls_cert": "cert",
-    "tls_key": "key",
-}
 
 
 @app.command()
@@ -111,7 +103,7 @@ def worker(
     except ValueError as error:
         raise Misconfigured(str(error)) from error
     if reload and os.environ.pop(_RELOADED, None) is None:
-        _restart_on_changes(context)
+        _restart_on_changes(context, 0.0 if drain_timeout is None else drain_timeout + kill_grace)
         return
     group = _load(context, name, options, log_level.upper())
     for each in group.workers:
@@ -126,8 +118,7 @@ def worker(
 
 
 def _load(context: typer.Context, name: str, options: RunOptions, log_level: str) -> WorkerGroup:
-    target, given = session(context).target, context.find_root().params
-    flags = {field: given[flag] for flag, field in _FLAGS.items() if given[flag]}
+    target, flags = session(context).target, connection_flags(context)
     os.environ["CRONOQ_ENDPOINT"] = target.endpoint
     sys.path.insert(0, os.getcwd())
     load = functools.partial(load_source, name, target, flags, log_level)
@@ -146,18 +137,18 @@ def _load(context: typer.Context, name: str, options: RunOptions, log_level: str
         raise Misconfigured(str(error)) from error
 
 
-def _restart_on_changes(context: typer.Context) -> None:
+def _restart_on_changes(context: typer.Context, drain_s: float) -> None:
     """Runs this command in a subprocess, and again after each change of code."""
     children = Children()
     command = [sys.executable, "-m", "cronoq.cli", *sys.argv[1:]]
     while True:
         seen = stamps(Path.cwd())
-        process = subprocess.Popen(command, env={**os.environ, _RELOADED: "1"}, process_group=0)
+        process = children.start_worker(command, {_RELOADED: "1"})
         try:
             while stamps(Path.cwd()) == seen:
                 if children.signals or process.poll() == 0:
                     return
                 time.sleep(LOOK_EVERY_S)
         finally:
-            children.stop(process)
+            children.stop(process, drain_s)
         session(context).output.say("code has changed: restarting the worker")
