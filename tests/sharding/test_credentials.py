@@ -69,6 +69,13 @@ async def test_the_other_shard_sees_the_callers_own_token(guarded: Cluster) -> N
     assert (code, reason) == (grpc.StatusCode.UNAUTHENTICATED, "UNAUTHENTICATED")
 
 
+async def test_the_first_of_two_tokens_counts_in_every_shard(guarded: Cluster) -> None:
+    """A proxy or an interceptor may append a header of its own."""
+    request = tasks_pb2.SubmitRequest(task=spec("llm"))
+    for edge in guarded.edges.values():
+        assert (await edge.tasks.Submit(request, metadata=(*bearer("llm"), *bearer("worker")))).id
+
+
 async def test_each_of_many_is_refused_on_its_own(shards: Callable[[str], Any]) -> None:
     """A pool of another shard that is not the caller's costs no task for one that is."""
     token = "client-token-for-two-pools"

@@ -254,7 +254,7 @@ def _call_context(who: Principal, context: Context, shard: str) -> CallContext:
     """
     authorization, forwarded, omits_forgotten = None, False, False
     for key, value in context.invocation_metadata() or ():
-        if key == "authorization":
+        if key == "authorization" and authorization is None:  # the one that was authenticated
             authorization = value if isinstance(value, str) else value.decode("latin-1")
         elif key == FORWARDED_KEY:
             forwarded = True
