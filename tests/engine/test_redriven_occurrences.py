@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cronoq_server.engine.events import TriggerSchedule
+from cronoq_server.engine.events import BackfillSchedule, TriggerSchedule
 from cronoq_server.engine.model import SECOND, Overlap, Status
 from tests.engine.harness import World
 from tests.engine.test_redrive import redrive
@@ -124,3 +124,23 @@ def test_a_compensation_with_those_tags_does_not_wait_for_its_own_tree() -> None
     world.end(part)
     undo = world.compensation()
     assert world.status(undo) == Status.RUNNING
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_backfill_without_a_predecessor_waits_for_cancelled_work(is_deleted: bool) -> None:
+    """EN-231: under `skip` only a trigger passes it, also after a put or a deletion."""
+    world = Trees()
+    put(world)
+    world.cancel(old := trigger(world))
+    if is_deleted:
+        world.delete(old)
+    else:
+        put(world)
+    world.ask(BackfillSchedule(world.call(), "s", 59 * SECOND, 61 * SECOND))
+    backfilled = "s@1970-01-01T00:01:00Z"
+    assert world.status(backfilled) == Status.BLOCKED
+    manual = trigger(world)
+    assert world.status(manual) == Status.RUNNING
+    world.end(manual)
+    world.end(old)
+    assert world.status(backfilled) == Status.RUNNING

@@ -15,6 +15,7 @@ This module does not know what an occurrence creates, nor what may overlap.
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from enum import IntEnum
@@ -342,6 +343,11 @@ def trigger_key(base: str, now: Instant) -> str:
     It always has nine digits of a second, so it is never the key of an occurrence.
     """
     return f"{base}@{_utc(now)}.{now % SECOND:09d}Z"
+
+
+def is_trigger_key(key: str) -> bool:
+    """Whether the key of a schedule's task is that of a manual trigger (SC-31)."""
+    return re.search(r"\.[0-9]{9}Z\Z", key) is not None
 
 
 def _utc(instant: Instant) -> str:

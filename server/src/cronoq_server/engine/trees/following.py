@@ -5,6 +5,7 @@ from __future__ import annotations
 from cronoq_server.engine.core.records import Task
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.model import Overlap
+from cronoq_server.engine.schedules.cron import is_trigger_key
 from cronoq_server.engine.schedules.redriven import needs_turn
 from cronoq_server.engine.sequences.options import name_digest
 from cronoq_server.engine.trees.table import Branch
@@ -49,5 +50,5 @@ def _avoids_overlap(state: State, task: Task) -> bool:
         return bool(task.schedule)  # it was removed, and its overlap is unknown
     if schedule.stored.spec.overlap == Overlap.ALLOW:
         return False
-    is_manual = task.spec.start_at is None and not task.spec.dependencies
+    is_manual = is_trigger_key(task.spec.key) and not task.spec.dependencies
     return not (is_manual and schedule.stored.spec.overlap == Overlap.SKIP)
