@@ -325,6 +325,28 @@ async def test_revoked_credential_ends_its_streams_and_no_others() -> None:
         kept.cancel()
 
 
+async def test_removed_token_ends_its_streams_although_its_name_stays() -> None:
+    """The successor of a leaked token has the same name and rights."""
+    old, new = (token(text, "client", "name = 'web'") for text in (WEB, OPS))
+    async with serving(old + new) as edge:
+        request = tasks_pb2.WatchRequest(bookmarks=True)
+        gone, kept = (edge.tasks.Watch(request, **as_(text)) for text in (WEB, OPS))
+        for watch in (gone, kept):
+            await watch.read()
+        edge.server.reload(config.parse(ANY_PORT + new))
+        task = task_pb2.TaskRef(id=await submit(edge, OPS))
+        await edge.tasks.Cancel(tasks_pb2.CancelRequest(task=task), **as_(OPS))
+
+        async def next_id(watch: Any) -> int:
+            while not (event := await watch.read()).id:
+                pass
+            return int(event.id)
+
+        assert await reason(next_id(gone)) == "UNAUTHENTICATED"
+        assert await next_id(kept) == task.id
+        kept.cancel()
+
+
 async def test_submits_of_one_credential_are_counted_on_their_own() -> None:
     """Who has used up a second's worth hears when to come back; others are served."""
     limit = "[limits]\nsubmits_per_second_per_token = 2\n"

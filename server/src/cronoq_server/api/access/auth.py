@@ -159,6 +159,7 @@ class Principal(msgspec.Struct, frozen=True):
         by_certificate: Whether it used a certificate: such a caller has no token to pass on.
         subtask_pools: Pools besides a task's own in which its workers may start subtasks.
         hide_contents: Whether payloads, outputs and logs are withheld from it.
+        credential_id: Tells apart credentials that share a name, as during a rotation.
     """
 
     name: str
@@ -169,6 +170,7 @@ class Principal(msgspec.Struct, frozen=True):
     by_certificate: bool = False
     subtask_pools: frozenset[str] = frozenset()
     hide_contents: bool = False
+    credential_id: str = ""
 
     def may_use(self, pool: str) -> bool:
         """Whether the credential covers a pool, existing or not."""
@@ -292,10 +294,10 @@ def _token_name(digest: bytes) -> str:
     return f"token-{hashlib.sha256(digest).hexdigest()[:12]}"
 
 
-def _principal(credential: TokenConfig | CertConfig, name: str) -> Principal:
+def _principal(credential: TokenConfig | CertConfig, credential_id: str) -> Principal:
     labels = credential.labels
     return Principal(
-        credential.name or name,
+        credential.name or credential_id,
         Role(credential.role),
         credential.pools,
         None if labels is None else {label: frozenset(values) for label, values in labels},
@@ -303,6 +305,7 @@ def _principal(credential: TokenConfig | CertConfig, name: str) -> Principal:
         by_certificate=isinstance(credential, CertConfig),
         subtask_pools=credential.subtask_pools or frozenset(),
         hide_contents=bool(credential.hide_contents),
+        credential_id=credential_id,
     )
 
 
