@@ -24,6 +24,20 @@ def bucket(rate: int, burst: int, mono: int = 0) -> tuple[Resources, Resource]:
 class TestBuckets:
     """Token buckets."""
 
+    @pytest.mark.parametrize("size", [{"rate": 0}, {"rate": 3 * NANO}, {"burst": 1}])
+    def test_forgotten_value_follows_a_resize(self, size: dict[str, int]) -> None:
+        """It has the level of a value that kept its name."""
+        resources = Resources([ResourceRules("b", None, NANO, 20, per_value=True)])
+        for name in ("b:forgotten", "b:named"):
+            resources.set_level(name, 0, 0)
+        assert resources.forget_names(["b:forgotten"])
+        resources.resize("b", 2 * NANO, **size)
+        resources.resize("b", 3 * NANO, burst=20)
+        resources.advance(5 * NANO)
+        (forgotten, _), (named, _) = resources.needs([("b:forgotten", 1), ("b:named", 1)])
+        named.refill(5 * NANO)
+        assert forgotten.available == named.available
+
     def test_starts_full_and_stops_at_its_burst(self) -> None:
         """All tokens are there at first, and never more of them."""
         _, account = bucket(NANO, 3)

@@ -117,6 +117,13 @@ class Resource:
             self.available = self.capacity
             self.remainder = 0
 
+    def resize_bucket(self, rules: ResourceRules, mono: int) -> None:
+        """Gives a bucket another rate and burst from `mono` on."""
+        self.refill(mono)
+        self.rate = rules.rate
+        self.capacity = rules.burst * NANO
+        self.available = min(self.available, self.capacity)
+
     def instant_of(self, amount: int) -> int | None:
         """Returns the monotonic instant at which a bucket holds `amount`, None for never."""
         lacking = amount - self.available
@@ -342,6 +349,9 @@ class Resources:
         for account in self._accounts.values():
             if name in (account.name, account.template) and account.name not in self._value_rules:
                 self._resize_account(account, changed, mono)
+        for kept in self._forgotten.values():
+            if kept.template == name:
+                kept.resize_bucket(changed, mono)
         return True
 
     def forget_size(self, name: str) -> None:
@@ -370,7 +380,7 @@ class Resources:
                 del self._accounts[name]
                 self.unsaved.pop(account, None)
                 rules = ResourceRules("", rate=account.rate, burst=account.capacity // NANO)
-                kept = Resource("", rules, account.refilled_at, None)
+                kept = Resource("", rules, account.refilled_at, account.template)
                 kept.available, kept.remainder = account.available, account.remainder
                 self._forgotten[account.digest] = kept
                 dropped.append(name)
@@ -381,10 +391,7 @@ class Resources:
             account.available = rules.permits - account.held
             account.capacity = rules.permits
         else:
-            account.refill(mono)
-            account.rate = rules.rate
-            account.capacity = rules.burst * NANO
-            account.available = min(account.available, account.capacity)
+            account.resize_bucket(rules, mono)
             self.unsaved[account] = True
         self.touched.append(account)
 
