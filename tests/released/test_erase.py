@@ -100,8 +100,9 @@ async def test_only_a_scrub_without_a_customer_reaches_other_customers(capsys):
         assert tokens["quota:bertram"] == 7
 
 
-async def test_an_erasure_falls_back_for_a_released_server():
+async def test_an_erasure_falls_back_for_a_released_server(monkeypatch):
     """It cannot be told the customer, whether the command asks it or another shard does."""
+    monkeypatch.setattr("cronoq_server.app.__version__", "0.5.1")
     async with (
         sharded() as shards,
         downgraded(shards, released_tree(LATEST)),
@@ -112,3 +113,19 @@ async def test_an_erasure_falls_back_for_a_released_server():
         assert (report.left, report.warning) == ([], "")
         (left,) = await routed.scrub(erased_tenants=["annabel"])
         assert left.startswith("shard gpu: ")
+
+
+async def test_an_old_shard_is_not_asked_to_erase_in_a_new_one(monkeypatch):
+    """It would name nobody, which removes other customers' history and leaves the keys."""
+    monkeypatch.setattr("cronoq_server.app.__version__", "99.0.0")
+    async with (
+        sharded() as shards,
+        downgraded(shards, released_tree(LATEST)),
+        Client(shards.endpoint("gpu")) as old,
+        Client(shards.endpoint("cpu")) as new,
+    ):
+        await new.submit("mail", tenant="annabel")
+        report = await Erasure(old, Customer("annabel", {})).erase(rewrite=False)
+        assert ["upgraded shard" in line for line in report.left] == [True]
+        report = await Erasure(new, Customer("annabel", {})).erase(rewrite=False)
+        assert report.counts["tasks"] == 1

@@ -162,6 +162,12 @@ class Erasure:
 
     async def erase(self, *, rewrite: bool) -> Report:
         """Repeats until a round changes nothing: sources of new tasks first, then the tasks."""
+        if await self._is_behind_other_shards():
+            self._left["everything"] = (
+                "this shard is too old to tell the others whom to erase; "
+                "use the endpoint of an upgraded shard"
+            )
+            return self._report()
         starters: set[int] = set()
         keys: dict[str, int] = {}
         for _ in range(ROUNDS_MAX):
@@ -190,6 +196,16 @@ class Erasure:
         await self._replace_keys(keys)  # for children that have ended since
         await self._scrub(rewrite=rewrite)
         return self._report()
+
+    async def _is_behind_other_shards(self) -> bool:
+        """Whether scrubs would reach a shard of another version without naming the customer."""
+        with suppress(UnsupportedError, PermissionDeniedError):
+            if len({one.version for one in await self._client.servers() if one.leader}) > 1:
+                try:
+                    await self._client.scrub(rewrite=False, erased_ids=[0])  # no task's id
+                except UnsupportedError:
+                    return True
+        return False
 
     def _report(self) -> Report:
         left = [f"{what}: {why}" for what, why in self._left.items()]
