@@ -26,4 +26,4 @@
 package cronoq
 
 // Version is the version of this SDK.
-const Version = "0.5.1"
+const Version = "0.6.0"

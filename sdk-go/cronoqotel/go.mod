@@ -3,7 +3,7 @@ module github.com/cronoq/cronoq/sdk-go/cronoqotel
 go 1.26.0
 
 require (
-	github.com/cronoq/cronoq/sdk-go v0.5.1
+	github.com/cronoq/cronoq/sdk-go v0.6.0
 	go.opentelemetry.io/otel v1.47.0
 	go.opentelemetry.io/otel/sdk v1.47.0
 	go.opentelemetry.io/otel/trace v1.47.0

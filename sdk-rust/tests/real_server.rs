@@ -227,7 +227,7 @@ async fn operators_see_and_change_things() {
     assert!(soon(client.pools()).await.unwrap()[0].paused);
     soon(client.resume_pool("default")).await.unwrap();
     let workers = soon(client.workers()).await.unwrap();
-    assert_eq!((workers[0].slots, workers[0].sdk.as_str()), (4, concat!("rust/", "0.5.1")));
+    assert_eq!((workers[0].slots, workers[0].sdk.as_str()), (4, concat!("rust/", "0.6.0")));
     let snapshot = soon(client.snapshot()).await.unwrap();
     assert_eq!((snapshot.totals.cancelled, snapshot.workers_connected), (5, 1));
     assert!(soon(client.resources()).await.unwrap().is_empty());

@@ -1,3 +1,3 @@
 /** The package version; a test checks it against package.json. */
 
-export const VERSION = "0.5.1";
+export const VERSION = "0.6.0";

@@ -115,9 +115,8 @@ async def test_an_erasure_falls_back_for_a_released_server(monkeypatch):
         assert left.startswith("shard gpu: ")
 
 
-async def test_an_old_shard_is_not_asked_to_erase_in_a_new_one(monkeypatch):
+async def test_an_old_shard_is_not_asked_to_erase_in_a_new_one():
     """It would name nobody, which removes other customers' history and leaves the keys."""
-    monkeypatch.setattr("cronoq_server.app.__version__", "99.0.0")
     async with (
         sharded() as shards,
         downgraded(shards, released_tree(LATEST)),

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
         TaskOptions,
     )
 
-__version__ = "0.5.1"
+__version__ = "0.6.0"
 
 __all__ = [
     "Attempt",
