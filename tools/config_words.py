@@ -123,7 +123,8 @@ WORDS = {
     "pools.max": "maximum slots across all workers of the pool",
     "pools.max_pending": "maximum pending tasks in the pool",
     "pools.overflow": "policy for submits to a full queue: "
-    "`wait`, `reject`, `shed_lowest`, `shed_oldest`",
+    "`wait`, `reject`, `shed_lowest` (sheds a task of a lower priority), "
+    "`shed_oldest` (sheds the oldest `low` task)",
     "pools.lease_ttl_s": "a lease without heartbeat ends after this",
     "pools.default_duration_s": "expected duration of a task while nothing is known of its kind",
     "pools.reservable_fraction": "share of `max` that fixed starts may reserve at any instant",
