@@ -104,6 +104,20 @@ async def test_a_day_of_history_comes_as_rates(edge, web) -> None:
     assert points[0]["ended"] == {"succeeded": 2, "failed": 1}
 
 
+async def test_an_interval_with_a_takeover_counts_both_leaders(edge, web) -> None:
+    """It is one point, with the later backlog."""
+    step = 720 * SECOND
+    began = (edge.server.api.engine.wall() // step - 3) * step
+    for minute, epoch, started in (0, 7, 0), (1, 7, 60), (2, 8, 0), (3, 8, 180):
+        pools = {"default": PoolSample(minute, 0, 0, started, 0, 0, 0, 0, 0)}
+        edge.server.history.add(Sample(began + minute * 60 * SECOND, epoch, pools, 0, 0))
+
+    points = (await web.get("/v1/history?span_s=86400")).json()["pools"][0]["points"]
+
+    (point,) = (one for one in points if one["at_unix_ns"] == str(began))
+    assert (point["started"], point["pending"]) == (2, 3)
+
+
 async def test_a_standby_shows_with_its_differences_until_it_stops(tmp_path) -> None:
     """Two servers share one SQLite file."""
     store = f"[store]\nkind = 'sqlite'\npath = '{tmp_path}/queue.db'\n"

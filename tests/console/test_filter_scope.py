@@ -1,12 +1,14 @@
 """A filter covers what the page says that it covers."""
 
+import asyncio
 import re
 
 import pytest
 from playwright.async_api import expect
 
-from cronoq import Client, TaskFilter, TaskSpec
+from cronoq import Client, Snooze, TaskFilter, TaskSpec, TaskStatus, Worker
 from cronoq.errors import InvalidFieldError
+from cronoq_server.runtime.clock import cancel_and_wait
 from tests.api.conftest import serving
 from tests.cli.test_cli import Terminal
 
@@ -78,3 +80,35 @@ async def test_only_a_removed_resource_is_not_configured(visit, tmp_path):
     await tab.go("resources", "Resources")
     await expect(tab.page.locator("tbody tr")).to_have_count(2)
     await expect(tab.page.locator("tr", has_text="not configured")).to_contain_text("press")
+
+
+async def test_the_pending_tab_counts_snoozed_tasks(visit):
+    """They are in no group of failures."""
+    tab = await visit()
+    worker = Worker(endpoint=str(tab.edge.server.address))
+
+    @worker.handler("translate")
+    async def translate(_page: int) -> None:
+        raise Snooze(3600)
+
+    async with Client(str(tab.edge.server.address)) as client, asyncio.timeout(60):
+        task = await client.submit("translate", 1, tenant="acme")
+        running = asyncio.create_task(worker.run())
+        while (await client.get(task.id)).status is not TaskStatus.RETRYING:
+            pass
+        await cancel_and_wait(running)
+    await tab.go("tasks?tenant=acme", "Tasks")
+    await expect(tab.page.get_by_role("link", name="Pending 1")).to_be_visible()
+
+
+async def test_hidden_resources_are_not_called_unconfigured(visit):
+    """A credential with pools sees only those that its tasks need."""
+    token = "token-of-one-pool"
+    tab = await visit(
+        "[[resources]]\nname = 'oven'\npermits = 1\n"
+        f"[[auth.tokens]]\ntoken = '{token}'\nrole = 'viewer'\npools = ['default']\n"
+    )
+    await tab.page.goto(f"http://{tab.edge.server.http_address}/#/resources")
+    await tab.page.get_by_label("Token").fill(token)
+    await tab.page.get_by_role("button", name="Log in").click()
+    await expect(tab.page.get_by_role("main")).to_contain_text("No task of your pools needs")

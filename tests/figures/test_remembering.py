@@ -372,6 +372,22 @@ async def test_the_charts_reach_back_before_a_restart(file_store):
         assert (first["pending"], second["pending"], second["started"]) == (1, 1, 0)
 
 
+async def test_the_charts_include_the_minute_of_a_restart(file_store):
+    """With the tasks of both leaders, even if somebody looked before it ended."""
+    async with scene(file_store) as now:
+        await now.client.submit("charge")
+        await now.run(1)
+        await now.recorder.write()
+    clock = clock_at(THREE + MINUTE * 0.95)
+    async with scene(file_store, clock) as now, browsing(now.edge) as web:
+        await web.get("/v1/history")
+        await now.client.cancel((await now.client.submit("later")).id)
+        await clock.advance(4 * SECOND)
+        (pool,) = (await web.get("/v1/history?span_s=600")).json()["pools"]
+    ended = pool["points"][0]["ended"]
+    assert ended["succeeded"] == ended["cancelled"] > 0
+
+
 async def test_going_back_repairs_the_subtasks_that_it_forgets(store):
     """At any depth. They need no attention from the redrive on, and recover with their root."""
     async with scene(store) as now:

@@ -997,7 +997,9 @@ type Resource struct {
 	// Whether each value (`name:value`) is counted separately.
 	PerValue bool `protobuf:"varint,10,opt,name=per_value,json=perValue,proto3" json:"per_value,omitempty"`
 	// Values in use, if it is counted per value. 0 for a single value.
-	Values        uint64 `protobuf:"varint,11,opt,name=values,proto3" json:"values,omitempty"`
+	Values uint64 `protobuf:"varint,11,opt,name=values,proto3" json:"values,omitempty"`
+	// By pool, the waiting tasks that need more than is left. Only GetLoad sets it.
+	Lacking       map[string]uint64 `protobuf:"bytes,12,rep,name=lacking,proto3" json:"lacking,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1107,6 +1109,13 @@ func (x *Resource) GetValues() uint64 {
 		return x.Values
 	}
 	return 0
+}
+
+func (x *Resource) GetLacking() map[string]uint64 {
+	if x != nil {
+		return x.Lacking
+	}
+	return nil
 }
 
 // The definition of a schedule.
@@ -4555,7 +4564,7 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\x11workers_connected\x18\x06 \x01(\x04R\x10workersConnected\x12-\n" +
 	"\x12unavailable_shards\x18\a \x03(\tR\x11unavailableShards\x121\n" +
 	"\tresources\x18\b \x03(\v2\x13.cronoq.v1.ResourceR\tresources\x12%\n" +
-	"\x0evalues_omitted\x18\t \x01(\x04R\rvaluesOmitted\"\x91\x02\n" +
+	"\x0evalues_omitted\x18\t \x01(\x04R\rvaluesOmitted\"\x8f\x03\n" +
 	"\bResource\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04kind\x18\x02 \x01(\tR\x04kind\x12\x18\n" +
@@ -4570,7 +4579,11 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"overridden\x12\x1b\n" +
 	"\tper_value\x18\n" +
 	" \x01(\bR\bperValue\x12\x16\n" +
-	"\x06values\x18\v \x01(\x04R\x06values\"\xc8\x05\n" +
+	"\x06values\x18\v \x01(\x04R\x06values\x12@\n" +
+	"\alacking\x18\f \x03(\v2 .cronoq.v1.Resource.LackingEntryB\x04\xa0\x9f\x19\bR\alacking\x1a:\n" +
+	"\fLackingEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xc8\x05\n" +
 	"\x10RecurringRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04cron\x18\x02 \x01(\tR\x04cron\x12\x0e\n" +
@@ -4945,7 +4958,7 @@ func file_cronoq_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_cronoq_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_cronoq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 57)
+var file_cronoq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 58)
 var file_cronoq_v1_admin_proto_goTypes = []any{
 	(Overlap)(0),                      // 0: cronoq.v1.Overlap
 	(Gap)(0),                          // 1: cronoq.v1.Gap
@@ -5003,30 +5016,31 @@ var file_cronoq_v1_admin_proto_goTypes = []any{
 	(*ScrubRequest)(nil),              // 53: cronoq.v1.ScrubRequest
 	(*ScrubResponse)(nil),             // 54: cronoq.v1.ScrubResponse
 	nil,                               // 55: cronoq.v1.WorkerGroup.LabelsEntry
-	nil,                               // 56: cronoq.v1.WorkerInfo.LabelsEntry
-	nil,                               // 57: cronoq.v1.OutboxRowFilter.TagsEntry
-	nil,                               // 58: cronoq.v1.HistoryPoint.EndedEntry
-	nil,                               // 59: cronoq.v1.ScrubRequest.ErasedKeysEntry
-	nil,                               // 60: cronoq.v1.ScrubRequest.ErasedTagsEntry
-	(*TaskSpec)(nil),                  // 61: cronoq.v1.TaskSpec
-	(*Empty)(nil),                     // 62: cronoq.v1.Empty
-	(*ListErrorsRequest)(nil),         // 63: cronoq.v1.ListErrorsRequest
-	(*GetFiguresRequest)(nil),         // 64: cronoq.v1.GetFiguresRequest
-	(*GetAttentionRequest)(nil),       // 65: cronoq.v1.GetAttentionRequest
-	(*DeclareKindsRequest)(nil),       // 66: cronoq.v1.DeclareKindsRequest
-	(*ListKindsRequest)(nil),          // 67: cronoq.v1.ListKindsRequest
-	(*KindRef)(nil),                   // 68: cronoq.v1.KindRef
-	(*PauseKindRequest)(nil),          // 69: cronoq.v1.PauseKindRequest
-	(*DeclareCapacityRequest)(nil),    // 70: cronoq.v1.DeclareCapacityRequest
-	(*ListErrorsResponse)(nil),        // 71: cronoq.v1.ListErrorsResponse
-	(*GetFiguresResponse)(nil),        // 72: cronoq.v1.GetFiguresResponse
-	(*ListBacklogsResponse)(nil),      // 73: cronoq.v1.ListBacklogsResponse
-	(*GetAttentionResponse)(nil),      // 74: cronoq.v1.GetAttentionResponse
-	(*DeclareKindsResponse)(nil),      // 75: cronoq.v1.DeclareKindsResponse
-	(*ListKindsResponse)(nil),         // 76: cronoq.v1.ListKindsResponse
-	(*KindInfo)(nil),                  // 77: cronoq.v1.KindInfo
-	(*RemoveKindResponse)(nil),        // 78: cronoq.v1.RemoveKindResponse
-	(*DeclareCapacityResponse)(nil),   // 79: cronoq.v1.DeclareCapacityResponse
+	nil,                               // 56: cronoq.v1.Resource.LackingEntry
+	nil,                               // 57: cronoq.v1.WorkerInfo.LabelsEntry
+	nil,                               // 58: cronoq.v1.OutboxRowFilter.TagsEntry
+	nil,                               // 59: cronoq.v1.HistoryPoint.EndedEntry
+	nil,                               // 60: cronoq.v1.ScrubRequest.ErasedKeysEntry
+	nil,                               // 61: cronoq.v1.ScrubRequest.ErasedTagsEntry
+	(*TaskSpec)(nil),                  // 62: cronoq.v1.TaskSpec
+	(*Empty)(nil),                     // 63: cronoq.v1.Empty
+	(*ListErrorsRequest)(nil),         // 64: cronoq.v1.ListErrorsRequest
+	(*GetFiguresRequest)(nil),         // 65: cronoq.v1.GetFiguresRequest
+	(*GetAttentionRequest)(nil),       // 66: cronoq.v1.GetAttentionRequest
+	(*DeclareKindsRequest)(nil),       // 67: cronoq.v1.DeclareKindsRequest
+	(*ListKindsRequest)(nil),          // 68: cronoq.v1.ListKindsRequest
+	(*KindRef)(nil),                   // 69: cronoq.v1.KindRef
+	(*PauseKindRequest)(nil),          // 70: cronoq.v1.PauseKindRequest
+	(*DeclareCapacityRequest)(nil),    // 71: cronoq.v1.DeclareCapacityRequest
+	(*ListErrorsResponse)(nil),        // 72: cronoq.v1.ListErrorsResponse
+	(*GetFiguresResponse)(nil),        // 73: cronoq.v1.GetFiguresResponse
+	(*ListBacklogsResponse)(nil),      // 74: cronoq.v1.ListBacklogsResponse
+	(*GetAttentionResponse)(nil),      // 75: cronoq.v1.GetAttentionResponse
+	(*DeclareKindsResponse)(nil),      // 76: cronoq.v1.DeclareKindsResponse
+	(*ListKindsResponse)(nil),         // 77: cronoq.v1.ListKindsResponse
+	(*KindInfo)(nil),                  // 78: cronoq.v1.KindInfo
+	(*RemoveKindResponse)(nil),        // 79: cronoq.v1.RemoveKindResponse
+	(*DeclareCapacityResponse)(nil),   // 80: cronoq.v1.DeclareCapacityResponse
 }
 var file_cronoq_v1_admin_proto_depIdxs = []int32{
 	6,  // 0: cronoq.v1.PoolSnapshot.groups:type_name -> cronoq.v1.WorkerGroup
@@ -5035,118 +5049,119 @@ var file_cronoq_v1_admin_proto_depIdxs = []int32{
 	4,  // 3: cronoq.v1.SnapshotResponse.pools:type_name -> cronoq.v1.PoolSnapshot
 	7,  // 4: cronoq.v1.SnapshotResponse.totals:type_name -> cronoq.v1.Totals
 	9,  // 5: cronoq.v1.SnapshotResponse.resources:type_name -> cronoq.v1.Resource
-	61, // 6: cronoq.v1.RecurringRequest.template:type_name -> cronoq.v1.TaskSpec
-	0,  // 7: cronoq.v1.RecurringRequest.overlap:type_name -> cronoq.v1.Overlap
-	1,  // 8: cronoq.v1.RecurringRequest.gap:type_name -> cronoq.v1.Gap
-	2,  // 9: cronoq.v1.RecurringRequest.fold:type_name -> cronoq.v1.Fold
-	3,  // 10: cronoq.v1.RecurringRequest.catch_up:type_name -> cronoq.v1.CatchUp
-	31, // 11: cronoq.v1.RecurringDetail.info:type_name -> cronoq.v1.RecurringInfo
-	10, // 12: cronoq.v1.RecurringDetail.spec:type_name -> cronoq.v1.RecurringRequest
-	10, // 13: cronoq.v1.PreviewRecurringRequest.spec:type_name -> cronoq.v1.RecurringRequest
-	4,  // 14: cronoq.v1.ListPoolsResponse.pools:type_name -> cronoq.v1.PoolSnapshot
-	9,  // 15: cronoq.v1.ListResourcesResponse.resources:type_name -> cronoq.v1.Resource
-	56, // 16: cronoq.v1.WorkerInfo.labels:type_name -> cronoq.v1.WorkerInfo.LabelsEntry
-	29, // 17: cronoq.v1.ListWorkersResponse.workers:type_name -> cronoq.v1.WorkerInfo
-	0,  // 18: cronoq.v1.RecurringInfo.overlap:type_name -> cronoq.v1.Overlap
-	1,  // 19: cronoq.v1.RecurringInfo.gap:type_name -> cronoq.v1.Gap
-	2,  // 20: cronoq.v1.RecurringInfo.fold:type_name -> cronoq.v1.Fold
-	3,  // 21: cronoq.v1.RecurringInfo.catch_up:type_name -> cronoq.v1.CatchUp
-	31, // 22: cronoq.v1.ListRecurringResponse.schedules:type_name -> cronoq.v1.RecurringInfo
-	33, // 23: cronoq.v1.OutboxInfo.refused_rows:type_name -> cronoq.v1.RefusedRow
-	34, // 24: cronoq.v1.ListOutboxesResponse.outboxes:type_name -> cronoq.v1.OutboxInfo
-	37, // 25: cronoq.v1.RefusedRowsRequest.matching:type_name -> cronoq.v1.OutboxRowFilter
-	57, // 26: cronoq.v1.OutboxRowFilter.tags:type_name -> cronoq.v1.OutboxRowFilter.TagsEntry
-	40, // 27: cronoq.v1.GetLoadResponse.tenants:type_name -> cronoq.v1.TenantLoad
-	9,  // 28: cronoq.v1.GetLoadResponse.resources:type_name -> cronoq.v1.Resource
-	42, // 29: cronoq.v1.GetLoadResponse.unserved:type_name -> cronoq.v1.UnservedTasks
-	58, // 30: cronoq.v1.HistoryPoint.ended:type_name -> cronoq.v1.HistoryPoint.EndedEntry
-	44, // 31: cronoq.v1.PoolHistory.points:type_name -> cronoq.v1.HistoryPoint
-	45, // 32: cronoq.v1.GetHistoryResponse.pools:type_name -> cronoq.v1.PoolHistory
-	47, // 33: cronoq.v1.ListServersResponse.servers:type_name -> cronoq.v1.ServerInfo
-	49, // 34: cronoq.v1.ListHeldSequencesResponse.sequences:type_name -> cronoq.v1.HeldSequence
-	59, // 35: cronoq.v1.ScrubRequest.erased_keys:type_name -> cronoq.v1.ScrubRequest.ErasedKeysEntry
-	60, // 36: cronoq.v1.ScrubRequest.erased_tags:type_name -> cronoq.v1.ScrubRequest.ErasedTagsEntry
-	62, // 37: cronoq.v1.Admin.Snapshot:input_type -> cronoq.v1.Empty
-	10, // 38: cronoq.v1.Admin.SaveRecurring:input_type -> cronoq.v1.RecurringRequest
-	12, // 39: cronoq.v1.Admin.RemoveRecurring:input_type -> cronoq.v1.RemoveRecurringRequest
-	28, // 40: cronoq.v1.Admin.ListWorkersPage:input_type -> cronoq.v1.PageRequest
-	28, // 41: cronoq.v1.Admin.ListRecurringPage:input_type -> cronoq.v1.PageRequest
-	14, // 42: cronoq.v1.Admin.GetRecurring:input_type -> cronoq.v1.GetRecurringRequest
-	16, // 43: cronoq.v1.Admin.PauseRecurring:input_type -> cronoq.v1.PauseRecurringRequest
-	17, // 44: cronoq.v1.Admin.TriggerRecurring:input_type -> cronoq.v1.TriggerRecurringRequest
-	19, // 45: cronoq.v1.Admin.BackfillRecurring:input_type -> cronoq.v1.BackfillRecurringRequest
-	21, // 46: cronoq.v1.Admin.PreviewRecurring:input_type -> cronoq.v1.PreviewRecurringRequest
-	62, // 47: cronoq.v1.Admin.ListPools:input_type -> cronoq.v1.Empty
-	23, // 48: cronoq.v1.Admin.PausePool:input_type -> cronoq.v1.PausePoolRequest
-	24, // 49: cronoq.v1.Admin.ResumePool:input_type -> cronoq.v1.ResumePoolRequest
-	62, // 50: cronoq.v1.Admin.ListResources:input_type -> cronoq.v1.Empty
-	25, // 51: cronoq.v1.Admin.SetResource:input_type -> cronoq.v1.SetResourceRequest
-	62, // 52: cronoq.v1.Admin.ListOutboxes:input_type -> cronoq.v1.Empty
-	36, // 53: cronoq.v1.Admin.RetryOutbox:input_type -> cronoq.v1.RefusedRowsRequest
-	36, // 54: cronoq.v1.Admin.DropOutbox:input_type -> cronoq.v1.RefusedRowsRequest
-	39, // 55: cronoq.v1.Admin.GetLoad:input_type -> cronoq.v1.GetLoadRequest
-	43, // 56: cronoq.v1.Admin.GetHistory:input_type -> cronoq.v1.GetHistoryRequest
-	63, // 57: cronoq.v1.Admin.ListErrors:input_type -> cronoq.v1.ListErrorsRequest
-	64, // 58: cronoq.v1.Admin.GetFigures:input_type -> cronoq.v1.GetFiguresRequest
-	62, // 59: cronoq.v1.Admin.ListBacklogs:input_type -> cronoq.v1.Empty
-	62, // 60: cronoq.v1.Admin.ListServers:input_type -> cronoq.v1.Empty
-	65, // 61: cronoq.v1.Admin.GetAttention:input_type -> cronoq.v1.GetAttentionRequest
-	28, // 62: cronoq.v1.Admin.ListHeldSequences:input_type -> cronoq.v1.PageRequest
-	51, // 63: cronoq.v1.Admin.ReleaseSequence:input_type -> cronoq.v1.ReleaseSequenceRequest
-	53, // 64: cronoq.v1.Admin.Scrub:input_type -> cronoq.v1.ScrubRequest
-	66, // 65: cronoq.v1.Admin.DeclareKinds:input_type -> cronoq.v1.DeclareKindsRequest
-	67, // 66: cronoq.v1.Admin.ListKinds:input_type -> cronoq.v1.ListKindsRequest
-	68, // 67: cronoq.v1.Admin.GetKind:input_type -> cronoq.v1.KindRef
-	69, // 68: cronoq.v1.Admin.PauseKind:input_type -> cronoq.v1.PauseKindRequest
-	68, // 69: cronoq.v1.Admin.RemoveKind:input_type -> cronoq.v1.KindRef
-	70, // 70: cronoq.v1.Admin.DeclareCapacity:input_type -> cronoq.v1.DeclareCapacityRequest
-	10, // 71: cronoq.v1.Admin.AddRecurring:input_type -> cronoq.v1.RecurringRequest
-	10, // 72: cronoq.v1.Admin.PutRecurring:input_type -> cronoq.v1.RecurringRequest
-	62, // 73: cronoq.v1.Admin.ListWorkers:input_type -> cronoq.v1.Empty
-	62, // 74: cronoq.v1.Admin.ListRecurring:input_type -> cronoq.v1.Empty
-	8,  // 75: cronoq.v1.Admin.Snapshot:output_type -> cronoq.v1.SnapshotResponse
-	11, // 76: cronoq.v1.Admin.SaveRecurring:output_type -> cronoq.v1.PutRecurringResponse
-	13, // 77: cronoq.v1.Admin.RemoveRecurring:output_type -> cronoq.v1.RemoveRecurringResponse
-	30, // 78: cronoq.v1.Admin.ListWorkersPage:output_type -> cronoq.v1.ListWorkersResponse
-	32, // 79: cronoq.v1.Admin.ListRecurringPage:output_type -> cronoq.v1.ListRecurringResponse
-	15, // 80: cronoq.v1.Admin.GetRecurring:output_type -> cronoq.v1.RecurringDetail
-	62, // 81: cronoq.v1.Admin.PauseRecurring:output_type -> cronoq.v1.Empty
-	18, // 82: cronoq.v1.Admin.TriggerRecurring:output_type -> cronoq.v1.TriggerRecurringResponse
-	20, // 83: cronoq.v1.Admin.BackfillRecurring:output_type -> cronoq.v1.BackfillRecurringResponse
-	22, // 84: cronoq.v1.Admin.PreviewRecurring:output_type -> cronoq.v1.PreviewRecurringResponse
-	26, // 85: cronoq.v1.Admin.ListPools:output_type -> cronoq.v1.ListPoolsResponse
-	62, // 86: cronoq.v1.Admin.PausePool:output_type -> cronoq.v1.Empty
-	62, // 87: cronoq.v1.Admin.ResumePool:output_type -> cronoq.v1.Empty
-	27, // 88: cronoq.v1.Admin.ListResources:output_type -> cronoq.v1.ListResourcesResponse
-	9,  // 89: cronoq.v1.Admin.SetResource:output_type -> cronoq.v1.Resource
-	35, // 90: cronoq.v1.Admin.ListOutboxes:output_type -> cronoq.v1.ListOutboxesResponse
-	38, // 91: cronoq.v1.Admin.RetryOutbox:output_type -> cronoq.v1.RefusedRowsResponse
-	38, // 92: cronoq.v1.Admin.DropOutbox:output_type -> cronoq.v1.RefusedRowsResponse
-	41, // 93: cronoq.v1.Admin.GetLoad:output_type -> cronoq.v1.GetLoadResponse
-	46, // 94: cronoq.v1.Admin.GetHistory:output_type -> cronoq.v1.GetHistoryResponse
-	71, // 95: cronoq.v1.Admin.ListErrors:output_type -> cronoq.v1.ListErrorsResponse
-	72, // 96: cronoq.v1.Admin.GetFigures:output_type -> cronoq.v1.GetFiguresResponse
-	73, // 97: cronoq.v1.Admin.ListBacklogs:output_type -> cronoq.v1.ListBacklogsResponse
-	48, // 98: cronoq.v1.Admin.ListServers:output_type -> cronoq.v1.ListServersResponse
-	74, // 99: cronoq.v1.Admin.GetAttention:output_type -> cronoq.v1.GetAttentionResponse
-	50, // 100: cronoq.v1.Admin.ListHeldSequences:output_type -> cronoq.v1.ListHeldSequencesResponse
-	52, // 101: cronoq.v1.Admin.ReleaseSequence:output_type -> cronoq.v1.ReleaseSequenceResponse
-	54, // 102: cronoq.v1.Admin.Scrub:output_type -> cronoq.v1.ScrubResponse
-	75, // 103: cronoq.v1.Admin.DeclareKinds:output_type -> cronoq.v1.DeclareKindsResponse
-	76, // 104: cronoq.v1.Admin.ListKinds:output_type -> cronoq.v1.ListKindsResponse
-	77, // 105: cronoq.v1.Admin.GetKind:output_type -> cronoq.v1.KindInfo
-	62, // 106: cronoq.v1.Admin.PauseKind:output_type -> cronoq.v1.Empty
-	78, // 107: cronoq.v1.Admin.RemoveKind:output_type -> cronoq.v1.RemoveKindResponse
-	79, // 108: cronoq.v1.Admin.DeclareCapacity:output_type -> cronoq.v1.DeclareCapacityResponse
-	62, // 109: cronoq.v1.Admin.AddRecurring:output_type -> cronoq.v1.Empty
-	11, // 110: cronoq.v1.Admin.PutRecurring:output_type -> cronoq.v1.PutRecurringResponse
-	30, // 111: cronoq.v1.Admin.ListWorkers:output_type -> cronoq.v1.ListWorkersResponse
-	32, // 112: cronoq.v1.Admin.ListRecurring:output_type -> cronoq.v1.ListRecurringResponse
-	75, // [75:113] is the sub-list for method output_type
-	37, // [37:75] is the sub-list for method input_type
-	37, // [37:37] is the sub-list for extension type_name
-	37, // [37:37] is the sub-list for extension extendee
-	0,  // [0:37] is the sub-list for field type_name
+	56, // 6: cronoq.v1.Resource.lacking:type_name -> cronoq.v1.Resource.LackingEntry
+	62, // 7: cronoq.v1.RecurringRequest.template:type_name -> cronoq.v1.TaskSpec
+	0,  // 8: cronoq.v1.RecurringRequest.overlap:type_name -> cronoq.v1.Overlap
+	1,  // 9: cronoq.v1.RecurringRequest.gap:type_name -> cronoq.v1.Gap
+	2,  // 10: cronoq.v1.RecurringRequest.fold:type_name -> cronoq.v1.Fold
+	3,  // 11: cronoq.v1.RecurringRequest.catch_up:type_name -> cronoq.v1.CatchUp
+	31, // 12: cronoq.v1.RecurringDetail.info:type_name -> cronoq.v1.RecurringInfo
+	10, // 13: cronoq.v1.RecurringDetail.spec:type_name -> cronoq.v1.RecurringRequest
+	10, // 14: cronoq.v1.PreviewRecurringRequest.spec:type_name -> cronoq.v1.RecurringRequest
+	4,  // 15: cronoq.v1.ListPoolsResponse.pools:type_name -> cronoq.v1.PoolSnapshot
+	9,  // 16: cronoq.v1.ListResourcesResponse.resources:type_name -> cronoq.v1.Resource
+	57, // 17: cronoq.v1.WorkerInfo.labels:type_name -> cronoq.v1.WorkerInfo.LabelsEntry
+	29, // 18: cronoq.v1.ListWorkersResponse.workers:type_name -> cronoq.v1.WorkerInfo
+	0,  // 19: cronoq.v1.RecurringInfo.overlap:type_name -> cronoq.v1.Overlap
+	1,  // 20: cronoq.v1.RecurringInfo.gap:type_name -> cronoq.v1.Gap
+	2,  // 21: cronoq.v1.RecurringInfo.fold:type_name -> cronoq.v1.Fold
+	3,  // 22: cronoq.v1.RecurringInfo.catch_up:type_name -> cronoq.v1.CatchUp
+	31, // 23: cronoq.v1.ListRecurringResponse.schedules:type_name -> cronoq.v1.RecurringInfo
+	33, // 24: cronoq.v1.OutboxInfo.refused_rows:type_name -> cronoq.v1.RefusedRow
+	34, // 25: cronoq.v1.ListOutboxesResponse.outboxes:type_name -> cronoq.v1.OutboxInfo
+	37, // 26: cronoq.v1.RefusedRowsRequest.matching:type_name -> cronoq.v1.OutboxRowFilter
+	58, // 27: cronoq.v1.OutboxRowFilter.tags:type_name -> cronoq.v1.OutboxRowFilter.TagsEntry
+	40, // 28: cronoq.v1.GetLoadResponse.tenants:type_name -> cronoq.v1.TenantLoad
+	9,  // 29: cronoq.v1.GetLoadResponse.resources:type_name -> cronoq.v1.Resource
+	42, // 30: cronoq.v1.GetLoadResponse.unserved:type_name -> cronoq.v1.UnservedTasks
+	59, // 31: cronoq.v1.HistoryPoint.ended:type_name -> cronoq.v1.HistoryPoint.EndedEntry
+	44, // 32: cronoq.v1.PoolHistory.points:type_name -> cronoq.v1.HistoryPoint
+	45, // 33: cronoq.v1.GetHistoryResponse.pools:type_name -> cronoq.v1.PoolHistory
+	47, // 34: cronoq.v1.ListServersResponse.servers:type_name -> cronoq.v1.ServerInfo
+	49, // 35: cronoq.v1.ListHeldSequencesResponse.sequences:type_name -> cronoq.v1.HeldSequence
+	60, // 36: cronoq.v1.ScrubRequest.erased_keys:type_name -> cronoq.v1.ScrubRequest.ErasedKeysEntry
+	61, // 37: cronoq.v1.ScrubRequest.erased_tags:type_name -> cronoq.v1.ScrubRequest.ErasedTagsEntry
+	63, // 38: cronoq.v1.Admin.Snapshot:input_type -> cronoq.v1.Empty
+	10, // 39: cronoq.v1.Admin.SaveRecurring:input_type -> cronoq.v1.RecurringRequest
+	12, // 40: cronoq.v1.Admin.RemoveRecurring:input_type -> cronoq.v1.RemoveRecurringRequest
+	28, // 41: cronoq.v1.Admin.ListWorkersPage:input_type -> cronoq.v1.PageRequest
+	28, // 42: cronoq.v1.Admin.ListRecurringPage:input_type -> cronoq.v1.PageRequest
+	14, // 43: cronoq.v1.Admin.GetRecurring:input_type -> cronoq.v1.GetRecurringRequest
+	16, // 44: cronoq.v1.Admin.PauseRecurring:input_type -> cronoq.v1.PauseRecurringRequest
+	17, // 45: cronoq.v1.Admin.TriggerRecurring:input_type -> cronoq.v1.TriggerRecurringRequest
+	19, // 46: cronoq.v1.Admin.BackfillRecurring:input_type -> cronoq.v1.BackfillRecurringRequest
+	21, // 47: cronoq.v1.Admin.PreviewRecurring:input_type -> cronoq.v1.PreviewRecurringRequest
+	63, // 48: cronoq.v1.Admin.ListPools:input_type -> cronoq.v1.Empty
+	23, // 49: cronoq.v1.Admin.PausePool:input_type -> cronoq.v1.PausePoolRequest
+	24, // 50: cronoq.v1.Admin.ResumePool:input_type -> cronoq.v1.ResumePoolRequest
+	63, // 51: cronoq.v1.Admin.ListResources:input_type -> cronoq.v1.Empty
+	25, // 52: cronoq.v1.Admin.SetResource:input_type -> cronoq.v1.SetResourceRequest
+	63, // 53: cronoq.v1.Admin.ListOutboxes:input_type -> cronoq.v1.Empty
+	36, // 54: cronoq.v1.Admin.RetryOutbox:input_type -> cronoq.v1.RefusedRowsRequest
+	36, // 55: cronoq.v1.Admin.DropOutbox:input_type -> cronoq.v1.RefusedRowsRequest
+	39, // 56: cronoq.v1.Admin.GetLoad:input_type -> cronoq.v1.GetLoadRequest
+	43, // 57: cronoq.v1.Admin.GetHistory:input_type -> cronoq.v1.GetHistoryRequest
+	64, // 58: cronoq.v1.Admin.ListErrors:input_type -> cronoq.v1.ListErrorsRequest
+	65, // 59: cronoq.v1.Admin.GetFigures:input_type -> cronoq.v1.GetFiguresRequest
+	63, // 60: cronoq.v1.Admin.ListBacklogs:input_type -> cronoq.v1.Empty
+	63, // 61: cronoq.v1.Admin.ListServers:input_type -> cronoq.v1.Empty
+	66, // 62: cronoq.v1.Admin.GetAttention:input_type -> cronoq.v1.GetAttentionRequest
+	28, // 63: cronoq.v1.Admin.ListHeldSequences:input_type -> cronoq.v1.PageRequest
+	51, // 64: cronoq.v1.Admin.ReleaseSequence:input_type -> cronoq.v1.ReleaseSequenceRequest
+	53, // 65: cronoq.v1.Admin.Scrub:input_type -> cronoq.v1.ScrubRequest
+	67, // 66: cronoq.v1.Admin.DeclareKinds:input_type -> cronoq.v1.DeclareKindsRequest
+	68, // 67: cronoq.v1.Admin.ListKinds:input_type -> cronoq.v1.ListKindsRequest
+	69, // 68: cronoq.v1.Admin.GetKind:input_type -> cronoq.v1.KindRef
+	70, // 69: cronoq.v1.Admin.PauseKind:input_type -> cronoq.v1.PauseKindRequest
+	69, // 70: cronoq.v1.Admin.RemoveKind:input_type -> cronoq.v1.KindRef
+	71, // 71: cronoq.v1.Admin.DeclareCapacity:input_type -> cronoq.v1.DeclareCapacityRequest
+	10, // 72: cronoq.v1.Admin.AddRecurring:input_type -> cronoq.v1.RecurringRequest
+	10, // 73: cronoq.v1.Admin.PutRecurring:input_type -> cronoq.v1.RecurringRequest
+	63, // 74: cronoq.v1.Admin.ListWorkers:input_type -> cronoq.v1.Empty
+	63, // 75: cronoq.v1.Admin.ListRecurring:input_type -> cronoq.v1.Empty
+	8,  // 76: cronoq.v1.Admin.Snapshot:output_type -> cronoq.v1.SnapshotResponse
+	11, // 77: cronoq.v1.Admin.SaveRecurring:output_type -> cronoq.v1.PutRecurringResponse
+	13, // 78: cronoq.v1.Admin.RemoveRecurring:output_type -> cronoq.v1.RemoveRecurringResponse
+	30, // 79: cronoq.v1.Admin.ListWorkersPage:output_type -> cronoq.v1.ListWorkersResponse
+	32, // 80: cronoq.v1.Admin.ListRecurringPage:output_type -> cronoq.v1.ListRecurringResponse
+	15, // 81: cronoq.v1.Admin.GetRecurring:output_type -> cronoq.v1.RecurringDetail
+	63, // 82: cronoq.v1.Admin.PauseRecurring:output_type -> cronoq.v1.Empty
+	18, // 83: cronoq.v1.Admin.TriggerRecurring:output_type -> cronoq.v1.TriggerRecurringResponse
+	20, // 84: cronoq.v1.Admin.BackfillRecurring:output_type -> cronoq.v1.BackfillRecurringResponse
+	22, // 85: cronoq.v1.Admin.PreviewRecurring:output_type -> cronoq.v1.PreviewRecurringResponse
+	26, // 86: cronoq.v1.Admin.ListPools:output_type -> cronoq.v1.ListPoolsResponse
+	63, // 87: cronoq.v1.Admin.PausePool:output_type -> cronoq.v1.Empty
+	63, // 88: cronoq.v1.Admin.ResumePool:output_type -> cronoq.v1.Empty
+	27, // 89: cronoq.v1.Admin.ListResources:output_type -> cronoq.v1.ListResourcesResponse
+	9,  // 90: cronoq.v1.Admin.SetResource:output_type -> cronoq.v1.Resource
+	35, // 91: cronoq.v1.Admin.ListOutboxes:output_type -> cronoq.v1.ListOutboxesResponse
+	38, // 92: cronoq.v1.Admin.RetryOutbox:output_type -> cronoq.v1.RefusedRowsResponse
+	38, // 93: cronoq.v1.Admin.DropOutbox:output_type -> cronoq.v1.RefusedRowsResponse
+	41, // 94: cronoq.v1.Admin.GetLoad:output_type -> cronoq.v1.GetLoadResponse
+	46, // 95: cronoq.v1.Admin.GetHistory:output_type -> cronoq.v1.GetHistoryResponse
+	72, // 96: cronoq.v1.Admin.ListErrors:output_type -> cronoq.v1.ListErrorsResponse
+	73, // 97: cronoq.v1.Admin.GetFigures:output_type -> cronoq.v1.GetFiguresResponse
+	74, // 98: cronoq.v1.Admin.ListBacklogs:output_type -> cronoq.v1.ListBacklogsResponse
+	48, // 99: cronoq.v1.Admin.ListServers:output_type -> cronoq.v1.ListServersResponse
+	75, // 100: cronoq.v1.Admin.GetAttention:output_type -> cronoq.v1.GetAttentionResponse
+	50, // 101: cronoq.v1.Admin.ListHeldSequences:output_type -> cronoq.v1.ListHeldSequencesResponse
+	52, // 102: cronoq.v1.Admin.ReleaseSequence:output_type -> cronoq.v1.ReleaseSequenceResponse
+	54, // 103: cronoq.v1.Admin.Scrub:output_type -> cronoq.v1.ScrubResponse
+	76, // 104: cronoq.v1.Admin.DeclareKinds:output_type -> cronoq.v1.DeclareKindsResponse
+	77, // 105: cronoq.v1.Admin.ListKinds:output_type -> cronoq.v1.ListKindsResponse
+	78, // 106: cronoq.v1.Admin.GetKind:output_type -> cronoq.v1.KindInfo
+	63, // 107: cronoq.v1.Admin.PauseKind:output_type -> cronoq.v1.Empty
+	79, // 108: cronoq.v1.Admin.RemoveKind:output_type -> cronoq.v1.RemoveKindResponse
+	80, // 109: cronoq.v1.Admin.DeclareCapacity:output_type -> cronoq.v1.DeclareCapacityResponse
+	63, // 110: cronoq.v1.Admin.AddRecurring:output_type -> cronoq.v1.Empty
+	11, // 111: cronoq.v1.Admin.PutRecurring:output_type -> cronoq.v1.PutRecurringResponse
+	30, // 112: cronoq.v1.Admin.ListWorkers:output_type -> cronoq.v1.ListWorkersResponse
+	32, // 113: cronoq.v1.Admin.ListRecurring:output_type -> cronoq.v1.ListRecurringResponse
+	76, // [76:114] is the sub-list for method output_type
+	38, // [38:76] is the sub-list for method input_type
+	38, // [38:38] is the sub-list for extension type_name
+	38, // [38:38] is the sub-list for extension extendee
+	0,  // [0:38] is the sub-list for field type_name
 }
 
 func init() { file_cronoq_v1_admin_proto_init() }
@@ -5178,7 +5193,7 @@ func file_cronoq_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cronoq_v1_admin_proto_rawDesc), len(file_cronoq_v1_admin_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   57,
+			NumMessages:   58,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -3150,7 +3150,9 @@ type ListFailuresResponse struct {
 	// Names of shards whose tasks are missing. Empty: none are.
 	UnavailableShards []string `protobuf:"bytes,3,rep,name=unavailable_shards,json=unavailableShards,proto3" json:"unavailable_shards,omitempty"`
 	// As in ListTasksResponse.
-	BySequence    bool `protobuf:"varint,4,opt,name=by_sequence,json=bySequence,proto3" json:"by_sequence,omitempty"`
+	BySequence bool `protobuf:"varint,4,opt,name=by_sequence,json=bySequence,proto3" json:"by_sequence,omitempty"`
+	// Tasks of this page that are in no group because they have snoozed.
+	Snoozed       uint32 `protobuf:"varint,5,opt,name=snoozed,proto3" json:"snoozed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3211,6 +3213,13 @@ func (x *ListFailuresResponse) GetBySequence() bool {
 		return x.BySequence
 	}
 	return false
+}
+
+func (x *ListFailuresResponse) GetSnoozed() uint32 {
+	if x != nil {
+		return x.Snoozed
+	}
+	return 0
 }
 
 // One task to redrive.
@@ -4052,14 +4061,15 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\atenants\x18\a \x03(\v2$.cronoq.v1.FailureGroup.TenantsEntryR\atenants\x1a:\n" +
 	"\fTenantsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01\"\xb6\x01\n" +
+	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01\"\xd6\x01\n" +
 	"\x14ListFailuresResponse\x12/\n" +
 	"\x06groups\x18\x01 \x03(\v2\x17.cronoq.v1.FailureGroupR\x06groups\x12\x1d\n" +
 	"\n" +
 	"next_after\x18\x02 \x01(\x04R\tnextAfter\x12-\n" +
 	"\x12unavailable_shards\x18\x03 \x03(\tR\x11unavailableShards\x12\x1f\n" +
 	"\vby_sequence\x18\x04 \x01(\bR\n" +
-	"bySequence\"\xc4\x01\n" +
+	"bySequence\x12\x1e\n" +
+	"\asnoozed\x18\x05 \x01(\rB\x04\xa0\x9f\x19\bR\asnoozed\"\xc4\x01\n" +
 	"\x0eRedriveRequest\x12&\n" +
 	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\x12\x1d\n" +
 	"\n" +

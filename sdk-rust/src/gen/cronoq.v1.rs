@@ -1813,6 +1813,9 @@ pub struct Resource {
     /// Values in use, if it is counted per value. 0 for a single value.
     #[prost(uint64, tag="11")]
     pub values: u64,
+    /// By pool, the waiting tasks that need more than is left. Only GetLoad sets it.
+    #[prost(map="string, uint64", tag="12")]
+    pub lacking: ::std::collections::HashMap<::prost::alloc::string::String, u64>,
 }
 /// The definition of a schedule.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3673,6 +3676,9 @@ pub struct ListFailuresResponse {
     /// As in ListTasksResponse.
     #[prost(bool, tag="4")]
     pub by_sequence: bool,
+    /// Tasks of this page that are in no group because they have snoozed.
+    #[prost(uint32, tag="5")]
+    pub snoozed: u32,
 }
 /// One task to redrive.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

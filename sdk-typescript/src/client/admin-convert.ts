@@ -208,7 +208,9 @@ export function readPool(message: wire.PoolSnapshot): PoolSnapshot {
 
 /** Returns a resource at one moment. */
 export function readResource(message: wire.Resource): ResourceInfo {
-  const { held, values, waiting, ...rest } = message;
+  const { name, kind, permits, rate, burst, tokens, overridden, perValue } = message;
+  const { held, values, waiting } = message;
+  const rest = { name, kind, permits, rate, burst, tokens, overridden, perValue };
   return { ...rest, held: Number(held), waiting: Number(waiting), values: Number(values) };
 }
 

@@ -1785,10 +1785,13 @@ class ListFailuresResponse(_message.Message):
     NEXT_AFTER_FIELD_NUMBER: _builtins.int
     UNAVAILABLE_SHARDS_FIELD_NUMBER: _builtins.int
     BY_SEQUENCE_FIELD_NUMBER: _builtins.int
+    SNOOZED_FIELD_NUMBER: _builtins.int
     next_after: _builtins.int
     """Pass as `after` for the next page. 0: this was the last."""
     by_sequence: _builtins.bool
     """As in ListTasksResponse."""
+    snoozed: _builtins.int
+    """Tasks of this page that are in no group because they have snoozed."""
     @_builtins.property
     def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___FailureGroup]:
         """The groups, largest first."""
@@ -1804,10 +1807,11 @@ class ListFailuresResponse(_message.Message):
         next_after: _builtins.int = ...,
         unavailable_shards: _abc.Iterable[_builtins.str] | None = ...,
         by_sequence: _builtins.bool = ...,
+        snoozed: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_sequence", b"by_sequence", "groups", b"groups", "next_after", b"next_after", "unavailable_shards", b"unavailable_shards"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_sequence", b"by_sequence", "groups", b"groups", "next_after", b"next_after", "snoozed", b"snoozed", "unavailable_shards", b"unavailable_shards"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

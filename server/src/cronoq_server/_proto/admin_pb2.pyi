@@ -511,6 +511,26 @@ class Resource(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class LackingEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     NAME_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
     PERMITS_FIELD_NUMBER: _builtins.int
@@ -522,6 +542,7 @@ class Resource(_message.Message):
     OVERRIDDEN_FIELD_NUMBER: _builtins.int
     PER_VALUE_FIELD_NUMBER: _builtins.int
     VALUES_FIELD_NUMBER: _builtins.int
+    LACKING_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name."""
     kind: _builtins.str
@@ -544,6 +565,10 @@ class Resource(_message.Message):
     """Whether each value (`name:value`) is counted separately."""
     values: _builtins.int
     """Values in use, if it is counted per value. 0 for a single value."""
+    @_builtins.property
+    def lacking(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """By pool, the waiting tasks that need more than is left. Only GetLoad sets it."""
+
     def __init__(
         self,
         *,
@@ -558,10 +583,11 @@ class Resource(_message.Message):
         overridden: _builtins.bool = ...,
         per_value: _builtins.bool = ...,
         values: _builtins.int = ...,
+        lacking: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["burst", b"burst", "held", b"held", "kind", b"kind", "name", b"name", "overridden", b"overridden", "per_value", b"per_value", "permits", b"permits", "rate", b"rate", "tokens", b"tokens", "values", b"values", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["burst", b"burst", "held", b"held", "kind", b"kind", "lacking", b"lacking", "name", b"name", "overridden", b"overridden", "per_value", b"per_value", "permits", b"permits", "rate", b"rate", "tokens", b"tokens", "values", b"values", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -473,6 +473,8 @@ class LoadView(msgspec.Struct, frozen=True, gc=False):
     resources: tuple[ResourceView, ...]
     kinds: tuple[str, ...]
     unserved: tuple[UnservedView, ...] = ()
+    lacking: dict[str, dict[str, int]] = {}
+    """By resource and pool, the waiting tasks that need more than is left."""
 
 
 class KindView(msgspec.Struct, frozen=True, gc=False):

@@ -271,6 +271,13 @@ export interface Resource {
   perValue: boolean;
   /** Values in use, if it is counted per value. 0 for a single value. */
   values: bigint;
+  /** By pool, the waiting tasks that need more than is left. Only GetLoad sets it. */
+  lacking: Map<string, bigint>;
+}
+
+export interface Resource_LackingEntry {
+  key: string;
+  value: bigint;
 }
 
 /** The definition of a schedule. */
@@ -2131,6 +2138,7 @@ function createBaseResource(): Resource {
     overridden: false,
     perValue: false,
     values: 0n,
+    lacking: new Map(),
   };
 }
 
@@ -2178,6 +2186,9 @@ export const Resource: MessageFns<Resource> = {
       }
       writer.uint32(88).uint64(message.values);
     }
+    message.lacking.forEach((value, key) => {
+      Resource_LackingEntry.encode({ key: key as any, value }, writer.uint32(98).fork()).join();
+    });
     return writer;
   },
 
@@ -2282,6 +2293,17 @@ export const Resource: MessageFns<Resource> = {
             message.values = reader.uint64() as bigint;
             continue;
           }
+          case 12: {
+            if (tag !== 98) {
+              break;
+            }
+
+            const entry12 = Resource_LackingEntry.decode(reader, reader.uint32());
+            if (entry12.value !== undefined) {
+              message.lacking.set(entry12.key, entry12.value);
+            }
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2310,6 +2332,85 @@ export const Resource: MessageFns<Resource> = {
     message.overridden = object.overridden ?? false;
     message.perValue = object.perValue ?? false;
     message.values = (object.values !== undefined && object.values !== null) ? BigInt(object.values) : 0n;
+    message.lacking = (() => {
+      const m = new Map();
+      (object.lacking as Map<string, bigint> ?? new Map()).forEach((value, key) => {
+        if (value !== undefined) {
+          m.set(key, BigInt(value as string | number | bigint | boolean));
+        }
+      });
+      return m;
+    })();
+    return message;
+  },
+};
+
+function createBaseResource_LackingEntry(): Resource_LackingEntry {
+  return { key: "", value: 0n };
+}
+
+export const Resource_LackingEntry: MessageFns<Resource_LackingEntry> = {
+  encode(message: Resource_LackingEntry, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.key !== "") {
+      writer.uint32(10).string(message.key);
+    }
+    if (message.value !== 0n) {
+      if (BigInt.asUintN(64, message.value) !== message.value) {
+        throw new globalThis.Error("value provided for field message.value of type uint64 too large");
+      }
+      writer.uint32(16).uint64(message.value);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): Resource_LackingEntry {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseResource_LackingEntry();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.key = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.value = reader.uint64() as bigint;
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<Resource_LackingEntry>): Resource_LackingEntry {
+    return Resource_LackingEntry.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<Resource_LackingEntry>): Resource_LackingEntry {
+    const message = createBaseResource_LackingEntry();
+    message.key = object.key ?? "";
+    message.value = (object.value !== undefined && object.value !== null) ? BigInt(object.value) : 0n;
     return message;
   },
 };

@@ -719,6 +719,8 @@ export interface ListFailuresResponse {
   unavailableShards: string[];
   /** As in ListTasksResponse. */
   bySequence: boolean;
+  /** Tasks of this page that are in no group because they have snoozed. */
+  snoozed: number;
 }
 
 /** One task to redrive. */
@@ -5354,7 +5356,7 @@ export const FailureGroup_TenantsEntry: MessageFns<FailureGroup_TenantsEntry> = 
 };
 
 function createBaseListFailuresResponse(): ListFailuresResponse {
-  return { groups: [], nextAfter: 0n, unavailableShards: [], bySequence: false };
+  return { groups: [], nextAfter: 0n, unavailableShards: [], bySequence: false, snoozed: 0 };
 }
 
 export const ListFailuresResponse: MessageFns<ListFailuresResponse> = {
@@ -5373,6 +5375,9 @@ export const ListFailuresResponse: MessageFns<ListFailuresResponse> = {
     }
     if (message.bySequence !== false) {
       writer.uint32(32).bool(message.bySequence);
+    }
+    if (message.snoozed !== 0) {
+      writer.uint32(40).uint32(message.snoozed);
     }
     return writer;
   },
@@ -5422,6 +5427,14 @@ export const ListFailuresResponse: MessageFns<ListFailuresResponse> = {
             message.bySequence = reader.bool();
             continue;
           }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.snoozed = reader.uint32();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -5443,6 +5456,7 @@ export const ListFailuresResponse: MessageFns<ListFailuresResponse> = {
     message.nextAfter = (object.nextAfter !== undefined && object.nextAfter !== null) ? BigInt(object.nextAfter) : 0n;
     message.unavailableShards = object.unavailableShards?.map((e) => e) || [];
     message.bySequence = object.bySequence ?? false;
+    message.snoozed = object.snoozed ?? 0;
     return message;
   },
 };

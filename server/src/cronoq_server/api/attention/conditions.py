@@ -223,28 +223,27 @@ def of_worker(worker: admin_pb2.WorkerInfo) -> Iterator[Item]:
         )
 
 
-def of_resources(resources: Iterable[admin_pb2.Resource]) -> Iterator[Item]:
-    """Limits that tasks wait for."""
+def of_resources(resources: Iterable[admin_pb2.Resource], pool: str = "") -> Iterator[Item]:
+    """Limits that tasks wait for, in one pool or in any."""
     for one in resources:
-        if not one.waiting or (one.per_value and ":" not in one.name):  # that row only has sums
+        waiting = one.lacking.get(pool, 0) if pool else one.waiting
+        if not waiting or (one.per_value and ":" not in one.name):  # that row only has sums
             continue
         if one.kind == "semaphore" and not (one.permits or one.overridden):  # no valid setting
             title = f"Resource {one.name} is not in the configuration"
             detail = "Its tasks cannot start. Configure or declare it again, or cancel them."
-            yield _critical(
-                Condition.RESOURCE_MISSING, title, detail, count=one.waiting, name=one.name
-            )
+            yield _critical(Condition.RESOURCE_MISSING, title, detail, count=waiting, name=one.name)
             continue
         if one.kind == "semaphore":
             is_used_up = one.held >= one.permits
             detail = f"{one.held} of {one.permits} permits are held."
         else:
             is_used_up, detail = one.tokens < 1, f"It allows {one.rate:g} tokens a second."
-        if is_used_up:
+        if is_used_up or one.lacking:  # an older shard does not report the latter
+            if not is_used_up:
+                detail += " Tasks need more than is left."
             title = f"Resource {one.name} is used up"
-            yield _warning(
-                Condition.RESOURCE_USED_UP, title, detail, count=one.waiting, name=one.name
-            )
+            yield _warning(Condition.RESOURCE_USED_UP, title, detail, count=waiting, name=one.name)
 
 
 def of_schedule(one: admin_pb2.RecurringInfo, since: Instant, now: Instant) -> Iterator[Item]:
@@ -304,7 +303,8 @@ def of_outbox(one: admin_pb2.OutboxInfo) -> Iterator[Item]:
     if one.error:
         detail = one.error
     elif one.refused:
-        cause = f": {one.refused_rows[0].message}" if one.refused_rows else ""
+        which = "; the newest" if one.refused > 1 else ""
+        cause = f"{which}: {one.refused_rows[0].message}" if one.refused_rows else ""
         detail = f"{counted(one.refused, 'row')} refused{cause}"
     elif one.oldest_s >= LONG_WAIT_S:
         detail = f"{counted(one.waiting, 'row')} waiting, the oldest for {rounded(one.oldest_s)}."

@@ -154,8 +154,8 @@ class Survey:
         else:
             found.notes.append("Your role cannot list tasks, so failures are not shown.")
         items += retries
+        items += conditions.of_resources(load.resources, pool)
         if not pool:
-            items += conditions.of_resources(load.resources)
             items += conditions.of_servers((await self.list_servers(empty)).servers)
             if (at := self.took_over_at()) is not None and now - at < TAKEOVER_SHOWN:
                 items.append(conditions.of_takeover(at, now))
@@ -178,11 +178,12 @@ class Survey:
     async def _of_one_shard(
         self, request: tasks_pb2.ListTasksRequest
     ) -> tasks_pb2.ListTasksResponse:
-        """A page, newest first, that ends with the shard of its first task."""
+        """A page, newest first, that ends with the shard of its cursor, or of its first task."""
+        start = request.after if request.after % SHARD_IDS else 0
         page = await self._unforgotten(request)
-        if page.tasks:
-            edge = page.tasks[0].id // SHARD_IDS * SHARD_IDS
-            if page.tasks[-1].id < edge or 0 < page.next_after < edge:
+        if start or page.tasks:
+            edge = (start or page.tasks[0].id) // SHARD_IDS * SHARD_IDS
+            if (page.tasks and page.tasks[-1].id < edge) or 0 < page.next_after < edge:
                 del page.tasks[sum(task.id > edge for task in page.tasks) :]
                 page.next_after = edge
         return page

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Sequence
+from itertools import groupby
 from typing import Final, NoReturn
 
 import msgspec
@@ -89,16 +90,17 @@ class History:
         return found[::-1]
 
     def thinned(self, after: Instant, step: Duration, stored: Sequence[Sample]) -> list[Sample]:
-        """The first sample after an instant, then the last one of each interval of `step`.
+        """Each epoch's first sample after an instant, then its last one of each `step`.
 
         `stored` samples replace those of the time that they cover.
         """
         own = (*self._minutes, *self._samples)
         later = (one for one in own if not stored or one.at > stored[-1].at)
         by_time = {one.at: one for one in (*stored, *later) if one.at > after}
-        times = sorted(by_time)
-        lasts = {at // step: at for at in times[1:]}
-        return [by_time[at] for at in (*times[:1], *lasts.values())]
+        kept: list[Instant] = []
+        for _, (first, *others) in groupby(sorted(by_time), key=lambda at: by_time[at].epoch):
+            kept += (first, *{at // step: at for at in others}.values())
+        return [by_time[at] for at in kept]
 
     @property
     def last(self) -> Sample | None:

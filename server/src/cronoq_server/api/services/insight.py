@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from itertools import pairwise
+from itertools import groupby, pairwise
 from typing import Final
 
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
@@ -15,7 +15,7 @@ from cronoq_server.api.messages import admin, validators
 from cronoq_server.api.messages.listings import cap_load, thin_history
 from cronoq_server.api.services.earlier_samples import earlier_samples
 from cronoq_server.api.services.figures import FigureCalls
-from cronoq_server.api.services.history import ENDS, History, Sample
+from cronoq_server.api.services.history import ENDS, MINUTE, History, Sample
 from cronoq_server.api.services.servers import Servers
 from cronoq_server.engine import (
     SECOND,
@@ -80,7 +80,8 @@ class InsightCalls:
                 pool=group.pool, kind=group.kind, count=group.count, waiting_for=group.waiting_for
             )
         for resource in view.resources:
-            admin.fill_resource(response.resources.add(), resource)
+            target = response.resources.add(lacking=view.lacking.get(resource.name))
+            admin.fill_resource(target, resource)
         cap_load(response, self._engine.limits.max_message_bytes)
         return response
 
@@ -105,11 +106,17 @@ class InsightCalls:
         return response
 
     async def _stored_samples(self) -> list[Sample]:
-        """Those from before this leadership, which are read once; none while they can't be."""
+        """Those from before this leadership, which are cached; none while they can't be."""
         async with self._reading:
             recorder, began = self._figures.recorder, self.history.leading_since
+            if recorder is not None and recorder.archive.config.enabled and self.took_over_at():
+                # Only the figures have both leaders' parts of the takeover's minute.
+                minute_end = began - began % MINUTE + MINUTE
+                if recorder.wall >= minute_end:
+                    began = minute_end
             if recorder is not None and (self._stored is None or self._stored[0] != began):
                 self._stored = None
+                recorder.collect()
                 with suppress(StoreError):
                     self._stored = began, await earlier_samples(recorder, began)
             return [] if self._stored is None else self._stored[1]
@@ -159,20 +166,32 @@ async def list_failures(
         next_after=page.next_after,
         unavailable_shards=page.unavailable_shards,
         by_sequence=page.by_sequence,
+        snoozed=sum(task.snoozed for task in page.tasks),
     )
 
 
 def _fill_points(target: admin_pb2.PoolHistory, samples: Sequence[Sample], step: Duration) -> None:
-    for before, after in pairwise(samples):
-        old, new = before.pools.get(target.pool), after.pools.get(target.pool)
-        if old is None or new is None or before.epoch != after.epoch:
-            continue  # counters restart with each leadership
-        seconds, started = (after.at - before.at) / SECOND, new.dispatched - old.dispatched
-        ends = zip(ENDS, old.ended, new.ended, strict=True)
+    pool = target.pool
+    spans = (
+        (before, after)
+        for before, after in pairwise(samples)
+        # Counters restart with each leadership.
+        if pool in before.pools and pool in after.pools and before.epoch == after.epoch
+    )
+    for interval, parts in groupby(spans, key=lambda span: span[1].at // step):
+        seconds, started, waited_s, pending, ended = 0.0, 0, 0.0, 0, [0] * len(ENDS)
+        for before, after in parts:
+            old, new = before.pools[pool], after.pools[pool]
+            seconds += (after.at - before.at) / SECOND
+            started += new.dispatched - old.dispatched
+            waited_s += new.waited_s - old.waited_s
+            ended = [n + b - a for n, a, b in zip(ended, old.ended, new.ended, strict=True)]
+            pending = new.pending
+        ends = zip(ENDS, ended, strict=True)
         target.points.add(
-            at_unix_ns=after.at - after.at % step,
+            at_unix_ns=interval * step,
             started=started / seconds,
-            ended={end.name.lower(): (b - a) / seconds for end, a, b in ends if b > a},
-            wait_s=(new.waited_s - old.waited_s) / started if started else 0.0,
-            pending=new.pending,
+            ended={end.name.lower(): count / seconds for end, count in ends if count > 0},
+            wait_s=waited_s / started if started else 0.0,
+            pending=pending,
         )

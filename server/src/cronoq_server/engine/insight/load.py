@@ -9,7 +9,7 @@ from itertools import chain, islice
 from cronoq_server.engine.capacity.changes import resource_views
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
-from cronoq_server.engine.effects import LoadView, TenantView, UnservedView
+from cronoq_server.engine.effects import LoadView, ResourceView, TenantView, UnservedView
 from cronoq_server.engine.events import GetLoad
 from cronoq_server.engine.insight.tenants import TenantUsage
 from cronoq_server.engine.insight.views import in_plain_words
@@ -42,7 +42,27 @@ def get_load(unit: UnitOfWork, event: GetLoad) -> None:
     state.capacity.resources.advance(mono)
     resources = resource_views(state, event.scope, text, event.limit)
     unserved = tuple(one for pool in pools for one in _unserved(state, pool))
-    unit.reply(event.call, LoadView(tenants, resources, tuple(kinds), unserved))
+    lacking = _lacking(state, pools, resources)
+    unit.reply(event.call, LoadView(tenants, resources, tuple(kinds), unserved, lacking))
+
+
+def _lacking(
+    state: State, pools: list[str], resources: tuple[ResourceView, ...]
+) -> dict[str, dict[str, int]]:
+    left = {
+        one.name: one.permits - one.held if one.kind == "semaphore" else one.tokens
+        for one in resources
+        if one.waiting
+    }
+    counts: dict[str, dict[str, int]] = {name: Counter() for name in left}
+    for pool in pools if left else ():
+        paused = state.placement.paused_kinds(pool)
+        for demand in state.placement.demands(pool):
+            if demand.waiting and demand.kind not in paused:
+                for account, amount in demand.needs:
+                    if amount > left.get(account.name, amount):
+                        counts[account.name][pool] += demand.waiting
+    return counts
 
 
 def _tenant_view(

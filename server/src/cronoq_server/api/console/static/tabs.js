@@ -22,7 +22,7 @@ async function scan(filter, signal, defer) {
   let [total, after, isMissing] = [0, null, false];
   for (let pages = 0; pages < PAGES_MAX && total < COUNT_MAX; pages += 1) {
     const page = await call(`/v1/failures${query({ ...filter, after, limit: Math.min(PAGE_SIZE, COUNT_MAX - total), newest_first: true })}`, { signal });
-    total += sum(page.groups.map((group) => group.count));
+    total += sum(page.groups.map((group) => group.count)) + (page.snoozed ?? 0);
     isMissing ||= page.unavailable_shards?.length > 0;
     after = page.next_after;
     if (!after) break;

@@ -33,7 +33,7 @@ export function Resources({ who, values }) {
     <${Trouble} error=${error}/>
     <${Missing} shards=${view?.unavailable_shards}/>
     <section class="card">
-      <${Table} label="Resources" missing=${view?.unavailable_shards} rows=${rows} id=${(one) => one.name} empty=${text ? "No resource matches." : "No resources are configured."} columns=${[
+      <${Table} label="Resources" missing=${view?.unavailable_shards} rows=${rows} id=${(one) => one.name} empty=${text ? "No resource matches." : who.pools ? "No task of your pools needs a resource now." : "No resources are configured."} columns=${[
         ["Name", (one) => html`<span class="name" title=${visible(one.name)}>${one.name}</span> ${one.overridden && html`<span class="badge warn">resized</span>`} ${one.kind === "semaphore" && !one.permits && !one.overridden && html`<span class="badge warn" title="Configure or declare it again, or cancel its tasks">not configured</span>`} ${one.isSum && html`<span class="badge">per value</span>`}`, "text bare whole"],
         ["In use", use, "whole"],
         ["Size", (one) => `${one.kind === "semaphore" ? count(one.permits) : `${one.rate}/s, burst ${one.burst}`}${one.isSum ? " each" : ""}`, "number"],

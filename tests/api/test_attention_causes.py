@@ -1,0 +1,56 @@
+"""What needs attention names the right cause, and counts the right tasks."""
+
+import pytest
+
+from cronoq import Client
+from cronoq_server._proto import admin_pb2
+from cronoq_server.api.attention import conditions, survey
+from tests.api.conftest import serving
+from tests.api.test_insight import miss
+from tests.sharding.conftest import POOLS, sharded
+
+
+@pytest.mark.parametrize(
+    ("size", "smaller"),
+    [
+        ("permits = 9", {"permits": 3}),
+        ("kind = 'token_bucket'\nrate = 1\nburst = 9", {"burst": 3}),
+    ],
+)
+async def test_a_resource_with_too_little_left_is_used_up(size, smaller):
+    """It is also listed for the pool whose tasks lack it, and for no other."""
+    pools = "[[pools]]\nname = 'large'\n[[pools]]\nname = 'small'\n"
+    config = f"{pools}[[resources]]\nname = 'quota'\n{size}\n"
+    async with serving(config) as edge, Client(str(edge.server.address)) as client:
+
+        async def used_up(**scope):
+            items = (await client.attention(**scope)).items
+            return [item.count for item in items if item.condition == "resource_used_up"]
+
+        await client.submit("translate", pool="large", resources={"quota": 4})
+        await client.submit("translate", pool="small", resources={"quota": 3})
+        assert await used_up() == []
+        await client.set_resource("quota", **smaller)
+        assert await used_up() == [2]
+        assert (await used_up(pool="large"), await used_up(pool="small")) == ([1], [])
+
+
+def test_one_refusal_does_not_speak_for_all_rows():
+    """The others may have other causes."""
+    outbox = admin_pb2.OutboxInfo(refused=131, refused_rows=[{"message": "no such pool"}])
+    (item,) = conditions.of_outbox(outbox)
+    assert item.detail == "131 rows refused; the newest: no such pool"
+
+
+async def test_a_shard_that_ends_with_a_page_leaves_the_next_its_limit(monkeypatch):
+    """The page after it begins with the tasks of another shard."""
+    monkeypatch.setattr(survey, "FAILURES_PAGE", 2)
+    async with sharded() as cluster, Client(cluster.endpoint(min(cluster.servers))) as client:
+        by_shard = {(await client.submit("waits", pool=pool)).id >> 56: pool for pool in POOLS}
+        for pool in by_shard.values():  # an older end, so that the cursor stays in the shard
+            await client.cancel((await client.submit("unwanted", pool=pool)).id)
+        for pool in 2 * list(by_shard.values()):
+            await miss(client, pool=pool)
+        items = (await client.attention(max_failures=3)).items
+        (item,) = (one for one in items if one.condition == "tasks_failed")
+        assert (item.count, item.partial) == (2 * len(by_shard), False)
