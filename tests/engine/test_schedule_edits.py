@@ -349,3 +349,17 @@ def test_a_skip_of_an_older_server_is_not_cleared() -> None:
     assert backfill(world, 0, 0) == MIDNIGHT
     world.leap(DAY)
     assert backfill(world, 0, 1) == MIDNIGHT
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_a_limit_of_zero_makes_up_for_nothing(is_edited: bool) -> None:
+    """SC-41, SC-71: the occurrence that is on time is still created."""
+    world, schedule = Schedules(catch_up_max=0), daily(catch_up=CatchUp.ALL)
+    world.put(schedule)
+    world.pause(True)
+    world.run_until(MIDNIGHT + 2 * DAY + 12 * HOUR)
+    if is_edited:
+        world.put(replace(schedule, jitter=HOUR))
+    world.pause(False)
+    world.run_until(MIDNIGHT + 3 * DAY + 12 * HOUR)
+    assert (world.stored().skipped, world.stored().latest_at) == (3, MIDNIGHT + 3 * DAY)

@@ -314,7 +314,7 @@ def decide_due(
         now: Wall instant; before `processed`, nothing is due.
         tolerance: How long after its instant an occurrence is still in time, nanoseconds.
         catch_up: What happens to those that are not.
-        most: Most late ones under `ALL`, and most in-time ones of one decision; at least 1.
+        most: Most late ones under `ALL`, and most in-time ones of one decision (at least one).
         window: How old late ones may be under `ALL`, nanoseconds.
     """
     start = processed + 1
@@ -325,6 +325,7 @@ def decide_due(
         late = calendar.latest(start, in_time - 1, 1)
     elif missed and catch_up is CatchUp.ALL:
         late = calendar.latest(max(start, now - window), in_time - 1, most)
+    most = max(most, 1)
     on_time = calendar.between(in_time, now, most)
     done = on_time[-1] if len(on_time) == most else max(processed, now)
     return Due(tuple(late), tuple(on_time), missed - len(late), done, calendar.next_after(done))

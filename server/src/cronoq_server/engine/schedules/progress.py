@@ -157,6 +157,7 @@ def _waiting(
     times = times.advanced(processed)
     assert times.after is not None
     until = max(wall, times.after)
+    most = max(most, 1)  # the latest may be on time
     punctual = Timetable(replace(times.spec, jitter=0), times.nominal, times.after)
     latest = punctual.latest(times.after, until, most)
     waiting = [*times.owed, *((nominal, times.due_of(nominal)) for nominal in latest)][-most:]
