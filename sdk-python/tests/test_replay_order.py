@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from cronoq import Attempt, Permanent, StepFailedError
+from cronoq import Attempt, Permanent, StepFailedError, Winner
 from cronoq.testing import run_handler, run_task
 
 
@@ -219,3 +219,43 @@ async def test_caught_failures_arrive_in_their_recorded_order(seed):
 
     (await run_task(handler)).value()
     assert orders == [recorded, recorded]
+
+
+@pytest.mark.parametrize("then", ["step", "wait", "failure"])
+async def test_a_branch_that_the_replay_cancels_begins_nothing(then):
+    """Nor does it fail or suspend the task, which it would do in every attempt."""
+    effects = []
+
+    async def handler(task: Attempt):
+        async def background():
+            await task.step("one", str)
+            await (task.sleep("two", 1) if then == "wait" else task.step("two", effects.append, 2))
+
+        running = asyncio.create_task(background())
+        await task.step("main", str)
+        running.cancel()
+        await asyncio.wait([running])
+        return running.cancelled()
+
+    journal = {"one": Permanent("no") if then == "failure" else "", "main": ""}
+    assert (await run_handler(handler, journal=journal)).value()
+    assert not effects
+
+
+async def test_no_step_begins_after_a_cancellation_that_a_recorded_wait_deferred():
+    """The branch gets the wait's outcome, and goes no further."""
+    seen = []
+
+    async def handler(task: Attempt):
+        async def background():
+            seen.append((await task.first("race", task.sleep("pause", 1))).name)
+            await task.step("new", seen.append, "effect")
+
+        running = asyncio.create_task(background())
+        await task.step("main", str)
+        running.cancel()
+        await asyncio.wait([running])
+
+    journal = {"race": Winner("pause", 0, None), "removed": "", "main": ""}
+    (await run_handler(handler, journal=journal)).value()
+    assert seen == ["pause"]

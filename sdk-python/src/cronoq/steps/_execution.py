@@ -85,6 +85,8 @@ class StepExecution:
         try:
             if self._begin():
                 try:
+                    if self._journal.order.delays_new_calls:
+                        await self._await_replay()
                     if self._journal.running.is_failure_propagating:
                         await self._execute_shielded()
                     else:
@@ -187,8 +189,6 @@ class StepExecution:
         running = self._running
         running.task = asyncio.current_task()
         try:
-            if self._journal.order.is_busy:
-                await self._await_replay()
             self._journal.end_replay()
             token = INSIDE.set(running)
             try:
@@ -209,8 +209,11 @@ class StepExecution:
             raise
 
     async def _await_replay(self) -> None:
-        """Lets the other branches reach their new steps, which a failure here would prevent."""
-        await self._journal.order.drained()
+        """Lets the other branches reach their new steps, which a failure here would prevent.
+
+        A cancellation here does not fail the attempt, since the function has not been called.
+        """
+        await self._journal.order.caught_up()
         if self._journal.run.stop is not None:
             raise asyncio.CancelledError
         self._running.began_at = time.monotonic()

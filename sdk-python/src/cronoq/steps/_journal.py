@@ -357,40 +357,38 @@ class Journal:
                     self._delivered[key] = None
 
     async def hold_back(self, error: BaseException, keys: list[Key]) -> None:
-        """Waits until the caller may raise the error of a call: when no step is running."""
+        """Delays the error of a call behind running steps, waiting outcomes and earlier errors."""
         self._raised.append(error)
         if self.running.current is not None:
             return
-        try:
-            await self._await_failure_turn()
-            if self.verdict is None:
-                self.running.note_failure_raised()
-        except asyncio.CancelledError:
-            if keys and not self.running.is_failure_propagating:
-                self.note_cancelled(keys[0][1])
-            raise
-        finally:
-            self.deliver(keys)
-
-    async def _await_failure_turn(self) -> None:
-        """Waits for the running steps, the waiting outcomes and the earlier failures."""
         held, token = self._held.setdefault(asyncio.get_running_loop(), []), object()
         held.append(token)
+        # A branch that is being replayed would cancel the caller in every attempt.
+        awaits_replay = self.order.delays_new_calls
         try:
             if self.verdict is None:
                 for _ in range(BEGINNING_TURNS):
                     await asyncio.sleep(0)
             while True:
                 if self.order.is_busy:
-                    await self.order.drained()
+                    awaits_replay = True
+                    await self.order.caught_up()
                 elif self.running.by_name:
+                    awaits_replay = False
                     await self.running.idle()
                 elif self.verdict is None and held[0] is not token:
                     await asyncio.sleep(0)
                 else:
-                    return
+                    break
+            if self.verdict is None:
+                self.running.note_failure_raised()
+        except asyncio.CancelledError:
+            if keys and not (awaits_replay or self.running.is_failure_propagating):
+                self.note_cancelled(keys[0][1])
+            raise
         finally:
             held.remove(token)
+            self.deliver(keys)
 
     def hold_back_blocking(self, error: BaseException, keys: list[Key]) -> None:
         """See `hold_back`."""

@@ -51,6 +51,20 @@ class ReplayOrder:
         if queue := self._queues.get(asyncio.get_running_loop()):
             await queue.drained.wait()
 
+    @property
+    def delays_new_calls(self) -> bool:
+        """Whether the replay may still cancel the caller, or has deferred its cancellation."""
+        task = asyncio.current_task()
+        return self.is_busy or bool(task and task.cancelling())
+
+    async def caught_up(self) -> None:
+        """Like `drained`, but recorded waits and deferred cancellations go first."""
+        while True:
+            await self.drained()
+            await asyncio.sleep(0)
+            if not self.is_busy:
+                return
+
     async def turn(self, name: str) -> None:
         """Returns once the earlier outcomes have been delivered; at once in sequential code."""
         position = self._positions.pop(name, None)
