@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
-import functools
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, TypedDict
 
@@ -22,7 +21,7 @@ from cronoq.options import Seconds
 from cronoq.outcomes import Cancel, Permanent, Reject, Retryable, Snooze
 from cronoq.spec import RetryPolicy
 from cronoq.steps import Step
-from cronoq.steps._execution import LateRecord, UnorderedExecution, Withdrawn
+from cronoq.steps._execution import LateRecord, Withdrawn
 from cronoq.steps._meaning import describe, has_meaning, mark_permanent, meaning_of
 from cronoq.steps._running_steps import RunningStep
 
@@ -126,8 +125,7 @@ async def run_step(
                 raise Retryable(describe(error), retry_after=wait_s) from error
             raise
 
-    journal = current_attempt()._journal
-    return await UnorderedExecution(journal, Step(name, **options), functools.partial(call)).run()
+    return await current_attempt().step(Step(name, **options), call)
 
 
 def _note_names(name: str) -> tuple[str | None, str]:

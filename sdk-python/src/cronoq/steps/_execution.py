@@ -63,7 +63,6 @@ class StepExecution:
 
     kind = task_pb2.ENTRY_KIND_STEP
     yields_to_stop = True
-    keeps_order = True
 
     def __init__(self, journal: Journal, options: Step[Any], call: functools.partial[Any]) -> None:
         self._journal = journal
@@ -85,16 +84,12 @@ class StepExecution:
         try:
             if self._begin():
                 try:
-                    if self._journal.order.delays_new_calls:
-                        await self._await_replay()
                     if self._journal.running.is_failure_propagating:
                         await self._execute_shielded()
                     else:
                         await self._execute()
                 finally:
                     self._journal.running.end(self._running)
-            if self.keeps_order:
-                await self._journal.order.turn(self._name)
             return self._result()
         except asyncio.CancelledError:
             self._journal.deliver([self._key])
@@ -134,10 +129,10 @@ class StepExecution:
                     f"{self._name!r} is recorded as another kind; give it a new name"
                 )
             if entry is not None and self._has_outcome(entry):
+                journal.note_replayed(self._key)
                 self._replay(entry)
                 return False
-            if not journal.order.is_busy:
-                journal.end_replay()
+            journal.end_replay()
             self._check_type()
             if journal.host.is_stopping and self.yields_to_stop:
                 raise journal.decide(Suspended())
@@ -177,11 +172,10 @@ class StepExecution:
     def _replay(self, entry: Entry) -> None:
         if entry.state == task_pb2.ENTRY_STATE_FAILED:
             self._journal.withhold([self._key])
-            self._error = StepFailedError(
+            raise StepFailedError(
                 entry.message, entry.name, entry.error_type, failure=read_failure(entry)
             )
-        else:
-            self._value = self._journal.decode(self._key, entry, self._as_type)
+        self._value = self._journal.decode(self._key, entry, self._as_type)
 
     # --- running --------------------------------------------------------------------------------
 
@@ -189,7 +183,6 @@ class StepExecution:
         running = self._running
         running.task = asyncio.current_task()
         try:
-            self._journal.end_replay()
             token = INSIDE.set(running)
             try:
                 with AROUND_STEP.get()(self._name):
@@ -207,16 +200,6 @@ class StepExecution:
             running.cancel()
             self._journal.note_cancelled(self._name)
             raise
-
-    async def _await_replay(self) -> None:
-        """Lets the other branches reach their new steps, which a failure here would prevent.
-
-        A cancellation here does not fail the attempt, since the function has not been called.
-        """
-        await self._journal.order.caught_up()
-        if self._journal.run.stop is not None:
-            raise asyncio.CancelledError
-        self._running.began_at = time.monotonic()
 
     async def _execute_shielded(self) -> None:
         """Lets the step finish if it is cancelled because a sibling has failed."""
@@ -358,7 +341,6 @@ class StepExecution:
         return True
 
     def _result(self) -> Any:
-        self._journal.note_replayed(self._key)
         # WP-52: after an abort, a receipt does not mean that the record was taken.
         is_unrecorded = self._error is not None and self._error is self._journal.verdict
         if self._journal.run.stop is not None and not is_unrecorded:
@@ -388,13 +370,7 @@ class ChangedExecution(StepExecution):
         record.before = self._before if self._value else ""
 
 
-class UnorderedExecution(StepExecution):
-    """A step of an integration that orders its replay itself."""
-
-    keeps_order = False
-
-
-class LateRecord(UnorderedExecution):
+class LateRecord(StepExecution):
     """A step whose work is done already, so that even a stopping worker records it."""
 
     yields_to_stop = False

@@ -32,7 +32,6 @@ from cronoq.transport._reported import (
 from ._changes import Changes
 from ._lease import LeaseState, Stop
 from ._meaning import drop_tracebacks, meaning_of
-from ._replay_order import ReplayOrder
 from ._running_steps import RunningSteps
 
 JOURNALS_SINCE = 5
@@ -114,7 +113,6 @@ class Journal:
         self.codec = host.codec
         self.running = RunningSteps()
         self.lock = self.running.lock
-        self.order = ReplayOrder()
         self.verdict: BaseException | None = None
         self.ending: Suspension | Restarted = Suspension(())
         self.version_needed = JOURNALS_SINCE
@@ -130,7 +128,6 @@ class Journal:
         self._withheld: dict[Key, None] = {}
         self._delivered: dict[Key, None] = {}
         self._raised: list[BaseException] = []
-        self._held: dict[asyncio.AbstractEventLoop, list[object]] = {}
         self._sent = self._sent_bytes = 0
         self._has_new_outcome = self._is_closed = False
         self._cleanups: tuple[Callable[[], object], ...] | None = ()
@@ -147,7 +144,6 @@ class Journal:
             self.changes.load(("step", name), entry.before)
             if kind != task_pb2.ENTRY_KIND_STEP or entry.state != task_pb2.ENTRY_STATE_OPEN:
                 self._newest = ("step", name)
-                self.order.load(name)
         elif kind == task_pb2.ENTRY_KIND_RESTART:
             self.run.payload, self.run.content_type = entry.content, entry.content_type
         elif kind in _WAIT_KINDS:
@@ -357,37 +353,22 @@ class Journal:
                     self._delivered[key] = None
 
     async def hold_back(self, error: BaseException, keys: list[Key]) -> None:
-        """Delays the error of a call behind running steps, waiting outcomes and earlier errors."""
+        """Waits until the caller may raise the error of a call: when no step is running."""
         self._raised.append(error)
         if self.running.current is not None:
             return
-        held, token = self._held.setdefault(asyncio.get_running_loop(), []), object()
-        held.append(token)
-        # A branch that is being replayed would cancel the caller in every attempt.
-        awaits_replay = self.order.delays_new_calls
         try:
             if self.verdict is None:
                 for _ in range(BEGINNING_TURNS):
                     await asyncio.sleep(0)
-            while True:
-                if self.order.is_busy:
-                    awaits_replay = True
-                    await self.order.caught_up()
-                elif self.running.by_name:
-                    awaits_replay = False
-                    await self.running.idle()
-                elif self.verdict is None and held[0] is not token:
-                    await asyncio.sleep(0)
-                else:
-                    break
+            await self.running.idle()
             if self.verdict is None:
                 self.running.note_failure_raised()
         except asyncio.CancelledError:
-            if keys and not (awaits_replay or self.running.is_failure_propagating):
+            if keys and not self.running.is_failure_propagating:
                 self.note_cancelled(keys[0][1])
             raise
         finally:
-            held.remove(token)
             self.deliver(keys)
 
     def hold_back_blocking(self, error: BaseException, keys: list[Key]) -> None:

@@ -98,7 +98,7 @@ class RunningSteps:
     def __init__(self) -> None:
         self.lock = threading.RLock()
         self.by_name: dict[str, RunningStep] = {}
-        self._on_idle: list[Wake] = []
+        self._on_idle: set[Wake] = set()
         self._propagating: set[object] = set()
 
     @property
@@ -112,10 +112,8 @@ class RunningSteps:
         with self.lock:
             del self.by_name[step.name]
             step.task = step.receipt = None
-            if self._on_idle and not self.by_name:
-                waiting, self._on_idle = self._on_idle, []
-                for wake in waiting:
-                    wake()
+            while self._on_idle and not self.by_name:
+                self._on_idle.pop()()
 
     def interrupt(self) -> None:
         """The attempt was asked to stop: no receipt is waited for."""
@@ -132,7 +130,7 @@ class RunningSteps:
     def _call_when_idle(self, wake: Wake) -> None:
         with self.lock:
             if self.by_name:
-                self._on_idle.append(wake)
+                self._on_idle.add(wake)
             else:
                 wake()
 

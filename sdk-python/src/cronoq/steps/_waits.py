@@ -14,7 +14,6 @@ from cronoq.transport._reported import Suspension
 
 from ._execution import CALL_ERRORS
 from ._journal import CONCURRENCY_HINT, NAME_RULE, WORKFLOWS_SINCE, Entry, Journal, Key, is_name
-from ._replay_order import deferring_cancellation
 
 T_co = TypeVar("T_co", covariant=True)
 
@@ -96,14 +95,6 @@ class _WaitCall:
 
     async def run(self) -> Any:
         """Returns the call's result, or unwinds the handler."""
-        # A branch that is still being replayed must not count as beside this wait.
-        if (order := self._journal.order).delays_new_calls:
-            self._journal.calls += 1  # The waits were awaited, even if this is cancelled.
-            if self._is_recorded():
-                with deferring_cancellation():
-                    await order.drained()
-            else:
-                await order.caught_up()
         try:
             result = self._resolve()
         except CALL_ERRORS as error:
@@ -128,11 +119,6 @@ class _WaitCall:
         if result is None:
             raise self._journal.decide(Suspended())
         return result
-
-    def _is_recorded(self) -> bool:
-        given: Sequence[object] = self._waits  # They are checked later.
-        has_wait = self._journal.has_wait
-        return all(has_wait(wait._message.name) for wait in given if isinstance(wait, Wait))
 
     def _resolve(self) -> Any:
         """Returns None if the attempt has to suspend."""
@@ -204,9 +190,6 @@ class FirstWait(_WaitCall):
     def __init__(self, journal: Journal, name: str, waits: Sequence[Wait[Any]]) -> None:
         super().__init__(journal, waits)
         self._name = name
-
-    def _is_recorded(self) -> bool:
-        return is_name(self._name) and self._journal.has_wait(self._name)
 
     def _result(self) -> Winner[Any] | None:
         journal, name = self._journal, self._name
