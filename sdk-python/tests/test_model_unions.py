@@ -1,10 +1,11 @@
 """A pydantic union reads the same member from both codecs."""
 
+from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal, NamedTuple
 
 import pydantic
 import pytest
@@ -21,6 +22,26 @@ class Event:
     at: datetime | date
 
 
+class Stay(NamedTuple):
+    """A record that travels as a list."""
+
+    start: datetime | date
+
+
+class Charge(pydantic.BaseModel):
+    """A member whose text is a decimal."""
+
+    kind: Literal["charge"] = "charge"
+    values: list[float | Decimal]
+
+
+class Voucher(pydantic.BaseModel):
+    """A member with text under the same key."""
+
+    kind: Literal["voucher"] = "voucher"
+    values: list[str]
+
+
 @pytest.mark.parametrize("codec", [JsonCodec(), MsgpackCodec()])
 @pytest.mark.parametrize(
     ("hint", "value"),
@@ -32,6 +53,7 @@ class Event:
         (tuple[str, Event, Event | int], (str(DAY), Event(DAY), Event(DAY))),
         (dict[str, tuple[datetime | date, ...]], {str(DAY): (MIDNIGHT, DAY)}),
         (list[float | Decimal], [Decimal("0.10"), 0.5]),
+        (list[Charge | Voucher], [Charge(values=[Decimal("0.10")]), Voucher(values=["007"])]),
     ],
 )
 def test_a_value_keeps_its_type(codec, hint, value):
@@ -52,3 +74,39 @@ def test_other_fields_get_their_values_as_they_were_sent():
     for data in (b"\xff", [255]):
         read = codec.decode(*codec.encode({"day": DAY, "data": data, "noon": DAY}), Model)
         assert dict(read) == {"day": DAY, "data": b"\xff", "noon": MIDNIGHT.replace(hour=12)}
+
+
+def test_another_member_keeps_its_text():
+    """It reads the key as a further property, or through a path."""
+
+    class Open(pydantic.BaseModel, extra="allow"):
+        code: int
+
+    class Nested(pydantic.BaseModel):
+        code: int
+        first: Any = pydantic.Field(validation_alias=pydantic.AliasPath("values", 0))
+
+    codec = MsgpackCodec()
+    encoded = codec.encode({"code": 1, "values": ["007"]})
+    assert codec.decode(*encoded, Open | Charge).values == ["007"]
+    assert codec.decode(*encoded, Nested | Charge).first == "007"
+
+
+def test_a_deferred_model_keeps_a_date():
+    """Its schema does not exist before the first read."""
+
+    class Model(pydantic.BaseModel, defer_build=True):
+        day: datetime | date
+
+    codec = MsgpackCodec()
+    assert codec.decode(*codec.encode({"day": DAY}), Model).day == DAY
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"), [(Stay, Stay(DAY)), (OrderedDict[str, datetime | date], {"start": DAY})]
+)
+def test_other_containers_keep_a_date(hint, value):
+    """Where pydantic has a schema for them; older versions call functions."""
+    if pydantic.TypeAdapter(hint).core_schema["type"] not in ("named-tuple", "ordered-dict"):
+        pytest.skip("this pydantic has no such schema")
+    test_a_value_keeps_its_type(MsgpackCodec(), hint, value)

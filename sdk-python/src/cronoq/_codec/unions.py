@@ -24,15 +24,17 @@ _RIVALS: tuple[tuple[set[str], Any], ...] = (
 )
 _PASS_ON = ("definitions", "model", "dataclass", "default", "nullable", "function-after")
 _LISTS = ("list", "set", "frozenset", "deque")
-_RECORDS = ("model-fields", "dataclass-args", "typed-dict")
+_RECORDS = ("model-fields", "dataclass-args", "typed-dict", "named-tuple")
+_DICTS = ("dict", "ordered-dict")
 _SCALARS = ("none", "bool", "int", "float", "decimal", "date", "datetime", "time", "timedelta")
 # Any other schema, such as a string's or a validator's, gets its value unchanged.
-_KNOWN = frozenset((*_SCALARS, *_LISTS, *_RECORDS, "tuple", "dict", "uuid", "literal"))
+_KNOWN = frozenset((*_SCALARS, *_LISTS, *_RECORDS, *_DICTS, "tuple", "uuid", "literal"))
 _ANY: Node = {"type": "any"}
 
 
 def with_exact_members(validate: Callable[[Any], Any], schema: Node) -> Callable[[Any], Any]:
     """Adds the conversion to a validator with such a union, so that others pay nothing."""
+    schema = dict(schema)  # Builds one that `defer_build` has put off.
     walk = _Walk(definitions_of(schema))
     unions = (node for node in nodes_in(schema, {}) if node["type"] == "union")
     if not any(_exact_types(list(walk.readers([union]))) for union in unions):
@@ -63,7 +65,10 @@ class _Walk:
                 case "json-or-python":  # Such as a `Sequence`.
                     pending.append(node["json_schema"])
                 case kind if kind in _PASS_ON and not node.get("custom_init"):
-                    pending.append(node["schema"])
+                    inner = node["schema"]
+                    pending.append(
+                        {**inner, "extra_behavior": "allow"} if _is_open(node) else inner
+                    )
                 case _:
                     yield node
 
@@ -78,11 +83,39 @@ class _Walk:
             return _parsed(value, readers)
         if isinstance(value, list):
             return [self.converted(item, _of_item(readers, n)) for n, item in enumerate(value)]
+        if len(readers) > 1:
+            readers = [node for node in readers if not self._has_other_tag(node, value)]
         of_keys = [node.get("keys_schema", _ANY) for node in readers]
         return {
             self.converted(key, of_keys): self.converted(item, _of_value(readers, key))
             for key, item in value.items()
         }
+
+    def _has_other_tag(self, node: Node, value: dict[Any, Any]) -> bool:
+        """Whether a record cannot read an object, because a `Literal` field refuses its text."""
+        if node["type"] not in _RECORDS:
+            return False
+        for name, field in _fields(node):
+            key = field.get("validation_alias", name)
+            if isinstance(key, str) and isinstance(text := value.get(key), str):
+                tags = (
+                    tag
+                    for reader in self.readers([field["schema"]])
+                    for tag in reader.get("expected", [text])
+                )
+                if all(getattr(tag, "value", tag) != text for tag in tags):
+                    return True
+        return False
+
+
+def _is_open(node: Node) -> bool:
+    configured = node.get("config", {}).get("extra_fields_behavior")
+    return "allow" in (configured, node.get("extra_behavior"))
+
+
+def _fields(record: Node) -> Iterable[tuple[str, Node]]:
+    fields = record["fields"]
+    return fields.items() if isinstance(fields, dict) else ((f["name"], f) for f in fields)
 
 
 def _of_item(readers: list[Node], index: int) -> Iterator[Node]:
@@ -92,19 +125,29 @@ def _of_item(readers: list[Node], index: int) -> Iterator[Node]:
         elif node["type"] == "tuple":
             items, rest = node["items_schema"], node.get("variadic_item_index", index + 1)
             yield from items[rest:] if index >= rest else items[index : index + 1]
+        elif node["type"] == "named-tuple":
+            yield from (field["schema"] for field in node["fields"][index : index + 1])
 
 
 def _of_value(readers: list[Node], key: object) -> Iterator[Node]:
     for node in readers:
-        if node["type"] == "dict":
+        if node["type"] in _DICTS:
             yield node.get("values_schema", _ANY)
         elif node["type"] in _RECORDS:
-            fields = node["fields"]
-            named = fields.items() if isinstance(fields, dict) else ((f["name"], f) for f in fields)
-            for name, field in named:
-                alias = field.get("validation_alias")
-                if key in (name, alias) or (isinstance(alias, list) and [key] in (alias, *alias)):
-                    yield field["schema"]
+            yield from (named := list(_of_field(node, key)))
+            if not named and _is_open(node):
+                yield node.get("extras_schema", _ANY)
+
+
+def _of_field(record: Node, key: object) -> Iterator[Node]:
+    for name, field in _fields(record):
+        alias = field.get("validation_alias")
+        if key in (name, alias):
+            yield field["schema"]
+        elif isinstance(alias, list):  # A path, or a choice of paths.
+            for first, *rest in alias if isinstance(alias[0], list) else [alias]:
+                if first == key:
+                    yield _ANY if rest else field["schema"]
 
 
 def _exact_types(readers: list[Node]) -> list[Any]:
