@@ -8,6 +8,15 @@ from typing import Any
 Node = Mapping[str, Any]
 
 
+def core_schema_of(wanted: Any) -> Node:
+    """The schema of a type, also of a model with `defer_build` that has not been used yet."""
+    import pydantic
+
+    adapter = pydantic.TypeAdapter(wanted)
+    adapter.rebuild(raise_errors=False)
+    return adapter.core_schema
+
+
 def nodes_in(root: Node, definitions: Mapping[str, Node]) -> Iterator[Node]:
     """A schema and those inside it, also through references to `definitions`."""
     pending: list[Any] = [root]

@@ -22,6 +22,7 @@ from typing import Any
 
 import msgspec
 
+from .core_schemas import core_schema_of
 from .string_runs import STRINGS_MARK, marked_texts, untyped
 
 BASE64_MARK = ";bytes=base64"
@@ -247,16 +248,14 @@ def bytes_in(value: Any, seen: dict[int, Any] | None = None) -> Iterator[bytes]:
 
 def text_bytes_field(wanted: Any) -> str | None:
     """Names a field in a type that has bytes as text without its model having said so."""
-    import pydantic
-
-    return next(_fields(pydantic.TypeAdapter(wanted).core_schema, "", "", is_chosen=True), None)
+    return next(_fields(core_schema_of(wanted), "", "", is_chosen=True), None)
 
 
 def has_encoded_field(wanted: Any) -> bool:
     """Whether a type has a field such as `Base64Bytes`, which decodes even binary input."""
     import pydantic
 
-    pending: list[Any] = [pydantic.TypeAdapter(wanted).core_schema]
+    pending: list[Any] = [core_schema_of(wanted)]
     for part in pending:
         if isinstance(getattr(part, "__self__", None), pydantic.EncodedBytes):
             return True

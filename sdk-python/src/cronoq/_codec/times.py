@@ -20,6 +20,7 @@ from typing import Any
 import msgspec
 from msgspec import inspect as info
 
+from .core_schemas import core_schema_of
 from .leaves import by_class, leaves_as_bytes
 
 _DIGITS = (
@@ -228,9 +229,7 @@ def _msgspec_nodes(wanted: Any) -> Iterator[object]:
 
 
 def _pydantic_nodes(wanted: Any) -> Iterator[object]:
-    import pydantic
-
-    pending: list[Any] = [pydantic.TypeAdapter(wanted).core_schema]
+    pending: list[Any] = [core_schema_of(wanted)]
     for part in pending:
         if isinstance(part, dict):
             if isinstance(kind := part.get("type"), str):
