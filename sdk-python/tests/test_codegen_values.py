@@ -1,5 +1,6 @@
 """Generated types carry the values of handlers in other languages."""
 
+import enum
 from typing import Any
 
 import msgspec
@@ -107,3 +108,48 @@ def test_a_result_declares_the_computed_fields_that_are_sent(extra, by_alias):
     assert list(result["properties"]) == list(sent)
     source = generate([KindSchemas("p", "job", "", payload, result)], "python").source
     assert ("total: int | None" in source) == ("tax: Any" in source) == (extra == "ignore")
+
+
+@pytest.mark.parametrize("base", [enum.Flag, enum.IntFlag])
+@pytest.mark.parametrize("is_result", [False, True])
+def test_flags_are_integers(base, is_result):
+    """An enum of the members would refuse their combinations, and zero."""
+    flags = base("Extras", "WIFI SPA")
+    model = pydantic.create_model("Room", extras=(flags, ...))
+    for hint in (flags, flags | None, model):
+        schema = schema_of(hint, is_result=is_result)
+        assert schema is not None
+        assert schema["$defs"]["Extras"] == {"title": "Extras", "type": "integer"}
+
+
+def test_a_result_requires_only_what_is_sent():
+    """An excluded field is missing, and a computed `Json` is not text."""
+
+    class Guest(pydantic.BaseModel):
+        name: str
+        passport: str = pydantic.Field(exclude=True)
+
+        @pydantic.computed_field
+        def rooms(self) -> pydantic.Json[list[int]]:
+            return [1]
+
+    payload, result = schema_of(Guest), schema_of(Guest, is_result=True)
+    assert payload is not None
+    assert result is not None
+    assert (payload["required"], result["required"]) == (["name", "passport"], ["name"])
+    assert "type" not in result["properties"]["rooms"]
+
+
+def test_a_deferred_model_reads_bytes_like_any_other():
+    """Binary is not decoded as base64, and base64 is not taken for letters."""
+
+    class Encoded(pydantic.BaseModel, defer_build=True):
+        data: pydantic.Base64Bytes
+
+    class Plain(pydantic.BaseModel, defer_build=True):
+        data: bytes
+
+    msgpack, json, sent = MsgpackCodec(), JsonCodec(strict=True), {"data": b"abcd"}
+    assert msgpack.decode(*msgpack.encode(sent), Encoded).data == b"abcd"
+    with pytest.raises(PayloadError):
+        json.decode(*json.encode(sent), Plain)

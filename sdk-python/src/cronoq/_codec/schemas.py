@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Mapping
 from typing import Any, get_args
 
@@ -83,11 +84,10 @@ def _renamed(part: Any, names: Mapping[str, str]) -> Any:
 
 def _by_pydantic(hint: Any, *, is_result: bool) -> tuple[Schema, dict[str, Schema]]:
     import pydantic
-    from pydantic.json_schema import GenerateJsonSchema
 
-    from .computed_fields import WithComputedFields
+    from .model_schemas import PayloadSchema, ResultSchema
 
-    generator = WithComputedFields if is_result else GenerateJsonSchema
+    generator = ResultSchema if is_result else PayloadSchema
     # Also for results: this SDK writes models in the form that validates back.
     schema = pydantic.TypeAdapter(hint).json_schema(mode="validation", schema_generator=generator)
     return schema, schema.pop("$defs", {})
@@ -95,7 +95,7 @@ def _by_pydantic(hint: Any, *, is_result: bool) -> tuple[Schema, dict[str, Schem
 
 def _by_msgspec(hint: Any) -> tuple[Schema, dict[str, Schema]]:
     (schema,), definitions = msgspec.json.schema_components([hint], schema_hook=_of_subclass)
-    _mark_times(info.type_info(hint), schema, definitions, set())
+    _correct(info.type_info(hint), schema, definitions, set())
     return schema, definitions
 
 
@@ -105,22 +105,28 @@ def _of_subclass(cls: type) -> Schema:
     return {"title": cls.__name__} if base is None else _by_msgspec(base)[0]
 
 
-def _mark_times(
+def _correct(
     hint: info.Type, schema: Any, definitions: Mapping[str, Schema], seen: set[str]
 ) -> None:
-    """Gives each `datetime` its format, which msgspec states only if a time zone is required."""
+    """Gives each `datetime` its format, and lets flags combine.
+
+    msgspec states that format only if a time zone is required, and lists only single flags.
+    """
     hint = _bare(hint)
     if not isinstance(schema, dict):
         return
     if "$ref" in schema:
-        if schema["$ref"] in seen or not isinstance(hint, _RECORDS):
+        if schema["$ref"] in seen or not isinstance(hint, (*_RECORDS, info.EnumType)):
             return
         seen.add(schema["$ref"])
         schema = definitions[schema["$ref"].removeprefix(_DEFS)]
     if isinstance(hint, info.DateTimeType) and hint.tz is None:
         schema["format"] = "date-time"
+    if isinstance(hint, info.EnumType) and issubclass(hint.cls, enum.Flag) and "enum" in schema:
+        del schema["enum"]
+        schema["type"] = "integer"
     for part, its_schema in _parts(hint, schema):
-        _mark_times(part, its_schema, definitions, seen)
+        _correct(part, its_schema, definitions, seen)
 
 
 def _parts(hint: info.Type, schema: Schema) -> list[tuple[info.Type, Any]]:

@@ -1,8 +1,9 @@
-"""Adds pydantic's computed fields to the schema of a result. Import it only for a model."""
+"""Fits pydantic's JSON Schemas to the values that travel. Import it only for a model."""
 
 from __future__ import annotations
 
 import contextlib
+import enum
 from typing import Any
 
 from pydantic import PydanticInvalidForJsonSchema
@@ -14,16 +15,32 @@ from .core_schemas import Node, definitions_of, nodes_in
 _OWN_FORMS = frozenset({"validation_alias", "serialization_alias", "serialization"})
 
 
-class WithComputedFields(GenerateJsonSchema):
+class PayloadSchema(GenerateJsonSchema):
+    """Describes what a model reads."""
+
+    def enum_schema(self, schema: Any) -> JsonSchemaValue:
+        """Flags combine into values that are not members."""
+        described = super().enum_schema(schema)
+        if issubclass(schema["cls"], enum.Flag):
+            del described["enum"]
+        return described
+
+
+class ResultSchema(PayloadSchema):
     """Describes what `dump_model` writes.
 
-    The fields are optional, since a subclass or a serializer may leave them out.
+    Computed fields are optional, since a subclass or a serializer may leave them out.
     """
 
     def generate(self, schema: Any, mode: Any = "validation") -> JsonSchemaValue:
         """See the base class."""
         self._referenced = definitions_of(schema)
         return super().generate(schema, mode)
+
+    def field_is_required(self, field: Any, total: bool) -> bool:
+        """An excluded field is not written, even if validation requires it."""
+        is_excluded = field.get("serialization_exclude") or field.get("serialization_exclude_if")
+        return not is_excluded and super().field_is_required(field, total)
 
     def model_schema(self, schema: Any) -> JsonSchemaValue:
         """See the base class."""
@@ -47,7 +64,8 @@ class WithComputedFields(GenerateJsonSchema):
         return described
 
     def _of_computed(self, schema: Any) -> JsonSchemaValue:
-        if all(map(_OWN_FORMS.isdisjoint, nodes_in(schema, self._referenced))):
+        nodes = nodes_in(schema, self._referenced)
+        if all(_OWN_FORMS.isdisjoint(node) and node["type"] != "json" for node in nodes):
             with contextlib.suppress(PydanticInvalidForJsonSchema):
                 return self.generate_inner(schema)
         return {}
