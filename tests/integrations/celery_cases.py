@@ -1394,3 +1394,9 @@ def test_an_outage_is_an_operational_error():
         other.send_task("x")
     with pytest.raises(OperationalError):
         other.control.revoke("x")
+
+
+def test_the_redis_package_is_optional():
+    """Projects with another result backend, or none, do not install it."""
+    program = "import sys; sys.modules['redis'] = None; import cronoq.celery"
+    subprocess.run([sys.executable, "-c", program], check=True)

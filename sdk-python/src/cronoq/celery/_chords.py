@@ -19,7 +19,6 @@ from types import SimpleNamespace
 from typing import Any
 
 from celery import exceptions, states
-from celery.backends.redis import RedisBackend
 from celery.result import allow_join_result
 
 from cronoq import TaskFilter
@@ -35,6 +34,7 @@ from ._counting import (
     uncounted_id,
 )
 from ._messages import first_task_ids
+from ._notes import is_redis
 from ._outages import OUTAGES, while_leased
 from ._publishing import first_key, resending
 from ._revoking import chord_members, revoke_ahead
@@ -46,7 +46,7 @@ logger = logging.getLogger("cronoq.celery")
 def counted_state(request: Any) -> str | None:
     """Returns the state with which Redis has counted a member of a chord that is still open."""
     backend = request.task.backend
-    if not request.chord or not isinstance(backend, RedisBackend):
+    if not request.chord or not is_redis(backend):
         return None
     entries = map(backend.decode, redis_entries(backend, request.group))
     return next((state for _, task_id, state, _ in entries if task_id == request.id), None)
@@ -77,7 +77,7 @@ def count_if_open(request: Any, state: str) -> None:
 def _make_up_count(request: Any, state: str) -> bool:
     """Returns False if the backend has deleted the list of the chord's members."""
     backend = request.task.backend
-    if not isinstance(backend, RedisBackend):
+    if not is_redis(backend):
         backend.store_result(uncounted_id(request.group), None, states.SUCCESS)
         return _header(request) is not None
     if counted_state(request) is None:
@@ -93,7 +93,7 @@ def send_body_if_uncounted(request: Any) -> None:
     A task that fails or is revoked also ends the rest of its chain, which may include members.
     """
     backend = request.task.backend
-    if isinstance(backend, RedisBackend) or not counts_members(backend):
+    if is_redis(backend) or not counts_members(backend):
         return
     links = [
         SimpleNamespace(app=request.app, task=request.task, chord=link.chord, group=link.group)
@@ -134,7 +134,7 @@ def _send_body(request: Any) -> None:
         if not body.id or backend.get_state(body.id) != states.FAILURE:
             is_own = isinstance(error, exceptions.ChordError)
             fail_chord(backend, body, error if is_own else exceptions.ChordError(repr(error)))
-    if isinstance(backend, RedisBackend):  # The results expire; another member may be reading them.
+    if is_redis(backend):  # The results expire; another member may be reading them.
         backend.client.delete(backend.get_key_for_group(request.group, ".s"))
     elif (counters := django_counters(backend, request.group)) is not None:
         counters.delete()
@@ -170,7 +170,7 @@ def _has_body(request: Any) -> bool:
 
 def _is_count_full(request: Any) -> bool:
     backend = request.task.backend
-    if isinstance(backend, RedisBackend):
+    if is_redis(backend):
         return is_redis_count_full(backend, request.group)
     header = _header(request) if counts_members(backend) else None
     if header is None or not header.ready():
@@ -181,7 +181,7 @@ def _is_count_full(request: Any) -> bool:
 def _results(request: Any) -> Any:
     backend = request.task.backend
     if (header := _header(request)) is None:
-        entries = redis_entries(backend, request.group) if isinstance(backend, RedisBackend) else []
+        entries = redis_entries(backend, request.group) if is_redis(backend) else []
         return [backend._unpack_chord_result(each, backend.decode) for each in entries]
     with allow_join_result():
         return header.join(timeout=request.app.conf.result_chord_join_timeout)

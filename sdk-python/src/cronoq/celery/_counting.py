@@ -20,9 +20,8 @@ from typing import Any
 
 from celery import states
 from celery.backends.base import Backend, BaseKeyValueStoreBackend
-from celery.backends.redis import RedisBackend
 
-from ._notes import DJANGO, is_django_database
+from ._notes import DJANGO, is_django_database, is_redis
 from ._outbox import with_stored_body
 
 _CLAIMED = "CLAIMED"  # Some backends never overwrite SUCCESS.
@@ -115,7 +114,7 @@ def _count_once(backend: Any, request: Any, state: str, result: Any, **options: 
         return count(backend)
     # The member's name and the set's key are those of Celery 5.7, so that versions may be mixed.
     member = f"{request.id}:{'+inf' if request.group_index is None else request.group_index}"
-    if not isinstance(backend, RedisBackend):
+    if not is_redis(backend):
         _keep_header(backend, request)
         if _is_first_run(backend, request.group, member):
             return count(backend)

@@ -5,9 +5,8 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from celery.backends.redis import RedisBackend
-
 DJANGO = "django_celery_results.backends.database"
+_REDIS = "celery.backends.redis"
 _STATE = "NOTED"  # Some backends never overwrite SUCCESS.
 _KEEP_S = 86_400
 
@@ -15,6 +14,11 @@ _KEEP_S = 86_400
 def is_django_database(backend: Any) -> bool:
     """Does not import django-celery-results, which needs a Django project."""
     return DJANGO in sys.modules and isinstance(backend, sys.modules[DJANGO].DatabaseBackend)
+
+
+def is_redis(backend: Any) -> bool:
+    """Does not import Celery's Redis backend, which needs the optional package `redis`."""
+    return isinstance(backend, getattr(sys.modules.get(_REDIS), "RedisBackend", ()))
 
 
 def write_note(backend: Any, note_id: str, value: Any) -> None:
@@ -26,7 +30,7 @@ def write_note(backend: Any, note_id: str, value: Any) -> None:
     # Databases expire results by `date_done`, which Celery sets only for these states.
     backend.READY_STATES = backend.READY_STATES | {_STATE}
     backend.store_result(note_id, value, _STATE)
-    if isinstance(backend, RedisBackend) and not backend.expires:  # Nobody would forget it.
+    if is_redis(backend) and not backend.expires:  # Nobody would forget it.
         backend.expire(backend.get_key_for_task(note_id), _KEEP_S)
 
 
