@@ -138,10 +138,10 @@ def test_a_handler_that_can_be_interrupted_is_not_killed_and_its_child_is_replac
         until(lambda pids=pids: all(map(is_gone, pids)))
 
 
-def test_context_variables_of_a_task_do_not_reach_the_next(site):
-    """Each task starts with the values that the child had after its start."""
+def test_context_variables_of_plain_functions_last_as_long_as_the_child(site):
+    """As in Celery's prefork pool; otherwise Django would connect to its caches for each task."""
     site.worker("--processes 1")
-    assert [site.call("swap_tenant") for _ in range(2)] == ["from the import"] * 2
+    assert [site.call("swap_tenant") for _ in range(2)] == ["from the import", "from a task"]
 
 
 def test_a_timeout_stops_a_plain_function(site, cronoq_server):

@@ -6,7 +6,6 @@ Handlers run on the main thread. Another thread reads the socket, so that a hand
 from __future__ import annotations
 
 import asyncio
-import contextvars
 import faulthandler
 import functools
 import inspect
@@ -175,8 +174,8 @@ class _Child:
                 outcome = self._loop.run_until_complete(self._run_async(handler, attempt, host))
             else:
                 guard = functools.partial(self._link.interrupter.call, is_allowed=True)
-                # A copy, as a coroutine gets: what one task sets must not reach the next.
-                outcome = contextvars.copy_context().run(handler.run_blocking, attempt, run, guard)
+                # No copy of the context: Django keeps its cache connections there.
+                outcome = handler.run_blocking(attempt, run, guard)
         except asyncio.CancelledError:
             outcome = Failed("CancelledError") if run.stop is None else run.stop.failure
         return within_limit(run, outcome, host.max_output_bytes)
