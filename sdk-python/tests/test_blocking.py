@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import importlib.util
 import inspect
+import signal
 import sys
 import threading
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -210,3 +212,26 @@ other.close()
             process.kill()
     assert b"Traceback" not in errors
     assert process.returncode == 0
+
+
+def test_a_signal_handler_may_call_once_a_generator_has_been_read() -> None:
+    """A program may close its client at SIGTERM while `submit_many` waits for the server."""
+    thread, caller, handled = LoopThread(), threading.get_ident(), asyncio.Event()
+
+    async def release() -> None:
+        handled.set()
+
+    async def total(numbers: Iterable[int]) -> int:
+        read = sum(numbers)
+        signal.pthread_kill(caller, signal.SIGUSR1)
+        with contextlib.suppress(TimeoutError):  # A signal just before a wait does not end it.
+            await asyncio.wait_for(handled.wait(), 1)
+        return read
+
+    previous = signal.signal(signal.SIGUSR1, lambda *_: thread.run(release()))
+    try:
+        assert thread.feed(total, iter([1, 2])) == 3
+        assert handled.is_set()
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+        thread.close()

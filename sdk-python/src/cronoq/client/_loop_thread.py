@@ -97,10 +97,11 @@ class LoopThread:
             future.add_done_callback(lambda _: wanted.put(False))
             try:
                 self._feeders.add(caller)
-                while wanted.get():
-                    answers.put(next(unread, _END))
+                while wanted.get() and (item := next(unread, _END)) is not _END:
+                    answers.put(item)
             finally:
-                self._feeders.discard(caller)
+                self._feeders.discard(caller)  # From here on, a signal handler may make calls.
+            answers.put(_END)
         except BaseException:
             answers.put(_ABANDONED)
             if future is not None:
