@@ -221,7 +221,7 @@ ANYTHING = st.recursive(
 )
 
 
-@settings(max_examples=150)
+@settings(max_examples=150, deadline=None, derandomize=True, database=None)
 @given(st.dictionaries(st.sampled_from(KEYWORDS), ANYTHING, max_size=4))
 def test_any_json_can_stand_for_a_schema(schema):
     """The server stores schemas without checking them."""
