@@ -6,6 +6,7 @@ import shutil
 import socket
 import subprocess
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -87,6 +88,8 @@ async def test_a_silent_host_does_not_hide_the_next(hosted: Cluster) -> None:
     [
         ("sslmod=require", "sslmod"),
         ("sslmode=yes", "sslmode"),
+        ("ssl=verify-full&sslrootcert={data}/client.pem", "certificate verify failed"),
+        ("service=misspelt", "not defined"),
         ("sslmode", "no '='"),
         ("connect_timeout=soon", "connect_timeout"),
         ("port=70000", "65535"),
@@ -102,3 +105,38 @@ async def test_a_mistake_ends_the_start(hosted: Cluster, query: str, message: st
     with pytest.raises(Unusable, match=f"store.url: .*{message}") as caught:
         await log_in(f"{URL}?{query}".format(port=hosted.port, data=hosted.data))
     assert "s3cret" not in str(caught.value)
+
+
+async def test_protection_is_also_demanded_outside_the_url(
+    hosted: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """The URL overrides its service, and that overrides the environment."""
+    url, services = URL.format(port=hosted.port), tmp_path / "services"
+    services.write_text("[queue]\ngssencmode=disable\nchannel_binding=require\n")
+    monkeypatch.setenv("PGSERVICEFILE", str(services))
+    monkeypatch.setenv("PGGSSENCMODE", "require")
+    with pytest.raises(Unusable, match="gssencmode"):
+        await log_in(url)
+    with pytest.raises(Unusable, match="channel_binding"):
+        await log_in(f"{url}?service=queue&sslrootcert={hosted.data}/client.pem")
+    await log_in(f"{url}?gssencmode=disable")
+
+
+async def test_the_stores_settings_prevail_and_the_others_are_named(
+    hosted: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Locks depend on the isolation level and on sessions that may be idle."""
+    monkeypatch.setenv("PGSERVICE", "queue")
+    url = (
+        f"{URL.format(port=hosted.port)}?options=-csearch_path=other+-c+work_mem=8MB"
+        "&default_transaction_isolation=serializable&idle_session_timeout=1h"
+    )
+    db = await connect(PostgresSettings(url), url, "test")
+    try:
+        assert await db.fetchval("SHOW transaction_isolation") == "read committed"
+        assert await db.fetchval("SHOW idle_session_timeout") == "0"
+    finally:
+        await db.close()
+    assert "PGSERVICE" in caplog.text
+    assert "search_path" in caplog.text
+    assert "work_mem" not in caplog.text

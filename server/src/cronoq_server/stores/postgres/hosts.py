@@ -128,15 +128,19 @@ class Route:
                 "been replaced; to go back to it, restart it or this server"
             )
 
+    def report_ignored(self, names: Iterable[str]) -> None:
+        """Logs parameters without effect, each once."""
+        if news := [name for name in names if name not in self._reported]:
+            self._reported.update(news)
+            text = "these parameters of a PostgreSQL URL have no effect: %s"
+            log.warning(text, ", ".join(news), extra={"action": "url_parameter_ignored"})
+
     async def connect(self, target: Target, attempt: Attempt) -> Reached:
         """Connects to the first host that turns out to be the primary.
 
         If none is, raises the most telling of their errors.
         """
-        if news := [name for name in target.ignored if name not in self._reported]:
-            self._reported.update(news)
-            text = "these parameters of a PostgreSQL URL have no effect: %s"
-            log.warning(text, ", ".join(news), extra={"action": "url_parameter_ignored"})
+        self.report_ignored(target.ignored)
         waiting = sorted(range(len(target.dsns)), key=lambda host: host != self._preferred)
         if len(waiting) == 1:
             return await attempt(target.dsns[0])

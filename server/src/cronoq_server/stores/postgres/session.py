@@ -189,10 +189,13 @@ async def open_session(settings: PostgresSettings, url: str, name: str) -> Store
         if is_proxied:
             await _check_proxy(connection, settings, url, name)
         async with asyncio.timeout(_silence_s(settings)):
-            statements = _set_statements(settings, name)
+            values, target = _session_settings(settings, name), _target(settings, url)
+            route = route_to(target)
+            route.report_ignored(setting for setting in values if setting in target.settings)
+            statements = "; ".join(f"SET {setting} = {value}" for setting, value in values.items())
             await connection.execute(f"{proxies.RESET}; {statements}" if is_proxied else statements)
             mark = await proxies.mark(connection) if is_proxied else None
-            return StoreSession(connection, mark, instance, route_to(parse_url(url)))
+            return StoreSession(connection, mark, instance, route)
 
 
 async def survey(settings: PostgresSettings, url: str, timeout_s: float) -> None:
@@ -206,15 +209,18 @@ def _silence_s(settings: PostgresSettings) -> int:
     return max(1, settings.session_timeout // SECOND)
 
 
-def _set_statements(settings: PostgresSettings, name: str) -> str:
+def _session_settings(settings: PostgresSettings, name: str) -> dict[str, object]:
     """A session's settings. Proxies refuse or drop them as startup parameters."""
     silent = _silence_s(settings)
     timeout = min(settings.commit_timeout // MILLISECOND, _SETTING_MAX)
-    values = {
+    return {
         "application_name": literal(name),
         "client_encoding": "UTF8",
         "statement_timeout": timeout,
         "idle_in_transaction_session_timeout": timeout,
+        "idle_session_timeout": 0,  # the session that holds the lock is mostly idle
+        # A statement after a lock must see what the lock's last holder has committed.
+        "default_transaction_isolation": literal("read committed"),
         "synchronous_commit": "on",
         "client_min_messages": "warning",  # `commit` depends on a warning
         "standard_conforming_strings": "on",
@@ -225,7 +231,6 @@ def _set_statements(settings: PostgresSettings, name: str) -> str:
         "tcp_user_timeout": silent * 1000,
         "jit": "off",
     }
-    return "; ".join(f"SET {setting} = {value}" for setting, value in values.items())
 
 
 def _setting(settings: PostgresSettings, url: str) -> str:

@@ -7,6 +7,7 @@ Messages never quote the URL, which may hold a password.
 
 from __future__ import annotations
 
+import configparser
 import os
 import re
 import ssl
@@ -46,6 +47,25 @@ _UNSUPPORTED = {
 }
 """Features that asyncpg lacks, with the values that do not insist on them."""
 
+_PROTECTIONS = {
+    "channel_binding": "PGCHANNELBINDING",
+    "gssencmode": "PGGSSENCMODE",
+    "require_auth": "PGREQUIREAUTH",
+    "requirepeer": "PGREQUIREPEER",
+    "requiressl": "PGREQUIRESSL",
+    "sslcertmode": "PGSSLCERTMODE",
+    "sslcrldir": "PGSSLCRLDIR",
+}
+"""What libpq also takes from a service or from these variables, and asyncpg does not."""
+
+_UNREAD = {
+    "connect_timeout": "PGCONNECT_TIMEOUT",
+    "hostaddr": "PGHOSTADDR",
+    "options": "PGOPTIONS",
+    "service": "PGSERVICE",
+}
+"""The same, but only reported: following them could lead an existing store to another database."""
+
 _TCP_OPTIONS = {
     "keepalives_idle": "TCP_KEEPIDLE",
     "keepalives_interval": "TCP_KEEPINTVL",
@@ -66,6 +86,7 @@ class Target(NamedTuple):
         wants_channel_binding: Whether certificate verification stands in for channel binding.
         place: Its hosts and database, without credentials and options.
         ignored: The names of its parameters that would have had an effect in psql.
+        settings: The server settings that it may name, as parameters or in `options`.
     """
 
     dsns: list[str]
@@ -76,6 +97,7 @@ class Target(NamedTuple):
     wants_channel_binding: bool
     place: str = ""
     ignored: tuple[str, ...] = ()
+    settings: frozenset[str] = frozenset()
 
 
 def parse_url(url: str) -> Target:
@@ -90,6 +112,13 @@ def parse_url(url: str) -> Target:
         for name, held in _REPORTED.items()
         if name in params and params[name].lower() not in held
     )
+    service = _service(params.get("service"))
+    ignored += tuple(
+        f"{name} of the service" if name in service else variable
+        for name, variable in _UNREAD.items()
+        if name not in params and (name in service or os.environ.get(variable))
+    )
+    params = _inherited_protections(service) | params
     for name in _IGNORED:
         params.pop(name, None)
     for name, harmless in _UNSUPPORTED.items():
@@ -104,7 +133,42 @@ def parse_url(url: str) -> Target:
     addresses = _addresses(params)
     dsns = [f"postgresql://?{urlencode(params | address)}" for address in addresses]
     place = repr((addresses, params.get("dbname")))
-    return Target(dsns, timeout, keepalives, tcp, files, wants_binding, place, ignored)
+    options = re.findall(r"(?:^|\s)(?:-c\s*|--)([\w-]+)=", params.get("options", ""))
+    return Target(
+        dsns=dsns,
+        connect_timeout_s=timeout,
+        keepalives=keepalives,
+        tcp_options=tcp,
+        tls_files=files,
+        wants_channel_binding=wants_binding,
+        place=place,
+        ignored=ignored,
+        settings=frozenset(name.lower().replace("-", "_") for name in (*params, *options)),
+    )
+
+
+def _service(name: str | None) -> dict[str, str]:
+    """A service's parameters. For an unknown one, asyncpg would use the default database."""
+    if name is None:
+        return {}
+    path = os.environ.get("PGSERVICEFILE", os.path.expanduser("~/.pg_service.conf"))
+    services = configparser.ConfigParser(interpolation=None)
+    try:
+        services.read(path)
+    except configparser.Error:  # its message may quote a password
+        raise ValueError(f"{path} is not a valid service file") from None
+    if not services.has_section(name):
+        raise ValueError(f"service {name!r} is not defined in {path}")
+    return dict(services[name])
+
+
+def _inherited_protections(service: dict[str, str]) -> dict[str, str]:
+    """What the service, or else the environment, demands unless the URL says otherwise."""
+    found = {name: service.get(name, os.environ.get(var)) for name, var in _PROTECTIONS.items()}
+    found["sslrootcert"] = service.get("sslrootcert")
+    if "sslmode" in service or os.environ.get("PGSSLMODE"):
+        del found["requiressl"]
+    return {name: value for name, value in found.items() if value}
 
 
 def _parameters(url: str) -> dict[str, str]:
@@ -156,9 +220,11 @@ def _addresses(params: dict[str, str]) -> list[dict[str, str]]:
 
 def _translate_tls(params: dict[str, str]) -> bool:
     """Rewrites the TLS parameters; returns whether channel binding is required."""
-    for alias, enabled in (("ssl", "true"), ("requiressl", "1")):
-        if params.pop(alias, None) == enabled:
-            params.setdefault("sslmode", "require")
+    # JDBC writes `ssl=true`, and SQLAlchemy's URLs for asyncpg have the mode there.
+    if (mode := params.pop("ssl", "false").lower()) not in ("0", "false", "no", "off"):
+        params.setdefault("sslmode", "require" if mode in ("1", "true", "yes", "on") else mode)
+    if params.pop("requiressl", None) == "1":
+        params.setdefault("sslmode", "require")
     binding = params.pop("channel_binding", "prefer")
     if binding not in ("disable", "prefer", "require"):
         raise ValueError("channel_binding must be disable, prefer or require")
