@@ -108,10 +108,15 @@ def _profile(path: Path, name: str | None, environment: Mapping[str, str]) -> di
     except (OSError, ValueError, RecursionError) as error:  # of TOML, of UTF-8, of endless numbers
         raise Misconfigured(f"{path} can't be read: {error}") from error
     profiles = document.get("profiles", {})
-    found = profiles.get(name or "default") if isinstance(profiles, dict) else None
+    if not isinstance(profiles, dict):
+        raise Misconfigured(f"{path}: profiles must be written as [profiles.NAME]")
+    found = profiles.get(name or "default")
     if found is None and name is not None:
         known = ", ".join(sorted(profiles)) or "none"
         raise Misconfigured(f"{path} has no profile {name!r}; there is {known}")
+    # Other tables pass, since CRONOQ_CONFIG may name a server's file.
+    if found is None and (stray := sorted(document.keys() & {*KEYS, "default", "profile"})):
+        raise Misconfigured(f"{path}: {stray[0]}: settings belong under [profiles.default]")
     return _checked(path, name or "default", found or {}, environment)
 
 
