@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import logging
+import queue
+from logging.handlers import MemoryHandler, QueueListener
 
 from scripted_server import make_lease
 
@@ -75,3 +77,18 @@ async def test_emit_drops_the_oldest_chunks_when_the_server_reads_none(server, m
         stream.end()
     assert sum(block.count for block in blocks) < 10
     assert blocks[-1].first + blocks[-1].count == 101
+
+
+async def test_records_that_are_passed_on_later_are_refused(monkeypatch, capsys):
+    """They would go to another attempt's log, or to none."""
+    monkeypatch.setattr(LogHandler, "is_used", False)
+    logger = logging.getLogger("deferred")
+    monkeypatch.setattr(logger, "handlers", [MemoryHandler(2, target=LogHandler())])
+
+    async def handler(name: str):
+        logger.warning(name)
+
+    await run_handler(handler, "a")
+    assert not (await run_handler(handler, "b")).log
+    QueueListener(queue.Queue(), LogHandler()).handle(logging.makeLogRecord({"levelno": 20}))
+    assert capsys.readouterr().err.count("copies nothing") == 2

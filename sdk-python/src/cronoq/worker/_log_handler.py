@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 import logging
+import sys
+from logging.handlers import MemoryHandler, QueueListener
 from typing import ClassVar
 
 from cronoq.attempt import CURRENT
+
+# These pass a record on later, when another attempt or none is current.
+_DEFERRING = (MemoryHandler.flush.__code__, QueueListener.handle.__code__)
 
 
 class LogHandler(logging.Handler):
@@ -16,7 +21,8 @@ class LogHandler(logging.Handler):
     takes still go to stderr.
 
     It follows the context into asyncio tasks and `asyncio.to_thread`; other threads need
-    `contextvars.copy_context().run` or `Attempt.log`.
+    `contextvars.copy_context().run` or `Attempt.log`. Behind a `QueueListener` or `MemoryHandler`
+    it copies nothing, and says so on stderr.
     """
 
     # Once one exists, the error of every failed attempt goes to its log.
@@ -26,6 +32,7 @@ class LogHandler(logging.Handler):
         """Takes records from `level` on; the logger's own level applies first."""
         super().__init__()
         self.setLevel(level)
+        self._has_refused = False
         LogHandler.is_used = True
 
     def setLevel(self, level: int | str) -> None:  # noqa: N802
@@ -36,10 +43,21 @@ class LogHandler(logging.Handler):
 
     def handle(self, record: logging.LogRecord) -> bool:
         """Copies a record, and does what `logging` would do without this handler."""
+        if sys._getframe(1).f_code in _DEFERRING:
+            self._refuse()
+            return False
         fallback = logging.lastResort
         if fallback and record.levelno >= fallback.level and self._stands_in(record.name):
             fallback.handle(record)
         return record.levelno >= self._copy_level and super().handle(record)
+
+    def _refuse(self) -> None:
+        if not self._has_refused and sys.stderr:
+            self._has_refused = True
+            sys.stderr.write(
+                "cronoq.LogHandler copies nothing behind a QueueListener or MemoryHandler: "
+                "add it to the logger itself; it never blocks\n"
+            )
 
     def _stands_in(self, name: str) -> bool:
         """Whether a logger has no handlers of another class, and this is its first."""
