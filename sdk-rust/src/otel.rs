@@ -60,7 +60,7 @@ pub fn submitting() -> OnSubmit {
                 KeyValue::new("messaging.system", "cronoq"),
             ])
             .start_with_context(&tracer, &Context::current());
-        let context = Context::current_with_span(span);
+        let context = Context::new().with_span(span);
         submission.trace_context = Some(carried(&context));
         let ended: OnSubmitted = Box::new(move |submission, error| {
             let span = context.span();

@@ -1,7 +1,7 @@
 //! Spans of attempts, collected in memory.
 
 use opentelemetry::trace::{SpanId, TraceId};
-use opentelemetry_sdk::propagation::{BaggagePropagator, TraceContextPropagator};
+use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{InMemorySpanExporter, SdkTracerProvider, SpanData};
 
 use super::*;
@@ -70,13 +70,6 @@ fn submissions_are_spans() {
     let failed = submitted("submit", &[], Some(&crate::Error::of(ErrorReason::QueueFull, "full")));
     assert_eq!(attribute(&failed, "error.type"), "queue_full");
     assert!(matches!(failed.status, Status::Error { .. }));
-    global::set_text_map_propagator(BaggagePropagator::new());
-    let baggage = context_of([("baggage", "tenant=a")]).attach();
-    let mut submission = Submission::default();
-    drop(submitting()(&mut submission));
-    assert_eq!(submission.trace_context.unwrap()["baggage"], "tenant=a");
-    drop(baggage);
-    global::set_text_map_propagator(TraceContextPropagator::new());
     let _current = context_of([("traceparent", TRACE_PARENT)]).attach();
     assert!(!context_of::<&str>([]).has_active_span(), "the current span is not a task's");
 }
