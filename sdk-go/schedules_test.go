@@ -98,3 +98,19 @@ func TestPutSchedule_SendsNoFieldThatAnOlderServerWouldIgnore(t *testing.T) {
 		t.Errorf("%d schedules added, %v", admin.added.Load(), err)
 	}
 }
+
+// The options of such a template would be dropped.
+func TestHandleScheduledRefusesATemplate(t *testing.T) {
+	worker, err := NewWorker(WorkerOptions{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() {
+		if recover() == nil {
+			t.Error("the template was accepted")
+		}
+	}()
+	schedule := ScheduleSpec{Cron: "@daily", Template: TaskSpec{Tenant: "acme"}}
+	NewKind[int, int]("report").HandleScheduled(worker, schedule, 1,
+		func(context.Context, int) (int, error) { return 0, nil })
+}

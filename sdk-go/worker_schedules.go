@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"reflect"
 	"slices"
 	"time"
 )
@@ -28,10 +29,14 @@ func (w *Worker) Schedule(spec ScheduleSpec) {
 }
 
 // HandleScheduled is [Kind.Handle] and [Worker.Schedule] in one call. Each occurrence has the kind's
-// default options and this payload; the schedule's Template is replaced.
+// default options and this payload. It panics if the schedule has a Template; use [Worker.Schedule] for
+// other options.
 func (k Kind[In, Out]) HandleScheduled(
 	worker *Worker, schedule ScheduleSpec, payload In, function func(context.Context, In) (Out, error),
 ) {
+	if !reflect.ValueOf(schedule.Template).IsZero() {
+		panic("cronoq: HandleScheduled takes no Template; use Handle and Worker.Schedule")
+	}
 	k.Handle(worker, function)
 	schedule.Template = k.Spec(payload)
 	worker.Schedule(schedule)
