@@ -24,13 +24,24 @@ export const CONSOLE: Logger = {
   },
 };
 
+/** Calls a callback whose type allows an async function; nobody else would handle its rejection. */
+export function catchRejection(callback: () => unknown, onError: (error: unknown) => void): void {
+  const returned = callback();
+  if (returned instanceof Promise) {
+    returned.catch(onError);
+  }
+}
+
 /** Returns a logger that cannot throw: the SDK logs from callbacks, where that ends the process. */
 export function guardedLogger(logger: Logger): Logger {
   const guarded = (level: keyof Logger) => (message: string) => {
-    try {
-      logger[level](message);
-    } catch {
+    const fallBack = (): void => {
       CONSOLE[level](message);
+    };
+    try {
+      catchRejection(logger[level].bind(logger, message), fallBack);
+    } catch {
+      fallBack();
     }
   };
   return {

@@ -36,6 +36,9 @@ import { RunningAttempt, Stop } from "./worker/running-attempt.js";
 import {
   type FromThread,
   HostRelay,
+  isMarked,
+  marked,
+  type Serving,
   takeAnswer,
   type ThreadEnd,
   ThreadHost,
@@ -236,6 +239,9 @@ function outputOrThrow({ outcome, trace }: ThreadEnd, attempt: Attempt): Encoded
   }
 }
 
+/** What the threads that have called `serveThread` said then. */
+const serving = new WeakMap<Thread, Serving>();
+
 function runIn(
   thread: Thread,
   attempt: Attempt,
@@ -258,14 +264,36 @@ function runIn(
       thread.off("error", onError);
       thread.off("exit", onExit);
     };
-    const onStop = (): void => {
-      Atomics.store(new Int32Array(flag), 0, STOPPED);
+    const postStop = (): void => {
       post({
         type: "stop",
         lease: run.lease,
         stop: run.stop ?? Stop.STOPPED,
         reason: run.stopText,
       });
+    };
+    const start = async ({ hasSchema }: Serving): Promise<void> => {
+      const outcome = hasSchema ? undefined : await run.checkPayload?.();
+      if (outcome !== undefined) {
+        end();
+        resolve({ type: "ended", outcome, trace: undefined });
+        return;
+      }
+      post({
+        type: "run",
+        lease: alone(run),
+        flag,
+        limits: host.limits,
+        tracesSteps: run.aroundStep !== undefined,
+        capturesConsole: capture.restoreConsole !== undefined,
+      });
+      if (run.isStopped()) {
+        postStop();
+      }
+    };
+    const onStop = (): void => {
+      Atomics.store(new Int32Array(flag), 0, STOPPED);
+      postStop();
       if (run.stop === Stop.STOPPED) {
         thread.unref(); // A handler that ignores the stop must not keep the process alive.
       }
@@ -274,8 +302,14 @@ function runIn(
       }
     };
     // Bound, so that the spans of steps become children of this attempt's.
-    const onMessage = AsyncResource.bind((message: FromThread): void => {
-      if (message.type === "ended") {
+    const onMessage = AsyncResource.bind((message: unknown): void => {
+      if (!isMarked(message)) {
+        return;
+      }
+      if (message.type === "serving") {
+        serving.set(thread, message);
+        start(message).catch(onError);
+      } else if (message.type === "ended") {
         end();
         resolve(message);
       } else {
@@ -298,14 +332,10 @@ function runIn(
     thread.on("error", onError);
     thread.on("exit", onExit);
     run.signal.addEventListener("abort", onStop, { once: true });
-    post({
-      type: "run",
-      lease: alone(run),
-      flag,
-      limits: host.limits,
-      tracesSteps: run.aroundStep !== undefined,
-      capturesConsole: capture.restoreConsole !== undefined,
-    });
+    const known = serving.get(thread);
+    if (known !== undefined) {
+      start(known).catch(onError);
+    }
     if (run.isStopped()) {
       onStop();
     }
@@ -349,7 +379,11 @@ export function serveThread<T = unknown>(
 ): void;
 export function serveThread(first: unknown, second?: unknown, third?: object): void {
   if (isDefinition(first)) {
-    serve(second as HandlerFunction, { ...third, payload: first.schemas.payload });
+    serve(
+      second as HandlerFunction,
+      { ...third, payload: first.schemas.payload },
+      first.schemas.result,
+    );
   } else {
     serve(first as HandlerFunction, second ?? {});
   }
@@ -358,6 +392,7 @@ export function serveThread(first: unknown, second?: unknown, third?: object): v
 function serve(
   handler: HandlerFunction,
   options: { codec?: Codec | undefined; payload?: Schema | undefined },
+  resultSchema?: Schema,
 ): void {
   checkFields(options, { codec: "any", payload: "any" }, RangeError);
   const port = parentPort;
@@ -366,8 +401,9 @@ function serve(
   }
   const codec = options.codec ?? new JsonCodec();
   const called = new Handler(options.payload, handler, codec, [], CONSOLE);
+  called.resultSchema = resultSchema;
   const post = (message: FromThread): void => {
-    port.postMessage(message);
+    port.postMessage(marked(message));
   };
   let current: RunningAttempt | undefined;
   port.on("message", (message: ToThread) => {
@@ -395,6 +431,7 @@ function serve(
         takeAnswer(message.id, message.answer);
     }
   });
+  post({ type: "serving", hasSchema: options.payload !== undefined });
 }
 
 /** An attempt whose stop can be seen without the event loop. */

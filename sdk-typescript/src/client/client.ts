@@ -18,6 +18,7 @@ import {
   OutputUnavailableError,
   TaskFailedError,
 } from "../errors.js";
+import { catchRejection } from "../logger.js";
 import {
   type Chunk,
   type FollowOptions,
@@ -60,6 +61,7 @@ import {
 import { admittedOf, columnsOf, rowsOf, TaskSplitter } from "../transport/submit-columns.js";
 import { addAbortCallback, removeAbortCallback } from "../util/abort.js";
 import { checkFields } from "../util/fields.js";
+import { textOf } from "../util/thrown.js";
 import type {
   BulkOutcome,
   CancelOutcome,
@@ -219,15 +221,24 @@ export class Client extends KindCalls implements AsyncDisposable {
     submit: (submission: Submission) => Promise<T>,
   ): Promise<T> {
     const submission: Submission = { operation, tasks, taskIds: [] };
-    const ended = this.caller.settings.onSubmit?.(submission);
+    const hook: ((error?: unknown) => unknown) | undefined =
+      this.caller.settings.onSubmit?.(submission);
+    const ended = (...thrown: [error?: unknown]): void => {
+      catchRejection(
+        () => hook?.(...thrown),
+        (error) => {
+          this.caller.settings.logger.error(`hook onSubmit failed: ${textOf(error)}`);
+        },
+      );
+    };
     let outcome: T;
     try {
       outcome = await submit(submission);
     } catch (error) {
-      ended?.(error);
+      ended(error);
       throw error;
     }
-    ended?.();
+    ended();
     return outcome;
   }
 

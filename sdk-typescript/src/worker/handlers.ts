@@ -5,6 +5,8 @@
  * the attempt. Whatever it throws is its attempt's end, never the worker's.
  */
 
+import { AsyncResource } from "node:async_hooks";
+
 import type { TaskDefinition, TaskTypes } from "../definition.js";
 import { endOf, isSnooze, kindOfEnd, messageOfEnd, type Retryable } from "../ends.js";
 import { PayloadError } from "../errors.js";
@@ -82,24 +84,24 @@ export class Handler {
 
   /** Runs the handler to its end; never rejects. */
   async run(attempt: Attempt, run: RunningAttempt): Promise<Outcome> {
-    const outcome = await this.#run(attempt, run);
+    // Its own scope, or later attempts would inherit what a handler sets with `enterWith`.
+    const scope = new AsyncResource("cronoq.attempt");
+    const outcome = await scope.runInAsyncScope(() => this.#run(attempt, run));
     return explained(outcome, run);
   }
 
   async #run(attempt: Attempt, run: RunningAttempt): Promise<Outcome> {
     let value: unknown;
     try {
-      value =
-        RUNS_ELSEWHERE in this.#function
-          ? undefined
-          : isParser(this.#wanted)
-            ? parsePayload(this.#codec, run.input, this.#wanted)
-            : await validatePayload(this.#codec, run.input, this.#wanted);
+      if (RUNS_ELSEWHERE in this.#function) {
+        run.checkPayload = this.#wanted && (() => this.#checkPayload(run));
+      } else {
+        value = isParser(this.#wanted)
+          ? parsePayload(this.#codec, run.input, this.#wanted)
+          : await validatePayload(this.#codec, run.input, this.#wanted);
+      }
     } catch (error) {
-      // WP-14. An asynchronous validator's own error may be temporary.
-      return error instanceof PayloadError
-        ? failedPermanently(textOf(error))
-        : failed(describe(error));
+      return refusedPayload(error);
     }
     let hasReturned = false;
     let own: unknown;
@@ -134,6 +136,22 @@ export class Handler {
     }
     const filled = await resultWithDefaults(value, schema, this.#codec);
     return this.#completed(filled.value, filled.lost);
+  }
+
+  async #checkPayload({ input }: RunningAttempt): Promise<Outcome | undefined> {
+    try {
+      parsePayload(this.#codec, input, undefined);
+    } catch {
+      return undefined; // The thread's own codec may be able to read it.
+    }
+    try {
+      await (isParser(this.#wanted)
+        ? parsePayload(this.#codec, input, this.#wanted)
+        : validatePayload(this.#codec, input, this.#wanted));
+      return undefined;
+    } catch (error) {
+      return refusedPayload(error);
+    }
   }
 
   #call(depth: number, payload: unknown, attempt: Attempt, run: RunningAttempt): unknown {
@@ -200,6 +218,11 @@ export class Handler {
     }
     return failed(describe(thrown));
   }
+}
+
+/** WP-14. An asynchronous validator's own error may be temporary. */
+function refusedPayload(error: unknown): Outcome {
+  return error instanceof PayloadError ? failedPermanently(textOf(error)) : failed(describe(error));
 }
 
 /** Adds what a redrive, the attempt budget and later attempts need to know. */

@@ -56,8 +56,24 @@ export interface ThreadEnd {
   readonly trace: string | undefined;
 }
 
+/** Sent once `serveThread` listens. Before that, another listener could consume a `Start`. */
+export interface Serving {
+  readonly type: "serving";
+  readonly hasSchema: boolean;
+}
+
 /** A message from a thread to the worker. */
-export type FromThread = HostCall | ThreadEnd;
+export type FromThread = HostCall | ThreadEnd | Serving;
+
+/** Marks a message as the SDK's: the thread's own code may post to the same port. */
+export function marked(message: FromThread): object {
+  return { ...message, isCronoq: true };
+}
+
+/** Whether a message is the SDK's. */
+export function isMarked(message: unknown): message is FromThread {
+  return typeof message === "object" && message !== null && "isCronoq" in message;
+}
 
 /** In the worker: passes the calls of one attempt's `ThreadHost` on to the real host. */
 export class HostRelay {

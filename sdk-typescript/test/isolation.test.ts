@@ -1,0 +1,87 @@
+/** What a handler, a thread or a callback does on the side affects no other work. */
+
+import assert from "node:assert/strict";
+import { AsyncLocalStorage } from "node:async_hooks";
+import { describe, it } from "node:test";
+
+import { z } from "zod";
+
+import type { SubmitManyRequest } from "../src/gen/cronoq/v1/tasks.js";
+import { Client } from "../src/index.js";
+import { CONSOLE, guardedLogger } from "../src/logger.js";
+import { runHandler } from "../src/testing.js";
+import { threadHandler } from "../src/thread.js";
+import { admitAll, Deferred, ScriptedServer, soon } from "./scripted-server.js";
+
+it("an attempt does not inherit the async context that an earlier one entered", async () => {
+  const tenant = new AsyncLocalStorage<string>();
+  const enter = (name: string): unknown => {
+    const inherited = tenant.getStore();
+    tenant.enterWith(name);
+    return inherited;
+  };
+  const outcomes = await tenant.run("outer", () =>
+    Promise.all([runHandler(enter, "a"), runHandler(enter, "b")]),
+  );
+  assert.deepEqual(
+    outcomes.map((outcome) => outcome.value()),
+    ["outer", "outer"],
+  );
+});
+
+describe("a thread", () => {
+  const file = new URL("./sharing-thread.js", import.meta.url);
+  const post = threadHandler(file, { threads: 1 });
+
+  it("adds the defaults of its definition's result", async () => {
+    assert.deepEqual((await soon(runHandler(post, 1))).value(), { unit: "m" });
+  });
+
+  it("gets no payload that the worker's schema refuses", async () => {
+    assert.ok((await soon(runHandler(post, "one", { as: z.number() }))).isPermanent);
+    assert.equal((await soon(runHandler(post, 1, { as: z.number() }))).failure, undefined);
+  });
+
+  it("may post messages of its own", async () => {
+    for (const message of [null, { type: "ended" }, { type: "log" }]) {
+      assert.equal((await soon(runHandler(post, message))).failure, undefined);
+    }
+  });
+
+  it("may listen to its port before it serves", async () => {
+    const late = threadHandler(file, { workerData: "listen" });
+    assert.equal((await soon(runHandler(late, 1))).failure, undefined);
+  });
+});
+
+describe("a rejection", () => {
+  const reject = (): unknown => Promise.reject(new Error("offline"));
+
+  it("of a logger sends the message to the console", async (t) => {
+    const printed = new Deferred<string>();
+    t.mock.method(console, "warn", (message: string) => {
+      printed.resolve(message);
+    });
+    guardedLogger({ ...CONSOLE, warn: reject }).warn("slow");
+    assert.equal(await printed.wait(), "cronoq: slow");
+  });
+
+  it("at the end of onSubmit is logged", async (t) => {
+    const server = await new ScriptedServer().start();
+    server.on<SubmitManyRequest>("submitMany", (request) => admitAll(request));
+    const logged = new Deferred<string>();
+    const logger = {
+      ...CONSOLE,
+      error: (message: string): void => {
+        logged.resolve(message);
+      },
+    };
+    const client = new Client({ endpoint: server.endpoint, logger, onSubmit: () => reject });
+    t.after(() => {
+      client.close();
+      server.stop();
+    });
+    await client.submit("k");
+    assert.match(await logged.wait(), /offline/);
+  });
+});

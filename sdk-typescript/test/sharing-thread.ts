@@ -1,0 +1,23 @@
+/** The thread of isolation.test: it has no payload schema, and uses its port for other messages too. */
+
+import { setImmediate as nextTurn } from "node:timers/promises";
+import { parentPort, workerData } from "node:worker_threads";
+
+import { z } from "zod";
+
+import { defineTask } from "../src/index.js";
+import { serveThread } from "../src/thread.js";
+
+if (workerData === "listen") {
+  parentPort?.on("message", () => undefined);
+  await nextTurn();
+  await nextTurn();
+}
+
+serveThread(
+  defineTask("post", { result: z.object({ unit: z.string().default("m") }) }),
+  (message) => {
+    parentPort?.postMessage(message);
+    return {};
+  },
+);
