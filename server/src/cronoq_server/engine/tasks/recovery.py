@@ -289,7 +289,13 @@ def _place(
 def _go_on(unit: UnitOfWork, task: Task, change: StatusChanged) -> None:
     """Recovers a task that was running or between attempts."""
     now = unit.now
-    task.due_at = task.miss_at = None
+    # The limits that a first lease has met apply again if it never reached its worker.
+    leased_at = change.started_at or change.at
+    is_first = change.status == Status.RUNNING and change.attempt == 1 and not change.put_back
+    if not is_first or task.miss_at is None or task.miss_at < leased_at:
+        task.due_at = task.miss_at = None
+    if task.expires_at is not None and task.expires_at <= leased_at:
+        task.expires_at = None
     unit.transition(task, Cause.BECAME_READY)
     unit.transition(task, Cause.STARTED)
     if change.status == Status.READY:

@@ -57,7 +57,7 @@ from cronoq_server.engine.workers.aborted import (
     renew_permits,
 )
 from cronoq_server.engine.workers.numbering import skip_past
-from cronoq_server.engine.workers.unstarted import undo_start
+from cronoq_server.engine.workers.unstarted import has_start_limit, restore_start_limits, undo_start
 
 EXCLUDE_AFTER_ABORT = SECOND
 """How long a retry is kept for other workers than the one that may be frozen."""
@@ -315,13 +315,15 @@ def give_back(
     task = attempt.task
     # A commit keeps only a task's last change. If it had both start and give-back, a caller could
     # be shown an attempt that the store never held.
-    may_undo = session.prefetch and attempt.released and not is_refused
+    may_undo = (session.prefetch or has_start_limit(task)) and attempt.released and not is_refused
     end_attempt(unit, session, attempt)
     if not (may_undo and undo_start(unit, task)):
         task.own_offers().same_attempt = True
     unit.transition(task, _GIVEN_BACK)
     unit.changed[task.id] = task  # or the next leader would take the attempt for running
     unit.requeue(task)
+    if not task.attempt:
+        restore_start_limits(unit, task)
 
 
 def end_attempt(unit: UnitOfWork, session: Session, attempt: Attempt) -> None:

@@ -1,4 +1,6 @@
-"""Undoes the start of an attempt whose lease came back from a worker that prefetches.
+"""Undoes the start of an attempt whose lease came back unused.
+
+That is done if its worker prefetches, or if the task must not start late.
 
 The engine takes `task.attempt > 0` to mean that a task has started, so the number goes back too.
 No handler has seen it, and the next lease has it again; lease ids only rise.
@@ -10,31 +12,42 @@ No handler has seen it, and the next lease has it again; lease ids only rise.
 | was rejected in attempt 1 | attempt 1 | attempt 1 | an open attempt, as after the rejection |
 
 A stopping worker also gives back leases that were meant for a free slot. The lease of a retry has
-dropped its message, and one may have met a fixed start, or an expiry that has passed since. Such an
+dropped its message, and one may have met a fixed start that may run late. Such an
 attempt stays open and is offered again, as after any other nack.
 """
 
 from __future__ import annotations
 
+from cronoq_server.engine.core.lifecycle import Cause
 from cronoq_server.engine.core.records import Task, TimerKind
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
+from cronoq_server.engine.model import MissPolicy
+from cronoq_server.engine.schedules.starts import start_missed
+from cronoq_server.engine.tasks.ending import finish
 from cronoq_server.engine.workers.prefetch import has_fixed_start
+
+
+def has_start_limit(task: Task) -> bool:
+    """Whether a leased task would have ended, had it got no lease in time."""
+    return task.attempt == 1 and (task.expires_at is not None or _ends_on_miss(task))
+
+
+def _ends_on_miss(task: Task) -> bool:
+    return task.miss_at is not None and task.spec.on_miss in (MissPolicy.SKIP, MissPolicy.FAIL)
 
 
 def undo_start(unit: UnitOfWork, task: Task) -> bool:
     """Makes a task whose lease has ended what it was before; returns whether that is possible."""
     state = unit.state
     offers, journal = task.offers, state.steps.journals.get(task.id)
-    if task.history or has_fixed_start(task.spec) or (offers is not None and offers.is_repeat):
+    if task.history or (offers is not None and offers.is_repeat):
+        return False
+    if has_fixed_start(task.spec) and not has_start_limit(task):
         return False
     # A new leader does not know which leases were repeats, but these cases show an earlier run.
     has_run = task.attempt > 1 if journal is None else journal.progressed
     if has_run:
         return False
-    if task.attempt == 1 and task.expires_at is not None:
-        if task.expires_at <= unit.now.wall:
-            return False
-        state.timers.wall.arm(task.expires_at, TimerKind.EXPIRES, task)
     task.attempt -= 1
     if not task.attempt:
         task.started_at = None
@@ -43,3 +56,20 @@ def undo_start(unit: UnitOfWork, task: Task) -> bool:
     elif offers is not None and offers.started_before is not None:
         task.started_at = offers.started_before
     return True
+
+
+def restore_start_limits(unit: UnitOfWork, task: Task) -> None:
+    """Applies expiry and miss policy again to a queued task whose first start was undone.
+
+    A timer that is due would fire only in the next step, after a free slot had taken the task.
+    """
+    expires_at, miss_at, wall = task.expires_at, task.miss_at, unit.now.wall
+    if expires_at is not None:
+        unit.state.timers.wall.arm(expires_at, TimerKind.EXPIRES, task)
+    if miss_at is not None:
+        unit.state.timers.wall.arm(miss_at, TimerKind.MISS, task)
+        if _ends_on_miss(task) and miss_at < min(wall, expires_at or wall):
+            start_missed(unit, task)
+            return
+    if expires_at is not None and expires_at <= wall:
+        finish(unit, task, Cause.MISSED, "expired: it had not started in time")
