@@ -298,3 +298,16 @@ def test_a_page_counts_what_it_changes_and_what_it_cannot():
     assert not world.taken[-1].step.mutations
     assert page() == BulkResult(3, 1, 0, **left)
     assert (world.status(delayed), world.status(other)) == (Status.READY, Status.SCHEDULED)
+
+
+def test_running_a_ready_fixed_start_now_ends_its_miss_policy():
+    """EN-320, EN-323: it keeps its place in the queue."""
+    world = World(PoolSettings("default", max=2))
+    task = world.add(spec(start_in=SECOND, tolerance=60 * SECOND, on_miss=MissPolicy.SKIP))
+    world.advance(2 * SECOND)
+    world.add(spec())
+    world.advance(SECOND)
+    assert [move(world, task), move(world, task)] == [Done(True), Done(False)]
+    for leader in (world.successor(), world):
+        leader.advance(100 * SECOND)
+        assert leader.lease(leader.join()).task_id == task

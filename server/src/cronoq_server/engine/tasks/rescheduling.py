@@ -162,7 +162,8 @@ def _apply(unit: UnitOfWork, task: Task, change: Rescheduling, *, dry_run: bool)
     """Makes a change that has no obstacle; returns whether there is anything to change."""
     start = _start(change, unit.now.wall)
     if unit.state.workers.shown_status(task) == Status.READY and start == unit.now.wall:
-        start = None
+        # It keeps its place, and only a fixed start has anything to lose.
+        start = None if task.attempt or task.miss_at is None else min(start, task.due_at or start)
     is_other_class = change.priority not in (0, task.priority)
     if dry_run or (start is None and not is_other_class):
         return start is not None or is_other_class
@@ -207,6 +208,9 @@ def _move_first_attempt(unit: UnitOfWork, task: Task, start: Instant) -> None:
     task.due_at = state.steps.journal(task).not_before = start
     task.miss_at = None
     if status == Status.BLOCKED:
+        return
+    if status == Status.READY and start <= unit.now.wall:
+        unit.requeue(task)
         return
     if start == unit.now.wall:
         became_ready(unit, task, unit.now.mono)
