@@ -105,3 +105,14 @@ def test_idle_losses_do_not_push_out_a_busy_one() -> None:
         world.lose(world.join())
     shown = world.snapshot().pools[0].lost_workers
     assert [one.attempts for one in shown] == [1] + [0] * (lost.POOL_MAX - 1)
+
+
+def test_a_worker_that_froze_before_it_was_lost_was_not_idle() -> None:
+    """Its attempts count although their leases have expired."""
+    world = World()
+    world.add(spec(), spec())
+    session = world.join(2)
+    world.advance(60 * SECOND)
+    world.lose(session)
+    (shown,) = world.snapshot().pools[0].lost_workers
+    assert (shown.attempts, shown.leases) == (2, 0)

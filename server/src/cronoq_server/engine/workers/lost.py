@@ -30,6 +30,8 @@ class LostWorkers:
         """Notes a loss. Those of idle workers are the first to make room."""
         losses = self._by_pool[session.pool] = self.of(session.pool, wall)
         started = len(session.leases.keys() - session.waiting)
+        if session.unresponsive:  # a frozen worker's leases may expire before its connection breaks
+            started += len(session.stuck.keys() - session.waiting)
         losses.append(Loss(session.number, session.name, wall, started))
         if len(losses) > POOL_MAX:
             losses.remove(next((one for one in losses if not one.attempts), losses[0]))
