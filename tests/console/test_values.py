@@ -6,7 +6,7 @@ import asyncio
 
 from playwright.async_api import expect
 
-from cronoq import Client, Permanent, Worker
+from cronoq import Client, Permanent, ScheduleSpec, TaskSpec, Worker
 from tests.console.incident import working
 
 
@@ -40,3 +40,33 @@ async def test_a_failure_shows_its_code_and_details(visit) -> None:
         error = tab.page.get_by_role("region", name="Error")
         await expect(error).to_contain_text("Code <b>out_of_stock</b>")
         await expect(error).to_contain_text("<i>lamp</i>")
+
+
+async def test_names_that_an_address_would_change_are_not_sent(visit) -> None:
+    """They would select another tag, or another route."""
+    tab = await visit()
+    async with Client(str(tab.edge.server.address)) as client:
+        task = await client.submit("build", tags={"a=b": "c", "d": "e=f"})
+        await client.put_schedule(ScheduleSpec(name="..", cron="@yearly", template=TaskSpec("x")))
+    await tab.open_task(task.id)
+    await expect(tab.page.locator("dd .tag")).to_have_text(["a=b=c", "d=e=f"])
+    await expect(tab.page.locator("dd .tag a")).to_have_text(["d=e=f"])
+    await tab.go("schedules?open=..", "Schedule ..")
+    await expect(tab.page.get_by_role("main")).to_contain_text("Use the cronoq command")
+
+
+async def test_the_page_of_a_task_that_ends_while_it_waits(visit) -> None:
+    """The title stays on top, and the skipped child is not said to wait."""
+    tab = await visit()
+    async with Client(str(tab.edge.server.address)) as client:
+        task = await client.submit("build")
+        child = await client.submit("link", deps=[task])
+        await tab.open_task(task.id)
+        await expect(tab.page.get_by_role("region", name="Why it waits")).to_be_visible()
+        await client.cancel(task.id)
+    first_heading = await tab.page.wait_for_function(
+        "() => document.querySelector('[aria-label=Error]')"
+        " && document.querySelector('main :is(h1, h2)').tagName"
+    )
+    assert await first_heading.json_value() == "H1"
+    await expect(tab.page.locator(".graph a", has_text=str(child.id))).to_contain_text("child")

@@ -73,6 +73,10 @@ export async function call(path, options = {}) {
 }
 
 async function send(path, { method = "GET", body, json = JSON.stringify(body), signal, raw = false, token = session.token }) {
+  // A browser resolves these segments even if they are escaped, and would call another route.
+  if (path.split("?")[0].split("/").some((part) => part === "." || part === "..")) {
+    throw new Refused(400, "invalid_field", 'A browser cannot address the names "." and "..". Use the cronoq command.');
+  }
   const headers = {};
   if (token) headers.authorization = `Bearer ${token}`;
   if (json !== undefined) headers["content-type"] = "application/json";

@@ -28,9 +28,11 @@ const Slots = ({ busy, of }) => html`${busy} of ${of}<${Meter} value=${busy} of=
 export const pending = (pool) => Object.values(pool.pending_by_class).reduce((a, b) => a + b, 0);
 
 export function Tags({ tags, pool }) {
-  const badge = (href, text) => html` <span class="badge tag" title=${visible(text)}><${Link} href=${href}>${text}<//></span>`;
+  const badge = (href, text) => html` <span class="badge tag" title=${visible(text)}>${href ? html`<${Link} href=${href}>${text}<//>` : text}</span>`;
+  // A filter's name ends at the first "=", so it would select another tag.
+  const tagged = (name, value) => !name.includes("=") && to.tasks({ tag: `${name}=${value}` });
   return Object.entries(tags ?? {}).filter(([name]) => name !== "cronoq.recurring").map(([name, value]) => (
-    name === "cronoq.schedule" ? badge(to.schedule(value, pool), `schedule ${value}`) : badge(to.tasks({ tag: `${name}=${value}` }), pairs({ [name]: value })[0])));
+    name === "cronoq.schedule" ? badge(to.schedule(value, pool), `schedule ${value}`) : badge(tagged(name, value), pairs({ [name]: value })[0])));
 }
 
 function note(task) {

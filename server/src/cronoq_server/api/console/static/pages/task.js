@@ -28,6 +28,8 @@ export function Task({ parts, who }) {
   const ended = ENDED.includes(task.status);
   const last = detail.attempts.at(-1);
   const isSnoozed = last?.outcome === "snoozed" && last.message === task.message;
+  // Decided here: if `Waiting` turned empty by itself, Preact would put the next new card above the title.
+  const isWaiting = Boolean(task.waiting_for?.length || detail.queue || task.next_run_unix_ns);
   const showLog = !who.tenant && !who.hide_contents && ((number) => { setAttempt(number); document.getElementById("log").focus(); });
   return html`
     <div class="head"><${Title} id=${task.id} task=${task}/><div class="row">
@@ -42,7 +44,7 @@ export function Task({ parts, who }) {
     ${from && html`<${RedriveDialog} id=${task.id} from=${from} done=${again} closed=${() => setFrom(null)}/>`}
     <${Compensations} task=${task} entries=${entries} changed=${again}/>
     ${task.sequence && html`<${SequenceNote} task=${task} changed=${again}/>`}
-    <${Waiting} task=${task} queue=${detail.queue}/>
+    ${isWaiting && html`<${Waiting} task=${task} queue=${detail.queue}/>`}
     ${isSnoozed && html`<p class="note">Its handler has ${task.message}</p>`}
     ${task.message && !task.superseded_by && !isSnoozed && html`<${Failure} task=${task} signature=${detail.signature} attempts=${showLog ? detail.attempts : []}/>`}
     <div class="grid">
@@ -77,7 +79,6 @@ function Damaged({ id, error }) {
 }
 
 function Waiting({ task, queue }) {
-  if (!task.waiting_for?.length && !queue && !task.next_run_unix_ns) return null;
   const estimate = queue?.start_in_s ?? null;
   return html`<section class="card" aria-label="Why it waits"><h2>Why it waits</h2>
     ${task.waiting_for?.length > 0 && html`<p class="note warn">${lacks(task.waiting_for)}</p>`}
@@ -203,12 +204,12 @@ function Graph({ task, parents, children }) {
     <a href=${href}><rect class=${self ? "self" : ""} x=${x} y=${top - 18} width="200" height="36" rx="6"/>
     <text x=${x + 10} y=${top - 2}>${text}</text><text x=${x + 10} y=${top + 12} opacity=".75">${note}</text></a>`;
   const middle = y(0, 1);
-  return html`<svg width="720" height=${height} role="group" aria-label="What this task waits for, and what waits for it">
+  return html`<svg width="720" height=${height} role="group" aria-label="Parents and children of this task">
     ${left.map((one, index) => html`<path d=${`M200 ${y(index, left.length)} C230 ${y(index, left.length)} 230 ${middle} 260 ${middle}`}/>`)}
     ${right.map((_, index) => html`<path d=${`M460 ${middle} C490 ${middle} 490 ${y(index, right.length)} 520 ${y(index, right.length)}`}/>`)}
     ${left.map((one, index) => box(0, y(index, left.length), one.id ?? one.key, `${one.cond.replace("_", " ")}: ${one.status ?? "no longer known"}`, one.id ? `#/task/${one.id}` : `#/tasks?key=${encodeURIComponent(one.key)}`))}
     ${box(260, middle, task.id, task.status, `#/task/${task.id}`, true)}
-    ${right.map((id, index) => box(520, y(index, right.length), id, "waits for this", `#/task/${id}`))}
+    ${right.map((id, index) => box(520, y(index, right.length), id, "child", `#/task/${id}`))}
   </svg>
   ${parents.length + children.length > left.length + right.length && html`<p class="dim">${parents.length} parents and ${children.length}${children.length === 100 ? " or more" : ""} children in all.</p>`}`;
 }
