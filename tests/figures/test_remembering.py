@@ -14,7 +14,7 @@ from cronoq_server import config
 from cronoq_server._proto import tasks_pb2
 from cronoq_server.assembly import store_settings
 from cronoq_server.backup import back_up
-from cronoq_server.engine import SECOND
+from cronoq_server.engine import SECOND, SnapshotQuery
 from cronoq_server.figures import recorder
 from cronoq_server.runtime.clock import cancel_and_wait
 from cronoq_server.stores.base import Fenced, Unavailable
@@ -386,6 +386,24 @@ async def test_the_charts_include_the_minute_of_a_restart(file_store):
         (pool,) = (await web.get("/v1/history?span_s=600")).json()["pools"]
     ended = pool["points"][0]["ended"]
     assert ended["succeeded"] == ended["cancelled"] > 0
+
+
+async def test_the_charts_include_the_start_of_the_minute_after_a_restart(file_store, monkeypatch):
+    """What ends before that minute's first sample counts, and what ended earlier counts once."""
+    monkeypatch.setattr("cronoq_server.api.services.history.EVERY_S", 3600)
+    async with scene(file_store):
+        pass
+    clock = clock_at(THREE + MINUTE * 0.95)
+    async with scene(file_store, clock) as now, browsing(now.edge) as web:
+        await now.client.cancel((await now.client.submit("later")).id)
+        await clock.advance(4 * SECOND)
+        await now.client.submit("charge")
+        await now.run(1)
+        driver = now.recorder._driver
+        now.edge.server.history.take(driver, await driver.inbox.ask(SnapshotQuery))
+        (pool,) = (await web.get("/v1/history?span_s=3600")).json()["pools"]
+    (point,) = pool["points"]
+    assert point["ended"]["succeeded"] == point["ended"]["cancelled"] == point["started"]
 
 
 async def test_going_back_repairs_the_subtasks_that_it_forgets(store):

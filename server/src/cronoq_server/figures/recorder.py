@@ -57,6 +57,8 @@ class Recorder:
         self._pending: dict[str, tuple[int, int]] = {}  # the last minute and count, by pool
         self.last_empty: dict[str, Sample] = {}
         """Each pool's latest sample without ready tasks, which a minute's level may not keep."""
+        self.first_minutes: Final = {_minute(self.wall) + n * MINUTE: Figures() for n in (-1, 0, 1)}
+        """What this leadership alone has counted in the minutes around its start."""
         self._is_paused = False
         self.configure(config)
 
@@ -105,6 +107,8 @@ class Recorder:
                     Times.of(notes.runs),
                 )
                 figures.count(series, counts, self.archive.config.max_series)
+                if start in self.first_minutes:
+                    self.first_minutes[start].count(series, counts, self.archive.config.max_series)
         if errors:
             signature_of = cache(signature)  # for this collection only, so that it keeps no text
             for note in errors:

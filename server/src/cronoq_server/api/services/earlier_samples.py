@@ -55,6 +55,18 @@ async def earlier_samples(recorder: Recorder, before: Instant) -> list[Sample]:
     return samples
 
 
+def own_baseline(recorder: Recorder, stored: Sample, own: Sample) -> Sample:
+    """The leader's counters just after the last stored sample, with the epoch and pools of `own`.
+
+    Its next sample comes up to two seconds later, and schedules fire in between.
+    """
+    pools = dict.fromkeys(own.pools, _EMPTY)
+    for start, figures in recorder.first_minutes.items():
+        if start * SECOND < stored.at:
+            _add(pools, figures)
+    return Sample(stored.at + 1, own.epoch, pools, 0.0, 0.0)
+
+
 async def _read(
     recorder: Recorder, window: Window, span: int
 ) -> tuple[dict[int, dict[str, PoolSample]], dict[int, dict[str, int]]]:
@@ -64,17 +76,20 @@ async def _read(
 
     def take(start: int, figures: Figures) -> None:
         start -= start % span
-        pools = added[start]
-        for (name, _), counts in figures.series.items():
-            ended = tuple(counts.ended.get(status, 0) for status in ENDS)
-            more = replace(
-                _EMPTY, dispatched=counts.wait.count, waited_s=counts.wait.total, ended=ended
-            )
-            pools[name] = _sum(pools.get(name, _EMPTY), more)
+        _add(added[start], figures)
         pending[start] |= figures.pending
 
     await recorder.archive.read(Figures, window, recorder.wall // SECOND, take, span)
     return added, pending
+
+
+def _add(pools: dict[str, PoolSample], figures: Figures) -> None:
+    for (name, _), counts in figures.series.items():
+        ended = tuple(counts.ended.get(status, 0) for status in ENDS)
+        more = replace(
+            _EMPTY, dispatched=counts.wait.count, waited_s=counts.wait.total, ended=ended
+        )
+        pools[name] = _sum(pools.get(name, _EMPTY), more)
 
 
 def _sum(total: PoolSample, more: PoolSample) -> PoolSample:

@@ -13,7 +13,7 @@ from cronoq_server.api.call_context import caller
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.messages import admin, validators
 from cronoq_server.api.messages.listings import cap_load, thin_history
-from cronoq_server.api.services.earlier_samples import earlier_samples
+from cronoq_server.api.services.earlier_samples import earlier_samples, own_baseline
 from cronoq_server.api.services.figures import FigureCalls
 from cronoq_server.api.services.history import ENDS, MINUTE, History, Sample
 from cronoq_server.api.services.servers import Servers
@@ -119,7 +119,10 @@ class InsightCalls:
                 recorder.collect()
                 with suppress(StoreError):
                     self._stored = began, await earlier_samples(recorder, began)
-            return [] if self._stored is None else self._stored[1]
+            stored, own = [] if self._stored is None else self._stored[1], self.history.last
+            if recorder and stored and own and self.history.leading_since < stored[-1].at < own.at:
+                return [*stored, own_baseline(recorder, stored[-1], own)]
+            return stored
 
     def took_over_at(self) -> Instant | None:
         """When this server took over from an earlier leader of its store; None = there was none."""
@@ -183,8 +186,8 @@ def _fill_points(target: admin_pb2.PoolHistory, samples: Sequence[Sample], step:
         for before, after in parts:
             old, new = before.pools[pool], after.pools[pool]
             seconds += (after.at - before.at) / SECOND
-            started += new.dispatched - old.dispatched
-            waited_s += new.waited_s - old.waited_s
+            started += max(0, new.dispatched - old.dispatched)
+            waited_s += max(0.0, new.waited_s - old.waited_s)
             ended = [n + b - a for n, a, b in zip(ended, old.ended, new.ended, strict=True)]
             pending = new.pending
         ends = zip(ENDS, ended, strict=True)
