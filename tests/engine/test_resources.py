@@ -38,6 +38,17 @@ class TestBuckets:
         named.refill(5 * NANO)
         assert forgotten.available == named.available
 
+    def test_forgotten_value_that_has_refilled_gets_a_raised_burst(self) -> None:
+        """Like any unused value, it starts full."""
+        resources = Resources([ResourceRules("b", None, NANO, 2, per_value=True)])
+        for name in ("b:forgotten", "b:named"):
+            resources.set_level(name, 0, 0)
+        assert resources.forget_names(["b:forgotten"])
+        resources.advance(5 * NANO)
+        resources.resize("b", 5 * NANO, burst=20)
+        (forgotten, _), (named, _) = resources.needs([("b:forgotten", 1), ("b:named", 1)])
+        assert forgotten.available == named.available == 20 * NANO
+
     def test_starts_full_and_stops_at_its_burst(self) -> None:
         """All tokens are there at first, and never more of them."""
         _, account = bucket(NANO, 3)

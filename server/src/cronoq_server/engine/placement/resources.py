@@ -156,6 +156,7 @@ class Resources:
         self.unsaved: dict[Resource, bool] = {}
         self._filling: list[tuple[int, str]] = []  # unused buckets, by the instant they are full
         self._forgotten: dict[bytes, Resource] = {}  # see `forget_names`
+        self._forgotten_filling: list[tuple[int, bytes]] = []  # as `_filling`, by digest
         for rule in rules:
             self.add(rule)
 
@@ -310,6 +311,8 @@ class Resources:
             account = self._accounts.get(heappop(self._filling)[1])
             if account is not None and not account.refs:
                 self._drop_if_idle(account)
+        while self._forgotten_filling and self._forgotten_filling[0][0] <= self._mono:
+            self._drop_forgotten_once_full(heappop(self._forgotten_filling)[1])
 
     def resize(
         self,
@@ -383,8 +386,18 @@ class Resources:
                 kept = Resource("", rules, account.refilled_at, account.template)
                 kept.available, kept.remainder = account.available, account.remainder
                 self._forgotten[account.digest] = kept
+                self._drop_forgotten_once_full(account.digest)
                 dropped.append(name)
         return dropped
+
+    def _drop_forgotten_once_full(self, digest: bytes) -> None:
+        if (kept := self._forgotten.get(digest)) is None:
+            return
+        kept.refill(self._mono)
+        if kept.available >= kept.capacity:
+            del self._forgotten[digest]
+        elif (full_at := kept.instant_of(kept.capacity)) is not None:
+            heappush(self._forgotten_filling, (full_at, digest))
 
     def _resize_account(self, account: Resource, rules: ResourceRules, mono: int) -> None:
         if rules.permits is not None:
