@@ -51,6 +51,16 @@ def fill(world: World, task: TaskSpec) -> Refusal:
     raise AssertionError("nothing was refused")
 
 
+def test_cancelling_part_of_a_full_backlog_frees_its_demands() -> None:
+    """Those that are kept for reuse must not cause refusals."""
+    world = World(max_memory_bytes=1_500_000)
+    labels = [tuple((name, str(number)) for name in "abcd") for number in range(800)]
+    ids = world.add(*(spec(labels=each) for each in labels))
+    assert isinstance(world.submit(spec()), Refusal)
+    world.step(*(events.Cancel(world.call(), task_id, None) for task_id in ids[:390]))
+    assert not isinstance(world.submit(spec()), Refusal)
+
+
 def test_payloads_beyond_the_budget_are_left_to_the_store() -> None:
     """The oldest stay, as they run first. The store gets all, and small ones never leave."""
     world = World(payload_budget=25_000)

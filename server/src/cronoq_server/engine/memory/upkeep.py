@@ -22,6 +22,9 @@ SWEPT_AT_ONCE: Final = 5000
 KINDS_MAX: Final = 10_000
 """Kinds whose mean run time a pool remembers; beyond that, it forgets the older half."""
 
+TRIM_PERCENT: Final = 75
+"""Share of the limit from which unused demands must make room: work is held back from there."""
+
 _DEMAND: Final = 400
 _LABEL: Final = 300
 _ACCOUNT: Final = 850
@@ -96,6 +99,8 @@ def _recount(state: State) -> None:
         if len(pool.means) > KINDS_MAX:
             pool.means = dict(islice(pool.means.items(), len(pool.means) - KINDS_MAX // 2, None))
     memory = state.memory
+    if 100 * memory.used >= TRIM_PERCENT * limits.limit(state):
+        state.placement.trim_unused_demands()
     memory.shared, memory.unweighed = weigh_shared(state), 0
     memory.is_half_full = 2 * memory.used >= limits.limit(state)
 

@@ -221,6 +221,11 @@ class Gates:
             if self._idle > IDLE_DEMANDS_MAX and 2 * self._idle > len(self._demands):
                 self.purge()
 
+    def trim(self) -> None:
+        """Purges sooner than `release`, still in amortized constant time."""
+        if self._idle > max(IDLE_DEMANDS_MAX, len(self._demands) // 16):
+            self.purge()
+
     def purge(self) -> None:
         """Drops the demands nobody uses, and gates and accounts with them."""
         for demand in [each for each in self._demands.values() if not each.refs]:

@@ -127,6 +127,11 @@ class Placement:
             else:
                 self._pools[demand.pool].gates.release(demand)
 
+    def trim_unused_demands(self) -> None:
+        """Keeps few demands for reuse, because memory is short."""
+        for pool in self._pools:
+            pool.gates.trim()
+
     def drop_unused_demands(self) -> None:
         """Drops the demands that are kept for reuse, so that they refer to no account."""
         for pool in self._pools:
