@@ -5,6 +5,7 @@ import pytest
 from cronoq import Client
 from cronoq_server._proto import admin_pb2
 from cronoq_server.api.attention import conditions, survey
+from cronoq_server.engine import SECOND
 from tests.api.conftest import serving
 from tests.api.test_insight import miss
 from tests.sharding.conftest import POOLS, sharded
@@ -33,6 +34,18 @@ async def test_a_resource_with_too_little_left_is_used_up(size, smaller):
         await client.set_resource("quota", **smaller)
         assert await used_up() == [2]
         assert (await used_up(pool="large"), await used_up(pool="small")) == ([1], [])
+
+
+def test_a_schedule_that_waits_for_memory_did_not_run():
+    """It records no skip meanwhile, and the alert of an earlier skip must not clear."""
+    schedule = admin_pb2.RecurringInfo(name="digest", next_unix_ns=10 * SECOND, skipped_unix_ns=1)
+    (skipped,) = conditions.of_schedule(schedule, 0, SECOND)
+    assert not list(conditions.of_schedule(schedule, SECOND, 11 * SECOND))
+    (overdue,) = conditions.of_schedule(schedule, SECOND, 190 * SECOND)
+    assert (overdue.condition, overdue.title) == (skipped.condition, skipped.title)
+    assert overdue.since_unix_ns == schedule.next_unix_ns
+    schedule.ClearField("next_unix_ns")
+    assert not list(conditions.of_schedule(schedule, SECOND, 190 * SECOND))
 
 
 def test_one_refusal_does_not_speak_for_all_rows():

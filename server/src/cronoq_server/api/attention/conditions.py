@@ -256,6 +256,10 @@ def of_schedule(one: admin_pb2.RecurringInfo, since: Instant, now: Instant) -> I
         at = one.next_unix_ns
         detail = f"It is paused, and was due {_ago(at, now)}."
         yield _warning(Condition.SCHEDULE_PAUSED, title, detail, since_unix_ns=at, **facts)
+    elif one.HasField("next_unix_ns") and now - one.next_unix_ns >= LONG_WAIT_S * SECOND:
+        at = one.next_unix_ns
+        detail = f"It was due {_ago(at, now)}. Schedules wait while the server's memory is full."
+        yield _warning(Condition.SCHEDULE_SKIPPED, title, detail, since_unix_ns=at, **facts)
     elif one.HasField("skipped_unix_ns") and one.skipped_unix_ns >= since:
         at = one.skipped_unix_ns
         detail = f"Skipped {_ago(at, now)}: {one.skip_reason}."
