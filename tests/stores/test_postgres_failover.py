@@ -101,6 +101,25 @@ async def test_a_former_leader_reports_what_a_new_server_could_not_know(
         await acquire(quick(place, url))
 
 
+async def test_a_loss_counts_again_if_a_restore_removes_its_record(
+    made: Databases, place: PostgresPlace
+) -> None:
+    """While the record is there, no later fork is blamed for it."""
+    kept, store = postgres_kept(place, made.primary), place.open_with()
+    term = await lead(store)
+    await submit(store, term, range(1))
+    await kept.back_up()
+    await submit(store, term, range(1, 4))
+    for counts in ([3], [5], [5, 2]):
+        await store.release_leadership(term)
+        await kept.restore()
+        term = await lead(store)
+        assert [fork.lost_tasks for fork in store.forks] == counts
+        if counts == [5]:
+            await kept.back_up()
+        await submit(store, term, range(2))
+
+
 async def make_format_5(place: PostgresPlace) -> None:
     """Undoes the migration."""
     for statement in (

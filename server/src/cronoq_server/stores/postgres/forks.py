@@ -104,6 +104,8 @@ class Witness:
     def __init__(self) -> None:
         self.forks: tuple[Fork, ...] = ()
         self._terms: deque[SeenTerm] = deque(maxlen=_TERMS_REMEMBERED)
+        # Lost terms, each with the `fork` that has its loss on record.
+        self._recorded: deque[SeenTerm] = deque(maxlen=_TERMS_REMEMBERED)
         self._highest = Marks(0, 0, 0)
         self._logged: dict[int, str] = {}
         self._watched: Instance | None = None
@@ -207,7 +209,10 @@ class Witness:
         """The latest fork, with what this server knows about it."""
         fork = known[-1]
         commits = tasks = highest = 0
-        for term in self._lost(Lineage(forks=known), position):
+        lineage = Lineage(forks=known)
+        for term in (*self._terms, *self._unrecorded(known)):
+            if lineage.has_batch(term.position, position):
+                continue
             is_comparable = history_of(term.position) == history_of(fork.kept_position)
             commits = max(commits, term.position - fork.kept_position if is_comparable else 0, 1)
             if (count := term.top - max(fork.kept_id, term.first_id - 1)) > 0:
@@ -224,13 +229,19 @@ class Witness:
     def _lost(self, lineage: Lineage, position: int) -> list[SeenTerm]:
         return [term for term in self._terms if not lineage.has_batch(term.position, position)]
 
+    def _unrecorded(self, known: tuple[Fork, ...]) -> list[SeenTerm]:
+        """The lost terms whose record is gone, because the store went back beyond it."""
+        positions = {fork.position for fork in known}
+        return [term for term in self._recorded if term.fork not in positions]
+
     def _forget_lost(self, lineage: Lineage, position: int) -> None:
-        """Drops what is on record, so that the next fork is not blamed for it."""
+        """Sets aside what is on record, so that the next fork is not blamed for it."""
         self._highest = self._highest_marks()
+        for term in (*self._terms, *self._unrecorded(lineage.forks)):
+            term.fork = _latest(lineage.forks)
         for term in self._lost(lineage, position):
             self._terms.remove(term)
-        for term in self._terms:
-            term.fork = _latest(lineage.forks)
+            self._recorded.append(term)
 
     def _terms_behind(self, now: Instant) -> int:
         """Epochs that keep lease ids rising, if a clock up to an hour ahead dated a lost fork."""
