@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -78,6 +78,22 @@ pub(crate) struct SharedWaits {
     singles: Semaphore,
     state: Mutex<State>,
     is_scheduled: AtomicBool,
+    /// Work has ended with its runtime, and waits on other runtimes may depend on it.
+    is_orphaned: AtomicBool,
+    orphaned: Notify,
+}
+
+/// Alerts the waits if it is dropped while it still has them.
+struct Unfinished(Option<Arc<SharedWaits>>);
+
+impl Drop for Unfinished {
+    fn drop(&mut self) {
+        // Must not lock the state, like `Scheduled`.
+        if let Some(waits) = &self.0 {
+            waits.is_orphaned.store(true, Ordering::Release);
+            waits.orphaned.notify_waiters();
+        }
+    }
 }
 
 /// A scheduled flush of the new waits. If its runtime ends first, another can be scheduled.
@@ -101,9 +117,20 @@ pub(crate) struct Wait {
 impl Wait {
     /// The task's result, once it has ended.
     pub(crate) async fn result(mut self) -> Result<TaskResult> {
-        let answer = &mut self.answer;
-        let caller = Arc::clone(&self.waits.caller);
-        caller.while_open(async { answer.await.unwrap_or_else(|_| Err(Error::closed())) }).await
+        let (answer, waits) = (&mut self.answer, &self.waits);
+        let answered = async {
+            loop {
+                let orphaned = waits.orphaned.notified();
+                waits.adopt_orphans();
+                tokio::select! {
+                    biased;
+                    found = &mut *answer => return found.unwrap_or_else(|_| Err(Error::closed())),
+                    // This runtime may be the one that is ending.
+                    () = orphaned => tokio::task::yield_now().await,
+                }
+            }
+        };
+        waits.caller.while_open(answered).await
     }
 }
 
@@ -126,6 +153,8 @@ impl SharedWaits {
             singles: Semaphore::new(SINGLE_MAX),
             state: Mutex::default(),
             is_scheduled: AtomicBool::new(false),
+            is_orphaned: AtomicBool::new(false),
+            orphaned: Notify::new(),
         }
     }
 
@@ -157,10 +186,32 @@ impl SharedWaits {
         Ok(Wait { waits: Arc::clone(self), target, number, answer })
     }
 
+    fn spawn(self: &Arc<Self>, work: impl Future<Output = ()> + Send + 'static) {
+        // One value, so that the work is dropped before the waits are alerted.
+        let guarded = (Box::pin(work), Unfinished(Some(Arc::clone(self))));
+        self.caller.spawn(async move {
+            let mut guarded = guarded;
+            guarded.0.as_mut().await;
+            guarded.1.0.take();
+        });
+    }
+
+    /// Asks again for all that is unanswered, if a runtime has taken some work with it.
+    fn adopt_orphans(self: &Arc<Self>) {
+        if self.is_orphaned.swap(false, Ordering::AcqRel) {
+            let mut state = self.state();
+            for (_, stream) in state.streams.drain() {
+                stream.replaced.cancel();
+            }
+            state.fresh = state.waiting.keys().copied().collect();
+            self.schedule();
+        }
+    }
+
     fn schedule(self: &Arc<Self>) {
         if !self.caller.is_closed() && !self.is_scheduled.swap(true, Ordering::AcqRel) {
             let scheduled = Scheduled(Arc::clone(self));
-            self.caller.spawn(async move {
+            self.spawn(async move {
                 let waits = Arc::clone(&scheduled.0);
                 waits.open_fresh(scheduled).await;
             });
@@ -206,7 +257,7 @@ impl SharedWaits {
                 Stream { targets: part.iter().copied().collect(), replaced: replaced.clone() };
             state.streams.insert(number, stream);
             let this = Arc::clone(self);
-            self.caller.spawn(async move {
+            self.spawn(async move {
                 replaced.run_until_cancelled(this.follow(number)).await;
                 this.release(number);
             });
@@ -326,7 +377,7 @@ impl SharedWaits {
     fn wait_singly(self: &Arc<Self>, targets: HashSet<u64>) {
         for target in targets {
             let this = Arc::clone(self);
-            self.caller.spawn(async move { this.wait_single(target).await });
+            self.spawn(async move { this.wait_single(target).await });
         }
     }
 

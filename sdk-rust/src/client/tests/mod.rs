@@ -522,6 +522,27 @@ fn a_client_outlives_the_runtimes_it_is_used_on() {
     });
 }
 
+/// A wait goes on when the runtime ends that has opened its shared stream, or was about to.
+#[test]
+fn a_wait_outlives_the_runtime_of_its_stream() {
+    let home = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
+    for is_open in [true, false] {
+        let server = home.block_on(ScriptedServer::start());
+        let client = client_of(&server);
+        let brief = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let (mut first, mut second) = (Box::pin(client.wait(1)), Box::pin(client.wait(2)));
+        brief.block_on(async { assert!(futures_util::poll!(first.as_mut()).is_pending()) });
+        home.block_on(async { assert!(futures_util::poll!(second.as_mut()).is_pending()) });
+        if is_open {
+            server.reply("wait_many", Ok(endless(vec![results(vec![succeeded(1, b"1")])])));
+            brief.block_on(soon(first)).unwrap();
+        }
+        server.reply("wait_many", Ok(endless(vec![results(vec![succeeded(2, b"2")])])));
+        drop(brief);
+        assert_eq!(home.block_on(soon(second)).unwrap().id, 2);
+    }
+}
+
 /// A dial that was interrupted by the end of its runtime is restarted on the next one.
 #[test]
 fn a_dial_ends_with_its_runtime() {
