@@ -145,3 +145,27 @@ async fn a_reader_warns_of_the_lost_end_of_its_attempt() {
     }
     worker.stop().await;
 }
+
+/// A blocking handler runs in its interceptors' span and context, as an async one does.
+#[tokio::test]
+async fn a_blocking_handler_keeps_the_spans_around_it() {
+    let _default = tracing_subscriber::registry().set_default();
+    let around = |_: Attempt, next: cronoq::Next| {
+        let work = tracing::Instrument::instrument(next.run(), tracing::info_span!("around"));
+        #[cfg(feature = "otel")]
+        let work = {
+            let context = opentelemetry::Context::new().with_value(7_u8);
+            opentelemetry::trace::FutureExt::with_context(work, context)
+        };
+        work
+    };
+    let handler = |_: Attempt, (): ()| {
+        #[cfg(feature = "otel")]
+        assert_eq!(opentelemetry::Context::current().get(), Some(&7_u8));
+        Ok::<_, HandlerError>(tracing::Span::current().metadata().map(tracing::Metadata::name))
+    };
+    let interceptors = vec![std::sync::Arc::new(around) as _];
+    let fake = FakeAttempt { interceptors, ..FakeAttempt::default() };
+    let outcome = cronoq::testing::run_handler_blocking(handler, fake).await.unwrap();
+    assert_eq!(outcome.value::<String>().unwrap(), "around");
+}

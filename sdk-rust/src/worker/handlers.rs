@@ -81,9 +81,15 @@ where
         let function = Arc::clone(&function);
         async move {
             attempt.run.is_blocking.store(true, Ordering::Relaxed);
-            let runtime = Handle::current();
+            let (runtime, span) = (Handle::current(), tracing::Span::current());
+            #[cfg(feature = "otel")]
+            let context = opentelemetry::Context::current();
             let running = BLOCKING_POOL.as_ref()?.spawn_blocking(move || {
                 let _entered = runtime.enter();
+                let _default = span.with_subscriber(|(_, it)| tracing::dispatcher::set_default(it));
+                let _span = span.entered();
+                #[cfg(feature = "otel")]
+                let _attached = context.attach();
                 #[cfg(feature = "log-layer")]
                 let function = |attempt: Attempt, input| {
                     crate::feeds::log_layer::CURRENT
