@@ -22,7 +22,7 @@ from cronoq_server.engine.model import (
     Status,
     TaskSpec,
 )
-from tests.engine.harness import World, after, spec
+from tests.engine.harness import WALL_ZERO, World, after, spec
 from tests.engine.journals import Journals, subtask
 
 TTL = 30 * SECOND
@@ -338,6 +338,23 @@ def test_each_occurrence_gets_the_defaults_of_its_time():
         tags = dict(row.spec.tags)
         found[tags["cronoq.schedule"]].append((row.spec.priority, "a" in tags, row.spec.supersede))
     assert found == {"s": [(3, False, 0)] * 2, "asks": [(1, True, 0), (2, True, 0)]}
+
+
+@pytest.mark.parametrize("own_delay", [None, TTL])
+@pytest.mark.parametrize("is_backfill", [False, True])
+def test_a_trigger_and_a_backfill_have_no_delay(own_delay, is_backfill):
+    """SC-64: neither the template's nor the kind's, like other occurrences."""
+    world = World()
+    declare(world, delay=TTL)
+    world.join()
+    schedule = ScheduleSpec("s", "", spec(delay=own_delay), every=SECOND, kind_defaults=True)
+    world.ask(events.PutSchedule(world.call(), schedule, None, paused=True))
+    world.advance(2 * SECOND)
+    if is_backfill:
+        world.ask(events.BackfillSchedule(world.call(), "s", WALL_ZERO + 1, WALL_ZERO + SECOND))
+    else:
+        world.ask(events.TriggerSchedule(world.call(), "s"))
+    assert [world.status(task) for task in world.ledger.rows] == [Status.RUNNING]
 
 
 def test_a_stored_task_keeps_its_options_when_its_kind_changes():
