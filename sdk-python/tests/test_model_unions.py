@@ -110,3 +110,23 @@ def test_other_containers_keep_a_date(hint, value):
     if pydantic.TypeAdapter(hint).core_schema["type"] not in ("named-tuple", "ordered-dict"):
         pytest.skip("this pydantic has no such schema")
     test_a_value_keeps_its_type(MsgpackCodec(), hint, value)
+
+
+def test_a_member_that_cannot_read_an_object_has_no_say():
+    """It misses a required field, or has another integer as its tag."""
+
+    class Open(pydantic.BaseModel, extra="allow"):
+        code: int
+
+    class Old(pydantic.BaseModel):
+        version: Literal[1] = 1
+        day: str
+
+    class New(pydantic.BaseModel):
+        version: Literal[2] = 2
+        day: datetime | date = pydantic.Field(validation_alias=pydantic.AliasChoices("day", "on"))
+
+    codec = MsgpackCodec()
+    for other in (Open, Old):
+        for sent in ({"version": 2, "day": DAY}, {"on": DAY}):
+            assert codec.decode(*codec.encode(sent), other | New).day == DAY

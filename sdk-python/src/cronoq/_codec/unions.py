@@ -84,7 +84,11 @@ class _Walk:
         if isinstance(value, list):
             return [self.converted(item, _of_item(readers, n)) for n, item in enumerate(value)]
         if len(readers) > 1:
-            readers = [node for node in readers if not self._has_other_tag(node, value)]
+            readers = [
+                node
+                for node in readers
+                if not (self._has_other_tag(node, value) or _lacks_field(node, value))
+            ]
         of_keys = [node.get("keys_schema", _ANY) for node in readers]
         return {
             self.converted(key, of_keys): self.converted(item, _of_value(readers, key))
@@ -92,20 +96,37 @@ class _Walk:
         }
 
     def _has_other_tag(self, node: Node, value: dict[Any, Any]) -> bool:
-        """Whether a record cannot read an object, because a `Literal` field refuses its text."""
+        """Whether a record cannot read an object, because a `Literal` field refuses its tag."""
         if node["type"] not in _RECORDS:
             return False
         for name, field in _fields(node):
             key = field.get("validation_alias", name)
-            if isinstance(key, str) and isinstance(text := value.get(key), str):
+            if isinstance(key, str) and isinstance(sent := value.get(key), str | int):
                 tags = (
                     tag
                     for reader in self.readers([field["schema"]])
-                    for tag in reader.get("expected", [text])
+                    for tag in reader.get("expected", [sent])
                 )
-                if all(getattr(tag, "value", tag) != text for tag in tags):
+                if all(getattr(tag, "value", tag) != sent for tag in tags):
                     return True
         return False
+
+
+def _lacks_field(node: Node, value: dict[Any, Any]) -> bool:
+    """Whether a model cannot read an object, because a required field is missing."""
+    return node["type"] == "model-fields" and any(
+        field["schema"]["type"] != "default"
+        and not any(first in value for first, *_ in _paths(name, field))
+        for name, field in _fields(node)
+    )
+
+
+def _paths(name: str, field: Node) -> list[list[Any]]:
+    """Where a field looks for its value. Its alias is a key, a path or a choice of paths."""
+    alias = field.get("validation_alias", name)
+    if not isinstance(alias, list):
+        return [[name], [alias]]
+    return [[name], *(alias if isinstance(alias[0], list) else [alias])]
 
 
 def _is_open(node: Node) -> bool:
@@ -141,13 +162,9 @@ def _of_value(readers: list[Node], key: object) -> Iterator[Node]:
 
 def _of_field(record: Node, key: object) -> Iterator[Node]:
     for name, field in _fields(record):
-        alias = field.get("validation_alias")
-        if key in (name, alias):
-            yield field["schema"]
-        elif isinstance(alias, list):  # A path, or a choice of paths.
-            for first, *rest in alias if isinstance(alias[0], list) else [alias]:
-                if first == key:
-                    yield _ANY if rest else field["schema"]
+        for first, *rest in _paths(name, field):
+            if first == key:
+                yield _ANY if rest else field["schema"]
 
 
 def _exact_types(readers: list[Node]) -> list[Any]:
