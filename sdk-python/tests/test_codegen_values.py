@@ -1,5 +1,6 @@
 """Generated types carry the values of handlers in other languages."""
 
+import dataclasses
 import enum
 from typing import Any
 
@@ -153,3 +154,32 @@ def test_a_deferred_model_reads_bytes_like_any_other():
     assert msgpack.decode(*msgpack.encode(sent), Encoded).data == b"abcd"
     with pytest.raises(PayloadError):
         json.decode(*json.encode(sent), Plain)
+
+
+def test_a_result_has_no_init_var_and_no_json_text():
+    """Both exist only in the input."""
+
+    @dataclasses.dataclass
+    class Reading:
+        scale: dataclasses.InitVar[int]
+        values: pydantic.Json[list[int]]
+
+    result = schema_of(pydantic.RootModel[list[Reading]], is_result=True)
+    assert result is not None
+    assert result["$defs"]["Reading"]["required"] == ["values"]
+    assert "type" not in result["$defs"]["Reading"]["properties"]["values"]
+
+
+@pytest.mark.parametrize("codec", [JsonCodec, MsgpackCodec])
+def test_a_pydantic_dataclass_is_not_misread_in_silence(codec, caplog):
+    """Its alias applies only in a type with a model."""
+    field = ("rate", int, pydantic.Field(5, alias="Hz"))
+    sensor = pydantic.dataclasses.dataclass(
+        dataclasses.make_dataclass(f"{codec.__name__}Sensor", [field])
+    )
+    encoded = codec().encode({"Hz": 9})
+    assert codec(strict=True).decode(*encoded, pydantic.RootModel[sensor]).root.rate == 9
+    with pytest.raises(PayloadError, match="BaseModel"):
+        codec(strict=True).decode(*encoded, sensor)
+    codec().decode(*encoded, sensor)
+    assert "BaseModel" in caplog.text

@@ -13,6 +13,7 @@ from .core_schemas import Node, definitions_of, nodes_in
 
 # With these, a computed value is written in another form than its type validates.
 _OWN_FORMS = frozenset({"validation_alias", "serialization_alias", "serialization"})
+_UNWRITTEN = ("serialization_exclude", "serialization_exclude_if", "init_only")
 
 
 class PayloadSchema(GenerateJsonSchema):
@@ -38,9 +39,13 @@ class ResultSchema(PayloadSchema):
         return super().generate(schema, mode)
 
     def field_is_required(self, field: Any, total: bool) -> bool:
-        """An excluded field is not written, even if validation requires it."""
-        is_excluded = field.get("serialization_exclude") or field.get("serialization_exclude_if")
-        return not is_excluded and super().field_is_required(field, total)
+        """An excluded field or an `InitVar` is not written, even if validation requires it."""
+        return not any(map(field.get, _UNWRITTEN)) and super().field_is_required(field, total)
+
+    def json_schema(self, schema: Any) -> JsonSchemaValue:
+        """A `Json` field reads text, but is written as the parsed value."""
+        del schema
+        return {}
 
     def model_schema(self, schema: Any) -> JsonSchemaValue:
         """See the base class."""
@@ -64,8 +69,7 @@ class ResultSchema(PayloadSchema):
         return described
 
     def _of_computed(self, schema: Any) -> JsonSchemaValue:
-        nodes = nodes_in(schema, self._referenced)
-        if all(_OWN_FORMS.isdisjoint(node) and node["type"] != "json" for node in nodes):
+        if all(map(_OWN_FORMS.isdisjoint, nodes_in(schema, self._referenced))):
             with contextlib.suppress(PydanticInvalidForJsonSchema):
                 return self.generate_inner(schema)
         return {}

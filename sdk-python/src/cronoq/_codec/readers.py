@@ -110,6 +110,9 @@ def read(
     if media != _JSON and is_encoded and has_decoded_binary(value, msgspec.msgpack.decode(payload)):
         reason = "it has binary, which a union or a validator decodes as base64"
         refuse_or_warn(str(wanted), reason, strict=strict)
+    if name := _unvalidated_dataclass(wanted):
+        reason = f"pydantic's aliases and validation do not apply to {name}; make it a BaseModel"
+        refuse_or_warn(str(wanted), reason, strict=strict)
     field = BASE64_MARK in content_type and _text_bytes_field(wanted)
     if field and has_undecoded(value, whole or payload, content_type, is_json=media == _JSON):
         reason = f"it has bytes as base64, which {field} would take for text; {ADVICE}"
@@ -181,6 +184,15 @@ def _text_bytes_field(wanted: Any) -> str | None:
 @functools.lru_cache(maxsize=1024)
 def _has_encoded_field(wanted: Any) -> bool:
     return _mentions_model(wanted) and has_encoded_field(wanted)
+
+
+@functools.lru_cache(maxsize=1024)
+def _unvalidated_dataclass(wanted: Any) -> str | None:
+    """Names a pydantic dataclass that msgspec reads. Stored payloads have msgspec's form."""
+    if _mentions_model(wanted):
+        return None
+    found = [cls.__name__ for cls in record_types(wanted) if hasattr(cls, "__pydantic_fields__")]
+    return min(found, default=None)
 
 
 def takes_no_arguments(wanted: Any) -> bool:
