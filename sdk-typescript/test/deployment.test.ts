@@ -130,6 +130,11 @@ it("a worker answers probes and puts its schedules", async () => {
   );
 });
 
+it("a handler's schedule refuses a template, whose options would be dropped", () => {
+  const schedule = { cron: "@daily", template: { kind: "report", tenant: "acme" } };
+  assert.throws(() => new Worker().handler("report", () => 1, { schedule }), /takes no template/);
+});
+
 it("errors keep their names in a minified bundle", (test) => {
   const folder = mkdtempSync(`${ROOT}/build/bundle-`);
   test.after(() => {

@@ -40,6 +40,11 @@ export function scheduleOf(
   }
   const given: HandlerSchedule = typeof schedule === "string" ? { cron: schedule } : schedule;
   const { name, payload, ...timing } = given;
+  if ("template" in timing && timing.template !== undefined) {
+    throw new RangeError(
+      "schedule: takes no template; give it a payload, and put task options in the definition",
+    );
+  }
   const template = typeof task === "string" ? { kind: task, payload } : task.spec(payload);
   const spec = { ...timing, name: name ?? template.kind, template: { pool, ...template } };
   writeSchedule(spec, codec);
