@@ -17,7 +17,7 @@ import { withFailure } from "./failure-info.js";
 import { capture, captureConsole } from "./feeds/capture.js";
 import type { Lease } from "./gen/cronoq/v1/workers.js";
 import { CONSOLE, type Logger } from "./logger.js";
-import { type Codec, JsonCodec, type Parser } from "./payloads/codecs.js";
+import { builtInTypeOf, type Codec, JsonCodec, type Parser } from "./payloads/codecs.js";
 import type { Schema } from "./payloads/schema.js";
 import { journalOf } from "./steps/journal.js";
 import { type GrantedLease, tagsOf, traceContextOf } from "./transport/columns.js";
@@ -272,8 +272,8 @@ function runIn(
         reason: run.stopText,
       });
     };
-    const start = async ({ hasSchema }: Serving): Promise<void> => {
-      const outcome = hasSchema ? undefined : await run.checkPayload?.();
+    const start = async ({ codecType, hasSchema }: Serving): Promise<void> => {
+      const outcome = hasSchema ? undefined : await run.checkPayload?.(codecType);
       if (outcome !== undefined) {
         end();
         resolve({ type: "ended", outcome, trace: undefined });
@@ -431,7 +431,11 @@ function serve(
         takeAnswer(message.id, message.answer);
     }
   });
-  post({ type: "serving", hasSchema: options.payload !== undefined });
+  post({
+    type: "serving",
+    hasSchema: options.payload !== undefined,
+    codecType: builtInTypeOf(codec),
+  });
 }
 
 /** An attempt whose stop can be seen without the event loop. */

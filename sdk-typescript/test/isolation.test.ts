@@ -7,7 +7,7 @@ import { describe, it } from "node:test";
 import { z } from "zod";
 
 import type { SubmitManyRequest } from "../src/gen/cronoq/v1/tasks.js";
-import { Client } from "../src/index.js";
+import { Client, MsgpackCodec, TransformingCodec } from "../src/index.js";
 import { CONSOLE, guardedLogger } from "../src/logger.js";
 import { runHandler } from "../src/testing.js";
 import { threadHandler } from "../src/thread.js";
@@ -40,6 +40,16 @@ describe("a thread", () => {
   it("gets no payload that the worker's schema refuses", async () => {
     assert.ok((await soon(runHandler(post, "one", { as: z.number() }))).isPermanent);
     assert.equal((await soon(runHandler(post, 1, { as: z.number() }))).failure, undefined);
+  });
+
+  it("gets no invalid payload when the worker has another built-in codec", async () => {
+    const codec = new TransformingCodec(new MsgpackCodec(), []);
+    assert.ok((await soon(runHandler(post, "one", { as: z.number(), codec }))).isPermanent);
+  });
+
+  it("gets a payload that is valid only as its own codec reads it", async () => {
+    const numbers = threadHandler(file, { workerData: "numbers" });
+    assert.equal((await soon(runHandler(numbers, "1", { as: z.number() }))).failure, undefined);
   });
 
   it("may post messages of its own", async () => {

@@ -5,7 +5,7 @@ import { parentPort, workerData } from "node:worker_threads";
 
 import { z } from "zod";
 
-import { defineTask } from "../src/index.js";
+import { defineTask, JsonCodec } from "../src/index.js";
 import { serveThread } from "../src/thread.js";
 
 if (workerData === "listen") {
@@ -14,10 +14,17 @@ if (workerData === "listen") {
   await nextTurn();
 }
 
+class NumberCodec extends JsonCodec {
+  override decode(payload: Uint8Array, contentType: string): number {
+    return Number(super.decode(payload, contentType));
+  }
+}
+
 serveThread(
   defineTask("post", { result: z.object({ unit: z.string().default("m") }) }),
   (message) => {
     parentPort?.postMessage(message);
     return {};
   },
+  { codec: workerData === "numbers" ? new NumberCodec() : undefined },
 );

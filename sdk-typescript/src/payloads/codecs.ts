@@ -107,6 +107,22 @@ export class MsgpackCodec implements Codec {
   }
 }
 
+const innerCodecs = new WeakMap<Codec, Codec>();
+
+/** Returns the type that a built-in codec assumes for an untyped payload; undefined for a custom codec. */
+export function builtInTypeOf(codec: Codec): string | undefined {
+  if (codec.decode === JsonCodec.prototype.decode) {
+    return JSON_TYPE;
+  }
+  if (codec.decode === MsgpackCodec.prototype.decode) {
+    return MSGPACK_TYPE;
+  }
+  const inner = innerCodecs.get(codec);
+  return inner && codec.decode === TransformingCodec.prototype.decode
+    ? builtInTypeOf(inner)
+    : undefined;
+}
+
 /** A codec whose bytes go through transforms: the first in the list is the innermost. */
 export class TransformingCodec implements Codec {
   readonly #inner: Codec;
@@ -115,6 +131,7 @@ export class TransformingCodec implements Codec {
   constructor(inner: Codec, transforms: readonly Transform[]) {
     this.#inner = inner;
     this.#transforms = [...transforms];
+    innerCodecs.set(this, inner);
   }
 
   encode(value: unknown): Encoded {

@@ -13,7 +13,7 @@ import { PayloadError } from "../errors.js";
 import { failureOf } from "../failure-info.js";
 import { capturing } from "../feeds/capture.js";
 import type { Logger } from "../logger.js";
-import { type Codec, encodeOutput } from "../payloads/codecs.js";
+import { builtInTypeOf, type Codec, encodeOutput } from "../payloads/codecs.js";
 import type { Path } from "../payloads/forms.js";
 import { withOmitted } from "../payloads/omitted.js";
 import { resultWithDefaults } from "../payloads/outgoing.js";
@@ -94,7 +94,7 @@ export class Handler {
     let value: unknown;
     try {
       if (RUNS_ELSEWHERE in this.#function) {
-        run.checkPayload = this.#wanted && (() => this.#checkPayload(run));
+        run.checkPayload = this.#wanted && ((codecType) => this.#checkPayload(run, codecType));
       } else {
         value = isParser(this.#wanted)
           ? parsePayload(this.#codec, run.input, this.#wanted)
@@ -138,7 +138,14 @@ export class Handler {
     return this.#completed(filled.value, filled.lost);
   }
 
-  async #checkPayload({ input }: RunningAttempt): Promise<Outcome | undefined> {
+  async #checkPayload(
+    { input }: RunningAttempt,
+    threadType: string | undefined,
+  ): Promise<Outcome | undefined> {
+    const ownType = builtInTypeOf(this.#codec);
+    if (!ownType || !threadType || (input.contentType === "" && ownType !== threadType)) {
+      return undefined; // The thread may read another value from the same bytes.
+    }
     try {
       parsePayload(this.#codec, input, undefined);
     } catch {

@@ -49,7 +49,7 @@ export class RunningAttempt {
   /** What the journal of a handler in a thread says about its end. */
   threadOutcome: Outcome | undefined;
   /** Validates the payload for a thread that has no schema; returns the failure, if any. */
-  checkPayload: (() => Promise<Outcome | undefined>) | undefined;
+  checkPayload: ((codecType: string | undefined) => Promise<Outcome | undefined>) | undefined;
   /** What ended the handler, for the last line of its log. */
   thrown: unknown;
   /** True while the handler repeats what an earlier attempt did; log lines and chunks are dropped. */

@@ -60,6 +60,8 @@ export interface ThreadEnd {
 export interface Serving {
   readonly type: "serving";
   readonly hasSchema: boolean;
+  /** The `builtInTypeOf` its codec. */
+  readonly codecType: string | undefined;
 }
 
 /** A message from a thread to the worker. */
