@@ -89,7 +89,7 @@ async def test_a_silent_host_does_not_hide_the_next(hosted: Cluster) -> None:
         ("sslmod=require", "sslmod"),
         ("sslmode=yes", "sslmode"),
         ("ssl=verify-full&sslrootcert={data}/client.pem", "certificate verify failed"),
-        ("service=misspelt", "not defined"),
+        ("service=misspelt&dbname=", "not defined"),
         ("sslmode", "no '='"),
         ("connect_timeout=soon", "connect_timeout"),
         ("port=70000", "65535"),
@@ -140,3 +140,40 @@ async def test_the_stores_settings_prevail_and_the_others_are_named(
     assert "PGSERVICE" in caplog.text
     assert "search_path" in caplog.text
     assert "work_mem" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("query", "variable"),
+    [
+        ("service=gone", ""),
+        ("ssl=no-verify", ""),
+        ("ssl=preferred", ""),
+        ("ssl=disable", "PGSSLMODE=require"),
+        ("ssl=require&sslrootcert=system", "SSL_CERT_FILE={data}/ca.pem"),
+        ("", "PGREQUIREAUTH=scram-sha-256"),
+        ("", "PGREQUIREPEER=postgres"),
+        ("", "PGSSLCERTMODE=disable"),
+        ("sslmode=verify-full", "PGCHANNELBINDING=require"),
+    ],
+)
+async def test_a_demand_that_is_met_does_not_end_the_start(
+    hosted: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, query: str, variable: str
+) -> None:
+    """The server has TLS and SCRAM, and its CA is in libpq's default place."""
+    (tmp_path / ".postgresql").mkdir()
+    shutil.copy(hosted.data / "ca.pem", tmp_path / ".postgresql/root.crt")
+    monkeypatch.setenv("HOME", str(tmp_path))
+    if variable:
+        monkeypatch.setenv(*variable.format(data=hosted.data).split("="))
+    await log_in(f"{URL.format(port=hosted.port)}?{query}")
+
+
+@pytest.mark.parametrize("value", ["prefer", "require"])
+async def test_ssl_does_not_weaken_the_environments_mode(
+    hosted: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, value: str
+) -> None:
+    """The certificate must still be verified."""
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("PGSSLMODE", "verify-full")
+    with pytest.raises(Unusable, match="root certificate"):
+        await log_in(f"{URL.format(port=hosted.port)}?ssl={value}")

@@ -1,7 +1,7 @@
 """Translates a libpq connection URL into what asyncpg understands.
 
 asyncpg sends every parameter it does not know to the server as a setting, and reads some URLs
-differently from libpq. A parameter that demands protection is honoured or refused, never dropped.
+differently from libpq. A URL's demand for protection is honoured or refused, never dropped.
 Messages never quote the URL, which may hold a password.
 """
 
@@ -47,24 +47,27 @@ _UNSUPPORTED = {
 }
 """Features that asyncpg lacks, with the values that do not insist on them."""
 
-_PROTECTIONS = {
-    "channel_binding": "PGCHANNELBINDING",
-    "gssencmode": "PGGSSENCMODE",
-    "require_auth": "PGREQUIREAUTH",
-    "requirepeer": "PGREQUIREPEER",
-    "requiressl": "PGREQUIRESSL",
-    "sslcertmode": "PGSSLCERTMODE",
-    "sslcrldir": "PGSSLCRLDIR",
+_SSL_MODES = ("disable", "allow", "prefer", "require", "verify-ca", "verify-full")
+"""From the weakest to the strongest."""
+
+_SSL_ALIASES = {
+    **dict.fromkeys(("0", "false", "no", "off"), "disable"),
+    **dict.fromkeys(("1", "true", "yes", "on", "required", "no-verify"), "require"),
 }
-"""What libpq also takes from a service or from these variables, and asyncpg does not."""
 
 _UNREAD = {
+    # Following these could lead an existing store to another database.
     "connect_timeout": "PGCONNECT_TIMEOUT",
     "hostaddr": "PGHOSTADDR",
     "options": "PGOPTIONS",
     "service": "PGSERVICE",
+    # Checks that asyncpg cannot make, and that the server may well pass.
+    "require_auth": "PGREQUIREAUTH",
+    "requirepeer": "PGREQUIREPEER",
+    "sslcertmode": "PGSSLCERTMODE",
+    "sslcrldir": "PGSSLCRLDIR",
 }
-"""The same, but only reported: following them could lead an existing store to another database."""
+"""What libpq also takes from a service or from these variables, and is only reported here."""
 
 _TCP_OPTIONS = {
     "keepalives_idle": "TCP_KEEPIDLE",
@@ -112,13 +115,19 @@ def parse_url(url: str) -> Target:
         for name, held in _REPORTED.items()
         if name in params and params[name].lower() not in held
     )
-    service = _service(params.get("service"))
+    service = _service(params)
+    if "service" in params and not service:
+        ignored += ("service",)
     ignored += tuple(
         f"{name} of the service" if name in service else variable
         for name, variable in _UNREAD.items()
         if name not in params and (name in service or os.environ.get(variable))
     )
-    params = _inherited_protections(service) | params
+    if _ssl_alias(params) not in _SSL_MODES:
+        ignored += ("ssl",)
+        del params["ssl"]
+    _settle_sslmode(params, service)
+    _inherit_protections(params, service)
     for name in _IGNORED:
         params.pop(name, None)
     for name, harmless in _UNSUPPORTED.items():
@@ -147,9 +156,9 @@ def parse_url(url: str) -> Target:
     )
 
 
-def _service(name: str | None) -> dict[str, str]:
-    """A service's parameters. For an unknown one, asyncpg would use the default database."""
-    if name is None:
+def _service(params: dict[str, str]) -> dict[str, str]:
+    """The service's parameters. An unknown one must not leave host or database to the defaults."""
+    if (name := params.get("service")) is None:
         return {}
     path = os.environ.get("PGSERVICEFILE", os.path.expanduser("~/.pg_service.conf"))
     services = configparser.ConfigParser(interpolation=None)
@@ -157,18 +166,57 @@ def _service(name: str | None) -> dict[str, str]:
         services.read(path)
     except configparser.Error:  # its message may quote a password
         raise ValueError(f"{path} is not a valid service file") from None
-    if not services.has_section(name):
+    if services.has_section(name):
+        return dict(services[name])
+    has_host = params.keys() & {"host", "hostaddr"} or os.environ.get("PGHOST")
+    has_database = params.keys() & {"dbname", "database"} or os.environ.get("PGDATABASE")
+    if not (has_host and has_database):
         raise ValueError(f"service {name!r} is not defined in {path}")
-    return dict(services[name])
+    return {}
 
 
-def _inherited_protections(service: dict[str, str]) -> dict[str, str]:
-    """What the service, or else the environment, demands unless the URL says otherwise."""
-    found = {name: service.get(name, os.environ.get(var)) for name, var in _PROTECTIONS.items()}
-    found["sslrootcert"] = service.get("sslrootcert")
-    if "sslmode" in service or os.environ.get("PGSSLMODE"):
-        del found["requiressl"]
-    return {name: value for name, value in found.items() if value}
+def _ssl_alias(params: dict[str, str]) -> str:
+    """JDBC writes `ssl=true`, and SQLAlchemy's URLs for asyncpg have the mode there."""
+    value = params.get("ssl", "disable").lower().replace("_", "-")
+    return _SSL_ALIASES.get(value, value)
+
+
+def _inherited_sslmode(service: dict[str, str]) -> str:
+    return service.get("sslmode", os.environ.get("PGSSLMODE", "")).replace("_", "-")
+
+
+def _settle_sslmode(params: dict[str, str], service: dict[str, str]) -> None:
+    """Sets `sslmode` from its aliases, the service and the environment, unless the URL has it."""
+    alias = _ssl_alias(params)
+    value, required = params.pop("ssl", None), params.pop("requiressl", None)
+    if value == "true" or required == "1":  # libpq's own spellings
+        params.setdefault("sslmode", "require")
+    roots = params.get("sslrootcert") or os.environ.get("PGSSLROOTCERT")
+    if "sslmode" in params or roots == "system":  # which implies the strongest mode
+        return
+    mode = inherited = _inherited_sslmode(service)
+    if not mode and (service | params).get("sslrootcert") == "system":
+        mode = "verify-full"
+    if not mode and (required or service.get("requiressl", os.environ.get("PGREQUIRESSL"))) == "1":
+        mode = "require"
+    # The other spellings never weaken the mode.
+    if alias in _SSL_MODES[3:] and mode not in _SSL_MODES[_SSL_MODES.index(alias) :]:
+        mode = alias
+    if mode != inherited:  # asyncpg reads that one itself
+        params["sslmode"] = mode
+
+
+def _inherit_protections(params: dict[str, str], service: dict[str, str]) -> None:
+    """Adds what the service, or else the environment, demands unless the URL says otherwise."""
+    if service.get("gssencmode", os.environ.get("PGGSSENCMODE")) == "require":
+        params.setdefault("gssencmode", "require")
+    mode = params.get("sslmode", _inherited_sslmode(service))
+    binding = service.get("channel_binding", os.environ.get("PGCHANNELBINDING"))
+    if binding == "require" and mode != "verify-full":
+        params.setdefault("channel_binding", "require")
+    needs_tls = mode in _SSL_MODES[3:] or params.get("channel_binding") == "require"
+    if needs_tls and service.get("sslrootcert"):
+        params.setdefault("sslrootcert", service["sslrootcert"])
 
 
 def _parameters(url: str) -> dict[str, str]:
@@ -220,11 +268,6 @@ def _addresses(params: dict[str, str]) -> list[dict[str, str]]:
 
 def _translate_tls(params: dict[str, str]) -> bool:
     """Rewrites the TLS parameters; returns whether channel binding is required."""
-    # JDBC writes `ssl=true`, and SQLAlchemy's URLs for asyncpg have the mode there.
-    if (mode := params.pop("ssl", "false").lower()) not in ("0", "false", "no", "off"):
-        params.setdefault("sslmode", "require" if mode in ("1", "true", "yes", "on") else mode)
-    if params.pop("requiressl", None) == "1":
-        params.setdefault("sslmode", "require")
     binding = params.pop("channel_binding", "prefer")
     if binding not in ("disable", "prefer", "require"):
         raise ValueError("channel_binding must be disable, prefer or require")
