@@ -469,7 +469,28 @@ def test_a_wrong_profile_is_explained(tmp_path: Path, text: str, profile: str, s
     file = tmp_path / "config.toml"
     file.write_text(text)
     with pytest.raises(Misconfigured, match=said.split("'", maxsplit=1)[0]):
-        choose({}, profile, {"CRONOQ_CONFIG": str(file)})
+        choose({}, profile, {"CRONOQ_CONFIG": str(file)}).client(deadline=1)
+
+
+@pytest.mark.parametrize(
+    ("text", "endpoint"),
+    [
+        ("[profile.default]\nendpoint = 'a:1'\n", "b:2"),
+        ("[[profiles]]\nendpoint = 'a:1'\n", "b:2"),
+        ("endpoint = 'localhost:7070'\n", None),
+        ("token = 'unneeded'\n", None),
+    ],
+)
+def test_a_harmless_misplaced_setting_is_only_reported(
+    tmp_path: Path, text: str, endpoint: str | None
+) -> None:
+    """It would not have changed the server."""
+    file = tmp_path / "config.toml"
+    file.write_text(text)
+    said: list[str] = []
+    target = choose({"endpoint": endpoint}, None, {"CRONOQ_CONFIG": str(file)}, warn=said.append)
+    assert target.usable_endpoint() == (endpoint or Target().endpoint)
+    assert len(said) == 1
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from __future__ import annotations
 import json
 import os
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -24,6 +24,7 @@ from cronoq.options import TlsOptions
 
 ENDPOINT = "127.0.0.1:7070"
 KEYS = ("endpoint", "token", "token_env", "ca", "cert", "key")
+_LOCAL = (ENDPOINT, "localhost:7070", f"http://{ENDPOINT}", "http://localhost:7070")
 
 
 class Misconfigured(Exception):
@@ -48,6 +49,10 @@ class Target:
     cert: str | None = None
     key: str | None = None
 
+    def usable_endpoint(self) -> str:
+        """The endpoint, for a command that connects to it."""
+        return self.endpoint
+
     def client(self, *, deadline: float) -> Client:
         """A client for it; the caller closes it.
 
@@ -57,9 +62,16 @@ class Target:
         files = {"ca": self.ca, "cert": self.cert, "key": self.key}
         try:
             tls = TlsOptions(**files) if any(files.values()) else None
-            return Client(self.endpoint, token=self.token, tls=tls, deadline=deadline)
+            return Client(self.usable_endpoint(), token=self.token, tls=tls, deadline=deadline)
         except ValueError as error:
             raise Misconfigured(str(error)) from error
+
+
+class _Misdirected(Target):
+    """The default endpoint, although a misplaced setting names another."""
+
+    def usable_endpoint(self) -> str:
+        raise Misconfigured("the endpoint is misplaced: settings belong under [profiles.default]")
 
 
 def config_path(environment: Mapping[str, str]) -> Path:
@@ -75,6 +87,8 @@ def choose(
     given: Mapping[str, str | None],
     profile: str | None,
     environment: Mapping[str, str] = os.environ,
+    *,
+    warn: Callable[[str], None] = lambda _: None,
 ) -> Target:
     """Puts together what the command line, the environment and the profile say.
 
@@ -83,24 +97,33 @@ def choose(
         profile: The profile that it names.
         environment: Variables: CRONOQ_ENDPOINT, CRONOQ_TOKEN, CRONOQ_CA, CRONOQ_CERT, CRONOQ_KEY,
             CRONOQ_PROFILE, CRONOQ_CONFIG.
+        warn: Is told of settings outside a profile.
 
     Raises:
         Misconfigured: The file can't be read, or has no such profile.
     """
     named = profile or environment.get("CRONOQ_PROFILE")
-    kept = _profile(config_path(environment), named, environment)
+    path = config_path(environment)
+    kept, stray = _profile(path, named, environment)
+    if stray:
+        warn(f"{path}: {', '.join(stray)} ignored: settings belong under [profiles.default]")
     chosen: dict[str, str] = {}
     for name in ("endpoint", "token", "ca", "cert", "key"):
         value = given.get(name) or environment.get(f"CRONOQ_{name.upper()}") or kept.get(name)
         if value:
             chosen[name] = value
+    if "endpoint" not in chosen and (stray.get("endpoint") or ENDPOINT) not in _LOCAL:
+        return _Misdirected(**chosen)
     return Target(**chosen)
 
 
-def _profile(path: Path, name: str | None, environment: Mapping[str, str]) -> dict[str, str]:
+def _profile(
+    path: Path, name: str | None, environment: Mapping[str, str]
+) -> tuple[dict[str, str], dict[str, Any]]:
+    """The profile's settings and, if it is missing, the misplaced ones."""
     if not os.path.exists(path):  # also if the home belongs to another user
         if name is None:
-            return {}
+            return {}, {}
         raise Misconfigured(f"there is no {path}, so there is no profile {name!r}")
     try:
         source = path.read_bytes()
@@ -108,16 +131,27 @@ def _profile(path: Path, name: str | None, environment: Mapping[str, str]) -> di
     except (OSError, ValueError, RecursionError) as error:  # of TOML, of UTF-8, of endless numbers
         raise Misconfigured(f"{path} can't be read: {error}") from error
     profiles = document.get("profiles", {})
+    if name is None and not (isinstance(profiles, dict) and "default" in profiles):
+        return {}, _misplaced(document)
     if not isinstance(profiles, dict):
         raise Misconfigured(f"{path}: profiles must be written as [profiles.NAME]")
     found = profiles.get(name or "default")
-    if found is None and name is not None:
+    if found is None:
         known = ", ".join(sorted(profiles)) or "none"
         raise Misconfigured(f"{path} has no profile {name!r}; there is {known}")
-    # Other tables pass, since CRONOQ_CONFIG may name a server's file.
-    if found is None and (stray := sorted(document.keys() & {*KEYS, "default", "profile"})):
-        raise Misconfigured(f"{path}: {stray[0]}: settings belong under [profiles.default]")
-    return _checked(path, name or "default", found or {}, environment)
+    return _checked(path, name or "default", found or {}, environment), {}
+
+
+def _misplaced(table: object) -> dict[str, Any]:
+    """Settings meant for the default profile. CRONOQ_CONFIG may also name a server's file."""
+    if isinstance(table, list):
+        return {key: value for one in table for key, value in _misplaced(one).items()}
+    if not isinstance(table, dict):
+        return {}
+    inner = [table.get(key) for key in ("default", "profile", "profiles")]
+    if isinstance(table.get("profile"), str) and isinstance(table.get("profiles"), dict):
+        inner.append(table["profiles"].get(table["profile"]))
+    return _misplaced(inner) | {key: table[key] for key in KEYS if isinstance(table.get(key), str)}
 
 
 def _checked(

@@ -82,7 +82,7 @@ def everywhere(
     given = {"endpoint": endpoint, "token": token, "ca": tls_ca, "cert": tls_cert, "key": tls_key}
     output = context.obj or Output(as_json=as_json)
     output.as_json = as_json
-    context.obj = CommandSession(choose(given, profile), output, deadline)
+    context.obj = CommandSession(choose(given, profile, warn=output.warn), output, deadline)
 
 
 def session(context: typer.Context) -> CommandSession:

@@ -103,7 +103,8 @@ def fill_in_access(
         found._token, found._tls = found._token or token, found._tls or tls
     elif isinstance(found, Worker):
         own = found.options
-        wanted = target.endpoint if own.endpoint == ENDPOINT and not keep_endpoint else own.endpoint
+        is_default = own.endpoint == ENDPOINT and not keep_endpoint
+        wanted = target.usable_endpoint() if is_default else own.endpoint
         endpoint, token, tls = _access(wanted, target, flags)
         # The worker has read CRONOQ_TOKEN itself, and the command line comes before that.
         is_own = own.token != or_environment(None, None)[1]

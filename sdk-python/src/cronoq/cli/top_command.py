@@ -28,4 +28,5 @@ def top(
         return
     with requiring_extra():
         from .top import Top
+    here.target.usable_endpoint()  # inside the screen, a refusal would be a traceback
     Top(here).run()
