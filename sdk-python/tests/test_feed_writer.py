@@ -80,7 +80,7 @@ async def test_emit_drops_the_oldest_chunks_when_the_server_reads_none(server, m
 
 
 async def test_records_that_are_passed_on_later_are_refused(monkeypatch, capsys):
-    """They would go to another attempt's log, or to none."""
+    """They would go to another attempt's log, or to none. The attempt's own are copied."""
     monkeypatch.setattr(LogHandler, "is_used", False)
     logger = logging.getLogger("deferred")
     monkeypatch.setattr(logger, "handlers", [MemoryHandler(2, target=LogHandler())])
@@ -89,6 +89,6 @@ async def test_records_that_are_passed_on_later_are_refused(monkeypatch, capsys)
         logger.warning(name)
 
     await run_handler(handler, "a")
-    assert not (await run_handler(handler, "b")).log
+    assert list((await run_handler(handler, "b")).log) == ["b"]
     QueueListener(queue.Queue(), LogHandler()).handle(logging.makeLogRecord({"levelno": 20}))
     assert capsys.readouterr().err.count("copies nothing") == 2

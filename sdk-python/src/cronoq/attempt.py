@@ -70,7 +70,7 @@ class Attempt(JournalCalls):
     the higher token is the newer.
     """
 
-    __slots__ = ("_message",)
+    __slots__ = ("__weakref__", "_message")
 
     _host: Host
 

@@ -4,13 +4,42 @@ from __future__ import annotations
 
 import logging
 import sys
+import weakref
+from contextlib import suppress
+from functools import cache
 from logging.handlers import MemoryHandler, QueueListener
-from typing import ClassVar
+from typing import Any, ClassVar
 
-from cronoq.attempt import CURRENT
+from cronoq.attempt import CURRENT, Attempt
 
-# These pass a record on later, when another attempt or none is current.
+# These pass a record on later, when another attempt or none may be current.
 _DEFERRING = (MemoryHandler.flush.__code__, QueueListener.handle.__code__)
+
+# Not an attribute of the record, which other handlers would print or pickle.
+_origins: weakref.WeakKeyDictionary[logging.LogRecord, weakref.ref[Attempt]] = (
+    weakref.WeakKeyDictionary()
+)
+
+
+@cache
+def _track_origins() -> None:
+    """Notes from now on which attempt makes each record."""
+    make = logging.getLogRecordFactory()
+
+    def make_tracked(*args: Any, **kwargs: Any) -> logging.LogRecord:
+        record = make(*args, **kwargs)
+        if (attempt := CURRENT.get()) is not None:
+            with suppress(TypeError):  # a custom record may be unhashable
+                _origins[record] = weakref.ref(attempt)
+        return record
+
+    logging.setLogRecordFactory(make_tracked)
+
+
+def _is_of_current_attempt(record: logging.LogRecord) -> bool:
+    with suppress(KeyError, TypeError):
+        return (origin := _origins[record]()) is not None and origin is CURRENT.get()
+    return False
 
 
 class LogHandler(logging.Handler):
@@ -21,8 +50,8 @@ class LogHandler(logging.Handler):
     takes still go to stderr.
 
     It follows the context into asyncio tasks and `asyncio.to_thread`; other threads need
-    `contextvars.copy_context().run` or `Attempt.log`. Behind a `QueueListener` or `MemoryHandler`
-    it copies nothing, and says so on stderr.
+    `contextvars.copy_context().run` or `Attempt.log`. A record that a `QueueListener` or
+    `MemoryHandler` passes on outside its attempt is not copied, with one warning on stderr.
     """
 
     # Once one exists, the error of every failed attempt goes to its log.
@@ -34,6 +63,7 @@ class LogHandler(logging.Handler):
         self.setLevel(level)
         self._has_refused = False
         LogHandler.is_used = True
+        _track_origins()
 
     def setLevel(self, level: int | str) -> None:  # noqa: N802
         """Sets the lowest level that is copied."""
@@ -43,7 +73,7 @@ class LogHandler(logging.Handler):
 
     def handle(self, record: logging.LogRecord) -> bool:
         """Copies a record, and does what `logging` would do without this handler."""
-        if sys._getframe(1).f_code in _DEFERRING:
+        if sys._getframe(1).f_code in _DEFERRING and not _is_of_current_attempt(record):
             self._refuse()
             return False
         fallback = logging.lastResort
@@ -55,8 +85,8 @@ class LogHandler(logging.Handler):
         if not self._has_refused and sys.stderr:
             self._has_refused = True
             sys.stderr.write(
-                "cronoq.LogHandler copies nothing behind a QueueListener or MemoryHandler: "
-                "add it to the logger itself; it never blocks\n"
+                "cronoq.LogHandler copies nothing that a QueueListener or MemoryHandler passes on "
+                "outside its attempt: add it to the logger itself; it never blocks\n"
             )
 
     def _stands_in(self, name: str) -> bool:
