@@ -120,6 +120,44 @@ async def test_a_loss_counts_again_if_a_restore_removes_its_record(
         await submit(store, term, range(2))
 
 
+async def test_a_loss_counts_once_if_a_restore_brings_its_record_back(
+    made: Databases, place: PostgresPlace
+) -> None:
+    """An operator restores too old a dump, and then the right one."""
+    older, newer = (postgres_kept(place, made.primary) for _ in range(2))
+    store = place.open_with()
+    term = await lead(store)
+    await older.back_up()
+    await submit(store, term, range(3))
+    for number, kept in enumerate((older, older, newer)):
+        await store.release_leadership(term)
+        if number == 1:
+            await newer.back_up()
+        await kept.restore()
+        term = await lead(store)
+    assert [(fork.lost_commits, fork.lost_tasks) for fork in store.forks] == [(3, 3), (0, 0)]
+
+
+async def test_a_standby_blames_no_earlier_fork_for_a_restore(
+    made: Databases, place: PostgresPlace
+) -> None:
+    """It may see the restored store before the next leader has recorded a fork."""
+    kept, store, standby = postgres_kept(place, made.primary), place.open_with(), place.open_with()
+    term = await lead(store)
+    for _ in range(2):
+        await store.release_leadership(term)
+        await kept.back_up()
+        await kept.restore()
+        term = await lead(store)
+    await submit(store, term, range(3))
+    assert await acquire(standby) is None
+    await kept.restore()
+    assert await acquire(standby) is None
+    await store.release_leadership(term)
+    await lead(standby)
+    assert [fork.lost_tasks for fork in standby.forks] == [0, 3]
+
+
 async def make_format_5(place: PostgresPlace) -> None:
     """Undoes the migration."""
     for statement in (

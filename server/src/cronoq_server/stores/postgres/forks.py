@@ -79,19 +79,19 @@ class SeenTerm(msgspec.Struct):
 
     Attributes:
         since: With the epoch, identifies the term.
-        fork: The position of the store's latest fork at the time; 0 = none.
         position: A batch that was certainly acknowledged.
         top: The highest id seen.
         is_own: Whether this server led, and so knows the term's last acknowledged batch.
+        recorded_by: The positions of the forks that account for its loss.
     """
 
     epoch: int
     since: Instant
     first_id: int
-    fork: int
     position: int
     top: int
     is_own: bool = False
+    recorded_by: tuple[int, ...] = ()
 
 
 class Witness:
@@ -104,8 +104,8 @@ class Witness:
     def __init__(self) -> None:
         self.forks: tuple[Fork, ...] = ()
         self._terms: deque[SeenTerm] = deque(maxlen=_TERMS_REMEMBERED)
-        # Lost terms, each with the `fork` that has its loss on record.
-        self._recorded: deque[SeenTerm] = deque(maxlen=_TERMS_REMEMBERED)
+        self._recorded: deque[SeenTerm] = deque(maxlen=_TERMS_REMEMBERED)  # lost terms
+        self._settled: set[int] = set()  # positions of the forks that it has nothing to add to
         self._highest = Marks(0, 0, 0)
         self._logged: dict[int, str] = {}
         self._watched: Instance | None = None
@@ -147,7 +147,7 @@ class Witness:
             _origin_text(here, first_id, issued),
         )
         # Until its first commit, the term has acknowledged only what it inherited.
-        term = SeenTerm(marks.epoch + 1, now, first_id, _latest(known), kept.position, 0, True)
+        term = SeenTerm(marks.epoch + 1, now, first_id, kept.position, 0, True)
         return term, Lineage(first_id, known)
 
     def lead(self, term: SeenTerm, lineage: Lineage, position: int, instance: Instance) -> None:
@@ -181,15 +181,14 @@ class Witness:
             return
         if term is None:
             first_id = unsigned(row["first_id"] or 0)
-            self._terms.append(
-                SeenTerm(*name, first_id, _latest(self.forks), position, marks.high_water)
-            )
+            self._terms.append(SeenTerm(*name, first_id, position, marks.high_water))
         elif position > term.position:
             term.position, term.top = position, marks.high_water
 
     async def _testify(self, db: Connection, position: int) -> tuple[Fork, ...]:
         known = await read_forks(db)
-        if all(term.fork == _latest(known) for term in self._terms) or not known:
+        # After a restore, an earlier fork is the latest until the next term begins.
+        if not known or known[-1].position in self._settled:
             return known
         position = max(position, known[-1].position)  # the fork may be newer than the row
         fork = self._testimony(known, position)
@@ -232,16 +231,17 @@ class Witness:
     def _unrecorded(self, known: tuple[Fork, ...]) -> list[SeenTerm]:
         """The lost terms whose record is gone, because the store went back beyond it."""
         positions = {fork.position for fork in known}
-        return [term for term in self._recorded if term.fork not in positions]
+        return [term for term in self._recorded if positions.isdisjoint(term.recorded_by)]
 
     def _forget_lost(self, lineage: Lineage, position: int) -> None:
         """Sets aside what is on record, so that the next fork is not blamed for it."""
         self._highest = self._highest_marks()
-        for term in (*self._terms, *self._unrecorded(lineage.forks)):
-            term.fork = _latest(lineage.forks)
+        self._settled.update(fork.position for fork in lineage.forks)
         for term in self._lost(lineage, position):
             self._terms.remove(term)
             self._recorded.append(term)
+        for term in self._unrecorded(lineage.forks):
+            term.recorded_by += (_latest(lineage.forks),)
 
     def _terms_behind(self, now: Instant) -> int:
         """Epochs that keep lease ids rising, if a clock up to an hour ahead dated a lost fork."""
