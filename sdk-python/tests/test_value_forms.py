@@ -504,3 +504,12 @@ def test_details_keep_what_a_serializer_makes_of_bytes() -> None:
     failure, _ = make_failure("code", Sent(keys=[b"secret"], data=b"-_8="))
     assert failure
     assert failure.details == {"keys": ["hidden"], "data": "+/8="}
+
+
+@pytest.mark.parametrize(
+    "key", [enum.IntEnum("Gear", "A B C"), enum.IntFlag("Lamps", "A B"), Literal[2, 3]]
+)
+def test_digits_are_a_key_of_an_integer_enum(key):
+    """Generated types have strings as keys, also in MessagePack."""
+    codec = MsgpackCodec()
+    assert codec.decode(*codec.encode({"3": 1}), dict[key, int]) == {3: 1}

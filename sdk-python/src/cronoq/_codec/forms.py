@@ -128,10 +128,22 @@ def listed_bytes(value: Any) -> bytes | None:
         return None
 
 
+def _has_only_integers(hint: info.Type) -> bool:
+    match hint:
+        case info.Metadata():
+            return _has_only_integers(hint.type)
+        case info.EnumType():
+            return all(isinstance(member.value, int) for member in hint.cls)
+        case info.LiteralType():
+            return all(isinstance(value, int) for value in hint.values)
+        case _:
+            return isinstance(hint, info.IntType)
+
+
 def _key(key: Any, hint: info.Type, altchars: bytes | None) -> Any:
     if isinstance(hint, info.StrType) and type(key) is int:
         return str(key)
-    if isinstance(hint, info.IntType) and isinstance(key, str):
+    if isinstance(key, str) and _has_only_integers(hint):
         with contextlib.suppress(ValueError):
             return int(key) if str(int(key)) == key else key
     return _converted(key, hint, altchars)
