@@ -183,3 +183,11 @@ def test_a_pydantic_dataclass_is_not_misread_in_silence(codec, caplog):
         codec(strict=True).decode(*encoded, sensor)
     codec().decode(*encoded, sensor)
     assert "BaseModel" in caplog.text
+
+
+def test_rust_reads_an_array_of_bytes_from_go():
+    """In MessagePack it is binary, which `Vec<i64>` refuses."""
+    items = {"type": "integer", "minimum": 0, "maximum": 255}
+    frame = {"type": "array", "items": items, "minItems": 4, "maxItems": 4}
+    result = {"type": "object", "properties": {"frame": frame}, "required": ["frame"]}
+    assert "frame: Vec<u8>" in generate([KindSchemas("p", "job", "", None, result)], "rust").source

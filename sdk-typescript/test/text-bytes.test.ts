@@ -75,3 +75,14 @@ it("does not take for base64 a string that its sender wrote beside bytes", () =>
     assert.deepEqual(read(z.string(), "1+1")[1], Buffer.from([0, 255]));
   }
 });
+
+it("reads binary as a list of numbers, as for an array of bytes from Go", () => {
+  const codec = new MsgpackCodec();
+  const read = (frame: unknown, schema: z.ZodType): unknown => {
+    const { payload, contentType } = codec.encode({ frame });
+    return codec.decode(payload, contentType, z.object({ frame: schema }));
+  };
+  assert.deepEqual(read(Uint8Array.of(1, 255), z.array(z.int())), { frame: [1, 255] });
+  assert.throws(() => read(Uint8Array.of(1, 255), z.array(z.string())), PayloadError);
+  assert.throws(() => read("abcd", z.array(z.int())), PayloadError);
+});

@@ -20,6 +20,7 @@ export type Path = readonly PropertyKey[];
 
 const INSTANT = /^\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?(Z|[+-]\d\d:\d\d)$/;
 const DAY = /^\d{4}-\d\d-\d\d$/;
+const MSGPACK = /^[ \t]*application\/msgpack/i;
 // A round converts all refused places. Those inside a Set or Map show only in a later one.
 const ROUNDS_MAX = 8;
 
@@ -61,7 +62,11 @@ export function* inAnyForm(given: unknown, contentType = ""): Validating<Verdict
       const place = untried.get(key) ?? {
         path,
         original,
-        forms: formsOf(original, alphabetAt(path), texts),
+        // Go writes an array of bytes as a list in JSON, and as binary in MessagePack.
+        forms:
+          types.isUint8Array(original) && MSGPACK.test(contentType)
+            ? [[...original]]
+            : formsOf(original, alphabetAt(path), texts),
       };
       untried.set(key, place);
       if (place.forms.length > 0) {

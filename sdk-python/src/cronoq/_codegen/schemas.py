@@ -359,8 +359,12 @@ class _Reader:
             return TupleOf(at.place, found)
         item = self._type(items, at.item("[]", "Item"))
         # Rust's Vec<u8>, which reads bytes in the form of every SDK.
-        if item == Integer(8, is_signed=False, is_safe=True) and "maxItems" not in schema:
+        byte = Integer(8, is_signed=False, is_safe=True)
+        if item == byte and "maxItems" not in schema:
             return Scalar.BYTES
+        # Go's [4]byte is binary in MessagePack, which Rust reads only into `u8`.
+        if items == {"type": "integer", "minimum": 0, "maximum": 255} and "maxItems" in schema:
+            return ListOf(byte)
         return ListOf(item)
 
 
