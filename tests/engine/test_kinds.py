@@ -342,8 +342,8 @@ def test_each_occurrence_gets_the_defaults_of_its_time():
 
 @pytest.mark.parametrize("own_delay", [None, TTL])
 @pytest.mark.parametrize("is_backfill", [False, True])
-def test_a_trigger_and_a_backfill_have_no_delay(own_delay, is_backfill):
-    """SC-64: neither the template's nor the kind's, like other occurrences."""
+def test_a_trigger_and_a_backfill_have_only_their_own_delay(own_delay, is_backfill):
+    """SC-64: no occurrence gets the kind's."""
     world = World()
     declare(world, delay=TTL)
     world.join()
@@ -354,7 +354,8 @@ def test_a_trigger_and_a_backfill_have_no_delay(own_delay, is_backfill):
         world.ask(events.BackfillSchedule(world.call(), "s", WALL_ZERO + 1, WALL_ZERO + SECOND))
     else:
         world.ask(events.TriggerSchedule(world.call(), "s"))
-    assert [world.status(task) for task in world.ledger.rows] == [Status.RUNNING]
+    expected = Status.SCHEDULED if own_delay else Status.RUNNING
+    assert [world.status(task) for task in world.ledger.rows] == [expected]
 
 
 def test_a_stored_task_keeps_its_options_when_its_kind_changes():

@@ -482,10 +482,8 @@ def _occurrence_spec(
             defaults.left_out(template, "supersede", "queued occurrences would cancel each other")
             options = replace(options, supersede=0)
         timed = replace(template, start_at=start)
-        changes = defaults.changes(options, timed, not spec.lacks_priority)
+        changes = defaults.changes(replace(options, delay=None), timed, not spec.lacks_priority)
         template = replace(template, **changes)
-    if start is None and template.delay is not None:  # A fixed start overrides it anyway.
-        template = replace(template, delay=None, max_delay=None)
     tags = [pair for pair in template.tags if pair[0] not in (SCHEDULE_TAG, LEGACY_TAG)]
     tags += [(SCHEDULE_TAG, spec.name), (LEGACY_TAG, spec.name)]
     edges: tuple[Dependency, ...] = ()

@@ -31,7 +31,7 @@ def schedule_warnings(stored: StoredSchedule) -> list[str]:
     if template.delay:
         found.append(
             "the task's `delay` has no effect on occurrences, which start when they are due; "
-            "move the schedule, or use `jitter`"
+            "it delays only triggers and backfills. Move the schedule, or use `jitter`"
         )
     return found
 
