@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cronoq_server.engine.events import Resume
+from cronoq_server.engine.events import Nacked, Resume, SlotsSet, Unsent
 from cronoq_server.engine.model import SECOND, MissPolicy, Status
 from tests.engine.harness import World, spec
 from tests.engine.test_redrive import redrive
@@ -67,3 +67,65 @@ def test_a_limit_that_a_redrive_dropped_does_not_return(fields, end, has_failove
     redrive(world, task)
     lose_the_lease(world, 5 * SECOND, has_failover=has_failover)
     assert world.status(task) == Status.RUNNING
+
+
+@LIMITS
+@FAILOVERS
+def test_a_task_whose_handler_has_rejected_it_is_never_missed(fields, end, has_failover):
+    """EN-54: the lost lease has attempt number 1, but is not the first."""
+    world = World()
+    task = world.add(spec(**fields))
+    first = world.join()
+    world.nack(first, world.lease(first).lease)
+    world.lose(first, clean=True)
+    second = world.join()
+    if has_failover:
+        world.crash()
+    world.advance(5 * SECOND)
+    world.out.pop(second, None)
+    world.join(resume=Resume(b"token-2", ()))
+    assert world.status(task) == Status.RUNNING != end
+
+
+@LIMITS
+@pytest.mark.parametrize("unstarted", [False, True])
+def test_limits_outlast_only_the_unstarted_nack_of_a_stopping_worker(fields, end, unstarted):
+    """EN-54: it does not prefetch."""
+    world = World()
+    task, worker = world.add(spec(**fields)), world.join()
+    world.step(SlotsSet(worker, 0))
+    world.report(worker, Nacked(world.lease(worker).lease, "", unstarted=unstarted))
+    world.advance(5 * SECOND)
+    assert world.status(task) == (end if unstarted else Status.READY)
+
+
+@LIMITS
+@pytest.mark.parametrize("how", ["unsent", "closed", "resumed"])
+def test_limits_outlast_a_lease_that_returns_before_its_release(fields, end, how):
+    """EN-54: the start is undone after its commit."""
+    world = World()
+    worker, world.releases = world.join(), False
+    task = world.add(spec(**fields))
+    number = world.taken[-1].step.number
+    if how == "unsent":
+        world.step(SlotsSet(worker, 0), Unsent(worker, (world.lease(worker).lease,)))
+    elif how == "closed":
+        world.lose(worker, clean=True)
+    else:
+        assert not world.joined[world.resume(worker, slots=0)].adopted
+    world.release(number)
+    for leader in (world.successor(), world):
+        leader.advance(5 * SECOND)
+        assert leader.status(task) == end
+
+
+@FAILOVERS
+def test_a_fixed_start_that_a_redrive_kept_still_applies(has_failover):
+    """EN-54: it was ahead at the redrive."""
+    world = World()
+    task = world.add(spec(start_in=SECOND, on_miss=MissPolicy.SKIP))
+    world.cancel(task)
+    redrive(world, task)
+    world.advance(SECOND)
+    lose_the_lease(world, 5 * SECOND, has_failover=has_failover)
+    assert world.status(task) == Status.MISSED

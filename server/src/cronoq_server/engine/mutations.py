@@ -250,8 +250,9 @@ class StatusChanged(msgspec.Struct, frozen=True, gc=False):
         attempts_max: Highest attempt number its budget allows.
         at: Wall instant of the change.
         started_at: Wall instant at which its last attempt started, or None.
-        retry_at: Wall instant of the next attempt (`RETRYING`), else None. `RETRYING` without it:
-            the attempt was nacked and is offered again under the same number.
+        retry_at: Wall instant of the next attempt (`RETRYING`). `RETRYING` without it:
+            the attempt was nacked and is offered again under the same number. `RUNNING` has it only
+            with a task's first lease: the end of its fixed start's tolerance, or else its expiry.
         message: Human-readable reason.
         progress: The last progress known.
         history: The last 20 attempts that did not succeed.

@@ -154,6 +154,7 @@ class Attempt(Node, gc=False, eq=False, kw_only=True):
         task: Its task.
         began: Mono instant of dispatch, or of its start if it has waited in its worker.
         released: Whether it has gone out, so that its clocks run.
+        is_returned: It was given back before its release, and ends with that.
         may_have_written: Whether it has logs or live output, or began under another leader.
     """
 
@@ -162,6 +163,7 @@ class Attempt(Node, gc=False, eq=False, kw_only=True):
     began: Instant
     released: bool = False
     may_have_written: bool = False
+    is_returned: bool = False
 
 
 class HeldPermits(Node, gc=False, eq=False, kw_only=True):

@@ -354,10 +354,12 @@ class UnitOfWork:
                     at -= self.now.mono - task.since  # so that it keeps its place after a failover
             if not_taken and status == Status.SKIPPED and task.id in not_taken:
                 stored = replace(stored or JournalState(0, 0), not_taken=True)
-            holder = b""
+            holder, retry_at = b"", task.retry_at
             children: tuple[int, ...] = ()
             if status == _RUNNING:
                 holder = sessions[task.session].stored_holder(task.lease)
+                if task.attempt == 1 and (task.offers is None or not task.offers.is_repeat):
+                    retry_at = task.miss_at or task.expires_at
             elif status < _RUNNING:
                 # What is derived from spec and parents is not written: a redrive says only that
                 # the task lives again, and an open attempt is a retry without `retry_at`.
@@ -377,7 +379,7 @@ class UnitOfWork:
                     task.attempts_max,
                     at,
                     task.started_at,
-                    task.retry_at,
+                    retry_at,
                     task.message,
                     task.progress,
                     task.history,

@@ -127,6 +127,8 @@ class Restoration:
                 unsatisfiable_reason = restore_edges(unit, task, change, self._redrive_ids)
                 if unsatisfiable_reason is not None:
                     unsatisfiable[task.id] = unsatisfiable_reason
+        if self._redrive_ids:  # redriven fixed starts book what the others leave
+            self._live.sort(key=lambda task: task.put_back if task.miss_at is not None else 0)
         # All children are linked before the first parent can end.
         started: list[tuple[Task, StatusChanged]] = []
         for start in range(0, len(self._live), _AT_ONCE):
@@ -291,8 +293,10 @@ def _go_on(unit: UnitOfWork, task: Task, change: StatusChanged) -> None:
     now = unit.now
     # The limits that a first lease has met apply again if it never reached its worker.
     leased_at = change.started_at or change.at
-    is_first = change.status == Status.RUNNING and change.attempt == 1 and not change.put_back
-    if not is_first or task.miss_at is None or task.miss_at < leased_at:
+    is_running = change.status == Status.RUNNING
+    if is_running and change.retry_at is None and task.attempt == 1 and task.expires_at is not None:
+        task.own_offers().is_repeat = True  # a handler may have run, and rejected it
+    if not is_running or task.miss_at is None or task.miss_at != change.retry_at:
         task.due_at = task.miss_at = None
     if task.expires_at is not None and task.expires_at <= leased_at:
         task.expires_at = None

@@ -218,7 +218,9 @@ def released(unit: UnitOfWork, event: Released) -> None:
         attempt.released = True
         pools[task.spec.pool].leases.renew(attempt, now)
         timeout = task.spec.timeout
-        if timeout is not None and attempt.lease not in workers.sessions[task.session].waiting:
+        if attempt.is_returned:
+            give_back(unit, workers.sessions[task.session], attempt)
+        elif timeout is not None and attempt.lease not in workers.sessions[task.session].waiting:
             workers.start_timeout(attempt, unit.now.mono + timeout, _TIMEOUT)
 
 
@@ -310,11 +312,15 @@ def give_back(
 ) -> None:
     """An attempt that never ran: its task takes its old place, and gets the same number again.
 
-    With `is_refused`, its handler may have been called.
+    With `is_refused`, its handler may have been called. A lease whose task must not start late
+    stays with its session until it is released.
     """
     task = attempt.task
     # A commit keeps only a task's last change. If it had both start and give-back, a caller could
     # be shown an attempt that the store never held.
+    if not (attempt.released or is_refused) and has_start_limit(task):
+        attempt.is_returned = True
+        return
     may_undo = (session.prefetch or has_start_limit(task)) and attempt.released and not is_refused
     end_attempt(unit, session, attempt)
     if not (may_undo and undo_start(unit, task)):
@@ -383,7 +389,7 @@ def end_from_outside(
     session = unit.state.workers.sessions[attempt.task.session]
     lease, task = attempt.lease, attempt.task
     # A step's aborts go out before its leases, and a worker ignores the abort of an unknown lease.
-    may_run = attempt.released or not unit.withdraw(session, lease)
+    may_run = attempt.released or not (unit.withdraw(session, lease) or attempt.is_returned)
     if may_run and session.protocol >= RESUMABLE_PROTOCOL:
         if not session.stuck:
             ttl = unit.state.capacity.pools[session.pool].leases.length

@@ -52,6 +52,7 @@ from cronoq_server.engine.workers.attempts import (
 from cronoq_server.engine.workers.numbering import skip_past
 from cronoq_server.engine.workers.prefetch import note_reports, samples
 from cronoq_server.engine.workers.snoozing import snooze
+from cronoq_server.engine.workers.unstarted import has_start_limit
 
 NACKS_MAX = 5
 """An attempt may be refused this often; the next refusal fails it."""
@@ -117,7 +118,7 @@ def _take(unit: UnitOfWork, session: Session, report: Report) -> None:
         refuse_record(unit, session, attempt, report.message)
     elif type(report) is Nacked and report.unknown_change:
         given_back(unit, session, attempt, report.unknown_change)
-    elif type(report) is Nacked and report.unstarted and session.prefetch:
+    elif type(report) is Nacked and report.unstarted and _may_return(session, attempt):
         _unstarted(unit, session, attempt)
     elif type(report) is Nacked:
         _nacked(unit, session, attempt, report)
@@ -237,6 +238,11 @@ def _refund(unit: UnitOfWork, task: Task) -> None:
 def _step_backoff(unit: UnitOfWork, task: Task, retry: StepRetry) -> Duration:
     of_task = effective_retry(task.spec.retry, unit.state.capacity.pools[task.spec.pool].retry)
     return backoff(effective_retry(retry.policy, of_task), retry.tries, unit.state.rng)
+
+
+def _may_return(session: Session, attempt: Attempt) -> bool:
+    """Whether an `unstarted` nack is told apart from a rejection."""
+    return bool(session.prefetch) or (session.is_draining and has_start_limit(attempt.task))
 
 
 def _unstarted(unit: UnitOfWork, session: Session, attempt: Attempt) -> None:

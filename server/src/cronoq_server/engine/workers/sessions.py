@@ -139,10 +139,13 @@ def _resume(unit: UnitOfWork, session: Session, event: WorkerJoined) -> tuple[in
         attempt = old.leases[lease]
         if lease not in named:
             give_back(unit, old, attempt)
-            continue
+            if lease not in old.leases:
+                continue
         del old.leases[lease]
         session.leases[lease] = attempt
         attempt.task.session = session.number
+        if attempt.is_returned:
+            continue
         if is_suspect(attempt.task):
             session.suspect = attempt.task
         if attempt.released:

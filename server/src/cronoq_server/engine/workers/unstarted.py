@@ -44,7 +44,7 @@ def undo_start(unit: UnitOfWork, task: Task) -> bool:
         return False
     if has_fixed_start(task.spec) and not has_start_limit(task):
         return False
-    # A new leader does not know which leases were repeats, but these cases show an earlier run.
+    # A new leader knows repeats only of tasks with a limit, but these cases show an earlier run.
     has_run = task.attempt > 1 if journal is None else journal.progressed
     if has_run:
         return False
