@@ -79,8 +79,5 @@ func (r *runningAttempt) stop() stopKind {
 
 // unstarted is the outcome of a lease whose handler is never called.
 func (r *runningAttempt) unstarted(reason string) outcome {
-	if r.isPrefetched {
-		return givenBack{reason}
-	}
-	return nacked{reason}
+	return givenBack{reason}
 }

@@ -1182,6 +1182,7 @@ async def test_a_lease_read_before_a_stop_and_taken_after_it_is_given_back(
         worker_run._take(runs)
         (report,) = await stream.reports(1)
         assert report.nack.reason == "worker is stopping"
+        assert report.nack.unstarted
     await stopping
 
 

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use crate::attempt::running::{RunningAttempt, Stop};
+use crate::attempt::running::Stop;
 use crate::payload::Encoded;
 use crate::proto;
 use crate::proto::report::Report;
@@ -30,7 +30,7 @@ pub(crate) enum Outcome {
     LeftRunning,
     /// The attempt was returned without being run.
     Nacked { reason: String },
-    /// A prefetched lease was returned without having started, which is no rejection.
+    /// A lease was returned without having started, which is no rejection.
     GivenBack { reason: &'static str },
     /// The handler cancelled its task, or ended after the server cancelled it.
     Cancelled { reason: String },
@@ -85,8 +85,8 @@ impl Outcome {
     }
 
     /// The outcome of a lease whose handler is never called.
-    pub(crate) fn unstarted(run: &RunningAttempt, reason: &'static str) -> Self {
-        if run.is_prefetched() { Self::GivenBack { reason } } else { Self::nacked(reason) }
+    pub(crate) fn unstarted(reason: &'static str) -> Self {
+        Self::GivenBack { reason }
     }
 
     pub(crate) fn is_final(&self) -> bool {

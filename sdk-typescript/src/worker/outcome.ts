@@ -48,7 +48,7 @@ export interface Nacked {
   readonly reason: string;
   /** A change in the journal that the handler does not know. */
   readonly unknownChange?: string | undefined;
-  /** A prefetched lease that only waited for a slot, which is no rejection. */
+  /** A lease that only waited for a slot, which is no rejection. */
   readonly unstarted?: boolean;
 }
 

@@ -140,7 +140,7 @@ export class RunningAttempt {
 
   /** Returns the outcome of a lease whose handler is never called. */
   unstarted(reason: string): Outcome {
-    return { type: "nacked", reason, unstarted: this.isPrefetched };
+    return { type: "nacked", reason, unstarted: true };
   }
 
   /** The handler has ended: lets go of its errors, whose stacks refer to its variables. */

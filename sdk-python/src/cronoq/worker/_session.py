@@ -400,7 +400,7 @@ class WorkerSession:
 
     def unstarted(self, reason: str) -> Nacked:
         """Returns the outcome of a lease that the worker will not start."""
-        return Nacked(reason, unstarted=self._waiting.is_enabled)
+        return Nacked(reason, unstarted=True)
 
     def _give_back(self, reason: str) -> None:
         """WP-102, WP-103: returns every waiting lease, after the reports that are held."""

@@ -95,7 +95,7 @@ impl Slots {
 
     fn start(self: &Arc<Self>, run: Arc<RunningAttempt>, occupancy: &mut Occupancy) {
         if run.stop().is_some() {
-            let outcome = Outcome::unstarted(&run, "stopped before it began");
+            let outcome = Outcome::unstarted("stopped before it began");
             self.report(run, outcome);
         } else if let Some(handler) = self.handlers.find(&run.message.kind) {
             let serial = run.serial;
@@ -170,7 +170,7 @@ impl Slots {
         occupancy.backlog.retain(|run| {
             let is_given_back = is_chosen(run);
             if is_given_back {
-                self.report(Arc::clone(run), Outcome::unstarted(run, reason));
+                self.report(Arc::clone(run), Outcome::unstarted(reason));
             }
             !is_given_back
         });

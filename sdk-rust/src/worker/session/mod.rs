@@ -379,7 +379,7 @@ impl Session {
             self.expiry_due = self.expiry_due.min(now + run.ttl);
             self.runs.insert(lease, Arc::clone(&run));
             if self.is_draining {
-                let outcome = Outcome::unstarted(&run, "worker is stopping"); // WP-41, WP-103
+                let outcome = Outcome::unstarted("worker is stopping"); // WP-41, WP-103
                 late.push((run, outcome));
             } else {
                 received.begun.push(run);
