@@ -74,6 +74,7 @@ class Redriven(msgspec.Struct, frozen=True, gc=False):
         warnings: Notes for the operator.
         may_leave_work: Whether one is about compensations of subtasks that do not run again.
         may_overlap: Whether one is about other occurrences of its schedule.
+        may_lack_slot: Whether one is about a fixed start that cannot be booked.
     """
 
     changed: bool
@@ -88,6 +89,7 @@ class Redriven(msgspec.Struct, frozen=True, gc=False):
     warnings: tuple[str, ...] = ()
     may_leave_work: bool = False
     may_overlap: bool = False
+    may_lack_slot: bool = False
 
 
 class TaskView(msgspec.Struct, frozen=True, gc=False):
@@ -727,6 +729,12 @@ class SupersedeIgnored(msgspec.Struct, frozen=True, gc=False):
     kind: str
 
 
+class DelayIgnored(msgspec.Struct, frozen=True, gc=False):
+    """A task of this kind has a fixed start before the end of its delay."""
+
+    kind: str
+
+
 class ReadJournal(msgspec.Struct, frozen=True, gc=False):
     """Asks for a journal's first rows; the event `JournalRead` with this number brings them."""
 
@@ -771,6 +779,7 @@ Effect: TypeAlias = (
     | DefaultLeftOut
     | ParentForgotten
     | SupersedeIgnored
+    | DelayIgnored
     | ReadJournal
     | Watching
 )

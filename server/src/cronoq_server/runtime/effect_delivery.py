@@ -14,6 +14,7 @@ from typing import Any
 from cronoq_server.engine.effects import (
     CancelAttempt,
     DefaultLeftOut,
+    DelayIgnored,
     Dispatch,
     Dropped,
     Effect,
@@ -63,6 +64,7 @@ class EffectDelivery:
         self._handlers: dict[type, Callable[[Any], object]] = {
             CancelAttempt: to_session,
             DefaultLeftOut: functools.lru_cache(1024)(_warn_of_default),  # once for each case
+            DelayIgnored: functools.lru_cache(1024)(_warn_of_delay),  # once for each kind
             Dispatch: to_session,
             Dropped: to_session,
             Joined: to_session,
@@ -122,6 +124,14 @@ def _warn_of_default(effect: DefaultLeftOut) -> None:
         "a task of kind %r in pool %r goes without the kind's %s: %s",
         *(effect.kind, effect.pool, effect.option, effect.why),
         extra={"action": "default_left_out"},
+    )
+
+
+def _warn_of_delay(effect: DelayIgnored) -> None:
+    log.warning(
+        "a task of kind %r is due at its fixed start; its later delay or not_before has no effect",
+        effect.kind,
+        extra={"action": "delay_ignored"},
     )
 
 

@@ -8,6 +8,8 @@ task ends in any other way. From `max_hold` before the start one suitable slot i
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from cronoq_server.engine.core.lifecycle import Cause
 from cronoq_server.engine.core.records import Pool, Task, TimerKind
 from cronoq_server.engine.core.state import State
@@ -57,12 +59,38 @@ def start_of(spec: TaskSpec, created_at: Instant) -> Instant | None:
     return None if spec.start_in is None else created_at + spec.start_in
 
 
-def book_all(unit: UnitOfWork, plan: list[PlannedTask]) -> dict[int, Stretch] | Refusal:
-    """Books the fixed starts of a batch, all or none.
+def overrides_delay(task: Task) -> bool:
+    """Whether a new task has a fixed start that is earlier than its delay would allow."""
+    spec, start = task.spec, start_of(task.spec, task.created_at)
+    due = task.created_at + spec.delay if spec.delay else spec.not_before
+    return start is not None and due is not None and start < due
+
+
+def is_fully_booked(pool: Pool, spec: TaskSpec, start: Instant) -> bool:
+    """Whether one more booking around `start` would exceed the pool's reservable share."""
+    limit = bookable(pool.settings)
+    return limit is not None and pool.bookings.most(*_stretch(pool, spec, start)) >= limit
+
+
+def book_all(
+    unit: UnitOfWork, plan: list[PlannedTask], leaving: Iterable[Task]
+) -> dict[int, Stretch] | Refusal:
+    """Books the fixed starts of a batch, all or none; the bookings of `leaving` do not count.
 
     Returns:
         The interval booked for each new task that has a start, by its index; or the refusal.
     """
+    pools, stretches = unit.state.capacity.pools, unit.state.starts.booked
+    freed = [(pools[old.spec.pool], stretches[old.id]) for old in leaving if old.id in stretches]
+    for pool, stretch in freed:
+        pool.bookings.remove(*stretch)
+    outcome = _book(unit, plan)
+    for pool, stretch in freed:  # the batch may still be refused
+        pool.bookings.add(*stretch)
+    return outcome
+
+
+def _book(unit: UnitOfWork, plan: list[PlannedTask]) -> dict[int, Stretch] | Refusal:
     booked: dict[int, Stretch] = {}
     for planned in plan:
         spec = planned.spec
@@ -96,13 +124,15 @@ def give_back_all(state: State, plan: list[PlannedTask], booked: dict[int, Stret
 
 
 def book_again(state: State, task: Task) -> None:
-    """Restores a recovered task's booking, without checking capacity."""
+    """Restores a task's booking. Only a redriven task, which had given it up, needs room."""
     pool = state.capacity.pools[task.spec.pool]
     if task.miss_at is None or bookable(pool.settings) is None:
         return
     if (task.spec.pool, task.spec.kind) in state.capacity.paused_kinds:
         return
     assert task.due_at is not None
+    if task.put_back and is_fully_booked(pool, task.spec, task.due_at):
+        return
     stretch = _stretch(pool, task.spec, task.due_at)
     state.starts.assign(task, stretch)
     pool.bookings.add(*stretch)
@@ -119,7 +149,12 @@ def watch_start(unit: UnitOfWork, task: Task) -> None:
 
 
 def hold(unit: UnitOfWork, task: Task) -> None:
-    """From now on a suitable slot is kept for this task."""
+    """Keeps a suitable slot for this task, unless it is redriven and finds no room."""
+    if task.put_back and task.id not in unit.state.starts.booked:
+        assert task.due_at is not None
+        if is_fully_booked(unit.state.capacity.pools[task.spec.pool], task.spec, task.due_at):
+            return
+        book_again(unit.state, task)
     unit.state.starts.hold(task)
     unit.state.placement.hold(task)
 

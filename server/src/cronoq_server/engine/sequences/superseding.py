@@ -63,6 +63,27 @@ def replacing(state: State, plan: Iterable[PlannedTask]) -> set[int]:
     return found
 
 
+def staying_and_leaving(
+    state: State, plan: list[PlannedTask]
+) -> tuple[list[PlannedTask], list[Task]]:
+    """The new tasks that their own batch does not supersede, and the live ones that it does."""
+    last: dict[SequenceId, PlannedTask] = {}
+    replaced: set[int] = set()
+    leaving: dict[int, Task] = {}
+    for planned in plan:
+        spec = planned.spec
+        if not spec.sequence:
+            continue
+        before = last.get(sequence_of(spec))
+        last[sequence_of(spec)] = planned
+        if spec.supersede and before is None:
+            waiting, started = _superseded_by(state, spec)
+            leaving |= {old.id: old for old in (*waiting, started) if old is not None}
+        elif spec.supersede and before is not None and before.spec.supersede:
+            replaced.add(before.index)
+    return [planned for planned in plan if planned.index not in replaced], list(leaving.values())
+
+
 def _superseded_by(state: State, spec: TaskSpec) -> tuple[list[Task], Task | None]:
     """The unstarted tasks and the started one that a spec with `supersede` would cancel."""
     sequence = state.sequences.find(*sequence_of(spec))

@@ -20,7 +20,7 @@ from cronoq_server.engine.core.totals import Total
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.dependencies.linking import key_arrived, link
 from cronoq_server.engine.dependencies.planning import PlannedTask
-from cronoq_server.engine.effects import Admitted
+from cronoq_server.engine.effects import Admitted, DelayIgnored
 from cronoq_server.engine.events import Found, Submit, SubmitMode
 from cronoq_server.engine.memory.limits import is_full, memory_refusal, takes_far_future
 from cronoq_server.engine.memory.table import weigh_specs
@@ -35,6 +35,7 @@ from cronoq_server.engine.schedules.starts import (
     book_all,
     give_back_all,
     miss_if_late,
+    overrides_delay,
     start_of,
     tolerance_of,
 )
@@ -44,7 +45,7 @@ from cronoq_server.engine.sequences.options import (
     predecessor_refused,
     sequence_of,
 )
-from cronoq_server.engine.sequences.superseding import admit, end_replaced
+from cronoq_server.engine.sequences.superseding import admit, end_replaced, staying_and_leaving
 from cronoq_server.engine.tasks.ending import finish
 from cronoq_server.engine.tasks.overflow import queue_full, shed_for
 from cronoq_server.engine.tasks.readiness import settle, settle_all
@@ -180,7 +181,7 @@ def _enter(
     counted = weigh_specs(specs) if was_parked else 0
     if refusal := memory_refusal(unit.state, plan, unit.now.wall, counted):
         return refusal
-    booked = book_all(unit, plan)
+    booked = book_all(unit, *staying_and_leaving(unit.state, plan))
     if isinstance(booked, Refusal):
         return booked
     pending = unit.state.capacity.pending
@@ -258,6 +259,8 @@ def new_tasks(unit: UnitOfWork, ids: Sequence[int], specs: Sequence[TaskSpec]) -
     for index, task in enumerate(tasks):
         if task.expires_at is not None or task.miss_at is not None:
             arm_instants(state, task)
+            if overrides_delay(task):
+                unit.effects.append(DelayIgnored(task.spec.kind))
         if task.spec.sequence:
             admit(unit, task)
             if task.spec.inherited is not None:

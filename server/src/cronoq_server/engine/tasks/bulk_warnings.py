@@ -45,6 +45,8 @@ def warnings_after(event: Bulk, done: Redriven) -> Iterator[str]:
         yield "some signals are dropped; if one had an id, send it again with a new one"
     if done.may_overlap:
         yield "some tasks may run beside others of their schedule, whatever its overlap"
+    if done.may_lack_slot:
+        yield "some fixed starts get no reserved slot, as their pool is fully booked at that time"
     if done.repeats_failure:
         yield "some tasks will replay to the same recorded failure unless their code has changed"
 

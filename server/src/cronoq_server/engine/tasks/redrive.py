@@ -40,6 +40,7 @@ from cronoq_server.engine.mutations import (
     StoredTask,
 )
 from cronoq_server.engine.schedules.redriven import forbids_overlap, uses_sequence
+from cronoq_server.engine.schedules.starts import is_fully_booked, start_of
 from cronoq_server.engine.sequences.cycles import redrive_cycle
 from cronoq_server.engine.sequences.options import sequence_of
 from cronoq_server.engine.sequences.turns import take_turn
@@ -68,6 +69,10 @@ from cronoq_server.engine.trees.table import Role
 REDRIVABLE = tuple(s for s in Status if s >= FIRST_TERMINAL and s != Status.SUCCEEDED)
 """Statuses from which a task can be redriven."""
 
+_SLOT_WARNING = (
+    "the pool is fully booked around its or a subtask's fixed start, so no slot is reserved; "
+    "on_miss still applies"
+)
 _OVERLAP_WARNING = (
     "it or a subtask takes its turn in a sequence, so it may run beside another task of its "
     "schedule, whatever the overlap"
@@ -146,6 +151,7 @@ def redrive_stored(
     left_behind = list(left_behind_warnings(stored.task_id, _left_behind(plans), histories))
     left_behind += _unknown_loser_warnings(unit.state, plans, histories)
     may_overlap = _may_overlap(unit.state, plans)
+    may_lack_slot = any(_lacks_slot(unit, plan) for plan in plans)
     warnings = (
         "" if lineage is None else lineage.warning,
         "" if lineage is None else out_of_turn_warning(unit.state, stored, lineage),
@@ -153,6 +159,7 @@ def redrive_stored(
         *left_behind,
         _overwrite_warning(unit.state, stored),
         _OVERLAP_WARNING if may_overlap else "",
+        _SLOT_WARNING if may_lack_slot else "",
     )
     answer = Redriven(
         changed=True,
@@ -169,6 +176,7 @@ def redrive_stored(
         warnings=tuple(filter(None, warnings)),
         may_leave_work=bool(left_behind),
         may_overlap=may_overlap,
+        may_lack_slot=may_lack_slot,
     )
     if not dry_run:
         if lineage is not None:
@@ -179,6 +187,16 @@ def redrive_stored(
         if may_overlap:  # `needs_turn` could not see its subtasks before they were live
             unit.give_turn(unit.state.tasks.live.get(stored.task_id))
     return answer
+
+
+def _lacks_slot(unit: UnitOfWork, plan: _Plan) -> bool:
+    """Whether a task returns with a fixed start that its pool has no room to book."""
+    spec, end = plan.stored.spec, plan.end
+    start = start_of(spec, plan.stored.created_at)
+    is_rescheduled = end.journal is not None and end.journal.not_before is not None
+    if start is None or start <= unit.now.wall or end.attempt or is_rescheduled:
+        return False
+    return is_fully_booked(unit.state.capacity.pools[spec.pool], spec, start)
 
 
 def _left_behind(plans: list[_Plan]) -> list[int]:

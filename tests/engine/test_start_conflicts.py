@@ -1,0 +1,50 @@
+"""Fixed starts that meet a redrive, `supersede` or a delay."""
+
+from __future__ import annotations
+
+import pytest
+
+from cronoq_server.engine.effects import DelayIgnored
+from cronoq_server.engine.model import SECOND, ErrorReason, PoolSettings, Status, Supersede
+from tests.engine.harness import World, spec
+from tests.engine.test_redrive import redrive, refused
+
+FIXED = spec(start_in=5 * SECOND)
+LATEST = spec(start_in=5 * SECOND, sequence="s", supersede=Supersede.WAITING)
+
+
+@pytest.mark.parametrize("is_taken", [False, True])
+def test_a_redrive_stays_within_the_reservable_share(is_taken):
+    """EN-130, EN-133: it warns, and the task keeps its start."""
+    world = World(PoolSettings("default", max=2))
+    task = world.add(FIXED)
+    world.cancel(task)
+    if is_taken:
+        world.add(FIXED)
+    assert bool(redrive(world, task).warnings) == is_taken
+    for leader in (world.successor(), world):
+        leader.join(slots=2)
+        pool = leader.snapshot().pools[0]
+        assert (pool.reservations, pool.held, leader.status(task)) == (1, 1, Status.SCHEDULED)
+        leader.advance(5 * SECOND)
+        assert leader.status(task) == Status.RUNNING
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_a_superseding_start_takes_its_predecessors_booking(count):
+    """EN-130: also within a batch; a refused batch leaves the booking alone."""
+    world = World(PoolSettings("default", max=2))
+    old = world.add(LATEST)
+    refused(world.submit(LATEST, FIXED), ErrorReason.RESERVATION_CONFLICT)
+    refused(world.submit(FIXED), ErrorReason.RESERVATION_CONFLICT)
+    new = world.submit(*[LATEST] * count).ids[-1]
+    assert (world.status(old), world.status(new)) == (Status.CANCELLED, Status.SCHEDULED)
+    assert world.snapshot().pools[0].reservations == 1
+
+
+@pytest.mark.parametrize("delay", [SECOND, 9 * SECOND])
+def test_a_delay_beyond_the_fixed_start_is_reported(delay):
+    """One that ends before the start is met."""
+    world, task = World(), spec(start_in=5 * SECOND, delay=delay)
+    world.add(task)
+    assert (DelayIgnored(task.kind) in world.taken[-1].step.effects) == (delay > 5 * SECOND)
