@@ -100,6 +100,18 @@ def test_limits_outlast_only_the_unstarted_nack_of_a_stopping_worker(fields, end
 
 
 @LIMITS
+def test_limits_outlast_an_unstarted_nack_that_precedes_the_drain(fields, end):
+    """EN-54: a worker at its task limit, or one that resends reports, nacks before SetSlots(0)."""
+    world = World()
+    task, worker = world.add(spec(**fields)), world.join()
+    world.report(worker, Nacked(world.lease(worker).lease, "", unstarted=True))
+    world.step(SlotsSet(worker, 0))
+    world.lose(worker, clean=True)
+    world.advance(5 * SECOND)
+    assert world.status(task) == end
+
+
+@LIMITS
 @pytest.mark.parametrize("how", ["unsent", "closed", "resumed"])
 def test_limits_outlast_a_lease_that_returns_before_its_release(fields, end, how):
     """EN-54: the start is undone after its commit."""

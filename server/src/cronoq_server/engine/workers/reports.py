@@ -242,7 +242,7 @@ def _step_backoff(unit: UnitOfWork, task: Task, retry: StepRetry) -> Duration:
 
 def _may_return(session: Session, attempt: Attempt) -> bool:
     """Whether an `unstarted` nack is told apart from a rejection."""
-    return bool(session.prefetch) or (session.is_draining and has_start_limit(attempt.task))
+    return bool(session.prefetch) or has_start_limit(attempt.task)
 
 
 def _unstarted(unit: UnitOfWork, session: Session, attempt: Attempt) -> None:
