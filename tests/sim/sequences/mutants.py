@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from types import SimpleNamespace
 
 from msgspec.structs import replace
 
@@ -18,7 +19,7 @@ def _aborted_handlers_ignored(patch):
     hold = attempts.hold_permits
 
     def only_outside_sequences(unit, task):
-        return None if task.spec.sequence else hold(unit, task)
+        return SimpleNamespace() if task.spec.sequence else hold(unit, task)
 
     patch(attempts, "hold_permits", only_outside_sequences)
 
