@@ -3,7 +3,8 @@
 use serde::de::value::{Error, SeqDeserializer};
 use serde::de::{Deserializer, IntoDeserializer, Visitor};
 
-use super::{PAYLOAD_NAME, ReadTyped};
+use crate::payload::read_typed::ReadTyped;
+use crate::payload::reader::PAYLOAD_NAME;
 
 pub(super) fn decode(payload: &[u8], read: &mut ReadTyped<'_>) -> Result<(), String> {
     let mut read_from = |bytes: &[u8], allows_list| {
