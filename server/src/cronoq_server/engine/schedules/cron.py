@@ -15,7 +15,6 @@ This module does not know what an occurrence creates, nor what may overlap.
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from enum import IntEnum
@@ -348,7 +347,7 @@ def trigger_key(base: str, now: Instant) -> str:
 
 def is_trigger_key(key: str) -> bool:
     """Whether the key of a schedule's task is that of a manual trigger (SC-31)."""
-    return re.search(r"\.[0-9]{9}Z\Z", key) is not None
+    return key[-11:-10] == "." and key[-10:-1].isdigit() and key.endswith("Z")
 
 
 def _utc(instant: Instant) -> str:
