@@ -183,7 +183,7 @@ var leftRunning = failed{message: string(stopStopped), isInterrupted: true, isSt
 // nacked: the attempt was returned without being run.
 type nacked struct{ reason string }
 
-// givenBack: a prefetched lease was returned without having started, which is no rejection.
+// givenBack: a lease was returned without having started, which is no rejection.
 type givenBack struct{ reason string }
 
 // cancelled: the handler cancelled its task, or ended after the server cancelled it.

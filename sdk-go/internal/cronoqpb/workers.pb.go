@@ -951,7 +951,7 @@ type Nack struct {
 	// A change in the journal that the handler does not know. The task then waits for another worker,
 	// for ten minutes at most. Empty: it is returned for another reason.
 	UnknownChange string `protobuf:"bytes,3,opt,name=unknown_change,json=unknownChange,proto3" json:"unknown_change,omitempty"`
-	// Whether the lease only waited for a slot, see `Register.prefetch`. That is no rejection: the task
+	// Whether its handler was never called, as with prefetch or at a stop. That is no rejection: the task
 	// keeps its place and its attempt number, and any worker may get it at once.
 	Unstarted     bool `protobuf:"varint,4,opt,name=unstarted,proto3" json:"unstarted,omitempty"`
 	unknownFields protoimpl.UnknownFields

@@ -4153,7 +4153,7 @@ pub struct Nack {
     /// for ten minutes at most. Empty: it is returned for another reason.
     #[prost(string, tag="3")]
     pub unknown_change: ::prost::alloc::string::String,
-    /// Whether the lease only waited for a slot, see `Register.prefetch`. That is no rejection: the task
+    /// Whether its handler was never called, as with prefetch or at a stop. That is no rejection: the task
     /// keeps its place and its attempt number, and any worker may get it at once.
     #[prost(bool, tag="4")]
     pub unstarted: bool,

@@ -518,7 +518,7 @@ class Nack(_message.Message):
     for ten minutes at most. Empty: it is returned for another reason.
     """
     unstarted: _builtins.bool
-    """Whether the lease only waited for a slot, see `Register.prefetch`. That is no rejection: the task
+    """Whether its handler was never called, as with prefetch or at a stop. That is no rejection: the task
     keeps its place and its attempt number, and any worker may get it at once.
     """
     def __init__(

@@ -272,7 +272,7 @@ export interface Nack {
    */
   unknownChange: string;
   /**
-   * Whether the lease only waited for a slot, see `Register.prefetch`. That is no rejection: the task
+   * Whether its handler was never called, as with prefetch or at a stop. That is no rejection: the task
    * keeps its place and its attempt number, and any worker may get it at once.
    */
   unstarted: boolean;
