@@ -181,7 +181,16 @@ def permits_of_ended_lost_at_failover(patch: Patch) -> None:
 
 def permits_freed_at_abort(patch: Patch) -> None:
     """A handler that was told to stop loses its permits while it still runs."""
-    patch(attempts, "hold_permits", lambda _unit, _task, **_: None)
+    hold = attempts.hold_permits
+
+    def hold_nothing(unit: Any, task: Any) -> Any:
+        held, resources = hold(unit, task), unit.state.capacity.resources
+        resources.give(held.needs)
+        resources.unneed(held.needs)
+        held.needs = ()
+        return held
+
+    patch(attempts, "hold_permits", hold_nothing)
 
 
 def undelivered_lease_counted(patch: Patch) -> None:
