@@ -416,7 +416,9 @@ def rust_tools() -> Path:
     wanted = [f"{crate}@{version}" for crate, version in RUST_PLUGINS.items()]
 
     def install(root: Path) -> None:
-        build: Command = ["--root", root, "--target-dir", root / "target"]
+        # Optimizing the plugins takes minutes, and they run for a second.
+        profile = ["--debug", "--config", "profile.dev.debug=false"]
+        build: Command = [*profile, "--root", root, "--target-dir", root / "target"]
         run([need("cargo"), "install", "--quiet", "--locked", *build, *wanted], cwd=root)
         shutil.rmtree(root / "target")
 
