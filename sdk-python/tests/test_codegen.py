@@ -248,3 +248,50 @@ def test_a_new_enum_value_does_not_take_over_a_name(language, old, new):
     assert old in before.values()
     assert {old, new} <= set(after.values())
     assert all(after.get(name, key) == key for name, key in before.items())
+
+
+SIMILAR = [
+    "userId", "user_id", "user_low_line_id", "user-id", "pH", "ph", "1", "field_1", "kind_1",
+    "delete", "delete_task", "self", "self_task", "\x01", "\x02",
+]  # fmt: skip
+
+
+def assert_no_name_changes_hands(meanings, texts: list[str]) -> None:
+    """Adds the texts one by one, in both orders; `meanings` maps generated names to them."""
+    for ordered in (texts, texts[::-1]):
+        seen: dict[str, str] = {}
+        for count in range(1, len(ordered) + 1):
+            found = meanings(ordered[:count])
+            assert len(found) == count
+            assert found == {name: seen.setdefault(name, text) for name, text in found.items()}
+
+
+@pytest.mark.parametrize(
+    ("language", "pattern"),
+    [
+        ("python", r'    (?P<name>\w+): str(?:.*name="(?P<key>.+)")?'),
+        ("go", r'\t(?P<name>\w+) +string `json:"(?P<key>.+)"'),
+        ("rust", r'(?:rename = "(?P<key>.+)"\)]\n)?    pub (?P<name>\w+):'),
+    ],
+)
+def test_a_new_field_does_not_take_over_a_name(language, pattern):
+    """Otherwise a caller that sets `userId` would send `user_id`, and still compile."""
+
+    def meanings(keys: list[str]) -> dict[str, str]:
+        kind = KindSchemas("p", "job", "", record(**dict.fromkeys(keys, STRING)))
+        found = re.finditer(pattern, generate([kind], language).source)
+        return {one["name"]: one["key"] or one["name"] for one in found}
+
+    assert_no_name_changes_hands(meanings, [key for key in SIMILAR if key.isprintable()])
+
+
+@pytest.mark.parametrize("language", WRITERS)
+def test_a_new_kind_does_not_take_over_a_name(language):
+    """Otherwise a caller would submit another kind, and still compile."""
+
+    def meanings(names: list[str]) -> dict[str, str]:
+        source = generate([KindSchemas("p", name) for name in names], language).source
+        start = r"(?:= Kind|= cronoq.NewKind|= defineTask|\{\n    const KIND)"
+        return dict(re.findall(rf'(\w+) {start}[^"]*"(.+?)"', source))
+
+    assert_no_name_changes_hands(meanings, SIMILAR)

@@ -21,12 +21,10 @@ from .model import (
     reachable,
 )
 from .text import (
-    Scope,
-    field_labels,
+    distinct_names,
     fixed_escape,
     pascal,
     quoted,
-    value_labels,
     word_set,
     words,
     wrapped,
@@ -125,9 +123,8 @@ class GoWriter(Writer):
         if isinstance(of, Enumeration):
             return self._enumeration(name, of)
         assert isinstance(of, Record)
-        scope, rows = Scope(), []
-        labels = field_labels([field.key for field in of.fields])
-        names = {key: scope.take(_exported(label, "field")) for key, label in labels.items()}
+        keys, rows = [field.key for field in of.fields], []
+        names = distinct_names(keys, lambda label: _exported(label, "field"))
         for field in of.fields:
             rows += [[line] for line in _comment(field.description)]
             option = ",omitzero" if not field.is_required else "," * (field.key == "-")
@@ -152,16 +149,15 @@ class GoWriter(Writer):
         return f"*{found}"
 
     def _enumeration(self, name: str, of: Enumeration) -> str:
-        if of.is_text:
-            labels = value_labels(of.values)
-        else:
-            labels = {value: str(value).replace("-", "minus ") for value in of.values}
-        constants = {
-            value: self._scope.take(
-                _exported(f"{name} {label if words(label) else 'value'}", "type")
-            )
-            for value, label in labels.items()
+        texts = {
+            value: value if of.is_text else str(value).replace("-", "minus ") for value in of.values
         }
+        names = distinct_names(
+            texts.values(),
+            lambda label: _exported(f"{name} {label if words(label) else 'value'}", "type"),
+            self._scope,
+        )
+        constants = {value: self._scope.take(names[text]) for value, text in texts.items()}
         rows = [
             [constants[value], name, f"= {_string(value) if of.is_text else value}"]
             for value in of.values
@@ -180,7 +176,7 @@ class GoWriter(Writer):
         )
 
     def _kind_name(self, label: str) -> str:
-        return self._scope.take(_exported(label, "kind"))
+        return _exported(label, "kind")
 
     def _kind(self, name: str, definition: Definition) -> str:
         kind = definition.kind

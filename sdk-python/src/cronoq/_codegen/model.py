@@ -187,10 +187,9 @@ Type: TypeAlias = (
 
 @dataclass(frozen=True)
 class Definition:
-    """A kind with its types; `label` is its name, with the pool if another kind has the same."""
+    """A kind with its types."""
 
     kind: KindSchemas
-    label: str
     payload: Type
     result: Type
 

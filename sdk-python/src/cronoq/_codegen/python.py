@@ -20,7 +20,7 @@ from .model import (
     Type,
     Union,
 )
-from .text import best_quote, fixed_escape, quoted, snake, snake_names, wrapped
+from .text import best_quote, fixed_escape, quoted, snake, snake_names, unreserved, wrapped
 from .writer import HEADER, Writer, about
 
 _WIDTH = 79
@@ -138,8 +138,7 @@ class PythonWriter(Writer):
         return f"    {name}: {hint}{f' = {default}' if default else ''}"
 
     def _kind_name(self, label: str) -> str:
-        wanted = snake(label, "kind").upper()
-        return self._scope.take(wanted, f"{wanted}_")
+        return unreserved(snake(label, "kind").upper(), self.reserved, "_")
 
     def _kind(self, name: str, definition: Definition) -> str:
         head = f"{name} = Kind[{self._type(definition.payload)}, {self._type(definition.result)}]("

@@ -22,7 +22,17 @@ from .model import (
     parts,
     reachable,
 )
-from .text import Scope, braced_escape, pascal, quoted, snake_names, value_labels, word_set, wrapped
+from .text import (
+    Scope,
+    braced_escape,
+    distinct_names,
+    pascal,
+    quoted,
+    snake_names,
+    unreserved,
+    word_set,
+    wrapped,
+)
 from .writer import HEADER, Writer, about
 
 # rustfmt breaks attributes, chains and tuples before a line is full.
@@ -116,16 +126,15 @@ class RustWriter(Writer):
     def _declaration(self, name: str, of: Enumeration | Record | Union) -> str:
         if isinstance(of, Record):
             return _item(of.description, self._struct(name, of))
-        scope, body = Scope({"Self"}), []
+        body = []
         if isinstance(of, Enumeration):
             head = [_DERIVE_COPY]
-            labels = value_labels(of.values)
-            variants = {value: scope.take(pascal(labels[value], "value")) for value in labels}
+            variants = _value_names(of.values)
             for value in of.values:
                 body += [*_renamed(variants[value], value), f"    {variants[value]},"]
         else:
             head = [_DERIVE, "#[serde(untagged)]"]
-            names = _variants(of, scope)
+            names = _variants(of)
             # A float would take integers too, and a record would take a list of its fields.
             for member in sorted(
                 of.members, key=lambda one: (isinstance(one, Record), one is Scalar.NUMBER)
@@ -159,8 +168,7 @@ class RustWriter(Writer):
         return f"Option<{found}>" if field.null_differs and held is not field.type else found
 
     def _kind_name(self, label: str) -> str:
-        name = pascal(label, "kind")
-        return self._scope.take(name, f"{name}Task")
+        return unreserved(pascal(label, "kind"), self.reserved, "Task")
 
     def _kind(self, name: str, definition: Definition) -> str:
         # A type can be the payload of only one kind, so each kind has its own.
@@ -209,13 +217,17 @@ def _held_by_value(of: Type) -> list[Type]:
     return [] if isinstance(of, ListOf | MapOf) else parts(of)
 
 
-def _variants(union: Union, scope: Scope) -> dict[Type, str]:
+def _value_names(values: list[str]) -> dict[str, str]:
+    return distinct_names(values, lambda label: pascal(label, "value"), {"Self"})
+
+
+def _variants(union: Union) -> dict[Type, str]:
     tags: dict[Type, str] = {
         one: one.constants()[one.tag] for one in union.records if one.tag is not None
     }
-    labels = value_labels(list(tags.values()))
+    names, scope = _value_names(list(tags.values())), Scope({"Self"})
     return {
-        one: scope.take(pascal(labels[tags[one]], "value") if one in tags else _variant(one))
+        one: scope.take(names[tags[one]] if one in tags else _variant(one))
         for one in sorted(union.members, key=lambda one: one.rank if isinstance(one, Named) else -1)
     }
 

@@ -31,7 +31,7 @@ from .model import (
     Unsupported,
     parts,
 )
-from .text import Scope, field_labels, pascal, summary, value_labels
+from .text import Scope, distinct_names, kind_names, pascal, summary
 
 DEPTH_MAX = 48
 """Levels of arrays, maps, unions and references between two records."""
@@ -51,22 +51,19 @@ Schema = dict[str, Any]
 def read_kinds(kinds: Iterable[KindSchemas]) -> list[Definition]:
     """Returns the kinds with their types, by pool and name. Equal named types are shared."""
     ordered = sorted(kinds, key=lambda kind: (kind.pool, kind.name))
-    uses = Counter(pascal(kind.name) for kind in ordered)
-    pools = Counter((kind.pool, pascal(kind.name)) for kind in ordered)
+    prefixes = kind_names(
+        [(kind.pool, kind.name) for kind in ordered], lambda label: pascal(label, "kind")
+    )
     shared: dict[str, Type] = {}
     definitions = []
-    for kind in ordered:
-        # Neither keeps the plain name: a new kind must not redirect calls to another pool.
-        name = pascal(kind.name)
-        label = kind.name if uses[name] == pools[kind.pool, name] else f"{kind.pool} {kind.name}"
-        prefix = pascal(label, "kind")
+    for kind, prefix in zip(ordered, prefixes, strict=True):
         payload, result = (
             _Reader(schema, prefix, shared).read(
                 _At(f"{kind.pool}/{kind.name}: {role}", prefix + pascal(role), is_root=True)
             )
             for role, schema in (("payload", kind.payload_schema), ("result", kind.result_schema))
         )
-        definitions.append(Definition(kind, label, payload, result))
+        definitions.append(Definition(kind, payload, result))
     return definitions
 
 
@@ -332,10 +329,10 @@ class _Reader:
     def _read_fields(self, record: Record, schema: Schema) -> None:
         required = {key for key in _list(schema, "required") if isinstance(key, str)}
         properties, fields = _dict(schema, "properties"), {}
-        for key, label in field_labels(list(properties)).items():
+        for key, name in distinct_names(properties, pascal).items():
             one = properties[key]
             notes = one if isinstance(one, dict) else {}
-            at = _At(f"{record.place}.{key}", record.names[0] + pascal(label))
+            at = _At(f"{record.place}.{key}", record.names[0] + name)
             # pydantic gives the tags of all of a union's members one title.
             found = self._type({"const": notes["const"]} if "const" in notes else one, at)
             description = summary(_text(notes, "description"))
@@ -432,9 +429,9 @@ def _member_names(schemas: list[Any]) -> dict[int, str]:
     order = sorted(
         range(len(schemas)), key=lambda n: (texts[n], sorted(members[n]), _canonical(schemas[n]))
     )
-    labels, scope = value_labels(texts), Scope()
+    names, scope = distinct_names(filter(None, texts), pascal), Scope()
     return {
-        index: scope.take(pascal(labels[texts[index]]) if texts[index] else str(number))
+        index: scope.take(names[texts[index]] if texts[index] else str(number))
         for number, index in enumerate(order, 1)
     }
 

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import hashlib
+import itertools
 import re
 import textwrap
 import unicodedata
 import zlib
-from collections import Counter
-from collections.abc import Callable, Iterable
+from collections import defaultdict
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from typing import TypeVar
 
+_Key = TypeVar("_Key")
 _WORD = re.compile(r"[A-Z]+[0-9]*(?![a-z])|[A-Z]?[a-z]+[0-9]*|[0-9]+")
 _ESCAPES = {"\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t"}
 
@@ -47,9 +51,11 @@ def snake(text: str, fallback: str = "field") -> str:
 class Scope:
     """Hands out names that differ from each other and from reserved ones."""
 
-    def __init__(self, reserved: Iterable[str] = (), separator: str = "") -> None:
+    def __init__(self, reserved: Iterable[str] = ()) -> None:
         self._taken = set(reserved)
-        self._separator = separator
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._taken
 
     def take(self, *wanted: str) -> str:
         """Returns the first wanted name that is free, or else the last one with a number."""
@@ -57,7 +63,7 @@ class Scope:
         number = 1
         while name in self._taken:
             number += 1
-            name = f"{wanted[-1].rstrip('_')}{self._separator}{number}"
+            name = f"{wanted[-1].rstrip('_')}{number}"
         self._taken.add(name)
         return name
 
@@ -98,33 +104,62 @@ def wrapped(text: str, width: int = 72) -> list[str]:
     return textwrap.wrap(text, width, break_long_words=False, break_on_hyphens=False)
 
 
-def value_labels(values: list[str]) -> dict[str, str]:
-    """The text to name each value of an enum after, in the order in which they take names.
-
-    Values such as `A+` and `A-` spell out their signs. Numbered by position, their names would
-    swap meanings when the handler reorders them, and callers would still compile. None of them
-    gets the name that they share, which may have been another's before this one was added.
-    """
-    names = {value: pascal(value, "value") for value in sorted(values)}
-    uses = Counter(names.values())
-    labels = {value: value for value, name in names.items() if uses[name] == 1}
-    similar = {value: _spelled_out(value) for value in names if value not in labels}
-    uses.update(pascal(label, "value") for label in similar.values())
-    for value, label in similar.items():
-        labels[value] = label if uses[pascal(label, "value")] == 1 else f"{label} {_casing(value)}"
-    return labels
+def distinct_names(
+    texts: Iterable[str], style: Callable[[str], str], reserved: Container[str] = ()
+) -> dict[str, str]:
+    """A name for each field or value, in sorted order; `style` turns a text into an identifier."""
+    return _uncontested({text: map(style, _labels(text)) for text in sorted(texts)}, reserved)
 
 
-def field_labels(keys: list[str]) -> dict[str, str]:
-    """Like `value_labels`, but a key that is a name as it stands, such as `user_id`, keeps it."""
-    plain = {key: key for key in sorted(keys) if key == snake(key)}
-    return plain | {key: label for key, label in value_labels(keys).items() if key not in plain}
+def kind_names(kinds: list[tuple[str, str]], style: Callable[[str], str]) -> list[str]:
+    """Like `distinct_names` for pairs of pool and kind, which first try the pool as a prefix."""
+    choices = {
+        (pool, kind): map(style, itertools.chain([kind], _labels(kind, f"{pool} ")))
+        for pool, kind in kinds
+    }
+    names = _uncontested(choices, ())
+    return [names[kind] for kind in kinds]
 
 
-def snake_names(keys: list[str], reserved: Iterable[str]) -> dict[str, str]:
+def snake_names(keys: list[str], reserved: Container[str]) -> dict[str, str]:
     """The name of each field of a record, in snake case."""
-    scope, labels = Scope(reserved, "_"), field_labels(keys)
-    return {key: scope.take(snake(label), f"{snake(label)}_") for key, label in labels.items()}
+    return distinct_names(keys, lambda label: unreserved(snake(label), reserved, "_"))
+
+
+def unreserved(name: str, reserved: Container[str], suffix: str) -> str:
+    """A name, with a suffix if it is reserved."""
+    return name + suffix if name in reserved else name
+
+
+def _uncontested(
+    choices: Mapping[_Key, Iterator[str]], reserved: Container[str]
+) -> dict[_Key, str]:
+    """Gives each key the first of its choices that no other key has tried.
+
+    A contested name goes to nobody, since it may have been either's before the other was added.
+    If it changed hands, callers would still compile, and send another field, value or kind.
+    """
+    names: dict[_Key, str] = {}
+    tried_by: defaultdict[str, set[_Key]] = defaultdict(set)
+    unnamed = list(choices)
+    while unnamed:
+        for key in unnamed:
+            names[key] = next(choices[key])
+            tried_by[names[key]].add(key)
+        unnamed = [
+            key for key, name in names.items() if len(tried_by[name]) > 1 or name in reserved
+        ]
+    return names
+
+
+def _labels(text: str, prefix: str = "") -> Iterator[str]:
+    """Ever more specific texts to name something after, which depend on nothing else."""
+    yield prefix + text
+    yield (spelled := prefix + _spelled_out(text))
+    yield f"{spelled} {_casing(text)}"
+    for number in itertools.count():
+        digest = hashlib.sha256(ascii((prefix, text, number)).encode()).digest()
+        yield f"{spelled} {int.from_bytes(digest[:3], 'big')}"
 
 
 def _casing(text: str) -> str:

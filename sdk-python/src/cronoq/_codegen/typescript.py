@@ -21,7 +21,7 @@ from .model import (
     Union,
     Unsupported,
 )
-from .text import best_quote, braced_escape, pascal, quoted, word_set, wrapped
+from .text import best_quote, braced_escape, pascal, quoted, unreserved, word_set, wrapped
 from .writer import HEADER, Writer, about
 
 _WIDTH = 80
@@ -151,8 +151,7 @@ class TypeScriptWriter(Writer):
 
     def _kind_name(self, label: str) -> str:
         name = pascal(label, "kind")
-        name = name[0].lower() + name[1:]
-        return self._scope.take(name, f"{name}Task")
+        return unreserved(name[0].lower() + name[1:], self.reserved, "Task")
 
     def _kind(self, name: str, definition: Definition) -> str:
         kind, payload, result = definition.kind, definition.payload, definition.result
