@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import importlib.util
 import inspect
 import signal
@@ -171,6 +172,40 @@ async def test_lazy_arguments_are_read_on_the_calling_thread(server: ScriptedSer
     assert sent == [b"[1]", b"[2]"]
 
 
+@pytest.mark.parametrize("through_app", [False, True])
+async def test_a_generator_may_reuse_its_objects(server: ScriptedServer, through_app: bool) -> None:
+    """Each task has the values and trace context of its moment; a bad one keeps its place."""
+    _play(server)
+    current = contextvars.ContextVar("current", default="")
+
+    def specs() -> Iterator[Any]:
+        reused: dict[str, str] = {}
+        for number in "12":
+            reused["n"] = number
+            current.set(number)
+            yield TaskSpec("echo", reused, tags=reused)
+        yield from (TaskSpec("echo", object()), None)
+
+    def script() -> list[Any]:
+        app = cronoq.App(server.endpoint, trace_context=lambda: {"n": current.get()})
+        with app.blocking as calls:
+            return (calls if through_app else calls.client).submit_many(specs())
+
+    answers = await asyncio.to_thread(script)
+    assert list(map(type, answers[2:])) == [cronoq.PayloadError, cronoq.errors.InvalidFieldError]
+    (request,) = server.requests("SubmitMany")
+    sent = [(task.payload, task.tags["n"], task.trace_context["n"]) for task in request.tasks]
+    assert sent == [(b'{"n":"1"}', "1", "1"), (b'{"n":"2"}', "2", "2")]
+
+
+@pytest.mark.parametrize(("size", "count"), [(1, 64), (40_000, 2)])
+def test_a_generator_is_read_in_bounded_chunks(size: int, count: int) -> None:
+    """Threads do not switch for each task, and large payloads do not pile up."""
+    specs = (TaskSpec("echo", bytes(size)) for _ in range(100))
+    assert len(next(iter(cronoq.Client()._read_ahead(specs)))) == count
+    assert len(list(specs)) == 100 - count
+
+
 def test_an_iterator_may_be_collected_on_the_loop() -> None:
     """Its source is closed, whichever thread drops it."""
     thread, closed = LoopThread(), threading.Event()
@@ -230,7 +265,7 @@ def test_a_signal_handler_may_call_once_a_generator_has_been_read() -> None:
 
     previous = signal.signal(signal.SIGUSR1, lambda *_: thread.run(release()))
     try:
-        assert thread.feed(total, iter([1, 2])) == 3
+        assert thread.feed(total, iter([[1], [2]])) == 3
         assert handled.is_set()
     finally:
         signal.signal(signal.SIGUSR1, previous)

@@ -114,7 +114,8 @@ def blocking_method(function: Function, inner: str) -> str:
     returns = ast.unparse(function.returns) if function.returns is not None else "None"
     call = f"self.{inner}.{function.name}({call_of(function)})"
     if function.name == "submit_many":
-        call = f"self._thread.feed(lambda fed: {call.replace('read_here(tasks)', 'fed')}, tasks)"
+        call = call.replace("read_here(tasks)", "fed")
+        call = f"self._thread.feed(lambda fed: {call}, self.{inner}._read_ahead(tasks))"
     elif isinstance(function, ast.AsyncFunctionDef):
         call = f"self._thread.run({call})"
     if returns.startswith("AsyncIterator["):

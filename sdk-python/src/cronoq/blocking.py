@@ -205,7 +205,8 @@ class Client:
         return [
             h if isinstance(h, CronoqError) else self._wrap(h)
             for h in self._thread.feed(
-                lambda fed: self._client.submit_many(fed, call_deadline=call_deadline), tasks
+                lambda fed: self._client.submit_many(fed, call_deadline=call_deadline),
+                self._client._read_ahead(tasks),
             )
         ]
 

@@ -76,7 +76,8 @@ class BlockingApp:
         self, calls: Iterable[TaskSpec], *, call_deadline: Seconds | None = None
     ) -> list[BlockingHandle[Any] | CronoqError]:
         """Submits many calls, independently; see `App.submit_many`."""
-        specs = list(calls)
+        # All are read first, so that a generator may call the client, or raise with nothing sent.
+        specs = [spec for chunk in self.client._client._read_ahead(calls) for spec in chunk]
         answers = self.client.submit_many(specs, call_deadline=call_deadline)
         return [
             answer

@@ -84,6 +84,7 @@ from ._columns import EncodedTask, as_columns, as_rows
 from ._figure_calls import FigureCalls
 from ._kind_calls import KindCalls
 from ._pages import TaskPages, run_bulk
+from ._snapshots import in_chunks, original_of, snapshot
 from ._waits import SharedWaits
 from ._watch import watch_events
 
@@ -312,11 +313,21 @@ class Client(FigureCalls, KindCalls):
                 submission.task_ids = [getattr(handle, "id", 0) for handle in handles]
         return handles
 
+    def _read_ahead(self, tasks: Iterable[TaskSpec]) -> Iterable[Sequence[TaskSpec]]:
+        """The tasks in chunks that stay valid while a blocking caller reads on."""
+        if isinstance(tasks, list | tuple):
+            return [tasks]
+        options = self.options
+        if options.trace_context and not options.on_submit:  # The hook's context would come first.
+            tasks = map(self._traced, tasks)
+        snapshots = (snapshot(spec, options.codec) for spec in tasks)
+        return in_chunks(snapshots, options.max_tasks_per_batch)
+
     def _traced_each(
         self, tasks: Iterable[TaskSpec], seen: list[TaskSpec], submission: Submission
     ) -> Iterator[TaskSpec]:
         for spec in tasks:
-            seen.append(spec)
+            seen.append(original_of(spec))
             yield self._traced(spec, submission)
 
     @contextlib.contextmanager

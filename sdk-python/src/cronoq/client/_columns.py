@@ -20,7 +20,9 @@ from cronoq._proto import task_pb2, tasks_pb2
 from cronoq.errors import InvalidFieldError
 from cronoq.options import seconds
 from cronoq.spec import NO_PAYLOAD, Priority, TaskSpec
-from cronoq.transport._convert import encode_payload, encode_typed_payload, fill_spec, uses_sequence
+from cronoq.transport._convert import fill_spec, uses_sequence
+
+from ._snapshots import payload_of
 
 TEMPLATES_KEPT = 1024
 TASK_ROOM = 48  # Bytes of tags, lengths and numbers of one task, at most.
@@ -123,10 +125,7 @@ class SpecEncoder:
         """Returns the fields of an `EncodedTask`; raises what `fill_spec` raises."""
         if not isinstance(spec, TaskSpec):
             raise InvalidFieldError(f"expected a TaskSpec, got {type(spec).__name__}")
-        if spec.content_type:
-            payload, media = encode_typed_payload(spec, self._codec)
-        else:
-            payload, media = encode_payload(spec.payload, self._codec)
+        payload, media = payload_of(spec, self._codec)
         try:
             key = spec.key
             own, size = _check(spec)

@@ -13,6 +13,7 @@ import queue
 import sys
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
+from itertools import chain
 from typing import Any, TypeVar
 
 from cronoq.errors import ClosedError
@@ -71,16 +72,18 @@ class LoopThread:
         return _result(self._begin(work))
 
     def feed(
-        self, call: Callable[[Iterable[Any]], Coroutine[Any, Any, T]], items: Iterable[Any]
+        self,
+        call: Callable[[Iterable[Any]], Coroutine[Any, Any, T]],
+        chunks: Iterable[Iterable[Any]],
     ) -> T:
-        """Runs `call(items)`, but reads each item on this thread, when the call asks for it.
+        """Runs `call` on the chunks' items, and reads each chunk on this thread when it is needed.
 
-        A generator may use a database cursor or thread-local state. Reading ahead would hold the
-        whole list in memory, and corrupt payloads that the generator reuses.
+        A generator may use a database cursor or thread-local state. Reading it all at once would
+        hold the whole list in memory.
         """
-        if isinstance(items, list | tuple):
-            return self.run(call(items))
-        unread, caller = iter(items), threading.current_thread()
+        if isinstance(chunks, list):
+            return self.run(call(chain.from_iterable(chunks)))
+        unread, caller = iter(chunks), threading.current_thread()
         wanted: queue.SimpleQueue[bool] = queue.SimpleQueue()
         answers: queue.SimpleQueue[Any] = queue.SimpleQueue()
 
@@ -93,7 +96,7 @@ class LoopThread:
 
         future = None
         try:
-            future = self._begin(call(iter(take, _END)))
+            future = self._begin(call(chain.from_iterable(iter(take, _END))))
             future.add_done_callback(lambda _: wanted.put(False))
             try:
                 self._feeders.add(caller)

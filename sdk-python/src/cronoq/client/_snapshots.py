@@ -1,0 +1,74 @@
+"""Lets a generator be read ahead of the submit, although it may reuse the objects in its specs."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import Any
+
+import msgspec
+
+from cronoq._codec.payload import Codec
+from cronoq.errors import CronoqError
+from cronoq.spec import TaskSpec
+from cronoq.transport._convert import encode_payload, encode_typed_payload
+
+# Enough to hide the cost of a switch between threads.
+CHUNK_TASKS_MAX = 64
+CHUNK_BYTES_MAX = 64 * 1024
+
+
+class _Encoded(msgspec.Struct):
+    """The payload of a snapshot."""
+
+    original: TaskSpec
+    data: bytes = b""
+    content_type: str = ""
+    error: CronoqError | None = None
+
+
+def snapshot(spec: object, codec: Codec) -> Any:
+    """Returns a spec with its payload encoded and its collections copied; errors come at submit."""
+    if not isinstance(spec, TaskSpec):
+        return spec
+    try:
+        encoded = _Encoded(spec, *payload_of(spec, codec))
+    except CronoqError as error:
+        encoded = _Encoded(spec, error=error)
+    copies: dict[str, Any] = {}
+    for name in ("deps", "resources", "tags", "labels", "trace_context"):
+        if (value := getattr(spec, name)) is None or type(value) is tuple:
+            continue
+        if isinstance(value, Mapping):
+            copies[name] = dict(value)
+        elif isinstance(value, Collection) and not isinstance(value, str | bytes):
+            copies[name] = list(value)
+    return msgspec.structs.replace(spec, payload=encoded, **copies)
+
+
+def original_of(spec: TaskSpec) -> TaskSpec:
+    """The spec that the program gave."""
+    payload = getattr(spec, "payload", None)
+    return payload.original if type(payload) is _Encoded else spec
+
+
+def payload_of(spec: TaskSpec, codec: Codec) -> tuple[bytes, str]:
+    """Returns the bytes and content type of a spec or a snapshot, or raises PayloadError."""
+    if type(payload := spec.payload) is _Encoded:
+        if payload.error is not None:
+            raise payload.error
+        return payload.data, payload.content_type
+    return (
+        encode_typed_payload(spec, codec) if spec.content_type else encode_payload(payload, codec)
+    )
+
+
+def in_chunks(snapshots: Iterable[Any], tasks_max: int) -> Iterator[list[TaskSpec]]:
+    """Groups snapshots into short lists, bounded by count and by bytes."""
+    chunk, size, tasks_max = list[TaskSpec](), 0, min(tasks_max, CHUNK_TASKS_MAX)
+    for spec in snapshots:
+        chunk.append(spec)
+        size += len(spec.payload.data) if isinstance(spec, TaskSpec) else 0
+        if len(chunk) >= tasks_max or size >= CHUNK_BYTES_MAX:
+            yield chunk
+            chunk, size = [], 0
+    yield chunk
