@@ -3,12 +3,13 @@
 from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import UTC, date, datetime
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from typing import Annotated, Any, Literal, NamedTuple
 
 import pydantic
 import pytest
+from pydantic_core import SchemaValidator
 
 from cronoq import JsonCodec, MsgpackCodec
 
@@ -130,3 +131,43 @@ def test_a_member_that_cannot_read_an_object_has_no_say():
     for other in (Open, Old):
         for sent in ({"version": 2, "day": DAY}, {"on": DAY}):
             assert codec.decode(*codec.encode(sent), other | New).day == DAY
+
+
+@pytest.mark.parametrize("codec", [JsonCodec(), MsgpackCodec()])
+@pytest.mark.parametrize("strict", [False, True])
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        (list[timedelta | time | None], [time(1, 2, 3), timedelta(hours=1), None]),
+        (dict[timedelta | time, int], {time(1): 1, timedelta(hours=1): 2}),
+        (dict[datetime | date, int], {DAY: 1, MIDNIGHT: 2}),
+        (dict[date | datetime, int], {DAY: 1, MIDNIGHT: 2}),
+        (dict[int | Decimal, int], {3: 1}),
+    ],
+)
+def test_times_and_keys_keep_their_type(codec, strict, hint, value):
+    """Also where pydantic's own JSON reader would take the first member."""
+    if "_use_prebuilt" not in (SchemaValidator.__text_signature__ or ""):
+        pytest.skip("this pydantic may ignore a changed schema")
+    model = pydantic.create_model("Model", field=(hint, ...), __config__={"strict": strict})
+    read = codec.decode(*codec.encode([model(field=value)]), list[model])[0].field
+    assert read == value
+    assert strict or list(map(type, read)) == list(map(type, value))
+
+
+@pytest.mark.parametrize("codec", [JsonCodec(), MsgpackCodec()])
+def test_the_options_of_a_field_apply(codec):
+    """A path leads to a union, a declared order holds, and an omitted tag refuses nothing."""
+
+    class Model(pydantic.BaseModel):
+        last: datetime | date = pydantic.Field(validation_alias=pydantic.AliasPath("a", "b", -1))
+        first: str = pydantic.Field(validation_alias=pydantic.AliasPath("a", "b", 0))
+        ordered: datetime | date = pydantic.Field(union_mode="left_to_right")
+
+    class Lenient(pydantic.BaseModel):
+        version: pydantic.OnErrorOmit[Literal[1]] = 1
+        at: str
+
+    read = codec.decode(*codec.encode({"a": {"b": [DAY, DAY]}, "ordered": DAY}), Model)
+    assert (read.last, read.first, type(read.ordered)) == (DAY, str(DAY), datetime)
+    assert codec.decode(*codec.encode({"version": 2, "at": DAY}), Lenient | Event).at == str(DAY)

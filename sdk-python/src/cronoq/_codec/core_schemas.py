@@ -36,3 +36,8 @@ def nodes_in(root: Node, definitions: Mapping[str, Node]) -> Iterator[Node]:
 def definitions_of(root: Node) -> dict[str, Node]:
     """The schemas that references name."""
     return {node["ref"]: node for node in root.get("definitions", ())}
+
+
+def choices_of(union: Node) -> list[Node]:
+    """The members of a union, without their labels."""
+    return [choice[0] if isinstance(choice, tuple) else choice for choice in union["choices"]]

@@ -98,12 +98,10 @@ def leaves_as_bytes(value: Any) -> Iterator[bytes]:
                 pending += part
 
 
-def may_have_bytes(value: Any) -> bool:
-    """Rules out most values faster than `leaves_of` would."""
-    if type(value) is str or type(value) in _OTHER_SCALARS:
-        return False
+def may_have_bytes(value: Any, packed: bytes | None) -> bool:
+    """Rules out most values faster than `leaves_of` would; `packed` saves packing it again."""
     try:
-        packed = _pack(value)
+        packed = packed or _pack(value)
     except (TypeError, OverflowError):  # It has a model, or another value that needs a conversion.
         return True
     # MessagePack's markers of binary, which numbers and text may have by chance.

@@ -20,6 +20,7 @@ import msgspec
 
 from cronoq._base_error import PayloadError
 
+from .keys import check_json_keys, packed_if_text_keys
 from .leaves import TIMES, leaves_of, may_have_bytes
 from .offsets import is_shifted_in_json, is_shifted_in_msgpack, with_whole_offsets
 from .pydantic import dump_model, model_base
@@ -49,6 +50,7 @@ _OTHER_CHARSET = re.compile(
 )
 # Built once: an inline union would be rebuilt for each payload.
 _BYTES = (bytes, bytearray, memoryview)
+_SCALARS = frozenset({str, int, float, bool, type(None)})
 
 
 class Codec(Protocol):
@@ -357,7 +359,11 @@ def _msgpack_parameters(value: Any, payload: bytes, of_models: set[str]) -> str:
 
 
 def _json_parameters(value: Any, payload: bytes, of_models: set[str]) -> str:
-    if not of_models and not may_have_bytes(value):
+    if type(value) in _SCALARS:
+        return ""
+    if (packed := packed_if_text_keys(value)) is None:
+        check_json_keys(payload)
+    if not of_models and not may_have_bytes(value, packed):
         return ""
     return _bytes_parameters(value, payload, of_models, is_json=True)
 

@@ -22,7 +22,9 @@ from typing import Any
 
 import msgspec
 
+from .keys import merge_without_loss
 from .leaves import TIMES
+from .member_order import json_validator
 from .offsets import has_offset_text, with_whole_offsets
 from .text_bytes import ANY_FIELD, WRITTEN, note_written, warn_of_text_bytes
 from .unions import with_exact_members
@@ -43,7 +45,7 @@ def validator(wanted: Any, *, from_json: bool) -> Callable[[Any], Any]:
     import pydantic
 
     adapter = pydantic.TypeAdapter(wanted)
-    validate: Callable[..., Any] = adapter.validate_json if from_json else adapter.validate_python
+    validate: Callable[..., Any] = json_validator(adapter) if from_json else adapter.validate_python
     if "validate_by_name" in pydantic.ConfigDict.__annotations__:  # since pydantic 2.11
         # Earlier SDK versions wrote field names, and a field with an AliasPath has no other key.
         validate = functools.partial(validate, by_name=True)
@@ -80,6 +82,8 @@ def _restore(value: Any, dumped: Any, field: _Field) -> Any:
                 )
                 for (own, item), (key, part) in zip(value.items(), dumped.items(), strict=True)
             }
+        if isinstance(value, Mapping):
+            _check_keys(value, dumped)
     elif isinstance(value, bytes | bytearray) and isinstance(dumped, str):
         return note_written(value, dumped, field.key)
     elif isinstance(value, TIMES):
@@ -90,6 +94,19 @@ def _restore(value: Any, dumped: Any, field: _Field) -> Any:
             "give the field a serializer that returns get_secret_value()"
         )
     return dumped
+
+
+def _check_keys(value: Mapping[Any, Any], dumped: dict[str, Any]) -> None:
+    """Raises ValueError if the dump has merged keys, and not if a serializer has dropped them."""
+    from pydantic_core import to_jsonable_python
+
+    try:
+        texts = [text for key in value for text in to_jsonable_python({key: None})]
+    except (TypeError, ValueError):  # Only the model's serializer can write them.
+        return
+    merge_without_loss(
+        pair for pair in zip(texts, value.values(), strict=True) if pair[0] in dumped
+    )
 
 
 def _restore_instant(value: datetime | time, dumped: Any) -> Any:

@@ -9,16 +9,17 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Callable, Iterable, Iterator
-from datetime import date, datetime
+from datetime import date, datetime, time
 from decimal import Decimal
 from typing import Any
 
 import msgspec
 
-from .core_schemas import Node, definitions_of, nodes_in
+from .core_schemas import Node, choices_of, definitions_of, nodes_in
 
 _RIVALS: tuple[tuple[set[str], Any], ...] = (
     ({"date", "datetime"}, date | datetime),
+    ({"time", "timedelta"}, time),
     ({"decimal", "float"}, Decimal),
     ({"decimal", "int"}, Decimal),
 )
@@ -28,7 +29,9 @@ _RECORDS = ("model-fields", "dataclass-args", "typed-dict", "named-tuple")
 _DICTS = ("dict", "ordered-dict")
 _SCALARS = ("none", "bool", "int", "float", "decimal", "date", "datetime", "time", "timedelta")
 # Any other schema, such as a string's or a validator's, gets its value unchanged.
-_KNOWN = frozenset((*_SCALARS, *_LISTS, *_RECORDS, *_DICTS, "tuple", "uuid", "literal"))
+_KNOWN = frozenset(
+    (*_SCALARS, *_LISTS, *_RECORDS, *_DICTS, "tuple", "uuid", "literal", "path-step")
+)
 _ANY: Node = {"type": "any"}
 
 
@@ -55,11 +58,15 @@ class _Walk:
             if id(node) in seen:
                 continue
             seen.add(id(node))
+            if node.get("on_error", "raise") != "raise":
+                yield {"type": "none"}  # It refuses no tag, and has no use for a text.
             match node["type"]:
                 case "definition-ref":
                     pending.append(self._definitions.get(node["schema_ref"], _ANY))
                 case "union":
-                    pending += (c[0] if isinstance(c, tuple) else c for c in node["choices"])
+                    members = choices_of(node)
+                    is_ordered = node.get("mode") == "left_to_right" and _exact_types(members)
+                    pending += [_ANY] if is_ordered else members
                 case "tagged-union" if not callable(node["discriminator"]):
                     pending += node["choices"].values()
                 case "json-or-python":  # Such as a `Sequence`.
@@ -82,14 +89,19 @@ class _Walk:
         if isinstance(value, str):
             return _parsed(value, readers)
         if isinstance(value, list):
-            return [self.converted(item, _of_item(readers, n)) for n, item in enumerate(value)]
+            return [
+                self.converted(item, _of_item(readers, n, len(value)))
+                for n, item in enumerate(value)
+            ]
         if len(readers) > 1:
             readers = [
                 node
                 for node in readers
                 if not (self._has_other_tag(node, value) or _lacks_field(node, value))
             ]
-        of_keys = [node.get("keys_schema", _ANY) for node in readers]
+        # A model writes every key as text, so there a text is no sign of a decimal.
+        all_of_keys = self.readers(node.get("keys_schema", _ANY) for node in readers)
+        of_keys = [node for node in all_of_keys if node["type"] != "decimal"]
         return {
             self.converted(key, of_keys): self.converted(item, _of_value(readers, key))
             for key, item in value.items()
@@ -139,7 +151,7 @@ def _fields(record: Node) -> Iterable[tuple[str, Node]]:
     return fields.items() if isinstance(fields, dict) else ((f["name"], f) for f in fields)
 
 
-def _of_item(readers: list[Node], index: int) -> Iterator[Node]:
+def _of_item(readers: list[Node], index: int, count: int) -> Iterator[Node]:
     for node in readers:
         if node["type"] in _LISTS:
             yield node.get("items_schema", _ANY)
@@ -148,12 +160,16 @@ def _of_item(readers: list[Node], index: int) -> Iterator[Node]:
             yield from items[rest:] if index >= rest else items[index : index + 1]
         elif node["type"] == "named-tuple":
             yield from (field["schema"] for field in node["fields"][index : index + 1])
+        elif node["type"] == "path-step" and node["step"] in (index, index - count):
+            yield node["schema"]
 
 
 def _of_value(readers: list[Node], key: object) -> Iterator[Node]:
     for node in readers:
         if node["type"] in _DICTS:
             yield node.get("values_schema", _ANY)
+        elif node["type"] == "path-step" and node["step"] == key:
+            yield node["schema"]
         elif node["type"] in _RECORDS:
             yield from (named := list(_of_field(node, key)))
             if not named and _is_open(node):
@@ -164,7 +180,14 @@ def _of_field(record: Node, key: object) -> Iterator[Node]:
     for name, field in _fields(record):
         for first, *rest in _paths(name, field):
             if first == key:
-                yield _ANY if rest else field["schema"]
+                yield _behind(rest, field["schema"])
+
+
+def _behind(path: list[Any], schema: Node) -> Node:
+    """The rest of an `AliasPath`, as nodes of our own."""
+    for step in reversed(path):
+        schema = {"type": "path-step", "step": step, "schema": schema}
+    return schema
 
 
 def _exact_types(readers: list[Node]) -> list[Any]:

@@ -1,0 +1,67 @@
+"""Lets the exact member of a pydantic union read a text in JSON, where the first one would.
+
+`timedelta` also reads the text of a time. In the key of a dict, `date` and `datetime` read each
+other's texts.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+from collections.abc import Callable
+from typing import Any
+
+from .core_schemas import choices_of, definitions_of, nodes_in
+
+_logger = logging.getLogger("cronoq")
+
+
+def json_validator(adapter: Any) -> Callable[..., Any]:
+    """Replaces `validate_json`. Built at the first read, when forward references are defined."""
+    corrected = functools.cache(lambda: _corrected(adapter))
+    return lambda payload, **options: corrected().validate_json(payload, **options)
+
+
+def _corrected(adapter: Any) -> Any:
+    """The adapter itself, or for a type with such a union a validator with a corrected schema."""
+    from pydantic_core import SchemaValidator
+
+    schema = _copied(dict(adapter.core_schema))
+    nodes = list(nodes_in(schema, {}))
+    changes = [_prefer(node, {"time"}, {"time", "timedelta"}) for node in nodes]
+    for node in nodes:
+        for key in nodes_in(node.get("keys_schema", {}), definitions_of(schema)):
+            changes.append(_prefer(key, {"date", "datetime"}, {"date", "datetime"}))
+    if not any(changes):
+        return adapter
+    try:
+        # Without the option, a model would keep the validator of its class.
+        return SchemaValidator(schema, _use_prebuilt=False)
+    except TypeError:
+        _logger.warning(
+            "%s may read a date or a time as another member of its union; upgrade pydantic", adapter
+        )
+        return adapter
+
+
+def _prefer(node: Any, kinds: set[str], rivals: set[str]) -> bool:
+    """Puts strict copies of some members before the first rival, if a union has all rivals."""
+    if node["type"] != "union" or node.get("mode") == "left_to_right":
+        return False
+    members = choices_of(node)
+    declared = [member["type"] for member in members]
+    if not rivals.issubset(declared):
+        return False
+    first = min(map(declared.index, rivals))
+    if kinds == {declared[first]}:
+        return False
+    node["choices"][first:first] = [{**m, "strict": True} for m in members if m["type"] in kinds]
+    return True
+
+
+def _copied(part: Any) -> Any:
+    """A schema whose nodes may be changed; the program's own values stay shared."""
+    if type(part) is dict:
+        kept = ("default", "metadata", "expected") if isinstance(part.get("type"), str) else ()
+        return {key: item if key in kept else _copied(item) for key, item in part.items()}
+    return type(part)(map(_copied, part)) if type(part) in (list, tuple) else part
