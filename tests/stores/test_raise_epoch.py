@@ -14,7 +14,9 @@ import asyncpg
 import msgspec
 import pytest
 
+from cronoq_server.assembly import engine_settings
 from cronoq_server.backup import back_up
+from cronoq_server.config import Config
 from cronoq_server.engine.ids import EPOCH_MAX, ID_MAX, IdSource, lease_base, pack
 from cronoq_server.engine.model import SECOND
 from cronoq_server.stores import StoreSettings
@@ -262,6 +264,7 @@ async def test_a_raise_records_the_ids_and_cursors_that_it_skips(kept: Kept) -> 
     await store.close()
     ((first, last),) = lineage_of(term).skipped_ids
     assert old < first <= lost <= last
+    assert engine_settings(Config(), term, store).lost_until == lineage_of(term).forks[0].at
     assert [lineage_of(term).resumes(p, term.position) for p in (1, 2)] == [False, False]
 
 

@@ -241,6 +241,7 @@ def engine_settings(config: Config, leadership: Leadership, store: Store) -> Eng
         first_id=lineage_of(leadership).first_id,
         lease_floor=lineage_of(leadership).lease_floor(leadership.epoch, leadership.position),
         skipped_ids=lineage_of(leadership).skipped_ids,
+        lost_until=lineage_of(leadership).lost_until,
         max_pending_total=limits.max_pending_total,
         max_slots_per_worker=limits.max_slots_per_worker,
         key_retention=nanoseconds(limits.key_retention_s),

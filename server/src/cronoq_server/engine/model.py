@@ -590,6 +590,7 @@ class EngineSettings(msgspec.Struct, frozen=True):
         first_id: The first id of this leadership; 0 = the first of its epoch.
         lease_floor: The leases of this leadership are above this id.
         skipped_ids: Inclusive ranges of ids whose tasks the store may have lost.
+        lost_until: The store may have lost commits before this instant; None = it has all.
         max_pending_total: Bound on pending tasks over all pools.
         max_slots_per_worker: Bound on one session's slots.
         key_retention: How long a finished task keeps its key, nanoseconds.
@@ -643,3 +644,4 @@ class EngineSettings(msgspec.Struct, frozen=True):
     lease_floor: int = 0
     store_declarations: bool = True
     webhook_timeouts: tuple[tuple[str, Duration], ...] = ()
+    lost_until: Instant | None = None

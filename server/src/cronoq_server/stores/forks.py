@@ -160,6 +160,11 @@ class Lineage(msgspec.Struct, frozen=True):
         """Inclusive ranges of ids whose tasks, if there were any, are lost."""
         return tuple((fork.kept_id + 1, fork.first_id - 1) for fork in self.forks)
 
+    @property
+    def lost_until(self) -> Instant | None:
+        """The time of the latest restore or other fork that may have lost commits."""
+        return max((f.at for f in self.forks if f.loss or not f.keeps_cursors), default=None)
+
     def lease_floor(self, epoch: int, position: int) -> int:
         """An id above the leases of all earlier terms, also of lost ones; 0 before the first fork.
 

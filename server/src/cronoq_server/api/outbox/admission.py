@@ -182,7 +182,7 @@ def _backdated(spec: TaskSpec, wall: Instant, age: Duration) -> TaskSpec:
         changes |= {"start_in": None, "start_at": called + spec.start_in}
     if spec.delay is not None:
         changes |= {"delay": None, "not_before": called + spec.delay}
-    if spec.max_delay is not None:
+    if spec.max_delay is not None or spec.expires_in is not None:
         changes["inherited"] = Inherited(created_at=called)
     if spec.expires_in is not None:
         changes["expires_in"] = max(0, spec.expires_in - age)

@@ -26,7 +26,7 @@ from cronoq_server.engine.model import (
     TaskSpec,
 )
 from cronoq_server.engine.schedules.table import Stretch
-from cronoq_server.engine.tasks.ending import finish
+from cronoq_server.engine.tasks.missing import end_unstarted
 
 DEFAULT_TOLERANCE = SECOND
 """How late a fixed start may be when its spec does not say."""
@@ -173,9 +173,9 @@ def start_missed(unit: UnitOfWork, task: Task) -> None:
     unit.state.capacity.pools[task.spec.pool].quality.starts.count(0, 1)
     policy = task.spec.on_miss
     if policy == MissPolicy.SKIP:
-        finish(unit, task, Cause.MISSED, "missed its fixed start")
+        end_unstarted(unit, task, Cause.MISSED, "missed its fixed start")
     elif policy == MissPolicy.FAIL:
-        finish(unit, task, Cause.FAILED_PERMANENTLY, "missed its fixed start")
+        end_unstarted(unit, task, Cause.FAILED_PERMANENTLY, "missed its fixed start")
     else:
         task.miss_at = None
         if task.id in unit.state.starts.held:

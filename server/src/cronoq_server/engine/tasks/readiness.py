@@ -22,6 +22,7 @@ from cronoq_server.engine.schedules.starts import hold, start_missed, watch_star
 from cronoq_server.engine.sequences.turns import has_turns, inherit_ages, on_their_turn
 from cronoq_server.engine.steps.waits import expire_waits
 from cronoq_server.engine.tasks.ending import finish
+from cronoq_server.engine.tasks.missing import expire
 from cronoq_server.engine.tasks.overrides import forget_start
 from cronoq_server.engine.tasks.selection import lift_fence
 from cronoq_server.engine.workers.isolation import extend_exclusions
@@ -197,7 +198,7 @@ def wake(unit: UnitOfWork) -> bool:
         elif kind == TimerKind.HOLD:
             hold(unit, task)
         else:
-            finish(unit, task, Cause.MISSED, "expired: it had not started in time")
+            expire(unit, task)
     all_became_ready(unit, list(due.values()))
     for at, kind, owner in islice(state.timers.mono.due(now.mono), STEP_TIMERS_MAX):
         if isinstance(owner, int):

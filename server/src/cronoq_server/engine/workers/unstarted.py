@@ -18,12 +18,11 @@ attempt stays open and is offered again, as after any other nack.
 
 from __future__ import annotations
 
-from cronoq_server.engine.core.lifecycle import Cause
 from cronoq_server.engine.core.records import Task, TimerKind
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.model import MissPolicy
 from cronoq_server.engine.schedules.starts import start_missed
-from cronoq_server.engine.tasks.ending import finish
+from cronoq_server.engine.tasks.missing import expire
 from cronoq_server.engine.workers.prefetch import has_fixed_start
 
 
@@ -72,4 +71,4 @@ def restore_start_limits(unit: UnitOfWork, task: Task) -> None:
             start_missed(unit, task)
             return
     if expires_at is not None and expires_at <= wall:
-        finish(unit, task, Cause.MISSED, "expired: it had not started in time")
+        expire(unit, task)
