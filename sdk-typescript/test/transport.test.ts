@@ -377,3 +377,17 @@ it("a call is repeated when the server ends the connection under it", async (tes
   const endpoint = `127.0.0.1:${(server.address() as AddressInfo).port}`;
   await assert.rejects(getOnce({ endpoint }), { name: "NotFoundError" });
 });
+
+it("a watch whose signal is already aborted leaves no unhandled error", async (t) => {
+  const server = await new ScriptedServer().start();
+  server.on("get", () => INFO);
+  const client = new Client({ endpoint: server.endpoint });
+  t.after(() => {
+    client.close();
+    server.stop();
+  });
+  await assert.rejects(client.watch({ signal: AbortSignal.abort() }).next(), {
+    name: "AbortError",
+  });
+  await soon(client.get(1n));
+});

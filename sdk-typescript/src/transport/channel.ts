@@ -239,6 +239,8 @@ export class Channel {
       this.#metadata(),
       callOptions(bounds),
     );
+    // A call that is cancelled before it is read emits an error, which would end the process.
+    call.on("error", () => undefined);
     return {
       cancel: () => {
         call.cancel();
