@@ -273,8 +273,8 @@ function runIn(
       });
     };
     const start = async ({ codecType, hasSchema }: Serving): Promise<void> => {
-      const outcome = hasSchema ? undefined : await run.checkPayload?.(codecType);
-      if (outcome !== undefined) {
+      const outcome = hasSchema ? undefined : await run.payloadCheck?.encoded(codecType);
+      if (outcome !== undefined && outcome !== "undecided") {
         end();
         resolve({ type: "ended", outcome, trace: undefined });
         return;
@@ -284,6 +284,7 @@ function runIn(
         lease: alone(run),
         flag,
         limits: host.limits,
+        checksDecoded: outcome === "undecided",
         tracesSteps: run.aroundStep !== undefined,
         capturesConsole: capture.restoreConsole !== undefined,
       });
@@ -412,6 +413,7 @@ function serve(
         const run = new ThreadAttempt(message.lease, message.flag);
         const host = new ThreadHost(codec, message.limits, post);
         run.aroundStep = message.tracesSteps ? host.aroundStep : undefined;
+        run.checkDecoded = message.checksDecoded ? host.checkDecoded : undefined;
         if (message.capturesConsole) {
           captureConsole();
         }

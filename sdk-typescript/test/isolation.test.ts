@@ -32,6 +32,7 @@ it("an attempt does not inherit the async context that an earlier one entered", 
 describe("a thread", () => {
   const file = new URL("./sharing-thread.js", import.meta.url);
   const post = threadHandler(file, { threads: 1 });
+  const numbers = threadHandler(file, { workerData: "numbers" });
 
   it("adds the defaults of its definition's result", async () => {
     assert.deepEqual((await soon(runHandler(post, 1))).value(), { unit: "m" });
@@ -48,8 +49,16 @@ describe("a thread", () => {
   });
 
   it("gets a payload that is valid only as its own codec reads it", async () => {
-    const numbers = threadHandler(file, { workerData: "numbers" });
     assert.equal((await soon(runHandler(numbers, "1", { as: z.number() }))).failure, undefined);
+  });
+
+  it("gets no payload that is invalid as its own codec reads it", async () => {
+    assert.ok((await soon(runHandler(numbers, "-1", { as: z.number().min(0) }))).isPermanent);
+  });
+
+  it("gets a valid payload whose copy would lose its class", async () => {
+    const as = z.instanceof(Buffer);
+    assert.equal((await soon(runHandler(numbers, "buffer", { as }))).failure, undefined);
   });
 
   it("may post messages of its own", async () => {

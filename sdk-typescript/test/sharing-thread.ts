@@ -15,8 +15,9 @@ if (workerData === "listen") {
 }
 
 class NumberCodec extends JsonCodec {
-  override decode(payload: Uint8Array, contentType: string): number {
-    return Number(super.decode(payload, contentType));
+  override decode(payload: Uint8Array, contentType: string): unknown {
+    const value = super.decode(payload, contentType);
+    return value === "buffer" ? Buffer.from([1]) : Number(value);
   }
 }
 

@@ -13,11 +13,12 @@ import { PayloadError } from "../errors.js";
 import { failureOf } from "../failure-info.js";
 import { capturing } from "../feeds/capture.js";
 import type { Logger } from "../logger.js";
-import { builtInTypeOf, type Codec, encodeOutput } from "../payloads/codecs.js";
-import type { Path } from "../payloads/forms.js";
+import { builtInTypeOf, BYTES, type Codec, encodeOutput } from "../payloads/codecs.js";
+import { type Path, runAsync, runSync } from "../payloads/forms.js";
 import { withOmitted } from "../payloads/omitted.js";
 import { resultWithDefaults } from "../payloads/outgoing.js";
 import { isParser, parsePayload, type Schema, validatePayload } from "../payloads/schema.js";
+import { accepted, asPayload, verdictOf } from "../payloads/verdicts.js";
 import { usedJournal } from "../steps/journal.js";
 import { describe, textOf } from "../util/thrown.js";
 import type { Attempt, Interceptor } from "./attempt.js";
@@ -65,6 +66,7 @@ export class Handler {
   readonly #codec: Codec;
   readonly #interceptors: readonly Interceptor[];
   readonly #logger: Logger;
+  #hasWarned = false;
   /** The schema whose defaults are added to the result. */
   resultSchema: Schema | undefined;
 
@@ -94,11 +96,19 @@ export class Handler {
     let value: unknown;
     try {
       if (RUNS_ELSEWHERE in this.#function) {
-        run.checkPayload = this.#wanted && ((codecType) => this.#checkPayload(run, codecType));
+        const wanted = this.#wanted === BYTES ? undefined : this.#wanted;
+        run.payloadCheck = wanted && {
+          encoded: (codecType) => this.#checkEncoded(run, codecType),
+          decoded: (copy) => this.#checkDecoded(attempt, run, wanted, copy),
+        };
       } else {
         value = isParser(this.#wanted)
           ? parsePayload(this.#codec, run.input, this.#wanted)
           : await validatePayload(this.#codec, run.input, this.#wanted);
+        const refusal = run.checkDecoded && (await run.checkDecoded(value));
+        if (refusal !== undefined) {
+          return refusal;
+        }
       }
     } catch (error) {
       return refusedPayload(error);
@@ -138,23 +148,51 @@ export class Handler {
     return this.#completed(filled.value, filled.lost);
   }
 
-  async #checkPayload(
+  async #checkEncoded(
     { input }: RunningAttempt,
     threadType: string | undefined,
-  ): Promise<Outcome | undefined> {
+  ): Promise<Outcome | "undecided" | undefined> {
     const ownType = builtInTypeOf(this.#codec);
     if (!ownType || !threadType || (input.contentType === "" && ownType !== threadType)) {
-      return undefined; // The thread may read another value from the same bytes.
+      return "undecided"; // The thread may read another value from the same bytes.
     }
     try {
       parsePayload(this.#codec, input, undefined);
     } catch {
-      return undefined; // The thread's own codec may be able to read it.
+      return "undecided"; // The thread's own codec may be able to read it.
     }
     try {
       await (isParser(this.#wanted)
         ? parsePayload(this.#codec, input, this.#wanted)
         : validatePayload(this.#codec, input, this.#wanted));
+      return undefined;
+    } catch (error) {
+      return refusedPayload(error);
+    }
+  }
+
+  async #checkDecoded(
+    { kind }: Attempt,
+    { input }: RunningAttempt,
+    wanted: Schema,
+    copy: { readonly value: unknown } | undefined,
+  ): Promise<Outcome | undefined> {
+    if (copy === undefined) {
+      if (!this.#hasWarned) {
+        this.#hasWarned = true;
+        this.#logger.warn(
+          `a payload of '${kind}' is not validated, because it cannot be copied from its thread; pass the schema to serveThread`,
+        );
+      }
+      return undefined;
+    }
+    try {
+      const forms = asPayload(copy.value, input.contentType);
+      accepted(
+        isParser(wanted)
+          ? runSync(forms, (form) => verdictOf(wanted, form))?.value
+          : await runAsync(forms, wanted),
+      );
       return undefined;
     } catch (error) {
       return refusedPayload(error);

@@ -48,8 +48,10 @@ export class RunningAttempt {
   replaceStep: ((name: string) => (() => unknown) | undefined) | undefined;
   /** What the journal of a handler in a thread says about its end. */
   threadOutcome: Outcome | undefined;
-  /** Validates the payload for a thread that has no schema; returns the failure, if any. */
-  checkPayload: ((codecType: string | undefined) => Promise<Outcome | undefined>) | undefined;
+  /** In the worker: validates the payload for a thread that has no schema. */
+  payloadCheck: PayloadCheck | undefined;
+  /** In that thread: has the worker validate the decoded payload; returns the failure, if any. */
+  checkDecoded: ((value: unknown) => Promise<Outcome | undefined>) | undefined;
   /** What ended the handler, for the last line of its log. */
   thrown: unknown;
   /** True while the handler repeats what an earlier attempt did; log lines and chunks are dropped. */
@@ -155,4 +157,12 @@ export class RunningAttempt {
     this.progress = progress;
     this.progressIsNew = true;
   }
+}
+
+/** Applies the worker's schema to a thread's payload. Both calls return the failure, if any. */
+export interface PayloadCheck {
+  /** "undecided" if only the thread's codec can tell what the bytes mean. */
+  encoded(codecType: string | undefined): Promise<Outcome | "undecided" | undefined>;
+  /** There is no copy of a value that would change on its way between threads. */
+  decoded(copy: { readonly value: unknown } | undefined): Promise<Outcome | undefined>;
 }

@@ -1,5 +1,7 @@
 /** The messages between a worker and its threads, and the `Host` that a thread makes of them. */
 
+import { isDeepStrictEqual } from "node:util";
+
 import { CronoqError, errorFor, type ErrorReason, UnavailableError } from "../errors.js";
 import type { Lease, Output, StepRecord } from "../gen/cronoq/v1/workers.js";
 import { CONSOLE } from "../logger.js";
@@ -18,6 +20,7 @@ export interface Start {
   readonly lease: Lease;
   readonly flag: SharedArrayBuffer;
   readonly limits: JournalLimits;
+  readonly checksDecoded: boolean;
   readonly tracesSteps: boolean;
   readonly capturesConsole: boolean;
 }
@@ -29,6 +32,7 @@ export type ToThread =
   | { readonly type: "answer"; readonly id: number; readonly answer: Answer };
 
 type Request =
+  | { readonly type: "check"; readonly copy: { readonly value: unknown } | undefined }
   | { readonly type: "fetch"; readonly taskId: bigint }
   | { readonly type: "record"; readonly record: StepRecord }
   | { readonly type: "emit"; readonly chunk: Encoded };
@@ -141,6 +145,8 @@ export class HostRelay {
   #serve(request: Request): Promise<unknown> {
     const { host, run } = this;
     switch (request.type) {
+      case "check":
+        return Promise.resolve(run.payloadCheck?.decoded(request.copy));
       case "fetch":
         return host.fetchOutput(run.lease, request.taskId);
       case "record":
@@ -208,6 +214,12 @@ export class ThreadHost implements Host {
     return (await this.#ask({ type: "fetch", taskId })) as Output;
   }
 
+  /** Has the worker, where the schema lives, validate the payload. */
+  readonly checkDecoded = async (value: unknown): Promise<Outcome | undefined> => {
+    const copy = survivesCloning(value) ? { value } : undefined;
+    return (await this.#ask({ type: "check", copy })) as Outcome | undefined;
+  };
+
   /** Has the worker, where the tracer lives, make the step's span. */
   readonly aroundStep = async (name: string, next: () => Promise<unknown>): Promise<unknown> => {
     this.#post?.({ type: "stepBegan", name });
@@ -232,5 +244,14 @@ export class ThreadHost implements Host {
     throw errorFor(answer.isUnavailable ? "UNAVAILABLE" : "INTERNAL", answer.error, {
       reason: answer.reason,
     });
+  }
+}
+
+/** A class instance loses its prototype, so a schema could refuse the copy of a valid one. */
+function survivesCloning(value: unknown): boolean {
+  try {
+    return isDeepStrictEqual(structuredClone(value), value);
+  } catch {
+    return false;
   }
 }
