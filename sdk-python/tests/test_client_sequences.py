@@ -45,7 +45,8 @@ class Sequences:
         self.in_flight -= 1
         self.check(request)
         response, stopped = tasks_pb2.SubmitColumnsResponse(), set()
-        for index, (key, name) in enumerate(zip(request.keys, request.sequences, strict=True)):
+        names = request.sequences or ["declared"] * len(request.keys)
+        for index, (key, name) in enumerate(zip(request.keys, names, strict=True)):
             status = LATER if name in stopped else None
             if request.mode == tasks_pb2.SUBMIT_MODE_MANY:
                 status = status or self.refuse(int(key))
@@ -99,6 +100,14 @@ async def test_a_pool_that_stays_full_costs_a_bounded_resend_per_task(server, cl
     await client.submit_many(numbered(100))
     assert peer.admitted == list(range(100))
     assert max(len(request.keys) for request in server.requests("SubmitTasks")[1:]) <= RESEND_MAX
+
+
+async def test_a_declared_sequence_keeps_its_order_at_a_full_pool(server, client) -> None:
+    """The client learns of that sequence only from the refusals."""
+    full = {1: FULL, RESEND_MAX: FULL}
+    peer = Sequences(server, full.get)
+    await client.submit_many([TaskSpec(key=str(n)) for n in range(2 * RESEND_MAX)])
+    assert peer.admitted == list(range(2 * RESEND_MAX))
 
 
 async def test_tasks_behind_one_that_found_no_room_report_the_full_pool(server, client) -> None:

@@ -339,8 +339,18 @@ class _PoolBatcher:
     def _refused(self, batch: _Batch, refused: dict[int, status_pb2.Status]) -> None:
         again = []
         full: dict[tuple[str, str], QueueFullError] = {}
-        for index, status in refused.items():
-            member, error = batch.members[index], status_error(status, f"tasks[{index}].")
+        errors = {n: status_error(status, f"tasks[{n}].") for n, status in refused.items()}
+        if any(
+            isinstance(error, PredecessorRefusedError) and not batch.members[index].is_sequenced
+            for index, error in errors.items()
+        ):
+            # A kind declares that sequence, and any task that gets defaults may belong to it.
+            batch.is_sequenced = True
+            for index in errors:
+                member = batch.members[index]
+                member.is_sequenced |= member.template.kind_defaults
+        for index, error in errors.items():
+            member = batch.members[index]
             if isinstance(error, QueueFullError):
                 member.queue_full = error
                 if member.is_sequenced:
