@@ -124,6 +124,16 @@ async def test_busy_standby_still_says_not_leader(listener: Listener) -> None:
         assert reason_of(await asyncio.to_thread(call.exception))[0] == "NOT_LEADER"
 
 
+async def test_a_burst_of_calls_is_answered(listener: Listener) -> None:
+    """By default, gRPC cancels calls at random once 1000 wait for the event loop."""
+    await listener.lead()
+    async with grpc.aio.insecure_channel(str(listener.address)) as channel:
+        check: Any = channel.unary_unary("/grpc.health.v1.Health/Check")
+        await check(b"")
+        calls = [check(b"") for _ in range(1500)]
+        assert {await call.code() for call in calls} == {grpc.StatusCode.OK}
+
+
 async def test_roles_change_on_one_port(listener: Listener) -> None:
     """The port is served through every change of role, and says which role it is."""
     for role, status in (

@@ -32,6 +32,7 @@ from cronoq_server.runtime.refusals import NOT_LEADER
 
 UINT31_MAX = 2**31 - 1
 SEND_MARGIN = MIB
+PENDING_CALLS_MIN = 3000
 PING_INTERVAL_MIN_MS = 5000
 HANDSHAKE_TIMEOUT_MS = 10_000
 STANDBY_AGE_MS = 1000
@@ -169,10 +170,14 @@ class Listener:
     def _options(self, *, leading: bool) -> list[tuple[str, int]]:
         limits = self._limits
         calls = limits.max_concurrent_requests + limits.max_waiters + limits.max_concurrent_streams
+        pending = max(calls, PENDING_CALLS_MIN)
         options = [
             ("grpc.so_reuseport", 1),
             # No other limit or authentication sees a call whose message never arrives.
             ("grpc.max_concurrent_streams", min(calls, UINT31_MAX)),
+            # Above 1000 calls that await the event loop, gRPC would cancel some without a reason.
+            ("grpc.server.max_pending_requests", pending),
+            ("grpc.server.max_pending_requests_hard_limit", pending),
             ("grpc.max_receive_message_length", limits.max_message_bytes + RECEIVE_MARGIN),
             ("grpc.max_send_message_length", limits.max_message_bytes + SEND_MARGIN),
             ("grpc.keepalive_time_ms", round(limits.keepalive_interval_s * 1000)),
