@@ -880,6 +880,7 @@ describe("calls", () => {
           worker: "w",
           startedUnixNs: 1_000_000n,
           endedUnixNs: undefined,
+          wasLast: false,
           outcome: "failed",
           message: "m",
         },

@@ -118,6 +118,19 @@ def test_ended_task_runs_again_with_a_fresh_budget(status: Status, by_key: bool)
     assert world.lease(session).attempt == before.attempt + 2
 
 
+def test_history_marks_the_last_attempt_of_each_budget() -> None:
+    """EN-110: a worker can tell a redrive from a retry, also after a failover."""
+    world = World()
+    task = world.add(spec(retry=RetryPolicy(max_attempts=2)))
+    for _ in range(2):
+        for _ in range(2):
+            world.lose(world.join())
+            world.advance(120 * SECOND)
+        assert redrive(world, task) == REDRIVEN
+    world.crash()
+    assert [past.was_last for past in world.detail(task).attempts] == [False, True] * 2
+
+
 def test_success_is_not_redriven() -> None:
     """EN-110: asking does no harm."""
     world, task = ended(Status.SUCCEEDED)

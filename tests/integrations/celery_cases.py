@@ -128,6 +128,8 @@ def test_the_last_crash_reaches_the_result_and_the_chord():
     with pytest.raises(WorkerLostError, match="SIGKILL"):
         get(result.parent.results[0])
     assert statuses(result.parent.results[0]) == [TaskStatus.DEAD_LETTERED]
+    attempts = client.detail(tasks_of(result.parent.results[0])[0]).attempts
+    assert [each.was_last for each in attempts] == [False, False, True]
 
 
 def test_only_a_redrive_repeats_an_at_most_once_task():
@@ -155,7 +157,10 @@ def test_only_a_redrive_repeats_an_at_most_once_task():
     ],
 )
 def test_the_attempt_that_may_have_begun_is_found(outcomes, first):
-    records = [SimpleNamespace(number=n, outcome=each) for n, each in enumerate(outcomes, 1)]
+    records = [
+        SimpleNamespace(number=n, outcome=each, was_last=False)
+        for n, each in enumerate(outcomes, 1)
+    ]
     history = SimpleNamespace(detail=lambda _: SimpleNamespace(attempts=records))
     found = cut_off_attempt(history, SimpleNamespace(task_id=1, number=len(records) + 1))
     assert (found and found.number) == first
@@ -666,7 +671,11 @@ def test_a_lost_last_attempt_fails_unless_its_function_has_ended(has_result):
 
 
 @pytest.mark.parametrize("has_result", [False, True])
-def test_one_redrive_runs_an_at_most_once_task_whose_last_attempt_was_lost(monkeypatch, has_result):
+@pytest.mark.parametrize("is_old_server", [False, True])
+def test_one_redrive_runs_an_at_most_once_task_whose_last_attempt_was_lost(
+    monkeypatch, is_old_server, has_result
+):
+    """Only a server of 0.5 needs the loss to be recorded first. A stored result stands."""
     other, runs = other_app(result_backend="cache+memory://"), []
 
     @other.task(name="charge", shared=False, at_most_once=True)
@@ -682,17 +691,19 @@ def test_one_redrive_runs_an_at_most_once_task_whose_last_attempt_was_lost(monke
         ended_at=None,
         outcome="lease_expired",
         message="",
+        was_last=not is_old_server,
     )
     info = replace(detail.task, status=TaskStatus.DEAD_LETTERED, attempt=1)
     ended = replace(detail, task=info, attempts=[lost])
     monkeypatch.setattr(Client, "detail", lambda *_: ended)
     if has_result:
         other.backend.mark_as_done(result.id, None)
-    record_end(other, client, info.id)
+    if is_old_server:
+        record_end(other, client, info.id)
     assert (run_here(other, result, number=2)["state"], len(runs)) == ("SUCCESS", not has_result)
     if not has_result:  # The redriven attempt is cut off too.
         other.backend.forget(result.id)
-        ended = replace(ended, attempts=[lost, replace(lost, number=2)])
+        ended = replace(ended, attempts=[lost, replace(lost, number=2, was_last=False)])
         with pytest.raises(Permanent, match="attempt 2 was cut off"):
             run_here(other, result, number=3)
 

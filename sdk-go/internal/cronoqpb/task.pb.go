@@ -1775,7 +1775,9 @@ type Attempt struct {
 	// Empty: it still runs.
 	Outcome string `protobuf:"bytes,5,opt,name=outcome,proto3" json:"outcome,omitempty"`
 	// Message from the worker or the server. Empty: none.
-	Message       string `protobuf:"bytes,6,opt,name=message,proto3" json:"message,omitempty"`
+	Message string `protobuf:"bytes,6,opt,name=message,proto3" json:"message,omitempty"`
+	// Whether it used up the task's attempts, so that only a redrive can follow it.
+	WasLast       bool `protobuf:"varint,7,opt,name=was_last,json=wasLast,proto3" json:"was_last,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1850,6 +1852,13 @@ func (x *Attempt) GetMessage() string {
 		return x.Message
 	}
 	return ""
+}
+
+func (x *Attempt) GetWasLast() bool {
+	if x != nil {
+		return x.WasLast
+	}
+	return false
 }
 
 // A task that another depends on, with its status.
@@ -2942,14 +2951,15 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	"\bprogress\x18\t \x01(\v2\x13.cronoq.v1.ProgressR\bprogress\x12)\n" +
 	"\rsuperseded_by\x18\n" +
 	" \x01(\x04B\x04\xa0\x9f\x19\aR\fsupersededBy\x126\n" +
-	"\afailure\x18\v \x01(\v2\x16.cronoq.v1.FailureInfoB\x04\xa0\x9f\x19\bR\afailure\"\xd0\x01\n" +
+	"\afailure\x18\v \x01(\v2\x16.cronoq.v1.FailureInfoB\x04\xa0\x9f\x19\bR\afailure\"\xf1\x01\n" +
 	"\aAttempt\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\rR\x06number\x12\x16\n" +
 	"\x06worker\x18\x02 \x01(\tR\x06worker\x12&\n" +
 	"\x0fstarted_unix_ns\x18\x03 \x01(\x03R\rstartedUnixNs\x12'\n" +
 	"\rended_unix_ns\x18\x04 \x01(\x03H\x00R\vendedUnixNs\x88\x01\x01\x12\x18\n" +
 	"\aoutcome\x18\x05 \x01(\tR\aoutcome\x12\x18\n" +
-	"\amessage\x18\x06 \x01(\tR\amessageB\x10\n" +
+	"\amessage\x18\x06 \x01(\tR\amessage\x12\x1f\n" +
+	"\bwas_last\x18\a \x01(\bB\x04\xa0\x9f\x19\bR\awasLastB\x10\n" +
 	"\x0e_ended_unix_ns\"\x88\x01\n" +
 	"\x06Parent\x12&\n" +
 	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\x12'\n" +

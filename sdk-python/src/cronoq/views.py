@@ -99,7 +99,12 @@ class TaskResult(msgspec.Struct, frozen=True, gc=False):
 
 
 class AttemptRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """One attempt that did not succeed."""
+    """One attempt that did not succeed.
+
+    Attributes:
+        was_last: Whether it used up the task's attempts, so that only a redrive can follow it.
+            False if it ended on a server before protocol 8.
+    """
 
     number: int
     worker: str
@@ -107,6 +112,7 @@ class AttemptRecord(msgspec.Struct, frozen=True, kw_only=True):
     ended_at: datetime | None
     outcome: str
     message: str
+    was_last: bool = False
 
 
 class ParentRecord(msgspec.Struct, frozen=True, kw_only=True):

@@ -38,7 +38,7 @@ def _last_attempt_id(request: Any, task_id: int, number: int) -> str:
 
 
 def note_last_attempt(request: Any, task_id: int, number: int) -> None:
-    """Notes that an attempt has left a task dead-lettered, which the server's history omits."""
+    """Notes that an attempt has left a task dead-lettered, which a server of 0.5 does not."""
     note_id = _last_attempt_id(request, task_id, number)
     request.app.backend.store_result(note_id, None, states.SUCCESS)
 
@@ -50,12 +50,18 @@ def _was_last(request: Any, task_id: int, number: int) -> bool:
 
 
 def cut_off_attempt(
-    client: Client, attempt: Attempt, *, or_snoozed: bool = False, request: Any = None
+    client: Client,
+    attempt: Attempt,
+    *,
+    or_snoozed: bool = False,
+    or_last: bool = False,
+    request: Any = None,
 ) -> AttemptRecord | None:
     """Returns the first attempt that may have begun since the task was published or redriven.
 
-    An attempt that snoozed has asked for the next one, and counts only with `or_snoozed`. With
-    `request`, the redrive of a dead-lettered task is recognised too, by `note_last_attempt`.
+    An attempt that snoozed has asked for the next one, and counts only with `or_snoozed`. Those
+    that left the task dead-lettered count only with `or_last`, and not if `note_last_attempt` has
+    noted them for `request`.
     """
     if attempt.number == 1:
         return None
@@ -64,6 +70,7 @@ def cut_off_attempt(
         if (
             record.outcome in _FINAL_OUTCOMES
             or (record.outcome == "snoozed" and not or_snoozed)
+            or (record.was_last and not or_last)
             or _was_last(request, attempt.task_id, record.number)
         ):
             first = None

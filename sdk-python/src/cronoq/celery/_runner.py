@@ -85,9 +85,7 @@ class Runner:
         may_repeat = not is_at_most_once(request.task, self._broker.options.at_most_once)
         if attempt.number > 1 and (end := self._resume(attempt, request, may_repeat=may_repeat)):
             return end
-        if not may_repeat and (
-            lost := cut_off_attempt(self._broker.client, attempt, request=request)
-        ):
+        if not may_repeat and (lost := self._unrepeatable_attempt(attempt, request)):
             return self._end_without_repeat(attempt, request, lost)
         if is_revoked(self._app, self._broker.client, request, attempt, waited_s):
             raise self._discard(attempt, request, "revoked")
@@ -165,6 +163,17 @@ class Runner:
     def _spare_chain(self, attempt: Attempt, request: Any) -> None:
         if attempt.number > 1:
             spare_published_chain(self._broker.client, request, attempt.task_id)
+
+    def _unrepeatable_attempt(self, attempt: Attempt, request: Any) -> AttemptRecord | None:
+        """Returns the lost attempt because of which an at-most-once task must not run now."""
+        client = self._broker.client
+        first = cut_off_attempt(client, attempt, or_last=True, request=request)
+        if first is None:
+            return None
+        state = state_reached(client, attempt, request, first.started_at) or counted_state(request)
+        if state in (states.SUCCESS, states.RETRY):  # Not even a redrive repeats that.
+            return first
+        return cut_off_attempt(client, attempt, request=request)
 
     def _end_without_repeat(
         self, attempt: Attempt, request: Any, lost: AttemptRecord

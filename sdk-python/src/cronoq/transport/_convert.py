@@ -597,6 +597,7 @@ def read_detail(message: task_pb2.TaskDetail) -> TaskDetail:
                 ),
                 outcome=attempt.outcome,
                 message=attempt.message,
+                was_last=attempt.was_last,
             )
             for attempt in message.attempts
         ],

@@ -1119,6 +1119,7 @@ class Attempt(_message.Message):
     ENDED_UNIX_NS_FIELD_NUMBER: _builtins.int
     OUTCOME_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
+    WAS_LAST_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Its number, from 1."""
     worker: _builtins.str
@@ -1133,6 +1134,8 @@ class Attempt(_message.Message):
     """
     message: _builtins.str
     """Message from the worker or the server. Empty: none."""
+    was_last: _builtins.bool
+    """Whether it used up the task's attempts, so that only a redrive can follow it."""
     def __init__(
         self,
         *,
@@ -1142,10 +1145,11 @@ class Attempt(_message.Message):
         ended_unix_ns: _builtins.int | None = ...,
         outcome: _builtins.str = ...,
         message: _builtins.str = ...,
+        was_last: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_ended_unix_ns", b"_ended_unix_ns", "ended_unix_ns", b"ended_unix_ns"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ended_unix_ns", b"_ended_unix_ns", "ended_unix_ns", b"ended_unix_ns", "message", b"message", "number", b"number", "outcome", b"outcome", "started_unix_ns", b"started_unix_ns", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ended_unix_ns", b"_ended_unix_ns", "ended_unix_ns", b"ended_unix_ns", "message", b"message", "number", b"number", "outcome", b"outcome", "started_unix_ns", b"started_unix_ns", "was_last", b"was_last", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__ended_unix_ns: _TypeAlias = _typing.Literal["ended_unix_ns"]  # noqa: Y015
     _WhichOneofArgType__ended_unix_ns: _TypeAlias = _typing.Literal["_ended_unix_ns", b"_ended_unix_ns"]  # noqa: Y015

@@ -408,6 +408,7 @@ class PastAttempt(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         outcome: A value of `Outcome`.
         message: The failure message.
         repeats: How many snoozes directly before this one it also stands for.
+        was_last: Whether it used up the budget, so that only a redrive can follow it.
     """
 
     number: int
@@ -417,6 +418,7 @@ class PastAttempt(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     outcome: str
     message: str
     repeats: int = 0
+    was_last: bool = False
 
 
 class Outcome(StrEnum):

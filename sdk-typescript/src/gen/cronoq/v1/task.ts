@@ -542,6 +542,8 @@ export interface Attempt {
   outcome: string;
   /** Message from the worker or the server. Empty: none. */
   message: string;
+  /** Whether it used up the task's attempts, so that only a redrive can follow it. */
+  wasLast: boolean;
 }
 
 /** A task that another depends on, with its status. */
@@ -2795,7 +2797,7 @@ export const StatusEvent: MessageFns<StatusEvent> = {
 };
 
 function createBaseAttempt(): Attempt {
-  return { number: 0, worker: "", startedUnixNs: 0n, endedUnixNs: undefined, outcome: "", message: "" };
+  return { number: 0, worker: "", startedUnixNs: 0n, endedUnixNs: undefined, outcome: "", message: "", wasLast: false };
 }
 
 export const Attempt: MessageFns<Attempt> = {
@@ -2823,6 +2825,9 @@ export const Attempt: MessageFns<Attempt> = {
     }
     if (message.message !== "") {
       writer.uint32(50).string(message.message);
+    }
+    if (message.wasLast !== false) {
+      writer.uint32(56).bool(message.wasLast);
     }
     return writer;
   },
@@ -2888,6 +2893,14 @@ export const Attempt: MessageFns<Attempt> = {
             message.message = reader.string();
             continue;
           }
+          case 7: {
+            if (tag !== 56) {
+              break;
+            }
+
+            message.wasLast = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2915,6 +2928,7 @@ export const Attempt: MessageFns<Attempt> = {
       : undefined;
     message.outcome = object.outcome ?? "";
     message.message = object.message ?? "";
+    message.wasLast = object.wasLast ?? false;
     return message;
   },
 };

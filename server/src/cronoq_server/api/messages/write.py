@@ -219,6 +219,7 @@ def _fill_attempt(target: task_pb2.Attempt, attempt: PastAttempt) -> None:
     target.ended_unix_ns = attempt.ended_at
     target.outcome = attempt.outcome
     target.message = attempt.message
+    target.was_last = attempt.was_last
 
 
 def result_messages(

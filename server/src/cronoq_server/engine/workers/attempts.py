@@ -18,6 +18,8 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import cast
 
+from msgspec.structs import replace
+
 from cronoq_server.engine.core.lifecycle import Cause
 from cronoq_server.engine.core.policies import (
     RETRY_AFTER_MAX,
@@ -274,8 +276,10 @@ def retry_or_dead_letter(
     failure_place: str = "",
     failure: FailureInfo | None = None,
 ) -> None:
-    """Schedules the next attempt of a task whose attempt failed, if its budget has one."""
+    """Schedules the next attempt of a task whose failure was just recorded, if it has one left."""
     if not _may_retry(unit, task, failure_place):
+        *earlier, last = task.history
+        unit.state.memory.set_history(task, (*earlier, replace(last, was_last=True)))
         finish(unit, task, Cause.ATTEMPTS_USED_UP, message, failure)
         return
     wait = next_backoff(unit, task) if retry_after is None else min(retry_after, RETRY_AFTER_MAX)
