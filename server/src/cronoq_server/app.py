@@ -386,7 +386,13 @@ class Server:
             term = self._leadership
             losses = Losses(lineage_of(term), term.position, self._current_engine)
             feeds = self.api.feeds.serving(
-                self._config.feeds, volumes, self._stop_for, since, known, losses
+                self._config.feeds,
+                volumes,
+                self._stop_for,
+                since,
+                known,
+                losses,
+                lambda: self._clock.now().wall,
             )
             await stack.enter_async_context(feeds)
             rows = self._figure_places.rows_of(self._store, store, self._leadership)

@@ -57,6 +57,9 @@ _LAST_ATTEMPTS: Final = (
 )
 _ERASE_LATER: Final = "DELETE FROM {table} WHERE task = $1 AND attempt > $2"
 
+_RECORD: Final[Key] = (0, "")
+"""No task has this id and sweeps begin after it, so servers of all versions pass over its row."""
+
 log = logging.getLogger(__name__)
 
 
@@ -142,6 +145,21 @@ class Archive:
             await self._drop_oldest()
         for key, attempt in self._grown(blocks):
             await self._trim(key, attempt)
+
+    async def read_record(self) -> tuple[int, bytes]:
+        """The newest version of the record of `gaps`; 0 and empty if there is none."""
+        async with self._operation():
+            rows = await self._query(f"SELECT last_number, entries {_OF_TASK}", _RECORD)
+        return max(((version, raw) for version, raw in rows), default=(0, b""))
+
+    async def write_record(self, version: int, raw: bytes) -> None:
+        """Replaces that record, unless there are no logs: it is worth no volume of its own."""
+        task, pool = stored_id(_RECORD[0]), _RECORD[1]
+        async with self._operation():
+            if self._sizes:
+                volume = max(self._sizes)
+                await self._volumes.insert(volume, [(task, pool, 0, version, version, raw)])
+                await self._volumes.query([volume], _TRIM, task, pool, 0, version - 1)
 
     def _next_volume(self) -> int:
         closes_at = math.ceil(self._now() + self._config.keep_s / VOLUMES)

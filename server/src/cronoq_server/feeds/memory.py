@@ -33,13 +33,14 @@ class Memory:
     Attributes:
         size: Bytes in use.
         dropped: Entries that were dropped for a limit.
+        dropped_feeds: Feeds of which not even the last entry was kept.
         received: Entries that were added, repeated ones included.
         received_bytes: Their size.
     """
 
     def __init__(self, feed_bytes: int, *, detects_mixing: bool = False) -> None:
         self.size = 0
-        self.dropped = self.received = self.received_bytes = 0
+        self.dropped = self.dropped_feeds = self.received = self.received_bytes = 0
         self._feed_bytes = feed_bytes
         self._detects_mixing = detects_mixing
         self._complete_since = time.time_ns()  # no feed that began later was dropped whole
@@ -222,6 +223,7 @@ class Memory:
 
     def _drop(self, key: Key, feed: FeedBuffer) -> None:
         self.dropped += self._remove(key, feed, len(feed.blocks))
+        self.dropped_feeds += 1
         self._complete_since = max(self._complete_since, feed.created_at)
 
     def _remove(self, key: Key, feed: FeedBuffer, count: int) -> int:

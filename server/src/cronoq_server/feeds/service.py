@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Collection, Iterator
+import time
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from operator import itemgetter
 from typing import Any, Final, NoReturn
@@ -23,6 +24,7 @@ from cronoq_server.engine import SECOND, Instant
 from cronoq_server.feeds.archive import Archive, Volumes
 from cronoq_server.feeds.blocks import LOG, Block, Key, Position, Received, before_last
 from cronoq_server.feeds.expiry import Expiry, KnownTasks
+from cronoq_server.feeds.gaps import Gaps
 from cronoq_server.feeds.losses import Losses
 from cronoq_server.feeds.memory import Memory
 from cronoq_server.feeds.readers import Readers
@@ -32,6 +34,9 @@ from cronoq_server.runtime.refusals import unreachable
 from cronoq_server.stores.base import StoreError
 
 STORE_EVERY_S = 1.0
+IDLE_RECORD_EVERY_S: Final = 60.0
+"""Without lines, the record of `gaps` is renewed this often, to bound the gap of a crash."""
+
 CLOSE_WITHIN_S: Final = 1.0
 RESEND_WAIT_S = 6.0
 """A new leader gives workers this long to return; they back off for 5 s at most."""
@@ -72,6 +77,7 @@ class Feeds:
         self._known: KnownTasks | None = None
         self.losses: Losses | None = None
         self._expiry: Expiry | None = None
+        self._gaps: Gaps | None = None
         self._existing: set[int] = set()  # tasks whose lines are being stored
         self._logs = Memory(config.feed_bytes)
         self._live = Memory(config.feed_bytes, detects_mixing=True)
@@ -111,6 +117,7 @@ class Feeds:
         since: Instant = 0,
         known: KnownTasks | None = None,
         losses: Losses | None = None,
+        now: Callable[[], Instant] = time.time_ns,
     ) -> AsyncIterator[None]:
         """Serves for a leadership that began at `since`; `on_done` is told when storing ends."""
         self._since, self._resent_at = since, asyncio.get_running_loop().time() + RESEND_WAIT_S
@@ -118,6 +125,8 @@ class Feeds:
         archive = None if volumes is None else Archive(volumes, config)
         self._reset(config, archive if config.enabled and config.total_bytes else None)
         self._known, self.losses = known, losses
+        if self._archive is not None:
+            self._gaps = Gaps(self._archive, since, round(config.keep_s * SECOND), now)
         if archive is not None and losses is not None and losses.was_just_restored:
             await _erase_lost_logs(archive, losses)
         loops = []
@@ -154,8 +163,11 @@ class Feeds:
         """Takes valid blocks of one kind of feed."""
         logs, live = self._logs, self._live
         (logs if feed == LOG else live).add(blocks)
+        dropped = logs.dropped_feeds
         while logs.size + live.size > self._config.memory_bytes:
             (logs if logs.size > live.size else live).evict()
+        if logs.dropped_feeds > dropped and self._gaps is not None:
+            self._gaps.note_eviction()
         self.readers.wake(feed, map(itemgetter(0), blocks))
 
     def forget(self, ids: Collection[int]) -> None:
@@ -180,7 +192,9 @@ class Feeds:
         with suppress(StoreError):  # the first write meets and reports it
             await volumes.prepare()
         while True:
-            await self._has_lines.wait()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(IDLE_RECORD_EVERY_S):
+                    await self._has_lines.wait()
             self._has_lines.clear()
             try:
                 await self._store(archive)
@@ -197,7 +211,8 @@ class Feeds:
             await asyncio.sleep(STORE_EVERY_S)
 
     async def _store(self, archive: Archive) -> None:
-        covered = self.unconfirmed.copy()
+        assert self._gaps is not None
+        covered, began_at = self.unconfirmed.copy(), self._gaps.now()
         self._existing = {task_id for task_id, _ in self._logs.tasks()}
         if self._known is not None and (missing := await self._known.missing(self._existing)):
             self._existing -= missing
@@ -207,6 +222,7 @@ class Feeds:
             await archive.append(batch)
             for key, block in batch:
                 self._logs.release(key, block)
+        await self._gaps.save(began_at)  # before the receipts, which also cover evicted lines
         for confirm, number in covered.items():
             if self.unconfirmed.get(confirm) == number:
                 del self.unconfirmed[confirm]
@@ -257,6 +273,20 @@ class Feeds:
         if feed == LOG:
             return not self.stores_logs and self._logs.may_lack_end(key, attempt, started_at)
         return self._live.may_lack_end(key, attempt, started_at)
+
+    async def unstored(self, spans: Mapping[int, tuple[Instant, Instant]]) -> set[int]:
+        """Of attempts with these starts and ends, those whose last lines may not have been stored.
+
+        Raises:
+            Refused: The archive can't be read.
+        """
+        if (gaps := self._gaps) is None:
+            return set()
+        try:
+            await gaps.load()
+        except StoreError as error:
+            raise unreachable(error) from error
+        return {attempt for attempt, span in spans.items() if gaps.affect(*span)}
 
     def complete_at(self, finished_at: Instant | None) -> float:
         """The loop time until which a worker may resend entries of a task that ended then."""

@@ -20,7 +20,18 @@ from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.config import LimitsConfig
-from cronoq_server.engine import SECOND, ErrorReason, Outcome, Refusal, Status, TaskRef, TaskView
+from cronoq_server.engine import (
+    SECOND,
+    EntryKind,
+    ErrorReason,
+    Instant,
+    Outcome,
+    Refusal,
+    Status,
+    TaskDetail,
+    TaskRef,
+    TaskView,
+)
 from cronoq_server.feeds.blocks import LIVE, LOG, NUMBER_MAX, Block, Position
 from cronoq_server.feeds.buffer import FeedBuffer
 from cronoq_server.feeds.losses import SPAN
@@ -55,6 +66,8 @@ UNREPORTED: Final = frozenset(
     }
 )
 """Only a worker's report proves that all entries have arrived, and these ends have none."""
+
+WAITS: Final = (EntryKind.SLEEP, EntryKind.RECEIVE, EntryKind.SUBTASK)
 
 DISABLED: Final = Refusal(
     ErrorReason.UNSUPPORTED, "logs and live output are disabled on this server (feeds.enabled)"
@@ -264,6 +277,8 @@ class FeedCalls:
         found = {past.number for past in detail.attempts if past.outcome in UNREPORTED}
         if last and self._feeds.may_lack_end(feed, task.key, last, started_at or task.created_at):
             found.add(last)
+        if feed == LOG:
+            found |= await self._feeds.unstored(_spans(detail))
         start = position.attempt if feed == LOG else max(position.attempt, last)
         stop = last + 1 if part.ended else part.attempt
         return sorted(number for number in found if start <= number < stop)
@@ -335,6 +350,22 @@ def polled_columns(request: tasks_pb2.PollLiveRequest) -> tuple[list[int], list[
 def poll_bytes_max(limits: LimitsConfig) -> int:
     """Most bytes of entries in the answer to a poll."""
     return min(1024 * 1024, limits.max_message_bytes * 3 // 4)
+
+
+def _spans(detail: TaskDetail) -> dict[int, tuple[Instant, Instant]]:
+    """The start and end of each attempt that has left a trace, by its number."""
+    view = detail.view
+    spans = {past.number: (past.started_at, past.ended_at) for past in detail.attempts}
+    # An attempt that suspended its task ended when its waits opened, and began after earlier ones.
+    woken_at = view.created_at
+    for entry in detail.journal:
+        if entry.kind in WAITS:
+            ended_at = entry.began_at or entry.at
+            spans.setdefault(entry.attempt, (min(woken_at, ended_at), ended_at))
+            woken_at = entry.at
+    if view.attempt and view.finished_at is not None:
+        spans.setdefault(view.attempt, (view.started_at or view.created_at, view.finished_at))
+    return spans
 
 
 def _part(task_id: int, block: Block, position: Position) -> tasks_pb2.FeedPart:

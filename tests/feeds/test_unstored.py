@@ -1,0 +1,83 @@
+"""A reader is told when a log's last lines may never have been stored."""
+
+import pytest
+
+from cronoq import Attempt, Client, Worker
+from cronoq_server.config import FeedsConfig
+from cronoq_server.feeds import gaps, sqlite
+from cronoq_server.feeds.archive import Archive
+from tests.api.conftest import serving
+from tests.feeds.writer import LOG, block, read, read_all, running
+
+
+@pytest.fixture
+def store(tmp_path):
+    """A SQLite store, with the least memory for feeds."""
+    limits = "[feeds]\nmemory_bytes = 1_048_576\n"
+    return f"[store]\nkind = 'sqlite'\npath = '{tmp_path}/q.db'\n{limits}"
+
+
+async def logged(edge, until="feeds"):
+    """The id of a task that has written a line and succeeded; its worker is gone."""
+    task, writer = await running(edge)
+    await writer.send(block(task, LOG, 1, "a"), until=until)
+    await writer.complete()
+    await writer.worker.stream.done_writing()
+    return task
+
+
+async def incomplete(edge, task):
+    """The attempts that are listed after the task's first line."""
+    return (await read(edge, task, LOG, attempt=1, after=1)).incomplete_attempts
+
+
+async def test_lines_that_went_with_their_leader_are_reported(store, monkeypatch):
+    """Also by later leaders, and for an attempt that suspended; other logs are not in doubt."""
+    async with serving(store) as edge:
+        before = await logged(edge)
+    monkeypatch.setattr(sqlite, "FREE_BYTES_MIN", 1 << 62)
+    async with serving(store) as edge, Client(str(edge.server.address)) as client:
+        lost = await logged(edge, "feeds_read")
+        assert await incomplete(edge, lost) == []
+        worker = Worker(endpoint=str(edge.server.address))
+
+        @worker.handler("nap")
+        async def nap(attempt: Attempt) -> None:
+            await attempt.sleep("nap", 0.001)
+
+        async with worker:
+            slept = (await client.submit("nap")).id
+            await client.wait(slept)
+    monkeypatch.setattr(sqlite, "FREE_BYTES_MIN", 0)
+    for _ in range(2):
+        async with serving(store) as edge:
+            tasks = before, lost, slept, await logged(edge)
+            assert await read_all(edge, lost) == []
+            assert [await incomplete(edge, task) for task in tasks] == [[], [1], [1, 2], []]
+
+
+async def test_lines_that_were_evicted_unstored_are_reported(store, monkeypatch):
+    """Their attempt may end after storing has caught up."""
+    async with serving(store) as edge:
+        task, writer = await running(edge)
+        await writer.send(block(task, LOG, 1, "a"))
+        flood = (block(task + 1 + n, LOG, 1, ["x" * 100_000]) for n in range(30))
+        monkeypatch.setattr("cronoq_server.feeds.memory.ACTIVE_S", -1)
+        await writer.send(block(task, LOG, 2, "b"), *flood)
+        await writer.complete()
+        assert (await read_all(edge, task), await incomplete(edge, task)) == (["a"], [1])
+    async with serving(store) as edge:
+        assert await incomplete(edge, task) == [1]
+
+
+async def test_too_many_gaps_are_merged_and_not_forgotten(tmp_path, monkeypatch):
+    """The closest two become one."""
+    monkeypatch.setattr(gaps, "GAPS_MAX", 2)
+    volumes = sqlite.SqliteVolumes(str(tmp_path / "q.db"), 0)
+    await volumes.insert(1, [])
+    for since, until in (0, 10), (20, 50), (60, 70), (80, 90):
+        known = gaps.Gaps(Archive(volumes, FeedsConfig()), since, 1000, int)
+        await known.save(until)
+    assert [end for end in range(5, 90, 10) if known.affect(0, end)] == [15, 55, 65, 75]
+    assert await volumes.query([1], "SELECT count(*) FROM {table}") == [(1,)]
+    await volumes.close()
