@@ -250,6 +250,23 @@ async def test_a_full_alert_pool_does_not_stop_an_erasure() -> None:
         assert "cannot clear" in (await watch.alerter.delete_quoting())[1][0]
 
 
+async def test_memory_that_hovers_at_its_limit_is_one_alert() -> None:
+    """The full server admits it, and lists the condition for each of its pools."""
+    clock, payload = ManualClock(), bytes(1_000_000)
+    async with serving(f"{POOLS}{PATIENT}max_memory_bytes = 16_777_216", clock=clock) as edge:
+        watch = Watch(edge, clock, "after_s = 20\nclear_after_s = 0")
+        ids = [await edge.submit(payload=payload, delay_s=600) for _ in range(16)]
+        assert await watch.states(0) == []
+        await edge.submit(payload=payload, delay_s=600)
+        (fired,) = await watch.after(20)
+        assert "short of memory. It is full, so submits are refused" in fired["text"]
+        found = await edge.admin.GetAttention(attention_pb2.GetAttentionRequest(pool="default"))
+        assert [item.condition for item in found.items] == ["memory_full"]
+        for task_id in ids:
+            await edge.tasks.Cancel(tasks_pb2.CancelRequest(task={"id": task_id}))
+        assert await watch.states(10) == ["firing", "cleared"]
+
+
 async def test_many_failures_of_one_kind_hide_no_other_kind(monkeypatch) -> None:
     """A kind whose failed task was deleted gets no alert."""
     monkeypatch.setattr(alerter, "FAILURES_MAX", 2)

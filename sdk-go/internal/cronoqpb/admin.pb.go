@@ -3490,9 +3490,11 @@ type GetLoadResponse struct {
 	// Names of shards that are missing. Empty: none are.
 	UnavailableShards []string `protobuf:"bytes,4,rep,name=unavailable_shards,json=unavailableShards,proto3" json:"unavailable_shards,omitempty"`
 	// Tasks that none of their pool's workers fits; at most 20 groups for each pool with workers.
-	Unserved      []*UnservedTasks `protobuf:"bytes,5,rep,name=unserved,proto3" json:"unserved,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Unserved []*UnservedTasks `protobuf:"bytes,5,rep,name=unserved,proto3" json:"unserved,omitempty"`
+	// The leaders of the caller's pools that refuse submits for lack of memory.
+	MemoryShortages []*MemoryShortage `protobuf:"bytes,6,rep,name=memory_shortages,json=memoryShortages,proto3" json:"memory_shortages,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *GetLoadResponse) Reset() {
@@ -3560,6 +3562,77 @@ func (x *GetLoadResponse) GetUnserved() []*UnservedTasks {
 	return nil
 }
 
+func (x *GetLoadResponse) GetMemoryShortages() []*MemoryShortage {
+	if x != nil {
+		return x.MemoryShortages
+	}
+	return nil
+}
+
+// A leader that uses at least 90 % of its memory for tasks.
+type MemoryShortage struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Its shard. Empty: there are none.
+	Shard string `protobuf:"bytes,1,opt,name=shard,proto3" json:"shard,omitempty"`
+	// Its pools, as far as the caller may use them.
+	Pools []string `protobuf:"bytes,2,rep,name=pools,proto3" json:"pools,omitempty"`
+	// For people: which submits are refused, and by which limit.
+	Message       string `protobuf:"bytes,3,opt,name=message,proto3" json:"message,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MemoryShortage) Reset() {
+	*x = MemoryShortage{}
+	mi := &file_cronoq_v1_admin_proto_msgTypes[38]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MemoryShortage) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MemoryShortage) ProtoMessage() {}
+
+func (x *MemoryShortage) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_admin_proto_msgTypes[38]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MemoryShortage.ProtoReflect.Descriptor instead.
+func (*MemoryShortage) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{38}
+}
+
+func (x *MemoryShortage) GetShard() string {
+	if x != nil {
+		return x.Shard
+	}
+	return ""
+}
+
+func (x *MemoryShortage) GetPools() []string {
+	if x != nil {
+		return x.Pools
+	}
+	return nil
+}
+
+func (x *MemoryShortage) GetMessage() string {
+	if x != nil {
+		return x.Message
+	}
+	return ""
+}
+
 // Live tasks of one kind that no connected worker can run.
 type UnservedTasks struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3577,7 +3650,7 @@ type UnservedTasks struct {
 
 func (x *UnservedTasks) Reset() {
 	*x = UnservedTasks{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[38]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3589,7 +3662,7 @@ func (x *UnservedTasks) String() string {
 func (*UnservedTasks) ProtoMessage() {}
 
 func (x *UnservedTasks) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[38]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3602,7 +3675,7 @@ func (x *UnservedTasks) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnservedTasks.ProtoReflect.Descriptor instead.
 func (*UnservedTasks) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *UnservedTasks) GetPool() string {
@@ -3644,7 +3717,7 @@ type GetHistoryRequest struct {
 
 func (x *GetHistoryRequest) Reset() {
 	*x = GetHistoryRequest{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[39]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3656,7 +3729,7 @@ func (x *GetHistoryRequest) String() string {
 func (*GetHistoryRequest) ProtoMessage() {}
 
 func (x *GetHistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[39]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3669,7 +3742,7 @@ func (x *GetHistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetHistoryRequest.ProtoReflect.Descriptor instead.
 func (*GetHistoryRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *GetHistoryRequest) GetSpanS() uint32 {
@@ -3698,7 +3771,7 @@ type HistoryPoint struct {
 
 func (x *HistoryPoint) Reset() {
 	*x = HistoryPoint{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[40]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3710,7 +3783,7 @@ func (x *HistoryPoint) String() string {
 func (*HistoryPoint) ProtoMessage() {}
 
 func (x *HistoryPoint) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[40]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3723,7 +3796,7 @@ func (x *HistoryPoint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HistoryPoint.ProtoReflect.Descriptor instead.
 func (*HistoryPoint) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *HistoryPoint) GetAtUnixNs() int64 {
@@ -3774,7 +3847,7 @@ type PoolHistory struct {
 
 func (x *PoolHistory) Reset() {
 	*x = PoolHistory{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[41]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3786,7 +3859,7 @@ func (x *PoolHistory) String() string {
 func (*PoolHistory) ProtoMessage() {}
 
 func (x *PoolHistory) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[41]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3799,7 +3872,7 @@ func (x *PoolHistory) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PoolHistory.ProtoReflect.Descriptor instead.
 func (*PoolHistory) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *PoolHistory) GetPool() string {
@@ -3829,7 +3902,7 @@ type GetHistoryResponse struct {
 
 func (x *GetHistoryResponse) Reset() {
 	*x = GetHistoryResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[42]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3841,7 +3914,7 @@ func (x *GetHistoryResponse) String() string {
 func (*GetHistoryResponse) ProtoMessage() {}
 
 func (x *GetHistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[42]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3854,7 +3927,7 @@ func (x *GetHistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetHistoryResponse.ProtoReflect.Descriptor instead.
 func (*GetHistoryResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *GetHistoryResponse) GetPools() []*PoolHistory {
@@ -3901,7 +3974,7 @@ type ServerInfo struct {
 
 func (x *ServerInfo) Reset() {
 	*x = ServerInfo{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[43]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3913,7 +3986,7 @@ func (x *ServerInfo) String() string {
 func (*ServerInfo) ProtoMessage() {}
 
 func (x *ServerInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[43]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3926,7 +3999,7 @@ func (x *ServerInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ServerInfo.ProtoReflect.Descriptor instead.
 func (*ServerInfo) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *ServerInfo) GetName() string {
@@ -4012,7 +4085,7 @@ type ListServersResponse struct {
 
 func (x *ListServersResponse) Reset() {
 	*x = ListServersResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[44]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4024,7 +4097,7 @@ func (x *ListServersResponse) String() string {
 func (*ListServersResponse) ProtoMessage() {}
 
 func (x *ListServersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[44]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4037,7 +4110,7 @@ func (x *ListServersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListServersResponse.ProtoReflect.Descriptor instead.
 func (*ListServersResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ListServersResponse) GetServers() []*ServerInfo {
@@ -4075,7 +4148,7 @@ type HeldSequence struct {
 
 func (x *HeldSequence) Reset() {
 	*x = HeldSequence{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[45]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4087,7 +4160,7 @@ func (x *HeldSequence) String() string {
 func (*HeldSequence) ProtoMessage() {}
 
 func (x *HeldSequence) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[45]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4100,7 +4173,7 @@ func (x *HeldSequence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeldSequence.ProtoReflect.Descriptor instead.
 func (*HeldSequence) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *HeldSequence) GetPool() string {
@@ -4160,7 +4233,7 @@ type ListHeldSequencesResponse struct {
 
 func (x *ListHeldSequencesResponse) Reset() {
 	*x = ListHeldSequencesResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[46]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4172,7 +4245,7 @@ func (x *ListHeldSequencesResponse) String() string {
 func (*ListHeldSequencesResponse) ProtoMessage() {}
 
 func (x *ListHeldSequencesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[46]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4185,7 +4258,7 @@ func (x *ListHeldSequencesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListHeldSequencesResponse.ProtoReflect.Descriptor instead.
 func (*ListHeldSequencesResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ListHeldSequencesResponse) GetSequences() []*HeldSequence {
@@ -4224,7 +4297,7 @@ type ReleaseSequenceRequest struct {
 
 func (x *ReleaseSequenceRequest) Reset() {
 	*x = ReleaseSequenceRequest{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[47]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4236,7 +4309,7 @@ func (x *ReleaseSequenceRequest) String() string {
 func (*ReleaseSequenceRequest) ProtoMessage() {}
 
 func (x *ReleaseSequenceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[47]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4249,7 +4322,7 @@ func (x *ReleaseSequenceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseSequenceRequest.ProtoReflect.Descriptor instead.
 func (*ReleaseSequenceRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *ReleaseSequenceRequest) GetPool() string {
@@ -4284,7 +4357,7 @@ type ReleaseSequenceResponse struct {
 
 func (x *ReleaseSequenceResponse) Reset() {
 	*x = ReleaseSequenceResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[48]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4296,7 +4369,7 @@ func (x *ReleaseSequenceResponse) String() string {
 func (*ReleaseSequenceResponse) ProtoMessage() {}
 
 func (x *ReleaseSequenceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[48]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4309,7 +4382,7 @@ func (x *ReleaseSequenceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseSequenceResponse.ProtoReflect.Descriptor instead.
 func (*ReleaseSequenceResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ReleaseSequenceResponse) GetReleased() bool {
@@ -4346,7 +4419,7 @@ type ScrubRequest struct {
 
 func (x *ScrubRequest) Reset() {
 	*x = ScrubRequest{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[49]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4358,7 +4431,7 @@ func (x *ScrubRequest) String() string {
 func (*ScrubRequest) ProtoMessage() {}
 
 func (x *ScrubRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[49]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4371,7 +4444,7 @@ func (x *ScrubRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScrubRequest.ProtoReflect.Descriptor instead.
 func (*ScrubRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ScrubRequest) GetSkipRewrite() bool {
@@ -4431,7 +4504,7 @@ type ScrubResponse struct {
 
 func (x *ScrubResponse) Reset() {
 	*x = ScrubResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[50]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4443,7 +4516,7 @@ func (x *ScrubResponse) String() string {
 func (*ScrubResponse) ProtoMessage() {}
 
 func (x *ScrubResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[50]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4456,7 +4529,7 @@ func (x *ScrubResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScrubResponse.ProtoReflect.Descriptor instead.
 func (*ScrubResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ScrubResponse) GetLeft() []string {
@@ -4790,13 +4863,18 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\x0emissed_or_shed\x18\n" +
 	" \x01(\x04B\x04\xa0\x9f\x19\bR\fmissedOrShed\x12\x15\n" +
 	"\x06used_s\x18\b \x01(\x01R\x05usedS\x12\x19\n" +
-	"\brecent_s\x18\t \x01(\x01R\arecentS\"\xf0\x01\n" +
+	"\brecent_s\x18\t \x01(\x01R\arecentS\"\xbc\x02\n" +
 	"\x0fGetLoadResponse\x12/\n" +
 	"\atenants\x18\x01 \x03(\v2\x15.cronoq.v1.TenantLoadR\atenants\x121\n" +
 	"\tresources\x18\x02 \x03(\v2\x13.cronoq.v1.ResourceR\tresources\x12\x14\n" +
 	"\x05kinds\x18\x03 \x03(\tR\x05kinds\x12-\n" +
 	"\x12unavailable_shards\x18\x04 \x03(\tR\x11unavailableShards\x124\n" +
-	"\bunserved\x18\x05 \x03(\v2\x18.cronoq.v1.UnservedTasksR\bunserved\"n\n" +
+	"\bunserved\x18\x05 \x03(\v2\x18.cronoq.v1.UnservedTasksR\bunserved\x12J\n" +
+	"\x10memory_shortages\x18\x06 \x03(\v2\x19.cronoq.v1.MemoryShortageB\x04\xa0\x9f\x19\bR\x0fmemoryShortages\"V\n" +
+	"\x0eMemoryShortage\x12\x14\n" +
+	"\x05shard\x18\x01 \x01(\tR\x05shard\x12\x14\n" +
+	"\x05pools\x18\x02 \x03(\tR\x05pools\x12\x18\n" +
+	"\amessage\x18\x03 \x01(\tR\amessage\"n\n" +
 	"\rUnservedTasks\x12\x12\n" +
 	"\x04pool\x18\x01 \x01(\tR\x04pool\x12\x12\n" +
 	"\x04kind\x18\x02 \x01(\tR\x04kind\x12\x14\n" +
@@ -4958,7 +5036,7 @@ func file_cronoq_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_cronoq_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_cronoq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 58)
+var file_cronoq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 59)
 var file_cronoq_v1_admin_proto_goTypes = []any{
 	(Overlap)(0),                      // 0: cronoq.v1.Overlap
 	(Gap)(0),                          // 1: cronoq.v1.Gap
@@ -5002,55 +5080,56 @@ var file_cronoq_v1_admin_proto_goTypes = []any{
 	(*GetLoadRequest)(nil),            // 39: cronoq.v1.GetLoadRequest
 	(*TenantLoad)(nil),                // 40: cronoq.v1.TenantLoad
 	(*GetLoadResponse)(nil),           // 41: cronoq.v1.GetLoadResponse
-	(*UnservedTasks)(nil),             // 42: cronoq.v1.UnservedTasks
-	(*GetHistoryRequest)(nil),         // 43: cronoq.v1.GetHistoryRequest
-	(*HistoryPoint)(nil),              // 44: cronoq.v1.HistoryPoint
-	(*PoolHistory)(nil),               // 45: cronoq.v1.PoolHistory
-	(*GetHistoryResponse)(nil),        // 46: cronoq.v1.GetHistoryResponse
-	(*ServerInfo)(nil),                // 47: cronoq.v1.ServerInfo
-	(*ListServersResponse)(nil),       // 48: cronoq.v1.ListServersResponse
-	(*HeldSequence)(nil),              // 49: cronoq.v1.HeldSequence
-	(*ListHeldSequencesResponse)(nil), // 50: cronoq.v1.ListHeldSequencesResponse
-	(*ReleaseSequenceRequest)(nil),    // 51: cronoq.v1.ReleaseSequenceRequest
-	(*ReleaseSequenceResponse)(nil),   // 52: cronoq.v1.ReleaseSequenceResponse
-	(*ScrubRequest)(nil),              // 53: cronoq.v1.ScrubRequest
-	(*ScrubResponse)(nil),             // 54: cronoq.v1.ScrubResponse
-	nil,                               // 55: cronoq.v1.WorkerGroup.LabelsEntry
-	nil,                               // 56: cronoq.v1.Resource.LackingEntry
-	nil,                               // 57: cronoq.v1.WorkerInfo.LabelsEntry
-	nil,                               // 58: cronoq.v1.OutboxRowFilter.TagsEntry
-	nil,                               // 59: cronoq.v1.HistoryPoint.EndedEntry
-	nil,                               // 60: cronoq.v1.ScrubRequest.ErasedKeysEntry
-	nil,                               // 61: cronoq.v1.ScrubRequest.ErasedTagsEntry
-	(*TaskSpec)(nil),                  // 62: cronoq.v1.TaskSpec
-	(*Empty)(nil),                     // 63: cronoq.v1.Empty
-	(*ListErrorsRequest)(nil),         // 64: cronoq.v1.ListErrorsRequest
-	(*GetFiguresRequest)(nil),         // 65: cronoq.v1.GetFiguresRequest
-	(*GetAttentionRequest)(nil),       // 66: cronoq.v1.GetAttentionRequest
-	(*DeclareKindsRequest)(nil),       // 67: cronoq.v1.DeclareKindsRequest
-	(*ListKindsRequest)(nil),          // 68: cronoq.v1.ListKindsRequest
-	(*KindRef)(nil),                   // 69: cronoq.v1.KindRef
-	(*PauseKindRequest)(nil),          // 70: cronoq.v1.PauseKindRequest
-	(*DeclareCapacityRequest)(nil),    // 71: cronoq.v1.DeclareCapacityRequest
-	(*ListErrorsResponse)(nil),        // 72: cronoq.v1.ListErrorsResponse
-	(*GetFiguresResponse)(nil),        // 73: cronoq.v1.GetFiguresResponse
-	(*ListBacklogsResponse)(nil),      // 74: cronoq.v1.ListBacklogsResponse
-	(*GetAttentionResponse)(nil),      // 75: cronoq.v1.GetAttentionResponse
-	(*DeclareKindsResponse)(nil),      // 76: cronoq.v1.DeclareKindsResponse
-	(*ListKindsResponse)(nil),         // 77: cronoq.v1.ListKindsResponse
-	(*KindInfo)(nil),                  // 78: cronoq.v1.KindInfo
-	(*RemoveKindResponse)(nil),        // 79: cronoq.v1.RemoveKindResponse
-	(*DeclareCapacityResponse)(nil),   // 80: cronoq.v1.DeclareCapacityResponse
+	(*MemoryShortage)(nil),            // 42: cronoq.v1.MemoryShortage
+	(*UnservedTasks)(nil),             // 43: cronoq.v1.UnservedTasks
+	(*GetHistoryRequest)(nil),         // 44: cronoq.v1.GetHistoryRequest
+	(*HistoryPoint)(nil),              // 45: cronoq.v1.HistoryPoint
+	(*PoolHistory)(nil),               // 46: cronoq.v1.PoolHistory
+	(*GetHistoryResponse)(nil),        // 47: cronoq.v1.GetHistoryResponse
+	(*ServerInfo)(nil),                // 48: cronoq.v1.ServerInfo
+	(*ListServersResponse)(nil),       // 49: cronoq.v1.ListServersResponse
+	(*HeldSequence)(nil),              // 50: cronoq.v1.HeldSequence
+	(*ListHeldSequencesResponse)(nil), // 51: cronoq.v1.ListHeldSequencesResponse
+	(*ReleaseSequenceRequest)(nil),    // 52: cronoq.v1.ReleaseSequenceRequest
+	(*ReleaseSequenceResponse)(nil),   // 53: cronoq.v1.ReleaseSequenceResponse
+	(*ScrubRequest)(nil),              // 54: cronoq.v1.ScrubRequest
+	(*ScrubResponse)(nil),             // 55: cronoq.v1.ScrubResponse
+	nil,                               // 56: cronoq.v1.WorkerGroup.LabelsEntry
+	nil,                               // 57: cronoq.v1.Resource.LackingEntry
+	nil,                               // 58: cronoq.v1.WorkerInfo.LabelsEntry
+	nil,                               // 59: cronoq.v1.OutboxRowFilter.TagsEntry
+	nil,                               // 60: cronoq.v1.HistoryPoint.EndedEntry
+	nil,                               // 61: cronoq.v1.ScrubRequest.ErasedKeysEntry
+	nil,                               // 62: cronoq.v1.ScrubRequest.ErasedTagsEntry
+	(*TaskSpec)(nil),                  // 63: cronoq.v1.TaskSpec
+	(*Empty)(nil),                     // 64: cronoq.v1.Empty
+	(*ListErrorsRequest)(nil),         // 65: cronoq.v1.ListErrorsRequest
+	(*GetFiguresRequest)(nil),         // 66: cronoq.v1.GetFiguresRequest
+	(*GetAttentionRequest)(nil),       // 67: cronoq.v1.GetAttentionRequest
+	(*DeclareKindsRequest)(nil),       // 68: cronoq.v1.DeclareKindsRequest
+	(*ListKindsRequest)(nil),          // 69: cronoq.v1.ListKindsRequest
+	(*KindRef)(nil),                   // 70: cronoq.v1.KindRef
+	(*PauseKindRequest)(nil),          // 71: cronoq.v1.PauseKindRequest
+	(*DeclareCapacityRequest)(nil),    // 72: cronoq.v1.DeclareCapacityRequest
+	(*ListErrorsResponse)(nil),        // 73: cronoq.v1.ListErrorsResponse
+	(*GetFiguresResponse)(nil),        // 74: cronoq.v1.GetFiguresResponse
+	(*ListBacklogsResponse)(nil),      // 75: cronoq.v1.ListBacklogsResponse
+	(*GetAttentionResponse)(nil),      // 76: cronoq.v1.GetAttentionResponse
+	(*DeclareKindsResponse)(nil),      // 77: cronoq.v1.DeclareKindsResponse
+	(*ListKindsResponse)(nil),         // 78: cronoq.v1.ListKindsResponse
+	(*KindInfo)(nil),                  // 79: cronoq.v1.KindInfo
+	(*RemoveKindResponse)(nil),        // 80: cronoq.v1.RemoveKindResponse
+	(*DeclareCapacityResponse)(nil),   // 81: cronoq.v1.DeclareCapacityResponse
 }
 var file_cronoq_v1_admin_proto_depIdxs = []int32{
 	6,  // 0: cronoq.v1.PoolSnapshot.groups:type_name -> cronoq.v1.WorkerGroup
 	5,  // 1: cronoq.v1.PoolSnapshot.lost_workers:type_name -> cronoq.v1.LostWorker
-	55, // 2: cronoq.v1.WorkerGroup.labels:type_name -> cronoq.v1.WorkerGroup.LabelsEntry
+	56, // 2: cronoq.v1.WorkerGroup.labels:type_name -> cronoq.v1.WorkerGroup.LabelsEntry
 	4,  // 3: cronoq.v1.SnapshotResponse.pools:type_name -> cronoq.v1.PoolSnapshot
 	7,  // 4: cronoq.v1.SnapshotResponse.totals:type_name -> cronoq.v1.Totals
 	9,  // 5: cronoq.v1.SnapshotResponse.resources:type_name -> cronoq.v1.Resource
-	56, // 6: cronoq.v1.Resource.lacking:type_name -> cronoq.v1.Resource.LackingEntry
-	62, // 7: cronoq.v1.RecurringRequest.template:type_name -> cronoq.v1.TaskSpec
+	57, // 6: cronoq.v1.Resource.lacking:type_name -> cronoq.v1.Resource.LackingEntry
+	63, // 7: cronoq.v1.RecurringRequest.template:type_name -> cronoq.v1.TaskSpec
 	0,  // 8: cronoq.v1.RecurringRequest.overlap:type_name -> cronoq.v1.Overlap
 	1,  // 9: cronoq.v1.RecurringRequest.gap:type_name -> cronoq.v1.Gap
 	2,  // 10: cronoq.v1.RecurringRequest.fold:type_name -> cronoq.v1.Fold
@@ -5060,7 +5139,7 @@ var file_cronoq_v1_admin_proto_depIdxs = []int32{
 	10, // 14: cronoq.v1.PreviewRecurringRequest.spec:type_name -> cronoq.v1.RecurringRequest
 	4,  // 15: cronoq.v1.ListPoolsResponse.pools:type_name -> cronoq.v1.PoolSnapshot
 	9,  // 16: cronoq.v1.ListResourcesResponse.resources:type_name -> cronoq.v1.Resource
-	57, // 17: cronoq.v1.WorkerInfo.labels:type_name -> cronoq.v1.WorkerInfo.LabelsEntry
+	58, // 17: cronoq.v1.WorkerInfo.labels:type_name -> cronoq.v1.WorkerInfo.LabelsEntry
 	29, // 18: cronoq.v1.ListWorkersResponse.workers:type_name -> cronoq.v1.WorkerInfo
 	0,  // 19: cronoq.v1.RecurringInfo.overlap:type_name -> cronoq.v1.Overlap
 	1,  // 20: cronoq.v1.RecurringInfo.gap:type_name -> cronoq.v1.Gap
@@ -5070,98 +5149,99 @@ var file_cronoq_v1_admin_proto_depIdxs = []int32{
 	33, // 24: cronoq.v1.OutboxInfo.refused_rows:type_name -> cronoq.v1.RefusedRow
 	34, // 25: cronoq.v1.ListOutboxesResponse.outboxes:type_name -> cronoq.v1.OutboxInfo
 	37, // 26: cronoq.v1.RefusedRowsRequest.matching:type_name -> cronoq.v1.OutboxRowFilter
-	58, // 27: cronoq.v1.OutboxRowFilter.tags:type_name -> cronoq.v1.OutboxRowFilter.TagsEntry
+	59, // 27: cronoq.v1.OutboxRowFilter.tags:type_name -> cronoq.v1.OutboxRowFilter.TagsEntry
 	40, // 28: cronoq.v1.GetLoadResponse.tenants:type_name -> cronoq.v1.TenantLoad
 	9,  // 29: cronoq.v1.GetLoadResponse.resources:type_name -> cronoq.v1.Resource
-	42, // 30: cronoq.v1.GetLoadResponse.unserved:type_name -> cronoq.v1.UnservedTasks
-	59, // 31: cronoq.v1.HistoryPoint.ended:type_name -> cronoq.v1.HistoryPoint.EndedEntry
-	44, // 32: cronoq.v1.PoolHistory.points:type_name -> cronoq.v1.HistoryPoint
-	45, // 33: cronoq.v1.GetHistoryResponse.pools:type_name -> cronoq.v1.PoolHistory
-	47, // 34: cronoq.v1.ListServersResponse.servers:type_name -> cronoq.v1.ServerInfo
-	49, // 35: cronoq.v1.ListHeldSequencesResponse.sequences:type_name -> cronoq.v1.HeldSequence
-	60, // 36: cronoq.v1.ScrubRequest.erased_keys:type_name -> cronoq.v1.ScrubRequest.ErasedKeysEntry
-	61, // 37: cronoq.v1.ScrubRequest.erased_tags:type_name -> cronoq.v1.ScrubRequest.ErasedTagsEntry
-	63, // 38: cronoq.v1.Admin.Snapshot:input_type -> cronoq.v1.Empty
-	10, // 39: cronoq.v1.Admin.SaveRecurring:input_type -> cronoq.v1.RecurringRequest
-	12, // 40: cronoq.v1.Admin.RemoveRecurring:input_type -> cronoq.v1.RemoveRecurringRequest
-	28, // 41: cronoq.v1.Admin.ListWorkersPage:input_type -> cronoq.v1.PageRequest
-	28, // 42: cronoq.v1.Admin.ListRecurringPage:input_type -> cronoq.v1.PageRequest
-	14, // 43: cronoq.v1.Admin.GetRecurring:input_type -> cronoq.v1.GetRecurringRequest
-	16, // 44: cronoq.v1.Admin.PauseRecurring:input_type -> cronoq.v1.PauseRecurringRequest
-	17, // 45: cronoq.v1.Admin.TriggerRecurring:input_type -> cronoq.v1.TriggerRecurringRequest
-	19, // 46: cronoq.v1.Admin.BackfillRecurring:input_type -> cronoq.v1.BackfillRecurringRequest
-	21, // 47: cronoq.v1.Admin.PreviewRecurring:input_type -> cronoq.v1.PreviewRecurringRequest
-	63, // 48: cronoq.v1.Admin.ListPools:input_type -> cronoq.v1.Empty
-	23, // 49: cronoq.v1.Admin.PausePool:input_type -> cronoq.v1.PausePoolRequest
-	24, // 50: cronoq.v1.Admin.ResumePool:input_type -> cronoq.v1.ResumePoolRequest
-	63, // 51: cronoq.v1.Admin.ListResources:input_type -> cronoq.v1.Empty
-	25, // 52: cronoq.v1.Admin.SetResource:input_type -> cronoq.v1.SetResourceRequest
-	63, // 53: cronoq.v1.Admin.ListOutboxes:input_type -> cronoq.v1.Empty
-	36, // 54: cronoq.v1.Admin.RetryOutbox:input_type -> cronoq.v1.RefusedRowsRequest
-	36, // 55: cronoq.v1.Admin.DropOutbox:input_type -> cronoq.v1.RefusedRowsRequest
-	39, // 56: cronoq.v1.Admin.GetLoad:input_type -> cronoq.v1.GetLoadRequest
-	43, // 57: cronoq.v1.Admin.GetHistory:input_type -> cronoq.v1.GetHistoryRequest
-	64, // 58: cronoq.v1.Admin.ListErrors:input_type -> cronoq.v1.ListErrorsRequest
-	65, // 59: cronoq.v1.Admin.GetFigures:input_type -> cronoq.v1.GetFiguresRequest
-	63, // 60: cronoq.v1.Admin.ListBacklogs:input_type -> cronoq.v1.Empty
-	63, // 61: cronoq.v1.Admin.ListServers:input_type -> cronoq.v1.Empty
-	66, // 62: cronoq.v1.Admin.GetAttention:input_type -> cronoq.v1.GetAttentionRequest
-	28, // 63: cronoq.v1.Admin.ListHeldSequences:input_type -> cronoq.v1.PageRequest
-	51, // 64: cronoq.v1.Admin.ReleaseSequence:input_type -> cronoq.v1.ReleaseSequenceRequest
-	53, // 65: cronoq.v1.Admin.Scrub:input_type -> cronoq.v1.ScrubRequest
-	67, // 66: cronoq.v1.Admin.DeclareKinds:input_type -> cronoq.v1.DeclareKindsRequest
-	68, // 67: cronoq.v1.Admin.ListKinds:input_type -> cronoq.v1.ListKindsRequest
-	69, // 68: cronoq.v1.Admin.GetKind:input_type -> cronoq.v1.KindRef
-	70, // 69: cronoq.v1.Admin.PauseKind:input_type -> cronoq.v1.PauseKindRequest
-	69, // 70: cronoq.v1.Admin.RemoveKind:input_type -> cronoq.v1.KindRef
-	71, // 71: cronoq.v1.Admin.DeclareCapacity:input_type -> cronoq.v1.DeclareCapacityRequest
-	10, // 72: cronoq.v1.Admin.AddRecurring:input_type -> cronoq.v1.RecurringRequest
-	10, // 73: cronoq.v1.Admin.PutRecurring:input_type -> cronoq.v1.RecurringRequest
-	63, // 74: cronoq.v1.Admin.ListWorkers:input_type -> cronoq.v1.Empty
-	63, // 75: cronoq.v1.Admin.ListRecurring:input_type -> cronoq.v1.Empty
-	8,  // 76: cronoq.v1.Admin.Snapshot:output_type -> cronoq.v1.SnapshotResponse
-	11, // 77: cronoq.v1.Admin.SaveRecurring:output_type -> cronoq.v1.PutRecurringResponse
-	13, // 78: cronoq.v1.Admin.RemoveRecurring:output_type -> cronoq.v1.RemoveRecurringResponse
-	30, // 79: cronoq.v1.Admin.ListWorkersPage:output_type -> cronoq.v1.ListWorkersResponse
-	32, // 80: cronoq.v1.Admin.ListRecurringPage:output_type -> cronoq.v1.ListRecurringResponse
-	15, // 81: cronoq.v1.Admin.GetRecurring:output_type -> cronoq.v1.RecurringDetail
-	63, // 82: cronoq.v1.Admin.PauseRecurring:output_type -> cronoq.v1.Empty
-	18, // 83: cronoq.v1.Admin.TriggerRecurring:output_type -> cronoq.v1.TriggerRecurringResponse
-	20, // 84: cronoq.v1.Admin.BackfillRecurring:output_type -> cronoq.v1.BackfillRecurringResponse
-	22, // 85: cronoq.v1.Admin.PreviewRecurring:output_type -> cronoq.v1.PreviewRecurringResponse
-	26, // 86: cronoq.v1.Admin.ListPools:output_type -> cronoq.v1.ListPoolsResponse
-	63, // 87: cronoq.v1.Admin.PausePool:output_type -> cronoq.v1.Empty
-	63, // 88: cronoq.v1.Admin.ResumePool:output_type -> cronoq.v1.Empty
-	27, // 89: cronoq.v1.Admin.ListResources:output_type -> cronoq.v1.ListResourcesResponse
-	9,  // 90: cronoq.v1.Admin.SetResource:output_type -> cronoq.v1.Resource
-	35, // 91: cronoq.v1.Admin.ListOutboxes:output_type -> cronoq.v1.ListOutboxesResponse
-	38, // 92: cronoq.v1.Admin.RetryOutbox:output_type -> cronoq.v1.RefusedRowsResponse
-	38, // 93: cronoq.v1.Admin.DropOutbox:output_type -> cronoq.v1.RefusedRowsResponse
-	41, // 94: cronoq.v1.Admin.GetLoad:output_type -> cronoq.v1.GetLoadResponse
-	46, // 95: cronoq.v1.Admin.GetHistory:output_type -> cronoq.v1.GetHistoryResponse
-	72, // 96: cronoq.v1.Admin.ListErrors:output_type -> cronoq.v1.ListErrorsResponse
-	73, // 97: cronoq.v1.Admin.GetFigures:output_type -> cronoq.v1.GetFiguresResponse
-	74, // 98: cronoq.v1.Admin.ListBacklogs:output_type -> cronoq.v1.ListBacklogsResponse
-	48, // 99: cronoq.v1.Admin.ListServers:output_type -> cronoq.v1.ListServersResponse
-	75, // 100: cronoq.v1.Admin.GetAttention:output_type -> cronoq.v1.GetAttentionResponse
-	50, // 101: cronoq.v1.Admin.ListHeldSequences:output_type -> cronoq.v1.ListHeldSequencesResponse
-	52, // 102: cronoq.v1.Admin.ReleaseSequence:output_type -> cronoq.v1.ReleaseSequenceResponse
-	54, // 103: cronoq.v1.Admin.Scrub:output_type -> cronoq.v1.ScrubResponse
-	76, // 104: cronoq.v1.Admin.DeclareKinds:output_type -> cronoq.v1.DeclareKindsResponse
-	77, // 105: cronoq.v1.Admin.ListKinds:output_type -> cronoq.v1.ListKindsResponse
-	78, // 106: cronoq.v1.Admin.GetKind:output_type -> cronoq.v1.KindInfo
-	63, // 107: cronoq.v1.Admin.PauseKind:output_type -> cronoq.v1.Empty
-	79, // 108: cronoq.v1.Admin.RemoveKind:output_type -> cronoq.v1.RemoveKindResponse
-	80, // 109: cronoq.v1.Admin.DeclareCapacity:output_type -> cronoq.v1.DeclareCapacityResponse
-	63, // 110: cronoq.v1.Admin.AddRecurring:output_type -> cronoq.v1.Empty
-	11, // 111: cronoq.v1.Admin.PutRecurring:output_type -> cronoq.v1.PutRecurringResponse
-	30, // 112: cronoq.v1.Admin.ListWorkers:output_type -> cronoq.v1.ListWorkersResponse
-	32, // 113: cronoq.v1.Admin.ListRecurring:output_type -> cronoq.v1.ListRecurringResponse
-	76, // [76:114] is the sub-list for method output_type
-	38, // [38:76] is the sub-list for method input_type
-	38, // [38:38] is the sub-list for extension type_name
-	38, // [38:38] is the sub-list for extension extendee
-	0,  // [0:38] is the sub-list for field type_name
+	43, // 30: cronoq.v1.GetLoadResponse.unserved:type_name -> cronoq.v1.UnservedTasks
+	42, // 31: cronoq.v1.GetLoadResponse.memory_shortages:type_name -> cronoq.v1.MemoryShortage
+	60, // 32: cronoq.v1.HistoryPoint.ended:type_name -> cronoq.v1.HistoryPoint.EndedEntry
+	45, // 33: cronoq.v1.PoolHistory.points:type_name -> cronoq.v1.HistoryPoint
+	46, // 34: cronoq.v1.GetHistoryResponse.pools:type_name -> cronoq.v1.PoolHistory
+	48, // 35: cronoq.v1.ListServersResponse.servers:type_name -> cronoq.v1.ServerInfo
+	50, // 36: cronoq.v1.ListHeldSequencesResponse.sequences:type_name -> cronoq.v1.HeldSequence
+	61, // 37: cronoq.v1.ScrubRequest.erased_keys:type_name -> cronoq.v1.ScrubRequest.ErasedKeysEntry
+	62, // 38: cronoq.v1.ScrubRequest.erased_tags:type_name -> cronoq.v1.ScrubRequest.ErasedTagsEntry
+	64, // 39: cronoq.v1.Admin.Snapshot:input_type -> cronoq.v1.Empty
+	10, // 40: cronoq.v1.Admin.SaveRecurring:input_type -> cronoq.v1.RecurringRequest
+	12, // 41: cronoq.v1.Admin.RemoveRecurring:input_type -> cronoq.v1.RemoveRecurringRequest
+	28, // 42: cronoq.v1.Admin.ListWorkersPage:input_type -> cronoq.v1.PageRequest
+	28, // 43: cronoq.v1.Admin.ListRecurringPage:input_type -> cronoq.v1.PageRequest
+	14, // 44: cronoq.v1.Admin.GetRecurring:input_type -> cronoq.v1.GetRecurringRequest
+	16, // 45: cronoq.v1.Admin.PauseRecurring:input_type -> cronoq.v1.PauseRecurringRequest
+	17, // 46: cronoq.v1.Admin.TriggerRecurring:input_type -> cronoq.v1.TriggerRecurringRequest
+	19, // 47: cronoq.v1.Admin.BackfillRecurring:input_type -> cronoq.v1.BackfillRecurringRequest
+	21, // 48: cronoq.v1.Admin.PreviewRecurring:input_type -> cronoq.v1.PreviewRecurringRequest
+	64, // 49: cronoq.v1.Admin.ListPools:input_type -> cronoq.v1.Empty
+	23, // 50: cronoq.v1.Admin.PausePool:input_type -> cronoq.v1.PausePoolRequest
+	24, // 51: cronoq.v1.Admin.ResumePool:input_type -> cronoq.v1.ResumePoolRequest
+	64, // 52: cronoq.v1.Admin.ListResources:input_type -> cronoq.v1.Empty
+	25, // 53: cronoq.v1.Admin.SetResource:input_type -> cronoq.v1.SetResourceRequest
+	64, // 54: cronoq.v1.Admin.ListOutboxes:input_type -> cronoq.v1.Empty
+	36, // 55: cronoq.v1.Admin.RetryOutbox:input_type -> cronoq.v1.RefusedRowsRequest
+	36, // 56: cronoq.v1.Admin.DropOutbox:input_type -> cronoq.v1.RefusedRowsRequest
+	39, // 57: cronoq.v1.Admin.GetLoad:input_type -> cronoq.v1.GetLoadRequest
+	44, // 58: cronoq.v1.Admin.GetHistory:input_type -> cronoq.v1.GetHistoryRequest
+	65, // 59: cronoq.v1.Admin.ListErrors:input_type -> cronoq.v1.ListErrorsRequest
+	66, // 60: cronoq.v1.Admin.GetFigures:input_type -> cronoq.v1.GetFiguresRequest
+	64, // 61: cronoq.v1.Admin.ListBacklogs:input_type -> cronoq.v1.Empty
+	64, // 62: cronoq.v1.Admin.ListServers:input_type -> cronoq.v1.Empty
+	67, // 63: cronoq.v1.Admin.GetAttention:input_type -> cronoq.v1.GetAttentionRequest
+	28, // 64: cronoq.v1.Admin.ListHeldSequences:input_type -> cronoq.v1.PageRequest
+	52, // 65: cronoq.v1.Admin.ReleaseSequence:input_type -> cronoq.v1.ReleaseSequenceRequest
+	54, // 66: cronoq.v1.Admin.Scrub:input_type -> cronoq.v1.ScrubRequest
+	68, // 67: cronoq.v1.Admin.DeclareKinds:input_type -> cronoq.v1.DeclareKindsRequest
+	69, // 68: cronoq.v1.Admin.ListKinds:input_type -> cronoq.v1.ListKindsRequest
+	70, // 69: cronoq.v1.Admin.GetKind:input_type -> cronoq.v1.KindRef
+	71, // 70: cronoq.v1.Admin.PauseKind:input_type -> cronoq.v1.PauseKindRequest
+	70, // 71: cronoq.v1.Admin.RemoveKind:input_type -> cronoq.v1.KindRef
+	72, // 72: cronoq.v1.Admin.DeclareCapacity:input_type -> cronoq.v1.DeclareCapacityRequest
+	10, // 73: cronoq.v1.Admin.AddRecurring:input_type -> cronoq.v1.RecurringRequest
+	10, // 74: cronoq.v1.Admin.PutRecurring:input_type -> cronoq.v1.RecurringRequest
+	64, // 75: cronoq.v1.Admin.ListWorkers:input_type -> cronoq.v1.Empty
+	64, // 76: cronoq.v1.Admin.ListRecurring:input_type -> cronoq.v1.Empty
+	8,  // 77: cronoq.v1.Admin.Snapshot:output_type -> cronoq.v1.SnapshotResponse
+	11, // 78: cronoq.v1.Admin.SaveRecurring:output_type -> cronoq.v1.PutRecurringResponse
+	13, // 79: cronoq.v1.Admin.RemoveRecurring:output_type -> cronoq.v1.RemoveRecurringResponse
+	30, // 80: cronoq.v1.Admin.ListWorkersPage:output_type -> cronoq.v1.ListWorkersResponse
+	32, // 81: cronoq.v1.Admin.ListRecurringPage:output_type -> cronoq.v1.ListRecurringResponse
+	15, // 82: cronoq.v1.Admin.GetRecurring:output_type -> cronoq.v1.RecurringDetail
+	64, // 83: cronoq.v1.Admin.PauseRecurring:output_type -> cronoq.v1.Empty
+	18, // 84: cronoq.v1.Admin.TriggerRecurring:output_type -> cronoq.v1.TriggerRecurringResponse
+	20, // 85: cronoq.v1.Admin.BackfillRecurring:output_type -> cronoq.v1.BackfillRecurringResponse
+	22, // 86: cronoq.v1.Admin.PreviewRecurring:output_type -> cronoq.v1.PreviewRecurringResponse
+	26, // 87: cronoq.v1.Admin.ListPools:output_type -> cronoq.v1.ListPoolsResponse
+	64, // 88: cronoq.v1.Admin.PausePool:output_type -> cronoq.v1.Empty
+	64, // 89: cronoq.v1.Admin.ResumePool:output_type -> cronoq.v1.Empty
+	27, // 90: cronoq.v1.Admin.ListResources:output_type -> cronoq.v1.ListResourcesResponse
+	9,  // 91: cronoq.v1.Admin.SetResource:output_type -> cronoq.v1.Resource
+	35, // 92: cronoq.v1.Admin.ListOutboxes:output_type -> cronoq.v1.ListOutboxesResponse
+	38, // 93: cronoq.v1.Admin.RetryOutbox:output_type -> cronoq.v1.RefusedRowsResponse
+	38, // 94: cronoq.v1.Admin.DropOutbox:output_type -> cronoq.v1.RefusedRowsResponse
+	41, // 95: cronoq.v1.Admin.GetLoad:output_type -> cronoq.v1.GetLoadResponse
+	47, // 96: cronoq.v1.Admin.GetHistory:output_type -> cronoq.v1.GetHistoryResponse
+	73, // 97: cronoq.v1.Admin.ListErrors:output_type -> cronoq.v1.ListErrorsResponse
+	74, // 98: cronoq.v1.Admin.GetFigures:output_type -> cronoq.v1.GetFiguresResponse
+	75, // 99: cronoq.v1.Admin.ListBacklogs:output_type -> cronoq.v1.ListBacklogsResponse
+	49, // 100: cronoq.v1.Admin.ListServers:output_type -> cronoq.v1.ListServersResponse
+	76, // 101: cronoq.v1.Admin.GetAttention:output_type -> cronoq.v1.GetAttentionResponse
+	51, // 102: cronoq.v1.Admin.ListHeldSequences:output_type -> cronoq.v1.ListHeldSequencesResponse
+	53, // 103: cronoq.v1.Admin.ReleaseSequence:output_type -> cronoq.v1.ReleaseSequenceResponse
+	55, // 104: cronoq.v1.Admin.Scrub:output_type -> cronoq.v1.ScrubResponse
+	77, // 105: cronoq.v1.Admin.DeclareKinds:output_type -> cronoq.v1.DeclareKindsResponse
+	78, // 106: cronoq.v1.Admin.ListKinds:output_type -> cronoq.v1.ListKindsResponse
+	79, // 107: cronoq.v1.Admin.GetKind:output_type -> cronoq.v1.KindInfo
+	64, // 108: cronoq.v1.Admin.PauseKind:output_type -> cronoq.v1.Empty
+	80, // 109: cronoq.v1.Admin.RemoveKind:output_type -> cronoq.v1.RemoveKindResponse
+	81, // 110: cronoq.v1.Admin.DeclareCapacity:output_type -> cronoq.v1.DeclareCapacityResponse
+	64, // 111: cronoq.v1.Admin.AddRecurring:output_type -> cronoq.v1.Empty
+	11, // 112: cronoq.v1.Admin.PutRecurring:output_type -> cronoq.v1.PutRecurringResponse
+	30, // 113: cronoq.v1.Admin.ListWorkers:output_type -> cronoq.v1.ListWorkersResponse
+	32, // 114: cronoq.v1.Admin.ListRecurring:output_type -> cronoq.v1.ListRecurringResponse
+	77, // [77:115] is the sub-list for method output_type
+	39, // [39:77] is the sub-list for method input_type
+	39, // [39:39] is the sub-list for extension type_name
+	39, // [39:39] is the sub-list for extension extendee
+	0,  // [0:39] is the sub-list for field type_name
 }
 
 func init() { file_cronoq_v1_admin_proto_init() }
@@ -5193,7 +5273,7 @@ func file_cronoq_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cronoq_v1_admin_proto_rawDesc), len(file_cronoq_v1_admin_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   58,
+			NumMessages:   59,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

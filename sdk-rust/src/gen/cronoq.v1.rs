@@ -717,6 +717,9 @@ pub struct Attempt {
     /// Message from the worker or the server. Empty: none.
     #[prost(string, tag="6")]
     pub message: ::prost::alloc::string::String,
+    /// Whether it used up the task's attempts, so that only a redrive can follow it.
+    #[prost(bool, tag="7")]
+    pub was_last: bool,
 }
 /// A task that another depends on, with its status.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2370,6 +2373,22 @@ pub struct GetLoadResponse {
     /// Tasks that none of their pool's workers fits; at most 20 groups for each pool with workers.
     #[prost(message, repeated, tag="5")]
     pub unserved: ::prost::alloc::vec::Vec<UnservedTasks>,
+    /// The leaders of the caller's pools that refuse submits for lack of memory.
+    #[prost(message, repeated, tag="6")]
+    pub memory_shortages: ::prost::alloc::vec::Vec<MemoryShortage>,
+}
+/// A leader that uses at least 90 % of its memory for tasks.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MemoryShortage {
+    /// Its shard. Empty: there are none.
+    #[prost(string, tag="1")]
+    pub shard: ::prost::alloc::string::String,
+    /// Its pools, as far as the caller may use them.
+    #[prost(string, repeated, tag="2")]
+    pub pools: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// For people: which submits are refused, and by which limit.
+    #[prost(string, tag="3")]
+    pub message: ::prost::alloc::string::String,
 }
 /// Live tasks of one kind that no connected worker can run.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -1845,6 +1845,7 @@ class GetLoadResponse(_message.Message):
     KINDS_FIELD_NUMBER: _builtins.int
     UNAVAILABLE_SHARDS_FIELD_NUMBER: _builtins.int
     UNSERVED_FIELD_NUMBER: _builtins.int
+    MEMORY_SHORTAGES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def tenants(self) -> _containers.RepeatedCompositeFieldContainer[Global___TenantLoad]:
         """Shard by shard, the busiest first: by live tasks, then by recent slot time."""
@@ -1865,6 +1866,10 @@ class GetLoadResponse(_message.Message):
     def unserved(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnservedTasks]:
         """Tasks that none of their pool's workers fits; at most 20 groups for each pool with workers."""
 
+    @_builtins.property
+    def memory_shortages(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemoryShortage]:
+        """The leaders of the caller's pools that refuse submits for lack of memory."""
+
     def __init__(
         self,
         *,
@@ -1873,14 +1878,47 @@ class GetLoadResponse(_message.Message):
         kinds: _abc.Iterable[_builtins.str] | None = ...,
         unavailable_shards: _abc.Iterable[_builtins.str] | None = ...,
         unserved: _abc.Iterable[Global___UnservedTasks] | None = ...,
+        memory_shortages: _abc.Iterable[Global___MemoryShortage] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["kinds", b"kinds", "resources", b"resources", "tenants", b"tenants", "unavailable_shards", b"unavailable_shards", "unserved", b"unserved"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kinds", b"kinds", "memory_shortages", b"memory_shortages", "resources", b"resources", "tenants", b"tenants", "unavailable_shards", b"unavailable_shards", "unserved", b"unserved"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetLoadResponse: _TypeAlias = GetLoadResponse  # noqa: Y015
+
+@_typing.final
+class MemoryShortage(_message.Message):
+    """A leader that uses at least 90 % of its memory for tasks."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SHARD_FIELD_NUMBER: _builtins.int
+    POOLS_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    shard: _builtins.str
+    """Its shard. Empty: there are none."""
+    message: _builtins.str
+    """For people: which submits are refused, and by which limit."""
+    @_builtins.property
+    def pools(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Its pools, as far as the caller may use them."""
+
+    def __init__(
+        self,
+        *,
+        shard: _builtins.str = ...,
+        pools: _abc.Iterable[_builtins.str] | None = ...,
+        message: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["message", b"message", "pools", b"pools", "shard", b"shard"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MemoryShortage: _TypeAlias = MemoryShortage  # noqa: Y015
 
 @_typing.final
 class UnservedTasks(_message.Message):

@@ -22,7 +22,8 @@ ROLES = ("client", "worker", "metrics", "viewer", "admin")
 """Roles that a credential can have."""
 
 CONDITIONS = (
-    *("shard_unavailable", "sequence_held", "tasks_failed", "tasks_retrying", "pool_paused"),
+    *("shard_unavailable", "memory_full"),
+    *("sequence_held", "tasks_failed", "tasks_retrying", "pool_paused"),
     *("webhook_down", "pool_without_workers", "no_suitable_worker", "pool_behind", "worker_lost"),
     *("worker_unresponsive", "resource_missing", "resource_used_up", "schedule_quarantined"),
     *("schedule_paused", "schedule_skipped", "schedule_undeclared", "store_loss", "leader_changed"),

@@ -477,6 +477,8 @@ class LoadView(msgspec.Struct, frozen=True, gc=False):
     unserved: tuple[UnservedView, ...] = ()
     lacking: dict[str, dict[str, int]] = {}
     """By resource and pool, the waiting tasks that need more than is left."""
+    pools: tuple[str, ...] = ()
+    memory_shortage: str = ""
 
 
 class KindView(msgspec.Struct, frozen=True, gc=False):

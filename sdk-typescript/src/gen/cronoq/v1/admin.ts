@@ -748,6 +748,18 @@ export interface GetLoadResponse {
   unavailableShards: string[];
   /** Tasks that none of their pool's workers fits; at most 20 groups for each pool with workers. */
   unserved: UnservedTasks[];
+  /** The leaders of the caller's pools that refuse submits for lack of memory. */
+  memoryShortages: MemoryShortage[];
+}
+
+/** A leader that uses at least 90 % of its memory for tasks. */
+export interface MemoryShortage {
+  /** Its shard. Empty: there are none. */
+  shard: string;
+  /** Its pools, as far as the caller may use them. */
+  pools: string[];
+  /** For people: which submits are refused, and by which limit. */
+  message: string;
 }
 
 /** Live tasks of one kind that no connected worker can run. */
@@ -5656,7 +5668,7 @@ export const TenantLoad: MessageFns<TenantLoad> = {
 };
 
 function createBaseGetLoadResponse(): GetLoadResponse {
-  return { tenants: [], resources: [], kinds: [], unavailableShards: [], unserved: [] };
+  return { tenants: [], resources: [], kinds: [], unavailableShards: [], unserved: [], memoryShortages: [] };
 }
 
 export const GetLoadResponse: MessageFns<GetLoadResponse> = {
@@ -5675,6 +5687,9 @@ export const GetLoadResponse: MessageFns<GetLoadResponse> = {
     }
     for (const v of message.unserved) {
       UnservedTasks.encode(v!, writer.uint32(42).fork()).join();
+    }
+    for (const v of message.memoryShortages) {
+      MemoryShortage.encode(v!, writer.uint32(50).fork()).join();
     }
     return writer;
   },
@@ -5732,6 +5747,14 @@ export const GetLoadResponse: MessageFns<GetLoadResponse> = {
             message.unserved.push(UnservedTasks.decode(reader, reader.uint32()));
             continue;
           }
+          case 6: {
+            if (tag !== 50) {
+              break;
+            }
+
+            message.memoryShortages.push(MemoryShortage.decode(reader, reader.uint32()));
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -5754,6 +5777,86 @@ export const GetLoadResponse: MessageFns<GetLoadResponse> = {
     message.kinds = object.kinds?.map((e) => e) || [];
     message.unavailableShards = object.unavailableShards?.map((e) => e) || [];
     message.unserved = object.unserved?.map((e) => UnservedTasks.fromPartial(e)) || [];
+    message.memoryShortages = object.memoryShortages?.map((e) => MemoryShortage.fromPartial(e)) || [];
+    return message;
+  },
+};
+
+function createBaseMemoryShortage(): MemoryShortage {
+  return { shard: "", pools: [], message: "" };
+}
+
+export const MemoryShortage: MessageFns<MemoryShortage> = {
+  encode(message: MemoryShortage, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.shard !== "") {
+      writer.uint32(10).string(message.shard);
+    }
+    for (const v of message.pools) {
+      writer.uint32(18).string(v!);
+    }
+    if (message.message !== "") {
+      writer.uint32(26).string(message.message);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): MemoryShortage {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseMemoryShortage();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.shard = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.pools.push(reader.string());
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.message = reader.string();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<MemoryShortage>): MemoryShortage {
+    return MemoryShortage.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<MemoryShortage>): MemoryShortage {
+    const message = createBaseMemoryShortage();
+    message.shard = object.shard ?? "";
+    message.pools = object.pools?.map((e) => e) || [];
+    message.message = object.message ?? "";
     return message;
   },
 };

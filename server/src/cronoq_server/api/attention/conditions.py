@@ -20,6 +20,7 @@ class Condition(StrEnum):
     """What can be wrong, in the order of a response."""
 
     SHARD_UNAVAILABLE = "shard_unavailable"
+    MEMORY_FULL = "memory_full"
     SEQUENCE_HELD = "sequence_held"
     TASKS_FAILED = "tasks_failed"
     TASKS_RETRYING = "tasks_retrying"
@@ -78,6 +79,13 @@ def of_missing_shard(name: str) -> Item:
     """A shard that could not be asked."""
     detail = "Its pools were not checked."
     return _critical(Condition.SHARD_UNAVAILABLE, f"Shard {name} is unavailable", detail, name=name)
+
+
+def of_memory(shortage: admin_pb2.MemoryShortage) -> Item:
+    """One title for full and nearly full, so that a leader that hovers there has one alert."""
+    title = f"{f'Shard {shortage.shard}' if shortage.shard else 'The server'} is short of memory"
+    detail = f"{shortage.message} Add workers, cancel tasks, or give it more memory."
+    return _critical(Condition.MEMORY_FULL, title, detail, name=shortage.shard)
 
 
 def of_hold(hold: admin_pb2.HeldSequence, now: Instant) -> Item:

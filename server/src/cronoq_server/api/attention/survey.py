@@ -131,6 +131,9 @@ class Survey:
         if pool and not pools and not missing_shards():
             raise validators.invalid("pool", f"there is no pool {pool!r}")
         load = await self.get_load(admin_pb2.GetLoadRequest(limit=VALUES_MAX))
+        for shortage in load.memory_shortages:
+            if not pool or pool in shortage.pools:
+                items.append(conditions.of_memory(shortage))
         workers = await _listed(self.list_workers, "workers", pool, found)
         outages = {worker.pool: worker.outage for worker in workers if worker.outage}
         for one in pools:

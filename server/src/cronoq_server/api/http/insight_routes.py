@@ -85,6 +85,14 @@ class UnservedTasks(Answer, kw_only=True):
     waiting_for: list[str]
 
 
+class MemoryShortage(Answer, kw_only=True):
+    """A leader that uses at least 90 % of its memory for tasks."""
+
+    shard: str
+    pools: list[str]
+    message: Annotated[str, Meta(description="Which submits are refused, and by which limit.")]
+
+
 class Load(Answer, kw_only=True):
     """The busiest tenants, the resources with their busiest values, and the kinds in use."""
 
@@ -92,6 +100,7 @@ class Load(Answer, kw_only=True):
     resources: list[Resource]
     kinds: list[str]
     unserved: list[UnservedTasks]
+    memory_shortages: list[MemoryShortage]
     unavailable_shards: Shards
 
 
@@ -152,6 +161,7 @@ _load = converter(
     tenants=each(converter(admin_pb2.TenantLoad, TenantLoad)),
     resources=each(serialize.resource),
     unserved=each(converter(admin_pb2.UnservedTasks, UnservedTasks)),
+    memory_shortages=each(converter(admin_pb2.MemoryShortage, MemoryShortage)),
 )
 _pools = each(converter(admin_pb2.PoolHistory, PoolHistory, points=_points))
 _history = converter(admin_pb2.GetHistoryResponse, History, pools=_pools)

@@ -82,6 +82,11 @@ class InsightCalls:
         for resource in view.resources:
             target = response.resources.add(lacking=view.lacking.get(resource.name))
             admin.fill_resource(target, resource)
+        if view.memory_shortage and view.pools:
+            shard = "" if self._servers is None else self._servers.shard
+            response.memory_shortages.add(
+                shard=shard, pools=view.pools, message=view.memory_shortage
+            )
         cap_load(response, self._engine.limits.max_message_bytes)
         return response
 

@@ -85,7 +85,7 @@ class Servers:
             forks: The store's forks, as far as this server knows them.
         """
         self._name = f"{socket.gethostname()}:{port}"
-        self._shard = config.server.shard or ""
+        self.shard = config.server.shard or ""
         self._own = _Report(version)
         self._blocker = blocker
         self._is_leading = is_leading
@@ -210,7 +210,7 @@ class Servers:
         own = self._own.settings
         return admin_pb2.ServerInfo(
             name=name,
-            shard=self._shard,
+            shard=self.shard,
             version=report.version,
             leader=name == self._name,
             blocker=blocker,

@@ -13,6 +13,7 @@ from cronoq_server.engine.effects import LoadView, ResourceView, TenantView, Uns
 from cronoq_server.engine.events import GetLoad
 from cronoq_server.engine.insight.tenants import TenantUsage
 from cronoq_server.engine.insight.views import in_plain_words
+from cronoq_server.engine.memory.limits import shortage
 from cronoq_server.engine.model import Instant
 
 KINDS_MAX = 200
@@ -43,7 +44,10 @@ def get_load(unit: UnitOfWork, event: GetLoad) -> None:
     resources = resource_views(state, event.scope, text, event.limit)
     unserved = tuple(one for pool in pools for one in _unserved(state, pool))
     lacking = _lacking(state, pools, resources)
-    unit.reply(event.call, LoadView(tenants, resources, tuple(kinds), unserved, lacking))
+    view = LoadView(
+        tenants, resources, tuple(kinds), unserved, lacking, tuple(pools), shortage(state)
+    )
+    unit.reply(event.call, view)
 
 
 def _lacking(

@@ -45,6 +45,7 @@ const LOOKS = {
   schedule_paused: schedule("paused"),
   schedule_skipped: schedule("missed"),
   schedule_undeclared: schedule("undeclared"),
+  memory_full: () => ({ noun: "memory problem", label: "memory", href: to.tasks({ status: PENDING }) }),
   store_loss: server("database"),
   outbox_blocked: () => ({ noun: "outbox problem", label: "outbox" }),
 };
@@ -96,7 +97,7 @@ export function Attention({ values, pool }) {
   const [all, countError] = useAllFailures(found?.more_failures && `/v1/attention${query({ ...asked, max_failures: FAILURES_MAX })}`);
   const failures = (all ?? found)?.items.filter(isFailed) ?? [];
   const others = found?.items.filter((item) => !isFailed(item)) ?? [];
-  const isFirst = (item) => ["shard_unavailable", "sequence_held"].includes(item.condition);
+  const isFirst = (item) => ["shard_unavailable", "memory_full", "sequence_held"].includes(item.condition);
   const since = found && new Date(millis((all ?? found).since_unix_ns)).toISOString();
   const sections = new Map();
   for (const item of [...others.filter(isFirst), ...failures, ...others.filter((one) => !isFirst(one))]) {
