@@ -62,7 +62,7 @@ export function History({ who, values }) {
     ${figures && html`<${Course} view=${figures} kind=${given.kind}/>`}
     ${seesErrors && (errors || !errorsTrouble) && html`<section class="card"><h2>Errors</h2><${ErrorTable} groups=${errors?.groups} missing=${errors?.unavailable_shards}/>
       <p class="dim small">${errors?.groups_omitted > 0 && `${count(errors.groups_omitted)} smaller groups are left out. `}
-        Failed counts tasks that ended with the error. Redriven and Recovered include what has happened since.</p></section>`}
+        Failed counts each time that a task ended with the error, also after a redrive. Redriven and Recovered include what has happened since.</p></section>`}
     ${seesFigures && (figures || !figuresTrouble) && html`<section class="card">
       <div class="head"><h2>Kinds</h2><${Choice} label="Compared with" value=${compare} options=${SHIFTS} onChange=${(shift) => go({ compare: shift })}/></div>
       <${KindFigureTable} kinds=${figures?.kinds} missing=${figures?.unavailable_shards}/>
