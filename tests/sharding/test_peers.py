@@ -160,6 +160,17 @@ async def test_calls_that_a_closed_connection_cuts_off_end_as_lost() -> None:
             assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
 
 
+async def test_calls_after_the_close_end_as_lost() -> None:
+    """A stopping server still takes calls then, and clients must be able to repeat them."""
+    async with peer_at(f"127.0.0.1:{free_ports(1)[0]}") as peer:
+        await peer.close()
+        with pytest.raises(grpc.aio.AioRpcError) as call:
+            await peer.call(METHOD, NOTHING, task_pb2.Empty, (), None)
+        with pytest.raises(grpc.aio.AioRpcError) as stream:
+            await hear_out(peer)
+    assert call.value.code() is stream.value.code() is grpc.StatusCode.UNAVAILABLE
+
+
 async def test_a_caller_that_gives_up_is_cancelled_as_anywhere() -> None:
     """That is its own doing, and no loss of the peer."""
     shows = Shows(waits=True)

@@ -144,6 +144,7 @@ class Peer:
         self._settings = settings
         self._connect = connect
         self._channel = connect(shard, settings)
+        self._is_closed = False
         self._calls: dict[grpc.aio.Call, None] = {}  # ordered, so that simulations repeat
         self._retired: set[asyncio.Task[None]] = set()
 
@@ -172,7 +173,7 @@ class Peer:
         while True:
             spent = loop.time() - began
             left = None if timeout_s is None else max(0.0, timeout_s - spent)
-            channel = self._channel
+            channel = self._usable_channel()
             ask = channel.unary_unary(method, type(request).SerializeToString, answer.FromString)
             call = ask(request, timeout=left, metadata=metadata)
             self._calls[call] = None
@@ -202,7 +203,7 @@ class Peer:
         while True:
             spent = loop.time() - began
             left = None if timeout_s is None else max(0.0, timeout_s - spent)
-            channel = self._channel
+            channel = self._usable_channel()
             ask = channel.unary_stream(method, type(request).SerializeToString, answer.FromString)
             call = ask(request, timeout=left, metadata=metadata)
             self._calls[call] = None
@@ -276,12 +277,18 @@ class Peer:
             return None
         return Leader(metadata.get(EPOCH_KEY, ""), metadata.get(REPLICA_KEY, ""))
 
+    def _usable_channel(self) -> grpc.aio.Channel:
+        if self._is_closed:  # gRPC's own error would reach the client as an internal one
+            raise _connection_closed()
+        return self._channel
+
     def _cancel_calls(self) -> None:
         for call in self._calls:  # on channels that were replaced as on the present one
             call.cancel()
 
     async def close(self) -> None:
-        """Ends every call."""
+        """Ends every call, and fails later ones in the same way."""
+        self._is_closed = True
         self._cancel_calls()
         for task in list(self._retired):
             task.cancel()
@@ -375,6 +382,10 @@ def _end_of(error: asyncio.CancelledError) -> BaseException:
     task = asyncio.current_task()
     if task is None or task.cancelling():
         return error
+    return _connection_closed()
+
+
+def _connection_closed() -> grpc.aio.AioRpcError:
     nothing = grpc.aio.Metadata()
     text = "the connection was closed"
     return grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, nothing, nothing, text)
