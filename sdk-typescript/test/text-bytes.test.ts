@@ -3,7 +3,8 @@ import { it } from "node:test";
 
 import { z } from "zod";
 
-import { JsonCodec, MsgpackCodec, PayloadError } from "../src/index.js";
+import { defineTask, JsonCodec, MsgpackCodec, PayloadError } from "../src/index.js";
+import { encodePayload } from "../src/payloads/outgoing.js";
 import { standardOf, validatePayload } from "../src/payloads/schema.js";
 
 it("does not take for base64 what a pydantic model has written as text", async () => {
@@ -85,4 +86,32 @@ it("reads binary as a list of numbers, as for an array of bytes from Go", () => 
   assert.deepEqual(read(Uint8Array.of(1, 255), z.array(z.int())), { frame: [1, 255] });
   assert.throws(() => read(Uint8Array.of(1, 255), z.array(z.string())), PayloadError);
   assert.throws(() => read("abcd", z.array(z.int())), PayloadError);
+});
+
+it("sends base64 that a schema took for bytes as binary in MessagePack", () => {
+  const codec = new MsgpackCodec();
+  const name = z.string().transform((text) => Buffer.from(text));
+  const payload = z.object({ pages: z.array(z.instanceof(Uint8Array)), name });
+  const spec = defineTask("scan", { payload }).spec({ pages: ["AP8=" as never], name: "abcd" });
+  const expected = codec.encode({ pages: [Uint8Array.of(0, 255)], name: "abcd" });
+  assert.deepEqual(encodePayload(spec, codec), expected);
+});
+
+it("converts no field for a union's member that has another tag or lacks a field", () => {
+  const codec = new JsonCodec();
+  const at = new Date(0);
+  const schema = z.union([
+    z.object({ tag: z.literal("scan"), value: z.instanceof(Uint8Array) }),
+    z.object({ tag: z.literal("time"), value: z.date() }),
+    z.object({ tag: z.literal("note"), value: z.unknown(), at: z.date() }),
+    z.object({ tag: z.literal(1n), value: z.date() }),
+    z.object({ file: z.string(), value: z.instanceof(Uint8Array) }),
+  ]);
+  const values = [
+    { tag: "time", value: at },
+    { tag: "note", value: "abcd", at },
+    { tag: 1n, value: at },
+  ];
+  const { payload, contentType } = codec.encode(values);
+  assert.deepEqual(codec.decode(payload, contentType, z.array(schema)), values);
 });

@@ -20,7 +20,7 @@ export type Path = readonly PropertyKey[];
 
 const INSTANT = /^\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?(Z|[+-]\d\d:\d\d)$/;
 const DAY = /^\d{4}-\d\d-\d\d$/;
-const MSGPACK = /^[ \t]*application\/msgpack/i;
+export const MSGPACK = /^[ \t]*application\/msgpack/i;
 // A round converts all refused places. Those inside a Set or Map show only in a later one.
 const ROUNDS_MAX = 8;
 
@@ -33,6 +33,13 @@ function alphabets(contentType: string): (path: Path) => Alphabet {
   const isAllText = names.includes("*") || /^[ \t]*text\//i.test(contentType);
   const usual = contentType.includes(";bytes=base64url") ? "either" : "standard";
   return (path) => (isAllText || path.some((key) => names.includes(String(key))) ? "none" : usual);
+}
+
+/** An issue with what zod adds: the issues of each of a union's members, or the allowed literals. */
+interface ZodIssue extends StandardSchemaV1.Issue {
+  readonly code?: unknown;
+  readonly errors?: readonly (readonly ZodIssue[])[];
+  readonly values?: readonly unknown[];
 }
 
 /** A place that a schema has refused. */
@@ -55,7 +62,9 @@ export function* inAnyForm(given: unknown, contentType = ""): Validating<Verdict
   const texts = markedTexts(given, contentType);
   let value = given;
   for (let round = 0; round < ROUNDS_MAX && verdict.issues !== undefined; round += 1) {
-    const paths = new Map(placesOf(verdict.issues, []).map((path) => [keyOf(path), path]));
+    const paths = new Map(
+      placesOf(ofViableMembers(verdict.issues, value), []).map((path) => [keyOf(path), path]),
+    );
     let isChanged = false;
     for (const [key, path] of paths) {
       const original = valueAt(value, path);
@@ -144,6 +153,34 @@ function lookalikeOf(form: unknown): unknown {
   });
 }
 
+/** Passes a validation on, and also returns the form of the value that got its verdict. */
+export function* withForm(steps: Validating<Verdict>): Validating<[Verdict, unknown]> {
+  const forms = new Map<Verdict, unknown>();
+  let step = steps.next();
+  while (step.done !== true) {
+    const verdict = yield step.value;
+    forms.set(verdict, step.value);
+    step = steps.next(verdict);
+  }
+  return [step.value, forms.get(step.value)];
+}
+
+/** Returns a value with bytes in the place of the base64 that `form` has decoded. */
+export function withDecodedBytes(value: unknown, form: unknown): unknown {
+  if (typeof value === "string" && types.isUint8Array(form)) {
+    return form;
+  }
+  if (value === form || !(isRecord(value) || Array.isArray(value))) {
+    return value;
+  }
+  const copies = new Set<unknown>();
+  const parts = types.isSet(form) ? [...form] : form;
+  return Object.entries(value).reduce<unknown>((made, [key, item]) => {
+    const decoded = withDecodedBytes(item, valueAt(parts, [key]));
+    return Object.is(decoded, item) ? made : withValueAt(made, [key], decoded, copies);
+  }, value);
+}
+
 /** Drives a validation with a synchronous schema; undefined if the schema turns out not to be. */
 export function runSync<T>(
   steps: Validating<T>,
@@ -186,6 +223,29 @@ function placesOf(
     const members = Array.isArray(nested) ? (nested.flat() as StandardSchemaV1.Issue[]) : [];
     const deeper = placesOf(members, path, withUnions).filter((each) => each.length > path.length);
     return deeper.length > 0 && !withUnions ? deeper : [path, ...deeper];
+  });
+}
+
+/**
+ * Drops the issues of those members of zod's unions that no conversion can satisfy: they have another
+ * tag, or require a missing field. Converting for them would change what the right member accepts.
+ */
+function ofViableMembers(issues: readonly ZodIssue[], value: unknown): ZodIssue[] {
+  return Array.from(issues, (issue) => {
+    if (issue.code !== "invalid_union" || issue.errors === undefined) {
+      return issue;
+    }
+    const given = valueAt(value, pathOf(issue));
+    const isFinal = (inner: ZodIssue): boolean => {
+      const refused = valueAt(given, pathOf(inner));
+      const literal = Number.isSafeInteger(refused) ? BigInt(refused as number) : refused;
+      return (
+        refused === undefined ||
+        (inner.code === "invalid_value" && !inner.values?.includes(literal))
+      );
+    };
+    const viable = issue.errors.filter((member) => !member.some(isFinal));
+    return { ...issue, errors: viable.map((member) => ofViableMembers(member, given)) };
   });
 }
 

@@ -8,7 +8,16 @@ import type { TaskSpec } from "../spec.js";
 import { BYTES, type Codec, decodeWith, type Encoded, encodeWith, JsonCodec } from "./codecs.js";
 import { declaredBy } from "./declared.js";
 import { type Filled, leftToDefaults, looksLikeTime, withDefaults } from "./defaults.js";
-import { runAsync, runSync, type Validating, valueAt, type Verdict } from "./forms.js";
+import {
+  MSGPACK,
+  runAsync,
+  runSync,
+  type Validating,
+  valueAt,
+  type Verdict,
+  withDecodedBytes,
+  withForm,
+} from "./forms.js";
 import { withOmitted } from "./omitted.js";
 import { originalOf, type Schema } from "./schema.js";
 import { asPayload, mismatch, verdictOf } from "./verdicts.js";
@@ -170,7 +179,7 @@ function* checked(
   } catch {
     // A codec may be able to write only, such as one with a public key.
   }
-  const verdict = yield* asPayload(arrived);
+  const [verdict, form] = yield* withForm(asPayload(arrived));
   if (verdict.issues !== undefined) {
     throw mismatch(verdict.issues);
   }
@@ -180,7 +189,8 @@ function* checked(
   // A default that differs from call to call, such as a random id, is left to a schedule's worker.
   const again = isTemplate ? yield* asPayload(arrived) : verdict;
   const { lost, value } = yield* withDefaults(
-    arrived,
+    // In MessagePack, Go reads a string into bytes as its letters.
+    MSGPACK.test(encoded?.contentType ?? "") ? withDecodedBytes(arrived, form) : arrived,
     verdict.value,
     declaredBy(originalOf(schema)),
     {
