@@ -98,3 +98,22 @@ func TestOnAbort_IsCalledForAHandlerThatHasAlreadyObeyed(t *testing.T) {
 		t.Errorf("got %q", reasons)
 	}
 }
+
+func TestRun_DoesNotStopTheNextRun(t *testing.T) {
+	worker := startWorker(t, WorkerOptions{Endpoint: newScriptedServer(t).endpoint}, nil)
+	ended, cancel := context.WithCancel(within(t))
+	cancel()
+	first := must(worker.current())
+	worker.Stop(ended)
+	if err := worker.Start(); err != nil {
+		t.Fatal(err)
+	}
+	defer worker.Stop(ended)
+	// The goroutine of the first Run wakes only now.
+	if err := worker.runPresent(within(t), first); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := worker.current(); err != nil {
+		t.Error(err)
+	}
+}

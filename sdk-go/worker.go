@@ -98,6 +98,9 @@ func (w *Worker) WaitReady(ctx context.Context) error {
 // Stop stops taking work, lets handlers finish, reports and disconnects; it returns when that is
 // done. Handlers get DrainTimeout, or until the context ends if that is sooner; then they are asked to
 // stop. It may be called again, and by several at once: the shortest time counts.
+//
+// Stop does nothing if the worker has not started, which may be so just after `go worker.Run(ctx)`.
+// Cancel that context instead, or use Start.
 func (w *Worker) Stop(ctx context.Context) { w.Drain(ctx) }
 
 // Drain is [Worker.Stop] that also reports what became of the running attempts. The report is empty if
@@ -107,6 +110,10 @@ func (w *Worker) Drain(ctx context.Context) DrainReport {
 	if err != nil {
 		return DrainReport{}
 	}
+	return w.drain(ctx, present)
+}
+
+func (w *Worker) drain(ctx context.Context, present *workerRun) DrainReport {
 	present.stop(ctx, w.options.DrainTimeout)
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -139,7 +146,7 @@ func (w *Worker) runPresent(ctx context.Context, present *workerRun) error {
 			return false
 		}
 	})
-	w.Stop(context.Background())
+	w.drain(context.Background(), present) // The worker may have been started again by now.
 	if failure == nil { // A refused schedule stops the run by itself.
 		failure = present.scheduleFailure()
 	}
