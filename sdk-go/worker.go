@@ -147,7 +147,7 @@ func (w *Worker) runPresent(ctx context.Context, present *workerRun) error {
 		}
 	})
 	w.drain(context.Background(), present) // The worker may have been started again by now.
-	if failure == nil { // A refused schedule stops the run by itself.
+	if failure == nil {                    // A refused schedule stops the run by itself.
 		failure = present.scheduleFailure()
 	}
 	if ctx.Err() != nil && !errors.Is(failure, ErrGaveUp) {
