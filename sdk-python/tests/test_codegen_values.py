@@ -2,6 +2,7 @@
 
 import dataclasses
 import enum
+from datetime import datetime
 from typing import Any
 
 import msgspec
@@ -191,3 +192,48 @@ def test_rust_reads_an_array_of_bytes_from_go():
     frame = {"type": "array", "items": items, "minItems": 4, "maxItems": 4}
     result = {"type": "object", "properties": {"frame": frame}, "required": ["frame"]}
     assert "frame: Vec<u8>" in generate([KindSchemas("p", "job", "", None, result)], "rust").source
+
+
+class Tube(pydantic.BaseModel):
+    """Its generated type also accepts the values of its subclasses."""
+
+    id: str
+
+
+class Frozen(Tube):
+    """Adds a time."""
+
+    since: datetime | None
+
+
+class Racked(Frozen):
+    """Adds a field that needs no conversion."""
+
+    rack: str
+
+
+@pytest.mark.parametrize(
+    ("language", "hint", "is_raw"),
+    [
+        ("rust", list[Tube] | list[Frozen], True),
+        ("rust", dict[str, Tube] | dict[str, Frozen], True),
+        ("rust", list[float] | tuple[int, int], True),
+        ("rust", list[Tube] | dict[str, Frozen] | str, False),
+        ("typescript", Tube | Frozen, True),
+        ("typescript", list[Frozen | None] | list[Tube | str], True),
+        ("typescript", Frozen | Racked, False),
+        ("typescript", Tube | list[Frozen], False),
+        ("typescript", Cover | Photo, False),
+    ],
+)
+def test_a_union_is_raw_json_if_one_member_would_misread_another(language, hint, is_raw):
+    """Rust would drop fields or round integers, and TypeScript would leave a `Date` a string."""
+    made = generate([KindSchemas("p", "job", "", schema_of(hint))], language)
+    assert len(made.warnings) == is_raw
+
+
+def test_an_empty_typescript_object_drops_no_fields():
+    """As a union's first member, it accepts the values of all other objects."""
+    schema = {"anyOf": [{"type": "object", "properties": {}}, Tube.model_json_schema()]}
+    source = generate([KindSchemas("p", "job", "", schema)], "typescript").source
+    assert "z.looseObject({})" in source

@@ -99,6 +99,10 @@ class RustWriter(Writer):
             return "a union of objects that cannot be told apart"
         if of.records and any(isinstance(member, MapOf) for member in of.members):
             return "a union of objects that cannot be told apart"
+        # Likewise, a list of floats would take one of integers, and round them.
+        for form in (ListOf | TupleOf, MapOf):
+            if sum(isinstance(member, form) for member in of.members) > 1:
+                return "a union of several arrays or several maps"
         # It reads the members from a buffer, in which the SDK cannot convert base64.
         return "a union that contains bytes" if Scalar.BYTES in reachable(of) else None
 

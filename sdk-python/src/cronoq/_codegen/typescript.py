@@ -5,6 +5,7 @@ The schemas are what turns a result's times, bytes and 64-bit integers into thei
 
 from __future__ import annotations
 
+import itertools
 import re
 
 from .model import (
@@ -20,6 +21,8 @@ from .model import (
     Type,
     Union,
     Unsupported,
+    parts,
+    reachable,
 )
 from .text import best_quote, braced_escape, pascal, quoted, unreserved, word_set, wrapped
 from .writer import HEADER, Writer, about
@@ -56,6 +59,10 @@ class TypeScriptWriter(Writer):
     def _obstacle(self, of: Type) -> str | None:
         if isinstance(of, Record) and any(field.key == "__proto__" for field in of.fields):
             return "an object with the key '__proto__'"
+        if isinstance(of, Union) and any(
+            _hides(one, other) for one, other in itertools.permutations(of.members, 2)
+        ):
+            return "a union of similar objects that contain times, bytes or bigints"
         return None
 
     def _expression(self, of: Type) -> str:
@@ -113,7 +120,7 @@ class TypeScriptWriter(Writer):
         elif isinstance(of, Record):
             statements = [
                 f"export type {name} = Record<string, never>;",
-                f"{constant} z.object({{}});",
+                f"{constant} z.looseObject({{}}) as never;",
             ]
         elif isinstance(of, Enumeration):
             values = list(map(_literal, of.values))
@@ -171,6 +178,52 @@ class TypeScriptWriter(Writer):
         blocks = [f"// {HEADER}", imports if kinds else "export {};"]
         blocks += [_INTEGER] if "integer" in self._imports else []
         return "\n\n".join([*blocks, *self._declarations, *kinds]) + "\n"
+
+
+def _hides(one: Type, other: Type) -> bool:
+    """Whether `one` may accept a value of `other` whose fields the SDK has not yet converted.
+
+    The SDK converts only what a schema refuses, so a field of type `Date` would hold a string.
+    """
+    if isinstance(one, Nullable | Union):
+        return any(_hides(part, other) for part in parts(one))
+    if isinstance(other, Nullable | Union):
+        return any(_hides(one, part) for part in parts(other))
+    if isinstance(one, Record) and isinstance(other, Record):
+        known = {field.key: _without_null(field.type) for field in one.fields}
+        return not _excludes(one, other) and any(
+            known.get(field.key) != _without_null(field.type) and _needs_conversion(field.type)
+            for field in other.fields
+        )
+    if any(isinstance(one, form) and isinstance(other, form) for form in (ListOf | TupleOf, MapOf)):
+        return any(_hides(*pair) for pair in itertools.product(parts(one), parts(other)))
+    return False
+
+
+def _excludes(one: Record, other: Record) -> bool:
+    """Whether `one` requires a field that `other` lacks, or has with other constants."""
+    given = {field.key: field.type for field in other.fields}
+    for field in one.fields:
+        if not field.is_required or field.type is Scalar.ANY or isinstance(field.type, Unsupported):
+            continue
+        match field.type, given.get(field.key):
+            case _, None:
+                return True
+            case Enumeration(values=ours), Enumeration(values=theirs) if not {*ours} & {*theirs}:
+                return True
+    return False
+
+
+def _without_null(of: Type) -> Type:
+    return of.item if isinstance(of, Nullable) else of
+
+
+def _needs_conversion(of: Type) -> bool:
+    return any(
+        one in (Scalar.TIME, Scalar.BYTES)
+        or (isinstance(one, Integer) and one.bits and not one.is_safe)
+        for one in reachable(of)
+    )
 
 
 def _or(expression: str, other: str) -> str:
