@@ -1262,7 +1262,7 @@ type TaskInfo struct {
 	SequenceHead uint64 `protobuf:"varint,26,opt,name=sequence_head,json=sequenceHead,proto3" json:"sequence_head,omitempty"`
 	// The task that cancelled it by superseding it. 0: none did.
 	SupersededBy uint64 `protobuf:"varint,27,opt,name=superseded_by,json=supersededBy,proto3" json:"superseded_by,omitempty"`
-	// Of the failure that ended it as failed or dead-lettered. Absent: the handler gave none.
+	// Of the failure that ended it as failed, dead-lettered or missed. Absent: it has none.
 	Failure *FailureInfo `protobuf:"bytes,28,opt,name=failure,proto3" json:"failure,omitempty"`
 	// In a listing that asks for it: the start of the payload, for people, as one line of UTF-8 with at
 	// most 120 characters. Empty: it has no payload, or the caller may not see it.
@@ -1531,7 +1531,7 @@ type TaskResult struct {
 	ContentType string `protobuf:"bytes,6,opt,name=content_type,json=contentType,proto3" json:"content_type,omitempty"`
 	// The task that cancelled it by superseding it. 0: none did.
 	SupersededBy uint64 `protobuf:"varint,7,opt,name=superseded_by,json=supersededBy,proto3" json:"superseded_by,omitempty"`
-	// Of the failure that ended it as failed or dead-lettered. Absent: the handler gave none.
+	// Of the failure that ended it as failed, dead-lettered or missed. Absent: it has none.
 	Failure       *FailureInfo `protobuf:"bytes,8,opt,name=failure,proto3" json:"failure,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1647,7 +1647,7 @@ type StatusEvent struct {
 	Progress *Progress `protobuf:"bytes,9,opt,name=progress,proto3" json:"progress,omitempty"`
 	// The task that cancelled it by superseding it. 0: none did.
 	SupersededBy uint64 `protobuf:"varint,10,opt,name=superseded_by,json=supersededBy,proto3" json:"superseded_by,omitempty"`
-	// Of the failure that ended it as failed or dead-lettered. Absent: the handler gave none.
+	// Of the failure that ended it as failed, dead-lettered or missed. Absent: it has none.
 	Failure       *FailureInfo `protobuf:"bytes,11,opt,name=failure,proto3" json:"failure,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -2476,7 +2476,7 @@ type Output struct {
 	ContentType string `protobuf:"bytes,2,opt,name=content_type,json=contentType,proto3" json:"content_type,omitempty"`
 	// How the task ended.
 	Status TaskStatus `protobuf:"varint,3,opt,name=status,proto3,enum=cronoq.v1.TaskStatus" json:"status,omitempty"`
-	// Of the failure that ended it as failed or dead-lettered. Absent: the handler gave none.
+	// Of the failure that ended it as failed, dead-lettered or missed. Absent: it has none.
 	Failure       *FailureInfo `protobuf:"bytes,4,opt,name=failure,proto3" json:"failure,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -617,7 +617,7 @@ pub struct TaskInfo {
     /// The task that cancelled it by superseding it. 0: none did.
     #[prost(uint64, tag="27")]
     pub superseded_by: u64,
-    /// Of the failure that ended it as failed or dead-lettered. Absent: the handler gave none.
+    /// Of the failure that ended it as failed, dead-lettered or missed. Absent: it has none.
     #[prost(message, optional, tag="28")]
     pub failure: ::core::option::Option<FailureInfo>,
     /// In a listing that asks for it: the start of the payload, for people, as one line of UTF-8 with at
@@ -653,7 +653,7 @@ pub struct TaskResult {
     /// The task that cancelled it by superseding it. 0: none did.
     #[prost(uint64, tag="7")]
     pub superseded_by: u64,
-    /// Of the failure that ended it as failed or dead-lettered. Absent: the handler gave none.
+    /// Of the failure that ended it as failed, dead-lettered or missed. Absent: it has none.
     #[prost(message, optional, tag="8")]
     pub failure: ::core::option::Option<FailureInfo>,
 }
@@ -691,7 +691,7 @@ pub struct StatusEvent {
     /// The task that cancelled it by superseding it. 0: none did.
     #[prost(uint64, tag="10")]
     pub superseded_by: u64,
-    /// Of the failure that ended it as failed or dead-lettered. Absent: the handler gave none.
+    /// Of the failure that ended it as failed, dead-lettered or missed. Absent: it has none.
     #[prost(message, optional, tag="11")]
     pub failure: ::core::option::Option<FailureInfo>,
 }
@@ -4525,7 +4525,7 @@ pub struct Output {
     /// How the task ended.
     #[prost(enumeration="TaskStatus", tag="3")]
     pub status: i32,
-    /// Of the failure that ended it as failed or dead-lettered. Absent: the handler gave none.
+    /// Of the failure that ended it as failed, dead-lettered or missed. Absent: it has none.
     #[prost(message, optional, tag="4")]
     pub failure: ::core::option::Option<FailureInfo>,
 }

@@ -924,7 +924,7 @@ class TaskInfo(_message.Message):
 
     @_builtins.property
     def failure(self) -> Global___FailureInfo:
-        """Of the failure that ended it as failed or dead-lettered. Absent: the handler gave none."""
+        """Of the failure that ended it as failed, dead-lettered or missed. Absent: it has none."""
 
     def __init__(
         self,
@@ -1015,7 +1015,7 @@ class TaskResult(_message.Message):
     """The task that cancelled it by superseding it. 0: none did."""
     @_builtins.property
     def failure(self) -> Global___FailureInfo:
-        """Of the failure that ended it as failed or dead-lettered. Absent: the handler gave none."""
+        """Of the failure that ended it as failed, dead-lettered or missed. Absent: it has none."""
 
     def __init__(
         self,
@@ -1082,7 +1082,7 @@ class StatusEvent(_message.Message):
 
     @_builtins.property
     def failure(self) -> Global___FailureInfo:
-        """Of the failure that ended it as failed or dead-lettered. Absent: the handler gave none."""
+        """Of the failure that ended it as failed, dead-lettered or missed. Absent: it has none."""
 
     def __init__(
         self,

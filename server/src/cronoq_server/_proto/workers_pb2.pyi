@@ -1300,7 +1300,7 @@ class Output(_message.Message):
     """How the task ended."""
     @_builtins.property
     def failure(self) -> _task_pb2.FailureInfo:
-        """Of the failure that ended it as failed or dead-lettered. Absent: the handler gave none."""
+        """Of the failure that ended it as failed, dead-lettered or missed. Absent: it has none."""
 
     def __init__(
         self,

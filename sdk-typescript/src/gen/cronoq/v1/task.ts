@@ -444,7 +444,7 @@ export interface TaskInfo {
   sequenceHead: bigint;
   /** The task that cancelled it by superseding it. 0: none did. */
   supersededBy: bigint;
-  /** Of the failure that ended it as failed or dead-lettered. Absent: the handler gave none. */
+  /** Of the failure that ended it as failed, dead-lettered or missed. Absent: it has none. */
   failure:
     | FailureInfo
     | undefined;
@@ -488,7 +488,7 @@ export interface TaskResult {
   contentType: string;
   /** The task that cancelled it by superseding it. 0: none did. */
   supersededBy: bigint;
-  /** Of the failure that ended it as failed or dead-lettered. Absent: the handler gave none. */
+  /** Of the failure that ended it as failed, dead-lettered or missed. Absent: it has none. */
   failure: FailureInfo | undefined;
 }
 
@@ -519,7 +519,7 @@ export interface StatusEvent {
     | undefined;
   /** The task that cancelled it by superseding it. 0: none did. */
   supersededBy: bigint;
-  /** Of the failure that ended it as failed or dead-lettered. Absent: the handler gave none. */
+  /** Of the failure that ended it as failed, dead-lettered or missed. Absent: it has none. */
   failure: FailureInfo | undefined;
 }
 

@@ -600,7 +600,7 @@ export interface Output {
   contentType: string;
   /** How the task ended. */
   status: TaskStatus;
-  /** Of the failure that ended it as failed or dead-lettered. Absent: the handler gave none. */
+  /** Of the failure that ended it as failed, dead-lettered or missed. Absent: it has none. */
   failure: FailureInfo | undefined;
 }
 
