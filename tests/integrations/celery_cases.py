@@ -62,7 +62,7 @@ from cronoq.celery._notices import ignored_settings, repeat_notice
 from cronoq.celery._outages import on_behalf_of
 from cronoq.celery._prefetch import check_prefetch_allowed, prefetch_of
 from cronoq.celery._preparing import prepare
-from cronoq.celery._repeats import cut_off_attempt, is_at_most_once, state_reached
+from cronoq.celery._repeats import cut_off_attempt, is_at_most_once, state_reached, stored_state
 from cronoq.celery._runner import Runner
 from cronoq.celery._schedules import Beat
 from cronoq.client import Client as AsyncClient
@@ -186,6 +186,17 @@ def test_a_function_that_ended_before_its_worker_did_keeps_its_state():
     assert state_reached(client, attempt, request, before + timedelta(days=1)) is None
     tasks.add.apply_async((1, 1), task_id=result.id, countdown=3600)
     assert state_reached(client, attempt, request, before) == "RETRY"
+
+
+@pytest.mark.parametrize("zone", ["America/Los_Angeles", "Asia/Tokyo"])
+def test_a_result_in_a_database_is_dated_in_the_apps_zone(zone, tmp_path):
+    """Read as UTC, a new result is overlooked in the west, and an old one used in the east."""
+    pytest.importorskip("sqlalchemy")
+    backend = other_app(result_backend=f"db+sqlite:///{tmp_path}/results", timezone=zone).backend
+    before = datetime.now(UTC)
+    backend.mark_as_done("id", 1)
+    assert stored_state(backend, "id", before) == "SUCCESS"
+    assert stored_state(backend, "id", before + timedelta(hours=2)) is None
 
 
 def test_at_most_once_follows_the_task_then_the_option():
@@ -706,6 +717,34 @@ def test_one_redrive_runs_an_at_most_once_task_whose_last_attempt_was_lost(
         ended = replace(ended, attempts=[lost, replace(lost, number=2, was_last=False)])
         with pytest.raises(Permanent, match="attempt 2 was cut off"):
             run_here(other, result, number=3)
+
+
+@pytest.mark.filterwarnings("ignore:Exception raised outside body")
+@pytest.mark.parametrize(("refusals", "state"), [(1, "FAILURE"), (2, "FAILURE"), (3, "PENDING")])
+def test_a_failure_that_the_tracer_cannot_store_is_recorded_once(monkeypatch, refusals, state):
+    """The tracer tries twice. A backend that keeps refusing does not make the task run again."""
+    other, errors, tracebacks = other_app(result_backend="cache+memory://"), [], []
+    store = other.backend.store_result
+
+    def refusing_store(*arguments, **options):
+        tracebacks.append(options.get("traceback"))
+        if len(tracebacks) <= refusals:
+            raise OSError("refused")
+        return store(*arguments, **options)
+
+    @other.task(name="divide", shared=False)
+    def divide():
+        return 1 / 0
+
+    @other.task(name="errback", shared=False)
+    def errback(_request, error, _traceback):
+        errors.append(error)
+
+    result = divide.apply_async(countdown=3600, link_error=errback.s())
+    monkeypatch.setattr(other.backend, "store_result", refusing_store)
+    with pytest.raises(Permanent):
+        run_here(other, result)
+    assert (result.state, len(errors), any(tracebacks[2:])) == (state, state == "FAILURE", False)
 
 
 def test_a_worker_warns_when_it_removes_the_schedules_of_an_app_with_its_name(caplog):

@@ -6,6 +6,7 @@ calling the function, so the result backend, errbacks and chords learn even of a
 
 from __future__ import annotations
 
+import sys
 import uuid
 from datetime import UTC, datetime
 from typing import Any
@@ -24,6 +25,7 @@ from ._outages import while_leased
 # These end a task, so only an operator's redrive can follow them.
 _FINAL_OUTCOMES = ("failed_permanently", "cancelled_by_worker", "cancelled_by_client")
 _NEVER_BEGUN = "refused_too_often"
+_SQLALCHEMY = "celery.backends.database"  # Importing it needs an optional package.
 _LIVE = tuple(status for status in TaskStatus if not status.is_terminal)
 
 
@@ -107,8 +109,22 @@ def stored_state(backend: Any, celery_id: str, since: datetime) -> str | None:
     if isinstance(done := meta.get("date_done"), str):
         done = datetime.fromisoformat(done)
     if done is not None and done.tzinfo is None:
-        # Without USE_TZ, Django stores local time. The later of a repeated hour spares a result.
-        is_local = is_django_database(backend)
-        done = done.replace(fold=1).astimezone() if is_local else done.replace(tzinfo=UTC)
+        done = _with_zone(backend, done)
     is_earlier = done is not None and done < since
     return None if is_earlier else str(meta["status"])
+
+
+def _with_zone(backend: Any, done: datetime) -> datetime:
+    """Restores the zone that a database has dropped from a result's time."""
+    done = done.replace(fold=1)  # The later of a repeated hour spares a result.
+    if is_django_database(backend):  # Without USE_TZ, Django stores local time.
+        return done.astimezone()
+    if not isinstance(backend, getattr(sys.modules.get(_SQLALCHEMY), "DatabaseBackend", ())):
+        return done.replace(tzinfo=UTC)
+    with backend.ResultSession() as session:
+        if session.get_bind().dialect.name != "postgresql":
+            return done.replace(tzinfo=backend.app.timezone)
+        # PostgreSQL has converted it to the session's zone.
+        query = f"SELECT timestamptz '{done.isoformat()}'"
+        instant: datetime = session.connection().exec_driver_sql(query).scalar_one()
+        return instant

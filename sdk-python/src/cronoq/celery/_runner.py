@@ -25,6 +25,7 @@ from ._chords import (
 )
 from ._counting import count_members_once
 from ._messages import read_message, read_request, warn_once
+from ._outages import while_leased
 from ._outbox import OUTBOX, AttemptClosed, CallbackRefusedError, Outbox, stores_result
 from ._publishing import is_known_id
 from ._repeats import cut_off_attempt, is_at_most_once, state_reached
@@ -114,6 +115,8 @@ class Runner:
         if state == states.REJECTED:
             raise self._rejected(attempt, request, cause, may_repeat=may_repeat)
         if state == states.FAILURE:
+            if getattr(traced.retval, "internal", False) and not attempt.is_cancelled:
+                self._fail_if_open(attempt, request, cause)
             raise with_failure(_LoggedFailure(error_message(cause)), failure_of(cause)) from cause
         return {"state": state, "reason": str(cause)[:1000]}
 
@@ -159,6 +162,20 @@ class Runner:
     def _fail(self, attempt: Attempt, request: Any, error: Exception) -> None:
         self._spare_chain(attempt, request)
         record_failure(request, error)
+
+    def _fail_if_open(self, attempt: Attempt, request: Any, error: Exception) -> None:
+        """Records an error of the tracer itself, which may have been unable to store a state."""
+        if request.task.ignore_result or not stores_result(request):
+            return  # No state shows whether the errbacks were called.
+        client = self._broker.client
+        try:
+            since = while_leased(lambda: client.get(attempt.task_id)).created_at
+            if since and state_reached(client, attempt, request, since) is None:
+                spare_published_chain(client, request, attempt.task_id)
+                # The traceback may be what the backend has refused.
+                record_failure(request, error, stores_traceback=False)
+        except Exception:  # Raising would repeat a function that has ended.
+            logger.exception("cannot record the failure of %s", request.id)
 
     def _spare_chain(self, attempt: Attempt, request: Any) -> None:
         if attempt.number > 1:
@@ -298,7 +315,7 @@ def _let_snooze_pass(task: Any) -> None:
     task.retry = retry
 
 
-def record_failure(request: Any, error: Exception) -> None:
+def record_failure(request: Any, error: Exception, *, stores_traceback: bool = True) -> None:
     """Does what Celery's tracer does for a task that raises."""
     task, context = request.task, request._context
     count_members_once(task.backend)
@@ -306,8 +323,9 @@ def record_failure(request: Any, error: Exception) -> None:
         raise error
     except Exception:  # noqa: BLE001 - raised to give it a traceback
         info = ExceptionInfo()
+    traceback = info.traceback if stores_traceback else None
     task.backend.mark_as_failure(
-        request.id, error, info.traceback, request=context, store_result=request.store_errors
+        request.id, error, traceback, request=context, store_result=request.store_errors
     )
     task.request_stack.push(context)
     try:
