@@ -19,11 +19,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use prost::Message as _;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use crate::client::submit_member::{Admitted, Member, SharedStage, Stage};
-use crate::errors::{Error, ErrorReason, Result};
+use crate::errors::{Error, ErrorKind, ErrorReason, Result};
 use crate::options::{ClientOptions, MESSAGE_ROOM};
 use crate::proto;
 use crate::proto::submit_outcome::Outcome as SubmitOutcome;
@@ -46,6 +46,7 @@ const RESEND_WINDOW: usize = 32;
 const BATCHERS_KEPT: usize = 64;
 /// Bytes around one task in its request.
 const TASK_ROOM: usize = 8;
+const MAY_EXIST: &str = "the task may exist: only a submit with a key is safe to repeat";
 
 /// A request that is being filled: tasks and whose they are, in order.
 #[derive(Default)]
@@ -180,6 +181,8 @@ impl Coalescer {
             caller: Arc::clone(&self.caller),
             state: Mutex::default(),
             is_scheduled: AtomicBool::new(false),
+            is_orphaned: AtomicBool::new(false),
+            orphaned: Notify::new(),
         });
         batchers.insert(pool.to_owned(), Arc::clone(&made));
         made
@@ -235,10 +238,25 @@ impl Coalescer {
 impl Waiting {
     /// Waits for a task's outcome, at most until its deadline.
     pub(crate) async fn admitted(&mut self) -> Result<Admitted> {
-        match tokio::time::timeout_at(self.ends_at, &mut self.answer).await {
+        let (answer, batcher) = (&mut self.answer, &self.batcher);
+        let answered = async {
+            loop {
+                let orphaned = batcher.orphaned.notified();
+                if batcher.is_orphaned.swap(false, Ordering::AcqRel) {
+                    batcher.schedule(&batcher.state());
+                }
+                tokio::select! {
+                    biased;
+                    outcome = &mut *answer => return outcome,
+                    // This runtime may be the one that is ending.
+                    () = orphaned => tokio::task::yield_now().await,
+                }
+            }
+        };
+        match tokio::time::timeout_at(self.ends_at, answered).await {
             Ok(Ok(Err(error))) if error.is_deadline() => Err(self.expire()),
             Ok(Ok(outcome)) => outcome,
-            // Its request was dropped: only the end of the client or of its runtime does that.
+            // Its request was dropped: only the end of the client does that.
             Ok(Err(_)) => Err(Error::closed()),
             Err(_) => Err(self.expire()),
         }
@@ -263,9 +281,37 @@ struct PoolBatcher {
     caller: Arc<Caller>,
     state: Mutex<State>,
     is_scheduled: AtomicBool,
+    /// A runtime has ended, so a caller on another one must schedule the queue.
+    is_orphaned: AtomicBool,
+    orphaned: Notify,
 }
 
 impl PoolBatcher {
+    fn alert_callers(&self) {
+        if !self.caller.is_closed() {
+            self.is_orphaned.store(true, Ordering::Release);
+            self.orphaned.notify_waiters();
+        }
+    }
+
+    /// Takes back tasks whose runtime has ended. Those already sent count as a lost request.
+    fn requeue(&self, entries: Vec<(Member, proto::TaskSpec)>, is_sequenced: bool) {
+        if entries.is_empty() || self.caller.is_closed() {
+            return;
+        }
+        let lost = Error::new(ErrorKind::Unavailable, "the runtime of the request has ended");
+        let mut batch = Batch::default();
+        for (member, task) in entries {
+            if member.may_exist() && !member.is_keyed {
+                member.settle(Err(lost.clone().with_advice(MAY_EXIST)));
+            } else {
+                batch.size += task.encoded_len() + TASK_ROOM;
+                batch.entries.push((Member { goes_alone: false, ..member }, task));
+            }
+        }
+        self.state().lane(is_sequenced).queue.push_front(batch);
+    }
+
     fn is_idle(&self) -> bool {
         let state = self.state();
         state.plain.len() + state.sequenced.len() == 0
@@ -354,13 +400,11 @@ impl PoolBatcher {
     fn schedule(self: &Arc<Self>, state: &State) {
         let has_work = self.may_send(state, false) || self.may_send(state, true);
         if has_work && !self.is_scheduled.swap(true, Ordering::AcqRel) {
-            let scheduled = Scheduled(Arc::clone(self));
+            let scheduled = Scheduled(Some(Arc::clone(self)));
             self.caller.spawn(async move {
                 // Yield, so that concurrent submits can join the request.
                 tokio::task::yield_now().await;
-                let batcher = Arc::clone(&scheduled.0);
-                drop(scheduled);
-                batcher.pump();
+                scheduled.flush();
             });
         }
     }
@@ -368,12 +412,12 @@ impl PoolBatcher {
     fn pump(self: &Arc<Self>) {
         // Spawn without the lock: a runtime that is shutting down drops the task at once.
         let flights = self.next_flights();
-        for (flight, batch) in flights {
-            self.caller.spawn(async move { flight.send(batch).await });
+        for flight in flights {
+            self.caller.spawn(flight.send());
         }
     }
 
-    fn next_flights(self: &Arc<Self>) -> Vec<(Flight, Batch)> {
+    fn next_flights(self: &Arc<Self>) -> Vec<Flight> {
         let mut state = self.state();
         let mut flights = Vec::new();
         for is_sequenced in [false, true] {
@@ -383,7 +427,8 @@ impl PoolBatcher {
                 batch.entries.retain(|(member, _)| !member.is_gone());
                 if !batch.entries.is_empty() {
                     state.lane(is_sequenced).in_flight += 1;
-                    flights.push((Flight { batcher: Arc::clone(self), is_sequenced }, batch));
+                    let unsettled = Unsettled { batch, ..Unsettled::default() };
+                    flights.push(Flight { batcher: Arc::clone(self), is_sequenced, unsettled });
                 }
             }
         }
@@ -391,27 +436,25 @@ impl PoolBatcher {
     }
 
     /// Makes a request until none of its members is left.
-    async fn send(self: &Arc<Self>, mut batch: Batch) {
+    async fn send(self: &Arc<Self>, unsettled: &mut Unsettled) {
+        let Unsettled { alone, batch, later } = unsettled;
         let mut delays = Delays::new(&self.caller.options);
-        let (mut later, mut window) = (Vec::new(), RESEND_WINDOW);
+        let mut window = RESEND_WINDOW;
         loop {
             if self.state().is_old && later.is_empty() && !batch.has_sequenced() {
-                batch.entries.into_iter().for_each(|(member, task)| self.park(member, task));
+                batch.entries.drain(..).for_each(|(member, task)| self.park(member, task));
                 return;
             }
-            let needs_pause = self.try_send(&mut batch).await;
-            let alone: Vec<_> =
-                batch.entries.extract_if(.., |(member, _)| member.goes_alone).collect();
-            for (member, task) in alone {
-                self.send_alone(member, task).await;
-            }
+            let needs_pause = self.try_send(batch).await;
+            alone.extend(batch.entries.extract_if(.., |(member, _)| member.goes_alone));
+            self.send_alone(alone).await;
             if batch.entries.is_empty() && later.is_empty() {
                 return;
             }
             if !later.is_empty() || (batch.has_sequenced() && !needs_pause) {
                 window = if batch.entries.is_empty() { window * 2 } else { RESEND_WINDOW };
-                batch.entries.append(&mut later);
-                later = batch.entries.split_off(window.min(batch.entries.len()));
+                batch.entries.append(later);
+                *later = batch.entries.split_off(window.min(batch.entries.len()));
             }
             if needs_pause {
                 let last_error = self.state().last_error.clone();
@@ -523,26 +566,28 @@ impl PoolBatcher {
         state.parked.push_back((member, task));
         if state.parked_count < PARKED_MAX {
             state.parked_count += 1;
-            let this = Arc::clone(self);
-            self.caller.spawn(async move { this.submit_parked().await });
+            drop(state);
+            let batcher = Arc::clone(self);
+            let sender = ParkedSender { batcher, alone: VecDeque::new(), is_done: false };
+            self.caller.spawn(sender.send());
         }
     }
 
-    /// Sends parked tasks one after the other until none is left.
-    async fn submit_parked(self: &Arc<Self>) {
-        while let Some((member, task)) = self.next_parked() {
-            self.send_alone(member, task).await;
+    /// Sends tasks one by one. Each stays in the queue during its call, which may be dropped.
+    async fn send_alone(&self, alone: &mut VecDeque<(Member, proto::TaskSpec)>) {
+        while let Some((member, task)) = alone.pop_front() {
+            let Some(member) = member.about_to_send(Instant::now()) else { continue };
+            let call = self.caller.submit_alone(task.clone(), member.kind_defaults, member.ends_at);
+            alone.push_front((member, task));
+            // A caller that gives up takes its parked call with it.
+            let answer = tokio::select! {
+                answer = call => Some(answer),
+                () = alone[0].0.reply.closed() => None,
+            };
+            if let (Some((member, _)), Some(answer)) = (alone.pop_front(), answer) {
+                member.settle(answer.map(|admitted| (admitted.id, admitted.duplicate)));
+            }
         }
-    }
-
-    async fn send_alone(&self, member: Member, task: proto::TaskSpec) {
-        let Some(mut member) = member.about_to_send(Instant::now()) else { return };
-        // A caller that gives up takes its parked call with it.
-        let answer = tokio::select! {
-            answer = self.caller.submit_alone(task, member.kind_defaults, member.ends_at) => answer,
-            () = member.reply.closed() => return,
-        };
-        member.settle(answer.map(|admitted| (admitted.id, admitted.duplicate)));
     }
 
     fn next_parked(&self) -> Option<(Member, proto::TaskSpec)> {
@@ -564,7 +609,7 @@ impl PoolBatcher {
 fn fail(entries: Vec<(Member, proto::TaskSpec)>, error: &Error) -> Vec<(Member, proto::TaskSpec)> {
     let mut last = error.clone();
     if error.is_unavailable() {
-        last = last.with_advice("the task may exist: only a submit with a key is safe to repeat");
+        last = last.with_advice(MAY_EXIST);
     }
     let mut again = Vec::new();
     for (member, task) in entries {
@@ -579,33 +624,93 @@ fn fail(entries: Vec<(Member, proto::TaskSpec)>, error: &Error) -> Vec<(Member, 
 }
 
 /// A scheduled flush of the queue. If its runtime ends first, another can be scheduled.
-struct Scheduled(Arc<PoolBatcher>);
+struct Scheduled(Option<Arc<PoolBatcher>>);
+
+impl Scheduled {
+    fn flush(mut self) {
+        if let Some(batcher) = self.0.take() {
+            batcher.is_scheduled.store(false, Ordering::Release);
+            batcher.pump();
+        }
+    }
+}
 
 impl Drop for Scheduled {
     fn drop(&mut self) {
         // Must not lock: a runtime that is shutting down drops this while the spawner has the lock.
-        self.0.is_scheduled.store(false, Ordering::Release);
+        if let Some(batcher) = &self.0 {
+            batcher.is_scheduled.store(false, Ordering::Release);
+            batcher.alert_callers();
+        }
     }
+}
+
+/// The tasks of a request that have no outcome yet, in the order in which they are sent.
+#[derive(Default)]
+struct Unsettled {
+    alone: VecDeque<(Member, proto::TaskSpec)>,
+    batch: Batch,
+    later: Vec<(Member, proto::TaskSpec)>,
 }
 
 /// A request in flight; its end, however it comes, makes room for the next.
 struct Flight {
     batcher: Arc<PoolBatcher>,
     is_sequenced: bool,
+    unsettled: Unsettled,
 }
 
 impl Flight {
-    async fn send(self, batch: Batch) {
-        self.batcher.send(batch).await;
+    async fn send(mut self) {
+        self.batcher.send(&mut self.unsettled).await;
     }
 }
 
 impl Drop for Flight {
     fn drop(&mut self) {
+        let Unsettled { alone, batch, later } = std::mem::take(&mut self.unsettled);
+        let entries = alone.into_iter().chain(batch.entries).chain(later).collect();
+        self.batcher.requeue(entries, self.is_sequenced);
         let mut state = self.batcher.state();
         state.lane(self.is_sequenced).in_flight -= 1;
         if !self.batcher.caller.is_closed() && tokio::runtime::Handle::try_current().is_ok() {
             self.batcher.schedule(&state);
+        } else {
+            self.batcher.alert_callers();
         }
+    }
+}
+
+/// Sends parked tasks one after the other until none is left.
+struct ParkedSender {
+    batcher: Arc<PoolBatcher>,
+    alone: VecDeque<(Member, proto::TaskSpec)>,
+    is_done: bool,
+}
+
+impl ParkedSender {
+    async fn send(mut self) {
+        while let Some(entry) = self.batcher.next_parked() {
+            self.alone.push_back(entry);
+            self.batcher.send_alone(&mut self.alone).await;
+        }
+        self.is_done = true;
+    }
+}
+
+impl Drop for ParkedSender {
+    fn drop(&mut self) {
+        if self.is_done {
+            return;
+        }
+        let mut state = self.batcher.state();
+        state.parked_count -= 1;
+        self.alone.append(&mut state.parked);
+        drop(state);
+        // One request each, since together they may exceed its bounds.
+        for entry in self.alone.drain(..).rev() {
+            self.batcher.requeue(vec![entry], false);
+        }
+        self.batcher.alert_callers();
     }
 }

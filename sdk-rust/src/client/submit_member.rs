@@ -60,6 +60,10 @@ impl Member {
         self.reply.is_closed()
     }
 
+    pub(crate) fn may_exist(&self) -> bool {
+        matches!(*self.stage.lock(), Stage::MayExist)
+    }
+
     pub(crate) fn settle(self, outcome: Result<Admitted>) {
         if let (Some(place), Err(error)) = (&self.place, &outcome) {
             place.note_failure(error);

@@ -543,6 +543,47 @@ fn a_wait_outlives_the_runtime_of_its_stream() {
     }
 }
 
+/// A submit goes on when the runtime ends that was about to send its request.
+#[test]
+fn a_submit_outlives_the_runtime_that_scheduled_it() {
+    let home = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
+    let brief = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let server = home.block_on(ScriptedServer::start());
+    server.reply("submit_many", Ok(admitted([2])));
+    let client = client_of(&server);
+    let submit = || Box::pin(client.submit_task(TaskSpec::of("k")));
+    let mut kept = submit();
+    brief.block_on(async { assert!(futures_util::poll!(submit()).is_pending()) });
+    home.block_on(async { assert!(futures_util::poll!(kept.as_mut()).is_pending()) });
+    drop(brief);
+    assert_eq!(home.block_on(soon(kept)).unwrap().id(), 2);
+}
+
+/// A request that ends with its runtime is a lost one: only tasks with a key are sent again.
+#[test]
+fn a_submit_outlives_the_runtime_of_its_request() {
+    let home = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
+    let brief = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let silent = brief.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
+    let address = silent.local_addr().unwrap();
+    let away = ClientOptions { endpoint: address.to_string(), ..ClientOptions::default() };
+    let client = Client::new(away).unwrap();
+    let submit = |key: &str| Box::pin(client.submit_task(TaskSpec::of("k").key(key.to_owned())));
+    let (mut keyed, mut keyless) = (submit("key"), submit(""));
+    brief.block_on(async { assert!(futures_util::poll!(submit("")).is_pending()) });
+    home.block_on(async {
+        assert!(futures_util::poll!(keyed.as_mut()).is_pending());
+        assert!(futures_util::poll!(keyless.as_mut()).is_pending());
+    });
+    let accepted = brief.block_on(soon(silent.accept())).unwrap();
+    drop((brief, accepted, silent));
+    let server = home.block_on(ScriptedServer::start_at(address));
+    server.reply("submit_many", Ok(admitted([2])));
+    let error = home.block_on(soon(keyless)).unwrap_err();
+    assert_eq!((error.kind(), error.executed()), (ErrorKind::Unavailable, None));
+    assert_eq!(home.block_on(soon(keyed)).unwrap().id(), 2);
+}
+
 /// A dial that was interrupted by the end of its runtime is restarted on the next one.
 #[test]
 fn a_dial_ends_with_its_runtime() {
