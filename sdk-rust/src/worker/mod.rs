@@ -373,6 +373,9 @@ impl Worker {
 
     /// Runs until SIGTERM or SIGINT (Ctrl-C on Windows), then drains. A second signal ends the drain;
     /// one after the drain ends the process. Fails as [`run`](Self::run) does.
+    ///
+    /// If it ends without a signal, both signals stay caught, because tokio cannot tell whether the
+    /// program listens too. A program that goes on afterwards should use [`run`](Self::run).
     pub async fn run_forever(&self) -> Result<()> {
         let mut signals = StopSignals::listen().map_err(|error| {
             Error::new(ErrorKind::Internal, "cannot listen for signals").caused_by(error)
