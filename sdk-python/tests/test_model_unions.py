@@ -10,8 +10,9 @@ from typing import Annotated, Any, Literal, NamedTuple
 import pydantic
 import pytest
 from pydantic_core import SchemaValidator
+from typing_extensions import TypeAliasType
 
-from cronoq import JsonCodec, MsgpackCodec
+from cronoq import JsonCodec, MsgpackCodec, PayloadError
 
 DAY, MIDNIGHT = date(2026, 3, 1), datetime(2026, 3, 1, tzinfo=UTC)
 
@@ -171,3 +172,25 @@ def test_the_options_of_a_field_apply(codec):
     read = codec.decode(*codec.encode({"a": {"b": [DAY, DAY]}, "ordered": DAY}), Model)
     assert (read.last, read.first, type(read.ordered)) == (DAY, str(DAY), datetime)
     assert codec.decode(*codec.encode({"version": 2, "at": DAY}), Lenient | Event).at == str(DAY)
+
+
+def test_a_model_with_a_union_of_times_keeps_its_config():
+    """It hides input in errors, and applies to a named type that another model uses too."""
+    names = TypeAliasType("names", list[str])
+
+    class Inner(pydantic.BaseModel, str_to_upper=True):
+        a: names
+        b: names
+
+    class Outer(pydantic.BaseModel, str_strip_whitespace=True, hide_input_in_errors=True):
+        at: timedelta | time
+        a: names
+        inner: Inner
+        next: "Outer | None" = None
+
+    codec, sent = JsonCodec(), {"at": "P1D", "a": [" a"], "inner": {"a": [" a"], "b": []}}
+    read = codec.decode(*codec.encode([sent | {"next": sent}]), list[Outer])[0].next
+    assert (read.a, read.inner.a) == (["a"], [" A"])
+    with pytest.raises(PayloadError) as refused:
+        codec.decode(*codec.encode(sent | {"a": "secret"}), Outer)
+    assert "secret" not in str(refused.value)

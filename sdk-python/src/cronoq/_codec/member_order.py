@@ -11,18 +11,18 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
-from .core_schemas import choices_of, definitions_of, nodes_in
+from .core_schemas import Node, choices_of, definitions_of, nodes_in
 
 _logger = logging.getLogger("cronoq")
 
 
-def json_validator(adapter: Any) -> Callable[..., Any]:
+def json_validator(adapter: Any, wanted: Any) -> Callable[..., Any]:
     """Replaces `validate_json`. Built at the first read, when forward references are defined."""
-    corrected = functools.cache(lambda: _corrected(adapter))
+    corrected = functools.cache(lambda: _corrected(adapter, wanted))
     return lambda payload, **options: corrected().validate_json(payload, **options)
 
 
-def _corrected(adapter: Any) -> Any:
+def _corrected(adapter: Any, wanted: Any) -> Any:
     """The adapter itself, or for a type with such a union a validator with a corrected schema."""
     from pydantic_core import SchemaValidator
 
@@ -34,9 +34,11 @@ def _corrected(adapter: Any) -> Any:
             changes.append(_prefer(key, {"date", "datetime"}, {"date", "datetime"}))
     if not any(changes):
         return adapter
+    config = next((node.get("config") for node in nodes if node.get("cls") is wanted), None)
+    schema = _with_configured_definitions(schema)
     try:
         # Without the option, a model would keep the validator of its class.
-        return SchemaValidator(schema, _use_prebuilt=False)
+        return SchemaValidator(schema, config, _use_prebuilt=False)
     except TypeError:
         _logger.warning(
             "%s may read a date or a time as another member of its union; upgrade pydantic", adapter
@@ -57,6 +59,43 @@ def _prefer(node: Any, kinds: set[str], rivals: set[str]) -> bool:
         return False
     node["choices"][first:first] = [{**m, "strict": True} for m in members if m["type"] in kinds]
     return True
+
+
+def _with_configured_definitions(root: Node) -> Node:
+    """Copies each definition, such as a type alias, for each config under which it is used.
+
+    A model's own validator builds them with its config. In one validator for all models, they would
+    lose options such as `str_max_length`.
+    """
+    from pydantic_core import core_schema
+
+    shared, schema = definitions_of(root), root["schema"] if "definitions" in root else root
+    configs: list[Any] = []
+    holders: dict[str, Any] = {}
+    pending: list[tuple[Node, Any]] = [(schema, {})]
+    for part, outer in pending:
+        # Inner models come later, and so have the last word.
+        users = {id(node): (node, outer) for node in nodes_in(part, {})}
+        for model in nodes_in(part, {}):
+            if model["type"] in ("model", "dataclass"):
+                own = {**model.get("config", {}), "title": ""}
+                users |= {id(node): (node, own) for node in nodes_in(model, {})}
+        node: Any
+        for node, config in users.values():
+            if (name := node.get("schema_ref")) not in shared:
+                continue
+            if config not in configs:
+                configs.append(config)
+            ref = node["schema_ref"] = f"{name}/{configs.index(config)}"
+            if ref not in holders:
+                copy = _copied(shared[name]) | {"ref": ref}
+                pending.append((copy, config))
+                # A definition takes the config of the record around it; nothing uses this one.
+                inside = core_schema.definitions_schema(core_schema.any_schema(), [copy])
+                holders[ref] = core_schema.typed_dict_schema(
+                    {"": core_schema.typed_dict_field(inside)}, config=config, ref=f"{ref}/holder"
+                )
+    return core_schema.definitions_schema(schema, list(holders.values()))
 
 
 def _copied(part: Any) -> Any:

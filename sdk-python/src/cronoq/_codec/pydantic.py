@@ -45,7 +45,9 @@ def validator(wanted: Any, *, from_json: bool) -> Callable[[Any], Any]:
     import pydantic
 
     adapter = pydantic.TypeAdapter(wanted)
-    validate: Callable[..., Any] = json_validator(adapter) if from_json else adapter.validate_python
+    validate: Callable[..., Any] = (
+        json_validator(adapter, wanted) if from_json else adapter.validate_python
+    )
     if "validate_by_name" in pydantic.ConfigDict.__annotations__:  # since pydantic 2.11
         # Earlier SDK versions wrote field names, and a field with an AliasPath has no other key.
         validate = functools.partial(validate, by_name=True)
