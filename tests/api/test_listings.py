@@ -107,3 +107,11 @@ def test_history_of_many_pools_is_thinned():
     listings.thin_history(response, 262_144)
     assert response.ByteSize() < 262_144
     assert {(len(one.points), one.points[-1].at_unix_ns) for one in response.pools} == {(30, 119)}
+
+
+def test_the_pools_of_a_memory_shortage_are_capped_too() -> None:
+    """Otherwise the other lists would be halved for ever."""
+    response = admin_pb2.GetLoadResponse()
+    response.memory_shortages.add(pools=[f"{number:064}" for number in range(4000)])
+    listings.cap_load(response, 262144)
+    assert 0 < response.ByteSize() < 262144
