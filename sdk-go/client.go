@@ -180,6 +180,7 @@ func (c *Client) SubmitMany(ctx context.Context, tasks []TaskSpec) []Submitted {
 		}
 		encoded.member.place = place
 		if !c.caller.fitsRequest(group.count+1, group.size+encoded.size) {
+			group.isSplit = true
 			c.submits.flush(&group)
 			// Requests leave in order, so the oldest open task shows when there is room.
 			for ; firstOpen < index && c.submits.hasBacklog(); firstOpen++ {

@@ -57,6 +57,7 @@ type member struct {
 	queueFull      *Error // Set while that refusal is the last word on the task.
 	mayExist       bool   // A request with the task is unanswered, or was lost.
 	place          *sequencePlace
+	isOrdered      bool // It has a sequence, or may get one from its kind.
 	hasOwnCall     bool // It is being sent alone, by a call that ends with its context.
 }
 
@@ -100,7 +101,7 @@ type lane struct {
 
 // enqueue puts tasks of one pool into one request.
 func (c *coalescer) enqueue(pool string, tasks ...encodedTask) {
-	isOrdered := slices.ContainsFunc(tasks, func(each encodedTask) bool { return isSequenced(each.task) })
+	isOrdered := slices.ContainsFunc(tasks, func(each encodedTask) bool { return each.member.isOrdered })
 	// The lock keeps the batcher from being forgotten meanwhile; a second one would break the order.
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -140,6 +141,7 @@ func (c *coalescer) encode(ctx context.Context, spec *TaskSpec) (encodedTask, er
 		return encodedTask{}, failure(ErrTooLarge, "task too large (%d > %d bytes)", size, limit)
 	}
 	waiting := &member{ctx: ctx, isKeyed: spec.Key != "", kindDefaults: !spec.SkipKindDefaults, done: make(chan struct{})}
+	waiting.isOrdered = isSequenced(task)
 	return encodedTask{waiting, task, size}, nil
 }
 
@@ -152,6 +154,7 @@ func (c *caller) fitsRequest(count, size int) bool {
 type taskGroup struct {
 	byPool      map[string][]encodedTask
 	count, size int
+	isSplit     bool // The list has other groups, so the server alone cannot keep its order.
 }
 
 func (g *taskGroup) add(pool string, task encodedTask) {
@@ -166,9 +169,14 @@ func (g *taskGroup) add(pool string, task encodedTask) {
 // flush queues a group's tasks and empties it.
 func (c *coalescer) flush(group *taskGroup) {
 	for pool, tasks := range group.byPool {
+		if group.isSplit {
+			for _, each := range tasks {
+				c.caller.findOrder(each.member)
+			}
+		}
 		c.enqueue(pool, tasks...)
 	}
-	*group = taskGroup{}
+	*group = taskGroup{isSplit: group.isSplit}
 }
 
 // admitted waits for a member's outcome, at most as long as its context and the client live.
@@ -366,6 +374,10 @@ func (c *poolBatcher) sendUnordered(sending *batch) {
 			break
 		}
 		err := c.try(sending)
+		if sending.hasOrdered() {
+			c.sendInOrder(sending)
+			break
+		}
 		if len(sending.members) > 0 && !c.caller.pause(context.Background(), series.next(err)) {
 			break
 		}
@@ -374,10 +386,8 @@ func (c *poolBatcher) sendUnordered(sending *batch) {
 
 // try sends once, leaves in the batch what has to be sent again, and returns why.
 func (c *poolBatcher) try(sending *batch) error {
-	if c.isOrdered {
-		for _, waiting := range sending.members {
-			c.refuseBehindGap(waiting)
-		}
+	if err := c.stopAtGaps(sending.members...); err != nil {
+		return err
 	}
 	c.mu.Lock()
 	c.dropSettled(sending)
@@ -408,7 +418,8 @@ func (c *poolBatcher) try(sending *batch) error {
 		return nil
 	case isTooLarge(err) && len(sending.members) > 1:
 		// The server's limit is below ours: only the tasks that exceed it shall fail.
-		if c.isOrdered {
+		c.caller.findOrder(sending.members...)
+		if c.isOrdered || sending.hasOrdered() {
 			return err
 		}
 		c.sendSingly(sending)
@@ -473,7 +484,7 @@ func (c *poolBatcher) take(sending *batch, answer *pb.SubmitManyResponse) (again
 			return false
 		}
 		err := statusError(outcomes[index].GetError(), fmt.Sprintf("tasks[%d].", index))
-		if keepsPlace(sending.tasks[index], index, err) {
+		if c.keepsPlace(waiting, index, err) {
 			again = c.holdBack(waiting, err, again)
 			return true
 		}
@@ -524,7 +535,10 @@ func (c *poolBatcher) submitParked() {
 
 // submitAlone sends a task in a call that waits for room, and reports whether it was admitted.
 func (c *poolBatcher) submitAlone(waiting *member, task *pb.TaskSpec) bool {
-	c.refuseBehindGap(waiting)
+	series := c.caller.newDelays()
+	for err := c.stopAtGaps(waiting); err != nil; err = c.stopAtGaps(waiting) {
+		c.caller.pause(waiting.ctx, series.next(err))
+	}
 	deadline, _ := waiting.ctx.Deadline()
 	c.mu.Lock()
 	// Such a task keeps its refusal, which its caller gets at the deadline.

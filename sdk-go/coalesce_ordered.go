@@ -4,8 +4,6 @@ import (
 	"context"
 	"errors"
 	"slices"
-
-	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
 )
 
 // How requests with sequenced tasks are sent (SR-02 to SR-04 of docs/internals/worker-protocol.md). One
@@ -53,6 +51,10 @@ func (b *batch) cut(count int) *batch {
 	return front
 }
 
+func (b *batch) hasOrdered() bool {
+	return slices.ContainsFunc(b.members, func(each *member) bool { return each.isOrdered })
+}
+
 func (b *batch) prepend(front *batch) {
 	if len(front.members) > 0 {
 		b.members, b.tasks = slices.Concat(front.members, b.members), slices.Concat(front.tasks, b.tasks)
@@ -60,8 +62,16 @@ func (b *batch) prepend(front *batch) {
 }
 
 // keepsPlace reports whether a refused task stays in its request, to be sent again in order.
-func keepsPlace(task *pb.TaskSpec, index int, err *Error) bool {
-	return isSequenced(task) && (errors.Is(err, ErrQueueFull) || (errors.Is(err, ErrPredecessorRefused) && index > 0))
+func (c *poolBatcher) keepsPlace(waiting *member, index int, err *Error) bool {
+	switch {
+	case errors.Is(err, ErrQueueFull):
+		c.caller.findOrder(waiting)
+	case errors.Is(err, ErrPredecessorRefused) && index > 0:
+		waiting.isOrdered = true
+	default:
+		return false
+	}
+	return waiting.isOrdered
 }
 
 // holdBack notes the refusal of a task that keeps its place. It returns the error that decides how the

@@ -276,6 +276,98 @@
       count: 12
       rising: key
 
+- name: declared
+  title: A kind's sequence and hold act like a task's own, in one request or several, through another shard
+  levels: [core, client, kinds]
+  rules: [SR-03, SR-07, SR-08]
+  cluster: {shards: {left: [], right: [llm]}}
+  seconds: 60
+  cases:
+    - {case: one-request, most: 100}
+    - {case: several-requests, most: 3}
+  steps:
+    - client: {endpoint: "{right}", max_tasks_per_batch: "{most}", max_message_bytes: 262144, deadline: 30}
+    - {until: get_kind, with: {name: work}, expect: {}}
+    - {post: /v1/kinds/default/both, method: PUT, body: {options: {sequence: s, hold_on_failure: true}}}
+    - {post: /v1/kinds/default/holds, method: PUT, body: {options: {hold_on_failure: true}}}
+    - {post: /v1/kinds/default/follows, method: PUT, body: {options: {sequence: s}}}
+    - {post: /v1/kinds/blocking/work, method: PUT, body: {options: {sequence: s}}}
+    - for_each:
+        - {refused: &needs-absent {kind: both, resources: {absent: 1}}, error: resource_unknown}
+        - {refused: {kind: follows, payload_bytes: 300000}, error: too_large}
+        - {refused: {kind: plain, sequence: s, payload_bytes: 300000}, error: too_large}
+      steps:
+        - ask: submit_many
+          with:
+            tasks:
+              - {kind: both}
+              - "{refused}"
+              - {kind: both}
+              - {kind: follows}
+              - {kind: holds, sequence: s}
+              - {kind: follows, hold_on_failure: true}
+              - {kind: plain, sequence: s, hold_on_failure: true}
+              - {kind: both, sequence: t}
+              - {kind: both, tenant: acme}
+              - {kind: both, pool: llm}
+              - {kind: holds}
+          expect:
+            outcomes: [&in {task_id: {present: true}}, {type: "{error}"}, *behind, *in, *behind, *behind, *behind, *in, *in, *in, *in]
+    - ask: submit_together
+      with: {tasks: [*needs-absent, {kind: both}, {kind: both}, *needs-absent]}
+      expect: {outcomes: [{type: resource_unknown}, *in, *in, {type: resource_unknown}]}
+    - worker: {endpoint: "{left}", pool: blocking, slots: 4}
+    - {numbered_tasks: tasks, count: 12, task: {pool: blocking}}
+    - {ask: submit_many, with: {tasks: "{tasks}"}, expect: {outcomes: {each: *in}}}
+    - {facts: attempt_started, count: 12, rising: key}
+    - {ask: submit_together, with: {task: {kind: work, pool: blocking}, count: 6}, expect: {outcomes: {each: *in}}}
+
+- name: declared-order
+  title: A list that is split looks up its kinds, and without an answer it is sent in order
+  levels: [client, kinds]
+  rules: [SR-08]
+  peers: &declaring {a: {knows: [SubmitTasks, GetSequenceDefaults]}}
+  steps:
+    - client: {max_tasks_per_batch: 16}
+    - {numbered_tasks: tasks, count: 48}
+    - {send: submit_many, with: {tasks: "{tasks}"}, as: sent}
+    - {call: a, method: GetSequenceDefaults, answer: {kinds: [{kind: work, sequence: s}]}}
+    - &in-order {admit: a, count: 48, declared: s, in_order: true, end_first: [{code: UNAVAILABLE}]}
+    - await: sent
+    - {send: submit_many, with: {tasks: "{tasks}"}, as: sent}
+    - &no-lookup {call: a, method: GetSequenceDefaults, refuse: {code: UNAVAILABLE}}
+    - *in-order
+    - await: sent
+
+- name: declared-hold-after-a-lost-answer
+  title: A short list is sent without a lookup, but after a failure its tasks wait for one
+  levels: [client, kinds]
+  rules: [SR-07, SR-08]
+  peers: *declaring
+  steps:
+    - client: {}
+    - send: submit_many
+      with: {tasks: [{kind: work}, {kind: work, key: "2"}, {kind: work, key: "3", sequence: t}]}
+      as: sent
+    - {call: a, method: SubmitTasks, refuse: {code: UNAVAILABLE}}
+    - *no-lookup
+    - {call: a, method: GetSequenceDefaults, answer: {kinds: [{kind: work, sequence: s, hold_on_failure: true}]}}
+    - {admit: a, count: 1, tasks: [{key: "3"}]}
+    - {await: sent, expect: {outcomes: [*unknown-outcome, *unknown-outcome, {task_id: "3"}]}}
+
+- name: full-pool-after-a-refusal
+  title: A task without a hold waits for room although an earlier one was refused
+  levels: [client]
+  rules: [SR-04]
+  peers: *current
+  steps:
+    - client: {}
+    - send: submit_many
+      with: {tasks: [{kind: work, key: "1", sequence: s}, {kind: work, key: "2", sequence: t}]}
+      as: sent
+    - {admit: a, count: 2, refuse_once: {"1": invalid_field}, full: ["2"]}
+    - {await: sent, expect: {outcomes: [{type: invalid_field}, {task_id: "2"}]}}
+
 - name: failover
   title: A sequence that is submitted while the leader is killed keeps its order
   levels: [resume, client]

@@ -103,10 +103,21 @@ async def test_a_pool_that_stays_full_costs_a_bounded_resend_per_task(server, cl
 
 
 async def test_a_declared_sequence_keeps_its_order_at_a_full_pool(server, client) -> None:
-    """The client learns of that sequence only from the refusals."""
+    """The client asks for that sequence only after the refusals."""
+
+    async def defaults(_request):
+        assert peer.admitted == [0]
+        return tasks_pb2.SequenceDefaultsResponse(kinds=[{"kind": "k", "sequence": "declared"}])
+
+    async def alone(request):
+        peer.admitted.append(int(request.task.key))
+        return tasks_pb2.SubmitResponse(id=1)
+
+    server.on("GetSequenceDefaults", defaults)
+    server.on("Submit", alone)
     full = {1: FULL, RESEND_MAX: FULL}
     peer = Sequences(server, full.get)
-    await client.submit_many([TaskSpec(key=str(n)) for n in range(2 * RESEND_MAX)])
+    await client.submit_many([TaskSpec("k", key=str(n)) for n in range(2 * RESEND_MAX)])
     assert peer.admitted == list(range(2 * RESEND_MAX))
 
 

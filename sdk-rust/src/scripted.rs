@@ -408,6 +408,7 @@ script! {
     redrive(RedriveRequest) -> proto::RedriveResponse;
     redrive_many(RedriveManyRequest) -> proto::BulkResponse;
     reschedule(RescheduleRequest) -> proto::RescheduleResponse;
+    get_sequence_defaults(SequenceDefaultsRequest) -> proto::SequenceDefaultsResponse;
     reschedule_many(RescheduleManyRequest) -> proto::BulkResponse;
     bulk(BulkRequest) -> proto::BulkResponse;
     delete(DeleteRequest) -> proto::DeleteResponse;

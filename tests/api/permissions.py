@@ -24,7 +24,7 @@ NAMES_POOL = frozenset(
         "SubmitStream",
         *("ListFailures", "SubmitColumns", "Work", "AddRecurring", "PutRecurring"),
         *("PausePool", "ResumePool", "SubmitTasks", "SaveRecurring"),
-        *("ListHeldSequences", "ReleaseSequence"),
+        *("ListHeldSequences", "ReleaseSequence", "GetSequenceDefaults"),
         *("ListErrors", "GetFigures"),
         *("DeclareKinds", "ListKinds", "GetKind", "PauseKind", "RemoveKind"),
     }
@@ -53,7 +53,7 @@ NAMES_SCHEDULE = frozenset(
 UNKNOWN_POOL_IS_EMPTY = frozenset(
     {"ListTasks", "ListFailures", "Bulk", "RedriveMany", "Watch", "WatchBatches"}
     | {"ListHeldSequences", "ListKinds", "RescheduleMany"}
-    | {"ListErrors", "GetFigures"}
+    | {"ListErrors", "GetFigures", "GetSequenceDefaults"}
 )
 """Methods that look for tasks in a pool: in one that is not there, they find none."""
 

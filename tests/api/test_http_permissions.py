@@ -21,9 +21,9 @@ OFFERED = tuple(
     method
     for method in methods()
     if method not in ("Work", "GetOutput", "GetJournal", "SubmitStream", "PollLive")
-    and method not in ("SubmitColumns", "SubmitTasks", "SaveRecurring")
+    and method not in ("SubmitColumns", "SubmitTasks", "SaveRecurring", "GetSequenceDefaults")
 )
-"""Workers and columns have no route."""
+"""Workers, columns and what only SDKs need have no route."""
 
 LIMITED = {role: Credential(role, is_limited=True).token for role in Role}
 SECRET = Target("other", "secret", "secret-done", "secret-schedule")

@@ -120,6 +120,7 @@ def request(method: str, target: Target) -> Any:
         "ResumePool": lambda: admin_pb2.ResumePoolRequest(pool=target.pool),
         "ListHeldSequences": lambda: admin_pb2.PageRequest(pool=target.pool),
         "DeclareKinds": lambda: kinds_pb2.DeclareKindsRequest(pool=target.pool),
+        "GetSequenceDefaults": lambda: tasks_pb2.SequenceDefaultsRequest(pool=target.pool),
         "ListKinds": lambda: kinds_pb2.ListKindsRequest(pool=target.pool),
         "GetKind": lambda: kinds_pb2.KindRef(pool=target.pool, name="k"),
         "PauseKind": lambda: kinds_pb2.PauseKindRequest(pool=target.pool, name="k"),

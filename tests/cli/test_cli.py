@@ -20,6 +20,7 @@ from cronoq.cli.connection import Misconfigured, Target, choose
 from cronoq.cli.root import CommandSession
 from cronoq.cli.show import Output, plain
 from cronoq.cli.top import Top
+from cronoq_server._proto import kinds_pb2
 from tests.api.conftest import Edge, serving
 
 RESOURCES = """
@@ -191,6 +192,19 @@ async def test_a_late_bad_line_reports_what_was_sent(
         assert said in terminal.errors
         assert "line 1200: not_before" in terminal.errors
         assert len((await terminal.type("list", "--limit", "0")).splitlines()) == count + 1
+
+
+@pytest.mark.parametrize("task", [{}, {"kind": "own", "sequence": "s", "hold_on_failure": True}])
+async def test_a_gap_stops_the_lines_of_later_batches(
+    terminal: Terminal, monkeypatch: pytest.MonkeyPatch, task: dict[str, Any]
+) -> None:
+    """Whether the lines have the hold or their kind declares it."""
+    kind = {"name": "default", "options": {"sequence": "s", "hold_on_failure": True}}
+    await terminal.edge.admin.DeclareKinds(kinds_pb2.DeclareKindsRequest(kinds=[kind]))
+    monkeypatch.setattr("cronoq.cli.ndjson.BATCH_SIZE", 2)
+    lines = [task, task | {"resources": {"absent": 1}}, task, {"kind": "other"}, task]
+    monkeypatch.setattr(sys, "stdin", stdin_of("\n".join(map(json.dumps, lines))))
+    assert (await terminal.type("submit", "-")).strip() == "2 submitted, 3 refused"
 
 
 async def test_options_are_defaults_for_lines(

@@ -273,6 +273,7 @@ class ShardedCluster(Cluster):
         """
         self._spawn = spawn
         self.replicas, self.named = [], {}
+        self.http_port = free_port()
         self._directory = directory
         self._certificates = certificates
         self._variant = variant
@@ -325,7 +326,7 @@ class ShardedCluster(Cluster):
         first = next(iter(self._shards))
         config = CONFIG.format(
             port=port,
-            http_port=free_port(),
+            http_port=self.http_port if port == self._ports[first][0] else free_port(),
             store=store_lines(self._store, self._directory / "{shard}.sqlite3"),
             lease_ttl=30.0,
         )

@@ -101,7 +101,8 @@ async def admit(runner: Runner, name: Any, fields: Fields) -> None:
 
     The first requests end as `end_first` lists. `refuse_once` maps keys to reasons, and tasks in
     `full` get room only in mode ONE. With `in_order`, each sequence must be admitted by rising
-    key, and no request may come while another is open.
+    key, and no request may come while another is open. `declared` is the sequence of
+    tasks that name none.
     """
     peer, admission = runner.peers[name], Admission(fields)
     endings = list(fields.get("end_first", ()))
@@ -110,6 +111,8 @@ async def admit(runner: Runner, name: Any, fields: Fields) -> None:
         request = await exchange.next()
         check(fields.get("request", {}), request)
         rows = rows_of(request)
+        if "declared" in fields:
+            rows = [{"sequence": fields["declared"], **row} for row in rows]
         if fields.get("in_order"):
             await _round_trip(runner, peer)
             if peer.waiting("SubmitTasks"):

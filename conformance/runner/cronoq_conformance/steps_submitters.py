@@ -13,6 +13,7 @@ import httpx
 
 from cronoq_server._proto import tasks_pb2, tasks_pb2_grpc
 
+from .cluster import SECRET, ShardedCluster
 from .runner import Failure, Runner, Step
 from .wire import fill
 
@@ -20,11 +21,15 @@ Fields = Mapping[str, Any]
 
 
 async def post(runner: Runner, path: Any, fields: Fields) -> None:
-    """Posts `body` to the HTTP API."""
+    """Sends `body` to the HTTP API, by POST unless `method` names another."""
     assert runner.cluster is not None
     async with httpx.AsyncClient(trust_env=False, timeout=None, verify=False) as client:
         url = f"http://127.0.0.1:{runner.cluster.http_port}{path}"
-        response = await client.post(url, json=fields.get("body", {}))
+        if isinstance(runner.cluster, ShardedCluster):
+            client.headers["authorization"] = f"Bearer {SECRET}"
+        response = await client.request(
+            fields.get("method", "POST"), url, json=fields.get("body", {})
+        )
     if not response.is_success:
         raise Failure(f"{response.status_code} {response.text}")
 

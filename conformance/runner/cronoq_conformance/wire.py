@@ -34,6 +34,7 @@ OLD_METHODS |= {"ListRecurring"}
 # What an SDK may try before an older call. Unless a scenario asks for one, it shows the fallback.
 OPTIONAL_METHODS = frozenset(
     {"SubmitStream", "SubmitColumns", "SubmitTasks", "PutRecurring", "SaveRecurring"}
+    | {"GetSequenceDefaults"}
 )
 
 

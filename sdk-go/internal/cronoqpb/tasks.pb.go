@@ -3813,6 +3813,162 @@ func (x *RescheduleManyRequest) GetAfter() uint64 {
 	return 0
 }
 
+// Names the pool whose kinds are wanted.
+type SequenceDefaultsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The pool. Empty: "default", or the only pool there is.
+	Pool          string `protobuf:"bytes,1,opt,name=pool,proto3" json:"pool,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SequenceDefaultsRequest) Reset() {
+	*x = SequenceDefaultsRequest{}
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[46]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SequenceDefaultsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SequenceDefaultsRequest) ProtoMessage() {}
+
+func (x *SequenceDefaultsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[46]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SequenceDefaultsRequest.ProtoReflect.Descriptor instead.
+func (*SequenceDefaultsRequest) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{46}
+}
+
+func (x *SequenceDefaultsRequest) GetPool() string {
+	if x != nil {
+		return x.Pool
+	}
+	return ""
+}
+
+// The kinds of one pool that declare a sequence or a hold.
+type SequenceDefaultsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// In no order. The default kind is also listed under the empty name.
+	Kinds         []*SequenceDefaults `protobuf:"bytes,1,rep,name=kinds,proto3" json:"kinds,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SequenceDefaultsResponse) Reset() {
+	*x = SequenceDefaultsResponse{}
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[47]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SequenceDefaultsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SequenceDefaultsResponse) ProtoMessage() {}
+
+func (x *SequenceDefaultsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[47]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SequenceDefaultsResponse.ProtoReflect.Descriptor instead.
+func (*SequenceDefaultsResponse) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{47}
+}
+
+func (x *SequenceDefaultsResponse) GetKinds() []*SequenceDefaults {
+	if x != nil {
+		return x.Kinds
+	}
+	return nil
+}
+
+// What a task gets if it asks for the defaults of its kind.
+type SequenceDefaults struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// As in `TaskSpec.kind`.
+	Kind string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
+	// Its sequence, unless it names one. Empty: the kind declares none.
+	Sequence string `protobuf:"bytes,2,opt,name=sequence,proto3" json:"sequence,omitempty"`
+	// Whether it gets `hold_on_failure`, provided that it has a sequence.
+	HoldOnFailure bool `protobuf:"varint,3,opt,name=hold_on_failure,json=holdOnFailure,proto3" json:"hold_on_failure,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SequenceDefaults) Reset() {
+	*x = SequenceDefaults{}
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[48]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SequenceDefaults) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SequenceDefaults) ProtoMessage() {}
+
+func (x *SequenceDefaults) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[48]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SequenceDefaults.ProtoReflect.Descriptor instead.
+func (*SequenceDefaults) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{48}
+}
+
+func (x *SequenceDefaults) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *SequenceDefaults) GetSequence() string {
+	if x != nil {
+		return x.Sequence
+	}
+	return ""
+}
+
+func (x *SequenceDefaults) GetHoldOnFailure() bool {
+	if x != nil {
+		return x.HoldOnFailure
+	}
+	return false
+}
+
 var File_cronoq_v1_tasks_proto protoreflect.FileDescriptor
 
 const file_cronoq_v1_tasks_proto_rawDesc = "" +
@@ -4121,7 +4277,15 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\x06change\x18\x02 \x01(\v2\x17.cronoq.v1.ReschedulingR\x06change\x12\x17\n" +
 	"\adry_run\x18\x03 \x01(\bR\x06dryRun\x12\x14\n" +
 	"\x05limit\x18\x04 \x01(\rR\x05limit\x12\x14\n" +
-	"\x05after\x18\x05 \x01(\x04R\x05after*p\n" +
+	"\x05after\x18\x05 \x01(\x04R\x05after\"-\n" +
+	"\x17SequenceDefaultsRequest\x12\x12\n" +
+	"\x04pool\x18\x01 \x01(\tR\x04pool\"M\n" +
+	"\x18SequenceDefaultsResponse\x121\n" +
+	"\x05kinds\x18\x01 \x03(\v2\x1b.cronoq.v1.SequenceDefaultsR\x05kinds\"j\n" +
+	"\x10SequenceDefaults\x12\x12\n" +
+	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x1a\n" +
+	"\bsequence\x18\x02 \x01(\tR\bsequence\x12&\n" +
+	"\x0fhold_on_failure\x18\x03 \x01(\bR\rholdOnFailure*p\n" +
 	"\n" +
 	"BulkAction\x12\x1b\n" +
 	"\x17BULK_ACTION_UNSPECIFIED\x10\x00\x12\x16\n" +
@@ -4133,7 +4297,7 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\x17SUBMIT_MODE_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10SUBMIT_MODE_MANY\x10\x01\x12\x15\n" +
 	"\x11SUBMIT_MODE_BATCH\x10\x02\x12\x13\n" +
-	"\x0fSUBMIT_MODE_ONE\x10\x032\xd0\r\n" +
+	"\x0fSUBMIT_MODE_ONE\x10\x032\xb6\x0e\n" +
 	"\x05Tasks\x12=\n" +
 	"\x06Submit\x12\x18.cronoq.v1.SubmitRequest\x1a\x19.cronoq.v1.SubmitResponse\x12I\n" +
 	"\n" +
@@ -4158,7 +4322,8 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\vRedriveMany\x12\x1d.cronoq.v1.RedriveManyRequest\x1a\x17.cronoq.v1.BulkResponse\x12O\n" +
 	"\n" +
 	"Reschedule\x12\x1c.cronoq.v1.RescheduleRequest\x1a\x1d.cronoq.v1.RescheduleResponse\"\x04\xa0\x9f\x19\b\x12Q\n" +
-	"\x0eRescheduleMany\x12 .cronoq.v1.RescheduleManyRequest\x1a\x17.cronoq.v1.BulkResponse\"\x04\xa0\x9f\x19\b\x12?\n" +
+	"\x0eRescheduleMany\x12 .cronoq.v1.RescheduleManyRequest\x1a\x17.cronoq.v1.BulkResponse\"\x04\xa0\x9f\x19\b\x12d\n" +
+	"\x13GetSequenceDefaults\x12\".cronoq.v1.SequenceDefaultsRequest\x1a#.cronoq.v1.SequenceDefaultsResponse\"\x04\xa0\x9f\x19\b\x12?\n" +
 	"\x05Watch\x12\x17.cronoq.v1.WatchRequest\x1a\x16.cronoq.v1.StatusEvent\"\x03\x88\x02\x010\x01\x12[\n" +
 	"\rSubmitColumns\x12\x1f.cronoq.v1.SubmitColumnsRequest\x1a .cronoq.v1.SubmitColumnsResponse\"\a\xa0\x9f\x19\x05\x88\x02\x01\x12Z\n" +
 	"\fSubmitStream\x12\x1e.cronoq.v1.SubmitStreamRequest\x1a\x1d.cronoq.v1.SubmitManyResponse\"\a\xa0\x9f\x19\x05\x88\x02\x01(\x010\x01B_\n" +
@@ -4178,183 +4343,189 @@ func file_cronoq_v1_tasks_proto_rawDescGZIP() []byte {
 }
 
 var file_cronoq_v1_tasks_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_cronoq_v1_tasks_proto_msgTypes = make([]protoimpl.MessageInfo, 50)
+var file_cronoq_v1_tasks_proto_msgTypes = make([]protoimpl.MessageInfo, 53)
 var file_cronoq_v1_tasks_proto_goTypes = []any{
-	(BulkAction)(0),               // 0: cronoq.v1.BulkAction
-	(SubmitMode)(0),               // 1: cronoq.v1.SubmitMode
-	(*SubmitRequest)(nil),         // 2: cronoq.v1.SubmitRequest
-	(*SubmitResponse)(nil),        // 3: cronoq.v1.SubmitResponse
-	(*SubmitBatchRequest)(nil),    // 4: cronoq.v1.SubmitBatchRequest
-	(*SubmitBatchResponse)(nil),   // 5: cronoq.v1.SubmitBatchResponse
-	(*SubmitManyRequest)(nil),     // 6: cronoq.v1.SubmitManyRequest
-	(*SubmitStreamRequest)(nil),   // 7: cronoq.v1.SubmitStreamRequest
-	(*SubmitManyResponse)(nil),    // 8: cronoq.v1.SubmitManyResponse
-	(*SubmitOutcome)(nil),         // 9: cronoq.v1.SubmitOutcome
-	(*CancelRequest)(nil),         // 10: cronoq.v1.CancelRequest
-	(*CancelResponse)(nil),        // 11: cronoq.v1.CancelResponse
-	(*RetryRequest)(nil),          // 12: cronoq.v1.RetryRequest
-	(*RetryResponse)(nil),         // 13: cronoq.v1.RetryResponse
-	(*TaskFilter)(nil),            // 14: cronoq.v1.TaskFilter
-	(*BulkRequest)(nil),           // 15: cronoq.v1.BulkRequest
-	(*BulkResponse)(nil),          // 16: cronoq.v1.BulkResponse
-	(*DeleteRequest)(nil),         // 17: cronoq.v1.DeleteRequest
-	(*DeleteResponse)(nil),        // 18: cronoq.v1.DeleteResponse
-	(*GetRequest)(nil),            // 19: cronoq.v1.GetRequest
-	(*ListTasksRequest)(nil),      // 20: cronoq.v1.ListTasksRequest
-	(*ListTasksResponse)(nil),     // 21: cronoq.v1.ListTasksResponse
-	(*WaitRequest)(nil),           // 22: cronoq.v1.WaitRequest
-	(*WaitManyRequest)(nil),       // 23: cronoq.v1.WaitManyRequest
-	(*TaskResults)(nil),           // 24: cronoq.v1.TaskResults
-	(*WaitError)(nil),             // 25: cronoq.v1.WaitError
-	(*WatchRequest)(nil),          // 26: cronoq.v1.WatchRequest
-	(*StatusEvents)(nil),          // 27: cronoq.v1.StatusEvents
-	(*SubmitColumnsRequest)(nil),  // 28: cronoq.v1.SubmitColumnsRequest
-	(*SubmitTasksRequest)(nil),    // 29: cronoq.v1.SubmitTasksRequest
-	(*SubmitColumnsResponse)(nil), // 30: cronoq.v1.SubmitColumnsResponse
-	(*SubmitError)(nil),           // 31: cronoq.v1.SubmitError
-	(*ResultColumns)(nil),         // 32: cronoq.v1.ResultColumns
-	(*SignalRequest)(nil),         // 33: cronoq.v1.SignalRequest
-	(*SignalResponse)(nil),        // 34: cronoq.v1.SignalResponse
-	(*ReadFeedRequest)(nil),       // 35: cronoq.v1.ReadFeedRequest
-	(*FeedPart)(nil),              // 36: cronoq.v1.FeedPart
-	(*PollLiveRequest)(nil),       // 37: cronoq.v1.PollLiveRequest
-	(*PollLiveResponse)(nil),      // 38: cronoq.v1.PollLiveResponse
-	(*FailureGroup)(nil),          // 39: cronoq.v1.FailureGroup
-	(*ListFailuresResponse)(nil),  // 40: cronoq.v1.ListFailuresResponse
-	(*RedriveRequest)(nil),        // 41: cronoq.v1.RedriveRequest
-	(*RedriveResponse)(nil),       // 42: cronoq.v1.RedriveResponse
-	(*RedriveManyRequest)(nil),    // 43: cronoq.v1.RedriveManyRequest
-	(*Rescheduling)(nil),          // 44: cronoq.v1.Rescheduling
-	(*RescheduleRequest)(nil),     // 45: cronoq.v1.RescheduleRequest
-	(*RescheduleResponse)(nil),    // 46: cronoq.v1.RescheduleResponse
-	(*RescheduleManyRequest)(nil), // 47: cronoq.v1.RescheduleManyRequest
-	nil,                           // 48: cronoq.v1.TaskFilter.TagsEntry
-	nil,                           // 49: cronoq.v1.BulkResponse.RefusedByCauseEntry
-	nil,                           // 50: cronoq.v1.ListTasksRequest.TagsEntry
-	nil,                           // 51: cronoq.v1.FailureGroup.TenantsEntry
-	(*TaskSpec)(nil),              // 52: cronoq.v1.TaskSpec
-	(*TaskResult)(nil),            // 53: cronoq.v1.TaskResult
-	(*status.Status)(nil),         // 54: google.rpc.Status
-	(*TaskRef)(nil),               // 55: cronoq.v1.TaskRef
-	(TaskStatus)(0),               // 56: cronoq.v1.TaskStatus
-	(*TaskInfo)(nil),              // 57: cronoq.v1.TaskInfo
-	(*StatusEvent)(nil),           // 58: cronoq.v1.StatusEvent
-	(Priority)(0),                 // 59: cronoq.v1.Priority
-	(*MapColumn)(nil),             // 60: cronoq.v1.MapColumn
-	(*AmountColumn)(nil),          // 61: cronoq.v1.AmountColumn
-	(Feed)(0),                     // 62: cronoq.v1.Feed
-	(*JournalEntry)(nil),          // 63: cronoq.v1.JournalEntry
-	(*TaskDetail)(nil),            // 64: cronoq.v1.TaskDetail
+	(BulkAction)(0),                  // 0: cronoq.v1.BulkAction
+	(SubmitMode)(0),                  // 1: cronoq.v1.SubmitMode
+	(*SubmitRequest)(nil),            // 2: cronoq.v1.SubmitRequest
+	(*SubmitResponse)(nil),           // 3: cronoq.v1.SubmitResponse
+	(*SubmitBatchRequest)(nil),       // 4: cronoq.v1.SubmitBatchRequest
+	(*SubmitBatchResponse)(nil),      // 5: cronoq.v1.SubmitBatchResponse
+	(*SubmitManyRequest)(nil),        // 6: cronoq.v1.SubmitManyRequest
+	(*SubmitStreamRequest)(nil),      // 7: cronoq.v1.SubmitStreamRequest
+	(*SubmitManyResponse)(nil),       // 8: cronoq.v1.SubmitManyResponse
+	(*SubmitOutcome)(nil),            // 9: cronoq.v1.SubmitOutcome
+	(*CancelRequest)(nil),            // 10: cronoq.v1.CancelRequest
+	(*CancelResponse)(nil),           // 11: cronoq.v1.CancelResponse
+	(*RetryRequest)(nil),             // 12: cronoq.v1.RetryRequest
+	(*RetryResponse)(nil),            // 13: cronoq.v1.RetryResponse
+	(*TaskFilter)(nil),               // 14: cronoq.v1.TaskFilter
+	(*BulkRequest)(nil),              // 15: cronoq.v1.BulkRequest
+	(*BulkResponse)(nil),             // 16: cronoq.v1.BulkResponse
+	(*DeleteRequest)(nil),            // 17: cronoq.v1.DeleteRequest
+	(*DeleteResponse)(nil),           // 18: cronoq.v1.DeleteResponse
+	(*GetRequest)(nil),               // 19: cronoq.v1.GetRequest
+	(*ListTasksRequest)(nil),         // 20: cronoq.v1.ListTasksRequest
+	(*ListTasksResponse)(nil),        // 21: cronoq.v1.ListTasksResponse
+	(*WaitRequest)(nil),              // 22: cronoq.v1.WaitRequest
+	(*WaitManyRequest)(nil),          // 23: cronoq.v1.WaitManyRequest
+	(*TaskResults)(nil),              // 24: cronoq.v1.TaskResults
+	(*WaitError)(nil),                // 25: cronoq.v1.WaitError
+	(*WatchRequest)(nil),             // 26: cronoq.v1.WatchRequest
+	(*StatusEvents)(nil),             // 27: cronoq.v1.StatusEvents
+	(*SubmitColumnsRequest)(nil),     // 28: cronoq.v1.SubmitColumnsRequest
+	(*SubmitTasksRequest)(nil),       // 29: cronoq.v1.SubmitTasksRequest
+	(*SubmitColumnsResponse)(nil),    // 30: cronoq.v1.SubmitColumnsResponse
+	(*SubmitError)(nil),              // 31: cronoq.v1.SubmitError
+	(*ResultColumns)(nil),            // 32: cronoq.v1.ResultColumns
+	(*SignalRequest)(nil),            // 33: cronoq.v1.SignalRequest
+	(*SignalResponse)(nil),           // 34: cronoq.v1.SignalResponse
+	(*ReadFeedRequest)(nil),          // 35: cronoq.v1.ReadFeedRequest
+	(*FeedPart)(nil),                 // 36: cronoq.v1.FeedPart
+	(*PollLiveRequest)(nil),          // 37: cronoq.v1.PollLiveRequest
+	(*PollLiveResponse)(nil),         // 38: cronoq.v1.PollLiveResponse
+	(*FailureGroup)(nil),             // 39: cronoq.v1.FailureGroup
+	(*ListFailuresResponse)(nil),     // 40: cronoq.v1.ListFailuresResponse
+	(*RedriveRequest)(nil),           // 41: cronoq.v1.RedriveRequest
+	(*RedriveResponse)(nil),          // 42: cronoq.v1.RedriveResponse
+	(*RedriveManyRequest)(nil),       // 43: cronoq.v1.RedriveManyRequest
+	(*Rescheduling)(nil),             // 44: cronoq.v1.Rescheduling
+	(*RescheduleRequest)(nil),        // 45: cronoq.v1.RescheduleRequest
+	(*RescheduleResponse)(nil),       // 46: cronoq.v1.RescheduleResponse
+	(*RescheduleManyRequest)(nil),    // 47: cronoq.v1.RescheduleManyRequest
+	(*SequenceDefaultsRequest)(nil),  // 48: cronoq.v1.SequenceDefaultsRequest
+	(*SequenceDefaultsResponse)(nil), // 49: cronoq.v1.SequenceDefaultsResponse
+	(*SequenceDefaults)(nil),         // 50: cronoq.v1.SequenceDefaults
+	nil,                              // 51: cronoq.v1.TaskFilter.TagsEntry
+	nil,                              // 52: cronoq.v1.BulkResponse.RefusedByCauseEntry
+	nil,                              // 53: cronoq.v1.ListTasksRequest.TagsEntry
+	nil,                              // 54: cronoq.v1.FailureGroup.TenantsEntry
+	(*TaskSpec)(nil),                 // 55: cronoq.v1.TaskSpec
+	(*TaskResult)(nil),               // 56: cronoq.v1.TaskResult
+	(*status.Status)(nil),            // 57: google.rpc.Status
+	(*TaskRef)(nil),                  // 58: cronoq.v1.TaskRef
+	(TaskStatus)(0),                  // 59: cronoq.v1.TaskStatus
+	(*TaskInfo)(nil),                 // 60: cronoq.v1.TaskInfo
+	(*StatusEvent)(nil),              // 61: cronoq.v1.StatusEvent
+	(Priority)(0),                    // 62: cronoq.v1.Priority
+	(*MapColumn)(nil),                // 63: cronoq.v1.MapColumn
+	(*AmountColumn)(nil),             // 64: cronoq.v1.AmountColumn
+	(Feed)(0),                        // 65: cronoq.v1.Feed
+	(*JournalEntry)(nil),             // 66: cronoq.v1.JournalEntry
+	(*TaskDetail)(nil),               // 67: cronoq.v1.TaskDetail
 }
 var file_cronoq_v1_tasks_proto_depIdxs = []int32{
-	52, // 0: cronoq.v1.SubmitRequest.task:type_name -> cronoq.v1.TaskSpec
-	53, // 1: cronoq.v1.SubmitResponse.result:type_name -> cronoq.v1.TaskResult
-	52, // 2: cronoq.v1.SubmitBatchRequest.tasks:type_name -> cronoq.v1.TaskSpec
+	55, // 0: cronoq.v1.SubmitRequest.task:type_name -> cronoq.v1.TaskSpec
+	56, // 1: cronoq.v1.SubmitResponse.result:type_name -> cronoq.v1.TaskResult
+	55, // 2: cronoq.v1.SubmitBatchRequest.tasks:type_name -> cronoq.v1.TaskSpec
 	3,  // 3: cronoq.v1.SubmitBatchResponse.tasks:type_name -> cronoq.v1.SubmitResponse
-	52, // 4: cronoq.v1.SubmitManyRequest.tasks:type_name -> cronoq.v1.TaskSpec
-	52, // 5: cronoq.v1.SubmitStreamRequest.tasks:type_name -> cronoq.v1.TaskSpec
+	55, // 4: cronoq.v1.SubmitManyRequest.tasks:type_name -> cronoq.v1.TaskSpec
+	55, // 5: cronoq.v1.SubmitStreamRequest.tasks:type_name -> cronoq.v1.TaskSpec
 	9,  // 6: cronoq.v1.SubmitManyResponse.outcomes:type_name -> cronoq.v1.SubmitOutcome
 	3,  // 7: cronoq.v1.SubmitOutcome.response:type_name -> cronoq.v1.SubmitResponse
-	54, // 8: cronoq.v1.SubmitOutcome.error:type_name -> google.rpc.Status
-	55, // 9: cronoq.v1.CancelRequest.task:type_name -> cronoq.v1.TaskRef
-	55, // 10: cronoq.v1.RetryRequest.task:type_name -> cronoq.v1.TaskRef
-	56, // 11: cronoq.v1.TaskFilter.statuses:type_name -> cronoq.v1.TaskStatus
-	48, // 12: cronoq.v1.TaskFilter.tags:type_name -> cronoq.v1.TaskFilter.TagsEntry
+	57, // 8: cronoq.v1.SubmitOutcome.error:type_name -> google.rpc.Status
+	58, // 9: cronoq.v1.CancelRequest.task:type_name -> cronoq.v1.TaskRef
+	58, // 10: cronoq.v1.RetryRequest.task:type_name -> cronoq.v1.TaskRef
+	59, // 11: cronoq.v1.TaskFilter.statuses:type_name -> cronoq.v1.TaskStatus
+	51, // 12: cronoq.v1.TaskFilter.tags:type_name -> cronoq.v1.TaskFilter.TagsEntry
 	14, // 13: cronoq.v1.BulkRequest.filter:type_name -> cronoq.v1.TaskFilter
 	0,  // 14: cronoq.v1.BulkRequest.action:type_name -> cronoq.v1.BulkAction
 	0,  // 15: cronoq.v1.BulkRequest.search_action:type_name -> cronoq.v1.BulkAction
-	49, // 16: cronoq.v1.BulkResponse.refused_by_cause:type_name -> cronoq.v1.BulkResponse.RefusedByCauseEntry
-	55, // 17: cronoq.v1.DeleteRequest.task:type_name -> cronoq.v1.TaskRef
-	55, // 18: cronoq.v1.GetRequest.task:type_name -> cronoq.v1.TaskRef
-	56, // 19: cronoq.v1.ListTasksRequest.statuses:type_name -> cronoq.v1.TaskStatus
-	50, // 20: cronoq.v1.ListTasksRequest.tags:type_name -> cronoq.v1.ListTasksRequest.TagsEntry
-	57, // 21: cronoq.v1.ListTasksResponse.tasks:type_name -> cronoq.v1.TaskInfo
-	55, // 22: cronoq.v1.WaitRequest.task:type_name -> cronoq.v1.TaskRef
-	53, // 23: cronoq.v1.TaskResults.results:type_name -> cronoq.v1.TaskResult
+	52, // 16: cronoq.v1.BulkResponse.refused_by_cause:type_name -> cronoq.v1.BulkResponse.RefusedByCauseEntry
+	58, // 17: cronoq.v1.DeleteRequest.task:type_name -> cronoq.v1.TaskRef
+	58, // 18: cronoq.v1.GetRequest.task:type_name -> cronoq.v1.TaskRef
+	59, // 19: cronoq.v1.ListTasksRequest.statuses:type_name -> cronoq.v1.TaskStatus
+	53, // 20: cronoq.v1.ListTasksRequest.tags:type_name -> cronoq.v1.ListTasksRequest.TagsEntry
+	60, // 21: cronoq.v1.ListTasksResponse.tasks:type_name -> cronoq.v1.TaskInfo
+	58, // 22: cronoq.v1.WaitRequest.task:type_name -> cronoq.v1.TaskRef
+	56, // 23: cronoq.v1.TaskResults.results:type_name -> cronoq.v1.TaskResult
 	25, // 24: cronoq.v1.TaskResults.errors:type_name -> cronoq.v1.WaitError
 	32, // 25: cronoq.v1.TaskResults.succeeded:type_name -> cronoq.v1.ResultColumns
-	55, // 26: cronoq.v1.WaitError.task:type_name -> cronoq.v1.TaskRef
-	54, // 27: cronoq.v1.WaitError.status:type_name -> google.rpc.Status
-	58, // 28: cronoq.v1.StatusEvents.events:type_name -> cronoq.v1.StatusEvent
-	52, // 29: cronoq.v1.SubmitColumnsRequest.specs:type_name -> cronoq.v1.TaskSpec
-	52, // 30: cronoq.v1.SubmitTasksRequest.templates:type_name -> cronoq.v1.TaskSpec
+	58, // 26: cronoq.v1.WaitError.task:type_name -> cronoq.v1.TaskRef
+	57, // 27: cronoq.v1.WaitError.status:type_name -> google.rpc.Status
+	61, // 28: cronoq.v1.StatusEvents.events:type_name -> cronoq.v1.StatusEvent
+	55, // 29: cronoq.v1.SubmitColumnsRequest.specs:type_name -> cronoq.v1.TaskSpec
+	55, // 30: cronoq.v1.SubmitTasksRequest.templates:type_name -> cronoq.v1.TaskSpec
 	1,  // 31: cronoq.v1.SubmitTasksRequest.mode:type_name -> cronoq.v1.SubmitMode
-	59, // 32: cronoq.v1.SubmitTasksRequest.priorities:type_name -> cronoq.v1.Priority
-	60, // 33: cronoq.v1.SubmitTasksRequest.tags:type_name -> cronoq.v1.MapColumn
-	61, // 34: cronoq.v1.SubmitTasksRequest.resources:type_name -> cronoq.v1.AmountColumn
-	60, // 35: cronoq.v1.SubmitTasksRequest.trace_contexts:type_name -> cronoq.v1.MapColumn
+	62, // 32: cronoq.v1.SubmitTasksRequest.priorities:type_name -> cronoq.v1.Priority
+	63, // 33: cronoq.v1.SubmitTasksRequest.tags:type_name -> cronoq.v1.MapColumn
+	64, // 34: cronoq.v1.SubmitTasksRequest.resources:type_name -> cronoq.v1.AmountColumn
+	63, // 35: cronoq.v1.SubmitTasksRequest.trace_contexts:type_name -> cronoq.v1.MapColumn
 	31, // 36: cronoq.v1.SubmitColumnsResponse.errors:type_name -> cronoq.v1.SubmitError
-	54, // 37: cronoq.v1.SubmitError.status:type_name -> google.rpc.Status
-	55, // 38: cronoq.v1.SignalRequest.task:type_name -> cronoq.v1.TaskRef
-	55, // 39: cronoq.v1.ReadFeedRequest.task:type_name -> cronoq.v1.TaskRef
-	62, // 40: cronoq.v1.ReadFeedRequest.feed:type_name -> cronoq.v1.Feed
-	56, // 41: cronoq.v1.FeedPart.ended:type_name -> cronoq.v1.TaskStatus
-	56, // 42: cronoq.v1.PollLiveResponse.statuses:type_name -> cronoq.v1.TaskStatus
-	51, // 43: cronoq.v1.FailureGroup.tenants:type_name -> cronoq.v1.FailureGroup.TenantsEntry
+	57, // 37: cronoq.v1.SubmitError.status:type_name -> google.rpc.Status
+	58, // 38: cronoq.v1.SignalRequest.task:type_name -> cronoq.v1.TaskRef
+	58, // 39: cronoq.v1.ReadFeedRequest.task:type_name -> cronoq.v1.TaskRef
+	65, // 40: cronoq.v1.ReadFeedRequest.feed:type_name -> cronoq.v1.Feed
+	59, // 41: cronoq.v1.FeedPart.ended:type_name -> cronoq.v1.TaskStatus
+	59, // 42: cronoq.v1.PollLiveResponse.statuses:type_name -> cronoq.v1.TaskStatus
+	54, // 43: cronoq.v1.FailureGroup.tenants:type_name -> cronoq.v1.FailureGroup.TenantsEntry
 	39, // 44: cronoq.v1.ListFailuresResponse.groups:type_name -> cronoq.v1.FailureGroup
-	55, // 45: cronoq.v1.RedriveRequest.task:type_name -> cronoq.v1.TaskRef
-	63, // 46: cronoq.v1.RedriveResponse.forgotten:type_name -> cronoq.v1.JournalEntry
+	58, // 45: cronoq.v1.RedriveRequest.task:type_name -> cronoq.v1.TaskRef
+	66, // 46: cronoq.v1.RedriveResponse.forgotten:type_name -> cronoq.v1.JournalEntry
 	14, // 47: cronoq.v1.RedriveManyRequest.filter:type_name -> cronoq.v1.TaskFilter
-	59, // 48: cronoq.v1.Rescheduling.priority:type_name -> cronoq.v1.Priority
-	55, // 49: cronoq.v1.RescheduleRequest.task:type_name -> cronoq.v1.TaskRef
+	62, // 48: cronoq.v1.Rescheduling.priority:type_name -> cronoq.v1.Priority
+	58, // 49: cronoq.v1.RescheduleRequest.task:type_name -> cronoq.v1.TaskRef
 	44, // 50: cronoq.v1.RescheduleRequest.change:type_name -> cronoq.v1.Rescheduling
 	14, // 51: cronoq.v1.RescheduleManyRequest.filter:type_name -> cronoq.v1.TaskFilter
 	44, // 52: cronoq.v1.RescheduleManyRequest.change:type_name -> cronoq.v1.Rescheduling
-	2,  // 53: cronoq.v1.Tasks.Submit:input_type -> cronoq.v1.SubmitRequest
-	6,  // 54: cronoq.v1.Tasks.SubmitMany:input_type -> cronoq.v1.SubmitManyRequest
-	4,  // 55: cronoq.v1.Tasks.SubmitBatch:input_type -> cronoq.v1.SubmitBatchRequest
-	29, // 56: cronoq.v1.Tasks.SubmitTasks:input_type -> cronoq.v1.SubmitTasksRequest
-	10, // 57: cronoq.v1.Tasks.Cancel:input_type -> cronoq.v1.CancelRequest
-	19, // 58: cronoq.v1.Tasks.Get:input_type -> cronoq.v1.GetRequest
-	20, // 59: cronoq.v1.Tasks.ListTasks:input_type -> cronoq.v1.ListTasksRequest
-	22, // 60: cronoq.v1.Tasks.Wait:input_type -> cronoq.v1.WaitRequest
-	23, // 61: cronoq.v1.Tasks.WaitMany:input_type -> cronoq.v1.WaitManyRequest
-	26, // 62: cronoq.v1.Tasks.WatchBatches:input_type -> cronoq.v1.WatchRequest
-	12, // 63: cronoq.v1.Tasks.Retry:input_type -> cronoq.v1.RetryRequest
-	15, // 64: cronoq.v1.Tasks.Bulk:input_type -> cronoq.v1.BulkRequest
-	19, // 65: cronoq.v1.Tasks.Describe:input_type -> cronoq.v1.GetRequest
-	17, // 66: cronoq.v1.Tasks.Delete:input_type -> cronoq.v1.DeleteRequest
-	33, // 67: cronoq.v1.Tasks.Signal:input_type -> cronoq.v1.SignalRequest
-	35, // 68: cronoq.v1.Tasks.ReadFeed:input_type -> cronoq.v1.ReadFeedRequest
-	37, // 69: cronoq.v1.Tasks.PollLive:input_type -> cronoq.v1.PollLiveRequest
-	20, // 70: cronoq.v1.Tasks.ListFailures:input_type -> cronoq.v1.ListTasksRequest
-	41, // 71: cronoq.v1.Tasks.Redrive:input_type -> cronoq.v1.RedriveRequest
-	43, // 72: cronoq.v1.Tasks.RedriveMany:input_type -> cronoq.v1.RedriveManyRequest
-	45, // 73: cronoq.v1.Tasks.Reschedule:input_type -> cronoq.v1.RescheduleRequest
-	47, // 74: cronoq.v1.Tasks.RescheduleMany:input_type -> cronoq.v1.RescheduleManyRequest
-	26, // 75: cronoq.v1.Tasks.Watch:input_type -> cronoq.v1.WatchRequest
-	28, // 76: cronoq.v1.Tasks.SubmitColumns:input_type -> cronoq.v1.SubmitColumnsRequest
-	7,  // 77: cronoq.v1.Tasks.SubmitStream:input_type -> cronoq.v1.SubmitStreamRequest
-	3,  // 78: cronoq.v1.Tasks.Submit:output_type -> cronoq.v1.SubmitResponse
-	8,  // 79: cronoq.v1.Tasks.SubmitMany:output_type -> cronoq.v1.SubmitManyResponse
-	5,  // 80: cronoq.v1.Tasks.SubmitBatch:output_type -> cronoq.v1.SubmitBatchResponse
-	30, // 81: cronoq.v1.Tasks.SubmitTasks:output_type -> cronoq.v1.SubmitColumnsResponse
-	11, // 82: cronoq.v1.Tasks.Cancel:output_type -> cronoq.v1.CancelResponse
-	57, // 83: cronoq.v1.Tasks.Get:output_type -> cronoq.v1.TaskInfo
-	21, // 84: cronoq.v1.Tasks.ListTasks:output_type -> cronoq.v1.ListTasksResponse
-	53, // 85: cronoq.v1.Tasks.Wait:output_type -> cronoq.v1.TaskResult
-	24, // 86: cronoq.v1.Tasks.WaitMany:output_type -> cronoq.v1.TaskResults
-	27, // 87: cronoq.v1.Tasks.WatchBatches:output_type -> cronoq.v1.StatusEvents
-	13, // 88: cronoq.v1.Tasks.Retry:output_type -> cronoq.v1.RetryResponse
-	16, // 89: cronoq.v1.Tasks.Bulk:output_type -> cronoq.v1.BulkResponse
-	64, // 90: cronoq.v1.Tasks.Describe:output_type -> cronoq.v1.TaskDetail
-	18, // 91: cronoq.v1.Tasks.Delete:output_type -> cronoq.v1.DeleteResponse
-	34, // 92: cronoq.v1.Tasks.Signal:output_type -> cronoq.v1.SignalResponse
-	36, // 93: cronoq.v1.Tasks.ReadFeed:output_type -> cronoq.v1.FeedPart
-	38, // 94: cronoq.v1.Tasks.PollLive:output_type -> cronoq.v1.PollLiveResponse
-	40, // 95: cronoq.v1.Tasks.ListFailures:output_type -> cronoq.v1.ListFailuresResponse
-	42, // 96: cronoq.v1.Tasks.Redrive:output_type -> cronoq.v1.RedriveResponse
-	16, // 97: cronoq.v1.Tasks.RedriveMany:output_type -> cronoq.v1.BulkResponse
-	46, // 98: cronoq.v1.Tasks.Reschedule:output_type -> cronoq.v1.RescheduleResponse
-	16, // 99: cronoq.v1.Tasks.RescheduleMany:output_type -> cronoq.v1.BulkResponse
-	58, // 100: cronoq.v1.Tasks.Watch:output_type -> cronoq.v1.StatusEvent
-	30, // 101: cronoq.v1.Tasks.SubmitColumns:output_type -> cronoq.v1.SubmitColumnsResponse
-	8,  // 102: cronoq.v1.Tasks.SubmitStream:output_type -> cronoq.v1.SubmitManyResponse
-	78, // [78:103] is the sub-list for method output_type
-	53, // [53:78] is the sub-list for method input_type
-	53, // [53:53] is the sub-list for extension type_name
-	53, // [53:53] is the sub-list for extension extendee
-	0,  // [0:53] is the sub-list for field type_name
+	50, // 53: cronoq.v1.SequenceDefaultsResponse.kinds:type_name -> cronoq.v1.SequenceDefaults
+	2,  // 54: cronoq.v1.Tasks.Submit:input_type -> cronoq.v1.SubmitRequest
+	6,  // 55: cronoq.v1.Tasks.SubmitMany:input_type -> cronoq.v1.SubmitManyRequest
+	4,  // 56: cronoq.v1.Tasks.SubmitBatch:input_type -> cronoq.v1.SubmitBatchRequest
+	29, // 57: cronoq.v1.Tasks.SubmitTasks:input_type -> cronoq.v1.SubmitTasksRequest
+	10, // 58: cronoq.v1.Tasks.Cancel:input_type -> cronoq.v1.CancelRequest
+	19, // 59: cronoq.v1.Tasks.Get:input_type -> cronoq.v1.GetRequest
+	20, // 60: cronoq.v1.Tasks.ListTasks:input_type -> cronoq.v1.ListTasksRequest
+	22, // 61: cronoq.v1.Tasks.Wait:input_type -> cronoq.v1.WaitRequest
+	23, // 62: cronoq.v1.Tasks.WaitMany:input_type -> cronoq.v1.WaitManyRequest
+	26, // 63: cronoq.v1.Tasks.WatchBatches:input_type -> cronoq.v1.WatchRequest
+	12, // 64: cronoq.v1.Tasks.Retry:input_type -> cronoq.v1.RetryRequest
+	15, // 65: cronoq.v1.Tasks.Bulk:input_type -> cronoq.v1.BulkRequest
+	19, // 66: cronoq.v1.Tasks.Describe:input_type -> cronoq.v1.GetRequest
+	17, // 67: cronoq.v1.Tasks.Delete:input_type -> cronoq.v1.DeleteRequest
+	33, // 68: cronoq.v1.Tasks.Signal:input_type -> cronoq.v1.SignalRequest
+	35, // 69: cronoq.v1.Tasks.ReadFeed:input_type -> cronoq.v1.ReadFeedRequest
+	37, // 70: cronoq.v1.Tasks.PollLive:input_type -> cronoq.v1.PollLiveRequest
+	20, // 71: cronoq.v1.Tasks.ListFailures:input_type -> cronoq.v1.ListTasksRequest
+	41, // 72: cronoq.v1.Tasks.Redrive:input_type -> cronoq.v1.RedriveRequest
+	43, // 73: cronoq.v1.Tasks.RedriveMany:input_type -> cronoq.v1.RedriveManyRequest
+	45, // 74: cronoq.v1.Tasks.Reschedule:input_type -> cronoq.v1.RescheduleRequest
+	47, // 75: cronoq.v1.Tasks.RescheduleMany:input_type -> cronoq.v1.RescheduleManyRequest
+	48, // 76: cronoq.v1.Tasks.GetSequenceDefaults:input_type -> cronoq.v1.SequenceDefaultsRequest
+	26, // 77: cronoq.v1.Tasks.Watch:input_type -> cronoq.v1.WatchRequest
+	28, // 78: cronoq.v1.Tasks.SubmitColumns:input_type -> cronoq.v1.SubmitColumnsRequest
+	7,  // 79: cronoq.v1.Tasks.SubmitStream:input_type -> cronoq.v1.SubmitStreamRequest
+	3,  // 80: cronoq.v1.Tasks.Submit:output_type -> cronoq.v1.SubmitResponse
+	8,  // 81: cronoq.v1.Tasks.SubmitMany:output_type -> cronoq.v1.SubmitManyResponse
+	5,  // 82: cronoq.v1.Tasks.SubmitBatch:output_type -> cronoq.v1.SubmitBatchResponse
+	30, // 83: cronoq.v1.Tasks.SubmitTasks:output_type -> cronoq.v1.SubmitColumnsResponse
+	11, // 84: cronoq.v1.Tasks.Cancel:output_type -> cronoq.v1.CancelResponse
+	60, // 85: cronoq.v1.Tasks.Get:output_type -> cronoq.v1.TaskInfo
+	21, // 86: cronoq.v1.Tasks.ListTasks:output_type -> cronoq.v1.ListTasksResponse
+	56, // 87: cronoq.v1.Tasks.Wait:output_type -> cronoq.v1.TaskResult
+	24, // 88: cronoq.v1.Tasks.WaitMany:output_type -> cronoq.v1.TaskResults
+	27, // 89: cronoq.v1.Tasks.WatchBatches:output_type -> cronoq.v1.StatusEvents
+	13, // 90: cronoq.v1.Tasks.Retry:output_type -> cronoq.v1.RetryResponse
+	16, // 91: cronoq.v1.Tasks.Bulk:output_type -> cronoq.v1.BulkResponse
+	67, // 92: cronoq.v1.Tasks.Describe:output_type -> cronoq.v1.TaskDetail
+	18, // 93: cronoq.v1.Tasks.Delete:output_type -> cronoq.v1.DeleteResponse
+	34, // 94: cronoq.v1.Tasks.Signal:output_type -> cronoq.v1.SignalResponse
+	36, // 95: cronoq.v1.Tasks.ReadFeed:output_type -> cronoq.v1.FeedPart
+	38, // 96: cronoq.v1.Tasks.PollLive:output_type -> cronoq.v1.PollLiveResponse
+	40, // 97: cronoq.v1.Tasks.ListFailures:output_type -> cronoq.v1.ListFailuresResponse
+	42, // 98: cronoq.v1.Tasks.Redrive:output_type -> cronoq.v1.RedriveResponse
+	16, // 99: cronoq.v1.Tasks.RedriveMany:output_type -> cronoq.v1.BulkResponse
+	46, // 100: cronoq.v1.Tasks.Reschedule:output_type -> cronoq.v1.RescheduleResponse
+	16, // 101: cronoq.v1.Tasks.RescheduleMany:output_type -> cronoq.v1.BulkResponse
+	49, // 102: cronoq.v1.Tasks.GetSequenceDefaults:output_type -> cronoq.v1.SequenceDefaultsResponse
+	61, // 103: cronoq.v1.Tasks.Watch:output_type -> cronoq.v1.StatusEvent
+	30, // 104: cronoq.v1.Tasks.SubmitColumns:output_type -> cronoq.v1.SubmitColumnsResponse
+	8,  // 105: cronoq.v1.Tasks.SubmitStream:output_type -> cronoq.v1.SubmitManyResponse
+	80, // [80:106] is the sub-list for method output_type
+	54, // [54:80] is the sub-list for method input_type
+	54, // [54:54] is the sub-list for extension type_name
+	54, // [54:54] is the sub-list for extension extendee
+	0,  // [0:54] is the sub-list for field type_name
 }
 
 func init() { file_cronoq_v1_tasks_proto_init() }
@@ -4381,7 +4552,7 @@ func file_cronoq_v1_tasks_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cronoq_v1_tasks_proto_rawDesc), len(file_cronoq_v1_tasks_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   50,
+			NumMessages:   53,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

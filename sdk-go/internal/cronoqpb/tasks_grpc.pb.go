@@ -26,31 +26,32 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Tasks_Submit_FullMethodName         = "/cronoq.v1.Tasks/Submit"
-	Tasks_SubmitMany_FullMethodName     = "/cronoq.v1.Tasks/SubmitMany"
-	Tasks_SubmitBatch_FullMethodName    = "/cronoq.v1.Tasks/SubmitBatch"
-	Tasks_SubmitTasks_FullMethodName    = "/cronoq.v1.Tasks/SubmitTasks"
-	Tasks_Cancel_FullMethodName         = "/cronoq.v1.Tasks/Cancel"
-	Tasks_Get_FullMethodName            = "/cronoq.v1.Tasks/Get"
-	Tasks_ListTasks_FullMethodName      = "/cronoq.v1.Tasks/ListTasks"
-	Tasks_Wait_FullMethodName           = "/cronoq.v1.Tasks/Wait"
-	Tasks_WaitMany_FullMethodName       = "/cronoq.v1.Tasks/WaitMany"
-	Tasks_WatchBatches_FullMethodName   = "/cronoq.v1.Tasks/WatchBatches"
-	Tasks_Retry_FullMethodName          = "/cronoq.v1.Tasks/Retry"
-	Tasks_Bulk_FullMethodName           = "/cronoq.v1.Tasks/Bulk"
-	Tasks_Describe_FullMethodName       = "/cronoq.v1.Tasks/Describe"
-	Tasks_Delete_FullMethodName         = "/cronoq.v1.Tasks/Delete"
-	Tasks_Signal_FullMethodName         = "/cronoq.v1.Tasks/Signal"
-	Tasks_ReadFeed_FullMethodName       = "/cronoq.v1.Tasks/ReadFeed"
-	Tasks_PollLive_FullMethodName       = "/cronoq.v1.Tasks/PollLive"
-	Tasks_ListFailures_FullMethodName   = "/cronoq.v1.Tasks/ListFailures"
-	Tasks_Redrive_FullMethodName        = "/cronoq.v1.Tasks/Redrive"
-	Tasks_RedriveMany_FullMethodName    = "/cronoq.v1.Tasks/RedriveMany"
-	Tasks_Reschedule_FullMethodName     = "/cronoq.v1.Tasks/Reschedule"
-	Tasks_RescheduleMany_FullMethodName = "/cronoq.v1.Tasks/RescheduleMany"
-	Tasks_Watch_FullMethodName          = "/cronoq.v1.Tasks/Watch"
-	Tasks_SubmitColumns_FullMethodName  = "/cronoq.v1.Tasks/SubmitColumns"
-	Tasks_SubmitStream_FullMethodName   = "/cronoq.v1.Tasks/SubmitStream"
+	Tasks_Submit_FullMethodName              = "/cronoq.v1.Tasks/Submit"
+	Tasks_SubmitMany_FullMethodName          = "/cronoq.v1.Tasks/SubmitMany"
+	Tasks_SubmitBatch_FullMethodName         = "/cronoq.v1.Tasks/SubmitBatch"
+	Tasks_SubmitTasks_FullMethodName         = "/cronoq.v1.Tasks/SubmitTasks"
+	Tasks_Cancel_FullMethodName              = "/cronoq.v1.Tasks/Cancel"
+	Tasks_Get_FullMethodName                 = "/cronoq.v1.Tasks/Get"
+	Tasks_ListTasks_FullMethodName           = "/cronoq.v1.Tasks/ListTasks"
+	Tasks_Wait_FullMethodName                = "/cronoq.v1.Tasks/Wait"
+	Tasks_WaitMany_FullMethodName            = "/cronoq.v1.Tasks/WaitMany"
+	Tasks_WatchBatches_FullMethodName        = "/cronoq.v1.Tasks/WatchBatches"
+	Tasks_Retry_FullMethodName               = "/cronoq.v1.Tasks/Retry"
+	Tasks_Bulk_FullMethodName                = "/cronoq.v1.Tasks/Bulk"
+	Tasks_Describe_FullMethodName            = "/cronoq.v1.Tasks/Describe"
+	Tasks_Delete_FullMethodName              = "/cronoq.v1.Tasks/Delete"
+	Tasks_Signal_FullMethodName              = "/cronoq.v1.Tasks/Signal"
+	Tasks_ReadFeed_FullMethodName            = "/cronoq.v1.Tasks/ReadFeed"
+	Tasks_PollLive_FullMethodName            = "/cronoq.v1.Tasks/PollLive"
+	Tasks_ListFailures_FullMethodName        = "/cronoq.v1.Tasks/ListFailures"
+	Tasks_Redrive_FullMethodName             = "/cronoq.v1.Tasks/Redrive"
+	Tasks_RedriveMany_FullMethodName         = "/cronoq.v1.Tasks/RedriveMany"
+	Tasks_Reschedule_FullMethodName          = "/cronoq.v1.Tasks/Reschedule"
+	Tasks_RescheduleMany_FullMethodName      = "/cronoq.v1.Tasks/RescheduleMany"
+	Tasks_GetSequenceDefaults_FullMethodName = "/cronoq.v1.Tasks/GetSequenceDefaults"
+	Tasks_Watch_FullMethodName               = "/cronoq.v1.Tasks/Watch"
+	Tasks_SubmitColumns_FullMethodName       = "/cronoq.v1.Tasks/SubmitColumns"
+	Tasks_SubmitStream_FullMethodName        = "/cronoq.v1.Tasks/SubmitStream"
 )
 
 // TasksClient is the client API for Tasks service.
@@ -111,6 +112,9 @@ type TasksClient interface {
 	Reschedule(ctx context.Context, in *RescheduleRequest, opts ...grpc.CallOption) (*RescheduleResponse, error)
 	// Reschedules one page of the tasks that match a filter.
 	RescheduleMany(ctx context.Context, in *RescheduleManyRequest, opts ...grpc.CallOption) (*BulkResponse, error)
+	// Shows the sequences and holds that the kinds of a pool declare. A client needs them to keep the
+	// order of a list that takes more than one request.
+	GetSequenceDefaults(ctx context.Context, in *SequenceDefaultsRequest, opts ...grpc.CallOption) (*SequenceDefaultsResponse, error)
 	// Deprecated: Do not use.
 	// Deprecated: use WatchBatches. Streams the same events, one per message.
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[StatusEvent], error)
@@ -371,6 +375,16 @@ func (c *tasksClient) RescheduleMany(ctx context.Context, in *RescheduleManyRequ
 	return out, nil
 }
 
+func (c *tasksClient) GetSequenceDefaults(ctx context.Context, in *SequenceDefaultsRequest, opts ...grpc.CallOption) (*SequenceDefaultsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SequenceDefaultsResponse)
+	err := c.cc.Invoke(ctx, Tasks_GetSequenceDefaults_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // Deprecated: Do not use.
 func (c *tasksClient) Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[StatusEvent], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
@@ -474,6 +488,9 @@ type TasksServer interface {
 	Reschedule(context.Context, *RescheduleRequest) (*RescheduleResponse, error)
 	// Reschedules one page of the tasks that match a filter.
 	RescheduleMany(context.Context, *RescheduleManyRequest) (*BulkResponse, error)
+	// Shows the sequences and holds that the kinds of a pool declare. A client needs them to keep the
+	// order of a list that takes more than one request.
+	GetSequenceDefaults(context.Context, *SequenceDefaultsRequest) (*SequenceDefaultsResponse, error)
 	// Deprecated: Do not use.
 	// Deprecated: use WatchBatches. Streams the same events, one per message.
 	Watch(*WatchRequest, grpc.ServerStreamingServer[StatusEvent]) error
@@ -561,6 +578,9 @@ func (UnimplementedTasksServer) Reschedule(context.Context, *RescheduleRequest) 
 }
 func (UnimplementedTasksServer) RescheduleMany(context.Context, *RescheduleManyRequest) (*BulkResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RescheduleMany not implemented")
+}
+func (UnimplementedTasksServer) GetSequenceDefaults(context.Context, *SequenceDefaultsRequest) (*SequenceDefaultsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetSequenceDefaults not implemented")
 }
 func (UnimplementedTasksServer) Watch(*WatchRequest, grpc.ServerStreamingServer[StatusEvent]) error {
 	return status.Error(codes.Unimplemented, "method Watch not implemented")
@@ -974,6 +994,24 @@ func _Tasks_RescheduleMany_Handler(srv interface{}, ctx context.Context, dec fun
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Tasks_GetSequenceDefaults_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SequenceDefaultsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(TasksServer).GetSequenceDefaults(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Tasks_GetSequenceDefaults_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(TasksServer).GetSequenceDefaults(ctx, req.(*SequenceDefaultsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Tasks_Watch_Handler(srv interface{}, stream grpc.ServerStream) error {
 	m := new(WatchRequest)
 	if err := stream.RecvMsg(m); err != nil {
@@ -1096,6 +1134,10 @@ var Tasks_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RescheduleMany",
 			Handler:    _Tasks_RescheduleMany_Handler,
+		},
+		{
+			MethodName: "GetSequenceDefaults",
+			Handler:    _Tasks_GetSequenceDefaults_Handler,
 		},
 		{
 			MethodName: "SubmitColumns",

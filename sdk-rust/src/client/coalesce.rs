@@ -57,7 +57,18 @@ struct Batch {
 
 impl Batch {
     fn has_sequenced(&self) -> bool {
-        self.entries.iter().any(|(_, task)| is_sequenced(task))
+        self.entries.iter().any(|(member, _)| member.is_ordered)
+    }
+
+    /// Marks the tasks that must stay in order, before they part.
+    async fn find_order(&mut self, caller: &Caller) {
+        for (member, _) in &mut self.entries {
+            if !member.is_ordered
+                && let Some(place) = &member.place
+            {
+                member.is_ordered = place.may_have_sequence(caller, member.ends_at).await;
+            }
+        }
     }
 }
 
@@ -72,6 +83,8 @@ pub(crate) struct TaskGroup {
     by_pool: Vec<(Arc<PoolBatcher>, Batch)>,
     count: usize,
     size: usize,
+    /// The list has other groups, so the server alone cannot keep its order.
+    is_split: bool,
     /// Of the whole call.
     sequences: SequencePlaces,
 }
@@ -94,9 +107,12 @@ impl TaskGroup {
     }
 
     /// Queues the tasks and empties the group.
-    pub(crate) fn flush(&mut self) {
+    pub(crate) async fn flush(&mut self) {
         (self.count, self.size) = (0, 0);
-        for (batcher, batch) in std::mem::take(&mut self.by_pool) {
+        for (batcher, mut batch) in std::mem::take(&mut self.by_pool) {
+            if self.is_split {
+                batch.find_order(&batcher.caller).await;
+            }
             let is_sequenced = batch.has_sequenced();
             batcher.enqueue(batch.entries.into_iter(), batch.size, is_sequenced);
         }
@@ -197,27 +213,22 @@ impl Coalescer {
     }
 
     /// Adds a task to a group, which is flushed first if the task does not fit.
-    pub(crate) fn add(
+    pub(crate) async fn add(
         &self,
         group: &mut TaskGroup,
         task: &NewTask,
         ends_at: Instant,
     ) -> Result<Waiting> {
-        let (spec, options) = (&task.spec, &task.options);
-        let place = group.sequences.add(
-            &spec.pool,
-            &spec.tenant,
-            &options.sequence,
-            options.hold_on_failure,
-        );
-        let encoded = self.batcher(&spec.pool).encode(task, ends_at);
+        let place = group.sequences.add(task);
+        let encoded = self.batcher(&task.spec.pool).encode(task, ends_at);
         if let (Some(place), Err(error)) = (&place, &encoded) {
             place.note_failure(error);
         }
         let (waiting, mut entry, size) = encoded?;
         entry.0.place = place;
         if !fits_request(&self.caller.options, group.count + 1, group.size + size) {
-            group.flush();
+            group.is_split = true;
+            group.flush().await;
         }
         group.push(&waiting.batcher, entry, size);
         Ok(waiting)
@@ -349,6 +360,7 @@ impl PoolBatcher {
             ends_at,
             is_keyed: !task.key.is_empty(),
             kind_defaults,
+            is_ordered: is_sequenced(&task),
             goes_alone: false,
             place: None,
         };
@@ -441,7 +453,10 @@ impl PoolBatcher {
         let mut delays = Delays::new(&self.caller.options);
         let mut window = RESEND_WINDOW;
         loop {
-            if self.state().is_old && later.is_empty() && !batch.has_sequenced() {
+            if self.state().is_old
+                && later.is_empty()
+                && !batch.entries.iter().any(|(_, task)| is_sequenced(task))
+            {
                 batch.entries.drain(..).for_each(|(member, task)| self.park(member, task));
                 return;
             }
@@ -465,6 +480,12 @@ impl PoolBatcher {
 
     /// Sends once and leaves in the batch what has to be sent again. True if that must wait.
     async fn try_send(self: &Arc<Self>, batch: &mut Batch) -> bool {
+        for (member, _) in &batch.entries {
+            if let Err(error) = member.locate_gap(&self.caller).await {
+                self.state().record(&error);
+                return true;
+            }
+        }
         let now = Instant::now();
         batch.entries = std::mem::take(&mut batch.entries)
             .into_iter()
@@ -477,6 +498,9 @@ impl PoolBatcher {
         let left = last.saturating_duration_since(Instant::now());
         let kind_defaults = batch.entries.iter().map(|(member, _)| member.kind_defaults).collect();
         let answer = self.caller.submit_many(tasks, kind_defaults, left).await;
+        if parts_tasks(&answer) {
+            batch.find_order(&self.caller).await;
+        }
         let entries = std::mem::take(&mut batch.entries);
         let mut state = self.state();
         match answer {
@@ -501,7 +525,7 @@ impl PoolBatcher {
                 // The server's limit is below ours: only the tasks that exceed it shall fail.
                 drop(state);
                 for (member, task) in entries {
-                    if is_sequenced(&task) {
+                    if member.is_ordered {
                         batch.entries.push((Member { goes_alone: true, ..member }, task));
                     } else {
                         self.park(member, task);
@@ -536,7 +560,7 @@ impl PoolBatcher {
                     let error = status_error(&status, &format!("tasks[{index}]."));
                     if error.reason() == Some(ErrorReason::QueueFull) {
                         member.reached(Stage::Refused(error));
-                        if is_sequenced(&task) {
+                        if member.is_ordered {
                             // The first waits for room, and then the others try again together.
                             again.push((Member { goes_alone: !is_full, ..member }, task));
                             is_full = true;
@@ -545,7 +569,7 @@ impl PoolBatcher {
                         }
                     } else if error.reason() == Some(ErrorReason::PredecessorRefused) {
                         member.will_resend();
-                        again.push((member, task));
+                        again.push((Member { is_ordered: true, ..member }, task));
                     } else if may_repeat(&error, member.is_keyed) {
                         again.push((member, task));
                         self.state().record(&error);
@@ -575,7 +599,12 @@ impl PoolBatcher {
 
     /// Sends tasks one by one. Each stays in the queue during its call, which may be dropped.
     async fn send_alone(&self, alone: &mut VecDeque<(Member, proto::TaskSpec)>) {
-        while let Some((member, task)) = alone.pop_front() {
+        let mut delays = Delays::new(&self.caller.options);
+        while let Some((next, _)) = alone.front() {
+            while let Err(error) = next.locate_gap(&self.caller).await {
+                tokio::time::sleep(delays.next(Some(&error))).await;
+            }
+            let Some((member, task)) = alone.pop_front() else { break };
             let Some(member) = member.about_to_send(Instant::now()) else { continue };
             let call = self.caller.submit_alone(task.clone(), member.kind_defaults, member.ends_at);
             alone.push_front((member, task));
@@ -602,6 +631,20 @@ impl PoolBatcher {
                 }
             }
         }
+    }
+}
+
+/// Whether tasks without a sequence go on alone after this answer.
+fn parts_tasks(answer: &Result<proto::SubmitManyResponse>) -> bool {
+    let is_full = |row: &proto::SubmitOutcome| match &row.outcome {
+        Some(SubmitOutcome::Error(status)) => {
+            status_error(status, "").reason() == Some(ErrorReason::QueueFull)
+        }
+        _ => false,
+    };
+    match answer {
+        Ok(answer) => answer.outcomes.iter().any(is_full),
+        Err(error) => error.reason() == Some(ErrorReason::TooLarge),
     }
 }
 

@@ -262,7 +262,7 @@ impl Client {
                 hooked.submission.tasks.push(task.spec.clone());
             }
             let task = self.traced(task, hooked.as_ref());
-            let place = self.submits.add(&mut group, &task, ends_at);
+            let place = self.submits.add(&mut group, &task, ends_at).await;
             // A task that starts a group is the only one that is not queued yet.
             let starts_group = place.is_ok() && group.len() == 1;
             // Requests leave in order, so the oldest open task tells when there is room.
@@ -274,7 +274,7 @@ impl Client {
             }
             waiting.push_back(place.map(|place| (task.spec.key, place)));
         }
-        group.flush();
+        group.flush().await;
         for place in waiting {
             outcomes.push(self.admitted(place).await);
         }

@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::errors::{Error, Result};
-use crate::transport::calls::out_of_time;
+use crate::transport::calls::{Caller, out_of_time};
 use crate::transport::gaps::SequencePlace;
 
 /// With less time left the answer may come too late, and a known refusal would become unknown.
@@ -44,12 +44,15 @@ impl SharedStage {
 }
 
 /// One caller's place in a request.
+#[allow(clippy::struct_excessive_bools, reason = "they are separate facts about the task")]
 pub(crate) struct Member {
     pub(crate) reply: oneshot::Sender<Result<Admitted>>,
     pub(crate) stage: SharedStage,
     pub(crate) ends_at: Instant,
     pub(crate) is_keyed: bool,
     pub(crate) kind_defaults: bool,
+    /// Has a sequence, or may get one from its kind.
+    pub(crate) is_ordered: bool,
     /// Has a sequence, and is to be sent by itself before the rest of its request.
     pub(crate) goes_alone: bool,
     pub(crate) place: Option<SequencePlace>,
@@ -72,9 +75,23 @@ impl Member {
         let _ = self.reply.send(outcome);
     }
 
+    /// Looks up what decides whether the task may pass a failed one.
+    pub(crate) async fn locate_gap(&self, caller: &Caller) -> Result<()> {
+        match &self.place {
+            Some(place)
+                if place.needs_lookup() && !self.is_gone() && Instant::now() < self.ends_at =>
+            {
+                place.look_up(caller, self.ends_at - Instant::now()).await
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Returns the member if its task may be sent now; otherwise it is refused or has expired.
     pub(crate) fn about_to_send(self, now: Instant) -> Option<Self> {
-        if let Some(refusal) = self.place.as_ref().and_then(SequencePlace::refusal) {
+        if now < self.ends_at
+            && let Some(refusal) = self.place.as_ref().and_then(SequencePlace::refusal)
+        {
             self.settle(Err(refusal));
             return None;
         }

@@ -3843,6 +3843,33 @@ pub struct RescheduleManyRequest {
     #[prost(uint64, tag="5")]
     pub after: u64,
 }
+/// Names the pool whose kinds are wanted.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SequenceDefaultsRequest {
+    /// The pool. Empty: "default", or the only pool there is.
+    #[prost(string, tag="1")]
+    pub pool: ::prost::alloc::string::String,
+}
+/// The kinds of one pool that declare a sequence or a hold.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SequenceDefaultsResponse {
+    /// In no order. The default kind is also listed under the empty name.
+    #[prost(message, repeated, tag="1")]
+    pub kinds: ::prost::alloc::vec::Vec<SequenceDefaults>,
+}
+/// What a task gets if it asks for the defaults of its kind.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SequenceDefaults {
+    /// As in `TaskSpec.kind`.
+    #[prost(string, tag="1")]
+    pub kind: ::prost::alloc::string::String,
+    /// Its sequence, unless it names one. Empty: the kind declares none.
+    #[prost(string, tag="2")]
+    pub sequence: ::prost::alloc::string::String,
+    /// Whether it gets `hold_on_failure`, provided that it has a sequence.
+    #[prost(bool, tag="3")]
+    pub hold_on_failure: bool,
+}
 /// What a bulk call does to each task that it finds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]

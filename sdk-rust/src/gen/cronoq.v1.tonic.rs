@@ -3529,6 +3529,30 @@ pub mod tasks_client {
                 .insert(GrpcMethod::new("cronoq.v1.Tasks", "RescheduleMany"));
             self.inner.unary(req, path, codec).await
         }
+        pub async fn get_sequence_defaults(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SequenceDefaultsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SequenceDefaultsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cronoq.v1.Tasks/GetSequenceDefaults",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cronoq.v1.Tasks", "GetSequenceDefaults"));
+            self.inner.unary(req, path, codec).await
+        }
         pub async fn watch(
             &mut self,
             request: impl tonic::IntoRequest<super::WatchRequest>,
@@ -3739,6 +3763,13 @@ pub mod tasks_server {
             &self,
             request: tonic::Request<super::RescheduleManyRequest>,
         ) -> std::result::Result<tonic::Response<super::BulkResponse>, tonic::Status>;
+        async fn get_sequence_defaults(
+            &self,
+            request: tonic::Request<super::SequenceDefaultsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SequenceDefaultsResponse>,
+            tonic::Status,
+        >;
         /// Server streaming response type for the Watch method.
         type WatchStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::StatusEvent, tonic::Status>,
@@ -4785,6 +4816,51 @@ pub mod tasks_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RescheduleManySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cronoq.v1.Tasks/GetSequenceDefaults" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetSequenceDefaultsSvc<T: Tasks>(pub Arc<T>);
+                    impl<
+                        T: Tasks,
+                    > tonic::server::UnaryService<super::SequenceDefaultsRequest>
+                    for GetSequenceDefaultsSvc<T> {
+                        type Response = super::SequenceDefaultsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SequenceDefaultsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Tasks>::get_sequence_defaults(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetSequenceDefaultsSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

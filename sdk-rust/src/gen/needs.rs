@@ -245,6 +245,7 @@ impl CallRequest for RedriveRequest { fn request_need(&self) -> Need { self.need
 impl CallRequest for RedriveManyRequest { fn request_need(&self) -> Need { self.need() } }
 impl CallRequest for RescheduleRequest {}
 impl CallRequest for RescheduleManyRequest { fn request_need(&self) -> Need { self.need() } }
+impl CallRequest for SequenceDefaultsRequest {}
 impl CallRequest for SubmitColumnsRequest {}
 impl CallRequest for AdvanceRequest {}
 impl CallRequest for SettleAttemptsRequest {}

@@ -325,15 +325,23 @@ export class Client extends KindCalls implements AsyncDisposable {
           place.place = inSequence;
         }
         places.push({ key: place instanceof CronoqError ? "" : (task.key ?? ""), place });
-        const hasFlushed = !(place instanceof CronoqError) && group.add(place);
-        if (hasFlushed && this.#submits.hasBacklog) {
+        if (place instanceof CronoqError) {
+          continue;
+        }
+        const isFull = !group.fits(place);
+        if (isFull) {
+          group.isSplit = true;
+          await group.flush(this.caller);
+        }
+        group.add(place);
+        if (isFull && this.#submits.hasBacklog) {
           late = await this.#submits.room(endsAt, signal);
         }
       }
-      group.flush();
+      await group.flush(this.caller);
       return await Promise.all(places.map(({ key, place }) => this.#handle(key, place)));
     } finally {
-      group.flush(); // What an iterator yielded before it threw.
+      await group.flush(this.caller); // What an iterator yielded before it threw.
       removeAbortCallback(signal, onAbort);
     }
   }

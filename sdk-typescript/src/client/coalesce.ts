@@ -41,7 +41,7 @@ import { addAbortCallback, removeAbortCallback } from "../util/abort.js";
 import { clamped, monotonicMs } from "../util/clock.js";
 import { BackoffSeries, type Caller, cronoqErrorOf, mayRepeat } from "./calls.js";
 import { type Part, PendingSubmit, type Resend } from "./pending-submit.js";
-import { hasSequence, orderedResend, sendInOrder } from "./sequence-order.js";
+import { findOrder, hasSequence, orderedResend, sendInOrder } from "./sequence-order.js";
 
 export const IN_FLIGHT_MAX = 2;
 /** Full requests gain nothing from waiting, and more of them keep a server busy during its commits. */
@@ -59,6 +59,10 @@ const BATCHERS_KEPT = 64;
 
 /** A task in a request of its pool. */
 export type Member = PendingSubmit<PoolBatcher>;
+
+function needsLookup({ endsAt, isDone, place }: Member): boolean {
+  return place?.needsLookup === true && !isDone && endsAt > monotonicMs();
+}
 
 function unsent(): DeadlineError {
   const text = "submit: the deadline passed before the task was sent";
@@ -98,13 +102,14 @@ export class TaskGroup {
   readonly #byPool = new Map<PoolBatcher, Member[]>();
   #count = 0;
   #size = 0;
+  /** The list has other groups, so the server alone cannot keep its order. */
+  isSplit = false;
 
-  /** Adds a task; true if the group was flushed first because the task did not fit. */
-  add(member: Member): boolean {
-    const isFull = !member.batcher.fitsRequest(this.#count + 1, this.#size + member.size);
-    if (isFull) {
-      this.flush();
-    }
+  fits(member: Member): boolean {
+    return member.batcher.fitsRequest(this.#count + 1, this.#size + member.size);
+  }
+
+  add(member: Member): void {
     const members = this.#byPool.get(member.batcher);
     if (members === undefined) {
       this.#byPool.set(member.batcher, [member]);
@@ -113,12 +118,14 @@ export class TaskGroup {
     }
     this.#count += 1;
     this.#size += member.size;
-    return isFull;
   }
 
   /** Queues the tasks and empties the group. */
-  flush(): void {
+  async flush(caller: Caller): Promise<void> {
     for (const [batcher, members] of this.#byPool) {
+      if (this.isSplit) {
+        await findOrder(members, caller);
+      }
       batcher.enqueue(members);
     }
     this.#byPool.clear();
@@ -333,7 +340,9 @@ export class PoolBatcher {
     const backoff = new BackoffSeries(this.#caller.settings);
     while (batch.members.length > 0) {
       const resend = this.#knowsMany ? await this.#try(batch) : "smaller";
-      if (resend === "smaller") {
+      if (this.#knowsMany && batch.members.some(hasSequence)) {
+        await this.#sendInOrder(batch.members.splice(0));
+      } else if (resend === "smaller") {
         // Each task may still fit alone.
         for (const member of batch.members.splice(0)) {
           this.#park(member);
@@ -356,6 +365,9 @@ export class PoolBatcher {
 
   /** Sends once and leaves in the batch what has to be sent again. */
   async #try(batch: Part<Member>): Promise<Resend> {
+    if (batch.members.some(needsLookup) && !(await this.#locateGaps(batch.members))) {
+      return "after_pause";
+    }
     const now = monotonicMs();
     for (const member of batch.members) {
       if (member.endsAt <= now) {
@@ -392,6 +404,7 @@ export class PoolBatcher {
       const isTooLarge = error instanceof TooLargeError || error instanceof BatchTooLargeError;
       if (isTooLarge && batch.members.length > 1) {
         // The server's limits are lower than this client's.
+        await findOrder(batch.members, this.#caller);
         return "smaller";
       }
       this.#lastError = error instanceof UnavailableError ? error : undefined;
@@ -400,7 +413,21 @@ export class PoolBatcher {
       return "after_pause";
     }
     this.#lastError = undefined;
-    return this.#settle(batch, outcomes);
+    return await this.#settle(batch, outcomes);
+  }
+
+  /** Looks up what decides whether tasks may pass a failed one; false if that is still unknown. */
+  async #locateGaps(members: readonly Member[]): Promise<boolean> {
+    for (const member of members) {
+      if (needsLookup(member)) {
+        const error = await member.place?.pool.lookUp(this.#caller, member.endsAt - monotonicMs());
+        if (error !== undefined) {
+          this.#lastError = error instanceof UnavailableError ? error : this.#lastError;
+          return false;
+        }
+      }
+    }
+    return true;
   }
 
   #refuseIfBehindGap(member: Member): boolean {
@@ -451,19 +478,22 @@ export class PoolBatcher {
     return isRepeated;
   }
 
-  #settle(batch: Part<Member>, outcomes: readonly SubmitOutcome[]): Resend {
+  async #settle(batch: Part<Member>, outcomes: readonly SubmitOutcome[]): Promise<Resend> {
     const again: Member[] = [];
     const needs = new Set<Resend>();
-    batch.members.forEach((member, index) => {
+    for (const [index, member] of batch.members.entries()) {
       const outcome = outcomes[index]?.outcome;
       if (outcome?.$case === "response") {
         this.#waiting.delete(member);
         member.settle({ id: outcome.value.id, duplicate: outcome.value.duplicate });
-        return;
+        continue;
       }
       const error = statusError(outcome?.value, `tasks[${index}].`);
       const isFull = error instanceof QueueFullError;
       member.refusal = isFull ? error : undefined;
+      if (isFull) {
+        await findOrder([member], this.#caller);
+      }
       const inOrder = orderedResend(member, error, index);
       if (inOrder !== undefined) {
         member.mayExist = member.isKeyed;
@@ -475,7 +505,7 @@ export class PoolBatcher {
         again.push(member);
         needs.add("after_pause");
       }
-    });
+    }
     batch.members = again;
     return (
       (["after_pause", "when_room"] as const).find((need) => needs.has(need)) ?? "after_refusal"
@@ -509,7 +539,15 @@ export class PoolBatcher {
 
   /** Sends a task in a call that waits for room; true if it was admitted. */
   async #submitOne(member: Member): Promise<boolean> {
-    if (this.#refuseIfBehindGap(member)) {
+    const backoff = new BackoffSeries(this.#caller.settings);
+    while (needsLookup(member) && !(await this.#locateGaps([member]))) {
+      // A client that closes has failed the task.
+      await this.#caller.pause(backoff.nextDelay(this.#lastError)).catch(() => undefined);
+    }
+    if (member.endsAt <= monotonicMs()) {
+      this.forget(member, member.refusal ?? this.#expired(member));
+    }
+    if (member.isDone || this.#refuseIfBehindGap(member)) {
       return false;
     }
     if (member.refusal !== undefined && member.endsAt - monotonicMs() < PARK_MIN_MS) {

@@ -31,6 +31,8 @@ export class PendingSubmit<Batcher> {
   /** A request with the task is unanswered, or was lost. */
   mayExist = false;
   place: SequencePlace | undefined;
+  /** Its kind gives it a sequence, or may do so. */
+  isOrdered = false;
   // Made for calls of their own only: most tasks share one.
   #ending: AbortController | undefined;
   #resolve!: (admitted: Admitted) => void;

@@ -8,6 +8,7 @@
 
 import { type CronoqError, PredecessorRefusedError, QueueFullError } from "../errors.js";
 import { isSequenced } from "../transport/convert.js";
+import type { Caller } from "./calls.js";
 import type { Part, PendingSubmit, Resend } from "./pending-submit.js";
 
 // Bounds the first resend after a refusal. Otherwise a pool that makes room for one task at a time
@@ -30,7 +31,16 @@ export interface Sender<Member> {
 
 /** Whether a task belongs to a sequence. */
 export function hasSequence(member: Pending): boolean {
-  return isSequenced(member.task.spec);
+  return member.isOrdered || isSequenced(member.task.spec);
+}
+
+/** Marks the tasks that must stay in order, before they part. */
+export async function findOrder(members: readonly Pending[], caller: Caller): Promise<void> {
+  for (const member of members) {
+    if (member.place !== undefined && !member.isDone && !hasSequence(member)) {
+      member.isOrdered = await member.place.mayHaveSequence(caller, member.endsAt);
+    }
+  }
 }
 
 /** When a refused task is sent again in its place; undefined if its sequence does not ask for that. */
@@ -39,6 +49,7 @@ export function orderedResend(
   error: CronoqError,
   index: number,
 ): Resend | undefined {
+  member.isOrdered ||= error instanceof PredecessorRefusedError;
   if (!hasSequence(member)) {
     return undefined;
   }

@@ -88,6 +88,10 @@ class TasksStub:
     """
     RescheduleMany: _aio.UnaryUnaryMultiCallable[_tasks_pb2.RescheduleManyRequest, _tasks_pb2.BulkResponse]
     """Reschedules one page of the tasks that match a filter."""
+    GetSequenceDefaults: _aio.UnaryUnaryMultiCallable[_tasks_pb2.SequenceDefaultsRequest, _tasks_pb2.SequenceDefaultsResponse]
+    """Shows the sequences and holds that the kinds of a pool declare. A client needs them to keep the
+    order of a list that takes more than one request.
+    """
     @_builtins.property
     @_deprecated("""This method has been marked as deprecated using proto method options.""")
     def Watch(self) -> _aio.UnaryStreamMultiCallable[_tasks_pb2.WatchRequest, _task_pb2.StatusEvent]:
@@ -277,6 +281,15 @@ class TasksServicer:
         context: _aio.ServicerContext[_tasks_pb2.RescheduleManyRequest, _tasks_pb2.BulkResponse],
     ) -> _abc.Awaitable[_tasks_pb2.BulkResponse]:
         """Reschedules one page of the tasks that match a filter."""
+
+    def GetSequenceDefaults(
+        self,
+        request: _tasks_pb2.SequenceDefaultsRequest,
+        context: _aio.ServicerContext[_tasks_pb2.SequenceDefaultsRequest, _tasks_pb2.SequenceDefaultsResponse],
+    ) -> _abc.Awaitable[_tasks_pb2.SequenceDefaultsResponse]:
+        """Shows the sequences and holds that the kinds of a pool declare. A client needs them to keep the
+        order of a list that takes more than one request.
+        """
 
     @_deprecated("""Deprecated: use WatchBatches. Streams the same events, one per message.""")
     def Watch(

@@ -22,6 +22,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from cronoq._codec.payload import JSON_TYPE, JsonCodec
 from cronoq._proto import task_pb2
 from cronoq.client import Client, TaskHandle
+from cronoq.client._gaps import SequencePlaces
 from cronoq.errors import CronoqError
 from cronoq.spec import Dep, EdgeCond, MissPolicy, Priority, RetryPolicy, TaskSpec, TaskStatus
 from cronoq.transport._convert import fill_spec
@@ -123,6 +124,7 @@ async def submit_lines(
     columns = (TextColumn("submitting"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
     bar = Progress(*columns, console=output.errors)
     hints = KindHints(client, output)
+    sequences = SequencePlaces()  # A gap also stops the tasks of later batches.
     ids: list[int] = []
     done = refused = sent = 0
     total = None
@@ -136,7 +138,7 @@ async def submit_lines(
         with bar if sys.stderr.isatty() and not output.as_json else contextlib.nullcontext():
             while batch := list(islice(tasks, BATCH_SIZE)):
                 sent = batch[-1][0]
-                outcomes = await client.submit_many(spec for _, spec in batch)
+                outcomes = await client._submit_list((spec for _, spec in batch), sequences)
                 for (number, _), outcome in zip(batch, outcomes, strict=True):
                     if isinstance(outcome, TaskHandle):
                         done += 1

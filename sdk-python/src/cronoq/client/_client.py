@@ -82,6 +82,7 @@ from cronoq.views import (
 from ._coalesce import Member, SubmitCoalescer
 from ._columns import EncodedTask, as_columns, as_rows
 from ._figure_calls import FigureCalls
+from ._gaps import SequencePlaces
 from ._kind_calls import KindCalls
 from ._pages import TaskPages, run_bulk
 from ._snapshots import in_chunks, original_of, snapshot
@@ -301,13 +302,23 @@ class Client(FigureCalls, KindCalls):
         Returns:
             Per task, in order, its handle or the error that refused it.
         """
+        return await self._submit_list(tasks, SequencePlaces(), call_deadline)
+
+    async def _submit_list(
+        self,
+        tasks: Iterable[TaskSpec],
+        sequences: SequencePlaces,
+        call_deadline: Seconds | None = None,
+    ) -> list[TaskHandle | CronoqError]:
+        """Consecutive calls with the same `sequences` count as one list."""
+        sequences.forget_declarations()
         ends_at = self._ends_at(call_deadline)
         specs: list[TaskSpec] = []
         with self._watched("submit_many", specs) as submission:
             is_traced = self.options.on_submit or self.options.trace_context
             if is_traced:
                 tasks = self._traced_each(tasks, specs, submission)
-            places = await self._here().submits.submit_all(tasks, ends_at)
+            places = await self._here().submits.submit_all(tasks, ends_at, sequences)
             handles = [self._handle(place) for place in places]
             if is_traced:
                 submission.task_ids = [getattr(handle, "id", 0) for handle in handles]

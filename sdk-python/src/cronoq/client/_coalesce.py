@@ -11,6 +11,9 @@ its request went out is not submitted; a lost request is sent again only for tas
 unless nothing was executed; a task for a full pool is sent again alone, as a call that waits for
 capacity. Tasks with a sequence keep their order: only one request with such tasks is in flight,
 from its first try to its last, and they travel only in the call that older servers lack.
+
+A sequence may also come from a task's kind. The server keeps the order within a request, so a list
+looks up the declarations only when its tasks are about to part.
 """
 
 from __future__ import annotations
@@ -90,6 +93,12 @@ class Member(EncodedTask, eq=False):
     queue_full: QueueFullError | None = None  # Set while that refusal is the last word on the task.
     may_exist: bool = False  # A request with the task is unanswered, or was lost.
     place: SequencePlace | None = None
+    is_ordered: bool = False  # Its kind gives it a sequence, or may do so.
+
+    async def find_order(self, caller: Caller) -> None:
+        if self.place is not None and self.place.pool.declared != {} and self.outcome is None:
+            left_s = self.call.ends_at - self.call.get_loop().time()
+            self.is_ordered |= await self.place.may_have_sequence(caller, left_s)
 
     def settle(self, outcome: int | Exception) -> None:
         if self.outcome is None:
@@ -133,7 +142,6 @@ class _PoolBatcher:
         self._loop = loop
         self._count_max = options.max_tasks_per_batch
         self._size_max = options.max_message_bytes // 2
-        self._task_size_max = options.max_message_bytes - MESSAGE_ROOM
         self._queue: collections.deque[_Batch] = collections.deque()
         self._open: _Batch | None = None
         self._is_scheduled = False
@@ -151,14 +159,17 @@ class _PoolBatcher:
         """Whether nothing is under way."""
         return not (self._queue or self._running or self._is_scheduled)
 
+    def reserve(self, count: int, size: int) -> None:
+        """Has the next tasks, which fit one request, share one."""
+        batch = self._open
+        if batch and (
+            len(batch.members) + count > self._count_max or batch.size + size > self._size_max
+        ):
+            self._open = None
+
     def enqueue(self, member: Member) -> bool:
         """Puts a task into the next request; True if its caller should `wait_for_room`."""
         size = member.size
-        if size > self._task_size_max:
-            message = task_pb2.TaskSpec()
-            member.fill(message)
-            if (exact := message.ByteSize()) > self._task_size_max:
-                raise TooLargeError(f"task too large ({exact} > {self._task_size_max} bytes)")
         batch = self._open
         is_ahead = False
         if (
@@ -172,7 +183,7 @@ class _PoolBatcher:
             is_ahead = len(self._queue) > FILL_AHEAD or self._parked_bytes > PARKED_BYTES_MAX
         batch.members.append(member)
         batch.size += size
-        if member.is_sequenced:
+        if member.is_sequenced or member.is_ordered:
             batch.is_sequenced = True
         if len(batch.members) == self._count_max:
             self._schedule()  # A full request may leave where another had to wait.
@@ -257,10 +268,9 @@ class _PoolBatcher:
 
     async def _try(self, batch: _Batch) -> None:
         """Sends once and leaves in the batch what has to be sent again."""
-        if batch.is_sequenced:
-            for member in batch.members:
-                member.refuse_if_behind_gap()
-            batch.keep_open()
+        if not await self._stop_at_gaps(batch):
+            batch.needs_backoff = True
+            return
         now = self._loop.time()
         calls = {member.call for member in batch.members}
         ends = [call.ends_at for call in calls if call.ends_at > now and not call.done()]
@@ -292,10 +302,41 @@ class _PoolBatcher:
                 self.expire(member)
             batch.members = []
         except CronoqError as error:
+            if isinstance(error, TooLargeError | BatchTooLargeError):
+                await self._find_order(batch)
             self._failed(batch, error)
         else:
             self._last_error = None
-            self._refused(batch, refused)
+            errors = {n: status_error(status, f"tasks[{n}].") for n, status in refused.items()}
+            if any(
+                isinstance(e, QueueFullError | PredecessorRefusedError) for e in errors.values()
+            ):
+                await self._find_order(batch)
+            self._refused(batch, errors)
+
+    async def _stop_at_gaps(self, batch: _Batch) -> bool:
+        """Drops the tasks that must not pass a failed one; False if those are not known yet."""
+        may_have_settled = batch.is_sequenced
+        for member in batch.members:
+            if (place := member.place) is None or place.pool.first_gap[0] >= place.index:
+                continue
+            if (left_s := member.call.ends_at - self._loop.time()) <= 0 or member.call.done():
+                continue
+            if place.needs_lookup() and (error := await place.pool.look_up(self._caller, left_s)):
+                if isinstance(error, UnavailableError):
+                    self._last_error = error
+                return False
+            member.refuse_if_behind_gap()
+            may_have_settled = True
+        if may_have_settled:
+            batch.keep_open()
+        return True
+
+    async def _find_order(self, batch: _Batch) -> None:
+        """Marks the tasks that must stay in order, before those of a request part."""
+        for member in batch.members:
+            await member.find_order(self._caller)
+            batch.is_sequenced |= member.is_ordered
 
     async def _submit(
         self, members: list[Member], timeout: float, *, in_columns: bool
@@ -336,30 +377,21 @@ class _PoolBatcher:
         # Any other answer came from a server that is there.
         self._last_error = error if isinstance(error, UnavailableError) else None
 
-    def _refused(self, batch: _Batch, refused: dict[int, status_pb2.Status]) -> None:
+    def _refused(self, batch: _Batch, errors: dict[int, CronoqError]) -> None:
         again = []
         full: dict[tuple[str, str], QueueFullError] = {}
-        errors = {n: status_error(status, f"tasks[{n}].") for n, status in refused.items()}
-        if any(
-            isinstance(error, PredecessorRefusedError) and not batch.members[index].is_sequenced
-            for index, error in errors.items()
-        ):
-            # A kind declares that sequence, and any task that gets defaults may belong to it.
-            batch.is_sequenced = True
-            for index in errors:
-                member = batch.members[index]
-                member.is_sequenced |= member.template.kind_defaults
         for index, error in errors.items():
             member = batch.members[index]
+            sequence = (member.place or member).sequence
             if isinstance(error, QueueFullError):
-                member.queue_full = error
-                if member.is_sequenced:
-                    full[member.sequence] = error
+                member.queue_full = full[sequence] = error
+                if member.is_sequenced or member.is_ordered:
                     again.append(member)
                 else:
                     self._park(member)
             elif isinstance(error, PredecessorRefusedError):
-                member.queue_full, member.may_exist = full.get(member.sequence), bool(member.key)
+                member.queue_full, member.may_exist = full.get(sequence), bool(member.key)
+                member.is_ordered = batch.is_sequenced = True
                 batch.needs_backoff |= index == 0  # No server says that of the first; do not spin.
                 again.append(member)
             elif may_repeat(error, idempotent=bool(member.key)):
@@ -402,7 +434,9 @@ class _PoolBatcher:
 
     async def _submit_alone(self, member: Member) -> None:
         """Sends a task in a call that waits for capacity."""
-        member.refuse_if_behind_gap()
+        backoff = BackoffSeries(self._caller.options)
+        while not await self._stop_at_gaps(_Batch([member])):  # noqa: ASYNC110 - a retry
+            await asyncio.sleep(backoff.next_delay(self._last_error))
         call = member.call
         if member.outcome is not None or call.done():
             return
@@ -508,14 +542,15 @@ class SubmitCoalescer:
         self._caller = caller
         self._loop = loop
         self._batchers: dict[str, _PoolBatcher] = {}
+        self._task_size_max = caller.options.max_message_bytes - MESSAGE_ROOM
         self.encoder = SpecEncoder(caller.options.codec)
 
     async def submit_all(
-        self, specs: Iterable[TaskSpec], ends_at: float
+        self, specs: Iterable[TaskSpec], ends_at: float, sequences: SequencePlaces | None = None
     ) -> list[Member | CronoqError]:
         """Takes specs as fast as requests leave, and returns when each has its outcome.
 
-        A spec that does not fit the wire has its error in its place.
+        A spec that does not fit the wire has its error in its place. A list needs `sequences`.
         """
         call = _Call(loop=self._loop)
         call.ends_at, call.open = ends_at, 1  # One more, until all are queued.
@@ -523,7 +558,10 @@ class SubmitCoalescer:
         encode = self.encoder.encode
         timer, unread = None, iter(specs)
         crowded: _PoolBatcher | None = None
-        sequences = SequencePlaces()
+        options = self._caller.options
+        # Held back while the list may still fit one request.
+        first: list[Member] | None = None if sequences is None else []
+        size = 0
         try:
             for spec in unread:
                 if crowded is not None:
@@ -533,21 +571,38 @@ class SubmitCoalescer:
                         places += [late, *(late for _ in unread)]
                         break
                     crowded = None
+                place = None if sequences is None else sequences.add(spec)
                 try:
                     member = Member(*encode(spec), call)
-                    pool = member.template.pool
-                    batcher = self._batchers.get(pool) or self._add_batcher(pool)
-                    is_ahead = batcher.enqueue(member)
+                    if member.size > self._task_size_max:
+                        self._check_size(member)
                 except CronoqError as error:
-                    if (place := sequences.add(spec, len(places))) is not None:
+                    if place is not None:
                         place.note_failure(error)
                     places.append(error)
                     continue
-                if member.is_sequenced:
-                    member.place = sequences.add(spec, len(places))
+                member.place = place
                 call.open += 1
                 places.append(member)
-                crowded = batcher if is_ahead else None
+                if first is not None:
+                    size += member.size
+                    if (
+                        len(first) < options.max_tasks_per_batch
+                        and size <= options.max_message_bytes // 2
+                    ):
+                        first.append(member)
+                        continue
+                    for earlier in first:
+                        await earlier.find_order(self._caller)
+                    self._enqueue_together(first)
+                    first = None
+                if place is not None and not member.is_sequenced:
+                    await member.find_order(self._caller)
+                pool = member.template.pool
+                batcher = self._batchers.get(pool) or self._add_batcher(pool)
+                crowded = batcher if batcher.enqueue(member) else None
+            if first:
+                self._enqueue_together(first)
             call.open -= 1
             if call.open:
                 timer = self._loop.call_at(ends_at, self._expire, places)
@@ -557,6 +612,22 @@ class SubmitCoalescer:
             if timer is not None:
                 timer.cancel()
         return places
+
+    def _check_size(self, member: Member) -> None:
+        message = task_pb2.TaskSpec()
+        member.fill(message)
+        if (exact := message.ByteSize()) > self._task_size_max:
+            raise TooLargeError(f"task too large ({exact} > {self._task_size_max} bytes)")
+
+    def _enqueue_together(self, members: list[Member]) -> None:
+        by_pool: dict[str, list[Member]] = collections.defaultdict(list)
+        for member in members:
+            by_pool[member.template.pool].append(member)
+        for pool, group in by_pool.items():
+            batcher = self._batchers.get(pool) or self._add_batcher(pool)
+            batcher.reserve(len(group), sum(member.size for member in group))
+            for member in group:
+                batcher.enqueue(member)
 
     def _add_batcher(self, pool: str) -> _PoolBatcher:
         if len(self._batchers) >= BATCHERS_KEPT:

@@ -2136,3 +2136,79 @@ class RescheduleManyRequest(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RescheduleManyRequest: _TypeAlias = RescheduleManyRequest  # noqa: Y015
+
+@_typing.final
+class SequenceDefaultsRequest(_message.Message):
+    """Names the pool whose kinds are wanted."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POOL_FIELD_NUMBER: _builtins.int
+    pool: _builtins.str
+    """The pool. Empty: "default", or the only pool there is."""
+    def __init__(
+        self,
+        *,
+        pool: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["pool", b"pool"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SequenceDefaultsRequest: _TypeAlias = SequenceDefaultsRequest  # noqa: Y015
+
+@_typing.final
+class SequenceDefaultsResponse(_message.Message):
+    """The kinds of one pool that declare a sequence or a hold."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KINDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def kinds(self) -> _containers.RepeatedCompositeFieldContainer[Global___SequenceDefaults]:
+        """In no order. The default kind is also listed under the empty name."""
+
+    def __init__(
+        self,
+        *,
+        kinds: _abc.Iterable[Global___SequenceDefaults] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kinds", b"kinds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SequenceDefaultsResponse: _TypeAlias = SequenceDefaultsResponse  # noqa: Y015
+
+@_typing.final
+class SequenceDefaults(_message.Message):
+    """What a task gets if it asks for the defaults of its kind."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    HOLD_ON_FAILURE_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
+    """As in `TaskSpec.kind`."""
+    sequence: _builtins.str
+    """Its sequence, unless it names one. Empty: the kind declares none."""
+    hold_on_failure: _builtins.bool
+    """Whether it gets `hold_on_failure`, provided that it has a sequence."""
+    def __init__(
+        self,
+        *,
+        kind: _builtins.str = ...,
+        sequence: _builtins.str = ...,
+        hold_on_failure: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hold_on_failure", b"hold_on_failure", "kind", b"kind", "sequence", b"sequence"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SequenceDefaults: _TypeAlias = SequenceDefaults  # noqa: Y015

@@ -148,6 +148,11 @@ class TasksStub(object):
                 request_serializer=cronoq_dot_v1_dot_tasks__pb2.RescheduleManyRequest.SerializeToString,
                 response_deserializer=cronoq_dot_v1_dot_tasks__pb2.BulkResponse.FromString,
                 _registered_method=True)
+        self.GetSequenceDefaults = channel.unary_unary(
+                '/cronoq.v1.Tasks/GetSequenceDefaults',
+                request_serializer=cronoq_dot_v1_dot_tasks__pb2.SequenceDefaultsRequest.SerializeToString,
+                response_deserializer=cronoq_dot_v1_dot_tasks__pb2.SequenceDefaultsResponse.FromString,
+                _registered_method=True)
         self.Watch = channel.unary_stream(
                 '/cronoq.v1.Tasks/Watch',
                 request_serializer=cronoq_dot_v1_dot_tasks__pb2.WatchRequest.SerializeToString,
@@ -331,6 +336,14 @@ class TasksServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetSequenceDefaults(self, request, context):
+        """Shows the sequences and holds that the kinds of a pool declare. A client needs them to keep the
+        order of a list that takes more than one request.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Watch(self, request, context):
         """Deprecated: use WatchBatches. Streams the same events, one per message.
         """
@@ -467,6 +480,11 @@ def add_TasksServicer_to_server(servicer, server):
                     servicer.RescheduleMany,
                     request_deserializer=cronoq_dot_v1_dot_tasks__pb2.RescheduleManyRequest.FromString,
                     response_serializer=cronoq_dot_v1_dot_tasks__pb2.BulkResponse.SerializeToString,
+            ),
+            'GetSequenceDefaults': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetSequenceDefaults,
+                    request_deserializer=cronoq_dot_v1_dot_tasks__pb2.SequenceDefaultsRequest.FromString,
+                    response_serializer=cronoq_dot_v1_dot_tasks__pb2.SequenceDefaultsResponse.SerializeToString,
             ),
             'Watch': grpc.unary_stream_rpc_method_handler(
                     servicer.Watch,
@@ -1080,6 +1098,33 @@ class Tasks(object):
             '/cronoq.v1.Tasks/RescheduleMany',
             cronoq_dot_v1_dot_tasks__pb2.RescheduleManyRequest.SerializeToString,
             cronoq_dot_v1_dot_tasks__pb2.BulkResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetSequenceDefaults(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/cronoq.v1.Tasks/GetSequenceDefaults',
+            cronoq_dot_v1_dot_tasks__pb2.SequenceDefaultsRequest.SerializeToString,
+            cronoq_dot_v1_dot_tasks__pb2.SequenceDefaultsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -56,6 +56,12 @@ SUBMIT_COLUMNS = Call[tasks_pb2.SubmitColumnsRequest, tasks_pb2.SubmitColumnsRes
 SUBMIT_TASKS = Call[tasks_pb2.SubmitTasksRequest, tasks_pb2.SubmitColumnsResponse](
     "SubmitTasks", Operation.SUBMIT, lambda b: _submits(b).submit_columns, routing.local
 )
+GET_SEQUENCE_DEFAULTS = Call[tasks_pb2.SequenceDefaultsRequest, tasks_pb2.SequenceDefaultsResponse](
+    "GetSequenceDefaults",
+    Operation.SUBMIT,
+    lambda b: b.kinds.sequence_defaults,
+    routing.by_pool_or_default,
+)
 
 # Tasks
 

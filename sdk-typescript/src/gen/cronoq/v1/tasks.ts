@@ -861,6 +861,28 @@ export interface RescheduleManyRequest {
   after: bigint;
 }
 
+/** Names the pool whose kinds are wanted. */
+export interface SequenceDefaultsRequest {
+  /** The pool. Empty: "default", or the only pool there is. */
+  pool: string;
+}
+
+/** The kinds of one pool that declare a sequence or a hold. */
+export interface SequenceDefaultsResponse {
+  /** In no order. The default kind is also listed under the empty name. */
+  kinds: SequenceDefaults[];
+}
+
+/** What a task gets if it asks for the defaults of its kind. */
+export interface SequenceDefaults {
+  /** As in `TaskSpec.kind`. */
+  kind: string;
+  /** Its sequence, unless it names one. Empty: the kind declares none. */
+  sequence: string;
+  /** Whether it gets `hold_on_failure`, provided that it has a sequence. */
+  holdOnFailure: boolean;
+}
+
 function createBaseSubmitRequest(): SubmitRequest {
   return { task: undefined, wait: false, waitTimeoutS: undefined, kindDefaults: false };
 }
@@ -6267,6 +6289,195 @@ export const RescheduleManyRequest: MessageFns<RescheduleManyRequest> = {
   },
 };
 
+function createBaseSequenceDefaultsRequest(): SequenceDefaultsRequest {
+  return { pool: "" };
+}
+
+export const SequenceDefaultsRequest: MessageFns<SequenceDefaultsRequest> = {
+  encode(message: SequenceDefaultsRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.pool !== "") {
+      writer.uint32(10).string(message.pool);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): SequenceDefaultsRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseSequenceDefaultsRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.pool = reader.string();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<SequenceDefaultsRequest>): SequenceDefaultsRequest {
+    return SequenceDefaultsRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<SequenceDefaultsRequest>): SequenceDefaultsRequest {
+    const message = createBaseSequenceDefaultsRequest();
+    message.pool = object.pool ?? "";
+    return message;
+  },
+};
+
+function createBaseSequenceDefaultsResponse(): SequenceDefaultsResponse {
+  return { kinds: [] };
+}
+
+export const SequenceDefaultsResponse: MessageFns<SequenceDefaultsResponse> = {
+  encode(message: SequenceDefaultsResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    for (const v of message.kinds) {
+      SequenceDefaults.encode(v!, writer.uint32(10).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): SequenceDefaultsResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseSequenceDefaultsResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.kinds.push(SequenceDefaults.decode(reader, reader.uint32()));
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<SequenceDefaultsResponse>): SequenceDefaultsResponse {
+    return SequenceDefaultsResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<SequenceDefaultsResponse>): SequenceDefaultsResponse {
+    const message = createBaseSequenceDefaultsResponse();
+    message.kinds = object.kinds?.map((e) => SequenceDefaults.fromPartial(e)) || [];
+    return message;
+  },
+};
+
+function createBaseSequenceDefaults(): SequenceDefaults {
+  return { kind: "", sequence: "", holdOnFailure: false };
+}
+
+export const SequenceDefaults: MessageFns<SequenceDefaults> = {
+  encode(message: SequenceDefaults, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.kind !== "") {
+      writer.uint32(10).string(message.kind);
+    }
+    if (message.sequence !== "") {
+      writer.uint32(18).string(message.sequence);
+    }
+    if (message.holdOnFailure !== false) {
+      writer.uint32(24).bool(message.holdOnFailure);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): SequenceDefaults {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseSequenceDefaults();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.kind = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.sequence = reader.string();
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.holdOnFailure = reader.bool();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<SequenceDefaults>): SequenceDefaults {
+    return SequenceDefaults.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<SequenceDefaults>): SequenceDefaults {
+    const message = createBaseSequenceDefaults();
+    message.kind = object.kind ?? "";
+    message.sequence = object.sequence ?? "";
+    message.holdOnFailure = object.holdOnFailure ?? false;
+    return message;
+  },
+};
+
 /**
  * Submits, queries, awaits and cancels tasks. Responses show only durable state. Deprecated calls
  * come last, and are still served.
@@ -6518,6 +6729,21 @@ export const TasksService = {
     responseDeserialize: (value: Buffer): BulkResponse => BulkResponse.decode(value),
   },
   /**
+   * Shows the sequences and holds that the kinds of a pool declare. A client needs them to keep the
+   * order of a list that takes more than one request.
+   */
+  getSequenceDefaults: {
+    path: "/cronoq.v1.Tasks/GetSequenceDefaults" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: SequenceDefaultsRequest): Buffer =>
+      Buffer.from(SequenceDefaultsRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): SequenceDefaultsRequest => SequenceDefaultsRequest.decode(value),
+    responseSerialize: (value: SequenceDefaultsResponse): Buffer =>
+      Buffer.from(SequenceDefaultsResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): SequenceDefaultsResponse => SequenceDefaultsResponse.decode(value),
+  },
+  /**
    * Deprecated: use WatchBatches. Streams the same events, one per message.
    *
    * @deprecated
@@ -6631,6 +6857,11 @@ export interface TasksServer extends UntypedServiceImplementation {
   reschedule: handleUnaryCall<RescheduleRequest, RescheduleResponse>;
   /** Reschedules one page of the tasks that match a filter. */
   rescheduleMany: handleUnaryCall<RescheduleManyRequest, BulkResponse>;
+  /**
+   * Shows the sequences and holds that the kinds of a pool declare. A client needs them to keep the
+   * order of a list that takes more than one request.
+   */
+  getSequenceDefaults: handleUnaryCall<SequenceDefaultsRequest, SequenceDefaultsResponse>;
   /**
    * Deprecated: use WatchBatches. Streams the same events, one per message.
    *
@@ -6997,6 +7228,25 @@ export interface TasksClient extends Client {
     metadata: Metadata,
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: BulkResponse) => void,
+  ): ClientUnaryCall;
+  /**
+   * Shows the sequences and holds that the kinds of a pool declare. A client needs them to keep the
+   * order of a list that takes more than one request.
+   */
+  getSequenceDefaults(
+    request: SequenceDefaultsRequest,
+    callback: (error: ServiceError | null, response: SequenceDefaultsResponse) => void,
+  ): ClientUnaryCall;
+  getSequenceDefaults(
+    request: SequenceDefaultsRequest,
+    metadata: Metadata,
+    callback: (error: ServiceError | null, response: SequenceDefaultsResponse) => void,
+  ): ClientUnaryCall;
+  getSequenceDefaults(
+    request: SequenceDefaultsRequest,
+    metadata: Metadata,
+    options: Partial<CallOptions>,
+    callback: (error: ServiceError | null, response: SequenceDefaultsResponse) => void,
   ): ClientUnaryCall;
   /**
    * Deprecated: use WatchBatches. Streams the same events, one per message.

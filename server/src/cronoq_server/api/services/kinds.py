@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
-from cronoq_server._proto import kinds_pb2, task_pb2
+from cronoq_server._proto import kinds_pb2, task_pb2, tasks_pb2
 from cronoq_server.api.access import audit
 from cronoq_server.api.access.auth import Operation, Principal, require_pools
 from cronoq_server.api.call_context import call_context, caller
@@ -13,6 +13,7 @@ from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.capacity import read_capacity
 from cronoq_server.api.messages.kinds import KINDS, DeclarationReader, kind_info
+from cronoq_server.api.messages.read import DEFAULT_KIND
 from cronoq_server.engine import (
     CapacityDeclared,
     DeclareCapacity,
@@ -75,6 +76,19 @@ class KindCalls:
         with_tasks = caller().tenant is None
         view = await self.engine.ask(KindView, lambda call: GetKind(call, pool, name, with_tasks))
         return kind_info(view, schemas=True)
+
+    async def sequence_defaults(
+        self, request: tasks_pb2.SequenceDefaultsRequest
+    ) -> tasks_pb2.SequenceDefaultsResponse:
+        """Reads the defaults as a submit does, so it waits for no commit."""
+        pool, defaults = self._pool(request.pool), self.engine.leader().kind_defaults()
+        found = defaults.sequences(pool) if defaults else {}
+        if DEFAULT_KIND in found:
+            found[""] = found[DEFAULT_KIND]
+        response = tasks_pb2.SequenceDefaultsResponse()
+        for kind, (sequence, holds) in found.items():
+            response.kinds.add(kind=kind, sequence=sequence, hold_on_failure=holds)
+        return response
 
     async def pause(self, request: kinds_pb2.PauseKindRequest) -> task_pb2.Empty:
         """Pauses or resumes a kind."""

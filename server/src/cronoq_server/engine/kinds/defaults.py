@@ -82,6 +82,14 @@ class KindDefaults:
             self._add_delays(changes, options, spec)
         return changes
 
+    def sequences(self, pool: str) -> dict[str, tuple[str, bool]]:
+        """The sequence and the hold of each kind of a pool that declares either."""
+        return {
+            kind: (options.sequence, options.hold_on_failure and self._state.settings.store_holds)
+            for (its_pool, kind), options in self.options.items()
+            if its_pool == pool and (options.sequence or options.hold_on_failure)
+        }
+
     def left_out(self, spec: TaskSpec, option: str, why: str) -> None:
         """Reports that a task does not get this default."""
         if self._report is not None:
