@@ -21,9 +21,9 @@ OFFERED = tuple(
     method
     for method in methods()
     if method not in ("Work", "GetOutput", "GetJournal", "SubmitStream", "PollLive")
-    and method not in ("SubmitColumns", "SubmitTasks", "SaveRecurring", "GetSequenceDefaults")
+    and method not in ("SubmitColumns", "SubmitTasks", "SaveRecurring")
 )
-"""Workers, columns and what only SDKs need have no route."""
+"""Workers and columns have no route."""
 
 LIMITED = {role: Credential(role, is_limited=True).token for role in Role}
 SECRET = Target("other", "secret", "secret-done", "secret-schedule")
@@ -106,6 +106,7 @@ def requests(target: Target) -> dict[str, Request]:
         ),
         "DeclareKinds": Request("PUT", f"/v1/kinds/{target.pool}/k", {}),
         "ListKinds": Request("GET", f"/v1/kinds?pool={target.pool}"),
+        "GetSequenceDefaults": Request("GET", f"/v1/pools/{target.pool}/sequence-defaults"),
         "GetKind": Request("GET", f"/v1/kinds/{target.pool}/k"),
         "PauseKind": Request("POST", f"/v1/kinds/{target.pool}/k/resume"),
         "RemoveKind": Request("DELETE", f"/v1/kinds/{target.pool}/k"),

@@ -322,3 +322,15 @@ async def test_keep_existing_neither_replaces_nor_removes(web):
         assert (done["changed_resources"], len(done["warnings"])) == (changed, warnings)
     for removal in "remove_pools", "remove_resources":
         assert refused(await declare_capacity(1, **{removal: ["old"]}))[2] == "keep_existing"
+
+
+async def test_sequence_defaults_over_http(serve):
+    """Only kinds with a sequence or a hold are listed, and the default kind only once."""
+    async with browsing(await serve("")) as web:
+        await web.put(KIND, json=DECLARATION)
+        await web.put("/v1/kinds/default/post", json={"options": {"hold_on_failure": True}})
+        await web.put("/v1/kinds/default/default", json={"options": {"sequence": "ledger"}})
+        assert (await web.get("/v1/pools/default/sequence-defaults")).json()["kinds"] == [
+            {"kind": "default", "sequence": "ledger", "hold_on_failure": False},
+            {"kind": "post", "hold_on_failure": True},
+        ]

@@ -8,7 +8,7 @@ import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
 from starlette.responses import Response
 
-from cronoq_server._proto import kinds_pb2, task_pb2
+from cronoq_server._proto import kinds_pb2, task_pb2, tasks_pb2
 from cronoq_server.api import calls
 from cronoq_server.api.http import answers, names, parse
 from cronoq_server.api.http.names import Digits, PriorityName, SupersedeName
@@ -107,6 +107,20 @@ class KindRemoved(Answer, kw_only=True):
     removed: Annotated[bool, Meta(description="Whether there was a record.")]
 
 
+class SequenceDefaults(Answer, kw_only=True):
+    """What orders the tasks of a kind."""
+
+    kind: str
+    sequence: Annotated[str | None, Meta(description="For tasks that name none.")] = None
+    hold_on_failure: bool
+
+
+class PoolSequenceDefaults(Answer, kw_only=True):
+    """The kinds of a pool that declare a sequence or a hold, by name."""
+
+    kinds: list[SequenceDefaults]
+
+
 class NewPool(Request, kw_only=True):
     """A pool, with settings of `[[pools]]` in the configuration file."""
 
@@ -166,6 +180,7 @@ _KIND: Final = {
     "declared_unix_ns": NOW,
 }
 _retry_fields: Final = converter(task_pb2.RetryPolicy, Retry)
+_sequence_defaults: Final = converter(tasks_pb2.SequenceDefaults, SequenceDefaults)
 _capacity_changed: Final = converter(kinds_pb2.DeclareCapacityResponse, CapacityChanged)
 
 
@@ -328,6 +343,23 @@ async def _set_paused(call: HttpCall, *, paused: bool) -> Response:
 async def _remove_kind(call: HttpCall) -> Response:
     done = await call.backend[calls.REMOVE_KIND](_reference(call))
     return answers.json(KindRemoved(removed=done.removed))
+
+
+@ROUTES.add(
+    "GET /v1/pools/{name}/sequence-defaults",
+    "Show the sequences and holds that a pool's kinds declare",
+    calls.GET_SEQUENCE_DEFAULTS,
+    answers=answered(
+        PoolSequenceDefaults,
+        {"kinds": [{"kind": "post", "sequence": "ledger", "hold_on_failure": True}]},
+        "A submitter needs them to keep the order of a list that takes several requests.",
+    ),
+)
+async def _get_sequence_defaults(call: HttpCall) -> Response:
+    request = tasks_pb2.SequenceDefaultsRequest(pool=call.path["name"])
+    found = await call.backend[calls.GET_SEQUENCE_DEFAULTS](request)
+    named = sorted((entry for entry in found.kinds if entry.kind), key=lambda entry: entry.kind)
+    return answers.json(PoolSequenceDefaults(kinds=list(map(_sequence_defaults, named))))
 
 
 @ROUTES.add(
