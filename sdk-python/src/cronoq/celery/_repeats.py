@@ -119,7 +119,8 @@ def _with_zone(backend: Any, done: datetime) -> datetime:
     done = done.replace(fold=1)  # The later of a repeated hour spares a result.
     if is_django_database(backend):  # Without USE_TZ, Django stores local time.
         return done.astimezone()
-    if not isinstance(backend, getattr(sys.modules.get(_SQLALCHEMY), "DatabaseBackend", ())):
+    module = sys.modules.get(_SQLALCHEMY)
+    if module is None or not isinstance(backend, module.DatabaseBackend):
         return done.replace(tzinfo=UTC)
     with backend.ResultSession() as session:
         if session.get_bind().dialect.name != "postgresql":
