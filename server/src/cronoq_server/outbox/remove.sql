@@ -1,9 +1,13 @@
 DO $$
 BEGIN
   LOCK cronoq_outbox.tasks, cronoq_outbox.refused;
-  IF EXISTS (SELECT FROM cronoq_outbox.tasks) OR EXISTS (SELECT FROM cronoq_outbox.refused) THEN
+  -- Above READ COMMITTED, a query would miss the rows that were committed while the lock waited.
+  BEGIN
+    ALTER TABLE cronoq_outbox.tasks ADD CHECK (false);
+    ALTER TABLE cronoq_outbox.refused ADD CHECK (false);
+  EXCEPTION WHEN check_violation THEN
     RAISE object_in_use USING MESSAGE = 'cronoq: the outbox still has waiting or refused rows';
-  END IF;
+  END;
   DROP FUNCTION cronoq_outbox.submit, cronoq_outbox.find, cronoq_outbox.version;
   DROP TABLE cronoq_outbox.tasks, cronoq_outbox.refused;
   DROP TABLE IF EXISTS cronoq_outbox.pins;
