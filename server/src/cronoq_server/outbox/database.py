@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
+from contextlib import ExitStack, asynccontextmanager, suppress
 from functools import partial
 from operator import itemgetter
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
@@ -60,6 +60,30 @@ SELECT EXISTS (SELECT FROM pg_subscription_rel WHERE srrelid = 'cronoq_outbox.ta
 _BEGIN_INDEXED: Final = """
 BEGIN ISOLATION LEVEL READ COMMITTED;
 SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; SET LOCAL jit = off
+"""
+_IS_READ_COMMITTED: Final = "SELECT current_setting('transaction_isolation') = 'read committed'"
+# The timeout frees the rows that a frozen leader has locked.
+_BEGIN_READ_COMMITTED: Final = """
+BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL idle_in_transaction_session_timeout = '10s'
+"""
+# With `synchronous_commit = off`, a commit is visible before it is durable. This makes all earlier
+# ones durable. Only a transaction that has written flushes the WAL, so it writes and undoes a row.
+_FLUSH: Final = """
+DO $$
+BEGIN
+  BEGIN
+    IF pg_current_wal_insert_lsn() <= pg_current_wal_flush_lsn() THEN RETURN; END IF;
+  EXCEPTION WHEN OTHERS THEN  -- the functions may be withheld
+  END;
+  IF current_setting('synchronous_commit') = 'off' THEN
+    SET LOCAL synchronous_commit = local;
+  END IF;
+  BEGIN
+    INSERT INTO cronoq_outbox.refused VALUES (txid_current(), 0, now(), '', '', '', '{}', '', '');
+    RAISE 'undo';
+  EXCEPTION WHEN OTHERS THEN  -- also from a user's trigger
+  END;
+END $$
 """
 _HEADS: Final = f"""
 WITH RECURSIVE heads AS (
@@ -242,6 +266,7 @@ class Database:
         self._read_from: Instance | None = None
         self._left: set[Instance] = set()
         self._renew_at = 0.0
+        self._is_read_committed = True
         self._route = Route()
         self._survey: asyncio.Task[None] | None = None
         self._lock = asyncio.Lock()
@@ -286,7 +311,7 @@ class Database:
         async def read(connection: Connection) -> list[Row]:
             await connection.execute(_BEGIN_INDEXED)
             records = await connection.fetch(query, *arguments)
-            await connection.execute("COMMIT")
+            await connection.execute(f"{_FLUSH}; COMMIT" if records else "COMMIT")
             self._read_from = self._instance
             return [Row(*record) for record in records]
 
@@ -306,7 +331,8 @@ class Database:
             is_store_behind = not self._left.isdisjoint(self._route.stores.values())
             is_same_history = read_from is None or self._instance.shares_history(read_from)
             if is_same_history and not is_store_behind:
-                await connection.execute(_DELETE, *_identities(rows))
+                async with self._read_committed(connection):
+                    await connection.execute(_DELETE, *_identities(rows))
 
         await self._run(delete)
 
@@ -381,7 +407,7 @@ class Database:
         async def retry(connection: Connection) -> int:
             await connection.execute(BEGIN_EXCLUSIVE)
             status = await connection.execute(_RETRY, storable)
-            await connection.execute("COMMIT")
+            await connection.execute(f"COMMIT; {_FLUSH}")
             return int(status.split()[-1])
 
         return await self._run(retry)
@@ -398,7 +424,13 @@ class Database:
         if await self._storable(texts) != texts:
             return 0
         customer = Customer(tenant, default_tenant, tags)
-        return await self._run(lambda connection: erase_rows(connection, customer, dry_run=dry_run))
+
+        async def erase(connection: Connection) -> int:
+            count = await erase_rows(connection, customer, dry_run=dry_run)
+            await connection.execute(_FLUSH)
+            return count
+
+        return await self._run(erase)
 
     async def _storable(self, keys: Collection[str]) -> list[str]:
         """The keys that the database's encoding can hold; any other would fail the whole query."""
@@ -421,11 +453,30 @@ class Database:
         return [key for key in keys if all(can_hold.get(character, True) for character in key)]
 
     async def _fetch(self, query: str, *arguments: object) -> list[Any]:
-        return list(await self._run(lambda connection: connection.fetch(query, *arguments)))
+        async def fetch(connection: Connection) -> list[Any]:
+            async with self._read_committed(connection):
+                return list(await connection.fetch(query, *arguments))
+
+        return await self._run(fetch)
 
     async def _change(self, query: str, *arguments: object) -> int:
-        status = await self._run(lambda connection: connection.execute(query, *arguments))
-        return int(status.split()[-1])
+        async def change(connection: Connection) -> int:
+            async with self._read_committed(connection):
+                status = await connection.execute(query, *arguments)
+            await connection.execute(_FLUSH)
+            return int(status.split()[-1])
+
+        return await self._run(change)
+
+    @asynccontextmanager
+    async def _read_committed(self, connection: Connection) -> AsyncIterator[None]:
+        """A serializable read would abort transactions that submit. `_run` cleans up on errors."""
+        if self._is_read_committed:
+            yield
+            return
+        await connection.execute(_BEGIN_READ_COMMITTED)
+        yield
+        await connection.execute("COMMIT")
 
     async def _run(self, work: Callable[[Connection], Awaitable[T]]) -> T:
         async with self._lock:
@@ -444,8 +495,10 @@ class Database:
             try:
                 connection = self._connection or await self._connect()
                 async with asyncio.timeout(self._timeout_s):
-                    if self._claim:
-                        with reporting_loss(connection):
+                    with reporting_loss(connection):
+                        if is_new:
+                            self._is_read_committed = await connection.fetchval(_IS_READ_COMMITTED)
+                        if self._claim:
                             await self._claim(connection)
                     return await _past_unreadable_rows(connection, work)
             except (*FAULTS, ValueError, NotPrimary) as error:

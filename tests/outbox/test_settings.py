@@ -1,0 +1,65 @@
+"""Databases with another isolation level, or with asynchronous commits."""
+
+import asyncio
+from contextlib import closing
+
+import asyncpg
+import pytest
+
+from cronoq_server.outbox.database import Database
+from cronoq_server.outbox.schema import remove_sql
+from tests.outbox.rig import eventually
+
+SERIALIZABLE = "BEGIN ISOLATION LEVEL SERIALIZABLE"
+
+
+def relay_with(shop, setting):
+    """The relay's connection, with a default of the database."""
+    return closing(Database(f"{shop.url('relay')}&{setting}", 60))
+
+
+async def test_the_relay_aborts_no_serializable_transaction(shop):
+    """The price changes after it was read, which alone is no conflict."""
+    await shop.submit()
+    await shop.admin.execute("CREATE TABLE cronoq_outbox.prices AS SELECT 1 AS price")
+    buyer = await shop.connect("cronoq")
+    await buyer.execute(f"{SERIALIZABLE}; TABLE cronoq_outbox.prices")
+    await shop.admin.execute(f"{SERIALIZABLE}; UPDATE cronoq_outbox.prices SET price = 2; COMMIT")
+    key = await shop.submit(on=buyer)
+    with relay_with(shop, "default_transaction_isolation=serializable") as database:
+        await database.heads()
+        await database.find([key])
+        await database.delete(await database.rows([""], (0, 0), 10))
+    await buyer.execute("COMMIT")
+    assert await shop.count() == 1
+
+
+@pytest.mark.parametrize("setting", ["on", "off"])
+async def test_a_row_is_durable_once_it_is_read_or_withdrawn(shop, setting):
+    """Otherwise a crash leaves a task without its transaction, or revives a cancelled one."""
+    await shop.app.execute("SET synchronous_commit = off")
+    written, flushed = "SELECT pg_current_wal_insert_lsn()", "SELECT pg_current_wal_flush_lsn()"
+    with relay_with(shop, f"synchronous_commit={setting}") as database:
+        for _ in range(5):  # The WAL writer may flush by chance.
+            before = await shop.admin.fetchval(written)
+            [entry] = await database.find([await shop.submit()])
+            assert await database.rows([""], (0, 0), 10)
+            assert await shop.admin.fetchval(flushed) > before
+            before = await shop.admin.fetchval(written)
+            assert await database.withdraw(entry)
+            assert await shop.admin.fetchval(flushed) > before
+    assert await shop.count("refused") == 0
+
+
+async def test_removal_sees_a_row_that_is_committed_while_it_waits(shop):
+    """The row is newer than its snapshot."""
+    await shop.app.execute("BEGIN")
+    await shop.submit()
+    remover = await shop.connect("cronoq")
+    await remover.execute("SET default_transaction_isolation = 'repeatable read'")
+    removal = asyncio.create_task(remover.execute(remove_sql()))
+    await eventually(lambda: shop.admin.fetchval("SELECT 1 FROM pg_locks WHERE NOT granted"))
+    await shop.app.execute("COMMIT")
+    with pytest.raises(asyncpg.ObjectInUseError):
+        await removal
+    assert await shop.count() == 1
