@@ -23,7 +23,7 @@ from django.conf import settings
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
-from django.db import DataError, connection, connections, transaction
+from django.db import DataError, IntegrityError, connection, connections, transaction
 from django.test import TestCase, override_settings
 from django.utils import timezone
 from shop import added, tasks
@@ -230,6 +230,26 @@ class ThroughOutbox(Case):
             with self.assertRaises(DataError):
                 cursor.execute("SELECT 1 / 0")
         self.assert_discarded(result)
+
+    def test_a_manual_commit_that_fails_discards_its_tasks(self):
+        """PostgreSQL has rolled back, so nobody needs to call `rollback`."""
+        with without_autocommit("default"), connection.cursor() as cursor:
+            cursor.execute("CREATE TEMP TABLE once (n int UNIQUE INITIALLY DEFERRED)")
+            cursor.execute("INSERT INTO once VALUES (1), (1)")
+            result = self.using(tasks.echo).enqueue()
+            with self.assertRaises(IntegrityError):
+                transaction.commit()
+        self.assert_discarded(result)
+
+    def test_a_failed_statement_discards_tasks_only_if_sqlite_rolls_back(self):
+        """The block ends without an error either way."""
+        for action, check in ("ROLLBACK", self.assert_discarded), ("ABORT", self.assert_runs):
+            with transaction.atomic("lite"), connections["lite"].cursor() as cursor:
+                cursor.execute("CREATE TEMP TABLE IF NOT EXISTS once (n int UNIQUE)")
+                result = self.using(tasks.echo).enqueue()
+                with self.assertRaises(IntegrityError):
+                    cursor.execute(f"INSERT OR {action} INTO once VALUES (1), (1)")
+            check(result)
 
     def test_manual_transactions(self):
         for alias in "default", "lite":

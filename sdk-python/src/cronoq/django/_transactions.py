@@ -19,8 +19,8 @@ _MANUAL: weakref.WeakSet[Any] = weakref.WeakSet()
 """The connections that report their manual commits."""
 _FOLLOWED: weakref.WeakSet[Any] = weakref.WeakSet()
 """The connections that report rollbacks to savepoints, aborted transactions and failed hooks."""
-_IN_ERROR = 3
-"""The status of an aborted transaction in libpq, and so in both versions of psycopg."""
+_IDLE, _IN_ERROR = 0, 3
+"""No transaction and an aborted one, in libpq and so in both versions of psycopg."""
 _ORDER = itertools.count(1)
 """Numbers hooks and savepoints in the order of their creation."""
 
@@ -114,6 +114,8 @@ def _register(connection: Any, hook: _Hook) -> None:
         _follow_failed_hooks(connection)
         if connection.vendor == "postgresql":
             _follow_aborts(connection)
+        if connection.vendor in ("postgresql", "sqlite"):
+            _follow_implicit_rollbacks(connection)
     if not hook.is_manual:
         connection.on_commit(hook)
         return
@@ -160,11 +162,41 @@ def _follow_aborts(connection: Any) -> None:
         is_aborted = session is not None and session.info.transaction_status == _IN_ERROR
         original()
         if is_aborted:
-            connection.run_on_commit = [
-                entry for entry in connection.run_on_commit if not isinstance(entry[1], _Hook)
-            ]
+            _drop_hooks(connection)
 
     connection.commit = commit
+
+
+def _follow_implicit_rollbacks(connection: Any) -> None:
+    """A COMMIT that fails may roll back unknown to Django, and in SQLite so may any statement."""
+
+    def call(function: Callable[..., Any], *args: Any) -> Any:
+        was_open = _is_in_transaction(connection)
+        try:
+            return function(*args)
+        except Exception:
+            if was_open and not _is_in_transaction(connection):
+                _drop_hooks(connection)
+            raise
+
+    original = connection.commit
+    connection.commit = functools.wraps(original)(lambda: call(original))
+    if connection.vendor == "sqlite":
+        connection.execute_wrappers.insert(0, call)  # `execute_wrapper` pops the last one.
+
+
+def _is_in_transaction(connection: Any) -> bool:
+    if (session := connection.connection) is None or connection.closed_in_transaction:
+        return False
+    if connection.vendor == "sqlite":
+        return bool(session.in_transaction)
+    return bool(session.info.transaction_status != _IDLE)
+
+
+def _drop_hooks(connection: Any) -> None:
+    connection.run_on_commit = [
+        entry for entry in connection.run_on_commit if not isinstance(entry[1], _Hook)
+    ]
 
 
 def _follow_failed_hooks(connection: Any) -> None:
