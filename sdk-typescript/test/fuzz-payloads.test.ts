@@ -143,6 +143,13 @@ describe("payloads", () => {
     });
     holds("typescript-payloads, zlib", property, 3);
   });
+
+  it("takes a zlib limit above the largest buffer", () => {
+    const plain = Buffer.from("text");
+    for (const maxBytes of [Infinity, Number.MAX_SAFE_INTEGER]) {
+      assert.deepEqual(new ZlibTransform({ maxBytes }).unwrap(deflateSync(plain)), plain);
+    }
+  });
 });
 
 /** What is read from a value's bytes is written as the same bytes. */

@@ -10,6 +10,7 @@
  */
 
 import { isUtf8 } from "node:buffer";
+import { kMaxLength } from "node:buffer";
 import { types } from "node:util";
 import { deflateSync, inflateSync } from "node:zlib";
 
@@ -176,7 +177,8 @@ export class ZlibTransform implements Transform {
 
   constructor(options: ZlibOptions = {}) {
     this.#minBytes = options.minBytes ?? 1024;
-    this.#maxBytes = options.maxBytes ?? 64 * 1024 * 1024;
+    // Node refuses a limit above the largest buffer.
+    this.#maxBytes = Math.min(options.maxBytes ?? 64 * 1024 * 1024, kMaxLength);
   }
 
   wrap(payload: Uint8Array): Uint8Array | undefined {
