@@ -83,6 +83,8 @@ pub(crate) struct TaskGroup {
     by_pool: Vec<(Arc<PoolBatcher>, Batch)>,
     count: usize,
     size: usize,
+    /// The previous group, until it is queued.
+    sealed: Vec<(Arc<PoolBatcher>, Batch)>,
     /// The list has other groups, so the server alone cannot keep its order.
     is_split: bool,
     /// Of the whole call.
@@ -106,12 +108,17 @@ impl TaskGroup {
         }
     }
 
-    /// Queues the tasks and empties the group.
-    pub(crate) async fn flush(&mut self) {
+    /// Sets the tasks aside for `flush`, and empties the group.
+    pub(crate) fn seal(&mut self) {
         (self.count, self.size) = (0, 0);
-        for (batcher, mut batch) in std::mem::take(&mut self.by_pool) {
+        self.sealed.append(&mut self.by_pool);
+    }
+
+    /// Queues the sealed tasks.
+    pub(crate) async fn flush(&mut self) {
+        for (batcher, mut batch) in std::mem::take(&mut self.sealed) {
             if self.is_split {
-                batch.find_order(&batcher.caller).await;
+                Box::pin(batch.find_order(&batcher.caller)).await;
             }
             let is_sequenced = batch.has_sequenced();
             batcher.enqueue(batch.entries.into_iter(), batch.size, is_sequenced);
@@ -212,8 +219,8 @@ impl Coalescer {
         Ok(waiting)
     }
 
-    /// Adds a task to a group, which is flushed first if the task does not fit.
-    pub(crate) async fn add(
+    /// Adds a task to a group, which is sealed first if the task does not fit.
+    pub(crate) fn add(
         &self,
         group: &mut TaskGroup,
         task: &NewTask,
@@ -228,7 +235,7 @@ impl Coalescer {
         entry.0.place = place;
         if !fits_request(&self.caller.options, group.count + 1, group.size + size) {
             group.is_split = true;
-            group.flush().await;
+            group.seal();
         }
         group.push(&waiting.batcher, entry, size);
         Ok(waiting)

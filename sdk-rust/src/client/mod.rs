@@ -257,12 +257,16 @@ impl Client {
         let mut waiting = std::collections::VecDeque::new();
         let mut group = crate::client::coalesce::TaskGroup::default();
         for task in tasks {
-            let task: NewTask = task.into();
-            if let Some(hooked) = &mut hooked {
-                hooked.submission.tasks.push(task.spec.clone());
-            }
-            let task = self.traced(task, hooked.as_ref());
-            let place = self.submits.add(&mut group, &task, ends_at).await;
+            // A task is large, and would be part of the caller's future if it lived across an await.
+            let place = {
+                let task: NewTask = task.into();
+                if let Some(hooked) = &mut hooked {
+                    hooked.submission.tasks.push(task.spec.clone());
+                }
+                let task = self.traced(task, hooked.as_ref());
+                self.submits.add(&mut group, &task, ends_at).map(|place| (task.spec.key, place))
+            };
+            group.flush().await;
             // A task that starts a group is the only one that is not queued yet.
             let starts_group = place.is_ok() && group.len() == 1;
             // Requests leave in order, so the oldest open task tells when there is room.
@@ -272,8 +276,9 @@ impl Client {
             {
                 outcomes.push(self.admitted(oldest).await);
             }
-            waiting.push_back(place.map(|place| (task.spec.key, place)));
+            waiting.push_back(place);
         }
+        group.seal();
         group.flush().await;
         for place in waiting {
             outcomes.push(self.admitted(place).await);
