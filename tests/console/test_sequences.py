@@ -134,3 +134,37 @@ async def test_a_sequence_is_cancelled_in_bulk(visit):
         await Operator(tab, "desktop").sees("bulk-sequence", "2 of 2 tasks cancelled")
         statuses = [task.status.name async for task in client.list()]
     assert statuses == ["CANCELLED", "CANCELLED", "READY", "READY"]
+
+
+async def test_release_applies_only_to_the_task_that_was_confirmed(visit):
+    """A colleague releases the sequence while the dialog is open, and the next task holds it."""
+    tab = await visit()
+    page, address = tab.page, str(tab.edge.server.address)
+    worker, dialog = Worker(endpoint=address), page.get_by_role("dialog")
+    release = page.get_by_role("button", name="Release sequence rent")
+
+    @worker.handler("book")
+    async def book(_: None) -> None:
+        raise Permanent("the account is overdrawn")
+
+    async with worker, Client(address) as client:
+        spec = TaskSpec("book", sequence="rent", hold_on_failure=True)
+        first, second, third = await client.submit_batch([spec] * 3)
+        await client.wait(first.id)
+        await tab.go("", "Overview")
+        await release.click()
+        await client.release_sequence("rent")
+        await expect(page.get_by_role("main")).to_contain_text(f"Task {second.id} failed")
+        await expect(dialog).to_be_hidden()
+
+        # This time the page has not refreshed when the operator confirms.
+        async with page.expect_response("**/v1/attention*") as refresh:
+            await release.click()
+        stale = await (await refresh.value).json()
+        await page.route("**/v1/attention*", lambda route: route.fulfill(json=stale))
+        await client.release_sequence("rent")
+        await client.wait(third.id)
+        await dialog.get_by_role("button", name="Release").click()
+        await expect(page.get_by_role("alert")).to_contain_text(f"Task {second.id} no longer holds")
+        assert await client.release_sequence("rent"), "the third task still held it"
+    assert not tab.complaints

@@ -38,7 +38,8 @@ export function Pager({ path, filter, next }) {
 }
 
 // A button that does something once, says what came of it, and asks first if that is wise.
-export function Act({ label, of, ask, kind = "", path, method = "POST", body, done, disabled }) {
+// `check` runs just before the call, and prevents it by throwing.
+export function Act({ label, of, ask, kind = "", path, method = "POST", body, check, done, disabled }) {
   const [busy, setBusy] = useState(false);
   const [error, setError] = useState(null);
   const box = useRef(null);
@@ -48,6 +49,7 @@ export function Act({ label, of, ask, kind = "", path, method = "POST", body, do
     setBusy(true);
     setError(null);
     try {
+      await check?.();
       done?.(await call(path, { method, body }));
     } catch (problem) {
       setError(problem);
