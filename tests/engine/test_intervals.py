@@ -6,6 +6,7 @@ import random
 from datetime import UTC, datetime
 
 import pytest
+from msgspec.structs import replace
 
 from cronoq_server.engine import events, parse_cron, pitfalls, timetable
 from cronoq_server.engine.model import MILLISECOND, SECOND, Overlap, ScheduleSpec
@@ -49,6 +50,35 @@ def test_interval_runs_from_its_start_to_its_end_with_a_key_each():
     assert starts(world) == [10, 11.5, 13]
     assert [row.spec.key[-8:] for row in world.ledger.rows.values()][1] == ":31.500Z"
     assert put(world, every=1500 * MILLISECOND, **bounds).changed
+
+
+@pytest.mark.parametrize("zone", ["UTC", "Europe/Berlin"])
+@pytest.mark.parametrize(("short_by", "count"), [(0, 3), (1, 2)])
+def test_rounding_the_start_does_not_change_the_number_of_occurrences(zone, short_by, count):
+    """SC-61: a start that is read from a clock has a fraction."""
+    world, day, start = World(), 86_400 * SECOND, WALL_ZERO + 123_456_000
+    put(world, every=day, zone=zone, start_at=start, end_at=start + 2 * day - short_by)
+    for _ in range(4):
+        world.advance(2 * SECOND)
+        world.crash(day - 2 * SECOND)
+
+    assert len(starts(world)) == count
+
+
+@pytest.mark.parametrize(("downtime_s", "count"), [(1, 2), (600, 1)])
+def test_last_occurrence_that_an_older_server_left_out_runs_only_if_ahead(downtime_s, count):
+    """SC-61: an upgrade does not revive a schedule whose end has passed."""
+    world, start = World(), WALL_ZERO + 123_456_000
+    timing = {"every": 60 * SECOND, "start_at": start, "end_at": start + 60 * SECOND}
+    put(world, **timing)
+    world.advance(SECOND)
+    rows = world.ledger.schedules
+    rows["tick"] = replace(rows["tick"], next_at=None, nominal_at=None)
+    world.crash(downtime_s * SECOND)
+    put(world, **timing)
+    world.advance(120 * SECOND)
+
+    assert len(starts(world)) == count
 
 
 @pytest.mark.parametrize("timing", [{"every": 60 * SECOND}, {"cron": "20 * * * * *"}])

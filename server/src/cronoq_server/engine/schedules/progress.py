@@ -64,6 +64,17 @@ def continued(stored: StoredSchedule, times: Timetable, processed: Instant) -> S
     return Schedule(changed, times)
 
 
+def restored(stored: StoredSchedule, times: Timetable | None, wall: Instant) -> Schedule:
+    """A schedule as a new leader loads it."""
+    if times is not None and stored.next_at is None and times.end_at != stored.spec.end_at:
+        # An older server ended such an interval one occurrence early, perhaps long ago.
+        left_out = times.next_after(stored.processed_at)
+        if left_out is not None:
+            processed = left_out if left_out < wall else stored.processed_at
+            return continued(stored, times.advanced(processed), processed)
+    return Schedule(stored, times)
+
+
 def edited(old: Schedule, new: Schedule, owed_max: int) -> Schedule:
     """Gives a schedule that was just put the progress and the counts of the one that it replaces.
 
@@ -97,9 +108,9 @@ def edited(old: Schedule, new: Schedule, owed_max: int) -> Schedule:
     owed = [
         (nominal, due if due <= edit_at else max(edit_at, times.due_of(nominal)))
         for nominal, due in waiting
-        if _is_within_bounds(stored.spec, nominal)
+        if _is_within_bounds(times, nominal)
     ]
-    if outside := [at for at, _ in waiting if not _is_within_bounds(stored.spec, at)]:
+    if outside := [at for at, _ in waiting if not _is_within_bounds(times, at)]:
         reason = "an edit moved its start or end past an occurrence that was waiting"
         stored = with_skip(stored, len(outside), Skip(outside[0], outside[-1], wall, reason))
     return _owing(stored, times, edit_at, owed)
@@ -174,9 +185,9 @@ def _before(owed: _Owed, instant: Instant) -> Instant:
     return min(instant, owed[0][1] - 1) if owed else instant
 
 
-def _is_within_bounds(spec: ScheduleSpec, nominal: Instant) -> bool:
-    is_early = spec.start_at is not None and nominal < spec.start_at
-    return not is_early and (spec.end_at is None or nominal <= spec.end_at)
+def _is_within_bounds(times: Timetable, nominal: Instant) -> bool:
+    is_early = times.spec.start_at is not None and nominal < times.spec.start_at
+    return not is_early and (times.end_at is None or nominal <= times.end_at)
 
 
 def _timing(stored: StoredSchedule) -> tuple[object, ...]:

@@ -548,7 +548,7 @@ def restore_schedules(unit: UnitOfWork, chunks: Iterable[RecoveredChunk]) -> Non
                 shown = replace(stored, skipped_at=unit.now.wall, skip_reason=reason)
                 unit.state.schedules.put(Schedule(shown, None))
                 continue
-            schedule = Schedule(stored, _restored_timetable(stored))
+            schedule = progress.restored(stored, _restored_timetable(stored), unit.now.wall)
             unit.state.schedules.put(schedule)
             unit.state.capacity.keep_orphan(spec.template)
             arm(unit.state, schedule)

@@ -31,8 +31,8 @@ def covered(
     """Clears the skips in a range, all of whose occurrences exist now."""
     if stored.spec.start_at is not None:
         start = max(start, stored.spec.start_at)
-    if stored.spec.end_at is not None:
-        end = min(end, stored.spec.end_at)
+    if times.end_at is not None:
+        end = min(end, times.end_at)
     left: list[Skip] = []
     for skip in stored.skips:
         if max(start, skip.first) > min(end, skip.last):

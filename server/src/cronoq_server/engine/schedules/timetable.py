@@ -78,6 +78,16 @@ class Timetable:
     after: Instant | None = None
     owed: tuple[tuple[Instant, Instant], ...] = ()
 
+    @property
+    def end_at(self) -> Instant | None:
+        """The upper bound of the nominal instants; None = there is none."""
+        spec = self.spec
+        if not spec.every or spec.start_at is None or spec.end_at is None:
+            return spec.end_at
+        # An interval's start is rounded up, which must not push its last occurrence past the end.
+        precision = MILLISECOND if isinstance(self.nominal, Interval) else SECOND
+        return spec.end_at + -spec.start_at % precision
+
     def next_after(self, instant: Instant) -> Instant | None:
         """The first due instant strictly after this one; None = never again."""
         return next(iter(self.upcoming(instant, 1)), None)
@@ -141,7 +151,8 @@ class Timetable:
             start = max(start, self.after + 1)
         if spec.start_at is not None:
             start = max(start, spec.start_at)
-        return start, end if spec.end_at is None else min(end, spec.end_at)
+        last = self.end_at
+        return start, end if last is None else min(end, last)
 
     def _first_nominal_from(self, instant: Instant) -> Instant:
         """A bound from which on every nominal instant is due at or after this instant."""
