@@ -15,6 +15,7 @@ from cronoq import (
     ParentResult,
     Permanent,
     Retryable,
+    Step,
     StepFailedError,
     SubtaskFailedError,
     TaskFailedError,
@@ -121,3 +122,23 @@ async def test_run_handler_takes_codes_of_parents_and_recorded_steps() -> None:
     first = await run_handler(join, outputs=outputs)
     second = await run_handler(join, outputs=outputs, journal=first.journal)
     assert first.failure_info == second.failure_info == DECLINED
+
+
+@pytest.mark.parametrize("base", [Permanent, Retryable])
+async def test_a_dataclass_error_is_reported_with_its_text(base) -> None:
+    """Its constructor does not call that of its base, which takes the message."""
+
+    @dataclass
+    class SoldOut(base):
+        item: str
+
+        def __str__(self) -> str:
+            return f"no {self.item} left"
+
+    fail = _raising(SoldOut("lamp"))
+
+    async def in_step(attempt: Attempt) -> None:
+        await attempt.step(Step("reserve", retries=0), fail, None)
+
+    for handler in (fail, in_step):
+        assert (await run_task(handler)).message == "no lamp left"

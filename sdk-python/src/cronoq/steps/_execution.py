@@ -33,7 +33,7 @@ from cronoq.transport._reported import FAILURE_INFO_SINCE, StepRecord, clean_mes
 
 from ._attempt_threads import start_in_thread, thread_call_of, threads_ended
 from ._journal import JOURNALS_SINCE, NAME_RULE, WORKFLOWS_SINCE, Entry, Journal, Key, is_name
-from ._meaning import describe, meaning_of
+from ._meaning import describe, meaning_of, message_of
 from ._options import INFER, Step
 from ._running_steps import INSIDE, RunningStep
 
@@ -312,7 +312,7 @@ class StepExecution:
             meaning.__cause__, error = error, meaning
             self._error = error
         is_own = isinstance(meaning, Permanent | Retryable)
-        message = str(getattr(meaning, "message", "")) if is_own else describe(error)
+        message = message_of(meaning) if is_own else describe(error)
         record.failure = clean_message(message) or "failed"
         kept = record.failure_info = failure_of(meaning)
         if kept is not None and journal.host.protocol_version < FAILURE_INFO_SINCE:

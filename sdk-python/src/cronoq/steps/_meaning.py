@@ -68,6 +68,18 @@ def _related(
             pending.extend(reversed(current.exceptions))
 
 
+def message_of(error: BaseException) -> str:
+    """The message of one of the SDK's exceptions.
+
+    A subclass that skips its base's constructor, as a dataclass does, has only its text.
+    """
+    given = getattr(error, "reason" if isinstance(error, Cancel | Reject) else "message", "")
+    try:
+        return str(given) or str(error)
+    except Exception:  # noqa: BLE001 - the text of an exception is made by its own code
+        return type(error).__name__
+
+
 def describe(error: BaseException) -> str:
     """An exception with its explicit causes and, for a group, its members."""
     chain = zip(range(CAUSES_MAX), _related(error), strict=False)

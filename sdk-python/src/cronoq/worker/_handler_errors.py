@@ -10,7 +10,7 @@ from cronoq.attempt import Attempt
 from cronoq.outcomes import Cancel, Permanent, Reject, Retryable, Snooze, Suspended, failure_of
 from cronoq.steps._journal import StepCancelled
 from cronoq.steps._lease import Stop
-from cronoq.steps._meaning import describe, meaning_of
+from cronoq.steps._meaning import describe, meaning_of, message_of
 from cronoq.steps._running import RunningAttempt
 from cronoq.transport._reported import Cancelled, Failed, Nacked, Outcome
 
@@ -58,16 +58,16 @@ def _outcome(error: BaseException, attempt: Attempt, run: RunningAttempt) -> Out
         # WP-24: the task may be another worker's by now; only success counts.
         return run.stop.failure
     if isinstance(meaning, Snooze):
-        return Failed(str(meaning.message), retry_after_s=meaning.retry_after_s, snoozed=True)
+        return Failed(message_of(meaning), retry_after_s=meaning.retry_after_s, snoozed=True)
     if run.stop is Stop.STOPPED and not isinstance(meaning, Permanent | Cancel | Reject):
         # WP-42: libraries turn the cancellation into exceptions of their own.
         return run.stop.failure
     if isinstance(meaning, Cancel):
-        reason = str(meaning.reason)
+        reason = message_of(meaning)
         logger.info("task %d cancels itself: %s", run.task_id, reason)
         return Cancelled(reason)
     if isinstance(meaning, Reject):
-        return Nacked(str(meaning.reason))
+        return Nacked(message_of(meaning))
     if isinstance(meaning, Permanent) or (run.stop is None and attempt.is_last):
         # An integration sets it if its framework has logged the failure already.
         if not getattr(meaning, "is_logged", False):
@@ -76,11 +76,11 @@ def _outcome(error: BaseException, attempt: Attempt, run: RunningAttempt) -> Out
         # A bare `Retryable` has nothing to add to the task's message.
         logger.warning("handler of task %d failed", run.task_id, exc_info=error)
     if isinstance(meaning, Permanent):
-        return Failed(str(meaning.message), permanent=True, failure_info=failure_of(meaning))
+        return Failed(message_of(meaning), permanent=True, failure_info=failure_of(meaning))
     if isinstance(meaning, Retryable):
         after = meaning.retry_after_s
         return Failed(
-            str(meaning.message),
+            message_of(meaning),
             retry_after_s=None if after is None else float(after),
             failure_info=failure_of(meaning),
         )
