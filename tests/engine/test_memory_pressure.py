@@ -267,3 +267,21 @@ def test_a_bulk_cancel_of_wide_trees_takes_short_pages(monkeypatch: pytest.Monke
     Trees(world, 20).turn()
     page = world.ask(events.Bulk(world.call(), TaskFilter(kinds=("1",)), BulkAction.CANCEL, 1000))
     assert page.changed == 2
+
+
+def test_new_schedules_have_a_reserve_beyond_the_ceiling() -> None:
+    """The worker that declares one may be the only one that can drain the backlog."""
+    world = World()
+    ids = world.add(*[spec()] * 30)
+    world.crash(max_memory_bytes=10_000)
+
+    def is_admitted(name: str, size: int) -> bool:
+        schedule = ScheduleSpec(name, "", spec(payload=bytes(size)), every=SECOND)
+        return not isinstance(world.ask(events.PutSchedule(world.call(), schedule, None)), Refusal)
+
+    half = guards.SCHEDULE_RESERVE_BYTES // 2
+    assert is_admitted("first", half)
+    assert not is_admitted("second", half)
+    assert is_admitted("small", 10)
+    world.advance(2 * SECOND)
+    assert list(world.ledger.rows) == ids

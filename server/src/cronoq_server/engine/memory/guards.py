@@ -11,7 +11,7 @@ from cronoq_server.engine import events
 from cronoq_server.engine.core.records import Task
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
-from cronoq_server.engine.memory import limits
+from cronoq_server.engine.memory import limits, upkeep
 from cronoq_server.engine.model import BulkAction
 
 PAGE_HISTORY_BYTES: Final = 8 * 1024 * 1024
@@ -19,6 +19,12 @@ PAGE_HISTORY_BYTES: Final = 8 * 1024 * 1024
 
 PAGE_SUBTASKS: Final = 10_000
 """About how many subtasks one page may cancel with their starters."""
+
+SCHEDULE_RESERVE_BYTES: Final = 1024 * 1024
+"""Room for new schedules beyond the ceiling.
+
+A worker gives up if a schedule that it declares is refused, and it takes workers to free memory.
+"""
 
 _OF_LIVE_TASKS: Final = (BulkAction.CANCEL, BulkAction.RESCHEDULE)
 
@@ -37,7 +43,9 @@ def guarded(handler: Callable[[UnitOfWork, Any], None]) -> Callable[[UnitOfWork,
 
     def handle(unit: UnitOfWork, event: Any) -> None:
         state = unit.state
-        if limits.is_overdrawn(state) and _adds(state, event):
+        if not limits.is_overdrawn(state):
+            state.memory.reserve_used = 0
+        elif _adds(state, event) and not _take_reserve(state, event):
             unit.reply(event.call, limits.full_refusal(state))
             return
         if type(event) is events.Bulk and event.action in _OF_LIVE_TASKS and not event.dry_run:
@@ -45,6 +53,17 @@ def guarded(handler: Callable[[UnitOfWork, Any], None]) -> Callable[[UnitOfWork,
         handler(unit, event)
 
     return handle
+
+
+def _take_reserve(state: State, event: events.Event) -> bool:
+    """Charges a new schedule to the reserve; returns whether it fitted."""
+    if not isinstance(event, events.PutSchedule):
+        return False
+    used = state.memory.reserve_used + upkeep.SCHEDULE + len(event.spec.template.payload)
+    if used > SCHEDULE_RESERVE_BYTES:
+        return False
+    state.memory.reserve_used = used
+    return True
 
 
 def _cancels_at_once(state: State) -> int:

@@ -45,6 +45,7 @@ class Memory:
         unweighed: Tasks that have come or changed since then.
         is_half_full: Whether half of the limit was used then.
         sweep_after: The id up to which live tasks were stripped under pressure; None = all were.
+        reserve_used: Bytes of the new schedules that were admitted beyond the ceiling.
         pressure: What the process's real memory allows.
         held: Tasks that wait for memory.
         abridger: Shortens the histories that are left to the store.
@@ -68,6 +69,7 @@ class Memory:
         self.unweighed = 0
         self.is_half_full = False
         self.sweep_after: int | None = None
+        self.reserve_used = 0
         self.pressure: Final = Pressure()
         self.held: Final = Held()
         self.abridger: Final = Abridger()

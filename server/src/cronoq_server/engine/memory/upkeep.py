@@ -38,7 +38,7 @@ _HOLD: Final = 450
 _BRANCH: Final = 700
 _BUCKET_LEVEL: Final = 200
 _BOOKING: Final = 200
-_SCHEDULE: Final = 2000
+SCHEDULE: Final = 2000
 _PAUSE: Final = 400
 
 
@@ -58,7 +58,7 @@ def weigh_shared(state: State) -> int:
         + _CHILD_LIST * len(state.graph.child_ids)
         + _BUCKET_LEVEL * len(state.capacity.bucket_levels)
         + _BOOKING * len(state.starts.booked)
-        + _SCHEDULE * len(state.schedules.by_name)
+        + SCHEDULE * len(state.schedules.by_name)
         + state.kinds.weight
         + _PAUSE * len(state.capacity.paused_kinds)
         + ENTRY * (len(state.schedules.live) + len(state.tasks.deleted) + len(state.tasks.redriven))
