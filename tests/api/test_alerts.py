@@ -14,7 +14,7 @@ from cronoq import Attempt, Client, Permanent, ScheduleSpec, TaskSpec, Worker
 from cronoq_server import config as configuration
 from cronoq_server._proto import admin_pb2, attention_pb2, task_pb2, tasks_pb2
 from cronoq_server.api import calls
-from cronoq_server.api.attention import alerter, alerts, survey
+from cronoq_server.api.attention import alerter, alerts, conditions, survey
 from cronoq_server.api.attention.alerter import Alerter
 from cronoq_server.api.attention.conditions import Condition, Item
 from cronoq_server.config import AlertsConfig, ConfigError
@@ -433,3 +433,19 @@ async def test_a_subtask_of_other_work_in_the_alert_pool_causes_an_alert() -> No
         await watch.after(0)
         fired = [one["alert"] for one in await watch.after(0) if one]
         assert [(one["condition"], one["kind"]) for one in fired] == [("tasks_failed", "post")]
+
+
+def test_each_loss_of_commits_has_its_own_alert() -> None:
+    """A better estimate of the first loss causes none."""
+    now, config = Now(SECOND, SECOND), AlertsConfig(after_s=0)
+
+    def changes(losses: dict[int, str], *opened: OpenAlert) -> list[alerts.Change]:
+        leader = admin_pb2.ServerInfo(
+            leader=True, store_losses=list(losses.values()), store_losses_unix_ns=list(losses)
+        )
+        return alerts.Tracker(now).changes(config, conditions.of_servers([leader]), opened, now)
+
+    (first,) = changes({1: "5 tasks"})
+    assert changes({1: "7 tasks"}, first.alert) == []
+    (second,) = changes({1: "7 tasks", 2: "90 tasks"}, first.alert)
+    assert (second.is_open, second.detail) == (True, "90 tasks")

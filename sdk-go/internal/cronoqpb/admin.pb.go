@@ -3967,9 +3967,12 @@ type ServerInfo struct {
 	ReloadFailed bool `protobuf:"varint,9,opt,name=reload_failed,json=reloadFailed,proto3" json:"reload_failed,omitempty"`
 	// On a leader, for people: each failover or restore of its database within the last day that lost
 	// acknowledged commits, or may have.
-	StoreLosses   []string `protobuf:"bytes,10,rep,name=store_losses,json=storeLosses,proto3" json:"store_losses,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	StoreLosses []string `protobuf:"bytes,10,rep,name=store_losses,json=storeLosses,proto3" json:"store_losses,omitempty"`
+	// When each of `store_losses` was noticed, in Unix nanoseconds. This identifies a loss, whose text
+	// may change as servers add what they know.
+	StoreLossesUnixNs []int64 `protobuf:"varint,11,rep,packed,name=store_losses_unix_ns,json=storeLossesUnixNs,proto3" json:"store_losses_unix_ns,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *ServerInfo) Reset() {
@@ -4068,6 +4071,13 @@ func (x *ServerInfo) GetReloadFailed() bool {
 func (x *ServerInfo) GetStoreLosses() []string {
 	if x != nil {
 		return x.StoreLosses
+	}
+	return nil
+}
+
+func (x *ServerInfo) GetStoreLossesUnixNs() []int64 {
+	if x != nil {
+		return x.StoreLossesUnixNs
 	}
 	return nil
 }
@@ -4899,7 +4909,7 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\x06points\x18\x02 \x03(\v2\x17.cronoq.v1.HistoryPointR\x06points\"q\n" +
 	"\x12GetHistoryResponse\x12,\n" +
 	"\x05pools\x18\x01 \x03(\v2\x16.cronoq.v1.PoolHistoryR\x05pools\x12-\n" +
-	"\x12unavailable_shards\x18\x02 \x03(\tR\x11unavailableShards\"\xae\x02\n" +
+	"\x12unavailable_shards\x18\x02 \x03(\tR\x11unavailableShards\"\xe5\x02\n" +
 	"\n" +
 	"ServerInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
@@ -4912,7 +4922,8 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\tdiffering\x18\b \x03(\tR\tdiffering\x12#\n" +
 	"\rreload_failed\x18\t \x01(\bR\freloadFailed\x12'\n" +
 	"\fstore_losses\x18\n" +
-	" \x03(\tB\x04\xa0\x9f\x19\bR\vstoreLosses\"u\n" +
+	" \x03(\tB\x04\xa0\x9f\x19\bR\vstoreLosses\x125\n" +
+	"\x14store_losses_unix_ns\x18\v \x03(\x03B\x04\xa0\x9f\x19\bR\x11storeLossesUnixNs\"u\n" +
 	"\x13ListServersResponse\x12/\n" +
 	"\aservers\x18\x01 \x03(\v2\x15.cronoq.v1.ServerInfoR\aservers\x12-\n" +
 	"\x12unavailable_shards\x18\x02 \x03(\tR\x11unavailableShards\"\xad\x01\n" +

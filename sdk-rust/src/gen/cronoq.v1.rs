@@ -2486,6 +2486,10 @@ pub struct ServerInfo {
     /// acknowledged commits, or may have.
     #[prost(string, repeated, tag="10")]
     pub store_losses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// When each of `store_losses` was noticed, in Unix nanoseconds. This identifies a loss, whose text
+    /// may change as servers add what they know.
+    #[prost(int64, repeated, packed="false", tag="11")]
+    pub store_losses_unix_ns: ::prost::alloc::vec::Vec<i64>,
 }
 /// The servers.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -2112,6 +2112,7 @@ class ServerInfo(_message.Message):
     DIFFERING_FIELD_NUMBER: _builtins.int
     RELOAD_FAILED_FIELD_NUMBER: _builtins.int
     STORE_LOSSES_FIELD_NUMBER: _builtins.int
+    STORE_LOSSES_UNIX_NS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Its host name and gRPC port."""
     shard: _builtins.str
@@ -2140,6 +2141,12 @@ class ServerInfo(_message.Message):
         acknowledged commits, or may have.
         """
 
+    @_builtins.property
+    def store_losses_unix_ns(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """When each of `store_losses` was noticed, in Unix nanoseconds. This identifies a loss, whose text
+        may change as servers add what they know.
+        """
+
     def __init__(
         self,
         *,
@@ -2153,10 +2160,11 @@ class ServerInfo(_message.Message):
         differing: _abc.Iterable[_builtins.str] | None = ...,
         reload_failed: _builtins.bool = ...,
         store_losses: _abc.Iterable[_builtins.str] | None = ...,
+        store_losses_unix_ns: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_s", b"age_s", "blocker", b"blocker", "differing", b"differing", "leader", b"leader", "name", b"name", "reload_failed", b"reload_failed", "restart_required", b"restart_required", "shard", b"shard", "store_losses", b"store_losses", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_s", b"age_s", "blocker", b"blocker", "differing", b"differing", "leader", b"leader", "name", b"name", "reload_failed", b"reload_failed", "restart_required", b"restart_required", "shard", b"shard", "store_losses", b"store_losses", "store_losses_unix_ns", b"store_losses_unix_ns", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -840,6 +840,11 @@ export interface ServerInfo {
    * acknowledged commits, or may have.
    */
   storeLosses: string[];
+  /**
+   * When each of `store_losses` was noticed, in Unix nanoseconds. This identifies a loss, whose text
+   * may change as servers add what they know.
+   */
+  storeLossesUnixNs: bigint[];
 }
 
 /** The servers. */
@@ -6343,6 +6348,7 @@ function createBaseServerInfo(): ServerInfo {
     differing: [],
     reloadFailed: false,
     storeLosses: [],
+    storeLossesUnixNs: [],
   };
 }
 
@@ -6377,6 +6383,12 @@ export const ServerInfo: MessageFns<ServerInfo> = {
     }
     for (const v of message.storeLosses) {
       writer.uint32(82).string(v!);
+    }
+    for (const v of message.storeLossesUnixNs) {
+      if (BigInt.asIntN(64, v!) !== v!) {
+        throw new globalThis.Error("value provided for field v! of type int64 too large");
+      }
+      writer.uint32(88).int64(v!);
     }
     return writer;
   },
@@ -6474,6 +6486,24 @@ export const ServerInfo: MessageFns<ServerInfo> = {
             message.storeLosses.push(reader.string());
             continue;
           }
+          case 11: {
+            if (tag === 88) {
+              message.storeLossesUnixNs.push(reader.int64() as bigint);
+
+              continue;
+            }
+
+            if (tag === 90) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.storeLossesUnixNs.push(reader.int64() as bigint);
+              }
+
+              continue;
+            }
+
+            break;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -6501,6 +6531,7 @@ export const ServerInfo: MessageFns<ServerInfo> = {
     message.differing = object.differing?.map((e) => e) || [];
     message.reloadFailed = object.reloadFailed ?? false;
     message.storeLosses = object.storeLosses?.map((e) => e) || [];
+    message.storeLossesUnixNs = object.storeLossesUnixNs?.map((e) => BigInt(e)) || [];
     return message;
   },
 };

@@ -137,11 +137,14 @@ class Tracker:
         return alert.condition == Condition.TASKS_FAILED and is_recent
 
 
+def _id_of(*subject: str | int) -> str:
+    return blake2b(msgspec.json.encode(subject), digest_size=8).hexdigest()
+
+
 def _with_id(
     condition: str, severity: str, title: str, pool: str = "", kind: str = "", name: str = ""
 ) -> OpenAlert:
-    subject = msgspec.json.encode((condition, pool, kind, name))
-    alert_id = blake2b(subject, digest_size=8).hexdigest()
+    alert_id = _id_of(condition, pool, kind, name)
     return OpenAlert(alert_id, condition, severity, title, pool, kind, name)
 
 
@@ -167,6 +170,10 @@ def _alert_of(item: Item) -> OpenAlert:
         case Condition.RESOURCE_USED_UP:
             name = item.name.partition(":")[0]
             return _with_id(condition, severity, f"Resource {name} is used up", name=name)
+        case Condition.STORE_LOSS:
+            # A loss is listed for a day, and its alert must not hide the next one.
+            alert = _with_id(condition, severity, item.title, name=item.name)
+            return msgspec.structs.replace(alert, id=_id_of(alert.id, item.since_unix_ns))
         case _:
             return _with_id(condition, severity, item.title, pool, item.kind, item.name)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from enum import StrEnum
+from itertools import zip_longest
 from typing import Any, Final, TypeAlias
 
 from cronoq_server._proto import admin_pb2, attention_pb2, tasks_pb2
@@ -288,10 +289,10 @@ def of_servers(servers: Sequence[admin_pb2.ServerInfo]) -> Iterator[Item]:
     """Lost commits, and whatever would spoil the next failover or restart."""
     covered = {one.shard for one in servers if not (one.leader or one.blocker)}
     for one in servers:
-        for loss in one.store_losses:
+        for loss, at in zip_longest(one.store_losses, one.store_losses_unix_ns):
             shard = f" of shard {one.shard}" if one.shard else ""
             title = f"The database{shard} may lack acknowledged work"
-            yield _critical(Condition.STORE_LOSS, title, loss, name=one.shard)
+            yield _critical(Condition.STORE_LOSS, title, loss, name=one.shard, since_unix_ns=at)
         problems: list[tuple[Condition, str, str]] = []
         if one.blocker and one.shard not in covered:
             problems.append((Condition.STANDBY_BLOCKED, "cannot take over", one.blocker))

@@ -186,7 +186,9 @@ class Servers:
         now = time.monotonic()
         others = [self._info(name, now - at, report) for name, at, report in self._others]
         own = self._info(self._name, 0.0, self._own)
-        own.store_losses.extend(_dated(fork) for fork in recent_losses(self._forks()))
+        for fork in recent_losses(self._forks()):
+            own.store_losses.append(_dated(fork))
+            own.store_losses_unix_ns.append(fork.at)
         return [own, *others]
 
     def gauges(self) -> dict[str, float]:
