@@ -163,7 +163,7 @@ func (c *Client) SubmitMany(ctx context.Context, tasks []TaskSpec) []Submitted {
 	outcomes := make([]Submitted, len(tasks))
 	members := make([]*member, len(tasks))
 	var group taskGroup
-	firstOpen, places := 0, sequencePlaces{}
+	firstOpen, places := 0, newSequencePlaces()
 	for index := range tasks {
 		if c.caller.isClosed() {
 			outcomes[index].Err = failure(ErrClosed, "the client is closed")

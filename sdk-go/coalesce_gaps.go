@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
@@ -25,7 +26,8 @@ func (g gap) precedes(place *sequencePlace) bool { return g.err != nil && g.plac
 
 // poolSequences is what one list knows about the sequences of one pool.
 type poolSequences struct {
-	name string
+	name   string
+	budget *atomic.Int64 // That of its list.
 
 	mu       sync.Mutex
 	wasAsked bool
@@ -81,14 +83,23 @@ type sequencePlace struct {
 	holds, getsDefaults       bool
 }
 
-// sequencePlaces gives out the places of one list, by pool.
-type sequencePlaces map[string]*poolSequences
+// sequencePlaces gives out the places of one list.
+type sequencePlaces struct {
+	pools  map[string]*poolSequences
+	budget atomic.Int64 // How many more nanoseconds the list waits for lookups that are optional.
+}
 
-func (p sequencePlaces) add(task *TaskSpec, index int) *sequencePlace {
-	pool := p[poolOf(task)]
+func newSequencePlaces() *sequencePlaces {
+	places := &sequencePlaces{pools: map[string]*poolSequences{}}
+	places.budget.Store(int64(lookupWait))
+	return places
+}
+
+func (p *sequencePlaces) add(task *TaskSpec, index int) *sequencePlace {
+	pool := p.pools[poolOf(task)]
 	if pool == nil {
-		pool = &poolSequences{name: poolOf(task), gaps: map[[2]string]gap{}}
-		p[pool.name] = pool
+		pool = &poolSequences{name: poolOf(task), budget: &p.budget, gaps: map[[2]string]gap{}}
+		p.pools[pool.name] = pool
 	}
 	pool.mu.Lock()
 	defer pool.mu.Unlock()
@@ -135,12 +146,14 @@ func (p *sequencePlace) mayHaveSequence(ctx context.Context, c *caller) bool {
 	}
 	p.pool.mu.Lock()
 	defer p.pool.mu.Unlock()
-	if p.isUnknown() && !p.pool.wasAsked {
+	if budget := time.Duration(p.pool.budget.Load()); budget > 0 && p.isUnknown() && !p.pool.wasAsked {
 		deadline, _ := ctx.Deadline()
-		brief, cancel := context.WithTimeout(ctx, min(lookupWait, time.Until(deadline)/4))
+		endsAt := time.Now().Add(min(budget, time.Until(deadline)/4))
+		brief, cancel := context.WithDeadline(ctx, endsAt)
 		defer cancel()
 		p.pool.mu.Unlock()
 		_ = p.pool.lookUp(brief, c)
+		p.pool.budget.Store(int64(time.Until(endsAt)))
 		p.pool.mu.Lock()
 	}
 	return p.isUnknown() || p.sequence()[1] != ""
@@ -179,19 +192,28 @@ func (p *sequencePlace) refusal() error {
 }
 
 // stopAtGaps settles the members that must not pass a failed task. It fails if those are not known yet.
-func (c *poolBatcher) stopAtGaps(members ...*member) error {
+func (c *poolBatcher) stopAtGaps(members ...*member) (unknown error) {
+	var failed *Error
 	for _, waiting := range members {
 		if waiting.place.needsLookup() && !hasEnded(waiting.ctx) {
-			if err := waiting.place.pool.lookUp(waiting.ctx, c.caller); err != nil {
-				c.record(err)
-				return errors.Join(ErrUnavailable, err)
+			if failed == nil {
+				failed = waiting.place.pool.lookUp(waiting.ctx, c.caller)
+			}
+			if failed != nil {
+				c.record(failed)
+				if errors.Is(failed, ErrUnavailable) && !mayRepeat(failed, waiting.isKeyed) {
+					c.settle(waiting, 0, false, failed) // Its submit would not have waited out this outage either.
+				} else {
+					unknown = errors.Join(ErrUnavailable, failed)
+				}
+				continue
 			}
 		}
 		if err := waiting.place.refusal(); err != nil && !hasEnded(waiting.ctx) {
 			c.settle(waiting, 0, false, err)
 		}
 	}
-	return nil
+	return unknown
 }
 
 // findOrder marks the members that must stay in order, before they part.

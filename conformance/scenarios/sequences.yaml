@@ -43,6 +43,7 @@
     - {case: shard-unavailable, ends: [], once: {"2": shard_unavailable, "6": shard_unavailable}, full: []}
     - {case: pool-full, ends: [], once: {}, full: ["2", "3", "8"]}
     - {case: too-large, ends: [{code: INVALID_ARGUMENT, reason: too_large}], once: {}, full: []}
+    - {case: too-many, ends: [{code: INVALID_ARGUMENT, reason: batch_too_large}], once: {}, full: []}
   steps:
     - client: {max_tasks_per_batch: 4}
     - numbered_tasks: tasks
@@ -329,6 +330,10 @@
   peers: &declaring {a: {knows: [SubmitTasks, GetSequenceDefaults]}}
   steps:
     - client: {max_tasks_per_batch: 16}
+    # Connecting could take up the brief wait for a lookup.
+    - &connect {send: get, with: {target: {id: "1"}}, as: connected}
+    - &accept {call: a, method: Get, answer: {id: 1, status: ready}}
+    - await: connected
     - {numbered_tasks: tasks, count: 48}
     - {send: submit_many, with: {tasks: "{tasks}"}, as: sent}
     - {call: a, method: GetSequenceDefaults, answer: {kinds: [{kind: work, sequence: s}]}}
@@ -354,6 +359,50 @@
     - {call: a, method: GetSequenceDefaults, answer: {kinds: [{kind: work, sequence: s, hold_on_failure: true}]}}
     - {admit: a, count: 1, tasks: [{key: "3"}]}
     - {await: sent, expect: {outcomes: [*unknown-outcome, *unknown-outcome, {task_id: "3"}]}}
+
+- name: lookup-at-a-lost-shard
+  title: Behind a failed task, only a task with a key waits for its shard to answer a lookup
+  levels: [client, kinds]
+  rules: [SR-08]
+  peers: *declaring
+  steps:
+    - client: {max_message_bytes: 262144}
+    - send: submit_many
+      with: {tasks: [{kind: work, payload_bytes: 300000}, {kind: work}, {kind: work, key: "3", sequence: t}]}
+      as: sent
+    - {call: a, method: GetSequenceDefaults, refuse: {code: UNAVAILABLE, reason: shard_unavailable}}
+    - {call: a, method: GetSequenceDefaults, answer: {}}
+    - {admit: a, count: 1, tasks: [{key: "3"}]}
+    - {await: sent, expect: {outcomes: [{type: too_large}, {type: shard_unavailable}, {task_id: "3"}]}}
+
+- name: ordered-backlog
+  title: Requests that wait for their turn hold up a list's other pools no sooner than concurrent ones
+  levels: [client, performance]
+  rules: [SR-02]
+  peers: *current
+  steps:
+    - client: {max_tasks_per_batch: 1}
+    - send: submit_many
+      with: {tasks: [&slow {kind: work, sequence: s}, *slow, *slow, *slow, *slow, *slow, {kind: work, sequence: s, pool: llm}]}
+      as: sent
+    - {call: a, method: SubmitTasks, as: first}
+    - {call: a, method: SubmitTasks, as: second}
+
+- name: lookups-at-a-silent-shard
+  title: A list waits for unanswered lookups once, not once for each pool
+  levels: [client, kinds]
+  rules: [SR-08]
+  peers: *declaring
+  steps:
+    - client: {max_tasks_per_batch: 1}
+    - *connect
+    - *accept
+    - await: connected
+    - {send: submit_many, with: {tasks: [{kind: work, pool: p}, {kind: work, pool: q}, {kind: work, sequence: s}]}, as: sent}
+    - {call: a, method: GetSequenceDefaults, request: {pool: p}, as: silent}
+    - {call: a, method: SubmitTasks, as: submitted}
+    - {send: submit_many, with: {tasks: [{kind: work, pool: r}, {kind: work, pool: r}]}, as: next}
+    - {call: a, method: GetSequenceDefaults, request: {pool: r}}
 
 - name: full-pool-after-a-refusal
   title: A task without a hold waits for room although an earlier one was refused

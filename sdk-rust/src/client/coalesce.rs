@@ -60,6 +60,13 @@ impl Batch {
         self.entries.iter().any(|(member, _)| member.is_ordered)
     }
 
+    async fn locate_gaps(&self, caller: &Caller) -> Result<()> {
+        for (member, _) in &self.entries {
+            member.locate_gap(caller).await?;
+        }
+        Ok(())
+    }
+
     /// Marks the tasks that must stay in order, before they part.
     async fn find_order(&mut self, caller: &Caller) {
         for (member, _) in &mut self.entries {
@@ -242,12 +249,12 @@ impl Coalescer {
     }
 
     /// True while enough requests wait for an answer to earlier ones. Those that only wait for the
-    /// scheduler do not count.
+    /// scheduler, or to keep their order, do not count.
     pub(crate) fn has_backlog(&self) -> bool {
         let backlog = |batcher: &Arc<PoolBatcher>| {
             let state = batcher.state();
             state.plain.len().saturating_sub(FULL_SUBMITS_IN_FLIGHT)
-                + state.sequenced.len().saturating_sub(1)
+                + state.sequenced.len().saturating_sub(FULL_SUBMITS_IN_FLIGHT)
         };
         self.batchers().values().map(backlog).sum::<usize>() > SUBMITS_IN_FLIGHT
     }
@@ -487,9 +494,12 @@ impl PoolBatcher {
 
     /// Sends once and leaves in the batch what has to be sent again. True if that must wait.
     async fn try_send(self: &Arc<Self>, batch: &mut Batch) -> bool {
-        for (member, _) in &batch.entries {
-            if let Err(error) = member.locate_gap(&self.caller).await {
-                self.state().record(&error);
+        if let Err(error) = batch.locate_gaps(&self.caller).await {
+            self.state().record(&error);
+            for (member, _) in batch.entries.extract_if(.., |(one, _)| one.fails_with(&error)) {
+                member.settle(Err(error.clone()));
+            }
+            if batch.entries.iter().any(|(member, _)| member.needs_lookup()) {
                 return true;
             }
         }
@@ -528,7 +538,7 @@ impl PoolBatcher {
                 batch.entries = plain;
                 false
             }
-            Err(error) if error.reason() == Some(ErrorReason::TooLarge) && entries.len() > 1 => {
+            Err(error) if is_too_large(&error) && entries.len() > 1 => {
                 // The server's limit is below ours: only the tasks that exceed it shall fail.
                 drop(state);
                 for (member, task) in entries {
@@ -608,8 +618,13 @@ impl PoolBatcher {
     async fn send_alone(&self, alone: &mut VecDeque<(Member, proto::TaskSpec)>) {
         let mut delays = Delays::new(&self.caller.options);
         while let Some((next, _)) = alone.front() {
-            while let Err(error) = next.locate_gap(&self.caller).await {
-                tokio::time::sleep(delays.next(Some(&error))).await;
+            if let Err(error) = next.locate_gap(&self.caller).await {
+                if !next.fails_with(&error) {
+                    tokio::time::sleep(delays.next(Some(&error))).await;
+                } else if let Some((member, _)) = alone.pop_front() {
+                    member.settle(Err(error));
+                }
+                continue;
             }
             let Some((member, task)) = alone.pop_front() else { break };
             let Some(member) = member.about_to_send(Instant::now()) else { continue };
@@ -641,6 +656,10 @@ impl PoolBatcher {
     }
 }
 
+fn is_too_large(error: &Error) -> bool {
+    matches!(error.reason(), Some(ErrorReason::TooLarge | ErrorReason::BatchTooLarge))
+}
+
 /// Whether tasks without a sequence go on alone after this answer.
 fn parts_tasks(answer: &Result<proto::SubmitManyResponse>) -> bool {
     let is_full = |row: &proto::SubmitOutcome| match &row.outcome {
@@ -651,7 +670,7 @@ fn parts_tasks(answer: &Result<proto::SubmitManyResponse>) -> bool {
     };
     match answer {
         Ok(answer) => answer.outcomes.iter().any(is_full),
-        Err(error) => error.reason() == Some(ErrorReason::TooLarge),
+        Err(error) => is_too_large(error),
     }
 }
 

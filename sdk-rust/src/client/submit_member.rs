@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::errors::{Error, Result};
-use crate::transport::calls::{Caller, out_of_time};
+use crate::transport::calls::{Caller, may_repeat, out_of_time};
 use crate::transport::gaps::SequencePlace;
 
 /// With less time left the answer may come too late, and a known refusal would become unknown.
@@ -75,12 +75,21 @@ impl Member {
         let _ = self.reply.send(outcome);
     }
 
+    pub(crate) fn needs_lookup(&self) -> bool {
+        self.place.as_ref().is_some_and(SequencePlace::needs_lookup)
+            && !self.is_gone()
+            && Instant::now() < self.ends_at
+    }
+
+    /// Whether a lookup's error is final: the task's submit would not wait out this outage either.
+    pub(crate) fn fails_with(&self, error: &Error) -> bool {
+        self.needs_lookup() && error.is_unavailable() && !may_repeat(error, self.is_keyed)
+    }
+
     /// Looks up what decides whether the task may pass a failed one.
     pub(crate) async fn locate_gap(&self, caller: &Caller) -> Result<()> {
         match &self.place {
-            Some(place)
-                if place.needs_lookup() && !self.is_gone() && Instant::now() < self.ends_at =>
-            {
+            Some(place) if self.needs_lookup() => {
                 place.look_up(caller, self.ends_at - Instant::now()).await
             }
             _ => Ok(()),

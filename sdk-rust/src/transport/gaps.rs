@@ -16,6 +16,15 @@ use crate::transport::calls::{Caller, rpc};
 /// speed.
 const LOOKUP_WAIT: Duration = Duration::from_secs(1);
 
+/// How much longer a list, whatever its number of pools, waits for lookups that are optional.
+struct LookupBudget(Mutex<Duration>);
+
+impl Default for LookupBudget {
+    fn default() -> Self {
+        Self(Mutex::new(LOOKUP_WAIT))
+    }
+}
+
 /// A task that has failed, by its index.
 type Gap = (usize, Error);
 
@@ -34,6 +43,7 @@ struct Listed {
 #[derive(Default)]
 struct PoolSequences {
     name: String,
+    budget: Arc<LookupBudget>,
     was_asked: bool,
     /// By kind; `None` until the server has answered.
     declared: Option<HashMap<String, SequenceDefaults>>,
@@ -79,8 +89,8 @@ impl PoolSequences {
     }
 }
 
-fn lock(pool: &Mutex<PoolSequences>) -> MutexGuard<'_, PoolSequences> {
-    pool.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
+    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A task's place among those of its list and pool.
@@ -124,8 +134,12 @@ impl SequencePlace {
     /// Looks it up if need be, but only once for its pool, and briefly.
     pub(crate) async fn may_have_sequence(&self, caller: &Caller, ends_at: Instant) -> bool {
         if self.task.sequence.is_empty() && !lock(&self.pool).was_asked {
-            let left = ends_at.saturating_duration_since(Instant::now());
-            let _ = self.look_up(caller, LOOKUP_WAIT.min(left / 4)).await;
+            let (budget, began) = (Arc::clone(&lock(&self.pool).budget), Instant::now());
+            let wait = (ends_at.saturating_duration_since(began) / 4).min(*lock(&budget.0));
+            if !wait.is_zero() {
+                let _ = self.look_up(caller, wait).await;
+                *lock(&budget.0) = wait.saturating_sub(began.elapsed());
+            }
         }
         let pool = lock(&self.pool);
         pool.is_unknown(&self.task) || pool.sequence(&self.task).is_some()
@@ -158,6 +172,7 @@ impl SequencePlace {
 #[derive(Default)]
 pub(crate) struct SequencePlaces {
     pools: HashMap<String, Arc<Mutex<PoolSequences>>>,
+    budget: Arc<LookupBudget>,
     count: usize,
 }
 
@@ -169,7 +184,8 @@ impl SequencePlaces {
         // The empty name also finds an only pool that has another.
         let name = if spec.pool == "default" { String::new() } else { spec.pool.clone() };
         let pool = self.pools.entry(name).or_insert_with_key(|name| {
-            Arc::new(Mutex::new(PoolSequences { name: name.clone(), ..PoolSequences::default() }))
+            let (name, budget) = (name.clone(), Arc::clone(&self.budget));
+            Arc::new(Mutex::new(PoolSequences { name, budget, ..PoolSequences::default() }))
         });
         let holds = task.options.hold_on_failure;
         let gets_defaults = spec.asks_for_kind_defaults()

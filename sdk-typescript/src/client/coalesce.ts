@@ -162,9 +162,11 @@ export class PoolBatcher {
     this.#taskSizeMax = maxMessageBytes - MESSAGE_ROOM;
   }
 
-  /** Requests that wait to be sent. */
+  /** Requests that wait to be sent. Those that wait only to keep their order count as in flight. */
   get queued(): number {
-    return this.#lanes[0].queue.length + this.#lanes[1].queue.length;
+    const [plain, ordered] = this.#lanes;
+    const spare = ordered.inFlight === 0 ? 0 : FULL_IN_FLIGHT_MAX - 1;
+    return plain.queue.length + Math.max(0, ordered.queue.length - spare);
   }
 
   /** Bytes of the tasks that wait for a call of their own. */
@@ -421,9 +423,16 @@ export class PoolBatcher {
     for (const member of members) {
       if (needsLookup(member)) {
         const error = await member.place?.pool.lookUp(this.#caller, member.endsAt - monotonicMs());
+        if (error instanceof UnavailableError) {
+          this.#lastError = error;
+          for (const one of members) {
+            if (needsLookup(one) && !mayRepeat(error, one.isKeyed)) {
+              this.forget(one, error); // Its submit would not have waited out this outage either.
+            }
+          }
+        }
         if (error !== undefined) {
-          this.#lastError = error instanceof UnavailableError ? error : this.#lastError;
-          return false;
+          return !members.some(needsLookup);
         }
       }
     }

@@ -42,7 +42,10 @@ class PoolSequences {
   /** Failed tasks whose sequence is not known yet. */
   readonly unplaced: [SequencePlace, unknown][] = [];
 
-  constructor(readonly name: string) {}
+  constructor(
+    readonly name: string,
+    readonly budget: { leftMs: number },
+  ) {}
 
   /** Asks once what the kinds declare; returns the error if that is still unknown. */
   async lookUp(caller: Caller, timeoutMs: number): Promise<CronoqError | undefined> {
@@ -117,8 +120,13 @@ export class SequencePlace {
 
   /** Looks it up if need be, but only once for its pool, and briefly. */
   async mayHaveSequence(caller: Caller, endsAt: number): Promise<boolean> {
-    if (this.#isUnknown && !this.pool.wasAsked) {
-      await this.pool.lookUp(caller, Math.min(LOOKUP_WAIT_MS, (endsAt - monotonicMs()) / 4));
+    const { budget } = this.pool;
+    if (this.#isUnknown && !this.pool.wasAsked && budget.leftMs > 0) {
+      const now = monotonicMs();
+      const waitMs = Math.min(budget.leftMs, (endsAt - now) / 4);
+      const error = await this.pool.lookUp(caller, waitMs);
+      // A timer may fire early.
+      budget.leftMs = error instanceof DeadlineError ? 0 : now + waitMs - monotonicMs();
     }
     return this.#isUnknown || this.#key !== "";
   }
@@ -154,6 +162,8 @@ export class SequencePlace {
 /** Gives out the places of one list. */
 export class SequencePlaces {
   readonly #pools = new Map<string, PoolSequences>();
+  /** How much longer the list, whatever its number of pools, waits for lookups that are optional. */
+  readonly #budget = { leftMs: LOOKUP_WAIT_MS };
 
   /** Undefined for a task that is known to have no sequence. */
   add(task: TaskSpec | null | undefined, index: number): SequencePlace | undefined {
@@ -162,7 +172,7 @@ export class SequencePlaces {
     }
     // The empty name also finds an only pool that has another.
     const name = task.pool === "default" ? "" : stringOf(task.pool);
-    const pool = this.#pools.get(name) ?? new PoolSequences(name);
+    const pool = this.#pools.get(name) ?? new PoolSequences(name, this.#budget);
     this.#pools.set(name, pool);
     const getsNone =
       task.skipKindDefaults === true || pool.declared?.has(stringOf(task.kind)) === false;

@@ -159,6 +159,12 @@ class _PoolBatcher:
         """Whether nothing is under way."""
         return not (self._queue or self._running or self._is_scheduled)
 
+    def _has_backlog(self) -> bool:
+        """Requests that wait only to keep their order count as in flight."""
+        is_ordered = any(batch.is_sequenced for batch in self._in_flight)
+        spare = FULL_IN_FLIGHT_MAX - len(self._in_flight) if is_ordered else 0
+        return len(self._queue) > FILL_AHEAD + spare
+
     def reserve(self, count: int, size: int) -> None:
         """Has the next tasks, which fit one request, share one."""
         batch = self._open
@@ -180,7 +186,7 @@ class _PoolBatcher:
             batch = self._open = _Batch()
             self._queue.append(batch)
             self._schedule()
-            is_ahead = len(self._queue) > FILL_AHEAD or self._parked_bytes > PARKED_BYTES_MAX
+            is_ahead = self._has_backlog() or self._parked_bytes > PARKED_BYTES_MAX
         batch.members.append(member)
         batch.size += size
         if member.is_sequenced or member.is_ordered:
@@ -193,7 +199,7 @@ class _PoolBatcher:
         """Waits for requests and parked tasks to leave, at most until `ends_at`."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(ends_at):
-                if len(self._queue) > FILL_AHEAD:
+                if self._has_backlog():
                     self._has_left.clear()
                     await self._has_left.wait()
                 while self._parked_bytes > PARKED_BYTES_MAX:
@@ -316,21 +322,27 @@ class _PoolBatcher:
 
     async def _stop_at_gaps(self, batch: _Batch) -> bool:
         """Drops the tasks that must not pass a failed one; False if those are not known yet."""
-        may_have_settled = batch.is_sequenced
+        may_have_settled, is_known = batch.is_sequenced, True
+        error: CronoqError | None = None
         for member in batch.members:
             if (place := member.place) is None or place.pool.first_gap[0] >= place.index:
                 continue
             if (left_s := member.call.ends_at - self._loop.time()) <= 0 or member.call.done():
                 continue
-            if place.needs_lookup() and (error := await place.pool.look_up(self._caller, left_s)):
-                if isinstance(error, UnavailableError):
-                    self._last_error = error
-                return False
-            member.refuse_if_behind_gap()
             may_have_settled = True
+            if error is None and place.needs_lookup():
+                error = await place.pool.look_up(self._caller, left_s)
+            if error is None or not place.needs_lookup():
+                member.refuse_if_behind_gap()
+            elif not isinstance(error, UnavailableError):
+                is_known = False
+            elif may_repeat(error, idempotent=bool(member.key)):
+                self._last_error, is_known = error, False
+            else:
+                member.settle(error)  # Its submit would not have waited out this outage either.
         if may_have_settled:
             batch.keep_open()
-        return True
+        return is_known
 
     async def _find_order(self, batch: _Batch) -> None:
         """Marks the tasks that must stay in order, before those of a request part."""

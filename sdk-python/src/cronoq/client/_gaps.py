@@ -6,6 +6,7 @@ See SR-07 and SR-08 of docs/internals/worker-protocol.md.
 from __future__ import annotations
 
 import math
+import time
 
 import msgspec
 
@@ -27,6 +28,12 @@ LOOKUP_WAIT_S = 1.0
 _UNDECLARED = tasks_pb2.SequenceDefaults()
 
 
+class _LookupBudget(msgspec.Struct):
+    """How much longer a list, whatever its number of pools, waits for lookups that are optional."""
+
+    left_s: float = LOOKUP_WAIT_S
+
+
 class PoolSequences:
     """What one list knows about the sequences of one pool.
 
@@ -37,7 +44,8 @@ class PoolSequences:
         unplaced: Failed tasks whose sequence is not known yet.
     """
 
-    def __init__(self, pool: str) -> None:
+    def __init__(self, pool: str, budget: _LookupBudget) -> None:
+        self.budget = budget
         self._pool = "" if pool == "default" else pool  # The only pool may have another name.
         self.was_asked = False
         self.declared: dict[str, tasks_pb2.SequenceDefaults] | None = None
@@ -82,8 +90,12 @@ class SequencePlace(msgspec.Struct, eq=False):
 
     async def may_have_sequence(self, caller: Caller, left_s: float) -> bool:
         """Looks it up if need be, but only once for its pool, and briefly."""
-        if self._is_unknown() and not self.pool.was_asked:
-            await self.pool.look_up(caller, min(LOOKUP_WAIT_S, left_s / 4))
+        budget = self.pool.budget
+        if self._is_unknown() and not self.pool.was_asked and budget.left_s > 0:
+            wait_s = min(budget.left_s, left_s / 4)
+            ends_at = time.monotonic() + wait_s
+            await self.pool.look_up(caller, wait_s)
+            budget.left_s = ends_at - time.monotonic()
         return self._is_unknown() or bool(self.sequence[1])
 
     def note_failure(self, error: Exception) -> None:
@@ -131,6 +143,7 @@ class SequencePlaces:
     def __init__(self) -> None:
         self._pools: dict[str, PoolSequences] = {}
         self._count = 0
+        self._budget = _LookupBudget()
 
     def add(self, spec: object) -> SequencePlace | None:
         """Takes the next task, even one that could not be encoded; None if it has no sequence."""
@@ -141,7 +154,8 @@ class SequencePlaces:
         if not type(name) is type(kind) is type(tenant) is type(sequence) is str:
             name, kind, tenant, sequence = map(_text, (name, kind, tenant, sequence))
         name = name or "default"
-        pool = self._pools.get(name) or self._pools.setdefault(name, PoolSequences(name))
+        if (pool := self._pools.get(name)) is None:
+            pool = self._pools[name] = PoolSequences(name, self._budget)
         if pool.declared is not None and kind not in pool.declared and not sequence:
             return None
         holds = bool(spec.hold_on_failure)
@@ -150,6 +164,7 @@ class SequencePlaces:
 
     def forget_declarations(self) -> None:
         """Keeps only the gaps, for a list that goes on in a later call."""
+        self._budget.left_s = LOOKUP_WAIT_S
         for pool in self._pools.values():
             pool.declared, pool.was_asked = None, False
 
