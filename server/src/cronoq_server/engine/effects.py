@@ -593,7 +593,8 @@ class Lease(msgspec.Struct, frozen=True, gc=False):
     `evicted_bytes` is the length of a payload that only the store has, and `spec` lacks.
     `tried` names the calls that earlier attempts have tried and that may have no entry.
     `step_key_prefix` is that of the spec, if the task uses it. `created_at` is the task's, and so
-    is `put_back`, which differs after each redrive.
+    is `put_back`, which differs after each redrive. After the wall instant `send_by`, the lease
+    must be given back instead of sent.
     """
 
     lease: int
@@ -615,6 +616,7 @@ class Lease(msgspec.Struct, frozen=True, gc=False):
     step_key_prefix: str = ""
     created_at: Instant = 0
     put_back: int = 0
+    send_by: Instant | None = None
 
 
 class Dispatch(msgspec.Struct, frozen=True, gc=False):

@@ -12,6 +12,7 @@ Rules a change must keep:
    neither. So what is queued are leases and aborts of as many attempts as there are slots.
 6. Leases leave in order, also while one waits for its evicted payload: a worker that has read a
    later lease would be taken to have lost it. Only receipts and aborts pass it.
+7. A lease that is past its `send_by` goes back too, so that its task does not start late.
 
 The transport handles the wire format and detects broken streams.
 """
@@ -48,7 +49,7 @@ from cronoq_server.engine.events import (
     WorkerJoined,
     WorkerLost,
 )
-from cronoq_server.engine.model import Refusal
+from cronoq_server.engine.model import Instant, Refusal
 from cronoq_server.runtime.inbox import Inbox
 from cronoq_server.runtime.payloads import PayloadReader
 from cronoq_server.runtime.refusals import Refused
@@ -146,6 +147,8 @@ class StreamSession:
 
     def _take(self) -> list[Outbound]:
         """Takes what may leave now."""
+        if self._leases_queued and not self._over:
+            self._withdraw(_overdue(self._queue, self._inbox.clock.now().wall), Unsent)
         if not self._payloads:
             taken, self._queue = self._queue, []
             self._leases_queued = self._aborts_queued = 0
@@ -341,6 +344,17 @@ def leases_of(effect: Outbound) -> list[int]:
     if isinstance(effect, Dispatch):
         return [lease.lease for lease in effect.leases]
     return []
+
+
+def _overdue(queue: list[Outbound], wall: Instant) -> tuple[int, ...]:
+    """The leases that may no longer be sent."""
+    return tuple(
+        lease.lease
+        for effect in queue
+        if isinstance(effect, Dispatch)
+        for lease in effect.leases
+        if lease.send_by is not None and lease.send_by < wall
+    )
 
 
 def _complete(

@@ -59,7 +59,12 @@ from cronoq_server.engine.workers.aborted import (
     renew_permits,
 )
 from cronoq_server.engine.workers.numbering import skip_past
-from cronoq_server.engine.workers.unstarted import has_start_limit, restore_start_limits, undo_start
+from cronoq_server.engine.workers.unstarted import (
+    has_start_limit,
+    restore_start_limits,
+    send_limit,
+    undo_start,
+)
 
 EXCLUDE_AFTER_ABORT = SECOND
 """How long a retry is kept for other workers than the one that may be frozen."""
@@ -115,11 +120,13 @@ def _start(unit: UnitOfWork, started: list[tuple[Task, int]], *, is_ahead: bool 
     leases, evicted = state.workers.take_leases(len(started)), state.memory.evicted
     for (task, number), lease in zip(started, leases, strict=True):
         is_first = not task.attempt
+        send_by = None
         if task.offers is not None and task.offers.same_attempt:
             task.offers.same_attempt, task.offers.is_repeat = False, True
         else:
             if is_first and (task.expires_at is not None or task.miss_at is not None):
                 state.disarm(task)
+                send_by = send_limit(task, wall)
             task.attempt += 1
             if task.offers is not None:
                 task.offers.nacks, task.offers.is_repeat = 0, False
@@ -179,6 +186,7 @@ def _start(unit: UnitOfWork, started: list[tuple[Task, int]], *, is_ahead: bool 
             key_prefix,
             task.created_at,
             task.put_back,
+            send_by,
         )
         dispatches[number].append(offer)
     if state.starts.held:

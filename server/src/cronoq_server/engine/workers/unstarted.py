@@ -20,15 +20,25 @@ from __future__ import annotations
 
 from cronoq_server.engine.core.records import Task, TimerKind
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
-from cronoq_server.engine.model import MissPolicy
+from cronoq_server.engine.model import SECOND, Instant, MissPolicy
 from cronoq_server.engine.schedules.starts import start_missed
 from cronoq_server.engine.tasks.missing import expire
 from cronoq_server.engine.workers.prefetch import has_fixed_start
+
+SEND_GRACE = SECOND
+"""Time that any lease has for its commit, so that a limit of zero can be met."""
 
 
 def has_start_limit(task: Task) -> bool:
     """Whether a leased task would have ended, had it got no lease in time."""
     return task.attempt == 1 and (task.expires_at is not None or _ends_on_miss(task))
+
+
+def send_limit(task: Task, wall: Instant) -> Instant | None:
+    """Until when a first lease made at `wall` may be sent; a stalled store can hold it up."""
+    limits = (task.expires_at, task.miss_at if _ends_on_miss(task) else None)
+    limit = min((at for at in limits if at is not None), default=None)
+    return None if limit is None else max(limit, wall + SEND_GRACE)
 
 
 def _ends_on_miss(task: Task) -> bool:
