@@ -17,11 +17,24 @@ export interface Declared {
   readonly makeDefault?: () => unknown;
   /** Whether the default is known to be an input, and not what a transform would return. */
   readonly isInput?: boolean;
+  /** The name that zod or valibot has for its type; "bytes" for a `Uint8Array`, "any" if it coerces. */
+  readonly takes?: string;
+  /** Whether it replaces what it refuses, as zod's `catch` does. */
+  readonly hasFallback?: boolean;
+  /** Whether it is a union that tries its members in turn. */
+  readonly isUntagged?: boolean;
+  /** Whether it is an object that keeps unknown fields. */
+  readonly isLoose?: boolean;
+  /** The keys of a Map. */
+  readonly keys?: Declared;
   /** The schema that this one wraps, which may be recursive. */
   readonly inner?: () => Declared;
 }
 
 type Fields = Record<string, unknown>;
+
+/** On a wrapper: the schema that it stands for. */
+export const ORIGINAL = Symbol.for("cronoq.originalSchema");
 
 const ZOD_SCALARS = new Set(["string", "number", "bigint", "boolean", "date", "enum"]);
 // A schema that wraps itself without a field in between has no end.
@@ -32,7 +45,8 @@ const known = new WeakMap<object, Declared>();
 export function declaredBy(schema: object): Declared {
   let declared = known.get(schema);
   if (declared === undefined) {
-    declared = describe(schema as Fields);
+    declared =
+      ORIGINAL in schema ? declaredBy(schema[ORIGINAL] as object) : describe(schema as Fields);
     known.set(schema, declared);
   }
   return declared;
@@ -42,10 +56,23 @@ function describe(schema: Fields): Declared {
   const standard = schema["~standard"] as
     { vendor?: string; jsonSchema?: { input(options: object): Declared } } | undefined;
   if (standard?.vendor === "zod") {
-    return { ...ofZod(definitionOf(schema)), isComplete: true };
+    const def = definitionOf(schema);
+    const { bag } = Object(schema["_zod"]) as { bag?: Fields };
+    const type = def["coerce"] === true ? "any" : zodTypeOf(def);
+    const takes = isBytes(bag?.["Class"]) ? "bytes" : type;
+    const keys = later(def["keyType"]);
+    return { ...ofZod(def), takes, keys, hasFallback: type === "catch", isComplete: true };
   }
   if (standard?.vendor === "valibot") {
-    return { ...ofValibot(schema), isComplete: true };
+    const takes = isBytes(schema["class"]) ? "bytes" : String(schema["type"]);
+    const keys = later(schema["key"]);
+    return {
+      ...ofValibot(schema),
+      takes,
+      keys,
+      hasFallback: "fallback" in schema,
+      isComplete: true,
+    };
   }
   try {
     return standard?.jsonSchema?.input({ target: "draft-2020-12" }) ?? {};
@@ -54,18 +81,33 @@ function describe(schema: Fields): Declared {
   }
 }
 
+export function isBytes(constructor: unknown): boolean {
+  return constructor === Uint8Array || constructor === Buffer;
+}
+
 function definitionOf(schema: unknown): Fields {
   const { _def: older, _zod: newer } = Object(schema) as { _def?: Fields; _zod?: { def: Fields } };
   return newer?.def ?? older ?? {};
 }
 
 /** Takes a definition of zod 4, which has a `type`, or of zod 3, which has a `typeName`. */
+function zodTypeOf(def: Fields): string {
+  return "typeName" in def
+    ? String(def["typeName"]).slice("Zod".length).toLowerCase()
+    : String(def["type"]);
+}
+
 function ofZod(def: Fields): Declared {
   const isOlder = "typeName" in def;
-  const type = isOlder ? String(def["typeName"]).slice("Zod".length).toLowerCase() : def["type"];
+  const type = zodTypeOf(def);
   switch (type) {
     case "object":
-      return { properties: eachOf(called(def["shape"])) };
+      return {
+        properties: eachOf(called(def["shape"])),
+        isLoose:
+          def["unknownKeys"] === "passthrough" ||
+          (def["catchall"] !== undefined && zodTypeOf(definitionOf(def["catchall"])) !== "never"),
+      };
     case "array":
       return { items: later(def["element"] ?? def["type"]) };
     case "set":
@@ -77,7 +119,7 @@ function ofZod(def: Fields): Declared {
       return { additionalProperties: later(def["valueType"]) };
     case "union":
     case "discriminatedunion":
-      return { anyOf: listOf(def["options"]) };
+      return { anyOf: listOf(def["options"]), isUntagged: !("discriminator" in def) };
     case "intersection":
       return { allOf: listOf([def["left"], def["right"]]) };
     case "literal": {
@@ -108,6 +150,8 @@ function ofValibot(schema: Fields): Declared {
   const { default: given, entries, getter, item, items, options, type, value, wrapped } = schema;
   const members = type === "intersect" ? "allOf" : "anyOf";
   return {
+    isUntagged: type === "union",
+    isLoose: type === "loose_object" || type === "object_with_rest",
     ...(entries === undefined ? {} : { properties: eachOf(entries) }),
     ...(item === undefined ? {} : { items: later(item) }),
     ...(items === undefined ? {} : { prefixItems: listOf(items) }),

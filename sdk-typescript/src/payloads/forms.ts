@@ -3,17 +3,18 @@
  *
  * A codec cannot know that a string was a `Date`, or that 7 was a `bigint`, and a Standard Schema does
  * not tell its types. It does tell where it refuses a value, so other forms of the same value are tried
- * at those places. What a schema accepts as it is stays untouched.
+ * at those places. What a schema accepts as it is stays untouched, unless it would be replaced or dropped.
  */
 
 import { types } from "node:util";
 
 import type { StandardSchemaV1 } from "@standard-schema/spec";
 
+import { hidesForms, withHiddenForms } from "./hidden-forms.js";
 import { checkDigits } from "./instants.js";
 import { markedTexts } from "./string-runs.js";
 
-export type Verdict = StandardSchemaV1.Result<unknown>;
+export type Verdict = StandardSchemaV1.Result<unknown> & { readonly schema?: object };
 /** Yields values to validate and is given the verdicts, so that it serves synchronous and other schemas. */
 export type Validating<T> = Generator<unknown, T, Verdict>;
 export type Path = readonly PropertyKey[];
@@ -53,14 +54,23 @@ interface Place {
 /** Validates a value, in other forms if need be. Refusals are those of the last form that helped. */
 export function* inAnyForm(given: unknown, contentType = ""): Validating<Verdict> {
   let verdict = yield given;
-  if (verdict.issues === undefined) {
+  const hiding = verdict.schema && hidesForms(verdict.schema) ? verdict.schema : undefined;
+  if (verdict.issues === undefined && hiding === undefined) {
     return verdict;
   }
   const untried = new Map<string, Place>();
   const copies = new Set<unknown>();
   const alphabetAt = alphabets(contentType);
   const texts = markedTexts(given, contentType);
-  let value = given;
+  const formsAt = (original: unknown, path: Path): unknown[] =>
+    // Go writes an array of bytes as a list in JSON, and as binary in MessagePack.
+    types.isUint8Array(original) && MSGPACK.test(contentType)
+      ? [[...original]]
+      : formsOf(original, alphabetAt(path), texts);
+  let value = hiding ? withHiddenForms(given, hiding, formsAt) : given;
+  if (!Object.is(value, given)) {
+    verdict = yield value;
+  }
   for (let round = 0; round < ROUNDS_MAX && verdict.issues !== undefined; round += 1) {
     const paths = new Map(
       placesOf(ofViableMembers(verdict.issues, value), []).map((path) => [keyOf(path), path]),
@@ -68,15 +78,7 @@ export function* inAnyForm(given: unknown, contentType = ""): Validating<Verdict
     let isChanged = false;
     for (const [key, path] of paths) {
       const original = valueAt(value, path);
-      const place = untried.get(key) ?? {
-        path,
-        original,
-        // Go writes an array of bytes as a list in JSON, and as binary in MessagePack.
-        forms:
-          types.isUint8Array(original) && MSGPACK.test(contentType)
-            ? [[...original]]
-            : formsOf(original, alphabetAt(path), texts),
-      };
+      const place = untried.get(key) ?? { path, original, forms: formsAt(original, path) };
       untried.set(key, place);
       if (place.forms.length > 0) {
         value = withValueAt(value, path, place.forms.shift(), copies);
@@ -181,6 +183,11 @@ export function withDecodedBytes(value: unknown, form: unknown): unknown {
   }, value);
 }
 
+/** Returns a verdict that names its schema, whose structure may tell more than its issues. */
+export function givenBy(schema: object, verdict: Verdict): Verdict {
+  return verdict.issues ? { issues: verdict.issues, schema } : { value: verdict.value, schema };
+}
+
 /** Drives a validation with a synchronous schema; undefined if the schema turns out not to be. */
 export function runSync<T>(
   steps: Validating<T>,
@@ -201,7 +208,7 @@ export function runSync<T>(
 export async function runAsync<T>(steps: Validating<T>, schema: StandardSchemaV1): Promise<T> {
   let step = steps.next();
   while (step.done !== true) {
-    step = steps.next(await schema["~standard"].validate(step.value));
+    step = steps.next(givenBy(schema, await schema["~standard"].validate(step.value)));
   }
   return step.value;
 }

@@ -3,6 +3,7 @@
 import type { StandardJSONSchemaV1 } from "@standard-schema/spec";
 
 import { BYTES } from "./codecs.js";
+import { isBytes } from "./declared.js";
 import { originalOf, type Schema } from "./schema.js";
 
 type JsonSchema = Record<string, unknown>;
@@ -55,11 +56,14 @@ export function jsonSchemaText(schema: Schema | undefined): string | undefined {
   }
 }
 
-function zodForm({ path, zodSchema }: ZodContext): JsonSchema | undefined {
+function zodForm({ jsonSchema, path, zodSchema }: ZodContext): JsonSchema | undefined {
   const { bag, def } = zodSchema._zod;
   switch (def.type) {
     case "bigint":
       return { ...INT64, format: def.format ?? INT64.format };
+    case "catch":
+      // zod cannot write a bigint as a default, and would describe nothing at all.
+      return typeof jsonSchema["default"] === "bigint" ? { default: undefined } : undefined;
     case "date":
       return TIME;
     case "set":
@@ -79,8 +83,4 @@ function arkForm({ code, domain, proto }: ArkContext): JsonSchema | undefined {
     return TIME;
   }
   return domain === "bigint" ? INT64 : isBytes(proto) ? BASE64 : undefined;
-}
-
-function isBytes(constructor: unknown): boolean {
-  return constructor === Uint8Array || constructor === Buffer;
 }

@@ -9,6 +9,7 @@ import { BYTES, type Codec, decodeWith, type Encoded, encodeWith, JsonCodec } fr
 import { declaredBy } from "./declared.js";
 import { type Filled, leftToDefaults, looksLikeTime, withDefaults } from "./defaults.js";
 import {
+  givenBy,
   MSGPACK,
   runAsync,
   runSync,
@@ -247,7 +248,7 @@ function syncOf(schema: Schema): (value: unknown) => Verdict | undefined {
     }
     const verdict = zod ? zodVerdict(zod, value) : schema["~standard"].validate(value);
     if (!types.isPromise(verdict)) {
-      return verdict;
+      return givenBy(schema, verdict);
     }
     verdict.catch(() => undefined);
     asynchronous.set(schema, true);

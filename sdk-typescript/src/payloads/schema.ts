@@ -3,11 +3,10 @@
 import type { StandardSchemaV1 } from "@standard-schema/spec";
 
 import { type Codec, decodeResult, decodeWith, type Encoded, type Parser } from "./codecs.js";
+import { ORIGINAL } from "./declared.js";
 import { runAsync, runSync } from "./forms.js";
 import type { AfterJson } from "./json-types.js";
 import { accepted, asPayload, asResult, isNone, verdictOf } from "./verdicts.js";
-
-const ORIGINAL = Symbol.for("cronoq.originalSchema");
 
 /** A Standard Schema, such as one of zod, valibot or arktype, or anything that has `parse`. */
 export type Schema<T = unknown> = StandardSchemaV1<unknown, T> | Parser<T>;

@@ -38,12 +38,13 @@ function* orElse(verdict: Verdict, others: readonly unknown[]): Validating<Verdi
 /** Validates with `parse`, and turns what that throws into issues. */
 export function verdictOf(parser: { parse(value: unknown): unknown }, value: unknown): Verdict {
   try {
-    return { value: parser.parse(value) };
+    return { value: parser.parse(value), schema: parser };
   } catch (cause) {
     const { issues } = Object(cause) as { issues?: unknown };
     const isListed = Array.isArray(issues) && issues.length > 0 && issues.every(isIssue);
     return {
       issues: Object.assign(isListed ? [...issues] : [{ message: textOf(cause) }], { cause }),
+      schema: parser,
     };
   }
 }

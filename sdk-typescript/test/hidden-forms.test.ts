@@ -1,0 +1,59 @@
+import assert from "node:assert/strict";
+import { it } from "node:test";
+
+import * as v from "valibot";
+import { z } from "zod";
+
+import { defineTask, JsonCodec, MsgpackCodec, PayloadError } from "../src/index.js";
+import { jsonSchemaText } from "../src/payloads/json-schema.js";
+import { encodePayload } from "../src/payloads/outgoing.js";
+import { decodeValidated, type Schema, standardOf } from "../src/payloads/schema.js";
+
+const AT = new Date("2027-03-01T12:00:00Z");
+const EPOCH = new Date(0);
+
+async function arrives(schema: Schema, sent: unknown, expected = sent): Promise<void> {
+  for (const codec of [new JsonCodec(), new MsgpackCodec()]) {
+    const encoded = encodePayload(defineTask("rent", { payload: schema }).spec(sent), codec);
+    assert.ok(encoded);
+    for (const reader of [schema, standardOf(schema)]) {
+      assert.deepEqual(await decodeValidated(codec, encoded, reader), expected);
+    }
+  }
+}
+
+it("does not replace a valid value by its fallback", async () => {
+  await arrives(z.object({ at: z.date().catch(EPOCH), id: z.bigint() }), { at: AT, id: 1n });
+  await arrives(z.array(z.object({ ids: z.set(z.bigint()) })).catch([]), [{ ids: new Set([5n]) }]);
+  await arrives(z.iso.datetime().optional().catch(undefined), AT, AT.toJSON());
+  await arrives(
+    z.array(z.instanceof(Uint8Array).transform((it) => it[0])).catch([]),
+    [Buffer.of(255)],
+    [255],
+  );
+  await arrives(v.object({ at: v.fallback(v.date(), EPOCH) }), { at: AT });
+});
+
+it("still replaces an invalid value, and keeps one that fits as it is", async () => {
+  await arrives(z.date().catch(EPOCH), "soon", EPOCH);
+  await arrives(z.union([z.bigint(), z.number()]).catch(0), 5);
+});
+
+it("does not drop a field for a later member of a union", async () => {
+  const dated = z.object({ text: z.string(), at: z.date() });
+  await arrives(z.union([dated, z.object({ text: z.string() })]), { text: "dent", at: AT });
+  await arrives(v.union([v.object({ id: v.bigint() }), v.object({})]), { id: 1n });
+  await arrives(z.union([dated, z.looseObject({})]), { at: AT.toJSON() });
+});
+
+it("restores the keys of a Map that are numbers", async () => {
+  await arrives(z.map(z.int(), z.set(z.date())), new Map([[1, new Set([AT])]]));
+  await arrives(z.map(z.bigint(), z.date()), new Map([[2n ** 53n + 1n, AT]]));
+  await arrives(v.map(v.number(), v.bigint()), new Map([[1, 2n]]));
+  await arrives(z.map(z.string(), z.int()), new Map([["1", 2]]));
+  await assert.rejects(arrives(z.map(z.int(), z.int()), { "1": 1, "01": 2 }), PayloadError);
+});
+
+it("declares a schema whose fallback is a bigint", () => {
+  assert.match(jsonSchemaText(z.object({ id: z.bigint().catch(0n) })) ?? "", /int64/);
+});
