@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import base64
 import itertools
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Mapping
 from typing import Any
 
 from .forms import listed_bytes
@@ -49,6 +49,39 @@ def with_binary_for_lists(value: Any, validate: _Validate) -> Any:
     refused = _refused(copy, validate, "bytes_type") or ()
     found = {id(part): data for part in refused if (data := listed_bytes(part)) is not None}
     return _replaced(value, lambda part: id(part) in found, lambda _, part: found[id(part)])
+
+
+def restore_dropped_bytes(plain: Any, read: Any, rivals: Mapping[type, list[_Validate]]) -> bool:
+    """Converts in `plain` the listed bytes for which a union has passed over a member.
+
+    Such a union reports no error: `read` has another member, which lacks the field. Returns whether
+    anything has changed.
+    """
+    is_changed = False
+    pairs: list[tuple[Any, Any]] = []
+    if isinstance(plain, list) and isinstance(read, list | tuple):
+        pairs = list(zip(plain, read, strict=False))
+    elif isinstance(plain, dict) and isinstance(read, dict):
+        pairs = [
+            (item, read.get(key, at))
+            for (key, item), at in zip(plain.items(), read.values(), strict=False)
+        ]
+    elif isinstance(plain, dict):
+        names = {name: name for name in getattr(read, "__dataclass_fields__", ())}
+        for name, field in getattr(type(read), "model_fields", {}).items():
+            aliases = getattr(field.validation_alias, "choices", [field.validation_alias])
+            names.update({key: name for key in (name, *aliases) if isinstance(key, str)})
+        pairs = [(plain[key], getattr(read, names[key], None)) for key in plain.keys() & names]
+        dropped = plain.keys() - names - set(getattr(read, "model_extra", None) or ())
+        for validate in rivals.get(type(read), ()) if dropped else ():
+            converted = with_binary_for_lists(plain, validate)
+            converted = with_base64_where_decoded(converted, validate, as_text=True)
+            changes = {key: converted[key] for key in dropped if converted[key] != plain[key]}
+            plain.update(changes)
+            is_changed |= bool(changes)
+    for part, its_read in pairs:
+        is_changed |= restore_dropped_bytes(part, its_read, rivals)
+    return is_changed
 
 
 def _base64_text(data: bytes) -> str:

@@ -6,6 +6,7 @@ import collections.abc
 import contextlib
 import dataclasses
 import functools
+import itertools
 import types
 import typing
 from collections.abc import Callable, Iterator, Sequence
@@ -13,7 +14,12 @@ from typing import Any, Literal
 
 import msgspec
 
-from .binary_fields import with_base64_where_decoded, with_binary_for_lists, with_standard_alphabet
+from .binary_fields import (
+    restore_dropped_bytes,
+    with_base64_where_decoded,
+    with_binary_for_lists,
+    with_standard_alphabet,
+)
 from .forms import as_json, in_wanted_form
 from .pydantic import model_base, validator
 from .subclasses import base_of, from_base
@@ -72,7 +78,7 @@ def _unchecked_reader(media: str, wanted: Any) -> Reader:
     try:
         decode = _decoder(media, wanted)
     except TypeError:
-        if not any(len(_dataclasses_of(part)) > 1 for part in _parts(wanted)):
+        if not _has_dataclass_union(wanted):
             raise
         decode = _piecewise(media, _unwrap(wanted))
     if any(_class_defaults(cls) for cls in record_types(wanted)):
@@ -107,6 +113,11 @@ def read(
         value = _read_url_safe(payload, media, wanted, strings, strict=strict)
     else:
         value = _read_any_form(payload, media, wanted, content_type)
+        if rivals := _rivals_with_bytes(wanted):
+            with contextlib.suppress(*DECODE_ERRORS):
+                plain = reader(media, Any)(payload)
+                if restore_dropped_bytes(plain, value, rivals):
+                    value = _read_refused_model(plain, wanted)
     if media != _JSON and is_encoded and has_decoded_binary(value, msgspec.msgpack.decode(payload)):
         reason = "it has binary, which a union or a validator decodes as base64"
         refuse_or_warn(str(wanted), reason, strict=strict)
@@ -148,6 +159,8 @@ def _read_any_form(payload: bytes, media: str, wanted: Any, content_type: str = 
         with contextlib.suppress(*DECODE_ERRORS):
             if _mentions_model(wanted):
                 return _read_refused_model(reader(media, Any)(payload), wanted)
+            if _has_dataclass_union(wanted):
+                return _with_defaults(_converting_reader(media, wanted)(payload))
             has_url_safe = URL_SAFE_MARK in content_type
             converted = in_wanted_form(payload, media, wanted, has_url_safe=has_url_safe)
             return reader(media, wanted)(converted)
@@ -174,6 +187,32 @@ def _read_refused_model(plain: Any, wanted: Any) -> Any:
 @functools.lru_cache(maxsize=1024)
 def _plain_validator(wanted: Any) -> Reader:
     return validator(wanted, from_json=False)
+
+
+@functools.lru_cache(maxsize=1024)
+def _rivals_with_bytes(wanted: Any) -> dict[type, list[Reader]]:
+    """For each model in a union, the validators of the other members that have bytes."""
+    rivals: dict[type, list[Reader]] = {}
+    hints = [wanted] if _mentions_model(wanted) else []
+    for union in filter(is_union, _model_parts(hints)):
+        models = filter(_is_model, map(_unwrap, typing.get_args(union)))
+        for model, other in itertools.permutations(models, 2):
+            if _text_bytes_field(other) or _has_encoded_field(other):
+                rivals.setdefault(model, []).append(_plain_validator(other))
+    return rivals
+
+
+def _model_parts(hints: list[Any]) -> Iterator[Any]:
+    """Like `_parts`, but also enters models. It uses up the list."""
+    entered = set()
+    while hints:
+        # pydantic resolves names that `typing` cannot.
+        with contextlib.suppress(NameError, TypeError):
+            for part in _parts(hints.pop()):
+                yield part
+                if _is_model(part) and part not in entered:
+                    entered.add(part)
+                    hints += [field.annotation for field in part.model_fields.values()]
 
 
 @functools.lru_cache(maxsize=1024)
@@ -217,7 +256,7 @@ def require_readable(wanted: Any) -> None:
                 raise TypeError(
                     f"{cls.__name__} is not a dataclass, Struct, model or built-in type"
                 )
-        elif not any(len(_dataclasses_of(one)) > 1 for one in _parts(part)):
+        elif not _has_dataclass_union(part):
             _decoder(_JSON, part)
 
 
@@ -330,11 +369,23 @@ def _require_distinct(members: Sequence[type]) -> None:
                 raise TypeError(f"{other.__name__} and {member.__name__} have the same fields")
 
 
-def _piecewise(media: str, wanted: Any) -> Reader:
+def _has_dataclass_union(hint: Any) -> bool:
+    return any(len(_dataclasses_of(part)) > 1 for part in _parts(hint))
+
+
+@functools.lru_cache(maxsize=1024)
+def _converting_reader(media: str, wanted: Any) -> Reader:
+    """Like `reader`, but also takes the forms of other languages."""
+    if _has_dataclass_union(wanted):
+        return _piecewise(media, _unwrap(wanted), _converting_reader)
+    return lambda payload: _read_any_form(payload, media, wanted)
+
+
+def _piecewise(media: str, wanted: Any, reader_of: Callable[[str, Any], Reader] = reader) -> Reader:
     """Decodes one level of a type that holds a union of dataclasses, which msgspec refuses."""
 
     def read_part(hint: Any, raw: msgspec.Raw) -> Any:
-        return reader(media, hint)(bytes(raw))
+        return reader_of(media, hint)(bytes(raw))
 
     origin, arguments = typing.get_origin(wanted), typing.get_args(wanted)
     items, fields = _decoder(media, list[msgspec.Raw]), _decoder(media, dict[str, msgspec.Raw])
@@ -374,20 +425,30 @@ def _union_reader(media: str, union: Any, fields: Reader) -> Reader:
     _require_distinct(records)
     others = [member for member in typing.get_args(union) if _unwrap(member) not in records]
 
+    def readers(members: list[Any]) -> Iterator[Reader]:
+        # A member that takes the value as it is goes before one that has to convert it.
+        for reader_of in (
+            (reader, _converting_reader) if len(members) > 1 else (_converting_reader,)
+        ):
+            for member in members:
+                with contextlib.suppress(TypeError):  # A member may have no decoder.
+                    yield reader_of(media, member)
+
     def read_union(payload: bytes) -> Any:
         try:
             keys = fields(payload).keys()
         except msgspec.ValidationError:
-            candidates = others
+            groups = [others]
         else:
             names = {record: set(_field_names(record)) for record in records}
             ranked = sorted(records, key=lambda one: (len(keys - names[one]), len(names[one])))
             # Dropping unknown fields is the last resort.
             whole = [record for record in ranked if keys <= names[record]]
-            candidates = [*whole, *others, *ranked[len(whole) :]]
-        for candidate in candidates:
+            unknown = itertools.groupby(ranked[len(whole) :], lambda one: len(keys - names[one]))
+            groups = [whole, others, *(list(group) for _, group in unknown)]
+        for decode in itertools.chain.from_iterable(map(readers, groups)):
             try:
-                return reader(media, candidate)(payload)
+                return decode(payload)
             except DECODE_ERRORS:
                 continue
         raise ValueError(f"the value matches no member of {union}")
