@@ -11,6 +11,9 @@ export CARGO_BUILD_BUILD_DIR := env("CRONOQ_CACHE") / "rust-target"
 export RUSTC_WORKSPACE_WRAPPER := justfile_directory() / "tools/rustc-wrapper"
 export CLIPPY_CONF_DIR := justfile_directory() / "sdk-rust"
 
+# Tests spend more time compiling than running what they compile.
+quick_builds := "CARGO_INCREMENTAL=0 GOFLAGS=\"${GOFLAGS:-} '-gcflags=all=-l -dwarf=false' -ldflags=-s\""
+
 [private]
 default:
     @just --list --unsorted
@@ -75,7 +78,7 @@ layers:
 [no-exit-message]
 test *parts:
     @just setup || [ $# -gt 0 ]  # named parts may not need what is missing
-    @MYPY_CACHE_DIR="$CRONOQ_CACHE/mypy" CARGO_INCREMENTAL=0 python -m tools.run_all "$@"
+    @MYPY_CACHE_DIR="$CRONOQ_CACHE/mypy" {{quick_builds}} python -m tools.run_all "$@"
 
 # Run Python tests, all or those under a path
 [no-exit-message]

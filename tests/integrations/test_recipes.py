@@ -53,6 +53,7 @@ def test_node_postgres(places_order, node):
     places_order("node", "order-pg.mjs", cwd=node)
 
 
+@pytest.mark.long
 def test_sqlx(places_order):
     """In Rust."""
     places_order("cargo", "run", "-q", "--locked", cwd=EXAMPLES / "sqlx")
