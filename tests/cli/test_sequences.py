@@ -58,6 +58,14 @@ async def test_a_schedule_keeps_its_sequence(me):
     assert (await me.ask("get", task))["sequence"] == "s"
 
 
+async def test_a_release_can_name_the_holder(me):
+    """Another task's hold stays."""
+    head, other = await hold(me.edge, [("", "s"), ("", "t")])
+    await me.type("sequences", "release", "s", "--held-by", other)
+    assert (me.code, len(await me.ask("sequences"))) == (1, 2)
+    assert await me.ask("sequences", "release", "s", "--held-by", head) == {"changed": True}
+
+
 async def test_a_hold_is_listed_and_released(me):
     """It takes the tenant, and only after the subcommand."""
     [head] = await hold(me.edge, [("acme", "s")])

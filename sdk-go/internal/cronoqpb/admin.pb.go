@@ -4300,7 +4300,9 @@ type ReleaseSequenceRequest struct {
 	// Its tenant. Empty: the credential's tenant, or none.
 	Tenant string `protobuf:"bytes,2,opt,name=tenant,proto3" json:"tenant,omitempty"`
 	// Its name. Required.
-	Sequence      string `protobuf:"bytes,3,opt,name=sequence,proto3" json:"sequence,omitempty"`
+	Sequence string `protobuf:"bytes,3,opt,name=sequence,proto3" json:"sequence,omitempty"`
+	// Release it only if this task holds it, since another may have failed meanwhile. 0: any task.
+	HeldBy        uint64 `protobuf:"varint,4,opt,name=held_by,json=heldBy,proto3" json:"held_by,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4356,10 +4358,17 @@ func (x *ReleaseSequenceRequest) GetSequence() string {
 	return ""
 }
 
+func (x *ReleaseSequenceRequest) GetHeldBy() uint64 {
+	if x != nil {
+		return x.HeldBy
+	}
+	return 0
+}
+
 // Outcome of a release.
 type ReleaseSequenceResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Whether the sequence was held.
+	// Whether the sequence was held, by `held_by` if that is set.
 	Released      bool `protobuf:"varint,1,opt,name=released,proto3" json:"released,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4938,11 +4947,12 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\tsequences\x18\x01 \x03(\v2\x17.cronoq.v1.HeldSequenceR\tsequences\x12-\n" +
 	"\x12unavailable_shards\x18\x02 \x03(\tR\x11unavailableShards\x12\x1d\n" +
 	"\n" +
-	"next_after\x18\x03 \x01(\tR\tnextAfter\"`\n" +
+	"next_after\x18\x03 \x01(\tR\tnextAfter\"\x7f\n" +
 	"\x16ReleaseSequenceRequest\x12\x12\n" +
 	"\x04pool\x18\x01 \x01(\tR\x04pool\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x1a\n" +
-	"\bsequence\x18\x03 \x01(\tR\bsequence\"5\n" +
+	"\bsequence\x18\x03 \x01(\tR\bsequence\x12\x1d\n" +
+	"\aheld_by\x18\x04 \x01(\x04B\x04\xa0\x9f\x19\bR\x06heldBy\"5\n" +
 	"\x17ReleaseSequenceResponse\x12\x1a\n" +
 	"\breleased\x18\x01 \x01(\bR\breleased\"\xce\x03\n" +
 	"\fScrubRequest\x12!\n" +

@@ -79,6 +79,17 @@ func (x *PreviewRecurringRequest) Need() (need Need) {
 }
 
 // Need returns the protocol version that the message needs.
+func (x *ReleaseSequenceRequest) Need() (need Need) {
+	if x == nil {
+		return need
+	}
+	if x.HeldBy != 0 {
+		need = need.Or(Need{8, "held_by"})
+	}
+	return need
+}
+
+// Need returns the protocol version that the message needs.
 func (x *ScrubRequest) Need() (need Need) {
 	if x == nil {
 		return need
@@ -302,6 +313,8 @@ func RequestNeed(request any) Need {
 	case *RecurringRequest:
 		return x.Need()
 	case *PreviewRecurringRequest:
+		return x.Need()
+	case *ReleaseSequenceRequest:
 		return x.Need()
 	case *ScrubRequest:
 		return x.Need()

@@ -777,12 +777,21 @@ class Client:
         )
 
     def release_sequence(
-        self, name: str, *, pool: str = "", tenant: str = "", call_deadline: Seconds | None = None
+        self,
+        name: str,
+        *,
+        pool: str = "",
+        tenant: str = "",
+        held_by: int | None = None,
+        call_deadline: Seconds | None = None,
     ) -> bool:
-        """Lets a held sequence continue without the task that failed; False if it was not held."""
+        """Lets a held sequence continue without the task that failed; False if it was not held.
+
+        With `held_by`, only a hold of the task with that id is released.
+        """
         return self._thread.run(
             self._client.release_sequence(
-                name, pool=pool, tenant=tenant, call_deadline=call_deadline
+                name, pool=pool, tenant=tenant, held_by=held_by, call_deadline=call_deadline
             )
         )
 

@@ -111,7 +111,7 @@ impl Client {
     /// since the next task may hold the sequence by then.
     pub async fn release_sequence(&self, sequence: impl Into<SequenceRef>) -> Result<bool> {
         let SequenceRef { name, pool, tenant } = sequence.into();
-        let request = proto::ReleaseSequenceRequest { pool, tenant, sequence: name };
+        let request = proto::ReleaseSequenceRequest { pool, tenant, sequence: name, held_by: 0 };
         Ok(self
             .ask("release_sequence", rpc!(admin, release_sequence), request, false)
             .await?

@@ -2548,11 +2548,14 @@ pub struct ReleaseSequenceRequest {
     /// Its name. Required.
     #[prost(string, tag="3")]
     pub sequence: ::prost::alloc::string::String,
+    /// Release it only if this task holds it, since another may have failed meanwhile. 0: any task.
+    #[prost(uint64, tag="4")]
+    pub held_by: u64,
 }
 /// Outcome of a release.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReleaseSequenceResponse {
-    /// Whether the sequence was held.
+    /// Whether the sequence was held, by `held_by` if that is set.
     #[prost(bool, tag="1")]
     pub released: bool,
 }

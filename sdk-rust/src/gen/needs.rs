@@ -59,6 +59,14 @@ impl PreviewRecurringRequest {
     }
 }
 
+impl ReleaseSequenceRequest {
+    pub fn need(&self) -> Need {
+        let mut need = Need::default();
+        if self.r#held_by != 0 { need = need.or(Need { version: 8, field: "held_by" }); }
+        need
+    }
+}
+
 impl ScrubRequest {
     pub fn need(&self) -> Need {
         let mut need = Need::default();
@@ -218,7 +226,7 @@ impl CallRequest for GetHistoryRequest {}
 impl CallRequest for ListErrorsRequest {}
 impl CallRequest for GetFiguresRequest {}
 impl CallRequest for GetAttentionRequest {}
-impl CallRequest for ReleaseSequenceRequest {}
+impl CallRequest for ReleaseSequenceRequest { fn request_need(&self) -> Need { self.need() } }
 impl CallRequest for ScrubRequest { fn request_need(&self) -> Need { self.need() } }
 impl CallRequest for DeclareKindsRequest {}
 impl CallRequest for ListKindsRequest {}

@@ -340,7 +340,12 @@ export class AdminCalls {
    */
   async releaseSequence(sequence: string, options: SequenceCallOptions = {}): Promise<boolean> {
     checkFields({ sequence }, { sequence: "string" });
-    const request = { sequence, pool: options.pool ?? "", tenant: options.tenant ?? "" };
+    const request = {
+      sequence,
+      pool: options.pool ?? "",
+      tenant: options.tenant ?? "",
+      heldBy: 0n,
+    };
     const how = { idempotent: false, shape: SEQUENCE_OPTIONS };
     return (await this.call(AdminService.releaseSequence, request, options, how)).released;
   }

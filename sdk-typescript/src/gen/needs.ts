@@ -52,6 +52,13 @@ export function needOfPreviewRecurringRequest(message: admin.PreviewRecurringReq
   return need;
 }
 
+export function needOfReleaseSequenceRequest(message: admin.ReleaseSequenceRequest | undefined): Need {
+  let need = NOTHING;
+  if (message === undefined) return need;
+  if (message.heldBy) need = higher(need, { version: 8, field: "held_by" });
+  return need;
+}
+
 export function needOfScrubRequest(message: admin.ScrubRequest | undefined): Need {
   let need = NOTHING;
   if (message === undefined) return need;
@@ -182,6 +189,7 @@ export function needOfSubmitColumnsRequest(message: tasks.SubmitColumnsRequest |
 export const VERSIONED_CALLS = new Map<string, (request: never) => Need>([
   ["/cronoq.v1.Admin/SaveRecurring", needOfRecurringRequest],
   ["/cronoq.v1.Admin/PreviewRecurring", needOfPreviewRecurringRequest],
+  ["/cronoq.v1.Admin/ReleaseSequence", needOfReleaseSequenceRequest],
   ["/cronoq.v1.Admin/Scrub", needOfScrubRequest],
   ["/cronoq.v1.Admin/AddRecurring", needOfRecurringRequest],
   ["/cronoq.v1.Admin/PutRecurring", needOfRecurringRequest],

@@ -75,6 +75,13 @@ def of_preview_recurring_request(message: admin_pb2.PreviewRecurringRequest) -> 
     return need
 
 
+def of_release_sequence_request(message: admin_pb2.ReleaseSequenceRequest) -> Need:
+    need = NOTHING
+    if message.held_by and need.version < 8:
+        need = Need(8, "held_by")
+    return need
+
+
 def of_scrub_request(message: admin_pb2.ScrubRequest) -> Need:
     need = NOTHING
     if message.erased_keys and need.version < 8:
@@ -235,6 +242,7 @@ def of_submit_columns_request(message: tasks_pb2.SubmitColumnsRequest) -> Need:
 _VERSIONED: dict[type, Callable[[Any], Need]] = {
     admin_pb2.RecurringRequest: of_recurring_request,
     admin_pb2.PreviewRecurringRequest: of_preview_recurring_request,
+    admin_pb2.ReleaseSequenceRequest: of_release_sequence_request,
     admin_pb2.ScrubRequest: of_scrub_request,
     tasks_pb2.CancelRequest: of_cancel_request,
     tasks_pb2.ListTasksRequest: of_list_tasks_request,

@@ -42,17 +42,24 @@ def release(
     name: Annotated[str, typer.Argument(help="The sequence.")],
     pool: Annotated[str, typer.Option(help="Its pool, unless it is the default.")] = "",
     tenant: Annotated[str, typer.Option(help="Its tenant, if it has one.")] = "",
+    held_by: Annotated[
+        int | None,
+        typer.Option(metavar="ID", min=1, max=2**64 - 1, help="Only if this task holds it."),
+    ] = None,
 ) -> None:
     """Let a held sequence go on without the task that failed.
 
     To run that task again first, use `cronoq redrive` instead.
     """
     here = session(context)
-    released = here.run(lambda client: client.release_sequence(name, pool=pool, tenant=tenant))
+    released = here.run(
+        lambda client: client.release_sequence(name, pool=pool, tenant=tenant, held_by=held_by)
+    )
     if here.output.as_json:
         here.output.value({"changed": released})
     elif released:
         here.output.say("released")
     else:
-        here.output.error(f"{name} is not held; `cronoq sequences` shows pools and tenants")
+        by = f" by task {held_by}" if held_by else ""
+        here.output.error(f"{name} is not held{by}; `cronoq sequences` shows pools and tenants")
     raise typer.Exit(0 if released else FAILED)

@@ -358,10 +358,21 @@ class Operations:
                 return Gathered(map(_admin.read_held, whole.sequences), missing)
 
     async def release_sequence(
-        self, name: str, *, pool: str = "", tenant: str = "", call_deadline: Seconds | None = None
+        self,
+        name: str,
+        *,
+        pool: str = "",
+        tenant: str = "",
+        held_by: int | None = None,
+        call_deadline: Seconds | None = None,
     ) -> bool:
-        """Lets a held sequence continue without the task that failed; False if it was not held."""
-        request = admin_pb2.ReleaseSequenceRequest(pool=pool, tenant=tenant, sequence=name)
+        """Lets a held sequence continue without the task that failed; False if it was not held.
+
+        With `held_by`, only a hold of the task with that id is released.
+        """
+        request = admin_pb2.ReleaseSequenceRequest(
+            pool=pool, tenant=tenant, sequence=name, held_by=held_by
+        )
         ends_at = self._ends_at(call_deadline)
         # A repetition could release the hold of the next task that fails.
         answer = await self._caller.call_for_sequence(

@@ -2285,22 +2285,26 @@ class ReleaseSequenceRequest(_message.Message):
     POOL_FIELD_NUMBER: _builtins.int
     TENANT_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
+    HELD_BY_FIELD_NUMBER: _builtins.int
     pool: _builtins.str
     """Its pool. Empty: "default", or the only pool there is."""
     tenant: _builtins.str
     """Its tenant. Empty: the credential's tenant, or none."""
     sequence: _builtins.str
     """Its name. Required."""
+    held_by: _builtins.int
+    """Release it only if this task holds it, since another may have failed meanwhile. 0: any task."""
     def __init__(
         self,
         *,
         pool: _builtins.str = ...,
         tenant: _builtins.str = ...,
         sequence: _builtins.str = ...,
+        held_by: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["pool", b"pool", "sequence", b"sequence", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["held_by", b"held_by", "pool", b"pool", "sequence", b"sequence", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2314,7 +2318,7 @@ class ReleaseSequenceResponse(_message.Message):
 
     RELEASED_FIELD_NUMBER: _builtins.int
     released: _builtins.bool
-    """Whether the sequence was held."""
+    """Whether the sequence was held, by `held_by` if that is set."""
     def __init__(
         self,
         *,

@@ -541,10 +541,17 @@ class Scheduler:
         return held
 
     @on_own_loop
-    async def release_sequence(self, name: str, *, pool: str = "", tenant: str = "") -> bool:
-        """Lets a held sequence continue without the task that failed; false if it was not held."""
+    async def release_sequence(
+        self, name: str, *, pool: str = "", tenant: str = "", held_by: int | None = None
+    ) -> bool:
+        """Lets a held sequence continue without the task that failed; false if it was not held.
+
+        With `held_by`, only a hold of the task with that id is released.
+        """
         try:
-            request = admin_pb2.ReleaseSequenceRequest(pool=pool, tenant=tenant, sequence=name)
+            request = admin_pb2.ReleaseSequenceRequest(
+                pool=pool, tenant=tenant, sequence=name, held_by=held_by
+            )
         except (TypeError, ValueError) as error:
             raise InvalidArgument(f"release_sequence: {error}") from error
         with refusals():

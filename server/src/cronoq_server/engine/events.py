@@ -414,6 +414,7 @@ class ReleaseSequence(msgspec.Struct, frozen=True, gc=False):
     tenant: str
     sequence: str
     scope: Scope = None
+    held_by: int = 0
 
 
 class ResizeResource(msgspec.Struct, frozen=True, gc=False):

@@ -889,11 +889,13 @@ export interface ReleaseSequenceRequest {
   tenant: string;
   /** Its name. Required. */
   sequence: string;
+  /** Release it only if this task holds it, since another may have failed meanwhile. 0: any task. */
+  heldBy: bigint;
 }
 
 /** Outcome of a release. */
 export interface ReleaseSequenceResponse {
-  /** Whether the sequence was held. */
+  /** Whether the sequence was held, by `held_by` if that is set. */
   released: boolean;
 }
 
@@ -6809,7 +6811,7 @@ export const ListHeldSequencesResponse: MessageFns<ListHeldSequencesResponse> = 
 };
 
 function createBaseReleaseSequenceRequest(): ReleaseSequenceRequest {
-  return { pool: "", tenant: "", sequence: "" };
+  return { pool: "", tenant: "", sequence: "", heldBy: 0n };
 }
 
 export const ReleaseSequenceRequest: MessageFns<ReleaseSequenceRequest> = {
@@ -6822,6 +6824,12 @@ export const ReleaseSequenceRequest: MessageFns<ReleaseSequenceRequest> = {
     }
     if (message.sequence !== "") {
       writer.uint32(26).string(message.sequence);
+    }
+    if (message.heldBy !== 0n) {
+      if (BigInt.asUintN(64, message.heldBy) !== message.heldBy) {
+        throw new globalThis.Error("value provided for field message.heldBy of type uint64 too large");
+      }
+      writer.uint32(32).uint64(message.heldBy);
     }
     return writer;
   },
@@ -6863,6 +6871,14 @@ export const ReleaseSequenceRequest: MessageFns<ReleaseSequenceRequest> = {
             message.sequence = reader.string();
             continue;
           }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.heldBy = reader.uint64() as bigint;
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -6883,6 +6899,7 @@ export const ReleaseSequenceRequest: MessageFns<ReleaseSequenceRequest> = {
     message.pool = object.pool ?? "";
     message.tenant = object.tenant ?? "";
     message.sequence = object.sequence ?? "";
+    message.heldBy = (object.heldBy !== undefined && object.heldBy !== null) ? BigInt(object.heldBy) : 0n;
     return message;
   },
 };

@@ -9,7 +9,7 @@ from starlette.responses import Response
 
 from cronoq_server._proto import admin_pb2
 from cronoq_server.api import calls
-from cronoq_server.api.http import answers
+from cronoq_server.api.http import answers, names
 from cronoq_server.api.http.names import Digits
 from cronoq_server.api.http.requests import PageQuery, Request
 from cronoq_server.api.http.responses import Answer, Counted, NextPage, Shards
@@ -25,6 +25,7 @@ class SequenceName(Request, kw_only=True):
     sequence: Annotated[str, Meta(description="Its name.")]
     pool: Annotated[str, Meta(description="Absent: `default`, or the only pool.")] = ""
     tenant: Annotated[str, Meta(description="Absent: the credential's tenant, or none.")] = ""
+    held_by: Annotated[names.Whole | None, Meta(description="Only if this task holds it.")] = None
 
 
 class HeldSequence(Answer, kw_only=True):
@@ -91,8 +92,9 @@ async def _list_held_sequences(call: HttpCall) -> Response:
 )
 async def _release_sequence(call: HttpCall) -> Response:
     name = call.body(SequenceName)
+    held_by = None if name.held_by is None else names.identity(name.held_by, "held_by")
     request = admin_pb2.ReleaseSequenceRequest(
-        pool=name.pool, tenant=name.tenant, sequence=name.sequence
+        pool=name.pool, tenant=name.tenant, sequence=name.sequence, held_by=held_by
     )
     done = await call.backend[calls.RELEASE_SEQUENCE](request)
     return answers.json(Released(released=done.released))

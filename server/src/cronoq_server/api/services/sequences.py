@@ -51,7 +51,7 @@ class SequenceCalls:
         named = validators.name(request.tenant, "tenant") if request.tenant else ""
         tenant = tenancy.own_tenant(who, named)
         done = await self._engine.ask(
-            Done, lambda call: ReleaseSequence(call, pool, tenant, name, who.pools)
+            Done, lambda call: ReleaseSequence(call, pool, tenant, name, who.pools, request.held_by)
         )
         if done.changed:
             audit.record(who, Operation.RELEASE_SEQUENCE, pool=pool, tenant=tenant, sequence=name)

@@ -32,7 +32,8 @@ def release(unit: UnitOfWork, event: ReleaseSequence) -> None:
     if hold is None and not unit.state.capacity.has_pool(event.pool):
         unit.refuse(event.call, ErrorReason.POOL_UNKNOWN, f"pool: there is no pool {event.pool!r}")
         return
-    if hold is None or (event.scope is not None and hold.pool not in event.scope):
+    is_in_scope = event.scope is None or event.pool in event.scope
+    if hold is None or not is_in_scope or event.held_by not in (0, hold.task_id):
         unit.reply(event.call, Done(False))
         return
     remove_hold(unit, hold.task_id)

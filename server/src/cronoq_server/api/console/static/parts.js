@@ -38,8 +38,7 @@ export function Pager({ path, filter, next }) {
 }
 
 // A button that does something once, says what came of it, and asks first if that is wise.
-// `check` runs just before the call, and prevents it by throwing.
-export function Act({ label, of, ask, kind = "", path, method = "POST", body, check, done, disabled }) {
+export function Act({ label, of, ask, kind = "", path, method = "POST", body, done, disabled }) {
   const [busy, setBusy] = useState(false);
   const [error, setError] = useState(null);
   const box = useRef(null);
@@ -49,7 +48,6 @@ export function Act({ label, of, ask, kind = "", path, method = "POST", body, ch
     setBusy(true);
     setError(null);
     try {
-      await check?.();
       done?.(await call(path, { method, body }));
     } catch (problem) {
       setError(problem);

@@ -6,37 +6,35 @@ import { useLoad, usePoll } from "./hooks.js";
 import { ENDED, Link, Named, to } from "./links.js";
 import { Act, Time } from "./parts.js";
 
-// The hold of task `head`, or false. The listing matches parts of names.
-async function findHold({ pool, sequence }, head, signal) {
-  let after = null;
-  do {
-    const page = await call(`/v1/held-sequences${query({ pool, text: sequence, after })}`, { signal });
-    const hold = page.sequences.find((one) => one.task_id === head);
-    if (hold) return hold;
-    after = page.next_after;
-  } while (after);
-  return false;
-}
-
 // A task's own page has a Redrive button already.
 export function HoldActions({ hold, changed, isOnHead }) {
   const { sequence, pool, tenant } = hold;
-  // A release names no task, and another may hold the sequence by now. The key below closes the
-  // dialog once the page knows that; this covers the time until then.
-  async function check() {
-    if (!(await findHold(hold, hold.task_id))) throw new Error(`Task ${hold.task_id} no longer holds this sequence, so nothing was released.`);
+  // Another task may come to hold the sequence. Once the page knows that, the key closes the dialog.
+  function done({ released }) {
+    if (!released) throw new Error(`Task ${hold.task_id} no longer holds this sequence, so nothing was released.`);
+    changed?.();
   }
   return html`<div class="row">
     ${!isOnHead && html`<${Act} label="Redrive" of=${`the head of ${sequence}`} path=${`/v1/tasks/${hold.task_id}/retry`} done=${changed}/>`}
-    <${Act} key=${hold.task_id} label="Release" of=${`sequence ${sequence}`} kind="danger" path="/v1/held-sequences/release" body=${{ sequence, pool, tenant }} check=${check} done=${changed}
+    <${Act} key=${hold.task_id} label="Release" of=${`sequence ${sequence}`} kind="danger" path="/v1/held-sequences/release" body=${{ sequence, pool, tenant, held_by: hold.task_id }} done=${done}
       ask=${`Sequence ${sequence} goes on without task ${hold.task_id}. If you redrive that task later, it runs after the others.`}/>
   </div>`;
 }
 
-// The hold that a task has caused or waits behind: false if there is none, null while unknown.
+// The hold that a task has caused or waits behind: false if there is none, null while
+// unknown. The listing matches parts of names.
 function useHold(task) {
   const head = task.sequence_head ?? (["failed", "dead_lettered", "skipped", "missed"].includes(task.status) && task.id);
-  return useLoad(head && `${head}/${task.status}`, (signal) => findHold(task, head, signal), 3000);
+  return useLoad(head && `${head}/${task.status}`, async (signal) => {
+    let after = null;
+    do {
+      const page = await call(`/v1/held-sequences${query({ pool: task.pool, text: task.sequence, after })}`, { signal });
+      const hold = page.sequences.find((one) => one.task_id === head);
+      if (hold) return hold;
+      after = page.next_after;
+    } while (after);
+    return false;
+  }, 3000);
 }
 
 // A head that has ended, or was deleted, keeps its place until its subtasks and handlers have stopped.
