@@ -52,14 +52,16 @@ def with_binary_for_lists(value: Any, validate: _Validate) -> Any:
 
 
 def restore_dropped_bytes(plain: Any, read: Any, rivals: Mapping[type, list[_Validate]]) -> bool:
-    """Converts in `plain` the listed bytes for which a union has passed over a member.
+    """Converts in `plain` the bytes for whose form a union has passed over a member.
 
     Such a union reports no error: `read` has another member, which lacks the field. Returns whether
     anything has changed.
     """
     is_changed = False
     pairs: list[tuple[Any, Any]] = []
-    if isinstance(plain, list) and isinstance(read, list | tuple):
+    if getattr(type(read), "__pydantic_root_model__", False):
+        pairs = [(plain, read.root)]
+    elif isinstance(plain, list) and isinstance(read, list | tuple):
         pairs = list(zip(plain, read, strict=False))
     elif isinstance(plain, dict) and isinstance(read, dict):
         pairs = [
@@ -73,14 +75,17 @@ def restore_dropped_bytes(plain: Any, read: Any, rivals: Mapping[type, list[_Val
             names.update({key: name for key in (name, *aliases) if isinstance(key, str)})
         pairs = [(plain[key], getattr(read, names[key], None)) for key in plain.keys() & names]
         dropped = plain.keys() - names - set(getattr(read, "model_extra", None) or ())
+        dropped = {key for key in dropped if isinstance(plain[key], str | list | dict)}
         for validate in rivals.get(type(read), ()) if dropped else ():
             converted = with_binary_for_lists(plain, validate)
             converted = with_base64_where_decoded(converted, validate, as_text=True)
+            converted = with_standard_alphabet(converted, validate)
             changes = {key: converted[key] for key in dropped if converted[key] != plain[key]}
             plain.update(changes)
             is_changed |= bool(changes)
     for part, its_read in pairs:
-        is_changed |= restore_dropped_bytes(part, its_read, rivals)
+        if isinstance(part, list | dict):
+            is_changed |= restore_dropped_bytes(part, its_read, rivals)
     return is_changed
 
 
@@ -97,7 +102,9 @@ def _where_decoded(
     may_hide: bool = False,
 ) -> Any:
     keys: dict[object, Any] = {}
-    _replaced(value, is_probed, keys.setdefault)
+    copy = _replaced(value, is_probed, keys.setdefault)
+    if not keys:
+        return copy
     together = _decoded_probes(value, validate, is_probed, keys)
     decoded = set(together or ())
     if together is None or may_hide:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import functools
 from datetime import datetime
 from itertools import repeat
 from typing import Any
@@ -24,6 +25,7 @@ from .times import check_timestamps, without_carries
 _JSON = "application/json"
 # Fractions stay unparsed, so that a `Decimal` keeps every digit.
 _read_json = msgspec.json.Decoder(float_hook=lambda text: msgspec.Raw(text.encode())).decode
+_type_info = functools.lru_cache(maxsize=1024)(info.type_info)
 _RECORDS = (info.StructType, info.DataclassType, info.TypedDictType)
 _LISTS = (info.ListType, info.SetType, info.FrozenSetType, info.VarTupleType)
 _BINARY = (info.BytesType, info.ByteArrayType, info.MemoryViewType)
@@ -31,7 +33,7 @@ _BINARY = (info.BytesType, info.ByteArrayType, info.MemoryViewType)
 
 def in_wanted_form(payload: bytes, media: str, wanted: Any, *, has_url_safe: bool) -> bytes:
     """Returns a payload with its values converted; raises as msgspec does if it is malformed."""
-    hint = info.type_info(wanted)
+    hint = _type_info(wanted)
     altchars = b"-_" if has_url_safe else None
     if media == _JSON:
         return msgspec.json.encode(_converted(_read_json(payload), hint, altchars))

@@ -109,15 +109,18 @@ def read(
         DECODE_ERRORS: It does not match the type.
     """
     is_encoded = _has_encoded_field(wanted)
-    if is_encoded and (strings := url_safe_strings(payload, is_json=media == _JSON)):
+    strings = url_safe_strings(payload, is_json=media == _JSON) if is_encoded else []
+    if strings:
         value = _read_url_safe(payload, media, wanted, strings, strict=strict)
     else:
         value = _read_any_form(payload, media, wanted, content_type)
-        if rivals := _rivals_with_bytes(wanted):
-            with contextlib.suppress(*DECODE_ERRORS):
-                plain = reader(media, Any)(payload)
-                if restore_dropped_bytes(plain, value, rivals):
-                    value = _read_refused_model(plain, wanted)
+    if rivals := _rivals_with_bytes(wanted):
+        with contextlib.suppress(*DECODE_ERRORS):
+            plain = reader(media, Any)(payload)
+            if restore_dropped_bytes(plain, value, rivals):
+                if strings:
+                    plain = with_standard_alphabet(plain, _plain_validator(wanted))
+                value = _read_refused_model(plain, wanted)
     if media != _JSON and is_encoded and has_decoded_binary(value, msgspec.msgpack.decode(payload)):
         reason = "it has binary, which a union or a validator decodes as base64"
         refuse_or_warn(str(wanted), reason, strict=strict)
@@ -155,16 +158,24 @@ def _read_url_safe(
 def _read_any_form(payload: bytes, media: str, wanted: Any, content_type: str = "") -> Any:
     try:
         return reader(media, wanted)(payload)
-    except DECODE_ERRORS:
-        with contextlib.suppress(*DECODE_ERRORS):
-            if _mentions_model(wanted):
-                return _read_refused_model(reader(media, Any)(payload), wanted)
-            if _has_dataclass_union(wanted):
-                return _with_defaults(_converting_reader(media, wanted)(payload))
-            has_url_safe = URL_SAFE_MARK in content_type
-            converted = in_wanted_form(payload, media, wanted, has_url_safe=has_url_safe)
-            return reader(media, wanted)(converted)
+    except DECODE_ERRORS as refusal:
+        try:
+            return _converter(media, wanted, URL_SAFE_MARK in content_type)(payload)
+        except DECODE_ERRORS:
+            if isinstance(refusal, _DroppedFieldsError):
+                raise
         raise
+
+
+@functools.lru_cache(maxsize=1024)
+def _converter(media: str, wanted: Any, has_url_safe: bool) -> Reader:
+    """Reads what `reader` has refused, which may have the forms of other languages."""
+    decode = reader(media, wanted)
+    if _mentions_model(wanted):
+        return lambda payload: _read_refused_model(reader(media, Any)(payload), wanted)
+    if _has_dataclass_union(wanted):
+        return _piecewise(media, _unwrap(wanted), converts=True, has_url_safe=has_url_safe)
+    return lambda payload: decode(in_wanted_form(payload, media, wanted, has_url_safe=has_url_safe))
 
 
 def _read_refused_model(plain: Any, wanted: Any) -> Any:
@@ -373,24 +384,27 @@ def _has_dataclass_union(hint: Any) -> bool:
     return any(len(_dataclasses_of(part)) > 1 for part in _parts(hint))
 
 
-@functools.lru_cache(maxsize=1024)
-def _converting_reader(media: str, wanted: Any) -> Reader:
-    """Like `reader`, but also takes the forms of other languages."""
-    if _has_dataclass_union(wanted):
-        return _piecewise(media, _unwrap(wanted), _converting_reader)
-    return lambda payload: _read_any_form(payload, media, wanted)
+class _DroppedFieldsError(ValueError):
+    """A union would drop fields that another of its members may read in a converted form.
+
+    It ends the whole reading: converting in place would double the work at each level of a tree.
+    """
 
 
-def _piecewise(media: str, wanted: Any, reader_of: Callable[[str, Any], Reader] = reader) -> Reader:
+def _piecewise(
+    media: str, wanted: Any, *, converts: bool = False, has_url_safe: bool = False
+) -> Reader:
     """Decodes one level of a type that holds a union of dataclasses, which msgspec refuses."""
 
     def read_part(hint: Any, raw: msgspec.Raw) -> Any:
-        return reader_of(media, hint)(bytes(raw))
+        if converts:
+            return _read_any_form(bytes(raw), media, hint, URL_SAFE_MARK if has_url_safe else "")
+        return reader(media, hint)(bytes(raw))
 
     origin, arguments = typing.get_origin(wanted), typing.get_args(wanted)
     items, fields = _decoder(media, list[msgspec.Raw]), _decoder(media, dict[str, msgspec.Raw])
     if is_union(wanted):
-        return _union_reader(media, wanted, fields)
+        return _union_reader(media, wanted, fields, converts=converts, has_url_safe=has_url_safe)
     if origin in _COLLECTIONS or (origin is tuple and arguments[-1] is ...):
         collect = _COLLECTIONS.get(origin, tuple)
         return lambda payload: collect(read_part(arguments[0], raw) for raw in items(payload))
@@ -419,38 +433,47 @@ def _piecewise(media: str, wanted: Any, reader_of: Callable[[str, Any], Reader] 
     return read_dataclass
 
 
-def _union_reader(media: str, union: Any, fields: Reader) -> Reader:
+def _union_reader(
+    media: str, union: Any, fields: Reader, *, converts: bool, has_url_safe: bool
+) -> Reader:
     """Tries the members, beginning with the dataclass whose fields match best."""
     records = _dataclasses_of(union)
     _require_distinct(records)
     others = [member for member in typing.get_args(union) if _unwrap(member) not in records]
+    names = {record: set(_field_names(record)) for record in records}
 
-    def readers(members: list[Any]) -> Iterator[Reader]:
-        # A member that takes the value as it is goes before one that has to convert it.
-        for reader_of in (
-            (reader, _converting_reader) if len(members) > 1 else (_converting_reader,)
-        ):
-            for member in members:
-                with contextlib.suppress(TypeError):  # A member may have no decoder.
-                    yield reader_of(media, member)
-
-    def read_union(payload: bytes) -> Any:
+    def groups_for(payload: bytes) -> list[list[Any]]:
+        """The members by how many fields they drop, beginning with none."""
         try:
             keys = fields(payload).keys()
         except msgspec.ValidationError:
-            groups = [others]
-        else:
-            names = {record: set(_field_names(record)) for record in records}
-            ranked = sorted(records, key=lambda one: (len(keys - names[one]), len(names[one])))
-            # Dropping unknown fields is the last resort.
-            whole = [record for record in ranked if keys <= names[record]]
-            unknown = itertools.groupby(ranked[len(whole) :], lambda one: len(keys - names[one]))
-            groups = [whole, others, *(list(group) for _, group in unknown)]
-        for decode in itertools.chain.from_iterable(map(readers, groups)):
-            try:
-                return decode(payload)
-            except DECODE_ERRORS:
-                continue
+            return [others]
+        ranked = sorted(records, key=lambda one: (len(keys - names[one]), len(names[one])))
+        whole = [record for record in ranked if keys <= names[record]]
+        unknown = itertools.groupby(ranked[len(whole) :], lambda one: len(keys - names[one]))
+        return [whole + others, *(list(group) for _, group in unknown)]
+
+    def read_union(payload: bytes) -> Any:
+        for rank, members in enumerate(filter(None, groups_for(payload))):
+            refusing = []
+            for member in members:
+                try:
+                    value = reader(media, member)(payload)
+                except _DroppedFieldsError:
+                    if not converts:
+                        raise
+                    with contextlib.suppress(*DECODE_ERRORS):
+                        return _converter(media, member, has_url_safe)(payload)
+                except DECODE_ERRORS:
+                    refusing.append(member)
+                else:
+                    if rank > 0 and not converts:
+                        raise _DroppedFieldsError
+                    return value
+            # A member that takes the value as it is goes before one that has to convert it.
+            for member in refusing if converts else ():
+                with contextlib.suppress(*DECODE_ERRORS):
+                    return _converter(media, member, has_url_safe)(payload)
         raise ValueError(f"the value matches no member of {union}")
 
     return read_union
