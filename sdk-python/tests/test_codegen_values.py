@@ -221,6 +221,8 @@ class Racked(Frozen):
         ("rust", list[Tube] | dict[str, Frozen] | str, False),
         ("typescript", Tube | Frozen, True),
         ("typescript", list[Frozen | None] | list[Tube | str], True),
+        ("typescript", dict[str, str] | Frozen, True),
+        ("typescript", dict[str, str] | Tube, False),
         ("typescript", Frozen | Racked, False),
         ("typescript", Tube | list[Frozen], False),
         ("typescript", Cover | Photo, False),

@@ -195,6 +195,13 @@ def _hides(one: Type, other: Type) -> bool:
             known.get(field.key) != _without_null(field.type) and _needs_conversion(field.type)
             for field in other.fields
         )
+    if isinstance(one, MapOf) and isinstance(other, Record):
+        return any(
+            _without_null(field.type) != _without_null(one.item) and _needs_conversion(field.type)
+            for field in other.fields
+        )
+    if isinstance(one, Record) and isinstance(other, MapOf):
+        return _needs_conversion(other) and not any(field.is_required for field in one.fields)
     if any(isinstance(one, form) and isinstance(other, form) for form in (ListOf | TupleOf, MapOf)):
         return any(_hides(*pair) for pair in itertools.product(parts(one), parts(other)))
     return False
