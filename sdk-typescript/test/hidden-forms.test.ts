@@ -3,6 +3,7 @@ import { it } from "node:test";
 
 import * as v from "valibot";
 import { z } from "zod";
+import { z as z3 } from "zod/v3";
 
 import { defineTask, JsonCodec, MsgpackCodec, PayloadError } from "../src/index.js";
 import { jsonSchemaText } from "../src/payloads/json-schema.js";
@@ -56,4 +57,46 @@ it("restores the keys of a Map that are numbers", async () => {
 
 it("declares a schema whose fallback is a bigint", () => {
   assert.match(jsonSchemaText(z.object({ id: z.bigint().catch(0n) })) ?? "", /int64/);
+});
+
+it("keeps a text that another member of a union takes as it is", async () => {
+  const dated = z.object({ at: z.date(), count: z.int() });
+  const text = z.object({ at: z.string(), tag: z.string() });
+  const others = Array.from({ length: 18 }, () => z.object({ count: z.int() }));
+  const sent = { at: "2027-03-01", tag: "b" };
+  await arrives(z.union([dated, ...others, text]), sent);
+  for (const member of [
+    text.extend({ tag: z.union([z.literal("a"), z.literal("b")]) }),
+    z.preprocess((it) => it, text),
+    z.custom(() => true),
+  ]) {
+    await arrives(z.union([dated, z.object({ count: z.int() }), member]), sent);
+  }
+});
+
+it("converts nothing for a schema whose own code sees the value first", async () => {
+  const sent = { at: "2027-03-01" };
+  const atNoon = (it: unknown): unknown => ({ at: new Date(`${(it as typeof sent).at}T12:00Z`) });
+  await arrives(z3.preprocess(atNoon, z3.object({ at: z3.date().catch(EPOCH) })), sent, { at: AT });
+  await arrives(
+    v.lazy((it) => v.object({ at: it === undefined ? v.fallback(v.date(), EPOCH) : v.string() })),
+    sent,
+  );
+});
+
+it("reads an object with a time beside a record that refuses it", async () => {
+  const dated = z.object({ at: z.date(), count: z.int(), name: z.string() });
+  for (const item of [z.string(), z.number()]) {
+    await arrives(z.union([z.record(z.string(), item), dated]), { at: AT, count: 1, name: "lamp" });
+  }
+});
+
+it("does not build a lazy schema again for each value", async () => {
+  let builds = 0;
+  const item = z.lazy(() => {
+    builds += 1;
+    return z.date().catch(EPOCH);
+  });
+  await arrives(z.array(item), [AT, AT, AT]);
+  assert.ok(builds <= 2);
 });

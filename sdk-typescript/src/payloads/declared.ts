@@ -17,7 +17,7 @@ export interface Declared {
   readonly makeDefault?: () => unknown;
   /** Whether the default is known to be an input, and not what a transform would return. */
   readonly isInput?: boolean;
-  /** The name that zod or valibot has for its type; "bytes" for a `Uint8Array`, "any" if it coerces. */
+  /** The name that zod or valibot has for its type; "bytes" for a `Uint8Array`, "any" if unknown. */
   readonly takes?: string;
   /** Whether it replaces what it refuses, as zod's `catch` does. */
   readonly hasFallback?: boolean;
@@ -38,7 +38,8 @@ export const ORIGINAL = Symbol.for("cronoq.originalSchema");
 
 const ZOD_SCALARS = new Set(["string", "number", "bigint", "boolean", "date", "enum"]);
 // A schema that wraps itself without a field in between has no end.
-const WRAPPERS_MAX = 32;
+const LAYERS_MAX = 4096;
+const literals = new WeakMap<Declared, [string, unknown][]>();
 const known = new WeakMap<object, Declared>();
 
 /** Describes the input of a schema of zod or valibot, or of one that offers a JSON Schema. */
@@ -58,13 +59,16 @@ function describe(schema: Fields): Declared {
   if (standard?.vendor === "zod") {
     const def = definitionOf(schema);
     const { bag } = Object(schema["_zod"]) as { bag?: Fields };
-    const type = def["coerce"] === true ? "any" : zodTypeOf(def);
+    const isPreprocessed = (def["effect"] as Fields | undefined)?.["type"] === "preprocess";
+    const type = def["coerce"] === true || isPreprocessed ? "any" : zodTypeOf(def);
     const takes = isBytes(bag?.["Class"]) ? "bytes" : type;
     const keys = later(def["keyType"]);
     return { ...ofZod(def), takes, keys, hasFallback: type === "catch", isComplete: true };
   }
   if (standard?.vendor === "valibot") {
-    const takes = isBytes(schema["class"]) ? "bytes" : String(schema["type"]);
+    const dependsOnInput = typeof schema["getter"] === "function" && schema["getter"].length > 0;
+    const type = dependsOnInput ? "any" : String(schema["type"]);
+    const takes = isBytes(schema["class"]) ? "bytes" : type;
     const keys = later(schema["key"]);
     return {
       ...ofValibot(schema),
@@ -127,7 +131,7 @@ function ofZod(def: Fields): Declared {
       return values.length === 1 ? { const: values[0] } : {};
     }
     case "lazy":
-      return { inner: () => declaredBy(Object(called(def["getter"])) as object) };
+      return lazily(def["getter"]);
     case "default":
     case "prefault":
       return {
@@ -160,7 +164,7 @@ function ofValibot(schema: Fields): Declared {
     ...(type === "literal" ? { const: schema["literal"] } : {}),
     ...(["union", "variant", "intersect"].includes(String(type)) && { [members]: listOf(options) }),
     ...(wrapped === undefined ? {} : later(wrapped)),
-    ...(type === "lazy" && { inner: () => declaredBy(Object(called(getter)) as object) }),
+    ...(type === "lazy" && lazily(getter)),
     ...(given === undefined ? {} : { makeDefault: () => called(given), isInput: true }),
   };
 }
@@ -171,6 +175,12 @@ function called(value: unknown): unknown {
 
 function later(schema: unknown): Declared {
   return typeof schema === "object" && schema !== null ? { inner: () => declaredBy(schema) } : {};
+}
+
+/** A getter usually builds its schema anew, so it is called only once. */
+function lazily(getter: unknown): Declared {
+  let made: Declared | undefined;
+  return { inner: () => (made ??= declaredBy(Object(called(getter)) as object)) };
 }
 
 function listOf(schemas: unknown): Declared[] {
@@ -185,26 +195,53 @@ function eachOf(fields: unknown): Record<string, Declared> {
 
 /** Returns a declaration and those in it that apply to the same value, the outermost first. */
 export function layersOf(declared: Declared | boolean | undefined, value: unknown): Declared[] {
-  const layers = typeof declared === "object" ? [declared] : [];
+  return layersWith(declared, (member) => mayTake(member, value));
+}
+
+function layersWith(
+  declared: Declared | boolean | undefined,
+  isEntered: (member: Declared) => boolean,
+): Declared[] {
+  const layers = new Set(typeof declared === "object" ? [declared] : []);
   for (const { allOf = [], anyOf, inner, oneOf } of layers) {
-    if (layers.length < WRAPPERS_MAX) {
-      const members = (anyOf ?? oneOf ?? []).filter((member) => mayTake(member, value));
-      layers.push(...(inner ? [inner()] : []), ...allOf, ...members);
+    if (layers.size < LAYERS_MAX) {
+      const members = (anyOf ?? oneOf ?? []).filter(isEntered);
+      for (const layer of [...(inner ? [inner()] : []), ...allOf, ...members]) {
+        layers.add(layer);
+      }
     }
   }
-  return layers;
+  return [...layers];
 }
 
 /** False if a union's member has a literal field with another value. */
 function mayTake(member: Declared, value: unknown): boolean {
-  const given = Object(value) as Fields;
-  return layersOf(member, value).every(({ properties = {} }) =>
-    Object.entries(properties).every(([name, field]) => {
-      const literal =
-        given[name] === undefined || typeof given[name] === "object"
-          ? undefined
-          : layersOf({ ...field, anyOf: [], oneOf: [] }, undefined).find((it) => "const" in it);
-      return literal === undefined || literal.const === given[name];
-    }),
+  return (
+    typeof value !== "object" ||
+    value === null ||
+    literalsOf(member).every(([name, literal]) => {
+      const given = (value as Fields)[name];
+      return given === undefined || typeof given === "object" || given === literal;
+    })
   );
+}
+
+/** The fields that allow only one value. */
+function literalsOf(member: Declared): [string, unknown][] {
+  if (typeof member !== "object") {
+    return []; // JSON Schema allows a boolean.
+  }
+  let found = literals.get(member);
+  if (found === undefined) {
+    found = layersWith(member, () => false)
+      .flatMap(({ properties = {} }) => Object.entries(properties))
+      .flatMap(([name, field]): [string, unknown][] => {
+        const layer = layersWith(field, () => false).find(
+          (it) => "const" in it || it.hasFallback === true || it.takes === "any",
+        );
+        return layer && "const" in layer && layer.hasFallback !== true ? [[name, layer.const]] : [];
+      });
+    literals.set(member, found);
+  }
+  return found;
 }

@@ -40,6 +40,7 @@ function alphabets(contentType: string): (path: Path) => Alphabet {
 interface ZodIssue extends StandardSchemaV1.Issue {
   readonly code?: unknown;
   readonly errors?: readonly (readonly ZodIssue[])[];
+  readonly expected?: unknown;
   readonly values?: readonly unknown[];
 }
 
@@ -235,7 +236,8 @@ function placesOf(
 
 /**
  * Drops the issues of those members of zod's unions that no conversion can satisfy: they have another
- * tag, or require a missing field. Converting for them would change what the right member accepts.
+ * tag or an unrelated type, or require a missing field. Converting for them would change what the right
+ * member accepts.
  */
 function ofViableMembers(issues: readonly ZodIssue[], value: unknown): ZodIssue[] {
   return Array.from(issues, (issue) => {
@@ -248,6 +250,8 @@ function ofViableMembers(issues: readonly ZodIssue[], value: unknown): ZodIssue[
       const literal = Number.isSafeInteger(refused) ? BigInt(refused as number) : refused;
       return (
         refused === undefined ||
+        (inner.expected === "string" && ["boolean", "number"].includes(typeof refused)) ||
+        (inner.expected === "number" && ["boolean", "string"].includes(typeof refused)) ||
         (inner.code === "invalid_value" && !inner.values?.includes(literal))
       );
     };

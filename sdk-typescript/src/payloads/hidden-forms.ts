@@ -24,21 +24,35 @@ const FORMS = new Map([
 const ANY: Declared = { takes: "any" };
 // A lazy schema may make new parts without end.
 const PARTS_MAX = 10_000;
-const hiding = new WeakMap<object, boolean>();
+const OPAQUE = new Set(["any", "custom", "transform", "unknown"]);
+const BEYOND_JSON = new Set(["bigint", "bytes", "date", "map", "set"]);
+
+/** The known parts of a schema, and those that lead to one that hides or to a type that JSON lacks. */
+interface Survey {
+  readonly parts: ReadonlySet<unknown>;
+  readonly hiding: ReadonlySet<unknown>;
+  readonly beyondJson: ReadonlySet<unknown>;
+}
+
+const NOTHING: Survey = { parts: new Set(), hiding: new Set(), beyondJson: new Set() };
+const surveys = new WeakMap<Declared, Survey>();
 
 /** Whether a schema has a part that hides what it wants. */
 export function hidesForms(schema: object): boolean {
-  let hides = hiding.get(schema);
-  if (hides === undefined) {
-    try {
-      const declared = declaredBy(schema);
-      hides = declared.isComplete === true && hasHidingPart(declared);
-    } catch {
-      hides = false; // A lazy schema of valibot may need the input.
+  return surveyOf(schema).hiding.size > 0;
+}
+
+function surveyOf(schema: object): Survey {
+  try {
+    const declared = declaredBy(schema);
+    if (declared.isComplete === true && !surveys.has(declared)) {
+      surveys.set(declared, NOTHING); // It stays if the survey throws.
+      surveys.set(declared, survey(declared));
     }
-    hiding.set(schema, hides);
+    return surveys.get(declared) ?? NOTHING;
+  } catch {
+    return NOTHING; // A lazy schema of valibot may need the input.
   }
-  return hides;
 }
 
 function isHiding(part: Declared): boolean {
@@ -47,11 +61,14 @@ function isHiding(part: Declared): boolean {
     : part.hasFallback === true || part.takes === "map";
 }
 
-function hasHidingPart(root: Declared): boolean {
-  const parts = new Set([root]);
-  let isFound = false;
-  for (const part of parts) {
-    isFound ||= isHiding(part);
+function survey(root: Declared): Survey {
+  const parents = new Map<Declared, Declared[]>([[root, []]]);
+  const unvisited: Declared[] = [];
+  for (const part of parents.keys()) {
+    if (parents.size >= PARTS_MAX) {
+      unvisited.push(part);
+      continue;
+    }
     const { additionalProperties, allOf, anyOf, inner, items, prefixItems, properties = {} } = part;
     const below = [
       additionalProperties,
@@ -63,24 +80,51 @@ function hasHidingPart(root: Declared): boolean {
       Object.values(properties),
     ];
     for (const each of below.flat()) {
-      if (typeof each === "object" && parts.size < PARTS_MAX) {
-        parts.add(each);
+      if (typeof each === "object") {
+        const known = parents.get(each) ?? [];
+        known.push(part);
+        parents.set(each, known);
       }
     }
   }
-  return isFound;
+  function above(isWanted: (part: Declared) => boolean): Set<Declared> {
+    const wanted = [...parents.keys()].filter(isWanted);
+    const found = new Set(wanted.length > 0 ? [...wanted, ...unvisited] : []);
+    for (const part of found) {
+      parents.get(part)?.forEach((parent) => found.add(parent));
+    }
+    return found;
+  }
+  return {
+    parts: new Set(parents.keys()),
+    hiding: above(isHiding),
+    beyondJson: above((it) => BEYOND_JSON.has(it.takes ?? "") || typeof it.const === "bigint"),
+  };
+}
+
+function isJson(value: unknown): boolean {
+  return typeof value === "object" && value !== null
+    ? ["array", "object"].includes(formOf(value)) && Object.values(value).every(isJson)
+    : typeof value !== "bigint";
 }
 
 /** Returns a value with the wanted forms below the parts that hide them; the same value if none differs. */
 export function withHiddenForms(root: unknown, schema: object, formsAt: FormsAt): unknown {
+  const { beyondJson, hiding, parts: known } = surveyOf(schema);
+  const isAllJson = isJson(root);
   function restored(
     given: unknown,
     declared: (Declared | boolean | undefined)[],
     path: string[],
     isBelow: boolean,
   ): unknown {
+    const mayReach = (goal: ReadonlySet<unknown>): boolean =>
+      declared.some((it) => it !== undefined && (goal.has(it) || !known.has(it)));
+    if ((!isBelow && !mayReach(hiding)) || (isAllJson && !mayReach(beyondJson))) {
+      return given;
+    }
     const layers = declared.flatMap((each) => layersOf(each, given));
-    if (layers.length === 0 || layers.some((it) => it.takes === "any" || it.takes === "unknown")) {
+    if (layers.length === 0 || layers.some((it) => OPAQUE.has(it.takes ?? ""))) {
       return given;
     }
     const isHidden = isBelow || layers.some(isHiding);
@@ -97,7 +141,9 @@ export function withHiddenForms(root: unknown, schema: object, formsAt: FormsAt)
     const after = before.map(([key, item]) => {
       const parts = layers.map((it) =>
         Array.isArray(given)
-          ? (it.prefixItems?.[Number(key)] ?? it.items)
+          ? it.prefixItems
+            ? (it.prefixItems[Number(key)] ?? ANY)
+            : it.items
           : (it.properties?.[key] ?? (it.isLoose === true ? ANY : it.additionalProperties)),
       );
       return [key, restored(item, parts, [...path, key], isHidden)] as const;
@@ -121,8 +167,7 @@ export function withHiddenForms(root: unknown, schema: object, formsAt: FormsAt)
 /** Returns the first wanted form of a value, unless the value may be wanted as it is. */
 function chosen(value: unknown, layers: readonly Declared[], forms: () => unknown[]): unknown {
   const wanted = layers
-    // zod 3 runs a `preprocess` before the schema that it wraps.
-    .filter((it) => it.takes === "effects" || !(it.inner ?? it.anyOf ?? it.allOf))
+    .filter((it) => !(it.inner ?? it.anyOf ?? it.allOf))
     .filter((it) => typeof it.const !== "string" || it.const === value)
     .map((it) => ("const" in it ? formOf(it.const) : FORMS.get(it.takes ?? "")));
   return wanted.includes(undefined) || wanted.includes(formOf(value))
