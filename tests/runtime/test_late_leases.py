@@ -6,8 +6,11 @@ from typing import Any
 
 import pytest
 
+from cronoq_server import Pool, Scheduler
 from cronoq_server.engine.events import Get
 from cronoq_server.engine.model import SECOND, MissPolicy, Status
+from cronoq_server.stores.memory import MemoryDisk, MemoryStore
+from cronoq_server.testing import FaultyStore, ManualClock
 from tests.runtime.rig import done, real, seconds, settle, task
 from tests.runtime.test_payloads import EVICTING, Worker
 
@@ -51,3 +54,15 @@ async def test_a_slow_read_of_its_payload_starts_no_task_late() -> None:
             await settle()
             assert not worker.leases
             assert (await done(rig.ask(lambda call: Get(call, "limited")))).status == Status.MISSED
+
+
+async def test_a_manual_clock_that_outruns_the_store_misses_no_embedded_task() -> None:
+    """Advancing does not wait for a database, so the outcome would depend on its speed."""
+    clock, store = ManualClock(), FaultyStore(MemoryStore(MemoryDisk()))
+    pools = [Pool("default", lambda payload: payload)]
+    async with Scheduler(pools=pools, store=store, clock=clock) as scheduler:
+        submitted = await scheduler.submit("ran", delay=1, expires_in=2)
+        store.hold()
+        await clock.advance(seconds=3)
+        store.let_go()
+        assert await scheduler.result(submitted) == "ran"

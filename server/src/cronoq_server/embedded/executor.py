@@ -40,6 +40,7 @@ from cronoq_server.engine import (
     WorkerJoined,
 )
 from cronoq_server.runtime import Clock, Driver, Refused, StreamSession, after
+from cronoq_server.runtime.manual_clock import ManualClock
 from cronoq_server.runtime.sessions import ShutdownNotice
 
 BEATS_PER_TTL: Final = 3
@@ -116,6 +117,8 @@ class Executor:
                 self._session = session = driver.sessions.open(self._registration)
             except Refused:  # the term is already over
                 return
+            # A manual clock does not wait for a database, so any commit could seem to stall.
+            session.sends_overdue = isinstance(self._clock, ManualClock)
             self._reports = self._beats = self._last_lease = 0
             try:
                 if not await self._serve(session):

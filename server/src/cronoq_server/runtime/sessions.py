@@ -83,6 +83,7 @@ class StreamSession:
         number: What the engine calls it.
         token: With it the worker can resume the session later.
         on_cut_off: Called when the worker is cut off, since the stream's writer may be stuck.
+        sends_overdue: Whether leases are sent even after their `send_by`.
     """
 
     __slots__ = (
@@ -105,6 +106,7 @@ class StreamSession:
         "_waiter",
         "number",
         "on_cut_off",
+        "sends_overdue",
         "token",
     )
 
@@ -114,6 +116,7 @@ class StreamSession:
         self.number = number
         self.token = token
         self.on_cut_off: Callable[[], object] | None = None
+        self.sends_overdue = False
         self._sessions = sessions
         self._inbox = inbox
         self._queue: list[Outbound] = []
@@ -147,7 +150,7 @@ class StreamSession:
 
     def _take(self) -> list[Outbound]:
         """Takes what may leave now."""
-        if self._leases_queued and not self._over:
+        if self._leases_queued and not (self._over or self.sends_overdue):
             self._withdraw(_overdue(self._queue, self._inbox.clock.now().wall), Unsent)
         if not self._payloads:
             taken, self._queue = self._queue, []
