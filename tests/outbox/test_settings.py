@@ -51,6 +51,32 @@ async def test_a_row_is_durable_once_it_is_read_or_withdrawn(shop, setting):
     assert await shop.count("refused") == 0
 
 
+@pytest.mark.parametrize(
+    ("change", "undo"),
+    [
+        ("ALTER TABLE cronoq_outbox.refused ADD CHECK (key <> '')", "SELECT"),
+        ("BEGIN; LOCK cronoq_outbox.refused IN SHARE MODE", "ROLLBACK"),
+        *(
+            (f"REVOKE ALL ON {what} FROM PUBLIC", f"GRANT ALL ON {what} TO PUBLIC")
+            for what in ("LANGUAGE plpgsql", "FUNCTION pg_current_wal_flush_lsn")
+        ),
+    ],
+)
+async def test_a_read_flushes_in_a_restricted_database(shop, change, undo):
+    """It depends neither on the table of refused rows nor on further privileges."""
+    await shop.app.execute("SET synchronous_commit = off")
+    await shop.admin.execute(change)
+    try:
+        with relay_with(shop, "lock_timeout=1s") as database:
+            for _ in range(5):
+                before = await shop.admin.fetchval("SELECT pg_current_wal_insert_lsn()")
+                await shop.submit()
+                assert await database.rows([""], (0, 0), 10)
+                assert await shop.admin.fetchval("SELECT pg_current_wal_flush_lsn()") > before
+    finally:
+        await shop.admin.execute(undo)
+
+
 async def test_removal_sees_a_row_that_is_committed_while_it_waits(shop):
     """The row is newer than its snapshot."""
     await shop.app.execute("BEGIN")

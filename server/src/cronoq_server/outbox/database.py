@@ -66,24 +66,16 @@ _IS_READ_COMMITTED: Final = "SELECT current_setting('transaction_isolation') = '
 _BEGIN_READ_COMMITTED: Final = """
 BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL idle_in_transaction_session_timeout = '10s'
 """
-# With `synchronous_commit = off`, a commit is visible before it is durable. This makes all earlier
-# ones durable. Only a transaction that has written flushes the WAL, so it writes and undoes a row.
-_FLUSH: Final = """
-DO $$
-BEGIN
-  BEGIN
-    IF pg_current_wal_insert_lsn() <= pg_current_wal_flush_lsn() THEN RETURN; END IF;
-  EXCEPTION WHEN OTHERS THEN  -- the functions may be withheld
-  END;
-  IF current_setting('synchronous_commit') = 'off' THEN
-    SET LOCAL synchronous_commit = local;
-  END IF;
-  BEGIN
-    INSERT INTO cronoq_outbox.refused VALUES (txid_current(), 0, now(), '', '', '', '{}', '', '');
-    RAISE 'undo';
-  EXCEPTION WHEN OTHERS THEN  -- also from a user's trigger
-  END;
-END $$
+# Ways to write WAL, best first: the functions may be withheld. A row can meet locks and triggers.
+_EMIT: Final = "SELECT pg_logical_emit_message(true, 'cronoq', '')"
+_WAL_WRITES: Final = (
+    f"{_EMIT} WHERE pg_current_wal_insert_lsn() > pg_current_wal_flush_lsn()",
+    _EMIT,
+    "INSERT INTO cronoq_outbox.refused VALUES (txid_current(), 0, now(), '', '', '', '{}', '', '')",
+)
+# Undoing the write hides it from logical decoding. A standby has nothing to confirm.
+_COMMIT_FLUSHED: Final = """
+SAVEPOINT flush; {write}; ROLLBACK TO flush; SET LOCAL synchronous_commit = local; COMMIT
 """
 _HEADS: Final = f"""
 WITH RECURSIVE heads AS (
@@ -267,6 +259,7 @@ class Database:
         self._left: set[Instance] = set()
         self._renew_at = 0.0
         self._is_read_committed = True
+        self._wal_writes = list(_WAL_WRITES)
         self._route = Route()
         self._survey: asyncio.Task[None] | None = None
         self._lock = asyncio.Lock()
@@ -311,7 +304,7 @@ class Database:
         async def read(connection: Connection) -> list[Row]:
             await connection.execute(_BEGIN_INDEXED)
             records = await connection.fetch(query, *arguments)
-            await connection.execute(f"{_FLUSH}; COMMIT" if records else "COMMIT")
+            await (self._flush(connection) if records else connection.execute("COMMIT"))
             self._read_from = self._instance
             return [Row(*record) for record in records]
 
@@ -407,7 +400,8 @@ class Database:
         async def retry(connection: Connection) -> int:
             await connection.execute(BEGIN_EXCLUSIVE)
             status = await connection.execute(_RETRY, storable)
-            await connection.execute(f"COMMIT; {_FLUSH}")
+            await connection.execute("COMMIT")
+            await self._flush(connection)
             return int(status.split()[-1])
 
         return await self._run(retry)
@@ -427,7 +421,7 @@ class Database:
 
         async def erase(connection: Connection) -> int:
             count = await erase_rows(connection, customer, dry_run=dry_run)
-            await connection.execute(_FLUSH)
+            await self._flush(connection)
             return count
 
         return await self._run(erase)
@@ -463,10 +457,28 @@ class Database:
         async def change(connection: Connection) -> int:
             async with self._read_committed(connection):
                 status = await connection.execute(query, *arguments)
-            await connection.execute(_FLUSH)
+            await self._flush(connection)
             return int(status.split()[-1])
 
         return await self._run(change)
+
+    async def _flush(self, connection: Connection) -> None:
+        """Makes all earlier commits durable, and ends an open transaction that has only read.
+
+        With `synchronous_commit = off`, a commit is visible before it is durable. Only a
+        transaction that has written flushes the WAL.
+        """
+        begin = "" if connection.is_in_transaction() else "BEGIN;"
+        while True:
+            try:
+                await connection.execute(begin + _COMMIT_FLUSHED.format(write=self._wal_writes[0]))
+            except WITHHELD:
+                if len(self._wal_writes) == 1:
+                    raise
+                del self._wal_writes[0]
+                begin = "ROLLBACK TO flush;"
+            else:
+                return
 
     @asynccontextmanager
     async def _read_committed(self, connection: Connection) -> AsyncIterator[None]:
