@@ -10,6 +10,7 @@ import cronoq
 from cronoq import errors
 from cronoq_server import Pool, Scheduler, SqliteStore
 from cronoq_server.embedded.calls import Calls
+from cronoq_server.embedded.errors import InvalidArgument
 from cronoq_server.engine import SECOND
 from cronoq_server.testing import ManualClock
 
@@ -87,6 +88,9 @@ async def test_hold_survives_a_restart_and_is_released_through_a_standby(tmp_pat
         [held] = await standby.held_sequences()
 
         assert (held.sequence, held.task_id, held.waiting) == ("s", head, 1)
+        with pytest.raises(InvalidArgument):
+            await standby.release_sequence("s", held_by=0)
+        assert not await standby.release_sequence("s", held_by=second)
         assert await standby.release_sequence("s")
         assert await standby.result(second) == 7
         assert await standby.held_sequences() == []

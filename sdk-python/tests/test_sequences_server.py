@@ -21,7 +21,7 @@ from cronoq import (
     TaskStatus,
     Worker,
 )
-from cronoq.errors import FieldConflictError
+from cronoq.errors import FieldConflictError, InvalidFieldError
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -145,6 +145,8 @@ async def test_a_failed_subtask_holds_its_sequence_until_it_is_released(client: 
         (held,) = await client.held_sequences()
         assert (held.sequence, held.task_id, held.waiting) == ("s", failed.id, 1)
         assert waiting.sequence_head == failed.id
+        with pytest.raises(InvalidFieldError):
+            await client.release_sequence("s", held_by=0)
         assert await client.release_sequence("s")
         await behind.result()
     assert not await client.release_sequence("s")

@@ -370,8 +370,10 @@ class Operations:
 
         With `held_by`, only a hold of the task with that id is released.
         """
+        if held_by == 0:  # on the wire, that means any task
+            raise InvalidFieldError("held_by: must be above 0", details={"field": "held_by"})
         request = admin_pb2.ReleaseSequenceRequest(
-            pool=pool, tenant=tenant, sequence=name, held_by=held_by
+            pool=pool, tenant=tenant, sequence=name, held_by=0 if held_by is None else held_by
         )
         ends_at = self._ends_at(call_deadline)
         # A repetition could release the hold of the next task that fails.

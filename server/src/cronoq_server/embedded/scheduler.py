@@ -548,9 +548,11 @@ class Scheduler:
 
         With `held_by`, only a hold of the task with that id is released.
         """
+        if held_by == 0:  # on the wire, that means any task
+            raise InvalidArgument("held_by: must be above 0")
         try:
             request = admin_pb2.ReleaseSequenceRequest(
-                pool=pool, tenant=tenant, sequence=name, held_by=held_by
+                pool=pool, tenant=tenant, sequence=name, held_by=0 if held_by is None else held_by
             )
         except (TypeError, ValueError) as error:
             raise InvalidArgument(f"release_sequence: {error}") from error

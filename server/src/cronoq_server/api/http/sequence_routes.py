@@ -92,7 +92,7 @@ async def _list_held_sequences(call: HttpCall) -> Response:
 )
 async def _release_sequence(call: HttpCall) -> Response:
     name = call.body(SequenceName)
-    held_by = None if name.held_by is None else names.identity(name.held_by, "held_by")
+    held_by = 0 if name.held_by is None else names.identity(name.held_by, "held_by")
     request = admin_pb2.ReleaseSequenceRequest(
         pool=name.pool, tenant=name.tenant, sequence=name.sequence, held_by=held_by
     )
