@@ -18,6 +18,16 @@ def relay_with(shop, setting):
     return closing(Database(f"{shop.url('relay')}&{setting}", 60))
 
 
+async def assert_reads_flush(shop):
+    """Several times, since the WAL writer may flush by chance."""
+    with relay_with(shop, "lock_timeout=1s") as database:
+        for _ in range(5):
+            before = await shop.admin.fetchval("SELECT pg_current_wal_insert_lsn()")
+            await shop.submit()
+            assert await database.rows([""], (0, 0), 10)
+            assert await shop.admin.fetchval("SELECT pg_current_wal_flush_lsn()") > before
+
+
 async def test_the_relay_aborts_no_serializable_transaction(shop):
     """The price changes after it was read, which alone is no conflict."""
     await shop.submit()
@@ -67,14 +77,22 @@ async def test_a_read_flushes_in_a_restricted_database(shop, change, undo):
     await shop.app.execute("SET synchronous_commit = off")
     await shop.admin.execute(change)
     try:
-        with relay_with(shop, "lock_timeout=1s") as database:
-            for _ in range(5):
-                before = await shop.admin.fetchval("SELECT pg_current_wal_insert_lsn()")
-                await shop.submit()
-                assert await database.rows([""], (0, 0), 10)
-                assert await shop.admin.fetchval("SELECT pg_current_wal_flush_lsn()") > before
+        await assert_reads_flush(shop)
     finally:
         await shop.admin.execute(undo)
+
+
+async def test_a_read_flushes_without_logical_messages(shop):
+    """It writes a row instead, which does not stay."""
+    overloads = "SELECT string_agg(oid::regprocedure::text, ', ') FROM pg_proc WHERE proname = $1"
+    emit = await shop.admin.fetchval(overloads, "pg_logical_emit_message")
+    await shop.app.execute("SET synchronous_commit = off")
+    await shop.admin.execute(f"REVOKE ALL ON FUNCTION {emit} FROM PUBLIC")
+    try:
+        await assert_reads_flush(shop)
+    finally:
+        await shop.admin.execute(f"GRANT ALL ON FUNCTION {emit} TO PUBLIC")
+    assert await shop.count("refused") == 0
 
 
 async def test_removal_sees_a_row_that_is_committed_while_it_waits(shop):
