@@ -265,6 +265,19 @@ describe("first", () => {
     assert.deepEqual([run.chunks, run.subtasks.length], [[7], 2]);
     assert.match(run.message, /'slow' is awaited after it lost/);
   });
+
+  it("does not submit its winner again in a later all", async () => {
+    const run = await execute(
+      async (attempt) => {
+        const quick = attempt.subtask("quick");
+        await attempt.first("race", [quick, attempt.sleep("late", DAY)]);
+        const [value] = await attempt.all([quick, attempt.sleep("rest", DAY)]);
+        return value;
+      },
+      { subtasks: { quick: 7 } },
+    );
+    assert.deepEqual([run.value(), run.subtasks.length], [7, 1]);
+  });
 });
 
 it("a restart does not erase the failure of a step that still ran", async () => {

@@ -270,7 +270,12 @@ export class Journal implements DeliveryListener {
   }
 
   /** Begins a call with a name; returns its recorded outcome. */
-  claim(namespace: Namespace, name: string, since?: number): Positioned<JournalEntry> | undefined {
+  claim(
+    namespace: Namespace,
+    name: string,
+    since?: number,
+    fallback?: Positioned<JournalEntry>,
+  ): Positioned<JournalEntry> | undefined {
     this.checkName(namespace, name);
     const label = labelOf(namespace, name);
     this.begin(label, since);
@@ -278,7 +283,7 @@ export class Journal implements DeliveryListener {
       this.fail(`${label}: the name is used twice; in a loop, add the index to it`);
     }
     this.#used.add(label);
-    const found = this.entries.find(namespace, name);
+    const found = this.entries.find(namespace, name) ?? fallback;
     if (!this.changes.visit(namespace, name, found?.position)) {
       throw this.decide(new Reject(`this code predates the change '${this.changes.unknown}'`));
     }

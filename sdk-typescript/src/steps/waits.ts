@@ -35,6 +35,10 @@ export class LazyWait<T> implements Wait<T> {
   #promise: Promise<T> | undefined;
   /** Set once a `first` has decided this wait; awaiting it afterwards must not open it again. */
   decided: (() => Positioned) | undefined;
+  /** Its entry, if it won its latest `first` with a result. */
+  won: Positioned<JournalEntry> | undefined;
+  /** How many calls of `first` have decided it. */
+  races = 0;
 
   constructor(
     journal: Journal,
@@ -83,16 +87,20 @@ export async function allSettled(
   const open: LazyWait<unknown>[] = [];
   let position = -1;
   for (const wait of awaited(journal, waits, call)) {
-    const found = journal.claim("wait", wait.name);
+    // An older worker may have opened a winner again; its record then counts.
+    const found = journal.claim("wait", wait.name, undefined, wait.won);
     if (found === undefined) {
       open.push(wait);
     } else {
-      checkKind(journal, wait, found.value, "");
+      if (found !== wait.won) {
+        checkKind(journal, wait, found.value, "");
+      }
       over.push([wait, found.value]);
       position = Math.max(position, found.position);
     }
   }
   if (open.length > 0) {
+    warnOfRestarts(journal, open);
     await journal.suspend(open);
   }
   const outcomes = [];
@@ -117,6 +125,7 @@ export async function first(
     journal.fail(`first '${name}' needs at least one wait, and a different name for each`);
   }
   if (found === undefined) {
+    warnOfRestarts(journal, parts);
     return await journal.suspend(parts, name);
   }
   const { position, value: entry } = found;
@@ -130,11 +139,26 @@ export async function first(
   checkKind(journal, winner, entry, name);
   const outcome = await settle(journal, winner, entry, position);
   for (const part of parts) {
+    part.races += 1;
+    part.won = part === winner && outcome.status === "fulfilled" ? found : undefined;
     part.decided = () =>
       journal.fail(`wait '${part.name}' is awaited after it lost first '${name}'`);
   }
   winner.decided = () => ({ position, value: unwrap(outcome) });
   return { position, value: { name: winner.name, index, value: unwrap(outcome) } };
+}
+
+/** Not an error: a handler may want this, as for an idle timeout. */
+function warnOfRestarts(journal: Journal, waits: readonly LazyWait<unknown>[]): void {
+  for (const { races, message } of waits) {
+    const hasDuration = (message.limitS ?? 0) > 0;
+    if (races === 1 && (hasDuration || message.what?.$case === "subtask")) {
+      journal.host.logger.warn(
+        `wait '${message.name}' was part of a first and begins again, with a new time limit or ` +
+          "subtask; make a new wait if that is intended, or use an instant for a shared deadline",
+      );
+    }
+  }
 }
 
 /** The waits that a test gives to `runHandler` have no kind, and belong to no `first`. */

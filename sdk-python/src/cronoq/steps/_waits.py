@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
@@ -15,6 +16,8 @@ from cronoq.transport._reported import Suspension
 from ._execution import CALL_ERRORS
 from ._journal import CONCURRENCY_HINT, NAME_RULE, WORKFLOWS_SINCE, Entry, Journal, Key, is_name
 
+logger = logging.getLogger("cronoq.worker")
+
 T_co = TypeVar("T_co", covariant=True)
 
 WaitError = ReceiveTimeoutError | SubtaskFailedError
@@ -23,13 +26,15 @@ WaitError = ReceiveTimeoutError | SubtaskFailedError
 class Wait(Generic[T_co]):
     """A sleep, receive or subtask. Must be awaited, or passed to a call such as `all`."""
 
-    __slots__ = ("_as_type", "_calls_before", "_journal", "_message")
+    __slots__ = ("_as_type", "_calls_before", "_journal", "_message", "_races", "_won")
 
     def __init__(self, journal: Journal, message: workers_pb2.JournalWait, as_type: Any) -> None:
         self._journal = journal
         self._message = message
         self._as_type = as_type
         self._calls_before = journal.calls
+        self._races = 0
+        self._won: Entry | None = None
 
     def __del__(self) -> None:
         # A wait that was kept across a journal call is either used, or was collected for an
@@ -46,6 +51,15 @@ class Wait(Generic[T_co]):
     def __await__(self) -> Generator[Any, None, T_co]:
         results: list[T_co] = yield from AllWaits(self._journal, (self,)).run().__await__()
         return results[0]
+
+    def _warn_if_restarted(self) -> None:
+        # Not an error: a handler may want this, as for an idle timeout.
+        if self._races == 1 and (self._message.limit_s > 0 or self._message.HasField("subtask")):
+            logger.warning(
+                "wait %r was part of a first and begins again, with a new time limit or subtask; "
+                "make a new wait if that is intended, or use an instant for a shared deadline",
+                self._message.name,
+            )
 
     def _error(self, entry: Entry) -> WaitError | None:
         if entry.kind == task_pb2.ENTRY_KIND_SLEEP or entry.state == task_pb2.ENTRY_STATE_DONE:
@@ -158,10 +172,12 @@ class AllWaits(_WaitCall):
         journal = self._journal
         for wait in self._waits:
             journal.claim(("wait", wait._message.name))
-        entries = [self._ended_entry(wait._message) for wait in self._waits]
+        entries = [self._ended_entry(wait._message, wait._won) for wait in self._waits]
         pairs = list(zip(self._waits, entries, strict=True))
-        if pending := [wait._message for wait, entry in pairs if entry is None]:
-            self._open(Suspension(pending))
+        if pending := [wait for wait, entry in pairs if entry is None]:
+            for wait in pending:
+                wait._warn_if_restarted()
+            self._open(Suspension([wait._message for wait in pending]))
             return None
         ended = [(wait, entry, wait._error(entry)) for wait, entry in pairs if entry is not None]
         for _, entry, error in ended:
@@ -177,7 +193,10 @@ class AllWaits(_WaitCall):
         journal.deliver(self._failed)
         return results
 
-    def _ended_entry(self, wait: workers_pb2.JournalWait) -> Entry | None:
+    def _ended_entry(self, wait: workers_pb2.JournalWait, won: Entry | None) -> Entry | None:
+        # An older worker may have opened a winner again; its record then counts.
+        if won is not None and wait.name not in self._journal.waits:
+            return won
         entry = self._journal.wait_entry(wait)
         if wait.name in self._journal.winners or (entry and entry.kind != entry_kind(wait)):
             raise self._another_kind(wait.name)
@@ -205,8 +224,13 @@ class FirstWait(_WaitCall):
             raise self._another_kind(name)
         suspension = Suspension(messages, name)
         if (entry := journal.winner_entry(suspension)) is None:
+            for wait in self._waits:
+                wait._warn_if_restarted()
             self._open(suspension)
             return None
+        for wait in self._waits:
+            wait._races += 1
+            wait._won = None
         journal.note_replayed(key)
         if entry.name not in names:
             raise journal.fail(f"first {name!r} was won by {entry.name!r}, which it no longer has")
@@ -217,6 +241,7 @@ class FirstWait(_WaitCall):
             self._failed.append(key)
             journal.withhold(self._failed)
             raise error
+        self._waits[index]._won = entry
         return Winner(entry.name, index, self._waits[index]._value(key, entry))
 
 
