@@ -230,3 +230,15 @@ async def test_a_server_without_search_neither_lists_nor_changes_everything(serv
         await client.bulk(BulkAction.CANCEL, TaskFilter(text="invoice"))
     (request,) = server.requests("Bulk")
     assert (request.action, request.search_action) == (0, BulkAction.CANCEL)
+
+
+async def test_names_of_two_letters_are_no_pairs(client):
+    """A list of tags or labels is refused whatever their lengths; real pairs are taken."""
+    for field in ("tags", "labels"):
+        with pytest.raises(InvalidFieldError, match=field):
+            await client.submit("a", **{field: ["eu"]})
+        await client.submit("a", **{field: [("region", "eu")]})
+    with pytest.raises(InvalidFieldError, match="tags"):
+        await client.bulk(BulkAction.DELETE, TaskFilter(tags=["eu"]))
+    with pytest.raises(ValueError, match="mapping"):
+        Worker(labels=["eu"])

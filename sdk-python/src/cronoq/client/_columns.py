@@ -174,7 +174,7 @@ def _check(spec: TaskSpec) -> tuple[Own, int]:
     text, entries = "".join((spec.key, spec.kind, spec.tenant, spec.sequence)), 0
     tags = trace_context = resources = _NO_MAP
     if spec.tags:
-        tags = dict(spec.tags)
+        tags = {**spec.tags}  # Unlike `dict`, this takes only mappings.
         text += "".join([*tags, *tags.values()])
         entries += len(tags)
     if spec.trace_context:

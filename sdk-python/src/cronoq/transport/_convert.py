@@ -125,6 +125,15 @@ def enum_values(value: Any) -> Any:
     return value.value if isinstance(value, enum.Enum) else value
 
 
+def as_dict(given: Any) -> dict[Any, Any]:
+    """Copies a mapping or pairs. `dict` alone would turn `["eu"]` into `{"e": "u"}`."""
+    if not hasattr(given, "keys"):
+        given = list(given)
+        if any(isinstance(item, str) for item in given):
+            raise ValueError("expected a mapping of text to text, not names alone")
+    return dict(given)
+
+
 def one_or_many(given: Any) -> Iterable[Any]:
     """Takes a single value where several may stand: a string is never its letters."""
     return (given,) if isinstance(given, str | bytes) or not isinstance(given, Iterable) else given
@@ -284,9 +293,9 @@ def _fill_rare_options(message: task_pb2.TaskSpec, spec: TaskSpec) -> None:
     if spec.resources:
         message.resources.update(spec.resources)
     if spec.tags:
-        message.tags.update(spec.tags)
+        message.tags.update(as_dict(spec.tags))
     if spec.labels:
-        message.labels.update(spec.labels)
+        message.labels.update(as_dict(spec.labels))
     if spec.tenant:
         message.tenant = spec.tenant
     if spec.trace_context:
@@ -334,7 +343,7 @@ def fill_filter(
                 if value is not None:
                     setattr(message, f"{name}_unix_ns", unix_ns(value))
             elif name == "tags":
-                message.tags.update(enum_values(value or {}))
+                message.tags.update(enum_values(as_dict(value or {})))
             else:
                 getattr(message, name).extend(map(enum_values, one_or_many(value)))
         except (TypeError, ValueError, InvalidFieldError) as error:

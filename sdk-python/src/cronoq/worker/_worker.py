@@ -24,7 +24,7 @@ from cronoq.options import (
     checked_seconds,
     or_environment,
 )
-from cronoq.transport._convert import enum_values
+from cronoq.transport._convert import as_dict, enum_values
 from cronoq.transport._endpoint import parse_configured
 
 from ._declarations import Definition, warn_of_unstoppable
@@ -114,7 +114,7 @@ class Worker:
             slots=slots,
             prefetch=prefetch,
             name=name or f"{socket.gethostname()}:{os.getpid()}",
-            labels=dict(labels or {}),
+            labels=as_dict(labels or {}),
             token=token,
             tls=tls,
             insecure_redirect_http=insecure_redirect_http,
