@@ -23,6 +23,7 @@ from cronoq_server.stores.postgres import PostgresStore
 from cronoq_server.stores.postgres.session import (
     ManagedConnection,
     PostgresSettings,
+    _session_settings,
     connect,
     quoted,
     session_name,
@@ -179,6 +180,13 @@ async def test_sessions_are_set_up_for_what_can_go_wrong(place: PostgresPlace) -
     found = {name: await connection.fetchval(f"SHOW {name}") for name in expected}
     connection.terminate()
     assert found == expected
+
+
+@pytest.mark.parametrize(("major", "expected"), [(16, None), (17, 0)])
+def test_a_default_transaction_timeout_is_lifted(major: int, expected: int | None) -> None:
+    """It would end every attempt at a slow commit; older versions refuse the setting."""
+    values = _session_settings(PostgresSettings(""), "test", major)
+    assert values.get("transaction_timeout") == expected
 
 
 async def test_keepalives_are_set_on_both_ends(place: PostgresPlace, cluster: Cluster) -> None:

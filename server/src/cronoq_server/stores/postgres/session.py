@@ -189,7 +189,8 @@ async def open_session(settings: PostgresSettings, url: str, name: str) -> Store
         if is_proxied:
             await _check_proxy(connection, settings, url, name)
         async with asyncio.timeout(_silence_s(settings)):
-            values, target = _session_settings(settings, name), _target(settings, url)
+            values = _session_settings(settings, name, connection.get_server_version().major)
+            target = _target(settings, url)
             route = route_to(target)
             route.report_ignored(setting for setting in values if setting in target.settings)
             statements = "; ".join(f"SET {setting} = {value}" for setting, value in values.items())
@@ -209,7 +210,7 @@ def _silence_s(settings: PostgresSettings) -> int:
     return max(1, settings.session_timeout // SECOND)
 
 
-def _session_settings(settings: PostgresSettings, name: str) -> dict[str, object]:
+def _session_settings(settings: PostgresSettings, name: str, major: int) -> dict[str, object]:
     """A session's settings. Proxies refuse or drop them as startup parameters."""
     silent = _silence_s(settings)
     timeout = min(settings.commit_timeout // MILLISECOND, _SETTING_MAX)
@@ -219,6 +220,8 @@ def _session_settings(settings: PostgresSettings, name: str) -> dict[str, object
         "statement_timeout": timeout,
         "idle_in_transaction_session_timeout": timeout,
         "idle_session_timeout": 0,  # the session that holds the lock is mostly idle
+        # A batch is retried unchanged, so one that exceeds this would block all later ones.
+        **({"transaction_timeout": 0} if major >= 17 else {}),
         # A statement after a lock must see what the lock's last holder has committed.
         "default_transaction_isolation": literal("read committed"),
         "synchronous_commit": "on",
