@@ -257,3 +257,15 @@ async def test_one_value_of_a_resource_is_resized_and_restored(serve):
         assert (await web.put(path, json={"permits": 5})).json()["permits"] == 5
         assert (await web.put(path, json={"permits": 5, "restore": True})).status_code == 400
         assert (await web.put(path, json={"restore": True})).json()["permits"] == 2
+
+
+async def test_a_malformed_name_is_not_taken_for_another(web: httpx.AsyncClient) -> None:
+    """Decoding a URL neither replaces bytes, drops a line break nor moves a slash."""
+    for valid, malformed in (
+        ("default/caf%EF%BF%BD", "default/caf%E9"),
+        ("default/mail", "default/mail%0A"),
+        ("default/eu%2Fmail", "default%2Feu/mail"),
+    ):
+        assert (await web.put(f"/v1/kinds/{valid}", json={})).status_code == 200
+        assert refused(await web.delete(f"/v1/kinds/{malformed}"))[:2] == (400, "invalid_field")
+    assert refused(await web.get("/v1/task-by-key?key=caf%E9"))[:2] == (400, "invalid_field")

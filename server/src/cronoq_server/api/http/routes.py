@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cache
 from typing import Any, Final, TypeAlias, TypeVar
-from urllib.parse import parse_qsl
+from urllib.parse import parse_qsl, unquote
 
 import msgspec
 from msgspec import inspect
@@ -30,6 +30,7 @@ from cronoq_server.runtime.refusals import Refused
 T = TypeVar("T")
 
 QUERY_FIELDS_MAX: Final = 10_000
+_NOT_UTF8: Final = "must be percent-encoded UTF-8"
 
 ID: Final = "72057594037927937"
 """An id, for examples."""
@@ -77,7 +78,7 @@ class HttpCall:
         """The query, in order.
 
         Raises:
-            Refused: It has too many parts.
+            Refused: It has too many parts, or is not UTF-8.
         """
         raw: bytes = self._scope["query_string"]
         if not raw:
@@ -86,8 +87,11 @@ class HttpCall:
             return parse_qsl(
                 raw.decode("latin-1"),
                 keep_blank_values=True,
+                errors="strict",
                 max_num_fields=QUERY_FIELDS_MAX,
             )
+        except UnicodeDecodeError as error:
+            raise validators.invalid("query", _NOT_UTF8) from error
         except ValueError as error:
             text = f"has more than {QUERY_FIELDS_MAX} parts"
             raise validators.invalid("query", text, QUERY_FIELDS_MAX) from error
@@ -205,6 +209,8 @@ class Route:
         scope = request.scope
         try:
             require(scope[WHO], self.mirrors[0].operation)
+            if self.takes_slashes:  # other routes take only ids and ASCII names
+                self._check_path(scope["raw_path"])
             response = await self.serve(HttpCall(scope, backend, self.query))
         except Refused as refused:
             refusal = parse.renamed(refused.refusal)
@@ -217,6 +223,18 @@ class Route:
             accepts = answers.allows_gzip(scope[HEADERS])
             return await answers.finish(response, accepts)
         return response
+
+    def _check_path(self, raw: bytes) -> None:
+        """Refuses a path whose variables the router, which sees it decoded, has misread."""
+        try:
+            segments = [unquote(segment, errors="strict") for segment in raw.split(b"/")]
+        except UnicodeDecodeError as error:
+            raise validators.invalid("path", _NOT_UTF8) from error
+        if segments[-1].endswith("\n"):  # Starlette's patterns end in `$`, which skips it
+            raise validators.invalid("path", "must not end in a line break")
+        last_variable = self.path.count("/", 0, self.path.rindex("{"))
+        if any("/" in segment for segment in segments[:last_variable]):
+            raise validators.invalid("path", "only its last variable may contain a slash")
 
 
 class Routes(list[Route]):
