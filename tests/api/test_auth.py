@@ -416,3 +416,12 @@ async def test_exchange_of_a_token_keeps_its_worker_s_leases() -> None:
             assert list((await again.read()).registered.adopted) == adopted
             again.cancel()
         stream.cancel()
+
+
+async def test_a_rate_is_audited_in_tokens_per_second(caplog: pytest.LogCaptureFixture) -> None:
+    """That is the unit of the call, whereas the engine counts billionths."""
+    caplog.set_level(logging.INFO, "cronoq_server.api.audit")
+    bucket = "[[resources]]\nname = 'api'\nkind = 'token_bucket'\nrate = 1\nburst = 1\n"
+    async with serving(bucket) as edge:
+        await edge.admin.SetResource(admin_pb2.SetResourceRequest(name="api", rate=0.02))
+    assert "rate=0.02 " in caplog.text

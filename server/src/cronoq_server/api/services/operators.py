@@ -157,7 +157,7 @@ class OperatorCalls:
             Operation.SET_RESOURCE,
             resource=name,
             permits=permits,
-            rate=rate,
+            rate=None if rate is None else request.rate,
             burst=burst,
             restore=request.restore,
         )
