@@ -456,3 +456,14 @@ async def test_a_forgotten_compensation_that_failed_still_needs_attention():
         assert [one.kind for one in (await now.client.attention()).items] == ["effect"]
         (group,) = (await now.client.errors(since=THREE, kinds=["effect"])).groups
         assert (group.failed, group.recovered) == (1, 0)
+
+
+async def test_the_window_is_reported_while_the_pool_s_shard_is_down():
+    """The answer is empty and partial, but still says which time it covers."""
+    async with sharded() as shards, Client(str(shards.edges["web"].server.address)) as client:
+        await shards.stop("cpu")
+        before = THREE + timedelta(hours=1)
+        for read in (client.errors, client.figures):
+            found = await read(pools=["default"], since=THREE, before=before)
+            assert (found.since, found.before) == (THREE, before)
+            assert list(found.unavailable_shards) == ["cpu"]

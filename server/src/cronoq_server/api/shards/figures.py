@@ -17,6 +17,7 @@ async def list_errors(
 ) -> figures_pb2.ListErrorsResponse:
     """The largest groups of all shards."""
     found, _ = await shards.gather(shards.fan_out(OnAll(tuple(request.pools))), method, request)
+    found = found or [(shards.own, await method.local(request))]  # empty, but has the window
     total = figures_pb2.ListErrorsResponse(unavailable_shards=missing_shards())
     for _, part in found:
         total.MergeFrom(part)
@@ -32,6 +33,7 @@ async def get_figures(
 ) -> figures_pb2.GetFiguresResponse:
     """The kinds and pools of all shards."""
     found, _ = await shards.gather(shards.fan_out(OnAll(tuple(request.pools))), method, request)
+    found = found or [(shards.own, await method.local(request))]  # empty, but has the window
     total = figures_pb2.GetFiguresResponse(unavailable_shards=missing_shards())
     for _, part in found:
         total.MergeFrom(part)
