@@ -119,3 +119,19 @@ async def test_a_search_without_matches_says_what_it_covers(visit):
     await tab.go("tasks?text=out_of_stock", "Tasks")
     await expect(tab.page.get_by_role("main")).to_contain_text("failure codes")
     assert not tab.complaints
+
+
+async def test_a_schedule_s_page_follows_changes_made_elsewhere(visit):
+    """Its next occurrences and its buttons agree with the row above them."""
+    tab = await visit()
+    upcoming = tab.page.locator("main ol li").first
+    async with Client(str(tab.edge.server.address)) as client:
+        template = TaskSpec("a")
+        await client.put_schedule(ScheduleSpec(name="sync", cron="11 3 * * *", template=template))
+        await tab.go("schedules?open=sync", "Schedule sync")
+        await expect(upcoming).to_contain_text("3:11:00")
+        await client.put_schedule(ScheduleSpec(name="sync", cron="22 3 * * *", template=template))
+        await client.pause_schedule("sync")
+        await expect(upcoming).to_contain_text("3:22:00")
+        await expect(tab.page.get_by_role("button", name="Resume")).to_be_visible()
+    assert not tab.complaints

@@ -134,13 +134,11 @@ function instantIn(text, zone) {
 function Schedule({ name, pool, changed }) {
   const path = `/v1/schedules/${encodeURIComponent(name)}`;
   const named = pool ? `?pool=${encodeURIComponent(pool)}` : "";
-  const [detail, error, again] = usePoll(`${path}${named}`, 0);
+  const [detail, error, again] = usePoll(`${path}${named}`, 5000);
   const who = useWho();
-  const [next, setNext] = useState([]);
+  const [upcoming] = usePoll(`${path}/next${query({ count: NEXT, pool })}`, 5000);
+  const next = upcoming?.at_unix_ns ?? [];
   const [note, setNote] = useState(null);
-  useEffect(() => {
-    call(`${path}/next?count=${NEXT}${pool ? `&pool=${encodeURIComponent(pool)}` : ""}`).then((found) => setNext(found.at_unix_ns), () => setNext([]));
-  }, [path]);
   if (!detail) return html`<${Trouble} error=${error}/>`;
   const { schedule } = detail;
   const done = () => { again(); changed(); };
