@@ -712,3 +712,17 @@ def test_a_resize_is_answered_once_nothing_can_start_beyond_it(name, permits, wa
     world.give_back(waiting)
     assert (world.replies[call].permits, world.replies[call].held > 0) == (permits, permits > 0)
     assert world.held() == [running]
+
+
+@pytest.mark.parametrize("name", ["pump", "pump:1"])
+@pytest.mark.parametrize("permits", [1, 2])
+def test_a_declaration_is_answered_once_nothing_can_start_beyond_it(name, permits):
+    """EN-411."""
+    world, pump = Ahead(), ResourceSettings("pump", permits=3, per_value=":" in name)
+    world.ask(events.DeclareCapacity(world.call(), resources=(pump,)))
+    _, waiting = world.add(*[spec(resources=((name, 1),))] * 2)
+    world.finish()
+    smaller = events.DeclareCapacity(world.call(), resources=(replace(pump, permits=permits),))
+    assert (world.ask(smaller) is None) == (permits == 1)
+    world.give_back(waiting)
+    assert smaller.call in world.replies

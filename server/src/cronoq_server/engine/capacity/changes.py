@@ -17,7 +17,7 @@ import msgspec
 from cronoq_server.engine.capacity.adding import add_pool
 from cronoq_server.engine.capacity.placeholders import replace_placeholders
 from cronoq_server.engine.capacity.table import largest_size, resource_rules
-from cronoq_server.engine.core.records import Pool
+from cronoq_server.engine.core.records import Pool, Task
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.timers import NEVER
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
@@ -91,19 +91,23 @@ def resize_resource(unit: UnitOfWork, event: ResizeResource) -> None:
 
 def _answer_resize(unit: UnitOfWork, event: ResizeResource) -> None:
     """Answers once no prefetched task can start with permits that are gone."""
-    state = unit.state
+    prefetched = prefetched_beyond(unit.state, (event.name,))
+    answer_after(unit, event, resource_view(unit.state, event.name), prefetched)
+
+
+def prefetched_beyond(state: State, names: Container[str]) -> list[Task]:
+    """The prefetched tasks that use one of these resources while it is overdrawn."""
     overdrawn = {
         account.name
         for account in state.capacity.resources.all()
-        if account.available < 0 and event.name in (account.name, account.template)
+        if account.available < 0 and (account.name in names or account.template in names)
     }
-    prefetched = (
+    return [
         task
         for pool in (state.capacity.pools if overdrawn else ())
         for task in state.workers.prefetched(pool)
         if any(name in overdrawn for name, _ in task.spec.resources)
-    )
-    answer_after(unit, event, resource_view(state, event.name), prefetched)
+    ]
 
 
 def resource_view(state: State, name: str) -> ResourceView:

@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from cronoq_server.engine.capacity.adding import add_pool
-from cronoq_server.engine.capacity.changes import apply_resources
+from cronoq_server.engine.capacity.changes import apply_resources, prefetched_beyond
 from cronoq_server.engine.capacity.table import resource_rules
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
@@ -21,6 +21,7 @@ from cronoq_server.engine.effects import CapacityDeclared
 from cronoq_server.engine.events import DeclareCapacity
 from cronoq_server.engine.model import ErrorReason, Refusal
 from cronoq_server.engine.mutations import DeclarationsChanged, DeclaredPool, DeclaredResource
+from cronoq_server.engine.workers.undecided import answer_after
 
 POOLS_MAX: Final = 100
 RESOURCES_MAX: Final = 1000
@@ -59,7 +60,9 @@ def declare_capacity(unit: UnitOfWork, event: DeclareCapacity) -> None:
         tuple(row.settings.name for row in changed if isinstance(row, DeclaredResource)),
         (*kept, *_pool_warnings(state, event), *_resource_warnings(state, event)),
     )
-    unit.reply(event.call, answer)
+    # Unchanged sizes count too, since the call may be a retry.
+    sized = () if event.keep_existing else {one.name for one in event.resources}
+    answer_after(unit, event, answer, prefetched_beyond(state, sized) if sized else ())
 
 
 def restore_declared(state: State, row: DeclaredPool | DeclaredResource) -> None:

@@ -14,6 +14,7 @@ from cronoq_server.engine.core.timers import ExpiryList, TimerHeap
 from cronoq_server.engine.effects import Answer
 from cronoq_server.engine.events import (
     Bulk,
+    DeclareCapacity,
     Reschedule,
     ResizeResource,
     SetKindPaused,
@@ -33,7 +34,7 @@ class UndecidedCall(msgspec.Struct, eq=False):
         until: Mono instant at which it stops waiting.
     """
 
-    event: Bulk | Reschedule | ResizeResource | SetKindPaused | SetPoolPaused
+    event: Bulk | DeclareCapacity | Reschedule | ResizeResource | SetKindPaused | SetPoolPaused
     answer: Answer
     leases: dict[int, Task]
     until: Instant

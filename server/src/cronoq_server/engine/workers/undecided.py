@@ -22,6 +22,7 @@ from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.effects import Answer
 from cronoq_server.engine.events import (
     Bulk,
+    DeclareCapacity,
     Reschedule,
     ResizeResource,
     SetKindPaused,
@@ -37,7 +38,7 @@ PATIENCE: Duration = 2 * WAIT_MAX
 
 def answer_after(
     unit: UnitOfWork,
-    event: Bulk | Reschedule | ResizeResource | SetKindPaused | SetPoolPaused,
+    event: Bulk | DeclareCapacity | Reschedule | ResizeResource | SetKindPaused | SetPoolPaused,
     answer: Answer,
     prefetched: Iterable[Task],
 ) -> None:
