@@ -220,7 +220,7 @@ type BulkOutcome struct {
 	UnavailableShards []string
 	// SkippedSubtasks counts the subtasks that a redrive left to their starters; Matched leaves them out.
 	SkippedSubtasks uint64
-	// Refused counts the matched tasks that could not be redriven, rescheduled or cancelled.
+	// Refused counts the matched tasks that could not be changed.
 	Refused uint64
 	// Unchanged counts the matched tasks that were already as a reschedule wants them.
 	Unchanged uint64

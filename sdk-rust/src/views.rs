@@ -293,7 +293,7 @@ pub struct BulkOutcome {
     pub changed: u64,
     /// Subtasks that a redrive found and skipped; `matched` leaves them out.
     pub skipped_subtasks: u64,
-    /// Matched tasks that could not be redriven, rescheduled or cancelled.
+    /// Matched tasks that could not be changed.
     pub refused: u64,
     /// Matched tasks that were already as a reschedule wants them.
     pub unchanged: u64,

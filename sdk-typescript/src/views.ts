@@ -190,7 +190,7 @@ export interface BulkOutcome {
   readonly changed: number;
   /** Subtasks that a redrive skipped; they return through their starter, or by id. */
   readonly skippedSubtasks?: number;
-  /** Matched tasks that could not be redriven, rescheduled or cancelled. */
+  /** Matched tasks that could not be changed. */
   readonly refused?: number;
   /** Matched tasks that were already as a reschedule wants them; absent if there are none. */
   readonly unchanged?: number;

@@ -1139,7 +1139,7 @@ type BulkResponse struct {
 	UnavailableShards []string `protobuf:"bytes,4,rep,name=unavailable_shards,json=unavailableShards,proto3" json:"unavailable_shards,omitempty"`
 	// Subtasks that passed the filter of a redrive and were skipped; `matched` leaves them out.
 	SkippedSubtasks uint64 `protobuf:"varint,5,opt,name=skipped_subtasks,json=skippedSubtasks,proto3" json:"skipped_subtasks,omitempty"`
-	// Matched tasks that could not be redriven or rescheduled, also in a dry run. A cancel of ready
+	// Matched tasks that could not be changed, also in a dry run. A cancel of ready
 	// tasks refuses those that a silent worker has prefetched, since it may have started them.
 	Refused uint64 `protobuf:"varint,6,opt,name=refused,proto3" json:"refused,omitempty"`
 	// Of RescheduleMany: matched tasks that were already as the request wants them.

@@ -262,7 +262,7 @@ class BulkOutcome(msgspec.Struct, frozen=True, kw_only=True):
         next_after: Pass it as `after` to go on; 0 when there is no more.
         unavailable_shards: Shards that did not answer.
         skipped_subtasks: Subtasks that a redrive left to their starters; not in `matched`.
-        refused: Matched tasks that could not be redriven, rescheduled or cancelled.
+        refused: Matched tasks that could not be changed.
         unchanged: Matched tasks that were already as a reschedule wants them.
         refused_by_cause: The refused tasks of a reschedule or cancel, by cause.
         repeated_steps: In the dry run of a redrive, the finished steps that would run again.

@@ -3221,7 +3221,7 @@ pub struct BulkResponse {
     /// Subtasks that passed the filter of a redrive and were skipped; `matched` leaves them out.
     #[prost(uint64, tag="5")]
     pub skipped_subtasks: u64,
-    /// Matched tasks that could not be redriven or rescheduled, also in a dry run. A cancel of ready
+    /// Matched tasks that could not be changed, also in a dry run. A cancel of ready
     /// tasks refuses those that a silent worker has prefetched, since it may have started them.
     #[prost(uint64, tag="6")]
     pub refused: u64,

@@ -227,7 +227,8 @@ def delete(
     here = session(context)
     _require_one(task, chosen)
     if task is None:
-        _change_all(here, _bulk(BulkAction.DELETE), "deleted", chosen, yes, dry_run=dry_run)
+        pages, refusal = _bulk(BulkAction.DELETE), "live tasks depend on them"
+        _change_all(here, pages, "deleted", chosen, yes, dry_run=dry_run, refusal=refusal)
         return
     if dry_run:
         _preview(here, task, "deleted", needs_end=True)

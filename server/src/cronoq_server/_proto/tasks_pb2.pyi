@@ -662,7 +662,7 @@ class BulkResponse(_message.Message):
     skipped_subtasks: _builtins.int
     """Subtasks that passed the filter of a redrive and were skipped; `matched` leaves them out."""
     refused: _builtins.int
-    """Matched tasks that could not be redriven or rescheduled, also in a dry run. A cancel of ready
+    """Matched tasks that could not be changed, also in a dry run. A cancel of ready
     tasks refuses those that a silent worker has prefetched, since it may have started them.
     """
     unchanged: _builtins.int

@@ -288,7 +288,7 @@ export interface BulkResponse {
   /** Subtasks that passed the filter of a redrive and were skipped; `matched` leaves them out. */
   skippedSubtasks: bigint;
   /**
-   * Matched tasks that could not be redriven or rescheduled, also in a dry run. A cancel of ready
+   * Matched tasks that could not be changed, also in a dry run. A cancel of ready
    * tasks refuses those that a silent worker has prefetched, since it may have started them.
    */
   refused: bigint;

@@ -116,7 +116,7 @@ def _await_next_page(unit: UnitOfWork, fence: Fence) -> None:
 
 def _delete_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
     state, wanted = unit.state, within(event.filter, event.scope)
-    matched = changed = 0
+    matched = changed = refused = 0
     for stored in event.found or ():
         task_id, change = stored.task_id, stored.change
         if change is None or task_id in state.tasks.live or task_id in state.tasks.deleted:
@@ -127,13 +127,16 @@ def _delete_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
         if not passes(stored.spec, change.status, wanted, change.message, change.at):
             continue
         matched += 1
-        if event.dry_run or task_id in state.graph.pinned:
+        if task_id in state.graph.pinned:
+            refused += 1
+            continue
+        if event.dry_run:
             continue
         if ended is not None:
             forget_task(state, ended)
         delete_stored(unit, task_id)
         changed += 1
-    return BulkResult(matched, changed, event.found_next)
+    return BulkResult(matched, changed, event.found_next, refused=refused)
 
 
 def _redrive_page(unit: UnitOfWork, event: Bulk) -> BulkResult:

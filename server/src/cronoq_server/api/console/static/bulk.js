@@ -94,7 +94,7 @@ export function Bulk({ filter, description, disabled, done }) {
         ${job.matched > job.changed && !isReschedule && html`<p class="note warn">${count(job.matched - job.changed)} left unchanged: ${left}.</p>`}`}
       ${isReschedule && isChange(job.how) && html`<${NotMoved} unchanged=${job.unchanged} causes=${job.causes}/>`}
       ${isReschedule && job.matched > 0 && html`<${Outages} pools=${filter.pools}/>`}
-      ${job?.counting && !isReschedule && job.refused > 0 && html`<p class="note warn">${count(job.refused)} of them cannot be redriven this way.</p>`}
+      ${job?.counting && !isReschedule && job.refused > 0 && html`<p class="note warn">${count(job.refused)} of them cannot be ${job.action === "retry" ? "redriven this way" : `${past}: ${left}`}.</p>`}
       ${job?.action === "cancel" && !job.counting && !job.busy && job.matched < job.total && (job.stopped || job.error) && html`<p class="note">Matching tasks that waited for the cancelled ones go on in 30 seconds.</p>`}
       ${job?.repeated > 0 && html`<p class="note warn">${counted(job.repeated, "finished step")} will run again.</p>`}
       ${(job?.how.from_entry || job?.how.from_start) && html`<p class="note warn">Interrupted steps and skipped compensations are not counted. Such a step may take effect twice, and forgotten compensations never run, so undo their steps yourself. Redrive failed compensations first: they cannot be redriven once they are forgotten.</p>`}
