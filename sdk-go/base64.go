@@ -4,8 +4,12 @@ import (
 	"bytes"
 	"encoding/base64"
 	"encoding/json"
+	"errors"
 	"reflect"
 )
+
+var errKeptBase64 = errors.New("bytes would get the letters of a string that may be base64; " +
+	"send bytes, or use a string here")
 
 // pydantic can write base64 in the URL-safe alphabet, which encoding/json refuses.
 

@@ -50,3 +50,27 @@ func TestASlugBesideBytesIsNotBase64(t *testing.T) {
 		}
 	}
 }
+
+// JSON decodes such a string, so a sender that moves to MessagePack must not go unnoticed.
+func TestUnmarkedBase64InMsgpackIsDoubted(t *testing.T) {
+	for _, each := range []struct {
+		sent      any
+		mark      string
+		want      string
+		isDoubted bool
+	}{
+		{"+/8=", "", "+/8=", true},
+		{"+/8=", ";bytes=base64", "\xfb\xff", false},
+		{"abcd", ";text=Pages", "abcd", false},
+		{[]byte("abcd"), "", "abcd", false},
+		{"new-file", "", "new-file", false},
+		{"", "", "", false},
+	} {
+		var got struct{ Pages [][]byte }
+		payload, contentType, _ := MsgpackCodec{}.Encode(map[string][]any{"Pages": {each.sent, "?"}})
+		isWarned := isDoubted(t, MsgpackCodec{}, payload, contentType+each.mark, &got)
+		if isWarned != each.isDoubted || string(got.Pages[0]) != each.want {
+			t.Errorf("%+v: got %q, %v", each, got.Pages, isWarned)
+		}
+	}
+}

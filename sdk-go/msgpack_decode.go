@@ -27,6 +27,8 @@ type msgpackReader struct {
 	bytesForm string
 	// texts are the strings that only look like base64.
 	texts map[string]bool
+	// hasKeptBase64 is set once bytes get the letters of a string that JSON would decode.
+	hasKeptBase64 *bool
 }
 
 func newMsgpackReader(payload []byte, forms msgpackForms) msgpackReader {
@@ -36,13 +38,16 @@ func newMsgpackReader(payload []byte, forms msgpackForms) msgpackReader {
 	return msgpackReader{Decoder: decoder, forms: forms}
 }
 
-func decodeMsgpack(payload []byte, into any, forms msgpackForms, bytesForm string, texts map[string]bool) error {
+func decodeMsgpack(
+	payload []byte, into any, forms msgpackForms, bytesForm string, texts map[string]bool,
+) (hasKeptBase64 bool, err error) {
 	if err := checkMsgpack(payload); err != nil {
-		return err
+		return false, err
 	}
 	reader := newMsgpackReader(payload, forms)
-	reader.bytesForm, reader.texts = bytesForm, texts
-	return reader.read(reflect.ValueOf(into).Elem())
+	reader.bytesForm, reader.texts, reader.hasKeptBase64 = bytesForm, texts, &hasKeptBase64
+	err = reader.read(reflect.ValueOf(into).Elem())
+	return hasKeptBase64, err
 }
 
 func isMsgpackArray(code byte) bool {
@@ -97,7 +102,7 @@ func (r msgpackReader) read(into reflect.Value) error {
 // readJSONForm reads one value as encoding/json would: through the type's methods, if it has them.
 func (r msgpackReader) readJSONForm(raw []byte, into reflect.Value) error {
 	reader, info := newMsgpackReader(raw, r.forms), infoOf(into.Type())
-	reader.bytesForm, reader.texts = r.bytesForm, r.texts
+	reader.bytesForm, reader.texts, reader.hasKeptBase64 = r.bytesForm, r.texts, r.hasKeptBase64
 	if !info.readsJSON && !info.readsText {
 		return reader.readByKind(into, raw[0])
 	}
@@ -162,6 +167,12 @@ func (r msgpackReader) readByKind(into reflect.Value, code byte) error {
 			data = []byte(text)
 		}
 		into.SetBytes(data)
+		return err
+	case msgpcode.IsString(code) && isByteSlice(into.Type()):
+		err := r.DecodeValue(into)
+		if data, invalid := fromBase64(string(into.Bytes()), ""); invalid == nil && len(data) > 0 {
+			*r.hasKeptBase64 = true
+		}
 		return err
 	case (kind == reflect.Slice || kind == reflect.Array) && isMsgpackArray(code):
 		return r.readList(into)

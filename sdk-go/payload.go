@@ -304,7 +304,10 @@ func decode(payload []byte, contentType string, into any, ownType string, isStri
 		}
 		// Without the parameter, bytes get the letters of a string, which is right for text.
 		bytesForm, texts := parameterOf(contentType, "bytes"), markedTexts(payload, contentType, media)
-		err := decodeMsgpack(payload, into, formsOf(contentType, isStrict), bytesForm, texts)
+		hasKeptBase64, err := decodeMsgpack(payload, into, formsOf(contentType, isStrict), bytesForm, texts)
+		if err == nil && hasKeptBase64 && parameterOf(contentType, "text") == "" {
+			err = refuseOrWarn(errKeptBase64, reflect.TypeOf(into).Elem(), isStrict)
+		}
 		if err == nil && isStrict {
 			err = decodeStrictly(payload, into, msgpackType)
 		}
