@@ -23,15 +23,16 @@ def test_a_winning_subtask_runs_once() -> None:
     assert charges == [7]
 
 
-def test_a_winning_receive_takes_one_signal() -> None:
-    """In a later `all`, only the loser still waits."""
+def test_a_winning_receive_takes_another_signal(caplog: pytest.LogCaptureFixture) -> None:
+    """One approval must not count as two. The worker warns, since it may be a mistake."""
 
-    async def both(_: int, attempt: Attempt) -> list[int]:
-        waits = [attempt.receive("a", int), attempt.receive("b", int)]
-        await attempt.first("race", *waits)
-        return await attempt.all(*waits)
+    async def approve(_: int, attempt: Attempt) -> list[int | None]:
+        approval = attempt.receive("by", int)
+        winner = await attempt.first("race", approval, attempt.sleep("late", 60))
+        return [winner.value, await approval]
 
-    assert run_task_blocking(both, 0, signals=[("a", 1), ("b", 3)]).value() == [1, 3]
+    assert run_task_blocking(approve, 0, signals=[("by", 1), ("by", 3)]).value() == [1, 3]
+    assert [record.args for record in caplog.records] == [("by",)]
 
 
 def test_a_restarted_timer_warns_once(caplog: pytest.LogCaptureFixture) -> None:

@@ -266,6 +266,20 @@ describe("first", () => {
     assert.match(run.message, /'slow' is awaited after it lost/);
   });
 
+  it("begins a winning receive or sleep again in a later all", async () => {
+    const run = await execute(
+      async (attempt) => {
+        const [approval, pause] = [attempt.receive("by"), attempt.sleep("pause", DAY)];
+        const winner = await attempt.first("race", [approval, pause]);
+        await attempt.first("rest", [pause]);
+        const [second] = await attempt.all([approval, pause]);
+        return [winner.value, second];
+      },
+      { signals: { by: [1, 3] } },
+    );
+    assert.deepEqual([run.value(), run.elapsedMs], [[1, 3], 2 * DAY]);
+  });
+
   it("does not submit its winner again in a later all", async () => {
     const run = await execute(
       async (attempt) => {

@@ -87,12 +87,14 @@ export async function allSettled(
   const open: LazyWait<unknown>[] = [];
   let position = -1;
   for (const wait of awaited(journal, waits, call)) {
-    // An older worker may have opened a winner again; its record then counts.
-    const found = journal.claim("wait", wait.name, undefined, wait.won);
+    // Other winners begin again: a handler may count on a second approval or pause.
+    const kept = wait.message.what?.$case === "subtask" ? wait.won : undefined;
+    // An older worker may have submitted a subtask again; its record then counts.
+    const found = journal.claim("wait", wait.name, undefined, kept);
     if (found === undefined) {
       open.push(wait);
     } else {
-      if (found !== wait.won) {
+      if (found !== kept) {
         checkKind(journal, wait, found.value, "");
       }
       over.push([wait, found.value]);
@@ -100,7 +102,7 @@ export async function allSettled(
     }
   }
   if (open.length > 0) {
-    warnOfRestarts(journal, open);
+    warnOfReopened(journal, open);
     await journal.suspend(open);
   }
   const outcomes = [];
@@ -146,6 +148,19 @@ export async function first(
   }
   winner.decided = () => ({ position, value: unwrap(outcome) });
   return { position, value: { name: winner.name, index, value: unwrap(outcome) } };
+}
+
+function warnOfReopened(journal: Journal, waits: readonly LazyWait<unknown>[]): void {
+  for (const wait of waits) {
+    if (wait.won !== undefined && wait.message.what?.$case === "signal") {
+      journal.host.logger.warn(
+        `receive '${wait.name}' won a first and now waits for another signal; ` +
+          "make a new wait if that is intended, or use the winner's value",
+      );
+    } else {
+      warnOfRestarts(journal, [wait]);
+    }
+  }
 }
 
 /** Not an error: a handler may want this, as for an idle timeout. */

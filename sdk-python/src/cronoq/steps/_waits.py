@@ -61,6 +61,16 @@ class Wait(Generic[T_co]):
                 self._message.name,
             )
 
+    def _warn_if_reopened(self) -> None:
+        if self._won is not None and self._message.signal:
+            logger.warning(
+                "receive %r won a first and now waits for another signal; "
+                "make a new wait if that is intended, or use the winner's value",
+                self._message.name,
+            )
+        else:
+            self._warn_if_restarted()
+
     def _error(self, entry: Entry) -> WaitError | None:
         if entry.kind == task_pb2.ENTRY_KIND_SLEEP or entry.state == task_pb2.ENTRY_STATE_DONE:
             return None
@@ -176,7 +186,7 @@ class AllWaits(_WaitCall):
         pairs = list(zip(self._waits, entries, strict=True))
         if pending := [wait for wait, entry in pairs if entry is None]:
             for wait in pending:
-                wait._warn_if_restarted()
+                wait._warn_if_reopened()
             self._open(Suspension([wait._message for wait in pending]))
             return None
         ended = [(wait, entry, wait._error(entry)) for wait, entry in pairs if entry is not None]
@@ -194,8 +204,9 @@ class AllWaits(_WaitCall):
         return results
 
     def _ended_entry(self, wait: workers_pb2.JournalWait, won: Entry | None) -> Entry | None:
-        # An older worker may have opened a winner again; its record then counts.
-        if won is not None and wait.name not in self._journal.waits:
+        # Other winners begin again: a handler may count on a second approval or pause.
+        # An older worker may have submitted a subtask again; its record then counts.
+        if won is not None and wait.HasField("subtask") and wait.name not in self._journal.waits:
             return won
         entry = self._journal.wait_entry(wait)
         if wait.name in self._journal.winners or (entry and entry.kind != entry_kind(wait)):
