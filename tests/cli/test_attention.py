@@ -7,7 +7,7 @@ import re
 import pytest
 import typer
 
-from cronoq import Client
+from cronoq import Client, Dep, EdgeCond
 from cronoq.cli.durations import seconds
 from cronoq.errors import UnsupportedError
 from cronoq_server._proto import task_pb2
@@ -56,6 +56,21 @@ async def test_a_dry_run_changes_nothing(terminal: Terminal) -> None:
     assert "would be deleted" in await terminal.type("delete", task, "--dry-run")
     assert await terminal.ask("delete", "--kind=pay", "--dry-run") == {"matched": 1, "changed": 0}
     assert (await terminal.ask("get", task))["status"] == "cancelled"
+
+
+async def test_a_dry_run_does_not_promise_to_delete_a_needed_parent(terminal: Terminal) -> None:
+    """Its neighbours can be deleted, and so can the parent once its child has ended."""
+    async with Client(str(terminal.edge.server.address)) as client:
+        before, parent, after = [await terminal.edge.submit() for _ in range(3)]
+        child = await client.submit("a", deps=[Dep(parent, EdgeCond.ON_COMPLETE)])
+        for task in (before, parent, after):
+            await client.cancel(task)
+        assert "a live task depends" in await terminal.type("delete", str(parent), "--dry-run")
+        for task, refused in ((before, 0), (parent, 1), (after, 0)):
+            answer = await terminal.ask("delete", str(task), "--dry-run")
+            assert (answer.get("refused", 0), terminal.code) == (refused, refused)
+        await client.cancel(child)
+        assert "would be deleted" in await terminal.type("delete", str(parent), "--dry-run")
 
 
 async def test_options_of_tasks_and_schedules_take_units(terminal: Terminal) -> None:

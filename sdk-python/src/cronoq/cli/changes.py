@@ -14,7 +14,7 @@ import typer
 from cronoq.client import Client
 from cronoq.errors import UnsupportedError
 from cronoq.spec import BulkAction, TaskFilter, TaskStatus
-from cronoq.views import BulkOutcome, EntryKind, EntryState, RedriveOutcome
+from cronoq.views import BulkOutcome, EntryKind, EntryState, RedriveOutcome, TaskInfo
 
 from .filters import task_filter, with_filter
 from .inputs import target
@@ -243,21 +243,32 @@ def delete(
 def _preview(
     here: CommandSession, task: str, word: str, *, needs_end: bool, releases: bool = False
 ) -> NoReturn:
-    """Says whether a task's status lets it be cancelled or deleted, and exits accordingly."""
+    """Says whether a task can be cancelled or deleted, and exits accordingly."""
     named = target(task)
     found = here.run(lambda client: client.get(named))
     has_ended = found.status >= TaskStatus.SUCCEEDED
     matches = has_ended == needs_end
+    is_refused = matches and needs_end and here.run(lambda client: _has_live_child(client, found))
     about = f"{task} ({found.kind}, {plain(found.status)})"
     if here.output.as_json:
-        here.output.value({"matched": int(matches), "changed": 0})
+        refused = {"refused": 1} if is_refused else {}
+        here.output.value({"matched": int(matches), "changed": 0, **refused})
+    elif is_refused:
+        here.output.say(f"{about} would not be {word}: a live task depends on it")
     elif matches:
         here.output.say(f"{about} would be {word}")
     elif releases:
         here.output.say(f"{about} has ended; whatever still waits for its tree would be released")
     else:
         here.output.say(f"{about} would not be {word}: it has {'' if has_ended else 'not '}ended")
-    raise typer.Exit(0 if matches or releases else FAILED)
+    raise typer.Exit(0 if (matches or releases) and not is_refused else FAILED)
+
+
+async def _has_live_child(client: Client, ended: TaskInfo) -> bool:
+    """Asks for a page of only this task, since its detail does not list all children."""
+    wanted = TaskFilter(pools=[ended.pool], statuses=[ended.status])
+    page = await client.bulk(BulkAction.DELETE, wanted, after=ended.id - 1, limit=1, dry_run=True)
+    return page.refused > 0
 
 
 def _require_one(task: str | None, chosen: TaskFilter) -> None:
