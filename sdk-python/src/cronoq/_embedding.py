@@ -9,7 +9,7 @@ from .steps._journal import Journal, JournalLimits
 from .steps._lease import Stop
 from .steps._running import RunningAttempt
 from .steps._threads import HandlerThreads
-from .transport._convert import fill_ref, fill_spec, read_redrive
+from .transport._convert import as_dict, fill_ref, fill_spec, read_redrive
 from .transport._reported import (
     Cancelled,
     Completed,
@@ -41,6 +41,7 @@ __all__ = [
     "RunningAttempt",
     "Stop",
     "after_abort",
+    "as_dict",
     "check_prefetch",
     "fill_ref",
     "fill_report",

@@ -41,9 +41,11 @@ from cronoq.transport import _calls
 from cronoq.transport._calls import Caller
 from cronoq.transport._connection import Method
 from cronoq.transport._convert import (
+    as_dict,
     fill_filter,
     fill_template,
     instant_of,
+    one_or_many,
     unix_ns,
 )
 from cronoq.transport._versions import lacks_call, too_old
@@ -472,7 +474,9 @@ class Operations:
 
         Returns how many there were; `dry_run` only counts them.
         """
-        matching = admin_pb2.OutboxRowFilter(tenant=tenant, tags=tags, dry_run=dry_run)
+        matching = admin_pb2.OutboxRowFilter(
+            tenant=tenant, tags=as_dict(tags or {}), dry_run=dry_run
+        )
         request = admin_pb2.RefusedRowsRequest(name=name, matching=matching)
         answer = await self._caller.call(
             _admin.DROP_OUTBOX, request, idempotent=True, ends_at=self._ends_at(call_deadline)
@@ -506,10 +510,10 @@ class Operations:
         request = admin_pb2.ScrubRequest(
             skip_rewrite=not rewrite,
             erased_keys=erased_keys,
-            erased_buckets=erased_buckets,
-            erased_tenants=erased_tenants,
+            erased_buckets=one_or_many(erased_buckets),
+            erased_tenants=one_or_many(erased_tenants),
             erased_ids=erased_ids,
-            erased_tags=erased_tags,
+            erased_tags=as_dict(erased_tags or {}),
         )
         answer = await self._caller.call(
             _admin.SCRUB, request, idempotent=True, ends_at=self._ends_at(call_deadline)

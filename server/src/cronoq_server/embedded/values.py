@@ -10,7 +10,7 @@ from typing import Any, Final, TypeVar, cast
 import msgspec
 
 import cronoq
-from cronoq._embedding import fill_spec
+from cronoq._embedding import as_dict, fill_spec
 from cronoq.operations import HeldSequence
 from cronoq.spec import _SharedOptions
 from cronoq_server._proto import task_pb2
@@ -94,7 +94,7 @@ def filter_of(wanted: TaskFilter | cronoq.TaskFilter | None, starter: int = 0) -
     """The engine's form of a filter, with its field types checked."""
     try:
         fields = {} if wanted is None else msgspec.to_builtins(msgspec.structs.asdict(wanted))
-        fields["tags"] = sorted(dict(fields.get("tags") or ()).items())
+        fields["tags"] = sorted(as_dict(fields.get("tags") or ()).items())
         if fields.get("excluded_shards"):
             raise ValueError("excluded_shards: an embedded scheduler has no shards")
         if fields.get("without_tenant") and fields["tenants"]:
