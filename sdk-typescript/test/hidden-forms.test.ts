@@ -100,3 +100,12 @@ it("does not build a lazy schema again for each value", async () => {
   await arrives(z.array(item), [AT, AT, AT]);
   assert.ok(builds <= 2);
 });
+
+for (const [library, schema] of Object.entries({
+  zod: z.tuple([z.string()], z.date().catch(EPOCH)),
+  valibot: v.tupleWithRest([v.string()], v.fallback(v.date(), EPOCH)),
+})) {
+  it(`does not replace the rest of a tuple of ${library} by its fallback`, async () => {
+    await arrives(schema, ["due", AT]);
+  });
+}

@@ -159,6 +159,7 @@ function ofValibot(schema: Fields): Declared {
     ...(entries === undefined ? {} : { properties: eachOf(entries) }),
     ...(item === undefined ? {} : { items: later(item) }),
     ...(items === undefined ? {} : { prefixItems: listOf(items) }),
+    ...(type === "tuple_with_rest" ? { items: later(schema["rest"]) } : {}),
     ...(type === "record" || type === "map" ? { additionalProperties: later(value) } : {}),
     ...(type === "set" ? { items: later(value) } : {}),
     ...(type === "literal" ? { const: schema["literal"] } : {}),

@@ -142,7 +142,7 @@ export function withHiddenForms(root: unknown, schema: object, formsAt: FormsAt)
       const parts = layers.map((it) =>
         Array.isArray(given)
           ? it.prefixItems
-            ? (it.prefixItems[Number(key)] ?? ANY)
+            ? (it.prefixItems[Number(key)] ?? it.items ?? ANY)
             : it.items
           : (it.properties?.[key] ?? (it.isLoose === true ? ANY : it.additionalProperties)),
       );
