@@ -12,6 +12,7 @@ from pathlib import Path
 from playwright.async_api import Locator, expect
 
 from cronoq import Client, RetryPolicy, TaskSpec
+from cronoq_server.engine import SECOND
 from cronoq_server.figures import recorder
 from tests.console.conftest import Visit
 from tests.figures.past import THREE, clock_at, outage, scene
@@ -101,3 +102,23 @@ async def test_an_incident_is_explained_and_its_backlog_moved(
     assert not tab.complaints
     exporter.stream.cancel()
     await worker.close()
+
+
+async def test_ready_tasks_have_a_gap_where_no_leader_sampled(visit, monkeypatch) -> None:
+    """The first minute was sampled and empty. In the next two, a task waited unseen."""
+    monkeypatch.setattr(recorder, "WRITE_EVERY_S", 86_400)
+    clock = clock_at(THREE)
+    tab = await visit("", clock)
+    await tab.edge.server.api.backend.figures.recorder.write()
+    clock.set_wall(60 * SECOND)
+    async with Client(str(tab.edge.server.address)) as client:
+        await client.submit("charge")
+    clock.set_wall(120 * SECOND)
+    await tab.page.clock.set_fixed_time(clock.now().wall / SECOND)
+    await tab.go("history?since=2026-03-10T03:00Z&before=2026-03-10T03:03Z", "History")
+    drawn = await tab.page.evaluate("""async () => {
+        const { course } = await import("/console/figures.js");
+        return course(await (await fetch("/v1/figures?points=true")).json()).ready[0].values;
+    }""")
+    assert drawn[-4:] == [0, None, None, 1]
+    await expect(tab.page.get_by_label("Ready tasks: default now unknown")).to_be_visible()

@@ -776,8 +776,8 @@ type FiguresPoint struct {
 	SpanS float64 `protobuf:"fixed64,2,opt,name=span_s,json=spanS,proto3" json:"span_s,omitempty"`
 	// Of the selected kinds.
 	Figures *Figures `protobuf:"bytes,3,opt,name=figures,proto3" json:"figures,omitempty"`
-	// The most tasks of any kind that were seen ready.
-	Ready         uint64 `protobuf:"varint,4,opt,name=ready,proto3" json:"ready,omitempty"`
+	// The most tasks of any kind that were seen ready. Absent: the interval is in a gap.
+	Ready         *uint64 `protobuf:"varint,4,opt,name=ready,proto3,oneof" json:"ready,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -834,8 +834,63 @@ func (x *FiguresPoint) GetFigures() *Figures {
 }
 
 func (x *FiguresPoint) GetReady() uint64 {
+	if x != nil && x.Ready != nil {
+		return *x.Ready
+	}
+	return 0
+}
+
+// Consecutive intervals without a sample of a pool's ready tasks, such as during an outage.
+type FiguresGap struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Its start, in Unix nanoseconds.
+	SinceUnixNs int64 `protobuf:"varint,1,opt,name=since_unix_ns,json=sinceUnixNs,proto3" json:"since_unix_ns,omitempty"`
+	// Its end, in Unix nanoseconds.
+	BeforeUnixNs  int64 `protobuf:"varint,2,opt,name=before_unix_ns,json=beforeUnixNs,proto3" json:"before_unix_ns,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FiguresGap) Reset() {
+	*x = FiguresGap{}
+	mi := &file_cronoq_v1_figures_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FiguresGap) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FiguresGap) ProtoMessage() {}
+
+func (x *FiguresGap) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_figures_proto_msgTypes[9]
 	if x != nil {
-		return x.Ready
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FiguresGap.ProtoReflect.Descriptor instead.
+func (*FiguresGap) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_figures_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *FiguresGap) GetSinceUnixNs() int64 {
+	if x != nil {
+		return x.SinceUnixNs
+	}
+	return 0
+}
+
+func (x *FiguresGap) GetBeforeUnixNs() int64 {
+	if x != nil {
+		return x.BeforeUnixNs
 	}
 	return 0
 }
@@ -846,14 +901,16 @@ type PoolFigures struct {
 	// The pool.
 	Pool string `protobuf:"bytes,1,opt,name=pool,proto3" json:"pool,omitempty"`
 	// At most 200 intervals, oldest first. Those in which nothing was recorded are left out.
-	Points        []*FiguresPoint `protobuf:"bytes,2,rep,name=points,proto3" json:"points,omitempty"`
+	Points []*FiguresPoint `protobuf:"bytes,2,rep,name=points,proto3" json:"points,omitempty"`
+	// When its ready tasks are unknown, oldest first. Any other interval without a point had none.
+	Gaps          []*FiguresGap `protobuf:"bytes,3,rep,name=gaps,proto3" json:"gaps,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PoolFigures) Reset() {
 	*x = PoolFigures{}
-	mi := &file_cronoq_v1_figures_proto_msgTypes[9]
+	mi := &file_cronoq_v1_figures_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -865,7 +922,7 @@ func (x *PoolFigures) String() string {
 func (*PoolFigures) ProtoMessage() {}
 
 func (x *PoolFigures) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_figures_proto_msgTypes[9]
+	mi := &file_cronoq_v1_figures_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -878,7 +935,7 @@ func (x *PoolFigures) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PoolFigures.ProtoReflect.Descriptor instead.
 func (*PoolFigures) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_figures_proto_rawDescGZIP(), []int{9}
+	return file_cronoq_v1_figures_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *PoolFigures) GetPool() string {
@@ -891,6 +948,13 @@ func (x *PoolFigures) GetPool() string {
 func (x *PoolFigures) GetPoints() []*FiguresPoint {
 	if x != nil {
 		return x.Points
+	}
+	return nil
+}
+
+func (x *PoolFigures) GetGaps() []*FiguresGap {
+	if x != nil {
+		return x.Gaps
 	}
 	return nil
 }
@@ -918,7 +982,7 @@ type GetFiguresResponse struct {
 
 func (x *GetFiguresResponse) Reset() {
 	*x = GetFiguresResponse{}
-	mi := &file_cronoq_v1_figures_proto_msgTypes[10]
+	mi := &file_cronoq_v1_figures_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -930,7 +994,7 @@ func (x *GetFiguresResponse) String() string {
 func (*GetFiguresResponse) ProtoMessage() {}
 
 func (x *GetFiguresResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_figures_proto_msgTypes[10]
+	mi := &file_cronoq_v1_figures_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -943,7 +1007,7 @@ func (x *GetFiguresResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetFiguresResponse.ProtoReflect.Descriptor instead.
 func (*GetFiguresResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_figures_proto_rawDescGZIP(), []int{10}
+	return file_cronoq_v1_figures_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *GetFiguresResponse) GetKinds() []*KindFigures {
@@ -1023,7 +1087,7 @@ type Backlog struct {
 
 func (x *Backlog) Reset() {
 	*x = Backlog{}
-	mi := &file_cronoq_v1_figures_proto_msgTypes[11]
+	mi := &file_cronoq_v1_figures_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1035,7 +1099,7 @@ func (x *Backlog) String() string {
 func (*Backlog) ProtoMessage() {}
 
 func (x *Backlog) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_figures_proto_msgTypes[11]
+	mi := &file_cronoq_v1_figures_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1048,7 +1112,7 @@ func (x *Backlog) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Backlog.ProtoReflect.Descriptor instead.
 func (*Backlog) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_figures_proto_rawDescGZIP(), []int{11}
+	return file_cronoq_v1_figures_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Backlog) GetPool() string {
@@ -1127,7 +1191,7 @@ type ListBacklogsResponse struct {
 
 func (x *ListBacklogsResponse) Reset() {
 	*x = ListBacklogsResponse{}
-	mi := &file_cronoq_v1_figures_proto_msgTypes[12]
+	mi := &file_cronoq_v1_figures_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1139,7 +1203,7 @@ func (x *ListBacklogsResponse) String() string {
 func (*ListBacklogsResponse) ProtoMessage() {}
 
 func (x *ListBacklogsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_figures_proto_msgTypes[12]
+	mi := &file_cronoq_v1_figures_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1152,7 +1216,7 @@ func (x *ListBacklogsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBacklogsResponse.ProtoReflect.Descriptor instead.
 func (*ListBacklogsResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_figures_proto_rawDescGZIP(), []int{12}
+	return file_cronoq_v1_figures_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ListBacklogsResponse) GetBacklogs() []*Backlog {
@@ -1242,16 +1306,22 @@ const file_cronoq_v1_figures_proto_rawDesc = "" +
 	"\x04kind\x18\x02 \x01(\tR\x04kind\x12,\n" +
 	"\afigures\x18\x03 \x01(\v2\x12.cronoq.v1.FiguresR\afigures\x12,\n" +
 	"\aearlier\x18\x04 \x01(\v2\x12.cronoq.v1.FiguresR\aearlier\x12\x1a\n" +
-	"\bslowdown\x18\x05 \x01(\x01R\bslowdown\"\x87\x01\n" +
+	"\bslowdown\x18\x05 \x01(\x01R\bslowdown\"\x96\x01\n" +
 	"\fFiguresPoint\x12\x1c\n" +
 	"\n" +
 	"at_unix_ns\x18\x01 \x01(\x03R\batUnixNs\x12\x15\n" +
 	"\x06span_s\x18\x02 \x01(\x01R\x05spanS\x12,\n" +
-	"\afigures\x18\x03 \x01(\v2\x12.cronoq.v1.FiguresR\afigures\x12\x14\n" +
-	"\x05ready\x18\x04 \x01(\x04R\x05ready\"R\n" +
+	"\afigures\x18\x03 \x01(\v2\x12.cronoq.v1.FiguresR\afigures\x12\x19\n" +
+	"\x05ready\x18\x04 \x01(\x04H\x00R\x05ready\x88\x01\x01B\b\n" +
+	"\x06_ready\"V\n" +
+	"\n" +
+	"FiguresGap\x12\"\n" +
+	"\rsince_unix_ns\x18\x01 \x01(\x03R\vsinceUnixNs\x12$\n" +
+	"\x0ebefore_unix_ns\x18\x02 \x01(\x03R\fbeforeUnixNs\"}\n" +
 	"\vPoolFigures\x12\x12\n" +
 	"\x04pool\x18\x01 \x01(\tR\x04pool\x12/\n" +
-	"\x06points\x18\x02 \x03(\v2\x17.cronoq.v1.FiguresPointR\x06points\"\x9a\x02\n" +
+	"\x06points\x18\x02 \x03(\v2\x17.cronoq.v1.FiguresPointR\x06points\x12)\n" +
+	"\x04gaps\x18\x03 \x03(\v2\x15.cronoq.v1.FiguresGapR\x04gaps\"\x9a\x02\n" +
 	"\x12GetFiguresResponse\x12,\n" +
 	"\x05kinds\x18\x01 \x03(\v2\x16.cronoq.v1.KindFiguresR\x05kinds\x12,\n" +
 	"\x05pools\x18\x02 \x03(\v2\x16.cronoq.v1.PoolFiguresR\x05pools\x12\"\n" +
@@ -1290,7 +1360,7 @@ func file_cronoq_v1_figures_proto_rawDescGZIP() []byte {
 	return file_cronoq_v1_figures_proto_rawDescData
 }
 
-var file_cronoq_v1_figures_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
+var file_cronoq_v1_figures_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
 var file_cronoq_v1_figures_proto_goTypes = []any{
 	(*ListErrorsRequest)(nil),    // 0: cronoq.v1.ListErrorsRequest
 	(*ErrorGroup)(nil),           // 1: cronoq.v1.ErrorGroup
@@ -1301,30 +1371,32 @@ var file_cronoq_v1_figures_proto_goTypes = []any{
 	(*Figures)(nil),              // 6: cronoq.v1.Figures
 	(*KindFigures)(nil),          // 7: cronoq.v1.KindFigures
 	(*FiguresPoint)(nil),         // 8: cronoq.v1.FiguresPoint
-	(*PoolFigures)(nil),          // 9: cronoq.v1.PoolFigures
-	(*GetFiguresResponse)(nil),   // 10: cronoq.v1.GetFiguresResponse
-	(*Backlog)(nil),              // 11: cronoq.v1.Backlog
-	(*ListBacklogsResponse)(nil), // 12: cronoq.v1.ListBacklogsResponse
-	nil,                          // 13: cronoq.v1.Figures.EndedEntry
+	(*FiguresGap)(nil),           // 9: cronoq.v1.FiguresGap
+	(*PoolFigures)(nil),          // 10: cronoq.v1.PoolFigures
+	(*GetFiguresResponse)(nil),   // 11: cronoq.v1.GetFiguresResponse
+	(*Backlog)(nil),              // 12: cronoq.v1.Backlog
+	(*ListBacklogsResponse)(nil), // 13: cronoq.v1.ListBacklogsResponse
+	nil,                          // 14: cronoq.v1.Figures.EndedEntry
 }
 var file_cronoq_v1_figures_proto_depIdxs = []int32{
 	2,  // 0: cronoq.v1.ErrorGroup.tenants:type_name -> cronoq.v1.TenantErrors
 	1,  // 1: cronoq.v1.ListErrorsResponse.groups:type_name -> cronoq.v1.ErrorGroup
-	13, // 2: cronoq.v1.Figures.ended:type_name -> cronoq.v1.Figures.EndedEntry
+	14, // 2: cronoq.v1.Figures.ended:type_name -> cronoq.v1.Figures.EndedEntry
 	5,  // 3: cronoq.v1.Figures.wait:type_name -> cronoq.v1.Times
 	5,  // 4: cronoq.v1.Figures.run:type_name -> cronoq.v1.Times
 	6,  // 5: cronoq.v1.KindFigures.figures:type_name -> cronoq.v1.Figures
 	6,  // 6: cronoq.v1.KindFigures.earlier:type_name -> cronoq.v1.Figures
 	6,  // 7: cronoq.v1.FiguresPoint.figures:type_name -> cronoq.v1.Figures
 	8,  // 8: cronoq.v1.PoolFigures.points:type_name -> cronoq.v1.FiguresPoint
-	7,  // 9: cronoq.v1.GetFiguresResponse.kinds:type_name -> cronoq.v1.KindFigures
-	9,  // 10: cronoq.v1.GetFiguresResponse.pools:type_name -> cronoq.v1.PoolFigures
-	11, // 11: cronoq.v1.ListBacklogsResponse.backlogs:type_name -> cronoq.v1.Backlog
-	12, // [12:12] is the sub-list for method output_type
-	12, // [12:12] is the sub-list for method input_type
-	12, // [12:12] is the sub-list for extension type_name
-	12, // [12:12] is the sub-list for extension extendee
-	0,  // [0:12] is the sub-list for field type_name
+	9,  // 9: cronoq.v1.PoolFigures.gaps:type_name -> cronoq.v1.FiguresGap
+	7,  // 10: cronoq.v1.GetFiguresResponse.kinds:type_name -> cronoq.v1.KindFigures
+	10, // 11: cronoq.v1.GetFiguresResponse.pools:type_name -> cronoq.v1.PoolFigures
+	12, // 12: cronoq.v1.ListBacklogsResponse.backlogs:type_name -> cronoq.v1.Backlog
+	13, // [13:13] is the sub-list for method output_type
+	13, // [13:13] is the sub-list for method input_type
+	13, // [13:13] is the sub-list for extension type_name
+	13, // [13:13] is the sub-list for extension extendee
+	0,  // [0:13] is the sub-list for field type_name
 }
 
 func init() { file_cronoq_v1_figures_proto_init() }
@@ -1334,14 +1406,15 @@ func file_cronoq_v1_figures_proto_init() {
 	}
 	file_cronoq_v1_figures_proto_msgTypes[0].OneofWrappers = []any{}
 	file_cronoq_v1_figures_proto_msgTypes[4].OneofWrappers = []any{}
-	file_cronoq_v1_figures_proto_msgTypes[11].OneofWrappers = []any{}
+	file_cronoq_v1_figures_proto_msgTypes[8].OneofWrappers = []any{}
+	file_cronoq_v1_figures_proto_msgTypes[12].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cronoq_v1_figures_proto_rawDesc), len(file_cronoq_v1_figures_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   14,
+			NumMessages:   15,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -280,9 +280,19 @@ pub struct FiguresPoint {
     /// Of the selected kinds.
     #[prost(message, optional, tag="3")]
     pub figures: ::core::option::Option<Figures>,
-    /// The most tasks of any kind that were seen ready.
-    #[prost(uint64, tag="4")]
-    pub ready: u64,
+    /// The most tasks of any kind that were seen ready. Absent: the interval is in a gap.
+    #[prost(uint64, optional, tag="4")]
+    pub ready: ::core::option::Option<u64>,
+}
+/// Consecutive intervals without a sample of a pool's ready tasks, such as during an outage.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FiguresGap {
+    /// Its start, in Unix nanoseconds.
+    #[prost(int64, tag="1")]
+    pub since_unix_ns: i64,
+    /// Its end, in Unix nanoseconds.
+    #[prost(int64, tag="2")]
+    pub before_unix_ns: i64,
 }
 /// The course of one pool.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -293,6 +303,9 @@ pub struct PoolFigures {
     /// At most 200 intervals, oldest first. Those in which nothing was recorded are left out.
     #[prost(message, repeated, tag="2")]
     pub points: ::prost::alloc::vec::Vec<FiguresPoint>,
+    /// When its ready tasks are unknown, oldest first. Any other interval without a point had none.
+    #[prost(message, repeated, tag="3")]
+    pub gaps: ::prost::alloc::vec::Vec<FiguresGap>,
 }
 /// The figures of a window.
 #[derive(Clone, PartialEq, ::prost::Message)]

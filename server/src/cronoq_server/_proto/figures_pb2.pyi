@@ -442,7 +442,7 @@ class FiguresPoint(_message.Message):
     span_s: _builtins.float
     """Its length, in seconds. The first and the last may be shorter than the others."""
     ready: _builtins.int
-    """The most tasks of any kind that were seen ready."""
+    """The most tasks of any kind that were seen ready. Absent: the interval is in a gap."""
     @_builtins.property
     def figures(self) -> Global___Figures:
         """Of the selected kinds."""
@@ -453,15 +453,43 @@ class FiguresPoint(_message.Message):
         at_unix_ns: _builtins.int = ...,
         span_s: _builtins.float = ...,
         figures: Global___Figures | None = ...,
-        ready: _builtins.int = ...,
+        ready: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["figures", b"figures"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_ready", b"_ready", "figures", b"figures", "ready", b"ready"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ns", b"at_unix_ns", "figures", b"figures", "ready", b"ready", "span_s", b"span_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ready", b"_ready", "at_unix_ns", b"at_unix_ns", "figures", b"figures", "ready", b"ready", "span_s", b"span_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__ready: _TypeAlias = _typing.Literal["ready"]  # noqa: Y015
+    _WhichOneofArgType__ready: _TypeAlias = _typing.Literal["_ready", b"_ready"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__ready) -> _WhichOneofReturnType__ready | None: ...
+
+Global___FiguresPoint: _TypeAlias = FiguresPoint  # noqa: Y015
+
+@_typing.final
+class FiguresGap(_message.Message):
+    """Consecutive intervals without a sample of a pool's ready tasks, such as during an outage."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SINCE_UNIX_NS_FIELD_NUMBER: _builtins.int
+    BEFORE_UNIX_NS_FIELD_NUMBER: _builtins.int
+    since_unix_ns: _builtins.int
+    """Its start, in Unix nanoseconds."""
+    before_unix_ns: _builtins.int
+    """Its end, in Unix nanoseconds."""
+    def __init__(
+        self,
+        *,
+        since_unix_ns: _builtins.int = ...,
+        before_unix_ns: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["before_unix_ns", b"before_unix_ns", "since_unix_ns", b"since_unix_ns"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___FiguresPoint: _TypeAlias = FiguresPoint  # noqa: Y015
+Global___FiguresGap: _TypeAlias = FiguresGap  # noqa: Y015
 
 @_typing.final
 class PoolFigures(_message.Message):
@@ -471,21 +499,27 @@ class PoolFigures(_message.Message):
 
     POOL_FIELD_NUMBER: _builtins.int
     POINTS_FIELD_NUMBER: _builtins.int
+    GAPS_FIELD_NUMBER: _builtins.int
     pool: _builtins.str
     """The pool."""
     @_builtins.property
     def points(self) -> _containers.RepeatedCompositeFieldContainer[Global___FiguresPoint]:
         """At most 200 intervals, oldest first. Those in which nothing was recorded are left out."""
 
+    @_builtins.property
+    def gaps(self) -> _containers.RepeatedCompositeFieldContainer[Global___FiguresGap]:
+        """When its ready tasks are unknown, oldest first. Any other interval without a point had none."""
+
     def __init__(
         self,
         *,
         pool: _builtins.str = ...,
         points: _abc.Iterable[Global___FiguresPoint] | None = ...,
+        gaps: _abc.Iterable[Global___FiguresGap] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["points", b"points", "pool", b"pool"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["gaps", b"gaps", "points", b"points", "pool", b"pool"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -70,14 +70,18 @@ class Level(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Figures(msgspec.Struct, array_like=True):
-    """Counts by series; by pool, levels and the last count of its pending tasks."""
+    """Counts by series; by pool, levels and the last count of its pending tasks.
+
+    With `is_sampled`, a pool without a level had no ready tasks. Otherwise they are unknown.
+    """
 
     series: dict[Series, Counts] = {}
     levels: dict[str, Level] = {}
     pending: dict[str, int] = {}
+    is_sampled: bool = False
 
     def __bool__(self) -> bool:
-        return bool(self.series or self.levels or self.pending)
+        return bool(self.series or self.levels or self.pending or self.is_sampled)
 
     def count(self, series: Series, counts: Counts, series_max: int) -> None:
         """Adds to one series."""
@@ -96,6 +100,7 @@ class Figures(msgspec.Struct, array_like=True):
     def add(self, other: Figures, series_max: int) -> None:
         """Adds a later interval."""
         self.pending |= other.pending
+        self.is_sampled |= other.is_sampled
         for series, counts in other.series.items():
             self.count(series, counts, series_max)
         for pool, level in other.levels.items():

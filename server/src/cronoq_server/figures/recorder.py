@@ -54,6 +54,7 @@ class Recorder:
         self._driver = driver
         self._tally = tally
         self._samples: dict[str, Sample] = {}
+        self._sampled_minute: int | None = None
         self._pending: dict[str, tuple[int, int]] = {}  # the last minute and count, by pool
         self.last_empty: dict[str, Sample] = {}
         """Each pool's latest sample without ready tasks, which a minute's level may not keep."""
@@ -115,9 +116,8 @@ class Recorder:
                 group = (note.pool, note.kind, signature_of(note.headline))
                 self.archive.errors[_minute(note.at)].count(group, note.tenant, _hits(note))
 
-    def sample(self, pools: Iterable[PoolView]) -> None:
+    def sample(self, pools: Iterable[PoolView], wall: Instant) -> None:
         """Notes the backlogs of pools; of a run without ready tasks, only the first and last."""
-        wall = self.wall
         for pool in pools if self._tally.is_on else ():
             self._note_pending(pool.name, _minute(wall), sum(pool.pending_by_class))
             new = Sample(pool.by_status[Status.READY], wall)
@@ -127,6 +127,20 @@ class Recorder:
                 self.last_empty[pool.name] = new
             for one in (old, new) if old.ready or new.ready else ():
                 self.archive.figures[_minute(one.at)].level(pool.name, Level(one, one))
+
+    @property
+    def has_sampled_minute(self) -> bool:
+        """Whether all pools have been sampled in the current minute."""
+        return self._sampled_minute == _minute(self.wall)
+
+    def sample_all(self, pools: Iterable[PoolView]) -> None:
+        """Like `sample`, given every pool. Marks each minute once, so idling writes little."""
+        wall = self.wall
+        self.sample(pools, wall)
+        minute = _minute(wall)
+        if self._tally.is_on and self._sampled_minute != minute:
+            self._sampled_minute = minute
+            self.archive.figures[minute].is_sampled = True
 
     def _note_pending(self, pool: str, minute: int, count: int) -> None:
         """Notes each change, and a count that is not zero also once a minute."""
@@ -145,7 +159,7 @@ class Recorder:
         repairs = len(self._tally.repaired)  # their ends are stored once the engine answers
         view = await self._driver.inbox.ask(SnapshotQuery)
         assert isinstance(view, SnapshotView)
-        self.sample(view.pools)
+        self.sample_all(view.pools)
         self.collect()
         await self.archive.write(self.wall // SECOND)
         await self._collect_repairs(repairs)

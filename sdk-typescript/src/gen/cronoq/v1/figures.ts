@@ -179,8 +179,16 @@ export interface FiguresPoint {
   figures:
     | Figures
     | undefined;
-  /** The most tasks of any kind that were seen ready. */
-  ready: bigint;
+  /** The most tasks of any kind that were seen ready. Absent: the interval is in a gap. */
+  ready?: bigint | undefined;
+}
+
+/** Consecutive intervals without a sample of a pool's ready tasks, such as during an outage. */
+export interface FiguresGap {
+  /** Its start, in Unix nanoseconds. */
+  sinceUnixNs: bigint;
+  /** Its end, in Unix nanoseconds. */
+  beforeUnixNs: bigint;
 }
 
 /** The course of one pool. */
@@ -189,6 +197,8 @@ export interface PoolFigures {
   pool: string;
   /** At most 200 intervals, oldest first. Those in which nothing was recorded are left out. */
   points: FiguresPoint[];
+  /** When its ready tasks are unknown, oldest first. Any other interval without a point had none. */
+  gaps: FiguresGap[];
 }
 
 /** The figures of a window. */
@@ -1372,7 +1382,7 @@ export const KindFigures: MessageFns<KindFigures> = {
 };
 
 function createBaseFiguresPoint(): FiguresPoint {
-  return { atUnixNs: 0n, spanS: 0, figures: undefined, ready: 0n };
+  return { atUnixNs: 0n, spanS: 0, figures: undefined, ready: undefined };
 }
 
 export const FiguresPoint: MessageFns<FiguresPoint> = {
@@ -1389,7 +1399,7 @@ export const FiguresPoint: MessageFns<FiguresPoint> = {
     if (message.figures !== undefined) {
       Figures.encode(message.figures, writer.uint32(26).fork()).join();
     }
-    if (message.ready !== 0n) {
+    if (message.ready !== undefined) {
       if (BigInt.asUintN(64, message.ready) !== message.ready) {
         throw new globalThis.Error("value provided for field message.ready of type uint64 too large");
       }
@@ -1465,13 +1475,90 @@ export const FiguresPoint: MessageFns<FiguresPoint> = {
     message.figures = (object.figures !== undefined && object.figures !== null)
       ? Figures.fromPartial(object.figures)
       : undefined;
-    message.ready = (object.ready !== undefined && object.ready !== null) ? BigInt(object.ready) : 0n;
+    message.ready = (object.ready !== undefined && object.ready !== null) ? BigInt(object.ready) : undefined;
+    return message;
+  },
+};
+
+function createBaseFiguresGap(): FiguresGap {
+  return { sinceUnixNs: 0n, beforeUnixNs: 0n };
+}
+
+export const FiguresGap: MessageFns<FiguresGap> = {
+  encode(message: FiguresGap, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.sinceUnixNs !== 0n) {
+      if (BigInt.asIntN(64, message.sinceUnixNs) !== message.sinceUnixNs) {
+        throw new globalThis.Error("value provided for field message.sinceUnixNs of type int64 too large");
+      }
+      writer.uint32(8).int64(message.sinceUnixNs);
+    }
+    if (message.beforeUnixNs !== 0n) {
+      if (BigInt.asIntN(64, message.beforeUnixNs) !== message.beforeUnixNs) {
+        throw new globalThis.Error("value provided for field message.beforeUnixNs of type int64 too large");
+      }
+      writer.uint32(16).int64(message.beforeUnixNs);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): FiguresGap {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseFiguresGap();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.sinceUnixNs = reader.int64() as bigint;
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.beforeUnixNs = reader.int64() as bigint;
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<FiguresGap>): FiguresGap {
+    return FiguresGap.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<FiguresGap>): FiguresGap {
+    const message = createBaseFiguresGap();
+    message.sinceUnixNs = (object.sinceUnixNs !== undefined && object.sinceUnixNs !== null)
+      ? BigInt(object.sinceUnixNs)
+      : 0n;
+    message.beforeUnixNs = (object.beforeUnixNs !== undefined && object.beforeUnixNs !== null)
+      ? BigInt(object.beforeUnixNs)
+      : 0n;
     return message;
   },
 };
 
 function createBasePoolFigures(): PoolFigures {
-  return { pool: "", points: [] };
+  return { pool: "", points: [], gaps: [] };
 }
 
 export const PoolFigures: MessageFns<PoolFigures> = {
@@ -1481,6 +1568,9 @@ export const PoolFigures: MessageFns<PoolFigures> = {
     }
     for (const v of message.points) {
       FiguresPoint.encode(v!, writer.uint32(18).fork()).join();
+    }
+    for (const v of message.gaps) {
+      FiguresGap.encode(v!, writer.uint32(26).fork()).join();
     }
     return writer;
   },
@@ -1514,6 +1604,14 @@ export const PoolFigures: MessageFns<PoolFigures> = {
             message.points.push(FiguresPoint.decode(reader, reader.uint32()));
             continue;
           }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.gaps.push(FiguresGap.decode(reader, reader.uint32()));
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1533,6 +1631,7 @@ export const PoolFigures: MessageFns<PoolFigures> = {
     const message = createBasePoolFigures();
     message.pool = object.pool ?? "";
     message.points = object.points?.map((e) => FiguresPoint.fromPartial(e)) || [];
+    message.gaps = object.gaps?.map((e) => FiguresGap.fromPartial(e)) || [];
     return message;
   },
 };

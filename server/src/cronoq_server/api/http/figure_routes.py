@@ -115,7 +115,14 @@ class FiguresPoint(Answer, kw_only=True):
     at_unix_ns: Digits
     span_s: float
     figures: Figures
-    ready: Counted
+    ready: Annotated[Counted | None, Meta(description="Absent: the interval is in a gap.")] = None
+
+
+class FiguresGap(Answer, kw_only=True):
+    """Consecutive intervals without a sample of a pool's ready tasks, such as during an outage."""
+
+    since_unix_ns: Digits
+    before_unix_ns: Digits
 
 
 class PoolFigures(Answer, kw_only=True):
@@ -123,6 +130,7 @@ class PoolFigures(Answer, kw_only=True):
 
     pool: str
     points: list[FiguresPoint]
+    gaps: Annotated[list[FiguresGap], Meta(description="When its ready tasks are unknown.")]
 
 
 class WindowFigures(Answer, kw_only=True):
@@ -170,11 +178,12 @@ _errors = converter(figures_pb2.ListErrorsResponse, ErrorGroups, groups=each(_gr
 _times = converter(figures_pb2.Times, Times)
 _figures = converter(figures_pb2.Figures, Figures, wait=_times, run=_times)
 _points = each(converter(figures_pb2.FiguresPoint, FiguresPoint, figures=_figures))
+_gaps = each(converter(figures_pb2.FiguresGap, FiguresGap))
 _window_figures = converter(
     figures_pb2.GetFiguresResponse,
     WindowFigures,
     kinds=each(converter(figures_pb2.KindFigures, KindFigures, figures=_figures, earlier=_figures)),
-    pools=each(converter(figures_pb2.PoolFigures, PoolFigures, points=_points)),
+    pools=each(converter(figures_pb2.PoolFigures, PoolFigures, points=_points, gaps=_gaps)),
 )
 _backlogs = converter(
     figures_pb2.ListBacklogsResponse,

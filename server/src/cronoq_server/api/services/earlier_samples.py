@@ -75,6 +75,8 @@ async def _read(
     pending: defaultdict[int, dict[str, int]] = defaultdict(dict)
 
     def take(start: int, figures: Figures) -> None:
+        if not (figures.series or figures.levels or figures.pending):
+            return
         start -= start % span
         _add(added[start], figures)
         pending[start] |= figures.pending

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from typing import Final, TypeAlias
 
 from msgspec.structs import replace
@@ -98,11 +99,15 @@ class FigureCalls:
         asked = _window(recorder, request, HOUR)
         window = _widened(recorder, asked)
         step = _step(recorder, window)
+        if request.points and not recorder.has_sampled_minute:
+            with suppress(Refused):  # the current minute then stays a gap
+                recorder.sample_all((await self._engine.ask(SnapshotView, SnapshotQuery)).pools)
         later, earlier = Figures(), Figures()
         course: defaultdict[str, defaultdict[int, Counts]] = defaultdict(
             lambda: defaultdict(Counts)
         )
-        ready: dict[tuple[str, int], int] = {}
+        ready: defaultdict[str, dict[int, int]] = defaultdict(dict)
+        sampled: set[int] = set()
 
         def add(total: Figures, figures: Figures) -> list[tuple[Series, Counts]]:
             wanted = [one for one in figures.series.items() if is_wanted(*one[0])]
@@ -113,12 +118,14 @@ class FigureCalls:
         def take(start: int, figures: Figures) -> None:
             wanted, at = add(later, figures), start - start % step
             if request.points:
+                if figures.is_sampled:
+                    sampled.add(at)
                 for (pool, _), counts in wanted:
                     course[pool][at].add(counts)
                 for pool, level in figures.levels.items():
                     if is_wanted(pool, None):
                         course[pool].setdefault(at, Counts())
-                        ready[pool, at] = max(ready.get((pool, at), 0), level.peak.ready)
+                        ready[pool][at] = max(ready[pool].get(at, 0), level.peak.ready)
 
         await _read(recorder, Figures, window, take, step if request.points else HOUR)
         before = _widened(recorder, Window(asked.since - shift, asked.before - shift))
@@ -136,11 +143,12 @@ class FigureCalls:
                 kind.slowdown = kind.figures.run.p50_s / kind.earlier.run.p50_s
         until = min(window.before, recorder.wall / SECOND)
         for pool, by_start in course.items():
-            points = response.pools.add(pool=pool).points
+            known = dict.fromkeys(sampled, 0) | ready[pool]
+            points = response.pools.add(pool=pool, gaps=_gaps(window, step, known)).points
             for at, counts in sorted(by_start.items()):
                 await pace.rest()
                 start = max(at, window.since)
-                point = points.add(at_unix_ns=start * SECOND, ready=ready.get((pool, at), 0))
+                point = points.add(at_unix_ns=start * SECOND, ready=known.get(at))
                 point.span_s = max(1.0, min(at + step, until) - start)
                 messages.fill_figures(point.figures, counts)
         messages.fit_figures(response, self._engine.limits.max_message_bytes)
@@ -151,8 +159,8 @@ class FigureCalls:
         scope = caller().pools
         view = await self._engine.ask(SnapshotView, lambda call: SnapshotQuery(call, scope))
         recorder = self._recording()
-        recorder.sample(view.pools)
         wall = recorder.wall
+        recorder.sample(view.pools, wall)
         minute = wall // SECOND // MINUTE * MINUTE
         totals: defaultdict[str, Counts] = defaultdict(Counts)
         samples: defaultdict[str, list[Sample]] = defaultdict(list)
@@ -251,6 +259,15 @@ def _step(recorder: Recorder, window: Window) -> int:
     least = (min(window.before, now) - since) / (POINTS_MAX - 2)
     least = max(least, recorder.archive.finest_span(since, now))
     return next((span for span in KEPT_S if span >= least), int(-(-least // HOUR)) * HOUR)
+
+
+def _gaps(window: Window, step: int, known: Iterable[int]) -> Iterator[figures_pb2.FiguresGap]:
+    """The parts of a window outside the intervals with these starts."""
+    since = window.since
+    for at in (*sorted(known), window.before):
+        if since < at:
+            yield figures_pb2.FiguresGap(since_unix_ns=since * SECOND, before_unix_ns=at * SECOND)
+        since = at + step
 
 
 def _count(total: Errors, group: Group, tenant: str, hits: Hits) -> None:

@@ -103,11 +103,12 @@ export function Chart({ title, at, series, format }) {
     };
   }, [series.map((one) => one.label).join("\n")]);
   useEffect(() => { plot.current.setData(data); }, [series]);
-  const summary = series.map((one) => `${one.label} now ${format(one.values.at(-1) ?? 0)}, at most ${format(Math.max(0, ...one.values))}`).join("; ");
+  const written = (value, unknown) => (value === null ? unknown : format(value ?? 0));
+  const summary = series.map((one) => `${one.label} now ${written(one.values.at(-1), "unknown")}, at most ${format(Math.max(0, ...one.values))}`).join("; ");
   return html`<section class="card">
     <h3>${title} ${at[pointed] && html`<span class="dim">at ${at.at(-1) - at[0] > DAY_S && `${day.format(at[pointed] * 1000)}, `}${clock.format(at[pointed] * 1000)}</span>`}</h3>
     <div class="chart" ref=${place} role="img" aria-label=${`${title}: ${summary || "no data"}`}></div>
     <div class="legend" aria-hidden="true">${series.map((one) => html`<span class="name" key=${one.label}>
-      <i ref=${(element) => { if (element) element.style.background = one.color; }}></i>${one.label} <b>${format(one.values.at(pointed ?? -1) ?? 0)}</b></span>`)}</div>
+      <i ref=${(element) => { if (element) element.style.background = one.color; }}></i>${one.label} <b>${written(one.values.at(pointed ?? -1), "–")}</b></span>`)}</div>
   </section>`;
 }

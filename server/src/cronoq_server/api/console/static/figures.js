@@ -57,7 +57,8 @@ export function KindFigureTable({ kinds, missing }) {
   ]}/>`;
 }
 
-// The lines of the History page's charts. An interval without a point had nothing happen in it.
+// The lines of the History page's charts. An interval without a point had nothing happen in it,
+// but within a gap of its pool, tasks may have been ready.
 export function course(view) {
   const second = (ns) => millis(ns) / 1000;
   const step = view.step_s;
@@ -70,15 +71,16 @@ export function course(view) {
   const at = [];
   for (let time = Math.max(slot(view.since_unix_ns), Math.floor(last / step - 400) * step); time <= last; time += step) at.push(time);
   const total = (label, of) => ({ label, values: at.map((time) => (points.get(time) ?? []).reduce((sum, one) => sum + of(one.figures) / one.span_s, 0)) });
-  const byPool = (of, missing) => view.pools.map(({ pool }) => ({
-    label: pool, values: at.map((time) => { const found = points.get(time)?.find((one) => one.pool === pool); return found ? of(found) : missing; }),
+  const isInGap = (gaps, time) => gaps.some((gap) => slot(gap.since_unix_ns) <= time && time < second(gap.before_unix_ns));
+  const byPool = (of, missing) => view.pools.map(({ pool, gaps }) => ({
+    label: pool, values: at.map((time) => { const found = points.get(time)?.find((one) => one.pool === pool); return found ? of(found) : missing(gaps, time); }),
   }));
   return {
     at,
     flow: [total("submitted", (one) => one.submitted + one.redriven), total("ended", (one) => Object.values(one.ended).reduce((a, b) => a + b, 0))],
     failures: [total("failed attempts", (one) => one.failed_attempts), total("failed tasks", failed)],
-    run: byPool(({ figures }) => (figures.run.count ? figures.run.p95_s : null), null).map((one) => ({ ...one, spansGaps: true })),
-    ready: byPool((one) => one.ready, 0),
+    run: byPool(({ figures }) => (figures.run.count ? figures.run.p95_s : null), () => null).map((one) => ({ ...one, spansGaps: true })),
+    ready: byPool((one) => one.ready ?? null, (gaps, time) => (isInGap(gaps, time) ? null : 0)),
   };
 }
 
