@@ -48,27 +48,35 @@ function Resize({ of, done }) {
   const box = useRef(null);
   const [error, setError] = useState(null);
   const fields = of.kind === "semaphore" ? ["permits"] : ["rate", "burst"];
+  // Only these are sent, since someone else may have just changed the others.
+  const edited = useRef(new Set()).current;
+  function open() {
+    box.current.querySelector("form").reset();
+    edited.clear();
+    setError(null);
+    box.current.showModal();
+  }
   async function resize(event) {
     event.preventDefault();
     const form = new FormData(event.target);
     const name = form.get("value") ? `${of.name}:${form.get("value")}` : of.name;
-    const body = event.submitter?.name === "restore" ? { restore: true } : Object.fromEntries(fields.map((field) => [field, Number(form.get(field))]));
+    // Naming a value without an edit gives it the size that is shown.
+    const sent = edited.size || name === of.name ? [...edited] : fields;
+    const body = event.submitter?.name === "restore" ? { restore: true } : Object.fromEntries(sent.map((field) => [field, Number(form.get(field))]));
     try {
-      await call(`/v1/resources/${encodeURIComponent(name)}`, { method: "PUT", body });
+      if (Object.keys(body).length) await call(`/v1/resources/${encodeURIComponent(name)}`, { method: "PUT", body });
       box.current.close();
-      event.target.reset();
-      setError(null);
       done();
     } catch (problem) {
       setError(problem);
     }
   }
-  return html`<button aria-label=${`Resize ${of.name}`} onClick=${() => box.current.showModal()}>Resize</button>
+  return html`<button aria-label=${`Resize ${of.name}`} onClick=${open}>Resize</button>
     <dialog ref=${box} aria-label=${`Resize ${of.name}`}><form onSubmit=${resize}>
       <h2>${of.name}</h2>
-      <div class="row">${fields.map((field) => html`<label key=${field}>${field}<input name=${field} type="number" min="0" step=${field === "rate" ? "any" : 1} required defaultValue=${of[field]}/></label>`)}
+      <div class="row">${fields.map((field) => html`<label key=${field}>${field}<input name=${field} type="number" min="0" step=${field === "rate" ? "any" : 1} required defaultValue=${of[field]} onInput=${() => edited.add(field)}/></label>`)}
         ${of.isSum && html`<label>Only for this value (optional)<input name="value"/></label>`}</div>
-      <p class="dim">The new size survives restarts.</p>
+      <p class="dim">Fields that you do not edit stay as they are. The new size survives restarts.</p>
       <${Trouble} error=${error}/>
       <div class="row"><button class="main">Resize</button>${of.overridden && html`<button name="restore" formnovalidate>Restore the default</button>`}
         <button type="button" onClick=${() => box.current.close()}>Close</button></div>

@@ -1,0 +1,25 @@
+"""The Resize dialog, while someone else resizes too."""
+
+from playwright.async_api import expect
+
+from cronoq_server._proto import admin_pb2, task_pb2
+
+
+async def test_only_edited_fields_are_sent(visit):
+    """An edit that was abandoned by closing the dialog does not count."""
+    tab = await visit("[[resources]]\nname = 'api'\nkind = 'token_bucket'\nrate = 5\nburst = 10\n")
+    page, admin, dialog = tab.page, tab.edge.admin, tab.page.get_by_role("dialog")
+    await tab.go("resources", "Resources")
+    opener = page.get_by_role("button", name="Resize api")
+    await opener.click()
+    await dialog.get_by_label("burst").fill("11")
+    await dialog.get_by_role("button", name="Close").click()
+    await opener.click()
+    await dialog.get_by_label("rate").fill("7")
+    await admin.SetResource(admin_pb2.SetResourceRequest(name="api", burst=50))
+    async with page.expect_request("**/v1/resources/api") as sent:
+        await dialog.get_by_role("button", name="Resize").click()
+    assert (await sent.value).post_data_json == {"rate": 7}
+    await expect(dialog).to_be_hidden()
+    (found,) = (await admin.ListResources(task_pb2.Empty())).resources
+    assert (found.rate, found.burst) == (7, 50)
