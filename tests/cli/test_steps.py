@@ -64,6 +64,19 @@ async def test_a_redrive_warns_of_a_failed_compensation_that_it_forgets(me, shop
     assert "release" not in me.errors
 
 
+async def test_a_bulk_redrive_does_not_warn_of_a_repaired_compensation(me, shop):
+    """The journal keeps the failure, so only the compensation's task shows the repair."""
+    refund, _ = await shop.client.list(starter=await shop.failed_trip()).first()
+    preview = ("redrive", "--status", "failed", "--from-start", "--dry-run")
+    await me.type(*preview)
+    assert "had failed" in me.errors
+    shop.broken.clear()
+    await shop.client.redrive(refund.id)
+    await me.type("wait", str(refund.id))
+    assert "1 of 1" in await me.type(*preview)
+    assert "had failed" not in me.errors
+
+
 @pytest.mark.usefixtures("shop")
 async def test_a_redrive_that_will_fail_again_says_so(me):
     """The handler has acted on the failure, so that stays recorded."""

@@ -133,6 +133,7 @@ class Histories(msgspec.Struct, frozen=True):
         starters: The starters above a subtask that is redriven by its id, live or finished.
         too_large: Tasks whose subtasks were not all read, since they would not fit in memory.
         unchecked: Tasks of which not all subtasks that stay behind were read.
+        repaired: Compensations that the redrives forget as failed, but that have succeeded since.
     """
 
     journals: dict[int, Sequence[JournalEntry]] = {}
@@ -141,6 +142,7 @@ class Histories(msgspec.Struct, frozen=True):
     starters: dict[int, StoredTask] = {}
     too_large: set[int] = set()
     unchecked: set[int] = set()
+    repaired: set[int] = set()
 
 
 class Redrive(msgspec.Struct, frozen=True, gc=False):

@@ -11,7 +11,7 @@ from cronoq_server.engine.model import Refusal, Rewind, Status
 from cronoq_server.engine.mutations import JournalEntry, StoredTask
 from cronoq_server.engine.steps.fold import fold
 from cronoq_server.engine.steps.journal import size_of
-from cronoq_server.engine.steps.repair import plan_repair
+from cronoq_server.engine.steps.repair import failed_compensations, plan_repair
 from cronoq_server.engine.steps.skipped import rows_to_check, unsuccessful
 from cronoq_server.engine.tasks.redrive import REDRIVABLE
 from cronoq_server.runtime.named import first_outputs
@@ -120,7 +120,17 @@ class HistoryLoader:
         if isinstance(repair, Refusal):
             return []
         self._unsuccessful += unsuccessful((*repair.kept, *repair.forgotten))
+        await self._add_repaired(failed_compensations(repair.forgotten))
         return [wait.subtask for wait in repair.reopened if wait.subtask]
+
+    async def _add_repaired(self, wanted: list[int]) -> None:
+        """Notes which of these compensations have succeeded."""
+        self._rows += len(wanted)
+        while wanted:
+            some, wanted = wanted[:SUBTASKS_AT_ONCE], wanted[SUBTASKS_AT_ONCE:]
+            for task in await self._store.load_tasks(some):
+                if task.change is not None and task.change.status == Status.SUCCEEDED:
+                    self.histories.repaired.add(task.task_id)
 
 
 def _size(task: StoredTask) -> int:

@@ -129,6 +129,12 @@ def repeated_steps(repair: Repair) -> tuple[str, ...]:
     )
 
 
+def failed_compensations(entries: Iterable[JournalEntry]) -> list[int]:
+    """The tasks of the compensations that failed at first; a redrive does not change an entry."""
+    submitted = (e for e in entries if e.kind == EntryKind.COMPENSATION and e.subtask)
+    return [entry.subtask for entry in submitted if entry.state == EntryState.FAILED]
+
+
 def _is_call(entry: JournalEntry) -> bool:
     return entry.kind not in (EntryKind.SIGNAL, EntryKind.RESTART)
 

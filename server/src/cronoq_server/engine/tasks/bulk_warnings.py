@@ -8,9 +8,10 @@ from cronoq_server.engine.core.state import State
 from cronoq_server.engine.dependencies.restoring import unchecked_conditions
 from cronoq_server.engine.effects import Redriven
 from cronoq_server.engine.events import Bulk
-from cronoq_server.engine.model import EdgeCondition, EntryKind, EntryState, Status
+from cronoq_server.engine.model import EdgeCondition, Status
 from cronoq_server.engine.mutations import StoredTask
 from cronoq_server.engine.steps.registrations import skipped_warning
+from cronoq_server.engine.steps.repair import failed_compensations
 
 
 def warnings_before(state: State, event: Bulk, stored: StoredTask) -> Iterator[str]:
@@ -30,8 +31,8 @@ def warnings_after(event: Bulk, done: Redriven) -> Iterator[str]:
     """Those that follow from its answer."""
     if skipped_warning(done.forgotten):
         yield "some compensations that never ran are forgotten; a task's own dry run names them"
-    submitted = (e for e in done.forgotten if e.kind == EntryKind.COMPENSATION and e.subtask)
-    if any(entry.state == EntryState.FAILED for entry in submitted):
+    repaired = event.histories.repaired if event.histories else ()
+    if any(task_id not in repaired for task_id in failed_compensations(done.forgotten)):
         yield (
             "some compensations that had failed or were cancelled are forgotten, "
             "and cannot be redriven afterwards"

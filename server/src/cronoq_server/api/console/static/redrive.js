@@ -8,6 +8,7 @@ import { Named } from "./links.js";
 import { Trouble } from "./parts.js";
 
 const LISTED = 20;
+const CHECKED = 100;
 
 function List({ title, items, total = items.length, level = "" }) {
   return total > 0 && html`<div class=${`note ${level}`}><b>${title}</b><ul>
@@ -15,11 +16,17 @@ function List({ title, items, total = items.length, level = "" }) {
     ${total > LISTED && html`<li>and ${count(total - LISTED)} more</li>`}</ul></div>`;
 }
 
+// A compensation's entry keeps its first outcome, so only its task shows a repair.
+async function withOwed(plan, signal) {
+  const failed = plan.forgotten.filter((one) => one.kind === "compensation" && one.state === "failed");
+  const tasks = await Promise.all(failed.slice(0, CHECKED).map((one) => one.task_id && call(`/v1/tasks/${one.task_id}`, { signal }).catch(() => null)));
+  return { ...plan, owed: failed.filter((_, index) => tasks[index]?.status !== "succeeded") };
+}
+
 function Preview({ plan }) {
   const tasks = (ids) => ids.map((id) => html`<${Named} of="task" name=${id}/>`);
-  const owed = plan.forgotten.filter((one) => one.kind === "compensation" && one.state === "failed");
   return html`
-    <${List} level="warn" title="Compensations that failed, and that this does not run" items=${owed.map((one) => one.name)}/>
+    <${List} level="warn" title="Compensations that failed, and that this does not run" items=${plan.owed.map((one) => one.name)}/>
     ${plan.warnings?.map((text) => html`<p class="note warn">${text[0].toUpperCase()}${text.slice(1)}.</p>`)}
     ${plan.starter_waits && html`<p class="note">Its starter waits for it again, and gets the new outcome.</p>`}
     ${plan.repeats_failure && html`<p class="note warn">Unless its code has changed, it will replay to the same recorded failure.</p>`}
@@ -39,7 +46,7 @@ export function RedriveDialog({ id, from, done, closed }) {
   const post = (verb, body, signal) => call(`/v1/tasks/${id}/${verb}`, { method: "POST", body, signal });
   const [keeps, setKeeps] = useState(false);
   const order = keeps ? { ...from, keep_compensations: true } : from;
-  const [plan, error] = useLoad(`preview ${keeps}`, (signal) => post("redrive", { ...order, dry_run: true }, signal), 0);
+  const [plan, error] = useLoad(`preview ${keeps}`, async (signal) => withOwed(await post("redrive", { ...order, dry_run: true }, signal), signal), 0);
   useEffect(() => box.current.showModal(), []);
   const isPlain = !from.from_entry && !from.from_start;
   const isOlderShard = isPlain && error?.reason === "unsupported";
