@@ -20,6 +20,7 @@ from cronoq_server.engine.workers import reports
 from cronoq_server.stores.base import Batch
 from tests.sim import scenario
 from tests.sim.journals import scenario as journals
+from tests.sim.mutants.engine import frozen_worker_gets_work
 from tests.sim.sequences.scenario import SequenceWorld
 from tests.sim.trees.scenario import TreeWorld
 from tests.sim.virtual_time import VirtualLoop
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from tests.sim.mutants import Mutant, Patch
 
 RESCHEDULES = 120
+FREEZES = 4
 
 
 async def reschedule(world: World, live: list[int], ask: Callable[[Any], Awaitable[Any]]) -> None:
@@ -63,6 +65,17 @@ class SteeredScenario(scenario.Scenario):
 
     async def _reschedule(self) -> None:
         await reschedule(self.world, list(self.world.known.history.live), self.callers.operate)
+
+    def _plan_faults(self) -> None:
+        super()._plan_faults()
+        for _ in range(FREEZES):
+            self._later(self._freeze_busy_worker)
+
+    async def _freeze_busy_worker(self) -> None:
+        """A worker picked at random is mostly idle, so it would have no lease to lose."""
+        if busy := [worker for worker in self.workers if worker.is_busy]:
+            self.world.count("worker frozen")
+            self.rng.choice(busy).freeze(25 * SECOND)
 
 
 def _steered(kind: type[journals.JournalWorld]) -> type[journals.JournalWorld]:
@@ -126,6 +139,7 @@ def _outage_uses_attempt(patch: Patch) -> None:
 
 
 MUTANTS: dict[str, Mutant] = {
+    "frozen-worker-gets-work": frozen_worker_gets_work,
     "outage-uses-attempt": _outage_uses_attempt,
     "priority-not-recovered": _priority_not_recovered,
     "suspension-ignored": _suspension_ignored,

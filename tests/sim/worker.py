@@ -291,6 +291,11 @@ class Worker:
             and not self._hung
         )
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether it runs a handler."""
+        return bool(self._running) and not self.is_dead
+
     def freeze(self, duration: Duration) -> None:
         """The worker hangs: it neither beats nor reports nor reads."""
         self.frozen_until = self.world.timeline.now + duration

@@ -39,7 +39,6 @@ MUTANTS: dict[str, Mutant] = {
     "permits-freed-at-abort": engine.permits_freed_at_abort,
     "undelivered-lease-counted": engine.undelivered_lease_counted,
     "interruption-counted": engine.interruption_counted,
-    "frozen-worker-gets-work": engine.frozen_worker_gets_work,
     "schedules-wait-for-the-old-clock": engine.schedules_wait_for_the_old_clock,
     "progress-in-due-instants": engine.progress_in_due_instants,
     "buckets-refilled-at-failover": engine.buckets_refilled_at_failover,
