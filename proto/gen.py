@@ -135,7 +135,7 @@ def lint() -> int:
     return 0
 
 
-RELEASES = ("97c43b6", "dea2698")
+RELEASES = ("97c43b6", "dea2698", "ccfe025a")
 """The released commits, whose peers must stay compatible."""
 
 
