@@ -776,8 +776,8 @@ type FiguresPoint struct {
 	SpanS float64 `protobuf:"fixed64,2,opt,name=span_s,json=spanS,proto3" json:"span_s,omitempty"`
 	// Of the selected kinds.
 	Figures *Figures `protobuf:"bytes,3,opt,name=figures,proto3" json:"figures,omitempty"`
-	// The most tasks of any kind that were seen ready. Absent: the interval is in a gap.
-	Ready         *uint64 `protobuf:"varint,4,opt,name=ready,proto3,oneof" json:"ready,omitempty"`
+	// The most tasks of any kind that were seen ready.
+	Ready         uint64 `protobuf:"varint,4,opt,name=ready,proto3" json:"ready,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -834,8 +834,8 @@ func (x *FiguresPoint) GetFigures() *Figures {
 }
 
 func (x *FiguresPoint) GetReady() uint64 {
-	if x != nil && x.Ready != nil {
-		return *x.Ready
+	if x != nil {
+		return x.Ready
 	}
 	return 0
 }
@@ -1306,14 +1306,13 @@ const file_cronoq_v1_figures_proto_rawDesc = "" +
 	"\x04kind\x18\x02 \x01(\tR\x04kind\x12,\n" +
 	"\afigures\x18\x03 \x01(\v2\x12.cronoq.v1.FiguresR\afigures\x12,\n" +
 	"\aearlier\x18\x04 \x01(\v2\x12.cronoq.v1.FiguresR\aearlier\x12\x1a\n" +
-	"\bslowdown\x18\x05 \x01(\x01R\bslowdown\"\x96\x01\n" +
+	"\bslowdown\x18\x05 \x01(\x01R\bslowdown\"\x87\x01\n" +
 	"\fFiguresPoint\x12\x1c\n" +
 	"\n" +
 	"at_unix_ns\x18\x01 \x01(\x03R\batUnixNs\x12\x15\n" +
 	"\x06span_s\x18\x02 \x01(\x01R\x05spanS\x12,\n" +
-	"\afigures\x18\x03 \x01(\v2\x12.cronoq.v1.FiguresR\afigures\x12\x19\n" +
-	"\x05ready\x18\x04 \x01(\x04H\x00R\x05ready\x88\x01\x01B\b\n" +
-	"\x06_ready\"V\n" +
+	"\afigures\x18\x03 \x01(\v2\x12.cronoq.v1.FiguresR\afigures\x12\x14\n" +
+	"\x05ready\x18\x04 \x01(\x04R\x05ready\"V\n" +
 	"\n" +
 	"FiguresGap\x12\"\n" +
 	"\rsince_unix_ns\x18\x01 \x01(\x03R\vsinceUnixNs\x12$\n" +
@@ -1406,7 +1405,6 @@ func file_cronoq_v1_figures_proto_init() {
 	}
 	file_cronoq_v1_figures_proto_msgTypes[0].OneofWrappers = []any{}
 	file_cronoq_v1_figures_proto_msgTypes[4].OneofWrappers = []any{}
-	file_cronoq_v1_figures_proto_msgTypes[8].OneofWrappers = []any{}
 	file_cronoq_v1_figures_proto_msgTypes[12].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

@@ -280,9 +280,9 @@ pub struct FiguresPoint {
     /// Of the selected kinds.
     #[prost(message, optional, tag="3")]
     pub figures: ::core::option::Option<Figures>,
-    /// The most tasks of any kind that were seen ready. Absent: the interval is in a gap.
-    #[prost(uint64, optional, tag="4")]
-    pub ready: ::core::option::Option<u64>,
+    /// The most tasks of any kind that were seen ready.
+    #[prost(uint64, tag="4")]
+    pub ready: u64,
 }
 /// Consecutive intervals without a sample of a pool's ready tasks, such as during an outage.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

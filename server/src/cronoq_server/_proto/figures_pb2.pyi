@@ -442,7 +442,7 @@ class FiguresPoint(_message.Message):
     span_s: _builtins.float
     """Its length, in seconds. The first and the last may be shorter than the others."""
     ready: _builtins.int
-    """The most tasks of any kind that were seen ready. Absent: the interval is in a gap."""
+    """The most tasks of any kind that were seen ready."""
     @_builtins.property
     def figures(self) -> Global___Figures:
         """Of the selected kinds."""
@@ -453,15 +453,13 @@ class FiguresPoint(_message.Message):
         at_unix_ns: _builtins.int = ...,
         span_s: _builtins.float = ...,
         figures: Global___Figures | None = ...,
-        ready: _builtins.int | None = ...,
+        ready: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_ready", b"_ready", "figures", b"figures", "ready", b"ready"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["figures", b"figures"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ready", b"_ready", "at_unix_ns", b"at_unix_ns", "figures", b"figures", "ready", b"ready", "span_s", b"span_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ns", b"at_unix_ns", "figures", b"figures", "ready", b"ready", "span_s", b"span_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__ready: _TypeAlias = _typing.Literal["ready"]  # noqa: Y015
-    _WhichOneofArgType__ready: _TypeAlias = _typing.Literal["_ready", b"_ready"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__ready) -> _WhichOneofReturnType__ready | None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___FiguresPoint: _TypeAlias = FiguresPoint  # noqa: Y015
 

@@ -179,8 +179,8 @@ export interface FiguresPoint {
   figures:
     | Figures
     | undefined;
-  /** The most tasks of any kind that were seen ready. Absent: the interval is in a gap. */
-  ready?: bigint | undefined;
+  /** The most tasks of any kind that were seen ready. */
+  ready: bigint;
 }
 
 /** Consecutive intervals without a sample of a pool's ready tasks, such as during an outage. */
@@ -1382,7 +1382,7 @@ export const KindFigures: MessageFns<KindFigures> = {
 };
 
 function createBaseFiguresPoint(): FiguresPoint {
-  return { atUnixNs: 0n, spanS: 0, figures: undefined, ready: undefined };
+  return { atUnixNs: 0n, spanS: 0, figures: undefined, ready: 0n };
 }
 
 export const FiguresPoint: MessageFns<FiguresPoint> = {
@@ -1399,7 +1399,7 @@ export const FiguresPoint: MessageFns<FiguresPoint> = {
     if (message.figures !== undefined) {
       Figures.encode(message.figures, writer.uint32(26).fork()).join();
     }
-    if (message.ready !== undefined) {
+    if (message.ready !== 0n) {
       if (BigInt.asUintN(64, message.ready) !== message.ready) {
         throw new globalThis.Error("value provided for field message.ready of type uint64 too large");
       }
@@ -1475,7 +1475,7 @@ export const FiguresPoint: MessageFns<FiguresPoint> = {
     message.figures = (object.figures !== undefined && object.figures !== null)
       ? Figures.fromPartial(object.figures)
       : undefined;
-    message.ready = (object.ready !== undefined && object.ready !== null) ? BigInt(object.ready) : undefined;
+    message.ready = (object.ready !== undefined && object.ready !== null) ? BigInt(object.ready) : 0n;
     return message;
   },
 };

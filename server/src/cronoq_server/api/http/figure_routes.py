@@ -115,7 +115,7 @@ class FiguresPoint(Answer, kw_only=True):
     at_unix_ns: Digits
     span_s: float
     figures: Figures
-    ready: Annotated[Counted | None, Meta(description="Absent: the interval is in a gap.")] = None
+    ready: Annotated[Counted, Meta(description="0 within a gap of its pool, where it is unknown.")]
 
 
 class FiguresGap(Answer, kw_only=True):

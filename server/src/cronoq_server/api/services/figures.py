@@ -148,7 +148,7 @@ class FigureCalls:
             for at, counts in sorted(by_start.items()):
                 await pace.rest()
                 start = max(at, window.since)
-                point = points.add(at_unix_ns=start * SECOND, ready=known.get(at))
+                point = points.add(at_unix_ns=start * SECOND, ready=known.get(at, 0))
                 point.span_s = max(1.0, min(at + step, until) - start)
                 messages.fill_figures(point.figures, counts)
         messages.fit_figures(response, self._engine.limits.max_message_bytes)

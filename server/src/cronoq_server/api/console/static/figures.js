@@ -72,15 +72,15 @@ export function course(view) {
   for (let time = Math.max(slot(view.since_unix_ns), Math.floor(last / step - 400) * step); time <= last; time += step) at.push(time);
   const total = (label, of) => ({ label, values: at.map((time) => (points.get(time) ?? []).reduce((sum, one) => sum + of(one.figures) / one.span_s, 0)) });
   const isInGap = (gaps, time) => gaps.some((gap) => slot(gap.since_unix_ns) <= time && time < second(gap.before_unix_ns));
-  const byPool = (of, missing) => view.pools.map(({ pool, gaps }) => ({
-    label: pool, values: at.map((time) => { const found = points.get(time)?.find((one) => one.pool === pool); return found ? of(found) : missing(gaps, time); }),
+  const byPool = (of) => view.pools.map(({ pool, gaps }) => ({
+    label: pool, values: at.map((time) => { const found = points.get(time)?.find((one) => one.pool === pool); return of(found, isInGap(gaps, time)); }),
   }));
   return {
     at,
     flow: [total("submitted", (one) => one.submitted + one.redriven), total("ended", (one) => Object.values(one.ended).reduce((a, b) => a + b, 0))],
     failures: [total("failed attempts", (one) => one.failed_attempts), total("failed tasks", failed)],
-    run: byPool(({ figures }) => (figures.run.count ? figures.run.p95_s : null), () => null).map((one) => ({ ...one, spansGaps: true })),
-    ready: byPool((one) => one.ready ?? null, (gaps, time) => (isInGap(gaps, time) ? null : 0)),
+    run: byPool((one) => (one?.figures.run.count ? one.figures.run.p95_s : null)).map((one) => ({ ...one, spansGaps: true })),
+    ready: byPool((one, isUnknown) => (isUnknown ? null : one?.ready ?? 0)),
   };
 }
 
