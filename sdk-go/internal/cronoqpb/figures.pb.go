@@ -776,7 +776,7 @@ type FiguresPoint struct {
 	SpanS float64 `protobuf:"fixed64,2,opt,name=span_s,json=spanS,proto3" json:"span_s,omitempty"`
 	// Of the selected kinds.
 	Figures *Figures `protobuf:"bytes,3,opt,name=figures,proto3" json:"figures,omitempty"`
-	// The most tasks of any kind that were seen ready.
+	// The most tasks of any kind that were seen ready. 0 within a gap of its pool.
 	Ready         uint64 `protobuf:"varint,4,opt,name=ready,proto3" json:"ready,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

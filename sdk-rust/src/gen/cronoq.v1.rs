@@ -280,7 +280,7 @@ pub struct FiguresPoint {
     /// Of the selected kinds.
     #[prost(message, optional, tag="3")]
     pub figures: ::core::option::Option<Figures>,
-    /// The most tasks of any kind that were seen ready.
+    /// The most tasks of any kind that were seen ready. 0 within a gap of its pool.
     #[prost(uint64, tag="4")]
     pub ready: u64,
 }

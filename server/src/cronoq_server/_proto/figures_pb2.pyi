@@ -442,7 +442,7 @@ class FiguresPoint(_message.Message):
     span_s: _builtins.float
     """Its length, in seconds. The first and the last may be shorter than the others."""
     ready: _builtins.int
-    """The most tasks of any kind that were seen ready."""
+    """The most tasks of any kind that were seen ready. 0 within a gap of its pool."""
     @_builtins.property
     def figures(self) -> Global___Figures:
         """Of the selected kinds."""

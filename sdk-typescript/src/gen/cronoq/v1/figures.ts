@@ -179,7 +179,7 @@ export interface FiguresPoint {
   figures:
     | Figures
     | undefined;
-  /** The most tasks of any kind that were seen ready. */
+  /** The most tasks of any kind that were seen ready. 0 within a gap of its pool. */
   ready: bigint;
 }
 
