@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from types import SimpleNamespace
 
 from msgspec.structs import replace
 
@@ -11,17 +10,18 @@ from cronoq_server.engine.model import Inherited, Supersede
 from cronoq_server.engine.sequences import members, superseding
 from cronoq_server.engine.sequences.table import Sequences
 from cronoq_server.engine.tasks import admission, readiness, recovery
-from cronoq_server.engine.workers import attempts
+from cronoq_server.engine.workers import aborted
 from tests.sim.sequences.oracle import HOLD, LAST, ORDER, OVERLAP, STEADY, SUPERSEDED
 
 
 def _aborted_handlers_ignored(patch):
-    hold = attempts.hold_permits
+    note = aborted.handler_aborted
 
-    def only_outside_sequences(unit, task):
-        return SimpleNamespace() if task.spec.sequence else hold(unit, task)
+    def only_outside_sequences(unit, task, held):
+        if not task.spec.sequence:
+            note(unit, task, held)
 
-    patch(attempts, "hold_permits", only_outside_sequences)
+    patch(aborted, "handler_aborted", only_outside_sequences)
 
 
 def _newest_goes_next(patch):
