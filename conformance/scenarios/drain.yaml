@@ -339,7 +339,7 @@
     - half_closed: s
     - end: s
     - await: stop
-    - logs: {contains: "770077"}
+    - logged: "770077"
 
 - name: while-not-connected
   title: A worker that is stopped before it ever connected ends at once
