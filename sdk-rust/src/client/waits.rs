@@ -173,6 +173,8 @@ impl SharedWaits {
             // Older servers would refuse the whole shared request.
             return Err(Error::invalid_field("id", "0 is not a task id"));
         }
+        // Adopting later would cancel the stream that this wait is about to open.
+        self.adopt_orphans();
         let (reply, answer) = oneshot::channel();
         let mut state = self.state();
         let number = state.number();
