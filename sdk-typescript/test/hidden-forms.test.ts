@@ -109,3 +109,13 @@ for (const [library, schema] of Object.entries({
     await arrives(schema, ["due", AT]);
   });
 }
+
+for (const [library, schema] of Object.entries({
+  zod: z.object({ name: z.string() }).catchall(z.date().catch(EPOCH)),
+  "zod 3": z3.object({ name: z3.string() }).catchall(z3.date().catch(EPOCH)),
+  valibot: v.objectWithRest({ name: v.string() }, v.fallback(v.date(), EPOCH)),
+})) {
+  it(`does not replace the rest of an object of ${library} by its fallback`, async () => {
+    await arrives(schema, { name: AT.toJSON(), due: AT });
+  });
+}

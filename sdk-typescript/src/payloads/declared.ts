@@ -105,13 +105,15 @@ function ofZod(def: Fields): Declared {
   const isOlder = "typeName" in def;
   const type = zodTypeOf(def);
   switch (type) {
-    case "object":
+    case "object": {
+      const rest = def["catchall"];
+      const hasRest = rest !== undefined && zodTypeOf(definitionOf(rest)) !== "never";
       return {
         properties: eachOf(called(def["shape"])),
-        isLoose:
-          def["unknownKeys"] === "passthrough" ||
-          (def["catchall"] !== undefined && zodTypeOf(definitionOf(def["catchall"])) !== "never"),
+        isLoose: hasRest || def["unknownKeys"] === "passthrough",
+        ...(hasRest && { additionalProperties: later(rest) }),
       };
+    }
     case "array":
       return { items: later(def["element"] ?? def["type"]) };
     case "set":
@@ -160,6 +162,7 @@ function ofValibot(schema: Fields): Declared {
     ...(item === undefined ? {} : { items: later(item) }),
     ...(items === undefined ? {} : { prefixItems: listOf(items) }),
     ...(type === "tuple_with_rest" ? { items: later(schema["rest"]) } : {}),
+    ...(type === "object_with_rest" ? { additionalProperties: later(schema["rest"]) } : {}),
     ...(type === "record" || type === "map" ? { additionalProperties: later(value) } : {}),
     ...(type === "set" ? { items: later(value) } : {}),
     ...(type === "literal" ? { const: schema["literal"] } : {}),

@@ -144,7 +144,9 @@ export function withHiddenForms(root: unknown, schema: object, formsAt: FormsAt)
           ? it.prefixItems
             ? (it.prefixItems[Number(key)] ?? it.items ?? ANY)
             : it.items
-          : (it.properties?.[key] ?? (it.isLoose === true ? ANY : it.additionalProperties)),
+          : (it.properties?.[key] ??
+            it.additionalProperties ??
+            (it.isLoose === true ? ANY : undefined)),
       );
       return [key, restored(item, parts, [...path, key], isHidden)] as const;
     });
