@@ -332,6 +332,33 @@ async def test_work_cancelled_while_it_waits_its_turn_is_not_begun(tmp_path: Pat
         await thread.run(lambda _: None)
 
 
+@pytest.mark.parametrize("is_cursor_kept", [False, True])
+async def test_an_interrupted_read_ends_its_transaction(is_cursor_kept: bool) -> None:
+    """An unfinished cursor extends the interrupt to the rollback; the log would grow for ever."""
+    thread = DbThread("test", lambda: sqlite3.connect(":memory:", isolation_level=None))
+    kept: list[sqlite3.Cursor] = []
+
+    def read(db: sqlite3.Connection) -> None:
+        unfinished = db.execute("VALUES (1), (2), (3)")
+        if is_cursor_kept:
+            kept.append(unfinished)
+        db.interrupt()
+        db.execute("SELECT 1")
+
+    def work(db: sqlite3.Connection) -> None:
+        with transaction(db, "DEFERRED"):
+            read(db)
+
+    try:
+        first = await thread.run(lambda db: db)
+        with pytest.raises(Unavailable, match="interrupted"):
+            await thread.run(work)
+        assert not await thread.run(lambda db: db.in_transaction)
+        assert await thread.run(lambda db: db is not first) == is_cursor_kept
+    finally:
+        await thread.close()
+
+
 def test_an_error_inside_a_transaction_takes_everything_back() -> None:
     """Also one that is not the database's."""
     db = sqlite3.connect(":memory:", isolation_level=None)

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 import threading
+import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -127,7 +128,8 @@ class DbThread:
 
     def _tidy(self, error: sqlite3.Error) -> None:
         code = getattr(error, "sqlite_errorcode", 0) & 0xFF  # the primary code
-        if code not in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_INTERRUPT):
+        is_stuck = self._db is not None and self._db.in_transaction
+        if is_stuck or code not in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_INTERRUPT):
             self._disconnect()
 
     def _disconnect(self) -> None:
@@ -153,7 +155,10 @@ def transaction(db: sqlite3.Connection, mode: str = "IMMEDIATE") -> Iterator[Non
     try:
         yield
         db.execute("COMMIT")
-    except BaseException:
+    except BaseException as error:
+        if isinstance(error, sqlite3.OperationalError):
+            # An interrupt lasts, and would stop the rollback, while a frame holds an open cursor.
+            traceback.clear_frames(error.__traceback__)
         if db.in_transaction:
             db.execute("ROLLBACK")
         raise
