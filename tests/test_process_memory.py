@@ -19,6 +19,14 @@ from cronoq_server.process_memory import MIB, MemoryGauge, available_bytes, defa
         ("0::/a", {"a/memory.max": 99 * MIB, "a/memory.high": 64 * MIB}),
         ("0::/", {"memory.max": 64 * MIB}),
         ("5:cpu:/x\n4:memory:/docker/1", {"memory/memory.limit_in_bytes": 64 * MIB}),
+        ("4:memory:/docker/1/a/b", {"memory/a/b/memory.limit_in_bytes": 64 * MIB}),
+        (
+            "4:memory:/pod/1",
+            {
+                "memory/memory.limit_in_bytes": 2**63 - 4096,
+                "memory/memory.stat": f"hierarchical_memory_limit {64 * MIB}",
+            },
+        ),
     ],
 )
 def test_the_tightest_cgroup_counts(tmp_path: Path, cgroup: str, files: dict[str, object]) -> None:

@@ -8,6 +8,7 @@ the limit. Version 1 counts those apart, and does not say which kernel memory is
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple
@@ -72,12 +73,20 @@ def limiting(root: Path) -> Iterator[Cgroup]:
             mount, files = root / "sys/fs/cgroup/memory", ["memory.limit_in_bytes"]
         else:
             continue
-        # A container may see its own cgroup at the mount point, whatever its name is.
-        group = PurePosixPath(name.lstrip("/"))
+        group = _below(mount, PurePosixPath(name.lstrip("/")))
         chain = tuple(mount / folder for folder in (group, *group.parents))
         for folder in chain:
-            if limits := [n for file in files if (n := _number(folder / file)) is not None]:
+            found = [_number(folder / file) for file in files]
+            if controllers and folder == mount:  # only version 1 tells of hidden ancestors
+                found.append(_table(folder / "memory.stat").get("hierarchical_memory_limit"))
+            if limits := [limit for limit in found if limit is not None]:
                 yield Cgroup(folder, min(limits), not controllers, chain)
+
+
+def _below(mount: Path, group: PurePosixPath) -> PurePosixPath:
+    """A container may have its own cgroup at the mount point, while names begin at the host's."""
+    tails = (PurePosixPath(*group.parts[start:]) for start in range(len(group.parts)))
+    return next((tail for tail in tails if os.path.isdir(mount / tail)), group)
 
 
 def free_swap_bytes(root: Path) -> int:
