@@ -116,6 +116,36 @@ def terminate() -> list:
 worker.run_forever()
 """
 
+EXITING_FORKS = """
+import asyncio, os, signal, sys
+from cronoq.testing import run_task
+
+def fork(end):
+    if (pid := os.fork()) == 0:
+        signal.alarm(20)
+        return end()
+    return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+
+def plain():
+    return fork(end)
+
+async def coroutine():
+    return fork(end)
+
+def blocking_step(attempt):
+    return attempt.step_blocking("fork", fork, end)
+
+async def step(attempt):
+    return await attempt.step("fork", fork, end)
+
+async def thread(attempt):
+    return await attempt.step("fork", asyncio.to_thread, fork, end)
+
+for end in (lambda: sys.exit(3), sys.exit, lambda: sys.exit("why"), lambda: 1 / 0, lambda: 7):
+    handlers = (plain, coroutine, blocking_step, step, thread)
+    print({asyncio.run(run_task(handler)).value() for handler in handlers}, flush=True)
+"""
+
 LOGGING_WORKER = """
 import logging, sys
 from cronoq import LogHandler, Permanent
@@ -235,6 +265,17 @@ async def test_a_second_signal_ends_the_drain(server: ScriptedServer) -> None:
     await stream.end_of_worker()
     stream.end()
     assert await _exit_code(program) == 0
+
+
+async def test_a_forked_child_exits_when_it_leaves_its_handler_or_step() -> None:
+    """It keeps its exit code, and does not go on as a second worker."""
+    program = await _program(EXITING_FORKS)
+    try:
+        assert [await _line(program) for _ in range(5)] == ["{3}", "{0}", "{1}", "{1}", "{0}"]
+        assert await _exit_code(program) == 0
+    finally:
+        if program.returncode is None:
+            program.kill()
 
 
 async def test_terminating_a_forked_child_ends_it_and_not_the_worker(server) -> None:

@@ -10,7 +10,7 @@ from celery import exceptions, signals, states
 from celery.app import trace
 from kombu.exceptions import OperationalError
 
-from cronoq import Attempt, Cancel, PayloadError, Permanent, Reject, Retryable, Snooze
+from cronoq import Attempt, Cancel, PayloadError, Permanent, Reject, Retryable, Snooze, _forks
 from cronoq._tracebacks import error_message
 from cronoq.outcomes import failure_of, with_failure
 from cronoq.views import AttemptRecord
@@ -238,16 +238,17 @@ class Runner:
         has_callbacks = bool(fields.get("chain") or fields.get("callbacks"))
         token = OUTBOX.set(outbox := Outbox(request, attempt, has_callbacks=has_callbacks))
         try:
-            traced = trace.trace_task(
-                task,
-                request.id,
-                request.args,
-                request.kwargs,
-                fields,
-                app=self._app,
-                hostname=self._hostname,
-                Info=SnoozingInfo,
-            )
+            with _forks.boundary:
+                traced = trace.trace_task(
+                    task,
+                    request.id,
+                    request.args,
+                    request.kwargs,
+                    fields,
+                    app=self._app,
+                    hostname=self._hostname,
+                    Info=SnoozingInfo,
+                )
         except exceptions.Reject:
             outbox.finish(has_failed=True)
             raise

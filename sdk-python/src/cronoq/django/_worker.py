@@ -26,6 +26,7 @@ from cronoq import (
     ScheduleSpec,
     Snooze,
     Worker,
+    _forks,
 )
 from cronoq._django_child import after_setup
 from cronoq._tracebacks import error_message
@@ -219,7 +220,9 @@ class DjangoWorkers:
         signals.task_started.send_robust(type(self._backend), task_result=result)
         output = None
         try:
-            value = normalize_json(task.call(*context, *result.args, **result.kwargs))
+            with _forks.boundary:
+                value = task.call(*context, *result.args, **result.kwargs)
+            value = normalize_json(value)
             output = results.Output(value, self._name)
             _check_size(output, attempt)
         except Interrupted:  # The server decides whether the task runs again.

@@ -16,6 +16,8 @@ import weakref
 from collections.abc import Callable
 from typing import Any, TypeVar
 
+from cronoq import _forks
+
 from ._lease import FIRST_USE, LeaseState
 from ._running_steps import INSIDE, RunningStep, Wake, waker
 from ._threads import HandlerThreads
@@ -65,7 +67,9 @@ def fulfil(future: concurrent.futures.Future[T], call: Callable[[], T]) -> None:
     """Makes a call for its future, unless that is cancelled."""
     if future.set_running_or_notify_cancel():
         try:
-            future.set_result(call())
+            with _forks.boundary:
+                value = call()
+            future.set_result(value)
         except BaseException as error:  # noqa: BLE001 - raised where the future is awaited
             future.set_exception(error)
 

@@ -13,6 +13,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from cronoq import _forks
 from cronoq._codec.hints import NO_HINT, return_type, warn_if_untyped
 from cronoq._codec.payload import JSON_TYPE, require_decodable
 from cronoq._codec.readers import record_types, require_same_fields
@@ -185,7 +186,7 @@ class StepExecution:
         try:
             token = INSIDE.set(running)
             try:
-                with AROUND_STEP.get()(self._name):
+                with AROUND_STEP.get()(self._name), _forks.boundary:
                     self._value = self._invoke()
                     if inspect.isawaitable(self._value):
                         self._value = await self._finish_call(self._value)
@@ -221,7 +222,7 @@ class StepExecution:
     def _execute_blocking(self) -> None:
         token = INSIDE.set(self._running)
         try:
-            with AROUND_STEP.get()(self._name):
+            with AROUND_STEP.get()(self._name), _forks.boundary:
                 self._value = self._invoke()
                 if inspect.iscoroutine(self._value):
                     self._value = asyncio.run(self._finish_call(self._value))

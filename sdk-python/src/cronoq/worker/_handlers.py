@@ -18,6 +18,7 @@ import typing
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from cronoq import _forks
 from cronoq._codec.payload import Codec
 from cronoq.attempt import CURRENT, Attempt, Interceptor
 from cronoq.errors import PayloadError
@@ -101,10 +102,11 @@ class Handler:
         token = CURRENT.set(attempt)
         try:
             if self._interceptors:
-                with _around(self._interceptors, attempt):
+                with _around(self._interceptors, attempt), _forks.boundary:
                     value = await self._function(*arguments)
             else:
-                value = await self._function(*arguments)
+                with _forks.boundary:
+                    value = await self._function(*arguments)
         # Whatever a handler raises is its attempt's end, never the worker's.
         except _HANDLER_ENDS as error:
             await _work_ended(attempt, run)
@@ -127,10 +129,11 @@ class Handler:
         token = CURRENT.set(attempt)
         try:
             if self._interceptors:
-                with _around(self._interceptors, attempt):
+                with _around(self._interceptors, attempt), _forks.boundary:
                     value = call(self._function, *arguments)
             else:
-                value = call(self._function, *arguments)
+                with _forks.boundary:
+                    value = call(self._function, *arguments)
         # Whatever a handler raises is its attempt's end, never the thread's.
         except BaseException as error:  # noqa: BLE001
             _work_ended_blocking(run)
