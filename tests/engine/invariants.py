@@ -64,7 +64,12 @@ def _check_counts(state: State) -> None:
         (t.spec.pool, t.priority) for t in state.tasks.live.values() if t.status in PENDING
     )
     retrying = (t for t in state.tasks.live.values() if t.status == Status.RETRYING)
-    snoozed = [t for t in retrying if t.history and t.history[-1].outcome == Outcome.SNOOZED]
+    snoozed = [
+        t
+        for t in retrying
+        if t.id in state.memory.held.tasks
+        or (t.history and t.history[-1].outcome == Outcome.SNOOZED)
+    ]
     for name, pool in state.capacity.pools.items():
         for status in (*PENDING, Status.RUNNING):
             assert pool.counts[status] == by_status[name, status], (name, status)

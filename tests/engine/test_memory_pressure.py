@@ -236,6 +236,15 @@ def test_a_held_task_says_why_and_can_be_cancelled() -> None:
     assert (world.status(held), memory(world).held) == (Status.CANCELLED, 0)
 
 
+def test_a_held_task_does_not_count_as_a_retry() -> None:
+    """Alerts and lists of failures leave out what is snoozed; a later failure counts again."""
+    world, session, (first, held) = held_world()
+    assert world.view(held).snoozed
+    world.cancel(first)
+    world.report(session, events.Failed(world.lease_of(held).lease, "down"))
+    assert (world.status(held), world.view(held).snoozed) == (Status.RETRYING, False)
+
+
 def test_a_held_task_goes_on_when_the_subtasks_in_memory_only_wait() -> None:
     """They may be waiting for it."""
     world, session, (_, held) = held_world(delay=3600 * SECOND)

@@ -310,7 +310,7 @@ type PoolSnapshot struct {
 	Ready uint64 `protobuf:"varint,30,opt,name=ready,proto3" json:"ready,omitempty"`
 	// Tasks that wait for their next attempt after a failure or a snooze.
 	Retrying uint64 `protobuf:"varint,31,opt,name=retrying,proto3" json:"retrying,omitempty"`
-	// Those of them whose last attempt snoozed.
+	// Those of them whose last attempt snoozed or was held back for memory.
 	Snoozed uint64 `protobuf:"varint,41,opt,name=snoozed,proto3" json:"snoozed,omitempty"`
 	// Human-readable reasons why the oldest ready task has not started. Empty: none.
 	WaitingFor []string `protobuf:"bytes,32,rep,name=waiting_for,json=waitingFor,proto3" json:"waiting_for,omitempty"`

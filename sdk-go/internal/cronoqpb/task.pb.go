@@ -1267,7 +1267,7 @@ type TaskInfo struct {
 	// In a listing that asks for it: the start of the payload, for people, as one line of UTF-8 with at
 	// most 120 characters. Empty: it has no payload, or the caller may not see it.
 	PayloadPreview []byte `protobuf:"bytes,35,opt,name=payload_preview,json=payloadPreview,proto3" json:"payload_preview,omitempty"`
-	// Whether it is retrying because its last attempt snoozed, and not because that failed.
+	// Whether it is retrying because its last attempt snoozed or was held back for memory.
 	Snoozed       bool `protobuf:"varint,36,opt,name=snoozed,proto3" json:"snoozed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

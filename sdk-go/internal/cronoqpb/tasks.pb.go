@@ -3151,7 +3151,7 @@ type ListFailuresResponse struct {
 	UnavailableShards []string `protobuf:"bytes,3,rep,name=unavailable_shards,json=unavailableShards,proto3" json:"unavailable_shards,omitempty"`
 	// As in ListTasksResponse.
 	BySequence bool `protobuf:"varint,4,opt,name=by_sequence,json=bySequence,proto3" json:"by_sequence,omitempty"`
-	// Tasks of this page that are in no group because they have snoozed.
+	// Tasks of this page that are in no group because they have snoozed or wait for memory.
 	Snoozed       uint32 `protobuf:"varint,5,opt,name=snoozed,proto3" json:"snoozed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

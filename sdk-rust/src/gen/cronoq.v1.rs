@@ -637,7 +637,7 @@ pub struct TaskInfo {
     /// most 120 characters. Empty: it has no payload, or the caller may not see it.
     #[prost(bytes="bytes", tag="35")]
     pub payload_preview: ::prost::bytes::Bytes,
-    /// Whether it is retrying because its last attempt snoozed, and not because that failed.
+    /// Whether it is retrying because its last attempt snoozed or was held back for memory.
     #[prost(bool, tag="36")]
     pub snoozed: bool,
 }
@@ -1674,7 +1674,7 @@ pub struct PoolSnapshot {
     /// Tasks that wait for their next attempt after a failure or a snooze.
     #[prost(uint64, tag="31")]
     pub retrying: u64,
-    /// Those of them whose last attempt snoozed.
+    /// Those of them whose last attempt snoozed or was held back for memory.
     #[prost(uint64, tag="41")]
     pub snoozed: u64,
     /// Human-readable reasons why the oldest ready task has not started. Empty: none.
@@ -3715,7 +3715,7 @@ pub struct ListFailuresResponse {
     /// As in ListTasksResponse.
     #[prost(bool, tag="4")]
     pub by_sequence: bool,
-    /// Tasks of this page that are in no group because they have snoozed.
+    /// Tasks of this page that are in no group because they have snoozed or wait for memory.
     #[prost(uint32, tag="5")]
     pub snoozed: u32,
 }

@@ -224,7 +224,7 @@ class PoolSnapshot(_message.Message):
     retrying: _builtins.int
     """Tasks that wait for their next attempt after a failure or a snooze."""
     snoozed: _builtins.int
-    """Those of them whose last attempt snoozed."""
+    """Those of them whose last attempt snoozed or was held back for memory."""
     workers_disconnected: _builtins.int
     """Workers that have lost their connection and still hold leases."""
     groups_omitted: _builtins.int

@@ -903,7 +903,7 @@ class TaskInfo(_message.Message):
     most 120 characters. Empty: it has no payload, or the caller may not see it.
     """
     snoozed: _builtins.bool
-    """Whether it is retrying because its last attempt snoozed, and not because that failed."""
+    """Whether it is retrying because its last attempt snoozed or was held back for memory."""
     @_builtins.property
     def tags(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Its tags. Empty: none."""

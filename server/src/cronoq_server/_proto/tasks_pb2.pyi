@@ -1791,7 +1791,7 @@ class ListFailuresResponse(_message.Message):
     by_sequence: _builtins.bool
     """As in ListTasksResponse."""
     snoozed: _builtins.int
-    """Tasks of this page that are in no group because they have snoozed."""
+    """Tasks of this page that are in no group because they have snoozed or wait for memory."""
     @_builtins.property
     def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___FailureGroup]:
         """The groups, largest first."""

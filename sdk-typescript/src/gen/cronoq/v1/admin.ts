@@ -154,7 +154,7 @@ export interface PoolSnapshot {
   ready: bigint;
   /** Tasks that wait for their next attempt after a failure or a snooze. */
   retrying: bigint;
-  /** Those of them whose last attempt snoozed. */
+  /** Those of them whose last attempt snoozed or was held back for memory. */
   snoozed: bigint;
   /** Human-readable reasons why the oldest ready task has not started. Empty: none. */
   waitingFor: string[];

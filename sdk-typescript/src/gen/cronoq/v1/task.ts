@@ -453,7 +453,7 @@ export interface TaskInfo {
    * most 120 characters. Empty: it has no payload, or the caller may not see it.
    */
   payloadPreview: Uint8Array;
-  /** Whether it is retrying because its last attempt snoozed, and not because that failed. */
+  /** Whether it is retrying because its last attempt snoozed or was held back for memory. */
   snoozed: boolean;
 }
 

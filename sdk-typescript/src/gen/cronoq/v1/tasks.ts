@@ -719,7 +719,7 @@ export interface ListFailuresResponse {
   unavailableShards: string[];
   /** As in ListTasksResponse. */
   bySequence: boolean;
-  /** Tasks of this page that are in no group because they have snoozed. */
+  /** Tasks of this page that are in no group because they have snoozed or wait for memory. */
   snoozed: number;
 }
 

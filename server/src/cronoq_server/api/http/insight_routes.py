@@ -58,7 +58,7 @@ class Failures(Answer, kw_only=True):
     groups: list[FailureGroup]
     next_after: Digits | None
     unavailable_shards: Shards
-    snoozed: Annotated[Counted, Meta(description="Snoozed tasks, which are in no group.")] = 0
+    snoozed: Annotated[Counted, Meta(description="Snoozed and held-back tasks, in no group.")] = 0
 
 
 class TenantLoad(Answer, kw_only=True):

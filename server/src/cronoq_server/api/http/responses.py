@@ -116,7 +116,7 @@ class Task(Answer, kw_only=True):
     ] = None
     superseded_by: SupersededBy = None
     failure: Failure | None = None
-    snoozed: Annotated[bool, Meta(description="It is retrying because it snoozed.")] = False
+    snoozed: Annotated[bool, Meta(description="It snoozed, or is held back for memory.")] = False
     payload_preview: Annotated[
         str | None, Meta(description="The start of its payload, in a listing that asks for it.")
     ] = None
@@ -485,7 +485,9 @@ class Pool(Answer, kw_only=True):
     groups_omitted: Counted = 0
     lost_workers: list[LostWorker] = []
     missed_or_shed: Annotated[Counted, Meta(description="Not part of `failed`.")] = 0
-    snoozed: Annotated[Counted, Meta(description="Retrying tasks that have snoozed.")] = 0
+    snoozed: Annotated[
+        Counted, Meta(description="Retrying tasks that are snoozed or held back.")
+    ] = 0
     oldest_ready_s: float
     ready: Counted
     retrying: Counted

@@ -75,6 +75,7 @@ def hold_back(unit: UnitOfWork, session: Session, attempt: Attempt, report: Susp
     task.due_at = task.miss_at = None
     task.message, task.retry_at, task.since = HELD, unit.now.wall, unit.now.mono
     unit.transition(task, Cause.WILL_RETRY)
+    state.capacity.pools[task.spec.pool].snoozed.add(task.id)
     unit.changed[task.id] = task
     if not held.tasks:
         held.check_at = unit.now.mono + SECOND
