@@ -39,6 +39,15 @@ async def hold(edge, names, pool: str = "default", **login) -> list[str]:
     return [str(head) for head in heads]
 
 
+async def test_the_audit_line_of_a_release_names_the_task(edge, caplog):
+    """Also if the caller named only the sequence."""
+    [head] = await hold(edge, [("", "s")])
+    caplog.set_level("INFO", "cronoq_server.api.audit")
+    async with Client(str(edge.server.address)) as client:
+        await client.release_sequence("s")
+    assert [r.on_task for r in caplog.records if hasattr(r, "on_sequence")] == [int(head)]
+
+
 async def test_options_come_back_and_name_the_successor(web):
     """In the task, its spec, its result and the listing of its sequence."""
     old, new = [(await web.post("/v1/tasks", json=DEBOUNCE)).json()["id"] for _ in range(2)]

@@ -49,6 +49,8 @@ class Done(msgspec.Struct, frozen=True, gc=False):
     """Of a cancel: whether the task stays live until its compensations have ended."""
     released: bool = False
     """Of a forced cancel: whether the task had ended, and its tree was not quiet."""
+    held_by: int = 0
+    """Of the release of a sequence: the task whose hold has ended."""
 
 
 class IdleNames(msgspec.Struct, frozen=True, gc=False):

@@ -54,7 +54,8 @@ class SequenceCalls:
             Done, lambda call: ReleaseSequence(call, pool, tenant, name, who.pools, request.held_by)
         )
         if done.changed:
-            audit.record(who, Operation.RELEASE_SEQUENCE, pool=pool, tenant=tenant, sequence=name)
+            facts = {"pool": pool, "tenant": tenant, "sequence": name, "task": done.held_by}
+            audit.record(who, Operation.RELEASE_SEQUENCE, **facts)
         return admin_pb2.ReleaseSequenceResponse(released=done.changed)
 
 

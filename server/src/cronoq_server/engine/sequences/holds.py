@@ -37,7 +37,7 @@ def release(unit: UnitOfWork, event: ReleaseSequence) -> None:
         unit.reply(event.call, Done(False))
         return
     remove_hold(unit, hold.task_id)
-    unit.reply(event.call, Done(True))
+    unit.reply(event.call, Done(True, held_by=hold.task_id))
 
 
 def remove_hold(unit: UnitOfWork, task_id: int) -> None:
