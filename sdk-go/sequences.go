@@ -48,7 +48,22 @@ func readHeld(held *pb.HeldSequence) HeldSequence {
 // ReleaseSequence lets a held sequence continue without the task that failed; true if it was held. It is
 // not retried if its outcome is unknown, since the next task may hold the sequence by then.
 func (c *Client) ReleaseSequence(ctx context.Context, target SequenceRef) (bool, error) {
-	request := &pb.ReleaseSequenceRequest{Sequence: target.Name, Pool: target.Pool, Tenant: target.Tenant}
+	return c.releaseSequence(ctx, target, 0)
+}
+
+// ReleaseSequenceHeldBy is like [Client.ReleaseSequence], but releases only a hold of the given task, so
+// that it cannot pass over a task that has failed since the caller looked.
+func (c *Client) ReleaseSequenceHeldBy(ctx context.Context, target SequenceRef, taskID uint64) (bool, error) {
+	if err := validateID("held_by", taskID); err != nil {
+		return false, err
+	}
+	return c.releaseSequence(ctx, target, taskID)
+}
+
+func (c *Client) releaseSequence(ctx context.Context, target SequenceRef, heldBy uint64) (bool, error) {
+	request := &pb.ReleaseSequenceRequest{
+		Sequence: target.Name, Pool: target.Pool, Tenant: target.Tenant, HeldBy: heldBy,
+	}
 	answer, err := call(ctx, c.caller, "release sequence", c.caller.admin.ReleaseSequence, request, false)
 	return answer.GetReleased(), err
 }

@@ -509,6 +509,15 @@
       with: {sequence: s}
       expect: {changed: false}
     - ask: release_sequence
+      with: {sequence: t, held_by: "0"}
+      fails: {type: invalid_field}
+    - ask: release_sequence
+      with: {sequence: t, held_by: "{sent.outcomes.0.task_id}"}
+      expect: {changed: false}
+    - ask: release_sequence
+      with: {sequence: t, held_by: "{sent.outcomes.2.task_id}"}
+      expect: {changed: true}
+    - ask: release_sequence
       with: {sequence: s, pool: default, tenant: acme}
       expect: {changed: true}
     - ask: result

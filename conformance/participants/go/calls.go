@@ -45,9 +45,10 @@ type request struct {
 	Priority  string   `json:"priority"`
 	Starter   uint64   `json:"starter,string"`
 
-	Sequence string `json:"sequence"`
-	Pool     string `json:"pool"`
-	Tenant   string `json:"tenant"`
+	Sequence string  `json:"sequence"`
+	Pool     string  `json:"pool"`
+	Tenant   string  `json:"tenant"`
+	HeldBy   *uint64 `json:"held_by,string"`
 
 	Definitions  []string              `json:"definitions"`
 	NewPools     []cronoq.PoolSpec     `json:"new_pools"`
@@ -361,6 +362,10 @@ func heldSequences(ctx context.Context, client *cronoq.Client, from request) (ob
 
 func releaseSequence(ctx context.Context, client *cronoq.Client, from request) (object, error) {
 	target := cronoq.SequenceRef{Name: from.Sequence, Pool: from.Pool, Tenant: from.Tenant}
+	if from.HeldBy != nil {
+		wasHeld, err := client.ReleaseSequenceHeldBy(ctx, target, *from.HeldBy)
+		return object{"changed": wasHeld}, err
+	}
 	wasHeld, err := client.ReleaseSequence(ctx, target)
 	return object{"changed": wasHeld}, err
 }

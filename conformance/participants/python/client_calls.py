@@ -214,6 +214,8 @@ class ClientCalls:
         return {"sequences": [to_json(each) for each in held]}
 
     async def _do_release_sequence(self, fields: JsonObject) -> JsonObject:
+        if "held_by" in fields:
+            fields["held_by"] = int(fields["held_by"])
         return {"changed": await self.client.release_sequence(fields.pop("sequence"), **fields)}
 
     async def _do_get_kind(self, fields: JsonObject) -> JsonObject:

@@ -144,8 +144,12 @@ export function clientCommands(emit) {
         held_sequences: async ({ page_size: pageSize, pool }) => ({
             sequences: await collect(client.listHeldSequences({ pool, pageSize })),
         }),
-        release_sequence: async ({ pool, sequence, tenant }) => ({
-            changed: await client.releaseSequence(sequence, { pool, tenant }),
+        release_sequence: async ({ held_by, pool, sequence, tenant }) => ({
+            changed: await client.releaseSequence(sequence, {
+                pool,
+                tenant,
+                heldBy: held_by === undefined ? undefined : BigInt(held_by),
+            }),
         }),
         remove_schedule: async ({ name }) => ({ changed: await client.removeSchedule(name) }),
     };

@@ -2,7 +2,7 @@
 
 use crate::client::Client;
 use crate::client::pages::{PageOptions, gathered, page, page_after};
-use crate::errors::Result;
+use crate::errors::{Error, Result};
 use crate::proto;
 use crate::transport::calls::rpc;
 use crate::transport::convert::{read_hold, read_pool, read_resource, read_totals, read_worker};
@@ -110,8 +110,26 @@ impl Client {
     /// task again first, [`retry`](Self::retry) it instead. Not retried if its outcome is unknown,
     /// since the next task may hold the sequence by then.
     pub async fn release_sequence(&self, sequence: impl Into<SequenceRef>) -> Result<bool> {
-        let SequenceRef { name, pool, tenant } = sequence.into();
-        let request = proto::ReleaseSequenceRequest { pool, tenant, sequence: name, held_by: 0 };
+        self.release_hold(sequence.into(), 0).await
+    }
+
+    /// Like [`release_sequence`](Self::release_sequence), but releases only a hold of the given
+    /// task, so that it cannot pass over a task that has failed since the caller looked.
+    pub async fn release_sequence_held_by(
+        &self,
+        sequence: impl Into<SequenceRef>,
+        task_id: u64,
+    ) -> Result<bool> {
+        if task_id == 0 {
+            // On the wire, that means any task.
+            return Err(Error::invalid_field("held_by", "0 is not a task id"));
+        }
+        self.release_hold(sequence.into(), task_id).await
+    }
+
+    async fn release_hold(&self, sequence: SequenceRef, held_by: u64) -> Result<bool> {
+        let SequenceRef { name, pool, tenant } = sequence;
+        let request = proto::ReleaseSequenceRequest { pool, tenant, sequence: name, held_by };
         Ok(self
             .ask("release_sequence", rpc!(admin, release_sequence), request, false)
             .await?

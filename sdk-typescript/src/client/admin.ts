@@ -6,7 +6,7 @@ import { needOfRecurringRequest } from "../gen/needs.js";
 import { validated } from "../payloads/outgoing.js";
 import type { Instant, ScheduleSpec } from "../spec.js";
 import type { Method } from "../transport/channel.js";
-import { instantOf, maybeInstant, unixNs } from "../transport/convert.js";
+import { instantOf, maybeInstant, taskIdOf, unixNs } from "../transport/convert.js";
 import { lacksCall, tooOld } from "../transport/versions.js";
 import { monotonicMs } from "../util/clock.js";
 import { type AnyShape, checkFields } from "../util/fields.js";
@@ -344,7 +344,7 @@ export class AdminCalls {
       sequence,
       pool: options.pool ?? "",
       tenant: options.tenant ?? "",
-      heldBy: 0n,
+      heldBy: options.heldBy === undefined ? 0n : taskIdOf(options.heldBy, "held_by"),
     };
     const how = { idempotent: false, shape: SEQUENCE_OPTIONS };
     return (await this.call(AdminService.releaseSequence, request, options, how)).released;

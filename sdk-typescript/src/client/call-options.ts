@@ -31,6 +31,8 @@ export interface SequenceCallOptions extends CallOptions {
   readonly pool?: string | undefined;
   /** The credential's tenant, or none, if not given. */
   readonly tenant?: string | undefined;
+  /** Release only a hold of the task with this id: another may have failed since you looked. */
+  readonly heldBy?: bigint | undefined;
 }
 
 /** Options of a backfill. */
@@ -180,6 +182,7 @@ export const SEQUENCE_OPTIONS: Shape<SequenceCallOptions> = {
   ...CALL_OPTIONS,
   pool: "string",
   tenant: "string",
+  heldBy: "any",
 };
 export const BACKFILL_OPTIONS: Shape<BackfillOptions> = { ...SCHEDULE_OPTIONS, dryRun: "boolean" };
 export const PREVIEW_OPTIONS: Shape<PreviewOptions> = { ...SCHEDULE_OPTIONS, count: "count" };

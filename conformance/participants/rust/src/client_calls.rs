@@ -219,7 +219,12 @@ impl ClientCalls {
             "release_sequence" => {
                 let [name, pool, tenant] =
                     ["sequence", "pool", "tenant"].map(|it| text_in(fields, it));
-                json!({"changed": client.release_sequence(SequenceRef { name, pool, tenant }).await?})
+                let sequence = SequenceRef { name, pool, tenant };
+                let changed = match fields.get("held_by") {
+                    Some(id) => client.release_sequence_held_by(sequence, id_of(id)).await?,
+                    None => client.release_sequence(sequence).await?,
+                };
+                json!({"changed": changed})
             }
             "put_schedule" => {
                 client.save_schedule(&to_schedule(&fields["schedule"])).await?;
