@@ -5,12 +5,13 @@
 
 pub(crate) mod admin;
 pub(crate) mod capacity;
-pub(crate) mod coalesce;
+mod coalesce;
 mod deprecated;
 mod feeds;
 pub(crate) mod kinds;
 pub(crate) mod outbox;
 pub(crate) mod pages;
+pub(crate) mod pool_batcher;
 pub(crate) mod redrive;
 pub(crate) mod reschedule;
 pub(crate) mod schedules;
@@ -293,7 +294,7 @@ impl Client {
 
     async fn admitted(
         &self,
-        place: Result<(String, crate::client::coalesce::Waiting)>,
+        place: Result<(String, crate::client::pool_batcher::Waiting)>,
     ) -> Result<TaskHandle> {
         let (key, mut waiting) = place?;
         let admitted = waiting.admitted().await?;

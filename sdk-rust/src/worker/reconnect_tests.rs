@@ -239,7 +239,10 @@ fn constants_are_the_shared_ones() {
                 ("max_message_bytes".to_owned(), count(client.max_message_bytes)),
                 ("max_tasks_per_batch".to_owned(), count(client.max_tasks_per_batch)),
                 ("max_wait".to_owned(), seconds(client.max_wait)),
-                ("submits_in_flight".to_owned(), count(crate::client::coalesce::SUBMITS_IN_FLIGHT)),
+                (
+                    "submits_in_flight".to_owned(),
+                    count(crate::client::pool_batcher::SUBMITS_IN_FLIGHT),
+                ),
             ])),
         ),
     ]);
