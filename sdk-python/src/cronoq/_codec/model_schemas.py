@@ -26,6 +26,11 @@ class PayloadSchema(GenerateJsonSchema):
             del described["enum"]
         return described
 
+    def datetime_schema(self, schema: Any) -> JsonSchemaValue:
+        """The format `date-time` requires a zone, which a `NaiveDatetime` refuses."""
+        is_naive = schema.get("tz_constraint") == "naive"
+        return {"type": "string"} if is_naive else super().datetime_schema(schema)
+
 
 class ResultSchema(PayloadSchema):
     """Describes what `dump_model` writes.
@@ -47,6 +52,24 @@ class ResultSchema(PayloadSchema):
         del schema
         return {}
 
+    def datetime_schema(self, schema: Any) -> JsonSchemaValue:
+        """See `_writes_numbers`."""
+        return {} if self._writes_numbers() else super().datetime_schema(schema)
+
+    def date_schema(self, schema: Any) -> JsonSchemaValue:
+        """See `_writes_numbers`."""
+        return {} if self._writes_numbers() else super().date_schema(schema)
+
+    def time_schema(self, schema: Any) -> JsonSchemaValue:
+        """See `_writes_numbers`."""
+        return {} if self._writes_numbers() else super().time_schema(schema)
+
+    def timedelta_schema(self, schema: Any) -> JsonSchemaValue:
+        """See `_writes_numbers`."""
+        return (
+            {} if self._writes_numbers("ser_json_timedelta") else super().timedelta_schema(schema)
+        )
+
     def model_schema(self, schema: Any) -> JsonSchemaValue:
         """See the base class."""
         return self._with_computed(super().model_schema(schema), schema)
@@ -54,6 +77,13 @@ class ResultSchema(PayloadSchema):
     def dataclass_schema(self, schema: Any) -> JsonSchemaValue:
         """See the base class."""
         return self._with_computed(super().dataclass_schema(schema), schema)
+
+    def _writes_numbers(self, *options: str) -> bool:
+        """Whether the model writes times as numbers. A serializer may not, so they get no type."""
+        config = self._config.config_dict
+        return any(
+            config.get(key, "iso8601") != "iso8601" for key in ("ser_json_temporal", *options)
+        )
 
     def _with_computed(self, described: JsonSchemaValue, node: Node) -> JsonSchemaValue:
         config = node.get("config", {})

@@ -20,8 +20,10 @@ from .binary_fields import (
     with_binary_for_lists,
     with_standard_alphabet,
 )
+from .core_schemas import core_schema_of, nodes_in
 from .forms import as_json, in_wanted_form
 from .pydantic import model_base, validator
+from .string_runs import untyped
 from .subclasses import base_of, from_base
 from .text_bytes import (
     ADVICE,
@@ -37,6 +39,7 @@ from .text_bytes import (
     url_safe_strings,
     with_skipped_letters,
 )
+from .time_units import has_read_seconds
 from .times import checking_digits
 
 _JSON = "application/json"
@@ -127,11 +130,24 @@ def read(
     if name := _unvalidated_dataclass(wanted):
         reason = f"pydantic's aliases and validation do not apply to {name}; make it a BaseModel"
         refuse_or_warn(str(wanted), reason, strict=strict)
+    if _writes_milliseconds(wanted) and has_read_seconds(
+        untyped(payload, is_json=media == _JSON), value
+    ):
+        reason = "its model reads its own milliseconds as seconds; unset ser_json_temporal"
+        refuse_or_warn(str(wanted), reason, strict=strict)
     field = BASE64_MARK in content_type and _text_bytes_field(wanted)
     if field and has_undecoded(value, whole or payload, content_type, is_json=media == _JSON):
         reason = f"it has bytes as base64, which {field} would take for text; {ADVICE}"
         refuse_or_warn(str(wanted), reason, strict=strict)
     return value
+
+
+@functools.lru_cache(maxsize=1024)
+def _writes_milliseconds(wanted: Any) -> bool:
+    if not _mentions_model(wanted):
+        return False
+    nodes = nodes_in(core_schema_of(wanted), {})
+    return any(node.get("config", {}).get("ser_json_temporal") == "milliseconds" for node in nodes)
 
 
 def _read_url_safe(
