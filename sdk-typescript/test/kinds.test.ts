@@ -36,6 +36,20 @@ describe("a declaration", () => {
     }
   });
 
+  it("states a time only for text that a caller's instant can write and read", () => {
+    const format = (schema: Schema): unknown => declared(schema)?.["format"];
+    assert.equal(format(z.iso.datetime()), "date-time");
+    assert.equal(format(z.iso.datetime({ offset: true })), "date-time");
+    for (const schema of [
+      z.iso.datetime({ precision: 0 }),
+      z.iso.datetime({ precision: 3 }),
+      z.iso.datetime({ local: true }),
+      type("string.date.iso"),
+    ]) {
+      assert.deepEqual([declared(schema)?.["type"], format(schema)], ["string", undefined]);
+    }
+  });
+
   it("describes what a schema accepts, and null for nothing", () => {
     assert.equal(declared(z.string().transform(Number))?.["type"], "string");
     assert.equal(declared(z.void())?.["type"], "null");

@@ -50,10 +50,26 @@ export function jsonSchemaText(schema: Schema | undefined): string | undefined {
     const libraryOptions = LIBRARY_OPTIONS[standard?.vendor ?? ""];
     const converter = standard?.jsonSchema;
     const made = converter?.input({ target: "draft-2020-12", libraryOptions }) ?? {};
-    return Object.keys(made).some((key) => key !== "$schema") ? JSON.stringify(made) : undefined;
+    return Object.keys(made).some((key) => key !== "$schema")
+      ? JSON.stringify(made, withTrueFormat)
+      : undefined;
   } catch {
     return undefined; // Its options are declared all the same.
   }
+}
+
+/**
+ * Callers get their language's instant for a `date-time`. That cannot serve a pattern which fixes
+ * the digits of the fraction, or which allows a time without a zone, so those are plain strings.
+ */
+function withTrueFormat(_key: string, part: unknown): unknown {
+  const { format, pattern } = (part ?? {}) as JsonSchema;
+  if (format !== TIME.format || typeof pattern !== "string") {
+    return part;
+  }
+  const allows = (end: string): boolean => new RegExp(pattern).test(`2026-01-01T00:00:00${end}`);
+  const isInstant = allows("Z") && allows(".5Z") && !allows("");
+  return isInstant ? part : { ...(part as JsonSchema), format: undefined };
 }
 
 function zodForm({ jsonSchema, path, zodSchema }: ZodContext): JsonSchema | undefined {
