@@ -203,8 +203,7 @@ CAMPAIGNS = {
         "alarm; every loss is reported; no watch skips an end; no child of a lost task runs",
     ),
     "hosts": (
-        "{faults} ({kinds} kinds): partitions, also one-way; lost, late, doubled and reordered "
-        "packets; clock jumps",
+        "{faults} ({kinds} kinds): partitions, also one-way; late packets",
         "{operations} operations on {tasks} tasks",
         "the history is linearizable; no stale write",
     ),
@@ -232,6 +231,13 @@ CAMPAIGNS = {
 }
 """The faults, size and checks of each campaign, with the names of the figures that it saves."""
 
+OPTIONAL_FAULTS = {
+    "loss-to-callers": "lost packets",
+    "disorder-to-callers": "doubled and reordered packets",
+    "leader-clock-jumps": "clock jumps",
+}
+"""Faults that depend on the machine, so the page names them only if they were injected."""
+
 
 def _summaries(campaign: str) -> list[Result]:
     return [_load(path.stem) for path in sorted(RESULTS.glob(f"campaign-{campaign}*.json"))]
@@ -249,6 +255,7 @@ def _campaign(name: str) -> tuple[str, ...]:
     sums = {**_sums(results, "counts"), "faults": faults.total(), "kinds": len(faults)}
     figures = defaultdict(int, {key: grouped(count) for key, count in sums.items()})
     injected, size, checked = (text.format_map(figures) for text in CAMPAIGNS[name])
+    injected += "".join(f"; {text}" for fault, text in OPTIONAL_FAULTS.items() if faults[fault])
     if stores := [NAMES[result["store"]] for result in results if result["store"]]:
         size += f" on {' and '.join(stores)}"
     failures = sum(result["failures"] for result in results)
@@ -265,6 +272,8 @@ def _campaigns() -> str:
         "in sequences, and {committed_rows} committed and {rolled_back_rows} rolled-back outbox "
         "rows, while payloads were evicted."
     ).format_map(used)
+    if used["delivered"]:
+        features += f" They delivered {used['delivered']} tasks over HTTP."
     return "\n\n".join([_table([head, *map(_campaign, CAMPAIGNS)]), features, _origin(results)])
 
 
