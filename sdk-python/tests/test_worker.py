@@ -268,6 +268,17 @@ async def test_an_output_that_cannot_be_encoded_fails_permanently(server: Script
         assert "output not encodable" in report.fail.message
 
 
+async def test_a_returned_coroutine_fails_with_its_likely_cause(server: ScriptedServer) -> None:
+    """A synchronous decorator hides that a handler is async, so its body never runs."""
+    worker = _worker(server)
+    worker.handler("echo")(lambda: asyncio.Event().wait())
+    async with _running(worker, server) as stream:
+        await stream.lease(make_lease(1))
+        (report,) = await stream.reports(1)
+        assert report.fail.permanent
+        assert "decorator of an async handler" in report.fail.message
+
+
 @pytest.mark.regression("R19")
 async def test_an_output_too_large_fails_permanently(server: ScriptedServer) -> None:
     """It is found before it is sent, so the stream stands."""

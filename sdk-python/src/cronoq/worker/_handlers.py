@@ -81,8 +81,12 @@ class Handler:
         try:
             output, content_type = self._codec.encode(value)
         except PayloadError as error:
-            logger.error("task %d failed: output not encodable: %s", task_id, error)
-            return Failed(f"output not encodable: {error}", permanent=True)
+            message = f"output not encodable: {error}"
+            if inspect.iscoroutine(value):
+                value.close()
+                message += "; await it, and make any decorator of an async handler async too"
+            logger.error("task %d failed: %s", task_id, message)
+            return Failed(message, permanent=True)
         # A codec is the user's: to run the handler again would do its work twice for no other end.
         except Exception as error:
             logger.exception("the codec failed")
