@@ -20,7 +20,7 @@ import { textOf } from "../util/thrown.js";
 import { inAnyForm, runSync } from "./forms.js";
 import { isTextUtf8, withSpareBoms } from "./msgpack-utf8.js";
 import { readJson, readMsgpack, writeJson, writeMsgpack } from "./values.js";
-import { accepted, verdictOf } from "./verdicts.js";
+import { accepted, tryParse } from "./validation.js";
 
 export const BYTES_TYPE = "application/octet-stream";
 export const JSON_TYPE = "application/json";
@@ -303,7 +303,7 @@ function decodeAs(
   if (wanted === undefined) {
     return value;
   }
-  return accepted(runSync(inAnyForm(value, contentType), (form) => verdictOf(wanted, form))?.value);
+  return accepted(runSync(inAnyForm(value, contentType), (form) => tryParse(wanted, form))?.value);
 }
 
 function valueOf(payload: Uint8Array, contentType: string, ownType: string): unknown {

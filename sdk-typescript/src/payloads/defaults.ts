@@ -79,20 +79,20 @@ export function* withDefaults(
         (made, each) => withValueAt(made, each.path, values.get(each), copies),
         value,
       );
-      const verdict = yield* inAnyForm(next);
+      const result = yield* inAnyForm(next);
       // A default that is a function may differ from the one that the output was made of.
       const isRight = ({ declared, path }: Addition): boolean =>
-        verdict.issues === undefined &&
-        ((isDeclared && declared?.isInput === true) || isSame(output, verdict.value, path));
+        result.issues === undefined &&
+        ((isDeclared && declared?.isInput === true) || isSame(output, result.value, path));
       if (group.every(isRight)) {
         value = next;
         group.forEach((each) => kept.add(each));
       } else if (group === trying) {
         groups.push(...byField(group));
       } else {
-        const refused = new Set(verdict.issues?.map((issue) => pathOf(issue).join(".")));
+        const refused = new Set(result.issues?.map((issue) => pathOf(issue).join(".")));
         group
-          .filter(({ path }) => verdict.issues === undefined || refused.has(path.join(".")))
+          .filter(({ path }) => result.issues === undefined || refused.has(path.join(".")))
           .forEach((each) => changed.add(each));
       }
     }

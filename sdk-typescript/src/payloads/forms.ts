@@ -14,9 +14,9 @@ import { hidesForms, withHiddenForms } from "./hidden-forms.js";
 import { checkDigits } from "./instants.js";
 import { markedTexts } from "./string-runs.js";
 
-export type Verdict = StandardSchemaV1.Result<unknown> & { readonly schema?: object };
-/** Yields values to validate and is given the verdicts, so that it serves synchronous and other schemas. */
-export type Validating<T> = Generator<unknown, T, Verdict>;
+export type ValidationResult = StandardSchemaV1.Result<unknown> & { readonly schema?: object };
+/** Yields values to validate and is given the results, so that it serves synchronous and other schemas. */
+export type Validating<T> = Generator<unknown, T, ValidationResult>;
 export type Path = readonly PropertyKey[];
 
 const INSTANT = /^\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?(Z|[+-]\d\d:\d\d)$/;
@@ -53,11 +53,11 @@ interface Place {
 }
 
 /** Validates a value, in other forms if need be. Refusals are those of the last form that helped. */
-export function* inAnyForm(given: unknown, contentType = ""): Validating<Verdict> {
-  let verdict = yield given;
-  const hiding = verdict.schema && hidesForms(verdict.schema) ? verdict.schema : undefined;
-  if (verdict.issues === undefined && hiding === undefined) {
-    return verdict;
+export function* inAnyForm(given: unknown, contentType = ""): Validating<ValidationResult> {
+  let result = yield given;
+  const hiding = result.schema && hidesForms(result.schema) ? result.schema : undefined;
+  if (result.issues === undefined && hiding === undefined) {
+    return result;
   }
   const untried = new Map<string, Place>();
   const copies = new Set<unknown>();
@@ -70,11 +70,11 @@ export function* inAnyForm(given: unknown, contentType = ""): Validating<Verdict
       : formsOf(original, alphabetAt(path), texts);
   let value = hiding ? withHiddenForms(given, hiding, formsAt) : given;
   if (!Object.is(value, given)) {
-    verdict = yield value;
+    result = yield value;
   }
-  for (let round = 0; round < ROUNDS_MAX && verdict.issues !== undefined; round += 1) {
+  for (let round = 0; round < ROUNDS_MAX && result.issues !== undefined; round += 1) {
     const paths = new Map(
-      placesOf(ofViableMembers(verdict.issues, value), []).map((path) => [keyOf(path), path]),
+      placesOf(ofViableMembers(result.issues, value), []).map((path) => [keyOf(path), path]),
     );
     let isChanged = false;
     for (const [key, path] of paths) {
@@ -89,20 +89,20 @@ export function* inAnyForm(given: unknown, contentType = ""): Validating<Verdict
     if (!isChanged) {
       break;
     }
-    verdict = yield value;
+    result = yield value;
   }
   const mistaken = yield* takenForRecords(value, [...untried.values()]);
-  if (verdict.issues === undefined && mistaken.length === 0) {
+  if (result.issues === undefined && mistaken.length === 0) {
     for (const { original, path } of untried.values()) {
       checkDigits(original, valueAt(value, path));
     }
-    return verdict;
+    return result;
   }
   for (const { original, path } of mistaken) {
     value = withValueAt(value, path, original, copies);
   }
   // The message is about what was sent: -3 is "too small", and not "a bigint".
-  for (const path of placesOf(verdict.issues ?? [], [])) {
+  for (const path of placesOf(result.issues ?? [], [])) {
     const place = untried.get(keyOf(path));
     if (place?.original !== undefined) {
       value = withValueAt(value, path, place.original, copies);
@@ -156,14 +156,16 @@ function lookalikeOf(form: unknown): unknown {
   });
 }
 
-/** Passes a validation on, and also returns the form of the value that got its verdict. */
-export function* withForm(steps: Validating<Verdict>): Validating<[Verdict, unknown]> {
-  const forms = new Map<Verdict, unknown>();
+/** Passes a validation on, and also returns the form of the value that got its result. */
+export function* withForm(
+  steps: Validating<ValidationResult>,
+): Validating<[ValidationResult, unknown]> {
+  const forms = new Map<ValidationResult, unknown>();
   let step = steps.next();
   while (step.done !== true) {
-    const verdict = yield step.value;
-    forms.set(verdict, step.value);
-    step = steps.next(verdict);
+    const result = yield step.value;
+    forms.set(result, step.value);
+    step = steps.next(result);
   }
   return [step.value, forms.get(step.value)];
 }
@@ -184,23 +186,23 @@ export function withDecodedBytes(value: unknown, form: unknown): unknown {
   }, value);
 }
 
-/** Returns a verdict that names its schema, whose structure may tell more than its issues. */
-export function givenBy(schema: object, verdict: Verdict): Verdict {
-  return verdict.issues ? { issues: verdict.issues, schema } : { value: verdict.value, schema };
+/** Returns a result that names its schema, whose structure may tell more than its issues. */
+export function givenBy(schema: object, result: ValidationResult): ValidationResult {
+  return result.issues ? { issues: result.issues, schema } : { value: result.value, schema };
 }
 
 /** Drives a validation with a synchronous schema; undefined if the schema turns out not to be. */
 export function runSync<T>(
   steps: Validating<T>,
-  validate: (value: unknown) => Verdict | undefined,
+  validate: (value: unknown) => ValidationResult | undefined,
 ): { readonly value: T } | undefined {
   let step = steps.next();
   while (step.done !== true) {
-    const verdict = validate(step.value);
-    if (verdict === undefined) {
+    const result = validate(step.value);
+    if (result === undefined) {
       return undefined;
     }
-    step = steps.next(verdict);
+    step = steps.next(result);
   }
   return step;
 }

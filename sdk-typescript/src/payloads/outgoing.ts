@@ -15,13 +15,13 @@ import {
   runSync,
   type Validating,
   valueAt,
-  type Verdict,
+  type ValidationResult,
   withDecodedBytes,
   withForm,
 } from "./forms.js";
 import { withOmitted } from "./omitted.js";
 import { originalOf, type Schema } from "./schema.js";
-import { asPayload, mismatch, verdictOf } from "./verdicts.js";
+import { asPayload, mismatch, tryParse } from "./validation.js";
 
 /** On a spec: the schema of its payload. */
 const SCHEMA = Symbol.for("cronoq.payloadSchema");
@@ -144,12 +144,12 @@ export async function resultWithDefaults(
   codec: Codec,
 ): Promise<Filled> {
   function* steps(): Validating<Filled> {
-    const verdict = yield value;
-    if (verdict.issues) {
+    const result = yield value;
+    if (result.issues) {
       return { value, lost: [] };
     }
     const sender = { leaves: () => false, arriving: (each: unknown) => arriving(each, codec) };
-    return yield* withDefaults(value, verdict.value, declaredBy(originalOf(schema)), sender);
+    return yield* withDefaults(value, result.value, declaredBy(originalOf(schema)), sender);
   }
   try {
     return (
@@ -180,26 +180,26 @@ function* checked(
   } catch {
     // A codec may be able to write only, such as one with a public key.
   }
-  const [verdict, form] = yield* withForm(asPayload(arrived));
-  if (verdict.issues !== undefined) {
-    throw mismatch(verdict.issues);
+  const [result, form] = yield* withForm(asPayload(arrived));
+  if (result.issues !== undefined) {
+    throw mismatch(result.issues);
   }
   if (types.isUint8Array(payload)) {
     return { encoded };
   }
   // A default that differs from call to call, such as a random id, is left to a schedule's worker.
-  const again = isTemplate ? yield* asPayload(arrived) : verdict;
+  const again = isTemplate ? yield* asPayload(arrived) : result;
   const { lost, value } = yield* withDefaults(
     // In MessagePack, Go reads a string into bytes as its letters.
     MSGPACK.test(encoded?.contentType ?? "") ? withDecodedBytes(arrived, form) : arrived,
-    verdict.value,
+    result.value,
     declaredBy(originalOf(schema)),
     {
       leaves: (each, path) =>
         isTemplate &&
         (looksLikeTime(each) ||
           again.issues !== undefined ||
-          !isDeepStrictEqual(valueAt(verdict.value, path), valueAt(again.value, path))),
+          !isDeepStrictEqual(valueAt(result.value, path), valueAt(again.value, path))),
       arriving: (each) => arriving(each, codec),
     },
   );
@@ -232,9 +232,9 @@ interface Zod {
 }
 
 /** Returns a function that validates at once, or gives undefined if the schema cannot. */
-function syncOf(schema: Schema): (value: unknown) => Verdict | undefined {
+function syncOf(schema: Schema): (value: unknown) => ValidationResult | undefined {
   if (!("~standard" in schema)) {
-    return (value) => verdictOf(schema, value);
+    return (value) => tryParse(schema, value);
   }
   const original = originalOf(schema);
   const zod =
@@ -246,11 +246,11 @@ function syncOf(schema: Schema): (value: unknown) => Verdict | undefined {
     if (asynchronous.get(schema) === true) {
       return undefined;
     }
-    const verdict = zod ? zodVerdict(zod, value) : schema["~standard"].validate(value);
-    if (!types.isPromise(verdict)) {
-      return givenBy(schema, verdict);
+    const result = zod ? validateWithZod(zod, value) : schema["~standard"].validate(value);
+    if (!types.isPromise(result)) {
+      return givenBy(schema, result);
     }
-    verdict.catch(() => undefined);
+    result.catch(() => undefined);
     asynchronous.set(schema, true);
     return undefined;
   };
@@ -260,7 +260,7 @@ function syncOf(schema: Schema): (value: unknown) => Verdict | undefined {
  * zod's `safeParse` drops the promise of an asynchronous check, whose rejection would end the process.
  * Its `run`, which it offers to libraries, returns that promise.
  */
-function zodVerdict(zod: Zod, value: unknown): Verdict | Promise<unknown> {
+function validateWithZod(zod: Zod, value: unknown): ValidationResult | Promise<unknown> {
   try {
     const ran = zod._zod?.run({ value, issues: [] }, {}) as
       { value: unknown; issues: unknown[] } | undefined;

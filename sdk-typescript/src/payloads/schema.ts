@@ -6,7 +6,7 @@ import { type Codec, decodeResult, decodeWith, type Encoded, type Parser } from 
 import { ORIGINAL } from "./declared.js";
 import { runAsync, runSync } from "./forms.js";
 import type { AfterJson } from "./json-types.js";
-import { accepted, asPayload, asResult, isNone, verdictOf } from "./verdicts.js";
+import { accepted, asPayload, asResult, isNone, tryParse } from "./validation.js";
 
 /** A Standard Schema, such as one of zod, valibot or arktype, or anything that has `parse`. */
 export type Schema<T = unknown> = StandardSchemaV1<unknown, T> | Parser<T>;
@@ -94,7 +94,7 @@ export function parsePayload(
     if (parser === undefined || !isNone(value)) {
       throw error;
     }
-    return accepted(runSync(asPayload(value), (form) => verdictOf(parser, form))?.value);
+    return accepted(runSync(asPayload(value), (form) => tryParse(parser, form))?.value);
   }
 }
 

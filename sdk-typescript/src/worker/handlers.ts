@@ -18,7 +18,7 @@ import { type Path, runAsync, runSync } from "../payloads/forms.js";
 import { withOmitted } from "../payloads/omitted.js";
 import { resultWithDefaults } from "../payloads/outgoing.js";
 import { isParser, parsePayload, type Schema, validatePayload } from "../payloads/schema.js";
-import { accepted, asPayload, verdictOf } from "../payloads/verdicts.js";
+import { accepted, asPayload, tryParse } from "../payloads/validation.js";
 import { usedJournal } from "../steps/journal.js";
 import { describe, textOf } from "../util/thrown.js";
 import type { Attempt, Interceptor } from "./attempt.js";
@@ -190,7 +190,7 @@ export class Handler {
       const forms = asPayload(copy.value, input.contentType);
       accepted(
         isParser(wanted)
-          ? runSync(forms, (form) => verdictOf(wanted, form))?.value
+          ? runSync(forms, (form) => tryParse(wanted, form))?.value
           : await runAsync(forms, wanted),
       );
       return undefined;

@@ -1,22 +1,22 @@
-/** What a schema says of a decoded value, for readers and for the check before a submit. */
+/** Validates a decoded value, for readers and for the check before a submit. */
 
 import type { StandardSchemaV1 } from "@standard-schema/spec";
 
 import { PayloadError } from "../errors.js";
 import { textOf } from "../util/thrown.js";
-import { inAnyForm, isRecord, pathOf, type Validating, type Verdict } from "./forms.js";
+import { inAnyForm, isRecord, pathOf, type Validating, type ValidationResult } from "./forms.js";
 
 type Issues = readonly StandardSchemaV1.Issue[] & { readonly cause?: unknown };
 
 /** Validates a result. `null` also stands for `undefined`, which JSON lacks. */
-export function* asResult(value: unknown, contentType = ""): Validating<Verdict> {
+export function* asResult(value: unknown, contentType = ""): Validating<ValidationResult> {
   return yield* orElse(yield* inAnyForm(value, contentType), value === null ? [undefined] : []);
 }
 
 /** Validates a payload. SDKs send a task without arguments as nothing, `null` or `{}`. */
-export function* asPayload(value: unknown, contentType = ""): Validating<Verdict> {
-  const verdict = yield* inAnyForm(value, contentType);
-  return yield* orElse(verdict, verdict.issues && isNone(value) ? [undefined, null, {}] : []);
+export function* asPayload(value: unknown, contentType = ""): Validating<ValidationResult> {
+  const result = yield* inAnyForm(value, contentType);
+  return yield* orElse(result, result.issues && isNone(value) ? [undefined, null, {}] : []);
 }
 
 export function isNone(value: unknown): boolean {
@@ -25,18 +25,24 @@ export function isNone(value: unknown): boolean {
   );
 }
 
-function* orElse(verdict: Verdict, others: readonly unknown[]): Validating<Verdict> {
-  for (const other of verdict.issues === undefined ? [] : others) {
+function* orElse(
+  result: ValidationResult,
+  others: readonly unknown[],
+): Validating<ValidationResult> {
+  for (const other of result.issues === undefined ? [] : others) {
     const next = yield other;
     if (next.issues === undefined) {
       return next;
     }
   }
-  return verdict;
+  return result;
 }
 
 /** Validates with `parse`, and turns what that throws into issues. */
-export function verdictOf(parser: { parse(value: unknown): unknown }, value: unknown): Verdict {
+export function tryParse(
+  parser: { parse(value: unknown): unknown },
+  value: unknown,
+): ValidationResult {
   try {
     return { value: parser.parse(value), schema: parser };
   } catch (cause) {
@@ -69,10 +75,10 @@ export function mismatch(issues: Issues): PayloadError {
   });
 }
 
-/** Returns the value of a verdict, or throws its issues. */
-export function accepted(verdict: Verdict | undefined): unknown {
-  if (verdict?.issues !== undefined) {
-    throw mismatch(verdict.issues);
+/** Returns the value of a result, or throws its issues. */
+export function accepted(result: ValidationResult | undefined): unknown {
+  if (result?.issues !== undefined) {
+    throw mismatch(result.issues);
   }
-  return verdict?.value;
+  return result?.value;
 }
