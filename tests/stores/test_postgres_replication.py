@@ -49,6 +49,12 @@ async def interrupt(place: PostgresPlace, work: asyncio.Task[Any], function: str
     await work
 
 
+async def unlocked(place: PostgresPlace) -> None:
+    """Waits until the lock of a closed session is free."""
+    while await place.execute("SELECT 1 FROM pg_locks WHERE locktype = 'advisory'"):
+        pass
+
+
 @pytest.mark.parametrize("function", ["pg_cancel_backend", "pg_terminate_backend"])
 async def test_an_interrupted_commit_waits_for_the_standby(
     primary: Cluster, tmp_path: Path, function: str
@@ -69,3 +75,28 @@ async def test_an_interrupted_commit_waits_for_the_standby(
     with pytest.raises(Unavailable):
         await interrupt(place, asyncio.create_task(acquire(store)), function)
     await place.close()
+
+
+async def test_a_failed_takeover_is_reported_until_a_server_leads(
+    primary: Cluster, tmp_path: Path
+) -> None:
+    """The next server to get the lock waits for the same standby, so nothing has recovered."""
+    place = PostgresPlace(primary)
+    async with standby(primary, tmp_path):
+        first, term = await written(place, inserted(1))
+        second = await place.open()
+        assert await acquire(second) is None
+        await first.release_leadership(term)
+    await unlocked(place)
+    with pytest.raises(Unavailable):
+        await interrupt(place, asyncio.create_task(acquire(first)), "pg_cancel_backend")
+    await unlocked(place)
+    takeover = asyncio.create_task(acquire(second))
+    while not await place.execute("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'SyncRep'"):
+        assert not takeover.done()
+    with pytest.raises(Unavailable):
+        await acquire(first)
+    async with standby(primary, tmp_path):
+        await takeover
+        assert await acquire(first) is None
+        await place.close()

@@ -271,6 +271,16 @@ async def read_epoch(connection: Connection) -> int:
     return leader_row.required(epoch)
 
 
+async def has_leader(connection: Connection, schema: str) -> bool:
+    """Whether a session is named after the last epoch, which takes a confirmed commit."""
+    found = await connection.fetchval(
+        "SELECT 1 FROM pg_stat_activity "
+        "WHERE datname = current_database() AND application_name = $1",
+        session_name(schema, await read_epoch(connection)),
+    )
+    return found is not None
+
+
 async def _end_sessions(connection: Connection, schema: str, epoch: int) -> None:
     """Ends the sessions of epochs up to this one."""
     prefix = session_name(schema, None) + " epoch "

@@ -72,6 +72,7 @@ from cronoq_server.stores.postgres.leader import (
     LockSession,
     beginning_term,
     check_compatible,
+    has_leader,
     is_outdated,
     migrate,
     read_epoch,
@@ -188,6 +189,7 @@ class PostgresStore:
         self._publications = Publications(settings.schema)
         self._is_indexed = False
         self._has_worked = False
+        self._takeover_failure: str | None = None
         self._has_more_to_prune = False
         self._preflight_due: Instant = 0
         self._witness = Witness()
@@ -290,6 +292,7 @@ class PostgresStore:
                             db, instance=session.instance, reads_forks=is_due
                         )
                     )
+                    await self._recheck_failed_takeover()
             except Unusable as error:  # ends a running standby only when its turn comes
                 raise Misconfigured(str(error)) from error
             return None
@@ -306,6 +309,14 @@ class PostgresStore:
         self._segments = term.ledger.segments
         self._cache.clear()
         return term
+
+    async def _recheck_failed_takeover(self) -> None:
+        """Repeats its error until a server leads: the lock's holder may be stuck the same way."""
+        if (failure := self._takeover_failure) is None:
+            return
+        if not await self._writer.run(partial(has_leader, schema=self._settings.schema)):
+            raise Unavailable(failure)
+        self._takeover_failure = None
 
     async def _preflight(self) -> None:
         """Checks that this replica could lead, and migrates the tables once on each primary."""
@@ -386,8 +397,13 @@ class PostgresStore:
             raise Unavailable(_MOVED)
         if instance in self._route.rivals:
             raise Unavailable(_RIVALS)
-        async with self._time_limit():
-            await session.run(begin)
+        try:
+            async with self._time_limit():
+                await session.run(begin)
+        except Unavailable as error:
+            self._takeover_failure = str(error)
+            raise
+        self._takeover_failure = None
         seen, lineage = begun[0]
         self._epoch = seen.epoch
         self._writer.drop()
