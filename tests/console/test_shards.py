@@ -52,7 +52,7 @@ async def test_a_shard_that_was_not_counted_is_not_changed(
             tasks = [await client.submit(TaskSpec("k", pool="llm"))]
             await cluster.stop("cpu")
             await page.goto(f"http://{edge.server.http_address}/#/pool?name=default")
-            await expect(page.get_by_role("main")).to_contain_text("don't answer: cpu")
+            await expect(page.get_by_role("main")).to_contain_text("too old for this page: cpu")
             await expect(page.get_by_role("main")).not_to_contain_text("No such pool")
 
             await page.evaluate("location.hash = '#/tasks?kind=k'")

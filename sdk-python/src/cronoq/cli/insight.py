@@ -116,8 +116,9 @@ def servers(
         if check:
             raise typer.Exit(FAILED)
     covered = {one.shard for one in found if not (one.leader or one.blocker or one.differing)}
-    if check and (found.unavailable_shards or any(one.shard not in covered for one in found)):
-        here.output.warn("a leader has no ready standby with the same settings")
-        raise typer.Exit(FAILED)
-    if check and losses:
+    uncovered = sorted({one.shard for one in found} - covered)
+    if check and (uncovered or losses or found.unavailable_shards):
+        text = "a leader has no ready standby with the same settings"
+        for shard in uncovered:
+            here.output.warn(f"shard {shard}: {text}" if shard else text)
         raise typer.Exit(FAILED)

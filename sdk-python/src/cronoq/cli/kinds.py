@@ -284,8 +284,8 @@ def _save(here: CommandSession, path: Path, source: bytes, *, only_check: bool) 
 def _declared(here: CommandSession, pool: str) -> list[KindInfo]:
     """All declared kinds. A part of them would make generated definitions disappear."""
     found = here.run(lambda client: client.kinds(pool, schemas=True))
-    if shards := found.unavailable_shards:
-        here.output.error(f"these shards don't answer: {', '.join(sorted(shards))}")
+    if shards := ", ".join(sorted(found.unavailable_shards)):
+        here.output.error(f"these shards are unavailable or too old for this call: {shards}")
         raise typer.Exit(UNAVAILABLE)
     return sorted((one for one in found if one.declared), key=lambda one: (one.pool, one.name))
 

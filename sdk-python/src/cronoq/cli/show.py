@@ -112,9 +112,8 @@ class Output:
 
     def missing(self, shards: Iterable[str]) -> None:
         """Names shards that an answer lacks."""
-        names = sorted(shards)
-        if names:
-            self.warn(f"not included, because they don't answer: {', '.join(names)}")
+        if names := ", ".join(sorted(shards)):
+            self.warn(f"not included, as they are unavailable or too old for this call: {names}")
 
     def table(self, head: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
         """A table for people; in a file or a pipe, one line per row."""
