@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from cronoq.client import _coalesce
+from cronoq.client import _pool_batcher
 
 
 def apply() -> None:
     """Lets every task fall back."""
 
-    def without_columns(self: _coalesce._PoolBatcher, batch: _coalesce._Batch, _: object) -> None:
+    def without_columns(
+        self: _pool_batcher.PoolBatcher, batch: _pool_batcher._Batch, _: object
+    ) -> None:
         self._knows_columns = batch.is_sequenced = False
 
-    _coalesce._PoolBatcher._without_columns = without_columns  # type: ignore[method-assign]
+    _pool_batcher.PoolBatcher._without_columns = without_columns  # type: ignore[method-assign]

@@ -13,7 +13,7 @@ from scripted_tasks import EXHAUSTED, QUICK, UNAVAILABLE
 
 from cronoq import BulkAction, Client, ScheduleSpec, TaskFilter, TaskHandle, TaskSpec, outbox_text
 from cronoq._proto import admin_pb2, tasks_pb2
-from cronoq.client._coalesce import RESEND_MAX
+from cronoq.client._pool_batcher import RESEND_MAX
 from cronoq.errors import (
     QueueFullError,
     ResourceUnknownError,

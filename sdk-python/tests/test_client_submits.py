@@ -31,8 +31,9 @@ from cronoq import (
     new_key,
 )
 from cronoq._proto import task_pb2, tasks_pb2
-from cronoq.client import _coalesce
-from cronoq.client._coalesce import BATCHERS_KEPT, Member
+from cronoq.client import _pool_batcher
+from cronoq.client._coalesce import BATCHERS_KEPT
+from cronoq.client._pool_batcher import Member
 from cronoq.errors import (
     DeadlineError,
     InvalidFieldError,
@@ -588,8 +589,8 @@ async def test_tasks_after_the_deadline_are_not_even_encoded(server, admission) 
 
 async def test_a_full_pool_slows_the_reading_of_a_list(server, admission, monkeypatch) -> None:
     """Tasks are taken as room appears, and none is lost."""
-    monkeypatch.setattr(_coalesce, "PARKED_BYTES_MAX", 1000)
-    monkeypatch.setattr(_coalesce, "PARKED_MAX", 1)
+    monkeypatch.setattr(_pool_batcher, "PARKED_BYTES_MAX", 1000)
+    monkeypatch.setattr(_pool_batcher, "PARKED_MAX", 1)
     admission.refused["full"] = make_status(EXHAUSTED, "full", "queue_full")
     ahead = []
 

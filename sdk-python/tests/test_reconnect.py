@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from cronoq.client._coalesce import IN_FLIGHT_MAX
+from cronoq.client._pool_batcher import IN_FLIGHT_MAX
 from cronoq.options import (
     KEEPALIVE_MIN_S,
     MESSAGE_ROOM,

@@ -1,0 +1,539 @@
+"""Sends the submits to one pool as batched requests.
+
+A submit goes out at the next turn of the event loop, together with all that arrived by then. Two
+requests of a pool may be in flight, more if they are full; what arrives meanwhile forms the next
+ones, each bounded by count and by half a message. Every caller keeps its own deadline, cancellation
+and outcome.
+
+Rules a change must keep: a caller that gave up before its request went out is not submitted; a lost
+request is sent again only for tasks with a key, unless nothing was executed; a task for a full pool
+is sent again alone, as a call that waits for capacity. Tasks with a sequence keep their order: only
+one request with such tasks is in flight, from its first try to its last, and they travel only in
+the call that older servers lack.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import contextlib
+from collections.abc import Coroutine, Iterable
+from typing import Any
+
+from google.rpc import status_pb2
+
+from cronoq._proto import needs, tasks_pb2
+from cronoq.errors import (
+    BatchTooLargeError,
+    CronoqError,
+    DeadlineError,
+    PredecessorRefusedError,
+    QueueFullError,
+    TooLargeError,
+    UnavailableError,
+    UnsupportedError,
+)
+from cronoq.transport._calls import (
+    SUBMIT,
+    SUBMIT_MANY,
+    SUBMIT_TASKS,
+    BackoffSeries,
+    Caller,
+    may_repeat,
+    no_answer,
+    no_sequences,
+)
+from cronoq.transport._connection import client_closed
+from cronoq.transport._status import status_error
+
+from ._columns import NOTHING, EncodedTask, as_columns, as_rows
+from ._gaps import SequencePlace
+
+IN_FLIGHT_MAX = 2
+# Full requests gain nothing from waiting, and more of them keep a server busy during its commits.
+FULL_IN_FLIGHT_MAX = 5
+# Calls that park for a full pool occupy the server each; the rest wait here in order.
+PARKED_MAX = 64
+# While more payload bytes than this wait for a full pool, `submit_all` takes no further tasks.
+PARKED_BYTES_MAX = 32 * 1024 * 1024
+# With less time left, another try would only turn "queue full" into "outcome unknown".
+PARK_MIN_S = 0.1
+# How many requests of a pool `submit_all` fills ahead of those in flight.
+FILL_AHEAD = 2
+# Fewer tasks gain nothing from columns.
+COLUMNS_FROM = 4
+# Refused tasks of sequences are sent again in requests of this many. If each try admits only one
+# task, the cost would otherwise be quadratic.
+RESEND_MAX = 32
+
+
+class SubmitCall(asyncio.Future[None]):
+    """One caller's submit of any number of tasks: done when all have their outcomes."""
+
+    __slots__ = ("ends_at", "open")
+
+    ends_at: float
+    open: int
+
+
+class Member(EncodedTask, eq=False):
+    """One task's place in a request; its `outcome` becomes its id or the error that refused it."""
+
+    call: SubmitCall
+    outcome: int | Exception | None = None
+    duplicate: bool = False
+    queue_full: QueueFullError | None = None  # Set while that refusal is the last word on the task.
+    may_exist: bool = False  # A request with the task is unanswered, or was lost.
+    place: SequencePlace | None = None
+    is_ordered: bool = False  # Its kind gives it a sequence, or may do so.
+
+    async def find_order(self, caller: Caller) -> None:
+        if self.place is not None and self.place.pool.declared != {} and self.outcome is None:
+            left_s = self.call.ends_at - self.call.get_loop().time()
+            self.is_ordered |= await self.place.may_have_sequence(caller, left_s)
+
+    def settle(self, outcome: int | Exception) -> None:
+        if self.outcome is None:
+            self.outcome = outcome
+            if type(outcome) is int:
+                self.payload, self.own = b"", NOTHING  # Members stay until the list is through.
+            elif self.place is not None and isinstance(outcome, Exception):
+                self.place.note_failure(outcome)
+            call = self.call
+            call.open -= 1
+            if not call.open and not call.done():
+                call.set_result(None)
+
+    def refuse_if_behind_gap(self) -> None:
+        if self.place is not None and (refusal := self.place.refusal()) is not None:
+            self.settle(refusal)
+
+
+class _Batch:
+    """The tasks of one request, in order."""
+
+    __slots__ = ("is_sequenced", "members", "needs_backoff", "size")
+
+    def __init__(self, members: Iterable[Member] = (), *, is_sequenced: bool = False) -> None:
+        self.members = list(members)
+        self.size = 0
+        self.is_sequenced = is_sequenced
+        self.needs_backoff = False  # Before the next try.
+
+    def keep_open(self) -> None:
+        """Drops the members that have an outcome, or whose caller gave up."""
+        self.members = [m for m in self.members if m.outcome is None and not m.call.done()]
+
+
+class PoolBatcher:
+    """Joins the submits of one event loop to one pool into requests."""
+
+    def __init__(self, caller: Caller, loop: asyncio.AbstractEventLoop) -> None:
+        options = caller.options
+        self._caller = caller
+        self._loop = loop
+        self._count_max = options.max_tasks_per_batch
+        self._size_max = options.max_message_bytes // 2
+        self._queue: collections.deque[_Batch] = collections.deque()
+        self._open: _Batch | None = None
+        self._is_scheduled = False
+        self._in_flight: set[_Batch] = set()
+        self._parked: collections.deque[Member] = collections.deque()
+        self._parked_count = self._parked_bytes = 0
+        self._was_unparked = asyncio.Event()
+        self._knows_many = self._knows_columns = True
+        self._has_left = asyncio.Event()
+        self._last_error: CronoqError | None = None
+        self._running: set[asyncio.Task[None]] = set()
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether nothing is under way."""
+        return not (self._queue or self._running or self._is_scheduled)
+
+    def _has_backlog(self) -> bool:
+        """Requests that wait only to keep their order count as in flight."""
+        is_ordered = any(batch.is_sequenced for batch in self._in_flight)
+        spare = FULL_IN_FLIGHT_MAX - len(self._in_flight) if is_ordered else 0
+        return len(self._queue) > FILL_AHEAD + spare
+
+    def reserve(self, count: int, size: int) -> None:
+        """Has the next tasks, which fit one request, share one."""
+        batch = self._open
+        if batch and (
+            len(batch.members) + count > self._count_max or batch.size + size > self._size_max
+        ):
+            self._open = None
+
+    def enqueue(self, member: Member) -> bool:
+        """Puts a task into the next request; True if its caller should `wait_for_room`."""
+        size = member.size
+        batch = self._open
+        is_ahead = False
+        if (
+            batch is None
+            or len(batch.members) >= self._count_max
+            or batch.size + size > self._size_max
+        ):
+            batch = self._open = _Batch()
+            self._queue.append(batch)
+            self._schedule()
+            is_ahead = self._has_backlog() or self._parked_bytes > PARKED_BYTES_MAX
+        batch.members.append(member)
+        batch.size += size
+        if member.is_sequenced or member.is_ordered:
+            batch.is_sequenced = True
+        if len(batch.members) == self._count_max:
+            self._schedule()  # A full request may leave where another had to wait.
+        return is_ahead
+
+    async def wait_for_room(self, ends_at: float) -> None:
+        """Waits for requests and parked tasks to leave, at most until `ends_at`."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout_at(ends_at):
+                if self._has_backlog():
+                    self._has_left.clear()
+                    await self._has_left.wait()
+                while self._parked_bytes > PARKED_BYTES_MAX:
+                    self._was_unparked.clear()
+                    await self._was_unparked.wait()
+
+    def expire(self, member: Member) -> None:
+        """Ends the wait for a task whose deadline has passed."""
+        member.settle(member.queue_full or self.out_of_time(may_exist=member.may_exist))
+
+    def out_of_time(self, *, may_exist: bool) -> CronoqError:
+        """The error of a task whose deadline has passed, with what held it up."""
+        error: CronoqError
+        if self._last_error is not None:
+            error = no_answer("submit", self._last_error)
+        elif may_exist:
+            error = DeadlineError("submit: the deadline passed, outcome unknown")
+        else:
+            error = DeadlineError("submit: the deadline passed before the task was sent")
+        error.executed = None if may_exist else False
+        return error
+
+    def _schedule(self) -> None:
+        if not self._is_scheduled and self._may_send():
+            self._is_scheduled = True
+            self._loop.call_soon(self._pump)
+
+    def _may_send(self) -> bool:
+        if not self._queue:
+            return False
+        if self._queue[0].is_sequenced and any(batch.is_sequenced for batch in self._in_flight):
+            return False
+        is_full = len(self._queue[0].members) >= self._count_max
+        return len(self._in_flight) < (FULL_IN_FLIGHT_MAX if is_full else IN_FLIGHT_MAX)
+
+    def _pump(self) -> None:
+        self._is_scheduled = False
+        while self._may_send():
+            batch = self._queue.popleft()
+            if batch is self._open:
+                self._open = None
+            self._has_left.set()
+            self._in_flight.add(batch)
+            self._spawn(self._send(batch))
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        task = self._loop.create_task(work)
+        self._running.add(task)
+        task.add_done_callback(self._running.discard)
+
+    async def _send(self, batch: _Batch) -> None:
+        try:
+            backoff = BackoffSeries(self._caller.options)
+            while batch.members:
+                if not (self._knows_many or batch.is_sequenced):
+                    self._park_all(batch)
+                    return
+                await self._try(batch)
+                if batch.is_sequenced and batch.members and batch.members[0].queue_full:
+                    await self._submit_alone(batch.members[0])
+                    batch.keep_open()
+                elif batch.members and batch.needs_backoff:
+                    await asyncio.sleep(backoff.next_delay(self._last_error))
+        except Exception as error:  # noqa: BLE001 - nobody else would answer these callers
+            for member in batch.members:
+                member.settle(error)
+        finally:
+            self._in_flight.discard(batch)
+            if not self._in_flight and not self._queue:
+                self._last_error = None  # It says nothing about later submits.
+            self._schedule()
+
+    async def _try(self, batch: _Batch) -> None:
+        """Sends once and leaves in the batch what has to be sent again."""
+        if not await self._stop_at_gaps(batch):
+            batch.needs_backoff = True
+            return
+        now = self._loop.time()
+        calls = {member.call for member in batch.members}
+        ends = [call.ends_at for call in calls if call.ends_at > now and not call.done()]
+        if len(ends) < len(calls):
+            for member in batch.members:
+                if member.call.ends_at <= now:
+                    self.expire(member)
+            batch.keep_open()
+        if not ends:
+            return
+        left = max(ends) - now
+        for member in batch.members:
+            member.may_exist, member.queue_full = True, None
+        batch.needs_backoff = False
+        is_long = len(batch.members) >= COLUMNS_FROM
+        in_columns = batch.is_sequenced or (is_long and self._knows_columns)
+        try:
+            refused = await self._submit(batch.members, left, in_columns=in_columns)
+        except UnsupportedError as error:
+            if "protocol" in error.details:
+                _fail_newer(batch, error)
+            elif in_columns:
+                self._without_columns(batch, error)
+            else:
+                self._knows_many = False
+        except DeadlineError:
+            # What stood in the way, if anything did, says more than that the time is up.
+            for member in batch.members:
+                self.expire(member)
+            batch.members = []
+        except CronoqError as error:
+            if isinstance(error, TooLargeError | BatchTooLargeError):
+                await self._find_order(batch)
+            self._failed(batch, error)
+        else:
+            self._last_error = None
+            errors = {n: status_error(status, f"tasks[{n}].") for n, status in refused.items()}
+            if any(
+                isinstance(e, QueueFullError | PredecessorRefusedError) for e in errors.values()
+            ):
+                await self._find_order(batch)
+            self._refused(batch, errors)
+
+    async def _stop_at_gaps(self, batch: _Batch) -> bool:
+        """Drops the tasks that must not pass a failed one; False if those are not known yet."""
+        may_have_settled, is_known = batch.is_sequenced, True
+        error: CronoqError | None = None
+        for member in batch.members:
+            if (place := member.place) is None or place.pool.first_gap[0] >= place.index:
+                continue
+            if (left_s := member.call.ends_at - self._loop.time()) <= 0 or member.call.done():
+                continue
+            may_have_settled = True
+            if error is None and place.needs_lookup():
+                error = await place.pool.look_up(self._caller, left_s)
+            if error is None or not place.needs_lookup():
+                member.refuse_if_behind_gap()
+            elif not isinstance(error, UnavailableError):
+                is_known = False
+            elif may_repeat(error, idempotent=bool(member.key)):
+                self._last_error, is_known = error, False
+            else:
+                member.settle(error)  # Its submit would not have waited out this outage either.
+        if may_have_settled:
+            batch.keep_open()
+        return is_known
+
+    async def _find_order(self, batch: _Batch) -> None:
+        """Marks the tasks that must stay in order, before those of a request part."""
+        for member in batch.members:
+            await member.find_order(self._caller)
+            batch.is_sequenced |= member.is_ordered
+
+    async def _submit(
+        self, members: list[Member], timeout: float, *, in_columns: bool
+    ) -> dict[int, status_pb2.Status]:
+        """Settles the admitted, and returns the refusals by index."""
+        channel = self._caller.connection.channel()
+        if in_columns:
+            response = await channel.unary(SUBMIT_TASKS, as_columns(members), timeout)
+            self._knows_columns = True  # The server may have been upgraded.
+            return _settle_columns(members, response)
+        rows = as_rows(members, tasks_pb2.SubmitManyRequest())
+        return _settle_rows(members, await channel.unary(SUBMIT_MANY, rows, timeout))
+
+    def _without_columns(self, batch: _Batch, error: UnsupportedError) -> None:
+        """Leaves the tasks that an older server can take in rows."""
+        self._knows_columns = batch.is_sequenced = False
+        for member in batch.members:
+            if member.is_sequenced:
+                member.settle(no_sequences(error))
+        batch.keep_open()
+
+    def _failed(self, batch: _Batch, error: CronoqError) -> None:
+        if isinstance(error, TooLargeError | BatchTooLargeError) and len(batch.members) > 1:
+            # The server's limits are below this client's; each task may fit alone.
+            if batch.is_sequenced:
+                self._divide(batch, 1)
+            else:
+                self._park_all(batch)
+            return
+        batch.needs_backoff = True
+        final = _with_advice(error)
+        for member in batch.members:
+            if may_repeat(error, idempotent=bool(member.key)):
+                member.may_exist = bool(member.key)  # Without one, only the unexecuted is repeated.
+            else:
+                member.settle(final)
+        batch.keep_open()
+        # Any other answer came from a server that is there.
+        self._last_error = error if isinstance(error, UnavailableError) else None
+
+    def _refused(self, batch: _Batch, errors: dict[int, CronoqError]) -> None:
+        again = []
+        full: dict[tuple[str, str], QueueFullError] = {}
+        for index, error in errors.items():
+            member = batch.members[index]
+            sequence = (member.place or member).sequence
+            if isinstance(error, QueueFullError):
+                member.queue_full = full[sequence] = error
+                if member.is_sequenced or member.is_ordered:
+                    again.append(member)
+                else:
+                    self._park(member)
+            elif isinstance(error, PredecessorRefusedError):
+                member.queue_full, member.may_exist = full.get(sequence), bool(member.key)
+                member.is_ordered = batch.is_sequenced = True
+                batch.needs_backoff |= index == 0  # No server says that of the first; do not spin.
+                again.append(member)
+            elif may_repeat(error, idempotent=bool(member.key)):
+                batch.needs_backoff = True
+                again.append(member)
+            else:
+                member.settle(error)
+        batch.members = again
+        if batch.is_sequenced:
+            self._divide(batch, RESEND_MAX)
+
+    def _divide(self, batch: _Batch, count: int) -> None:
+        """Keeps `count` members; the others go next, in requests of that size."""
+        members, batch.members = batch.members, batch.members[:count]
+        for start in reversed(range(count, len(members), count)):
+            self._queue.appendleft(_Batch(members[start : start + count], is_sequenced=True))
+
+    def _park_all(self, batch: _Batch) -> None:
+        for member in batch.members:
+            self._park(member)
+        batch.members = []
+
+    def _park(self, member: Member) -> None:
+        self._parked.append(member)
+        self._parked_bytes += len(member.payload)
+        if self._parked_count < PARKED_MAX:
+            self._parked_count += 1
+            self._spawn(self._submit_parked())
+
+    async def _submit_parked(self) -> None:
+        """Sends parked tasks one after the other until none is left."""
+        try:
+            while self._parked:
+                member = self._parked.popleft()
+                self._parked_bytes -= len(member.payload)
+                self._was_unparked.set()
+                await self._submit_alone(member)
+        finally:
+            self._parked_count -= 1
+
+    async def _submit_alone(self, member: Member) -> None:
+        """Sends a task in a call that waits for capacity."""
+        backoff = BackoffSeries(self._caller.options)
+        while not await self._stop_at_gaps(_Batch([member])):  # noqa: ASYNC110 - a retry
+            await asyncio.sleep(backoff.next_delay(self._last_error))
+        call = member.call
+        if member.outcome is not None or call.done():
+            return
+        if member.queue_full and call.ends_at - self._loop.time() < PARK_MIN_S:
+            self.expire(member)
+            return
+        member.queue_full, member.may_exist = None, True
+        sending = self._loop.create_task(self._call_for_one(member))
+        # A caller that gives up takes its parked call with it.
+        call.add_done_callback(sending.cancel)
+        try:
+            task_id, member.duplicate = await sending
+        except Exception as error:  # noqa: BLE001 - nobody else would answer this caller
+            member.settle(error)
+        except asyncio.CancelledError:
+            if not call.done():
+                member.settle(client_closed())
+                raise
+        else:
+            member.settle(task_id)
+        finally:
+            call.remove_done_callback(sending.cancel)
+
+    async def _call_for_one(self, member: Member) -> tuple[int, bool]:
+        """Returns the task's id, and whether it is a duplicate."""
+        idempotent, ends_at = bool(member.key), member.call.ends_at
+        if member.is_sequenced:
+            columns = as_columns([member], tasks_pb2.SUBMIT_MODE_ONE)
+            done = await self._caller.call_for_sequence(
+                SUBMIT_TASKS, columns, idempotent=idempotent, ends_at=ends_at
+            )
+            return done.ids[0], bool(done.duplicates)
+        request = tasks_pb2.SubmitRequest(kind_defaults=member.template.kind_defaults)
+        member.fill(request.task)
+        response = await self._caller.call(SUBMIT, request, idempotent=idempotent, ends_at=ends_at)
+        return response.id, response.duplicate
+
+    async def close(self) -> None:
+        """Cancels everything in flight; waiting callers get `ClosedError`."""
+        batches = (*self._in_flight, *self._queue)
+        self._queue.clear()
+        self._open = None
+        self._has_left.set()
+        parked = list(self._parked)
+        self._parked.clear()
+        self._parked_bytes = 0
+        self._was_unparked.set()
+        for member in (*(m for batch in batches for m in batch.members), *parked):
+            member.settle(client_closed())
+        for task in tuple(self._running):
+            task.cancel()
+        await asyncio.gather(*self._running, return_exceptions=True)
+
+
+def _fail_newer(batch: _Batch, error: UnsupportedError) -> None:
+    """Leaves the tasks that need less than the version which the server has refused."""
+    version = int(error.details["protocol"])
+    newer = [m for m in batch.members if needs.of_task_spec(m.template.message).version >= version]
+    for member in newer or batch.members:
+        member.settle(error)
+    batch.keep_open()
+
+
+def _with_advice(error: CronoqError) -> CronoqError:
+    """The error of a task that is not sent again; a transport's text does not say what to do."""
+    if not isinstance(error, UnavailableError):
+        return error
+    text = f"{error.message}; the task may exist: only a submit with a key is safe to repeat"
+    advised = type(error)(text, reason=error.reason, details=error.details)
+    advised.__cause__ = error.__cause__
+    return advised
+
+
+def _settle_rows(
+    members: list[Member], response: tasks_pb2.SubmitManyResponse
+) -> dict[int, status_pb2.Status]:
+    refused = {}
+    for index, (member, outcome) in enumerate(zip(members, response.outcomes, strict=True)):
+        if outcome.HasField("response"):
+            admitted = outcome.response
+            member.duplicate = admitted.duplicate
+            member.settle(admitted.id)
+        else:
+            refused[index] = outcome.error
+    return refused
+
+
+def _settle_columns(
+    members: list[Member], response: tasks_pb2.SubmitColumnsResponse
+) -> dict[int, status_pb2.Status]:
+    for index in response.duplicates:
+        members[index].duplicate = True
+    for member, task_id in zip(members, response.ids[:], strict=True):
+        if task_id:
+            member.settle(task_id)
+    return {error.index: error.status for error in response.errors}
