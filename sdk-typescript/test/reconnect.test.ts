@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { describe, it } from "node:test";
 
-import { IN_FLIGHT_MAX } from "../src/client/coalesce.js";
+import { IN_FLIGHT_MAX } from "../src/client/pool-batcher.js";
 import {
   CLIENT_DEFAULTS,
   clientSettings,

@@ -97,7 +97,8 @@ import {
   type WatchOptions,
 } from "./call-options.js";
 import { Caller } from "./calls.js";
-import { type Member, SubmitCoalescer, TaskGroup } from "./coalesce.js";
+import { SubmitCoalescer, TaskGroup } from "./coalesce.js";
+import type { Member } from "./pool-batcher.js";
 import { SequencePlaces } from "./gaps.js";
 import { inPages, TaskPages } from "./pages.js";
 import type { Admitted } from "./pending-submit.js";
