@@ -129,6 +129,18 @@ async def test_a_queue_is_explained_as_its_cause_changes() -> None:
         await worker.close()
 
 
+async def test_only_tasks_without_a_suitable_worker_are_counted_as_such() -> None:
+    """Each counts once, even if one of them is the oldest of a longer queue."""
+    async with serving() as edge:
+        for kind in ("odd", "odd", "rare", "work", "work"):
+            await edge.submit(kind=kind)
+        worker = await edge.worker(kinds=["work"])
+        await worker.leases(1)
+        found = await edge.admin.GetAttention(attention_pb2.GetAttentionRequest())
+        assert [(item.kind, item.count) for item in found.items] == [("odd", 2), ("rare", 1)]
+        await worker.close()
+
+
 async def test_a_webhook_that_is_down_is_no_missing_or_silent_worker() -> None:
     """Its port refuses connections."""
     with reserved_port() as port:

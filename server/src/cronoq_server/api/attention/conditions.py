@@ -150,10 +150,11 @@ def of_queue(
     pool: admin_pb2.PoolSnapshot, unserved: Iterable[admin_pb2.UnservedTasks], now: Instant
 ) -> Iterator[Item]:
     """Why a pool's oldest ready task waits, and other tasks of it that no worker fits."""
-    is_oldest_unserved = False
+    unserved = list(unserved)
+    like_oldest = [one for one in unserved if set(one.waiting_for) <= set(pool.waiting_for)]
+    is_all_unserved = not pool.paused and sum(one.count for one in like_oldest) == pool.ready
     for group in unserved:
-        if set(group.waiting_for) <= set(pool.waiting_for) and not pool.paused:
-            is_oldest_unserved = True
+        if is_all_unserved and group in like_oldest:
             continue
         yield _critical(
             Condition.NO_SUITABLE_WORKER,
@@ -169,9 +170,9 @@ def of_queue(
         make, condition, problem = _warning, Condition.POOL_PAUSED, "is paused"
     elif not pool.capacity:
         make, condition, problem = _critical, Condition.POOL_WITHOUT_WORKERS, "has no workers"
-    elif is_oldest_unserved:
+    elif is_all_unserved:
         make, condition, problem = _critical, Condition.NO_SUITABLE_WORKER, "has no suitable worker"
-    elif pool.oldest_ready_s >= LONG_WAIT_S:
+    elif pool.oldest_ready_s >= LONG_WAIT_S and not like_oldest:
         make, condition, problem = _warning, Condition.POOL_BEHIND, "is behind"
     else:
         return
