@@ -388,6 +388,20 @@ async def test_other_kinds_in_the_alert_pool_cause_alerts() -> None:
         assert [(one["condition"], one["kind"]) for one in fired] == [("tasks_failed", "report")]
 
 
+@pytest.mark.parametrize(("kind", "expected"), [("report", ["no_suitable_worker"]), ("alert", [])])
+async def test_an_unserved_kind_in_the_alert_pool_causes_an_alert(
+    kind: str, expected: list[str]
+) -> None:
+    """Also if nothing else waits there, but not if it is the kind of alerts."""
+    clock = ManualClock()
+    async with serving(POOLS + PATIENT, clock=clock) as edge:
+        worker = await edge.worker(pool="alerts", kinds=list({"report", "alert"} - {kind}))
+        await edge.submit(kind=kind, pool="alerts", payload=b"{}")
+        fired = await Watch(edge, clock, "after_s = 0").after(0)
+        assert [one["alert"]["condition"] for one in fired if one] == expected
+        await worker.close()
+
+
 async def test_a_subtask_of_an_alert_causes_no_alert() -> None:
     """It runs in the alert pool too, and fails for as long as the chat is down."""
     clock = ManualClock()

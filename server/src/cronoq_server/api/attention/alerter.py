@@ -195,13 +195,15 @@ class Alerter:
         """Whether an item of the alert pool is of other work than alerts and their subtasks."""
         if item.condition not in (Condition.TASKS_FAILED, Condition.NO_SUITABLE_WORKER):
             return item.condition in OF_SCHEDULES or item.condition == Condition.SEQUENCE_HELD
-        wanted = TaskFilter(pools=(pool,), kinds=(item.kind,), statuses=(Status.READY,))
+        kinds = (item.kind,) if item.kind else ()
+        wanted = TaskFilter(pools=(pool,), kinds=kinds, statuses=(Status.READY,))
         if item.condition == Condition.TASKS_FAILED:
             wanted = replace(wanted, statuses=FAILURES, ended_since=item.since_unix_ns)
         after, left = 0, KIND_FAILURES_MAX
         for _ in range(0 if item.kind == config.alerts.kind else PAGES_MAX):
             page = await self._engine.list_tasks(wanted, after, left, newest_first=True)
-            for starter in {task.spec.starter for task in page.tasks}:
+            others = (task for task in page.tasks if task.spec.kind != config.alerts.kind)
+            for starter in {task.spec.starter for task in others}:
                 if not await self._may_be_of_alert(starter, config.alerts.kind):
                     return True
             after, left = page.next_after, left - len(page.tasks)
