@@ -153,6 +153,9 @@ def test_an_interval_is_bounded_and_keeps_its_totals():
         ([900, 100, 200, 300], "growing", None),
         ([900, 0, 400, 200], "draining", 60),
         ([900, 600, 600, 600], "draining", 360),
+        ([2500, 20, 20, 20], "steady", None),
+        ([90_000, 720, 660, 600], "draining", 600),
+        ([900, 600, 300, 5], "draining", 900 / 895),
     ],
 )
 def test_a_trend_follows_the_ready_tasks(ready, trend, drained_in_s):

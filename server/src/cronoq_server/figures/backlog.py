@@ -70,6 +70,9 @@ def _growth(now: Sample, past: Sequence[Sample]) -> float | None:
 
     With samples a minute apart, `0 900 700 500` is measured from 900. In `900 100 200 300` that
     peak has been worked off and says nothing about the rise, which is measured from 100.
+
+    In `9000 30 20 10`, as after a bulk cancel, the rate since the peak would long have drained
+    the 30. It no longer holds, so the change is measured from there.
     """
     if not now.ready:
         return None
@@ -85,4 +88,13 @@ def _growth(now: Sample, past: Sequence[Sample]) -> float | None:
         base, samples = low, [one for one in samples if one.at >= low.at]
     if now.at - base.at < MEASURED_OVER_MIN:
         return None
+    for one in sorted(samples, key=lambda one: one.at):
+        age = now.at - one.at
+        is_overdue = one.ready + _rate(base, now) * age / SECOND < 0
+        if one.at > base.at and age >= PEAK_AGE_MIN and is_overdue:
+            base = one
+    return _rate(base, now)
+
+
+def _rate(base: Sample, now: Sample) -> float:
     return (now.ready - base.ready) * SECOND / (now.at - base.at)
