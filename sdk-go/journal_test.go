@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"io/fs"
 	"log/slog"
 	"runtime"
 	"slices"
@@ -194,5 +195,41 @@ func TestWorker_FreesTheVariablesOfASuspendedHandler(t *testing.T) {
 			t.Fatal("the variable is still held")
 		default:
 		}
+	}
+}
+
+type panickingValue struct{}
+
+func (panickingValue) MarshalJSON() ([]byte, error) { panic("boom") }
+func (*panickingValue) UnmarshalJSON([]byte) error  { panic("boom") }
+
+// A result's methods run in the step's goroutine, where a panic would end the process.
+func TestStep_APanicOfItsResultFailsTheAttempt(t *testing.T) {
+	for _, steps := range []map[string]any{nil, {"a": 1}} {
+		result := tryBody(t, FakeAttempt{Steps: steps}, func(ctx context.Context) error {
+			done := make(chan struct{})
+			go func() {
+				defer close(done)
+				_, _ = Step(ctx, "a", func(context.Context) (panickingValue, error) { return panickingValue{}, nil })
+			}()
+			<-done
+			return nil
+		})
+		if result.Failure != "panic: boom" || result.IsPermanent {
+			t.Error(result)
+		}
+	}
+}
+
+// A nil pointer is a non-nil error, whose methods panic. It counts as a panic of the function.
+func TestStep_ANilPointerAsErrorUsesATry(t *testing.T) {
+	var err error
+	tryBody(t, FakeAttempt{}, func(ctx context.Context) error {
+		once := StepOptions{Retry: &RetryPolicy{MaxAttempts: 1}}
+		_, err = StepWith(ctx, "a", once, func(context.Context) (int, error) { return 0, (*fs.PathError)(nil) })
+		return nil
+	})
+	if failure, isFailed := err.(*StepFailedError); !isFailed || !strings.HasPrefix(failure.Message, "panic: ") {
+		t.Error(err)
 	}
 }

@@ -172,13 +172,24 @@ func (j *journal) resolveStep(ctx context.Context, call stepCall) (isFailure boo
 	case EntryState(entry.GetState()) == EntryFailed:
 		return true, attach(&StepFailedError{call.name, entry.GetMessage(), entry.GetErrorType()}, readFailure(entry.GetFailure()))
 	}
+	defer j.failOnPanic(&err, j.decide)
 	if err := call.decode(entry.GetContent(), entry.GetContentType()); err != nil {
 		return false, j.decide(err)
 	}
 	return false, nil
 }
 
-func (s *openStep) run(ctx context.Context, call stepCall) error {
+// failOnPanic is deferred around the codec, whose panic outside the handler's goroutine would end the
+// process.
+func (j *journal) failOnPanic(err *error, fail func(error) error) {
+	if thrown := recover(); thrown != nil {
+		j.attempt.panicked(thrown)
+		*err = fail(fmt.Errorf("panic: %v", thrown))
+	}
+}
+
+func (s *openStep) run(ctx context.Context, call stepCall) (err error) {
+	defer s.failOnPanic(&err, s.fail)
 	if err := call.validate(); err != nil {
 		return s.fail(Permanent("%s: %w", stepKey(s.name), err))
 	}

@@ -58,6 +58,9 @@ func callStep(ctx context.Context, attempt *Attempt, try *stepTry, function step
 		value, err = try.call(ctx, function)
 		return err
 	})
+	if err != nil {
+		outcomeOf(err) // Calls the error's methods, which may panic too, as for a nil pointer.
+	}
 	return value, err
 }
 
