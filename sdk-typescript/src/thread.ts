@@ -45,7 +45,9 @@ import {
   type ToThread,
 } from "./worker/thread-host.js";
 
+// The bits of the flag that an attempt shares with its thread.
 const STOPPED = 1;
+const BEGUN = 2;
 
 // --- in the worker ------------------------------------------------------------------------------
 
@@ -114,13 +116,26 @@ class ThreadPool {
 
   async run(attempt: Attempt): Promise<EncodedOutput> {
     this.#logger = insideOf(attempt).host.logger;
-    const thread = await this.#take(attempt.signal);
+    let thread = await this.#take(attempt.signal);
     thread.ref();
     let isAlive = true;
     try {
-      const end = await runIn(thread, attempt, this.#options.terminateAfterMs, () => {
-        this.#ended.add(thread); // Its outcome may still arrive before its exit.
-        void thread.terminate();
+      const isReused = serving.has(thread);
+      const flag = new SharedArrayBuffer(4);
+      const start = (): Promise<ThreadEnd> =>
+        runIn(thread, attempt, flag, this.#options.terminateAfterMs, () => {
+          this.#ended.add(thread); // Its outcome may still arrive before its exit.
+          void thread.terminate();
+        });
+      const end = await start().catch((error: unknown) => {
+        const isBegunOrStopped = Atomics.load(new Int32Array(flag), 0) !== 0;
+        if (!isReused || !this.#ended.has(thread) || isBegunOrStopped) {
+          throw error;
+        }
+        // Something that an earlier attempt left behind ended the thread before this one began.
+        thread = this.#make();
+        this.#count -= 1;
+        return start();
       });
       return outputOrThrow(end, attempt);
     } catch (error) {
@@ -245,11 +260,11 @@ const serving = new WeakMap<Thread, Serving>();
 function runIn(
   thread: Thread,
   attempt: Attempt,
+  flag: SharedArrayBuffer,
   terminateAfterMs: number | undefined,
   terminate: () => void,
 ): Promise<ThreadEnd> {
   const { host, run } = insideOf(attempt);
-  const flag = new SharedArrayBuffer(4);
   const post = (message: ToThread): void => {
     thread.postMessage(message);
   };
@@ -261,7 +276,7 @@ function runIn(
       relay.close();
       run.signal.removeEventListener("abort", onStop);
       thread.off("message", onMessage);
-      thread.off("error", onError);
+      thread.off("error", onCrash);
       thread.off("exit", onExit);
     };
     const postStop = (): void => {
@@ -293,7 +308,7 @@ function runIn(
       }
     };
     const onStop = (): void => {
-      Atomics.store(new Int32Array(flag), 0, STOPPED);
+      Atomics.or(new Int32Array(flag), 0, STOPPED);
       postStop();
       if (run.stop === Stop.STOPPED) {
         thread.unref(); // A handler that ignores the stop must not keep the process alive.
@@ -321,7 +336,16 @@ function runIn(
       end();
       reject(new ThreadEndedError(textOf(error) + describeCauses(error)));
     };
+    // An error can overtake the thread's last messages, such as its outcome; the exit follows them.
+    let crash: { error: unknown } | undefined;
+    const onCrash = (error: unknown): void => {
+      crash ??= { error };
+    };
     const onExit = (): void => {
+      if (crash !== undefined) {
+        onError(crash.error);
+        return;
+      }
       end();
       reject(
         new ThreadEndedError(
@@ -330,7 +354,7 @@ function runIn(
       );
     };
     thread.on("message", onMessage);
-    thread.on("error", onError);
+    thread.on("error", onCrash);
     thread.on("exit", onExit);
     run.signal.addEventListener("abort", onStop, { once: true });
     const known = serving.get(thread);
@@ -447,10 +471,11 @@ class ThreadAttempt extends RunningAttempt {
   constructor(lease: Lease, flag: SharedArrayBuffer) {
     super(lease, monotonicMs(), Infinity);
     this.#flag = new Int32Array(flag);
+    Atomics.or(this.#flag, 0, BEGUN);
   }
 
   override isStopped(): boolean {
-    return Atomics.load(this.#flag, 0) === STOPPED;
+    return (Atomics.load(this.#flag, 0) & STOPPED) !== 0;
   }
 
   override get stopText(): string {

@@ -321,6 +321,34 @@ describe("threads", () => {
     );
   });
 
+  /** The rejection ends the thread after its outcome, when the next attempt has already taken it. */
+  it("are replaced if they end between two attempts, but not during one", async () => {
+    const crunch = threadHandler(file, { threads: 1 });
+    let runs = 0;
+    const onProgress = (): void => {
+      runs += 1;
+    };
+    const acts = ["leave-rejection", "room", "exit"];
+    const ends = await soon(
+      Promise.all(acts.map((act) => runHandler(crunch, { act }, { onProgress }))),
+    );
+    assert.deepEqual(
+      ends.map(({ failure }) => failure),
+      [undefined, undefined, "ThreadEndedError: it exited"],
+    );
+    assert.equal(runs, acts.length);
+  });
+
+  /** Errors and messages use different ports, so a busy event loop can get them in this order. */
+  it("keep an outcome that their error overtakes", async (context) => {
+    process.once("worker", (thread) => {
+      thread.once("message", () => thread.emit("error", new Error("left behind")));
+      context.after(() => thread.terminate());
+    });
+    const outcome = await soon(runHandler(threadHandler(file), { act: "room" }));
+    assert.equal(outcome.failure, undefined);
+  });
+
   it("are not waited for by an attempt that was stopped", async () => {
     const crunch = threadHandler(file, { threads: 1 });
     const [first, second] = [new AbortController(), new AbortController()];

@@ -44,6 +44,9 @@ serveThread(
           throw new Error("left behind");
         });
         return null;
+      case "leave-rejection":
+        void Promise.reject(new Error("left behind"));
+        return null;
       case "spin":
         while (!attempt.isCancelled);
         return "seen";
