@@ -144,6 +144,13 @@ async def thread(attempt):
 for end in (lambda: sys.exit(3), sys.exit, lambda: sys.exit("why"), lambda: 1 / 0, lambda: 7):
     handlers = (plain, coroutine, blocking_step, step, thread)
     print({asyncio.run(run_task(handler)).value() for handler in handlers}, flush=True)
+
+def end():
+    file = open(os.dup(1), "w")
+    print("unflushed", file=file)
+    sys.exit()
+
+asyncio.run(run_task(plain))
 """
 
 LOGGING_WORKER = """
@@ -268,10 +275,11 @@ async def test_a_second_signal_ends_the_drain(server: ScriptedServer) -> None:
 
 
 async def test_a_forked_child_exits_when_it_leaves_its_handler_or_step() -> None:
-    """It keeps its exit code, and does not go on as a second worker."""
+    """It keeps its exit code and what it wrote, and does not go on as a second worker."""
     program = await _program(EXITING_FORKS)
     try:
         assert [await _line(program) for _ in range(5)] == ["{3}", "{0}", "{1}", "{1}", "{0}"]
+        assert await _line(program) == "unflushed"
         assert await _exit_code(program) == 0
     finally:
         if program.returncode is None:

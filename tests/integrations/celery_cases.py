@@ -940,6 +940,23 @@ def test_a_snooze_is_no_failure(autoretry_for):
     assert (result.state, errors) == ("RETRY", [])
 
 
+@pytest.mark.parametrize("autoretry_for", [(), (Exception,)])
+@pytest.mark.parametrize(("divisor", "code"), [(1, 0), (0, 1)])
+def test_the_end_of_a_forked_child_is_not_the_tasks(divisor, code, autoretry_for):
+    other = other_app(result_backend=app.conf.result_backend)
+
+    @other.task(name="fork", shared=False, autoretry_for=autoretry_for)
+    def fork():
+        if (pid := os.fork()) == 0:
+            signal.alarm(20)
+            return 1 / divisor
+        return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]), result.state
+
+    result = fork.apply_async(countdown=3600)
+    run_here(other, result)
+    assert (other.AsyncResult(result.id).result, len(tasks_of(result))) == ([code, "PENDING"], 1)
+
+
 def test_revoke_warns_of_a_signal_that_it_does_not_send(caplog):
     app.control.revoke(str(uuid.uuid4()), terminate=True)
     assert "does not send" not in caplog.text

@@ -11,7 +11,8 @@ import os
 import sys
 import threading
 import traceback
-from typing import NoReturn
+from collections.abc import Callable
+from typing import Any, NoReturn
 
 
 class _Boundary:
@@ -34,6 +35,12 @@ class _Boundary:
 boundary = _Boundary()
 
 
+def call(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Calls user code inside the boundary."""
+    with boundary:
+        return function(*args, **kwargs)
+
+
 def _exit(error: BaseException | None) -> NoReturn:
     """Exits as the interpreter would, but without the worker's exit handlers."""
     code = 1
@@ -46,6 +53,9 @@ def _exit(error: BaseException | None) -> NoReturn:
             code = (error.code or 0) & 0xFF
         else:
             sys.stderr.write(f"{error.code}\n")
+        while error is not None and error.__traceback__ is not None:
+            traceback.clear_frames(error.__traceback__)  # Flushes the files that they hold.
+            error = error.with_traceback(None).__context__
         for stream in (sys.stdout, sys.stderr):
             with contextlib.suppress(AttributeError, OSError, ValueError):
                 stream.flush()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+import inspect
 import logging
 from typing import Any
 
@@ -235,20 +237,16 @@ class Runner:
         fields = {**request.request_dict, "is_eager": False, **(request._payload[2] or {})}
         has_limits = _set_limits(request, attempt)
         _let_snooze_pass(task)
+        if task.__trace__ is None:
+            task.__trace__ = trace.build_tracer(
+                task.name, task, app=self._app, hostname=self._hostname, Info=SnoozingInfo
+            )
+        _end_forks_with_function(task)
         has_callbacks = bool(fields.get("chain") or fields.get("callbacks"))
         token = OUTBOX.set(outbox := Outbox(request, attempt, has_callbacks=has_callbacks))
         try:
             with _forks.boundary:
-                traced = trace.trace_task(
-                    task,
-                    request.id,
-                    request.args,
-                    request.kwargs,
-                    fields,
-                    app=self._app,
-                    hostname=self._hostname,
-                    Info=SnoozingInfo,
-                )
+                traced = trace.trace_task(task, request.id, request.args, request.kwargs, fields)
         except exceptions.Reject:
             outbox.finish(has_failed=True)
             raise
@@ -314,6 +312,23 @@ def _let_snooze_pass(task: Any) -> None:
         return type(task).retry(task, *arguments, **options)
 
     task.retry = retry
+
+
+def _end_forks_with_function(task: Any) -> None:
+    """Keeps a forked child's end from being stored, or retried, as that of the task.
+
+    The tracer has no hook for that. Its own variable is replaced, since programs inspect `run`.
+    """
+    if vars(task).get("_cronoq_tracer") is task.__trace__:
+        return
+    tracer = inspect.unwrap(task.__trace__)
+    if inspect.isfunction(tracer):
+        for name, cell in zip(tracer.__code__.co_freevars, tracer.__closure__ or (), strict=True):
+            if name == "fun":
+                cell.cell_contents = functools.partial(_forks.call, cell.cell_contents)
+    if "_orig_run" in vars(task) and "_cronoq_tracer" not in vars(task):  # for `autoretry_for`
+        task._orig_run = functools.partial(_forks.call, task._orig_run)
+    task._cronoq_tracer = task.__trace__
 
 
 def record_failure(request: Any, error: Exception, *, stores_traceback: bool = True) -> None:
