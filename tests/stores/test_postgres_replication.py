@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from cronoq_server.stores.base import Unavailable
+from cronoq_server.stores.pg_session import connect, lock_key
 from cronoq_server.testing.builders import batch, inserted
 from cronoq_server.testing.store_suite import acquire, ids, recovered, written
 from tests.stores.pg import Cluster, find_programs, running_cluster
@@ -99,4 +100,30 @@ async def test_a_failed_takeover_is_reported_until_a_server_leads(
     async with standby(primary, tmp_path):
         await takeover
         assert await acquire(first) is None
+        await place.close()
+
+
+async def test_a_former_leader_does_not_take_its_own_session_for_a_leader(
+    primary: Cluster, tmp_path: Path
+) -> None:
+    """Its takeover failed without raising the epoch, after which its sessions were named."""
+    place = PostgresPlace(primary)
+    async with standby(primary, tmp_path):
+        store, term = await written(place, inserted(1))
+        await store.release_leadership(term)
+        await unlocked(place)
+        rival = await connect(place.settings, primary.url, "rival")
+        await rival.execute("BEGIN; LOCK cronoq_leader IN EXCLUSIVE MODE")
+        takeover = asyncio.create_task(acquire(store))
+        while not takeover.done():
+            await place.execute("SELECT pg_terminate_backend(pid) FROM pg_locks WHERE NOT granted")
+        with pytest.raises(Unavailable):
+            await takeover
+        await rival.execute("ROLLBACK")
+        await rival.execute(
+            "SELECT pg_advisory_lock($1)", lock_key(place.settings.schema, "leader")
+        )
+        with pytest.raises(Unavailable):
+            await acquire(store)
+        await rival.close()
         await place.close()

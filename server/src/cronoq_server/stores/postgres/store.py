@@ -278,6 +278,7 @@ class PostgresStore:
         settings, session = self._settings, self._session
         if self._term is not None and await self._still_leads(self._term):
             return None  # this handle already leads, and requesting the lock would grant it again
+        self._epoch = None  # or its new sessions would pass for those of a leader
         is_due = time.monotonic_ns() >= self._preflight_due
         if is_due:
             await self._preflight()
