@@ -1,7 +1,7 @@
 """Times of pydantic models that do not travel as RFC 3339 text."""
 
 from datetime import UTC, date, datetime, time, timedelta
-from typing import Any
+from typing import Annotated, Any
 
 import pydantic
 import pytest
@@ -52,8 +52,12 @@ def test_a_time_written_as_a_number_is_not_declared_as_text(hint):
 def test_milliseconds_read_as_seconds_are_refused(codec, value):
     """Pydantic reads its own 90 seconds as 25 hours."""
     model = _model(type(value), ser_json_temporal="milliseconds")
-    with pytest.raises(PayloadError, match="as seconds"):
-        codec(strict=True).decode(*codec().encode({"a": [model(at=value)]}), dict[str, list[model]])
+    payload, marked = codec().encode({"a": [model(at=value)]})
+    wanted = dict[str, list[model]]
+    for strict, content_type in ((False, marked), (True, codec.content_type)):
+        with pytest.raises(PayloadError, match="as seconds"):
+            codec(strict=strict).decode(payload, content_type, wanted)
+    assert codec().decode(payload, codec.content_type, wanted)  # Its sender may mean seconds.
 
 
 @needs_units
@@ -69,3 +73,19 @@ def test_numbers_read_in_their_own_unit_are_accepted(value, unit):
     """Also by a strict reader."""
     model, codec = _model(type(value), ser_json_temporal=unit), JsonCodec(strict=True)
     assert codec.decode(*codec.encode(model(at=value)), model).at == value
+
+
+@needs_units
+def test_a_number_that_only_equals_a_times_seconds_is_accepted():
+    """It belongs to another field, or to a field that reads the unit that it writes."""
+    now, second = datetime(2026, 2, 1, tzinfo=UTC), timedelta(seconds=1)
+    inner, codec = _model(timedelta, ser_json_temporal="seconds"), JsonCodec(strict=True)
+    from_ms = pydantic.BeforeValidator(lambda ms: timedelta(milliseconds=ms))
+    for hint, value in (
+        (tuple[datetime, float], (now, now.timestamp())),
+        (inner, inner(at=second)),
+        (Annotated[timedelta, pydantic.PlainSerializer(lambda at: at.total_seconds())], second),
+        (list[Annotated[timedelta, from_ms]], [1000, 1_000_000]),
+    ):
+        sent = _model(hint, ser_json_temporal="milliseconds")(at=value)
+        assert codec.decode(*codec.encode(sent), type(sent)) == sent

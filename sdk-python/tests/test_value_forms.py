@@ -20,6 +20,7 @@ from cronoq import (
     TransformingCodec,
     ZlibTransform,
 )
+from cronoq._codec.text_bytes import _warn_of_misreading
 from cronoq.app._arguments import Arguments
 from cronoq.cli.show import dumped
 from cronoq.failures import make_failure
@@ -235,6 +236,29 @@ class Envelope:
 def test_bytes_that_no_type_declares_are_marked(value: object, is_marked: bool) -> None:
     """Wherever they are. 0xC4 is also MessagePack's marker of binary."""
     assert JsonCodec().encode(value)[1] == "application/json" + ";bytes=base64" * is_marked
+
+
+@pytest.mark.parametrize("codec", [JsonCodec, MsgpackCodec])
+def test_a_private_attrs_argument_is_not_lost_in_silence(codec, caplog) -> None:
+    """It is not written. A field outside `__init__` is the object's own state."""
+    attrs = pytest.importorskip("attrs")
+
+    @attrs.define
+    class Account:
+        _limit: int = 0
+        _cache: int = attrs.field(default=0, init=False)
+
+    @attrs.define
+    class Bank:
+        accounts: list[Account]
+
+    bank, strict = Bank([Account(5)]), codec(strict=True)
+    _warn_of_misreading.cache_clear()
+    assert codec().decode(*strict.encode(bank), Bank) == Bank([Account(0)])
+    assert "Account._limit" in caplog.text
+    with pytest.raises(PayloadError, match="_limit is not sent"):
+        strict.decode(*strict.encode(bank), Bank)
+    assert strict.decode(*strict.encode({"accounts": [{"_limit": 5}]}), Bank) == bank
 
 
 def test_private_fields_of_an_attrs_class_are_not_searched() -> None:

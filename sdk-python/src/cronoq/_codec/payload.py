@@ -35,6 +35,7 @@ from .readers import (
 from .string_runs import doubtful_texts, strings_mark
 from .subclasses import base_of, to_base
 from .text_bytes import BASE64_MARK, URL_SAFE_MARK, WRITTEN, bytes_mark, check_text_kept, text_mark
+from .time_units import MILLISECONDS_MARK
 from .times import check_offsets
 
 BYTES_TYPE = "application/octet-stream"
@@ -369,6 +370,9 @@ def _json_parameters(value: Any, payload: bytes, of_models: set[str]) -> str:
 
 
 def _bytes_parameters(value: Any, payload: bytes, of_models: set[str], *, is_json: bool) -> str:
+    if MILLISECONDS_MARK in of_models:
+        others = of_models - {MILLISECONDS_MARK}
+        return MILLISECONDS_MARK + _bytes_parameters(value, payload, others, is_json=is_json)
     texts, data = leaves_of(value)
     names = text_mark(of_models) if of_models else ""
     if mark := bytes_mark(of_models) or (BASE64_MARK if is_json and any(data) else ""):

@@ -27,6 +27,7 @@ from .leaves import TIMES
 from .member_order import json_validator
 from .offsets import has_offset_text, with_whole_offsets
 from .text_bytes import ANY_FIELD, WRITTEN, note_written, warn_of_text_bytes
+from .time_units import MILLISECONDS_MARK, is_ambiguous
 from .unions import with_exact_members
 
 _SCALARS = frozenset({str, int, bool, type(None)})
@@ -88,6 +89,8 @@ def _restore(value: Any, dumped: Any, field: _Field) -> Any:
             _check_keys(value, dumped)
     elif isinstance(value, bytes | bytearray) and isinstance(dumped, str):
         return note_written(value, dumped, field.key)
+    elif type(dumped) is float and is_ambiguous(value, dumped):
+        WRITTEN.marks.add(MILLISECONDS_MARK)
     elif isinstance(value, TIMES):
         dumped = _restore_instant(value, dumped)
     elif hasattr(value, "get_secret_value") and dumped and dumped in (str(value), "*" * 10):

@@ -39,7 +39,7 @@ from .text_bytes import (
     url_safe_strings,
     with_skipped_letters,
 )
-from .time_units import has_read_seconds
+from .time_units import MILLISECONDS_MARK, has_read_seconds
 from .times import checking_digits
 
 _JSON = "application/json"
@@ -131,10 +131,14 @@ def read(
         reason = f"pydantic's aliases and validation do not apply to {name}; make it a BaseModel"
         refuse_or_warn(str(wanted), reason, strict=strict)
     if _writes_milliseconds(wanted) and has_read_seconds(
-        untyped(payload, is_json=media == _JSON), value
+        untyped(payload, is_json=media == _JSON), value, wanted
     ):
         reason = "its model reads its own milliseconds as seconds; unset ser_json_temporal"
-        refuse_or_warn(str(wanted), reason, strict=strict)
+        refuse_or_warn(str(wanted), reason, strict=strict or MILLISECONDS_MARK in content_type)
+    for name, key in _private_fields(media, wanted):
+        if key not in payload:
+            reason = f"the private attrs field {name} is not sent; rename it, or set init=False"
+            refuse_or_warn(str(wanted), reason, strict=strict)
     field = BASE64_MARK in content_type and _text_bytes_field(wanted)
     if field and has_undecoded(value, whole or payload, content_type, is_json=media == _JSON):
         reason = f"it has bytes as base64, which {field} would take for text; {ADVICE}"
@@ -259,6 +263,31 @@ def _unvalidated_dataclass(wanted: Any) -> str | None:
         return None
     found = [cls.__name__ for cls in record_types(wanted) if hasattr(cls, "__pydantic_fields__")]
     return min(found, default=None)
+
+
+@functools.lru_cache(maxsize=1024)
+def _private_fields(media: str, wanted: Any) -> list[tuple[str, bytes]]:
+    """The arguments of attrs classes that msgspec reads but never writes, with their keys."""
+    encode = msgspec.json.encode if media == _JSON else msgspec.msgpack.encode
+    hints, classes = [wanted], list[Any]()
+    for hint in hints:
+        with contextlib.suppress(NameError, TypeError):  # as in `_model_parts`
+            for part in _parts(hint):
+                cls = typing.get_origin(part) or part
+                if hasattr(cls, "__attrs_attrs__") and cls not in classes:
+                    classes.append(cls)
+                    fields = typing.get_type_hints(cls)
+                    hints += (
+                        fields.get(field.name)
+                        for field in cls.__attrs_attrs__
+                        if not field.name.startswith("_")
+                    )
+    return [
+        (f"{cls.__name__}.{field.name}", encode(field.name))
+        for cls in classes
+        for field in cls.__attrs_attrs__
+        if field.name.startswith("_") and field.init
+    ]
 
 
 def takes_no_arguments(wanted: Any) -> bool:

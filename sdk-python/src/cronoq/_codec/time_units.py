@@ -1,24 +1,62 @@
 """Detects times that a pydantic model writes in milliseconds and reads in seconds.
 
 That happens to durations, times of day, and instants within 231 days of the epoch. Neither side
-can be changed, since programs in other languages may rely on each unit.
+can be changed, since programs in other languages may rely on each unit. So the writer marks such
+a payload, and a reader that has misread it refuses it.
 """
 
 from __future__ import annotations
 
 import dataclasses
-from collections import deque
+import functools
+import math
+from collections import Counter, deque
 from collections.abc import Mapping
 from datetime import UTC, date, datetime, time, timedelta
+from typing import Any
 
+MILLISECONDS_MARK = ";times=ms"
+_TIMES = (date, time, timedelta)
+_SECONDS_MAX = 2e10  # Beyond it, pydantic reads an instant as milliseconds.
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
-def has_read_seconds(sent: object, decoded: object) -> bool:
-    """Whether a decoded time has as many seconds as a float that was sent, other than zero."""
-    numbers = {round(part, 3) for part in _parts(sent) if isinstance(part, float) and part}
-    times = (part for part in _parts(decoded) if isinstance(part, date | time | timedelta))
-    return any(round(_elapsed(part).total_seconds(), 3) in numbers for part in times)
+def is_ambiguous(value: object, written: float) -> bool:
+    """Whether a value is a time, written as milliseconds that pydantic takes for seconds."""
+    if not written or not isinstance(value, _TIMES):
+        return False
+    if isinstance(value, date) and abs(written) > _SECONDS_MAX:
+        return False
+    return math.isclose(written, 1000 * _elapsed(value).total_seconds())
+
+
+def has_read_seconds(sent: object, decoded: object, wanted: Any) -> bool:
+    """Whether a time was read from a float as seconds, and would be written as milliseconds."""
+    floats = {round(part, 3) for part in _parts(sent) if isinstance(part, float) and part}
+    times = (part for part in _parts(decoded) if isinstance(part, _TIMES))
+    if not (suspects := floats & {round(_elapsed(part).total_seconds(), 3) for part in times}):
+        return False
+    # The match may be with another field, and a field may have a unit of its own.
+    try:
+        again = _adapter(wanted).dump_python(
+            decoded, mode="json", exclude_unset=True, warnings=False
+        )
+    except ValueError:
+        return True
+    before, after = _numbers(sent), _numbers(again)
+    lost, gained = before - after, {round(number, 0) for number in after - before}
+    return not suspects.isdisjoint(lost) and any(round(1000 * s, 0) in gained for s in suspects)
+
+
+@functools.lru_cache(maxsize=1024)
+def _adapter(wanted: Any) -> Any:
+    import pydantic
+
+    return pydantic.TypeAdapter(wanted)
+
+
+def _numbers(value: object) -> Counter[float]:
+    return Counter(round(part, 3) for part in _parts(value) if isinstance(part, int | float))
 
 
 def _parts(value: object) -> list[object]:
