@@ -1,9 +1,10 @@
-"""Serves the console: its static files, and two endpoints about this server."""
+"""Serves the console: its static files, and endpoints about this server."""
 
 from __future__ import annotations
 
 import functools
 import hashlib
+import re
 import zlib
 from collections.abc import Callable, Sequence
 from importlib import resources
@@ -18,7 +19,7 @@ from cronoq_server.api.access.auth import Authenticator, Operation, Principal, r
 from cronoq_server.api.http import answers
 from cronoq_server.api.http.middleware import HEADERS, WHO
 from cronoq_server.api.services.history import History, PoolSample, Sample
-from cronoq_server.engine import ErrorReason, Refusal
+from cronoq_server.engine import ErrorReason, Refusal, read_zone
 from cronoq_server.runtime.refusals import Refused
 
 HOME: Final = "/"
@@ -41,6 +42,7 @@ KEPT_FOR: Final = b"no-cache"
 """Browsers keep the files and ask whether they are still good."""
 
 INSTANT_MAX: Final = (1 << 63) - 1
+OFFSETS_MAX: Final = 16
 
 
 class Shown(msgspec.Struct, frozen=True):
@@ -104,6 +106,10 @@ class _Series(msgspec.Struct, frozen=True):
     at_unix_ns: list[str]
     epochs: list[int]
     pools: dict[str, dict[str, list[float]]]
+
+
+class _Offsets(msgspec.Struct, frozen=True):
+    offsets_s: list[int]
 
 
 class _File:
@@ -205,7 +211,21 @@ def routes(history: History, about: About, authenticator: Authenticator) -> Sequ
         Route(FILES + "{name:path}", file),
         Route(DATA + "server", server),
         Route(DATA + "history", series),
+        Route(DATA + "offsets", _offsets),
     ]
+
+
+async def _offsets(request: Request) -> Response:
+    """A zone's offsets from UTC at some instants, by the zone data that schedules use."""
+    zone = read_zone(request.query_params.get("tz", ""))
+    if isinstance(zone, Refusal):
+        return await answers.finish(answers.refusal(zone), accepts_gzip=False)
+    instants = request.query_params.getlist("unix_s")
+    if len(instants) > OFFSETS_MAX or not all(re.fullmatch(r"-?\d{1,10}", at) for at in instants):
+        message = f"unix_s: must be at most {OFFSETS_MAX} instants in the years 1654 to 2285"
+        refusal = Refusal(ErrorReason.INVALID_FIELD, message, (("field", "unix_s"),))
+        return await answers.finish(answers.refusal(refusal), accepts_gzip=False)
+    return await _json(request, _Offsets([zone.offset_at(int(at)) for at in instants]))
 
 
 def _after(text: str) -> int:

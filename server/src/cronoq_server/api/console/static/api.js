@@ -7,11 +7,21 @@ const TOKEN = `cronoq.token${ROOT.pathname}`;
 // A token is kept per tab, so that it is gone with the last one. A new tab asks the open ones for it.
 const tabs = new BroadcastChannel(TOKEN);
 
+// A browser that blocks site data throws on any use of its storage.
+let unstoredToken = "";
+
 export const session = {
-  get token() { return sessionStorage.getItem(TOKEN) ?? ""; },
+  get token() {
+    try { return sessionStorage.getItem(TOKEN) ?? unstoredToken; } catch { return unstoredToken; }
+  },
   set token(value) {
-    if (value) sessionStorage.setItem(TOKEN, value);
-    else sessionStorage.removeItem(TOKEN);
+    unstoredToken = "";
+    try {
+      if (value) sessionStorage.setItem(TOKEN, value);
+      else sessionStorage.removeItem(TOKEN);
+    } catch {
+      unstoredToken = value;
+    }
   },
   // Calls `use` with each token that another tab offers, until the returned function is called.
   borrow(use) {

@@ -86,7 +86,11 @@ function Theme() {
   function turn() {
     const theme = on ? "light" : "dark";
     document.documentElement.dataset.theme = theme;
-    localStorage.setItem("cronoq.theme", theme);
+    try {
+      localStorage.setItem("cronoq.theme", theme);
+    } catch {
+      // The browser blocks site data, so the choice ends with the page.
+    }
     setOn(!on);
     window.dispatchEvent(new Event("cronoq-theme"));
   }

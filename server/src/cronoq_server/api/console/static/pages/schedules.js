@@ -112,23 +112,24 @@ function Recent({ filter, last }) {
     <${Trouble} error=${error}/><${TaskTable} page=${page}/></section>`;
 }
 
-function local(ns, zone) {
-  return new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "long", timeZone: zone }).format(new Date(millis(ns)));
+// The zone's distances from UTC at these instants, all in milliseconds. The browser's zone data may differ from the server's.
+async function offsetsAt(instants, tz, signal) {
+  const found = await call(`/console-data/offsets${query({ tz, unix_s: instants.map((ms) => Math.floor(ms / 1000)) })}`, { signal });
+  return found.offsets_s.map((seconds) => seconds * 1000);
 }
 
-// The zone's distance from UTC in minutes at an instant.
-function offset(ms, zone) {
-  const parts = new Intl.DateTimeFormat("en-GB", { timeZone: zone, hourCycle: "h23", year: "numeric", month: "2-digit", day: "2-digit", hour: "2-digit", minute: "2-digit", second: "2-digit" }).formatToParts(new Date(ms));
-  const of = Object.fromEntries(parts.map((part) => [part.type, Number(part.value)]));
-  return Math.round((Date.UTC(of.year, of.month - 1, of.day, of.hour, of.minute, of.second) - Math.floor(ms / 1000) * 1000) / 60_000);
+function local(ms, offset) {
+  const reading = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "medium", timeZone: "UTC" }).format(ms + offset);
+  const distance = new Date(Math.abs(offset)).toISOString().slice(11, 16);
+  return offset ? `${reading} UTC${offset < 0 ? "-" : "+"}${distance}` : `${reading} UTC`;
 }
 
 // The instant at which a zone's clocks show a form's date and time; the first, if they show it twice.
-function instantIn(text, zone) {
+async function instantIn(text, zone) {
   const reading = Date.parse(`${text}Z`);
-  const [before, after] = [-DAY_MS, DAY_MS].map((near) => reading - offset(reading + near, zone) * 60_000);
-  const shows = (ms) => ms + offset(ms, zone) * 60_000 === reading;
-  return nanos(shows(before) || !shows(after) ? before : after);
+  const [before, after] = (await offsetsAt([reading - DAY_MS, reading + DAY_MS], zone)).map((offset) => reading - offset);
+  const [atBefore, atAfter] = await offsetsAt([before, after], zone);
+  return nanos(before + atBefore === reading || after + atAfter !== reading ? before : after);
 }
 
 function Schedule({ name, pool, changed }) {
@@ -136,8 +137,12 @@ function Schedule({ name, pool, changed }) {
   const named = pool ? `?pool=${encodeURIComponent(pool)}` : "";
   const [detail, error, again] = usePoll(`${path}${named}`, 5000);
   const who = useWho();
-  const [upcoming] = usePoll(`${path}/next${query({ count: NEXT, pool })}`, 5000);
-  const next = upcoming?.at_unix_ns ?? [];
+  const zone = detail?.schedule.tz;
+  const [next] = useLoad(detail && `next in ${zone}`, async (signal) => {
+    const upcoming = await call(`${path}/next${query({ count: NEXT, pool })}`, { signal });
+    const instants = (upcoming.at_unix_ns ?? []).map(millis);
+    return (await offsetsAt(instants, zone, signal)).map((offset, index) => ({ at: instants[index], offset }));
+  }, 5000);
   const [note, setNote] = useState(null);
   if (!detail) return html`<${Trouble} error=${error}/>`;
   const { schedule } = detail;
@@ -146,8 +151,8 @@ function Schedule({ name, pool, changed }) {
     <h2>Next occurrences, in ${schedule.tz}</h2>
     ${detail.chain_broken && html`<p class="note bad">Its chain is broken: an occurrence did not succeed, so that no later one can run. Putting the schedule again repairs it.</p>`}
     <p class="dim">${count(detail.skipped)} occurrences skipped so far. Times that the clock skips: ${schedule.gap.replace("_", " ")}; times that come twice: ${schedule.fold}; missed ones: ${schedule.catch_up}.</p>
-    <ol>${next.map((at, index) => html`<li key=${at}>${local(at, schedule.tz)}
-      ${index > 0 && offset(millis(at), schedule.tz) !== offset(millis(next[index - 1]), schedule.tz) && html` <span class="badge warn">the clock has changed since the one before</span>`}</li>`)}</ol>
+    <ol>${next?.map(({ at, offset }, index) => html`<li key=${at}>${local(at, offset)}
+      ${index > 0 && offset !== next[index - 1].offset && html` <span class="badge warn">the clock has changed since the one before</span>`}</li>`)}</ol>
     <div class="row">
       <${Act} label=${schedule.paused ? "Resume" : "Pause"} path=${`${path}/${schedule.paused ? "resume" : "pause"}${named}`} done=${done}/>
       <${Act} label="Run now" path=${`${path}/trigger${named}`} done=${(made) => { setNote(made.task_id); done(); }} ask="One occurrence is created now, whatever the overlap rule says."/>
@@ -175,8 +180,11 @@ function Backfill({ path, named, zone }) {
   async function preview(event) {
     event.preventDefault();
     const form = new FormData(event.target);
-    const body = { from_unix_ns: instantIn(form.get("from"), zone), to_unix_ns: instantIn(form.get("to"), zone) };
-    try { setPlan({ body, edits, created: await run(body, true) }); setNote(null); } catch (error) { setNote({ kind: "bad", text: error.message }); }
+    try {
+      const body = { from_unix_ns: await instantIn(form.get("from"), zone), to_unix_ns: await instantIn(form.get("to"), zone) };
+      setPlan({ body, edits, created: await run(body, true) });
+      setNote(null);
+    } catch (error) { setNote({ kind: "bad", text: error.message }); }
   }
   async function go() {
     const { body } = plan;
