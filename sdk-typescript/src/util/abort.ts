@@ -3,6 +3,11 @@
  * at the eleventh listener, and adding one takes time in proportion to those that are there.
  */
 
+import events from "node:events";
+
+// Its listener is called even if an earlier one stops the event. Node has it since 20.5.
+const { addAbortListener } = events as Partial<typeof events>;
+
 const callbacks = new WeakMap<AbortSignal, Set<() => void>>();
 
 /** Has `callback` called when the signal is aborted. */
@@ -12,7 +17,11 @@ export function addAbortCallback(signal: AbortSignal | undefined, callback: () =
   }
   const known = callbacks.get(signal);
   if (known === undefined) {
-    signal.addEventListener("abort", dispatch, { once: true });
+    if (addAbortListener === undefined || signal.aborted) {
+      signal.addEventListener("abort", dispatch, { once: true });
+    } else {
+      addAbortListener(signal, dispatch);
+    }
     callbacks.set(signal, new Set([callback]));
   } else {
     known.add(callback);
