@@ -2273,6 +2273,39 @@ async def durably(function, *, is_strict=False):
     return run.value() if succeeded else f"{run.status.name}: {run.message}", world.effects
 
 
+async def check_unrecorded_run_state():
+    """A deadline, background work or submitted output never changes a replay in silence."""
+
+    async def with_timeout(world):
+        return (await world.agent("done").run("go", timeout=3600)).output
+
+    async def with_background_work(world):
+        async def fetch(ctx: RunContext) -> None:
+            ctx.in_flight.start(asyncio.Event().wait, kind="k", name="n", id="1", on_end="cancel")
+
+        agent = world.agent(FETCH, "done", tools=[Tool(fetch, durable=False)])
+        return (await agent.run("go")).output
+
+    for function, text in (with_timeout, "timeout="), (with_background_work, "ctx.in_flight"):
+        assert text in (await durably(function, is_strict=True))[0]
+        assert any(text in one for one in await warnings_of(function))
+        assert (await durably(function))[0] == repr("done")
+
+    async def submitting(world, *, has_step=True):
+        async def fetch(ctx: RunContext) -> None:
+            submit = functools.partial(ctx.submit_output, "final_result", {"number": 1})
+            await (world.task.step("submit", submit) if has_step else submit())
+
+        turns = FETCH, [("final_result", {"number": 2})]
+        agent = world.agent(*turns, tools=[Tool(fetch, durable=False)], output_type=Seat)
+        return (await agent.run("go")).output.number
+
+    in_tool = functools.partial(submitting, has_step=False)
+    assert "submit_output" in (await durably(submitting))[0]
+    assert (await durably(in_tool))[0] == "1"
+    assert (await durably(lambda world: world.task.step("run", in_tool, world)))[0] == "1"
+
+
 async def check_strict_runs():
     """What is declared works. All else fails after so many requests, and names its remedy."""
     for function in (
@@ -2337,6 +2370,7 @@ async def main():
     message, _ = await durably(lambda world: agents_with_one_run_id(world, "acb"))
     assert "its own run_id" in message, message
     await check_strict_runs()
+    await check_unrecorded_run_state()
     await check_late_replays()
     await check_overlapping_calls()
     assert (await durably(result_by_default))[0] == repr("[1, 2]")

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextvars import ContextVar
 from typing import Any
 
 from pydantic_ai import (
@@ -42,9 +44,20 @@ from ._names import current_names, scope
 from ._outcomes import execute_tool, process_output
 from ._runs import current_runs
 from ._steps import StepOptions, checked, is_permanent, marking_permanent
-from ._strict import IS_STRICT, strictness
+from ._strict import IS_STRICT, doubt, strictness
 from ._threads import tracking_threads
 from ._waits import OnPending, SignalWaiter, resolve_calls
+
+_IS_RUN_RECORDED = ContextVar("cronoq.pydantic_ai.is_run_recorded", default=False)
+
+
+@contextlib.contextmanager
+def _noting_run(*, is_recorded: bool) -> Iterator[None]:
+    token = _IS_RUN_RECORDED.set(is_recorded)
+    try:
+        yield
+    finally:
+        _IS_RUN_RECORDED.reset(token)
 
 
 class CronoqDurability(durable.BaseDurabilityCapability[Any]):
@@ -118,6 +131,11 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
         attempt = CURRENT.get()
         return attempt is not None and attempt._step is None
 
+    @property
+    def in_durable_unit(self) -> bool:
+        """Whether a replay of the run skips the caller, as it does in a tool's own step."""
+        return super().in_durable_unit or (_IS_RUN_RECORDED.get() and not self.in_durable_context)
+
     def get_durable_operation_backend(self) -> StepBackend:
         """Returns what runs operations as steps."""
         return StepBackend(self.name, self._model_step, self._tool_step, self._typed_results)
@@ -138,10 +156,16 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
         self, ctx: RunContext[Any], *, handler: WrapRunHandler
     ) -> AgentRunResult[Any]:
         """Names the run, and marks the errors that every replay would raise again."""
-        with tracking_threads():
+        with tracking_threads(), _noting_run(is_recorded=self.in_durable_context):
             if not self.in_durable_context:
                 return await handler()
             with marking_permanent(), strictness(is_strict=self._is_strict):
+                if ctx.deadline is not None:
+                    doubt(
+                        f"the timeout= of a run of agent {self.name!r} starts again in each "
+                        "attempt, so it limits no wait, and a replay continues a run that has "
+                        "timed out; use pending_timeout, model_step and tool_step"
+                    )
                 if IS_STRICT.get():
                     deps_log(ctx.deps).doubt_clients()
                 async with current_runs().running(self.name, ctx):
@@ -166,6 +190,11 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
     async def after_node_run(self, ctx: RunContext[Any], *, node: Any, result: Any) -> Any:
         """Replays what the parallel calls of a node have changed in `deps`."""
         if self.in_durable_context:
+            if any(work.on_end != "detach" for work in ctx.in_flight.live()):
+                doubt(
+                    f"agent {self.name!r} has work in ctx.in_flight, which a replay repeats and "
+                    "may deliver to another request; do it in a tool or a subtask"
+                )
             log = deps_log(ctx.deps)
             log.settle()
             await log.end_node(current_names().run(self.name, ctx))
