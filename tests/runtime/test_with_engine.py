@@ -327,6 +327,32 @@ class TestMemoryOfTheStore:
             assert isinstance(again, Admitted)
             assert (again.ids[1], again.duplicates) == (task_id, (1,))
 
+    @pytest.mark.parametrize(
+        ("later", "status"),
+        [
+            (task(key="a"), Status.CANCELLED),
+            (task(dependencies=(Dependency("a"),)), Status.SKIPPED),
+            (task(dependencies=(Dependency(FIRST),)), Status.SKIPPED),
+        ],
+        ids=["duplicate", "child by key", "child by id"],
+    )
+    async def test_a_task_is_found_before_its_end_is_durable(
+        self, later: TaskSpec, status: Status
+    ) -> None:
+        """The engine has forgotten it, and the store does not have it as finished yet."""
+        async with real(**self.GIVEN) as rig:
+            await submitted(rig, task(key="a"))
+            rig.store.hold()
+            cancel = rig.ask(lambda call: Cancel(call, "a"))
+            await settle()
+            submitting = rig.submit(later)
+            await settle()
+            assert len(rig.store.searches) <= 2, "it waits for the commit without polling"
+            rig.store.let_go()
+            await done(cancel)
+            (task_id,) = (await done(submitting)).ids
+            assert (await view(rig, task_id)).status == status
+
     async def test_an_unknown_key_is_new(self) -> None:
         """The look-up finds nothing, and the task is admitted."""
         async with real(**self.GIVEN) as rig:

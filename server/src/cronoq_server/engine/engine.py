@@ -66,7 +66,7 @@ from cronoq_server.engine.kinds.defaults import KindDefaults
 from cronoq_server.engine.kinds.views import get_kind, list_kinds
 from cronoq_server.engine.memory import fan_out, guards, limits, payloads, upkeep
 from cronoq_server.engine.memory.recovery import lighten
-from cronoq_server.engine.model import SECOND, EngineSettings, Now
+from cronoq_server.engine.model import SECOND, EngineSettings, Now, TaskRef
 from cronoq_server.engine.mutations import Mutation, RecoveredChunk
 from cronoq_server.engine.schedules import recurring
 from cronoq_server.engine.sequences import holds
@@ -106,12 +106,15 @@ class Step(msgspec.Struct, frozen=True):
         mutations: Write these, all or none, before any effect is seen.
         effects: Do these, in order, once the write is durable.
         wake_at: Step again when either reading is reached, even if nothing happens.
+        forgotten: Ids and keys of the finished tasks that have expired from memory. Their ends
+            may not be durable yet.
     """
 
     number: int
     mutations: tuple[Mutation, ...]
     effects: tuple[Effect, ...]
     wake_at: Now
+    forgotten: Sequence[TaskRef] = ()
 
 
 class Engine:
@@ -371,8 +374,8 @@ class Engine:
             state.workers.hold_until_released(self._number, unit.attempts)
         mutations = unit.mutations()
         upkeep.end_step(unit, len(mutations))
-        retention.forget_expired(state, unit.now.mono)
-        step = Step(self._number, mutations, unit.all_effects(), self._wake_at(unit))
+        forgotten = retention.forget_expired(state, unit.now.mono)
+        step = Step(self._number, mutations, unit.all_effects(), self._wake_at(unit), forgotten)
         state.timers.stepped(unit.now.mono)
         return step
 

@@ -434,9 +434,7 @@ class Driver:
         else:
             room = self._settings.batch_bytes_max - self._open_batch.size
             arrived = self.inbox.drain(self._settings.step_tasks_max, room)
-            batch = self._open_batch
-            made = batch.position if len(batch) else batch.position - 1
-            events = self._lookups.hold_back(arrived, made, self.watchers.ring.position)
+            events = self._lookups.hold_back(arrived, self._made(), self.watchers.ring.position)
             if len(self.inbox):
                 self._wakeup.set()
         if self._released:
@@ -454,10 +452,17 @@ class Driver:
                 events = [reading, *events]
             self._note(self._engine.step(events, now), now)
 
+    def _made(self) -> int:
+        """Position of the last batch that holds anything, on its way or still forming."""
+        batch = self._open_batch
+        return batch.position if len(batch) else batch.position - 1
+
     def _note(self, step: Step, now: Now) -> None:
         """Queues a step's mutations and effects."""
         if step.mutations:
             self._open_batch.add(step.mutations)
+        if step.forgotten:
+            self._lookups.note_forgotten(step.forgotten, self._made())
         if step.effects:
             self._unreleased_steps.append(_UnreleasedStep(step.number, step.effects, now.mono))
             self._unreleased_effects += volume(step.effects)

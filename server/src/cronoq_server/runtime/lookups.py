@@ -6,6 +6,9 @@ query asks for all that wait. A redrive is looked up only after all earlier step
 that it finds any outcome that a caller may have seen. The journals that the engine asks for are
 read here too, and enter as events.
 
+The engine may forget a task before its end is durable. A query for its name that began before that
+commit is repeated after it.
+
 Submits that share a sequence enter in the order of their arrival, so one that needs no lookup may
 wait here too.
 """
@@ -114,11 +117,19 @@ class Lookups:
         self._unread: deque[ReadJournal] = deque()
         self._reading: asyncio.Task[list[JournalRead]] | None = None
         self._pruned_before: Instant | None = None  # of a prune that overtook a held event
+        self._forgotten: deque[tuple[int, Sequence[TaskRef]]] = deque()  # by position
+        self._durable = 0
+        self._query_sees = 0  # the durable position when the query began
+        self._next_query_needs = 0
 
     def __len__(self) -> int:
         """How many events are held back or being read."""
         reads = len(self._unread) + (self._reading is not None)
         return len(self._held) + len(self._asked) + len(self._pages) + reads
+
+    def note_forgotten(self, names: Sequence[TaskRef], made: int) -> None:
+        """Notes tasks that left the engine; the store has their ends from position `made` on."""
+        self._forgotten.append((made, names))
 
     def read_journal(self, wanted: ReadJournal) -> None:
         """Begins to read a journal for the engine, after those that it asked for earlier."""
@@ -155,6 +166,10 @@ class Lookups:
         """
         if not len(self):
             self._pruned_before = None
+        self._durable = durable
+        seen = durable if self._query is None else self._query_sees
+        while self._forgotten and self._forgotten[0][0] <= seen:
+            self._forgotten.popleft()
         entering = self._answered() if self._asked or self._pages else []
         if self._reading is not None and self._reading.done():
             entering += self._reading.result()
@@ -189,9 +204,10 @@ class Lookups:
         held, self._held = self._held, []
         ready: list[Any] = []
         room = PAYLOADS_AT_ONCE
+        may_query = self._query is None and durable >= self._next_query_needs
         for needs, event in held:
             room -= type(event) is Redrive and needs <= durable
-            is_busy = self._query is not None or (room < 0 and type(event) is Redrive)
+            is_busy = not may_query or (room < 0 and type(event) is Redrive)
             if needs > durable or (is_busy and type(event) is not Bulk):
                 self._held.append((needs, event))
             elif type(event) is Bulk:
@@ -228,6 +244,7 @@ class Lookups:
             backoff = min(2 * backoff, BACKOFF_MAX)
 
     async def _find(self, names: dict[TaskRef, None], redrives: list[Redrive]) -> Findings:
+        self._query_sees = self._durable
         if not names:
             return {}, {}
         found = await find_outlines(self._store, names)
@@ -327,6 +344,10 @@ class Lookups:
         if self._query is not None and self._query.done():
             (found, histories), asked, names = self._query.result(), self._asked, self._names
             self._query, self._asked = None, []
+            for position, forgotten in self._forgotten:
+                if missed := names.intersection(forgotten):
+                    names -= missed
+                    self._next_query_needs = position
             again: list[tuple[int, Any]] = []
             for event in asked:
                 ids, keys = self._engine.wants(event)

@@ -9,12 +9,17 @@ from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.effects import Done
 from cronoq_server.engine.events import Prune, Submit
 from cronoq_server.engine.memory.limits import finished_that_fit
-from cronoq_server.engine.model import Instant
+from cronoq_server.engine.model import Instant, TaskRef
 from cronoq_server.engine.mutations import TasksPruned
 
 
-def forget_expired(state: State, mono: Instant) -> None:
-    """Forgets the finished tasks beyond retention that no live child or parked call names."""
+def forget_expired(state: State, mono: Instant) -> list[TaskRef]:
+    """Forgets the finished tasks beyond retention that no live child or parked call names.
+
+    Returns:
+        Their ids and keys.
+    """
+    forgotten: list[TaskRef] = []
     settings, named = state.settings, state.calls.named
     most = min(settings.finished_max, finished_that_fit(state))
     for ended in state.tasks.take_expired(mono - settings.key_retention, most):
@@ -22,6 +27,10 @@ def forget_expired(state: State, mono: Instant) -> None:
             state.graph.mark_expired(ended.task_id)
         elif not (named and (ended.task_id in named or ended.key in named)):
             forget_task(state, ended)
+            forgotten.append(ended.task_id)
+            if ended.key:
+                forgotten.append(ended.key)
+    return forgotten
 
 
 def forget_task(state: State, ended: Finished) -> None:
