@@ -283,6 +283,9 @@ func (r msgpackReader) readMap(into reflect.Value) error {
 func (r msgpackReader) readKey(into reflect.Value) error {
 	code, err := r.PeekCode()
 	isText, isInteger, info := msgpcode.IsString(code), isMsgpackInteger(code), infoOf(into.Type())
+	if code == msgpcode.Double && into.Type() == reflect.TypeFor[string]() {
+		return r.readFloatKey(into)
+	}
 	isPlain := into.Kind() == reflect.String || into.CanInt() || into.CanUint()
 	if err != nil || !(isText || isInteger) || !(isPlain || info.readsText) || into.Kind() == reflect.Interface {
 		return r.read(into)
@@ -295,6 +298,20 @@ func (r msgpackReader) readKey(into reflect.Value) error {
 		return setFromText(into, name)
 	}
 	return or(err, setFromText(into, fmt.Sprint(key)))
+}
+
+// readFloatKey reads a float into a string. A whole one ends in ".0", as in Python's JSON.
+func (r msgpackReader) readFloatKey(into reflect.Value) error {
+	number, err := r.DecodeFloat64()
+	if err != nil {
+		return err
+	}
+	text, err := json.Marshal(number)
+	if !bytes.ContainsAny(text, ".e") {
+		text = append(text, ".0"...)
+	}
+	into.SetString(string(text))
+	return err
 }
 
 func (r msgpackReader) readStruct(into reflect.Value) error {

@@ -249,3 +249,15 @@ func TestCodecs_StrictRefusesWhatWouldBecomeZero(t *testing.T) {
 		}
 	}
 }
+
+// Python's dict[float, …] is declared, and so generated, as a map of strings.
+func TestMsgpackFloatKeysAreReadAsText(t *testing.T) {
+	var got map[string]int
+	err := recode(MsgpackCodec{}, map[float64]int{0.8: 1, 1: 2}, &got)
+	if err != nil || !reflect.DeepEqual(got, map[string]int{"0.8": 1, "1.0": 2}) {
+		t.Errorf("got %v, %v", got, err)
+	}
+	if err := recode(MsgpackCodec{}, map[float64]int{math.Inf(1): 1}, &got); !errors.Is(err, ErrPayload) {
+		t.Errorf("an infinite key gave %v", err)
+	}
+}

@@ -51,6 +51,16 @@ def test_subclasses_as_keys_and_the_refusal_of_nan():
         JsonCodec().encode([derived(float("nan"))])
 
 
+@each_codec
+def test_a_float_and_its_text_are_the_same_key(codec):
+    """Generated callers have strings for the keys of a handler's `dict[float, …]`."""
+    floats, texts = {0.8: 1, 1.0: 2}, {"0.8": 1, "1.0": 2}
+    assert codec.decode(*codec.encode(texts), dict[float, int]) == floats
+    assert codec.decode(*codec.encode(floats), dict[str, int]) == texts
+    with pytest.raises(PayloadError):
+        codec.decode(*codec.encode({"high": 1}), dict[float, int])
+
+
 async def test_a_task_function_takes_and_returns_a_subclass_of_str():
     """As a rendered template is."""
 

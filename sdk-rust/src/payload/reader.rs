@@ -211,6 +211,14 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
             self.rest = rest;
             return visitor.visit_string(number.to_string());
         }
+        rest = self.rest;
+        if self.is_key
+            && let Ok(float) = rmp::decode::read_f64(&mut rest)
+            && let Some(number) = serde_json::Number::from_f64(float)
+        {
+            self.rest = rest;
+            return visitor.visit_string(number.to_string());
+        }
         self.deserialize_any(visitor)
     }
 

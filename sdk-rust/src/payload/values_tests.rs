@@ -213,6 +213,16 @@ fn integer_keys_and_their_digits_are_the_same_key() {
     decode::<(u8,)>(&MsgpackCodec, b"\x91\xa11", "").unwrap_err();
 }
 
+/// Python's `dict[float, …]` is declared, and so generated, as a map of strings.
+#[test]
+fn a_float_key_is_read_as_text() {
+    for (key, text) in [(0.8_f64, "0.8"), (1.0, "1.0")] {
+        let payload = [&b"\x81\xcb"[..], &key.to_be_bytes(), b"\xc3"].concat();
+        let by_name: BTreeMap<String, bool> = decode(&MsgpackCodec, &payload, "").unwrap();
+        assert!(by_name[text]);
+    }
+}
+
 #[test]
 fn an_offset_that_may_be_rounded_warns_or_is_refused() {
     use chrono::{FixedOffset, TimeZone as _};

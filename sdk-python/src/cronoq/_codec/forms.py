@@ -5,7 +5,7 @@ Only a payload that its decoder has refused comes here:
     bytes       a list of numbers (Rust), a `Buffer` object (TypeScript), base64 text
     list[int]   binary, which Go writes in MessagePack for an array of bytes
     str         a MessagePack timestamp, which is text in JSON
-    dict keys   integers and their digits, which are the same key in JSON
+    dict keys   numbers and their digits, which are the same key in JSON
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import functools
+import math
 from datetime import datetime
 from itertools import repeat
 from typing import Any
@@ -145,6 +146,11 @@ def _has_only_integers(hint: info.Type) -> bool:
 def _key(key: Any, hint: info.Type, altchars: bytes | None) -> Any:
     if isinstance(hint, info.StrType) and type(key) is int:
         return str(key)
+    if isinstance(hint, info.StrType) and type(key) is float and math.isfinite(key):
+        return msgspec.json.encode(key).decode()
+    if isinstance(hint, info.FloatType) and isinstance(key, str):
+        with contextlib.suppress(msgspec.DecodeError):
+            return msgspec.json.decode(key, type=float)
     if isinstance(key, str) and _has_only_integers(hint):
         with contextlib.suppress(ValueError):
             return int(key) if str(int(key)) == key else key
