@@ -8,7 +8,7 @@ Rules a change must keep:
 
 1. Only what is durable is published; a watcher sees events in the order of their steps.
 2. The end of a task is never missed: a watcher resumes exactly from the ring, or else from the
-   store, where ends may come a second time.
+   store, where ends may come a second time. The store has no end of a deleted or redriven task.
 3. Every cursor sent, including the first, precedes all events not yet sent.
 4. Every buffer is bounded. A watcher that falls behind ends with `watch_too_slow`; one whose
    cursor cannot be honoured with `cursor_unknown`.
