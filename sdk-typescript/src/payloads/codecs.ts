@@ -17,6 +17,7 @@ import { deflateSync, inflateSync } from "node:zlib";
 import { PayloadError } from "../errors.js";
 import { shared } from "../util/shared.js";
 import { textOf } from "../util/thrown.js";
+import { restoreFloats, writeWithFloats } from "./float-runs.js";
 import { inAnyForm, runSync } from "./forms.js";
 import { isTextUtf8, withSpareBoms } from "./msgpack-utf8.js";
 import { readJson, readMsgpack, writeJson, writeMsgpack } from "./values.js";
@@ -85,7 +86,8 @@ export class JsonCodec implements Codec {
     if (raw !== undefined) {
       return raw;
     }
-    return { payload: Buffer.from(writeJson(value ?? null)), contentType: JSON_TYPE };
+    const [text, floats] = writeWithFloats(writeJson, value ?? null);
+    return { payload: Buffer.from(text), contentType: JSON_TYPE + floats };
   }
 
   decode(payload: Uint8Array, contentType: string, wanted?: Parser<unknown>): unknown {
@@ -100,7 +102,8 @@ export class MsgpackCodec implements Codec {
     if (raw !== undefined) {
       return raw;
     }
-    return { payload: writeMsgpack(value ?? null), contentType: MSGPACK_WRITTEN };
+    const [payload, floats] = writeWithFloats(writeMsgpack, value ?? null);
+    return { payload, contentType: MSGPACK_WRITTEN + floats };
   }
 
   decode(payload: Uint8Array, contentType: string, wanted?: Parser<unknown>): unknown {
@@ -299,7 +302,7 @@ function decodeAs(
   if (wanted === BYTES) {
     return payload;
   }
-  const value = valueOf(payload, contentType, ownType);
+  const value = restoreFloats(valueOf(payload, contentType, ownType), contentType);
   if (wanted === undefined) {
     return value;
   }

@@ -6,16 +6,17 @@ const OTHER_LETTER = /[^\w+/=-]/;
 /** Returns the strings that are marked as text; none for the counts of another payload. */
 export function markedTexts(value: unknown, contentType: string): Set<string> {
   const runs = RUNS.exec(contentType)?.[1]?.split("+").map(Number);
-  if (runs === undefined) {
-    return new Set();
-  }
-  const strings = orderedStrings(value);
+  return runs === undefined ? new Set() : inEvenRuns(orderedStrings(value), runs);
+}
+
+/** Returns the items of runs 0, 2, 4 and so on; none unless the runs cover the items exactly. */
+export function inEvenRuns<T>(items: readonly T[], runs: readonly number[]): Set<T> {
   let end = 0;
-  const texts = runs.flatMap((count, index) => {
+  const found = runs.flatMap((count, index) => {
     end += count;
-    return index % 2 === 0 ? strings.slice(end - count, end) : [];
+    return index % 2 === 0 ? items.slice(end - count, end) : [];
   });
-  return new Set(end === strings.length ? texts : []);
+  return new Set(end === items.length ? found : []);
 }
 
 /** The distinct strings that look like base64, by length and then by their letters. */

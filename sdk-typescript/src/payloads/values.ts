@@ -10,6 +10,7 @@ import { decode as unpack, encode as pack, ExtData } from "@msgpack/msgpack";
 
 import { PayloadError } from "../errors.js";
 import { isView } from "../util/serializable.js";
+import { noteInteger } from "./float-runs.js";
 import { extensionCodec } from "./instants.js";
 
 // Node 20's JSON has no hook for the text of a number, so long integers pass it as marked strings.
@@ -62,7 +63,7 @@ function jsonReplacer(this: Fields, key: string, value: unknown): unknown {
     return { ...(this[key] as object) };
   }
   if (typeof value === "bigint") {
-    return `${MARK}${value}`;
+    return `${MARK}${asInteger(value)}`;
   }
   if (typeof value === "number") {
     if (!Number.isFinite(value)) {
@@ -72,7 +73,7 @@ function jsonReplacer(this: Fields, key: string, value: unknown): unknown {
       return value;
     }
     // JSON.stringify would pad the shortest digits with zeros, which is another integer.
-    return `${MARK}${fits64Bits(value) ? BigInt(value) : value.toExponential()}`;
+    return `${MARK}${fits64Bits(value) ? asInteger(value) : value.toExponential()}`;
   }
   if (value === null) {
     checkDate(this[key], key); // Its toJSON has run already.
@@ -129,10 +130,13 @@ function packable(value: unknown, key: string | number, depth: number): unknown 
   if (typeof value === "number") {
     // The library writes a whole number beyond 32 bits as a float unless it is a bigint.
     const isWide = (value >= 2 ** 32 || value < -(2 ** 31)) && Number.isInteger(value);
-    return isWide && fits64Bits(value) ? BigInt(value) : value;
+    return isWide && fits64Bits(value) ? asInteger(value) : value;
   }
-  if (typeof value === "bigint" && !fits64Bits(value)) {
-    throw refusal(`${value}, an integer beyond 64 bits,`, key);
+  if (typeof value === "bigint") {
+    if (!fits64Bits(value)) {
+      throw refusal(`${value}, an integer beyond 64 bits,`, key);
+    }
+    return asInteger(value);
   }
   if (typeof value === "string" && !value.isWellFormed()) {
     throw refusal("a string with a lone surrogate", key);
@@ -256,6 +260,11 @@ function checkDate(value: unknown, key: string | number): void {
 
 function isPlainObject(value: object): boolean {
   return Object.getPrototypeOf(value) === Object.prototype;
+}
+
+function asInteger(value: number | bigint): bigint {
+  noteInteger(value);
+  return BigInt(value);
 }
 
 function fits64Bits(integer: number | bigint): boolean {
