@@ -353,6 +353,32 @@ class TestMemoryOfTheStore:
             (task_id,) = (await done(submitting)).ids
             assert (await view(rig, task_id)).status == status
 
+    @pytest.mark.parametrize("parent", ["a", FIRST])
+    @pytest.mark.parametrize("is_bulk", [False, True])
+    async def test_a_redrive_finds_a_parent_that_ends_during_its_look_up(
+        self, parent: int | str, is_bulk: bool
+    ) -> None:
+        """A parent that neither the engine nor the store knows would count as satisfied."""
+        async with real(**self.GIVEN) as rig:
+            await submitted(rig, task(key="a"))
+            (child,) = await submitted(rig, task(dependencies=(Dependency(parent),)))
+            await done(rig.ask(lambda call: Cancel(call, child)))
+            rig.store.hold()
+            one = functools.partial(Redrive, target=child)
+            page = functools.partial(
+                Bulk, filter=TaskFilter(), action=BulkAction.RETRY, limit=1, after=FIRST
+            )
+            redrive = rig.ask(page if is_bulk else one)
+            cancel = rig.ask(lambda call: Cancel(call, "a"))
+            await settle()
+            assert len(rig.store.loads) == 1, "it waits for the commit without polling"
+            rig.store.let_go()
+            await done(cancel)
+            if is_bulk:
+                assert (await done(redrive)).refused == 1
+            else:
+                assert await refusal(redrive) is ErrorReason.DEPENDENCY_IMPOSSIBLE
+
     async def test_an_unknown_key_is_new(self) -> None:
         """The look-up finds nothing, and the task is admitted."""
         async with real(**self.GIVEN) as rig:

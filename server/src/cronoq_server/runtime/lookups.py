@@ -7,7 +7,7 @@ that it finds any outcome that a caller may have seen. The journals that the eng
 read here too, and enter as events.
 
 The engine may forget a task before its end is durable. A query for its name that began before that
-commit is repeated after it.
+commit is repeated after it, and so is one that has missed it as the parent of a task to redrive.
 
 Submits that share a sequence enter in the order of their arrival, so one that needs no lookup may
 wait here too.
@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar, get_args
 
@@ -113,7 +113,7 @@ class Lookups:
         self._lines = _Lines()
         self._names: set[TaskRef] = set()
         self._query: asyncio.Task[Findings] | None = None
-        self._pages: list[asyncio.Task[Bulk]] = []
+        self._pages: dict[asyncio.Task[Bulk], int] = {}  # the durable position when each began
         self._unread: deque[ReadJournal] = deque()
         self._reading: asyncio.Task[list[JournalRead]] | None = None
         self._pruned_before: Instant | None = None  # of a prune that overtook a held event
@@ -168,6 +168,8 @@ class Lookups:
             self._pruned_before = None
         self._durable = durable
         seen = durable if self._query is None else self._query_sees
+        if self._pages:
+            seen = min(seen, *self._pages.values())
         while self._forgotten and self._forgotten[0][0] <= seen:
             self._forgotten.popleft()
         entering = self._answered() if self._asked or self._pages else []
@@ -211,7 +213,7 @@ class Lookups:
             if needs > durable or (is_busy and type(event) is not Bulk):
                 self._held.append((needs, event))
             elif type(event) is Bulk:
-                self._pages.append(self._begin(partial(self._page, event)))
+                self._pages[self._begin(partial(self._page, event))] = durable
             else:
                 ready.append(event)
         if ready:
@@ -344,10 +346,9 @@ class Lookups:
         if self._query is not None and self._query.done():
             (found, histories), asked, names = self._query.result(), self._asked, self._names
             self._query, self._asked = None, []
-            for position, forgotten in self._forgotten:
-                if missed := names.intersection(forgotten):
-                    names -= missed
-                    self._next_query_needs = position
+            for position, missed in self._missed(names, self._query_sees):
+                names -= missed
+                self._next_query_needs = position
             again: list[tuple[int, Any]] = []
             for event in asked:
                 ids, keys = self._engine.wants(event)
@@ -357,6 +358,9 @@ class Lookups:
                 if names.issuperset(wanted) and not (is_partial or self._is_behind(event)):
                     if type(event) is Redrive:
                         mine = {name: t for name, t in mine.items() if self._is_retained(t)}
+                        if needs := self._parents_need(mine.values(), found, self._query_sees):
+                            again.append((needs, event))
+                            continue
                         mine = _with_parents(mine, found)
                     answered = replace(event, found=mine)
                     if event.call in histories:
@@ -371,13 +375,27 @@ class Lookups:
                     again.append((0, event))
             self._held[:0] = again
         for task in [task for task in self._pages if task.done()]:
-            self._pages.remove(task)
-            page = task.result()
+            seen, page = self._pages.pop(task), task.result()
             if page.found and page.histories is not None:
+                if needs := self._parents_need(page.found, page.parents or {}, seen):
+                    self._held.append((needs, replace(page, found=None, histories=None)))
+                    continue
                 retained = tuple(filter(self._is_retained, page.found))
                 page = replace(page, found=retained, histories=self._retained(page.histories))
             entering += self._released(page)
         return entering
+
+    def _missed(self, names: set[TaskRef], seen: int) -> Iterator[tuple[int, set[TaskRef]]]:
+        """Those of these names whose ends may have become durable after `seen`, by position."""
+        for position, forgotten in self._forgotten if names else ():
+            if position > seen and (missed := names.intersection(forgotten)):
+                yield position, missed
+
+    def _parents_need(self, tasks: Iterable[StoredTask], found: Found, seen: int) -> int:
+        """The position from which the store has the parents that a query missed; 0 if none."""
+        targets = (edge.target for task in tasks for edge in task.spec.dependencies)
+        absent = {target for target in targets if target not in found}
+        return max((position for position, _ in self._missed(absent, seen)), default=0)
 
     def _retained(self, histories: Histories) -> Histories:
         subtasks = {i: task for i, task in histories.subtasks.items() if self._is_retained(task)}
