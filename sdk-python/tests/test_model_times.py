@@ -8,6 +8,7 @@ import pytest
 
 from cronoq import JsonCodec, MsgpackCodec, PayloadError
 from cronoq._codec.schemas import schema_of
+from cronoq.app._arguments import Arguments
 
 needs_units = pytest.mark.skipif(
     "ser_json_temporal" not in pydantic.ConfigDict.__annotations__, reason="needs pydantic 2.12"
@@ -89,3 +90,18 @@ def test_a_number_that_only_equals_a_times_seconds_is_accepted():
     ):
         sent = _model(hint, ser_json_temporal="milliseconds")(at=value)
         assert codec.decode(*codec.encode(sent), type(sent)) == sent
+
+
+@needs_units
+def test_an_app_sends_milliseconds_that_only_python_would_misread():
+    """The check before a submit passes them, since the worker may be in another language."""
+    model, codec = _model(timedelta, ser_json_temporal="milliseconds"), JsonCodec()
+
+    def book(stay): ...
+
+    book.__annotations__ = {"stay": model}
+    arguments, values = Arguments(book, "book"), {"stay": model(at=timedelta(seconds=90))}
+    payload, content_type = arguments.encode(values, codec, check=True)
+    assert payload == b'{"stay":{"at":90000.0}}'
+    with pytest.raises(PayloadError, match="as seconds"):
+        arguments.decode(payload, content_type, codec)

@@ -39,6 +39,7 @@ from cronoq._codec.payload import (
 from cronoq._codec.readers import DECODE_ERRORS, read
 from cronoq._codec.schemas import Schema, schemas_of, with_definitions
 from cronoq._codec.text_bytes import check_text_kept, marks_text
+from cronoq._codec.time_units import MILLISECONDS_MARK
 from cronoq.attempt import Attempt
 from cronoq.errors import PayloadError
 from cronoq.worker._handlers import signature_of, type_hints
@@ -175,7 +176,7 @@ class Arguments:
             if isinstance(value := values.get(name), _SENT_AS_STRINGS):
                 _warn_of_no_hint(self._kind, name, type(value).__name__)
         if check:
-            self.decode(*payload, codec)
+            self.decode(*payload, codec, is_check=True)
         if not (omitted := [name for name in self._nonzero_defaults if name not in values]):
             return payload
         own, mark, transforms = payload[1].partition(TRANSFORM_MARK)
@@ -190,7 +191,9 @@ class Arguments:
             if each.default is not each.empty and not _is_zero(each.default)
         )
 
-    def decode(self, payload: bytes, content_type: str, codec: Codec) -> dict[str, Any]:
+    def decode(
+        self, payload: bytes, content_type: str, codec: Codec, *, is_check: bool = False
+    ) -> dict[str, Any]:
         """Returns the arguments in a payload by name, each as its hint has it.
 
         Raises:
@@ -205,6 +208,8 @@ class Arguments:
             parts = codec.decode(payload, content_type, _PARTS) or {}
         except PayloadError as error:
             raise PayloadError(f"task {self._kind!r}: no object of arguments: {error}") from error
+        if is_check:  # A worker in another language may read them correctly.
+            content_type = content_type.replace(MILLISECONDS_MARK, "")
         types_, strict = self._types, is_strict(codec)
         is_json, values = media == JSON_TYPE, {}
         # Those marks describe all arguments together, and `payload` may still be transformed.
