@@ -233,3 +233,19 @@ func TestStep_ANilPointerAsErrorUsesATry(t *testing.T) {
 		t.Error(err)
 	}
 }
+
+// Waits may run in the handler's other goroutines too.
+func TestWait_APanicOfItsResultFailsTheAttempt(t *testing.T) {
+	result := tryBody(t, FakeAttempt{Waits: map[string]any{"a": 1}}, func(ctx context.Context) error {
+		done := make(chan struct{})
+		go func() {
+			defer close(done)
+			_, _ = Receive[panickingValue](ctx, "a").Get()
+		}()
+		<-done
+		return nil
+	})
+	if result.Failure != "panic: boom" || result.IsPermanent {
+		t.Error(result)
+	}
+}

@@ -260,12 +260,13 @@ func (w settledWait) failure() error {
 	return nil
 }
 
-func (j *journal) decodeWait(wait settledWait) error {
+func (j *journal) decodeWait(wait settledWait) (err error) {
 	kind := kindOfWait(wait.message)
 	if kind == EntrySleep {
 		return nil
 	}
-	err := j.attempt.host.codec().Decode(wait.entry.GetContent(), wait.entry.GetContentType(), wait.into)
+	defer j.failOnPanic(&err, j.decide)
+	err = j.attempt.host.codec().Decode(wait.entry.GetContent(), wait.entry.GetContentType(), wait.into)
 	if err == nil {
 		return nil
 	}
