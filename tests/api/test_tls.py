@@ -6,13 +6,16 @@ import asyncio
 import logging
 import ssl
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from datetime import timedelta
+from contextlib import asynccontextmanager, suppress
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
 import grpc
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
 
 from cronoq_server import cli, config, dev_certs
 from cronoq_server._proto import task_pb2, tasks_pb2, tasks_pb2_grpc
@@ -249,3 +252,93 @@ async def test_renewed_files_are_loaded_without_a_signal(place, monkeypatch, cap
             async with connected(plain, authority.credentials()) as edge:
                 assert await code_of(edge) is grpc.StatusCode.OK
         assert plain.server.certificates.expires_at != expiry
+
+
+def client_context(place: Place) -> ssl.SSLContext:
+    """An HTTP client with a certificate, which accepts any server."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.load_cert_chain(place.folder / "client.pem", place.folder / "client-key.pem")
+    return context
+
+
+def handshake(
+    certificates: Certificates, context: ssl.SSLContext, session: ssl.SSLSession | None = None
+) -> ssl.SSLObject:
+    """The client's end of an in-memory connection to the HTTP context."""
+    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = context.wrap_bio(down, up, session=session)
+    server = certificates.http_context().wrap_bio(up, down, server_side=True)
+    for end in (client, server) * 3:
+        with suppress(ssl.SSLWantReadError):
+            end.read()
+    client.write(b"x")
+    assert server.read() == b"x"
+    return client
+
+
+def certify(authority: dev_certs.Authority, key: Any, starts_in: timedelta) -> x509.Certificate:
+    """A certificate of any key and start, which may sign others."""
+    start = datetime.now(UTC) + starts_in
+    subject = x509.Name.from_rfc4514_string("CN=issued")
+    builder = x509.CertificateBuilder(authority.certificate.subject, subject, key.public_key(), 1)
+    return (
+        builder.not_valid_before(start)
+        .not_valid_after(start + timedelta(days=9))
+        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+        .sign(authority.key, hashes.SHA256())
+    )
+
+
+@pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
+async def test_sessions_end_with_their_authority(place: Place, version: ssl.TLSVersion) -> None:
+    """A client of a removed CA cannot avoid verification by resuming its TLS session."""
+    certificates = Certificates(config.parse(place.tls(client_ca=True) + CERTS).server.tls)
+    context = client_context(place)
+    context.maximum_version = version
+    session = handshake(certificates, context).session
+    resumed = handshake(certificates, context, session)
+    assert resumed.session_reused
+    Place(place.folder)
+    await certificates.refresh()
+    with pytest.raises(ssl.SSLCertVerificationError):
+        handshake(certificates, context, resumed.session)
+
+
+def test_client_ca_may_be_an_intermediate(place: Place) -> None:
+    """HTTP accepts its clients as gRPC does, and no others of the same root."""
+    outsider, authority = client_context(place), place.authority
+    key = ec.generate_private_key(ec.SECP256R1())
+    authority.certificate, authority.key = certify(authority, key, -timedelta(hours=1)), key
+    place.ca.write_bytes(authority.certificate.public_bytes(serialization.Encoding.PEM))
+    place.issue("client", ["worker.example"])
+    certificates = Certificates(config.parse(place.tls(client_ca=True) + CERTS).server.tls)
+    handshake(certificates, client_context(place))
+    with pytest.raises(ssl.SSLCertVerificationError):
+        handshake(certificates, outsider)
+
+
+@pytest.mark.parametrize(
+    ("curve", "starts_in_h", "due_in_h"),
+    [(ec.SECP384R1(), 1, 2), (ec.SECP521R1(), -1, 25), (ec.BrainpoolP256R1(), -1, 25)],
+)
+async def test_renewal_that_clients_would_refuse_waits(
+    place, monkeypatch, caplog, curve, starts_in_h, due_in_h
+) -> None:
+    """Until it is valid or the current one expires; a new client CA applies at once."""
+    certificates = Certificates(config.parse(place.tls(client_ca=True) + CERTS).server.tls)
+    expiry, key = certificates.expires_at, ec.generate_private_key(curve)
+    for file in place.folder.glob("server*"):
+        file.unlink()
+    renewed = certify(place.authority, key, timedelta(hours=starts_in_h))
+    dev_certs.write(place.folder, "server", renewed, key)
+    Place(place.folder).issue("client", ["worker.example"])
+    for _ in range(2):
+        await certificates.refresh()
+    assert certificates.expires_at == expiry
+    assert caplog.text.count("keeping the current certificate") == 1
+    handshake(certificates, client_context(place))
+    later = datetime.now(UTC) + timedelta(hours=due_in_h)
+    monkeypatch.setattr("cronoq_server.api.tls.time", later.timestamp)
+    await certificates.refresh()
+    assert certificates.expires_at == renewed.not_valid_after_utc.timestamp()

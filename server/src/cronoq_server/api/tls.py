@@ -8,12 +8,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import ssl
-from typing import NamedTuple, NoReturn
+from time import time
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 import grpc
 
 from cronoq_server.config import TlsConfig, read_pem, server_context, tls_file_problems
+
+if TYPE_CHECKING:
+    from cryptography.x509 import Certificate
 
 POLL_S = 5.0
 """How often the files are compared with what was last read."""
@@ -32,6 +37,19 @@ class Material(NamedTuple):
         return "Material(…)"
 
 
+class _SwitchingContext(ssl.SSLContext):
+    """Makes each connection with the current context.
+
+    A switch in `sni_callback` would keep the first context's sessions, which clients of a removed
+    CA could resume without being verified.
+    """
+
+    current: ssl.SSLContext
+
+    def wrap_bio(self, *args: Any, **kwargs: Any) -> ssl.SSLObject:
+        return self.current.wrap_bio(*args, **kwargs)
+
+
 class Certificates:
     """The server's certificate, and the CA of its clients, as of the last reading."""
 
@@ -45,30 +63,35 @@ class Certificates:
         self._config = config
         self._material = _read(config)
         self._seen: Material | None = self._material
-        self._context = server_context(*self._material)
-        self._base = server_context(*self._material)
-        self._base.sni_callback = self._hand_over
+        self._context = _SwitchingContext(ssl.PROTOCOL_TLS_SERVER)
+        self._context.current = server_context(*self._material)
+        self._deferred_until = math.inf
         self._version = 0
 
     def replace(self, config: TlsConfig) -> None:
         """Reads the files again; new connections are made with what is in them now.
 
+        A certificate that clients would refuse is deferred while the current one works.
+
         Raises:
             OSError: One can't be read; all stays as it was.
             ssl.SSLError: They don't fit together; all stays as it was.
         """
-        material = _read(config)
-        self._context = server_context(*material)
-        self._config, self._material, self._seen = config, material, material
+        material = found = _read(config)
+        context = server_context(*found)
+        until, cause = _deferral(_leaf(self._material), _leaf(found))
+        if cause:
+            material = self._material._replace(client_ca=found.client_ca)
+            context = server_context(*material)
+            _log_refusal(f"{config.cert} {cause}")
+        self._context.current, self._deferred_until = context, until
+        self._config, self._material, self._seen = config, material, found
         self._version += 1
 
     @property
     def expires_at(self) -> float:
         """When the certificate in use expires, in seconds since the Unix epoch."""
-        from cryptography import x509
-
-        leaf = x509.load_pem_x509_certificate(self._material.certificate)
-        return leaf.not_valid_after_utc.timestamp()
+        return _leaf(self._material).not_valid_after_utc.timestamp()
 
     async def watch(self) -> NoReturn:
         """Loads renewed files until it is cancelled."""
@@ -82,9 +105,9 @@ class Certificates:
             found = await asyncio.to_thread(_read, self._config)
         except OSError:
             found = None
-        if found == self._seen:
+        if found == self._seen and time() < self._deferred_until:
             return
-        self._seen = found
+        self._seen, self._deferred_until = found, math.inf
         try:
             cause = "; ".join(map(str, tls_file_problems("server.tls", self._config)))
             if not cause:
@@ -92,12 +115,8 @@ class Certificates:
         except OSError as error:  # changed again since the check
             cause = str(error)
         if cause:
-            log.warning(
-                "keeping the current certificate: %s",
-                cause,
-                extra={"action": "certificate_refused"},
-            )
-        else:
+            _log_refusal(cause)
+        elif self._material == self._seen:
             log.info("loaded %s", self._config.cert, extra={"action": "certificate_reloaded"})
 
     def grpc_credentials(self) -> grpc.ServerCredentials:
@@ -123,12 +142,41 @@ class Certificates:
 
     def http_context(self) -> ssl.SSLContext:
         """The context of an HTTP port, which hands each new connection to the current one."""
-        return self._base
+        return self._context
 
-    def _hand_over(
-        self, connection: ssl.SSLObject, _name: str | None, _base: ssl.SSLContext
-    ) -> None:
-        connection.context = self._context
+
+def _log_refusal(cause: str) -> None:
+    log.warning(
+        "keeping the current certificate: %s", cause, extra={"action": "certificate_refused"}
+    )
+
+
+def _leaf(material: Material) -> Certificate:
+    from cryptography import x509
+
+    return x509.load_pem_x509_certificate(material.certificate)
+
+
+def _deferral(current: Certificate, new: Certificate) -> tuple[float, str]:
+    """When to reconsider a new certificate and why; no cause = use it now."""
+    now, expiry = time(), current.not_valid_after_utc.timestamp()
+    if current.not_valid_before_utc.timestamp() <= now < expiry:
+        if _has_portable_key(current) and not _has_portable_key(new):
+            return expiry, "has a key that gRPC for Python refuses: use RSA, P-256 or P-384"
+        start = new.not_valid_before_utc
+        if now < start.timestamp():
+            return min(start.timestamp(), expiry), f"is not valid before {start}"
+    return math.inf, ""
+
+
+def _has_portable_key(certificate: Certificate) -> bool:
+    """Whether gRPC's BoringSSL both serves and accepts it; OpenSSL takes more kinds."""
+    from cryptography.hazmat.primitives.asymmetric import ec, rsa
+
+    key = certificate.public_key()
+    if isinstance(key, ec.EllipticCurvePublicKey):
+        return isinstance(key.curve, ec.SECP256R1 | ec.SECP384R1)
+    return isinstance(key, rsa.RSAPublicKey)
 
 
 def _read(config: TlsConfig) -> Material:

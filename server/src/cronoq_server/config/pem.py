@@ -55,6 +55,7 @@ def server_context(certificate: bytes, key: bytes, client_ca: bytes | None) -> s
         with _as_file(client_ca) as ca_file:
             context.load_verify_locations(ca_file)
         context.verify_mode = ssl.CERT_REQUIRED
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as in gRPC, it need not be a root
     return context
 
 
