@@ -11,7 +11,7 @@ import tempfile
 from contextlib import closing
 from pathlib import Path
 
-from cronoq_server.feeds.sqlite import directory_of
+from cronoq_server.feeds.sqlite import directory_of, volume_files
 from cronoq_server.figures.sqlite import file_of
 from cronoq_server.stores import StoreSettings
 from cronoq_server.stores.base import Unavailable, Unusable
@@ -66,7 +66,7 @@ def _copy_store(source: Path, target: Path) -> None:
 
 
 def _copy_logs(source: Path, target: Path) -> bool:
-    volumes = list(source.glob("*.db"))
+    volumes = volume_files(source)
     if not volumes:
         return False
     target.mkdir(mode=0o700)

@@ -29,6 +29,19 @@ def directory_of(store_path: str | Path) -> Path:
     return Path(f"{os.path.realpath(store_path)}-logs")
 
 
+def volume_files(directory: Path) -> list[Path]:
+    """The volumes in a directory, if there is one.
+
+    Raises:
+        OSError: It can't be listed, which `glob` would hide.
+    """
+    try:
+        files = list(directory.iterdir())
+    except (FileNotFoundError, NotADirectoryError):
+        return []
+    return [file for file in files if file.suffix == ".db" and file.stem.isdecimal()]
+
+
 class SqliteVolumes:
     """See `Volumes`."""
 
@@ -94,7 +107,7 @@ class SqliteVolumes:
 
     def _sizes(self) -> dict[int, int]:
         self._disconnect()
-        volumes = [int(file.stem) for file in self._directory.glob("*.db") if file.stem.isdecimal()]
+        volumes = [int(file.stem) for file in volume_files(self._directory)]
         if self._stale_above is not None:
             # A store that was deleted or restored from a backup gives out old ids again.
             bound = stored_id(self._stale_above)
