@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log"
 	"log/slog"
+	"math"
 	"reflect"
 	"slices"
 	"strings"
@@ -25,12 +26,46 @@ var isCapturing atomic.Bool
 // other handler may redact attributes in ways that cannot be seen from outside, so only the message is
 // copied; use [AttemptLogHandler] to keep the attributes.
 func LogHandler(next slog.Handler) slog.Handler {
-	// slog's initial handler deadlocks when it is wrapped and made the default again.
-	if next == nil || fmt.Sprintf("%T", next) == "*slog.defaultHandler" {
+	if next == nil {
 		next = slog.NewTextHandler(log.Writer(), nil)
+	} else if fmt.Sprintf("%T", next) == "*slog.defaultHandler" {
+		next = standInFor(next)
 	}
 	isCapturing.Store(true)
 	return &logHandler{next: next, format: formatOf(next)}
+}
+
+// standInFor returns a text handler with the present level, attributes and groups of slog's initial
+// handler, which deadlocks when it is wrapped and made the default again.
+func standInFor(initial slog.Handler) slog.Handler {
+	level := slog.Level(math.MinInt8)
+	for level < math.MaxInt8 && !initial.Enabled(context.Background(), level) {
+		level++
+	}
+	text := slog.NewTextHandler(log.Writer(), &slog.HandlerOptions{Level: level})
+	// Both keep these in the same private struct. If the layout changes, they are left out.
+	from := reflect.ValueOf(initial).Elem().FieldByName("ch")
+	to := reflect.ValueOf(text).Elem().FieldByName("commonHandler")
+	if from.Kind() != reflect.Pointer || !to.IsValid() || from.Type() != to.Type() {
+		return text
+	}
+	names := []string{"preformattedAttrs", "groupPrefix", "groups", "nOpenGroups"}
+	if slices.ContainsFunc(names, func(name string) bool { return !privateField(from, name).IsValid() }) {
+		return text
+	}
+	for _, name := range names {
+		privateField(to, name).Set(privateField(from, name))
+	}
+	return text
+}
+
+// privateField gives access to a field of the struct behind a pointer; it is invalid if there is none.
+func privateField(pointer reflect.Value, name string) reflect.Value {
+	field := pointer.Elem().FieldByName(name)
+	if !field.IsValid() {
+		return field
+	}
+	return reflect.NewAt(field.Type(), field.Addr().UnsafePointer()).Elem()
 }
 
 // AttemptLogHandler returns a slog handler that writes only to the attempt's log, with the Level and
@@ -51,6 +86,7 @@ type lineFormat struct {
 	hasAttributes bool
 	isJSON        bool // Values are marshalled, so that json:"-" and MarshalJSON hide what they should.
 	replace       replaceAttr
+	groups        []string // Those that the wrapped handler had opened already.
 }
 
 // formatOf reads the options of slog's own handlers, which have no accessor for them. If their layout
@@ -61,12 +97,13 @@ func formatOf(next slog.Handler) lineFormat {
 	if !isText && !isJSON {
 		return lineFormat{}
 	}
-	field := reflect.ValueOf(next).Elem().FieldByName("opts")
-	if !field.IsValid() || field.Type() != reflect.TypeFor[slog.HandlerOptions]() {
+	opts, opened := privateField(reflect.ValueOf(next), "opts"), privateField(reflect.ValueOf(next), "groups")
+	if !opts.IsValid() || !opened.IsValid() {
 		return lineFormat{}
 	}
-	options := (*slog.HandlerOptions)(field.Addr().UnsafePointer())
-	return lineFormat{hasAttributes: true, isJSON: isJSON, replace: options.ReplaceAttr}
+	options, hasOptions := opts.Interface().(slog.HandlerOptions)
+	groups, hasGroups := opened.Interface().([]string)
+	return lineFormat{hasAttributes: hasOptions && hasGroups, isJSON: isJSON, replace: options.ReplaceAttr, groups: groups}
 }
 
 type logHandler struct {
@@ -122,6 +159,9 @@ func (h *logHandler) line(ctx context.Context, record slog.Record) string {
 			if builtIns > 0 {
 				builtIns--
 				return slog.Attr{}
+			}
+			if len(h.format.groups) > 0 {
+				groups = slices.Concat(h.format.groups, groups)
 			}
 			return h.format.apply(groups, attr)
 		},

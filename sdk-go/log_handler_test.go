@@ -3,6 +3,7 @@ package cronoq
 import (
 	"context"
 	"io"
+	"log"
 	"log/slog"
 	"strings"
 	"testing"
@@ -54,5 +55,38 @@ func TestLogHandler_OmitsFieldsThatJSONOmits(t *testing.T) {
 	})
 	if want := `login account="{\"ID\":7}" error=EOF`; result.Lines[0] != want {
 		t.Errorf("got %q", result.Lines)
+	}
+}
+
+// ReplaceAttr also gets the groups that were opened before the handler was wrapped.
+func TestLogHandler_RedactsByEarlierGroups(t *testing.T) {
+	options := &slog.HandlerOptions{ReplaceAttr: func(groups []string, attr slog.Attr) slog.Attr {
+		if strings.Join(groups, ".") == "user.login" {
+			return redact(groups, attr)
+		}
+		return attr
+	}}
+	logger := slog.New(LogHandler(slog.NewJSONHandler(io.Discard, options).WithGroup("user"))).WithGroup("login")
+	result := tryBody(t, FakeAttempt{}, func(ctx context.Context) error {
+		logger.InfoContext(ctx, "seen", "password", "hunter2")
+		return nil
+	})
+	if want := "seen login.password=***"; result.Lines[0] != want {
+		t.Errorf("got %q", result.Lines)
+	}
+}
+
+// The stand-in for slog's initial handler has its level, attributes and groups.
+func TestLogHandler_KeepsTheSettingsOfTheInitialHandler(t *testing.T) {
+	var output strings.Builder
+	writer, level := log.Writer(), slog.SetLogLoggerLevel(slog.LevelDebug)
+	log.SetOutput(&output)
+	logger := slog.New(LogHandler(slog.With("a", 1).WithGroup("g").With("b", 2).WithGroup("h").Handler()))
+	log.SetOutput(writer)
+	slog.SetLogLoggerLevel(level)
+	logger.Debug("shown", "c", 3)
+	logger.Log(t.Context(), slog.LevelDebug-1, "hidden")
+	if !strings.HasSuffix(output.String(), "msg=shown a=1 g.b=2 g.h.c=3\n") {
+		t.Errorf("got %q", output.String())
 	}
 }
