@@ -203,6 +203,23 @@ def test_a_token_that_cannot_use_the_journal_stops_no_callback(monkeypatch, capl
     assert (len(canvas.tasks()), "not for this token" in caplog.text) == (3, True)
 
 
+@pytest.mark.parametrize(("cause", "calls"), [("time_limit", 1), ("crash", 0)])
+def test_after_return_follows_a_hard_limit(monkeypatch, cause, calls):
+    """Base classes release their locks there. A hook that raises is only logged."""
+    canvas, ends = Canvas(monkeypatch, "alone"), []
+
+    def after_return(task, state, error, *call):
+        ends.append((task.request.id, state, type(error).__name__, *call))
+        raise KeyError("lost with the child")
+
+    type(canvas.app.tasks[canvas.kind]).after_return = after_return
+    death = SimpleNamespace(is_final=True, cause=cause, message="killed")
+    with on_behalf_of(attempt := canvas.attempt(canvas.parent, 1)):
+        Runner(canvas.app, "celery@test").record_death(attempt, death)
+    end = canvas.id, "FAILURE", "TimeLimitExceeded", canvas.id, ["parent"], {}, None
+    assert ends == [end] * calls
+
+
 def refuse(*_):
     raise QueueFullError("full")
 

@@ -266,7 +266,9 @@ class Runner:
             spare_published_chain(self._broker.client, request, attempt.task_id)
             if death.cause == "time_limit":
                 limit = request.time_limits[0] or request.task.time_limit
-                record_failure(request, exceptions.TimeLimitExceeded(limit))
+                error = exceptions.TimeLimitExceeded(limit)
+                record_failure(request, error)
+                _call_after_return(request, error)
             else:
                 record_failure(request, exceptions.WorkerLostError(death.message))
         send_body_if_due(request)
@@ -296,6 +298,18 @@ def _call_success_hooks(request: Any, result: Any) -> None:
         signals.task_success.send(sender=task, result=result)
         task.after_return(states.SUCCESS, result, *call, None)
     except Exception:
+        logger.exception("a hook of %s has raised", request.id)
+    finally:
+        task.request_stack.pop()
+
+
+def _call_after_return(request: Any, error: Exception) -> None:
+    """Lets a base class release its lock after a hard limit, as Celery 5.7 does."""
+    task = request.task
+    task.request_stack.push(request._context)
+    try:
+        task.after_return(states.FAILURE, error, request.id, request.args, request.kwargs, None)
+    except Exception:  # It may need state that was lost with the child.
         logger.exception("a hook of %s has raised", request.id)
     finally:
         task.request_stack.pop()
