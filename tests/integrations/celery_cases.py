@@ -996,6 +996,23 @@ def test_terminate_stops_the_function():
     assert statuses(result) == [TaskStatus.CANCELLED]
 
 
+def test_task_revoked_has_a_signal_only_for_a_terminated_task():
+    """As in Celery, where receivers log the signal's name."""
+    seen = {}
+
+    def receive(request, terminated, signum, **_):
+        seen[request.id] = terminated, signum
+
+    running, waiting = tasks.import_rows.delay(), tasks.import_rows.apply_async(countdown=3600)
+    eventually(lambda: running.state == "PROGRESS")
+    signals.task_revoked.connect(receive)
+    try:
+        app.control.revoke([running.id, waiting.id], terminate=True)
+    finally:
+        signals.task_revoked.disconnect(receive)
+    assert seen == {running.id: (True, signal.SIGTERM), waiting.id: (False, None)}
+
+
 def test_a_task_can_be_revoked_before_its_chain_publishes_it():
     result = chain(tasks.import_rows.s(), tasks.note.si("never"))()
     result.revoke()

@@ -9,6 +9,7 @@ import logging
 import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from signal import SIGTERM
 from typing import Any
 
 from celery import exceptions, signals, states
@@ -303,6 +304,6 @@ def record_revoked(request: Any, reason: str) -> None:
         request.task,
         request=request._context,
         terminated=reason == "terminated",
-        signum=None,
+        signum=SIGTERM if reason == "terminated" else None,
         expired=reason == "expired",
     )
