@@ -319,6 +319,23 @@ def test_new_leader_knows_which_branch_was_not_taken(finished_max):
     assert (len(world.running()), world.ledger.holds) == (1, {})
 
 
+@pytest.mark.parametrize("finished_max", [100, 0], ids=["remembered", "only stored"])
+@pytest.mark.parametrize("is_late", [False, True])
+@pytest.mark.parametrize("failure", [None, "broken"])
+def test_skipped_branch_holds_only_if_its_failure_came(failure, is_late, finished_max):
+    """EN-194: a branch that was needed leaves a gap if another parent skips it."""
+    world = Sequences(finished_max=finished_max).work()
+    parent, other = world.add(spec(key="parent"), spec(delay=TTL))
+    world.end(parent, failure=failure)
+    if is_late:
+        world.cancel(other)
+    edges = after(other) + after("parent", on=EdgeCondition.ON_FAILURE)
+    branch = world.add(member(hold_on_failure=True, dependencies=edges))
+    world.cancel(other)
+
+    assert world.holds() == ([(branch, 0)] if failure else [])
+
+
 def test_redriven_head_runs_first_and_may_hold_again():
     """EN-194."""
     world, behind = held(member(), member())

@@ -38,7 +38,7 @@ class PlannedTask(msgspec.Struct, gc=False, eq=False):
     """In the order of its dependencies: awaited keys, and others numbered as `OpenEdge.parent`."""
     unsatisfiable_reason: str = ""
     is_not_taken: bool = False
-    """Whether it follows an `on_failure` branch that was not taken, as far as the store tells."""
+    """Whether it is or follows an untaken `on_failure` branch, as far as the store tells."""
     forgotten_parent: int = 0
     """A parent whose condition counts as met only because its end is not known; 0 = none."""
 
@@ -94,13 +94,15 @@ def plan_edges(
             planned.unsatisfiable_reason = planned.unsatisfiable_reason or skip_message(
                 task_id, condition, status
             )
-            planned.is_not_taken |= _follows_untaken(state, target, condition, found)
+            planned.is_not_taken |= _is_untaken(state, target, condition, found)
     return planned
 
 
-def _follows_untaken(state: State, target: TaskRef, condition: int, found: Found) -> bool:
-    """Whether an edge needs the success of an untaken branch that the engine has forgotten."""
-    stored = found.get(target) if found and condition == EdgeCondition.ON_SUCCESS else None
+def _is_untaken(state: State, target: TaskRef, condition: int, found: Found) -> bool:
+    """Whether an impossible edge needs a failure, or the success of a forgotten untaken branch."""
+    if condition == EdgeCondition.ON_FAILURE:
+        return True
+    stored = found.get(target) if found else None
     if stored is None or stored.change is None or stored.task_id in state.tasks.finished:
         return False
     return stored.change.journal is not None and stored.change.journal.not_taken
@@ -181,7 +183,7 @@ def plan_batch_edges(
                     planned.unsatisfiable_reason = planned.unsatisfiable_reason or skip_message(
                         existing, edge.condition, status
                     )
-                    planned.is_not_taken |= _follows_untaken(state, edge.key, edge.condition, found)
+                    planned.is_not_taken |= _is_untaken(state, edge.key, edge.condition, found)
             planned.parents[planned.parents.index(edge.parent)] = existing
         planned.edges = [edge for edge in planned.edges if edge.parent >= -len(specs)]
     return inner or any(planned.spec.key in state.graph.awaited for planned in plan)

@@ -29,7 +29,10 @@ def skip_message(parent: int, condition: int, status: int) -> str:
 
 
 def is_not_taken(state: State, skipped: Task) -> bool:
-    """Whether a skipped task is an `on_failure` branch that was not needed, or part of one."""
+    """Whether a skipped task is an `on_failure` branch that was not needed, or part of one.
+
+    Parents that only the store knows were judged at the submit: see `PlannedTask.is_not_taken`.
+    """
     for edge in skipped.spec.dependencies:
         target = edge.target
         parent = state.tasks.keys.get(target, 0) if isinstance(target, str) else target
@@ -37,7 +40,7 @@ def is_not_taken(state: State, skipped: Task) -> bool:
             continue
         ended = state.tasks.finished.get(parent)
         if edge.condition == EdgeCondition.ON_FAILURE:
-            if ended is None or ended.status not in _FAILURES:
+            if ended is not None and ended.status not in _FAILURES:
                 return True
         elif edge.condition == EdgeCondition.ON_SUCCESS and isinstance(ended, NotTaken):
             return True
