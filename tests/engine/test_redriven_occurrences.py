@@ -51,6 +51,25 @@ def test_it_waits_for_the_live_occurrences(overlap: Overlap) -> None:
     assert_run_alone(world, live, second, first)
 
 
+@pytest.mark.parametrize("finished_max", [100, 0], ids=["remembered", "only stored"])
+@pytest.mark.parametrize("is_repaired", [False, True])
+def test_one_that_a_broken_chain_skipped_needs_the_success_of_the_one_before(
+    is_repaired: bool, finished_max: int
+) -> None:
+    """EN-122: also if that one had left memory when this one was created."""
+    world = World(finished_max=finished_max)
+    put(world, overlap=Overlap.QUEUE_ON_SUCCESS)
+    first, second = failed(world), trigger(world)
+    redrive(world, first)
+    redrive(world, second)
+    session = world.join()
+    if is_repaired:
+        world.complete(session)
+    else:
+        world.fail(session, permanent=True)
+    assert world.status(second) == (Status.RUNNING if is_repaired else Status.SKIPPED)
+
+
 def test_it_has_a_place_in_the_queue() -> None:
     """EN-118: only the occurrences that come later wait for it."""
     world = World()

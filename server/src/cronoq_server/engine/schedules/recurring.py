@@ -458,8 +458,9 @@ def _chained_to(state: State, schedule: Schedule, behind: EdgeCondition) -> int:
     last = stored.last_task
     if last in state.tasks.live:
         return last
-    alive = state.schedules.occurrences.get(stored.spec.name)
-    if alive and (behind == EdgeCondition.ON_COMPLETE or not stored.chain_broken):
+    if stored.chain_broken and behind == EdgeCondition.ON_SUCCESS:
+        return last  # even if only the store knows it: a redrive has to check this edge
+    if alive := state.schedules.occurrences.get(stored.spec.name):
         return next(reversed(alive))
     if stored.first_task and last in state.tasks.finished:
         return last
