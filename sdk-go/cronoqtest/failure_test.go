@@ -25,3 +25,26 @@ func TestRunTask_PassesOnTheCodeOfAStepOrSubtask(t *testing.T) {
 		}
 	}
 }
+
+// Progress outlasts an attempt that reports none, and the replay after a step does not see it.
+func TestRunTask_PassesProgressToLaterAttempts(t *testing.T) {
+	resume := func(ctx context.Context, _ struct{}) (done string, err error) {
+		attempt := cronoq.AttemptFrom(ctx)
+		if last := attempt.LastProgress(); last != nil {
+			done = string(last.Data)
+		}
+		if attempt.Number() == 1 {
+			_ = attempt.Progress([]byte("a"), nil)
+		}
+		if attempt.Number() < 3 {
+			return "", cronoq.RetryAfter(0, "again")
+		}
+		_, err = cronoq.Step(ctx, "rest", func(context.Context) (int, error) {
+			return 0, attempt.Progress([]byte("b"), nil)
+		})
+		return done, err
+	}
+	if run, err := cronoqtest.RunTask(t.Context(), resume, nil, cronoqtest.Script{}); err != nil || run.Output != "a" {
+		t.Errorf("the run gave %+v, %v", run, err)
+	}
+}

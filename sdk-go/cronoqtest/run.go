@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/cronoq/cronoq/sdk-go"
@@ -71,6 +72,8 @@ type driver struct {
 	codec   cronoq.Codec
 	began   time.Time
 
+	progress atomic.Pointer[cronoq.Progress] // The last that was reported.
+
 	mu sync.Mutex // Held except while a handler runs.
 	Run[Value]
 	journal    journal
@@ -134,12 +137,14 @@ func (d *driver) drive(ctx context.Context, input Value) error {
 func (d *driver) runAttempt(ctx context.Context, input Value) (*pb.Report, []string) {
 	number, generation, last := d.attempt, uint32(len(d.Restarts)), d.budget.lastAttempt()
 	entries, rows, size := slices.Clone(d.journal.entries), d.journal.rows, d.journal.bytes
+	task := d.script.Task
+	task.OnProgress = d.noteProgress
 	ctx, abort := context.WithCancel(ctx)
 	defer abort()
 	d.mu.Unlock()
 	defer d.mu.Lock()
 	return inprocess.Run(ctx, inprocess.Attempt{
-		Task: d.script.Task, Handler: d.handler, SuspendsAfterRecord: rows < replayedRowsMax,
+		Task: task, Handler: d.handler, SuspendsAfterRecord: rows < replayedRowsMax,
 		Step: d.step, Feed: d.feed,
 		Prepare: func(lease *pb.Lease) {
 			lease.Attempt, lease.Generation, lease.LastAttempt = number, generation, last
@@ -155,11 +160,19 @@ func (d *driver) runAttempt(ctx context.Context, input Value) (*pb.Report, []str
 	})
 }
 
+func (d *driver) noteProgress(progress cronoq.Progress) {
+	d.progress.Store(&progress)
+	if listener := d.script.Task.OnProgress; listener != nil {
+		listener(progress)
+	}
+}
+
 // apply takes the report that ended an attempt.
 func (d *driver) apply(ctx context.Context, report *pb.Report) error {
 	if suspend := report.GetSuspend(); suspend != nil && len(suspend.Waits) == 0 {
 		return nil // The driver's own replay is not a new attempt.
 	}
+	d.script.Task.LastProgress = cmp.Or(d.progress.Load(), d.script.Task.LastProgress)
 	if nack := report.GetNack(); nack != nil && nack.UnknownChange == "" {
 		if d.rejections++; d.rejections <= rejectionsMax {
 			return nil // The same attempt is offered again.

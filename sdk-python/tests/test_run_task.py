@@ -12,9 +12,12 @@ from cronoq import (
     App,
     Attempt,
     Permanent,
+    Priority,
+    Retryable,
     Step,
     StepFailedError,
     SubtaskFailedError,
+    TaskSpec,
     TaskStatus,
     current_attempt,
 )
@@ -222,3 +225,37 @@ async def test_the_fencing_token_rises_with_each_attempt() -> None:
     await run_task(handler)
     assert len(tokens) > 1
     assert tokens == sorted(set(tokens))
+
+
+async def test_progress_reaches_later_attempts() -> None:
+    """It outlasts an attempt that reports none, and the replay after a step does not see it."""
+
+    async def resume(_: None, attempt: Attempt) -> str:
+        last = attempt.last_progress
+        done = last.data.decode() if last else ""
+        if attempt.number == 1:
+            attempt.progress("a")
+        if attempt.number < 3:
+            raise Retryable("again")
+        await attempt.step("rest", attempt.progress, "b")
+        return done
+
+    assert (await run_task(resume)).value() == "a"
+
+
+async def test_an_attempt_has_the_options_of_its_spec() -> None:
+    """Given fields replace them, and a subtask inherits pool and priority."""
+
+    async def describe(_: None, attempt: Attempt) -> object:
+        return attempt.key, attempt.pool, dict(attempt.tags), attempt.priority, attempt.timeout_s
+
+    async def start(_: None, attempt: Attempt) -> object:
+        return await attempt.subtask("part", None, tags={"c": "3"})
+
+    high = Priority.HIGH
+    spec = TaskSpec("job", key="k", pool="p", tags={"a": "1"}, priority=high, timeout=5)
+    assert (await run_task(describe, spec)).value() == ["k", "p", {"a": "1"}, high, 5]
+    replaced = await run_task(describe, spec, key="", tags={"b": "2"})
+    assert replaced.value() == ["", "p", {"b": "2"}, high, 5]
+    started = await run_task(start, spec, subtasks={"part": describe})
+    assert started.value() == ["", "p", {"c": "3"}, high, None]

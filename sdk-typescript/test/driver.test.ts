@@ -24,6 +24,22 @@ function execute(handler: (attempt: Attempt) => unknown, script?: TaskScript): P
 }
 
 describe("runTask", () => {
+  it("passes progress to later attempts, but not to the replay after a step", async () => {
+    const run = await execute(async (attempt) => {
+      if (attempt.number === 1) {
+        attempt.progress(0.5);
+      }
+      if (attempt.number < 3) {
+        throw new Retryable("again");
+      }
+      await attempt.step("rest", () => {
+        attempt.progress(1);
+      });
+      return attempt.lastProgress?.fraction;
+    });
+    assert.equal(run.value(), 0.5);
+  });
+
   it("follows snoozes within their bound", async () => {
     for (const [count, status] of [
       [1000, "succeeded"],

@@ -98,6 +98,7 @@ pub(super) struct Written {
     pub(super) has_unknown_change: bool,
     pub(super) lines: Vec<String>,
     pub(super) chunks: Vec<proto::FeedEntry>,
+    pub(super) progress: Option<proto::Progress>,
     /// How many lines and chunks preceded the last record.
     pub(super) at_last_record: (usize, usize),
 }
@@ -181,6 +182,7 @@ impl Host for FakeHost {
     }
 
     fn note_progress(&self, progress: &proto::Progress) {
+        self.written().progress = Some(progress.clone());
         if let Some(hear) = &self.fake.on_progress {
             hear(read_progress(progress.clone()));
         }

@@ -26,7 +26,7 @@ use crate::testing::fake_host::{
 };
 use crate::testing::fake_journal::entry_of;
 use crate::testing::task_script::{TaskScript, seconds_left};
-use crate::transport::convert::{read_sequence, read_spec};
+use crate::transport::convert::{read_progress, read_sequence, read_spec};
 use crate::worker::handlers::{Handler, typed, typed_blocking};
 
 const WAITS_MAX: usize = 1000;
@@ -264,6 +264,8 @@ struct Driver {
     script: TaskScript,
     journal: Journal,
     budget: Budget,
+    /// Reported, and not yet passed on: the replay after a step does not see it.
+    progress: Option<proto::Progress>,
     outcome: TaskOutcome,
 }
 
@@ -284,7 +286,13 @@ impl Driver {
             chunks: Vec::new(),
             codec: Arc::clone(&script.attempt.codec),
         };
-        Self { script, journal: Journal::default(), budget: Budget::default(), outcome }
+        Self {
+            script,
+            journal: Journal::default(),
+            budget: Budget::default(),
+            progress: None,
+            outcome,
+        }
     }
 
     async fn run(mut self, handler: Handler) -> Result<TaskOutcome> {
@@ -339,8 +347,12 @@ impl Driver {
         if self.script.attempt.cancelled.is_cancelled() {
             return Ok(Some((TaskStatus::Cancelled, String::new())));
         }
+        self.progress = written.progress.or(self.progress.take());
         if is_repeated {
             return Ok(None);
+        }
+        if let Some(progress) = self.progress.take() {
+            self.script.attempt.last_progress = Some(read_progress(progress));
         }
         if let Some((reason, delay)) = outcome.snooze() {
             return Ok(self.count_snooze(reason, delay));

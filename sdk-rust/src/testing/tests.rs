@@ -110,3 +110,20 @@ async fn fencing_token_rises() {
     };
     assert!(token(1).await < token(2).await);
 }
+
+/// Progress outlasts an attempt that reports none, and the replay after a step does not see it.
+#[tokio::test]
+async fn progress_reaches_later_attempts() {
+    let resume = |attempt: Attempt, (): ()| async move {
+        if attempt.number() == 1 {
+            attempt.progress("", 0.5)?;
+        }
+        if attempt.number() < 3 {
+            return Err(HandlerError::from("again"));
+        }
+        attempt.step("rest", || async { Ok(attempt.progress("", 1.0)?) }).await?;
+        Ok(attempt.last_progress().and_then(|last| last.fraction))
+    };
+    let outcome = run_task(resume, TaskScript::default()).await.unwrap();
+    assert_eq!(outcome.value::<Option<f64>>().unwrap(), Some(0.5));
+}

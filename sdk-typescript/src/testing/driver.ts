@@ -181,6 +181,10 @@ class Driver<T> extends FakeHost<T> {
   #failures = 0;
   #lastPlace = "";
   #hasProgressed = false;
+  /** The last progress that was reported. */
+  #progress: RunningAttempt["progress"];
+  /** What attempts see of it; the replay after a step sees the same as the run that it repeats. */
+  #lastProgress: RunningAttempt["progress"];
 
   constructor(
     script: TaskScript<T>,
@@ -237,6 +241,7 @@ class Driver<T> extends FakeHost<T> {
       generation,
       journal: rows,
       journalBytes: BigInt(bytes),
+      lastProgress: this.#lastProgress ?? lease.lastProgress,
     };
     const run = new RunningAttempt({ ...lease, ...stored, lastAttempt }, 0, Infinity);
     run.replaceStep = (name) => this.journal.scripted("steps", name);
@@ -256,6 +261,7 @@ class Driver<T> extends FakeHost<T> {
     if (run.isStopped() || (this.#isCutShort && isReplayed)) {
       return undefined;
     }
+    this.#lastProgress = this.#progress;
     this.#tentative.forEach((write) => write());
     return outcome;
   }
@@ -398,6 +404,11 @@ class Driver<T> extends FakeHost<T> {
       Atomics.store(this.limits.stopping, 0, 1);
     }
     return super.record(run, record);
+  }
+
+  override noteProgress(run: RunningAttempt): void {
+    this.#progress = run.progress;
+    super.noteProgress(run);
   }
 
   override log(run: RunningAttempt, text: string, level: LogLevel): void {

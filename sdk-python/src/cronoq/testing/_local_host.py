@@ -21,7 +21,7 @@ from cronoq.spec import NO_PAYLOAD, TaskSpec, TaskStatus
 from cronoq.steps._journal import Entry, Journal, JournalLimits
 from cronoq.steps._running import RunningAttempt
 from cronoq.steps._waits import Winner, entry_kind
-from cronoq.transport._convert import encode_payload, fill_failure, read_spec
+from cronoq.transport._convert import encode_payload, fill_failure, fill_spec, read_spec
 from cronoq.transport._reported import StepRecord, Suspension
 from cronoq.views import ParentResult, Progress
 from cronoq.worker._handlers import AnyHandler, Handler
@@ -35,6 +35,16 @@ def default_codec(handler: AnyHandler, payload: Any) -> Codec:
     return JsonCodec()
 
 
+def _attempt_fields(spec: TaskSpec, codec: Codec) -> dict[str, Any]:
+    """The options of a spec that its attempts show, as fields of a lease."""
+    shown = TaskSpec(
+        key=spec.key, pool=spec.pool, tags=spec.tags, priority=spec.priority, timeout=spec.timeout
+    )
+    message = task_pb2.TaskSpec()
+    fill_spec(message, shown, codec)
+    return {field.name: value for field, value in message.ListFields()}
+
+
 def prepare(
     handler: AnyHandler, payload: Any, codec: Codec, fields: Mapping[str, Any]
 ) -> tuple[Handler, workers_pb2.Lease]:
@@ -44,6 +54,7 @@ def prepare(
         if isinstance(handler, TaskFunction):
             lease.kind, handler = handler.kind, handler.handler()
         lease.kind = payload.kind or lease.kind
+        fields = {**_attempt_fields(payload, codec), **fields}
         if payload.content_type and type(payload.payload) is bytes:
             lease.payload, lease.content_type = payload.payload, payload.content_type
         else:

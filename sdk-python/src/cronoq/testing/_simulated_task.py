@@ -55,6 +55,17 @@ class SimulatedTask(LocalHost):
         self._failures = 0
         self._failed_at = ""
         self._has_new_outcome = False
+        self._progress: task_pb2.Progress | None = None
+
+    def note_progress(self) -> None:
+        if self._run.progress:
+            data, fraction = self._run.progress
+            self._progress = task_pb2.Progress(data=data, fraction=fraction)
+
+    def pass_on_progress(self) -> None:
+        """Gives later attempts the last progress that was reported."""
+        if self._progress is not None:
+            self.lease.last_progress.CopyFrom(self._progress)
 
     def next_attempt(self) -> RunningAttempt:
         """Leases the task."""

@@ -11,6 +11,8 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from msgspec.structs import replace
+
 from cronoq._codec.payload import Codec
 from cronoq._proto import task_pb2, workers_pb2
 from cronoq.attempt import Attempt
@@ -22,7 +24,7 @@ from cronoq.steps._journal import Entry
 from cronoq.steps._meaning import meaning_of
 from cronoq.steps._running import RunningAttempt
 from cronoq.steps._waits import entry_kind
-from cronoq.transport._convert import fill_failure
+from cronoq.transport._convert import fill_failure, read_spec
 from cronoq.transport._reported import (
     Cancelled,
     Completed,
@@ -186,7 +188,7 @@ class _Driver:
         task, result = self._task, self._result
         match outcome:
             case Completed() | Restarted() if task.recorded:
-                pass  # The last step is replayed too.
+                return  # The last step is replayed too.
             case Completed(output, content_type):
                 if len(output) > (limit := task.max_output_bytes):
                     task.refusal = f"output too large ({len(output)} > {limit})"
@@ -210,8 +212,10 @@ class _Driver:
             case Cancelled(reason):
                 self._end(TaskStatus.CANCELLED, reason)
             case Suspension(waits, first):
-                if waits:
-                    await self._wait(waits, first)
+                if not waits:
+                    return  # It was stopped to be replayed.
+                await self._wait(waits, first)
+        task.pass_on_progress()
 
     async def _wait(self, waits: Sequence[workers_pb2.JournalWait], first: str) -> None:
         task = self._task
@@ -278,9 +282,13 @@ class _Driver:
     async def _run_subtask(self, wait: workers_pb2.JournalWait, handler: Any) -> Entry | None:
         message = wait.subtask
         payload = message.payload if message.content_type else NO_PAYLOAD
-        spec = TaskSpec(message.kind, payload, message.content_type)
+        spec, starter = replace(read_spec(message), payload=payload), self._task.lease
         self._script.last_task_id += 1
-        fields = {"task_id": self._script.last_task_id}
+        fields: dict[str, Any] = {
+            "task_id": self._script.last_task_id,
+            "pool": message.pool or starter.pool,
+            "priority": message.priority or starter.priority,
+        }
         driver = _Driver(self._script, self._codec, self._execute, self._max_restarts)
         ended = await driver.run(handler, spec, message.retry.max_attempts, fields)
         if not ended.status.is_terminal:
