@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"maps"
 	"math"
+	"reflect"
 	"strings"
 	"time"
 
@@ -88,11 +89,20 @@ func writeRef(ref TaskRef) *pb.TaskRef {
 
 func readRef(ref *pb.TaskRef) TaskRef { return TaskRef{ID: ref.GetId(), Key: ref.GetKey()} }
 
+// noStoredPayload is the payload of a spec that was read without one. Its address tells it from other
+// empty bytes, which are sent with a content type.
+var noStoredPayload = make([]byte, 1)[:0:0]
+
+func isNoStoredPayload(payload []byte) bool {
+	return len(payload) == 0 && reflect.ValueOf(payload).Pointer() == reflect.ValueOf(noStoredPayload).Pointer()
+}
+
 // writePayload lets the spec's content type replace the codec's, but not the transforms that it applied.
 func writePayload(message *pb.TaskSpec, spec *TaskSpec, codec Codec) error {
 	message.ContentType = spec.ContentType
 	plain, _, isTransformed := strings.Cut(spec.ContentType, transformMark)
-	if stored, isBytes := spec.Payload.([]byte); spec.Payload == nil || (isBytes && isTransformed) {
+	stored, isBytes := spec.Payload.([]byte)
+	if spec.Payload == nil || (isBytes && (isTransformed || isNoStoredPayload(stored))) {
 		message.Payload = bytes.Clone(stored) // Read from the server, with its transforms applied.
 		return nil
 	}
@@ -153,6 +163,15 @@ func writeRetry(retry *RetryPolicy) *pb.RetryPolicy {
 		Multiplier: retry.Multiplier, MaxBackoffS: secondsOf(retry.MaxBackoff),
 		Jitter: retry.Jitter == nil || *retry.Jitter, InheritJitter: retry.Jitter == nil,
 	}
+}
+
+// readTemplate is readSpec for a spec that may be sent again.
+func readTemplate(message *pb.TaskSpec) TaskSpec {
+	spec := readSpec(message)
+	if len(message.GetPayload()) == 0 && spec.ContentType == "" {
+		spec.Payload = noStoredPayload
+	}
+	return spec
 }
 
 // readSpec returns a spec as the server keeps it; the payload stays bytes.
@@ -252,7 +271,7 @@ func readEvent(message *pb.StatusEvent) StatusEvent {
 
 func readDetail(message *pb.TaskDetail) TaskDetail {
 	detail := TaskDetail{
-		Task: readInfo(message.GetInfo()), Spec: readSpec(message.GetSpec()),
+		Task: readInfo(message.GetInfo()), Spec: readTemplate(message.GetSpec()),
 		Children: message.GetChildren(), EntriesOmitted: int(message.GetEntriesOmitted()),
 		Signature: message.GetSignature(),
 	}

@@ -4,6 +4,8 @@ import (
 	"testing"
 
 	"google.golang.org/protobuf/proto"
+
+	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
 )
 
 // marking is a transform that changes every payload, as encryption does.
@@ -23,5 +25,17 @@ func TestWriteSpec_TransformsAPayloadOnceAndNamesTheTransform(t *testing.T) {
 	}
 	if again, err := writeSpec(new(readSpec(stored)), codec); err != nil || !proto.Equal(again, stored) {
 		t.Error(again, err)
+	}
+}
+
+// Both are read as empty bytes.
+func TestWriteSpec_TellsNoPayloadFromEmptyBytesInACopiedTask(t *testing.T) {
+	for _, contentType := range []string{"", "application/octet-stream"} {
+		stored := &pb.TaskSpec{Kind: "job", ContentType: contentType}
+		spec := readDetail(&pb.TaskDetail{Info: &pb.TaskInfo{}, Spec: stored}).Spec
+		again, err := writeSpec(&spec, JSONCodec{})
+		if err != nil || len(spec.Payload.([]byte)) != 0 || !proto.Equal(again, stored) {
+			t.Error(again, err)
+		}
 	}
 }

@@ -65,7 +65,7 @@ func (c *Client) writeSchedule(spec *ScheduleSpec) (*pb.RecurringRequest, error)
 	}
 	task := spec.Template
 	if stored, isBytes := task.Payload.([]byte); isBytes && stored == nil && task.ContentType == "" {
-		task.Payload = nil // It was read without a payload, which differs from empty bytes.
+		task.Payload = nil // In a template, nil bytes are no payload.
 	}
 	template, err := writeSpec(&task, c.caller.options.Codec)
 	if err != nil {
@@ -108,7 +108,7 @@ func (c *Client) Schedule(ctx context.Context, target ScheduleRef) (ScheduleDeta
 		return ScheduleDetail{}, err
 	}
 	spec := answer.GetSpec()
-	template := readSpec(spec.GetTemplate())
+	template := readTemplate(spec.GetTemplate())
 	template.SkipKindDefaults = spec != nil && spec.KindDefaults != nil && !spec.GetKindDefaults()
 	return ScheduleDetail{
 		Schedule: readSchedule(answer.GetInfo()),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from cronoq import JsonCodec, TaskSpec, TransformingCodec
 from cronoq._proto import task_pb2
 from cronoq.client._columns import EncodedTask, SpecEncoder
-from cronoq.transport._convert import fill_spec, read_template
+from cronoq.transport._convert import fill_spec, read_detail, read_template
 
 
 class Marking:
@@ -32,3 +32,16 @@ def test_a_payload_is_transformed_once_and_the_transform_is_named() -> None:
         fill_spec(template, given, codec)
         EncodedTask(*SpecEncoder(codec).encode(given)).fill(submitted)
         assert template == submitted == stored
+
+
+def test_a_copied_task_tells_no_payload_from_empty_bytes() -> None:
+    """Both are read as empty bytes."""
+    for content_type in ("", "application/octet-stream"):
+        stored = task_pb2.TaskSpec(kind="job", content_type=content_type)
+        detail = task_pb2.TaskDetail(spec=stored)
+        detail.info.status = task_pb2.TASK_STATUS_READY
+        spec = read_detail(detail).spec
+        filled, submitted = task_pb2.TaskSpec(), task_pb2.TaskSpec()
+        fill_spec(filled, spec, JsonCodec())
+        EncodedTask(*SpecEncoder(JsonCodec()).encode(spec)).fill(submitted)
+        assert (spec.payload, filled, submitted) == (b"", stored, stored)

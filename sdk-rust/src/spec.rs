@@ -14,7 +14,7 @@ use serde::Serialize;
 use crate::enums::{
     CatchUp, EdgeCond, Fold, Gap, MissPolicy, Overlap, Priority, Supersede, TaskStatus,
 };
-use crate::payload::{KindDefaults, Payload};
+use crate::payload::Payload;
 use crate::sequence::SequenceOptions;
 
 /// When a failed attempt is followed by another. Zero takes the pool's value.
@@ -176,12 +176,12 @@ impl TaskSpec {
     /// [`Task`](crate::Task) with options of its own does this. Assigning to `payload` undoes it.
     #[must_use]
     pub fn skip_kind_defaults(mut self, skip: bool) -> Self {
-        self.payload.1 = if skip { KindDefaults::Skipped } else { KindDefaults::Asked };
+        self.payload.1.skips_kind_defaults = skip;
         self
     }
 
     pub(crate) fn asks_for_kind_defaults(&self) -> bool {
-        self.payload.1 == KindDefaults::Asked
+        !self.payload.1.skips_kind_defaults
     }
 }
 

@@ -356,7 +356,9 @@ options! {
     "Overrides the codec's content type."
     content_type(name: impl Into<String>) { spec.content_type = name.into(); }
     "Limits the time of one attempt." timeout(limit: Duration) { spec.timeout = Some(limit); }
-    "Sets the retry policy." retry(policy: RetryPolicy) { spec.retry = Some(policy); }
+    "Sets the retry policy." retry(policy: RetryPolicy) {
+        (spec.retry, spec.payload.1.has_own_jitter) = (Some(policy), false);
+    }
     "Allows this many attempts after the first." retries(count: u32) {
         spec.retry.get_or_insert_default().max_attempts = count.saturating_add(1);
     }

@@ -23,3 +23,11 @@ it("a payload is transformed once, and the transform is named", () => {
     );
   }
 });
+
+it("a copied task tells no payload from empty bytes", () => {
+  const codec = new JsonCodec();
+  for (const payload of [undefined, Buffer.alloc(0)]) {
+    const stored = writeSpec({ payload }, codec);
+    assert.equal(writeSpec(readSpec(stored), codec).contentType, stored.contentType);
+  }
+});

@@ -462,20 +462,20 @@ pub(crate) fn decode<T: DeserializeOwned + 'static>(
 /// As a handler's or result's type it takes whatever there is: bytes as bytes, anything else as an
 /// untyped value. What a handler returns as one is encoded as what it holds.
 #[derive(Clone, Default)]
-pub struct Payload(pub(crate) Content, pub(crate) KindDefaults);
+pub struct Payload(pub(crate) Content, pub(crate) SpecFlags);
 
-/// Whether a task asks for the defaults that its kind has declared. Its payload holds this, since
-/// `TaskSpec` cannot gain a field and typed tasks convert into it.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum KindDefaults {
-    #[default]
-    Asked,
-    Skipped,
+/// Options of a task that its payload holds, since `TaskSpec` cannot gain a field and typed tasks
+/// convert into it.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct SpecFlags {
+    pub(crate) skips_kind_defaults: bool,
+    /// It was read with jitter on whatever its pool says, which `RetryPolicy` cannot express.
+    pub(crate) has_own_jitter: bool,
 }
 
 impl From<Content> for Payload {
     fn from(content: Content) -> Self {
-        Self(content, KindDefaults::Asked)
+        Self(content, SpecFlags::default())
     }
 }
 

@@ -143,7 +143,10 @@ pub(crate) fn write_spec(spec: &TaskSpec, codec: &dyn Codec) -> Result<proto::Ta
         on_miss: spec.on_miss.map_or(0, MissPolicy::number),
         duration_hint_s: seconds_of(spec.duration_hint),
         timeout_s: seconds_of(spec.timeout),
-        retry: spec.retry.map(write_retry),
+        retry: spec.retry.map(|retry| proto::RetryPolicy {
+            inherit_jitter: retry.jitter && !spec.payload.1.has_own_jitter,
+            ..write_retry(retry)
+        }),
         deps: spec.deps.iter().map(write_dep).collect(),
         resources: write_map(&spec.resources),
         tags: write_map(&spec.tags),
@@ -313,11 +316,12 @@ pub(crate) fn read_event(message: proto::StatusEvent) -> Result<StatusEvent> {
 }
 
 pub(crate) fn read_spec(message: proto::TaskSpec) -> TaskSpec {
-    let payload = if message.payload.is_empty() && message.content_type.is_empty() {
+    let mut payload = if message.payload.is_empty() && message.content_type.is_empty() {
         Payload::nothing()
     } else {
         Payload::bytes(message.payload.into())
     };
+    payload.1.has_own_jitter = message.retry.is_some_and(|it| it.jitter && !it.inherit_jitter);
     TaskSpec {
         kind: message.kind,
         payload,

@@ -115,3 +115,15 @@ fn a_payload_is_transformed_once_and_the_transform_is_named() {
     );
     assert_eq!(write_spec(&read_spec(stored.clone()), &codec).unwrap(), stored);
 }
+
+/// Other SDKs can turn jitter on whatever the pool says. Only a new policy undoes that.
+#[test]
+fn a_read_spec_keeps_its_jitter() {
+    let written = |spec: &TaskSpec| write_spec(spec, &JsonCodec).unwrap().retry;
+    for (jitter, inherit_jitter) in [(true, false), (true, true), (false, false)] {
+        let retry = Some(proto::RetryPolicy { jitter, inherit_jitter, ..Default::default() });
+        let read = read_spec(proto::TaskSpec { retry, ..Default::default() });
+        assert_eq!(written(&read), retry);
+        assert!(written(&read.retry(RetryPolicy::default())).unwrap().inherit_jitter);
+    }
+}

@@ -30,9 +30,6 @@ import type {
   WorkerInfo,
 } from "./operations.js";
 
-/** The payload of a template that was read without one, which differs from empty bytes. */
-const NO_STORED_PAYLOAD = Buffer.alloc(0);
-
 const SCHEDULE: Shape<ScheduleSpec> = {
   name: "string",
   cron: "string",
@@ -61,8 +58,6 @@ export function writeSchedule(spec: ScheduleSpec, codec: Codec): wire.RecurringR
   if ((spec.cron ?? spec.everyMs ?? undefined) === undefined) {
     throw new InvalidFieldError("cron: is required, unless everyMs is given");
   }
-  const isEmpty = (Object(spec.template) as typeof spec.template).payload === NO_STORED_PAYLOAD;
-  const template = isEmpty ? { ...spec.template, payload: undefined } : spec.template;
   return {
     name: spec.name,
     cron: spec.cron ?? "",
@@ -72,7 +67,7 @@ export function writeSchedule(spec: ScheduleSpec, codec: Codec): wire.RecurringR
     jitterS: secondsOf(spec.jitterMs, "jitterMs") ?? 0,
     bothDays: spec.bothDays ?? false,
     tz: spec.tz ?? "UTC",
-    template: writeSpec(template, codec, true),
+    template: writeSpec(spec.template, codec, true),
     overlap: numberOf(wire.Overlap, spec.overlap, "overlap"),
     gap: numberOf(wire.Gap, spec.gap, "gap"),
     fold: numberOf(wire.Fold, spec.fold, "fold"),
@@ -82,11 +77,8 @@ export function writeSchedule(spec: ScheduleSpec, codec: Codec): wire.RecurringR
   };
 }
 
-/** A template may be sent again, so one without a payload is recognizable. */
 function readTemplate(message: WireSpec, kindDefaults = true): ScheduleSpec["template"] {
-  const hasPayload = message.payload.length > 0 || message.contentType !== "";
-  const payload = hasPayload ? message.payload : NO_STORED_PAYLOAD;
-  return { ...readSpec(message), payload, ...(kindDefaults ? {} : { skipKindDefaults: true }) };
+  return { ...readSpec(message), ...(kindDefaults ? {} : { skipKindDefaults: true }) };
 }
 
 function msUnlessZero(seconds: number): number | undefined {

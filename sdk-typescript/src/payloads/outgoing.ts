@@ -162,8 +162,11 @@ export async function resultWithDefaults(
   }
 }
 
+/** The payload of a spec that was read without one, which differs from empty bytes. */
+export const NO_STORED_PAYLOAD = Buffer.alloc(0);
+
 function encodedOf(value: unknown, codec: Codec): Encoded | undefined {
-  return value === undefined ? undefined : encodeWith(codec, value);
+  return value === undefined || value === NO_STORED_PAYLOAD ? undefined : encodeWith(codec, value);
 }
 
 function* checked(

@@ -17,7 +17,7 @@ import type {
   TaskFilter as WireFilter,
 } from "../gen/cronoq/v1/tasks.js";
 import { type Codec, type Encoded, TRANSFORM_MARK } from "../payloads/codecs.js";
-import { encodePayload } from "../payloads/outgoing.js";
+import { encodePayload, NO_STORED_PAYLOAD } from "../payloads/outgoing.js";
 import {
   type Dep,
   EdgeCond,
@@ -520,9 +520,10 @@ function readTarget(ref: wire.TaskRef | undefined): bigint | string {
 
 /** Returns a spec as the server keeps it; the payload stays bytes. */
 export function readSpec(message: wire.TaskSpec): TaskSpec {
+  const hasPayload = message.payload.length > 0 || message.contentType !== "";
   return serializable({
     kind: message.kind,
-    payload: message.payload,
+    payload: hasPayload ? message.payload : NO_STORED_PAYLOAD,
     contentType: message.contentType,
     pool: message.pool,
     priority: wordOf(wire.Priority, Priority, message.priority),

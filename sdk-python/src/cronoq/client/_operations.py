@@ -43,7 +43,7 @@ from cronoq.transport._connection import Method
 from cronoq.transport._convert import (
     as_dict,
     fill_filter,
-    fill_template,
+    fill_spec,
     instant_of,
     one_or_many,
     unix_ns,
@@ -181,7 +181,7 @@ class Operations:
         request = admin_pb2.RecurringRequest(
             name=spec.name, cron=spec.cron, tz=spec.tz, paused=spec.paused
         )
-        fill_template(request.template, spec.template, self._caller.options.codec)
+        fill_spec(request.template, spec.template, self._caller.options.codec)
         _admin.fill_timing(request, spec)
         for field in ("overlap", "gap", "fold", "catch_up"):
             value = getattr(spec, field)

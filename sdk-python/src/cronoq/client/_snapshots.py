@@ -10,7 +10,7 @@ import msgspec
 from cronoq._codec.payload import Codec
 from cronoq.errors import CronoqError
 from cronoq.spec import TaskSpec
-from cronoq.transport._convert import encode_payload, encode_typed_payload
+from cronoq.transport._convert import encode_payload, encode_typed_payload, given_payload
 
 # Enough to hide the cost of a switch between threads.
 CHUNK_TASKS_MAX = 64
@@ -57,9 +57,9 @@ def payload_of(spec: TaskSpec, codec: Codec) -> tuple[bytes, str]:
         if payload.error is not None:
             raise payload.error
         return payload.data, payload.content_type
-    return (
-        encode_typed_payload(spec, codec) if spec.content_type else encode_payload(payload, codec)
-    )
+    if spec.content_type:
+        return encode_typed_payload(spec, codec)
+    return encode_payload(given_payload(spec), codec)
 
 
 def in_chunks(snapshots: Iterable[Any], tasks_max: int) -> Iterator[list[TaskSpec]]:

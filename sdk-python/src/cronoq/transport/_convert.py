@@ -196,7 +196,7 @@ def fill_spec(message: task_pb2.TaskSpec, spec: TaskSpec, codec: Codec) -> None:
     if spec.content_type:
         message.payload, media = encode_typed_payload(spec, codec)
         spec = msgspec.structs.replace(spec, content_type=media)
-    elif spec.payload is not NO_PAYLOAD:
+    elif given_payload(spec) is not NO_PAYLOAD:
         message.payload, message.content_type = encode_payload(spec.payload, codec)
     try:
         _fill_fields(message, spec)
@@ -477,17 +477,15 @@ class _WithoutPayload(TaskSpec, frozen=True):
 
 
 def read_template(message: task_pb2.TaskSpec) -> TaskSpec:
-    """`read_spec` for a spec that `fill_template` may send again."""
+    """`read_spec` for a spec that may be sent again."""
     spec = read_spec(message)
     has_payload = message.payload or message.content_type
     return spec if has_payload else _WithoutPayload(*msgspec.structs.astuple(spec))
 
 
-def fill_template(message: task_pb2.TaskSpec, spec: TaskSpec, codec: Codec) -> None:
-    """`fill_spec`, except that a template which was read without a payload keeps having none."""
-    if isinstance(spec, _WithoutPayload) and spec.payload == b"":
-        spec = msgspec.structs.replace(spec, payload=NO_PAYLOAD)
-    fill_spec(message, spec, codec)
+def given_payload(spec: TaskSpec) -> Any:
+    """The payload to encode: a spec that was read without one keeps having none."""
+    return NO_PAYLOAD if type(spec) is _WithoutPayload and spec.payload == b"" else spec.payload
 
 
 def read_spec(message: task_pb2.TaskSpec) -> TaskSpec:
@@ -595,7 +593,7 @@ def read_detail(message: task_pb2.TaskDetail) -> TaskDetail:
     """Returns a task's details."""
     return TaskDetail(
         task=read_info(message.info),
-        spec=read_spec(message.spec),
+        spec=read_template(message.spec),
         attempts=[
             AttemptRecord(
                 number=attempt.number,
