@@ -141,6 +141,25 @@ async def test_only_tasks_without_a_suitable_worker_are_counted_as_such() -> Non
         await worker.close()
 
 
+async def test_a_task_without_a_suitable_worker_hides_no_backlog() -> None:
+    """Even as the oldest; but such tasks alone do not put their pool behind."""
+    clock = ManualClock()
+    async with serving(
+        PATIENT + "[[pools]]\nname = 'default'\nlease_ttl_s = 3600", clock=clock
+    ) as edge:
+        for kind in ("odd", "rare", "work"):
+            await edge.submit(kind=kind)
+        worker = await edge.worker(kinds=["work"])
+        await worker.leases(1)
+        waiting = await edge.submit(kind="work")
+        clock.stand_still(61 * SECOND)
+        unserved = ["odd cannot run in pool default", "rare cannot run in pool default"]
+        assert await titles(edge) == [*unserved, "Pool default is behind"]
+        await cancel(edge, waiting)
+        assert await titles(edge) == unserved
+        await worker.close()
+
+
 async def test_a_webhook_that_is_down_is_no_missing_or_silent_worker() -> None:
     """Its port refuses connections."""
     with reserved_port() as port:

@@ -166,13 +166,14 @@ def of_queue(
         )
     if not pool.ready:
         return
+    has_others = not like_oldest or pool.ready > sum(one.count for one in unserved)
     if pool.paused:
         make, condition, problem = _warning, Condition.POOL_PAUSED, "is paused"
     elif not pool.capacity:
         make, condition, problem = _critical, Condition.POOL_WITHOUT_WORKERS, "has no workers"
     elif is_all_unserved:
         make, condition, problem = _critical, Condition.NO_SUITABLE_WORKER, "has no suitable worker"
-    elif pool.oldest_ready_s >= LONG_WAIT_S and not like_oldest:
+    elif pool.oldest_ready_s >= LONG_WAIT_S and has_others:
         make, condition, problem = _warning, Condition.POOL_BEHIND, "is behind"
     else:
         return
