@@ -9,6 +9,12 @@ from tests.api.orders import shop_of
 from tests.console.test_stories import Operator
 
 SCREENS = {"desktop": {"width": 1280, "height": 800}, "phone": {"width": 375, "height": 700}}
+RECORD_TOP_HEADINGS = """() => {
+    const [seen, main] = [new Set(), document.querySelector("main")];
+    const record = () => seen.add(main.querySelector("h1, h2").tagName);
+    new MutationObserver(record).observe(main, { childList: true, subtree: true });
+    return seen;
+}"""
 
 
 @pytest.mark.parametrize("device", SCREENS)
@@ -77,9 +83,11 @@ async def test_compensations_are_repaired_or_skipped(visit, axe):
 
         await tab.open_task(stuck)
         await me.sees("compensating", "Compensating", "refund running", "release registered")
+        tops = await page.evaluate_handle(RECORD_TOP_HEADINGS)
         await page.get_by_role("button", name="Force cancel").click()
         await page.get_by_role("dialog").get_by_role("button", name="Force cancel").click()
         await me.sees("forced", "release skipped")
+        assert await tops.evaluate("(seen) => [...seen]") == ["H1"]
 
         await tab.open_task(await shop.abandoned_trip())
         await page.get_by_role("button", name="Redrive from here: step pay").click()
