@@ -1,16 +1,18 @@
-"""Reads the type that a function says it returns."""
+"""Reads the type hints of functions, also through their wrappers."""
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
 import logging
+import sys
 import types
 import typing
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
-from .readers import first_record
+from .readers import first_record, require_readable
 
 logger = logging.getLogger("cronoq.worker")
 
@@ -31,6 +33,8 @@ def return_type(function: Callable[..., Any]) -> Any:
         return function
     if hasattr(function, "__wrapped__"):
         function = inspect.unwrap(function)
+        if isinstance(function, functools.partial):
+            return inner_hints(function).get("return", NO_HINT)
     if isinstance(function, types.MethodType):
         function = function.__func__
     elif not isinstance(function, types.FunctionType):
@@ -55,6 +59,55 @@ def _resolve(hint: Any, function: Callable[..., Any]) -> Any:
     if typing.get_origin(hint) in (Awaitable, Coroutine):
         hint = (Any, *typing.get_args(hint))[-1]
     return Any if hint in (typing.NoReturn, typing.Never) else hint
+
+
+def inner_hints(function: Callable[..., Any], also: tuple[Any, ...] = ()) -> dict[str, Any]:
+    """Returns the hints behind partials and decorator objects, which `typing` does not see.
+
+    It leaves out those that cannot be resolved, such as a bound connection's, and those that
+    cannot be decoded, unless they are in `also`.
+    """
+    inner = _behind_wrappers(function)
+    if inner is None:
+        return {}
+    if sys.version_info >= (3, 14):
+        import annotationlib
+
+        written = annotationlib.get_annotations(inner, format=annotationlib.Format.FORWARDREF)
+    else:
+        written = inspect.get_annotations(inner)
+    hints = {}
+    for name, annotation in written.items():
+        holder = types.SimpleNamespace(__annotations__={name: annotation})
+        with contextlib.suppress(Exception):  # An annotation may be any expression.
+            hint = typing.get_type_hints(holder, getattr(inner, "__globals__", {}))[name]
+            if hint not in also:
+                require_readable(hint)
+            if hint not in (Any, object):
+                hints[name] = hint
+    return hints
+
+
+def _behind_wrappers(function: Any) -> Any:
+    """The function that is called in the end, or None if no wrapper hides its hints."""
+    is_hidden = False
+    while True:
+        if isinstance(function, functools.partial):
+            function, is_hidden = function.func, True
+        elif inspect.isroutine(function):
+            if not hasattr(function, "__wrapped__"):
+                return function if is_hidden else None
+            function = typing.cast("Any", function).__wrapped__
+        elif hasattr(function, "__wrapped__") and _takes_any_call(function):
+            function, is_hidden = function.__wrapped__, True
+        else:
+            return inspect.unwrap(type(function).__call__) if is_hidden else None
+
+
+def _takes_any_call(wrapper: object) -> bool:
+    """Whether an object names no parameters; one that does may convert them."""
+    code = getattr(type(wrapper).__call__, "__code__", None)
+    return code is not None and code.co_argcount + code.co_kwonlyargcount <= 1
 
 
 def warn_if_untyped(function: Callable[..., Any], value: Any) -> None:

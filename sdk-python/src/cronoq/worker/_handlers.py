@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import functools
 import inspect
 import logging
 import operator
@@ -19,6 +20,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from cronoq import _forks
+from cronoq._codec.hints import inner_hints
 from cronoq._codec.payload import Codec
 from cronoq.attempt import CURRENT, Attempt, Interceptor
 from cronoq.errors import PayloadError
@@ -35,6 +37,7 @@ logger = logging.getLogger("cronoq.worker")
 
 AnyHandler = Callable[..., Any]
 
+_ATTEMPT_HINTS = (Attempt, Attempt | None)
 _HANDLER_ENDS = (Exception, SystemExit, asyncio.CancelledError, Suspended, BaseExceptionGroup)
 
 
@@ -59,6 +62,11 @@ class Handler:
         self._interceptors = tuple(interceptors)
         self._roles, self._payload_type = signature or _read_signature(function)
         self._payload_at = self._roles.index("payload") if "payload" in self._roles else None
+        self._defaults = [
+            (at, list(inspect.signature(function).parameters.values())[at].default)
+            for at, role in enumerate(self._roles)
+            if role == "default"
+        ]
 
     def _readable(self, attempt: Attempt, run: RunningAttempt) -> list[Any] | Failed:
         """The arguments, or how the attempt ends without them (WP-14)."""
@@ -75,6 +83,8 @@ class Handler:
             logger.exception("the codec failed")
             return Failed(f"payload not decodable: {describe(error)}", permanent=True)
         arguments[self._payload_at] = payload
+        for at, default in self._defaults:
+            arguments[at] = default
         return arguments
 
     def _completed(self, task_id: int, value: Any) -> Outcome:
@@ -245,6 +255,8 @@ def _around(interceptors: Sequence[Interceptor], attempt: Attempt) -> typing.Ite
 
 def is_async(function: AnyHandler) -> bool:
     """Returns whether a handler is to be awaited."""
+    if isinstance(function, functools.partial) and is_async(function.func):
+        return True
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(
         getattr(function, "__call__", None)  # noqa: B004 - an object with an async __call__
     )
@@ -264,15 +276,17 @@ def _read_signature(function: AnyHandler) -> tuple[tuple[str, ...], Any]:
                 raise TypeError(f"handler {name}: parameter {parameter.name!r} is keyword-only")
             continue
         hint = hints.get(parameter.name, parameter.empty)
-        if hint is Attempt or (hint is parameter.empty and parameter.name == "attempt"):
+        if hint in _ATTEMPT_HINTS or (hint is parameter.empty and parameter.name == "attempt"):
             roles.append("attempt")
         elif parameter.default is not parameter.empty and "payload" in roles:
-            continue
+            roles.append("default")
         else:
             roles.append("payload")
             payload_type = Any if hint is parameter.empty else hint
     if roles.count("payload") > 1 or roles.count("attempt") > 1:
         raise TypeError(f"handler {name}: takes at most the attempt and one payload")
+    while roles and roles[-1] == "default":
+        roles.pop()
     return tuple(roles), payload_type
 
 
@@ -292,9 +306,14 @@ def type_hints(function: AnyHandler, name: str) -> dict[str, Any]:
     if not inspect.isroutine(function) and not inspect.isclass(function):
         target = type(function).__call__
     try:
-        return typing.get_type_hints(target)
+        hints = typing.get_type_hints(target)
     except NameError as error:
         raise TypeError(
             f"handler {name}: a type hint cannot be resolved ({error}); define the type at module "
             "level"
         ) from error
+    for parameter, hint in inner_hints(function, also=_ATTEMPT_HINTS).items():
+        own = hints.get(parameter, Any)
+        if own is Any or isinstance(own, typing.TypeVar):
+            hints[parameter] = hint
+    return hints

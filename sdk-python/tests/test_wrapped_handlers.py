@@ -1,0 +1,115 @@
+"""A handler keeps its type hints inside a partial or a decorator that is a class."""
+
+from __future__ import annotations
+
+import functools
+from decimal import Decimal
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from cronoq import App, Attempt, PayloadError
+from cronoq.testing import run_handler, run_handler_blocking, run_task
+
+if TYPE_CHECKING:
+    from sqlite3 import Connection
+
+
+class Traced:
+    """A decorator that is a class."""
+
+    def __init__(self, function: Any) -> None:
+        functools.update_wrapper(self, function)
+        self.function = function
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Passes the call on."""
+        return self.function(*args, **kwargs)
+
+
+def _double(price: Decimal, _db: Connection | None = None) -> Decimal:
+    return price * 2
+
+
+def _double_in(_db: Connection | None, price: Decimal) -> Decimal:
+    return price * 2
+
+
+wrapped = pytest.mark.parametrize(
+    "function",
+    [
+        functools.partial(_double, _db=None),
+        functools.partial(_double_in, None),
+        Traced(_double),
+        Traced(functools.partial(_double_in, None)),
+        functools.partial(Traced(_double_in), None),
+    ],
+)
+
+
+@wrapped
+def test_a_payload_is_decoded_into_the_inner_hint(function: Any) -> None:
+    """Twice 12 is not 1212, even if another hint cannot be resolved."""
+    assert run_handler_blocking(function, Decimal(12)).value() == "24"
+    task = App().task(kind="double")(function)
+    assert run_handler_blocking(task.handler(), {"price": "12"}).value(task.returns) == 24
+    with pytest.raises(PayloadError, match="price"):
+        task.spec("twelve")
+
+
+@wrapped
+async def test_a_step_is_decoded_into_the_inner_hint(function: Any) -> None:
+    """The order of the wrappers does not matter."""
+
+    async def handler(attempt: Attempt) -> bool:
+        return await attempt.step("double", function, Decimal(12)) == 24
+
+    assert (await run_task(handler)).value()
+
+
+def test_hints_that_say_nothing_usable_are_ignored() -> None:
+    """The payload stays untyped, and the attempt is found by its name."""
+
+    def handler(price: Decimal | str, attempt: Any) -> Any:
+        return [price, attempt.number]
+
+    assert run_handler_blocking(functools.partial(handler), "12").value() == ["12", 1]
+
+
+def test_a_decorator_with_its_own_parameters_gets_the_payload_as_sent() -> None:
+    """It may convert the payload itself."""
+
+    class FromCents(Traced):
+        def __call__(self, price: Any) -> Any:
+            return self.function(Decimal(price["cents"]) / 100)
+
+    assert run_handler_blocking(FromCents(_double), {"cents": 1200}).value() == "24"
+
+
+async def test_a_partial_of_an_async_object_is_awaited() -> None:
+    """Its attempt is found by the hint."""
+
+    class Adder:
+        async def __call__(self, base: int, run: Attempt) -> int:
+            return base + run.number
+
+    assert (await run_handler(functools.partial(Adder(), 10))).value() == 11
+
+
+def test_an_optional_attempt_is_filled_in() -> None:
+    """A worker's handler may give it a default, as a task function may."""
+
+    def handler(base: int, attempt: Attempt | None = None) -> int:
+        return base + (attempt.number if attempt else 0)
+
+    assert run_handler_blocking(handler, 10).value() == 11
+    assert run_handler_blocking(functools.partial(handler), 10).value() == 11
+
+
+def test_a_default_before_the_attempt_is_kept() -> None:
+    """The attempt does not take its place."""
+
+    def handler(base: int, factor: int = 2, attempt: Attempt | None = None) -> int:
+        return base * factor + (attempt.number if attempt else 0)
+
+    assert run_handler_blocking(handler, 10).value() == 21
