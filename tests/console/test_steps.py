@@ -117,3 +117,21 @@ async def test_a_bulk_redrive_can_begin_at_the_start(visit):
         await me.sees("bulk-done", "1 of 1 task redriven")
         await shop.client.wait(trip)
         assert shop.ran["book"] == 2
+
+
+async def test_a_cancel_is_not_shown_as_a_failure(visit):
+    """The server records abandoned waits and cancelled subtasks as failed."""
+    tab = await visit()
+    async with shop_of(tab.edge) as shop:
+        await tab.open_task(await shop.abandoned_trip())
+        wait = tab.page.locator(".journal li").filter(has_text="receive confirmed")
+        await expect(wait.locator(".badge.quiet")).to_have_text("abandoned")
+        await tab.page.get_by_role("button", name="Redrive from the start").click()
+        await expect(tab.page.get_by_role("dialog")).to_contain_text("confirmed (abandoned)")
+    shown = await tab.page.evaluate("""async () => {
+        const { src } = document.querySelector("script[type=module]");
+        const { entryState } = await import(new URL("format.js", src));
+        return [["subtask"], ["subtask", "cancelled"], ["subtask", "dead_lettered"], ["step"]]
+            .map(([kind, status]) => entryState({ kind, status, state: "failed" }));
+    }""")
+    assert shown == ["abandoned", "cancelled", "failed", "failed"]

@@ -74,6 +74,13 @@ export const attemptOf = (task, separator) => (task.journal ? `${task.attempt}` 
 
 export const entryName = (entry) => (entry.first ? `${entry.first}/${entry.name}` : entry.name);
 
+// The server also records a wait as failed if its task's end cut it short, or its subtask was cancelled.
+export function entryState({ kind, state, status, message }) {
+  if (state !== "failed" || !["sleep", "receive", "subtask"].includes(kind)) return words(state);
+  if (status === "cancelled") return status;
+  return status || message ? state : "abandoned";
+}
+
 export const isTime = (text) => !Number.isNaN(Date.parse(text));
 export const forInput = (text) => new Date(Date.parse(text) - new Date(text).getTimezoneOffset() * 60_000).toISOString().slice(0, 16);
 // An input has neither seconds nor an offset, so one that was not edited keeps the instant that filled it.

@@ -3,7 +3,7 @@ import { useState } from "./lib/preact.js";
 import { html } from "./markup.js";
 import { call } from "./api.js";
 import { Content, FailureInfo, Traceback, textOf } from "./content.js";
-import { count, entryName, millis, seconds, words } from "./format.js";
+import { count, entryName, entryState, millis, seconds } from "./format.js";
 import { ENDED, Link, Named, isRedrivable, to } from "./links.js";
 import { Status, Time, Trouble } from "./parts.js";
 import { mayChange, useWho } from "./roles.js";
@@ -27,7 +27,7 @@ function spanOf(entry, endMs) {
 
 function stateOf(entry, task) {
   const isLive = !ENDED.includes(task.status);
-  if (entry.state !== "open") return entry.first && entry.state === "done" ? "won" : words(entry.state);
+  if (entry.state !== "open") return entry.first && entry.state === "done" ? "won" : entryState(entry);
   if (entry.kind === "signal") return "unread";
   if (isRegistration(entry)) return isLive ? "registered" : task.status === "succeeded" ? "not needed" : "skipped";
   if (!isLive || (task.compensating && entry.kind !== "compensation")) return "abandoned";
@@ -70,7 +70,7 @@ function Bar({ span, axis }) {
 function Entry({ task, entry, span, axis, redrive, changed }) {
   const who = useWho();
   const state = stateOf(entry, task);
-  const level = ["registered", "not needed", "skipped", "abandoned"].includes(state) ? "quiet" : LEVELS[entry.state];
+  const level = ["registered", "not needed", "skipped", "abandoned", "cancelled"].includes(state) ? "quiet" : LEVELS[entry.state];
   const facts = [
     entry.attempt > 0 && `attempt ${entry.attempt}`,
     entry.tries > 0 && `${entry.tries} ${entry.tries === 1 ? "try" : "tries"}`,

@@ -2,7 +2,7 @@
 import { useEffect, useRef, useState } from "./lib/preact.js";
 import { html } from "./markup.js";
 import { call } from "./api.js";
-import { count, entryName, words } from "./format.js";
+import { count, entryName, entryState } from "./format.js";
 import { useLoad } from "./hooks.js";
 import { Named } from "./links.js";
 import { Trouble } from "./parts.js";
@@ -33,7 +33,7 @@ function Preview({ plan }) {
     <${List} level="warn" title="Finished, and will run again" items=${plan.repeated_steps}/>
     <${List} level="warn" title="Signals that must be sent again" items=${plan.dropped_signals}/>
     <${List} level="warn" title="Subtasks that are cancelled" items=${tasks(plan.cancelled_subtasks)}/>
-    <${List} title="Forgotten" total=${plan.forgotten_count} items=${plan.forgotten.map((one) => `${one.kind} ${entryName(one)} (${words(one.state)})`)}/>
+    <${List} title="Forgotten" total=${plan.forgotten_count} items=${plan.forgotten.map((one) => `${one.kind} ${entryName(one)} (${entryState(one)})`)}/>
     ${plan.forgotten_count === 0 && html`<p>Nothing is forgotten: the handler continues where it stopped.</p>`}
     <${List} title="Subtasks that are redriven with it" items=${tasks(plan.redriven_subtasks)}/>
     <${List} title="Unread signals, which are kept" items=${plan.unread_signals}/>`;

@@ -69,6 +69,8 @@ export function Tasks({ who, shards, values }) {
     ${!(error && !page?.tasks.length) && html`<section class="card">
       <${TaskTable} page=${page} first=${mayChange(who) && !page?.searching && selectColumn(selection)}/>
       ${given.text.length > 0 && html`<p class="dim small">The search covers keys, kinds, tags, tenants, sequences and messages, but not payloads, outputs, logs, or failure codes and details.</p>`}
+      ${given.signature.length > 0 && page?.tasks.some((task) => task.starter && ENDED.includes(task.status)) && html`<p class="dim small">
+        Unlike the overview's count, this list includes any subtasks that their starters forgot in a redrive.</p>`}
       <div class="pager">
         ${after && html`<a href=${to.tasks(given)}>Newest</a>`}
         ${!page?.searching && page?.next_after && html`<a href=${to.tasks({ ...given, after: page.next_after })}>Older</a>`}
