@@ -167,6 +167,29 @@ def test_a_task_with_a_change_goes_only_to_workers_of_protocol_8_until_it_restar
     assert not world.engine._state.steps.journals[world.task].has_change
 
 
+@pytest.mark.parametrize(
+    ("protocol", "content_type", "status"),
+    [
+        (8, "application/msgpack", Status.READY),
+        (8, "application/msgpack;form=json;transform=zlib", Status.READY),
+        (8, "application/json", Status.RUNNING),
+        (7, "application/msgpack", Status.RUNNING),
+    ],
+)
+def test_an_older_worker_replays_no_messagepack_of_protocol_8(protocol, content_type, status):
+    """Go 0.5.1 would read 500 cents, whose JSON form is 5 dollars, as 5 cents."""
+    world = Journals().start(protocol=protocol)
+    world.report(world.worker, events.Recorded(world.held, "price", b"\x05", content_type))
+    world.report(world.worker, Failed(world.held, "broken"))
+    world.protocol = 7
+    world.fail_over()
+    world.advance(5 * SECOND)
+    assert world.status(world.task) == status
+
+    world.join(protocol=8)
+    assert world.status(world.task) == Status.RUNNING
+
+
 def give_back(world):
     """The handler does not know the change, and the pause passes."""
     session = world.engine._state.tasks.live[world.task].session

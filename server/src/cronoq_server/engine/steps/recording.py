@@ -11,7 +11,7 @@ from cronoq_server.engine.effects import JournalView
 from cronoq_server.engine.events import GetJournal, JournalUnreadable, Recorded
 from cronoq_server.engine.model import EntryKind, EntryState, ErrorReason, Outcome
 from cronoq_server.engine.mutations import JournalEntry
-from cronoq_server.engine.steps.journal import UNREADABLE, no_room, size_of
+from cronoq_server.engine.steps.journal import CHANGES_PROTOCOL, UNREADABLE, no_room, size_of
 from cronoq_server.engine.steps.subtasks import subtask_problem, with_kind_defaults
 from cronoq_server.engine.workers.attempts import end_from_outside
 
@@ -33,7 +33,7 @@ def recorded(unit: UnitOfWork, session: Session, attempt: Attempt, report: Recor
         return
     journal = state.use_journal(task, extended=row.state == EntryState.OPEN)
     unit.append(task, journal, row)
-    if row.before and not journal.has_change:
+    if not journal.has_change and _excludes_older_workers(session, row):
         journal.has_change = True
         state.renew_demand(task)
     if journal.tried and not report.will_retry:
@@ -44,6 +44,13 @@ def recorded(unit: UnitOfWork, session: Session, attempt: Attempt, report: Recor
     elif not report.will_retry:
         journal.progressed = True
         state.totals.entries[EntryKind.STEP] += 1
+
+
+def _excludes_older_workers(session: Session, row: JournalEntry) -> bool:
+    """SDKs up to 0.5.1 ignore a change, and may misread the MessagePack of later ones."""
+    return bool(row.before) or (
+        session.protocol >= CHANGES_PROTOCOL and row.content_type.startswith("application/msgpack")
+    )
 
 
 def _row(unit: UnitOfWork, task: Task, report: Recorded, generation: int) -> JournalEntry:
