@@ -12,6 +12,7 @@ import {
   type Attempt,
   captureConsole,
   logStream,
+  MsgpackCodec,
   Permanent,
   ReceiveTimeoutError,
   SubtaskFailedError,
@@ -42,6 +43,18 @@ describe("steps", () => {
     const first = await execute(handler);
     assert.deepEqual(first.value(), ["string", 2, "StepFailedError: 3"]);
     assert.deepEqual((await execute(handler, { steps: first.steps })).value(), first.value());
+  });
+
+  /** The `toString` of a plain `Uint8Array` would give "99,118". */
+  it("return MessagePack's bytes as a Buffer in every attempt", async () => {
+    const codec = new MsgpackCodec();
+    const handler = async (attempt: Attempt): Promise<string> => {
+      const read = (): { file: Buffer } => ({ file: Buffer.from("cv") });
+      return (await attempt.step<{ file: Buffer }>("read", read)).file.toString();
+    };
+    const first = await execute(handler, { codec });
+    const replay = await execute(handler, { codec, steps: first.steps });
+    assert.deepEqual([first.value(), replay.value()], ["cv", "cv"]);
   });
 
   it("may reject before they are awaited", async () => {

@@ -61,7 +61,7 @@ export function step(journal: Journal, wanted: Step): Promise<Positioned> {
       position,
     );
   }
-  return Promise.resolve({ value: journal.decode(entry, as, codec), position });
+  return Promise.resolve({ value: journal.decode(withBuffer(entry), as, codec), position });
 }
 
 /** WP-86: registers a compensation, unless the journal has it. */
@@ -89,6 +89,14 @@ export async function compensate(
     }
   }
   return { value: undefined, position };
+}
+
+/** Bytes in MessagePack get the class of their record, which is `Buffer` when a server sends it. */
+function withBuffer<T extends { content: Uint8Array; contentType: string }>(entry: T): T {
+  const { buffer, byteOffset, length } = entry.content;
+  return entry.contentType.startsWith("application/msgpack")
+    ? { ...entry, content: Buffer.from(buffer, byteOffset, length) }
+    : entry;
 }
 
 /** WP-88: returns the key that identifies a step to outside systems. */
@@ -210,7 +218,7 @@ class StepTry {
     );
     journal.checkSize(`step '${name}': result`, payload.length);
     return [
-      journal.decode({ name, content: payload, contentType }, as, codec),
+      journal.decode(withBuffer({ name, content: payload, contentType }), as, codec),
       { contentType, payload },
     ];
   }
