@@ -15,7 +15,7 @@ import grpc
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 
 from cronoq_server import cli, config, dev_certs
 from cronoq_server._proto import task_pb2, tasks_pb2, tasks_pb2_grpc
@@ -320,7 +320,7 @@ def test_client_ca_may_be_an_intermediate(place: Place) -> None:
 
 @pytest.mark.parametrize(
     ("curve", "starts_in_h", "due_in_h"),
-    [(ec.SECP384R1(), 1, 2), (ec.SECP521R1(), -1, 25), (ec.BrainpoolP256R1(), -1, 25)],
+    [(ec.SECP384R1(), 1, 2), (ec.BrainpoolP256R1(), -1, 25)],
 )
 async def test_renewal_that_clients_would_refuse_waits(
     place, monkeypatch, caplog, curve, starts_in_h, due_in_h
@@ -342,3 +342,23 @@ async def test_renewal_that_clients_would_refuse_waits(
     monkeypatch.setattr("cronoq_server.api.tls.time", later.timestamp)
     await certificates.refresh()
     assert certificates.expires_at == renewed.not_valid_after_utc.timestamp()
+
+
+@pytest.mark.parametrize(
+    "key", [ed25519.Ed25519PrivateKey.generate(), ec.generate_private_key(ec.SECP521R1())]
+)
+async def test_renewal_that_some_clients_accept_loads_with_a_warning(place, caplog, key) -> None:
+    """It may replace a compromised key. A restart warns too."""
+    files = config.parse(place.tls(client_ca=False)).server.tls
+    certificates = Certificates(files)
+    renewed, pem = certify(place.authority, key, -timedelta(hours=1)), serialization.Encoding.PEM
+    secret = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    (place.folder / "server.pem").write_bytes(renewed.public_bytes(pem))
+    (place.folder / "server-key.pem").write_bytes(secret)
+    for _ in range(2):
+        await certificates.refresh()
+    shown = handshake(certificates, client_context(place)).getpeercert(binary_form=True)
+    assert shown == renewed.public_bytes(serialization.Encoding.DER)
+    assert caplog.text.count("Python clients refuse") == 1
+    Certificates(files)
+    assert caplog.text.count("Python clients refuse") == 2

@@ -23,6 +23,12 @@ if TYPE_CHECKING:
 POLL_S = 5.0
 """How often the files are compared with what was last read."""
 
+_PORTABLE_KEYS = frozenset({"rsa", "secp256r1", "secp384r1"})
+"""What gRPC's BoringSSL accepts as a client."""
+
+_LOADABLE_KEYS = _PORTABLE_KEYS | {"secp521r1", "ed25519"}
+"""What it loads as a server. Given another key, it keeps its old certificate and client CA."""
+
 log = logging.getLogger(__name__)
 
 
@@ -67,11 +73,12 @@ class Certificates:
         self._context.current = server_context(*self._material)
         self._deferred_until = math.inf
         self._version = 0
+        _warn_of_key(config, self._material)
 
     def replace(self, config: TlsConfig) -> None:
         """Reads the files again; new connections are made with what is in them now.
 
-        A certificate that clients would refuse is deferred while the current one works.
+        While the current certificate works, one is deferred that is early or gRPC cannot load.
 
         Raises:
             OSError: One can't be read; all stays as it was.
@@ -84,6 +91,8 @@ class Certificates:
             material = self._material._replace(client_ca=found.client_ca)
             context = server_context(*material)
             _log_refusal(f"{config.cert} {cause}")
+        elif found.certificate != self._material.certificate:
+            _warn_of_key(config, found)
         self._context.current, self._deferred_until = context, until
         self._config, self._material, self._seen = config, material, found
         self._version += 1
@@ -151,6 +160,15 @@ def _log_refusal(cause: str) -> None:
     )
 
 
+def _warn_of_key(config: TlsConfig, material: Material) -> None:
+    if _key_type(_leaf(material)) not in _PORTABLE_KEYS:
+        text = (
+            "%s has a key that Python clients refuse, and that some versions of grpcio serve to "
+            "no gRPC client: use RSA, P-256 or P-384"
+        )
+        log.warning(text, config.cert, extra={"action": "certificate_not_portable"})
+
+
 def _leaf(material: Material) -> Certificate:
     from cryptography import x509
 
@@ -161,22 +179,23 @@ def _deferral(current: Certificate, new: Certificate) -> tuple[float, str]:
     """When to reconsider a new certificate and why; no cause = use it now."""
     now, expiry = time(), current.not_valid_after_utc.timestamp()
     if current.not_valid_before_utc.timestamp() <= now < expiry:
-        if _has_portable_key(current) and not _has_portable_key(new):
-            return expiry, "has a key that gRPC for Python refuses: use RSA, P-256 or P-384"
+        if _key_type(current) in _LOADABLE_KEYS and _key_type(new) not in _LOADABLE_KEYS:
+            return expiry, "has a key that gRPC cannot load: use RSA, P-256 or P-384"
         start = new.not_valid_before_utc
         if now < start.timestamp():
             return min(start.timestamp(), expiry), f"is not valid before {start}"
     return math.inf, ""
 
 
-def _has_portable_key(certificate: Certificate) -> bool:
-    """Whether gRPC's BoringSSL both serves and accepts it; OpenSSL takes more kinds."""
-    from cryptography.hazmat.primitives.asymmetric import ec, rsa
+def _key_type(certificate: Certificate) -> str:
+    from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
     key = certificate.public_key()
     if isinstance(key, ec.EllipticCurvePublicKey):
-        return isinstance(key.curve, ec.SECP256R1 | ec.SECP384R1)
-    return isinstance(key, rsa.RSAPublicKey)
+        return key.curve.name
+    if isinstance(key, ed25519.Ed25519PublicKey):
+        return "ed25519"
+    return "rsa" if isinstance(key, rsa.RSAPublicKey) else "other"
 
 
 def _read(config: TlsConfig) -> Material:
