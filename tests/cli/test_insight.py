@@ -70,3 +70,15 @@ def test_an_unreadable_time_is_refused(text: str) -> None:
     """The message shows the forms that are accepted."""
     with pytest.raises(typer.BadParameter, match="such as 90m"):
         moment(text, "--since")
+
+
+async def test_restoring_a_value_says_if_its_resource_stays_resized(capsys) -> None:
+    """The value then does not get the configured size."""
+    async with serving(CONFIG) as edge:
+        me, resize = Terminal(edge, capsys), ("resources", "set")
+        await me.ask(*resize, "customer_calls", "--permits", "0")
+        await me.type(*resize, "customer_calls:A", "--restore")
+        assert (me.code, "set customer_calls --restore" in me.errors) == (0, True)
+        for name in ("customer_calls", "customer_calls:A"):
+            await me.type(*resize, name, "--restore")
+            assert not me.errors

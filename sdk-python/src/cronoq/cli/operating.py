@@ -363,7 +363,9 @@ def set_resource(
     permits: Annotated[int | None, typer.Option(min=0, help="Of a semaphore.")] = None,
     rate: Annotated[float | None, typer.Option(help="Tokens per second of a bucket.")] = None,
     burst: Annotated[int | None, typer.Option(min=0, help="Capacity of a token bucket.")] = None,
-    restore: Annotated[bool, typer.Option(help="Go back to the default size.")] = False,
+    restore: Annotated[
+        bool, typer.Option(help="Go back to the configured size; for a value, to its resource's.")
+    ] = False,
 ) -> None:
     """Resize a resource, or one value of it: `customer_calls:acme`."""
     here = session(context)
@@ -378,6 +380,12 @@ def set_resource(
         here.output.value(found)
     else:
         here.output.table(RESOURCE_HEAD, [resource_row(found)])
+    if restore and found.overridden:
+        resource = name.partition(":")[0]
+        here.output.warn(
+            f"{name} has the size of {resource}, which is still resized; "
+            f"`cronoq resources set {resource} --restore` restores that"
+        )
 
 
 def worker_state(worker: WorkerInfo) -> str:

@@ -78,7 +78,7 @@ function Resize({ of, done }) {
         ${of.isSum && html`<label>Only for this value (optional)<input name="value"/></label>`}</div>
       <p class="dim">Fields that you do not edit stay as they are. The new size survives restarts.</p>
       <${Trouble} error=${error}/>
-      <div class="row"><button class="main">Resize</button>${of.overridden && html`<button name="restore" formnovalidate>Restore the default</button>`}
+      <div class="row"><button class="main">Resize</button>${of.overridden && html`<button name="restore" formnovalidate>${of.per_value && !of.isSum ? "Use the resource's size" : "Restore the default"}</button>`}
         <button type="button" onClick=${() => box.current.close()}>Close</button></div>
     </form></dialog>`;
 }
