@@ -160,6 +160,30 @@ async def test_a_task_without_a_suitable_worker_hides_no_backlog() -> None:
         await worker.close()
 
 
+@pytest.mark.parametrize("delayed", [0, 1, 5])
+async def test_a_pool_is_behind_by_the_wait_of_its_served_tasks(delayed: int) -> None:
+    """Neither an older unserved task counts, nor unserved ones that are not ready."""
+    clock = ManualClock()
+    async with serving(
+        PATIENT + "[[pools]]\nname = 'default'\nlease_ttl_s = 3600", clock=clock
+    ) as edge:
+        for kind in ("odd", "work"):
+            await edge.submit(kind=kind)
+        for _ in range(delayed):
+            await edge.submit(kind="odd", delay_s=3600)
+        worker = await edge.worker(kinds=["work"])
+        await worker.leases(1)
+        clock.stand_still(61 * SECOND)
+        await edge.submit(kind="work")
+        assert await titles(edge) == ["odd cannot run in pool default"]
+        clock.stand_still(70 * SECOND)
+        _, behind = (await edge.admin.GetAttention(attention_pb2.GetAttentionRequest())).items
+        assert (behind.condition, behind.count) == ("pool_behind", 1)
+        assert behind.detail.startswith("The oldest task has waited 70 s. Waiting for: ")
+        assert "odd" not in behind.detail
+        await worker.close()
+
+
 async def test_a_webhook_that_is_down_is_no_missing_or_silent_worker() -> None:
     """Its port refuses connections."""
     with reserved_port() as port:

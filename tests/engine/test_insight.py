@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+
 import pytest
 from msgspec.structs import replace
 
@@ -9,6 +11,7 @@ from cronoq_server.engine import SECOND, events, signature
 from cronoq_server.engine.insight import views
 from cronoq_server.engine.model import PoolSettings, ResourceSettings, Status, TaskFilter
 from tests.engine.harness import World, spec
+from tests.engine.test_kinds import declare
 
 CALLS = ResourceSettings("calls", permits=1, per_value=True)
 
@@ -247,3 +250,33 @@ def test_tasks_that_no_worker_fits_are_found_behind_a_backlog() -> None:
     world.cancel(ids[-1])
     world.join(kinds=("typo",))
     assert not load(world).unserved
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_served_and_unstartable_tasks_are_counted_wherever_they_are_queued(seed: int) -> None:
+    """In any class and tenant, near a deadline, behind a value's limit, or paused."""
+    pick = random.Random(seed).choice
+    world = World(PoolSettings("default", fair_share=seed % 2 == 1), resources=(CALLS,))
+    declare(world, "paused")
+    world.ask(events.SetKindPaused(world.call(), "default", "paused", True))
+    world.add(spec(resources=(("calls:A", 1),)), spec("odd"))
+    world.join(kinds=("work", "paused"))
+    queued = []
+    for _ in range(80):
+        task = spec(
+            pick(["odd", "work", "paused"]),
+            priority=pick([2, 3, 3, 3]),
+            tenant=pick("aaab"),
+            resources=pick([(), (("calls:A", 1),), (("calls:B", 1),)]),
+            deadline_in=pick([None, None, 5 * SECOND]),
+        )
+        queued.append((world.add(task), task.kind, world.mono))
+        world.advance(1000)
+    while queued:
+        world.cancel(queued.pop(0)[0])
+        waits = [world.mono - since for _, kind, since in queued if kind != "odd"]
+        (served,) = load(world).served
+        assert (served.ready, served.waited) == (len(waits), max(waits, default=0))
+        kinds, (pool,) = [kind for _, kind, _ in queued], world.snapshot().pools
+        assert pool.of_paused_kinds == kinds.count("paused")
+        assert pool.unstartable == 1 + len(kinds) - kinds.count("work")

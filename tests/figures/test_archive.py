@@ -166,6 +166,23 @@ def test_a_trend_follows_the_ready_tasks(ready, trend, drained_in_s):
     assert (found.trend, found.drained_in_s) == (trend, pytest.approx(drained_in_s))
 
 
+@pytest.mark.parametrize(
+    ("unstartable", "paused", "busy", "expected"),
+    [
+        (10, 10, 0, ("paused", None)),
+        (10, 4, 0, ("stalled", None)),
+        (10, 0, 5, ("steady", None)),
+        (4, 4, 5, ("draining", 6)),
+    ],
+)
+def test_tasks_that_cannot_start_do_not_drain(unstartable, paused, busy, expected):
+    """Ten tasks remain of a backlog that shrank by one a second."""
+    counts = {"unstartable": unstartable, "of_paused_kinds": paused}
+    pool = PoolView("pool", 5, busy, 0, (), 1, 0, 0, 0, (), False, 0, **counts)
+    found = outlook(pool, Sample(10, 120 * SECOND), [Sample(70, 60 * SECOND)], 1, True)
+    assert (found.trend, found.drained_in_s) == expected
+
+
 async def test_durable_writes_to_the_file_survive_a_power_loss(tmp_path, monkeypatch):
     """Deleting the journal is the commit, and only EXTRA syncs that."""
     levels = []

@@ -3493,8 +3493,10 @@ type GetLoadResponse struct {
 	Unserved []*UnservedTasks `protobuf:"bytes,5,rep,name=unserved,proto3" json:"unserved,omitempty"`
 	// The leaders of the caller's pools that refuse submits for lack of memory.
 	MemoryShortages []*MemoryShortage `protobuf:"bytes,6,rep,name=memory_shortages,json=memoryShortages,proto3" json:"memory_shortages,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The other ready tasks of each pool in `unserved`.
+	Served        []*ServedTasks `protobuf:"bytes,7,rep,name=served,proto3" json:"served,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GetLoadResponse) Reset() {
@@ -3569,6 +3571,86 @@ func (x *GetLoadResponse) GetMemoryShortages() []*MemoryShortage {
 	return nil
 }
 
+func (x *GetLoadResponse) GetServed() []*ServedTasks {
+	if x != nil {
+		return x.Served
+	}
+	return nil
+}
+
+// A pool's ready tasks, apart from those that lack a suitable worker.
+type ServedTasks struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Their pool.
+	Pool string `protobuf:"bytes,1,opt,name=pool,proto3" json:"pool,omitempty"`
+	// How many there are.
+	Ready uint64 `protobuf:"varint,2,opt,name=ready,proto3" json:"ready,omitempty"`
+	// Seconds that the oldest has been ready.
+	OldestReadyS float64 `protobuf:"fixed64,3,opt,name=oldest_ready_s,json=oldestReadyS,proto3" json:"oldest_ready_s,omitempty"`
+	// Human-readable reasons why the oldest waits.
+	WaitingFor    []string `protobuf:"bytes,4,rep,name=waiting_for,json=waitingFor,proto3" json:"waiting_for,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ServedTasks) Reset() {
+	*x = ServedTasks{}
+	mi := &file_cronoq_v1_admin_proto_msgTypes[38]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ServedTasks) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ServedTasks) ProtoMessage() {}
+
+func (x *ServedTasks) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_admin_proto_msgTypes[38]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ServedTasks.ProtoReflect.Descriptor instead.
+func (*ServedTasks) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{38}
+}
+
+func (x *ServedTasks) GetPool() string {
+	if x != nil {
+		return x.Pool
+	}
+	return ""
+}
+
+func (x *ServedTasks) GetReady() uint64 {
+	if x != nil {
+		return x.Ready
+	}
+	return 0
+}
+
+func (x *ServedTasks) GetOldestReadyS() float64 {
+	if x != nil {
+		return x.OldestReadyS
+	}
+	return 0
+}
+
+func (x *ServedTasks) GetWaitingFor() []string {
+	if x != nil {
+		return x.WaitingFor
+	}
+	return nil
+}
+
 // A leader that uses at least 90 % of its memory for tasks.
 type MemoryShortage struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3584,7 +3666,7 @@ type MemoryShortage struct {
 
 func (x *MemoryShortage) Reset() {
 	*x = MemoryShortage{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[38]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3596,7 +3678,7 @@ func (x *MemoryShortage) String() string {
 func (*MemoryShortage) ProtoMessage() {}
 
 func (x *MemoryShortage) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[38]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3609,7 +3691,7 @@ func (x *MemoryShortage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemoryShortage.ProtoReflect.Descriptor instead.
 func (*MemoryShortage) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *MemoryShortage) GetShard() string {
@@ -3650,7 +3732,7 @@ type UnservedTasks struct {
 
 func (x *UnservedTasks) Reset() {
 	*x = UnservedTasks{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[39]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3662,7 +3744,7 @@ func (x *UnservedTasks) String() string {
 func (*UnservedTasks) ProtoMessage() {}
 
 func (x *UnservedTasks) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[39]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3675,7 +3757,7 @@ func (x *UnservedTasks) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnservedTasks.ProtoReflect.Descriptor instead.
 func (*UnservedTasks) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *UnservedTasks) GetPool() string {
@@ -3717,7 +3799,7 @@ type GetHistoryRequest struct {
 
 func (x *GetHistoryRequest) Reset() {
 	*x = GetHistoryRequest{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[40]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3729,7 +3811,7 @@ func (x *GetHistoryRequest) String() string {
 func (*GetHistoryRequest) ProtoMessage() {}
 
 func (x *GetHistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[40]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3742,7 +3824,7 @@ func (x *GetHistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetHistoryRequest.ProtoReflect.Descriptor instead.
 func (*GetHistoryRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *GetHistoryRequest) GetSpanS() uint32 {
@@ -3771,7 +3853,7 @@ type HistoryPoint struct {
 
 func (x *HistoryPoint) Reset() {
 	*x = HistoryPoint{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[41]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3783,7 +3865,7 @@ func (x *HistoryPoint) String() string {
 func (*HistoryPoint) ProtoMessage() {}
 
 func (x *HistoryPoint) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[41]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3796,7 +3878,7 @@ func (x *HistoryPoint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HistoryPoint.ProtoReflect.Descriptor instead.
 func (*HistoryPoint) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *HistoryPoint) GetAtUnixNs() int64 {
@@ -3847,7 +3929,7 @@ type PoolHistory struct {
 
 func (x *PoolHistory) Reset() {
 	*x = PoolHistory{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[42]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3859,7 +3941,7 @@ func (x *PoolHistory) String() string {
 func (*PoolHistory) ProtoMessage() {}
 
 func (x *PoolHistory) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[42]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3872,7 +3954,7 @@ func (x *PoolHistory) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PoolHistory.ProtoReflect.Descriptor instead.
 func (*PoolHistory) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *PoolHistory) GetPool() string {
@@ -3902,7 +3984,7 @@ type GetHistoryResponse struct {
 
 func (x *GetHistoryResponse) Reset() {
 	*x = GetHistoryResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[43]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3914,7 +3996,7 @@ func (x *GetHistoryResponse) String() string {
 func (*GetHistoryResponse) ProtoMessage() {}
 
 func (x *GetHistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[43]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3927,7 +4009,7 @@ func (x *GetHistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetHistoryResponse.ProtoReflect.Descriptor instead.
 func (*GetHistoryResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *GetHistoryResponse) GetPools() []*PoolHistory {
@@ -3977,7 +4059,7 @@ type ServerInfo struct {
 
 func (x *ServerInfo) Reset() {
 	*x = ServerInfo{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[44]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3989,7 +4071,7 @@ func (x *ServerInfo) String() string {
 func (*ServerInfo) ProtoMessage() {}
 
 func (x *ServerInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[44]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4002,7 +4084,7 @@ func (x *ServerInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ServerInfo.ProtoReflect.Descriptor instead.
 func (*ServerInfo) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ServerInfo) GetName() string {
@@ -4095,7 +4177,7 @@ type ListServersResponse struct {
 
 func (x *ListServersResponse) Reset() {
 	*x = ListServersResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[45]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4107,7 +4189,7 @@ func (x *ListServersResponse) String() string {
 func (*ListServersResponse) ProtoMessage() {}
 
 func (x *ListServersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[45]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4120,7 +4202,7 @@ func (x *ListServersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListServersResponse.ProtoReflect.Descriptor instead.
 func (*ListServersResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ListServersResponse) GetServers() []*ServerInfo {
@@ -4158,7 +4240,7 @@ type HeldSequence struct {
 
 func (x *HeldSequence) Reset() {
 	*x = HeldSequence{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[46]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4170,7 +4252,7 @@ func (x *HeldSequence) String() string {
 func (*HeldSequence) ProtoMessage() {}
 
 func (x *HeldSequence) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[46]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4183,7 +4265,7 @@ func (x *HeldSequence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeldSequence.ProtoReflect.Descriptor instead.
 func (*HeldSequence) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *HeldSequence) GetPool() string {
@@ -4243,7 +4325,7 @@ type ListHeldSequencesResponse struct {
 
 func (x *ListHeldSequencesResponse) Reset() {
 	*x = ListHeldSequencesResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[47]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4255,7 +4337,7 @@ func (x *ListHeldSequencesResponse) String() string {
 func (*ListHeldSequencesResponse) ProtoMessage() {}
 
 func (x *ListHeldSequencesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[47]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4268,7 +4350,7 @@ func (x *ListHeldSequencesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListHeldSequencesResponse.ProtoReflect.Descriptor instead.
 func (*ListHeldSequencesResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *ListHeldSequencesResponse) GetSequences() []*HeldSequence {
@@ -4309,7 +4391,7 @@ type ReleaseSequenceRequest struct {
 
 func (x *ReleaseSequenceRequest) Reset() {
 	*x = ReleaseSequenceRequest{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[48]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4321,7 +4403,7 @@ func (x *ReleaseSequenceRequest) String() string {
 func (*ReleaseSequenceRequest) ProtoMessage() {}
 
 func (x *ReleaseSequenceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[48]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4334,7 +4416,7 @@ func (x *ReleaseSequenceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseSequenceRequest.ProtoReflect.Descriptor instead.
 func (*ReleaseSequenceRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ReleaseSequenceRequest) GetPool() string {
@@ -4376,7 +4458,7 @@ type ReleaseSequenceResponse struct {
 
 func (x *ReleaseSequenceResponse) Reset() {
 	*x = ReleaseSequenceResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[49]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4388,7 +4470,7 @@ func (x *ReleaseSequenceResponse) String() string {
 func (*ReleaseSequenceResponse) ProtoMessage() {}
 
 func (x *ReleaseSequenceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[49]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4401,7 +4483,7 @@ func (x *ReleaseSequenceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseSequenceResponse.ProtoReflect.Descriptor instead.
 func (*ReleaseSequenceResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ReleaseSequenceResponse) GetReleased() bool {
@@ -4438,7 +4520,7 @@ type ScrubRequest struct {
 
 func (x *ScrubRequest) Reset() {
 	*x = ScrubRequest{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[50]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4450,7 +4532,7 @@ func (x *ScrubRequest) String() string {
 func (*ScrubRequest) ProtoMessage() {}
 
 func (x *ScrubRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[50]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4463,7 +4545,7 @@ func (x *ScrubRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScrubRequest.ProtoReflect.Descriptor instead.
 func (*ScrubRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ScrubRequest) GetSkipRewrite() bool {
@@ -4523,7 +4605,7 @@ type ScrubResponse struct {
 
 func (x *ScrubResponse) Reset() {
 	*x = ScrubResponse{}
-	mi := &file_cronoq_v1_admin_proto_msgTypes[51]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4535,7 +4617,7 @@ func (x *ScrubResponse) String() string {
 func (*ScrubResponse) ProtoMessage() {}
 
 func (x *ScrubResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_admin_proto_msgTypes[51]
+	mi := &file_cronoq_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4548,7 +4630,7 @@ func (x *ScrubResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScrubResponse.ProtoReflect.Descriptor instead.
 func (*ScrubResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_cronoq_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ScrubResponse) GetLeft() []string {
@@ -4882,14 +4964,21 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\x0emissed_or_shed\x18\n" +
 	" \x01(\x04B\x04\xa0\x9f\x19\bR\fmissedOrShed\x12\x15\n" +
 	"\x06used_s\x18\b \x01(\x01R\x05usedS\x12\x19\n" +
-	"\brecent_s\x18\t \x01(\x01R\arecentS\"\xbc\x02\n" +
+	"\brecent_s\x18\t \x01(\x01R\arecentS\"\xf2\x02\n" +
 	"\x0fGetLoadResponse\x12/\n" +
 	"\atenants\x18\x01 \x03(\v2\x15.cronoq.v1.TenantLoadR\atenants\x121\n" +
 	"\tresources\x18\x02 \x03(\v2\x13.cronoq.v1.ResourceR\tresources\x12\x14\n" +
 	"\x05kinds\x18\x03 \x03(\tR\x05kinds\x12-\n" +
 	"\x12unavailable_shards\x18\x04 \x03(\tR\x11unavailableShards\x124\n" +
 	"\bunserved\x18\x05 \x03(\v2\x18.cronoq.v1.UnservedTasksR\bunserved\x12J\n" +
-	"\x10memory_shortages\x18\x06 \x03(\v2\x19.cronoq.v1.MemoryShortageB\x04\xa0\x9f\x19\bR\x0fmemoryShortages\"V\n" +
+	"\x10memory_shortages\x18\x06 \x03(\v2\x19.cronoq.v1.MemoryShortageB\x04\xa0\x9f\x19\bR\x0fmemoryShortages\x124\n" +
+	"\x06served\x18\a \x03(\v2\x16.cronoq.v1.ServedTasksB\x04\xa0\x9f\x19\bR\x06served\"~\n" +
+	"\vServedTasks\x12\x12\n" +
+	"\x04pool\x18\x01 \x01(\tR\x04pool\x12\x14\n" +
+	"\x05ready\x18\x02 \x01(\x04R\x05ready\x12$\n" +
+	"\x0eoldest_ready_s\x18\x03 \x01(\x01R\foldestReadyS\x12\x1f\n" +
+	"\vwaiting_for\x18\x04 \x03(\tR\n" +
+	"waitingFor\"V\n" +
 	"\x0eMemoryShortage\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\tR\x05shard\x12\x14\n" +
 	"\x05pools\x18\x02 \x03(\tR\x05pools\x12\x18\n" +
@@ -5057,7 +5146,7 @@ func file_cronoq_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_cronoq_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_cronoq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 59)
+var file_cronoq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 60)
 var file_cronoq_v1_admin_proto_goTypes = []any{
 	(Overlap)(0),                      // 0: cronoq.v1.Overlap
 	(Gap)(0),                          // 1: cronoq.v1.Gap
@@ -5101,56 +5190,57 @@ var file_cronoq_v1_admin_proto_goTypes = []any{
 	(*GetLoadRequest)(nil),            // 39: cronoq.v1.GetLoadRequest
 	(*TenantLoad)(nil),                // 40: cronoq.v1.TenantLoad
 	(*GetLoadResponse)(nil),           // 41: cronoq.v1.GetLoadResponse
-	(*MemoryShortage)(nil),            // 42: cronoq.v1.MemoryShortage
-	(*UnservedTasks)(nil),             // 43: cronoq.v1.UnservedTasks
-	(*GetHistoryRequest)(nil),         // 44: cronoq.v1.GetHistoryRequest
-	(*HistoryPoint)(nil),              // 45: cronoq.v1.HistoryPoint
-	(*PoolHistory)(nil),               // 46: cronoq.v1.PoolHistory
-	(*GetHistoryResponse)(nil),        // 47: cronoq.v1.GetHistoryResponse
-	(*ServerInfo)(nil),                // 48: cronoq.v1.ServerInfo
-	(*ListServersResponse)(nil),       // 49: cronoq.v1.ListServersResponse
-	(*HeldSequence)(nil),              // 50: cronoq.v1.HeldSequence
-	(*ListHeldSequencesResponse)(nil), // 51: cronoq.v1.ListHeldSequencesResponse
-	(*ReleaseSequenceRequest)(nil),    // 52: cronoq.v1.ReleaseSequenceRequest
-	(*ReleaseSequenceResponse)(nil),   // 53: cronoq.v1.ReleaseSequenceResponse
-	(*ScrubRequest)(nil),              // 54: cronoq.v1.ScrubRequest
-	(*ScrubResponse)(nil),             // 55: cronoq.v1.ScrubResponse
-	nil,                               // 56: cronoq.v1.WorkerGroup.LabelsEntry
-	nil,                               // 57: cronoq.v1.Resource.LackingEntry
-	nil,                               // 58: cronoq.v1.WorkerInfo.LabelsEntry
-	nil,                               // 59: cronoq.v1.OutboxRowFilter.TagsEntry
-	nil,                               // 60: cronoq.v1.HistoryPoint.EndedEntry
-	nil,                               // 61: cronoq.v1.ScrubRequest.ErasedKeysEntry
-	nil,                               // 62: cronoq.v1.ScrubRequest.ErasedTagsEntry
-	(*TaskSpec)(nil),                  // 63: cronoq.v1.TaskSpec
-	(*Empty)(nil),                     // 64: cronoq.v1.Empty
-	(*ListErrorsRequest)(nil),         // 65: cronoq.v1.ListErrorsRequest
-	(*GetFiguresRequest)(nil),         // 66: cronoq.v1.GetFiguresRequest
-	(*GetAttentionRequest)(nil),       // 67: cronoq.v1.GetAttentionRequest
-	(*DeclareKindsRequest)(nil),       // 68: cronoq.v1.DeclareKindsRequest
-	(*ListKindsRequest)(nil),          // 69: cronoq.v1.ListKindsRequest
-	(*KindRef)(nil),                   // 70: cronoq.v1.KindRef
-	(*PauseKindRequest)(nil),          // 71: cronoq.v1.PauseKindRequest
-	(*DeclareCapacityRequest)(nil),    // 72: cronoq.v1.DeclareCapacityRequest
-	(*ListErrorsResponse)(nil),        // 73: cronoq.v1.ListErrorsResponse
-	(*GetFiguresResponse)(nil),        // 74: cronoq.v1.GetFiguresResponse
-	(*ListBacklogsResponse)(nil),      // 75: cronoq.v1.ListBacklogsResponse
-	(*GetAttentionResponse)(nil),      // 76: cronoq.v1.GetAttentionResponse
-	(*DeclareKindsResponse)(nil),      // 77: cronoq.v1.DeclareKindsResponse
-	(*ListKindsResponse)(nil),         // 78: cronoq.v1.ListKindsResponse
-	(*KindInfo)(nil),                  // 79: cronoq.v1.KindInfo
-	(*RemoveKindResponse)(nil),        // 80: cronoq.v1.RemoveKindResponse
-	(*DeclareCapacityResponse)(nil),   // 81: cronoq.v1.DeclareCapacityResponse
+	(*ServedTasks)(nil),               // 42: cronoq.v1.ServedTasks
+	(*MemoryShortage)(nil),            // 43: cronoq.v1.MemoryShortage
+	(*UnservedTasks)(nil),             // 44: cronoq.v1.UnservedTasks
+	(*GetHistoryRequest)(nil),         // 45: cronoq.v1.GetHistoryRequest
+	(*HistoryPoint)(nil),              // 46: cronoq.v1.HistoryPoint
+	(*PoolHistory)(nil),               // 47: cronoq.v1.PoolHistory
+	(*GetHistoryResponse)(nil),        // 48: cronoq.v1.GetHistoryResponse
+	(*ServerInfo)(nil),                // 49: cronoq.v1.ServerInfo
+	(*ListServersResponse)(nil),       // 50: cronoq.v1.ListServersResponse
+	(*HeldSequence)(nil),              // 51: cronoq.v1.HeldSequence
+	(*ListHeldSequencesResponse)(nil), // 52: cronoq.v1.ListHeldSequencesResponse
+	(*ReleaseSequenceRequest)(nil),    // 53: cronoq.v1.ReleaseSequenceRequest
+	(*ReleaseSequenceResponse)(nil),   // 54: cronoq.v1.ReleaseSequenceResponse
+	(*ScrubRequest)(nil),              // 55: cronoq.v1.ScrubRequest
+	(*ScrubResponse)(nil),             // 56: cronoq.v1.ScrubResponse
+	nil,                               // 57: cronoq.v1.WorkerGroup.LabelsEntry
+	nil,                               // 58: cronoq.v1.Resource.LackingEntry
+	nil,                               // 59: cronoq.v1.WorkerInfo.LabelsEntry
+	nil,                               // 60: cronoq.v1.OutboxRowFilter.TagsEntry
+	nil,                               // 61: cronoq.v1.HistoryPoint.EndedEntry
+	nil,                               // 62: cronoq.v1.ScrubRequest.ErasedKeysEntry
+	nil,                               // 63: cronoq.v1.ScrubRequest.ErasedTagsEntry
+	(*TaskSpec)(nil),                  // 64: cronoq.v1.TaskSpec
+	(*Empty)(nil),                     // 65: cronoq.v1.Empty
+	(*ListErrorsRequest)(nil),         // 66: cronoq.v1.ListErrorsRequest
+	(*GetFiguresRequest)(nil),         // 67: cronoq.v1.GetFiguresRequest
+	(*GetAttentionRequest)(nil),       // 68: cronoq.v1.GetAttentionRequest
+	(*DeclareKindsRequest)(nil),       // 69: cronoq.v1.DeclareKindsRequest
+	(*ListKindsRequest)(nil),          // 70: cronoq.v1.ListKindsRequest
+	(*KindRef)(nil),                   // 71: cronoq.v1.KindRef
+	(*PauseKindRequest)(nil),          // 72: cronoq.v1.PauseKindRequest
+	(*DeclareCapacityRequest)(nil),    // 73: cronoq.v1.DeclareCapacityRequest
+	(*ListErrorsResponse)(nil),        // 74: cronoq.v1.ListErrorsResponse
+	(*GetFiguresResponse)(nil),        // 75: cronoq.v1.GetFiguresResponse
+	(*ListBacklogsResponse)(nil),      // 76: cronoq.v1.ListBacklogsResponse
+	(*GetAttentionResponse)(nil),      // 77: cronoq.v1.GetAttentionResponse
+	(*DeclareKindsResponse)(nil),      // 78: cronoq.v1.DeclareKindsResponse
+	(*ListKindsResponse)(nil),         // 79: cronoq.v1.ListKindsResponse
+	(*KindInfo)(nil),                  // 80: cronoq.v1.KindInfo
+	(*RemoveKindResponse)(nil),        // 81: cronoq.v1.RemoveKindResponse
+	(*DeclareCapacityResponse)(nil),   // 82: cronoq.v1.DeclareCapacityResponse
 }
 var file_cronoq_v1_admin_proto_depIdxs = []int32{
 	6,  // 0: cronoq.v1.PoolSnapshot.groups:type_name -> cronoq.v1.WorkerGroup
 	5,  // 1: cronoq.v1.PoolSnapshot.lost_workers:type_name -> cronoq.v1.LostWorker
-	56, // 2: cronoq.v1.WorkerGroup.labels:type_name -> cronoq.v1.WorkerGroup.LabelsEntry
+	57, // 2: cronoq.v1.WorkerGroup.labels:type_name -> cronoq.v1.WorkerGroup.LabelsEntry
 	4,  // 3: cronoq.v1.SnapshotResponse.pools:type_name -> cronoq.v1.PoolSnapshot
 	7,  // 4: cronoq.v1.SnapshotResponse.totals:type_name -> cronoq.v1.Totals
 	9,  // 5: cronoq.v1.SnapshotResponse.resources:type_name -> cronoq.v1.Resource
-	57, // 6: cronoq.v1.Resource.lacking:type_name -> cronoq.v1.Resource.LackingEntry
-	63, // 7: cronoq.v1.RecurringRequest.template:type_name -> cronoq.v1.TaskSpec
+	58, // 6: cronoq.v1.Resource.lacking:type_name -> cronoq.v1.Resource.LackingEntry
+	64, // 7: cronoq.v1.RecurringRequest.template:type_name -> cronoq.v1.TaskSpec
 	0,  // 8: cronoq.v1.RecurringRequest.overlap:type_name -> cronoq.v1.Overlap
 	1,  // 9: cronoq.v1.RecurringRequest.gap:type_name -> cronoq.v1.Gap
 	2,  // 10: cronoq.v1.RecurringRequest.fold:type_name -> cronoq.v1.Fold
@@ -5160,7 +5250,7 @@ var file_cronoq_v1_admin_proto_depIdxs = []int32{
 	10, // 14: cronoq.v1.PreviewRecurringRequest.spec:type_name -> cronoq.v1.RecurringRequest
 	4,  // 15: cronoq.v1.ListPoolsResponse.pools:type_name -> cronoq.v1.PoolSnapshot
 	9,  // 16: cronoq.v1.ListResourcesResponse.resources:type_name -> cronoq.v1.Resource
-	58, // 17: cronoq.v1.WorkerInfo.labels:type_name -> cronoq.v1.WorkerInfo.LabelsEntry
+	59, // 17: cronoq.v1.WorkerInfo.labels:type_name -> cronoq.v1.WorkerInfo.LabelsEntry
 	29, // 18: cronoq.v1.ListWorkersResponse.workers:type_name -> cronoq.v1.WorkerInfo
 	0,  // 19: cronoq.v1.RecurringInfo.overlap:type_name -> cronoq.v1.Overlap
 	1,  // 20: cronoq.v1.RecurringInfo.gap:type_name -> cronoq.v1.Gap
@@ -5170,99 +5260,100 @@ var file_cronoq_v1_admin_proto_depIdxs = []int32{
 	33, // 24: cronoq.v1.OutboxInfo.refused_rows:type_name -> cronoq.v1.RefusedRow
 	34, // 25: cronoq.v1.ListOutboxesResponse.outboxes:type_name -> cronoq.v1.OutboxInfo
 	37, // 26: cronoq.v1.RefusedRowsRequest.matching:type_name -> cronoq.v1.OutboxRowFilter
-	59, // 27: cronoq.v1.OutboxRowFilter.tags:type_name -> cronoq.v1.OutboxRowFilter.TagsEntry
+	60, // 27: cronoq.v1.OutboxRowFilter.tags:type_name -> cronoq.v1.OutboxRowFilter.TagsEntry
 	40, // 28: cronoq.v1.GetLoadResponse.tenants:type_name -> cronoq.v1.TenantLoad
 	9,  // 29: cronoq.v1.GetLoadResponse.resources:type_name -> cronoq.v1.Resource
-	43, // 30: cronoq.v1.GetLoadResponse.unserved:type_name -> cronoq.v1.UnservedTasks
-	42, // 31: cronoq.v1.GetLoadResponse.memory_shortages:type_name -> cronoq.v1.MemoryShortage
-	60, // 32: cronoq.v1.HistoryPoint.ended:type_name -> cronoq.v1.HistoryPoint.EndedEntry
-	45, // 33: cronoq.v1.PoolHistory.points:type_name -> cronoq.v1.HistoryPoint
-	46, // 34: cronoq.v1.GetHistoryResponse.pools:type_name -> cronoq.v1.PoolHistory
-	48, // 35: cronoq.v1.ListServersResponse.servers:type_name -> cronoq.v1.ServerInfo
-	50, // 36: cronoq.v1.ListHeldSequencesResponse.sequences:type_name -> cronoq.v1.HeldSequence
-	61, // 37: cronoq.v1.ScrubRequest.erased_keys:type_name -> cronoq.v1.ScrubRequest.ErasedKeysEntry
-	62, // 38: cronoq.v1.ScrubRequest.erased_tags:type_name -> cronoq.v1.ScrubRequest.ErasedTagsEntry
-	64, // 39: cronoq.v1.Admin.Snapshot:input_type -> cronoq.v1.Empty
-	10, // 40: cronoq.v1.Admin.SaveRecurring:input_type -> cronoq.v1.RecurringRequest
-	12, // 41: cronoq.v1.Admin.RemoveRecurring:input_type -> cronoq.v1.RemoveRecurringRequest
-	28, // 42: cronoq.v1.Admin.ListWorkersPage:input_type -> cronoq.v1.PageRequest
-	28, // 43: cronoq.v1.Admin.ListRecurringPage:input_type -> cronoq.v1.PageRequest
-	14, // 44: cronoq.v1.Admin.GetRecurring:input_type -> cronoq.v1.GetRecurringRequest
-	16, // 45: cronoq.v1.Admin.PauseRecurring:input_type -> cronoq.v1.PauseRecurringRequest
-	17, // 46: cronoq.v1.Admin.TriggerRecurring:input_type -> cronoq.v1.TriggerRecurringRequest
-	19, // 47: cronoq.v1.Admin.BackfillRecurring:input_type -> cronoq.v1.BackfillRecurringRequest
-	21, // 48: cronoq.v1.Admin.PreviewRecurring:input_type -> cronoq.v1.PreviewRecurringRequest
-	64, // 49: cronoq.v1.Admin.ListPools:input_type -> cronoq.v1.Empty
-	23, // 50: cronoq.v1.Admin.PausePool:input_type -> cronoq.v1.PausePoolRequest
-	24, // 51: cronoq.v1.Admin.ResumePool:input_type -> cronoq.v1.ResumePoolRequest
-	64, // 52: cronoq.v1.Admin.ListResources:input_type -> cronoq.v1.Empty
-	25, // 53: cronoq.v1.Admin.SetResource:input_type -> cronoq.v1.SetResourceRequest
-	64, // 54: cronoq.v1.Admin.ListOutboxes:input_type -> cronoq.v1.Empty
-	36, // 55: cronoq.v1.Admin.RetryOutbox:input_type -> cronoq.v1.RefusedRowsRequest
-	36, // 56: cronoq.v1.Admin.DropOutbox:input_type -> cronoq.v1.RefusedRowsRequest
-	39, // 57: cronoq.v1.Admin.GetLoad:input_type -> cronoq.v1.GetLoadRequest
-	44, // 58: cronoq.v1.Admin.GetHistory:input_type -> cronoq.v1.GetHistoryRequest
-	65, // 59: cronoq.v1.Admin.ListErrors:input_type -> cronoq.v1.ListErrorsRequest
-	66, // 60: cronoq.v1.Admin.GetFigures:input_type -> cronoq.v1.GetFiguresRequest
-	64, // 61: cronoq.v1.Admin.ListBacklogs:input_type -> cronoq.v1.Empty
-	64, // 62: cronoq.v1.Admin.ListServers:input_type -> cronoq.v1.Empty
-	67, // 63: cronoq.v1.Admin.GetAttention:input_type -> cronoq.v1.GetAttentionRequest
-	28, // 64: cronoq.v1.Admin.ListHeldSequences:input_type -> cronoq.v1.PageRequest
-	52, // 65: cronoq.v1.Admin.ReleaseSequence:input_type -> cronoq.v1.ReleaseSequenceRequest
-	54, // 66: cronoq.v1.Admin.Scrub:input_type -> cronoq.v1.ScrubRequest
-	68, // 67: cronoq.v1.Admin.DeclareKinds:input_type -> cronoq.v1.DeclareKindsRequest
-	69, // 68: cronoq.v1.Admin.ListKinds:input_type -> cronoq.v1.ListKindsRequest
-	70, // 69: cronoq.v1.Admin.GetKind:input_type -> cronoq.v1.KindRef
-	71, // 70: cronoq.v1.Admin.PauseKind:input_type -> cronoq.v1.PauseKindRequest
-	70, // 71: cronoq.v1.Admin.RemoveKind:input_type -> cronoq.v1.KindRef
-	72, // 72: cronoq.v1.Admin.DeclareCapacity:input_type -> cronoq.v1.DeclareCapacityRequest
-	10, // 73: cronoq.v1.Admin.AddRecurring:input_type -> cronoq.v1.RecurringRequest
-	10, // 74: cronoq.v1.Admin.PutRecurring:input_type -> cronoq.v1.RecurringRequest
-	64, // 75: cronoq.v1.Admin.ListWorkers:input_type -> cronoq.v1.Empty
-	64, // 76: cronoq.v1.Admin.ListRecurring:input_type -> cronoq.v1.Empty
-	8,  // 77: cronoq.v1.Admin.Snapshot:output_type -> cronoq.v1.SnapshotResponse
-	11, // 78: cronoq.v1.Admin.SaveRecurring:output_type -> cronoq.v1.PutRecurringResponse
-	13, // 79: cronoq.v1.Admin.RemoveRecurring:output_type -> cronoq.v1.RemoveRecurringResponse
-	30, // 80: cronoq.v1.Admin.ListWorkersPage:output_type -> cronoq.v1.ListWorkersResponse
-	32, // 81: cronoq.v1.Admin.ListRecurringPage:output_type -> cronoq.v1.ListRecurringResponse
-	15, // 82: cronoq.v1.Admin.GetRecurring:output_type -> cronoq.v1.RecurringDetail
-	64, // 83: cronoq.v1.Admin.PauseRecurring:output_type -> cronoq.v1.Empty
-	18, // 84: cronoq.v1.Admin.TriggerRecurring:output_type -> cronoq.v1.TriggerRecurringResponse
-	20, // 85: cronoq.v1.Admin.BackfillRecurring:output_type -> cronoq.v1.BackfillRecurringResponse
-	22, // 86: cronoq.v1.Admin.PreviewRecurring:output_type -> cronoq.v1.PreviewRecurringResponse
-	26, // 87: cronoq.v1.Admin.ListPools:output_type -> cronoq.v1.ListPoolsResponse
-	64, // 88: cronoq.v1.Admin.PausePool:output_type -> cronoq.v1.Empty
-	64, // 89: cronoq.v1.Admin.ResumePool:output_type -> cronoq.v1.Empty
-	27, // 90: cronoq.v1.Admin.ListResources:output_type -> cronoq.v1.ListResourcesResponse
-	9,  // 91: cronoq.v1.Admin.SetResource:output_type -> cronoq.v1.Resource
-	35, // 92: cronoq.v1.Admin.ListOutboxes:output_type -> cronoq.v1.ListOutboxesResponse
-	38, // 93: cronoq.v1.Admin.RetryOutbox:output_type -> cronoq.v1.RefusedRowsResponse
-	38, // 94: cronoq.v1.Admin.DropOutbox:output_type -> cronoq.v1.RefusedRowsResponse
-	41, // 95: cronoq.v1.Admin.GetLoad:output_type -> cronoq.v1.GetLoadResponse
-	47, // 96: cronoq.v1.Admin.GetHistory:output_type -> cronoq.v1.GetHistoryResponse
-	73, // 97: cronoq.v1.Admin.ListErrors:output_type -> cronoq.v1.ListErrorsResponse
-	74, // 98: cronoq.v1.Admin.GetFigures:output_type -> cronoq.v1.GetFiguresResponse
-	75, // 99: cronoq.v1.Admin.ListBacklogs:output_type -> cronoq.v1.ListBacklogsResponse
-	49, // 100: cronoq.v1.Admin.ListServers:output_type -> cronoq.v1.ListServersResponse
-	76, // 101: cronoq.v1.Admin.GetAttention:output_type -> cronoq.v1.GetAttentionResponse
-	51, // 102: cronoq.v1.Admin.ListHeldSequences:output_type -> cronoq.v1.ListHeldSequencesResponse
-	53, // 103: cronoq.v1.Admin.ReleaseSequence:output_type -> cronoq.v1.ReleaseSequenceResponse
-	55, // 104: cronoq.v1.Admin.Scrub:output_type -> cronoq.v1.ScrubResponse
-	77, // 105: cronoq.v1.Admin.DeclareKinds:output_type -> cronoq.v1.DeclareKindsResponse
-	78, // 106: cronoq.v1.Admin.ListKinds:output_type -> cronoq.v1.ListKindsResponse
-	79, // 107: cronoq.v1.Admin.GetKind:output_type -> cronoq.v1.KindInfo
-	64, // 108: cronoq.v1.Admin.PauseKind:output_type -> cronoq.v1.Empty
-	80, // 109: cronoq.v1.Admin.RemoveKind:output_type -> cronoq.v1.RemoveKindResponse
-	81, // 110: cronoq.v1.Admin.DeclareCapacity:output_type -> cronoq.v1.DeclareCapacityResponse
-	64, // 111: cronoq.v1.Admin.AddRecurring:output_type -> cronoq.v1.Empty
-	11, // 112: cronoq.v1.Admin.PutRecurring:output_type -> cronoq.v1.PutRecurringResponse
-	30, // 113: cronoq.v1.Admin.ListWorkers:output_type -> cronoq.v1.ListWorkersResponse
-	32, // 114: cronoq.v1.Admin.ListRecurring:output_type -> cronoq.v1.ListRecurringResponse
-	77, // [77:115] is the sub-list for method output_type
-	39, // [39:77] is the sub-list for method input_type
-	39, // [39:39] is the sub-list for extension type_name
-	39, // [39:39] is the sub-list for extension extendee
-	0,  // [0:39] is the sub-list for field type_name
+	44, // 30: cronoq.v1.GetLoadResponse.unserved:type_name -> cronoq.v1.UnservedTasks
+	43, // 31: cronoq.v1.GetLoadResponse.memory_shortages:type_name -> cronoq.v1.MemoryShortage
+	42, // 32: cronoq.v1.GetLoadResponse.served:type_name -> cronoq.v1.ServedTasks
+	61, // 33: cronoq.v1.HistoryPoint.ended:type_name -> cronoq.v1.HistoryPoint.EndedEntry
+	46, // 34: cronoq.v1.PoolHistory.points:type_name -> cronoq.v1.HistoryPoint
+	47, // 35: cronoq.v1.GetHistoryResponse.pools:type_name -> cronoq.v1.PoolHistory
+	49, // 36: cronoq.v1.ListServersResponse.servers:type_name -> cronoq.v1.ServerInfo
+	51, // 37: cronoq.v1.ListHeldSequencesResponse.sequences:type_name -> cronoq.v1.HeldSequence
+	62, // 38: cronoq.v1.ScrubRequest.erased_keys:type_name -> cronoq.v1.ScrubRequest.ErasedKeysEntry
+	63, // 39: cronoq.v1.ScrubRequest.erased_tags:type_name -> cronoq.v1.ScrubRequest.ErasedTagsEntry
+	65, // 40: cronoq.v1.Admin.Snapshot:input_type -> cronoq.v1.Empty
+	10, // 41: cronoq.v1.Admin.SaveRecurring:input_type -> cronoq.v1.RecurringRequest
+	12, // 42: cronoq.v1.Admin.RemoveRecurring:input_type -> cronoq.v1.RemoveRecurringRequest
+	28, // 43: cronoq.v1.Admin.ListWorkersPage:input_type -> cronoq.v1.PageRequest
+	28, // 44: cronoq.v1.Admin.ListRecurringPage:input_type -> cronoq.v1.PageRequest
+	14, // 45: cronoq.v1.Admin.GetRecurring:input_type -> cronoq.v1.GetRecurringRequest
+	16, // 46: cronoq.v1.Admin.PauseRecurring:input_type -> cronoq.v1.PauseRecurringRequest
+	17, // 47: cronoq.v1.Admin.TriggerRecurring:input_type -> cronoq.v1.TriggerRecurringRequest
+	19, // 48: cronoq.v1.Admin.BackfillRecurring:input_type -> cronoq.v1.BackfillRecurringRequest
+	21, // 49: cronoq.v1.Admin.PreviewRecurring:input_type -> cronoq.v1.PreviewRecurringRequest
+	65, // 50: cronoq.v1.Admin.ListPools:input_type -> cronoq.v1.Empty
+	23, // 51: cronoq.v1.Admin.PausePool:input_type -> cronoq.v1.PausePoolRequest
+	24, // 52: cronoq.v1.Admin.ResumePool:input_type -> cronoq.v1.ResumePoolRequest
+	65, // 53: cronoq.v1.Admin.ListResources:input_type -> cronoq.v1.Empty
+	25, // 54: cronoq.v1.Admin.SetResource:input_type -> cronoq.v1.SetResourceRequest
+	65, // 55: cronoq.v1.Admin.ListOutboxes:input_type -> cronoq.v1.Empty
+	36, // 56: cronoq.v1.Admin.RetryOutbox:input_type -> cronoq.v1.RefusedRowsRequest
+	36, // 57: cronoq.v1.Admin.DropOutbox:input_type -> cronoq.v1.RefusedRowsRequest
+	39, // 58: cronoq.v1.Admin.GetLoad:input_type -> cronoq.v1.GetLoadRequest
+	45, // 59: cronoq.v1.Admin.GetHistory:input_type -> cronoq.v1.GetHistoryRequest
+	66, // 60: cronoq.v1.Admin.ListErrors:input_type -> cronoq.v1.ListErrorsRequest
+	67, // 61: cronoq.v1.Admin.GetFigures:input_type -> cronoq.v1.GetFiguresRequest
+	65, // 62: cronoq.v1.Admin.ListBacklogs:input_type -> cronoq.v1.Empty
+	65, // 63: cronoq.v1.Admin.ListServers:input_type -> cronoq.v1.Empty
+	68, // 64: cronoq.v1.Admin.GetAttention:input_type -> cronoq.v1.GetAttentionRequest
+	28, // 65: cronoq.v1.Admin.ListHeldSequences:input_type -> cronoq.v1.PageRequest
+	53, // 66: cronoq.v1.Admin.ReleaseSequence:input_type -> cronoq.v1.ReleaseSequenceRequest
+	55, // 67: cronoq.v1.Admin.Scrub:input_type -> cronoq.v1.ScrubRequest
+	69, // 68: cronoq.v1.Admin.DeclareKinds:input_type -> cronoq.v1.DeclareKindsRequest
+	70, // 69: cronoq.v1.Admin.ListKinds:input_type -> cronoq.v1.ListKindsRequest
+	71, // 70: cronoq.v1.Admin.GetKind:input_type -> cronoq.v1.KindRef
+	72, // 71: cronoq.v1.Admin.PauseKind:input_type -> cronoq.v1.PauseKindRequest
+	71, // 72: cronoq.v1.Admin.RemoveKind:input_type -> cronoq.v1.KindRef
+	73, // 73: cronoq.v1.Admin.DeclareCapacity:input_type -> cronoq.v1.DeclareCapacityRequest
+	10, // 74: cronoq.v1.Admin.AddRecurring:input_type -> cronoq.v1.RecurringRequest
+	10, // 75: cronoq.v1.Admin.PutRecurring:input_type -> cronoq.v1.RecurringRequest
+	65, // 76: cronoq.v1.Admin.ListWorkers:input_type -> cronoq.v1.Empty
+	65, // 77: cronoq.v1.Admin.ListRecurring:input_type -> cronoq.v1.Empty
+	8,  // 78: cronoq.v1.Admin.Snapshot:output_type -> cronoq.v1.SnapshotResponse
+	11, // 79: cronoq.v1.Admin.SaveRecurring:output_type -> cronoq.v1.PutRecurringResponse
+	13, // 80: cronoq.v1.Admin.RemoveRecurring:output_type -> cronoq.v1.RemoveRecurringResponse
+	30, // 81: cronoq.v1.Admin.ListWorkersPage:output_type -> cronoq.v1.ListWorkersResponse
+	32, // 82: cronoq.v1.Admin.ListRecurringPage:output_type -> cronoq.v1.ListRecurringResponse
+	15, // 83: cronoq.v1.Admin.GetRecurring:output_type -> cronoq.v1.RecurringDetail
+	65, // 84: cronoq.v1.Admin.PauseRecurring:output_type -> cronoq.v1.Empty
+	18, // 85: cronoq.v1.Admin.TriggerRecurring:output_type -> cronoq.v1.TriggerRecurringResponse
+	20, // 86: cronoq.v1.Admin.BackfillRecurring:output_type -> cronoq.v1.BackfillRecurringResponse
+	22, // 87: cronoq.v1.Admin.PreviewRecurring:output_type -> cronoq.v1.PreviewRecurringResponse
+	26, // 88: cronoq.v1.Admin.ListPools:output_type -> cronoq.v1.ListPoolsResponse
+	65, // 89: cronoq.v1.Admin.PausePool:output_type -> cronoq.v1.Empty
+	65, // 90: cronoq.v1.Admin.ResumePool:output_type -> cronoq.v1.Empty
+	27, // 91: cronoq.v1.Admin.ListResources:output_type -> cronoq.v1.ListResourcesResponse
+	9,  // 92: cronoq.v1.Admin.SetResource:output_type -> cronoq.v1.Resource
+	35, // 93: cronoq.v1.Admin.ListOutboxes:output_type -> cronoq.v1.ListOutboxesResponse
+	38, // 94: cronoq.v1.Admin.RetryOutbox:output_type -> cronoq.v1.RefusedRowsResponse
+	38, // 95: cronoq.v1.Admin.DropOutbox:output_type -> cronoq.v1.RefusedRowsResponse
+	41, // 96: cronoq.v1.Admin.GetLoad:output_type -> cronoq.v1.GetLoadResponse
+	48, // 97: cronoq.v1.Admin.GetHistory:output_type -> cronoq.v1.GetHistoryResponse
+	74, // 98: cronoq.v1.Admin.ListErrors:output_type -> cronoq.v1.ListErrorsResponse
+	75, // 99: cronoq.v1.Admin.GetFigures:output_type -> cronoq.v1.GetFiguresResponse
+	76, // 100: cronoq.v1.Admin.ListBacklogs:output_type -> cronoq.v1.ListBacklogsResponse
+	50, // 101: cronoq.v1.Admin.ListServers:output_type -> cronoq.v1.ListServersResponse
+	77, // 102: cronoq.v1.Admin.GetAttention:output_type -> cronoq.v1.GetAttentionResponse
+	52, // 103: cronoq.v1.Admin.ListHeldSequences:output_type -> cronoq.v1.ListHeldSequencesResponse
+	54, // 104: cronoq.v1.Admin.ReleaseSequence:output_type -> cronoq.v1.ReleaseSequenceResponse
+	56, // 105: cronoq.v1.Admin.Scrub:output_type -> cronoq.v1.ScrubResponse
+	78, // 106: cronoq.v1.Admin.DeclareKinds:output_type -> cronoq.v1.DeclareKindsResponse
+	79, // 107: cronoq.v1.Admin.ListKinds:output_type -> cronoq.v1.ListKindsResponse
+	80, // 108: cronoq.v1.Admin.GetKind:output_type -> cronoq.v1.KindInfo
+	65, // 109: cronoq.v1.Admin.PauseKind:output_type -> cronoq.v1.Empty
+	81, // 110: cronoq.v1.Admin.RemoveKind:output_type -> cronoq.v1.RemoveKindResponse
+	82, // 111: cronoq.v1.Admin.DeclareCapacity:output_type -> cronoq.v1.DeclareCapacityResponse
+	65, // 112: cronoq.v1.Admin.AddRecurring:output_type -> cronoq.v1.Empty
+	11, // 113: cronoq.v1.Admin.PutRecurring:output_type -> cronoq.v1.PutRecurringResponse
+	30, // 114: cronoq.v1.Admin.ListWorkers:output_type -> cronoq.v1.ListWorkersResponse
+	32, // 115: cronoq.v1.Admin.ListRecurring:output_type -> cronoq.v1.ListRecurringResponse
+	78, // [78:116] is the sub-list for method output_type
+	40, // [40:78] is the sub-list for method input_type
+	40, // [40:40] is the sub-list for extension type_name
+	40, // [40:40] is the sub-list for extension extendee
+	0,  // [0:40] is the sub-list for field type_name
 }
 
 func init() { file_cronoq_v1_admin_proto_init() }
@@ -5294,7 +5385,7 @@ func file_cronoq_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cronoq_v1_admin_proto_rawDesc), len(file_cronoq_v1_admin_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   59,
+			NumMessages:   60,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -1079,7 +1079,7 @@ type Backlog struct {
 	EndedPerS float64 `protobuf:"fixed64,7,opt,name=ended_per_s,json=endedPerS,proto3" json:"ended_per_s,omitempty"`
 	// Change of `ready` per second; negative while it shrinks.
 	GrowthPerS float64 `protobuf:"fixed64,8,opt,name=growth_per_s,json=growthPerS,proto3" json:"growth_per_s,omitempty"`
-	// Seconds until no task is ready, if the trend holds. Absent: it is not `draining`.
+	// Seconds until the tasks that can start are gone, at this rate. Absent: it is not `draining`.
 	DrainedInS    *float64 `protobuf:"fixed64,9,opt,name=drained_in_s,json=drainedInS,proto3,oneof" json:"drained_in_s,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

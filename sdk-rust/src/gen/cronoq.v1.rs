@@ -360,7 +360,7 @@ pub struct Backlog {
     /// Change of `ready` per second; negative while it shrinks.
     #[prost(double, tag="8")]
     pub growth_per_s: f64,
-    /// Seconds until no task is ready, if the trend holds. Absent: it is not `draining`.
+    /// Seconds until the tasks that can start are gone, at this rate. Absent: it is not `draining`.
     #[prost(double, optional, tag="9")]
     pub drained_in_s: ::core::option::Option<f64>,
 }
@@ -2389,6 +2389,25 @@ pub struct GetLoadResponse {
     /// The leaders of the caller's pools that refuse submits for lack of memory.
     #[prost(message, repeated, tag="6")]
     pub memory_shortages: ::prost::alloc::vec::Vec<MemoryShortage>,
+    /// The other ready tasks of each pool in `unserved`.
+    #[prost(message, repeated, tag="7")]
+    pub served: ::prost::alloc::vec::Vec<ServedTasks>,
+}
+/// A pool's ready tasks, apart from those that lack a suitable worker.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ServedTasks {
+    /// Their pool.
+    #[prost(string, tag="1")]
+    pub pool: ::prost::alloc::string::String,
+    /// How many there are.
+    #[prost(uint64, tag="2")]
+    pub ready: u64,
+    /// Seconds that the oldest has been ready.
+    #[prost(double, tag="3")]
+    pub oldest_ready_s: f64,
+    /// Human-readable reasons why the oldest waits.
+    #[prost(string, repeated, tag="4")]
+    pub waiting_for: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// A leader that uses at least 90 % of its memory for tasks.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

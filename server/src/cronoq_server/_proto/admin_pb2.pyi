@@ -1846,6 +1846,7 @@ class GetLoadResponse(_message.Message):
     UNAVAILABLE_SHARDS_FIELD_NUMBER: _builtins.int
     UNSERVED_FIELD_NUMBER: _builtins.int
     MEMORY_SHORTAGES_FIELD_NUMBER: _builtins.int
+    SERVED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def tenants(self) -> _containers.RepeatedCompositeFieldContainer[Global___TenantLoad]:
         """Shard by shard, the busiest first: by live tasks, then by recent slot time."""
@@ -1870,6 +1871,10 @@ class GetLoadResponse(_message.Message):
     def memory_shortages(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemoryShortage]:
         """The leaders of the caller's pools that refuse submits for lack of memory."""
 
+    @_builtins.property
+    def served(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServedTasks]:
+        """The other ready tasks of each pool in `unserved`."""
+
     def __init__(
         self,
         *,
@@ -1879,14 +1884,51 @@ class GetLoadResponse(_message.Message):
         unavailable_shards: _abc.Iterable[_builtins.str] | None = ...,
         unserved: _abc.Iterable[Global___UnservedTasks] | None = ...,
         memory_shortages: _abc.Iterable[Global___MemoryShortage] | None = ...,
+        served: _abc.Iterable[Global___ServedTasks] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["kinds", b"kinds", "memory_shortages", b"memory_shortages", "resources", b"resources", "tenants", b"tenants", "unavailable_shards", b"unavailable_shards", "unserved", b"unserved"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kinds", b"kinds", "memory_shortages", b"memory_shortages", "resources", b"resources", "served", b"served", "tenants", b"tenants", "unavailable_shards", b"unavailable_shards", "unserved", b"unserved"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetLoadResponse: _TypeAlias = GetLoadResponse  # noqa: Y015
+
+@_typing.final
+class ServedTasks(_message.Message):
+    """A pool's ready tasks, apart from those that lack a suitable worker."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POOL_FIELD_NUMBER: _builtins.int
+    READY_FIELD_NUMBER: _builtins.int
+    OLDEST_READY_S_FIELD_NUMBER: _builtins.int
+    WAITING_FOR_FIELD_NUMBER: _builtins.int
+    pool: _builtins.str
+    """Their pool."""
+    ready: _builtins.int
+    """How many there are."""
+    oldest_ready_s: _builtins.float
+    """Seconds that the oldest has been ready."""
+    @_builtins.property
+    def waiting_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Human-readable reasons why the oldest waits."""
+
+    def __init__(
+        self,
+        *,
+        pool: _builtins.str = ...,
+        ready: _builtins.int = ...,
+        oldest_ready_s: _builtins.float = ...,
+        waiting_for: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["oldest_ready_s", b"oldest_ready_s", "pool", b"pool", "ready", b"ready", "waiting_for", b"waiting_for"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ServedTasks: _TypeAlias = ServedTasks  # noqa: Y015
 
 @_typing.final
 class MemoryShortage(_message.Message):

@@ -609,7 +609,7 @@ class Backlog(_message.Message):
     growth_per_s: _builtins.float
     """Change of `ready` per second; negative while it shrinks."""
     drained_in_s: _builtins.float
-    """Seconds until no task is ready, if the trend holds. Absent: it is not `draining`."""
+    """Seconds until the tasks that can start are gone, at this rate. Absent: it is not `draining`."""
     def __init__(
         self,
         *,

@@ -397,6 +397,10 @@ class PoolView(msgspec.Struct, frozen=True, gc=False):
     lost_workers: tuple[LostWorkerView, ...] = ()
     ahead: int = 0
     snoozed: int = 0
+    unstartable: int = 0
+    """Ready tasks that no free slot would start."""
+    of_paused_kinds: int = 0
+    """Those of them whose kind is paused."""
 
 
 class TotalsView(msgspec.Struct, frozen=True, gc=False):
@@ -470,6 +474,15 @@ class UnservedView(msgspec.Struct, frozen=True, gc=False):
     count: int
 
 
+class ServedView(msgspec.Struct, frozen=True, gc=False):
+    """A pool's ready tasks apart from the unserved ones, and the oldest one's wait."""
+
+    pool: str
+    ready: int
+    waited: int = 0
+    waiting_for: tuple[str, ...] = ()
+
+
 class LoadView(msgspec.Struct, frozen=True, gc=False):
     """The busiest tenants, the resources with their busiest values, and the kinds in use."""
 
@@ -481,6 +494,7 @@ class LoadView(msgspec.Struct, frozen=True, gc=False):
     """By resource and pool, the waiting tasks that need more than is left."""
     pools: tuple[str, ...] = ()
     memory_shortage: str = ""
+    served: tuple[ServedView, ...] = ()
 
 
 class KindView(msgspec.Struct, frozen=True, gc=False):

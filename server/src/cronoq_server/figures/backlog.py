@@ -48,11 +48,12 @@ def outlook(
 ) -> Outlook:
     """Judges a pool by its recent samples; `has_started` is whether an attempt lately did."""
     growth = _growth(now, past)
-    if pool.paused:
+    startable = now.ready - pool.unstartable
+    if pool.paused or 0 < now.ready == pool.of_paused_kinds:
         trend = Trend.PAUSED
     elif pool.oldest_ready_at is None or now.at - pool.oldest_ready_at < KEEPS_UP_WITHIN:
         trend = Trend.KEEPING_UP
-    elif not pool.busy and not (has_started and pool.capacity):
+    elif not pool.busy and not (has_started and pool.capacity and startable):
         trend = Trend.STALLED
     elif growth is None:
         trend = Trend.UNKNOWN
@@ -60,8 +61,10 @@ def outlook(
         trend = Trend.STEADY
     elif growth > 0:
         trend = Trend.GROWING
+    elif not startable:
+        return Outlook(Trend.STEADY)
     else:
-        return Outlook(Trend.DRAINING, growth, now.ready / -growth)
+        return Outlook(Trend.DRAINING, growth, startable / -growth)
     return Outlook(trend, growth or 0.0)
 
 

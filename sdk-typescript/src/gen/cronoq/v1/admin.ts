@@ -750,6 +750,20 @@ export interface GetLoadResponse {
   unserved: UnservedTasks[];
   /** The leaders of the caller's pools that refuse submits for lack of memory. */
   memoryShortages: MemoryShortage[];
+  /** The other ready tasks of each pool in `unserved`. */
+  served: ServedTasks[];
+}
+
+/** A pool's ready tasks, apart from those that lack a suitable worker. */
+export interface ServedTasks {
+  /** Their pool. */
+  pool: string;
+  /** How many there are. */
+  ready: bigint;
+  /** Seconds that the oldest has been ready. */
+  oldestReadyS: number;
+  /** Human-readable reasons why the oldest waits. */
+  waitingFor: string[];
 }
 
 /** A leader that uses at least 90 % of its memory for tasks. */
@@ -5675,7 +5689,15 @@ export const TenantLoad: MessageFns<TenantLoad> = {
 };
 
 function createBaseGetLoadResponse(): GetLoadResponse {
-  return { tenants: [], resources: [], kinds: [], unavailableShards: [], unserved: [], memoryShortages: [] };
+  return {
+    tenants: [],
+    resources: [],
+    kinds: [],
+    unavailableShards: [],
+    unserved: [],
+    memoryShortages: [],
+    served: [],
+  };
 }
 
 export const GetLoadResponse: MessageFns<GetLoadResponse> = {
@@ -5697,6 +5719,9 @@ export const GetLoadResponse: MessageFns<GetLoadResponse> = {
     }
     for (const v of message.memoryShortages) {
       MemoryShortage.encode(v!, writer.uint32(50).fork()).join();
+    }
+    for (const v of message.served) {
+      ServedTasks.encode(v!, writer.uint32(58).fork()).join();
     }
     return writer;
   },
@@ -5762,6 +5787,14 @@ export const GetLoadResponse: MessageFns<GetLoadResponse> = {
             message.memoryShortages.push(MemoryShortage.decode(reader, reader.uint32()));
             continue;
           }
+          case 7: {
+            if (tag !== 58) {
+              break;
+            }
+
+            message.served.push(ServedTasks.decode(reader, reader.uint32()));
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -5785,6 +5818,101 @@ export const GetLoadResponse: MessageFns<GetLoadResponse> = {
     message.unavailableShards = object.unavailableShards?.map((e) => e) || [];
     message.unserved = object.unserved?.map((e) => UnservedTasks.fromPartial(e)) || [];
     message.memoryShortages = object.memoryShortages?.map((e) => MemoryShortage.fromPartial(e)) || [];
+    message.served = object.served?.map((e) => ServedTasks.fromPartial(e)) || [];
+    return message;
+  },
+};
+
+function createBaseServedTasks(): ServedTasks {
+  return { pool: "", ready: 0n, oldestReadyS: 0, waitingFor: [] };
+}
+
+export const ServedTasks: MessageFns<ServedTasks> = {
+  encode(message: ServedTasks, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.pool !== "") {
+      writer.uint32(10).string(message.pool);
+    }
+    if (message.ready !== 0n) {
+      if (BigInt.asUintN(64, message.ready) !== message.ready) {
+        throw new globalThis.Error("value provided for field message.ready of type uint64 too large");
+      }
+      writer.uint32(16).uint64(message.ready);
+    }
+    if (message.oldestReadyS !== 0) {
+      writer.uint32(25).double(message.oldestReadyS);
+    }
+    for (const v of message.waitingFor) {
+      writer.uint32(34).string(v!);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): ServedTasks {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseServedTasks();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.pool = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.ready = reader.uint64() as bigint;
+            continue;
+          }
+          case 3: {
+            if (tag !== 25) {
+              break;
+            }
+
+            message.oldestReadyS = reader.double();
+            continue;
+          }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.waitingFor.push(reader.string());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<ServedTasks>): ServedTasks {
+    return ServedTasks.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<ServedTasks>): ServedTasks {
+    const message = createBaseServedTasks();
+    message.pool = object.pool ?? "";
+    message.ready = (object.ready !== undefined && object.ready !== null) ? BigInt(object.ready) : 0n;
+    message.oldestReadyS = object.oldestReadyS ?? 0;
+    message.waitingFor = object.waitingFor?.map((e) => e) || [];
     return message;
   },
 };

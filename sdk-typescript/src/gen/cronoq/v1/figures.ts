@@ -240,7 +240,7 @@ export interface Backlog {
   endedPerS: number;
   /** Change of `ready` per second; negative while it shrinks. */
   growthPerS: number;
-  /** Seconds until no task is ready, if the trend holds. Absent: it is not `draining`. */
+  /** Seconds until the tasks that can start are gone, at this rate. Absent: it is not `draining`. */
   drainedInS?: number | undefined;
 }
 

@@ -147,12 +147,19 @@ def of_retries(pool: admin_pb2.PoolSnapshot) -> Item:
 
 
 def of_queue(
-    pool: admin_pb2.PoolSnapshot, unserved: Iterable[admin_pb2.UnservedTasks], now: Instant
+    pool: admin_pb2.PoolSnapshot,
+    unserved: Iterable[admin_pb2.UnservedTasks],
+    served: admin_pb2.ServedTasks | None,
+    now: Instant,
 ) -> Iterator[Item]:
-    """Why a pool's oldest ready task waits, and other tasks of it that no worker fits."""
+    """Why a pool's oldest ready task waits, and other tasks of it that no worker fits.
+
+    `served` is None if no task is unserved, or if the pool is on an older shard.
+    """
     unserved = list(unserved)
     like_oldest = [one for one in unserved if set(one.waiting_for) <= set(pool.waiting_for)]
     is_all_unserved = not pool.paused and sum(one.count for one in like_oldest) == pool.ready
+    is_all_unserved &= served is None or not served.ready  # a group also counts unready tasks
     for group in unserved:
         if is_all_unserved and group in like_oldest:
             continue
@@ -166,25 +173,26 @@ def of_queue(
         )
     if not pool.ready:
         return
-    has_others = not like_oldest or pool.ready > sum(one.count for one in unserved)
+    queue: admin_pb2.PoolSnapshot | admin_pb2.ServedTasks = pool
     if pool.paused:
         make, condition, problem = _warning, Condition.POOL_PAUSED, "is paused"
     elif not pool.capacity:
         make, condition, problem = _critical, Condition.POOL_WITHOUT_WORKERS, "has no workers"
     elif is_all_unserved:
         make, condition, problem = _critical, Condition.NO_SUITABLE_WORKER, "has no suitable worker"
-    elif pool.oldest_ready_s >= LONG_WAIT_S and has_others:
+    elif (served or pool).oldest_ready_s >= LONG_WAIT_S and (served or not like_oldest):
+        queue = served or pool
         make, condition, problem = _warning, Condition.POOL_BEHIND, "is behind"
     else:
         return
-    waited = f"The oldest task has waited {rounded(pool.oldest_ready_s)}."
+    waited = f"The oldest task has waited {rounded(queue.oldest_ready_s)}."
     yield make(
         condition,
         f"Pool {pool.name} {problem}",
-        f"{waited} {_lacking(pool.waiting_for)}".rstrip(),
-        count=pool.ready,
+        f"{waited} {_lacking(queue.waiting_for)}".rstrip(),
+        count=queue.ready,
         pool=pool.name,
-        since_unix_ns=now - round(pool.oldest_ready_s * SECOND),
+        since_unix_ns=now - round(queue.oldest_ready_s * SECOND),
     )
 
 

@@ -136,12 +136,13 @@ class Survey:
                 items.append(conditions.of_memory(shortage))
         workers = await _listed(self.list_workers, "workers", pool, found)
         outages = {worker.pool: worker.outage for worker in workers if worker.outage}
+        served = {one.pool: one for one in load.served}
         for one in pools:
             if one.name in outages:
                 items.append(conditions.of_outage(one, outages[one.name]))
             if one.name not in outages or one.paused:
                 unserved = (group for group in load.unserved if group.pool == one.name)
-                items += conditions.of_queue(one, unserved, now)
+                items += conditions.of_queue(one, unserved, served.get(one.name), now)
             items += conditions.of_lost_workers(one, since, now)
         for worker in workers:
             items += conditions.of_worker(worker)

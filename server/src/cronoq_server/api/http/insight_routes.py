@@ -85,6 +85,15 @@ class UnservedTasks(Answer, kw_only=True):
     waiting_for: list[str]
 
 
+class ServedTasks(Answer, kw_only=True):
+    """The other ready tasks of a pool that has unserved ones, and why the oldest waits."""
+
+    pool: str
+    ready: Counted
+    oldest_ready_s: float
+    waiting_for: list[str]
+
+
 class MemoryShortage(Answer, kw_only=True):
     """A leader that uses at least 90 % of its memory for tasks."""
 
@@ -100,6 +109,7 @@ class Load(Answer, kw_only=True):
     resources: list[Resource]
     kinds: list[str]
     unserved: list[UnservedTasks]
+    served: list[ServedTasks]
     memory_shortages: list[MemoryShortage]
     unavailable_shards: Shards
 
@@ -161,6 +171,7 @@ _load = converter(
     tenants=each(converter(admin_pb2.TenantLoad, TenantLoad)),
     resources=each(serialize.resource),
     unserved=each(converter(admin_pb2.UnservedTasks, UnservedTasks)),
+    served=each(converter(admin_pb2.ServedTasks, ServedTasks)),
     memory_shortages=each(converter(admin_pb2.MemoryShortage, MemoryShortage)),
 )
 _pools = each(converter(admin_pb2.PoolHistory, PoolHistory, points=_points))

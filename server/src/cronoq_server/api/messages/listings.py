@@ -98,7 +98,7 @@ def cap_values(response: WithResources, bytes_max: int) -> None:
 def cap_load(response: admin_pb2.GetLoadResponse, bytes_max: int) -> None:
     """Halves the longest list, whose least busy entries come last, until the response fits."""
     lists: list[Any] = [response.tenants, response.resources, response.kinds, response.unserved]
-    lists += [shortage.pools for shortage in response.memory_shortages]
+    lists += [response.served, *(shortage.pools for shortage in response.memory_shortages)]
     while response.ByteSize() > bytes_max - MARGIN:
         longest = max(lists, key=len)
         del longest[len(longest) // 2 :]

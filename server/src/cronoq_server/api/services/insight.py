@@ -79,6 +79,13 @@ class InsightCalls:
             response.unserved.add(
                 pool=group.pool, kind=group.kind, count=group.count, waiting_for=group.waiting_for
             )
+        for rest in view.served:
+            response.served.add(
+                pool=rest.pool,
+                ready=rest.ready,
+                oldest_ready_s=rest.waited / SECOND,
+                waiting_for=rest.waiting_for,
+            )
         for resource in view.resources:
             target = response.resources.add(lacking=view.lacking.get(resource.name))
             admin.fill_resource(target, resource)

@@ -9,10 +9,16 @@ from itertools import chain, islice
 from cronoq_server.engine.capacity.changes import resource_views
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
-from cronoq_server.engine.effects import LoadView, ResourceView, TenantView, UnservedView
+from cronoq_server.engine.effects import (
+    LoadView,
+    ResourceView,
+    ServedView,
+    TenantView,
+    UnservedView,
+)
 from cronoq_server.engine.events import GetLoad
 from cronoq_server.engine.insight.tenants import TenantUsage
-from cronoq_server.engine.insight.views import in_plain_words
+from cronoq_server.engine.insight.views import in_plain_words, waiting_for
 from cronoq_server.engine.memory.limits import shortage
 from cronoq_server.engine.model import Instant
 
@@ -22,7 +28,7 @@ DEMANDS_MAX = 5000
 
 
 def get_load(unit: UnitOfWork, event: GetLoad) -> None:
-    """Looks at every tenant and resource value in use, and at no task but prefetched ones."""
+    """Looks at every tenant and resource value in use, and at prefetched and oldest tasks."""
     state, mono, text = unit.state, unit.now.mono, event.text.lower()
     pools = [name for name in state.capacity.pools if event.scope is None or name in event.scope]
     matching = (
@@ -43,9 +49,16 @@ def get_load(unit: UnitOfWork, event: GetLoad) -> None:
     state.capacity.resources.advance(mono)
     resources = resource_views(state, event.scope, text, event.limit)
     unserved = tuple(one for pool in pools for one in _unserved(state, pool))
-    lacking = _lacking(state, pools, resources)
+    with_unserved = dict.fromkeys(one.pool for one in unserved)
     view = LoadView(
-        tenants, resources, tuple(kinds), unserved, lacking, tuple(pools), shortage(state)
+        tenants=tenants,
+        resources=resources,
+        kinds=tuple(kinds),
+        unserved=unserved,
+        lacking=_lacking(state, pools, resources),
+        pools=tuple(pools),
+        memory_shortage=shortage(state),
+        served=tuple(_served(state, pool, mono) for pool in with_unserved),
     )
     unit.reply(event.call, view)
 
@@ -104,3 +117,12 @@ def _unserved(state: State, pool: str) -> list[UnservedView]:
         if reasons[key]:
             counts[demand.kind, reasons[key]] += demand.refs
     return [UnservedView(pool, *group, count) for group, count in counts.most_common(UNSERVED_MAX)]
+
+
+def _served(state: State, pool: str, mono: Instant) -> ServedView:
+    queued, oldest = state.placement.served(pool)
+    ready = queued + state.capacity.pools[pool].ahead
+    if oldest is None:
+        return ServedView(pool, ready)
+    reasons = waiting_for(state, state.tasks.live[oldest.id])
+    return ServedView(pool, ready, max(0, mono - oldest.since), reasons)

@@ -352,6 +352,7 @@ def _pool_view(state: State, pool: Pool, sessions: list[Session], now: Now) -> P
         for s in state.workers.sessions.values()
         if s.leases and s.pool == name and not s.connected
     )
+    unstartable, of_paused_kinds = state.placement.unstartable(name)
     return PoolView(
         name=name,
         capacity=capacity,
@@ -389,6 +390,8 @@ def _pool_view(state: State, pool: Pool, sessions: list[Session], now: Now) -> P
         lost_workers=tuple(_lost_workers(state, name, now)),
         ahead=pool.ahead,
         snoozed=len(pool.snoozed),
+        unstartable=unstartable,
+        of_paused_kinds=of_paused_kinds,
     )
 
 

@@ -20,6 +20,7 @@ This module does not know what a gate means, nor what time it is.
 from __future__ import annotations
 
 from bisect import bisect_left, insort
+from collections.abc import Iterable, Iterator
 
 from cronoq_server.engine.placement.gates import Gate
 from cronoq_server.engine.placement.resources import Resource
@@ -132,6 +133,15 @@ class FifoQueue:
         """Returns the first task in order, whether it may run or not."""
         found = self.tasks[self.head] if self.live else None
         return _earlier(self.back[0][2], found) if self.back else found
+
+    def fifo_runs(self, bits: int) -> Iterator[Iterable[WaitingTask | None]]:
+        """Yields sorted runs that hold at least the tasks which show one of these gates."""
+        yield (task for _, _, task in self.back)
+        if self.masked:
+            blocks = (at << 5 for at, mask in enumerate(self._m1) if mask & bits)
+            yield (task for start in blocks for task in self.tasks[start : start + 32])
+        elif self._gate is not None and self._gate.bit & bits:
+            yield self.tasks
 
     def remask(self) -> None:
         """Builds the masks anew, because gates changed or a task differs from the others."""

@@ -157,6 +157,13 @@ class Gates:
                     self._connected_bits |= gate.bit
         return self._connected_bits
 
+    def without_worker(self) -> list[Demand]:
+        """Returns the waiting demands that are paused, impossible, or fit no connected session."""
+        connected = self._workers.connected
+        if all(gate.fits & connected for gate in self._gates.values()):
+            return []
+        return [each for each in self if each.waiting and not each.gate.fits & connected]
+
     def refresh(self) -> None:
         """Recomputes which gates are open, after slots or accounts changed."""
         bits = self._workers.reach.root

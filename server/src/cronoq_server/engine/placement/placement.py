@@ -20,6 +20,7 @@ from collections.abc import Iterable, Iterator, Sequence, Set
 
 from cronoq_server.engine.placement.ahead import best_tasks
 from cronoq_server.engine.placement.dispatcher import Dispatcher
+from cronoq_server.engine.placement.fifo_queue import queue_order
 from cronoq_server.engine.placement.gates import HOLDER, NOBODY, Demand
 from cronoq_server.engine.placement.pool_queues import PoolQueues, PoolRules, Queue, is_waiting
 from cronoq_server.engine.placement.resources import Resources
@@ -399,6 +400,32 @@ class Placement:
     def longest_waiting(self, pool_name: str, priority: int) -> WaitingTask | None:
         """Returns the task of a class that waits longest."""
         return self._by_name[pool_name].queues[priority].oldest()
+
+    def unstartable(self, pool_name: str) -> tuple[int, int]:
+        """Returns how many waiting tasks no free slot would start, and how many are paused."""
+        gates = self._by_name[pool_name].gates
+        demands = gates.without_worker()
+        paused = sum([each.waiting for each in demands if each.kind in gates.paused_kinds])
+        return sum([each.waiting for each in demands]), paused
+
+    def served(self, pool_name: str) -> tuple[int, WaitingTask | None]:
+        """Returns how many waiting tasks are not `unserved`, and the one that waits longest."""
+        pool = self._by_name[pool_name]
+        connected, paused = pool.workers.connected, pool.gates.paused_kinds
+        demands: set[Demand] = set()
+        count = bits = 0
+        for each in pool.gates:
+            if each.excluding:  # a variant, whose tasks are counted by their own demand
+                bits |= each.gate.bit
+            elif each.waiting and (
+                each.fits & connected or not each.is_possible or each.kind in paused
+            ):
+                demands.add(each)
+                count += each.waiting
+                bits |= each.gate.bit
+        queues = (queue for one in pool.queues for queue in one.task_queues()) if count else ()
+        oldest = filter(None, (queue.oldest_of(demands, bits) for queue in queues))
+        return count, min(oldest, key=queue_order, default=None)
 
     def waiting_for(self, task: WaitingTask) -> tuple[str, ...]:
         """Returns human-readable reasons why a task cannot start; empty if there are none."""

@@ -19,6 +19,7 @@ a private account has its demand in `private_demand`, whatever its `queued_as` s
 from __future__ import annotations
 
 from bisect import bisect_left, insort
+from collections.abc import Container
 from typing import Any, TypeAlias
 
 from cronoq_server.engine.placement.fifo_queue import FifoQueue, queue_order
@@ -172,6 +173,20 @@ class TaskQueue(FifoQueue):
         fifo = self.oldest_fifo()
         found = [fifo] if fifo is not None else []
         return min([*found, *self.urgent_tasks()], key=queue_order, default=None)
+
+    def oldest_of(self, demands: Container[Demand], bits: int) -> WaitingTask | None:
+        """Returns the task that waits longest with one of these demands, whose gates are `bits`.
+
+        It passes one by one over older tasks that share such a gate, so it is for reports only.
+        """
+        found = [task for task in self.urgent_tasks() if task.demand in demands]
+        shadowed = (group.tasks for (gate, _), group in self._groups.items() if gate.bit & bits)
+        for run in (*self.fifo_runs(bits), *shadowed):
+            for task in run:
+                if task is not None and task.demand in demands:
+                    found.append(task)
+                    break
+        return min(found, key=queue_order, default=None)
 
     def remask(self) -> None:
         """Builds the masks anew, because gates changed or a task differs from the others."""
