@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 import sys
 from datetime import UTC, datetime, timedelta
@@ -22,6 +23,7 @@ from cronoq import (
     Declared,
     Kind,
     MissPolicy,
+    Overlap,
     PoolSpec,
     ResourceSpec,
     RetryPolicy,
@@ -180,6 +182,45 @@ async def test_option_that_is_removed_leaves_its_schedule(
                 assert (await app.put_schedules(), await app.put_schedules()) == (1, 0)
                 templates.append((await app.client.schedule("report")).spec.template)
         assert templates[0] == templates[2] != templates[1]
+
+
+class _Nonce:
+    """Writes other bytes each time, as encryption does."""
+
+    name = "nonce"
+
+    def wrap(self, payload: bytes) -> bytes:
+        return os.urandom(12) + payload
+
+    def unwrap(self, payload: bytes) -> bytes:
+        return payload[12:]
+
+
+async def test_only_changed_arguments_resume_a_stopped_schedule(cronoq_server: TestServer) -> None:
+    """A restart alone changes an encrypted payload's bytes, and the order of a set."""
+
+    def declared(shops: object) -> App:
+        app = App(cronoq_server.endpoint, transforms=[_Nonce()])
+
+        @app.task(schedule=Cron(cron="@yearly", args=(shops,), overlap=Overlap.QUEUE_ON_SUCCESS))
+        def bill(shops: Any) -> None: ...
+
+        return app
+
+    for shops, status in (
+        ({0, 8}, TaskStatus.READY),
+        ({0, 8}, TaskStatus.SKIPPED),
+        ([8, 0], TaskStatus.SKIPPED),
+        ([8, False], TaskStatus.READY),
+    ):
+        async with declared(shops) as app:
+            await app.put_schedules()
+            task = await app.client.trigger_schedule("bill")
+            assert (await app.client.get(task)).status is status
+            stored = (await app.client.schedule("bill")).spec.template.payload
+            assert stored[12:] == msgspec.json.encode({"shops": shops})
+            await app.client.cancel(task)
+        await cronoq_server.advance(1)  # The next trigger gets another key.
 
 
 async def test_a_web_application_submits_and_works_during_its_life(

@@ -171,13 +171,20 @@ async def put_if_new(client: Client, spec: ScheduleSpec) -> bool:
     except ScheduleUnknownError:
         await client.put_schedule(spec)
         return True
-    if (
-        says_the_same(spec, there, client.options.codec)
+    codec, is_chain = client.options.codec, spec.overlap == Overlap.QUEUE_ON_SUCCESS
+    spec = msgspec.structs.replace(spec, paused=there.paused)
+    if not (
+        says_the_same(spec, there, codec, in_any_order=is_chain)
         and await _has_same_pool(client, spec, there)
         and await _gets_same_defaults(client, spec.template, there.template)
     ):
+        await client.put_schedule(spec)
+    elif is_chain and not says_the_same(spec, there, codec):
+        # A restart alone reorders a set and encrypts anew, which must not resume a stopped chain.
+        # The payload is still saved, since a list's order or the key may really have changed.
+        await client._refresh_schedule(spec)
+    else:
         return False
-    await client.put_schedule(msgspec.structs.replace(spec, paused=there.paused))
     return True
 
 
@@ -204,8 +211,13 @@ async def _gets_same_defaults(client: Client, wanted: TaskSpec, there: TaskSpec)
     return False
 
 
-def says_the_same(wanted: ScheduleSpec, there: ScheduleSpec, codec: Codec) -> bool:
-    """Whether a stored schedule has the wanted times and template, apart from its pool."""
+def says_the_same(
+    wanted: ScheduleSpec, there: ScheduleSpec, codec: Codec, *, in_any_order: bool = False
+) -> bool:
+    """Whether a stored schedule has the wanted times and template, apart from its pool.
+
+    With `in_any_order`, payloads are compared by their decoded items instead of their bytes.
+    """
     for name in (
         "cron",
         "tz",
@@ -240,4 +252,33 @@ def says_the_same(wanted: ScheduleSpec, there: ScheduleSpec, codec: Codec) -> bo
         # That is how older servers and SDKs store a jitter that was left to the pool.
         retry = msgspec.structs.replace(retry, jitter=True)
         template = msgspec.structs.replace(template, retry=retry)
+    if (
+        in_any_order
+        and template != there.template
+        and _has_same_items(template, there.template, codec)
+    ):
+        template = msgspec.structs.replace(
+            template, payload=there.template.payload, content_type=there.template.content_type
+        )
     return template == there.template
+
+
+def _has_same_items(wanted: TaskSpec, there: TaskSpec, codec: Codec) -> bool:
+    try:
+        ours, theirs = (
+            _sorted_text(codec.decode(each.payload, each.content_type or "", Any))
+            for each in (wanted, there)
+        )
+    except Exception:  # noqa: BLE001 - a transform may raise anything for a retired key
+        return False
+    return ours == theirs
+
+
+def _sorted_text(value: object) -> str:
+    """Returns a text that depends on a decoded value's items, but not on their order."""
+    if isinstance(value, dict):
+        pairs = (f"{key!r}:{_sorted_text(item)}" for key, item in value.items())
+        return "{" + ",".join(sorted(pairs)) + "}"
+    if isinstance(value, list):
+        return "[" + ",".join(sorted(map(_sorted_text, value))) + "]"
+    return repr(value)

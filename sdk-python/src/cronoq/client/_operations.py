@@ -142,8 +142,20 @@ class Operations:
             UnsupportedError: The server is too old for intervals, bounds, jitter, `both_days` or a
                 sequence.
         """
+        await self._put_schedule(spec, self._ends_at(call_deadline))
+
+    async def _refresh_schedule(self, spec: ScheduleSpec) -> None:
+        """Puts a schedule without resuming it, unless the server is too old for that."""
+        try:
+            await self._put_schedule(spec, self._ends_at(None), keep_broken_chain=True)
+        except UnsupportedError:
+            await self.put_schedule(spec)
+
+    async def _put_schedule(
+        self, spec: ScheduleSpec, ends_at: float, *, keep_broken_chain: bool = False
+    ) -> None:
         request = self._schedule_request(spec)
-        ends_at = self._ends_at(call_deadline)
+        request.keep_broken_chain = keep_broken_chain
         if not spec.template.skip_kind_defaults:
             # A server that refuses the flag has no kinds, and so no defaults.
             with contextlib.suppress(UnsupportedError):
