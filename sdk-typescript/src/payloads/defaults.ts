@@ -194,10 +194,20 @@ function* omitted(
   }
 }
 
+const TIME_TEXTS = [
+  /\d{4}-\d\d|\d{10}/, // ISO 8601, or Unix time
+  /(?<![\w.:])[0-2]?\d:[0-5]\d(?!\d)/, // 4:30
+  /\b(\d\d?[-./] ?){2}2\d{3}\b|\b2\d{3}([-./] ?\d\d?){2}\b/, // 9.3.2027, 2027/3/9
+  /^2\d{3}(0\d|1[0-2])[0-3]\d$/, // 20270309
+  /\b(Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec)[a-z]* (\d\d?,? )?2\d{3}\b/, // Mar 09 2027
+];
+
 /** Whether a default may come from the clock. A schedule must not fix it for all its occurrences. */
 export function looksLikeTime(value: unknown): boolean {
   if (typeof value === "object" && value !== null) {
     return types.isDate(value) || Object.values(value).some(looksLikeTime);
   }
-  return typeof value === "string" ? /\d{4}-\d\d|\d{10}/.test(value) : Number(value) >= 1e9;
+  return typeof value === "string"
+    ? TIME_TEXTS.some((each) => each.test(value))
+    : Number(value) >= 1e9;
 }
