@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"maps"
 	"math"
-	"reflect"
 	"strings"
 	"time"
 
@@ -89,20 +88,12 @@ func writeRef(ref TaskRef) *pb.TaskRef {
 
 func readRef(ref *pb.TaskRef) TaskRef { return TaskRef{ID: ref.GetId(), Key: ref.GetKey()} }
 
-// noStoredPayload is the payload of a spec that was read without one. Its address tells it from other
-// empty bytes, which are sent with a content type.
-var noStoredPayload = make([]byte, 1)[:0:0]
-
-func isNoStoredPayload(payload []byte) bool {
-	return len(payload) == 0 && reflect.ValueOf(payload).Pointer() == reflect.ValueOf(noStoredPayload).Pointer()
-}
-
 // writePayload lets the spec's content type replace the codec's, but not the transforms that it applied.
 func writePayload(message *pb.TaskSpec, spec *TaskSpec, codec Codec) error {
 	message.ContentType = spec.ContentType
 	plain, _, isTransformed := strings.Cut(spec.ContentType, transformMark)
 	stored, isBytes := spec.Payload.([]byte)
-	if spec.Payload == nil || (isBytes && (isTransformed || isNoStoredPayload(stored))) {
+	if spec.Payload == nil || (isBytes && (isTransformed || (spec.HadNoPayload && stored == nil))) {
 		message.Payload = bytes.Clone(stored) // Read from the server, with its transforms applied.
 		return nil
 	}
@@ -169,7 +160,7 @@ func writeRetry(retry *RetryPolicy) *pb.RetryPolicy {
 func readTemplate(message *pb.TaskSpec) TaskSpec {
 	spec := readSpec(message)
 	if len(message.GetPayload()) == 0 && spec.ContentType == "" {
-		spec.Payload = noStoredPayload
+		spec.Payload, spec.HadNoPayload = []byte(nil), true
 	}
 	return spec
 }

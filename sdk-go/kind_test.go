@@ -70,7 +70,8 @@ const declarable = " Priority Timeout DurationHint DeadlineIn ExpiresIn Delay Ma
 
 func TestKind_EveryTaskOptionIsADefaultAndCanBeOverridden(t *testing.T) {
 	for field := range reflect.TypeFor[cronoq.TaskSpec]().Fields() {
-		if field.Name == "Kind" || field.Name == "Payload" || field.Name == "SkipKindDefaults" {
+		switch field.Name {
+		case "Kind", "Payload", "SkipKindDefaults", "HadNoPayload":
 			continue
 		}
 		t.Run(field.Name, func(t *testing.T) {

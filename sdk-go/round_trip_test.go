@@ -28,13 +28,23 @@ func TestWriteSpec_TransformsAPayloadOnceAndNamesTheTransform(t *testing.T) {
 	}
 }
 
-// Both are read as empty bytes.
+// Both are read as nil bytes.
 func TestWriteSpec_TellsNoPayloadFromEmptyBytesInACopiedTask(t *testing.T) {
 	for _, contentType := range []string{"", "application/octet-stream"} {
 		stored := &pb.TaskSpec{Kind: "job", ContentType: contentType}
 		spec := readDetail(&pb.TaskDetail{Info: &pb.TaskInfo{}, Spec: stored}).Spec
 		again, err := writeSpec(&spec, JSONCodec{})
-		if err != nil || len(spec.Payload.([]byte)) != 0 || !proto.Equal(again, stored) {
+		if err != nil || spec.Payload.([]byte) != nil || !proto.Equal(again, stored) {
+			t.Error(again, err)
+		}
+	}
+}
+
+// A payload that is assigned to the copy of a task without one is sent.
+func TestWriteSpec_SendsTheNewPayloadOfACopiedTask(t *testing.T) {
+	spec := readDetail(&pb.TaskDetail{Info: &pb.TaskInfo{}, Spec: &pb.TaskSpec{}}).Spec
+	for _, spec.Payload = range []any{[]byte{}, []byte("a"), 1} {
+		if again, err := writeSpec(&spec, JSONCodec{}); err != nil || again.ContentType == "" {
 			t.Error(again, err)
 		}
 	}

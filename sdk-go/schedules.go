@@ -63,11 +63,7 @@ func (c *Client) writeSchedule(spec *ScheduleSpec) (*pb.RecurringRequest, error)
 	if err := checkInstants("schedule", spec.StartAt, spec.EndAt); err != nil {
 		return nil, err
 	}
-	task := spec.Template
-	if stored, isBytes := task.Payload.([]byte); isBytes && stored == nil && task.ContentType == "" {
-		task.Payload = nil // In a template, nil bytes are no payload.
-	}
-	template, err := writeSpec(&task, c.caller.options.Codec)
+	template, err := writeSpec(&spec.Template, c.caller.options.Codec)
 	if err != nil {
 		return nil, err
 	}

@@ -249,6 +249,9 @@ type TaskSpec struct {
 	// SkipKindDefaults leaves unset options so, instead of giving them the defaults that the kind has
 	// declared. A [Kind] with options of its own sets it.
 	SkipKindDefaults bool
+	// HadNoPayload is set in a spec that was read without a payload. Its nil bytes are then sent as no
+	// payload again, and not as empty bytes.
+	HadNoPayload bool
 }
 
 // TaskFilter selects tasks for a listing or bulk call. All non-empty conditions must match.

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from cronoq import JsonCodec, TaskSpec, TransformingCodec
+from msgspec.structs import replace
+
+from cronoq import Attempt, JsonCodec, TaskSpec, TransformingCodec
 from cronoq._proto import task_pb2
 from cronoq.client._columns import EncodedTask, SpecEncoder
-from cronoq.transport._convert import fill_spec, read_detail, read_template
+from cronoq.testing import run_task
+from cronoq.transport._convert import fill_spec, read_detail, read_spec, read_template
 
 
 class Marking:
@@ -45,3 +48,27 @@ def test_a_copied_task_tells_no_payload_from_empty_bytes() -> None:
         fill_spec(filled, spec, JsonCodec())
         EncodedTask(*SpecEncoder(JsonCodec()).encode(spec)).fill(submitted)
         assert (spec.payload, filled, submitted) == (b"", stored, stored)
+
+
+def test_a_spec_without_a_payload_compares_and_prints_as_any_other() -> None:
+    """In both directions, and as a key."""
+    message = task_pb2.TaskSpec(kind="job")
+    read, plain = read_template(message), read_spec(message)
+    assert (read == plain, plain == read, read != plain) == (True, True, False)
+    assert read not in (TaskSpec("other", b""), None)
+    assert repr(read) == repr(plain)
+    empty = dict.fromkeys(("resources", "tags", "labels", "trace_context")) | {"deps": ()}
+    assert replace(read, **empty) in {replace(plain, **empty)}
+
+
+async def test_a_read_spec_has_no_payload_under_test_or_after_a_restart() -> None:
+    """The handler gets None, as from a submitted copy."""
+    spec, seen = read_template(task_pb2.TaskSpec(kind="job")), []
+
+    async def handler(payload: object, attempt: Attempt) -> None:
+        seen.append(payload)
+        if len(seen) == 1:
+            await attempt.restart(spec)
+
+    await run_task(handler, spec)
+    assert seen == [None, None]

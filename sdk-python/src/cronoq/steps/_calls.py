@@ -20,7 +20,7 @@ from cronoq.errors import CronoqError
 from cronoq.options import Seconds, seconds
 from cronoq.outcomes import Suspended
 from cronoq.spec import NO_PAYLOAD, TaskCall, TaskOptions, TaskSpec
-from cronoq.transport._convert import fill_spec, make_spec, unix_ns
+from cronoq.transport._convert import fill_spec, given_payload, make_spec, unix_ns
 from cronoq.transport._reported import Restarted
 
 from ._execution import CALL_ERRORS, ChangedExecution, CompensationExecution, StepExecution
@@ -311,7 +311,7 @@ class JournalCalls:
             if spec.kind not in ("", self._run.kind):
                 return journal.fail(f"restart: a {self._run.kind!r} cannot become a {spec.kind!r}")
             content, media = b"", ""
-            if spec.payload is not NO_PAYLOAD:
+            if given_payload(spec) is not NO_PAYLOAD:
                 # The arguments of a task function are encoded already.
                 is_encoded = spec.content_type and type(spec.payload) is bytes
                 encoded = (spec.payload, "") if is_encoded else None

@@ -21,7 +21,13 @@ from cronoq.spec import NO_PAYLOAD, TaskSpec, TaskStatus
 from cronoq.steps._journal import Entry, Journal, JournalLimits
 from cronoq.steps._running import RunningAttempt
 from cronoq.steps._waits import Winner, entry_kind
-from cronoq.transport._convert import encode_payload, fill_failure, fill_spec, read_spec
+from cronoq.transport._convert import (
+    encode_payload,
+    fill_failure,
+    fill_spec,
+    given_payload,
+    read_spec,
+)
 from cronoq.transport._reported import StepRecord, Suspension
 from cronoq.views import ParentResult, Progress
 from cronoq.worker._handlers import AnyHandler, Handler
@@ -58,7 +64,7 @@ def prepare(
         if payload.content_type and type(payload.payload) is bytes:
             lease.payload, lease.content_type = payload.payload, payload.content_type
         else:
-            lease.payload, lease.content_type = encode_payload(payload.payload, codec)
+            lease.payload, lease.content_type = encode_payload(given_payload(payload), codec)
     elif payload is not NO_PAYLOAD:
         lease.payload, lease.content_type = codec.encode(payload)
     given = {"attempt" if name == "number" else name: value for name, value in fields.items()}

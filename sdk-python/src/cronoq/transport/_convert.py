@@ -473,7 +473,25 @@ def _read_target(ref: task_pb2.TaskRef) -> int | str:
 
 
 class _WithoutPayload(TaskSpec, frozen=True):
-    """A stored spec whose `b""` stands for no payload, which differs from empty bytes."""
+    """A stored spec whose `b""` stands for no payload, which differs from empty bytes.
+
+    It compares and prints as a plain `TaskSpec`.
+    """
+
+    def _plain(self) -> TaskSpec:
+        return TaskSpec(*msgspec.structs.astuple(self))
+
+    def __eq__(self, other: object) -> bool:
+        return self._plain() == other
+
+    def __ne__(self, other: object) -> bool:
+        return self._plain() != other
+
+    def __hash__(self) -> int:
+        return hash(self._plain())
+
+    def __repr__(self) -> str:
+        return repr(self._plain())
 
 
 def read_template(message: task_pb2.TaskSpec) -> TaskSpec:
@@ -485,7 +503,8 @@ def read_template(message: task_pb2.TaskSpec) -> TaskSpec:
 
 def given_payload(spec: TaskSpec) -> Any:
     """The payload to encode: a spec that was read without one keeps having none."""
-    return NO_PAYLOAD if type(spec) is _WithoutPayload and spec.payload == b"" else spec.payload
+    has_none = type(spec) is _WithoutPayload and type(spec.payload) is bytes and not spec.payload
+    return NO_PAYLOAD if has_none else spec.payload
 
 
 def read_spec(message: task_pb2.TaskSpec) -> TaskSpec:
