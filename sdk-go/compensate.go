@@ -22,12 +22,13 @@ func Compensate(ctx context.Context, name string, spec TaskSpec) error {
 	return j.raise(ctx, j.compensate(ctx, name, &spec))
 }
 
-func (j *journal) compensate(ctx context.Context, name string, spec *TaskSpec) error {
+func (j *journal) compensate(ctx context.Context, name string, spec *TaskSpec) (err error) {
 	_, step, err := j.beginStep(ctx, name, EntryCompensation, workflowsSince)
 	if step == nil {
 		return err
 	}
 	defer step.end()
+	defer j.failOnPanic(&err, step.fail)
 	task, err := writeSpec(spec, j.attempt.host.codec())
 	if err != nil {
 		return step.fail(Permanent("compensation %q: %w", name, err))

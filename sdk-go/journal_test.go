@@ -249,3 +249,24 @@ func TestWait_APanicOfItsResultFailsTheAttempt(t *testing.T) {
 		t.Error(result)
 	}
 }
+
+// A payload is encoded in its caller's goroutine, where a panic would end the process.
+func TestJournal_APanicOfAPayloadFailsTheAttempt(t *testing.T) {
+	spec := TaskSpec{Kind: "a", Payload: panickingValue{}}
+	for name, call := range map[string]func(context.Context) error{
+		"subtask":      func(ctx context.Context) error { return All(Subtask[int](ctx, spec)) },
+		"restart":      func(ctx context.Context) error { return Restart(ctx, spec.Payload) },
+		"compensation": func(ctx context.Context) error { return Compensate(ctx, "a", spec) },
+	} {
+		var err error
+		result := tryBody(t, FakeAttempt{}, func(ctx context.Context) error {
+			done := make(chan error)
+			go func() { done <- call(ctx) }()
+			err = <-done
+			return nil
+		})
+		if err == nil || result.Failure != "panic: boom" || result.IsPermanent {
+			t.Error(name, err, result)
+		}
+	}
+}

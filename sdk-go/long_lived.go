@@ -17,7 +17,8 @@ func Restart(ctx context.Context, payload any) error {
 	return j.raise(ctx, j.restart(ctx, payload))
 }
 
-func (j *journal) restart(ctx context.Context, payload any) error {
+func (j *journal) restart(ctx context.Context, payload any) (err error) {
+	defer j.failOnPanic(&err, j.decide)
 	var next restarted
 	var invalid error
 	if payload != nil {

@@ -98,11 +98,16 @@ func Receive[T any](ctx context.Context, signal string) *Wait[T] {
 func Subtask[T any](ctx context.Context, spec TaskSpec) *Wait[T] {
 	what := &pb.JournalWait_Subtask{}
 	var invalid error
-	if attempt := AttemptFrom(ctx); attempt != nil {
-		what.Subtask, invalid = writeSpec(&spec, attempt.host.codec())
+	if j, err := journalFrom(ctx); err == nil {
+		what.Subtask, invalid = j.writeSubtask(&spec)
 	}
 	message := &pb.JournalWait{Name: or(spec.Kind, "default"), What: what, KindDefaults: !spec.SkipKindDefaults}
 	return newWait[T](ctx, message, invalid)
+}
+
+func (j *journal) writeSubtask(spec *TaskSpec) (_ *pb.TaskSpec, err error) {
+	defer j.failOnPanic(&err, j.decide)
+	return writeSpec(spec, j.attempt.host.codec())
 }
 
 // Name is the name of the wait.
