@@ -26,6 +26,8 @@ type FakeAttempt struct {
 	Key string
 	// Pool of the task.
 	Pool string
+	// Priority of the task; normal when zero.
+	Priority Priority
 	// Tags of the task.
 	Tags map[string]string
 	// Deadline of the task.
@@ -171,7 +173,7 @@ func (f FakeAttempt) lease() *pb.Lease {
 	return &pb.Lease{
 		Lease: uint64(or(f.Number, 1)), TaskId: or(f.TaskID, 1), Attempt: uint32(or(f.Number, 1)),
 		Kind: or(f.Kind, "test"), Key: f.Key, Pool: or(f.Pool, "default"), Tags: f.Tags,
-		DeadlineUnixNs: unixNs(f.Deadline), TimeoutS: secondsPtr(f.Timeout),
+		DeadlineUnixNs: unixNs(f.Deadline), TimeoutS: secondsPtr(f.Timeout), Priority: pb.Priority(f.Priority),
 		TraceContext: f.TraceContext, LastProgress: writeProgress(f.LastProgress),
 		Parents: slices.Compact(parents), LastAttempt: last,
 	}

@@ -8,14 +8,15 @@ import (
 	"github.com/cronoq/cronoq/sdk-go"
 )
 
-// RunKind is [RunTask] for the handler of a kind, with a payload of its type. The kind's name, pool, tags
-// and number of attempts apply unless the script sets them.
+// RunKind is [RunTask] for the handler of a kind, with a payload of its type. The kind's name, pool, tags,
+// priority, timeout and number of attempts apply unless the script sets them.
 func RunKind[In, Out any](
 	ctx context.Context, kind cronoq.Kind[In, Out], handler func(context.Context, In) (Out, error),
 	payload In, script Script,
 ) (Run[Out], error) {
 	spec, task := kind.Spec(payload), &script.Task
 	task.Kind, task.Pool = cmp.Or(task.Kind, spec.Kind), cmp.Or(task.Pool, spec.Pool)
+	task.Priority, task.Timeout = cmp.Or(task.Priority, spec.Priority), cmp.Or(task.Timeout, spec.Timeout)
 	if task.Tags == nil {
 		task.Tags = spec.Tags
 	}

@@ -196,9 +196,11 @@ func (d *driver) finishSubtask(ctx context.Context, wait plannedWait, entry *pb.
 		return nil
 	}
 	spec, starter := wait.GetSubtask(), d.script.Task
+	options := inprocess.ReadSpec(spec).(cronoq.TaskSpec)
 	script := Script{MaxAttempts: int(spec.GetRetry().GetMaxAttempts()), Task: cronoq.FakeAttempt{
 		TaskID: entry.TaskId, Kind: cmp.Or(spec.Kind, "default"), Pool: cmp.Or(spec.Pool, starter.Pool),
 		Tags: spec.Tags, Codec: starter.Codec,
+		Priority: cmp.Or(options.Priority, starter.Priority), Timeout: options.Timeout,
 	}}
 	subtask := newDriver(script, func(decode func(any) error) (inprocess.Function, error) {
 		var arguments []reflect.Value
