@@ -2301,7 +2301,9 @@ async def check_unrecorded_run_state():
         return (await agent.run("go")).output.number
 
     in_tool = functools.partial(submitting, has_step=False)
-    assert "submit_output" in (await durably(submitting))[0]
+    assert "submit_output" in (await durably(submitting, is_strict=True))[0]
+    assert any("submit_output" in one for one in await warnings_of(submitting))
+    assert not await warnings_of(in_tool)
     assert (await durably(in_tool))[0] == "1"
     assert (await durably(lambda world: world.task.step("run", in_tool, world)))[0] == "1"
 

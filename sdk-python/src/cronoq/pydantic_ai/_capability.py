@@ -133,8 +133,18 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
 
     @property
     def in_durable_unit(self) -> bool:
-        """Whether a replay of the run skips the caller, as it does in a tool's own step."""
-        return super().in_durable_unit or (_IS_RUN_RECORDED.get() and not self.in_durable_context)
+        """Whether `submit_output` is refused, because a replay of the run skips the caller.
+
+        In a tool's own step it works until the run is replayed, so only a strict run fails there.
+        """
+        if super().in_durable_unit:
+            return True
+        if _IS_RUN_RECORDED.get() and not self.in_durable_context:
+            doubt(
+                f"agent {self.name!r} calls submit_output inside a step, so a replay loses that "
+                "output; call it after the step"
+            )
+        return False
 
     def get_durable_operation_backend(self) -> StepBackend:
         """Returns what runs operations as steps."""
