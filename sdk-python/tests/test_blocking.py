@@ -7,10 +7,12 @@ import contextlib
 import contextvars
 import importlib.util
 import inspect
+import itertools
 import signal
 import sys
 import threading
 from collections.abc import AsyncIterator, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +23,7 @@ import cronoq
 from cronoq import TaskSpec, TaskStatus, blocking
 from cronoq._proto import task_pb2, tasks_pb2
 from cronoq.client._loop_thread import LoopThread
+from cronoq.client._snapshots import NextChunk
 from cronoq.errors import ClosedError, TaskUnknownError
 
 GENERATOR = Path(__file__).parents[1] / "tools" / "gen_blocking.py"
@@ -162,8 +165,8 @@ async def test_lazy_arguments_are_read_on_the_calling_thread(server: ScriptedSer
     def script() -> None:
         local.numbers = [1, 2]
         with blocking.Client(server.endpoint) as client:
-            with pytest.raises(RuntimeError, match="pass a list"):
-                client.submit_many(TaskSpec("echo", task.id) for task in client.list())
+            with pytest.raises(ZeroDivisionError):
+                client.submit_many(TaskSpec("echo", task.id // 0) for task in client.list())
             client.submit_many(specs())
             assert len(client.wait_many(client.list())) == 2
 
@@ -256,8 +259,13 @@ def test_a_signal_handler_may_call_once_a_generator_has_been_read() -> None:
     async def release() -> None:
         handled.set()
 
-    async def total(numbers: Iterable[int]) -> int:
-        read = sum(numbers)
+    async def total(numbers: Iterable[int | NextChunk]) -> int:
+        read = 0
+        for number in numbers:
+            if isinstance(number, NextChunk):
+                await number.wait()
+            else:
+                read += number
         signal.pthread_kill(caller, signal.SIGUSR1)
         with contextlib.suppress(TimeoutError):  # A signal just before a wait does not end it.
             await asyncio.wait_for(handled.wait(), 1)
@@ -270,3 +278,38 @@ def test_a_signal_handler_may_call_once_a_generator_has_been_read() -> None:
     finally:
         signal.signal(signal.SIGUSR1, previous)
         thread.close()
+
+
+async def test_other_threads_are_served_while_a_generator_is_read(server: ScriptedServer) -> None:
+    """A generator may wait for a thread pool that shares the client."""
+    _play(server)
+
+    def script() -> list[Any]:
+        with ThreadPoolExecutor(1) as pool, blocking.Client(server.endpoint) as client:
+            found = (pool.submit(list, client.list()).result(PATIENCE_S) for _ in range(2))
+            return client.submit_many(TaskSpec("echo", len(tasks)) for tasks in found)
+
+    assert list(map(type, await asyncio.to_thread(script))) == [blocking.TaskHandle] * 2
+
+
+def test_a_signal_handler_may_close_at_any_point_of_a_call() -> None:
+    """A profile function stands in for the handler, at each function call and return in turn."""
+    has_finished = threading.Event()
+
+    def is_interrupted_at(point: int) -> bool:
+        thread, points = LoopThread(), itertools.count()
+        thread.run(asyncio.sleep(0))
+        with contextlib.closing(thread), contextlib.suppress(ClosedError):
+            sys.setprofile(lambda *_: next(points) == point and thread.close())
+            try:
+                assert thread.run(asyncio.sleep(0, 7)) == 7
+            finally:
+                sys.setprofile(None)
+        return next(points) > point
+
+    def script() -> None:
+        assert list(itertools.takewhile(is_interrupted_at, itertools.count()))
+        has_finished.set()
+
+    threading.Thread(target=script, daemon=True).start()
+    assert has_finished.wait(PATIENCE_S)

@@ -86,7 +86,7 @@ from ._gaps import SequencePlaces
 from ._kind_calls import KindCalls
 from ._pages import TaskPages, run_bulk
 from ._pool_batcher import Member
-from ._snapshots import in_chunks, original_of, snapshot
+from ._snapshots import NextChunk, in_chunks, original_of, snapshot
 from ._waits import SharedWaits
 from ._watch import watch_events
 
@@ -307,7 +307,7 @@ class Client(FigureCalls, KindCalls):
 
     async def _submit_list(
         self,
-        tasks: Iterable[TaskSpec],
+        tasks: Iterable[TaskSpec | NextChunk],
         sequences: SequencePlaces,
         call_deadline: Seconds | None = None,
     ) -> list[TaskHandle | CronoqError]:
@@ -336,9 +336,12 @@ class Client(FigureCalls, KindCalls):
         return in_chunks(snapshots, options.max_tasks_per_batch)
 
     def _traced_each(
-        self, tasks: Iterable[TaskSpec], seen: list[TaskSpec], submission: Submission
-    ) -> Iterator[TaskSpec]:
+        self, tasks: Iterable[TaskSpec | NextChunk], seen: list[TaskSpec], submission: Submission
+    ) -> Iterator[TaskSpec | NextChunk]:
         for spec in tasks:
+            if isinstance(spec, NextChunk):
+                yield spec
+                continue
             seen.append(original_of(spec))
             yield self._traced(spec, submission)
 

@@ -27,6 +27,7 @@ from cronoq.transport._calls import (
 from ._columns import SpecEncoder
 from ._gaps import SequencePlaces
 from ._pool_batcher import Member, PoolBatcher, SubmitCall
+from ._snapshots import NextChunk
 
 # Pools beyond which those are forgotten for which nothing is under way.
 BATCHERS_KEPT = 64
@@ -43,7 +44,10 @@ class SubmitCoalescer:
         self.encoder = SpecEncoder(caller.options.codec)
 
     async def submit_all(
-        self, specs: Iterable[TaskSpec], ends_at: float, sequences: SequencePlaces | None = None
+        self,
+        specs: Iterable[TaskSpec | NextChunk],
+        ends_at: float,
+        sequences: SequencePlaces | None = None,
     ) -> list[Member | CronoqError]:
         """Takes specs as fast as requests leave, and returns when each has its outcome.
 
@@ -53,21 +57,26 @@ class SubmitCoalescer:
         call.ends_at, call.open = ends_at, 1  # One more, until all are queued.
         places: list[Member | CronoqError] = []
         encode = self.encoder.encode
-        timer, unread = None, iter(specs)
+        timer = None
+        late: CronoqError | None = None
         crowded: PoolBatcher | None = None
         options = self._caller.options
         # Held back while the list may still fit one request.
         first: list[Member] | None = None if sequences is None else []
         size = 0
         try:
-            for spec in unread:
+            for spec in specs:
+                if isinstance(spec, NextChunk):
+                    await spec.wait()
+                    continue
                 if crowded is not None:
                     await crowded.wait_for_room(ends_at)
                     if self._loop.time() >= ends_at:
                         late = crowded.out_of_time(may_exist=False)
-                        places += [late, *(late for _ in unread)]
-                        break
                     crowded = None
+                if late is not None:
+                    places.append(late)
+                    continue
                 place = None if sequences is None else sequences.add(spec)
                 try:
                     member = Member(*encode(spec), call)

@@ -6,7 +6,6 @@ A forked child has no such thread; the first call there makes its own.
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 import contextlib
 import os
 import queue
@@ -14,53 +13,106 @@ import sys
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
 from itertools import chain
-from typing import Any, TypeVar
+from typing import Any, Generic, TypeVar
 
 from cronoq.errors import ClosedError
 from cronoq.transport._gevent import run_loop
 
+from ._snapshots import NextChunk
+
 T = TypeVar("T")
 
-_END = object()
-_ABANDONED = object()
+
+class _Call(Generic[T]):
+    """A coroutine that runs on the loop while another thread waits for it.
+
+    Unlike with a concurrent future, the loop never needs a lock that the waiting thread may hold.
+    A signal handler can interrupt that thread anywhere, and then wait for the loop.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        work: Coroutine[Any, Any, T],
+        on_end: Callable[[], None] | None = None,
+    ) -> None:
+        self._loop = loop
+        self._work = work
+        self._on_end = on_end
+        self._task: asyncio.Task[T] | None = None
+        self._running = threading.Lock()
+        self._running.acquire()
+        self.schedule(self._start)
+        if loop.is_closed() and self._task is None:  # by a signal handler, just now
+            work.close()
+            raise ClosedError("the client is closed")
+
+    def schedule(self, callback: Callable[[], object]) -> None:
+        """Runs a callback on the loop, unless that is closed."""
+        with contextlib.suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(callback)
+
+    def cancel(self) -> None:
+        """Cancels the coroutine without waiting for it."""
+        self.schedule(lambda: self._task and self._task.cancel())
+
+    def result(self) -> T:
+        """Waits for the coroutine; an interrupt cancels it."""
+        try:
+            self._running.acquire()
+        except BaseException:
+            self.cancel()
+            raise
+        if self._task is None or self._task.cancelled():
+            raise ClosedError("the client is closed")
+        return self._task.result()
+
+    def _start(self) -> None:
+        self._task = self._loop.create_task(self._work)
+        self._task.add_done_callback(self._end)
+
+    def _end(self, task: asyncio.Task[T]) -> None:
+        if not task.cancelled():
+            task.exception()  # Otherwise asyncio logs it if the caller has left.
+        self._running.release()
+        if self._on_end is not None:
+            self._on_end()
 
 
 class LoopThread:
     """An event loop that runs in the background, for callers that have none."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._pid = 0
+        self._lock = threading.RLock()  # A signal handler may call while its thread holds it.
+        self._pid = os.getpid()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
-        self._feeders: set[threading.Thread] = set()
 
-    def _begin(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
+    def _begin(
+        self, work: Coroutine[Any, Any, T], on_end: Callable[[], None] | None = None
+    ) -> _Call[T]:
         if sys.is_finalizing():  # Daemon threads no longer run.
             work.close()
             raise ClosedError("the client is closed, since the interpreter is shutting down")
-        caller = threading.current_thread()
-        if (caller is self._thread or caller in self._feeders) and self._pid == os.getpid():
+        pid = os.getpid()
+        if threading.current_thread() is self._thread and self._pid == pid:
             work.close()
-            raise RuntimeError(
-                "a blocking call on its own event loop never ends; "
-                "if a generator for submit_many makes it, pass a list instead"
-            )
-        if self._pid != os.getpid():
+            raise RuntimeError("a blocking call on its own event loop never ends")
+        if self._pid != pid:
             # Forked: the parent's loop has no thread here, and its lock may be held for ever.
-            self._lock = threading.Lock()
+            self._lock = threading.RLock()
             self._loop = None
-            self._feeders = set()
-            self._pid = os.getpid()
+            self._pid = pid
         with self._lock:
-            if self._loop is None:
-                loop = self._loop = asyncio.new_event_loop()
-                self._thread = threading.Thread(
+            if (loop := self._loop) is None:
+                loop = asyncio.new_event_loop()
+                thread = threading.Thread(
                     target=run_loop, args=(loop,), name="cronoq-blocking", daemon=True
                 )
-                self._thread.start()
+                thread.start()
+                self._loop, self._thread = loop, thread
             # Under the lock: what is begun before the end of the loop ends with it.
-            return asyncio.run_coroutine_threadsafe(work, self._loop)
+            return _Call(loop, work, on_end)
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Runs a coroutine to its end; an interrupt cancels it.
@@ -69,7 +121,7 @@ class LoopThread:
             ClosedError: The loop was ended meanwhile.
             RuntimeError: Called from the loop itself, which would wait for ever.
         """
-        return _result(self._begin(work))
+        return self._begin(work).result()
 
     def feed(
         self,
@@ -79,38 +131,32 @@ class LoopThread:
         """Runs `call` on the chunks' items, and reads each chunk on this thread when it is needed.
 
         A generator may use a database cursor or thread-local state. Reading it all at once would
-        hold the whole list in memory.
+        hold the whole list in memory. `call` must wait for each `NextChunk` among the items.
         """
         if isinstance(chunks, list):
             return self.run(call(chain.from_iterable(chunks)))
-        unread, caller = iter(chunks), threading.current_thread()
-        wanted: queue.SimpleQueue[bool] = queue.SimpleQueue()
-        answers: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        unread = iter(chunks)
+        wanted: queue.SimpleQueue[NextChunk | None] = queue.SimpleQueue()
 
-        def take() -> Any:
-            wanted.put(True)
-            item = answers.get()
-            if item is _ABANDONED:
-                raise asyncio.CancelledError
-            return item
+        def items() -> Iterator[Any]:
+            while True:
+                wanted.put(chunk := NextChunk())
+                if not chunk.is_read_soon():
+                    yield chunk
+                if chunk.items is None:
+                    return
+                yield from chunk.items
 
-        future = None
+        running = self._begin(call(items()), lambda: wanted.put(None))
         try:
-            future = self._begin(call(chain.from_iterable(iter(take, _END))))
-            future.add_done_callback(lambda _: wanted.put(False))
-            try:
-                self._feeders.add(caller)
-                while wanted.get() and (item := next(unread, _END)) is not _END:
-                    answers.put(item)
-            finally:
-                self._feeders.discard(caller)  # From here on, a signal handler may make calls.
-            answers.put(_END)
+            while (chunk := wanted.get()) is not None:
+                chunk.fill(next(unread, None))
+                if chunk.is_late:
+                    running.schedule(chunk.set)
         except BaseException:
-            answers.put(_ABANDONED)
-            if future is not None:
-                future.cancel()
+            running.cancel()
             raise
-        return _result(future)
+        return running.result()
 
     def iterate(self, items: AsyncIterator[T]) -> Iterator[T]:
         """Iterates over an async iterator; leaving early closes it."""
@@ -135,7 +181,7 @@ class LoopThread:
             self._loop = None
         if loop is None or thread is None:
             return
-        asyncio.run_coroutine_threadsafe(_cancel_others(), loop).result()
+        _Call(loop, _cancel_others()).result()
         loop.call_soon_threadsafe(loop.stop)
         thread.join()
         loop.close()
@@ -145,16 +191,6 @@ def read_here(items: Iterable[T]) -> Iterable[T]:
     """Reads a lazy argument on the calling thread; a single value stays as it is."""
     is_single = isinstance(items, str | bytes) or not isinstance(items, Iterable)
     return items if is_single else list(items)
-
-
-def _result(future: concurrent.futures.Future[T]) -> T:
-    try:
-        return future.result()
-    except concurrent.futures.CancelledError as error:
-        raise ClosedError("the client is closed") from error
-    except BaseException:
-        future.cancel()
-        raise
 
 
 async def _close(close: Callable[[], Coroutine[Any, Any, None]]) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import threading
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
@@ -15,6 +17,31 @@ from cronoq.transport._convert import encode_payload, encode_typed_payload, give
 # Enough to hide the cost of a switch between threads.
 CHUNK_TASKS_MAX = 64
 CHUNK_BYTES_MAX = 64 * 1024
+# The loop blocks this long for a chunk. If it ran between all chunks, requests would be small.
+CHUNK_WAIT_S = 0.01
+
+
+class NextChunk(asyncio.Event):
+    """Stands among a list's specs where the submit must wait for another thread to read on."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.items: Iterable[Any] | None = None
+        self.is_late = False
+        self._unread = threading.Lock()
+        self._unread.acquire()
+
+    def fill(self, items: Iterable[Any] | None) -> None:
+        """Hands over the items, or None at the end. If it `is_late` then, it must also be set."""
+        self.items = items
+        self._unread.release()
+
+    def is_read_soon(self) -> bool:
+        """Blocks briefly for the items."""
+        if self._unread.acquire(timeout=CHUNK_WAIT_S):
+            return True
+        self.is_late = True
+        return self._unread.acquire(blocking=False)  # The reader may just have missed the flag.
 
 
 class _Encoded(msgspec.Struct):
