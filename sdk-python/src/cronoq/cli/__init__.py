@@ -16,7 +16,9 @@ from __future__ import annotations
 import codecs
 import gc
 import io
+import select
 import sys
+from typing import Any
 
 from cronoq._container import exit_on_sigterm
 
@@ -26,6 +28,7 @@ from .extra import requiring_extra
 def main() -> None:
     """Runs the command line; what it needs beyond the SDK comes with the extra `cli`."""
     exit_on_sigterm()
+    _complete_short_writes()
     _escape_unencodable_output()
     # Imports create many objects and little garbage, so collecting them only delays start and exit.
     gc.disable()
@@ -34,6 +37,29 @@ def main() -> None:
     gc.freeze()
     gc.enable()
     sys.exit(run())
+
+
+class _CompleteWriter(io.FileIO):
+    """An unbuffered file that writes all it is given, or raises."""
+
+    def write(self, data: Any, /) -> int:
+        view, done = memoryview(bytes(data)), 0
+        while done < len(view):
+            if written := super().write(view[done:]):
+                done += written
+            else:  # a full pipe in non-blocking mode
+                select.select([], [self], [])
+        return done
+
+
+def _complete_short_writes() -> None:
+    """With PYTHONUNBUFFERED, Python drops what one system call did not write, as on a full disk."""
+    out = sys.stdout
+    if isinstance(out, io.TextIOWrapper) and isinstance(out.buffer, io.FileIO):
+        raw = _CompleteWriter(out.fileno(), "w", closefd=False)
+        raw.name = out.name
+        sys.stdout = io.TextIOWrapper(raw, out.encoding, write_through=True)
+        sys.stdout.mode = "w"  # type: ignore[misc]
 
 
 def _escape_unencodable_output() -> None:

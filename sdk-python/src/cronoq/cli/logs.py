@@ -150,6 +150,5 @@ def _json(value: Any) -> str:
 
 def _write(output: Output, text: str) -> None:
     """Writes past rich, which takes seconds for a full log."""
-    encoding = output.console.encoding
-    output.console.file.write(text.encode(encoding, "backslashreplace").decode(encoding))
+    output.console.file.write(text)
     output.console.file.flush()

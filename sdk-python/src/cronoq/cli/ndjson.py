@@ -6,10 +6,13 @@ sent in batches. Whatever ends the command early, it reports which lines were se
 
 from __future__ import annotations
 
+import asyncio
 import collections
 import contextlib
 import io
+import signal
 import sys
+import threading
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from pathlib import Path
@@ -36,12 +39,28 @@ _CODEC = JsonCodec()
 
 
 @contextlib.contextmanager
+def _interruptible() -> Iterator[None]:
+    """Lets Ctrl-C end a blocking read; asyncio's handler takes effect only at the next await."""
+    with contextlib.ExitStack() as restore:
+        handler = signal.getsignal(signal.SIGINT)
+        if callable(handler) and threading.current_thread() is threading.main_thread():
+            restore.callback(signal.signal, signal.SIGINT, handler)
+            signal.signal(signal.SIGINT, signal.default_int_handler)
+            if (task := asyncio.current_task()) and task.cancelling():
+                raise asyncio.CancelledError
+        yield
+
+
+@contextlib.contextmanager
 def open_lines(file: Path | None, encoding: str | None) -> Iterator[TextIO]:
     """The file or standard input as text; undecodable bytes are reported with their line."""
     with contextlib.ExitStack() as stack:
         is_stdin = file is None or str(file) == "-"
-        source: Any = sys.stdin.buffer if is_stdin else stack.enter_context(open(str(file), "rb"))
-        text = io.TextIOWrapper(source, encoding_of(source.peek(4), encoding), "surrogateescape")
+        source: Any
+        with _interruptible():
+            source = sys.stdin.buffer if is_stdin else stack.enter_context(open(str(file), "rb"))
+            start = source.peek(4)
+        text = io.TextIOWrapper(source, encoding_of(start, encoding), "surrogateescape")
         stack.callback(text.detach)
         yield text
 
@@ -126,19 +145,21 @@ async def submit_lines(
     hints = KindHints(client, output)
     sequences = SequencePlaces()  # A gap also stops the tasks of later batches.
     ids: list[int] = []
-    done = refused = sent = 0
+    done = refused = sent = answered = 0
     total = None
     try:
         if lines.seekable():
             start = lines.tell()
-            total = sum(1 for _ in read_lines(lines, defaults))
+            with _interruptible():
+                total = sum(1 for _ in read_lines(lines, defaults))
             lines.seek(start)
         tasks = read_lines(lines, defaults)
         work = bar.add_task("", total=total)
         with bar if sys.stderr.isatty() and not output.as_json else contextlib.nullcontext():
-            while batch := list(islice(tasks, BATCH_SIZE)):
+            while batch := _read_batch(tasks):
                 sent = batch[-1][0]
                 outcomes = await client._submit_list((spec for _, spec in batch), sequences)
+                answered = sent
                 for (number, _), outcome in zip(batch, outcomes, strict=True):
                     if isinstance(outcome, TaskHandle):
                         done += 1
@@ -154,10 +175,17 @@ async def submit_lines(
             if sent
             else "nothing was submitted"
         )
+        if answered < sent:
+            output.warn(f"the outcome of lines {answered + 1} to {sent} is unknown")
         raise
     if not output.as_json:
         output.say(f"{done} submitted, {refused} refused")
     return (not ids or await _wait(client, output, ids)) and not refused
+
+
+def _read_batch(tasks: Iterator[tuple[int, TaskSpec]]) -> list[tuple[int, TaskSpec]]:
+    with _interruptible():
+        return list(islice(tasks, BATCH_SIZE))
 
 
 def _show(output: Output, number: int, outcome: TaskHandle | CronoqError) -> None:

@@ -65,8 +65,10 @@ class Output:
         self.is_incomplete = False
         self._has_progress = False
         # Texts of users are never read as markup, and no output is cut for a file or a pipe.
-        self.console = Console(markup=False, highlight=False, soft_wrap=True)
-        self.errors = Console(stderr=True, markup=False, highlight=False, soft_wrap=True)
+        self.console = Console(markup=False, emoji=False, highlight=False, soft_wrap=True)
+        self.errors = Console(
+            stderr=True, markup=False, emoji=False, highlight=False, soft_wrap=True
+        )
 
     def value(self, value: Any) -> None:
         """One value as JSON, on one line."""

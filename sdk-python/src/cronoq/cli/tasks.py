@@ -160,7 +160,7 @@ def ended(output: Output, result: TaskResult) -> int:
         shown = msgspec.structs.asdict(result)
         output.value(shown)
     elif result.status is GOOD:
-        write_output(output, result)
+        write_output(result)
     else:
         output.error(f"{result.status.name.lower()}: {result.message}")
         for line in failure_lines(result.failure):
@@ -168,13 +168,14 @@ def ended(output: Output, result: TaskResult) -> int:
     return 0 if result.status is GOOD else FAILED
 
 
-def write_output(output: Output, result: TaskResult) -> None:
+def write_output(result: TaskResult) -> None:
     """Shows what a task gave back: JSON as JSON, a text as it is."""
     raw = result.output or b""
     if sys.stdout.isatty() or "json" in result.content_type:
         value = content(raw, result.content_type) if raw else ""
         text = value if isinstance(value, str) else dumped(raw, result.content_type)
-        output.console.out(printable(text) if sys.stdout.isatty() else text, highlight=False)
+        # Not through rich, which expands tabs and drops carriage returns.
+        print(printable(text) if sys.stdout.isatty() else text, flush=True)
     else:
         sys.stdout.buffer.write(raw)
         sys.stdout.buffer.flush()
@@ -315,7 +316,7 @@ def output(context: typer.Context, task: TaskName) -> None:
     if here.output.as_json:
         here.output.value({"content_type": result.content_type, "output": result.output})
     else:
-        write_output(here.output, result)
+        write_output(result)
 
 
 @app.command("list")

@@ -1,0 +1,88 @@
+"""What the command reads from and writes to its standard streams."""
+
+import asyncio
+import io
+import json
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from cronoq.cli import app as cli
+from cronoq.cli.show import Output
+from cronoq_server._proto import workers_pb2
+from tests.cli.test_cli import Terminal, terminal  # noqa: F401
+from tests.feeds.test_http import LIVE, block, running
+
+
+def test_words_between_colons_are_not_emoji(capsys):
+    """Keys, addresses and source positions look like emoji codes."""
+    output, text = Output(as_json=False), "user:id:7 at 00:ab:11 in shop.py:100:3"
+    output.say(text)
+    output.error(text)
+    assert capsys.readouterr() == (f"{text}\n", f"{text}\n")
+
+
+async def test_a_text_result_keeps_tabs_and_returns(terminal: Terminal):  # noqa: F811
+    """A task may return a TSV file."""
+    task, worker = await terminal.edge.submit(), await terminal.edge.worker()
+    (lease,) = await worker.leases(1)
+    done = {"lease": lease.lease, "output": rb'"a\tb\r\nc"', "content_type": "application/json"}
+    await worker.say(reports=workers_pb2.Reports(number=1, reports=[{"complete": done}]))
+    await worker.receipt(1)
+    await worker.close()
+    assert await terminal.type("output", str(task)) == "a\tb\r\nc\n"
+
+
+async def test_feeds_stay_json_in_a_narrow_encoding(terminal: Terminal):  # noqa: F811
+    """Python's backslash escapes are not JSON's."""
+    task, writer = await running(terminal.edge)
+    await writer.send(block(task, LIVE, 1, ["\xe9\U0001f680"]))
+    await writer.complete()
+    command = [sys.executable, "-m", "cronoq.cli", "logs", "--live", "--json", str(task)]
+    environment = {**os.environ, "PYTHONIOENCODING": "ascii", "CRONOQ_ENDPOINT": terminal.endpoint}
+    written = await asyncio.to_thread(subprocess.check_output, command, env=environment)
+    assert json.loads(written)["value"] == "\xe9\U0001f680"
+
+
+def test_unbuffered_output_is_not_cut_in_silence(tmp_path):
+    """A limit on file sizes stands in for a full disk."""
+    export = tmp_path / "kinds.json"
+    export.write_text('{"kinds": [{"pool": "p", "name": "a"}]}')
+    program = (
+        "import cronoq.cli, resource\n"
+        "resource.setrlimit(resource.RLIMIT_FSIZE, (10, 10)); cronoq.cli.main()"
+    )
+    command = [sys.executable, "-uBc", program, "kinds", "generate", "--language=go"]
+    with (tmp_path / "out").open("wb") as out:
+        ended = subprocess.run([*command, "--from", export], stdout=out, stderr=subprocess.PIPE)
+    assert (ended.returncode, b"File too large" in ended.stderr) == (cli.WRONG, True)
+
+
+@pytest.mark.parametrize("start", [b"", b'{"kind": "a"}\n'])
+def test_an_interrupt_ends_the_wait_for_input(start, monkeypatch, capsys):
+    """Lines that were only read are not reported as sent."""
+
+    class Pipe(io.RawIOBase):
+        unread = start
+
+        def readable(self):
+            return True
+
+        def readinto(self, buffer):
+            data, self.unread = self.unread, b""
+            if not data:
+                signal.raise_signal(signal.SIGINT)
+                pytest.fail("the read went on")
+            buffer[: len(data)] = data
+            return len(data)
+
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BufferedReader(Pipe())))
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        assert cli.run(["submit", "-"]) == cli.INTERRUPTED
+    finally:
+        signal.signal(signal.SIGINT, previous)
+    assert "were sent" not in capsys.readouterr().err
