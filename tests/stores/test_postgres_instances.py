@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 import msgspec
 import pytest
 
+from cronoq_server.config import rules
 from cronoq_server.stores.postgres import forks, hosts
 from cronoq_server.stores.postgres.arrival import Arrival
 from cronoq_server.stores.postgres.forks import Origin
@@ -102,3 +103,9 @@ async def test_ignored_parameters_are_logged_once(caplog: pytest.LogCaptureFixtu
     for _ in range(2):
         await route.connect(target, attempt)
     assert [record.args for record in caplog.records] == [("load_balance_hosts",)]
+
+
+@pytest.mark.parametrize("hosts", ["u:p[w@a,b", "u:123456#x@a,b", "[::1]:1,[::2]:2", "a,[::1]"])
+def test_the_configuration_accepts_urls_that_only_libpq_reads(hosts: str) -> None:
+    """`urlsplit` refuses or misreads these passwords and lists of hosts."""
+    assert len(parse_url(rules.database(f"postgres://{hosts}/db")).dsns) == 2

@@ -25,6 +25,7 @@ _SCHEMA = re.compile(r"[a-z_][a-z0-9_]{0,62}")
 _NAME = re.compile(r"[A-Za-z0-9_.:-]{1,64}")
 _DNS_NAME = re.compile(r"(?:[A-Za-z0-9_](?:[A-Za-z0-9_-]{0,61}[A-Za-z0-9])?\.)*[A-Za-z0-9_-]{1,63}")
 _VARIABLE = re.compile(r"[\w.-]+")
+_USER_OR_IPV6 = re.compile(r"(?<=://)[^/@]*@|\[[^\[\]]*\]")
 _PORT = re.compile(r":0*+([0-9]{1,6})[0-9]*+(?:,|$)")
 _SHA256 = re.compile(r"[0-9a-fA-F]{64}")
 
@@ -217,7 +218,8 @@ def open_url(value: object) -> str:
 
 def database(value: object) -> str:
     """The address of a PostgreSQL database."""
-    parts = _split(value)
+    # libpq takes brackets and `#` in a password, and IPv6 in a list of hosts; urlsplit does not.
+    parts = _split(_USER_OR_IPV6.sub("", value)) if isinstance(value, str) else None
     if parts is None or parts[0] not in ("postgres", "postgresql"):
         raise ValueError("must be a postgres:// address")
     return str(value)
