@@ -176,3 +176,11 @@ async def test_only_a_plain_retry_falls_back_for_an_older_server(capsys, monkeyp
         await me.type("redrive", task, "--dry-run")
         assert (me.code, (await me.ask("get", task))["status"]) == (cli.FAILED, "cancelled")
         assert await me.ask("redrive", task) == {"changed": True}
+
+
+async def test_a_wait_that_a_cancel_cut_short_is_not_shown_as_failed(me, shop):
+    """Neither in the journal nor in a redrive's preview."""
+    trip = str(await shop.abandoned_trip())
+    assert "receive confirmed abandoned" in squeezed(await me.type("get", trip, "--detail"))
+    preview = await me.type("redrive", trip, "--from-start", "--dry-run")
+    assert "receive confirmed (abandoned)" in squeezed(preview)

@@ -19,7 +19,7 @@ from cronoq.views import BulkOutcome, EntryKind, EntryState, RedriveOutcome, Tas
 from .filters import task_filter, with_filter
 from .inputs import target
 from .root import FAILED, WRONG, CommandSession, app, session
-from .show import Output, entry_name, plain
+from .show import Output, entry_name, entry_outcome, plain
 from .tasks import PAGE_SIZE
 
 TaskOrFilter = Annotated[str | None, typer.Argument(help="Id, or key:KEY; or give a filter.")]
@@ -183,7 +183,9 @@ def _show_redrive(output: Output, task: str, done: RedriveOutcome | bool, *, dry
     output.say(f"{task} {'would be' if dry_run else 'is'} put back")
     if isinstance(done, bool):
         return is_done
-    forgotten = [f"{plain(e.kind)} {entry_name(e)} ({plain(e.state)})" for e in done.forgotten]
+    forgotten = [
+        f"{plain(e.kind)} {entry_name(e)} ({plain(entry_outcome(e))})" for e in done.forgotten
+    ]
     if unlisted := done.forgotten_count - len(forgotten):
         forgotten.append(f"and {unlisted} more")
     output.fields(

@@ -330,12 +330,22 @@ def entry_name(entry: JournalEntry) -> str:
     return f"{entry.first}/{entry.name}" if entry.first else entry.name
 
 
+def entry_outcome(entry: JournalEntry) -> str | EntryState:
+    """An entry's state, with abandoned waits and cancelled subtasks told apart from failures."""
+    is_wait = entry.kind in (EntryKind.SLEEP, EntryKind.RECEIVE, EntryKind.SUBTASK)
+    if entry.state is not EntryState.FAILED or not is_wait:
+        return entry.state
+    if entry.status is TaskStatus.CANCELLED:
+        return "cancelled"
+    return entry.state if entry.status or entry.message else "abandoned"
+
+
 def _entry_state(entry: JournalEntry) -> str | EntryState:
     if entry.state is EntryState.OPEN and entry.kind is EntryKind.SIGNAL:
         return "unread"
     if entry.state is EntryState.OPEN and entry.kind is EntryKind.COMPENSATION:
         return "running" if entry.task_id else "registered"
-    return entry.state
+    return entry_outcome(entry)
 
 
 def journal_row(entry: JournalEntry) -> Sequence[Any]:
