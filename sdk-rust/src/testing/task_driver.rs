@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 
 use crate::attempt::Attempt;
 use crate::attempt::outcome::Outcome;
-use crate::enums::TaskStatus;
+use crate::enums::{Priority, TaskStatus};
 use crate::errors::{Error, Result, TaskFailure};
 use crate::failure_info::FailureInfo;
 use crate::handler_error::HandlerError;
@@ -74,7 +74,8 @@ where
     Driver::new(script).run(typed(handler)).await
 }
 
-/// [`run_task`] for a [`Task`], which supplies the kind, payload, key, tags and attempt budget.
+/// [`run_task`] for a [`Task`], which supplies the kind, payload, key, tags, priority and attempt
+/// budget. Its pool and timeout apply unless the script has its own.
 pub async fn run_task_of<S, E, F, Fut>(
     handler: F,
     task: S,
@@ -86,8 +87,14 @@ where
     F: Fn(Attempt, S::Task) -> Fut + Send + Sync + 'static,
     Fut: Future<Output = Result<<S::Task as Task>::Output, E>> + Send + 'static,
 {
-    let TaskSpec { kind, payload, key, tags, retry, .. } = task.into().spec;
-    script.attempt = FakeAttempt { payload, kind, key, tags, ..script.attempt };
+    let TaskSpec { kind, payload, key, tags, retry, pool, priority, timeout, .. } =
+        task.into().spec;
+    let timeout = script.attempt.timeout.or(timeout);
+    script.attempt = FakeAttempt { payload, kind, key, tags, timeout, ..script.attempt };
+    script.priority = priority;
+    if !pool.is_empty() && script.attempt.pool == FakeAttempt::default().pool {
+        script.attempt.pool = pool;
+    }
     if let Some(policy) = retry.filter(|policy| policy.max_attempts > 0) {
         script.max_attempts = policy.max_attempts;
     }
@@ -393,6 +400,7 @@ impl Driver {
         let renewable = max > 1;
         let is_last = failures + 1 >= max && !(renewable && *has_progress);
         Ok(proto::Lease {
+            priority: self.script.priority.map_or(0, Priority::number),
             journal: self.journal.rows,
             tried: self.journal.tried.clone(),
             journal_bytes: self.journal.bytes,

@@ -8,7 +8,7 @@ use std::time::SystemTime;
 use serde::Serialize;
 
 use crate::attempt::Returned;
-use crate::enums::TaskStatus;
+use crate::enums::{Priority, TaskStatus};
 use crate::errors::Result;
 use crate::handler_error::{Ending, HandlerError};
 use crate::journal::kind_of;
@@ -70,6 +70,7 @@ impl StepScripts {
 pub struct TaskScript {
     pub(super) attempt: FakeAttempt,
     pub(super) max_attempts: u32,
+    pub(super) priority: Option<Priority>,
     pub(super) stop_at_restart: Option<usize>,
     pub(super) steps: Arc<StepScripts>,
     signals: BTreeMap<String, VecDeque<Payload>>,
@@ -94,6 +95,7 @@ impl From<FakeAttempt> for TaskScript {
         Self {
             attempt,
             max_attempts: MAX_ATTEMPTS,
+            priority: None,
             stop_at_restart: None,
             steps: Arc::default(),
             signals: BTreeMap::new(),

@@ -4,7 +4,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use super::*;
-use crate::{ErrorKind, Payload, TaskStatus};
+use crate::{ErrorKind, Payload, Priority, Task, TaskStatus};
 
 /// Every outcome of a handler is reported correctly.
 #[tokio::test]
@@ -126,4 +126,25 @@ async fn progress_reaches_later_attempts() {
     };
     let outcome = run_task(resume, TaskScript::default()).await.unwrap();
     assert_eq!(outcome.value::<Option<f64>>().unwrap(), Some(0.5));
+}
+
+/// A typed task's attempt has its options, unless the script has its own.
+#[tokio::test]
+async fn options_of_a_task_reach_its_attempt() {
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Describe;
+    impl Task for Describe {
+        const KIND: &str = "describe";
+        type Output = String;
+    }
+    let describe = |it: Attempt, _: Describe| async move {
+        Ok::<_, HandlerError>(format!("{} {:?} {:?}", it.pool(), it.priority(), it.timeout()))
+    };
+    let second = Duration::from_secs(1);
+    let own = FakeAttempt { pool: "b".into(), timeout: Some(second * 2), ..FakeAttempt::default() };
+    for (fake, wanted) in [(FakeAttempt::default(), "a High Some(1s)"), (own, "b High Some(2s)")] {
+        let task = Describe.spec().pool("a").priority(Priority::High).timeout(second);
+        let outcome = run_task_of(describe, task, fake.into()).await.unwrap();
+        assert_eq!(outcome.value::<String>().unwrap(), wanted);
+    }
 }
