@@ -5,7 +5,8 @@ import { describe, it } from "node:test";
 
 import { z } from "zod";
 
-import { JsonCodec, MsgpackCodec } from "../src/index.js";
+import { defineTask, JsonCodec, MsgpackCodec } from "../src/index.js";
+import { readSpec, writeSpec } from "../src/transport/convert.js";
 
 const NANOSECONDS = 1_790_123_456_789 * 1e6;
 const ID = 1_790_123_456_789_012_480n;
@@ -25,6 +26,19 @@ for (const codec of [new JsonCodec(), new MsgpackCodec()]) {
       const { payload, contentType } = codec.encode(sent);
       const schema = z.object({ at: z.number(), id: z.bigint() });
       assert.deepEqual(codec.decode(payload, contentType, schema), sent);
+    });
+
+    it("keep their types under a spec's own content type, also in an edited copy", () => {
+      const task = defineTask("stamp", { payload: z.number() });
+      const stored = writeSpec(
+        task.spec(NANOSECONDS, { contentType: codec.encode(1).contentType }),
+        codec,
+      );
+      const copies = [readSpec(stored), { ...readSpec(stored), payload: ID }];
+      const arrived = copies
+        .map((spec) => writeSpec(spec, codec))
+        .map((sent) => codec.decode(sent.payload, sent.contentType));
+      assert.deepEqual(arrived, [NANOSECONDS, ID]);
     });
 
     it("never make a number of an id", () => {

@@ -8,7 +8,7 @@
 
 import { inEvenRuns } from "./string-runs.js";
 
-const RUNS = /;[ \t]*floats=(\d+(?:\+\d+)*)[ \t]*(?:;|$)/;
+const RUNS = /;[ \t]*floats=(\d+(?:\+\d+)*)[ \t]*(?=;|$)/;
 const RUNS_MAX = 12;
 
 /** The large integers of the value that is being encoded, and whether each was only a number. */
@@ -54,6 +54,13 @@ function parameterOf(integers: ReadonlyMap<number, boolean>): string {
     return "";
   }
   return runs[0] === 0 && runs.length === 2 ? "" : `;floats=${runs.join("+")}`;
+}
+
+/** Returns a spec's own content type with the parameter that the codec wrote, in place of an older one. */
+export function withFloatsOf(given: string, contentType: string): string {
+  const floats = RUNS.exec(contentType)?.[0] ?? "";
+  // Before the other parameters, since transforms must come last.
+  return given.replace(RUNS, "").replace(/^[^;]+/, (media) => media + floats);
 }
 
 /** Turns the marked bigints back into numbers, in place; none for the counts of another payload. */

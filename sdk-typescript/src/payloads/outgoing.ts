@@ -8,6 +8,7 @@ import type { TaskSpec } from "../spec.js";
 import { BYTES, type Codec, decodeWith, type Encoded, encodeWith, JsonCodec } from "./codecs.js";
 import { declaredBy } from "./declared.js";
 import { type Filled, leftToDefaults, looksLikeTime, withDefaults } from "./defaults.js";
+import { withFloatsOf } from "./float-runs.js";
 import {
   givenBy,
   MSGPACK,
@@ -177,9 +178,13 @@ function* checked(
   isTemplate: boolean,
 ): Validating<{ encoded: Encoded | undefined }> {
   let arrived = payload;
+  const given =
+    contentType && encoded && !types.isUint8Array(payload)
+      ? withFloatsOf(contentType, encoded.contentType)
+      : contentType;
   try {
     arrived =
-      encoded && decodeWith(codec, encoded.payload, contentType ?? encoded.contentType, undefined);
+      encoded && decodeWith(codec, encoded.payload, given ?? encoded.contentType, undefined);
   } catch {
     // A codec may be able to write only, such as one with a public key.
   }
