@@ -113,3 +113,26 @@ def test_a_default_before_the_attempt_is_kept() -> None:
         return base * factor + (attempt.number if attempt else 0)
 
     assert run_handler_blocking(handler, 10).value() == 21
+
+
+def test_an_optional_attempt_keeps_its_default_if_it_cannot_be_passed() -> None:
+    """The handler has the attempt already, or its decorator takes only the payload."""
+
+    def second(attempt: Attempt, base: int, parent: Attempt | None = None) -> int:
+        return 0 if parent else base + attempt.number
+
+    def inner(base: int, attempt: Attempt | None = None) -> int:
+        return 0 if attempt else base
+
+    assert run_handler_blocking(second, 10).value() == 11
+    decorated = functools.wraps(inner)(lambda base: inner(base) + 1)
+    assert run_handler_blocking(decorated, 10).value() == 11
+
+
+def test_a_loosely_hinted_attempt_is_found_by_its_name() -> None:
+    """Inside a partial, its hint does not make it a second payload."""
+
+    def handler(base: int, attempt: Any | None) -> int:
+        return base + (attempt.number if attempt else 0)
+
+    assert run_handler_blocking(functools.partial(handler), 10).value() == 11

@@ -276,9 +276,11 @@ def _read_signature(function: AnyHandler) -> tuple[tuple[str, ...], Any]:
                 raise TypeError(f"handler {name}: parameter {parameter.name!r} is keyword-only")
             continue
         hint = hints.get(parameter.name, parameter.empty)
+        is_optional = parameter.default is not parameter.empty and "payload" in roles
         if hint in _ATTEMPT_HINTS or (hint is parameter.empty and parameter.name == "attempt"):
-            roles.append("attempt")
-        elif parameter.default is not parameter.empty and "payload" in roles:
+            has_no_place = "attempt" in roles or _takes_at_most(function, len(roles))
+            roles.append("default" if is_optional and has_no_place else "attempt")
+        elif is_optional:
             roles.append("default")
         else:
             roles.append("payload")
@@ -288,6 +290,16 @@ def _read_signature(function: AnyHandler) -> tuple[tuple[str, ...], Any]:
     while roles and roles[-1] == "default":
         roles.pop()
     return tuple(roles), payload_type
+
+
+def _takes_at_most(function: AnyHandler, count: int) -> bool:
+    """Whether a function takes no more positional arguments, whatever the one it wraps takes."""
+    if inspect.ismethod(function):
+        function, count = function.__func__, count + 1
+    if not inspect.isfunction(function):
+        return False
+    code = function.__code__
+    return code.co_argcount <= count and not code.co_flags & inspect.CO_VARARGS
 
 
 def signature_of(function: AnyHandler, *, follow_wrapped: bool = True) -> inspect.Signature:
@@ -313,6 +325,8 @@ def type_hints(function: AnyHandler, name: str) -> dict[str, Any]:
             "level"
         ) from error
     for parameter, hint in inner_hints(function, also=_ATTEMPT_HINTS).items():
+        if parameter == "attempt" and (hint == Any | None or isinstance(hint, typing.TypeVar)):
+            continue  # Its name says more than such a hint.
         own = hints.get(parameter, Any)
         if own is Any or isinstance(own, typing.TypeVar):
             hints[parameter] = hint
