@@ -109,3 +109,10 @@ async def test_ignored_parameters_are_logged_once(caplog: pytest.LogCaptureFixtu
 def test_the_configuration_accepts_urls_that_only_libpq_reads(hosts: str) -> None:
     """`urlsplit` refuses or misreads these passwords and lists of hosts."""
     assert len(parse_url(rules.database(f"postgres://{hosts}/db")).dsns) == 2
+
+
+@pytest.mark.parametrize("host", ["h", "h:5432"])
+def test_an_at_sign_in_the_query_ends_no_user(host: str) -> None:
+    """What follows it is not checked as a host."""
+    url = f"postgres://{host}?user=a@b&password=c[d"
+    assert "user=a%40b" in parse_url(rules.database(url)).dsns[0]

@@ -25,7 +25,7 @@ _SCHEMA = re.compile(r"[a-z_][a-z0-9_]{0,62}")
 _NAME = re.compile(r"[A-Za-z0-9_.:-]{1,64}")
 _DNS_NAME = re.compile(r"(?:[A-Za-z0-9_](?:[A-Za-z0-9_-]{0,61}[A-Za-z0-9])?\.)*[A-Za-z0-9_-]{1,63}")
 _VARIABLE = re.compile(r"[\w.-]+")
-_USER_OR_IPV6 = re.compile(r"(?<=://)[^/@]*@|\[[^\[\]]*\]")
+_USER_OR_IPV6 = re.compile(r"(?<=://)[^:/@?]*(?::(?!\d+\?\w+=)[^/@]*)?@|\[[^\[\]]*\]")
 _PORT = re.compile(r":0*+([0-9]{1,6})[0-9]*+(?:,|$)")
 _SHA256 = re.compile(r"[0-9a-fA-F]{64}")
 
