@@ -136,3 +136,18 @@ def test_a_loosely_hinted_attempt_is_found_by_its_name() -> None:
         return base + (attempt.number if attempt else 0)
 
     assert run_handler_blocking(functools.partial(handler), 10).value() == 11
+
+
+def test_an_attempt_that_is_not_passed_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    """It is keyword-only, or behind a decorator that may pass it itself."""
+
+    def keyword(base: int, *, attempt: Attempt | None = None) -> int:
+        return 0 if attempt else base
+
+    def inner(base: int, attempt: Attempt | None = None) -> int:
+        return 0 if attempt else base
+
+    for handler in (keyword, functools.wraps(inner)(lambda *args: inner(*args, attempt=None))):
+        caplog.clear()
+        assert run_handler_blocking(handler, 10).value() == 10
+        assert "does not pass 'attempt'" in caplog.text

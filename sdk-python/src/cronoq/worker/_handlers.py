@@ -268,18 +268,26 @@ def _read_signature(function: AnyHandler) -> tuple[tuple[str, ...], Any]:
     hints = type_hints(function, name)
     roles: list[str] = []
     payload_type: Any = Any
+    unfilled = ""
     for parameter in inspect.signature(function).parameters.values():
         if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
             continue
         if parameter.kind is parameter.KEYWORD_ONLY:
             if parameter.default is parameter.empty:
                 raise TypeError(f"handler {name}: parameter {parameter.name!r} is keyword-only")
+            if hints.get(parameter.name) in _ATTEMPT_HINTS:
+                unfilled = parameter.name
             continue
         hint = hints.get(parameter.name, parameter.empty)
         is_optional = parameter.default is not parameter.empty and "payload" in roles
         if hint in _ATTEMPT_HINTS or (hint is parameter.empty and parameter.name == "attempt"):
-            has_no_place = "attempt" in roles or _takes_at_most(function, len(roles))
-            roles.append("default" if is_optional and has_no_place else "attempt")
+            # A decorator may pass an optional attempt itself, or take only the payload.
+            is_decorated = hint == Attempt | None and hasattr(function, "__wrapped__")
+            if is_optional and (is_decorated or "attempt" in roles):
+                roles.append("default")
+                unfilled = parameter.name
+            else:
+                roles.append("attempt")
         elif is_optional:
             roles.append("default")
         else:
@@ -287,19 +295,15 @@ def _read_signature(function: AnyHandler) -> tuple[tuple[str, ...], Any]:
             payload_type = Any if hint is parameter.empty else hint
     if roles.count("payload") > 1 or roles.count("attempt") > 1:
         raise TypeError(f"handler {name}: takes at most the attempt and one payload")
+    if unfilled and "attempt" not in roles:
+        logger.warning(
+            "handler %s: the worker does not pass %r; make it positional and required",
+            name,
+            unfilled,
+        )
     while roles and roles[-1] == "default":
         roles.pop()
     return tuple(roles), payload_type
-
-
-def _takes_at_most(function: AnyHandler, count: int) -> bool:
-    """Whether a function takes no more positional arguments, whatever the one it wraps takes."""
-    if inspect.ismethod(function):
-        function, count = function.__func__, count + 1
-    if not inspect.isfunction(function):
-        return False
-    code = function.__code__
-    return code.co_argcount <= count and not code.co_flags & inspect.CO_VARARGS
 
 
 def signature_of(function: AnyHandler, *, follow_wrapped: bool = True) -> inspect.Signature:
