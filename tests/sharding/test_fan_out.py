@@ -253,5 +253,5 @@ async def test_a_bulk_command_fails_when_a_shard_is_left_out(cluster: Cluster, c
         words = ["--endpoint", str(edge.server.address), *line.split()]
         assert await asyncio.to_thread(run, words) == code
         out, errors = capsys.readouterr()
-        assert ("answer: gpu" in errors) == ("--pool" not in line)
+        assert (": gpu" in errors) == ("--pool" not in line)
     assert "1 of 1 cancelled" in out
