@@ -377,3 +377,15 @@ def test_the_commands_token_comes_between_the_code_and_the_environment(
     monkeypatch.setitem(sys.modules, "shop", types.SimpleNamespace(worker=worker))
     load_source("shop:worker", Target(token="flag"), {"token": "flag"}, "INFO")
     assert worker.options.token == expected
+
+
+def test_a_spec_keeps_the_options_that_it_was_made_with() -> None:
+    """A loop may reuse its collections for options, as it may for arguments."""
+    task = App().task(kind="tick")(lambda: None)
+    tags, earlier, specs = dict[str, str](), list[str](), []
+    for key in "ab":
+        tags["customer"] = key
+        specs.append(task.options(key=key, tags=tags, deps=earlier).spec())
+        earlier.append(key)
+    assert [spec.tags for spec in specs] == [{"customer": "a"}, {"customer": "b"}]
+    assert [spec.deps for spec in specs] == [[], ["a"]]

@@ -238,6 +238,9 @@ def _spec(
     kind: str, options: dict[str, Any], payload: bytes = b"", content_type: str = ""
 ) -> TaskSpec:
     whole = {**options, "content_type": content_type}
+    for name, value in options.items():
+        if isinstance(value, (dict, list, set)):  # A loop may change it for its next spec.
+            whole[name] = value.copy()
     try:
         return TaskSpec(kind, payload, **whole)
     except TypeError as error:
