@@ -1112,3 +1112,39 @@ describe("a search at a server that would ignore it", () => {
     }
   });
 });
+
+describe("a caller that does not await a submit at once", () => {
+  const keys = ["a", "b", "c", "d", "e"];
+  const specs = (): TaskSpec[] => keys.map((key) => ({ kind: "echo", key }));
+  const keyOf = (one: unknown): unknown => (one instanceof TaskHandle ? one.key : one);
+
+  it("may empty the array or set of a submitMany that needs several requests", async () => {
+    admit();
+    client.close();
+    client = clientOf({ maxTasksPerBatch: 2 });
+    const [array, set] = [specs(), new Set(specs())];
+    const calls = [client.submitMany(array), client.submitMany(set)];
+    array.length = 0;
+    set.clear();
+    for (const handles of await soon(Promise.all(calls))) {
+      assert.deepEqual(handles.map(keyOf), keys);
+    }
+  });
+
+  it("may empty the array of a submitBatch", async () => {
+    server.on<{ tasks: WireSpec[] }>("submitBatch", (request) => ({
+      tasks: request.tasks.map((_, n) => ({ id: BigInt(n + 1), duplicate: false })),
+    }));
+    const array = specs();
+    const call = client.submitBatch(array);
+    array.length = 0;
+    assert.deepEqual((await soon(call)).map(keyOf), keys);
+  });
+
+  it("may give its spec another key", async () => {
+    admit();
+    const spec = { kind: "echo", key: "" };
+    const calls = keys.map((key) => client.submit(Object.assign(spec, { key })));
+    assert.deepEqual((await soon(Promise.all(calls))).map(keyOf), keys);
+  });
+});

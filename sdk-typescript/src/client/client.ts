@@ -202,6 +202,7 @@ export class Client extends KindCalls implements AsyncDisposable {
     const { signal } = options;
     signal?.throwIfAborted();
     const endsAt = this.endsAt(options.callDeadlineMs);
+    const key = spec.key ?? ""; // The caller may reuse the spec before the answer.
     const ready = validated(spec, this.caller.settings.codec);
     const member =
       ready instanceof Promise || this.#turns.isWaiting(spec.sequence)
@@ -212,7 +213,7 @@ export class Client extends KindCalls implements AsyncDisposable {
           })
         : this.#submits.enqueue(ready, endsAt);
     const admitted = await this.#settled(member, signal);
-    return new TaskHandle(this, admitted.id, spec.key ?? "", admitted.duplicate);
+    return new TaskHandle(this, admitted.id, key, admitted.duplicate);
   }
 
   /** Notifies the program's hook, if there is one, when a submission begins and how it ends. */
@@ -274,6 +275,8 @@ export class Client extends KindCalls implements AsyncDisposable {
    * sequence are admitted in order; one that is refused stops only the later ones with
    * `holdOnFailure`, which get a `PredecessorRefusedError`.
    *
+   * An array or a set may be reused at once; leave the specs in it unchanged until the call ends.
+   *
    * @returns Per task, in order, its handle or the error that refused it.
    */
   async submitMany(
@@ -281,9 +284,12 @@ export class Client extends KindCalls implements AsyncDisposable {
     options: CallOptions = {},
   ): Promise<(TaskHandle | CronoqError)[]> {
     checkFields(options, CALL_OPTIONS);
+    // The caller may empty its buffer while a long list is being sent. Generators stay lazy.
+    const given =
+      Array.isArray(tasks) || tasks instanceof Set ? Array.from<TaskSpec>(tasks) : tasks;
     const taken: TaskSpec[] = [];
     return await this.#watched("submit_many", taken, async (submission) => {
-      const results = await this.#submitEach(tasks, taken, submission, options);
+      const results = await this.#submitEach(given, taken, submission, options);
       submission.taskIds = results.map((one) => (one instanceof CronoqError ? 0n : one.id));
       return results;
     });
@@ -388,8 +394,9 @@ export class Client extends KindCalls implements AsyncDisposable {
    * depend on each other's keys in any order.
    */
   async submitBatch(tasks: readonly TaskSpec[], options: CallOptions = {}): Promise<TaskHandle[]> {
-    return await this.#watched("submit_batch", tasks, async (submission) => {
-      const handles = await this.#submitBatch(tasks, submission, options);
+    const given = [...tasks]; // The caller may empty its buffer before the answer.
+    return await this.#watched("submit_batch", given, async (submission) => {
+      const handles = await this.#submitBatch(given, submission, options);
       submission.taskIds = handles.map((handle) => handle.id);
       return handles;
     });
