@@ -151,3 +151,28 @@ def test_an_attempt_that_is_not_passed_is_logged(caplog: pytest.LogCaptureFixtur
         caplog.clear()
         assert run_handler_blocking(handler, 10).value() == 10
         assert "does not pass 'attempt'" in caplog.text
+
+
+def test_a_decorator_object_gets_an_optional_attempt_by_its_name() -> None:
+    """So does a decorated partial."""
+
+    def handler(base: int, attempt: Attempt | None = None) -> int:
+        return base + (attempt.number if attempt else 0)
+
+    def loose(base: int, attempt: object | None = None) -> int:
+        return base + (attempt is not None)
+
+    bound = functools.partial(handler)
+    decorated = functools.wraps(bound)(lambda *args: int(bound(*args)))
+    for function in (Traced(handler), Traced(loose), decorated):
+        assert run_handler_blocking(function, 10).value() == 11
+
+
+def test_a_decorator_inside_a_partial_may_take_only_the_payload() -> None:
+    """The optional attempt keeps its default, as it does without the partial."""
+
+    def inner(base: int, context: Attempt | None = None) -> int:
+        return 0 if context else base
+
+    decorated = functools.wraps(inner)(lambda base: inner(base) + 1)
+    assert run_handler_blocking(functools.partial(decorated), 10).value() == 11

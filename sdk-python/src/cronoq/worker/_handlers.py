@@ -38,6 +38,7 @@ logger = logging.getLogger("cronoq.worker")
 AnyHandler = Callable[..., Any]
 
 _ATTEMPT_HINTS = (Attempt, Attempt | None)
+_LOOSE_HINTS = (Any | None, object | None)
 _HANDLER_ENDS = (Exception, SystemExit, asyncio.CancelledError, Suspended, BaseExceptionGroup)
 
 
@@ -281,9 +282,7 @@ def _read_signature(function: AnyHandler) -> tuple[tuple[str, ...], Any]:
         hint = hints.get(parameter.name, parameter.empty)
         is_optional = parameter.default is not parameter.empty and "payload" in roles
         if hint in _ATTEMPT_HINTS or (hint is parameter.empty and parameter.name == "attempt"):
-            # A decorator may pass an optional attempt itself, or take only the payload.
-            is_decorated = hint == Attempt | None and hasattr(function, "__wrapped__")
-            if is_optional and (is_decorated or "attempt" in roles):
+            if is_optional and ("attempt" in roles or _is_left_to_decorator(function, parameter)):
                 roles.append("default")
                 unfilled = parameter.name
             else:
@@ -306,6 +305,24 @@ def _read_signature(function: AnyHandler) -> tuple[tuple[str, ...], Any]:
     return tuple(roles), payload_type
 
 
+def _is_left_to_decorator(function: AnyHandler, attempt: inspect.Parameter) -> bool:
+    """Whether a decorator may pass an optional attempt itself, or take only the payload.
+
+    It does neither if the outermost callable asks for the attempt, by hint or else by name.
+    """
+    hint = _outer_hints(function).get(attempt.name)
+    if hint is Attempt or (hint is None and attempt.name == "attempt"):
+        return False
+    while isinstance(function, functools.partial) and not hasattr(function, "__wrapped__"):
+        function = function.func
+    return hasattr(function, "__wrapped__")
+
+
+def _outer_hints(function: AnyHandler) -> dict[str, Any]:
+    has_own = inspect.isroutine(function) or inspect.isclass(function)
+    return typing.get_type_hints(function if has_own else type(function).__call__)
+
+
 def signature_of(function: AnyHandler, *, follow_wrapped: bool = True) -> inspect.Signature:
     """Returns a signature, even if its annotations name types that are not defined yet."""
     options: dict[str, Any] = {}
@@ -318,18 +335,15 @@ def signature_of(function: AnyHandler, *, follow_wrapped: bool = True) -> inspec
 
 def type_hints(function: AnyHandler, name: str) -> dict[str, Any]:
     """Returns the hints of a handler; raises TypeError if one cannot be resolved."""
-    target: Any = function
-    if not inspect.isroutine(function) and not inspect.isclass(function):
-        target = type(function).__call__
     try:
-        hints = typing.get_type_hints(target)
+        hints = _outer_hints(function)
     except NameError as error:
         raise TypeError(
             f"handler {name}: a type hint cannot be resolved ({error}); define the type at module "
             "level"
         ) from error
     for parameter, hint in inner_hints(function, also=_ATTEMPT_HINTS).items():
-        if parameter == "attempt" and (hint == Any | None or isinstance(hint, typing.TypeVar)):
+        if parameter == "attempt" and (hint in _LOOSE_HINTS or isinstance(hint, typing.TypeVar)):
             continue  # Its name says more than such a hint.
         own = hints.get(parameter, Any)
         if own is Any or isinstance(own, typing.TypeVar):
