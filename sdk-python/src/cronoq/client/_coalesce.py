@@ -63,10 +63,10 @@ class SubmitCoalescer:
         options = self._caller.options
         # Held back while the list may still fit one request.
         first: list[Member] | None = None if sequences is None else []
-        size = 0
+        count_max, room = options.max_tasks_per_batch, options.max_message_bytes // 2
         try:
             for spec in specs:
-                if isinstance(spec, NextChunk):
+                if type(spec) is NextChunk:
                     await spec.wait()
                     continue
                 if crowded is not None:
@@ -91,11 +91,8 @@ class SubmitCoalescer:
                 call.open += 1
                 places.append(member)
                 if first is not None:
-                    size += member.size
-                    if (
-                        len(first) < options.max_tasks_per_batch
-                        and size <= options.max_message_bytes // 2
-                    ):
+                    room -= member.size
+                    if len(first) < count_max and room >= 0:
                         first.append(member)
                         continue
                     for earlier in first:
@@ -130,10 +127,7 @@ class SubmitCoalescer:
         for member in members:
             by_pool[member.template.pool].append(member)
         for pool, group in by_pool.items():
-            batcher = self._batchers.get(pool) or self._add_batcher(pool)
-            batcher.reserve(len(group), sum(member.size for member in group))
-            for member in group:
-                batcher.enqueue(member)
+            (self._batchers.get(pool) or self._add_batcher(pool)).enqueue_together(group)
 
     def _add_batcher(self, pool: str) -> PoolBatcher:
         if len(self._batchers) >= BATCHERS_KEPT:

@@ -157,13 +157,21 @@ class PoolBatcher:
         spare = FULL_IN_FLIGHT_MAX - len(self._in_flight) if is_ordered else 0
         return len(self._queue) > FILL_AHEAD + spare
 
-    def reserve(self, count: int, size: int) -> None:
-        """Has the next tasks, which fit one request, share one."""
+    def enqueue_together(self, members: list[Member]) -> None:
+        """Puts tasks that fit one request into the same one."""
+        size = sum([member.size for member in members])
         batch = self._open
-        if batch and (
-            len(batch.members) + count > self._count_max or batch.size + size > self._size_max
+        if (
+            batch is None
+            or len(batch.members) + len(members) > self._count_max
+            or batch.size + size > self._size_max
         ):
-            self._open = None
+            batch = self._open = _Batch()
+            self._queue.append(batch)
+        batch.members += members
+        batch.size += size
+        batch.is_sequenced |= any(True for m in members if m.is_sequenced or m.is_ordered)
+        self._schedule()
 
     def enqueue(self, member: Member) -> bool:
         """Puts a task into the next request; True if its caller should `wait_for_room`."""

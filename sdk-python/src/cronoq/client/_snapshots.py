@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from typing import Any
+from typing import Any, final
 
 import msgspec
 
@@ -21,6 +21,7 @@ CHUNK_BYTES_MAX = 64 * 1024
 CHUNK_WAIT_S = 0.01
 
 
+@final
 class NextChunk(asyncio.Event):
     """Stands among a list's specs where the submit must wait for another thread to read on."""
 
@@ -86,7 +87,7 @@ def payload_of(spec: TaskSpec, codec: Codec) -> tuple[bytes, str]:
         return payload.data, payload.content_type
     if spec.content_type:
         return encode_typed_payload(spec, codec)
-    return encode_payload(given_payload(spec), codec)
+    return encode_payload(payload if type(spec) is TaskSpec else given_payload(spec), codec)
 
 
 def in_chunks(snapshots: Iterable[Any], tasks_max: int) -> Iterator[list[TaskSpec]]:
