@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"unicode"
 
 	"github.com/vmihailenco/msgpack/v5"
 )
@@ -114,6 +115,9 @@ func collectFields(of reflect.Type, key string, index []int, outer []reflect.Typ
 		}
 		options := strings.Split(tag, ",")
 		name, options, path := options[0], options[1:], slices.Concat(index, field.Index)
+		if key == "json" && strings.ContainsFunc(name, invalidatesName) {
+			name = ""
+		}
 		if isEmbedded && name == "" {
 			if !slices.Contains(outer, held) {
 				fields = append(fields, collectFields(held, key, path, append(slices.Clip(outer), held))...)
@@ -137,6 +141,14 @@ func collectFields(of reflect.Type, key string, index []int, outer []reflect.Typ
 		fields = append(fields, made)
 	}
 	return fields
+}
+
+// invalidatesName reports whether encoding/json ignores a tag's name that has this character.
+func invalidatesName(letter rune) bool {
+	if ' ' <= letter && letter <= '~' {
+		return strings.ContainsRune("\"'`\\", letter)
+	}
+	return !unicode.IsLetter(letter) && !unicode.IsDigit(letter)
 }
 
 // findField returns the position of the field that a key names, in any case, or -1.
@@ -168,6 +180,12 @@ func (f *jsonField) isOmitted(value reflect.Value) bool {
 	}
 	if !f.omitZero {
 		return false
+	}
+	if value.Kind() == reflect.Interface && !value.IsNil() {
+		if !implements[interface{ IsZero() bool }](f.of) {
+			return false // Only a method of the declared type counts.
+		}
+		value = value.Elem()
 	}
 	if kind := value.Kind(); (kind == reflect.Pointer || kind == reflect.Interface) && value.IsNil() {
 		return true

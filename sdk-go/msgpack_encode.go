@@ -206,6 +206,9 @@ func (w *msgpackWriter) writeStruct(record reflect.Value, depth int) error {
 		case !value.IsValid():
 		case fields[index].isQuoted && reflect.Indirect(value).IsValid():
 			text, failure := marshalJSON(value.Interface())
+			if bytes.Contains(text, []byte(`\ufffd`)) {
+				failure = checkUTF8(value)
+			}
 			err = cmp.Or(failure, w.EncodeString(fields[index].name), w.EncodeString(string(text)))
 		default:
 			err = or(w.EncodeString(fields[index].name), w.write(value, depth+1))

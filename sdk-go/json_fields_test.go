@@ -1,0 +1,53 @@
+package cronoq
+
+import (
+	"encoding/json"
+	"reflect"
+	"testing"
+	"time"
+)
+
+// omitzero asks the field's declared type for IsZero, and never a nil pointer.
+func TestOmitZeroOnInterfacesFollowsEncodingJSON(t *testing.T) {
+	type zeroer interface{ IsZero() bool }
+	for _, held := range []zeroer{time.Time{}, time.Unix(1, 0).UTC(), nil, (*time.Time)(nil)} {
+		value := struct {
+			Any    any    `json:",omitzero"`
+			Zeroer zeroer `json:",omitzero"`
+		}{held, held}
+		want, _ := json.Marshal(value)
+		for _, codec := range []Codec{JSONCodec{}, MsgpackCodec{}} {
+			var read any
+			payload, contentType, err := codec.Encode(value)
+			err = or(err, codec.Decode(payload, contentType, &read))
+			if got, _ := json.Marshal(read); err != nil || string(got) != string(want) {
+				t.Errorf("%T: got %s, %v; want %s", codec, got, err, want)
+			}
+		}
+	}
+}
+
+// encoding/json ignores a tag's name if it has certain symbols.
+func TestAStrictCodecReadsItsOwnUnusualNames(t *testing.T) {
+	type priced struct {
+		Euros   int `json:"price€"`
+		Dollars int `json:"größe $"`
+	}
+	for _, codec := range []Codec{JSONCodec{Strict: true}, MsgpackCodec{Strict: true}} {
+		var got priced
+		payload, contentType, err := codec.Encode(priced{1, 2})
+		if err = or(err, codec.Decode(payload, contentType, &got)); err != nil || !reflect.DeepEqual(got, priced{1, 2}) {
+			t.Errorf("%T: got %v, %v", codec, got, err)
+		}
+	}
+}
+
+// Quoting would replace the invalid bytes.
+func TestAQuotedStringMustBeUTF8(t *testing.T) {
+	value := struct {
+		Text string `json:",string"`
+	}{"\xff"}
+	if payload, _, err := (MsgpackCodec{}).Encode(value); err == nil {
+		t.Errorf("wrote %q", payload)
+	}
+}
