@@ -7,6 +7,7 @@ use rmpv::Value;
 
 use crate::payload::doubts::Doubt;
 use crate::payload::excerpt::{Cut, Gap};
+use crate::payload::json_text::words;
 use crate::payload::read_typed::ReadTyped;
 use crate::payload::reader::opaque_probe;
 use crate::payload::reading::Reading;
@@ -106,12 +107,6 @@ fn is_plain_bytes(trials: &mut Trials<'_, '_>, place: &Place<'_>, cut: Cut) -> O
 
 /// The bits of the floats that `serde_json` makes of the integers beyond 64 bits in valid JSON.
 pub(crate) fn rounded_integers(json: &[u8]) -> BTreeSet<u64> {
-    let (mut is_in_string, mut is_escaped) = (false, false);
-    let words = json.split(|byte| {
-        is_in_string ^= *byte == b'"' && !is_escaped;
-        is_escaped = *byte == b'\\' && !is_escaped;
-        is_in_string || !(byte.is_ascii_alphanumeric() || b"+-.".contains(byte))
-    });
     let rounded = |word| {
         let word = str::from_utf8(word).ok().filter(|it| !it.contains(['.', 'e', 'E']))?;
         let number: f64 = word.parse().ok()?;
@@ -120,5 +115,5 @@ pub(crate) fn rounded_integers(json: &[u8]) -> BTreeSet<u64> {
             || (number.abs() < PLAIN_FLOAT_MAX && number.to_string() == word);
         (!is_kept).then_some(number.to_bits())
     };
-    words.filter(|word| word.len() >= ROUNDED_LENGTH_MIN).filter_map(rounded).collect()
+    words(json).filter(|word| word.len() >= ROUNDED_LENGTH_MIN).filter_map(rounded).collect()
 }

@@ -9,6 +9,7 @@ use std::fmt::Display;
 use serde::ser::{self, Serialize, Serializer};
 
 use crate::payload::doubts::{Doubt, refuse_or_warn};
+use crate::payload::json_text;
 use crate::payload::offsets::may_be_rounded;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -69,6 +70,17 @@ macro_rules! forward {
 impl<S: Serializer> Serializer for Lossless<S> {
     type Ok = S::Ok;
     type Error = S::Error;
+    type SerializeStruct = Lossless<Fields<S>>;
+
+    fn serialize_struct(self, name: Name, len: usize) -> Result<Self::SerializeStruct, S::Error> {
+        let fields = if len == 1 && self.1.format == Format::Msgpack && json_text::is_wrapper(name)
+        {
+            Fields::JsonText(name, Some(self.0))
+        } else {
+            Fields::Plain(self.0.serialize_struct(name, len)?)
+        };
+        Ok(Lossless(fields, self.1))
+    }
 
     fn serialize_f32(self, value: f32) -> Result<S::Ok, S::Error> {
         self.check_float(value.into())?;
@@ -145,12 +157,52 @@ impl<S: Serializer> Serializer for Lossless<S> {
         serialize_seq(len: Option<usize>) -> SerializeSeq;
         serialize_map(len: Option<usize>) -> SerializeMap;
         serialize_tuple(len: usize) -> SerializeTuple;
-        serialize_struct(name: Name, len: usize) -> SerializeStruct;
         serialize_tuple_struct(name: Name, len: usize) -> SerializeTupleStruct;
         serialize_tuple_variant(name: Name, index: u32, variant: Name, len: usize)
             -> SerializeTupleVariant;
         serialize_struct_variant(name: Name, index: u32, variant: Name, len: usize)
             -> SerializeStructVariant;
+    }
+}
+
+/// The state of a struct. One that wraps JSON text is written only once that text is known.
+pub(crate) enum Fields<S: Serializer> {
+    Plain(S::SerializeStruct),
+    JsonText(Name, Option<S>),
+    Written(S::Ok),
+}
+
+const NOT_ONE_FIELD: &str = "JSON text must be a struct's only field";
+
+impl<S: Serializer> ser::SerializeStruct for Lossless<Fields<S>> {
+    type Ok = S::Ok;
+    type Error = S::Error;
+
+    fn serialize_field<T>(&mut self, key: Name, value: &T) -> Result<(), S::Error>
+    where
+        T: Serialize + ?Sized,
+    {
+        if let Fields::JsonText(name, waiting) = &mut self.0
+            && let Some(serializer) = waiting.take()
+        {
+            if let Some(plain) = json_text::unwrapped(name, key, value) {
+                self.0 = Fields::Written(plain.serialize(serializer)?);
+                return Ok(());
+            }
+            self.0 = Fields::Plain(serializer.serialize_struct(name, 1)?);
+        }
+        match &mut self.0 {
+            Fields::Plain(fields) => fields.serialize_field(key, &Lossless(value, self.1)),
+            _ => Err(ser::Error::custom(NOT_ONE_FIELD)),
+        }
+    }
+
+    fn end(self) -> Result<S::Ok, S::Error> {
+        match self.0 {
+            Fields::Plain(fields) => fields.end(),
+            Fields::Written(written) => Ok(written),
+            Fields::JsonText(..) => Err(ser::Error::custom(NOT_ONE_FIELD)),
+        }
     }
 }
 
@@ -178,7 +230,6 @@ compound! {
     SerializeSeq: serialize_element();
     SerializeMap: serialize_key(), serialize_value();
     SerializeTuple: serialize_element();
-    SerializeStruct: serialize_field(key);
     SerializeTupleStruct: serialize_field();
     SerializeTupleVariant: serialize_field();
     SerializeStructVariant: serialize_field(key);

@@ -13,6 +13,7 @@ mod doubts;
 mod excerpt;
 mod hidden_bytes;
 mod json_bytes;
+mod json_text;
 mod losses;
 mod lossless;
 mod marks;
@@ -375,11 +376,8 @@ const MSGPACK_SYNTAX: Syntax = Syntax {
     read: msgpack::decode,
     parse: |mut payload| rmpv::decode::read_value(&mut payload).ok(),
 };
-const JSON_SYNTAX: Syntax = Syntax {
-    is_json: true,
-    read: read_json,
-    parse: |payload| serde_json::from_slice(payload).ok(),
-};
+const JSON_SYNTAX: Syntax =
+    Syntax { is_json: true, read: read_json, parse: |payload| json_text::parse(payload).ok() };
 
 fn read_json(
     payload: &[u8],

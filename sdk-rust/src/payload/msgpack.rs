@@ -2,9 +2,9 @@
 //! not 16 bytes.
 
 use rmp::Marker;
-use rmpv::Value;
 use serde::Serialize as _;
 
+use crate::payload::json_text;
 use crate::payload::lossless::{Format, Lossless, Writing};
 use crate::payload::marks::Marks;
 use crate::payload::read_typed::ReadTyped;
@@ -27,7 +27,7 @@ pub(crate) fn decode_json(
     marks: Marks<'_>,
     read: &mut ReadTyped<'_>,
 ) -> Result<(), String> {
-    let value: Value = serde_json::from_slice(payload).map_err(|error| error.to_string())?;
+    let value = json_text::parse(payload).map_err(|error| error.to_string())?;
     let packed = rmp_serde::to_vec(&value).map_err(|error| error.to_string())?;
     decode_as_json_would(Reader::new(&packed, marks), read)
 }
