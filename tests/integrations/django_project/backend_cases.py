@@ -23,7 +23,14 @@ from django.conf import settings
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
-from django.db import DataError, IntegrityError, connection, connections, transaction
+from django.db import (
+    DataError,
+    IntegrityError,
+    OperationalError,
+    connection,
+    connections,
+    transaction,
+)
 from django.test import TestCase, override_settings
 from django.utils import timezone
 from shop import added, tasks
@@ -250,6 +257,25 @@ class ThroughOutbox(Case):
                 with self.assertRaises(IntegrityError):
                     cursor.execute(f"INSERT OR {action} INTO once VALUES (1), (1)")
             check(result)
+
+    def test_a_mysql_deadlock_discards_the_earlier_tasks(self):
+        """A lock timeout undoes only its statement. SQLite stands in, with MySQL's error codes."""
+
+        def fail(_execute, _sql, params, *_):
+            raise OperationalError(*params)
+
+        self.addCleanup(connections.__setitem__, "lite", connections["lite"])
+        database = connections["lite"] = connections.create_connection("lite")
+        database.vendor = "mysql"
+        for code, check in (1213, self.assert_discarded), (1205, self.assert_runs):
+            with transaction.atomic("lite"), database.cursor() as cursor:
+                earlier = self.using(tasks.echo).enqueue()
+                with database.execute_wrapper(fail), self.assertRaises(OperationalError):
+                    cursor.execute("SELECT %s", [code])
+                later = self.using(tasks.echo).enqueue()
+            check(earlier)
+            self.assert_runs(later)
+        database.connection.close()
 
     def test_manual_transactions(self):
         for alias in "default", "lite":

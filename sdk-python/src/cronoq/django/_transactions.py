@@ -9,7 +9,7 @@ import weakref
 from collections.abc import Callable, Collection
 from typing import Any
 
-from django.db import connections
+from django.db import OperationalError, connections
 
 from cronoq.errors import DeadlineError, ExhaustedError, ShedNoneError, UnavailableError
 
@@ -21,6 +21,7 @@ _FOLLOWED: weakref.WeakSet[Any] = weakref.WeakSet()
 """The connections that report rollbacks to savepoints, aborted transactions and failed hooks."""
 _IDLE, _IN_ERROR = 0, 3
 """No transaction and an aborted one, in libpq and so in both versions of psycopg."""
+_MYSQL_DEADLOCK = 1213
 _ORDER = itertools.count(1)
 """Numbers hooks and savepoints in the order of their creation."""
 
@@ -116,6 +117,8 @@ def _register(connection: Any, hook: _Hook) -> None:
             _follow_aborts(connection)
         if connection.vendor in ("postgresql", "sqlite"):
             _follow_implicit_rollbacks(connection)
+        if connection.vendor == "mysql":
+            _follow_deadlocks(connection)
     if not hook.is_manual:
         connection.on_commit(hook)
         return
@@ -183,6 +186,20 @@ def _follow_implicit_rollbacks(connection: Any) -> None:
     connection.commit = functools.wraps(original)(lambda: call(original))
     if connection.vendor == "sqlite":
         connection.execute_wrappers.insert(0, call)  # `execute_wrapper` pops the last one.
+
+
+def _follow_deadlocks(connection: Any) -> None:
+    """MySQL rolls back a deadlock's victim, and its next statement begins a new transaction."""
+
+    def call(execute: Callable[..., Any], *args: Any) -> Any:
+        try:
+            return execute(*args)
+        except OperationalError as error:
+            if error.args[:1] == (_MYSQL_DEADLOCK,):
+                _drop_hooks(connection)
+            raise
+
+    connection.execute_wrappers.insert(0, call)
 
 
 def _is_in_transaction(connection: Any) -> bool:
