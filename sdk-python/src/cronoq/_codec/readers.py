@@ -49,6 +49,7 @@ Reader = Callable[[Any], Any]
 
 _SCALARS = frozenset({str, int, float, bool, bytes, type(None)})
 _NESTING_CHECKED = 3
+_BOOL_KEYS = {"1": True, "0": False, "true": True, "false": False}
 _UNTYPED_VALUES: tuple[object, ...] = ({}, [], "", 0, 0.0, b"")
 _COLLECTIONS: dict[object, type] = {
     list: list,
@@ -195,7 +196,31 @@ def _converter(media: str, wanted: Any, has_url_safe: bool) -> Reader:
         return lambda payload: _read_refused_model(reader(media, Any)(payload), wanted)
     if _has_dataclass_union(wanted):
         return _piecewise(media, _unwrap(wanted), converts=True, has_url_safe=has_url_safe)
-    return lambda payload: decode(in_wanted_form(payload, media, wanted, has_url_safe=has_url_safe))
+    needs_pieces = media == _JSON and any(map(_has_bool_keys, _parts(wanted)))
+
+    def convert(payload: bytes) -> Any:
+        try:
+            return decode(in_wanted_form(payload, media, wanted, has_url_safe=has_url_safe))
+        except msgspec.ValidationError:
+            if not needs_pieces:
+                raise
+        # Not unwrapped, since that would drop the constraints of an `Annotated`.
+        return _piecewise(media, wanted, converts=True, has_url_safe=has_url_safe)(payload)
+
+    return convert
+
+
+def _has_bool_keys(hint: Any) -> bool:
+    is_dict = typing.get_origin(hint) in (dict, collections.abc.Mapping)
+    return is_dict and typing.get_args(hint)[:1] == (bool,)
+
+
+def _read_bool_keys(payload: bytes) -> dict[bool, msgspec.Raw]:
+    by_text = msgspec.json.decode(payload, type=dict[str, msgspec.Raw])
+    pairs = {_BOOL_KEYS[key]: raw for key, raw in by_text.items() if key in _BOOL_KEYS}
+    if len(pairs) < len(by_text):
+        raise ValueError("the keys are not distinct bools")
+    return pairs
 
 
 def _read_refused_model(plain: Any, wanted: Any) -> Any:
@@ -439,7 +464,7 @@ class _DroppedFieldsError(ValueError):
 def _piecewise(
     media: str, wanted: Any, *, converts: bool = False, has_url_safe: bool = False
 ) -> Reader:
-    """Decodes one level of a type that holds a union of dataclasses, which msgspec refuses."""
+    """Decodes one level of a type with what msgspec refuses: a dataclass union or bool keys."""
 
     def read_part(hint: Any, raw: msgspec.Raw) -> Any:
         if converts:
@@ -459,6 +484,8 @@ def _piecewise(
         )
     if origin in (dict, collections.abc.Mapping):
         pairs = _decoder(media, types.GenericAlias(dict, (arguments[0], msgspec.Raw)))
+        if media == _JSON and _has_bool_keys(wanted):
+            pairs = _read_bool_keys
         return lambda payload: {
             key: read_part(arguments[1], raw) for key, raw in pairs(payload).items()
         }
