@@ -201,6 +201,44 @@ async def test_a_generator_may_reuse_its_objects(server: ScriptedServer, through
     assert sent == [(b'{"n":"1"}', "1", "1"), (b'{"n":"2"}', "2", "2")]
 
 
+@pytest.mark.parametrize("caller", ["client", "app", "blocking"])
+async def test_a_batch_may_come_from_a_generator(server: ScriptedServer, caller: str) -> None:
+    """It is read on its own thread and may reuse a dict; the hook sees the program's specs."""
+    seen: list[TaskSpec] = []
+
+    async def batch(_request: Any) -> tasks_pb2.SubmitBatchResponse:
+        return tasks_pb2.SubmitBatchResponse(tasks=[{"id": 1}, {"id": 2}])
+
+    def on_submit(submission: cronoq.Submission) -> Any:
+        seen.extend(submission.tasks)
+        return lambda _: None
+
+    def specs(thread: int) -> Any:
+        assert threading.get_ident() == thread
+        reused: dict[str, str] = {}
+        for number in "12":
+            reused["n"] = number
+            yield TaskSpec("echo", reused, tags=reused)
+
+    def script() -> None:
+        with blocking.Client(server.endpoint, on_submit=on_submit) as client:
+            client.submit_batch(specs(threading.get_ident()))
+
+    server.on("SubmitBatch", batch)
+    if caller == "blocking":
+        await asyncio.to_thread(script)
+        assert [type(spec.payload) for spec in seen] == [dict, dict]
+    else:
+        app = cronoq.App(server.endpoint)
+        async with app.running():
+            await (app if caller == "app" else app.client).submit_batch(
+                specs(threading.get_ident())
+            )
+    (request,) = server.requests("SubmitBatch")
+    sent = [(task.payload, task.tags["n"]) for task in request.tasks]
+    assert sent == [(b'{"n":"1"}', "1"), (b'{"n":"2"}', "2")]
+
+
 @pytest.mark.parametrize(("size", "count"), [(1, 64), (40_000, 2)])
 def test_a_generator_is_read_in_bounded_chunks(size: int, count: int) -> None:
     """Threads do not switch for each task, and large payloads do not pile up."""

@@ -113,6 +113,8 @@ def blocking_method(function: Function, inner: str) -> str:
     """The text of one blocking method around `inner`, the attribute with the async one."""
     returns = ast.unparse(function.returns) if function.returns is not None else "None"
     call = f"self.{inner}.{function.name}({call_of(function)})"
+    if function.name == "submit_batch":
+        call = call.replace("(tasks,", f"(self.{inner}._read_all(tasks),")
     if function.name == "submit_many":
         call = call.replace("read_here(tasks)", "fed")
         call = f"self._thread.feed(lambda fed: {call}, self.{inner}._read_ahead(tasks))"

@@ -1131,6 +1131,13 @@ describe("a caller that does not await a submit at once", () => {
     }
   });
 
+  it("may not give submitBatch a generator, which could reuse a payload", async () => {
+    function* specs(): Generator<object> {
+      yield { kind: "a" };
+    }
+    await assert.rejects(client.submitBatch(specs() as never), /tasks: must be an array/);
+  });
+
   it("may empty the array of a submitBatch", async () => {
     server.on<{ tasks: WireSpec[] }>("submitBatch", (request) => ({
       tasks: request.tasks.map((_, n) => ({ id: BigInt(n + 1), duplicate: false })),

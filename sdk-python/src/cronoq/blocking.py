@@ -220,7 +220,9 @@ class Client:
         return [
             self._wrap(handle)
             for handle in self._thread.run(
-                self._client.submit_batch(tasks, call_deadline=call_deadline)
+                self._client.submit_batch(
+                    self._client._read_all(tasks), call_deadline=call_deadline
+                )
             )
         ]
 

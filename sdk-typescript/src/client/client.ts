@@ -394,6 +394,10 @@ export class Client extends KindCalls implements AsyncDisposable {
    * depend on each other's keys in any order.
    */
   async submitBatch(tasks: readonly TaskSpec[], options: CallOptions = {}): Promise<TaskHandle[]> {
+    if (!("length" in tasks || "size" in tasks)) {
+      // A generator could change a payload that it has yielded before the batch is encoded.
+      throw new InvalidFieldError("tasks: must be an array");
+    }
     const given = [...tasks]; // The caller may empty its buffer before the answer.
     return await this.#watched("submit_batch", given, async (submission) => {
       const handles = await this.#submitBatch(given, submission, options);

@@ -280,7 +280,7 @@ class App:
         self, calls: Sequence[TaskSpec], *, call_deadline: Seconds | None = None
     ) -> list[AppHandle[Any]]:
         """Submits calls as one: all are admitted, or none; they may depend on each other's keys."""
-        calls = list(calls)
+        calls = self.client._read_all(calls)
         handles = await self.client.submit_batch(calls, call_deadline=call_deadline)
         return [
             AppHandle(self.client, handle, self.returns_of(spec.kind))

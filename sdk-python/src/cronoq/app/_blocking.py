@@ -77,7 +77,7 @@ class BlockingApp:
     ) -> list[BlockingHandle[Any] | CronoqError]:
         """Submits many calls, independently; see `App.submit_many`."""
         # All are read first, so that a generator may call the client, or raise with nothing sent.
-        specs = [spec for chunk in self.client._client._read_ahead(calls) for spec in chunk]
+        specs = self.client._client._read_all(calls)
         answers = self.client.submit_many(specs, call_deadline=call_deadline)
         return [
             answer

@@ -335,6 +335,10 @@ class Client(FigureCalls, KindCalls):
         snapshots = (snapshot(spec, options.codec) for spec in tasks)
         return in_chunks(snapshots, options.max_tasks_per_batch)
 
+    def _read_all(self, tasks: Iterable[TaskSpec]) -> Sequence[TaskSpec]:
+        """The tasks, each as it was when a generator yielded it."""
+        return [spec for chunk in self._read_ahead(tasks) for spec in chunk]
+
     def _traced_each(
         self, tasks: Iterable[TaskSpec | NextChunk], seen: list[TaskSpec], submission: Submission
     ) -> Iterator[TaskSpec | NextChunk]:
@@ -389,8 +393,9 @@ class Client(FigureCalls, KindCalls):
         Tasks may depend on each other's keys in any order.
         """
         ends_at = self._ends_at(call_deadline)
-        tasks = list(tasks)  # A generator would be empty when it is read again.
-        with self._watched("submit_batch", tasks) as submission:
+        tasks = self._read_all(tasks)
+        given = list(map(original_of, tasks)) if self.options.on_submit else tasks
+        with self._watched("submit_batch", given) as submission:
             handles = await self._submit_batch(tasks, ends_at, submission)
             submission.task_ids = [handle.id for handle in handles]
         return handles
