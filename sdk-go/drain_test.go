@@ -3,8 +3,10 @@ package cronoq
 import (
 	"context"
 	"errors"
+	"log/slog"
 	"math"
 	"reflect"
+	"strings"
 	"testing"
 
 	"google.golang.org/grpc/codes"
@@ -96,6 +98,26 @@ func TestOnAbort_IsCalledForAHandlerThatHasAlreadyObeyed(t *testing.T) {
 	worker.callHooks()
 	if !reflect.DeepEqual(reasons, []string{"cancelled"}) {
 		t.Errorf("got %q", reasons)
+	}
+}
+
+// TestRun_WarnsOfAStopBeforeTheFirstStart: a repeated Stop before a restart is no cause for it.
+func TestRun_WarnsOfAStopBeforeTheFirstStart(t *testing.T) {
+	var log strings.Builder
+	worker := must(NewWorker(WorkerOptions{
+		Endpoint: newScriptedServer(t).endpoint, Logger: slog.New(slog.NewTextHandler(&log, nil)),
+	}))
+	Handle(worker, "k", func(context.Context, int) (int, error) { return 0, nil })
+	ended, cancel := context.WithCancel(within(t))
+	cancel()
+	for range 2 {
+		worker.Stop(ended)
+		if err := worker.Run(ended); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if strings.Count(log.String(), "Stop was called before") != 1 {
+		t.Error(log.String())
 	}
 }
 

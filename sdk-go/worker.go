@@ -21,6 +21,8 @@ type Worker struct {
 	mu         sync.Mutex
 	present    *workerRun
 	stopHealth func()
+	// hasEarlyStop is whether Stop was called before the first start.
+	hasEarlyStop bool
 }
 
 // NewWorker makes a worker; it does nothing before Run or Start. It fails when an option is out of
@@ -100,14 +102,19 @@ func (w *Worker) WaitReady(ctx context.Context) error {
 // stop. It may be called again, and by several at once: the shortest time counts.
 //
 // Stop does nothing if the worker has not started, which may be so just after `go worker.Run(ctx)`.
-// Cancel that context instead, or use Start.
+// Cancel that context instead, or use Start. The first Run logs a warning after such a Stop.
 func (w *Worker) Stop(ctx context.Context) { w.Drain(ctx) }
 
 // Drain is [Worker.Stop] that also reports what became of the running attempts. The report is empty if
 // the worker was not running.
 func (w *Worker) Drain(ctx context.Context) DrainReport {
-	present, err := w.current()
-	if err != nil {
+	w.mu.Lock()
+	present := w.present
+	if !w.handlers.isFixed {
+		w.hasEarlyStop = true
+	}
+	w.mu.Unlock()
+	if present == nil {
 		return DrainReport{}
 	}
 	return w.drain(ctx, present)
@@ -138,6 +145,7 @@ func (w *Worker) Run(ctx context.Context) error {
 }
 
 func (w *Worker) runPresent(ctx context.Context, present *workerRun) error {
+	w.warnOfEarlyStop()
 	failure := present.until(ctx, func() bool {
 		select {
 		case <-present.stopped:
@@ -154,6 +162,19 @@ func (w *Worker) runPresent(ctx context.Context, present *workerRun) error {
 		return nil // The end that was asked for.
 	}
 	return failure
+}
+
+// warnOfEarlyStop does not stop the run: a function that restarts a worker calls Stop and then Run,
+// also the first time, and that looks the same as a Stop that has overtaken `go worker.Run(ctx)`.
+func (w *Worker) warnOfEarlyStop() {
+	w.mu.Lock()
+	hasEarlyStop := w.hasEarlyStop
+	w.hasEarlyStop = false
+	w.mu.Unlock()
+	if hasEarlyStop {
+		w.options.Logger.Warn("cronoq: Stop was called before the worker started, and has no effect; " +
+			"cancel the context of Run instead, or use Start")
+	}
 }
 
 // RunForever runs the worker until SIGTERM or SIGINT, then drains; a second signal ends the drain.
