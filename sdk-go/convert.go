@@ -212,6 +212,7 @@ func writeFilter(wanted TaskFilter) *pb.TaskFilter {
 		Keys: wanted.Keys, Tags: wanted.Tags, Tenants: wanted.Tenants, Schedule: wanted.Schedule,
 		Text: wanted.Text, Signature: wanted.Signature, Resource: wanted.Resource, Sequence: wanted.Sequence,
 		EndedSinceUnixNs: unixNs(wanted.EndedSince), EndedBeforeUnixNs: unixNs(wanted.EndedBefore),
+		WithoutTenant: wanted.WithoutTenant, ExcludedShards: wanted.ExcludedShards,
 	}
 }
 

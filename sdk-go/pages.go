@@ -57,6 +57,7 @@ func (p *TaskPages) All(ctx context.Context) iter.Seq2[TaskInfo, error] {
 			Tenants: p.wanted.Tenants, Schedule: p.wanted.Schedule,
 			Text: p.wanted.Text, Signature: p.wanted.Signature, Resource: p.wanted.Resource,
 			EndedSinceUnixNs: unixNs(p.wanted.EndedSince), EndedBeforeUnixNs: unixNs(p.wanted.EndedBefore),
+			WithoutTenant: p.wanted.WithoutTenant, ExcludedShards: p.wanted.ExcludedShards,
 			After: p.options.After, Limit: size,
 			NewestFirst: p.options.NewestFirst, Starter: p.options.Starter, Sequence: or(p.options.Sequence, p.wanted.Sequence),
 		}

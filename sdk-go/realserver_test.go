@@ -3,6 +3,7 @@ package cronoq
 import (
 	"bufio"
 	"context"
+	"errors"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -215,6 +216,16 @@ func submitMany(ctx context.Context, t *testing.T, client *Client) {
 	}
 	if count != len(specs) {
 		t.Errorf("%d tasks are listed", count)
+	}
+	// This server refuses these, which shows that both calls send them.
+	for _, wanted := range []TaskFilter{{Tenants: []string{"acme"}, WithoutTenant: true}, {ExcludedShards: []string{"north"}}} {
+		var ofList error
+		for _, ofList = range client.List(wanted, ListOptions{}).All(ctx) {
+		}
+		_, ofBulk := client.Bulk(ctx, BulkCancel, wanted, BulkOptions{DryRun: true})
+		if !errors.Is(ofList, ErrInvalidField) || !errors.Is(ofBulk, ErrInvalidField) {
+			t.Error(wanted, ofList, ofBulk)
+		}
 	}
 }
 

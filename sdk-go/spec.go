@@ -285,6 +285,10 @@ type TaskFilter struct {
 	Resource string
 	// Sequence: in a sequence of this name.
 	Sequence string
+	// WithoutTenant: has no tenant; cannot be combined with Tenants.
+	WithoutTenant bool
+	// ExcludedShards are treated as unavailable, such as those that a dry run lacked.
+	ExcludedShards []string
 }
 
 func (f TaskFilter) isSearch() bool {

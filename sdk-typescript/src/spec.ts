@@ -258,6 +258,10 @@ export interface TaskFilter {
   readonly tags?: Readonly<Record<string, string>> | undefined;
   /** Any of these tenants. */
   readonly tenants?: readonly string[] | undefined;
+  /** Has no tenant; cannot be combined with `tenants`. */
+  readonly withoutTenant?: boolean | undefined;
+  /** Shards to treat as unavailable, such as those that a dry run lacked. */
+  readonly excludedShards?: readonly string[] | undefined;
   /** Made by this schedule. */
   readonly schedule?: string | undefined;
   /** Part of a key, kind, tag, tenant, sequence or message; ASCII letters match in any case. */

@@ -228,6 +228,14 @@ describe("a real server", () => {
     });
   });
 
+  it("selects the tasks without a tenant", async () => {
+    await client.submitBatch([{ kind: "whose" }, { kind: "whose", tenant: "acme" }]);
+    const wanted = { kinds: ["whose"], withoutTenant: true };
+    await assert.rejects(client.bulk("cancel", { ...wanted, excludedShards: ["a"] }), /no shards/);
+    assert.equal((await client.bulk("cancel", wanted)).changed, 1);
+    assert.equal((await client.bulk("cancel", { kinds: ["whose"] })).changed, 1);
+  });
+
   it("runs the examples", async () => {
     const worker = spawn(process.execPath, ["build/examples/hello-worker.js", server.endpoint], {
       cwd: ROOT,

@@ -72,6 +72,18 @@ impl TaskSearch {
         self
     }
 
+    /// Has no tenant; cannot be combined with the filter's `tenants`.
+    pub fn without_tenant(mut self) -> Self {
+        self.filter.without_tenant = true;
+        self
+    }
+
+    /// Shards to treat as unavailable, such as those that a dry run lacked.
+    pub fn excluded_shards(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.filter.excluded_shards = names.into_iter().map(Into::into).collect();
+        self
+    }
+
     /// The subtasks and compensations of this task. Only listings take it.
     pub fn starter(mut self, id: u64) -> Self {
         // On the wire 0 means any task, and no task has the highest id.
@@ -141,6 +153,8 @@ impl Client {
             newest_first: options.newest_first,
             starter,
             sequence: filter.sequence,
+            without_tenant: filter.without_tenant,
+            excluded_shards: filter.excluded_shards,
             ..Default::default()
         };
         TaskPages::new(Arc::clone(&self.caller), request, wanted.is_search(), self.deadline)

@@ -450,6 +450,21 @@ async fn listings_read_all_pages() {
     assert!(asked.iter().all(|page| page.limit == 2 && page.kinds == ["k"]));
 }
 
+/// A listing sends the conditions of protocol 8, so an older server cannot ignore them.
+#[tokio::test]
+async fn an_older_server_refuses_newer_conditions() {
+    let server = ScriptedServer::start().await;
+    let (client, all) = (client_of(&server), crate::TaskSearch::default);
+    for (wanted, field) in [
+        (all().without_tenant(), "without_tenant"),
+        (all().excluded_shards(["north"]), "excluded_shards"),
+    ] {
+        let found = client.search(&wanted, ListOptions::default());
+        let error = soon(found.collect()).await.unwrap_err();
+        assert!(error.is_unsupported() && error.to_string().contains(field), "{error}");
+    }
+}
+
 /// Closing ends what is under way, for all clones.
 #[tokio::test]
 async fn closing_ends_everything() {
