@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from cronoq_server.engine.events import Failed
-from cronoq_server.engine.model import SECOND, ResourceSettings
+from cronoq_server.engine.model import SECOND, Overlap, ResourceSettings, Status
 from tests.engine.harness import World, spec
+from tests.engine.test_schedules import TO_MINUTE, put
 
 SEQUENCE, PERMIT = {"sequence": "s"}, {"resources": (("db", 1),)}
 
@@ -48,3 +49,64 @@ def test_a_task_that_holds_nothing_is_retried_after_the_lease():
     world.join()
     world.advance(40 * SECOND)
     assert world.view(task).attempt == 2
+
+
+def with_occurrence(overlap):
+    """A world, its session, and the first occurrence of a minutely schedule, which has started."""
+    world = with_webhook()
+    session = world.join(9)
+    put(world, overlap=overlap)
+    world.advance(TO_MINUTE)
+    (first,) = world.ledger.rows
+    return world, session, first
+
+
+@pytest.mark.parametrize("overlap", [Overlap.SKIP, Overlap.QUEUE])
+@pytest.mark.parametrize(
+    "how",
+    [
+        "lose",
+        "lose crash",
+        "retry",
+        "retry crash",
+        "cancel lose",
+        "cancel crash",
+        "crash",
+        "crash cancel",
+    ],
+)
+def test_the_next_occurrence_waits_out_the_timeout(overlap, how):
+    """The handler of a request without a response may still run, even after a retry succeeded."""
+    world, session, first = with_occurrence(overlap)
+    lease = world.lease_of(first).lease
+    for event in how.split():
+        if event == "lose":
+            world.report(session, Failed(lease, "504", permanent=True, still_running=True))
+        elif event == "retry":
+            world.report(session, Failed(lease, "504", retry_after=0, still_running=True))
+            world.advance(1)
+            world.complete(session)
+            assert world.status(first) == Status.SUCCEEDED
+        elif event == "cancel":
+            world.cancel(first)
+        else:
+            world.crash()
+            session = world.join(9)
+
+    def attempts():
+        return sum(world.view(task).attempt for task in list(world.ledger.rows))
+
+    before = attempts()
+    world.advance(119 * SECOND)
+    assert attempts() == before
+    world.advance(10 * SECOND)
+    assert attempts() == before + 1
+
+
+def test_an_occurrence_that_may_overlap_is_retried_after_the_lease():
+    """Nothing waits for its handler."""
+    world, _, first = with_occurrence(Overlap.ALLOW)
+    world.crash()
+    world.join()
+    world.advance(40 * SECOND)
+    assert world.view(first).attempt == 2

@@ -8,6 +8,7 @@ from cronoq_server.engine.core.records import HeldPermits, Task, TimerKind
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.model import TaskFilter, TaskSpec
+from cronoq_server.engine.schedules.redriven import forbids_overlap
 from cronoq_server.engine.sequences.options import name_digest
 from cronoq_server.engine.trees.table import Branch, Role, walk
 
@@ -22,6 +23,17 @@ def starters_from(state: State, task_id: int) -> Iterator[int]:
         else:
             task = state.tasks.live.get(task_id)
             task_id = 0 if task is None else task.spec.starter
+
+
+def delays_occurrences(state: State, task_id: int) -> bool:
+    """Whether the next occurrence of a schedule has to wait for the handlers of a task."""
+    for each in starters_from(state, task_id):
+        if each in state.schedules.live:
+            if forbids_overlap(state, state.tasks.live[each].schedule):
+                return True
+        elif each in state.trees.ended and state.trees.ended[each].schedule:
+            return True
+    return False
 
 
 def has_compensations(state: State, root: int) -> bool:
@@ -160,7 +172,10 @@ def handler_aborted(unit: UnitOfWork, task: Task, held: HeldPermits) -> None:
 def await_handler(unit: UnitOfWork, branch: Branch, held: HeldPermits, *, is_hung: bool) -> None:
     """Makes a branch wait for a handler."""
     state = unit.state
-    hung_at = 0 if is_hung else unit.now.mono + state.capacity.pools[held.pool].leases.length
+    since = unit.now.mono
+    if held.kept_until is not None and delays_occurrences(state, branch.task_id):
+        since = max(since, held.kept_until)
+    hung_at = 0 if is_hung else since + state.capacity.pools[held.pool].leases.length
     state.trees.add_handler(branch, held, hung_at)
     if hung_at:
         state.timers.mono.arm(hung_at, TimerKind.HUNG, branch.task_id)

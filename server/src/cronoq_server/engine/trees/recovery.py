@@ -11,7 +11,7 @@ from cronoq_server.engine.dependencies.restoring import has_started
 from cronoq_server.engine.filters import is_compensation
 from cronoq_server.engine.mutations import RecoveredChunk, StatusChanged, StoredBranch
 from cronoq_server.engine.placement.resources import Resource
-from cronoq_server.engine.trees.branches import await_handler, branch_of
+from cronoq_server.engine.trees.branches import await_handler, branch_of, delays_occurrences
 from cronoq_server.engine.trees.table import Branch, Role
 from cronoq_server.engine.workers.aborted import hold_unknown, webhook_deadline
 from cronoq_server.engine.workers.takeover import expect_aborted
@@ -85,12 +85,12 @@ def _restore(unit: UnitOfWork, row: StoredBranch, accounts: Mapping[bytes, Resou
         state.trees.set_role(branch, Role.UNDOING)
     if row.sequence and (row.has_handlers or row.position is not None):
         branch.sequence, branch.position = state.sequences.unnamed(row.sequence), row.position
+    if row.blocks_followers:
+        state.trees.block_followers(branch, row.schedule)
     for lease, holder in row.leases or ((0, b""),) * row.has_handlers:
         await_handler(unit, branch, _hold(unit, row, lease, holder, accounts), is_hung=row.is_hung)
     for lease, holder in row.released:
         state.trees.add_released(branch, _hold(unit, row, lease, holder, accounts))
-    if row.blocks_followers:
-        state.trees.block_followers(branch, row.schedule)
     return branch
 
 
@@ -107,7 +107,8 @@ def _hold(
     held = hold_unknown(unit, _pool(state, row), task)
     if task is None:
         held.needs = state.capacity.resources.occupy_stored(row.permits, accounts)
-    if held.needs or row.sequence:  # the row does not say when its request was sent
+    if held.needs or row.sequence or delays_occurrences(state, row.id):
+        # The row does not say when its request was sent.
         held.kept_until = webhook_deadline(state, row.pool, unit.now.mono)
     if holder and held.pool == row.pool:
         expect_aborted(unit, held, row.id, lease, holder)

@@ -14,7 +14,11 @@ from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.model import Instant, Status
 from cronoq_server.engine.placement.resources import Needs
 from cronoq_server.engine.tasks.readiness import became_ready
-from cronoq_server.engine.trees.branches import handler_aborted, handler_released
+from cronoq_server.engine.trees.branches import (
+    delays_occurrences,
+    handler_aborted,
+    handler_released,
+)
 
 
 def occupy_permits(state: State, task: Task) -> Needs:
@@ -35,7 +39,7 @@ def hold_unknown(unit: UnitOfWork, pool: str, task: Task | None) -> HeldPermits:
 
 
 def webhook_deadline(state: State, pool: str, sent_at: Instant) -> Instant | None:
-    """Until when a request of an earlier leader may be at work; None without a webhook.
+    """Until when a request without a response may be at work; None without a webhook.
 
     An endpoint resumes no lease, so its silence does not mean that its handler is gone.
     """
@@ -44,19 +48,26 @@ def webhook_deadline(state: State, pool: str, sent_at: Instant) -> Instant | Non
 
 
 def kept_until(state: State, attempt: Attempt) -> Instant | None:
-    """The `webhook_deadline` of a recovered attempt that has a sequence or permits."""
+    """The `webhook_deadline` of a recovered attempt that keeps other tasks waiting."""
     task = attempt.task
     if not state.workers.sessions[task.session].is_recovered:
         return None
     if not task.spec.sequence and all(account.is_bucket for account, _ in task.demand.needs):
-        return None
+        return occurrence_deadline(state, attempt)
     return webhook_deadline(state, task.spec.pool, attempt.began)
 
 
-def hold_permits(unit: UnitOfWork, task: Task) -> HeldPermits:
+def occurrence_deadline(state: State, attempt: Attempt) -> Instant | None:
+    """The `webhook_deadline` of an attempt that the next occurrence must not overlap."""
+    until = webhook_deadline(state, attempt.task.spec.pool, attempt.began)
+    return until if until is not None and delays_occurrences(state, attempt.task.id) else None
+
+
+def hold_permits(unit: UnitOfWork, task: Task, until: Instant | None = None) -> HeldPermits:
     """Takes a task's permits on behalf of its handler, and makes its tree wait for that."""
     held = hold_unknown(unit, task.spec.pool, task)
     held.session, held.lease, held.of_task = task.session, task.lease, task.id
+    held.kept_until = until
     if task.session:
         held.holder = unit.state.workers.sessions[task.session].holder
     handler_aborted(unit, task, held)
@@ -64,11 +75,13 @@ def hold_permits(unit: UnitOfWork, task: Task) -> HeldPermits:
 
 
 def handler_left_running(unit: UnitOfWork, session: Session, lease: int) -> None:
-    """Nobody will report the end of this handler: it counts as running for one more TTL."""
+    """Nobody will report the end of this handler: it counts as running for another TTL or more."""
     attempt = session.leases.get(lease)
     if attempt is not None:
         task = attempt.task
-        handler_aborted(unit, task, hold_unknown(unit, task.spec.pool, task))
+        permits = hold_unknown(unit, task.spec.pool, task)
+        permits.kept_until = occurrence_deadline(unit.state, attempt)
+        handler_aborted(unit, task, permits)
     elif (held := session.stuck.get(lease)) is not None:
         renew_permits(unit, session, lease)
         held.session = held.lease = 0

@@ -55,6 +55,7 @@ from cronoq_server.engine.workers.aborted import (
     handler_ended,
     hold_permits,
     kept_until,
+    occurrence_deadline,
     permits_expired,
     renew_permits,
 )
@@ -411,8 +412,8 @@ def end_from_outside(
             session.stuck[lease] = None
             session.unresponsive = True
         else:
-            permits = session.stuck[lease] = hold_permits(unit, task)
-            permits.kept_until = kept_until(unit.state, attempt)
+            until = kept_until(unit.state, attempt) or occurrence_deadline(unit.state, attempt)
+            permits = session.stuck[lease] = hold_permits(unit, task, until)
             if not attempt.released:
                 unit.state.workers.note_aborted_early(permits)
             unit.aborted.append((session, task))
