@@ -133,3 +133,34 @@ def test_the_tasks_of_a_removed_resource_stop_only_under_the_next_leader():
         assert leader.status(task) == status
         assert leader.submit(SEND).reason is ErrorReason.RESOURCE_UNKNOWN
     assert "after a restart or failover" in warning
+
+
+def test_keep_existing_does_not_undo_a_removal():
+    """An old worker may restart after the deploy, also under a new leader."""
+    world = World()
+    deploy(world)
+    world.ask(events.DeclareCapacity(world.call(), (), (), ("mail",), ("smtp",)))
+
+    def restart():
+        return world.ask(events.DeclareCapacity(world.call(), (MAIL,), (SMTP,), keep_existing=True))
+
+    for _ in range(2):
+        answer = restart()
+        assert (answer.pools, answer.resources) == ((), ())
+        assert ["was removed" in one for one in answer.warnings] == [True, True]
+        world.crash()
+    assert deploy(world).resources == ("smtp",)
+    for _ in range(2):
+        assert not restart().warnings
+        world.crash()
+
+
+def test_only_the_latest_removals_are_remembered(monkeypatch):
+    """Names that come and go do not fill the store."""
+    monkeypatch.setattr("cronoq_server.engine.capacity.declared.REMOVALS_MAX", 2)
+    world = World()
+    for name in "cba":
+        world.ask(events.DeclareCapacity(world.call(), (), (replace(SMTP, name=name),)))
+        world.ask(events.DeclareCapacity(world.call(), (), (), (), (name,)))
+        world.crash()
+    assert sorted(world.ledger.declarations) == ["resource/a", "resource/b"]

@@ -656,6 +656,13 @@ class DeclaredResource(msgspec.Struct, frozen=True, gc=False, tag=4):
         return f"resource/{self.settings.name}"
 
 
+class RemovedDeclaration(msgspec.Struct, frozen=True, gc=False, tag=10):
+    """Replaces the row of a removed pool or resource; later removals have higher numbers."""
+
+    key: str
+    number: int
+
+
 class OpenAlert(msgspec.Struct, frozen=True, gc=False, tag=9):
     """An alert that has fired and not cleared; `since` is a wall instant."""
 
@@ -674,7 +681,9 @@ class OpenAlert(msgspec.Struct, frozen=True, gc=False, tag=9):
         return f"alert/{self.id}"
 
 
-DeclarationRow: TypeAlias = StoredKind | PausedKind | DeclaredPool | DeclaredResource | OpenAlert
+DeclarationRow: TypeAlias = (
+    StoredKind | PausedKind | DeclaredPool | DeclaredResource | RemovedDeclaration | OpenAlert
+)
 
 
 class DeclarationsChanged(msgspec.Struct, frozen=True, gc=False):

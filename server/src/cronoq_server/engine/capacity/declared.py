@@ -20,11 +20,18 @@ from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.effects import CapacityDeclared
 from cronoq_server.engine.events import DeclareCapacity
 from cronoq_server.engine.model import ErrorReason, Refusal
-from cronoq_server.engine.mutations import DeclarationsChanged, DeclaredPool, DeclaredResource
+from cronoq_server.engine.mutations import (
+    DeclarationsChanged,
+    DeclaredPool,
+    DeclaredResource,
+    RemovedDeclaration,
+)
 from cronoq_server.engine.workers.undecided import answer_after
 
 POOLS_MAX: Final = 100
 RESOURCES_MAX: Final = 1000
+REMOVALS_MAX: Final = 2000
+"""How many removals are remembered; more than one call can make."""
 
 
 def declare_capacity(unit: UnitOfWork, event: DeclareCapacity) -> None:
@@ -47,13 +54,15 @@ def declare_capacity(unit: UnitOfWork, event: DeclareCapacity) -> None:
     ]
     for row in saved:
         capacity.declare(row.settings)
+        capacity.forget_removal(row.key)
     for row in removed:
         capacity.undeclare(row.settings)
     for settings in event.pools:
         if not capacity.has_pool(settings.name):
             add_pool(unit, settings)
     if changed := [*saved, *removed]:
-        unit.others.append(DeclarationsChanged(tuple(saved), tuple(row.key for row in removed)))
+        noted, forgotten = _note_removals(state, [row.key for row in removed])
+        unit.others.append(DeclarationsChanged((*saved, *noted), forgotten))
         apply_resources(unit, keeps_resizes=True)
     answer = CapacityDeclared(
         tuple(row.settings.name for row in changed if isinstance(row, DeclaredPool)),
@@ -63,6 +72,20 @@ def declare_capacity(unit: UnitOfWork, event: DeclareCapacity) -> None:
     # Unchanged sizes count too, since the call may be a retry.
     sized = () if event.keep_existing else {one.name for one in event.resources}
     answer_after(unit, event, answer, prefetched_beyond(state, sized) if sized else ())
+
+
+def _note_removals(
+    state: State, keys: list[str]
+) -> tuple[list[RemovedDeclaration], tuple[str, ...]]:
+    """Remembers removals; returns their rows, and the keys of the old ones that make room."""
+    capacity = state.capacity
+    number = max(capacity.removals.values(), default=0) + 1
+    for key in keys:
+        capacity.note_removal(key, number)
+    forgotten = sorted(capacity.removals, key=capacity.removals.__getitem__)[:-REMOVALS_MAX]
+    for key in forgotten:
+        capacity.forget_removal(key)
+    return [RemovedDeclaration(key, number) for key in keys], tuple(forgotten)
 
 
 def restore_declared(state: State, row: DeclaredPool | DeclaredResource) -> None:
@@ -80,21 +103,31 @@ def restore_declared(state: State, row: DeclaredPool | DeclaredResource) -> None
 def _without_changes(
     state: State, event: DeclareCapacity
 ) -> tuple[DeclareCapacity, tuple[str, ...]]:
-    """The call without what differs from an earlier declaration, and a warning for each such."""
-    old_pools, old_resources = state.capacity.declared_pools, state.capacity.declared_resources
-    pools = [one.name for one in event.pools if old_pools.get(one.name, one) != one]
-    resources = {one.name for one in event.resources if old_resources.get(one.name, one) != one}
+    """The call without what would undo a declaration or a removal, and a warning for each such."""
+    capacity = state.capacity
+    warnings: list[str] = []
+
+    def admits(row: DeclaredPool | DeclaredResource) -> bool:
+        name, is_pool = row.settings.name, isinstance(row, DeclaredPool)
+        old = (capacity.declared_pools if is_pool else capacity.declared_resources).get(name)
+        if row.key in capacity.removals:
+            problem = "it was removed, and stays so; restore it"
+        elif old not in (None, row.settings):
+            problem = "it is declared differently, and stays so; change it"
+        else:
+            return True
+        warnings.append(
+            f"{'pool' if is_pool else 'resource'} {name}: {problem} with `cronoq kinds declare`, "
+            "or a call without keep_existing"
+        )
+        return False
+
     rest = msgspec.structs.replace(
         event,
-        pools=tuple(one for one in event.pools if one.name not in pools),
-        resources=tuple(one for one in event.resources if one.name not in resources),
+        pools=tuple(one for one in event.pools if admits(DeclaredPool(one))),
+        resources=tuple(one for one in event.resources if admits(DeclaredResource(one))),
     )
-    names = [f"pool {name}" for name in pools] + [f"resource {name}" for name in sorted(resources)]
-    text = (
-        "it is declared differently, and stays so; change it with `cronoq kinds declare`, "
-        "or a call without keep_existing"
-    )
-    return rest, tuple(f"{name}: {text}" for name in names)
+    return rest, tuple(warnings)
 
 
 def _refusal(state: State, event: DeclareCapacity) -> Refusal | None:

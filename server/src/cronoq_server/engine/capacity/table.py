@@ -34,6 +34,7 @@ class Capacity:
         bucket_levels: The token buckets whose levels are stored.
         declared_pools: What applications have declared, whether or not it is in effect.
         declared_resources: Likewise.
+        removals: The number of each remembered removal of a declaration, by the key of its row.
         paused_kinds: Pool and name of each paused kind, also of pools that do not exist now.
     """
 
@@ -49,6 +50,7 @@ class Capacity:
         self._dormant_resizes: dict[str, ResourceResized] = {}
         self._declared_pools: dict[str, PoolSettings] = {}
         self._declared_resources: dict[str, ResourceSettings] = {}
+        self._removals: dict[str, int] = {}
         self._paused_kinds: dict[tuple[str, str], None] = {}
         self._pending = 0
         self.pools: Final[Mapping[str, Pool]] = self._pools
@@ -58,6 +60,7 @@ class Capacity:
         self.placeholders: Final[Mapping[str, None]] = self._placeholders
         self.declared_pools: Final[Mapping[str, PoolSettings]] = self._declared_pools
         self.declared_resources: Final[Mapping[str, ResourceSettings]] = self._declared_resources
+        self.removals: Final[Mapping[str, int]] = self._removals
         self.paused_kinds: Final[Mapping[tuple[str, str], None]] = self._paused_kinds
         self.resources: Final = Resources(tuple(self._configured.values()))
         self.bucket_levels: Final = BucketLevels(self.resources)
@@ -130,6 +133,14 @@ class Capacity:
             del self._declared_pools[settings.name]
         else:
             del self._declared_resources[settings.name]
+
+    def note_removal(self, key: str, number: int) -> None:
+        """Remembers that a declaration was removed."""
+        self._removals[key] = number
+
+    def forget_removal(self, key: str) -> None:
+        """Undoes `note_removal`, if it was called."""
+        self._removals.pop(key, None)
 
     def add_resource(self, rules: ResourceRules) -> None:
         """Configures a resource, unless there is one of its name."""

@@ -6,7 +6,13 @@ from collections.abc import Sequence
 
 from cronoq_server.engine.capacity.declared import restore_declared
 from cronoq_server.engine.core.state import State
-from cronoq_server.engine.mutations import DeclarationRow, OpenAlert, PausedKind, StoredKind
+from cronoq_server.engine.mutations import (
+    DeclarationRow,
+    OpenAlert,
+    PausedKind,
+    RemovedDeclaration,
+    StoredKind,
+)
 
 
 def restore_declarations(state: State, rows: Sequence[DeclarationRow]) -> None:
@@ -18,5 +24,7 @@ def restore_declarations(state: State, rows: Sequence[DeclarationRow]) -> None:
             state.capacity.set_kind_paused(row.pool, row.name, paused=True)
         elif isinstance(row, OpenAlert):
             state.alerts.add(row)
+        elif isinstance(row, RemovedDeclaration):
+            state.capacity.note_removal(row.key, row.number)
         else:
             restore_declared(state, row)

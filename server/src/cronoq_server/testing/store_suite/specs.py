@@ -20,6 +20,7 @@ from cronoq_server.engine.mutations import (
     DeclaredResource,
     OpenAlert,
     PausedKind,
+    RemovedDeclaration,
     StoredKind,
 )
 from cronoq_server.testing.builders import EPOCH_START
@@ -69,6 +70,7 @@ DECLARATIONS: tuple[DeclarationRow, ...] = (
     PausedKind("mail", 'a/é"{,}'),
     DeclaredPool(PoolSettings("mail", max=4, tenant_weights=(("acme", 2.5),))),
     DeclaredResource(ResourceSettings("mail", "token_bucket", rate=0.5, burst=3)),
+    RemovedDeclaration("pool/fax", 3),
     OpenAlert("mail", "pool_behind", "warning", "Pool mail is behind", "mail", since=7),
 )
 """A row of each type; they share their names, and must not replace each other."""
