@@ -596,3 +596,23 @@ def test_late_occurrence_follows_its_miss_policy_beside_a_free_slot() -> None:
     world.join()
     world.leap(TO_MINUTE + MINUTE)
     assert [world.status(task) for task in world.ledger.rows] == [Status.MISSED, Status.RUNNING]
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+@pytest.mark.parametrize("first_key", ["", "s"])
+def test_an_occurrence_whose_key_another_schedule_took_is_skipped(first_key, has_ended) -> None:
+    """SC-30: it is counted with its reason, and the put tells of the shared key."""
+    world = World()
+    put(world, template=spec(key=first_key))
+    answer = world.ask(putting(world, "t", template=spec(key="s"), paused=True))
+    world.advance(TO_MINUTE)
+    if has_ended:
+        world.cancel(stored(world).last_task)
+    world.crash()
+    world.ask(PauseSchedule(world.call(), "t", False))
+    world.advance(SECOND)
+    assert (len(occurrences(world)), stored(world).skipped, stored(world, "t").skipped) == (1, 0, 1)
+    assert "same key" in stored(world, "t").skip_reason
+    assert answer.shares_keys
+    world.ask(RemoveSchedule(world.call(), "s"))
+    put(world, "t", template=spec(key="s"))

@@ -51,6 +51,8 @@ class Done(msgspec.Struct, frozen=True, gc=False):
     """Of a forced cancel: whether the task had ended, and its tree was not quiet."""
     held_by: int = 0
     """Of the release of a sequence: the task whose hold has ended."""
+    shares_keys: bool = False
+    """Of the put of a schedule: whether another one gives its occurrences the same keys."""
 
 
 class IdleNames(msgspec.Struct, frozen=True, gc=False):

@@ -191,7 +191,7 @@ class OperatorCalls:
             with suppress(Refused):  # it may be new
                 was_stopped = (await self._stored(named)).chain_broken
         keeps = request.keep_broken_chain
-        await self._engine.ask(
+        done = await self._engine.ask(
             Done, lambda call: PutSchedule(call, spec, calendar, request.paused, who.pools, keeps)
         )
         audit.record(who, Operation.PUT_SCHEDULE, schedule=spec.name, pool=spec.template.pool)
@@ -201,6 +201,11 @@ class OperatorCalls:
             with suppress(Refused):  # the put has succeeded, even if it is removed at once
                 stored = await self._stored(named)
         warnings = schedule_warnings(stored)
+        if done.shares_keys:
+            warnings.append(
+                f"another schedule also makes its keys from {spec.template.key or spec.name!r}, so "
+                "only one runs when both are due at the same instant; give each task its own key"
+            )
         if was_stopped and keeps:
             warnings.append(
                 "it stays stopped by `queue_on_success` after an unsuccessful occurrence; to "

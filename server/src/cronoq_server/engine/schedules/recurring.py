@@ -91,6 +91,7 @@ _SKIPPED_AS_MISSED = (
     "it was paused, memory was full or no server was leading, and catch_up left it out"
 )
 _SKIPPED_FOR_OVERLAP = "the previous occurrence had not ended, and overlap is skip"
+_SKIPPED_FOR_KEY = "another schedule had created an occurrence with the same key"
 _SKIPPED_FOR_MEMORY = "the server has no memory for more tasks"
 
 _CHAINS = {
@@ -144,7 +145,7 @@ def put(unit: UnitOfWork, event: PutSchedule) -> None:
     _save(unit, schedule)
     if spec.overlap == Overlap.ALLOW:
         release_all(unit, spec.name)
-    unit.reply(event.call, Done(True))
+    unit.reply(event.call, Done(True, shares_keys=state.schedules.is_shared(_key_base(schedule))))
 
 
 def _save(unit: UnitOfWork, schedule: Schedule) -> None:
@@ -361,7 +362,12 @@ def _fire(unit: UnitOfWork, schedule: Schedule, times: Timetable, as_of: Instant
         nominal = times.nominal_of(instant)
         key = occurrence_key(_key_base(schedule), nominal)
         is_latest = latest_at in (nominal, instant)  # older servers stored the due instant
-        if key in unit.state.tasks.keys or is_latest or not unit.state.ids.left():
+        if is_latest or not unit.state.ids.left():
+            continue
+        if (known := unit.state.tasks.keys.get(key)) is not None:
+            if _is_of_another(unit.state, stored, known):
+                skipped, reason = skipped + 1, _SKIPPED_FOR_KEY
+                passed.append(instant)
             continue
         if skips and unit.state.schedules.occurrences.get(spec.name):
             skipped, reason = skipped + 1, _SKIPPED_FOR_OVERLAP
@@ -392,6 +398,15 @@ def _fire(unit: UnitOfWork, schedule: Schedule, times: Timetable, as_of: Instant
     )
     _save(unit, schedule)
     return len(due.late) + len(due.on_time)
+
+
+def _is_of_another(state: State, stored: StoredSchedule, task_id: int) -> bool:
+    """Whether another schedule created the task that has the key of a due occurrence."""
+    spec = stored.spec
+    if task_id in state.tasks.live:
+        return state.tasks.live[task_id].schedule not in ("", spec.name)
+    # An ended task keeps no tags here, but none of this schedule's own comes after its last.
+    return task_id > stored.last_task and state.schedules.is_shared(spec.template.key or spec.name)
 
 
 def _is_catching_up(state: State, spec: ScheduleSpec) -> bool:

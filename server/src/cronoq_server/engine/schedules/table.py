@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Mapping, Reversible, Set
 from typing import Final, TypeAlias
 
@@ -48,6 +48,7 @@ class Schedules:
 
     def __init__(self) -> None:
         self._by_name: dict[str, Schedule] = {}
+        self._template_keys: Counter[str] = Counter()
         self._occurrences: dict[str, dict[int, None]] = {}
         self._live: dict[int, None] = {}
         self._redriven: set[int] = set()
@@ -62,12 +63,28 @@ class Schedules:
 
     def put(self, schedule: Schedule) -> None:
         """Adds or replaces a schedule."""
-        self._by_name[schedule.stored.spec.name] = schedule
+        name = schedule.stored.spec.name
+        self._count_key(schedule, 1)
+        if name in self._by_name:
+            self._count_key(self._by_name[name], -1)
+        self._by_name[name] = schedule
 
     def remove(self, name: str) -> None:
         """Removes a schedule; its occurrences stay."""
-        del self._by_name[name]
+        self._count_key(self._by_name.pop(name), -1)
         self._held.pop(name, None)
+
+    def _count_key(self, schedule: Schedule, change: int) -> None:
+        if key := schedule.stored.spec.template.key:
+            self._template_keys[key] += change
+            if not self._template_keys[key]:
+                del self._template_keys[key]
+
+    def is_shared(self, key_base: str) -> bool:
+        """Whether several schedules make their keys from this template key or name."""
+        named = self._by_name.get(key_base)
+        uses_name = named is not None and not named.stored.spec.template.key
+        return self._template_keys[key_base] + uses_name > 1
 
     def add_occurrence(self, task: Task) -> None:
         """Notes a live task of the schedule that it names."""
