@@ -10,7 +10,7 @@ import grpc
 import msgspec
 import pytest
 
-from cronoq_server._proto import attention_pb2, tasks_pb2
+from cronoq_server._proto import attention_pb2, kinds_pb2, tasks_pb2
 from cronoq_server.api.attention import survey
 from cronoq_server.api.services.previews import preview
 from cronoq_server.engine import SECOND, TaskSpec
@@ -264,3 +264,21 @@ async def test_the_audit_log_names_a_bulk_reschedule(edge: Edge, caplog) -> None
     await edge.tasks.RescheduleMany(request)
     (line,) = (one.getMessage() for one in caplog.records if one.name.endswith("audit"))
     assert " change many tasks: action='reschedule' " in line
+
+
+async def test_a_backlog_says_how_much_of_it_is_paused() -> None:
+    """The oldest task waits for a slot, but more workers would not start the others."""
+    clock = ManualClock()
+    async with serving(
+        PATIENT + "[[pools]]\nname = 'default'\nlease_ttl_s = 3600", clock=clock
+    ) as edge:
+        pause = kinds_pb2.PauseKindRequest(pool="default", name="odd", paused=True)
+        await edge.admin.PauseKind(pause)
+        for kind in ("work", "work", "odd", "odd"):
+            await edge.submit(kind=kind)
+        worker = await edge.worker()
+        await worker.leases(1)
+        clock.stand_still(61 * SECOND)
+        (item,) = (await edge.admin.GetAttention(attention_pb2.GetAttentionRequest())).items
+        await worker.close()
+        assert item.detail.endswith("Paused kinds account for 2 of 3 tasks.")

@@ -308,6 +308,8 @@ type PoolSnapshot struct {
 	OldestReadyS float64 `protobuf:"fixed64,22,opt,name=oldest_ready_s,json=oldestReadyS,proto3" json:"oldest_ready_s,omitempty"`
 	// Tasks that are ready.
 	Ready uint64 `protobuf:"varint,30,opt,name=ready,proto3" json:"ready,omitempty"`
+	// Those of them whose kind is paused.
+	OfPausedKinds uint64 `protobuf:"varint,43,opt,name=of_paused_kinds,json=ofPausedKinds,proto3" json:"of_paused_kinds,omitempty"`
 	// Tasks that wait for their next attempt after a failure or a snooze.
 	Retrying uint64 `protobuf:"varint,31,opt,name=retrying,proto3" json:"retrying,omitempty"`
 	// Those of them whose last attempt snoozed or was held back for memory.
@@ -518,6 +520,13 @@ func (x *PoolSnapshot) GetOldestReadyS() float64 {
 func (x *PoolSnapshot) GetReady() uint64 {
 	if x != nil {
 		return x.Ready
+	}
+	return 0
+}
+
+func (x *PoolSnapshot) GetOfPausedKinds() uint64 {
+	if x != nil {
+		return x.OfPausedKinds
 	}
 	return 0
 }
@@ -4658,7 +4667,7 @@ var File_cronoq_v1_admin_proto protoreflect.FileDescriptor
 
 const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\n" +
-	"\x15cronoq/v1/admin.proto\x12\tcronoq.v1\x1a\x19cronoq/v1/attention.proto\x1a\x17cronoq/v1/figures.proto\x1a\x15cronoq/v1/kinds.proto\x1a\x14cronoq/v1/task.proto\x1a\x18cronoq/v1/versions.proto\"\x99\b\n" +
+	"\x15cronoq/v1/admin.proto\x12\tcronoq.v1\x1a\x19cronoq/v1/attention.proto\x1a\x17cronoq/v1/figures.proto\x1a\x15cronoq/v1/kinds.proto\x1a\x14cronoq/v1/task.proto\x1a\x18cronoq/v1/versions.proto\"\xc7\b\n" +
 	"\fPoolSnapshot\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\bcapacity\x18\x02 \x01(\rR\bcapacity\x12\x12\n" +
@@ -4689,7 +4698,8 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\x06groups\x18\x14 \x03(\v2\x16.cronoq.v1.WorkerGroupR\x06groups\x12\x16\n" +
 	"\x06paused\x18\x15 \x01(\bR\x06paused\x12$\n" +
 	"\x0eoldest_ready_s\x18\x16 \x01(\x01R\foldestReadyS\x12\x14\n" +
-	"\x05ready\x18\x1e \x01(\x04R\x05ready\x12\x1a\n" +
+	"\x05ready\x18\x1e \x01(\x04R\x05ready\x12,\n" +
+	"\x0fof_paused_kinds\x18+ \x01(\x04B\x04\xa0\x9f\x19\bR\rofPausedKinds\x12\x1a\n" +
 	"\bretrying\x18\x1f \x01(\x04R\bretrying\x12\x1e\n" +
 	"\asnoozed\x18) \x01(\x04B\x04\xa0\x9f\x19\bR\asnoozed\x12\x1f\n" +
 	"\vwaiting_for\x18  \x03(\tR\n" +

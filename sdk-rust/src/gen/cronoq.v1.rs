@@ -1671,6 +1671,9 @@ pub struct PoolSnapshot {
     /// Tasks that are ready.
     #[prost(uint64, tag="30")]
     pub ready: u64,
+    /// Those of them whose kind is paused.
+    #[prost(uint64, tag="43")]
+    pub of_paused_kinds: u64,
     /// Tasks that wait for their next attempt after a failure or a snooze.
     #[prost(uint64, tag="31")]
     pub retrying: u64,

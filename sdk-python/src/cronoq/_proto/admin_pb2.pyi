@@ -171,6 +171,7 @@ class PoolSnapshot(_message.Message):
     PAUSED_FIELD_NUMBER: _builtins.int
     OLDEST_READY_S_FIELD_NUMBER: _builtins.int
     READY_FIELD_NUMBER: _builtins.int
+    OF_PAUSED_KINDS_FIELD_NUMBER: _builtins.int
     RETRYING_FIELD_NUMBER: _builtins.int
     SNOOZED_FIELD_NUMBER: _builtins.int
     WAITING_FOR_FIELD_NUMBER: _builtins.int
@@ -221,6 +222,8 @@ class PoolSnapshot(_message.Message):
     """Seconds that the longest waiting ready task has waited. 0: none is ready."""
     ready: _builtins.int
     """Tasks that are ready."""
+    of_paused_kinds: _builtins.int
+    """Those of them whose kind is paused."""
     retrying: _builtins.int
     """Tasks that wait for their next attempt after a failure or a snooze."""
     snoozed: _builtins.int
@@ -272,6 +275,7 @@ class PoolSnapshot(_message.Message):
         paused: _builtins.bool = ...,
         oldest_ready_s: _builtins.float = ...,
         ready: _builtins.int = ...,
+        of_paused_kinds: _builtins.int = ...,
         retrying: _builtins.int = ...,
         snoozed: _builtins.int = ...,
         waiting_for: _abc.Iterable[_builtins.str] | None = ...,
@@ -281,7 +285,7 @@ class PoolSnapshot(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["busy", b"busy", "capacity", b"capacity", "cost", b"cost", "desired", b"desired", "dispatched", b"dispatched", "failed", b"failed", "fixed_start_hit_rate", b"fixed_start_hit_rate", "groups", b"groups", "groups_omitted", b"groups_omitted", "held", b"held", "lost_workers", b"lost_workers", "missed_or_shed", b"missed_or_shed", "name", b"name", "oldest_ready_s", b"oldest_ready_s", "paused", b"paused", "pending_by_class", b"pending_by_class", "priority_adherence", b"priority_adherence", "ready", b"ready", "reservations", b"reservations", "retrying", b"retrying", "schedule_efficiency", b"schedule_efficiency", "snoozed", b"snoozed", "succeeded", b"succeeded", "utilization", b"utilization", "wait_p50_s", b"wait_p50_s", "wait_p90_s", b"wait_p90_s", "wait_p99_s", b"wait_p99_s", "waiting_for", b"waiting_for", "workers_connected", b"workers_connected", "workers_disconnected", b"workers_disconnected"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["busy", b"busy", "capacity", b"capacity", "cost", b"cost", "desired", b"desired", "dispatched", b"dispatched", "failed", b"failed", "fixed_start_hit_rate", b"fixed_start_hit_rate", "groups", b"groups", "groups_omitted", b"groups_omitted", "held", b"held", "lost_workers", b"lost_workers", "missed_or_shed", b"missed_or_shed", "name", b"name", "of_paused_kinds", b"of_paused_kinds", "oldest_ready_s", b"oldest_ready_s", "paused", b"paused", "pending_by_class", b"pending_by_class", "priority_adherence", b"priority_adherence", "ready", b"ready", "reservations", b"reservations", "retrying", b"retrying", "schedule_efficiency", b"schedule_efficiency", "snoozed", b"snoozed", "succeeded", b"succeeded", "utilization", b"utilization", "wait_p50_s", b"wait_p50_s", "wait_p90_s", b"wait_p90_s", "wait_p99_s", b"wait_p99_s", "waiting_for", b"waiting_for", "workers_connected", b"workers_connected", "workers_disconnected", b"workers_disconnected"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

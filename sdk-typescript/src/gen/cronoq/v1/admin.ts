@@ -152,6 +152,8 @@ export interface PoolSnapshot {
   oldestReadyS: number;
   /** Tasks that are ready. */
   ready: bigint;
+  /** Those of them whose kind is paused. */
+  ofPausedKinds: bigint;
   /** Tasks that wait for their next attempt after a failure or a snooze. */
   retrying: bigint;
   /** Those of them whose last attempt snoozed or was held back for memory. */
@@ -993,6 +995,7 @@ function createBasePoolSnapshot(): PoolSnapshot {
     paused: false,
     oldestReadyS: 0,
     ready: 0n,
+    ofPausedKinds: 0n,
     retrying: 0n,
     snoozed: 0n,
     waitingFor: [],
@@ -1103,6 +1106,12 @@ export const PoolSnapshot: MessageFns<PoolSnapshot> = {
         throw new globalThis.Error("value provided for field message.ready of type uint64 too large");
       }
       writer.uint32(240).uint64(message.ready);
+    }
+    if (message.ofPausedKinds !== 0n) {
+      if (BigInt.asUintN(64, message.ofPausedKinds) !== message.ofPausedKinds) {
+        throw new globalThis.Error("value provided for field message.ofPausedKinds of type uint64 too large");
+      }
+      writer.uint32(344).uint64(message.ofPausedKinds);
     }
     if (message.retrying !== 0n) {
       if (BigInt.asUintN(64, message.retrying) !== message.retrying) {
@@ -1352,6 +1361,14 @@ export const PoolSnapshot: MessageFns<PoolSnapshot> = {
             message.ready = reader.uint64() as bigint;
             continue;
           }
+          case 43: {
+            if (tag !== 344) {
+              break;
+            }
+
+            message.ofPausedKinds = reader.uint64() as bigint;
+            continue;
+          }
           case 31: {
             if (tag !== 248) {
               break;
@@ -1449,6 +1466,9 @@ export const PoolSnapshot: MessageFns<PoolSnapshot> = {
     message.paused = object.paused ?? false;
     message.oldestReadyS = object.oldestReadyS ?? 0;
     message.ready = (object.ready !== undefined && object.ready !== null) ? BigInt(object.ready) : 0n;
+    message.ofPausedKinds = (object.ofPausedKinds !== undefined && object.ofPausedKinds !== null)
+      ? BigInt(object.ofPausedKinds)
+      : 0n;
     message.retrying = (object.retrying !== undefined && object.retrying !== null) ? BigInt(object.retrying) : 0n;
     message.snoozed = (object.snoozed !== undefined && object.snoozed !== null) ? BigInt(object.snoozed) : 0n;
     message.waitingFor = object.waitingFor?.map((e) => e) || [];

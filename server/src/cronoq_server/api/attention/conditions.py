@@ -186,10 +186,13 @@ def of_queue(
     else:
         return
     waited = f"The oldest task has waited {rounded(queue.oldest_ready_s)}."
+    detail = f"{waited} {_lacking(queue.waiting_for)}".rstrip()
+    if paused := min(pool.of_paused_kinds, queue.ready):  # they may come from two reads
+        detail += f" Paused kinds account for {paused:,} of {counted(queue.ready, 'task')}."
     yield make(
         condition,
         f"Pool {pool.name} {problem}",
-        f"{waited} {_lacking(queue.waiting_for)}".rstrip(),
+        detail,
         count=queue.ready,
         pool=pool.name,
         since_unix_ns=now - round(queue.oldest_ready_s * SECOND),

@@ -490,6 +490,7 @@ class Pool(Answer, kw_only=True):
     ] = 0
     oldest_ready_s: float
     ready: Counted
+    of_paused_kinds: Annotated[Counted, Meta(description="Ready tasks whose kind is paused.")] = 0
     retrying: Counted
     waiting_for: Annotated[list[str], Meta(description="Why its oldest ready task waits.")]
 

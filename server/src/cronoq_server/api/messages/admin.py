@@ -302,6 +302,7 @@ def _fill_pool(target: admin_pb2.PoolSnapshot, pool: PoolView, now: Instant) -> 
     target.ready = pool.by_status[Status.READY]
     target.retrying = pool.by_status[Status.RETRYING]
     target.snoozed = pool.snoozed
+    target.of_paused_kinds = pool.of_paused_kinds
     target.waiting_for.extend(pool.waiting_for)
     for name in _POOL_FIGURES:
         setattr(target, name, getattr(pool, name))
