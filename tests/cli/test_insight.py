@@ -9,6 +9,10 @@ import pytest
 import typer
 
 from cronoq.cli.filters import moment
+from cronoq.cli.operating import resource_row
+from cronoq.operations import ResourceInfo
+from cronoq_server.stores.memory import MemoryDisk, MemoryStore
+from cronoq_server.testing.faults import FaultyStore
 from tests.api.conftest import serving
 from tests.cli.test_cli import Terminal
 from tests.console.incident import CONFIG, incident, retrying, until
@@ -82,3 +86,30 @@ async def test_restoring_a_value_says_if_its_resource_stays_resized(capsys) -> N
         for name in ("customer_calls", "customer_calls:A"):
             await me.type(*resize, name, "--restore")
             assert not me.errors
+
+
+async def test_the_check_of_servers_notices_a_stalled_store(capsys) -> None:
+    """The list itself does not wait for the store, so that it is available in an outage."""
+    store = FaultyStore(MemoryStore(MemoryDisk()))
+    async with serving(store=store) as edge:
+        me = Terminal(edge, capsys)
+        await me.type("servers", "--check")
+        assert "store_late" not in me.errors
+        store.hold()
+        try:
+            assert "leader" in await me.type("servers")
+            assert me.code == 0
+            for deadline in ("0.3", "3", "20"):  # on a busy machine, the list may miss the first
+                if await me.type("servers", "--check", "--deadline", deadline):
+                    break
+        finally:
+            store.let_go()
+        assert (me.code, "store_late" in me.errors) == (1, True)
+
+
+@pytest.mark.parametrize(("tokens", "shown"), [(0.97, "0.9"), (1, "1.0"), (2.3, "2.3")])
+def test_tokens_are_rounded_down(tokens, shown) -> None:
+    """A bucket that shows a whole token can start a task."""
+    unused = {"permits": 0, "held": 0, "waiting": 0, "overridden": False, "per_value": False}
+    bucket = ResourceInfo(name="a", kind="token_bucket", rate=1, burst=3, tokens=tokens, **unused)
+    assert f"{shown} tokens left" in resource_row(bucket)

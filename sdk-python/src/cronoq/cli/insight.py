@@ -11,12 +11,13 @@ import typer
 from msgspec.structs import replace
 
 from cronoq.client import Client
+from cronoq.errors import DeadlineError, UnavailableError
 from cronoq.insight import FailureGroup, ServerInfo, TenantLoad
 from cronoq.operations import Gathered
 from cronoq.spec import TaskFilter, TaskStatus
 
 from .filters import with_filter
-from .root import FAILED, app, session
+from .root import FAILED, CommandSession, app, session
 from .show import Output, duration
 
 T = TypeVar("T")
@@ -86,7 +87,7 @@ def servers(
         bool,
         typer.Option(
             help="Exit with 1 unless each leader has a ready standby set up alike, and its "
-            "database has lost nothing within a day."
+            "database answers and has lost nothing within a day."
         ),
     ] = False,
 ) -> None:
@@ -111,14 +112,28 @@ def servers(
     losses = [(one.shard, loss) for one in found for loss in one.store_losses]
     for shard, loss in losses:
         here.output.warn(f"shard {shard}: {loss}" if shard else loss)
+    is_stalled = check and not _stores_answer(here)
     if refused := [one.name for one in found if one.reload_failed]:
         here.output.warn(f"the last reload failed on {', '.join(refused)}: see reload_refused logs")
         if check:
             raise typer.Exit(FAILED)
     covered = {one.shard for one in found if not (one.leader or one.blocker or one.differing)}
     uncovered = sorted({one.shard for one in found} - covered)
-    if check and (uncovered or losses or found.unavailable_shards):
+    if check and (is_stalled or uncovered or losses or found.unavailable_shards):
         text = "a leader has no ready standby with the same settings"
         for shard in uncovered:
             here.output.warn(f"shard {shard}: {text}" if shard else text)
         raise typer.Exit(FAILED)
+
+
+def _stores_answer(here: CommandSession) -> bool:
+    """Makes a read that, unlike the list of servers, waits for each leader's pending commits."""
+    hint = "commits may have stalled, see store_late in the logs"
+    try:
+        silent = here.run(lambda client: client.pools()).unavailable_shards
+    except (DeadlineError, UnavailableError) as error:
+        here.output.warn(f"a read failed ({error}): {hint}")
+        return False
+    for shard in silent:
+        here.output.warn(f"shard {shard}: a read failed: it is down, or {hint}")
+    return not silent

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -348,7 +349,8 @@ def resource_row(one: ResourceInfo) -> tuple[Any, ...]:
         if not (one.permits or one.overridden):  # a configured size is at least 1
             size = "not configured"
     else:
-        use, size = f"{one.tokens:.1f} tokens left", f"{one.rate:g}/s, burst {one.burst}"
+        tokens = math.floor(one.tokens * 10) / 10  # 0.97 tokens start no task
+        use, size = f"{tokens:.1f} tokens left", f"{one.rate:g}/s, burst {one.burst}"
         if one.per_value and ":" not in one.name:
             use = "per value"
     if one.per_value and ":" not in one.name:
