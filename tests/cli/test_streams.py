@@ -86,3 +86,22 @@ def test_an_interrupt_ends_the_wait_for_input(start, monkeypatch, capsys):
     finally:
         signal.signal(signal.SIGINT, previous)
     assert "were sent" not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("line", ["output {}", "output --json {}", "list"])
+async def test_a_reader_may_stop_early(terminal: Terminal, line):  # noqa: F811
+    """As `head` does; that is no failure of the task or the command."""
+    task, worker = await terminal.edge.submit(), await terminal.edge.worker()
+    (lease,) = await worker.leases(1)
+    done = {"lease": lease.lease, "output": b"text"}
+    await worker.say(reports=workers_pb2.Reports(number=1, reports=[{"complete": done}]))
+    await worker.receipt(1)
+    await worker.close()
+    command = [sys.executable, "-m", "cronoq.cli", "--endpoint", terminal.endpoint]
+    read_end, write_end = os.pipe()
+    os.close(read_end)
+    with os.fdopen(write_end, "wb") as pipe:
+        ended = await asyncio.to_thread(
+            subprocess.run, command + line.format(task).split(), stdout=pipe, stderr=subprocess.PIPE
+        )
+    assert (ended.returncode, b"Broken" in ended.stderr) == (0, False)

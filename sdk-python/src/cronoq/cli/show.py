@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import base64
 import enum
+import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -48,6 +50,22 @@ STYLES = {
     TaskStatus.CANCELLED: "yellow",
     TaskStatus.SKIPPED: "yellow",
 }
+
+
+@contextmanager
+def until_reader_leaves() -> Iterator[None]:
+    """Ends a block without an error if standard output is closed early, as by `head`.
+
+    Only for blocks that change nothing, and that do not decide the exit code.
+    """
+    try:
+        yield
+    except BrokenPipeError:
+        with Path(os.devnull).open("wb") as sink:  # or the flush at exit fails too
+            os.dup2(sink.fileno(), sys.stdout.fileno())
+    except SystemExit as error:  # rich has done the same, and exits with 1
+        if not isinstance(error.__context__, BrokenPipeError):
+            raise
 
 
 class Output:

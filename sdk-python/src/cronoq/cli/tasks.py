@@ -58,6 +58,7 @@ from .show import (
     printable,
     status,
     task_rows,
+    until_reader_leaves,
 )
 
 PAGE_SIZE = 1000
@@ -168,6 +169,7 @@ def ended(output: Output, result: TaskResult) -> int:
     return 0 if result.status is GOOD else FAILED
 
 
+@until_reader_leaves()
 def write_output(result: TaskResult) -> None:
     """Shows what a task gave back: JSON as JSON, a text as it is."""
     raw = result.output or b""
@@ -314,12 +316,14 @@ def output(context: typer.Context, task: TaskName) -> None:
         here.output.error("the output is no longer kept, or this credential may not see it")
         raise typer.Exit(FAILED)
     if here.output.as_json:
-        here.output.value({"content_type": result.content_type, "output": result.output})
+        with until_reader_leaves():
+            here.output.value({"content_type": result.content_type, "output": result.output})
     else:
         write_output(result)
 
 
 @app.command("list")
+@until_reader_leaves()
 @with_filter
 def list_tasks(
     context: typer.Context,
