@@ -134,13 +134,20 @@ func (a *Attempt) Progress(data []byte, fraction *float64) error {
 }
 
 // Output decodes the output of a parent, by its id, into what into points to. It waits out a broken
-// connection for about 20 s.
+// connection for about 20 s. It fails with ErrOutputUnavailable if the output is no longer kept.
 func (a *Attempt) Output(ctx context.Context, parent uint64, into any) error {
 	answer, err := a.host.fetchOutput(ctx, a.run.message.GetLease(), parent)
 	if err != nil {
 		return err
 	}
+	status, isMissing := TaskStatus(answer.GetStatus()), answer.Output == nil && answer.GetContentType() == ""
+	if isMissing && status == Succeeded {
+		return failure(ErrOutputUnavailable, "the output of task %d is no longer kept", parent)
+	}
 	if err := a.host.codec().Decode(answer.GetOutput(), answer.GetContentType(), into); err != nil {
+		if isMissing {
+			return failure(ErrPayload, "parent %d ended as %s and has no output; use ParentResult", parent, status)
+		}
 		return payloadError(err)
 	}
 	return nil

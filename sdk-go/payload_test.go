@@ -153,6 +153,30 @@ func TestTryHandler_ShowsHowParentsEnded(t *testing.T) {
 	}
 }
 
+// TestOutput_NamesAFailedParent does not blame the child's payload, and still gives a pointer nil.
+func TestOutput_NamesAFailedParent(t *testing.T) {
+	must(TryHandler(within(t), func(ctx context.Context, _ struct{}) (int, error) {
+		if err := AttemptFrom(ctx).Output(ctx, 2, new(*int)); err != nil {
+			t.Errorf("pointer: got %v", err)
+		}
+		err := AttemptFrom(ctx).Output(ctx, 2, new(int))
+		if !errors.Is(err, ErrPayload) || !strings.Contains(err.Error(), "parent 2 ended as failed") {
+			t.Errorf("got %v", err)
+		}
+		return 0, nil
+	}, nil, FakeAttempt{ParentStatuses: map[uint64]TaskStatus{2: Failed}}))
+}
+
+// TestOutput_RefusesAnOutputThatIsGone does not take it for null.
+func TestOutput_RefusesAnOutputThatIsGone(t *testing.T) {
+	must(TryHandler(within(t), func(ctx context.Context, _ struct{}) (int, error) {
+		if err := AttemptFrom(ctx).Output(ctx, 2, new(*int)); !errors.Is(err, ErrOutputUnavailable) {
+			t.Errorf("got %v", err)
+		}
+		return 0, nil
+	}, nil, FakeAttempt{ParentStatuses: map[uint64]TaskStatus{2: Succeeded}}))
+}
+
 // TestCodecs_ReadRawBytesAsOptionalOrNamedBytes reads what other languages send for such types.
 func TestCodecs_ReadRawBytesAsOptionalOrNamedBytes(t *testing.T) {
 	var empty *[]byte

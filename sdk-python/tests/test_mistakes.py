@@ -207,6 +207,17 @@ def test_a_join_sees_which_parent_failed():
     assert outcome.value() == [["SUCCEEDED", 5], ["FAILED", None]]
 
 
+async def test_the_output_of_a_failed_parent_names_its_status():
+    """The error does not blame the child's payload, and an optional type still gets None."""
+
+    async def join(attempt):
+        assert await attempt.output(2, int | None) is None
+        await attempt.output(2, int)
+
+    outcome = await run_handler(join, outputs={2: ParentResult(TaskStatus.FAILED)})
+    assert "PayloadError: parent 2 ended as failed" in outcome.failure
+
+
 async def test_run_handler_takes_a_sync_handler_too():
     """As a worker does."""
     assert (await run_handler(lambda number: number + 1, 1)).value() == 2

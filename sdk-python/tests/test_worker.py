@@ -372,6 +372,24 @@ async def test_a_handler_reads_its_parents_outputs(server: ScriptedServer, is_as
     assert [(r.lease, r.task_id) for r in requests] == [(4, 8), (4, 9)]
 
 
+async def test_a_parents_output_that_is_gone_is_refused(server: ScriptedServer) -> None:
+    """It is not taken for None."""
+
+    async def output(_request: workers_pb2.GetOutputRequest) -> workers_pb2.Output:
+        return workers_pb2.Output(status="TASK_STATUS_SUCCEEDED")
+
+    async def join(attempt: Attempt) -> Any:
+        return await attempt.output(8)
+
+    server.on_workers("GetOutput", output)
+    worker = _worker(server)
+    worker.handler("echo")(join)
+    async with _running(worker, server) as stream:
+        await stream.lease(make_lease(4, parents=[8]))
+        (report,) = await stream.reports(1)
+        assert report.fail.message.startswith("OutputUnavailableError")
+
+
 async def test_interceptors_wrap_every_handler(server: ScriptedServer) -> None:
     """Around async and sync handlers alike, with the attempt, in order."""
     events: list[str] = []

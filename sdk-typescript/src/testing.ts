@@ -14,7 +14,7 @@ import {
 } from "./gen/cronoq/v1/task.js";
 import { TestingService } from "./gen/cronoq/v1/testing.js";
 import { clientSettings } from "./options.js";
-import { type Codec, decodeWith, encodeWith, type Parser } from "./payloads/codecs.js";
+import { type Codec, decodeOutput, encodeWith, type Parser } from "./payloads/codecs.js";
 import { TEST_CLOCKS, TestClock } from "./testing/clock.js";
 import { type FakeAttempt, FakeHost, leaseOf, Written } from "./testing/fake-host.js";
 import { type Channel, Dialer } from "./transport/channel.js";
@@ -100,7 +100,7 @@ export class HandlerOutcome {
       const what = this.failure ?? this.rejection ?? otherwise;
       throw new Error(`the handler did not succeed: ${what}`);
     }
-    return decodeWith(this.#codec, this.output, this.contentType, as) as T;
+    return decodeOutput(this.#codec, this.output, this.contentType, as) as T;
   }
 }
 

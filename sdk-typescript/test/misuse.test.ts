@@ -6,6 +6,7 @@ import { afterEach, beforeEach, describe, it } from "node:test";
 import { inspect } from "node:util";
 
 import { status as Code } from "@grpc/grpc-js";
+import { z } from "zod";
 
 import { StatusEvent, TaskInfo } from "../src/gen/cronoq/v1/task.js";
 import type { GetRequest, SubmitManyRequest } from "../src/gen/cronoq/v1/tasks.js";
@@ -155,6 +156,48 @@ describe("a handler", () => {
     );
     buffer.fill(0);
     assert.deepEqual([told[0]?.fraction, told[1]?.data[0], outcome.output?.[0]], [0.5, 97, 97]);
+  });
+
+  it("learns the status of a parent whose output is missing", async () => {
+    const outcome = await runHandler(
+      async (_, attempt) => {
+        await attempt.output(2n, { as: z.number().nullish() });
+        return attempt.output(2n, { as: z.number() }).catch(String);
+      },
+      null,
+      { parentStatuses: new Map([[2n, "failed"]]) },
+    );
+    assert.match(String(outcome.value()), /^PayloadError: parent 2 ended as failed/);
+  });
+
+  it("does not take an output that is gone for none", async (test) => {
+    server.on("getOutput", () => ({ contentType: "", status: 6 })); // Succeeded.
+    const worker = new Worker({ endpoint: server.endpoint });
+    test.after(() => worker.stop({ drainTimeoutMs: 0 }));
+    const seen = new Queue<unknown>();
+    worker.handler("echo", async (_, attempt) => {
+      seen.put(await attempt.output(2n).catch(String));
+    });
+    worker.start();
+    const stream = await server.stream();
+    stream.accept();
+    stream.lease(makeLease(1));
+    await stream.reports(1);
+    assert.match(String(await seen.take()), /^OutputUnavailableError/);
+  });
+
+  it("reads a parent that returned nothing with an optional schema", async () => {
+    const as = z.string().optional();
+    const outcome = await runHandler(
+      async (_, attempt) => [
+        typeof (await attempt.output(1n, { as })),
+        typeof (await attempt.parentResult(1n, { as })).output,
+      ],
+      null,
+      { outputs: new Map([[1n, null]]) },
+    );
+    assert.deepEqual(outcome.value(), ["undefined", "undefined"]);
+    assert.equal((await runHandler(() => undefined, null)).value(as), undefined);
   });
 
   it("is tested with a parent that failed", async () => {

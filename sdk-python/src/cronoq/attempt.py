@@ -17,7 +17,7 @@ from typing import Any, Protocol
 
 from ._context import ATTEMPT
 from ._proto import workers_pb2
-from .errors import TooLargeError
+from .errors import OutputUnavailableError, PayloadError, TooLargeError
 from .feeds._writer import CHUNK_BYTES_MAX, EMIT_POLL_S, EMIT_WAIT_S, AttemptFeeds
 from .options import Seconds, seconds
 from .outcomes import Cancel, Permanent, Reject, Retryable, Snooze
@@ -300,13 +300,16 @@ class Attempt(JournalCalls):
 
         Raises:
             CronoqError: The server refused or could not be reached.
-            PayloadError: The output is not of that type.
+            OutputUnavailableError: The parent succeeded, but its output is no longer kept.
+            PayloadError: The output is not of that type, or there is none and the type needs one.
         """
-        return self._read(await self._host.fetch_output(self._run.lease, parent), as_type)
+        answer = await self._host.fetch_output(self._run.lease, parent)
+        return self._read_output(parent, answer, as_type)
 
     def output_blocking(self, parent: int, as_type: Any = Any) -> Any:
         """Returns the output of a parent, decoded; for handlers that run in threads."""
-        return self._read(self._host.fetch_output_blocking(self._run.lease, parent), as_type)
+        answer = self._host.fetch_output_blocking(self._run.lease, parent)
+        return self._read_output(parent, answer, as_type)
 
     async def parent_result(self, parent: int, as_type: Any = Any) -> ParentResult:
         """Returns how a parent ended and, if it succeeded, its decoded output; see `output`."""
@@ -315,6 +318,18 @@ class Attempt(JournalCalls):
     def parent_result_blocking(self, parent: int, as_type: Any = Any) -> ParentResult:
         """Returns how a parent ended; for handlers that run in threads."""
         return self._read_result(self._host.fetch_output_blocking(self._run.lease, parent), as_type)
+
+    def _read_output(self, parent: int, answer: workers_pb2.Output, as_type: Any) -> Any:
+        if answer.HasField("output"):
+            return self._read(answer, as_type)
+        status = read_status(answer.status)
+        if status is TaskStatus.SUCCEEDED:
+            raise OutputUnavailableError(f"the output of task {parent} is no longer kept")
+        try:
+            return self._read(answer, as_type)
+        except PayloadError:
+            problem = f"parent {parent} ended as {status.name.lower()} and has no output"
+            raise PayloadError(f"{problem}; use parent_result") from None
 
     def _read_result(self, answer: workers_pb2.Output, as_type: Any) -> ParentResult:
         status = read_status(answer.status)

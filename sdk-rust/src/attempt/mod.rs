@@ -239,11 +239,24 @@ impl Attempt {
         Ok(())
     }
 
-    /// The output of a parent, decoded; see [`parents`](Self::parents).
+    /// The output of a parent, decoded; see [`parents`](Self::parents). Fails with
+    /// [`ErrorKind::OutputUnavailable`] if it is no longer kept.
     pub async fn output<T: DeserializeOwned + 'static>(&self, parent: u64) -> Result<T> {
         let answer = self.host.fetch_output(self.run.lease(), parent).await?;
-        let output = answer.output.unwrap_or_default();
-        payload::decode(self.host.codec(), &output, &answer.content_type)
+        if answer.output.is_none() && read_status(answer.status)? == TaskStatus::Succeeded {
+            return Err(Error::output_unavailable(parent));
+        }
+        let output = answer.output.as_deref().unwrap_or_default();
+        match payload::decode(self.host.codec(), output, &answer.content_type) {
+            Err(error) if answer.output.is_none() => {
+                let status = read_status(answer.status)?;
+                let text = format!(
+                    "parent {parent} ended as {status} and has no output; use parent_result"
+                );
+                Err(Error::new(error.kind(), text))
+            }
+            decoded => decoded,
+        }
     }
 
     /// The same, for handlers that block their thread.

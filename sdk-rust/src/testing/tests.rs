@@ -77,11 +77,25 @@ async fn handlers_see_how_parents_ended() {
         let failed = attempt.parent_result_blocking(2)?;
         assert_eq!(failed.status, TaskStatus::DeadLettered);
         assert_eq!(failed.decode::<u8>().unwrap_err().kind(), ErrorKind::TaskFailed);
+        assert_eq!(attempt.output_blocking::<Option<u8>>(2)?, None);
+        let error = attempt.output_blocking::<u8>(2).unwrap_err();
+        assert!(error.message().starts_with("parent 2 ended as dead_lettered"), "{error}");
         Ok(attempt.parent_result_blocking(1)?.decode()?)
     };
     let fake = FakeAttempt { outputs: [(1, Payload::new(42))].into(), ..FakeAttempt::default() };
     let outcome = run_handler_blocking(join, fake.with_parent_status(2, TaskStatus::DeadLettered));
     assert_eq!(outcome.await.unwrap().value::<u8>().unwrap(), 42);
+}
+
+/// It is not taken for null.
+#[tokio::test]
+async fn an_output_that_is_gone_is_refused() {
+    let join = |attempt: Attempt, (): ()| -> anyhow::Result<bool> {
+        let output = attempt.output_blocking::<Option<u8>>(2);
+        Ok(output.is_err_and(|error| error.kind() == ErrorKind::OutputUnavailable))
+    };
+    let fake = FakeAttempt::default().with_parent_status(2, TaskStatus::Succeeded);
+    assert!(run_handler_blocking(join, fake).await.unwrap().value::<bool>().unwrap());
 }
 
 /// The server recognizes this wording, with the name unescaped (WP-54).

@@ -29,7 +29,7 @@ import {
 } from "../feeds/reader.js";
 import { BulkAction as WireAction, SubmitMode, TasksService } from "../gen/cronoq/v1/tasks.js";
 import { type ClientOptions, clientSettings, type Submission } from "../options.js";
-import { decodeWith, type Encoded, encodeWith, type Parser } from "../payloads/codecs.js";
+import { decodeOutput, type Encoded, encodeWith, type Parser } from "../payloads/codecs.js";
 import { validated } from "../payloads/outgoing.js";
 import { decodeValidated } from "../payloads/schema.js";
 import {
@@ -627,7 +627,7 @@ export class Client extends KindCalls implements AsyncDisposable {
   /** Returns the output in a result, as `result` does. */
   decode<T = unknown>(result: TaskResult, as?: Parser<T>): T {
     const { contentType, payload } = outputOf(result);
-    return decodeWith(this.caller.settings.codec, payload, contentType, as) as T;
+    return decodeOutput(this.caller.settings.codec, payload, contentType, as) as T;
   }
 
   // --- changing ---------------------------------------------------------------------------------

@@ -9,7 +9,7 @@ import {
 } from "../errors.js";
 import { Feed, FeedEntries, type FeedEntry, TaskStatus } from "../gen/cronoq/v1/task.js";
 import { type FeedPart, type ReadFeedRequest, TasksService } from "../gen/cronoq/v1/tasks.js";
-import { decodeWith, type Parser } from "../payloads/codecs.js";
+import { decodeOutput, type Parser } from "../payloads/codecs.js";
 import { LogLevel, type Target } from "../spec.js";
 import { instantOf, writeRef } from "../transport/convert.js";
 import { monotonicMs } from "../util/clock.js";
@@ -104,7 +104,7 @@ export async function* readChunks<T>(
   try {
     const all = entries(caller, request, { follow: true, signal }, poller);
     for await (const [position, entry, first] of all) {
-      const value = decodeWith(caller.settings.codec, entry.content, entry.contentType, as) as T;
+      const value = decodeOutput(caller.settings.codec, entry.content, entry.contentType, as) as T;
       yield { ...position, first, value };
     }
   } finally {

@@ -251,7 +251,7 @@ export function decodeWith(
   }
 }
 
-/** Decodes a journal entry. A task that returned `undefined` sent `null`, so `wanted` may take either. */
+/** Decodes a journal entry, which may be empty, as `decodeOutput` does. */
 export function decodeResult(
   codec: Codec,
   content: Uint8Array,
@@ -261,6 +261,16 @@ export function decodeResult(
   if (content.length === 0 && contentType === "") {
     return decodeAs(content, contentType, wanted, JSON_TYPE); // No codec wrote this.
   }
+  return decodeOutput(codec, content, contentType, wanted);
+}
+
+/** Decodes a handler's value. `undefined` was sent as `null`, so `wanted` may take either. */
+export function decodeOutput(
+  codec: Codec,
+  content: Uint8Array,
+  contentType: string,
+  wanted: Parser<unknown> | undefined,
+): unknown {
   try {
     return decodeWith(codec, content, contentType, wanted);
   } catch (error) {

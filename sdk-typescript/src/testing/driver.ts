@@ -11,7 +11,7 @@ import {
 import { failureField } from "../failure-info.js";
 import type { StepRecord } from "../gen/cronoq/v1/workers.js";
 import { MESSAGE_ROOM } from "../options.js";
-import { decodeResult, decodeWith, type Encoded, type Parser } from "../payloads/codecs.js";
+import { decodeOutput, decodeResult, type Encoded, type Parser } from "../payloads/codecs.js";
 import { decodeValidated } from "../payloads/schema.js";
 import type { LogLevel, TaskStatus } from "../spec.js";
 import { usedJournal } from "../steps/journal.js";
@@ -384,7 +384,7 @@ class Driver<T> extends FakeHost<T> {
         if (validated !== undefined && as === undefined) {
           return validated.value as V;
         }
-        return decodeWith(this.codec, completed.output, completed.contentType, as) as V;
+        return decodeOutput(this.codec, completed.output, completed.contentType, as) as V;
       },
     };
   }

@@ -2,11 +2,11 @@
 
 import { types } from "node:util";
 
-import { TooLargeError } from "../errors.js";
+import { OutputUnavailableError, PayloadError, TooLargeError } from "../errors.js";
 import { failureField } from "../failure-info.js";
 import { CHUNK_BYTES_MAX } from "../feeds/writer.js";
 import { Priority as WirePriority } from "../gen/cronoq/v1/task.js";
-import { decodeWith, encodeOutput, type Parser } from "../payloads/codecs.js";
+import { decodeOutput, decodeWith, encodeOutput, type Parser } from "../payloads/codecs.js";
 import { LogLevel, Priority, type TaskStatus } from "../spec.js";
 import { JournalCalls } from "../steps/calls.js";
 import { usedJournal } from "../steps/journal.js";
@@ -246,15 +246,29 @@ export class Attempt extends JournalCalls {
    *
    * @param parent Id of one of `parents`.
    * @throws {CronoqError} The server refused or could not be reached.
+   * @throws {OutputUnavailableError} The parent succeeded, but its output is no longer kept.
    * @throws {PayloadError} The output is not what is wanted.
    */
   async output<T = unknown>(parent: bigint, options: OutputOptions<T> = {}): Promise<T> {
     const answer = await this.#host.fetchOutput(this.#run.lease, checkedId(parent, "parent"));
     const { codec } = this.#host;
-    return decodeWith(codec, answer.output ?? NOTHING, answer.contentType, options.as) as T;
+    if (answer.output !== undefined) {
+      return decodeOutput(codec, answer.output, answer.contentType, options.as) as T;
+    }
+    const status = readStatus(answer.status);
+    if (status === "succeeded") {
+      throw new OutputUnavailableError(`the output of task ${parent} is no longer kept`);
+    }
+    try {
+      return decodeWith(codec, NOTHING, answer.contentType, options.as) as T;
+    } catch {
+      throw new PayloadError(
+        `parent ${parent} ended as ${status} and has no output; use parentResult`,
+      );
+    }
   }
 
-  /** Returns the status of a parent, and its output if it has one. Throws as `output` does. */
+  /** Returns the status of a parent, and its output if it has one. A missing output is no error. */
   async parentResult<T = unknown>(
     parent: bigint,
     options: OutputOptions<T> = {},
@@ -267,7 +281,7 @@ export class Attempt extends JournalCalls {
     return {
       id,
       status: readStatus(status),
-      output: output && (decodeWith(this.#host.codec, output, contentType, options.as) as T),
+      output: output && (decodeOutput(this.#host.codec, output, contentType, options.as) as T),
       ...failureField(failure),
     };
   }
