@@ -26,8 +26,7 @@ type WatchOptions struct {
 }
 
 // Watch watches status changes; it reconnects and resumes by itself, until its context ends or the
-// reader stops. Terminal events are delivered at least once, unless the task is deleted or redriven
-// while the watch is disconnected; other transitions may be missed across
+// reader stops. Terminal events are delivered at least once; other transitions may be missed across
 // a reconnection. With an older server that has no cursors, the watch restarts instead of resuming.
 // The last pair holds an error: ErrCursorUnknown when the server cannot resume from the cursor, the
 // context's, or why the watch was refused.

@@ -79,8 +79,7 @@ with `wait=true` whose task does not end in time is answered with 504: the task 
 
 **Watching.** `GET /v1/watch` sends an event `status` for every end (or change), a `bookmark` when
 nothing happens, each with a cursor as its id, and `error` as the last one. Send the id of the last
-event that was read as `Last-Event-ID`, and no end is missed, unless its task has been deleted or
-redriven since; some may come twice. The header
+event that was read as `Last-Event-ID`, and no end is missed; some may come twice. The header
 overrides `after_cursor`. The error `cursor_unknown` resets the id, so the next attempt begins at
 the present; list tasks to find what was missed.
 

@@ -15,6 +15,7 @@ from cronoq_server.engine.mutations import (
     RESIZE_ENDED,
     BucketLevel,
     BucketsSaved,
+    ChildLinked,
     DeclarationRow,
     DeclarationsChanged,
     Hold,
@@ -36,6 +37,7 @@ from cronoq_server.engine.mutations import (
     StoredTask,
     TaskDeleted,
     TaskInserted,
+    Tombstone,
     TreeRow,
     TreesChanged,
     made_whole,
@@ -146,6 +148,10 @@ class Ledger:
                 self.holds[hold.task_id] = hold
             case HoldRemoved(task_id):
                 del self.holds[task_id]
+            case Tombstone():
+                assert mutation.task_id in self.rows, "it comes before the deletion"
+            case ChildLinked(parent, _):
+                assert parent in self.rows, "a link without its parent would never be removed"
             case TaskDeleted(task_id):
                 del self.ends[task_id], self.rows[task_id], self.changes[task_id]
                 self.outputs.pop(task_id, None)

@@ -340,7 +340,7 @@ def test_redrive_is_written_and_survives() -> None:
     """EN-114: as one row that says that the task lives again, with its budget and its history."""
     world, task = ended(Status.DEAD_LETTERED)
     redrive(world, task)
-    (change,) = world.taken[-1].step.mutations
+    _, change = world.taken[-1].step.mutations
     assert isinstance(change, StatusChanged)
     assert (change.status, change.attempt, change.attempts_max) == (Status.READY, 1, 2)
     assert len(change.history) == 1
@@ -442,7 +442,8 @@ def test_deletion_is_permanent() -> None:
     world, task = ended(Status.FAILED)
     late = redrive_of(world, task)
     assert delete(world, "k") == DONE
-    assert world.taken[-1].step.mutations == (TaskDeleted(task),)
+    tombstone, deletion = world.taken[-1].step.mutations
+    assert (tombstone.status, deletion) == (Status.FAILED, TaskDeleted(task))
     refused(redrive(world, task), ErrorReason.TASK_UNKNOWN)
     refused(delete(world, task), ErrorReason.TASK_UNKNOWN)
     world.step(late)

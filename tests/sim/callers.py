@@ -342,11 +342,9 @@ class Watcher:
         if self.begun_at < 0:
             return
         for task_id, ends in known.history.ends.items():
-            position, status = ends[-1]
-            if task_id in known.history.deleted or task_id in known.history.live:
-                continue
-            if position > self.begun_at and (task_id, status) not in self.seen:
-                known.broken(
-                    "a watch with a cursor never misses an end",
-                    f"{task_id} ended {status} at {position}, begun at {self.begun_at}",
-                )
+            for position, status in ends:
+                if position > self.begun_at and (task_id, status) not in self.seen:
+                    known.broken(
+                        "a watch with a cursor never misses an end",
+                        f"{task_id} ended {status} at {position}, begun at {self.begun_at}",
+                    )

@@ -13,7 +13,13 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
 from cronoq_server.engine.model import MILLISECOND, SECOND, Duration, Instant
-from cronoq_server.engine.mutations import JournalEntry, Output, RecoveredChunk, StoredTask
+from cronoq_server.engine.mutations import (
+    JournalEntry,
+    Output,
+    RecoveredChunk,
+    StoredTask,
+    Tombstone,
+)
 from cronoq_server.stores.base import (
     Batch,
     Capabilities,
@@ -227,6 +233,15 @@ class DistantStore:
             self._timeline.after(self._rng.randrange(8 * SECOND), lambda: self._answer(done, None))
             await done
         return await self._inner.load_tasks(ids)
+
+    async def find_tombstones(self, position: int, after: int, limit: int) -> list[Tombstone]:
+        """See `TombstoneStore.find_tombstones`."""
+        await self._travel()
+        return await self._inner.find_tombstones(position, after, limit)
+
+    async def load_children(self, ids: Sequence[int], limit: int) -> dict[int, list[int]]:
+        """See `ChildStore.load_children`."""
+        return await self._inner.load_children(ids, limit)
 
     async def load_journal(self, task_id: int) -> list[JournalEntry]:
         """See `JournalStore.load_journal`."""

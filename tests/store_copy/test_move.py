@@ -15,6 +15,7 @@ from cronoq_server.engine.model import SECOND, Status, TaskSpec
 from cronoq_server.engine.mutations import (
     BucketLevel,
     BucketsSaved,
+    ChildLinked,
     DeclarationsChanged,
     Hold,
     HoldSaved,
@@ -129,7 +130,7 @@ async def test_many_pages_of_mixed_tasks_arrive(move: Move, monkeypatch: Any) ->
         [end(301, 5000), HoldSaved(hold), end(302, 5000)],
         [BucketsSaved((BucketLevel("quota:acme", 5, SECOND),))],
         [TreesChanged((StoredBranch(302, 0, "default", has_handlers=True),))],
-        [DeclarationsChanged(DECLARATIONS)],
+        [DeclarationsChanged(DECLARATIONS), ChildLinked(301, 302)],
         [TaskDeleted(302), TasksPruned(400 * SECOND, 1000, keep=(ended[0],))],
     )
     before = without_positions(await read_rows(move.source))

@@ -162,8 +162,8 @@ async def make_format_5(place: PostgresPlace) -> None:
     """Undoes the migration."""
     for statement in (
         "DROP TABLE cronoq_forks, cronoq_buckets, cronoq_trees",
-        "DROP TABLE cronoq_figures, cronoq_declarations",
-        "ALTER TABLE cronoq_leader DROP first_id, DROP origin",
+        "DROP TABLE cronoq_figures, cronoq_declarations, cronoq_tombstones, cronoq_children",
+        "ALTER TABLE cronoq_leader DROP first_id, DROP origin, DROP pruned_tombstone",
         "ALTER TABLE cronoq_holds DROP position",
         "DELETE FROM cronoq_schema_version WHERE version > 5",
     ):

@@ -169,8 +169,12 @@ async def test_tables_of_the_first_version_are_taken_over(place: PostgresPlace) 
     await place.execute("DROP TABLE cronoq_keys, cronoq_trees, cronoq_buckets, cronoq_declarations")
     await place.execute("DROP TABLE cronoq_starts, cronoq_journals, cronoq_servers, cronoq_holds")
     await place.execute("DROP INDEX cronoq_failures_by_id_1, cronoq_failures_by_position_1")
-    await place.execute("ALTER TABLE cronoq_leader DROP first_id, DROP origin")
-    await place.execute("DROP TABLE cronoq_forks, cronoq_figures")
+    await place.execute(
+        "ALTER TABLE cronoq_leader DROP first_id, DROP origin, DROP pruned_tombstone"
+    )
+    await place.execute(
+        "DROP TABLE cronoq_forks, cronoq_figures, cronoq_tombstones, cronoq_children"
+    )
     await place.execute("DELETE FROM cronoq_schema_version WHERE version > 1")
     store, leadership = await opened(place)
     assert await place.select("SELECT to_regclass('cronoq_failures_by_id_1')") != [(None,)]

@@ -1965,8 +1965,8 @@ type WatchRequest struct {
 	Keys []string `protobuf:"bytes,3,rep,name=keys,proto3" json:"keys,omitempty"`
 	// Whether to report every change of status. False: only terminal ones.
 	AllTransitions bool `protobuf:"varint,4,opt,name=all_transitions,json=allTransitions,proto3" json:"all_transitions,omitempty"`
-	// Resume after this cursor: no terminal event after it is missed, some may come twice. The
-	// exception is a task that has been deleted or redriven since. Empty: from now.
+	// Resume after this cursor: no terminal event after it is missed, some may come twice. Empty:
+	// from now.
 	AfterCursor []byte `protobuf:"bytes,5,opt,name=after_cursor,json=afterCursor,proto3" json:"after_cursor,omitempty"`
 	// Whether to send cursors: in a first message, in each event, and alone every 10 seconds when
 	// nothing happens.

@@ -617,8 +617,7 @@ class Client:
     ) -> Iterator[StatusEvent]:
         """Streams status changes indefinitely, reconnecting and resuming automatically.
 
-        Terminal events are delivered at least once, unless the task is deleted or redriven
-        while the watch is disconnected; other transitions may be missed across a
+        Terminal events are delivered at least once; other transitions may be missed across a
         reconnection. With an older server that has no cursors, the watch restarts instead of
         resuming.
 

@@ -38,8 +38,7 @@ pub struct WatchOptions {
 
 /// Changes of tasks, forever, over as many streams as it takes.
 ///
-/// Terminal events are delivered at least once, unless the task is deleted or redriven
-/// while the watch is disconnected; other transitions may be missed across a
+/// Terminal events are delivered at least once; other transitions may be missed across a
 /// reconnection. It ends after an error that no new stream can fix.
 pub struct Watch(BoxStream<'static, Result<StatusEvent>>);
 

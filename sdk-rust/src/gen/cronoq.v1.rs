@@ -3451,8 +3451,8 @@ pub struct WatchRequest {
     /// Whether to report every change of status. False: only terminal ones.
     #[prost(bool, tag="4")]
     pub all_transitions: bool,
-    /// Resume after this cursor: no terminal event after it is missed, some may come twice. The
-    /// exception is a task that has been deleted or redriven since. Empty: from now.
+    /// Resume after this cursor: no terminal event after it is missed, some may come twice. Empty:
+    /// from now.
     #[prost(bytes="bytes", tag="5")]
     pub after_cursor: ::prost::bytes::Bytes,
     /// Whether to send cursors: in a first message, in each event, and alone every 10 seconds when

@@ -478,8 +478,7 @@ export class Client extends KindCalls implements AsyncDisposable {
    * Watches status changes; reconnects and resumes by itself, forever. Iterate over it with `for
    * await`.
    *
-   * Terminal events are delivered at least once, unless the task is deleted or redriven
-   * while the watch is disconnected; other transitions may be missed across a
+   * Terminal events are delivered at least once; other transitions may be missed across a
    * reconnection. With an older server that has no cursors, the watch restarts instead of resuming.
    *
    * @throws {CursorUnknownError} The server cannot resume from that cursor.

@@ -253,6 +253,8 @@ def engine_settings(config: Config, leadership: Leadership, store: Store) -> Eng
         store_buckets=store.capabilities.buckets,
         store_trees=store.capabilities.trees,
         store_declarations=store.capabilities.declarations,
+        store_tombstones=store.capabilities.tombstones,
+        store_children=store.capabilities.children,
         catch_up_max=limits.catch_up_max,
         catch_up_window=nanoseconds(limits.catch_up_window_s),
         backfill_max=limits.backfill_max,

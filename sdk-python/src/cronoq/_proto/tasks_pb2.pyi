@@ -1121,8 +1121,8 @@ class WatchRequest(_message.Message):
     all_transitions: _builtins.bool
     """Whether to report every change of status. False: only terminal ones."""
     after_cursor: _builtins.bytes
-    """Resume after this cursor: no terminal event after it is missed, some may come twice. The
-    exception is a task that has been deleted or redriven since. Empty: from now.
+    """Resume after this cursor: no terminal event after it is missed, some may come twice. Empty:
+    from now.
     """
     bookmarks: _builtins.bool
     """Whether to send cursors: in a first message, in each event, and alone every 10 seconds when

@@ -611,6 +611,8 @@ class EngineSettings(msgspec.Struct, frozen=True):
         store_buckets: Whether the store keeps the levels of token buckets.
         store_trees: Whether the store keeps branches and fences.
         store_declarations: Whether the store keeps declarations and the pauses of kinds.
+        store_tombstones: Whether the store keeps tombstones.
+        store_children: Whether the store keeps links from parents to children.
         max_memory_bytes: Bytes of tasks and calls from which on submits are refused.
         payload_budget: Bytes of live tasks beyond which new ones leave large payloads to the
             store; None = every payload stays, as the store is in memory too.
@@ -647,3 +649,5 @@ class EngineSettings(msgspec.Struct, frozen=True):
     store_declarations: bool = True
     webhook_timeouts: tuple[tuple[str, Duration], ...] = ()
     lost_until: Instant | None = None
+    store_tombstones: bool = True
+    store_children: bool = True

@@ -359,6 +359,37 @@ class TaskDeleted(msgspec.Struct, frozen=True, gc=False):
     task_id: int
 
 
+class Tombstone(msgspec.Struct, frozen=True, gc=False):
+    """An end that a redrive or a deletion removes; it is kept for watchers until it is pruned.
+
+    `position` is that of the end; 0 stands for that of this batch. The fields from `key` on are
+    what users wrote: `TaskDeleted` removes them from all earlier tombstones of its task.
+    """
+
+    task_id: int
+    position: int
+    pool: str
+    status: int
+    attempt: int
+    at: Instant
+    superseded_by: int = 0
+    key: str = ""
+    message: str = ""
+    progress: Progress | None = None
+    failure: FailureInfo | None = None
+
+
+class ChildLinked(msgspec.Struct, frozen=True, gc=False):
+    """A child that its parent's end may not list. The link is kept for as long as the parent.
+
+    Most children need none. These do: one submitted after its parent's end, one that ended before
+    its parent, and those listed by an end that a redrive removes.
+    """
+
+    parent: int
+    child: int
+
+
 class KeysReplaced(msgspec.Struct, frozen=True, gc=False):
     """Finished tasks name some of their parents by id instead of by key, so that the keys can go.
 
@@ -700,6 +731,8 @@ Mutation: TypeAlias = (
     | JournalAppended
     | TasksPruned
     | TaskDeleted
+    | Tombstone
+    | ChildLinked
     | KeysReplaced
     | ScheduleSaved
     | ScheduleRemoved

@@ -7,6 +7,7 @@ from typing import Final
 from cronoq_server.engine.filters import passes
 from cronoq_server.engine.model import TaskFilter, TaskRef
 from cronoq_server.engine.mutations import HoldRemoved, TaskDeleted
+from cronoq_server.engine.tasks.tombstones import stored_tombstone
 from cronoq_server.rescue.backlog import Backlog
 from cronoq_server.stores.base import FinishedQuery
 
@@ -39,6 +40,8 @@ async def delete(backlog: Backlog, wanted: TaskFilter) -> None:
                 continue
             if task.task_id in holds:
                 backlog.write([HoldRemoved(task.task_id)])
+            if backlog.store.capabilities.tombstones:
+                backlog.write([stored_tombstone(task)])
             backlog.write([TaskDeleted(task.task_id)])
             backlog.count(task.spec)
         if backlog.is_full or not page.next_after:

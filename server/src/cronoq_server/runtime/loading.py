@@ -36,11 +36,12 @@ from cronoq_server.engine.insight.views import (
     stored_view,
 )
 from cronoq_server.engine.model import EntryKind, ErrorReason, Refusal, Status, TaskRef
-from cronoq_server.engine.mutations import Damage, JournalEntry, StoredTask
+from cronoq_server.engine.mutations import Damage, JournalEntry, StoredTask, Tombstone
 from cronoq_server.engine.steps.fold import Fold
 from cronoq_server.engine.steps.signals import answer_after_end
 from cronoq_server.runtime.abridged_events import abridge, complete_events, text_bytes
 from cronoq_server.runtime.evicted_histories import complete_detail, complete_matches, complete_view
+from cronoq_server.runtime.linked_children import detail_with_children
 from cronoq_server.runtime.named import PART_BYTES, finished_parts, first_outputs
 from cronoq_server.runtime.refusals import Refused, task_unknown, unreachable
 from cronoq_server.stores.base import (
@@ -49,6 +50,7 @@ from cronoq_server.stores.base import (
     JournalStore,
     PayloadStore,
     Store,
+    TombstoneStore,
     Unavailable,
     Unreadable,
 )
@@ -100,7 +102,7 @@ class Loader:
             raise unreachable(error) from error
         if type(answer) is TaskDetail:
             detail = await self._with_evicted_payload(answer)
-            return await self._with_journal(await self._with_parents(detail))
+            return await self._with_journal(await self._with_relatives(detail))
         if type(answer) is JournalView and not answer.entries:
             return await self._journal(answer)
         return answer
@@ -190,6 +192,16 @@ class Loader:
         except Unavailable as error:
             raise unreachable(error) from error
 
+    async def tombstones(self, position: int, after: int, limit: int) -> list[Tombstone]:
+        """See `TombstoneStore.find_tombstones`; another store has none."""
+        store = self._store
+        if not (isinstance(store, TombstoneStore) and store.capabilities.tombstones):
+            return []
+        try:
+            return await store.find_tombstones(position, after, limit)
+        except Unavailable as error:
+            raise unreachable(error) from error
+
     async def _parts(
         self, targets: Sequence[TaskRef], scope: Scope
     ) -> AsyncIterator[dict[TaskRef, StoredTask]]:
@@ -229,7 +241,7 @@ class Loader:
         if task.damage == Damage.SPEC:
             raise _damaged("spec or payload", task.task_id)
         detail = stored_detail(task) if self._relatives is None else await self._relatives(task)
-        return await self._with_journal(await self._with_parents(detail))
+        return await self._with_journal(await self._with_relatives(detail))
 
     async def _output(self, task: StoredTask) -> Result:
         """The result of a live task's parent. Only the memory store evicts such an output."""
@@ -279,8 +291,12 @@ class Loader:
             raise Refused(Refusal(ErrorReason.INTERNAL, message))
         return replace(view, entries=tuple(e for e in entries if e.kind != EntryKind.SIGNAL))
 
-    async def _with_parents(self, detail: TaskDetail) -> TaskDetail:
-        """Adds the statuses of parents that only the store remembers."""
+    async def _with_relatives(self, detail: TaskDetail) -> TaskDetail:
+        """Adds the children, and the statuses of parents, that only the store remembers."""
+        try:
+            detail = await detail_with_children(self._store, detail)
+        except Unavailable as error:
+            raise unreachable(error) from error
         parts = self._parts([p.target for p in detail.parents if not p.status], None)
         found = {n: stored_view(task).status async for part in parts for n, task in part.items()}
         parents = tuple(

@@ -46,6 +46,7 @@ from cronoq_server.runtime.clock import Clock, after, cancel_and_wait
 from cronoq_server.runtime.evicted_histories import complete_matches
 from cronoq_server.runtime.histories import BYTES_AT_ONCE, ROWS_AT_ONCE, HistoryLoader, load_rows
 from cronoq_server.runtime.inbox import Inbox
+from cronoq_server.runtime.linked_children import ends_with_children
 from cronoq_server.runtime.named import by_name, find_outlines, finished_parts
 from cronoq_server.runtime.writer import BACKOFF_MAX, BACKOFF_MIN
 from cronoq_server.stores.base import FinishedPage, FinishedQuery, Store, Unavailable
@@ -320,7 +321,7 @@ class Lookups:
                 await loader.add(task, event.rewind)
         return replace(
             event,
-            found=tuple(whole),
+            found=tuple(await ends_with_children(self._store, whole)),
             found_next=following,
             parents=await self._parents_of(whole),
             earlier_parents=await self._earlier_parents(event, whole),

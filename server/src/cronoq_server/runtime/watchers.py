@@ -8,7 +8,7 @@ Rules a change must keep:
 
 1. Only what is durable is published; a watcher sees events in the order of their steps.
 2. The end of a task is never missed: a watcher resumes exactly from the ring, or else from the
-   store, where ends may come a second time. The store has no end of a deleted or redriven task.
+   store, where ends may come a second time.
 3. Every cursor sent, including the first, precedes all events not yet sent.
 4. Every buffer is bounded. A watcher that falls behind ends with `watch_too_slow`; one whose
    cursor cannot be honoured with `cursor_unknown`.
@@ -44,7 +44,8 @@ from cronoq_server.runtime.cursors import Cursor
 from cronoq_server.runtime.inbox import Inbox
 from cronoq_server.runtime.refusals import CURSOR_UNKNOWN, WATCH_TOO_SLOW, Refused
 from cronoq_server.runtime.ring import Entry, Ring, redact
-from cronoq_server.stores.base import LATEST, FinishedPage, FinishedQuery, Forgotten
+from cronoq_server.runtime.stored_ends import End, ends_from
+from cronoq_server.stores.base import LATEST, FinishedQuery, Forgotten
 from cronoq_server.stores.forks import Lineage
 
 BOOKMARK_EVERY: Duration = 10 * SECOND
@@ -306,17 +307,17 @@ class Watchers:
             stream.refuse(refusal)
 
     async def find_ends(
-        self, position: int, last: int, pools: frozenset[str] | None
-    ) -> FinishedPage:
-        """Ends in the store from a position on, behind a task of it.
+        self, position: int, pools: frozenset[str] | None, since: Instant | None
+    ) -> AsyncIterator[list[End]]:
+        """Pages of the ends from a position on; those of other pools may be among them.
 
         Raises:
             Refused: The store can't be reached, or does not go back that far.
         """
         wanted = TaskFilter(pools=() if pools is None else tuple(sorted(pools)))
-        query = FinishedQuery(filter=wanted, ended_after=position, after=last, limit=PAGE)
         try:
-            return await self._loader.find(query)
+            async for ends in ends_from(self._loader, position, wanted, PAGE, since):
+                yield ends
         except Forgotten as error:
             raise Refused(CURSOR_UNKNOWN) from error
 
@@ -539,26 +540,23 @@ class WatchStream:
 
     async def _from_store(self, cursor: Cursor) -> AsyncIterator[list[tuple[StatusEvent, bytes]]]:
         """Ends from the cursor's position on, then how live tasks stand."""
-        position, last = cursor.position + cursor.whole, 0
         # Where nothing is found this is no further than the cursor was: it names no position that
         # has not been yet.
         here = cursors.encode(STORE_EPOCH, cursor.position, 0, cursor.whole)
         if self._since is not None:  # its position may be one that no watch resumes from
             here = cursors.encode_since(self._since)
-        while True:
-            self._check()
-            page = await self._watchers.find_ends(position, last, self._pools)
+        self._check()
+        position = cursor.position + cursor.whole
+        async for ends in self._watchers.find_ends(position, self._pools, self._since):
             events = [
-                (event, cursors.encode(STORE_EPOCH, task.position, 0))
-                for task in page.tasks
-                if self.wants(event := stored_event(task))
+                (event, cursors.encode(STORE_EPOCH, at, 0))
+                for (at, _), event in ends
+                if self.wants(event)
             ]
             if events:
                 yield events
-            if not page.next_after:
-                break
-            position, last = page.next_position, page.next_after
-            here = cursors.encode(STORE_EPOCH, position, 0)
+                here = events[-1][1]
+            self._check()
         if self._all:
             async for views in self._watchers.live_tasks(self._pools, self._scope):
                 present = [(e, here) for view in views if self.wants(e := _present(view))]

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from cronoq_server.engine.model import FIRST_TERMINAL, SECOND, TaskFilter
 from cronoq_server.engine.mutations import (
     BucketsSaved,
+    ChildLinked,
     DeclarationsChanged,
     HoldSaved,
     JournalAppended,
@@ -28,6 +29,7 @@ from cronoq_server.engine.mutations import (
     TaskInserted,
     TreesChanged,
 )
+from cronoq_server.runtime.linked_children import linked_children
 from cronoq_server.stores.base import (
     LATEST,
     Batch,
@@ -95,6 +97,8 @@ async def copy(old: Side, new: Side, progress: Progress) -> None:
                 elif task.change is not None:
                     mutations.append(task.change)
                 await writer.add([*mutations, *await _journal(old, task)])
+            for parent, children in (await linked_children(old.store, ids)).items():
+                await writer.add([ChildLinked(parent, child) for child in children])
             copied += len(ids)
             progress("tasks copied", copied, None)
         await writer.flush()
@@ -146,10 +150,13 @@ async def verify(old: Side, new: Side, progress: Progress) -> None:
             raise Unusable(f"the copy has other tasks than the source, from id {ids[0]} on")
         old_outputs = await old.store.load_outputs(ids)
         new_outputs = await new.store.load_outputs(ids)
+        old_children = await linked_children(old.store, ids)
+        new_children = await linked_children(new.store, ids)
         for was, now in zip(await _load(old, ids), await _load(new, ids), strict=True):
             if (
                 replace(was, position=now.position) != now
                 or old_outputs.get(was.task_id) != new_outputs.get(was.task_id)
+                or old_children.get(was.task_id) != new_children.get(was.task_id)
                 or await _journal(old, was) != await _journal(new, now)
             ):
                 raise Unusable(f"the copy of task {was.task_id} differs from the source")

@@ -37,6 +37,7 @@ from cronoq_server.engine.mutations import (
     StoredAttempts,
     StoredTask,
     TaskInserted,
+    Tombstone,
     made_whole,
 )
 
@@ -132,6 +133,9 @@ class Capabilities(msgspec.Struct, frozen=True):
             across a failover.
         declarations: Whether it keeps `DeclarationsChanged`; else nothing can be declared, and no
             kind can be paused.
+        tombstones: Whether it is a `TombstoneStore`; else a watch that resumes from the store
+            misses the ends of tasks that were redriven or deleted since.
+        children: Whether it is a `ChildStore`; else a task's detail may lack some children.
     """
 
     survives_restart: bool
@@ -144,6 +148,8 @@ class Capabilities(msgspec.Struct, frozen=True):
     buckets: bool = False
     trees: bool = False
     declarations: bool = False
+    tombstones: bool = False
+    children: bool = False
 
 
 class Leadership(Protocol):
@@ -464,6 +470,31 @@ class ChangeStore(Protocol):
 
     async def load_changes(self, ids: Sequence[int]) -> dict[int, StatusChanged]:
         """The last changes of these live tasks, by id; damaged ones are left out.
+
+        Raises:
+            Unavailable: The store can't be reached.
+        """
+
+
+@runtime_checkable
+class TombstoneStore(Protocol):
+    """A store that keeps each `Tombstone`, and prunes it when its end would have been."""
+
+    async def find_tombstones(self, position: int, after: int, limit: int) -> list[Tombstone]:
+        """The first `limit` after (`position`, `after`), in order of position and task id.
+
+        Raises:
+            Forgotten: Some from that position on were pruned, or are damaged.
+            Unavailable: The store can't be reached.
+        """
+
+
+@runtime_checkable
+class ChildStore(Protocol):
+    """A store that keeps each `ChildLinked` until its parent is pruned or deleted."""
+
+    async def load_children(self, ids: Sequence[int], limit: int) -> dict[int, list[int]]:
+        """The lowest `limit` linked children of each of these tasks that has any, in order.
 
         Raises:
             Unavailable: The store can't be reached.

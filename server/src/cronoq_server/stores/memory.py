@@ -14,6 +14,7 @@ from cronoq_server.engine.mutations import (
     Output,
     RecoveredChunk,
     StoredTask,
+    Tombstone,
 )
 from cronoq_server.stores.base import (
     Batch,
@@ -84,6 +85,8 @@ class MemoryStore:
             buckets=True,
             trees=True,
             declarations=True,
+            tombstones=True,
+            children=True,
         )
 
     async def acquire_leadership(
@@ -143,6 +146,14 @@ class MemoryStore:
     async def find_finished(self, query: FinishedQuery) -> FinishedPage:
         """See `Store.find_finished`."""
         return self._open_disk().find_finished(query)
+
+    async def find_tombstones(self, position: int, after: int, limit: int) -> list[Tombstone]:
+        """See `TombstoneStore.find_tombstones`."""
+        return self._open_disk().tombstones.find(position, after, limit)
+
+    async def load_children(self, ids: Sequence[int], limit: int) -> dict[int, list[int]]:
+        """See `ChildStore.load_children`."""
+        return self._open_disk().children(ids, limit)
 
     async def load_journal(self, task_id: int) -> list[JournalEntry]:
         """See `JournalStore.load_journal`."""

@@ -23,6 +23,7 @@ from cronoq_server.engine.mutations import (
     RESIZE_ENDED,
     BucketLevel,
     BucketsSaved,
+    ChildLinked,
     DeclarationRow,
     DeclarationsChanged,
     Hold,
@@ -45,6 +46,7 @@ from cronoq_server.engine.mutations import (
     TaskDeleted,
     TaskInserted,
     TasksPruned,
+    Tombstone,
     TreeRow,
     TreesChanged,
 )
@@ -56,6 +58,7 @@ from cronoq_server.stores.base import (
     Forgotten,
     Rejected,
 )
+from cronoq_server.stores.memory_tombstones import MemoryTombstones
 from cronoq_server.stores.parent_keys import spec_with_ids
 
 PAYLOADS_MAX = 256 * 1024 * 1024
@@ -80,6 +83,7 @@ class MemoryDisk:
         high_water: The highest id in any batch.
         forgotten: Highest position of an end that was pruned.
         has_more_to_prune: Whether the last pruning stopped at its limit.
+        tombstones: The ends that redrives and deletions removed.
     """
 
     def __init__(
@@ -95,6 +99,7 @@ class MemoryDisk:
         self.high_water = 0
         self.forgotten = 0
         self.has_more_to_prune = False
+        self.tombstones = MemoryTombstones()
         self._finished_max = finished_max
         self._cache_bytes = cache_bytes
         self._payloads_max = payloads_max
@@ -108,6 +113,7 @@ class MemoryDisk:
         self._payloads_bytes = 0
         self._journals: dict[int, dict[int, JournalEntry]] = {}
         self._journal_bytes: dict[int, int] = {}  # of finished tasks, as counted among payloads
+        self._children: dict[int, set[int]] = {}
         self._needed: dict[TaskRef, int] = {}
         self._schedules: dict[str, StoredSchedule] = {}
         self._paused: dict[str, bool] = {}
@@ -148,15 +154,21 @@ class MemoryDisk:
         if batch.outputs:
             self._write_outputs(batch.outputs)
         for mutation in batch.others:
-            self._write_other(mutation)
+            self._write_other(mutation, batch.position)
         self._retain()
         self.position = batch.position
         self.high_water = max(self.high_water, batch.high_water)
 
-    def _write_other(self, mutation: Mutation) -> None:
+    def _write_other(self, mutation: Mutation, position: int) -> None:
         match mutation:
             case TasksPruned(before, limit, keep):
                 self._prune(before, limit, set(keep))
+                self.has_more_to_prune |= self.tombstones.prune(before, limit)
+            case Tombstone():
+                self.tombstones.add(mutation, position)
+            case ChildLinked(parent, child):
+                if parent in self._rows:
+                    self._children.setdefault(parent, set()).add(child)
             case TaskDeleted(task_id):
                 if task_id in self._ends:
                     self._forget([task_id])
@@ -327,6 +339,9 @@ class MemoryDisk:
             self._payloads_bytes -= len(spec.payload)
             if keys.get(spec.key) == task_id:
                 del keys[spec.key]
+        for task_id in self._children.keys() & victims:
+            del self._children[task_id]
+        self.tombstones.redact(victims)
         self._trim()
 
     def _trim(self) -> None:
@@ -374,6 +389,10 @@ class MemoryDisk:
     def journal(self, task_id: int) -> list[JournalEntry]:
         """The rows of a task's journal."""
         return list(self._journals.get(task_id, {}).values())
+
+    def children(self, ids: Iterable[int], limit: int) -> dict[int, list[int]]:
+        """Returns what `ChildStore.load_children` does."""
+        return {i: sorted(self._children[i])[:limit] for i in ids if i in self._children}
 
     def settings(self, _base: int = 0) -> RecoveredChunk:
         """Schedules, paused pools and resized resources by name, holds and bucket levels."""

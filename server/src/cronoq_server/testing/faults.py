@@ -14,12 +14,19 @@ from enum import StrEnum
 from typing import cast
 
 from cronoq_server.engine.model import Instant
-from cronoq_server.engine.mutations import JournalEntry, Output, RecoveredChunk, StoredTask
+from cronoq_server.engine.mutations import (
+    JournalEntry,
+    Output,
+    RecoveredChunk,
+    StoredTask,
+    Tombstone,
+)
 from cronoq_server.runtime.manual_clock import ManualClock as ManualClock
 from cronoq_server.runtime.manual_clock import settle as settle
 from cronoq_server.stores.base import (
     Batch,
     Capabilities,
+    ChildStore,
     Fenced,
     FinishedPage,
     FinishedQuery,
@@ -28,6 +35,7 @@ from cronoq_server.stores.base import (
     Rejected,
     Store,
     TimeBase,
+    TombstoneStore,
     Unavailable,
 )
 from cronoq_server.stores.forks import lineage_of
@@ -216,6 +224,14 @@ class FaultyStore:
             self._search_faults -= 1
             raise Unavailable("a failed look-up, on purpose")
         return await self._inner.find_finished(query)
+
+    async def find_tombstones(self, position: int, after: int, limit: int) -> list[Tombstone]:
+        """See `TombstoneStore.find_tombstones`."""
+        return await cast("TombstoneStore", self._inner).find_tombstones(position, after, limit)
+
+    async def load_children(self, ids: Sequence[int], limit: int) -> dict[int, list[int]]:
+        """See `ChildStore.load_children`."""
+        return await cast("ChildStore", self._inner).load_children(ids, limit)
 
     async def load_journal(self, task_id: int) -> list[JournalEntry]:
         """See `JournalStore.load_journal`."""

@@ -470,8 +470,8 @@ export interface WatchRequest {
   /** Whether to report every change of status. False: only terminal ones. */
   allTransitions: boolean;
   /**
-   * Resume after this cursor: no terminal event after it is missed, some may come twice. The
-   * exception is a task that has been deleted or redriven since. Empty: from now.
+   * Resume after this cursor: no terminal event after it is missed, some may come twice. Empty:
+   * from now.
    */
   afterCursor: Uint8Array;
   /**

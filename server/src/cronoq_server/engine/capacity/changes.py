@@ -157,6 +157,8 @@ def reconfigure(unit: UnitOfWork, event: Reconfigured) -> None:
         store_buckets=settings.store_buckets,
         store_trees=settings.store_trees,
         store_declarations=settings.store_declarations,
+        store_tombstones=settings.store_tombstones,
+        store_children=settings.store_children,
     )
     state.reconfigure(reloaded)
     apply_resources(unit, keeps_resizes=False)

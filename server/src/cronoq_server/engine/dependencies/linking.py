@@ -6,7 +6,12 @@ from cronoq_server.engine.core.lifecycle import Cause
 from cronoq_server.engine.core.records import Task, TimerKind
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.dependencies.planning import PlannedTask
-from cronoq_server.engine.dependencies.resolution import edge_holds, pin_parents, skip_message
+from cronoq_server.engine.dependencies.resolution import (
+    edge_holds,
+    pin_parents,
+    save_link,
+    skip_message,
+)
 from cronoq_server.engine.effects import ParentForgotten
 from cronoq_server.engine.model import FIRST_TERMINAL, Status
 from cronoq_server.engine.tasks.ending import finish
@@ -28,6 +33,9 @@ def link(unit: UnitOfWork, task: Task, planned: PlannedTask, created: dict[int, 
     if planned.forgotten_parent and not planned.unsatisfiable_reason:
         unit.effects.append(ParentForgotten(task.spec.kind, planned.forgotten_parent))
     pin_parents(state, task, tuple(one for one in parents if isinstance(one, int)))
+    for parent in state.graph.parents[task.id]:
+        if parent not in state.tasks.live and parent not in (planned.missing_parents or ()):
+            save_link(unit, parent, task.id)
     if task.id in state.graph.awaiting:
         state.graph.keep_order(task.id, parents)
         until = state.capacity.pools[task.spec.pool].settings.await_unknown_dependencies

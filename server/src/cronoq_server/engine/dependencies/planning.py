@@ -40,6 +40,8 @@ class PlannedTask(msgspec.Struct, gc=False, eq=False):
     is_not_taken: bool = False
     """Whether it is or follows an untaken `on_failure` branch, as far as the store tells."""
     forgotten_parent: int = 0
+    missing_parents: set[int] | None = None
+    """Those of `parents` that were pruned or deleted."""
     """A parent whose condition counts as met only because its end is not known; 0 = none."""
 
 
@@ -88,6 +90,9 @@ def plan_edges(
             assert found is not None
             task_id = found[target].task_id
         planned.parents.append(task_id)
+        if not status:
+            planned.missing_parents = planned.missing_parents or set()
+            planned.missing_parents.add(task_id)
         if not status and condition != EdgeCondition.ON_COMPLETE:
             planned.forgotten_parent = task_id
         if status and not edge_holds(condition, status):

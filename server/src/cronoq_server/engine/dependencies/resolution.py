@@ -6,6 +6,7 @@ from cronoq_server.engine.core.records import NotTaken, Task
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.model import EdgeCondition, Status
+from cronoq_server.engine.mutations import ChildLinked
 from cronoq_server.engine.sequences.options import sequence_of
 
 _FAILURES = (Status.FAILED, Status.DEAD_LETTERED)
@@ -99,9 +100,21 @@ def pin_parents(state: State, child: Task, parents: tuple[int, ...]) -> None:
             state.graph.mark_expired(parent)  # only the store knows it
 
 
+def save_link(unit: UnitOfWork, parent: int, child: int) -> None:
+    """Has the store keep a child that is shown, and that its parent's end may not list."""
+    state = unit.state
+    if not state.settings.store_children or parent in state.tasks.deleted:
+        return
+    if child in state.graph.child_ids.get(parent, ()):
+        unit.others.append(ChildLinked(parent, child))
+
+
 def child_ended(unit: UnitOfWork, child: Task) -> None:
     """Removes a child's edges; a finished parent that it had kept begins its retention anew."""
     state = unit.state
+    for parent in state.graph.parents.get(child.id, ()):
+        if parent in state.tasks.live:
+            save_link(unit, parent, child.id)
     for parent in state.graph.remove_child(child):
         if parent in state.tasks.finished:
             state.tasks.retain_anew(parent, unit.now.mono)

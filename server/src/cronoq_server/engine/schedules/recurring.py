@@ -28,7 +28,12 @@ from cronoq_server.engine.core.records import Task, TimerKind
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.dependencies.linking import key_arrived
-from cronoq_server.engine.dependencies.resolution import edge_holds, pin_parents, skip_message
+from cronoq_server.engine.dependencies.resolution import (
+    edge_holds,
+    pin_parents,
+    save_link,
+    skip_message,
+)
 from cronoq_server.engine.effects import Backfilled, Done, ScheduleView, Triggered
 from cronoq_server.engine.events import (
     BackfillSchedule,
@@ -533,6 +538,7 @@ def _place(unit: UnitOfWork, task: Task, parent: int, behind: EdgeCondition | No
         task.unmet = 1
         unit.transition(task, Cause.WAITS_FOR_PARENTS)
         return
+    save_link(unit, parent, task.id)
     status = state.tasks.finished[parent].status
     if edge_holds(behind, status):
         settle(unit, task)

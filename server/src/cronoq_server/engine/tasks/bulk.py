@@ -26,6 +26,7 @@ from cronoq_server.engine.tasks.redrive import REDRIVABLE, is_outdated, redrive_
 from cronoq_server.engine.tasks.rescheduling import must_come_back, reschedule_page, store_refusal
 from cronoq_server.engine.tasks.retention import forget_task
 from cronoq_server.engine.tasks.selection import keep_fence, lift_fence
+from cronoq_server.engine.tasks.tombstones import save_tombstone
 from cronoq_server.engine.trees.branches import owned_work
 from cronoq_server.engine.workers.undecided import answer_after
 from cronoq_server.engine.workers.withholding import withhold
@@ -132,6 +133,7 @@ def _delete_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
             continue
         if event.dry_run:
             continue
+        save_tombstone(unit, task_id, stored)
         if ended is not None:
             forget_task(state, ended)
         delete_stored(unit, task_id)

@@ -15,6 +15,7 @@ from cronoq_server.engine.mutations import TaskDeleted
 from cronoq_server.engine.sequences.holds import remove_hold
 from cronoq_server.engine.tasks.ending import refuse_unknown
 from cronoq_server.engine.tasks.retention import forget_task
+from cronoq_server.engine.tasks.tombstones import save_tombstone
 
 
 def replace_keys(unit: UnitOfWork, event: ReplaceKeys) -> None:
@@ -51,10 +52,10 @@ def delete(unit: UnitOfWork, event: Delete) -> None:
     if isinstance(known, Task):
         unit.refuse(event.call, ErrorReason.NOT_TERMINAL, f"task {known.id} has not ended")
         return
+    stored = event.found.get(event.target) if event.found else None
     if known is not None:
         task_id = known.task_id
     else:
-        stored = event.found.get(event.target) if event.found else None
         hidden = event.scope is not None and stored and stored.spec.pool not in event.scope
         if stored is None or hidden or is_hidden(state, event.target):
             refuse_unknown(unit, event.call, event.target)
@@ -67,6 +68,7 @@ def delete(unit: UnitOfWork, event: Delete) -> None:
     if task_id in state.graph.pinned:
         unit.refuse(event.call, ErrorReason.NOT_TERMINAL, _pinned(state, task_id, event.scope))
         return
+    save_tombstone(unit, task_id, stored)
     if known is not None:
         forget_task(state, known)
     delete_stored(unit, task_id)

@@ -19,7 +19,7 @@ from cronoq_server.engine.core.records import Task
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.dependencies.linking import key_arrived
-from cronoq_server.engine.dependencies.resolution import pin_parents
+from cronoq_server.engine.dependencies.resolution import pin_parents, save_link
 from cronoq_server.engine.dependencies.restoring import check_edges
 from cronoq_server.engine.effects import Redriven
 from cronoq_server.engine.events import Found, Histories, Redrive
@@ -62,6 +62,7 @@ from cronoq_server.engine.tasks.admission import derive_instants, drop_past
 from cronoq_server.engine.tasks.ending import refuse_unknown
 from cronoq_server.engine.tasks.overrides import apply_overrides, keep_overrides
 from cronoq_server.engine.tasks.readiness import settle
+from cronoq_server.engine.tasks.tombstones import save_tombstone
 from cronoq_server.engine.tasks.validation import resources_refusal
 from cronoq_server.engine.trees.lineage import out_of_turn_warning, plan_lineage, return_to_tree
 from cronoq_server.engine.trees.table import Role
@@ -372,6 +373,7 @@ def _refusal(state: State, stored: StoredTask, end: StatusChanged) -> Refusal | 
 
 def _revive(unit: UnitOfWork, plan: _Plan, histories: Histories) -> None:
     state, spec, end = unit.state, plan.stored.spec, plan.end
+    save_tombstone(unit, end.task_id, plan.stored)
     task = _adopt(unit, plan.stored, end)
     state.tally.redriven(task, end, unit.now.wall)
     journal = None
@@ -397,6 +399,7 @@ def _revive(unit: UnitOfWork, plan: _Plan, histories: Histories) -> None:
         enter(unit, task)
     for child in end.children:
         state.graph.show_child(task.id, child)
+        save_link(unit, task.id, child)
     for parent, condition in plan.live_parents:
         state.graph.add_edge(parent, task, condition)
     task.unmet = len(plan.live_parents)

@@ -22,7 +22,7 @@ _PRIVILEGES = {
         for name in (
             *("blocks", "buckets", "changes", "declarations", "ends", "figures", "holds"),
             *("journals", "keys", "paused_pools", "resized", "schedules", "segments", "starts"),
-            *("tasks", "trees"),
+            *("tasks", "trees", "tombstones", "children"),
         )
     },
 }

@@ -29,6 +29,7 @@ from typing import Any, TypeVar
 
 from cronoq_server.engine.model import SECOND, Instant, TaskRef
 from cronoq_server.engine.mutations import (
+    ChildLinked,
     JournalEntry,
     KeysReplaced,
     Output,
@@ -37,6 +38,7 @@ from cronoq_server.engine.mutations import (
     StoredTask,
     TaskDeleted,
     TasksPruned,
+    Tombstone,
 )
 from cronoq_server.stores import leader_row
 from cronoq_server.stores.base import (
@@ -59,7 +61,7 @@ from cronoq_server.stores.forks import Fork, Lineage
 from cronoq_server.stores.migrations import MIGRATING
 from cronoq_server.stores.output_cache import CACHE_BYTES, OutputCache
 from cronoq_server.stores.pages import fill
-from cronoq_server.stores.postgres import reads, single_statement
+from cronoq_server.stores.postgres import children, reads, single_statement, tombstones
 from cronoq_server.stores.postgres.forks import (
     SeenTerm,
     Witness,
@@ -216,6 +218,8 @@ class PostgresStore:
             buckets=True,
             trees=True,
             declarations=True,
+            tombstones=True,
+            children=True,
         )
 
     async def _connect(self) -> Connection:
@@ -606,13 +610,16 @@ class PostgresStore:
                 await pruning.replace_keys(mutation)
             elif isinstance(mutation, Setting):
                 await write_setting(db, mutation)
-            else:
+            elif not isinstance(mutation, Tombstone | ChildLinked):
                 raise AssertionError(f"a batch keeps {mutation!r} elsewhere")
+        await tombstones.write(db, batch)
+        await children.write(db, batch.others)
         await pruning.delete(deleted)
         if steps:
             await pruning.prune(steps)
-            self._has_more_to_prune = pruning.is_behind
+            self._has_more_to_prune = await tombstones.prune(db, steps[-1]) or pruning.is_behind
         await drop_journals(db, signed_list(pruning.gone))
+        await children.drop(db, signed_list(pruning.gone))
 
     def has_more_to_prune(self) -> bool:
         """See `PruneProgress.has_more_to_prune`."""
@@ -738,6 +745,14 @@ class PostgresStore:
             segments, rows = self._term.ledger.segments, self._settings.segment_rows
             if segments.newest_unfiltered() is not None:
                 await self._reader.run(lambda db: rebuild_some(db, segments, rows, len(query.keys)))
+
+    async def find_tombstones(self, position: int, after: int, limit: int) -> list[Tombstone]:
+        """See `TombstoneStore.find_tombstones`."""
+        return await self._reader.run(lambda db: tombstones.find(db, position, after, limit))
+
+    async def load_children(self, ids: Sequence[int], limit: int) -> dict[int, list[int]]:
+        """See `ChildStore.load_children`."""
+        return await self._reader.run(lambda db: children.load(db, ids, limit))
 
     async def load_journal(self, task_id: int) -> list[JournalEntry]:
         """See `JournalStore.load_journal`."""

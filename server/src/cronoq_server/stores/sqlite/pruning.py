@@ -16,7 +16,7 @@ from cronoq_server.engine.mutations import KeysReplaced, Mutation, TaskDeleted, 
 from cronoq_server.stores.codec import signed_list, unsigned
 from cronoq_server.stores.groups import ERASED_COLUMNS, Group, in_parts
 from cronoq_server.stores.parent_keys import blob_with_ids
-from cronoq_server.stores.sqlite import live
+from cronoq_server.stores.sqlite import children, live, tombstones
 from cronoq_server.stores.sqlite.sql import IDS, IN_SPANS, groups, id_list, span_list
 
 # One row of JSON, because SQLite releases the GIL for each row.
@@ -60,6 +60,7 @@ class Pruning:
                 self._prune(step.before, step.limit, step.keep)
                 if self.unchecked and not self.is_behind:
                     self._check_old_groups(step.before, step.limit)
+                self.is_behind |= tombstones.prune(self._db, step)
 
     def _prune(self, before: Instant, limit: int, keep: tuple[int, ...]) -> None:
         # Never reads all ends: those that stay are few, and at the front.
@@ -107,6 +108,7 @@ class Pruning:
         )
         if singles.rowcount < len(numbers):
             _erase_members(db, numbers)
+        children.drop(db, numbers)
         live.trim_starts(db, numbers)
         self.gone += map(unsigned, numbers)
 

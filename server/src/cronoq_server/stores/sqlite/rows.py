@@ -20,6 +20,7 @@ from cronoq_server.engine.model import FIRST_TERMINAL, Instant
 from cronoq_server.engine.mutations import (
     RESIZE_ENDED,
     BucketsSaved,
+    ChildLinked,
     DeclarationsChanged,
     Hold,
     HoldRemoved,
@@ -36,6 +37,7 @@ from cronoq_server.engine.mutations import (
     TaskDeleted,
     TaskInserted,
     TasksPruned,
+    Tombstone,
     TreesChanged,
 )
 from cronoq_server.stores.base import Batch, Rejected
@@ -52,7 +54,7 @@ from cronoq_server.stores.codec import (
 from cronoq_server.stores.declaration_rows import encode_declarations
 from cronoq_server.stores.groups import GROUP_COLUMNS, SPEC_COLUMNS, NewRows, duplicate, new_ids
 from cronoq_server.stores.journals import begun, journal_rows
-from cronoq_server.stores.sqlite import live
+from cronoq_server.stores.sqlite import children, live, tombstones
 from cronoq_server.stores.sqlite.new_keys import write_keys
 from cronoq_server.stores.sqlite.sql import IDS, by_ids, id_list, insert, insert_values, task_of
 from cronoq_server.stores.tree_rows import encode_tree_rows
@@ -116,6 +118,9 @@ def write_batch(
         if first := begun(batch.journal):
             db.execute(_DROP_JOURNALS, (id_list(first),))
         insert(db, _INTO_JOURNALS, journal_rows(batch.journal))
+    if batch.others:
+        tombstones.write(db, batch)
+        children.write(db, batch.others)
     for mutation in batch.others:
         _write_other(db, mutation)
     return altered, deferred
@@ -189,6 +194,8 @@ def _write_other(db: sqlite3.Connection, mutation: Mutation) -> None:
     match mutation:
         case TasksPruned() | TaskDeleted() | KeysReplaced():
             pass  # see `pruning`
+        case Tombstone() | ChildLinked():
+            pass  # written many at a time
         case ScheduleSaved(schedule):
             blob = encode_schedule(schedule)
             db.execute(

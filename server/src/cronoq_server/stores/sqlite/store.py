@@ -35,6 +35,7 @@ from cronoq_server.engine.mutations import (
     StoredTask,
     TaskDeleted,
     TasksPruned,
+    Tombstone,
 )
 from cronoq_server.stores import leader_row
 from cronoq_server.stores.base import (
@@ -62,7 +63,7 @@ from cronoq_server.stores.recovery import (
     ended_within,
     largest_payload,
 )
-from cronoq_server.stores.sqlite import forks, live, new_keys, reads
+from cronoq_server.stores.sqlite import children, forks, live, new_keys, reads, tombstones
 from cronoq_server.stores.sqlite.file import (
     SqliteSettings,
     schema_version,
@@ -179,6 +180,8 @@ class SqliteStore:
             buckets=True,
             trees=True,
             declarations=True,
+            tombstones=True,
+            children=True,
         )
 
     # --- the lease -------------------------------------------------------------------------------
@@ -528,6 +531,14 @@ class SqliteStore:
         if query.ids or query.keys:
             return await self._reader.run(partial(reads.named, query=query))
         return await fill(query, partial(self._look_up, reads.page))
+
+    async def find_tombstones(self, position: int, after: int, limit: int) -> list[Tombstone]:
+        """See `TombstoneStore.find_tombstones`."""
+        return await self._reader.run(lambda db: tombstones.find(db, position, after, limit))
+
+    async def load_children(self, ids: Sequence[int], limit: int) -> dict[int, list[int]]:
+        """See `ChildStore.load_children`."""
+        return await self._reader.run(lambda db: children.load(db, ids, limit))
 
     async def load_journal(self, task_id: int) -> list[JournalEntry]:
         """See `JournalStore.load_journal`."""

@@ -28,11 +28,13 @@ from cronoq_server.testing.store_suite.leadership import TestFencing, TestHolder
 from cronoq_server.testing.store_suite.lookups import TestFindFinished, TestLoadTasks, TestOutputs
 from cronoq_server.testing.store_suite.optional import (
     TestBuckets,
+    TestChildren,
     TestDeclarations,
     TestJournals,
     TestReplacedKeys,
     TestSearches,
     TestSequences,
+    TestTombstones,
     TestTrees,
 )
 from cronoq_server.testing.store_suite.place import Place as Place
@@ -58,6 +60,7 @@ __all__ = [
     "TestAtomicity",
     "TestBothHalvesOfIds",
     "TestBuckets",
+    "TestChildren",
     "TestDeclarations",
     "TestTrees",
     "TestFencing",
@@ -80,4 +83,5 @@ __all__ = [
     "TestSettings",
     "TestText",
     "TestTimeBase",
+    "TestTombstones",
 ]

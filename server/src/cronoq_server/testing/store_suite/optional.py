@@ -12,6 +12,7 @@ from cronoq_server.engine.model import (
     Dependency,
     EntryKind,
     EntryState,
+    FailureInfo,
     Inherited,
     Status,
     Supersede,
@@ -21,6 +22,7 @@ from cronoq_server.engine.model import (
 from cronoq_server.engine.mutations import (
     BucketLevel,
     BucketsSaved,
+    ChildLinked,
     DeclarationsChanged,
     Hold,
     HoldRemoved,
@@ -37,9 +39,19 @@ from cronoq_server.engine.mutations import (
     StoredKind,
     TaskDeleted,
     TasksPruned,
+    Tombstone,
     TreesChanged,
 )
-from cronoq_server.stores.base import LATEST, FinishedQuery, JournalStore, Rejected, Store
+from cronoq_server.stores.base import (
+    LATEST,
+    ChildStore,
+    FinishedQuery,
+    Forgotten,
+    JournalStore,
+    Rejected,
+    Store,
+    TombstoneStore,
+)
 from cronoq_server.testing.builders import EPOCH_START, batch, changed, inserted
 from cronoq_server.testing.store_suite.place import (
     Place,
@@ -322,3 +334,51 @@ class TestReplacedKeys:
         await store.commit(term, batch(2, KeysReplaced((*children, 99), (("gone", parent),))))
         expected = [replace(row.spec, dependencies=(Dependency(parent), *kept)) for row in rows]
         assert [task.spec for task in await store.load_tasks(children)] == expected
+
+
+class TestTombstones:
+    """`Capabilities.tombstones`."""
+
+    async def test_are_paged_redacted_and_pruned(self, place: Place) -> None:
+        """Task 1 is redriven and later deleted; task 2 is only redriven."""
+        store, term = await opened(place)
+        if not store.capabilities.tombstones:
+            return
+        find = cast("TombstoneStore", store).find_tombstones
+        bare = Tombstone(1, 1, "default", Status.FAILED, 3, EPOCH_START, (1 << 63) + 5)
+        first = replace(bare, key="é", message="why", failure=FailureInfo("code"))
+        other = replace(first, task_id=2)
+        await store.commit(term, batch(1, inserted(1), inserted(2), changed(1), changed(2)))
+        revived = (changed(1, Status.READY), changed(2, Status.READY))
+        await store.commit(term, batch(2, other, first, first, *revived))
+        assert await find(0, 0, 9) == await find(1, 0, 9) == [first, other]
+        assert (await find(1, 0, 1), await find(1, 1, 9)) == ([first], [other])
+        assert await find(2, 0, 9) == []
+
+        unplaced = replace(first, position=0, at=EPOCH_START + 9)
+        await store.commit(term, batch(3, changed(1), unplaced, TaskDeleted(1)))
+        last = replace(bare, position=3, at=unplaced.at)
+        assert await find(1, 0, 9) == [bare, other, last]
+
+        await store.commit(term, batch(4, TasksPruned(last.at, 100)))
+        assert await find(2, 0, 9) == [last]
+        with pytest.raises(Forgotten):
+            await find(1, 0, 9)
+
+
+class TestChildren:
+    """`Capabilities.children`."""
+
+    async def test_links_last_as_long_as_their_parent(self, place: Place) -> None:
+        """Parent 1 is deleted, 2 is pruned, and 3 lives."""
+        store, term = await opened(place)
+        if not store.capabilities.children:
+            return
+        load = cast("ChildStore", store).load_children
+        links = [ChildLinked(parent, child) for parent in (1, 2, 3) for child in (9, 7, 8, 7)]
+        rows = (*map(inserted, (1, 2, 3, 4)), changed(1), changed(2))
+        await store.commit(term, batch(1, *rows, *links))
+        assert await load([1, 3, 4], 2) == {1: [7, 8], 3: [7, 8]}
+        await store.commit(term, batch(2, *links, TaskDeleted(1)))
+        await store.commit(term, batch(3, TasksPruned(EPOCH_START + 1, 100)))
+        assert await load([1, 2, 3], 9) == {3: [7, 8, 9]}

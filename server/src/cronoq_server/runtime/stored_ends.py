@@ -1,0 +1,82 @@
+"""Reads past ends for a watcher: those of finished tasks, merged with tombstones.
+
+A redrive or a deletion turns an end into a tombstone, in one commit. Each range is therefore read
+for ends first, and then for tombstones: an end that moves between the two reads comes twice, and
+none is missed.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import AsyncIterator
+from operator import itemgetter
+from typing import TypeAlias
+
+from cronoq_server.engine.effects import StatusEvent
+from cronoq_server.engine.insight.views import stored_event
+from cronoq_server.engine.model import Instant, TaskFilter
+from cronoq_server.engine.mutations import Tombstone
+from cronoq_server.runtime.loading import Loader
+from cronoq_server.stores.base import LATEST, FinishedQuery
+
+TOMBSTONES_AT_ONCE = 256
+
+Place: TypeAlias = tuple[int, int]
+"""The position of an end, and its task's id."""
+
+End: TypeAlias = tuple[Place, StatusEvent]
+
+_place = itemgetter(0)
+
+
+async def ends_from(
+    loader: Loader, position: int, wanted: TaskFilter, limit: int, since: Instant | None
+) -> AsyncIterator[list[End]]:
+    """Pages of ends in their order; tombstones are not filtered, except by `since`.
+
+    Raises:
+        Forgotten: The store does not go back that far.
+        Refused: The store can't be reached.
+    """
+    query = FinishedQuery(filter=wanted, ended_after=position, limit=limit)
+    start = (position, 0)
+    while True:
+        page = await loader.find(query)
+        ends = [((task.position, task.task_id), stored_event(task)) for task in page.tasks]
+        stop = (page.next_position, page.next_after) if page.next_after else (LATEST, 0)
+        async for removed in _tombstones(loader, start, stop):
+            count = bisect_left(ends, _place(removed[-1]), key=_place)
+            recent = [end for end in removed if since is None or end[1].at >= since]
+            yield sorted(recent + ends[:count], key=_place)
+            del ends[:count]
+        yield ends
+        if not page.next_after:
+            return
+        query, start = query.behind(page), stop
+
+
+async def _tombstones(loader: Loader, start: Place, stop: Place) -> AsyncIterator[list[End]]:
+    """Pages of the tombstones after `start`, up to and including `stop`; none is empty."""
+    while True:
+        found = await loader.tombstones(*start, TOMBSTONES_AT_ONCE)
+        page = [(at, _event(one)) for one in found if (at := (one.position, one.task_id)) <= stop]
+        if page:
+            yield page
+        if len(page) < TOMBSTONES_AT_ONCE:
+            return
+        start = _place(page[-1])
+
+
+def _event(tombstone: Tombstone) -> StatusEvent:
+    return StatusEvent(
+        task_id=tombstone.task_id,
+        pool=tombstone.pool,
+        key=tombstone.key,
+        status=tombstone.status,
+        attempt=tombstone.attempt,
+        at=tombstone.at,
+        message=tombstone.message,
+        progress=tombstone.progress,
+        superseded_by=tombstone.superseded_by,
+        failure=tombstone.failure,
+    )

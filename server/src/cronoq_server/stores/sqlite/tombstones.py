@@ -1,0 +1,66 @@
+"""Writes, prunes and reads the tombstones of a SQLite file."""
+
+from __future__ import annotations
+
+import sqlite3
+from itertools import takewhile
+
+import msgspec
+
+from cronoq_server.engine.mutations import TasksPruned, Tombstone
+from cronoq_server.stores.base import Batch, Forgotten
+from cronoq_server.stores.codec import signed
+from cronoq_server.stores.sqlite.sql import IDS, id_list, insert
+from cronoq_server.stores.tombstones import (
+    COLUMNS,
+    deleted_ids,
+    lower_bound,
+    read_tombstones,
+    tombstone_rows,
+)
+
+
+def write(db: sqlite3.Connection, batch: Batch) -> None:
+    """Adds a batch's tombstones, and redacts the earlier ones of the tasks that it deletes."""
+    deleted = deleted_ids(batch)
+    into = f"INSERT OR IGNORE INTO cronoq_tombstones ({COLUMNS}) SELECT *"
+    insert(db, into, tombstone_rows(batch, deleted))
+    if deleted:
+        db.execute(
+            f"UPDATE cronoq_tombstones SET texts = NULL WHERE id IN {IDS} AND texts IS NOT NULL",
+            (id_list(map(signed, deleted)),),
+        )
+
+
+def prune(db: sqlite3.Connection, step: TasksPruned) -> bool:
+    """Deletes the oldest expired tombstones; returns whether more may be left."""
+    (text,) = db.execute(
+        "SELECT json_group_array(json_array(position, id, CAST(at AS INTEGER))) FROM ("
+        "SELECT position, id, at FROM cronoq_tombstones ORDER BY position, id LIMIT ?)",
+        (step.limit,),
+    ).fetchone()
+    expired = list(takewhile(lambda row: row[2] < step.before, sorted(msgspec.json.decode(text))))
+    if expired:
+        position, number, _ = expired[-1]
+        db.execute(
+            "DELETE FROM cronoq_tombstones WHERE (position, id) <= (?, ?)", (position, number)
+        )
+        db.execute(
+            "UPDATE cronoq_leader SET pruned_tombstone = max(pruned_tombstone, ?) WHERE one = 1",
+            (position,),
+        )
+    return len(expired) == step.limit
+
+
+def find(db: sqlite3.Connection, position: int, after: int, limit: int) -> list[Tombstone]:
+    """See `TombstoneStore.find_tombstones`."""
+    rows = db.execute(
+        "SELECT position, id, CAST(at AS INTEGER), CAST(outcome AS BLOB), CAST(texts AS BLOB) "
+        "FROM cronoq_tombstones WHERE (position, id) > (?, ?) ORDER BY position, id LIMIT ?",
+        (*lower_bound(position, after), limit),
+    ).fetchall()
+    # Read last, so that it covers a pruning between the two statements.
+    (pruned,) = db.execute("SELECT pruned_tombstone FROM cronoq_leader WHERE one = 1").fetchone()
+    if pruned and pruned >= position:
+        raise Forgotten
+    return read_tombstones(rows)

@@ -1,0 +1,90 @@
+"""What a new leader still reports of removed ends and of children, on every store."""
+
+from contextlib import asynccontextmanager
+
+import pytest
+
+from cronoq import BulkAction, Client, TaskFilter
+from cronoq_server._proto import tasks_pb2
+from cronoq_server.runtime import stored_ends, watchers
+from cronoq_server.stores.memory import MemoryDisk, MemoryStore
+from cronoq_server.testing import ManualClock
+from tests.api.conftest import serving
+from tests.stores.test_sqlite import SqlitePlace
+
+TWO_DAYS = 2 * 86_400 * 10**9
+
+
+@pytest.fixture(params=["memory", "sqlite", "postgres"])
+def server(request, tmp_path, postgres):
+    """Each server starts on the same store, too late to recover the last one's finished tasks."""
+    disk, clock = MemoryDisk(), ManualClock()
+
+    @asynccontextmanager
+    async def start():
+        place = {"sqlite": SqlitePlace(tmp_path / "q.db"), "postgres": postgres}.get(request.param)
+        store = await place.open() if place else MemoryStore(disk, remembers=True)
+        clock.set_wall(TWO_DAYS)
+        async with (
+            serving(store=store, clock=clock) as edge,
+            Client(str(edge.server.address)) as client,
+        ):
+            yield edge, client
+
+    return start
+
+
+async def test_a_resumed_watch_gets_redriven_and_deleted_ends(server, monkeypatch):
+    """They come in their order across pages, and none from before the cursor does."""
+    monkeypatch.setattr(watchers, "PAGE", 2)
+    monkeypatch.setattr(stored_ends, "TOMBSTONES_AT_ONCE", 2)
+    async with server() as (edge, client):
+        early = await client.submit("redriven")
+        await early.cancel()
+        watch = edge.tasks.Watch(tasks_pb2.WatchRequest(bookmarks=True))
+        cursor = (await watch.read()).cursor
+        watch.cancel()
+        kinds = ["redriven", "kept", "deleted", "bulk", "kept", "kept", "both", "redriven", "bulk"]
+        tasks = [await client.submit(kind, key=f"k{at}") for at, kind in enumerate(kinds)]
+        for task in reversed(tasks):
+            await task.cancel()
+        await client.bulk(BulkAction.RETRY, TaskFilter(kinds=["redriven", "both"]))
+        await tasks[6].cancel()
+        await client.delete(tasks[2].id)
+        await client.bulk(BulkAction.DELETE, TaskFilter(kinds=["bulk", "both"]))
+        await early.cancel()
+    async with server() as (edge, _):
+        watch = edge.tasks.Watch(tasks_pb2.WatchRequest(after_cursor=cursor))
+        seen = []
+        while (event := await watch.read()).id != early.id:
+            seen.append((event.id, event.key))
+        watch.cancel()
+    keys = [f"k{at}" if kind in ("kept", "redriven") else "" for at, kind in enumerate(kinds)]
+    assert seen == [(tasks[at].id, keys[at]) for at in (8, 7, 6, 5, 4, 3, 2, 1, 0, 6)]
+
+
+async def test_a_child_submitted_after_its_parent_ended_is_listed(server):
+    """Both kinds of redrive warn that it stays skipped."""
+    async with server() as (_, client):
+        parent = await client.submit("charge")
+        await parent.cancel()
+    async with server() as (_, client):
+        child = await client.submit("ship", deps=[parent.id])
+        assert list((await client.detail(parent.id)).children) == [child.id]
+        done = await client.bulk(BulkAction.RETRY, TaskFilter(kinds=["charge"]), dry_run=True)
+        assert len(done.warnings) == 1
+        (warning,) = (await client.redrive(parent.id)).warnings
+        assert str(child.id) in warning
+
+
+async def test_a_live_parent_keeps_its_ended_children(server):
+    """One was skipped before the parent's redrive, and one was cancelled after it."""
+    async with server() as (_, client):
+        parent = await client.submit("charge")
+        skipped = await client.submit("ship", deps=[parent.id])
+        await parent.cancel()
+        await client.redrive(parent.id)
+        cancelled = await client.submit("ship", deps=[parent.id])
+        await cancelled.cancel()
+    async with server() as (_, client):
+        assert list((await client.detail(parent.id)).children) == [skipped.id, cancelled.id]
