@@ -4,7 +4,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from cronoq import BulkAction, Client, TaskFilter
+from cronoq import BulkAction, Client, Dep, EdgeCond, TaskFilter
 from cronoq_server._proto import tasks_pb2
 from cronoq_server.runtime import stored_ends, watchers
 from cronoq_server.stores.memory import MemoryDisk, MemoryStore
@@ -88,3 +88,19 @@ async def test_a_live_parent_keeps_its_ended_children(server):
         await cancelled.cancel()
     async with server() as (_, client):
         assert list((await client.detail(parent.id)).children) == [skipped.id, cancelled.id]
+
+
+async def test_a_redriven_child_is_listed_by_the_new_owner_of_a_key(server):
+    """That parent had ended before the redrive, so its end does not list the child."""
+    async with server() as (_, client):
+        first = await client.submit("charge", key="order")
+        child = await client.submit("ship", deps=[Dep("order", EdgeCond.ON_COMPLETE)])
+        await child.cancel()
+        await first.cancel()
+        await client.delete(first.id)
+        second = await client.submit("charge", key="order")
+        await second.cancel()
+        await client.redrive(child.id)
+        await child.cancel()
+    async with server() as (_, client):
+        assert list((await client.detail(second.id)).children) == [child.id]

@@ -40,9 +40,9 @@ class PlannedTask(msgspec.Struct, gc=False, eq=False):
     is_not_taken: bool = False
     """Whether it is or follows an untaken `on_failure` branch, as far as the store tells."""
     forgotten_parent: int = 0
+    """A parent whose condition counts as met only because its end is not known; 0 = none."""
     missing_parents: set[int] | None = None
     """Those of `parents` that were pruned or deleted."""
-    """A parent whose condition counts as met only because its end is not known; 0 = none."""
 
 
 class Owner(msgspec.Struct, frozen=True, gc=False):

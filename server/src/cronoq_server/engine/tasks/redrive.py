@@ -371,6 +371,15 @@ def _refusal(state: State, stored: StoredTask, end: StatusChanged) -> Refusal | 
     return None
 
 
+def _pin_again(unit: UnitOfWork, task: Task, parents: tuple[int, ...]) -> None:
+    """A key may name another parent by now, whose end does not list this child."""
+    pin_parents(unit.state, task, parents)
+    targets = {edge.target for edge in task.spec.dependencies}
+    for parent in parents:
+        if parent and parent not in targets and parent not in unit.state.tasks.live:
+            save_link(unit, parent, task.id)
+
+
 def _revive(unit: UnitOfWork, plan: _Plan, histories: Histories) -> None:
     state, spec, end = unit.state, plan.stored.spec, plan.end
     save_tombstone(unit, end.task_id, plan.stored)
@@ -404,7 +413,7 @@ def _revive(unit: UnitOfWork, plan: _Plan, histories: Histories) -> None:
         state.graph.add_edge(parent, task, condition)
     task.unmet = len(plan.live_parents)
     if spec.dependencies:
-        pin_parents(state, task, plan.parents)
+        _pin_again(unit, task, plan.parents)
     if journal is not None and plan.waits:
         task.due_at = task.miss_at = None
         state.unbook(task)
