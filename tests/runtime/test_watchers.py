@@ -12,7 +12,7 @@ import pytest
 from cronoq_server.engine.effects import Page, Publish, StatusEvent, TaskView, Watching
 from cronoq_server.engine.events import Event, ListTasks, Unwatch, Watch
 from cronoq_server.engine.model import ErrorReason, Status, TaskRef
-from cronoq_server.engine.mutations import TasksPruned
+from cronoq_server.engine.mutations import TasksPruned, Tombstone
 from cronoq_server.runtime import (
     NOT_LEADER,
     Inbox,
@@ -450,6 +450,17 @@ class TestResume:
             await post.commit(event(5))
             await post.store.commit(post.term, batch(2, TasksPruned(1000, 10)))
             stream = await done(post.watchers.open(ENDS, after_cursor=cursors.encode_since(4)))
+            assert await refused(stream) is ErrorReason.CURSOR_UNKNOWN
+
+    async def test_an_instant_after_the_pruned_tombstones_is_known(self) -> None:
+        """Where every task is deleted, only a tombstone shows that the pruned ones were older."""
+        async with leader() as post:
+            for at in range(1, 6):
+                removed = Tombstone(at, at, "default", Status.SUCCEEDED, 1, at)
+                await post.store.commit(post.term, batch(at, removed, TasksPruned(3, 10)))
+            stream = await done(post.watchers.open(ENDS, after_cursor=cursors.encode_since(4)))
+            assert ids(await read(stream)) == [4, 5]
+            stream = await done(post.watchers.open(ENDS, after_cursor=cursors.encode_since(2)))
             assert await refused(stream) is ErrorReason.CURSOR_UNKNOWN
 
     async def test_a_bookmark_is_good_when_all_before_it_is_pruned(self) -> None:

@@ -17,7 +17,7 @@ from cronoq_server.engine.insight.views import stored_event
 from cronoq_server.engine.model import Instant, TaskFilter
 from cronoq_server.engine.mutations import Tombstone
 from cronoq_server.runtime.loading import Loader
-from cronoq_server.stores.base import LATEST, FinishedQuery
+from cronoq_server.stores.base import LATEST, FinishedQuery, Forgotten
 
 TOMBSTONES_AT_ONCE = 256
 
@@ -39,7 +39,7 @@ async def ends_from(
         Refused: The store can't be reached.
     """
     query = FinishedQuery(filter=wanted, ended_after=position, limit=limit)
-    start = (position, 0)
+    start = (position if since is None else await _past_pruned(loader, position, since), 0)
     while True:
         page = await loader.find(query)
         ends = [((task.position, task.task_id), stored_event(task)) for task in page.tasks]
@@ -52,7 +52,32 @@ async def ends_from(
         yield ends
         if not page.next_after:
             return
-        query, start = query.behind(page), stop
+        query, start = query.behind(page), max(start, stop)
+
+
+async def _past_pruned(loader: Loader, position: int, since: Instant) -> int:
+    """Skips pruned tombstones if the first kept one shows that they were older than `since`."""
+    if await _first_from(loader, position) is not None:
+        return position
+    pruned, kept = position, LATEST
+    while kept - pruned > 1:
+        middle = (pruned + kept) // 2
+        if await _first_from(loader, middle) is None:
+            pruned = middle
+        else:
+            kept = middle
+    first = await _first_from(loader, kept)
+    if not first or first[0].at >= since:
+        raise Forgotten
+    return kept
+
+
+async def _first_from(loader: Loader, position: int) -> list[Tombstone] | None:
+    """At most one tombstone; None if some from that position on were pruned."""
+    try:
+        return await loader.tombstones(position, 0, 1)
+    except Forgotten:
+        return None
 
 
 async def _tombstones(loader: Loader, start: Place, stop: Place) -> AsyncIterator[list[End]]:
