@@ -363,7 +363,7 @@ class Tombstone(msgspec.Struct, frozen=True, gc=False):
     """An end that a redrive or a deletion removes; it is kept for watchers until it is pruned.
 
     `position` is that of the end; 0 stands for that of this batch. The fields from `key` on are
-    what users wrote: `TaskDeleted` removes them from all earlier tombstones of its task.
+    what users wrote: they are removed when the task is deleted or pruned.
     """
 
     task_id: int

@@ -14,6 +14,9 @@ from cronoq_server.stores.base import Forgotten
 KEPT_MAX = 65_536
 """Beyond this many, the oldest are pruned early."""
 
+TEXT_BYTES_MAX = 16 * 1024 * 1024
+"""The same for the size of their texts."""
+
 
 class MemoryTombstones:
     """Tombstones by task and position, and in order of (position, id)."""
@@ -22,6 +25,7 @@ class MemoryTombstones:
         self._by_task: dict[int, dict[int, Tombstone]] = {}
         self._order: list[tuple[int, int]] = []
         self._pruned = 0
+        self._text_bytes = 0
 
     def add(self, tombstone: Tombstone, batch_position: int) -> None:
         """Keeps the first tombstone of each task and position."""
@@ -30,14 +34,18 @@ class MemoryTombstones:
         if position not in of_task:
             of_task[position] = replace(tombstone, position=position)
             insort(self._order, (position, tombstone.task_id))
+            self._text_bytes += _text_bytes(tombstone)
         if len(self._order) > KEPT_MAX:
             self._drop(KEPT_MAX // 16)
+        while self._text_bytes > TEXT_BYTES_MAX:
+            self._drop(1)
 
     def redact(self, ids: list[int]) -> None:
         """Removes what users wrote from the tombstones of these tasks."""
         for task_id in self._by_task.keys() & ids:
             of_task = self._by_task[task_id]
             for position, one in of_task.items():
+                self._text_bytes -= _text_bytes(one)
                 of_task[position] = replace(one, key="", message="", progress=None, failure=None)
 
     def prune(self, before: Instant, limit: int) -> bool:
@@ -57,7 +65,13 @@ class MemoryTombstones:
     def _drop(self, count: int) -> None:
         for position, task_id in self._order[:count]:
             self._pruned = max(self._pruned, position)
-            del self._by_task[task_id][position]
+            self._text_bytes -= _text_bytes(self._by_task[task_id].pop(position))
             if not self._by_task[task_id]:
                 del self._by_task[task_id]
         del self._order[:count]
+
+
+def _text_bytes(one: Tombstone) -> int:
+    details = len(one.failure.details_json) if one.failure else 0
+    progress = len(one.progress.content) if one.progress else 0
+    return len(one.message) + details + progress

@@ -25,13 +25,9 @@ _decode_outcome = msgspec.msgpack.Decoder(tuple[str, Status, int, int]).decode
 _decode_texts = msgspec.msgpack.Decoder(tuple[str, str, Progress | None, FailureInfo | None]).decode
 
 
-def deleted_ids(batch: Batch) -> set[int]:
-    """The tasks that a batch deletes."""
-    return {one.task_id for one in batch.others if type(one) is TaskDeleted}
-
-
-def tombstone_rows(batch: Batch, deleted: set[int]) -> list[Row]:
+def tombstone_rows(batch: Batch) -> list[Row]:
     """The rows of a batch's tombstones; the texts of deleted tasks are never written."""
+    deleted = {one.task_id for one in batch.others if type(one) is TaskDeleted}
     return [
         (
             one.position or batch.position,

@@ -618,8 +618,10 @@ class PostgresStore:
         if steps:
             await pruning.prune(steps)
             self._has_more_to_prune = await tombstones.prune(db, steps[-1]) or pruning.is_behind
-        await drop_journals(db, signed_list(pruning.gone))
-        await children.drop(db, signed_list(pruning.gone))
+        gone = signed_list(pruning.gone)
+        await drop_journals(db, gone)
+        await children.drop(db, gone)
+        await tombstones.redact(db, gone)
 
     def has_more_to_prune(self) -> bool:
         """See `PruneProgress.has_more_to_prune`."""

@@ -6,11 +6,9 @@ from itertools import takewhile
 
 from cronoq_server.engine.mutations import TasksPruned, Tombstone
 from cronoq_server.stores.base import Batch, Forgotten
-from cronoq_server.stores.codec import signed
 from cronoq_server.stores.postgres.session import Connection
 from cronoq_server.stores.tombstones import (
     COLUMNS,
-    deleted_ids,
     lower_bound,
     read_tombstones,
     tombstone_rows,
@@ -18,19 +16,22 @@ from cronoq_server.stores.tombstones import (
 
 
 async def write(db: Connection, batch: Batch) -> None:
-    """Adds a batch's tombstones, and redacts the earlier ones of the tasks that it deletes."""
-    deleted = deleted_ids(batch)
-    if rows := tombstone_rows(batch, deleted):
+    """Adds a batch's tombstones."""
+    if rows := tombstone_rows(batch):
         await db.execute(
             f"INSERT INTO cronoq_tombstones ({COLUMNS}) SELECT * FROM unnest($1::bigint[], "
             "$2::bigint[], $3::bigint[], $4::bytea[], $5::bytea[]) ON CONFLICT DO NOTHING",
             *zip(*rows, strict=True),
         )
-    if deleted:
+
+
+async def redact(db: Connection, numbers: list[int]) -> None:
+    """Removes users' texts from the tombstones of the tasks with these signed ids."""
+    if numbers:
         await db.execute(
             "UPDATE cronoq_tombstones SET texts = NULL "
             "WHERE id = ANY($1::bigint[]) AND texts IS NOT NULL",
-            list(map(signed, deleted)),
+            numbers,
         )
 
 

@@ -109,6 +109,7 @@ class Pruning:
         if singles.rowcount < len(numbers):
             _erase_members(db, numbers)
         children.drop(db, numbers)
+        tombstones.redact(db, numbers)
         live.trim_starts(db, numbers)
         self.gone += map(unsigned, numbers)
 

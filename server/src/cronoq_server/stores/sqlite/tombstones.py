@@ -9,11 +9,9 @@ import msgspec
 
 from cronoq_server.engine.mutations import TasksPruned, Tombstone
 from cronoq_server.stores.base import Batch, Forgotten
-from cronoq_server.stores.codec import signed
 from cronoq_server.stores.sqlite.sql import IDS, id_list, insert
 from cronoq_server.stores.tombstones import (
     COLUMNS,
-    deleted_ids,
     lower_bound,
     read_tombstones,
     tombstone_rows,
@@ -21,14 +19,17 @@ from cronoq_server.stores.tombstones import (
 
 
 def write(db: sqlite3.Connection, batch: Batch) -> None:
-    """Adds a batch's tombstones, and redacts the earlier ones of the tasks that it deletes."""
-    deleted = deleted_ids(batch)
+    """Adds a batch's tombstones."""
     into = f"INSERT OR IGNORE INTO cronoq_tombstones ({COLUMNS}) SELECT *"
-    insert(db, into, tombstone_rows(batch, deleted))
-    if deleted:
+    insert(db, into, tombstone_rows(batch))
+
+
+def redact(db: sqlite3.Connection, numbers: list[int]) -> None:
+    """Removes users' texts from the tombstones of the tasks with these signed ids."""
+    if numbers:
         db.execute(
             f"UPDATE cronoq_tombstones SET texts = NULL WHERE id IN {IDS} AND texts IS NOT NULL",
-            (id_list(map(signed, deleted)),),
+            (id_list(numbers),),
         )
 
 

@@ -365,6 +365,18 @@ class TestTombstones:
         with pytest.raises(Forgotten):
             await find(1, 0, 9)
 
+    async def test_lose_their_texts_when_their_task_is_pruned(self, place: Place) -> None:
+        """One from a clock that was ahead delays their own pruning; no erasure would find them."""
+        store, term = await opened(place)
+        if not store.capabilities.tombstones:
+            return
+        ahead = Tombstone(1, 1, "default", Status.FAILED, 1, EPOCH_START + 99)
+        bare = replace(ahead, task_id=2, at=EPOCH_START)
+        await store.commit(term, batch(1, inserted(1), inserted(2), ahead, replace(bare, key="k")))
+        await store.commit(term, batch(2, changed(2)))
+        await store.commit(term, batch(3, TasksPruned(EPOCH_START + 1, 100)))
+        assert not any(t.key for t in await cast("TombstoneStore", store).find_tombstones(1, 0, 9))
+
 
 class TestChildren:
     """`Capabilities.children`."""
