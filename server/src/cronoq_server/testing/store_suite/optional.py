@@ -342,9 +342,9 @@ class TestTombstones:
     async def test_are_paged_redacted_and_pruned(self, place: Place) -> None:
         """Task 1 is redriven and later deleted; task 2 is only redriven."""
         store, term = await opened(place)
-        if not store.capabilities.tombstones:
+        if not (store.capabilities.tombstones and isinstance(store, TombstoneStore)):
             return
-        find = cast("TombstoneStore", store).find_tombstones
+        find = store.find_tombstones
         bare = Tombstone(1, 1, "default", Status.FAILED, 3, EPOCH_START, (1 << 63) + 5)
         first = replace(bare, key="é", message="why", failure=FailureInfo("code"))
         other = replace(first, task_id=2)
@@ -368,14 +368,14 @@ class TestTombstones:
     async def test_lose_their_texts_when_their_task_is_pruned(self, place: Place) -> None:
         """One from a clock that was ahead delays their own pruning; no erasure would find them."""
         store, term = await opened(place)
-        if not store.capabilities.tombstones:
+        if not (store.capabilities.tombstones and isinstance(store, TombstoneStore)):
             return
         ahead = Tombstone(1, 1, "default", Status.FAILED, 1, EPOCH_START + 99)
         bare = replace(ahead, task_id=2, at=EPOCH_START)
         await store.commit(term, batch(1, inserted(1), inserted(2), ahead, replace(bare, key="k")))
         await store.commit(term, batch(2, changed(2)))
         await store.commit(term, batch(3, TasksPruned(EPOCH_START + 1, 100)))
-        assert not any(t.key for t in await cast("TombstoneStore", store).find_tombstones(1, 0, 9))
+        assert not any(t.key for t in await store.find_tombstones(1, 0, 9))
 
 
 class TestChildren:
@@ -384,9 +384,9 @@ class TestChildren:
     async def test_links_last_as_long_as_their_parent(self, place: Place) -> None:
         """Parent 1 is deleted, 2 is pruned, and 3 lives."""
         store, term = await opened(place)
-        if not store.capabilities.children:
+        if not (store.capabilities.children and isinstance(store, ChildStore)):
             return
-        load = cast("ChildStore", store).load_children
+        load = store.load_children
         links = [ChildLinked(parent, child) for parent in (1, 2, 3) for child in (9, 7, 8, 7)]
         rows = (*map(inserted, (1, 2, 3, 4)), changed(1), changed(2))
         await store.commit(term, batch(1, *rows, *links))
