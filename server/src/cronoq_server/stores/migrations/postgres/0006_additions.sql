@@ -43,18 +43,3 @@ ALTER TABLE cronoq_holds ADD COLUMN position bigint NOT NULL DEFAULT 0;
 
 -- Declared kinds, pools and resources, and the pauses of kinds; see stores/declaration_rows.py.
 CREATE TABLE cronoq_declarations (name text COLLATE "C" PRIMARY KEY, content bytea NOT NULL);
-
--- Ends that a redrive or a deletion removed, and the highest position of a pruned one; see stores/tombstones.py.
-CREATE TABLE cronoq_tombstones (
-    position bigint NOT NULL,
-    id bigint NOT NULL,
-    at bigint NOT NULL,
-    outcome bytea NOT NULL,
-    texts bytea,
-    PRIMARY KEY (position, id)
-);
-CREATE INDEX cronoq_tombstones_with_texts ON cronoq_tombstones (id) WHERE texts IS NOT NULL;
-ALTER TABLE cronoq_leader ADD COLUMN pruned_tombstone bigint NOT NULL DEFAULT 0;
-
--- Children that their parent's end may not list.
-CREATE TABLE cronoq_children (parent bigint NOT NULL, child bigint NOT NULL, PRIMARY KEY (parent, child));

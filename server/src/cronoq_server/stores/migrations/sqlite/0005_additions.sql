@@ -37,18 +37,3 @@ CREATE TABLE cronoq_new_keys (id INTEGER PRIMARY KEY, key TEXT NOT NULL);
 
 -- While those are merged: the last row to merge, and the next to copy (NULL when all are copied).
 CREATE TABLE cronoq_key_merge (one INTEGER PRIMARY KEY CHECK (one = 1), last_id INTEGER NOT NULL, next_id INTEGER);
-
--- Ends that a redrive or a deletion removed, and the highest position of a pruned one; see stores/tombstones.py.
-CREATE TABLE cronoq_tombstones (
-    position INTEGER NOT NULL,
-    id INTEGER NOT NULL,
-    at INTEGER NOT NULL,
-    outcome BLOB NOT NULL,
-    texts BLOB,
-    PRIMARY KEY (position, id)
-) WITHOUT ROWID;
-CREATE INDEX cronoq_tombstones_with_texts ON cronoq_tombstones (id) WHERE texts IS NOT NULL;
-ALTER TABLE cronoq_leader ADD COLUMN pruned_tombstone INTEGER NOT NULL DEFAULT 0;
-
--- Children that their parent's end may not list.
-CREATE TABLE cronoq_children (parent INTEGER NOT NULL, child INTEGER NOT NULL, PRIMARY KEY (parent, child)) WITHOUT ROWID;
