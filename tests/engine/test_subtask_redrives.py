@@ -289,3 +289,16 @@ def test_a_compensation_that_ends_cancels_what_was_redriven_further_below_it():
     world.end(undo)
 
     assert world.ledger.changes[below].status == Status.CANCELLED
+
+
+@pytest.mark.parametrize("holds", [True, False])
+def test_going_back_names_a_forgotten_subtask_that_holds_its_sequence(holds):
+    """The subtask that replaces it would wait behind that hold."""
+    world = Trees()
+    world.task = world.add(spec())
+    child = world.starts(world.task, sequence="silo", hold_on_failure=holds)
+    world.end(child, failure="down")
+    world.give_up()
+
+    done = world.redrive(Rewind())
+    assert any(str(child) in warning for warning in done.warnings) == done.may_leave_work == holds

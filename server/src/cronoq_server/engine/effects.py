@@ -76,7 +76,7 @@ class Redriven(msgspec.Struct, frozen=True, gc=False):
         starter_waits: Whether its starter waits for it again.
         repeated_steps: Names of the successful steps and subtasks that will run again.
         warnings: Notes for the operator.
-        may_leave_work: Whether one is about compensations of subtasks that do not run again.
+        may_leave_work: Whether one is about subtasks that do not run again.
         may_overlap: Whether one is about other occurrences of its schedule.
         may_lack_slot: Whether one is about a fixed start that cannot be booked.
     """

@@ -1,11 +1,11 @@
-"""Finds the compensations that a forced cancel skipped in subtasks which a redrive leaves behind.
+"""Finds the skipped compensations and the holds of subtasks that a redrive leaves behind.
 
 Those subtasks have lost a `first`, are forgotten, or keep their failure, so their effects remain.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 
 from cronoq_server.engine.events import Histories
 from cronoq_server.engine.model import FIRST_TERMINAL, EntryKind, EntryState, Status
@@ -28,15 +28,29 @@ def rows_to_check(task: StoredTask) -> int:
     return end.journal.rows if end.journal else 0
 
 
-def left_behind_warnings(root: int, subtasks: Iterable[int], histories: Histories) -> Iterator[str]:
-    """Names the skipped compensations of these subtasks of a tree, and of theirs."""
-    names: list[str] = []
+def _walk(subtasks: Iterable[int], histories: Histories) -> Iterator[tuple[int, list[str]]]:
+    """These subtasks and their unsuccessful ones, each with its skipped compensations."""
     queue = list(subtasks)
     for task_id in queue:
-        if task_id in histories.subtasks and rows_to_check(histories.subtasks[task_id]):
-            entries = fold(histories.journals.get(task_id, ()))
-            names += [f"{each.name!r} of task {task_id}" for each in entries if _is_skipped(each)]
-            queue += unsuccessful(entries)
+        stored = histories.subtasks.get(task_id)
+        rows = histories.journals.get(task_id, ()) if stored and rows_to_check(stored) else ()
+        entries = fold(rows)
+        yield task_id, [each.name for each in entries if _is_skipped(each)]
+        queue += unsuccessful(entries)
+
+
+def hold_warning(subtasks: Iterable[int], histories: Histories, holds: Container[int]) -> str:
+    """Names those of these subtasks, and of theirs, whose hold would block their replacement."""
+    held = [str(task_id) for task_id, _ in _walk(subtasks, histories) if task_id in holds]
+    if not held:
+        return ""
+    return f"subtasks that do not run again hold their sequences until a release: {listed(held)}"
+
+
+def left_behind_warnings(root: int, subtasks: Iterable[int], histories: Histories) -> Iterator[str]:
+    """Names the skipped compensations of these subtasks of a tree, and of theirs."""
+    found = _walk(subtasks, histories)
+    names = [f"{name!r} of task {task_id}" for task_id, skipped in found for name in skipped]
     if names:
         yield (
             "a forced cancel skipped compensations of subtasks that do not run again; "

@@ -39,7 +39,7 @@ def warnings_after(event: Bulk, done: Redriven) -> Iterator[str]:
         )
     if done.may_leave_work:
         yield (
-            "some subtasks may be left with skipped compensations or an unknown end; "
+            "some subtasks may be left with skipped compensations, a hold or an unknown end; "
             "see a task's own dry run"
         )
     if event.rewind is None and done.dropped_signals:
