@@ -20,6 +20,7 @@ import msgspec
 
 from cronoq._base_error import PayloadError
 
+from .json_fields import PARSED_MARK
 from .keys import check_json_keys, packed_if_text_keys
 from .leaves import TIMES, leaves_of, may_have_bytes
 from .offsets import is_shifted_in_json, is_shifted_in_msgpack, with_whole_offsets
@@ -370,9 +371,9 @@ def _json_parameters(value: Any, payload: bytes, of_models: set[str]) -> str:
 
 
 def _bytes_parameters(value: Any, payload: bytes, of_models: set[str], *, is_json: bool) -> str:
-    if MILLISECONDS_MARK in of_models:
-        others = of_models - {MILLISECONDS_MARK}
-        return MILLISECONDS_MARK + _bytes_parameters(value, payload, others, is_json=is_json)
+    for mark in (MILLISECONDS_MARK, PARSED_MARK):
+        if mark in of_models:
+            return mark + _bytes_parameters(value, payload, of_models - {mark}, is_json=is_json)
     texts, data = leaves_of(value)
     names = text_mark(of_models) if of_models else ""
     if mark := bytes_mark(of_models) or (BASE64_MARK if is_json and any(data) else ""):

@@ -22,6 +22,7 @@ from typing import Any
 
 import msgspec
 
+from .json_fields import PARSED_MARK, has_parsed_string
 from .keys import merge_without_loss
 from .leaves import TIMES
 from .member_order import json_validator
@@ -58,7 +59,10 @@ def validator(wanted: Any, *, from_json: bool) -> Callable[[Any], Any]:
 def dump_model(model: Any) -> Any:
     """Returns a model as plain values; raises ValueError if a field would lose its value."""
     warn_of_text_bytes(model.__class__)
-    return _restore(model, model.model_dump(mode="json"), _Field(type(model).__name__, ANY_FIELD))
+    dumped = model.model_dump(mode="json")
+    if has_parsed_string(model):
+        WRITTEN.marks.add(PARSED_MARK)
+    return _restore(model, dumped, _Field(type(model).__name__, ANY_FIELD))
 
 
 def _restore(value: Any, dumped: Any, field: _Field) -> Any:

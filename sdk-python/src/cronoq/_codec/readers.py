@@ -22,6 +22,7 @@ from .binary_fields import (
 )
 from .core_schemas import core_schema_of, nodes_in
 from .forms import as_json, in_wanted_form
+from .json_fields import PARSED_MARK, has_json_field
 from .pydantic import model_base, validator
 from .string_runs import untyped
 from .subclasses import base_of, from_base
@@ -112,6 +113,8 @@ def read(
     Raises:
         DECODE_ERRORS: It does not match the type.
     """
+    if PARSED_MARK in content_type and _mentions_model(wanted) and has_json_field(wanted):
+        raise ValueError("a Json field would parse a string twice; serialize it with json.dumps")
     is_encoded = _has_encoded_field(wanted)
     strings = url_safe_strings(payload, is_json=media == _JSON) if is_encoded else []
     if strings:

@@ -28,6 +28,7 @@ from typing import Any
 
 import msgspec
 
+from cronoq._codec.json_fields import PARSED_MARK
 from cronoq._codec.payload import (
     JSON_TYPE,
     MSGPACK_TYPE,
@@ -209,7 +210,7 @@ class Arguments:
         except PayloadError as error:
             raise PayloadError(f"task {self._kind!r}: no object of arguments: {error}") from error
         if is_check:  # A worker in another language may read them correctly.
-            content_type = content_type.replace(MILLISECONDS_MARK, "")
+            content_type = content_type.replace(MILLISECONDS_MARK, "").replace(PARSED_MARK, "")
         types_, strict = self._types, is_strict(codec)
         is_json, values = media == JSON_TYPE, {}
         # Those marks describe all arguments together, and `payload` may still be transformed.
