@@ -1,7 +1,6 @@
 /** Warns of an instant that is finer than a `Date`. Refusing it would fail Python's and Go's "now". */
 
 import {
-  decodeTimestampExtension,
   decodeTimestampToTimeSpec,
   encodeTimestampExtension,
   EXT_TIMESTAMP,
@@ -18,10 +17,16 @@ extensionCodec.register({
   type: EXT_TIMESTAMP,
   encode: encodeTimestampExtension,
   decode(data) {
-    if (decodeTimestampToTimeSpec(data).nsec % NS_PER_MS !== 0) {
+    const { nsec, sec } = decodeTimestampToTimeSpec(data);
+    // The library adds a fraction of a millisecond, which can round the end of a day into the next.
+    const date = new Date(sec * 1000 + Math.floor(nsec / NS_PER_MS));
+    if (Number.isNaN(date.getTime())) {
+      throw new RangeError("a timestamp is beyond the range of a Date");
+    }
+    if (nsec % NS_PER_MS !== 0) {
       warnOnce("send it as text");
     }
-    return decodeTimestampExtension(data);
+    return date;
   },
 });
 

@@ -153,12 +153,10 @@ function packableObject(value: object, key: string | number, depth: number): unk
   }
   if (!isPlainObject(value) && !Array.isArray(value)) {
     checkDate(value, key);
-    if (
-      types.isDate(value) ||
-      types.isUint8Array(value) ||
-      types.isDataView(value) ||
-      value instanceof ExtData
-    ) {
+    if (types.isDate(value)) {
+      return new Date(value); // The library writes a Date of another realm as {}.
+    }
+    if (types.isUint8Array(value) || types.isDataView(value) || value instanceof ExtData) {
       return value;
     }
     if (types.isTypedArray(value)) {
@@ -190,12 +188,30 @@ function packableObject(value: object, key: string | number, depth: number): unk
 
 /** Returns the value in MessagePack; integers beyond the safe range become bigint. */
 export function readMsgpack(payload: Uint8Array): unknown {
+  const keys = { all: 0, numeric: 0 };
+  const mapKeyConverter = (key: unknown): string => {
+    keys.all += 1;
+    keys.numeric += typeof key === "string" ? 0 : 1;
+    return keyText(key);
+  };
   const value = unpack(payload, { useBigInt64: true, mapKeyConverter, extensionCodec });
+  if (keys.numeric > 0 && countKeys(value) < keys.all) {
+    throw new TypeError("a map has keys that are equal as strings");
+  }
   const mayHaveBigints = payload.includes(MSGPACK_UINT64) || payload.includes(MSGPACK_INT64);
   return mayHaveBigints ? narrowed(value) : value;
 }
 
-function mapKeyConverter(key: unknown): string {
+function countKeys(value: unknown): number {
+  const isArray = Array.isArray(value);
+  if (typeof value !== "object" || value === null || !(isArray || isPlainObject(value))) {
+    return 0;
+  }
+  const items: unknown[] = Object.values(value);
+  return items.reduce<number>((sum, item) => sum + countKeys(item), isArray ? 0 : items.length);
+}
+
+function keyText(key: unknown): string {
   if (typeof key !== "string" && typeof key !== "number" && typeof key !== "bigint") {
     throw new TypeError("a map has a key that is neither a string nor a number");
   }

@@ -1,0 +1,41 @@
+/** Values that the MessagePack library would change or lose. */
+
+import assert from "node:assert/strict";
+import { it } from "node:test";
+import { runInNewContext } from "node:vm";
+
+import { encode, encodeTimeSpecToTimestamp, EXT_TIMESTAMP, ExtData } from "@msgpack/msgpack";
+
+import { MsgpackCodec } from "../src/index.js";
+
+const codec = new MsgpackCodec();
+
+function read(payload: Uint8Array): unknown {
+  return codec.decode(payload, "application/msgpack");
+}
+
+function timestamp(sec: number, nsec: number): Uint8Array {
+  return encode(new ExtData(EXT_TIMESTAMP, encodeTimeSpecToTimestamp({ sec, nsec })));
+}
+
+it("keeps the last instant of a year in that year", (context) => {
+  context.mock.method(process, "emitWarning", () => undefined);
+  for (const year of [1969, 2026, 9999]) {
+    const last = new Date(`${year}-12-31T23:59:59.999Z`);
+    assert.deepEqual(read(timestamp(Math.floor(last.getTime() / 1000), 999_999_999)), last);
+  }
+});
+
+it("refuses a timestamp that no Date can hold", () => {
+  assert.throws(() => read(timestamp(2 ** 50, 0)), /range of a Date/);
+});
+
+it("writes a Date of another realm", () => {
+  const at: unknown = runInNewContext("new Date(5)");
+  assert.deepEqual(read(codec.encode({ at }).payload), { at: new Date(5) });
+});
+
+it("refuses a map that has a key both as a number and as text", () => {
+  assert.throws(() => read(Buffer.from("8201c2a131c3", "hex")), /equal as strings/);
+  assert.deepEqual(read(Buffer.from("81019181a131c3", "hex")), { 1: [{ 1: true }] });
+});
