@@ -119,3 +119,33 @@ for (const [library, schema] of Object.entries({
     await arrives(schema, { name: AT.toJSON(), due: AT });
   });
 }
+
+it("applies a transform once although it changes its input in place", async () => {
+  const inCents = (it: { price: number }): object => Object.assign(it, { price: it.price * 100 });
+  const later = z.date().transform((it) => new Date(it.setTime(it.getTime() + 1)));
+  const order = z.object({ price: z.int(), at: later, count: z.int().default(1) });
+  await arrives(
+    z.array(z.preprocess(inCents, order)),
+    [{ price: 1, at: EPOCH }],
+    [{ price: 100, at: new Date(1), count: 1 }],
+  );
+});
+
+it("restores many values for a schema that stops at its first issue", async () => {
+  const schema = v.config(v.array(v.date()), { abortEarly: true });
+  await arrives(schema, Array<Date>(20).fill(AT));
+});
+
+it("restores values inside the members of a Set", async () => {
+  await arrives(z.set(z.object({ at: z.date() })), new Set([{ at: AT }]));
+  await arrives(v.set(v.array(v.bigint())), new Set([[1n]]));
+  await arrives(z.set(z.instanceof(Date)), new Set([AT]));
+});
+
+it("restores a Buffer for a schema that refuses other bytes", async () => {
+  await arrives(z.object({ photo: z.instanceof(Buffer) }), { photo: Buffer.of(1, 2) });
+});
+
+it("restores a field that is named like a property of every object", async () => {
+  await arrives(z.object({}).catchall(z.date().catch(EPOCH)), { constructor: AT });
+});

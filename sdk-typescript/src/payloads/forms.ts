@@ -10,6 +10,7 @@ import { types } from "node:util";
 
 import type { StandardSchemaV1 } from "@standard-schema/spec";
 
+import { copyForValidator } from "./copies.js";
 import { hidesForms, withHiddenForms } from "./hidden-forms.js";
 import { checkDigits } from "./instants.js";
 import { markedTexts } from "./string-runs.js";
@@ -23,7 +24,9 @@ const INSTANT = /^\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?(Z|[+-]\d\d:\d\d)$/;
 const DAY = /^\d{4}-\d\d-\d\d$/;
 export const MSGPACK = /^[ \t]*application\/msgpack/i;
 // A round converts all refused places. Those inside a Set or Map show only in a later one.
-const ROUNDS_MAX = 8;
+const USUAL_ROUNDS = 8;
+// A schema that stops at its first issue needs a round for each place. This bounds rounds times values.
+const VISITS_MAX = 250_000;
 
 /** The base64 that a string may be. pydantic can write the URL-safe alphabet. */
 type Alphabet = "either" | "none" | "standard";
@@ -66,13 +69,14 @@ export function* inAnyForm(given: unknown, contentType = ""): Validating<Validat
   const formsAt = (original: unknown, path: Path): unknown[] =>
     // Go writes an array of bytes as a list in JSON, and as binary in MessagePack.
     types.isUint8Array(original) && MSGPACK.test(contentType)
-      ? [[...original]]
+      ? [[...original], ...formsOf(original, "none", texts)]
       : formsOf(original, alphabetAt(path), texts);
   let value = hiding ? withHiddenForms(given, hiding, formsAt) : given;
   if (!Object.is(value, given)) {
     result = yield value;
   }
-  for (let round = 0; round < ROUNDS_MAX && result.issues !== undefined; round += 1) {
+  const allows = roundLimit(given);
+  for (let round = 0; result.issues !== undefined && allows(round); round += 1) {
     const paths = new Map(
       placesOf(ofViableMembers(result.issues, value), []).map((path) => [keyOf(path), path]),
     );
@@ -91,7 +95,7 @@ export function* inAnyForm(given: unknown, contentType = ""): Validating<Validat
     }
     result = yield value;
   }
-  const mistaken = yield* takenForRecords(value, [...untried.values()]);
+  const mistaken = yield* takenForRecords(value, [...untried.values()], allows);
   if (result.issues === undefined && mistaken.length === 0) {
     for (const { original, path } of untried.values()) {
       checkDigits(original, valueAt(value, path));
@@ -111,19 +115,39 @@ export function* inAnyForm(given: unknown, contentType = ""): Validating<Validat
   return yield value;
 }
 
+/** Returns a test of whether a round may run. It measures the value only after the usual rounds. */
+function roundLimit(value: unknown): (round: number) => boolean {
+  let size: number | undefined;
+  return (round) => round < USUAL_ROUNDS || round * (size ??= countValues(value)) < VISITS_MAX;
+}
+
+function countValues(root: unknown): number {
+  const values = [root];
+  for (const value of values) {
+    if (values.length < VISITS_MAX && (isRecord(value) || Array.isArray(value))) {
+      Object.values(value).forEach((item) => values.push(item));
+    }
+  }
+  return values.length;
+}
+
 /**
  * Returns the converted places at which a schema wants a record. It takes any object for one, so a
  * Map, Date or Buffer there would pass as a record without fields and get its defaults. Only a schema
  * that wants the converted type refuses an object of an unknown class in its place.
  */
-function* takenForRecords(value: unknown, places: readonly Place[]): Validating<Place[]> {
+function* takenForRecords(
+  value: unknown,
+  places: readonly Place[],
+  allows: (round: number) => boolean,
+): Validating<Place[]> {
   const mistaken: Place[] = [];
   let open = places.filter(({ original, path }) => {
     const form = valueAt(value, path);
     return typeof form === "object" && form !== original;
   });
   // A place inside another one shows only in a later round.
-  for (let round = 0; round < ROUNDS_MAX && open.length > 0; round += 1) {
+  for (let round = 0; open.length > 0 && allows(round); round += 1) {
     const copies = new Set<unknown>();
     const { issues } = yield open.reduce(
       (made, { path }) => withValueAt(made, path, lookalikeOf(valueAt(value, path)), copies),
@@ -198,7 +222,7 @@ export function runSync<T>(
 ): { readonly value: T } | undefined {
   let step = steps.next();
   while (step.done !== true) {
-    const result = validate(step.value);
+    const result = validate(copyForValidator(step.value));
     if (result === undefined) {
       return undefined;
     }
@@ -209,9 +233,11 @@ export function runSync<T>(
 
 /** Drives a validation with any Standard Schema. */
 export async function runAsync<T>(steps: Validating<T>, schema: StandardSchemaV1): Promise<T> {
+  const standard = schema["~standard"];
   let step = steps.next();
   while (step.done !== true) {
-    step = steps.next(givenBy(schema, await schema["~standard"].validate(step.value)));
+    const value = standard.vendor === "cronoq" ? step.value : copyForValidator(step.value);
+    step = steps.next(givenBy(schema, await standard.validate(value)));
   }
   return step.value;
 }
@@ -288,6 +314,9 @@ function formsOf(value: unknown, alphabet: Alphabet, texts: ReadonlySet<string>)
   if (typeof value === "bigint") {
     // Only if the number prints the same digits, as 1e20 does. An id would change.
     return String(Number(value)) === String(value) ? [Number(value)] : [];
+  }
+  if (types.isUint8Array(value)) {
+    return Buffer.isBuffer(value) ? [] : [Buffer.from(value)];
   }
   if (types.isDate(value)) {
     return [value.toJSON()];

@@ -58,7 +58,16 @@ function surveyOf(schema: object): Survey {
 function isHiding(part: Declared): boolean {
   return part.isUntagged === true && part.hasFallback !== true
     ? layersOf(part, undefined).filter((it) => it.properties).length > 1
-    : part.hasFallback === true || part.takes === "map";
+    : part.hasFallback === true || part.takes === "map" || isSetOfContainers(part);
+}
+
+/** An issue inside a member of a Set does not tell which member it is. */
+function isSetOfContainers({ items, takes }: Declared): boolean {
+  const layers = takes === "set" ? layersOf(items, undefined) : [];
+  return (
+    layers.some((it) => it.properties ?? it.additionalProperties ?? it.items ?? it.prefixItems) &&
+    !layers.some((it) => OPAQUE.has(it.takes ?? ""))
+  );
 }
 
 function survey(root: Declared): Survey {
@@ -144,7 +153,7 @@ export function withHiddenForms(root: unknown, schema: object, formsAt: FormsAt)
           ? it.prefixItems
             ? (it.prefixItems[Number(key)] ?? it.items ?? ANY)
             : it.items
-          : (it.properties?.[key] ??
+          : ((Object.hasOwn(it.properties ?? {}, key) ? it.properties?.[key] : undefined) ??
             it.additionalProperties ??
             (it.isLoose === true ? ANY : undefined)),
       );
