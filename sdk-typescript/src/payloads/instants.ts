@@ -10,8 +10,10 @@ import {
 const FINER_DIGITS = /\.\d{3}0*[1-9]/;
 const NS_PER_MS = 1_000_000;
 const given = new Set<string>();
+// The library hands a key over as a `Date`, right after decoding it, so its finer digits wait here.
+const reading = { lastNs: 0, shortened: 0 };
 
-/** MessagePack's extensions, with a warning for a timestamp. */
+/** MessagePack's extensions; decode with them inside `checkingTimestamps`. */
 export const extensionCodec = new ExtensionCodec();
 extensionCodec.register({
   type: EXT_TIMESTAMP,
@@ -23,12 +25,29 @@ extensionCodec.register({
     if (Number.isNaN(date.getTime())) {
       throw new RangeError("a timestamp is beyond the range of a Date");
     }
-    if (nsec % NS_PER_MS !== 0) {
-      warnOnce("send it as text");
-    }
+    reading.lastNs = nsec;
+    reading.shortened += Math.sign(nsec % NS_PER_MS);
     return date;
   },
 });
+
+/** Decodes MessagePack, and warns if a timestamp has lost digits. */
+export function checkingTimestamps(decode: () => unknown): unknown {
+  reading.shortened = 0;
+  const value = decode();
+  if (reading.shortened > 0) {
+    warnOnce("send it as text");
+  }
+  return value;
+}
+
+/** Returns the timestamp that was just decoded as the key that Python writes for it in JSON. */
+export function timestampKey(date: Date): string {
+  const { lastNs } = reading;
+  reading.shortened -= Math.sign(lastNs % NS_PER_MS);
+  const digits = String(lastNs).padStart(9, "0").replace(/000$/, "");
+  return date.toISOString().replace(/\.\d+/, lastNs === 0 ? "" : `.${digits}`);
+}
 
 /** Checks a value that has been given another form: a text may have become a `Date`, also in a `Set`. */
 export function checkDigits(sent: unknown, form: unknown): void {

@@ -11,7 +11,7 @@ import { decode as unpack, encode as pack, ExtData } from "@msgpack/msgpack";
 import { PayloadError } from "../errors.js";
 import { isView } from "../util/serializable.js";
 import { noteInteger } from "./float-runs.js";
-import { extensionCodec } from "./instants.js";
+import { checkingTimestamps, extensionCodec, timestampKey } from "./instants.js";
 
 // Node 20's JSON has no hook for the text of a number, so long integers pass it as marked strings.
 const MARK = randomUUID();
@@ -192,9 +192,11 @@ export function readMsgpack(payload: Uint8Array): unknown {
   const mapKeyConverter = (key: unknown): string => {
     keys.all += 1;
     keys.numeric += typeof key === "string" ? 0 : 1;
-    return keyText(key);
+    return key instanceof Date ? timestampKey(key) : keyText(key);
   };
-  const value = unpack(payload, { useBigInt64: true, mapKeyConverter, extensionCodec });
+  const value = checkingTimestamps(() =>
+    unpack(payload, { useBigInt64: true, mapKeyConverter, extensionCodec }),
+  );
   if (keys.numeric > 0 && countKeys(value) < keys.all) {
     throw new TypeError("a map has keys that are equal as strings");
   }
