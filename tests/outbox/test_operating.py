@@ -52,8 +52,10 @@ async def test_refused_rows_are_shown_retried_and_dropped(shop, capsys):
         assert f"{kept} small pool_not_allowed" in " ".join((await command()).split())
         assert "either keys or --all" in await command("drop", "shop", code=2)
         assert "no outbox 'shoq'" in await command("drop", "shoq", "--all", code=2)
+        await command("drop", "shop", dropped, "x" * 5000, code=2)  # deletes none
+        assert (await client.outboxes())[0].refused == 2
         said = await command("drop", "shop", dropped, "typo", dropped)
-        assert said == "rows deleted: 1\nno refused row has the key 'typo'\n"
+        assert said == "rows deleted: 1\nkeys without a refused row: 1 of 2\n"
         assert "keys without a refused row: 1 of 1" in await command("redrive", "shop", "typo")
         reload(shop.outbox())
         assert "put back: 1" in await command("redrive", "shop", "--all")

@@ -6,8 +6,6 @@ from typing import Annotated
 
 import typer
 
-from cronoq.client import Client
-
 from .root import app, session
 from .show import duration
 
@@ -46,30 +44,17 @@ def show(context: typer.Context) -> None:
 @outbox.command("again", hidden=True)  # its former name
 def redrive(context: typer.Context, name: Name, keys: Keys = None, every: All = False) -> None:
     """Redrive refused rows: put them back into the outbox."""
-    here, chosen = session(context), _chosen(keys, every)
-    # In one call, so that the rows of a sequence keep their order.
-    changed = here.run(lambda client: client.retry_outbox(name, chosen))
-    _report(context, changed, "put back")
-    if chosen and changed < len(chosen):
-        here.output.warn(f"keys without a refused row: {len(chosen) - changed} of {len(chosen)}")
+    chosen = _chosen(keys, every)
+    changed = session(context).run(lambda client: client.retry_outbox(name, chosen))
+    _report(context, chosen, changed, "put back")
 
 
 @outbox.command()
 def drop(context: typer.Context, name: Name, keys: Keys = None, every: All = False) -> None:
     """Delete refused rows."""
-    here, chosen = session(context), _chosen(keys, every)
-
-    async def work(client: Client) -> int:
-        if chosen is None:
-            return await client.drop_outbox(name, None)
-        total = 0
-        for key in chosen:  # a response has only a count
-            if not (changed := await client.drop_outbox(name, [key])):
-                here.output.warn(f"no refused row has the key {key!r}")
-            total += changed
-        return total
-
-    _report(context, here.run(work), "deleted")
+    chosen = _chosen(keys, every)
+    changed = session(context).run(lambda client: client.drop_outbox(name, chosen))
+    _report(context, chosen, changed, "deleted")
 
 
 def _chosen(keys: list[str] | None, every: bool) -> list[str] | None:
@@ -78,9 +63,11 @@ def _chosen(keys: list[str] | None, every: bool) -> list[str] | None:
     return list(dict.fromkeys(keys)) if keys else None
 
 
-def _report(context: typer.Context, changed: int, done: str) -> None:
+def _report(context: typer.Context, chosen: list[str] | None, changed: int, done: str) -> None:
     output = session(context).output
     if output.as_json:
         output.value({"changed": changed})
     else:
         output.say(f"rows {done}: {changed}")
+    if chosen and changed < len(chosen):
+        output.warn(f"keys without a refused row: {len(chosen) - changed} of {len(chosen)}")
