@@ -135,7 +135,7 @@ func collectFields(of reflect.Type, key string, index []int, outer []reflect.Typ
 				made.aliases = append(made.aliases, alias)
 			}
 		}
-		if jsonName, _, _ := strings.Cut(field.Tag.Get("json"), ","); jsonName != "" && jsonName != "-" {
+		if jsonName, _, _ := strings.Cut(field.Tag.Get("json"), ","); key == "msgpack" && jsonName != "" && jsonName != "-" {
 			made.aliases = append(made.aliases, jsonName)
 		}
 		fields = append(fields, made)

@@ -42,6 +42,16 @@ func TestAStrictCodecReadsItsOwnUnusualNames(t *testing.T) {
 	}
 }
 
+// encoding/json would leave the field at zero.
+func TestAStrictCodecRefusesAnIgnoredName(t *testing.T) {
+	var got struct {
+		Euros int `json:"price€"`
+	}
+	if err := (JSONCodec{Strict: true}).Decode([]byte(`{"price€":5}`), "", &got); err == nil {
+		t.Errorf("got %v", got)
+	}
+}
+
 // Quoting would replace the invalid bytes.
 func TestAQuotedStringMustBeUTF8(t *testing.T) {
 	value := struct {
