@@ -177,6 +177,7 @@ describe("a handler", () => {
     const seen = new Queue<unknown>();
     worker.handler("echo", async (_, attempt) => {
       seen.put(await attempt.output(2n).catch(String));
+      seen.put(await attempt.parentResult(2n));
     });
     worker.start();
     const stream = await server.stream();
@@ -184,6 +185,8 @@ describe("a handler", () => {
     stream.lease(makeLease(1));
     await stream.reports(1);
     assert.match(String(await seen.take()), /^OutputUnavailableError/);
+    const gone = { id: 2n, status: "succeeded", output: undefined, outputUnavailable: true };
+    assert.deepEqual(await seen.take(), gone);
   });
 
   it("reads a parent that returned nothing with an optional schema", async () => {

@@ -48,6 +48,8 @@ export interface ParentResult<T = unknown> {
   readonly status: TaskStatus;
   /** Decoded; undefined if the parent has none, or it is no longer kept. */
   readonly output: T | undefined;
+  /** Set if the parent succeeded, but its output is no longer kept. */
+  readonly outputUnavailable?: true;
   /** The code and details of its failure, if the handler gave any. */
   readonly failure?: FailureInfo | undefined;
 }
@@ -282,6 +284,7 @@ export class Attempt extends JournalCalls {
       id,
       status: readStatus(status),
       output: output && (decodeOutput(this.#host.codec, output, contentType, options.as) as T),
+      ...(!output && readStatus(status) === "succeeded" && { outputUnavailable: true }),
       ...failureField(failure),
     };
   }
