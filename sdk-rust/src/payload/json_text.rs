@@ -51,6 +51,13 @@ pub(crate) fn unwrapped<T: Serialize + ?Sized>(
     fields.serialize_field(key, text).ok()?;
     fields.end().ok()?;
     let json = writer.into_inner();
+    // A single float is the common case with `arbitrary_precision`, and needs no tree.
+    if let Ok(number) = str::from_utf8(&json)
+        && number.contains('.')
+        && let Ok(float) = number.parse::<f64>()
+    {
+        return fits(number).then(|| float.into());
+    }
     let is_exact = words(&json)
         .filter(|word| matches!(word, [b'-' | b'0'..=b'9', ..]))
         .all(|word| str::from_utf8(word).is_ok_and(fits));
@@ -77,7 +84,9 @@ fn fits(number: &str) -> bool {
         mantissa.replace(['-', '.'], "").trim_matches('0').to_owned()
     };
     let shortest = number.parse().ok().and_then(serde_json::Number::from_f64);
-    shortest.is_some_and(|it| digits(&it.to_string()) == digits(number))
+    shortest
+        .map(|it| it.to_string())
+        .is_some_and(|it| it == number || digits(&it) == digits(number))
 }
 
 /// Run these with `--features serde_json/arbitrary_precision` too.
@@ -98,6 +107,9 @@ mod tests {
         let value: serde_json::Value = serde_json::from_str(json).unwrap();
         assert_eq!(encode(&MsgpackCodec, &raw).unwrap().payload, plain);
         assert_eq!(encode(&MsgpackCodec, &value).unwrap().payload, plain);
+        let float = RawValue::from_string("-1.50".to_owned()).unwrap();
+        let plain = encode(&MsgpackCodec, &-1.5).unwrap().payload;
+        assert_eq!(encode(&MsgpackCodec, &float).unwrap().payload, plain);
     }
 
     /// A Rust reader with the same features gets them back.
