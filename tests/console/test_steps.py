@@ -87,6 +87,8 @@ async def test_compensations_are_repaired_or_skipped(visit, axe):
         await page.get_by_role("button", name="Force cancel").click()
         await page.get_by_role("dialog").get_by_role("button", name="Force cancel").click()
         await me.sees("forced", "release skipped")
+        skipped = page.get_by_role("region", name="Skipped compensations")
+        await expect(skipped).to_contain_text("release")
         assert await tops.evaluate("(seen) => [...seen]") == ["H1"]
 
         await tab.open_task(await shop.abandoned_trip())

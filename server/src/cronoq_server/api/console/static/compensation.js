@@ -1,4 +1,4 @@
-// What a task's page says while it compensates, and when a compensation has failed.
+// What a task's page says while it compensates, and when a compensation has failed or was skipped.
 import { useRef } from "./lib/preact.js";
 import { html } from "./markup.js";
 import { call } from "./api.js";
@@ -26,12 +26,17 @@ function useRepaired(failed) {
 export function Compensations({ task, entries, changed }) {
   const failed = entries.filter((one) => one.kind === "compensation" && one.state === "failed");
   const isRepaired = useRepaired(failed);
+  const skipped = isRedrivable(task) ? entries.filter((one) => one.kind === "compensation" && one.state === "open" && !one.task_id) : [];
   return html`
     ${task.compensating && html`<section class="card" aria-label="Compensating">
       <div class="head"><h2>Compensating</h2>
         <${Act} label="Force cancel" kind="danger" path=${`/v1/tasks/${task.id}/cancel?force=true`} done=${changed}
           ask="The task ends now. Its remaining compensations, and those of its subtasks, never run."/></div>
       <p>It will not succeed, and ends when its compensations have run, the last registered first.</p>
+    </section>`}
+    ${skipped.length > 0 && html`<section class="card alarm" aria-label="Skipped compensations">
+      <h2>${counted(skipped.length, "compensation")} skipped</h2>
+      <p>Never run: ${skipped.slice(0, SHOWN).map((entry) => entry.name).join(", ")}${skipped.length > SHOWN && " and others"}.</p>
     </section>`}
     ${failed.length > 0 && html`<section class=${isRepaired ? "card" : "card alarm"} aria-label="Failed compensations">
       <h2>${counted(failed.length, "compensation")} ${isRepaired ? "repaired" : "failed"}</h2>
