@@ -162,6 +162,24 @@ async def test_cancel_says_that_compensation_is_pending(me, shop):
     assert (await me.ask("get", trip))["finished_at"]
 
 
+async def test_an_unforced_cancel_claims_no_change_to_a_compensating_task(me, shop):
+    """The task will end as failed."""
+    trip = str(await shop.stuck_trip())
+    assert "would not be cancelled" in await me.type("cancel", trip, "--dry-run")
+    said = await me.type("cancel", "--kind=trip", "--yes")
+    assert "0 of 1 cancelled" in said
+    assert "--force" in said
+
+
+async def test_a_forced_cancel_says_that_it_ended_a_failing_task(me, shop):
+    """Unlike a task that had failed by itself."""
+    failed, trip = str(await shop.failed_trip()), str(await shop.stuck_trip())
+    assert "has ended as failed" in await me.type("cancel", trip, "--force")
+    assert me.code == 0
+    assert "could not be cancelled" in await me.type("cancel", failed, "--force")
+    assert me.code == cli.FAILED
+
+
 async def test_only_a_plain_retry_falls_back_for_an_older_server(capsys, monkeypatch):
     """A dry run must never become a real one."""
     register = grpc.method_handlers_generic_handler

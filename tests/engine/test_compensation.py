@@ -229,6 +229,20 @@ def test_bulk_cancel_leaves_running_compensations_alone():
     assert run_all(world) == ["undo"]
 
 
+@pytest.mark.parametrize("dry_run", [True, False])
+@pytest.mark.parametrize("status", ENDS)
+def test_bulk_cancel_refuses_a_task_that_compensates_for_a_failure(status, dry_run):
+    """EN-180: it counts as cancelled only what a single cancel reports as such."""
+    world = start("undo", retry=RetryPolicy(max_attempts=1))
+    ENDS[status](world)
+    world.read_journals()
+    page = events.Bulk(world.call(), TaskFilter(), BulkAction.CANCEL, 10, dry_run=dry_run)
+    done = world.ask(page)
+
+    assert (done.matched, done.refused) == (1, status != Status.CANCELLED)
+    assert done.changed == (status == Status.CANCELLED and not dry_run)
+
+
 def test_full_pool_sheds_no_compensation():
     """EN-170."""
     pool = PoolSettings("default", max_pending=2, overflow=Overflow.SHED_LOWEST)

@@ -27,6 +27,7 @@ Yes = Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation.")
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Only say what it would do.")]
 
 _SILENT = "their worker does not answer, and may have started them; try again later"
+_FAILING = "Or they are compensating for a failure, which only --force cuts short"
 _BULK_REWIND_WARNING = (
     "interrupted steps and skipped compensations are not counted: such a step may take effect "
     "twice, and forgotten compensations never run, so undo their steps yourself; "
@@ -67,19 +68,29 @@ def cancel(
         raise typer.BadParameter("--release takes one task, not a filter")
     if task is None:
         pages = _bulk(BulkAction.CANCEL, force=force)
-        if _change_all(here, pages, "cancelled", chosen, yes, dry_run=dry_run, refusal=_SILENT):
+        refusal = _SILENT if force else f"{_SILENT}. {_FAILING}"
+        if _change_all(here, pages, "cancelled", chosen, yes, dry_run=dry_run, refusal=refusal):
             here.output.is_incomplete = True
         return
     if dry_run:
         _preview(here, task, "cancelled", needs_end=False, releases=force or release)
     named = target(task)
     done = here.run(lambda client: client.request_cancel(named, force=force, release=release))
+    forced_end = None
+    if (force or release) and not (done.cancelled or done.released):
+        # A task that was compensating for a failure ends with that failure.
+        ended = here.run(lambda client: client.get(named))
+        if "a forced cancel skipped its compensations" in ended.message.splitlines():
+            forced_end = plain(ended.status)
+    is_changed = done.cancelled or forced_end is not None
     if here.output.as_json:
         pending = {"compensating": True} if done.compensating else {}
         released = {"released": True} if done.released else {}
-        here.output.value({"changed": done.cancelled, **pending, **released})
+        here.output.value({"changed": is_changed, **pending, **released})
     elif done.released:
         here.output.say(f"{task} has ended; nothing waits for its subtasks and handlers any more")
+    elif forced_end:
+        here.output.say(f"{task} has ended as {forced_end}, without its remaining compensations")
     elif done.compensating:
         here.output.say(f"{task} ends after its compensations, which are pending")
     else:
@@ -89,7 +100,7 @@ def cancel(
                 "what follows it still waits for any aborted handler; if one hangs, run "
                 f"`cronoq cancel --release {task}`"
             )
-    raise typer.Exit(0 if done.cancelled or done.released else FAILED)
+    raise typer.Exit(0 if is_changed or done.released else FAILED)
 
 
 @app.command()
@@ -251,12 +262,15 @@ def _preview(
     has_ended = found.status >= TaskStatus.SUCCEEDED
     matches = has_ended == needs_end
     is_refused = matches and needs_end and here.run(lambda client: _has_live_child(client, found))
+    reason = "a live task depends on it"
+    if found.compensating and not (needs_end or releases):
+        is_refused, reason = True, "it is already compensating"
     about = f"{task} ({found.kind}, {plain(found.status)})"
     if here.output.as_json:
         refused = {"refused": 1} if is_refused else {}
         here.output.value({"matched": int(matches), "changed": 0, **refused})
     elif is_refused:
-        here.output.say(f"{about} would not be {word}: a live task depends on it")
+        here.output.say(f"{about} would not be {word}: {reason}")
     elif matches:
         here.output.say(f"{about} would be {word}")
     elif releases:

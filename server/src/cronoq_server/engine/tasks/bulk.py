@@ -74,11 +74,12 @@ def _cancel_page(unit: UnitOfWork, event: Bulk) -> tuple[BulkResult, list[Task]]
         # Later pages would cancel the compensations that earlier ones have started.
         found = [task for task in found if not serves_compensation(unit.state, task)]
     state = unit.state
+    refused = 0 if event.force else sum(_is_failing(state, task) for task in found)
     if event.dry_run:
         # It changes nothing, so each task is counted on one page: its own, or else the first.
         below = owned_work(state, wanted) if event.force and not event.after else []
         others = sum(not passes(task.spec, task.status, wanted) for task in below)
-        return BulkResult(len(found) + others, 0, following), []
+        return BulkResult(len(found) + others, 0, following, refused=refused), []
     later: list[Task] = []
     if wanted.statuses and Status.RUNNING not in wanted.statuses:
         later = [task for task in found if task.lease]
@@ -100,7 +101,14 @@ def _cancel_page(unit: UnitOfWork, event: Bulk) -> tuple[BulkResult, list[Task]]
         lift_fence(unit, fence)
     else:
         _await_next_page(unit, fence)
-    return BulkResult(len(found), len(found), following), later
+    return BulkResult(len(found), len(found) - refused, following, refused=refused), later
+
+
+def _is_failing(state: State, task: Task) -> bool:
+    """Whether a task compensates for a failure, which a cancel does not replace."""
+    journal = state.steps.journals.get(task.id)
+    ending = None if journal is None else journal.ending
+    return ending is not None and ending.status != Status.CANCELLED
 
 
 def _await_next_page(unit: UnitOfWork, fence: Fence) -> None:
