@@ -330,7 +330,7 @@ class TestResume:
             received = await read(stream)
             assert ids(received) == [1, 2, 3]
             again = await done(post.watchers.open(ENDS, after_cursor=received.events[1][1]))
-            assert ids(await read(again)) == [2, 3]
+            assert ids(await read(again)) == [3]
 
     async def test_live_tasks_are_reported_if_all_transitions_are_wanted(self) -> None:
         """One event each, after the ends."""
@@ -443,6 +443,35 @@ class TestResume:
             while 7 not in seen:
                 seen += ids(await read(stream))
             assert seen == list(range(3 if since == 4 else since, 8))
+
+    @pytest.mark.parametrize("page", [1, 2, 10])
+    async def test_a_replay_resumes_inside_a_commit(
+        self, page: int, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """Short connections get through a large commit; two ends of one task repeat together."""
+        monkeypatch.setattr("cronoq_server.runtime.watchers.PAGE", page)
+
+        async def replay(cursor: bytes) -> list[tuple[int, bytes]]:
+            stream = await done(post.watchers.open(ENDS, after_cursor=cursor))
+            seen: list[tuple[int, bytes]] = []
+            while not seen or seen[-1][0] != 1:
+                seen += [(end.task_id, after) for end, after in (await read(stream)).events]
+            await stream.aclose()
+            return seen
+
+        async with leader() as post:
+            await post.commit(event(2), event(4), event(5))
+            await post.commit(event(1))
+            removed = [
+                Tombstone(
+                    position=1, task_id=n, pool="default", status=Status.FAILED, attempt=1, at=n
+                )
+                for n in (3, 4)
+            ]
+            await post.store.commit(post.term, batch(3, *removed))
+            whole = await replay(cursors.encode_since(1))
+            rests = [[n for n, _ in await replay(cursor)] for _, cursor in whole[:-1]]
+            assert rests == [[3, 4, 4, 5, 1], [4, 4, 5, 1], [4, 4, 5, 1], [5, 1], [1]]
 
     async def test_an_instant_before_the_retained_ends_is_unknown(self) -> None:
         """A pruned end may have been after it."""

@@ -2,7 +2,8 @@
 
 A cursor is opaque to callers and may gain fields; its first byte is a version. It names the epoch
 as well, since only positions are the same for every leader: the index within a position counts
-what one leader published.
+what one leader published. The store orders the ends of a position by id, so the cursor of a stored
+end has an id appended.
 
 A second kind names an instant, for a watch that began while this shard could not be asked.
 """
@@ -14,6 +15,7 @@ import struct
 import msgspec
 
 _LAYOUT = struct.Struct(">BQQI?")
+_ID_BYTES = 8
 _VERSION = 1
 _SINCE_LAYOUT = struct.Struct(">Bq")
 _SINCE_VERSION = 2
@@ -27,27 +29,30 @@ class Cursor(msgspec.Struct, frozen=True, gc=False):
         position: Number of the last batch of which something was seen.
         index: How many events of that position were seen.
         whole: Whether every end of that position was seen.
+        last_id: The ends of that position were seen for all tasks up to this id.
     """
 
     epoch: int
     position: int
     index: int
     whole: bool = False
+    last_id: int = 0
 
 
-def encode(epoch: int, position: int, index: int, whole: bool = False) -> bytes:
+def encode(epoch: int, position: int, index: int, whole: bool = False, last_id: int = 0) -> bytes:
     """A cursor's bytes."""
-    return _LAYOUT.pack(_VERSION, epoch, position, index, whole)
+    cursor = _LAYOUT.pack(_VERSION, epoch, position, index, whole)
+    return cursor + last_id.to_bytes(_ID_BYTES) if last_id else cursor
 
 
 def decode(cursor: bytes) -> Cursor | None:
     """Reads a cursor; None when it is not one."""
-    if len(cursor) != _LAYOUT.size:
+    if len(cursor) not in (_LAYOUT.size, _LAYOUT.size + _ID_BYTES):
         return None
-    version, epoch, position, index, whole = _LAYOUT.unpack(cursor)
+    version, epoch, position, index, whole = _LAYOUT.unpack_from(cursor)
     if version != _VERSION:
         return None
-    return Cursor(epoch, position, index, whole)
+    return Cursor(epoch, position, index, whole, int.from_bytes(cursor[_LAYOUT.size :]))
 
 
 def encode_since(instant: int) -> bytes:

@@ -7,7 +7,7 @@ none is missed.
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_right
 from collections.abc import AsyncIterator
 from operator import itemgetter
 from typing import TypeAlias
@@ -34,6 +34,8 @@ async def ends_from(
 ) -> AsyncIterator[list[End]]:
     """Pages of ends in their order; tombstones are not filtered, except by `since`.
 
+    Ends with the same place are on the same page.
+
     Raises:
         Forgotten: The store does not go back that far.
         Refused: The store can't be reached.
@@ -45,7 +47,7 @@ async def ends_from(
         ends = [((task.position, task.task_id), stored_event(task)) for task in page.tasks]
         stop = (page.next_position, page.next_after) if page.next_after else (LATEST, 0)
         async for removed in _tombstones(loader, start, stop):
-            count = bisect_left(ends, _place(removed[-1]), key=_place)
+            count = bisect_right(ends, _place(removed[-1]), key=_place)
             recent = [end for end in removed if since is None or end[1].at >= since]
             yield sorted(recent + ends[:count], key=_place)
             del ends[:count]

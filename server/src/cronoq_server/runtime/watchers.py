@@ -542,16 +542,17 @@ class WatchStream:
         """Ends from the cursor's position on, then how live tasks stand."""
         # Where nothing is found this is no further than the cursor was: it names no position that
         # has not been yet.
-        here = cursors.encode(STORE_EPOCH, cursor.position, 0, cursor.whole)
+        here = cursors.encode(STORE_EPOCH, cursor.position, 0, cursor.whole, cursor.last_id)
         if self._since is not None:  # its position may be one that no watch resumes from
             here = cursors.encode_since(self._since)
         self._check()
         position = cursor.position + cursor.whole
+        seen = (cursor.position, cursor.last_id)
         async for ends in self._watchers.find_ends(position, self._pools, self._since):
             events = [
-                (event, cursors.encode(STORE_EPOCH, at, 0))
-                for (at, _), event in ends
-                if self.wants(event)
+                (event, _cursor_after(ends, index))
+                for index, (place, event) in enumerate(ends)
+                if place > seen and self.wants(event)
             ]
             if events:
                 yield events
@@ -607,6 +608,14 @@ class WatchStream:
     def _check(self) -> None:
         if self._refusal is not None:
             raise Refused(self._refusal)
+
+
+def _cursor_after(ends: list[End], index: int) -> bytes:
+    """The cursor of a stored end; it passes a task only with its last end of that position."""
+    position, last_id = place = ends[index][0]
+    if index + 1 < len(ends) and ends[index + 1][0] == place:
+        last_id -= 1
+    return cursors.encode(STORE_EPOCH, position, 0, last_id=last_id)
 
 
 def _allowed(pools: tuple[str, ...], scope: Scope) -> frozenset[str] | None:
