@@ -208,6 +208,7 @@ async def test_a_server_passes_a_vector(server: TestServer, vector: Json) -> Non
     worker.handler("ship")(subtask)
     worker.handler("bill")(subtask)
     async with Client(server.endpoint) as client, worker:
+        await worker.wait_ready()
         retry = retry_each_second(vector.get("max_attempts", 0))
         # The delay lets the signals arrive first.
         handle = await client.submit(TaskSpec("vector", False, retry=retry, delay=1))
