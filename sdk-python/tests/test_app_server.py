@@ -362,3 +362,13 @@ async def test_an_app_declares_its_capacity_and_functions_for_other_programs(cro
         template = msgspec.structs.replace(spec.template, skip_kind_defaults=True)
         await app.client.put_schedule(msgspec.structs.replace(spec, template=template))
         assert await app.put_schedules() == 1
+
+
+@pytest.mark.usefixtures("cronoq_server")
+async def test_workers_are_connected_before_a_test_can_move_the_clock(monkeypatch):
+    """`running` hands out no worker that the test could wait for."""
+    app = _app()
+    workers = {pool: app.worker(pool) for pool in app.pools()}
+    monkeypatch.setattr(app, "worker", workers.get)
+    async with app.running(worker=True):
+        assert [worker.is_ready for worker in workers.values()] == [True, True]

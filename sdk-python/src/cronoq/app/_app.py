@@ -11,6 +11,7 @@ and decoded by their type hints on the worker. A task function can still be call
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
@@ -24,6 +25,7 @@ import msgspec
 from cronoq._codec.payload import Codec, JsonCodec, Transform, TransformingCodec
 from cronoq.attempt import Attempt, Interceptor
 from cronoq.client import Client, TaskOptions
+from cronoq.client._frozen_clock import FROZEN_CLOCKS
 from cronoq.errors import CronoqError, DeadlineError, UnavailableError
 from cronoq.kinds import Declared, KindSpec, PoolSpec, ResourceSpec
 from cronoq.options import Seconds, TlsOptions, or_environment
@@ -43,6 +45,8 @@ from ._task_function import Async, TaskDecorator, TaskFunction, task_function
 __all__ = ["App", "AppHandle", "BlockingApp", "Cron", "TaskFunction"]
 
 logger = logging.getLogger("cronoq.worker")
+
+_TEST_CONNECT_S = 30.0
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -483,7 +487,7 @@ class App:
                 if worker:
                     await self.prepare_workers(pools)
                     for pool in pools or self.pools():
-                        await stack.enter_async_context(self.worker(pool))
+                        await _join_test_server(await stack.enter_async_context(self.worker(pool)))
                 yield self
         finally:
             self._endpoint = before
@@ -562,3 +566,11 @@ def _with_retries(name: str, retries: int | None, options: dict[str, Any]) -> di
     if retries < 0:
         raise ValueError(f"task {name!r}: retries is {retries}, but has to be at least 0")
     return {**options, "retry": RetryPolicy(max_attempts=retries + 1)}
+
+
+async def _join_test_server(worker: Worker) -> None:
+    """Lets a worker connect before a test moves the clock past the attempts that it should run."""
+    if worker._endpoint in FROZEN_CLOCKS:
+        # As with any server, a fatal error is raised when the block ends.
+        with contextlib.suppress(CronoqError, TimeoutError):
+            await asyncio.wait_for(worker.wait_ready(), _TEST_CONNECT_S)
