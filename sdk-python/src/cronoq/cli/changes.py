@@ -12,7 +12,7 @@ import msgspec
 import typer
 
 from cronoq.client import Client
-from cronoq.errors import UnsupportedError
+from cronoq.errors import NotFoundError, PermissionDeniedError, UnsupportedError
 from cronoq.spec import BulkAction, TaskFilter, TaskStatus
 from cronoq.views import BulkOutcome, EntryKind, EntryState, RedriveOutcome, TaskInfo
 
@@ -75,13 +75,12 @@ def cancel(
     if dry_run:
         _preview(here, task, "cancelled", needs_end=False, releases=force or release)
     named = target(task)
+    was_compensating = (force or release) and here.run(partial(_is_compensating, task=task))
     done = here.run(lambda client: client.request_cancel(named, force=force, release=release))
     forced_end = None
-    if (force or release) and not (done.cancelled or done.released):
-        # A task that was compensating for a failure ends with that failure.
-        ended = here.run(lambda client: client.get(named))
-        if "a forced cancel skipped its compensations" in ended.message.splitlines():
-            forced_end = plain(ended.status)
+    if was_compensating and not (done.cancelled or done.released):
+        # A task that compensates for a failure ends with that failure.
+        forced_end = plain(here.run(lambda client: client.get(named)).status)
     is_changed = done.cancelled or forced_end is not None
     if here.output.as_json:
         pending = {"compensating": True} if done.compensating else {}
@@ -90,7 +89,7 @@ def cancel(
     elif done.released:
         here.output.say(f"{task} has ended; nothing waits for its subtasks and handlers any more")
     elif forced_end:
-        here.output.say(f"{task} has ended as {forced_end}, without its remaining compensations")
+        here.output.say(f"{task} has ended as {forced_end}, without any remaining compensations")
     elif done.compensating:
         here.output.say(f"{task} ends after its compensations, which are pending")
     else:
@@ -101,6 +100,13 @@ def cancel(
                 f"`cronoq cancel --release {task}`"
             )
     raise typer.Exit(0 if is_changed or done.released else FAILED)
+
+
+async def _is_compensating(client: Client, task: str) -> bool:
+    try:
+        return (await client.get(target(task))).compensating
+    except (NotFoundError, PermissionDeniedError):
+        return False  # The cancel decides: it can release the tree of a deleted task.
 
 
 @app.command()
