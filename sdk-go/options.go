@@ -112,7 +112,7 @@ func (o ClientOptions) Format(state fmt.State, verb rune) {
 }
 
 // Interceptor is called around every handler; it calls next, once, and returns what next returned or
-// another end of the attempt.
+// another end of the attempt. Like a handler, it cannot override a durable wait or a step's retry.
 type Interceptor func(ctx context.Context, attempt *Attempt, next func(context.Context) error) error
 
 // WorkerOptions are the options of a [Worker]. The zero value is the default of each.
