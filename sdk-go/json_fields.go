@@ -137,6 +137,9 @@ func collectFields(of reflect.Type, key string, index []int, outer []reflect.Typ
 		}
 		if jsonName, _, _ := strings.Cut(field.Tag.Get("json"), ","); key == "msgpack" && jsonName != "" && jsonName != "-" {
 			made.aliases = append(made.aliases, jsonName)
+			if strings.ContainsFunc(jsonName, invalidatesName) {
+				made.aliases = append(made.aliases, field.Name)
+			}
 		}
 		fields = append(fields, made)
 	}

@@ -61,3 +61,18 @@ func TestAQuotedStringMustBeUTF8(t *testing.T) {
 		t.Errorf("wrote %q", payload)
 	}
 }
+
+// The codecs write such a field under different names, so no generated struct could read both.
+func TestAFieldWithAnIgnoredNameIsNotLost(t *testing.T) {
+	var got struct {
+		Euros int `json:"price€"`
+	}
+	codec := MsgpackCodec{}
+	payload, contentType, _ := codec.Encode(map[string]int{"Euros": 5})
+	if err := codec.Decode(payload, contentType, &got); err != nil || got.Euros != 5 {
+		t.Errorf("got %v, %v", got, err)
+	}
+	if schema, _ := schemaText(reflect.TypeOf(got)); *schema != `{"type":"object"}` {
+		t.Errorf("declared %s", *schema)
+	}
+}

@@ -8,6 +8,7 @@ import (
 	"reflect"
 	"regexp"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/google/jsonschema-go/jsonschema"
@@ -121,6 +122,11 @@ func (b *schemaBuilder) composite(of reflect.Type) *jsonschema.Schema {
 }
 
 func (b *schemaBuilder) object(of reflect.Type) *jsonschema.Schema {
+	for _, field := range infoOf(of).msgpackFields {
+		if strings.ContainsFunc(field.name, invalidatesName) {
+			return &jsonschema.Schema{Type: "object"} // Its keys depend on the codec.
+		}
+	}
 	object := &jsonschema.Schema{Type: "object", Properties: map[string]*jsonschema.Schema{}}
 	fields := infoOf(of).jsonFields
 	// Sorted, so that types of one name keep their numbers when the fields are reordered.
