@@ -239,3 +239,12 @@ def test_an_empty_typescript_object_drops_no_fields():
     schema = {"anyOf": [{"type": "object", "properties": {}}, Tube.model_json_schema()]}
     source = generate([KindSchemas("p", "job", "", schema)], "typescript").source
     assert "z.looseObject({})" in source
+
+
+@pytest.mark.parametrize("key", ["constructor", "valueOf"])
+def test_typescript_has_no_optional_field_that_every_object_inherits(key: str):
+    """Where it is missing, zod would find the inherited function and refuse the object."""
+    for required in ([], [key]):
+        schema = {"type": "object", "properties": {key: {"type": "string"}}, "required": required}
+        source = generate([KindSchemas("p", "job", "", schema)], "typescript").source
+        assert ("payload: z.unknown()" in source) == (not required)

@@ -14,7 +14,7 @@ BYTES = {"type": "string", "contentEncoding": "base64"}
 NULL = {"type": "null"}
 KEYS = [
     "type", "class", "self", "Self", "fn", "func", "new", "str", "bytes", "datetime", "msgspec",
-    "list", "l", "userId", "user_id", "UserID", "1st", "-", "a.b", "größe", "名前", "constructor",
+    "list", "l", "userId", "user_id", "UserID", "1st", "-", "a.b", "größe", "constructor", "名前",
     "$ref", "_",
 ]  # fmt: skip
 

@@ -37,6 +37,10 @@ _SCALARS = {
     Scalar.TIME: ("Date", "z.date()"),
     Scalar.BYTES: ("Uint8Array", "z.instanceof(Uint8Array)"),
 }
+# Every object has these, so neither zod nor the compiler sees one as missing.
+_INHERITED = word_set(
+    "constructor hasOwnProperty isPrototypeOf propertyIsEnumerable toLocaleString toString valueOf"
+)
 _INTEGER = "// Integers beyond 2^53 are bigints.\nconst integer = z.union([z.int(), z.bigint()]);"
 
 
@@ -59,6 +63,9 @@ class TypeScriptWriter(Writer):
     def _obstacle(self, of: Type) -> str | None:
         if isinstance(of, Record) and any(field.key == "__proto__" for field in of.fields):
             return "an object with the key '__proto__'"
+        for field in of.fields if isinstance(of, Record) else ():
+            if field.key in _INHERITED and not field.is_required:
+                return f"an object with the optional key {field.key!r}"
         if isinstance(of, Union) and any(
             _hides(one, other) for one, other in itertools.permutations(of.members, 2)
         ):
