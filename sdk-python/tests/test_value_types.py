@@ -2,6 +2,7 @@
 
 import dataclasses
 import enum
+from collections import Counter
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from typing import Literal
@@ -155,3 +156,44 @@ def test_a_field_that_took_its_default_is_encoded_again(codec):
     """So that a reader without the class still gets it."""
     decoded = codec.decode(*codec.encode({"a": [{}]}), dict[str, list[Held]])
     assert codec.encode(decoded) == codec.encode({"a": [{"state": "held"}]})
+
+
+class Deadlines(dict[int, date]):
+    """Its base has the types of its items."""
+
+
+class Rounds(list[Deadlines]):
+    """One such class in another."""
+
+
+class FinalRounds(Rounds):
+    """It inherits the types."""
+
+
+class ParsedDays(list[date]):
+    """It converts its items itself."""
+
+    def __init__(self, texts):
+        super().__init__(map(date.fromisoformat, texts))
+
+
+@each_codec
+@pytest.mark.parametrize(
+    ("value", "hint"),
+    [
+        (Deadlines({1: date.max}), Deadlines),
+        (FinalRounds([Deadlines({1: date.max})]), FinalRounds),
+        (ParsedDays(["2030-01-02"]), ParsedDays),
+        (Counter([1, 1, 2]), Counter[int]),
+    ],
+)
+def test_a_subclass_of_a_collection_restores_its_items(codec, value, hint):
+    """Both keys and values."""
+    decoded = codec.decode(*codec.encode(value), hint)
+    assert (decoded, type(decoded)) == (value, type(value))
+
+
+def test_a_subclass_keeps_items_that_do_not_fit_its_base(caplog):
+    """Programs with an inexact hint go on working."""
+    assert JsonCodec().decode(b'{"a":null}', "", Deadlines) == {"a": None}
+    assert "Deadlines" in caplog.text

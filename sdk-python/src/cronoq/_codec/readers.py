@@ -25,7 +25,7 @@ from .forms import as_json, in_wanted_form
 from .json_fields import PARSED_MARK, has_json_field
 from .pydantic import model_base, validator
 from .string_runs import untyped
-from .subclasses import base_of, from_base
+from .subclasses import base_of, from_base, typed_base, warn_of_plain_items
 from .text_bytes import (
     ADVICE,
     BASE64_MARK,
@@ -357,7 +357,22 @@ def _is_opaque(cls: type) -> bool:
 
 def _decoder(media: str, wanted: Any) -> Reader:
     module = msgspec.json if media == _JSON else msgspec.msgpack
-    decode: Reader = module.Decoder(wanted, dec_hook=from_base).decode
+
+    def restore(hint: Any, value: Any) -> Any:
+        if (base := typed_base(hint)) is None:
+            return from_base(hint, value)
+        cls = typing.get_origin(hint) or hint
+        try:
+            return cls(_read_any_form(module.encode(value), media, base))
+        except (*DECODE_ERRORS, NameError):
+            if cls is not hint:
+                raise
+        # Earlier versions took any items, so a program's hint may be inexact.
+        unconverted = from_base(hint, value)
+        warn_of_plain_items(hint)
+        return unconverted
+
+    decode: Reader = module.Decoder(wanted, dec_hook=restore).decode
     return decode
 
 

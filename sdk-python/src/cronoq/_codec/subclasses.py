@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import functools
+import logging
+import types
+from collections import Counter
 from collections.abc import Callable, Mapping
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from typing import Any
+from typing import Any, get_args, get_origin
 
 import msgspec
+
+_logger = logging.getLogger("cronoq")
 
 # Through the base's own methods: a subclass may override `__str__`, or return itself from it.
 # `datetime` precedes `date`, its base.
@@ -41,8 +47,36 @@ def base_of(wanted: object) -> type | None:
     return next((base for base in _BASES if issubclass(wanted, base)), None)
 
 
+@functools.lru_cache(maxsize=1024)
+def typed_base(wanted: Any) -> Any:
+    """Returns the base of a collection with the types of its items, such as `list[date]`, or None.
+
+    A class with its own constructor has none, since it may convert the items itself.
+    """
+    if get_origin(wanted) is Counter and get_args(wanted):
+        return types.GenericAlias(dict, (*get_args(wanted), int | float))
+    base: Any = base_of(wanted)
+    if base is None or (wanted.__init__, wanted.__new__) != (base.__init__, base.__new__):
+        return None
+    for cls in wanted.__mro__:
+        for parent in vars(cls).get("__orig_bases__", ()):
+            if get_origin(parent) is base:
+                return parent
+    return None
+
+
+@functools.lru_cache(maxsize=1024)
+def warn_of_plain_items(wanted: Any) -> None:
+    """Warns once that a collection's items could not be restored."""
+    _logger.warning(
+        "a %s cannot be read as %s, so its items stay plain values",
+        wanted.__name__,
+        typed_base(wanted),
+    )
+
+
 def from_base(wanted: Any, value: Any) -> Any:
-    """The `dec_hook` of msgspec, which refuses what is not of the wanted type afterwards."""
+    """Converts a value for msgspec, which refuses what is not of the wanted type afterwards."""
     base = base_of(wanted)
     if base is None:
         return value
