@@ -7,6 +7,7 @@ import signal
 from collections.abc import AsyncIterator
 from contextlib import closing
 
+import asyncpg
 import pytest
 
 from cronoq_server.engine.model import MILLISECOND, SECOND
@@ -379,3 +380,20 @@ async def test_nobody_leads_while_two_listed_primaries_cannot_be_put_in_order(
     await until(made.primary, "count(*) = 0 FROM pg_locks WHERE locktype = 'advisory'")
     await asyncio.to_thread(twin.stop, signal.SIGQUIT)
     await lead(store)
+
+
+async def test_a_migration_behind_a_report_says_where_to_look(
+    made: Databases, place: PostgresPlace
+) -> None:
+    """An open transaction keeps its locks on the view's tables."""
+    old, new = place.open_with(), place.open_with()
+    await old.release_leadership(await lead(old))
+    await make_format_5(place)
+    report = await asyncpg.connect(url_of(made.primary.port))
+    try:
+        await report.execute(f"BEGIN; TABLE {quoted(place.settings.schema)}.cronoq_all_tasks")
+        with pytest.raises(Unavailable, match=r"open transaction.*pg_stat_activity"):
+            await acquire(new)
+    finally:
+        await report.close()
+    await lead(new)

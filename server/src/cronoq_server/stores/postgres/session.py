@@ -387,6 +387,8 @@ def as_store_error(error: Exception) -> StoreError:
     text = f"PostgreSQL: {error}"
     if isinstance(error, TimeoutError):
         return Unavailable("PostgreSQL did not answer in time")
+    if isinstance(error, asyncpg.LockNotAvailableError):
+        return Unavailable(f"{text}; look for an open transaction or a dump in pg_stat_activity")
     if isinstance(
         error,
         (
