@@ -110,6 +110,26 @@ async def test_one_watch_covers_all_shards_and_resumes(cluster: Cluster) -> None
     assert seen <= second | first
 
 
+async def test_a_watch_of_one_shards_pool_resumes_on_any_server(cluster: Cluster) -> None:
+    """A balancer may send the reconnect to the pool's owner or to another shard."""
+    for first, second, metadata in (
+        ("gpu", "cpu", ()),
+        ("cpu", "gpu", ()),
+        ("gpu", "gpu", ()),
+        ("gpu", "gpu", (("cronoq-forwarded", "1"),)),  # a bare cursor, as older servers gave
+    ):
+        request = tasks_pb2.WatchRequest(pools=["llm"], bookmarks=True)
+        watch = cluster.edges[first].tasks.WatchBatches(request, metadata=metadata)
+        request.after_cursor = (await watch.read()).cursor
+        watch.cancel()
+        meanwhile = await cluster.edges[first].submit(pool="llm")
+        await finish_one(cluster, "llm", b"")
+        again = cluster.edges[second].tasks.WatchBatches(request)
+        while meanwhile not in {event.id for event in (await again.read()).events}:
+            pass
+        again.cancel()
+
+
 async def test_a_watch_ends_with_any_of_its_streams(cluster: Cluster) -> None:
     """A part is never taken for the whole."""
     watch = cluster.edges["cpu"].tasks.WatchBatches(tasks_pb2.WatchRequest(bookmarks=True))

@@ -11,12 +11,12 @@ from typing import Final, TypeAlias
 
 from cronoq_server._proto import tasks_pb2
 from cronoq_server.api.access.auth import require_pools
-from cronoq_server.api.call_context import caller
+from cronoq_server.api.call_context import call_context, caller
 from cronoq_server.api.messages import write
 from cronoq_server.api.messages.task_fields import fill_reference
 from cronoq_server.api.services import Messages
 from cronoq_server.api.shards.client import LOST, ShardClient
-from cronoq_server.api.shards.merging import MergedWatch, interleaved
+from cronoq_server.api.shards.merging import MARK, MergedWatch, interleaved
 from cronoq_server.api.shards.remote import Method
 from cronoq_server.engine import SECOND, Instant, Refusal, TaskRef
 from cronoq_server.runtime.refusals import Refused, task_unknown
@@ -130,7 +130,9 @@ async def watch_batches(
     require_pools(caller(), *wanted.pools)
     route = shards.route(OnAll(wanted.pools))
     if not isinstance(route, FanOut):
-        async with method.local(request) as batches:
+        is_part = call_context().forwarded
+        local = method.local(request) if is_part else _own_watch(shards, method, request)
+        async with local as batches:
             yield batches
         return
     ids = await _watched_ids(shards, request, route)
@@ -159,6 +161,26 @@ async def watch_batches(
         if silent:
             merged.end_with(partial(shards.until_back, silent))
         yield await stack.enter_async_context(aclosing(merged.batches()))
+
+
+@asynccontextmanager
+async def _own_watch(
+    shards: ShardClient, method: Watch, request: tasks_pb2.WatchRequest
+) -> AsyncIterator[AsyncIterator[tasks_pb2.StatusEvents]]:
+    """A watch of this shard alone, with merged cursors, so that any server can resume it."""
+    is_merged = request.after_cursor.startswith(MARK)  # older servers gave the shard's own
+    merged = MergedWatch(
+        request.after_cursor if is_merged else b"",
+        shards.engine.limits.max_message_bytes,
+        bookmarks=request.bookmarks,
+        now=_now(shards),
+    )
+    if is_merged:
+        request.after_cursor = merged.start(shards.own.number)
+    async with method.local(request) as own:
+        merged.add(shards.own.number, own)
+        async with aclosing(merged.batches()) as batches:
+            yield batches
 
 
 def _now(shards: ShardClient) -> Instant:
