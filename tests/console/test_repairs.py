@@ -46,6 +46,16 @@ async def test_a_backfill_is_counted_again_after_an_edit(visit):
     assert not tab.complaints
 
 
+async def test_a_schedule_says_which_skips_it_counts(visit):
+    """The skipped tasks of a broken chain are listed, but are not in that count."""
+    tab = await visit()
+    async with Client(str(tab.edge.server.address)) as client:
+        await client.put_schedule(ScheduleSpec(name="sync", cron="@daily", template=TaskSpec("a")))
+    await tab.go("schedules?open=sync", "Schedule sync")
+    await expect(tab.page.get_by_text("passed over without a task: 0.")).to_be_visible()
+    assert not tab.complaints
+
+
 async def test_a_paused_kind_lacks_no_worker(visit):
     """A kind that nobody takes does."""
     tab = await visit()

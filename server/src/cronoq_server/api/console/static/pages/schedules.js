@@ -150,7 +150,7 @@ function Schedule({ name, pool, changed }) {
   return html`<section class="card">
     <h2>Next occurrences, in ${schedule.tz}</h2>
     ${detail.chain_broken && html`<p class="note bad">Its chain is broken: an occurrence did not succeed, so that no later one can run. Putting the schedule again repairs it.</p>`}
-    <p class="dim">${count(detail.skipped)} occurrences skipped so far. Times that the clock skips: ${schedule.gap.replace("_", " ")}; times that come twice: ${schedule.fold}; missed ones: ${schedule.catch_up}.</p>
+    <p class="dim">Occurrences passed over without a task: ${count(detail.skipped)}. Times that the clock skips: ${schedule.gap.replace("_", " ")}; times that come twice: ${schedule.fold}; missed ones: ${schedule.catch_up}.</p>
     <ol>${next?.map(({ at, offset }, index) => html`<li key=${at}>${local(at, offset)}
       ${index > 0 && offset !== next[index - 1].offset && html` <span class="badge warn">the clock has changed since the one before</span>`}</li>`)}</ol>
     <div class="row">
