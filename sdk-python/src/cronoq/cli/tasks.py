@@ -23,7 +23,7 @@ from cronoq.spec import (
     TaskSpec,
     TaskStatus,
 )
-from cronoq.views import TaskDetail, TaskInfo, TaskResult
+from cronoq.views import Progress, TaskDetail, TaskInfo, TaskResult
 
 from .durations import duration_option
 from .filters import Pool, with_filter
@@ -248,6 +248,11 @@ def _detail(output: Output, known: TaskDetail) -> None:
         output.table(JOURNAL_HEAD, map(journal_row, known.entries))
 
 
+def _progress(progress: Progress) -> str:
+    share = "" if progress.fraction is None else f"{progress.fraction * 100:.4g} %"
+    return f"{share} {dumped(progress.data) if progress.data else ''}".strip()
+
+
 def _about(output: Output, task: TaskInfo, outlook: Sequence[str] = ()) -> None:
     left = task.max_attempts - task.attempt if task.journal and task.status < GOOD else None
     output.fields(
@@ -255,7 +260,7 @@ def _about(output: Output, task: TaskInfo, outlook: Sequence[str] = ()) -> None:
             ("id", task.id), ("status", status(task.status)), ("kind", task.kind),
             ("pool", task.pool), ("key", task.key), ("priority", task.priority),
             ("attempt", attempt(task, " of ")), ("attempts left", left),
-            ("created", task.created_at),
+            ("progress", task.progress and _progress(task.progress)), ("created", task.created_at),
             ("started", task.started_at), ("ended", task.finished_at),
             ("next run", task.next_run_at), ("message", task.message),
             *failure_fields(task.failure), ("tenant", task.tenant),
