@@ -7,7 +7,7 @@ import re
 import pytest
 import typer
 
-from cronoq import Client, Dep, EdgeCond
+from cronoq import Attempt, Client, Dep, EdgeCond, RetryPolicy, Worker
 from cronoq.cli.durations import seconds
 from cronoq.errors import UnsupportedError
 from cronoq_server._proto import task_pb2
@@ -42,6 +42,29 @@ async def test_a_dead_worker_needs_attention_and_is_listed(serve, capsys) -> Non
     assert await terminal.ask("workers") == []
     assert [one["attempts"] for one in await terminal.ask("workers", "--lost")] == [1]
     assert '{"order": 7}' in await terminal.type("list", "--text", "acme")
+
+
+async def test_a_retry_shows_when_it_failed_and_its_progress(terminal: Terminal) -> None:
+    """A long attempt fails much later than it starts."""
+
+    async def export(attempt: Attempt) -> None:
+        attempt.progress("row 40", fraction=0.996)
+        raise OSError("the disk is full")
+
+    address = str(terminal.edge.server.address)
+    worker = Worker(endpoint=address)
+    worker.handler("export")(export)
+    async with Client(address) as client, worker:
+        task = await client.submit("export", retry=RetryPolicy(initial_backoff=3600, jitter=False))
+
+        async def is_retrying() -> bool:
+            return await terminal.edge.status(task.id) == task_pb2.TASK_STATUS_RETRYING
+
+        await until(is_retrying)
+    (past,) = (await terminal.ask("get", str(task.id), "--detail"))["attempts"]
+    (group,) = await terminal.ask("failures", "--status=retrying")
+    assert group["first_at"] == group["last_at"] == past["ended_at"]
+    assert re.search(r'progress +99\.6 % "row 40"', await terminal.type("get", str(task.id)))
 
 
 async def test_a_dry_run_changes_nothing(terminal: Terminal) -> None:

@@ -1268,9 +1268,11 @@ type TaskInfo struct {
 	// most 120 characters. Empty: it has no payload, or the caller may not see it.
 	PayloadPreview []byte `protobuf:"bytes,35,opt,name=payload_preview,json=payloadPreview,proto3" json:"payload_preview,omitempty"`
 	// Whether it is retrying because its last attempt snoozed or was held back for memory.
-	Snoozed       bool `protobuf:"varint,36,opt,name=snoozed,proto3" json:"snoozed,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Snoozed bool `protobuf:"varint,36,opt,name=snoozed,proto3" json:"snoozed,omitempty"`
+	// Of a retrying task: when its last attempt failed or snoozed, in Unix nanoseconds. Absent: it did not.
+	AttemptEndedUnixNs *int64 `protobuf:"varint,37,opt,name=attempt_ended_unix_ns,json=attemptEndedUnixNs,proto3,oneof" json:"attempt_ended_unix_ns,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *TaskInfo) Reset() {
@@ -1511,6 +1513,13 @@ func (x *TaskInfo) GetSnoozed() bool {
 		return x.Snoozed
 	}
 	return false
+}
+
+func (x *TaskInfo) GetAttemptEndedUnixNs() int64 {
+	if x != nil && x.AttemptEndedUnixNs != nil {
+		return *x.AttemptEndedUnixNs
+	}
+	return 0
 }
 
 // A task's result, or its current status if it has not ended.
@@ -2882,7 +2891,7 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	"\bProgress\x12\x12\n" +
 	"\x04data\x18\x01 \x01(\fR\x04data\x12\x1f\n" +
 	"\bfraction\x18\x02 \x01(\x01H\x00R\bfraction\x88\x01\x01B\v\n" +
-	"\t_fraction\"\x94\n" +
+	"\t_fraction\"\xec\n" +
 	"\n" +
 	"\bTaskInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12-\n" +
@@ -2916,7 +2925,8 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	"\rsuperseded_by\x18\x1b \x01(\x04B\x04\xa0\x9f\x19\aR\fsupersededBy\x126\n" +
 	"\afailure\x18\x1c \x01(\v2\x16.cronoq.v1.FailureInfoB\x04\xa0\x9f\x19\bR\afailure\x12-\n" +
 	"\x0fpayload_preview\x18# \x01(\fB\x04\xa0\x9f\x19\bR\x0epayloadPreview\x12\x1e\n" +
-	"\asnoozed\x18$ \x01(\bB\x04\xa0\x9f\x19\bR\asnoozed\x1a7\n" +
+	"\asnoozed\x18$ \x01(\bB\x04\xa0\x9f\x19\bR\asnoozed\x12<\n" +
+	"\x15attempt_ended_unix_ns\x18% \x01(\x03B\x04\xa0\x9f\x19\bH\x04R\x12attemptEndedUnixNs\x88\x01\x01\x1a7\n" +
 	"\tTagsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a9\n" +
@@ -2926,7 +2936,8 @@ const file_cronoq_v1_task_proto_rawDesc = "" +
 	"\x10_created_unix_nsB\x12\n" +
 	"\x10_started_unix_nsB\x13\n" +
 	"\x11_finished_unix_nsB\x13\n" +
-	"\x11_next_run_unix_ns\"\xbe\x02\n" +
+	"\x11_next_run_unix_nsB\x18\n" +
+	"\x16_attempt_ended_unix_ns\"\xbe\x02\n" +
 	"\n" +
 	"TaskResult\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12-\n" +

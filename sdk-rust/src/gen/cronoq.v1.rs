@@ -640,6 +640,9 @@ pub struct TaskInfo {
     /// Whether it is retrying because its last attempt snoozed or was held back for memory.
     #[prost(bool, tag="36")]
     pub snoozed: bool,
+    /// Of a retrying task: when its last attempt failed or snoozed, in Unix nanoseconds. Absent: it did not.
+    #[prost(int64, optional, tag="37")]
+    pub attempt_ended_unix_ns: ::core::option::Option<i64>,
 }
 /// A task's result, or its current status if it has not ended.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

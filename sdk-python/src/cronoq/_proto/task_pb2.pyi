@@ -850,6 +850,7 @@ class TaskInfo(_message.Message):
     FAILURE_FIELD_NUMBER: _builtins.int
     PAYLOAD_PREVIEW_FIELD_NUMBER: _builtins.int
     SNOOZED_FIELD_NUMBER: _builtins.int
+    ATTEMPT_ENDED_UNIX_NS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """Id. 0: asked for by key, and its row still waits in an outbox."""
     status: Global___TaskStatus.ValueType
@@ -904,6 +905,8 @@ class TaskInfo(_message.Message):
     """
     snoozed: _builtins.bool
     """Whether it is retrying because its last attempt snoozed or was held back for memory."""
+    attempt_ended_unix_ns: _builtins.int
+    """Of a retrying task: when its last attempt failed or snoozed, in Unix nanoseconds. Absent: it did not."""
     @_builtins.property
     def tags(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Its tags. Empty: none."""
@@ -959,11 +962,14 @@ class TaskInfo(_message.Message):
         failure: Global___FailureInfo | None = ...,
         payload_preview: _builtins.bytes = ...,
         snoozed: _builtins.bool = ...,
+        attempt_ended_unix_ns: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_created_unix_ns", b"_created_unix_ns", "_finished_unix_ns", b"_finished_unix_ns", "_next_run_unix_ns", b"_next_run_unix_ns", "_started_unix_ns", b"_started_unix_ns", "created_unix_ns", b"created_unix_ns", "failure", b"failure", "finished_unix_ns", b"finished_unix_ns", "next_run_unix_ns", b"next_run_unix_ns", "progress", b"progress", "started_unix_ns", b"started_unix_ns"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_attempt_ended_unix_ns", b"_attempt_ended_unix_ns", "_created_unix_ns", b"_created_unix_ns", "_finished_unix_ns", b"_finished_unix_ns", "_next_run_unix_ns", b"_next_run_unix_ns", "_started_unix_ns", b"_started_unix_ns", "attempt_ended_unix_ns", b"attempt_ended_unix_ns", "created_unix_ns", b"created_unix_ns", "failure", b"failure", "finished_unix_ns", b"finished_unix_ns", "next_run_unix_ns", b"next_run_unix_ns", "progress", b"progress", "started_unix_ns", b"started_unix_ns"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_created_unix_ns", b"_created_unix_ns", "_finished_unix_ns", b"_finished_unix_ns", "_next_run_unix_ns", b"_next_run_unix_ns", "_started_unix_ns", b"_started_unix_ns", "attempt", b"attempt", "compensating", b"compensating", "created_unix_ns", b"created_unix_ns", "failure", b"failure", "finished_unix_ns", b"finished_unix_ns", "id", b"id", "journal", b"journal", "key", b"key", "kind", b"kind", "labels", b"labels", "max_attempts", b"max_attempts", "message", b"message", "next_run_unix_ns", b"next_run_unix_ns", "output_available", b"output_available", "payload_preview", b"payload_preview", "pool", b"pool", "priority", b"priority", "progress", b"progress", "schedule", b"schedule", "sequence", b"sequence", "sequence_head", b"sequence_head", "snoozed", b"snoozed", "started_unix_ns", b"started_unix_ns", "starter", b"starter", "status", b"status", "superseded_by", b"superseded_by", "tags", b"tags", "tenant", b"tenant", "waiting_for", b"waiting_for", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_attempt_ended_unix_ns", b"_attempt_ended_unix_ns", "_created_unix_ns", b"_created_unix_ns", "_finished_unix_ns", b"_finished_unix_ns", "_next_run_unix_ns", b"_next_run_unix_ns", "_started_unix_ns", b"_started_unix_ns", "attempt", b"attempt", "attempt_ended_unix_ns", b"attempt_ended_unix_ns", "compensating", b"compensating", "created_unix_ns", b"created_unix_ns", "failure", b"failure", "finished_unix_ns", b"finished_unix_ns", "id", b"id", "journal", b"journal", "key", b"key", "kind", b"kind", "labels", b"labels", "max_attempts", b"max_attempts", "message", b"message", "next_run_unix_ns", b"next_run_unix_ns", "output_available", b"output_available", "payload_preview", b"payload_preview", "pool", b"pool", "priority", b"priority", "progress", b"progress", "schedule", b"schedule", "sequence", b"sequence", "sequence_head", b"sequence_head", "snoozed", b"snoozed", "started_unix_ns", b"started_unix_ns", "starter", b"starter", "status", b"status", "superseded_by", b"superseded_by", "tags", b"tags", "tenant", b"tenant", "waiting_for", b"waiting_for", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__attempt_ended_unix_ns: _TypeAlias = _typing.Literal["attempt_ended_unix_ns"]  # noqa: Y015
+    _WhichOneofArgType__attempt_ended_unix_ns: _TypeAlias = _typing.Literal["_attempt_ended_unix_ns", b"_attempt_ended_unix_ns"]  # noqa: Y015
     _WhichOneofReturnType__created_unix_ns: _TypeAlias = _typing.Literal["created_unix_ns"]  # noqa: Y015
     _WhichOneofArgType__created_unix_ns: _TypeAlias = _typing.Literal["_created_unix_ns", b"_created_unix_ns"]  # noqa: Y015
     _WhichOneofReturnType__finished_unix_ns: _TypeAlias = _typing.Literal["finished_unix_ns"]  # noqa: Y015
@@ -972,6 +978,8 @@ class TaskInfo(_message.Message):
     _WhichOneofArgType__next_run_unix_ns: _TypeAlias = _typing.Literal["_next_run_unix_ns", b"_next_run_unix_ns"]  # noqa: Y015
     _WhichOneofReturnType__started_unix_ns: _TypeAlias = _typing.Literal["started_unix_ns"]  # noqa: Y015
     _WhichOneofArgType__started_unix_ns: _TypeAlias = _typing.Literal["_started_unix_ns", b"_started_unix_ns"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__attempt_ended_unix_ns) -> _WhichOneofReturnType__attempt_ended_unix_ns | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__created_unix_ns) -> _WhichOneofReturnType__created_unix_ns | None: ...
     @_typing.overload

@@ -122,6 +122,7 @@ class TaskView(msgspec.Struct, frozen=True, gc=False):
     superseded_by: int = 0
     failure: FailureInfo | None = None
     snoozed: bool = False
+    attempt_ended_at: Instant | None = None
 
 
 class QueuePosition(msgspec.Struct, frozen=True, gc=False):

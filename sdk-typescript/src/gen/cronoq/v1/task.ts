@@ -455,6 +455,8 @@ export interface TaskInfo {
   payloadPreview: Uint8Array;
   /** Whether it is retrying because its last attempt snoozed or was held back for memory. */
   snoozed: boolean;
+  /** Of a retrying task: when its last attempt failed or snoozed, in Unix nanoseconds. Absent: it did not. */
+  attemptEndedUnixNs?: bigint | undefined;
 }
 
 export interface TaskInfo_TagsEntry {
@@ -1838,6 +1840,7 @@ function createBaseTaskInfo(): TaskInfo {
     failure: undefined,
     payloadPreview: new Uint8Array(0),
     snoozed: false,
+    attemptEndedUnixNs: undefined,
   };
 }
 
@@ -1956,6 +1959,12 @@ export const TaskInfo: MessageFns<TaskInfo> = {
     }
     if (message.snoozed !== false) {
       writer.uint32(288).bool(message.snoozed);
+    }
+    if (message.attemptEndedUnixNs !== undefined) {
+      if (BigInt.asIntN(64, message.attemptEndedUnixNs) !== message.attemptEndedUnixNs) {
+        throw new globalThis.Error("value provided for field message.attemptEndedUnixNs of type int64 too large");
+      }
+      writer.uint32(296).int64(message.attemptEndedUnixNs);
     }
     return writer;
   },
@@ -2219,6 +2228,14 @@ export const TaskInfo: MessageFns<TaskInfo> = {
             message.snoozed = reader.bool();
             continue;
           }
+          case 37: {
+            if (tag !== 296) {
+              break;
+            }
+
+            message.attemptEndedUnixNs = reader.int64() as bigint;
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2298,6 +2315,9 @@ export const TaskInfo: MessageFns<TaskInfo> = {
       : undefined;
     message.payloadPreview = object.payloadPreview ?? new Uint8Array(0);
     message.snoozed = object.snoozed ?? false;
+    message.attemptEndedUnixNs = (object.attemptEndedUnixNs !== undefined && object.attemptEndedUnixNs !== null)
+      ? BigInt(object.attemptEndedUnixNs)
+      : undefined;
     return message;
   },
 };

@@ -98,6 +98,9 @@ class Task(Answer, kw_only=True):
     started_unix_ns: Annotated[Digits | None, Meta(description="Start of the last attempt.")] = None
     finished_unix_ns: Digits | None = None
     next_run_unix_ns: Digits | None = None
+    attempt_ended_unix_ns: Annotated[
+        Digits | None, Meta(description="When the last attempt of a retrying task ended.")
+    ] = None
     message: str | None = None
     output_available: bool = False
     tenant: str | None = None

@@ -75,6 +75,8 @@ def fill_info(target: task_pb2.TaskInfo, view: TaskView) -> None:
         target.started_unix_ns = view.started_at
     if view.finished_at is not None:
         target.finished_unix_ns = view.finished_at
+    if view.attempt_ended_at is not None:
+        target.attempt_ended_unix_ns = view.attempt_ended_at
     if view.next_run_at is not None:
         target.next_run_unix_ns = view.next_run_at
     if view.message:

@@ -164,7 +164,8 @@ async def list_failures(
     for task in page.tasks:
         if task.snoozed:
             continue
-        at = task.finished_unix_ns or task.started_unix_ns or task.created_unix_ns
+        ended_at = task.finished_unix_ns or task.attempt_ended_unix_ns
+        at = ended_at or task.started_unix_ns or task.created_unix_ns
         key = (task.kind, signature(task.message))
         group = groups.get(key)
         if group is None:

@@ -80,6 +80,7 @@ def task_view(state: State, task: Task, lacks: tuple[str, ...] | None = None) ->
     """A live task; `lacks` is its `waiting_for`, if the caller knows that."""
     journal = state.steps.journals.get(task.id)
     is_ahead = task.lease and state.workers.is_prefetched(task)
+    last = task.history[-1] if task.history and task.status == Status.RETRYING else None
     return TaskView(
         task_id=task.id,
         spec=task.spec,
@@ -99,6 +100,7 @@ def task_view(state: State, task: Task, lacks: tuple[str, ...] | None = None) ->
         compensating=journal is not None and journal.ending is not None,
         sequence_head=head_before(state, task),
         snoozed=task.id in state.capacity.pools[task.spec.pool].snoozed,
+        attempt_ended_at=last.ended_at if last and last.number == task.attempt else None,
     )
 
 
