@@ -1,11 +1,12 @@
 """A pydantic `Json` field reads text, but is written as the parsed value."""
 
 import json
+import warnings
 from decimal import Decimal
 from typing import Annotated, Any
 
 import pytest
-from pydantic import Json, PlainSerializer, create_model
+from pydantic import AfterValidator, BeforeValidator, Field, Json, PlainSerializer, create_model
 
 from cronoq import JsonCodec, MsgpackCodec, PayloadError
 
@@ -16,6 +17,7 @@ pytestmark = pytest.mark.parametrize("codec", [JsonCodec(), MsgpackCodec()])
     ("hint", "given", "written"),
     [
         (Json, '"12"', "12"),
+        (Annotated[Json[Any], Field(serialization_alias="no")], '"12"', "12"),
         (Json[Any] | None, '"null"', "null"),
         (dict[str, list[Json]], {"a": ['"true"']}, {"a": ["true"]}),
     ],
@@ -34,10 +36,15 @@ def test_a_string_is_not_parsed_twice(codec, hint, given, written):
     ("hint", "given"),
     [
         (Annotated[Json[Any], PlainSerializer(lambda value: json.dumps(value, indent=1))], '"12"'),
+        (Annotated[Json[Any], PlainSerializer(json.dumps, when_used="json")], '"12"'),
+        (Annotated[Json[Any], BeforeValidator(json.dumps)], "12"),
+        (Annotated[Json[Any], AfterValidator(json.dumps)], "[1,2]"),
+        (Json[str] | str, "12"),
         (Json[Any] | None, None),
         (Json[Any] | str, "abc"),
         (Json[list[int]] | str, "12"),
         (Json[Decimal], "1.5"),
+        (Json[Decimal], '"1.10"'),
     ],
 )
 def test_a_value_that_is_read_back_is_not_refused(codec, hint, given):
@@ -45,3 +52,11 @@ def test_a_value_that_is_read_back_is_not_refused(codec, hint, given):
     model = create_model("Meter", serial=(hint, ...), site=(str, "7"))
     sent = model(serial=given)
     assert codec.decode(*codec.encode(sent), model) == sent
+
+
+def test_text_that_was_never_parsed_is_left_to_the_reader(codec):
+    """A string cannot be the parsed value of a field that holds a list."""
+    model = create_model("Meter", serial=(Json[list[int]], ...))
+    sent = model.model_construct(serial="[1]")
+    with warnings.catch_warnings(action="ignore"):
+        assert codec.decode(*codec.encode(sent), model) == model(serial="[1]")

@@ -22,7 +22,7 @@ from typing import Any
 
 import msgspec
 
-from .json_fields import PARSED_MARK, has_parsed_string
+from .json_fields import PARSED_MARK, has_json_field, has_parsed_string
 from .keys import merge_without_loss
 from .leaves import TIMES
 from .member_order import json_validator
@@ -56,11 +56,18 @@ def validator(wanted: Any, *, from_json: bool) -> Callable[[Any], Any]:
     return validate if from_json else with_exact_members(validate, adapter.core_schema)
 
 
+@functools.lru_cache(maxsize=1024)
+def _own_reader(model: type) -> Callable[[str], Any]:
+    return validator(model, from_json=True)
+
+
 def dump_model(model: Any) -> Any:
     """Returns a model as plain values; raises ValueError if a field would lose its value."""
     warn_of_text_bytes(model.__class__)
     dumped = model.model_dump(mode="json")
-    if has_parsed_string(model):
+    if has_json_field(model.__class__) and has_parsed_string(
+        model, dumped, _own_reader(model.__class__)
+    ):
         WRITTEN.marks.add(PARSED_MARK)
     return _restore(model, dumped, _Field(type(model).__name__, ANY_FIELD))
 
