@@ -149,3 +149,12 @@ it("restores a Buffer for a schema that refuses other bytes", async () => {
 it("restores a field that is named like a property of every object", async () => {
   await arrives(z.object({}).catchall(z.date().catch(EPOCH)), { constructor: AT });
 });
+
+it("sends defaults although a transform cannot run on its own output", () => {
+  const split = (it: { tags: string }): object => Object.assign(it, { tags: it.tags.split(",") });
+  const order = z.object({ tags: z.array(z.string()), at: z.date(), count: z.int().default(1) });
+  const rent = defineTask("rent", { payload: z.preprocess(split, order) });
+  const codec = new JsonCodec();
+  const sent = { tags: "a,b", at: AT };
+  assert.deepEqual(encodePayload(rent.spec(sent), codec), codec.encode({ ...sent, count: 1 }));
+});

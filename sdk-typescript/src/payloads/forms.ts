@@ -218,11 +218,11 @@ export function givenBy(schema: object, result: ValidationResult): ValidationRes
 /** Drives a validation with a synchronous schema; undefined if the schema turns out not to be. */
 export function runSync<T>(
   steps: Validating<T>,
-  validate: (value: unknown) => ValidationResult | undefined,
+  validate: (copy: unknown, original: unknown) => ValidationResult | undefined,
 ): { readonly value: T } | undefined {
   let step = steps.next();
   while (step.done !== true) {
-    const result = validate(copyForValidator(step.value));
+    const result = validate(copyForValidator(step.value), step.value);
     if (result === undefined) {
       return undefined;
     }

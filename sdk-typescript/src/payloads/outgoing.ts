@@ -6,6 +6,7 @@ import type { StandardSchemaV1 } from "@standard-schema/spec";
 
 import type { TaskSpec } from "../spec.js";
 import { BYTES, type Codec, decodeWith, type Encoded, encodeWith, JsonCodec } from "./codecs.js";
+import { copyForValidator } from "./copies.js";
 import { declaredBy } from "./declared.js";
 import { type Filled, leftToDefaults, looksLikeTime, withDefaults } from "./defaults.js";
 import { withFloatsOf } from "./float-runs.js";
@@ -240,7 +241,9 @@ interface Zod {
 }
 
 /** Returns a function that validates at once, or gives undefined if the schema cannot. */
-function syncOf(schema: Schema): (value: unknown) => ValidationResult | undefined {
+function syncOf(
+  schema: Schema,
+): (value: unknown, unchanged: unknown) => ValidationResult | undefined {
   if (!("~standard" in schema)) {
     return (value) => tryParse(schema, value);
   }
@@ -250,11 +253,13 @@ function syncOf(schema: Schema): (value: unknown) => ValidationResult | undefine
   if (!asynchronous.has(schema)) {
     asynchronous.set(schema, zod !== undefined && hasAsyncFunction(zod, new Set()));
   }
-  return (value) => {
+  return (value, unchanged) => {
     if (asynchronous.get(schema) === true) {
       return undefined;
     }
-    const result = zod ? validateWithZod(zod, value) : schema["~standard"].validate(value);
+    const result = zod
+      ? validateWithZod(zod, value, unchanged)
+      : schema["~standard"].validate(value);
     if (!types.isPromise(result)) {
       return givenBy(schema, result);
     }
@@ -268,7 +273,11 @@ function syncOf(schema: Schema): (value: unknown) => ValidationResult | undefine
  * zod's `safeParse` drops the promise of an asynchronous check, whose rejection would end the process.
  * Its `run`, which it offers to libraries, returns that promise.
  */
-function validateWithZod(zod: Zod, value: unknown): ValidationResult | Promise<unknown> {
+function validateWithZod(
+  zod: Zod,
+  value: unknown,
+  unchanged: unknown,
+): ValidationResult | Promise<unknown> {
   try {
     const ran = zod._zod?.run({ value, issues: [] }, {}) as
       { value: unknown; issues: unknown[] } | undefined;
@@ -278,7 +287,7 @@ function validateWithZod(zod: Zod, value: unknown): ValidationResult | Promise<u
     if (ran?.issues.length === 0) {
       return { value: ran.value };
     }
-    const { data, error } = zod.safeParse(value);
+    const { data, error } = zod.safeParse(copyForValidator(unchanged));
     return error === undefined ? { value: data } : { issues: error.issues };
   } catch {
     return Promise.resolve(); // A transform returned a promise, or failed; asynchronous use tells which.
