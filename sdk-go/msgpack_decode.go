@@ -265,7 +265,11 @@ func (r msgpackReader) readMap(into reflect.Value) error {
 		into.Set(reflect.MakeMap(into.Type()))
 	}
 	key, item := reflect.New(into.Type().Key()).Elem(), reflect.New(into.Type().Elem()).Elem()
-	for ; count > 0 && err == nil; count-- {
+	textKeys := 0
+	for index := 0; index < count && err == nil; index++ {
+		if code, _ := r.PeekCode(); msgpcode.IsString(code) { // readKey reports the error.
+			textKeys++
+		}
 		key.SetZero()
 		item.SetZero()
 		if err = r.readKey(key); err == nil && !key.Comparable() {
@@ -275,6 +279,9 @@ func (r msgpackReader) readMap(into reflect.Value) error {
 			err = r.read(item)
 			into.SetMapIndex(key, item)
 		}
+	}
+	if isMixed := 0 < textKeys && textKeys < count; err == nil && isMixed && into.Len() < count {
+		return fmt.Errorf("a map has keys that are equal as %s", key.Type())
 	}
 	return err
 }

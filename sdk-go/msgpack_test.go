@@ -261,3 +261,18 @@ func TestMsgpackFloatKeysAreReadAsText(t *testing.T) {
 		t.Errorf("an infinite key gave %v", err)
 	}
 }
+
+// One value would overwrite the other.
+func TestAKeyAsBothNumberAndTextIsRefused(t *testing.T) {
+	for payload, isRefused := range map[string]bool{
+		"\x82\x01\xc2\xa11\xc3":  true,
+		"\x82\x01\xc2\xa12\xc3":  false,
+		"\x82\xa11\xc2\xa11\xc3": false,
+	} {
+		for _, into := range []any{new(map[string]bool), new(map[int]bool)} {
+			if err := (MsgpackCodec{}).Decode([]byte(payload), "", into); (err != nil) != isRefused {
+				t.Errorf("%x into %T: %v", payload, into, err)
+			}
+		}
+	}
+}

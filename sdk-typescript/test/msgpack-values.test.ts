@@ -39,3 +39,7 @@ it("refuses a map that has a key both as a number and as text", () => {
   assert.throws(() => read(Buffer.from("8201c2a131c3", "hex")), /equal as strings/);
   assert.deepEqual(read(Buffer.from("81019181a131c3", "hex")), { 1: [{ 1: true }] });
 });
+
+it("takes the last of a repeated field, as JSON does, also beside numeric keys", () => {
+  assert.deepEqual(read(Buffer.from("83a16101a16102a16d8101c3", "hex")), { a: 2, m: { 1: true } });
+});

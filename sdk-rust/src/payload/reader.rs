@@ -3,6 +3,8 @@
 //! `rmp_serde` reads only the form that it writes itself. This one also converts timestamps to text,
 //! map keys between integers and digits, and each way of saying "no arguments" to the others.
 
+use std::collections::HashSet;
+
 use rmp::Marker;
 use rmp_serde::decode::Error;
 use rmpv::ValueRef;
@@ -26,6 +28,8 @@ pub(crate) struct Reader<'a> {
     pub(crate) rest: &'a [u8],
     depth: usize,
     is_key: bool,
+    /// Whether the key just read was converted between a number and text.
+    is_key_converted: bool,
     marks: Marks<'a>,
     /// Whether the next value is inside a field whose strings are bytes as text.
     is_in_text: bool,
@@ -49,6 +53,22 @@ fn invalid(error: impl std::fmt::Display) -> Error {
     de::Error::custom(error)
 }
 
+/// Whether the map at the start of these bytes has a key both as a number and as text.
+fn has_equal_keys(mut map: &[u8]) -> bool {
+    let Ok(ValueRef::Map(pairs)) = rmpv::decode::read_value_ref(&mut map) else { return false };
+    let mut texts = HashSet::new();
+    let mut numbers = Vec::new();
+    for (key, _) in pairs {
+        match key {
+            ValueRef::String(text) => texts.extend(text.into_str()),
+            ValueRef::Integer(integer) => numbers.push(integer.to_string()),
+            ValueRef::F64(float) => numbers.push(serde_json::Value::from(float).to_string()),
+            _ => {}
+        }
+    }
+    numbers.iter().any(|number| texts.contains(number.as_str()))
+}
+
 /// Hands the next value to `rmp_serde`.
 macro_rules! by_library {
     ($reader:ident.$method:ident($($argument:expr),*)) => {
@@ -63,6 +83,7 @@ impl<'a> Reader<'a> {
             rest: payload,
             depth: 0,
             is_key: false,
+            is_key_converted: false,
             marks,
             is_in_text,
             purpose: Purpose::Payload,
@@ -109,7 +130,7 @@ impl<'a> Reader<'a> {
         self.depth += 1;
         self.is_key = false;
         let is_in_text = self.is_in_text;
-        let mut items = Items { reader: self, left: count, is_in_text };
+        let mut items = Items { reader: self, left: count, is_in_text, converted_keys: 0 };
         let value = visit(&mut items)?;
         if items.left > 0 {
             return Err(invalid(format!("{count} items are too many")));
@@ -148,6 +169,7 @@ macro_rules! integers {
                 return self.deserialize_any(visitor);
             }
             let digits = self.text()?;
+            self.is_key_converted = true;
             match digits.parse() {
                 Ok(unsigned) => visitor.visit_u64(unsigned),
                 Err(_) => visitor.visit_i64(digits.parse().map_err(invalid)?),
@@ -167,8 +189,15 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
                 self.items(count, |items| visitor.visit_seq(items))
             }
             M::FixMap(_) | M::Map16 | M::Map32 => {
+                let map = self.rest;
                 let count = rmp::decode::read_map_len(&mut self.rest)?;
-                self.items(count, |items| visitor.visit_map(items))
+                self.items(count, |items| {
+                    let value = visitor.visit_map(&mut *items)?;
+                    if (1..count).contains(&items.converted_keys) && has_equal_keys(map) {
+                        return Err(invalid("a map has keys that are equal as strings"));
+                    }
+                    Ok(value)
+                })
             }
             M::FixStr(_) | M::Str8 | M::Str16 | M::Str32 => {
                 visitor.visit_borrowed_str(self.text()?)
@@ -208,6 +237,7 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
         if self.is_key
             && let Ok(number) = rmp::decode::read_int::<i128, _>(&mut rest)
         {
+            self.is_key_converted = true;
             self.rest = rest;
             return visitor.visit_string(number.to_string());
         }
@@ -216,6 +246,7 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
             && let Ok(float) = rmp::decode::read_f64(&mut rest)
             && let Some(number) = serde_json::Number::from_f64(float)
         {
+            self.is_key_converted = true;
             self.rest = rest;
             return visitor.visit_string(number.to_string());
         }
@@ -325,6 +356,7 @@ struct Items<'r, 'a> {
     left: u32,
     /// That of the reader, for the array or map itself.
     is_in_text: bool,
+    converted_keys: u32,
 }
 
 impl<'de> de::SeqAccess<'de> for Items<'_, 'de> {
@@ -359,6 +391,7 @@ impl<'de> de::MapAccess<'de> for Items<'_, 'de> {
         self.reader.is_key = true;
         let key = de::SeqAccess::next_element_seed(self, seed);
         self.reader.is_key = false;
+        self.converted_keys += u32::from(std::mem::take(&mut self.reader.is_key_converted));
         key
     }
 

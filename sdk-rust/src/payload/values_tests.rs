@@ -213,6 +213,16 @@ fn integer_keys_and_their_digits_are_the_same_key() {
     decode::<(u8,)>(&MsgpackCodec, b"\x91\xa11", "").unwrap_err();
 }
 
+/// One value would overwrite the other.
+#[test]
+fn a_key_as_both_number_and_text_is_refused() {
+    let (equal, distinct) = (b"\x82\x01\xc2\xa11\xc3", b"\x82\x01\xc2\xa12\xc3");
+    decode::<BTreeMap<String, bool>>(&MsgpackCodec, equal, "").unwrap_err();
+    decode::<BTreeMap<u8, bool>>(&MsgpackCodec, equal, "").unwrap_err();
+    decode::<serde::de::IgnoredAny>(&MsgpackCodec, equal, "").unwrap();
+    assert_eq!(decode::<BTreeMap<u8, bool>>(&MsgpackCodec, distinct, "").unwrap().len(), 2);
+}
+
 /// Python's `dict[float, …]` is declared, and so generated, as a map of strings.
 #[test]
 fn a_float_key_is_read_as_text() {

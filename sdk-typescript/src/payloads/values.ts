@@ -192,16 +192,26 @@ export function readMsgpack(payload: Uint8Array): unknown {
   const mapKeyConverter = (key: unknown): string => {
     keys.all += 1;
     keys.numeric += typeof key === "string" ? 0 : 1;
-    return key instanceof Date ? timestampKey(key) : keyText(key);
+    return keyText(key);
   };
   const value = checkingTimestamps(() =>
     unpack(payload, { useBigInt64: true, mapKeyConverter, extensionCodec }),
   );
-  if (keys.numeric > 0 && countKeys(value) < keys.all) {
+  if (
+    keys.numeric > 0 &&
+    countKeys(value) < keys.all &&
+    countKeys(value) < countDistinctKeys(payload)
+  ) {
     throw new TypeError("a map has keys that are equal as strings");
   }
   const mayHaveBigints = payload.includes(MSGPACK_UINT64) || payload.includes(MSGPACK_INT64);
   return mayHaveBigints ? narrowed(value) : value;
+}
+
+/** Counts 1 and "1" as two keys, and a key that a map repeats as one. */
+function countDistinctKeys(payload: Uint8Array): number {
+  const mapKeyConverter = (key: unknown): string => `${typeof key} ${keyText(key)}`;
+  return countKeys(unpack(payload, { useBigInt64: true, mapKeyConverter, extensionCodec }));
 }
 
 function countKeys(value: unknown): number {
@@ -214,6 +224,9 @@ function countKeys(value: unknown): number {
 }
 
 function keyText(key: unknown): string {
+  if (key instanceof Date) {
+    return timestampKey(key);
+  }
   if (typeof key !== "string" && typeof key !== "number" && typeof key !== "bigint") {
     throw new TypeError("a map has a key that is neither a string nor a number");
   }
