@@ -2,11 +2,13 @@
 
 import dataclasses
 import enum
+import re
 from collections import Counter
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from typing import Literal
 
+import pydantic
 import pytest
 
 from cronoq import App, JsonCodec, MsgpackCodec, PayloadError, outbox_text
@@ -197,3 +199,14 @@ def test_a_subclass_keeps_items_that_do_not_fit_its_base(caplog):
     """Programs with an inexact hint go on working."""
     assert JsonCodec().decode(b'{"a":null}', "", Deadlines) == {"a": None}
     assert "Deadlines" in caplog.text
+
+
+@each_codec
+@pytest.mark.parametrize("text", ["a # (", "(?i)a"])
+def test_a_model_keeps_the_flags_of_a_pattern(codec, text):
+    """Its text does not grow when it is sent again."""
+    model = pydantic.RootModel[re.Pattern[str]]
+    sent = model(re.compile(text, re.IGNORECASE | re.VERBOSE))
+    decoded = codec.decode(*codec.encode(sent), model)
+    assert decoded.root.flags == sent.root.flags
+    assert codec.encode(decoded) == codec.encode(sent)

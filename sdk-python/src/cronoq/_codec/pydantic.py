@@ -14,6 +14,7 @@ import enum
 import functools
 import inspect
 import math
+import re
 import sys
 import uuid
 from collections.abc import Callable, Mapping
@@ -104,12 +105,25 @@ def _restore(value: Any, dumped: Any, field: _Field) -> Any:
         WRITTEN.marks.add(MILLISECONDS_MARK)
     elif isinstance(value, TIMES):
         dumped = _restore_instant(value, dumped)
+    elif isinstance(value, re.Pattern) and dumped == value.pattern:
+        dumped = _with_inline_flags(value)
     elif hasattr(value, "get_secret_value") and dumped and dumped in (str(value), "*" * 10):
         raise ValueError(
             f"{field.name} is a secret and would arrive as asterisks; to store it with the task, "
             "give the field a serializer that returns get_secret_value()"
         )
     return dumped
+
+
+def _with_inline_flags(compiled: re.Pattern[str]) -> str:
+    """Returns the text of a pattern with the flags that were given beside it."""
+    inline = re.match(r"(?:\(\?[aimsux]+\))+", compiled.pattern)
+    letters = "".join(
+        letter
+        for letter in "aimsx"
+        if compiled.flags & re.RegexFlag[letter.upper()] and not (inline and letter in inline[0])
+    )
+    return f"(?{letters}){compiled.pattern}" if letters else compiled.pattern
 
 
 def _check_keys(value: Mapping[Any, Any], dumped: dict[str, Any]) -> None:
