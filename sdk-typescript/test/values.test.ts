@@ -100,6 +100,11 @@ for (const [name, codec, encoding] of [
       assert.deepEqual(roundTrip(codec, sent), sent);
     });
 
+    it("are refused where only an iterator has the data", () => {
+      const words = new Intl.Segmenter().segment("ab");
+      assert.throws(() => codec.encode({ words }), /cannot encode an iterable .* at 'words'/);
+    });
+
     it("are refused by name where data would be lost", () => {
       for (const total of [Promise.resolve(1), /a/, new Date(NaN), new Map([[{}, 1]])]) {
         assert.throws(() => codec.encode({ total }), /PayloadError: cannot encode .* at 'total'/);

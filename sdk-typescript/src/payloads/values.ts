@@ -267,6 +267,9 @@ function enumerable(value: object, key: string | number): object {
   if (tag !== "Object" && Object.keys(value).length === 0 && !types.isBoxedPrimitive(value)) {
     throw refusal(`a value of type ${tag}`, key);
   }
+  if (tag === "Object" && Symbol.iterator in value && Object.keys(value).length === 0) {
+    throw refusal("an iterable without properties", key);
+  }
   return value;
 }
 
