@@ -51,6 +51,7 @@ from cronoq_server.embedded.settings import (
     document,
     shared_term,
 )
+from cronoq_server.embedded.settling import holding_clock
 from cronoq_server.embedded.values import (
     DefaultCodec,
     TaskOptions,
@@ -140,6 +141,7 @@ class Scheduler:
         self._codec = codec or DefaultCodec()
         own = store is None or isinstance(store, MemoryStore | SqliteStore | PostgresStore)
         self._store: Store = open_store(store_settings(config)) if own else store  # type: ignore[assignment]
+        self._has_database = isinstance(store, SqliteStore | PostgresStore)
         rules = replica_settings(config)
         if not own:
             rules = msgspec.structs.replace(rules, term=shared_term(config))
@@ -266,6 +268,7 @@ class Scheduler:
             task.add_done_callback(self._note_end)
         try:
             async with (
+                holding_clock(driver, has_database=self._has_database),
                 self._webhooks.leading(driver, self._note_end),
                 self._forwarder.serving() if self._forwarder else contextlib.nullcontext(),
             ):

@@ -128,6 +128,7 @@ class Driver:
         recovering: What it took over, and what it still reads.
         sessions: The connected workers.
         store: Where its batches go.
+        turns: Rises whenever it does any work.
         watchers: The open watches.
     """
 
@@ -144,6 +145,7 @@ class Driver:
         self.store = store
         self.leadership = leadership
         self.meters = Meters()
+        self.turns = 0
         self.inbox = Inbox(
             clock,
             Loader(store, self._relatives, self._enqueue),
@@ -210,6 +212,11 @@ class Driver:
     def commits_in_flight(self) -> int:
         """How many batches are on their way to the store: none or one."""
         return int(self._writer.committing)
+
+    @property
+    def awaits_store(self) -> bool:
+        """Whether a commit, a check or a lookup is under way."""
+        return self._writer.busy or len(self._lookups) > 0
 
     def leases(self) -> list[int]:
         """See `Engine.leases`."""
@@ -402,6 +409,7 @@ class Driver:
 
     def _settle(self, now: Now) -> None:
         """Starts the next commit if the last one has ended, and releases what is durable."""
+        self.turns += 1
         if self._lost is not None:
             raise self._lost
         durable = self._take_durable()

@@ -9,6 +9,7 @@ Rules a change must keep:
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable
 from typing import Final
 
@@ -20,6 +21,11 @@ MANUAL_START: Final[Instant] = 1_700_000_000_000_000_000
 
 SETTLE_TURNS = 30
 """Event loop turns that a driver over an in-memory store needs to settle."""
+
+BUSY_MAX_S = 20.0
+"""Real time for which one stop waits for work; some tasks never come to rest."""
+
+log = logging.getLogger(__name__)
 
 
 async def settle(turns: int = SETTLE_TURNS) -> None:
@@ -45,10 +51,12 @@ class ManualClock(Clock):
 
     Attributes:
         alarms: What waits for this clock.
+        busy_checks: Each tells whether work went on since its last call; time stands still if so.
     """
 
     def __init__(self, wall: Instant = MANUAL_START, mono: Instant = SECOND) -> None:
         self.alarms: dict[_ManualAlarm, None] = {}
+        self.busy_checks: list[Callable[[], Awaitable[bool]]] = []
         self._raw = wall
         self._mono = mono
         self._steady = SteadyWall()
@@ -101,13 +109,28 @@ class ManualClock(Clock):
         by += round((hours * 3600 + minutes * 60 + seconds) * SECOND)
         end = self._mono + by
         await settle()
+        settles = await self._await_rest()
         while True:
-            step = min(end - self._mono, self._next_alarm())
+            step = min(max(0, end - self._mono), self._next_alarm())
             self._pass(step)
             self._ring_due()
             await pause()
+            settles = settles and await self._await_rest()
             if self._mono >= end:
                 return
+
+    async def _await_rest(self) -> bool:
+        """Waits until no check reports work; returns False if it gave up."""
+        if not self.busy_checks:
+            return True
+        loop = asyncio.get_running_loop()
+        until = loop.time() + BUSY_MAX_S
+        while any([await is_busy() for is_busy in tuple(self.busy_checks)]):
+            if loop.time() >= until:
+                log.warning("the scheduler is still busy after %g s; time moves on", BUSY_MAX_S)
+                return False
+            await settle()
+        return True
 
     def _next_alarm(self) -> Duration:
         """Time until the next alarm; not less than 1 ns. Half speed may make it an early look."""
