@@ -1,10 +1,11 @@
 """`run_task`: a handler from its first attempt to its task's end, without a server."""
 
 import asyncio
+import contextlib
 import itertools
 import threading
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -21,7 +22,7 @@ from cronoq import (
     TaskStatus,
     current_attempt,
 )
-from cronoq.testing import run_task, run_task_blocking
+from cronoq.testing import run_handler, run_task, run_task_blocking
 
 app = App()
 
@@ -259,3 +260,55 @@ async def test_an_attempt_has_the_options_of_its_spec() -> None:
     assert replaced.value() == ["", "p", {"b": "2"}, high, 5]
     started = await run_task(start, spec, subtasks={"part": describe})
     assert started.value() == ["", "p", {"c": "3"}, high, None]
+
+
+@pytest.mark.parametrize(("naps", "reminders"), [(0, 3), (2, 2)])
+async def test_sleeps_bring_a_deadline_nearer(naps: int, reminders: int) -> None:
+    """Sleeps in one `all` pass side by side."""
+    day = timedelta(days=1)
+    deadline = datetime.now(UTC) + 3.5 * day
+
+    async def remind(attempt: Attempt) -> int:
+        await attempt.all(*(attempt.sleep(f"nap-{index}", day) for index in range(naps)))
+        for index in range(10):
+            waits = attempt.sleep("remind", day), attempt.sleep("end", deadline)
+            if (await attempt.first(f"turn-{index}", *waits)).name == "end":
+                break
+        return index
+
+    assert (await run_task(remind)).value() == reminders
+
+
+async def test_a_subtask_beats_a_deadline_that_was_set_after_a_sleep() -> None:
+    """The handler reads the real clock, which the sleep has not moved."""
+
+    async def handler(attempt: Attempt) -> str:
+        await attempt.sleep("nap", timedelta(days=2))
+        late = attempt.sleep("late", datetime.now(UTC) + timedelta(days=1))
+        return (await attempt.first("race", late, attempt.subtask("ship"))).name
+
+    assert (await run_task(handler, subtasks={"ship": None})).value() == "ship"
+
+
+async def test_an_apps_interceptors_surround_its_functions() -> None:
+    """As on a worker."""
+    lenient = App(interceptors=[lambda _: contextlib.suppress(KeyError)])
+
+    @lenient.task
+    async def missing() -> None:
+        raise KeyError
+
+    assert (await run_task(missing, missing.spec())).value() is None
+    assert (await run_handler(missing, missing.spec())).value() is None
+
+
+async def test_cancelling_a_test_is_no_outcome_of_its_handler() -> None:
+    """A timeout around `run_handler` must fail the test."""
+
+    async def stuck() -> None:
+        limit.reschedule(0)
+        await asyncio.Event().wait()
+
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(None) as limit:
+            await run_handler(stuck)

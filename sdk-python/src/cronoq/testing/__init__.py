@@ -195,7 +195,9 @@ async def run_handler(
     prepared, attempt, run = _prepare(handler, payload, host, fields)
     if not prepared.is_async:
         return _handler_outcome(await asyncio.to_thread(prepared.run_blocking, attempt, run), host)
-    return _handler_outcome(await prepared.run_async(attempt, run), host)
+    # A handler takes a cancellation for its own end; `gather` raises it in the test too.
+    (outcome,) = await asyncio.gather(prepared.run_async(attempt, run))
+    return _handler_outcome(outcome, host)
 
 
 def run_handler_blocking(

@@ -8,6 +8,7 @@ from typing import Any
 
 from cronoq._codec.payload import Codec, JsonCodec
 from cronoq._proto import task_pb2, workers_pb2
+from cronoq.app._app import App
 from cronoq.app._task_function import TaskFunction
 from cronoq.options import MESSAGE_ROOM, ClientOptions
 from cronoq.outcomes import (
@@ -56,6 +57,9 @@ def prepare(
 ) -> tuple[Handler, workers_pb2.Lease]:
     """Wraps a handler as a worker does, and makes the lease of its first attempt."""
     lease = workers_pb2.Lease(lease=1, task_id=1, attempt=1, kind="test", pool="default")
+    interceptors: Any = ()
+    if isinstance(handler, TaskFunction) and isinstance(handler._app, App):
+        interceptors = handler._app._worker_options["interceptors"]
     if isinstance(payload, TaskSpec):
         if isinstance(handler, TaskFunction):
             lease.kind, handler = handler.kind, handler.handler()
@@ -73,7 +77,7 @@ def prepare(
     lease.MergeFrom(workers_pb2.Lease(**given))
     lease.lease = lease.attempt  # the fencing token
     try:
-        return Handler(handler, codec, ()), lease
+        return Handler(handler, codec, interceptors), lease
     except TypeError as error:
         if isinstance(handler, TaskFunction):
             raise TypeError(f"pass {handler.__name__}.spec(arguments) as the payload") from error

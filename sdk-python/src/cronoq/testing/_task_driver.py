@@ -154,6 +154,7 @@ class _Driver:
         self._execute = execute
         self._max_restarts = max_restarts
         self._result = TaskRun(codec)
+        self._skipped_s = 0.0
         self._task: SimulatedTask
 
     async def run(
@@ -237,18 +238,26 @@ class _Driver:
         ending = waits
         if first:
             task.lease.journal += 2 * (len(waits) - 1)
-            ending = [min(waits, key=lambda one: -1 if self._is_scripted(one) else _limit_s(one))]
-        blocked = []
+            ending = [min(waits, key=self._left_s)]
+        blocked, longest_s = [], 0.0
         for wait in ending:
+            longest_s = max(longest_s, self._left_s(wait))
             if (entry := await self._entry(wait)) is None:
                 blocked += [one.name for one in waits] if first else [wait.name]
             else:
                 entry.kind, entry.first = entry_kind(wait), first
                 is_signal = bool(wait.signal) and entry.state == task_pb2.ENTRY_STATE_DONE
                 task.add("wait", entry, rows=2 + is_signal)
+        self._skipped_s += longest_s
         if blocked:
             self._result.waiting_for = blocked
             self._end(TaskStatus.BLOCKED, f"nothing is scripted for {', '.join(blocked)}")
+
+    def _left_s(self, wait: workers_pb2.JournalWait) -> float:
+        """How soon a wait ends; earlier waits have brought an instant nearer."""
+        if self._is_scripted(wait):
+            return -math.inf
+        return _limit_s(wait) - (self._skipped_s if wait.HasField("limit_unix_ns") else 0)
 
     def _is_over_at_once(self, wait: workers_pb2.JournalWait) -> bool:
         return not wait.HasField("subtask") and (self._is_scripted(wait) or _limit_s(wait) == 0)
