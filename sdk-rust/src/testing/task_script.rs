@@ -76,6 +76,8 @@ pub struct TaskScript {
     signals: BTreeMap<String, VecDeque<Payload>>,
     subtasks: Scripts<Result<Payload, SubtaskEnd>>,
     time_outs: Scripts<()>,
+    /// The time that the waits so far would have taken.
+    skipped_s: f64,
 }
 
 impl fmt::Debug for TaskScript {
@@ -101,6 +103,7 @@ impl From<FakeAttempt> for TaskScript {
             signals: BTreeMap::new(),
             subtasks: Scripts::default(),
             time_outs: Scripts::default(),
+            skipped_s: 0.0,
         }
     }
 }
@@ -198,16 +201,24 @@ impl TaskScript {
 
     /// Ends all waits of a suspension, or the winner of its `first`.
     pub(super) fn end_waits(&mut self, open: &proto::Suspend) -> Result<Vec<JournalEntry>> {
+        let began_s = self.skipped_s;
         if open.first.is_empty() {
-            let each = |wait: &JournalWait| self.end_first(&wait.name, std::slice::from_ref(wait));
+            let each = |wait: &JournalWait| {
+                self.end_first(&wait.name, std::slice::from_ref(wait), began_s)
+            };
             return open.waits.iter().map(each).collect();
         }
-        let winner = self.end_first(&open.first, &open.waits)?;
+        let winner = self.end_first(&open.first, &open.waits, began_s)?;
         Ok(vec![JournalEntry { first: open.first.clone(), ..winner }])
     }
 
     /// The first wait with a scripted result wins, or else the one with the earliest limit.
-    fn end_first(&mut self, name: &str, waits: &[JournalWait]) -> Result<JournalEntry> {
+    fn end_first(
+        &mut self,
+        name: &str,
+        waits: &[JournalWait],
+        began_s: f64,
+    ) -> Result<JournalEntry> {
         if self.time_outs.next(name).is_none() {
             for wait in waits {
                 if let Some(result) = self.scripted_result(wait) {
@@ -215,11 +226,14 @@ impl TaskScript {
                 }
             }
         }
-        let limits = waits.iter().filter_map(|wait| Some((seconds_left(wait)?, wait)));
-        let (_, wait) =
+        // A duration counts from the start of its wait; an instant does not move.
+        let start_s = |wait: &JournalWait| if wait.limit_s.is_some() { began_s } else { 0.0 };
+        let limits = waits.iter().filter_map(|it| Some((start_s(it) + seconds_left(it)?, it)));
+        let (end_s, wait) =
             limits.min_by(|left, right| left.0.total_cmp(&right.0)).ok_or_else(|| {
                 failed(format!("the task waits for ever at {name:?}: script its signal or subtask"))
             })?;
+        self.skipped_s = self.skipped_s.max(end_s);
         Ok(entry_in(
             wait,
             if wait.what.is_some() { EntryState::TimedOut } else { EntryState::Done },

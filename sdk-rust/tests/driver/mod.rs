@@ -318,3 +318,21 @@ async fn a_handler_can_answer_the_error_of_a_step_with_a_snooze() {
     let outcome = run(handler, TaskScript::default()).await.unwrap();
     assert_eq!((outcome.status, outcome.snoozes), (TaskStatus::Succeeded, vec![DAY]));
 }
+
+/// Sleeps in one `all` pass side by side.
+#[tokio::test]
+async fn sleeps_bring_a_deadline_nearer() {
+    let deadline = std::time::SystemTime::now() + DAY * 7 / 2;
+    let handler = move |attempt: Attempt, (): ()| async move {
+        attempt.all([attempt.sleep("a", DAY), attempt.sleep("b", DAY)]).await?;
+        for index in 0..10 {
+            let waits = [attempt.sleep("remind", DAY), attempt.sleep_until("end", deadline)];
+            if attempt.first(format!("turn-{index}"), waits).await?.name == "end" {
+                return Ok(index);
+            }
+        }
+        Err(HandlerError::permanent("the deadline never came"))
+    };
+    let outcome = run_task(handler, TaskScript::default()).await.unwrap();
+    assert_eq!(outcome.value::<u32>().unwrap(), 2);
+}
