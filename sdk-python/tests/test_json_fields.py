@@ -10,7 +10,7 @@ from pydantic import AfterValidator, BeforeValidator, Field, Json, PlainSerializ
 
 from cronoq import JsonCodec, MsgpackCodec, PayloadError
 
-pytestmark = pytest.mark.parametrize("codec", [JsonCodec(), MsgpackCodec()])
+pytestmark = pytest.mark.parametrize("codec", [JsonCodec(strict=True), MsgpackCodec(strict=True)])
 
 
 @pytest.mark.parametrize(
@@ -60,3 +60,13 @@ def test_text_that_was_never_parsed_is_left_to_the_reader(codec):
     sent = model.model_construct(serial="[1]")
     with warnings.catch_warnings(action="ignore"):
         assert codec.decode(*codec.encode(sent), model) == model(serial="[1]")
+
+
+def test_assigned_text_is_still_read_unless_strict(codec, caplog):
+    """A program for 0.5.1 may put the text back before it sends the model."""
+    lenient = type(codec)()
+    model = create_model(f"MeterOf{type(codec).__name__}", serial=(Json[Any], ...))
+    sent = model(serial="[1]")
+    sent.serial = "[1]"
+    assert lenient.decode(*lenient.encode(sent), model).serial == [1]
+    assert "json.dumps" in caplog.text

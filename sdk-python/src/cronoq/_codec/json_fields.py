@@ -2,7 +2,7 @@
 
 Such a field reads text, but is written as the parsed value, so the string "12" comes back as a
 number. Programs in other languages may rely on each form. So the writer marks such a payload, and a
-reader with such a field refuses it.
+reader with such a field warns, or refuses it if strict: the sender may have assigned it.
 """
 
 from __future__ import annotations

@@ -114,7 +114,8 @@ def read(
         DECODE_ERRORS: It does not match the type.
     """
     if PARSED_MARK in content_type and _mentions_model(wanted) and has_json_field(wanted):
-        raise ValueError("a Json field would parse a string twice; serialize it with json.dumps")
+        reason = "a Json field would parse a string twice; serialize it with json.dumps"
+        refuse_or_warn(str(wanted), reason, strict=strict)
     is_encoded = _has_encoded_field(wanted)
     strings = url_safe_strings(payload, is_json=media == _JSON) if is_encoded else []
     if strings:
