@@ -163,7 +163,7 @@ function About({ task, spec }) {
     "Must start by": moment(null, spec.expires_in_s),
     "Expected run time": length(spec.duration_hint_s),
     Trace: spec.trace_context?.traceparent?.split("-")[1],
-    Progress: progress && `${progress.fraction === undefined ? "" : `${Math.round(progress.fraction * 100)} % `}${textOf(progress, "data")}`,
+    Progress: progress && `${progress.fraction === undefined ? "" : `${Math.min(Math.round(progress.fraction * 100), progress.fraction < 1 ? 99 : 100)} % `}${textOf(progress, "data")}`,
   };
   return html`<section class="card"><h2>About</h2><dl>${Object.entries(facts).filter(([, value]) => value).map(([name, value]) => html`<dt>${name}</dt><dd>${value}</dd>`)}</dl></section>`;
 }
