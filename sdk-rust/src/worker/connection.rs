@@ -22,7 +22,7 @@ use crate::transport::connection::{
 };
 use crate::transport::endpoint::Endpoint;
 use crate::transport::options::ConnectOptions;
-use crate::worker::fetch::Fetcher;
+use crate::worker::fetch::{Fetcher, Route};
 use crate::worker::reconnect::Event;
 use crate::worker::session::SendQueue;
 
@@ -168,7 +168,15 @@ impl WorkerConnection {
                 State::Opening(opening) => match opening.await {
                     Ok((channel, answer)) => {
                         let (initial, inbound, _) = answer.into_parts();
-                        self.fetcher.set(Some((channel, self.credential.clone())));
+                        let options = ConnectOptions {
+                            endpoint: self.endpoint.clone(),
+                            ..self.options.clone()
+                        };
+                        self.fetcher.set(Some(Route::new(
+                            channel,
+                            self.credential.clone(),
+                            options,
+                        )));
                         self.state = State::Open(Box::new(Stream { inbound, initial }));
                         continue;
                     }

@@ -1,8 +1,10 @@
 //! The calls that a worker makes beside its stream.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use tokio::runtime::Handle;
 use tokio::sync::OnceCell;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
@@ -12,7 +14,8 @@ use crate::attempt::running::{JournalBatch, Journals, RunningAttempt};
 use crate::errors::{Error, Result};
 use crate::proto;
 use crate::transport::calls::clients;
-use crate::transport::connection::{call_error, request_of};
+use crate::transport::connection::{call_error, dial, request_of};
+use crate::transport::options::ConnectOptions;
 
 const JOURNALS_PER_CALL: usize = 100;
 /// For all tries together (WP-50).
@@ -37,17 +40,57 @@ pub(crate) fn batch_journals(runs: &[Arc<RunningAttempt>]) {
 
 type FetchChannel = (Channel, Option<AsciiMetadataValue>);
 
-/// Fetches parents' outputs and journals over the connection of the present stream.
+/// The connection for fetches: at first that of the stream. After a GOAWAY, which a proxy sends
+/// when it reloads, that one keeps the stream but takes no new calls.
+pub(crate) struct Route {
+    channel: Mutex<Channel>,
+    credential: Option<AsciiMetadataValue>,
+    options: ConnectOptions,
+    /// The worker's own runtime, which handlers cannot block.
+    runtime: Handle,
+    is_dialling: AtomicBool,
+}
+
+impl Route {
+    pub(crate) fn new(
+        channel: Channel,
+        credential: Option<AsciiMetadataValue>,
+        options: ConnectOptions,
+    ) -> Arc<Self> {
+        let (channel, runtime) = (Mutex::new(channel), Handle::current());
+        Arc::new(Self { channel, credential, options, runtime, is_dialling: false.into() })
+    }
+
+    fn channel(&self) -> MutexGuard<'_, Channel> {
+        self.channel.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Replaces the connection in the background.
+    fn redial(self: Arc<Self>) {
+        if self.is_dialling.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        self.runtime.clone().spawn(async move {
+            match dial(&self.options, &self.options.endpoint).await {
+                Ok(channel) => *self.channel() = channel,
+                Err(error) => tracing::debug!(%error, "no connection for fetches"),
+            }
+            self.is_dialling.store(false, Ordering::Release);
+        });
+    }
+}
+
+/// Fetches parents' outputs and journals from the endpoint of the present stream.
 #[derive(Default)]
-pub(crate) struct Fetcher(Mutex<Option<FetchChannel>>);
+pub(crate) struct Fetcher(Mutex<Option<Arc<Route>>>);
 
 impl Fetcher {
-    fn place(&self) -> MutexGuard<'_, Option<FetchChannel>> {
+    fn place(&self) -> MutexGuard<'_, Option<Arc<Route>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn set(&self, way: Option<FetchChannel>) {
-        *self.place() = way;
+    pub(crate) fn set(&self, route: Option<Arc<Route>>) {
+        *self.place() = route;
     }
 
     pub(crate) async fn output(&self, lease: u64, task_id: u64) -> Result<proto::Output> {
@@ -103,8 +146,9 @@ impl Fetcher {
         once: impl Fn(FetchChannel) -> Fut,
     ) -> Result<T> {
         for pause in FETCH_PAUSES_MS {
-            let way = self.place().clone();
-            if let Some(way) = way {
+            let route = self.place().clone();
+            if let Some(route) = route {
+                let way = (route.channel().clone(), route.credential.clone());
                 match tokio::time::timeout(FETCH_TIMEOUT, once(way)).await {
                     Ok(Ok(answer)) => return Ok(answer),
                     Ok(Err(status)) => {
@@ -113,6 +157,9 @@ impl Fetcher {
                             return Err(error);
                         }
                         tracing::debug!(what, %error, "fetch failed");
+                        if error.executed() == Some(false) {
+                            route.redial();
+                        }
                     }
                     Err(_) => tracing::debug!(what, "fetch timed out"),
                 }
@@ -127,7 +174,35 @@ impl Fetcher {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::options::ClientOptions;
     use crate::scripted::{ScriptedServer, lease_of, many, soon};
+
+    async fn fetcher_at(endpoint: String) -> Fetcher {
+        let options =
+            ConnectOptions::of_client(&ClientOptions { endpoint, ..Default::default() }).unwrap();
+        let channel = dial(&options, &options.endpoint).await.unwrap();
+        Fetcher(Mutex::new(Some(Route::new(channel, None, options))))
+    }
+
+    /// A GOAWAY does not end the worker's stream, so no reconnect brings a new connection.
+    #[tokio::test]
+    async fn a_fetch_replaces_a_connection_that_takes_no_calls() {
+        let server = ScriptedServer::start().await;
+        server.reply("get_journal", Ok(many(vec![proto::Journal::default()], None)));
+        let proxy = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let going_away = async {
+            let mut first = h2::server::handshake(proxy.accept().await.unwrap().0).await.unwrap();
+            first.graceful_shutdown();
+            first.accept().await;
+        };
+        let (fetcher, ()) =
+            tokio::join!(fetcher_at(proxy.local_addr().unwrap().to_string()), going_away);
+        let mut upstream = tokio::net::TcpStream::connect(server.address).await.unwrap();
+        tokio::spawn(async move {
+            tokio::io::copy_bidirectional(&mut proxy.accept().await?.0, &mut upstream).await
+        });
+        assert!(soon(fetcher.journals(&[1])).await.unwrap().contains_key(&1));
+    }
 
     #[tokio::test]
     async fn journals_are_fetched_together_and_the_rest_alone() {
@@ -139,8 +214,7 @@ mod tests {
             let answer = proto::Journal { entries: entries(lease), others };
             server.reply("get_journal", Ok(many(vec![answer], None)));
         }
-        let channel = Channel::from_shared(format!("http://{}", server.endpoint())).unwrap();
-        let fetcher = Fetcher(Mutex::new(Some((channel.connect_lazy(), None))));
+        let fetcher = fetcher_at(server.endpoint()).await;
         let runs = [1, 2, 3].map(|id| {
             RunningAttempt::new(
                 proto::Lease { journal: 1, ..lease_of(id) },
