@@ -63,7 +63,7 @@ impl Watch {
             bookmark: Bytes::new(),
             is_over: false,
         };
-        Self(unfold(state, Watching::step).boxed())
+        Self(unfold(state, Watching::step).fuse().boxed())
     }
 
     /// The next change. Cancel-safe: the future may be dropped and `next` called again.
@@ -223,7 +223,7 @@ impl TaskPages {
             tasks: VecDeque::new(),
             unavailable_shards: Arc::clone(&unavailable_shards),
         };
-        Self { tasks: unfold(state, Listing::step).boxed(), unavailable_shards }
+        Self { tasks: unfold(state, Listing::step).fuse().boxed(), unavailable_shards }
     }
 
     /// The next task. Cancel-safe: the future may be dropped and `next` called again.

@@ -8,3 +8,6 @@ pub(crate) mod endpoint;
 pub(crate) mod gaps;
 pub(crate) mod options;
 pub(crate) mod versions;
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,87 @@
+//! Clients against a bare HTTP/2 peer.
+
+use std::future::poll_fn;
+
+use h2::server::SendResponse;
+use prost::bytes::Bytes;
+use tokio::net::TcpListener;
+use tokio::sync::mpsc;
+use tonic::codegen::http::Response;
+
+use crate::scripted::soon;
+use crate::{Client, ClientOptions, ErrorKind, ListOptions, TaskSearch, WatchOptions};
+
+/// A client, and its calls for the test to answer.
+async fn connected() -> (Client, mpsc::UnboundedReceiver<SendResponse<Bytes>>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let endpoint = listener.local_addr().unwrap().to_string();
+    let (sender, calls) = mpsc::unbounded_channel();
+    tokio::spawn(async move {
+        let socket = listener.accept().await.unwrap().0;
+        let mut builder = h2::server::Builder::new();
+        let mut peer = builder.max_send_buffer_size(1 << 30).handshake(socket).await.unwrap();
+        while let Some(Ok((_, call))) = peer.accept().await {
+            let _ = sender.send(call);
+        }
+    });
+    (Client::new(ClientOptions { endpoint, ..Default::default() }).unwrap(), calls)
+}
+
+/// Waits and watches survive only errors of the kind `Unavailable`.
+#[tokio::test]
+async fn a_proxy_without_its_server_is_unavailable() {
+    for (http, body, kind) in [
+        (502, "<html>", ErrorKind::Unavailable),
+        (504, "<html>", ErrorKind::Unavailable),
+        (200, "", ErrorKind::Unavailable),
+        (200, "\0\0\0\0\x09part", ErrorKind::Unavailable),
+        (413, "<html>", ErrorKind::Internal),
+        (200, "<html>", ErrorKind::Internal),
+    ] {
+        let (client, mut calls) = connected().await;
+        let answering = async {
+            let head = Response::builder().status(http).body(()).unwrap();
+            let mut stream = calls.recv().await.unwrap().send_response(head, false).unwrap();
+            stream.send_data(body.into(), true).unwrap();
+            stream
+        };
+        let submit = client.submit_task(crate::TaskSpec::new("once", 1));
+        let (answer, _stream) = tokio::join!(soon(submit), answering);
+        let error = answer.unwrap_err();
+        assert_eq!((error.kind(), error.executed()), (kind, None), "{http} {body:?}");
+    }
+}
+
+/// Each stream gets its whole window, although the others never give theirs back.
+#[tokio::test]
+async fn unread_watches_leave_room_for_other_answers() {
+    const WINDOW: usize = 4 * 1024 * 1024;
+    let (client, mut calls) = connected().await;
+    let mut unread = Vec::new();
+    for _ in 0..20 {
+        let mut watch = client.watch(WatchOptions::default());
+        let mut call = tokio::select! {
+            call = calls.recv() => call.unwrap(),
+            event = watch.next() => panic!("{event:?}"),
+        };
+        let mut stream = call.send_response(Response::new(()), false).unwrap();
+        stream.reserve_capacity(WINDOW);
+        while stream.capacity() < WINDOW {
+            soon(poll_fn(|context| stream.poll_capacity(context))).await.unwrap().unwrap();
+        }
+        unread.push((watch, stream));
+    }
+}
+
+/// Reading in chunks asks again after the end.
+#[tokio::test]
+async fn listings_and_watches_stay_ended() {
+    let (client, _calls) = connected().await;
+    client.close();
+    let mut watch = client.watch(WatchOptions::default());
+    let mut pages = client.search(&TaskSearch::default(), ListOptions::default());
+    for has_error in [true, false, false] {
+        assert_eq!(watch.next().await.is_some(), has_error);
+        assert_eq!(pages.next().await.is_some(), has_error);
+    }
+}
