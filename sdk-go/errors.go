@@ -155,13 +155,17 @@ func callError(err error, headers ...metadata.MD) *Error {
 		strings.Contains(from.Message(), "larger than max") {
 		made.kind, made.Reason, made.NotExecuted = ErrTooLarge, ReasonTooLarge, true
 	}
-	// This is how a proxy ends an open stream whose server has died.
-	if made.Reason == "" && from.Code() == codes.Internal &&
-		strings.Contains(from.Message(), "RST_STREAM") {
+	if made.Reason == "" && from.Code() == codes.Internal && isCutOff(from.Message()) {
 		made.kind = ErrUnavailable
 	}
 	made.cause = err
 	return made
+}
+
+// isCutOff recognizes gRPC's texts for the ways in which a proxy ends a stream whose server has died.
+func isCutOff(message string) bool {
+	return strings.Contains(message, "RST_STREAM") || message == "unexpected EOF" ||
+		message == "server closed the stream without sending trailers"
 }
 
 // statusError returns the error for a status that travels inside a message. The place, such as

@@ -9,7 +9,7 @@ from scripted_server import make_status
 from cronoq import ErrorReason, errors
 from cronoq._proto import errors_pb2
 from cronoq.errors import CronoqError, UnavailableError, error_for
-from cronoq.transport._status import read_error_info, status_error
+from cronoq.transport._status import call_error, read_error_info, status_error
 
 
 def _tree() -> list[type[CronoqError]]:
@@ -94,3 +94,14 @@ def test_a_server_that_lacks_a_call_is_said_to_be_too_old() -> None:
     error = error_for("UNIMPLEMENTED", "Method not found!")
     assert str(error) == "this server is too old for this call; upgrade it (Method not found!)"
     assert str(error_for("UNIMPLEMENTED", "no feeds", reason=ErrorReason.UNSUPPORTED)) == "no feeds"
+
+
+def test_a_stream_that_ends_without_a_status_is_unavailable() -> None:
+    """A wait behind a proxy must outlast the error pages that it gets during a restart."""
+    for text, expected in [
+        ("Stream removed (Data frame with END_STREAM flag received)", errors.UnavailableError),
+        ("Unexpected exception", errors.InternalError),
+    ]:
+        empty = grpc.aio.Metadata()
+        error = call_error(grpc.aio.AioRpcError(grpc.StatusCode.UNKNOWN, empty, empty, text))
+        assert (type(error), error.executed) == (expected, None)

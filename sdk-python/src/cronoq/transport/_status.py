@@ -34,6 +34,8 @@ def call_error(call: Any) -> CronoqError:
         reason = ErrorReason.TOO_LARGE  # gRPC's own size limit: no retry can help.
     if not is_answer and code == "INTERNAL" and "RST_STREAM" in message:
         code = "UNAVAILABLE"  # How a proxy ends an open stream whose server has died.
+    if not is_answer and code == "UNKNOWN" and message.startswith("Stream removed"):
+        code = "UNAVAILABLE"  # No status arrived. gRPC sometimes reports a proxy's 502 like this.
     if not is_answer and message == "CANCELLED":
         message = "the call was cut off, as when a server stops; its outcome is unknown"
     # What has status details came from a server, whatever its text quotes.
