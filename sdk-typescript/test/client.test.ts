@@ -1051,6 +1051,20 @@ describe("a watch", () => {
     assert.deepEqual(seen, [1n, 2n]);
   });
 
+  it("yields no more of a batch after an abort or a close", async () => {
+    server.on<WatchRequest>("watchBatches", async function* () {
+      await Promise.resolve();
+      yield { events: [event(1n, "c1"), event(2n, "c2")], cursor: Buffer.from("c2") };
+    });
+    const ending = new AbortController();
+    const [aborted, closed] = [client.watch({ signal: ending.signal }), client.watch()];
+    await soon(Promise.all([aborted.next(), closed.next()]));
+    ending.abort();
+    await assert.rejects(aborted.next(), { name: "AbortError" });
+    client.close();
+    await assert.rejects(closed.next(), ClosedError);
+  });
+
   it("of an old server reads event by event", async () => {
     server.on<WatchRequest>("watch", async function* () {
       await Promise.resolve();

@@ -11,7 +11,7 @@ import { describe, it, type TestContext } from "node:test";
 import { status as Code, type StatusObject } from "@grpc/grpc-js";
 
 import { TaskInfo as WireInfo } from "../src/gen/cronoq/v1/task.js";
-import { TasksService } from "../src/gen/cronoq/v1/tasks.js";
+import { GetRequest, TasksService } from "../src/gen/cronoq/v1/tasks.js";
 import {
   Client,
   ClosedError,
@@ -390,4 +390,21 @@ it("a watch whose signal is already aborted leaves no unhandled error", async (t
     name: "AbortError",
   });
   await soon(client.get(1n));
+});
+
+describe("a keepalive timeout beyond the range of timers", () => {
+  it("does not overflow to 1 ms", async (test) => {
+    const { endpoint } = await secure(test);
+    const timers = test.mock.method(globalThis, "setTimeout");
+    const keepalive = { intervalMs: 1, timeoutMs: 2 ** 31 };
+    const connection = new Connection({ ...clientSettings({ endpoint, tls: TLS }), keepalive });
+    test.after(() => {
+      connection.close(new ClosedError("done"));
+    });
+    await soon(connection.unary(TasksService.get, GetRequest.create(), {}));
+    const longest = (): number =>
+      Math.max(...timers.mock.calls.map((call) => call.arguments[1] ?? 0));
+    await until(() => longest() > 2 ** 30);
+    assert.equal(longest(), 2 ** 31 - 1);
+  });
 });

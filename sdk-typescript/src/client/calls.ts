@@ -99,13 +99,18 @@ export class Caller {
     return this.#settings;
   }
 
+  /** Throws if the signal is aborted or the client closed. */
+  throwIfEnded(signal: AbortSignal | undefined): void {
+    signal?.throwIfAborted();
+    if (this.#closedBy !== undefined) {
+      throw this.#closedBy;
+    }
+  }
+
   /** Waits; throws when the client is closed or the signal aborted meanwhile. */
   pause(ms: number, signal?: AbortSignal): Promise<void> {
     return new Promise((resolve, reject) => {
-      signal?.throwIfAborted();
-      if (this.#closedBy !== undefined) {
-        throw this.#closedBy;
-      }
+      this.throwIfEnded(signal);
       const end = (): void => {
         clearTimeout(timer);
         this.#pauses.delete(fail);

@@ -36,6 +36,7 @@ export async function* watchEvents(
     let lastError: CronoqError | undefined;
     try {
       for await (const event of read(caller, request, place, signal)) {
+        caller.throwIfEnded(signal); // Cancelling a call leaves the events that have arrived.
         backoff.reset();
         yield event;
       }

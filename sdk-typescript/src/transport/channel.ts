@@ -95,7 +95,7 @@ export class Dialer {
       "grpc.initial_reconnect_backoff_ms": Math.max(1, Math.round(backoff.initialMs)),
       "grpc.keepalive_permit_without_calls": 1,
       "grpc.keepalive_time_ms": Math.round(keepalive.intervalMs),
-      "grpc.keepalive_timeout_ms": Math.max(1, Math.round(keepalive.timeoutMs)),
+      "grpc.keepalive_timeout_ms": Math.max(1, Math.round(clamped(keepalive.timeoutMs))),
       // The server bounds what it sends; a limit here would turn its larger one into a break.
       "grpc.max_receive_message_length": UNLIMITED,
       "grpc.max_reconnect_backoff_ms": Math.max(1, Math.round(backoff.maximumMs)),
