@@ -152,6 +152,7 @@ async def test_a_put_warns_if_it_resumes_a_stopped_schedule(client, caplog):
     await client.cancel(task)
     await client.put_schedule(spec)
     assert "this put resumes" in caplog.text
+    assert "unless redriven" in caplog.text
 
 
 async def test_a_workers_put_leaves_a_schedule_stopped(edge, client):

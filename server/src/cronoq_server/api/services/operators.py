@@ -214,7 +214,8 @@ class OperatorCalls:
         elif was_stopped:
             warnings.append(
                 "this put resumes the schedule, which `queue_on_success` had stopped after an "
-                "unsuccessful occurrence; pause it if later ones must not run yet"
+                "unsuccessful occurrence; pause it if later ones must not run yet. Those that "
+                "ended as skipped meanwhile do not run, even in a backfill, unless redriven"
             )
         for warning in warnings:
             log.warning("schedule %r: %s", spec.name, warning, extra={"action": "schedule_suspect"})
