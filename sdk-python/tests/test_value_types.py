@@ -6,7 +6,7 @@ import re
 from collections import Counter
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
-from typing import Literal
+from typing import Literal, TypedDict
 
 import pydantic
 import pytest
@@ -201,12 +201,41 @@ def test_a_subclass_keeps_items_that_do_not_fit_its_base(caplog):
     assert "Deadlines" in caplog.text
 
 
+class Dated(TypedDict):
+    """A row may have more keys."""
+
+    day: date
+
+
+class Rows(dict[int, list[Dated]]):
+    """Its rows are nested."""
+
+
 @each_codec
-@pytest.mark.parametrize("text", ["a # (", "(?i)a"])
-def test_a_model_keeps_the_flags_of_a_pattern(codec, text):
-    """Its text does not grow when it is sent again."""
-    model = pydantic.RootModel[re.Pattern[str]]
-    sent = model(re.compile(text, re.IGNORECASE | re.VERBOSE))
-    decoded = codec.decode(*codec.encode(sent), model)
-    assert decoded.root.flags == sent.root.flags
-    assert codec.encode(decoded) == codec.encode(sent)
+def test_a_subclass_keeps_the_undeclared_keys_of_its_items(codec):
+    """Programs pass such rows on."""
+    sent = {1: [{"note": "a", "day": date.max}]}
+    assert repr(codec.decode(*codec.encode(sent), Rows)) == repr(sent)
+
+
+@each_codec
+@pytest.mark.parametrize(
+    ("lossy", "written", "intact", "reason"),
+    [
+        (re.compile("a", re.IGNORECASE), "a", re.compile("(?i)a"), "loses its flags"),
+        ({None: 1}, {"None": 1}, {"None": 1}, "the key None"),
+    ],
+)
+def test_what_a_model_loses_is_refused_only_if_strict(
+    codec, caplog, lossy, written, intact, reason
+):
+    """Otherwise it warns once, and writes the form that readers already know."""
+    hint = re.Pattern[str] if written == "a" else dict[str | None, int]
+    model = pydantic.create_model(f"For{type(codec).__name__}", held=(hint, ...))
+    for _ in range(2):
+        assert codec.decode(*codec.encode(model(held=lossy)), dict) == {"held": written}
+    assert caplog.text.count(reason) == 1
+    strict = type(codec)(strict=True)
+    with pytest.raises(PayloadError, match=reason):
+        strict.encode([model(held=lossy)] * 2)
+    assert strict.decode(*strict.encode(model(held=intact)), model).held == intact

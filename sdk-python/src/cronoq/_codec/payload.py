@@ -35,7 +35,15 @@ from .readers import (
 )
 from .string_runs import doubtful_texts, strings_mark
 from .subclasses import base_of, to_base
-from .text_bytes import BASE64_MARK, URL_SAFE_MARK, WRITTEN, bytes_mark, check_text_kept, text_mark
+from .text_bytes import (
+    BASE64_MARK,
+    URL_SAFE_MARK,
+    WRITTEN,
+    bytes_mark,
+    check_text_kept,
+    refuse_or_warn,
+    text_mark,
+)
 from .time_units import MILLISECONDS_MARK
 from .times import check_offsets
 
@@ -100,15 +108,18 @@ class _ValueCodec:
             return value, BYTES_TYPE
         if isinstance(value, _BYTES):
             return bytes(value), BYTES_TYPE
-        marks = WRITTEN.marks
+        marks, losses = WRITTEN.marks, WRITTEN.losses
         marks.clear()
         try:
             payload = self._encode(value)
+            while losses:
+                refuse_or_warn(type(value).__name__, losses.pop(), strict=self.strict)
             return payload, self.content_type + self._parameters(value, payload, marks)
         except (TypeError, ValueError, OverflowError, RecursionError) as error:
             raise PayloadError(f"cannot encode {type(value).__name__}: {error}") from error
         finally:
-            if marks or WRITTEN.texts:
+            if marks or losses or WRITTEN.texts:
+                losses.clear()
                 WRITTEN.texts, WRITTEN.data = [], []
 
     def decode(self, payload: bytes, content_type: str, wanted: Any) -> Any:

@@ -91,6 +91,8 @@ def _restore(value: Any, dumped: Any, field: _Field) -> Any:
         if hasattr(value, "__pydantic_fields__") or dataclasses.is_dataclass(value):
             return _restore_fields(value, dumped)
         if isinstance(value, Mapping) and len(value) == len(dumped):
+            if "None" in dumped and any(key is None for key in value):
+                WRITTEN.losses.append(f"{field.name} has the key None, which arrives as text")
             return {
                 _restore_instant(own, key) if isinstance(own, TIMES) else key: (
                     _restore(value.get(key, item), part, field)
@@ -106,7 +108,10 @@ def _restore(value: Any, dumped: Any, field: _Field) -> Any:
     elif isinstance(value, TIMES):
         dumped = _restore_instant(value, dumped)
     elif isinstance(value, re.Pattern) and dumped == value.pattern:
-        dumped = _with_inline_flags(value)
+        if flags := _outer_flags(value):  # Not added here: JavaScript refuses inline flags.
+            WRITTEN.losses.append(
+                f"{field.name} loses its flags; begin the pattern with (?{flags})"
+            )
     elif hasattr(value, "get_secret_value") and dumped and dumped in (str(value), "*" * 10):
         raise ValueError(
             f"{field.name} is a secret and would arrive as asterisks; to store it with the task, "
@@ -115,15 +120,14 @@ def _restore(value: Any, dumped: Any, field: _Field) -> Any:
     return dumped
 
 
-def _with_inline_flags(compiled: re.Pattern[str]) -> str:
-    """Returns the text of a pattern with the flags that were given beside it."""
+def _outer_flags(compiled: re.Pattern[str]) -> str:
+    """Returns the letters of the flags that are not in the text of a pattern."""
     inline = re.match(r"(?:\(\?[aimsux]+\))+", compiled.pattern)
-    letters = "".join(
+    return "".join(
         letter
         for letter in "aimsx"
         if compiled.flags & re.RegexFlag[letter.upper()] and not (inline and letter in inline[0])
     )
-    return f"(?{letters}){compiled.pattern}" if letters else compiled.pattern
 
 
 def _check_keys(value: Mapping[Any, Any], dumped: dict[str, Any]) -> None:

@@ -25,7 +25,7 @@ from .forms import as_json, in_wanted_form
 from .json_fields import PARSED_MARK, has_json_field
 from .pydantic import model_base, validator
 from .string_runs import untyped
-from .subclasses import base_of, from_base, typed_base, warn_of_plain_items
+from .subclasses import base_of, from_base, keep_unknown_keys, typed_base, warn_of_plain_items
 from .text_bytes import (
     ADVICE,
     BASE64_MARK,
@@ -364,7 +364,9 @@ def _decoder(media: str, wanted: Any) -> Reader:
             return from_base(hint, value)
         cls = typing.get_origin(hint) or hint
         try:
-            return cls(_read_any_form(module.encode(value), media, base))
+            items = _read_any_form(module.encode(value), media, base)
+            keep_unknown_keys(value, items)
+            return cls(items)
         except (*DECODE_ERRORS, NameError):
             if cls is not hint:
                 raise

@@ -75,6 +75,23 @@ def warn_of_plain_items(wanted: Any) -> None:
     )
 
 
+def keep_unknown_keys(plain: Any, typed: Any) -> None:
+    """Puts back the keys that the `TypedDict`s in a collection do not declare."""
+    if isinstance(plain, dict) and isinstance(typed, dict):
+        if len(typed) == len(plain):  # Its keys may have been converted.
+            keep_unknown_keys(list(plain.values()), list(typed.values()))
+            return
+        known = dict(typed)
+        typed.clear()
+        typed.update(plain | known)
+        for key, item in known.items():
+            keep_unknown_keys(plain.get(key), item)
+    elif isinstance(plain, list) and isinstance(typed, list | tuple):
+        for sent, item in zip(plain, typed, strict=False):
+            if isinstance(sent, dict | list):
+                keep_unknown_keys(sent, item)
+
+
 def from_base(wanted: Any, value: Any) -> Any:
     """Converts a value for msgspec, which refuses what is not of the wanted type afterwards."""
     base = base_of(wanted)

@@ -55,6 +55,7 @@ class _Written(threading.local):
         marks: The marks for base64, and the names of the fields whose text looks like base64.
         texts: The strings that are known not to be base64.
         data: The bytes that have been written as base64.
+        losses: What the dumps have lost, for a warning or a strict codec's refusal.
         avoids_text: Whether `avoiding_text` applies.
     """
 
@@ -62,6 +63,7 @@ class _Written(threading.local):
         self.marks: set[str] = set()
         self.texts: list[str] = []
         self.data: list[bytes] = []
+        self.losses: list[str] = []
         self.avoids_text = False
 
 
