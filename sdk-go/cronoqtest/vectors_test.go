@@ -64,6 +64,7 @@ type vectorCall struct {
 type vectorProgram struct {
 	calls       []vectorCall
 	faults, ran []string
+	began       time.Time
 }
 
 func (p *vectorProgram) handle(ctx context.Context, hasRestarted bool) ([]string, error) {
@@ -89,7 +90,7 @@ func (p *vectorProgram) handle(ctx context.Context, hasRestarted bool) ([]string
 func (p *vectorProgram) call(ctx context.Context, call vectorCall, hasRestarted bool) (string, error) {
 	var waits []cronoq.AnyWait
 	for _, each := range call.Calls {
-		waits = append(waits, each.wait(ctx))
+		waits = append(waits, each.wait(ctx, p.began))
 	}
 	switch call.Op {
 	case "step":
@@ -128,7 +129,7 @@ func (p *vectorProgram) call(ctx context.Context, call vectorCall, hasRestarted 
 		value, err := textOfWait(winner)
 		return winner.Name() + "=" + value, err
 	}
-	return textOfWait(call.wait(ctx))
+	return textOfWait(call.wait(ctx, p.began))
 }
 
 func (p *vectorProgram) check(ctx context.Context, call vectorCall) error {
@@ -163,10 +164,12 @@ func (p *vectorProgram) step(ctx context.Context, call vectorCall) (string, erro
 	})
 }
 
-func (c vectorCall) wait(ctx context.Context) cronoq.AnyWait {
+func (c vectorCall) wait(ctx context.Context, began time.Time) cronoq.AnyWait {
 	switch c.Op {
 	case "sleep":
 		return cronoq.Sleep(ctx, c.Name, *c.Seconds*time.Second)
+	case "sleep_until":
+		return cronoq.SleepUntil(ctx, c.Name, began.Add(*c.Seconds*time.Second))
 	case "receive":
 		wait := cronoq.Receive[string](ctx, c.Signal).Named(c.Name)
 		if c.Seconds != nil {
@@ -202,7 +205,7 @@ func TestRunTask_PassesTheSharedVectors(t *testing.T) {
 	}
 	for _, vector := range file.Vectors {
 		t.Run(vector.Name, func(t *testing.T) {
-			program := &vectorProgram{calls: vector.Calls, faults: vector.Faults}
+			program := &vectorProgram{began: time.Now(), calls: vector.Calls, faults: vector.Faults}
 			script := cronoqtest.Script{MaxAttempts: vector.MaxAttempts, Signals: vector.Signals, Subtasks: vector.subtasks()}
 			run, err := cronoqtest.RunTask(t.Context(), program.handle, false, script)
 			if (err != nil) != (run.Status == cronoq.Blocked) {

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import contextvars
 import itertools
 import threading
 from dataclasses import dataclass
@@ -262,9 +263,9 @@ async def test_an_attempt_has_the_options_of_its_spec() -> None:
     assert started.value() == ["", "p", {"c": "3"}, high, None]
 
 
-@pytest.mark.parametrize(("naps", "reminders"), [(0, 3), (2, 2)])
-async def test_sleeps_bring_a_deadline_nearer(naps: int, reminders: int) -> None:
-    """Sleeps in one `all` pass side by side."""
+@pytest.mark.parametrize("naps", [0, 2])
+async def test_a_deadline_comes_nearer_from_its_first_wait(naps: int) -> None:
+    """The handler may have computed it from the real clock after its earlier sleeps."""
     day = timedelta(days=1)
     deadline = datetime.now(UTC) + 3.5 * day
 
@@ -276,7 +277,7 @@ async def test_sleeps_bring_a_deadline_nearer(naps: int, reminders: int) -> None
                 break
         return index
 
-    assert (await run_task(remind)).value() == reminders
+    assert (await run_task(remind)).value() == 3
 
 
 async def test_a_subtask_beats_a_deadline_that_was_set_after_a_sleep() -> None:
@@ -290,16 +291,42 @@ async def test_a_subtask_beats_a_deadline_that_was_set_after_a_sleep() -> None:
     assert (await run_task(handler, subtasks={"ship": None})).value() == "ship"
 
 
-async def test_an_apps_interceptors_surround_its_functions() -> None:
-    """As on a worker."""
-    lenient = App(interceptors=[lambda _: contextlib.suppress(KeyError)])
+async def test_only_the_given_interceptors_are_entered() -> None:
+    """Those of an app may need what only a worker has set up."""
+    given = [lambda _: contextlib.suppress(KeyError)]
+    lenient = App(interceptors=given)
 
     @lenient.task
     async def missing() -> None:
         raise KeyError
 
-    assert (await run_task(missing, missing.spec())).value() is None
-    assert (await run_handler(missing, missing.spec())).value() is None
+    assert (await run_task(missing, missing.spec(), interceptors=given)).value() is None
+    assert (await run_handler(missing, missing.spec(), interceptors=given)).value() is None
+    assert (await run_task(missing, missing.spec())).status is TaskStatus.DEAD_LETTERED
+
+
+async def test_run_handler_shares_the_task_and_context_of_its_test() -> None:
+    """Fixtures bind database sessions to them."""
+    seen = contextvars.ContextVar[object]("seen")
+
+    async def handler() -> None:
+        seen.set(asyncio.current_task())
+
+    await run_handler(handler)
+    assert seen.get() is asyncio.current_task()
+
+
+async def test_a_handler_that_catches_its_cancellation_has_an_outcome() -> None:
+    """A test may cancel it to check its cleanup."""
+
+    async def handler() -> str:
+        running.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        return "partial"
+
+    running = asyncio.create_task(run_handler(handler))
+    assert (await running).value() == "partial"
 
 
 async def test_cancelling_a_test_is_no_outcome_of_its_handler() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import AsyncIterator
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -55,6 +56,7 @@ class Program:
         self.calls: list[Json] = vector["calls"]
         self.faults: list[str] = list(vector.get("faults", ()))
         self.ran: list[str] = []
+        self.began = datetime.now(UTC)
 
     async def handle(self, has_restarted: bool, attempt: Attempt) -> list[str]:
         """Makes the calls, and returns their results."""
@@ -74,7 +76,7 @@ class Program:
 
     async def _call(self, attempt: Attempt, call: Json, has_restarted: bool) -> str | None:
         name = call.get("name", "")
-        waits = [wait_of(attempt, each) for each in call.get("calls", ())]
+        waits = [wait_of(attempt, each, self.began) for each in call.get("calls", ())]
         result: str | None = None
         match call["op"]:
             case "step":
@@ -101,7 +103,7 @@ class Program:
                 winner = await attempt.first(name, *waits)
                 result = f"{winner.name}={winner.value or ''}"
             case _:
-                result = await wait_of(attempt, call)
+                result = await wait_of(attempt, call, self.began)
         return result
 
     def _check(self, attempt: Attempt, call: Json) -> str:
@@ -127,11 +129,13 @@ def spec_of(call: Json, kind: str) -> TaskSpec:
     return TaskSpec(kind, call["name"], key=call.get("key", ""))
 
 
-def wait_of(attempt: Attempt, call: Json) -> Wait[Any]:
+def wait_of(attempt: Attempt, call: Json, began: datetime) -> Wait[Any]:
     """A sleep, a receive or a subtask."""
     name = call["name"]
     if call["op"] == "sleep":
         return attempt.sleep(name, call["seconds"])
+    if call["op"] == "sleep_until":
+        return attempt.sleep(name, began + timedelta(seconds=call["seconds"]))
     if call["op"] == "receive":
         return attempt.receive(call["signal"], timeout=call.get("seconds"), name=name)
     return attempt.subtask(spec_of(call, call.get("kind", name)), name=name)
@@ -187,7 +191,7 @@ async def server() -> AsyncIterator[TestServer]:
 @each_vector
 @pytest.mark.asyncio(loop_scope="module")
 async def test_a_server_passes_a_vector(server: TestServer, vector: Json) -> None:
-    """The clock moves a second at a time, and only while no attempt runs."""
+    """The clock moves a tick at a time, and only while no attempt runs."""
     program, expected = Program(vector), expected_of(vector)
     outputs = subtasks_of(vector)
     compensations: list[str] = []
@@ -212,10 +216,13 @@ async def test_a_server_passes_a_vector(server: TestServer, vector: Json) -> Non
         retry = retry_each_second(vector.get("max_attempts", 0))
         # The delay lets the signals arrive first.
         handle = await client.submit(TaskSpec("vector", False, retry=retry, delay=1))
+        created_at = (await client.get(handle.id)).created_at
+        assert created_at is not None
+        program.began = created_at
         for name, payload in signals_of(vector):
             await client.signal(handle.id, name, payload)
-        for elapsed_s in range(BLOCKED_AFTER_S):  # noqa: B007 - the last value is the result
-            await server.advance(1)
+        for elapsed_s in range(BLOCKED_AFTER_S):
+            await server.advance(vector.get("tick_s", 1) if elapsed_s else 1)
             await server.settle(handlers=True, timeout=60)
             status = (await client.get(handle.id)).status
             if status.is_terminal:

@@ -52,11 +52,14 @@ function stringOf(value: unknown): string {
   return typeof value === "string" ? value : "";
 }
 
-function waitOf(attempt: Attempt, call: Call): Wait<unknown> {
+function waitOf(attempt: Attempt, call: Call, beganMs: number): Wait<unknown> {
   const { key, name = "", op, seconds, signal = "" } = call;
   const timeoutMs = seconds === undefined ? undefined : seconds * 1000;
   if (op === "sleep") {
     return attempt.sleep(name, timeoutMs ?? 0);
+  }
+  if (op === "sleep_until") {
+    return attempt.sleep(name, new Date(beganMs + (timeoutMs ?? 0)));
   }
   return op === "receive"
     ? attempt.receive(signal, { name, timeoutMs })
@@ -65,6 +68,7 @@ function waitOf(attempt: Attempt, call: Call): Wait<unknown> {
 
 /** The handler of one vector, with what it has done in all attempts. */
 class Program {
+  readonly #beganMs = Date.now();
   readonly ran: string[] = [];
   readonly #calls: readonly Call[];
   readonly #faults: string[];
@@ -95,7 +99,7 @@ class Program {
 
   async #call(attempt: Attempt, call: Call, hasRestarted: boolean): Promise<unknown> {
     const { calls = [], key, name = "", tries } = call;
-    const waits = calls.map((each) => waitOf(attempt, each));
+    const waits = calls.map((each) => waitOf(attempt, each, this.#beganMs));
     switch (call.op) {
       case "step": {
         const retry = tries === undefined ? undefined : { maxAttempts: tries };
@@ -126,7 +130,7 @@ class Program {
         return `${winner.name}=${stringOf(winner.value)}`;
       }
       default:
-        return await waitOf(attempt, call);
+        return await waitOf(attempt, call, this.#beganMs);
     }
   }
 

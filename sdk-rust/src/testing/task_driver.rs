@@ -442,6 +442,7 @@ impl Driver {
     }
 
     fn suspend(&mut self, mut open: proto::Suspend) -> Result<Option<End>> {
+        self.script.note_instants(&open.waits);
         if let Err(end) = self.open_waits(&mut open) {
             return Ok(Some(end));
         }

@@ -78,6 +78,9 @@ pub struct TaskScript {
     time_outs: Scripts<()>,
     /// The time that the waits so far would have taken.
     skipped_s: f64,
+    /// `skipped_s` at the first wait for each instant. Earlier waits do not bring it nearer, since
+    /// the handler may have just computed it from the real clock.
+    first_seen_s: BTreeMap<i64, f64>,
 }
 
 impl fmt::Debug for TaskScript {
@@ -104,6 +107,7 @@ impl From<FakeAttempt> for TaskScript {
             subtasks: Scripts::default(),
             time_outs: Scripts::default(),
             skipped_s: 0.0,
+            first_seen_s: BTreeMap::new(),
         }
     }
 }
@@ -186,6 +190,13 @@ impl TaskScript {
         unused
     }
 
+    /// Notes the instants among the limits of waits that open now.
+    pub(super) fn note_instants(&mut self, waits: &[JournalWait]) {
+        for instant in waits.iter().filter_map(|wait| wait.limit_unix_ns) {
+            self.first_seen_s.entry(instant).or_insert(self.skipped_s);
+        }
+    }
+
     /// The earliest wait of a `first` that has a signal or no time left.
     pub(super) fn winner_at_once(&self, open: &proto::Suspend) -> Option<JournalWait> {
         if open.first.is_empty() || self.time_outs.0.contains_key(&open.first) {
@@ -226,9 +237,10 @@ impl TaskScript {
                 }
             }
         }
-        // A duration counts from the start of its wait; an instant does not move.
-        let start_s = |wait: &JournalWait| if wait.limit_s.is_some() { began_s } else { 0.0 };
-        let limits = waits.iter().filter_map(|it| Some((start_s(it) + seconds_left(it)?, it)));
+        let limits = waits.iter().filter_map(|wait| {
+            let seen_s = wait.limit_unix_ns.and_then(|instant| self.first_seen_s.get(&instant));
+            Some((began_s.max(seen_s.unwrap_or(&began_s) + seconds_left(wait)?), wait))
+        });
         let (end_s, wait) =
             limits.min_by(|left, right| left.0.total_cmp(&right.0)).ok_or_else(|| {
                 failed(format!("the task waits for ever at {name:?}: script its signal or subtask"))

@@ -319,9 +319,9 @@ async fn a_handler_can_answer_the_error_of_a_step_with_a_snooze() {
     assert_eq!((outcome.status, outcome.snoozes), (TaskStatus::Succeeded, vec![DAY]));
 }
 
-/// Sleeps in one `all` pass side by side.
+/// The handler may have computed it from the real clock after its earlier sleeps.
 #[tokio::test]
-async fn sleeps_bring_a_deadline_nearer() {
+async fn a_deadline_comes_nearer_from_its_first_wait() {
     let deadline = std::time::SystemTime::now() + DAY * 7 / 2;
     let handler = move |attempt: Attempt, (): ()| async move {
         attempt.all([attempt.sleep("a", DAY), attempt.sleep("b", DAY)]).await?;
@@ -334,5 +334,5 @@ async fn sleeps_bring_a_deadline_nearer() {
         Err(HandlerError::permanent("the deadline never came"))
     };
     let outcome = run_task(handler, TaskScript::default()).await.unwrap();
-    assert_eq!(outcome.value::<u32>().unwrap(), 2);
+    assert_eq!(outcome.value::<u32>().unwrap(), 3);
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use cronoq::testing::{Submitted, TaskScript, run_task};
 use cronoq::{Attempt, HandlerError, JournalError, RetryPolicy, Step, TaskSpec, Wait};
@@ -59,11 +59,14 @@ impl Call {
         TaskSpec::new(self.kind.as_ref().unwrap_or(&self.name), ()).key(&self.key)
     }
 
-    fn wait(&self, attempt: &Attempt) -> Wait<String> {
+    fn wait(&self, attempt: &Attempt, began: SystemTime) -> Wait<String> {
         let limit = self.seconds.map(Duration::from_secs);
-        let parts = self.calls.iter().map(|part| part.wait(attempt));
+        let parts = self.calls.iter().map(|part| part.wait(attempt, began));
         match (self.op.as_str(), limit) {
             ("sleep", Some(limit)) => attempt.sleep(&self.name, limit).map(|()| String::new()),
+            ("sleep_until", Some(limit)) => {
+                attempt.sleep_until(&self.name, began + limit).map(|()| String::new())
+            }
             ("receive", Some(limit)) => {
                 attempt.receive(&self.signal).timeout(limit).named(&self.name)
             }
@@ -80,6 +83,7 @@ impl Call {
 
 /// The handler of one vector, with what it has done in all attempts.
 struct Program {
+    began: SystemTime,
     calls: Vec<Call>,
     faults: Mutex<VecDeque<String>>,
     ran: Mutex<Vec<String>>,
@@ -105,7 +109,7 @@ impl Program {
                 "restart" if has_restarted => Ok(String::new()),
                 "restart" => return attempt.restart(true).await,
                 "rows" => Ok((attempt.journal_fill() * JOURNAL_ROWS).round().to_string()),
-                _ => call.wait(&attempt).await,
+                _ => call.wait(&attempt, self.began).await,
             };
             results.push(match result {
                 Err(JournalError::StepFailed(_)) if call.catch => "step failed".to_owned(),
@@ -189,7 +193,12 @@ async fn run_task_passes_the_shared_vectors() {
     for vector in vectors {
         let script = script_of(&vector);
         let Vector { name, calls, faults, expect, .. } = vector;
-        let program = Arc::new(Program { calls, faults: faults.into(), ran: Mutex::default() });
+        let program = Arc::new(Program {
+            began: SystemTime::now(),
+            calls,
+            faults: faults.into(),
+            ran: Mutex::default(),
+        });
         let shared = Arc::clone(&program);
         let handler = move |attempt, payload| Arc::clone(&shared).handle(attempt, payload);
         let result = run_task(handler, script).await;

@@ -14,7 +14,7 @@ import os
 import shutil
 import sys
 from asyncio.subprocess import DEVNULL, PIPE, Process
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
@@ -22,7 +22,7 @@ from typing import Any
 
 from cronoq._codec.payload import Codec
 from cronoq._proto import task_pb2, testing_pb2, workers_pb2
-from cronoq.attempt import Attempt
+from cronoq.attempt import Attempt, Interceptor
 from cronoq.client._frozen_clock import FROZEN_CLOCKS, FrozenClock
 from cronoq.failures import FailureInfo
 from cronoq.options import ClientOptions, Seconds, seconds
@@ -124,9 +124,13 @@ class HandlerOutcome:
 
 
 def _prepare(
-    handler: AnyHandler, payload: Any, host: LocalHost, fields: dict[str, Any]
+    handler: AnyHandler,
+    payload: Any,
+    host: LocalHost,
+    fields: dict[str, Any],
+    interceptors: Sequence[Interceptor],
 ) -> tuple[Handler, Attempt, RunningAttempt]:
-    prepared, lease = prepare(handler, payload, host.codec, fields)
+    prepared, lease = prepare(handler, payload, host.codec, fields, interceptors)
     run = host.begin(lease)
     return prepared, Attempt(run, host), run
 
@@ -174,6 +178,7 @@ async def run_handler(
     outputs: Mapping[int, Any] | None = None,
     on_progress: Callable[[Progress], object] | None = None,
     journal: Mapping[str, Any] | None = None,
+    interceptors: Sequence[Interceptor] = (),
     **fields: Any,
 ) -> HandlerOutcome:
     """Runs a handler as a worker would: a sync one in a thread.
@@ -187,16 +192,29 @@ async def run_handler(
         journal: Results of steps and waits by name: a value, None for a sleep that is over, or a
             `StepFailedError`, `ReceiveTimeoutError` or `SubtaskFailedError`. A wait that has the
             name of an earlier step is given as `wait:NAME`, and a `first` as its `Winner`.
+        interceptors: Entered around each attempt; those of an app apply only if given here.
         fields: Attributes of the attempt: `task_id`, `number`, `kind`, `key`, `is_last` and so on.
     """
     host = LocalHost(
         codec or default_codec(handler, payload), outputs or {}, on_progress, journal or {}
     )
-    prepared, attempt, run = _prepare(handler, payload, host, fields)
+    cancellations: list[asyncio.CancelledError] = []
+
+    @contextlib.contextmanager
+    def noting(_attempt: Attempt) -> Iterator[None]:
+        try:
+            yield
+        except asyncio.CancelledError as error:
+            cancellations.append(error)
+            raise
+
+    prepared, attempt, run = _prepare(handler, payload, host, fields, [noting, *interceptors])
     if not prepared.is_async:
         return _handler_outcome(await asyncio.to_thread(prepared.run_blocking, attempt, run), host)
-    # A handler takes a cancellation for its own end; `gather` raises it in the test too.
-    (outcome,) = await asyncio.gather(prepared.run_async(attempt, run))
+    # In the test's own task, to which fixtures bind sessions and context variables.
+    outcome = await prepared.run_async(attempt, run)
+    if cancellations and (test := asyncio.current_task()) and test.cancelling():
+        raise cancellations[0]
     return _handler_outcome(outcome, host)
 
 
@@ -208,13 +226,14 @@ def run_handler_blocking(
     outputs: Mapping[int, Any] | None = None,
     on_progress: Callable[[Progress], object] | None = None,
     journal: Mapping[str, Any] | None = None,
+    interceptors: Sequence[Interceptor] = (),
     **fields: Any,
 ) -> HandlerOutcome:
     """Runs a sync handler as a worker would, on the calling thread; see `run_handler`."""
     host = LocalHost(
         codec or default_codec(handler, payload), outputs or {}, on_progress, journal or {}
     )
-    prepared, attempt, run = _prepare(handler, payload, host, fields)
+    prepared, attempt, run = _prepare(handler, payload, host, fields, interceptors)
     return _handler_outcome(prepared.run_blocking(attempt, run), host)
 
 

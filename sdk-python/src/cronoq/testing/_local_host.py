@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from cronoq._codec.payload import Codec, JsonCodec
 from cronoq._proto import task_pb2, workers_pb2
-from cronoq.app._app import App
 from cronoq.app._task_function import TaskFunction
+from cronoq.attempt import Interceptor
 from cronoq.options import MESSAGE_ROOM, ClientOptions
 from cronoq.outcomes import (
     Permanent,
@@ -53,13 +53,14 @@ def _attempt_fields(spec: TaskSpec, codec: Codec) -> dict[str, Any]:
 
 
 def prepare(
-    handler: AnyHandler, payload: Any, codec: Codec, fields: Mapping[str, Any]
+    handler: AnyHandler,
+    payload: Any,
+    codec: Codec,
+    fields: Mapping[str, Any],
+    interceptors: Sequence[Interceptor],
 ) -> tuple[Handler, workers_pb2.Lease]:
     """Wraps a handler as a worker does, and makes the lease of its first attempt."""
     lease = workers_pb2.Lease(lease=1, task_id=1, attempt=1, kind="test", pool="default")
-    interceptors: Any = ()
-    if isinstance(handler, TaskFunction) and isinstance(handler._app, App):
-        interceptors = handler._app._worker_options["interceptors"]
     if isinstance(payload, TaskSpec):
         if isinstance(handler, TaskFunction):
             lease.kind, handler = handler.kind, handler.handler()

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from cronoq._codec.payload import Codec
 from cronoq._proto import task_pb2, workers_pb2
-from cronoq.attempt import Attempt
+from cronoq.attempt import Attempt, Interceptor
 from cronoq.failures import FailureInfo
 from cronoq.outcomes import Cancel, Permanent, ReceiveTimeoutError, SubtaskFailedError, failure_of
 from cronoq.spec import NO_PAYLOAD, TaskSpec, TaskStatus
@@ -99,8 +99,13 @@ class _Script:
     """What the test supplies, and which of it has not been used."""
 
     def __init__(
-        self, signals: Signals, subtasks: Mapping[str, Any], steps: Mapping[str, Any]
+        self,
+        signals: Signals,
+        subtasks: Mapping[str, Any],
+        steps: Mapping[str, Any],
+        interceptors: Sequence[Interceptor],
     ) -> None:
+        self.interceptors = interceptors
         self.signals: dict[str, collections.deque[Any]] = collections.defaultdict(collections.deque)
         for name, payload in signals.items() if isinstance(signals, Mapping) else signals:
             self.signals[name].append(payload)
@@ -155,12 +160,13 @@ class _Driver:
         self._max_restarts = max_restarts
         self._result = TaskRun(codec)
         self._skipped_s = 0.0
+        self._first_seen_s: dict[int, float] = {}  # `_skipped_s` at the first wait for an instant
         self._task: SimulatedTask
 
     async def run(
         self, handler: AnyHandler, payload: Any, max_attempts: int | None, fields: Mapping[str, Any]
     ) -> TaskRun:
-        prepared, lease = prepare(handler, payload, self._codec, fields)
+        prepared, lease = prepare(handler, payload, self._codec, fields, self._script.interceptors)
         retry = payload.retry if isinstance(payload, TaskSpec) else None
         budget = max_attempts or (retry.max_attempts if retry else 0) or DEFAULT_MAX_ATTEMPTS
         task = self._task = SimulatedTask(self._codec, lease, budget)
@@ -226,6 +232,8 @@ class _Driver:
         elif any(math.inf > _limit_s(wait) > WAIT_S_MAX for wait in waits):
             task.refusal = "a wait's limit exceeds one year"
         for wait in waits:
+            if wait.HasField("limit_unix_ns"):
+                self._first_seen_s.setdefault(wait.limit_unix_ns, self._skipped_s)
             task.refusal = task.refusal or subtask_problem(wait.name, wait.subtask)
         if task.refusal:
             return
@@ -254,10 +262,16 @@ class _Driver:
             self._end(TaskStatus.BLOCKED, f"nothing is scripted for {', '.join(blocked)}")
 
     def _left_s(self, wait: workers_pb2.JournalWait) -> float:
-        """How soon a wait ends; earlier waits have brought an instant nearer."""
+        """How soon a wait ends.
+
+        An instant comes nearer only from its first wait on: the handler may have just computed it
+        from the real clock, which earlier waits have not moved.
+        """
         if self._is_scripted(wait):
             return -math.inf
-        return _limit_s(wait) - (self._skipped_s if wait.HasField("limit_unix_ns") else 0)
+        if not wait.HasField("limit_unix_ns"):
+            return _limit_s(wait)
+        return max(0.0, _limit_s(wait) - self._skipped_s + self._first_seen_s[wait.limit_unix_ns])
 
     def _is_over_at_once(self, wait: workers_pb2.JournalWait) -> bool:
         return not wait.HasField("subtask") and (self._is_scripted(wait) or _limit_s(wait) == 0)
@@ -357,6 +371,7 @@ async def run_task(
     codec: Codec | None = None,
     max_attempts: int | None = None,
     max_restarts: int = 100,
+    interceptors: Sequence[Interceptor] = (),
     **fields: Any,
 ) -> TaskRun:
     """Runs a handler until its task ends, replaying it after every step.
@@ -374,6 +389,7 @@ async def run_task(
         codec: When None, the app's or JSON.
         max_attempts: When None, that of the spec, or 3.
         max_restarts: Stops an endless task after so many.
+        interceptors: Entered around each attempt; those of an app apply only if given here.
         fields: Attributes of the attempts, as for `run_handler`.
 
     Raises:
@@ -390,7 +406,7 @@ async def run_task(
         finally:
             running.cancel()
 
-    script = _Script(signals, subtasks or {}, steps or {})
+    script = _Script(signals, subtasks or {}, steps or {}, interceptors)
     return await _drive(
         execute, handler, payload, script, codec, max_attempts, max_restarts, fields
     )
@@ -406,6 +422,7 @@ def run_task_blocking(
     codec: Codec | None = None,
     max_attempts: int | None = None,
     max_restarts: int = 100,
+    interceptors: Sequence[Interceptor] = (),
     **fields: Any,
 ) -> TaskRun:
     """`run_task` for tests without an event loop; a sync handler runs on the calling thread."""
@@ -415,7 +432,7 @@ def run_task_blocking(
             return asyncio.run(prepared.run_async(attempt, run))
         return prepared.run_blocking(attempt, run)
 
-    script = _Script(signals, subtasks or {}, steps or {})
+    script = _Script(signals, subtasks or {}, steps or {}, interceptors)
     driving = _drive(execute, handler, payload, script, codec, max_attempts, max_restarts, fields)
     try:
         driving.send(None)  # With this `execute` it never suspends, so it needs no loop.
