@@ -133,8 +133,8 @@ class Quality:
         waits = sorted(self.waits)
         if not waits:
             return 0.0, 0.0, 0.0
-        last = len(waits) - 1
-        p50, p90, p99 = (waits[last * share // 100] / SECOND for share in (50, 90, 99))
+        # By nearest rank, like the stored figures.
+        p50, p90, p99 = (waits[(len(waits) * share - 1) // 100] / SECOND for share in (50, 90, 99))
         return p50, p90, p99
 
 
