@@ -10,6 +10,7 @@ import grpc
 import msgspec
 import pytest
 
+from cronoq import Client
 from cronoq_server._proto import attention_pb2, kinds_pb2, tasks_pb2
 from cronoq_server.api.attention import survey
 from cronoq_server.api.services.previews import preview
@@ -80,6 +81,16 @@ async def test_each_caller_sees_what_its_credential_allows(tmp_path: Path) -> No
         assert await previews(ADMIN, "?payload_previews=true") == ['{"cents": 5}', "dear reader"]
         assert await previews(ADMIN, "") == [None, None]
         assert await previews(VIEWER, "?payload_previews=true") == [None]
+
+
+async def test_the_head_of_a_held_sequence_is_not_said_to_have_failed(edge: Edge) -> None:
+    """It may have been missed or, as here, skipped."""
+    async with Client(str(edge.server.address)) as client:
+        parent = await client.submit("charge")
+        head = await client.submit("ship", deps=[parent.id], sequence="s", hold_on_failure=True)
+        await parent.cancel()
+    (item,) = (await edge.admin.GetAttention(attention_pb2.GetAttentionRequest())).items
+    assert item.detail.startswith(f"Task {head.id} ended without success ")
 
 
 async def test_failures_are_counted_over_pages_within_the_span(monkeypatch) -> None:

@@ -154,7 +154,7 @@ async def test_release_applies_only_to_the_task_that_was_confirmed(visit):
         await tab.go("", "Overview")
         await release.click()
         await client.release_sequence("rent")
-        await expect(page.get_by_role("main")).to_contain_text(f"Task {second.id} failed")
+        await expect(page.get_by_role("main")).to_contain_text(f"Task {second.id} ended")
         await expect(dialog).to_be_hidden()
 
         # This time the page has not refreshed when the operator confirms.

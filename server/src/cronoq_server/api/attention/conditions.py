@@ -95,7 +95,8 @@ def of_hold(hold: admin_pb2.HeldSequence, now: Instant) -> Item:
     return _critical(
         Condition.SEQUENCE_HELD,
         f"Sequence {hold.sequence} is held",
-        f"Task {hold.task_id} failed {_ago(hold.since_unix_ns, now)}, in pool {hold.pool}{tenant}.",
+        f"Task {hold.task_id} ended without success {_ago(hold.since_unix_ns, now)}, "
+        f"in pool {hold.pool}{tenant}.",
         count=hold.waiting,
         pool=hold.pool,
         name=hold.sequence,
