@@ -82,6 +82,17 @@ async def test_a_redrive_names_the_children_that_stay_skipped(tmp_path):
             assert warning.endswith(f"a redrive of their own: {named}")
 
 
+@pytest.mark.parametrize(("length", "rest"), [(10, ""), (11, " and more")])
+async def test_a_redrive_names_a_chain_of_skipped_tasks(client, length, rest):
+    """Each once, though two paths lead to it."""
+    ids = [(await client.submit("sweep")).id]
+    for _ in range(length):
+        ids.append((await client.submit("sweep", deps=ids[-2:])).id)
+    await client.cancel(ids[0])
+    (warning,) = (await client.redrive(ids[0])).warnings
+    assert warning.endswith(f": {', '.join(map(str, ids[1:11]))}{rest}")
+
+
 async def test_a_redrive_warns_of_a_parent_that_is_gone(edge, client, capsys):
     """The command's JSON stays as it was released."""
     parent = await client.submit("charge")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from typing import TypeVar
 
 from cronoq_server.api.access.auth import Principal
 from cronoq_server.api.engine_client import EngineClient
@@ -21,6 +22,8 @@ from cronoq_server.engine import (
     passes,
 )
 from cronoq_server.runtime.refusals import Refused
+
+_Ref = TypeVar("_Ref", bound=TaskRef)
 
 _NAMED_MAX = 10
 _CHILDREN_CHECKED_MAX = 100
@@ -46,13 +49,13 @@ async def redrive_warnings(
     edges = () if before.view.attempt else before.parents
     parents = [e.target for e in edges if not e.status and e.condition != EdgeCondition.ON_COMPLETE]
     # A redrive also checks the parents that its caller may not see.
-    if gone := await _with_outcome(engine, None, parents, ErrorReason.TASK_UNKNOWN):
+    if gone := _named(await _with_outcome(engine, None, parents, ErrorReason.TASK_UNKNOWN)):
         found.append(f"parents that are not found count as satisfied, however they ended: {gone}")
     others = [e.target for e in before.parents if not e.status and e.target not in parents]
-    if gone := await _with_outcome(engine, None, others, ErrorReason.TASK_UNKNOWN):
+    if gone := _named(await _with_outcome(engine, None, others, ErrorReason.TASK_UNKNOWN)):
         found.append(f"the outcomes of parents that are not found cannot be read: {gone}")
-    if skipped := await _with_outcome(engine, who, before.children, Status.SKIPPED):
-        found.append(f"skipped children need a redrive of their own: {skipped}")
+    if skipped := await _skipped_descendants(engine, who, before):
+        found.append(f"skipped children need a redrive of their own: {_named(skipped)}")
     if rewind is None and done.dropped_signals:
         found.append("if the dropped signal had an id, use a new one: the old one is a duplicate")
     return found
@@ -80,13 +83,25 @@ async def bulk_warnings(
     return list(done.warnings)
 
 
+async def _skipped_descendants(engine: EngineClient, who: Principal, task: TaskDetail) -> list[int]:
+    """Its skipped children, theirs and so on, until there are more than a warning names."""
+    found = await _with_outcome(engine, who, task.children, Status.SKIPPED)
+    visited = 0
+    while visited < len(found) <= _NAMED_MAX:
+        if detail := await detail_before(engine, who, found[visited]):
+            children = [child for child in detail.children if child not in found]
+            found += await _with_outcome(engine, who, children, Status.SKIPPED)
+        visited += 1
+    return sorted(found)
+
+
 async def _with_outcome(
     engine: EngineClient,
     who: Principal | None,
-    targets: Sequence[TaskRef],
+    targets: Sequence[_Ref],
     wanted: Status | ErrorReason,
-) -> str:
-    """Names the tasks whose lookup by this caller, if any, gives that status or refusal."""
+) -> list[_Ref]:
+    """The tasks whose lookup by this caller, if any, gives that status or refusal."""
     pools, tenant = (None, None) if who is None else (who.pools, who.tenant)
 
     async def outcome(target: TaskRef) -> int | ErrorReason:
@@ -97,5 +112,9 @@ async def _with_outcome(
         return view.status if tenant in (None, view.spec.tenant) else ErrorReason.TASK_UNKNOWN
 
     outcomes = await asyncio.gather(*map(outcome, targets))
-    names = [repr(one) for one, got in zip(targets, outcomes, strict=True) if got == wanted]
+    return [one for one, got in zip(targets, outcomes, strict=True) if got == wanted]
+
+
+def _named(targets: Sequence[TaskRef]) -> str:
+    names = [repr(one) for one in targets]
     return ", ".join(names[:_NAMED_MAX]) + (" and more" if len(names) > _NAMED_MAX else "")
