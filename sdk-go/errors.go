@@ -163,8 +163,9 @@ func callError(err error, headers ...metadata.MD) *Error {
 }
 
 // isCutOff recognizes gRPC's texts for the ways in which a proxy ends a stream whose server has died.
+// A proxy's 400 and invalid framing have the same code and no typed cause, so a test pins the texts.
 func isCutOff(message string) bool {
-	return strings.Contains(message, "RST_STREAM") || message == "unexpected EOF" ||
+	return strings.HasPrefix(message, "stream terminated by RST_STREAM") || message == "unexpected EOF" ||
 		message == "server closed the stream without sending trailers"
 }
 

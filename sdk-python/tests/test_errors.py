@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import closing
+from typing import Any
+
 import grpc
 import pytest
 from scripted_server import make_status
@@ -96,12 +100,42 @@ def test_a_server_that_lacks_a_call_is_said_to_be_too_old() -> None:
     assert str(error_for("UNIMPLEMENTED", "no feeds", reason=ErrorReason.UNSUPPORTED)) == "no feeds"
 
 
-def test_a_stream_that_ends_without_a_status_is_unavailable() -> None:
-    """A wait behind a proxy must outlast the error pages that it gets during a restart."""
-    for text, expected in [
-        ("Stream removed (Data frame with END_STREAM flag received)", errors.UnavailableError),
-        ("Unexpected exception", errors.InternalError),
-    ]:
-        empty = grpc.aio.Metadata()
-        error = call_error(grpc.aio.AioRpcError(grpc.StatusCode.UNKNOWN, empty, empty, text))
-        assert (type(error), error.executed) == (expected, None)
+_DATA, _HEADERS, _RESET, _SETTINGS = 0, 1, 3, 4
+_END_STREAM, _END_HEADERS = 1, 4
+
+
+def _frame(kind: int, flags: int = 0, content: bytes = b"", stream: int = 1) -> bytes:
+    return len(content).to_bytes(3, "big") + bytes([kind, flags, 0, 0, 0, stream]) + content
+
+
+def _head(status: bytes, flags: int = 0) -> bytes:
+    fields = [(b":status", status), (b"content-type", b"application/grpc")]
+    literals = (b"\0%c%b%c%b" % (len(name), name, len(value), value) for name, value in fields)
+    return _frame(_HEADERS, _END_HEADERS | flags, b"".join(literals))
+
+
+_PROXY_ANSWERS = {
+    "reset": (_frame(_RESET, 0, b"\0\0\0\2"), UnavailableError),
+    "reset after headers": (_head(b"200") + _frame(_RESET, 0, bytes(4)), UnavailableError),
+    "no trailers": (_head(b"200") + _frame(_DATA, _END_STREAM), UnavailableError),
+    "bad gateway": (_head(b"502") + _frame(_DATA, _END_STREAM, b"<html>"), UnavailableError),
+    "bad request": (_head(b"400", _END_STREAM), errors.InternalError),
+    "too large": (_head(b"413", _END_STREAM), errors.InternalError),
+}
+
+
+@pytest.mark.parametrize("name", _PROXY_ANSWERS)
+async def test_only_a_cut_answer_is_unavailable(name: str) -> None:
+    """Pins gRPC's texts: a proxy's permanent refusals have the same codes, and no metadata."""
+    answer, expected = _PROXY_ANSWERS[name]
+    peers: asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = asyncio.Queue()
+    async with await asyncio.start_server(lambda *peer: peers.put(peer), "127.0.0.1", 0) as proxy:
+        with grpc.insecure_channel(f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}") as channel:
+            call: Any = channel.unary_unary("/any/Call").future(b"request", timeout=30)
+            reader, writer = await peers.get()
+            with closing(writer):
+                writer.write(_frame(_SETTINGS, stream=0))
+                await reader.readuntil(b"request")
+                writer.write(answer)
+                error = call_error(await asyncio.to_thread(call.exception))
+    assert (type(error), error.executed) == (expected, None), error

@@ -32,6 +32,7 @@ def call_error(call: Any) -> CronoqError:
             details[key] = value.decode("utf-8", "replace") if isinstance(value, bytes) else value
     if not is_answer and code == "RESOURCE_EXHAUSTED" and "larger than max" in message:
         reason = ErrorReason.TOO_LARGE  # gRPC's own size limit: no retry can help.
+    # Only gRPC's text tells a cut answer from a proxy's permanent 400 or 413; a test pins it.
     if not is_answer and code == "INTERNAL" and "RST_STREAM" in message:
         code = "UNAVAILABLE"  # How a proxy ends an open stream whose server has died.
     if not is_answer and code == "UNKNOWN" and message.startswith("Stream removed"):
