@@ -48,7 +48,7 @@ async def test_a_retry_shows_when_it_failed_and_its_progress(terminal: Terminal)
     """A long attempt fails much later than it starts."""
 
     async def export(attempt: Attempt) -> None:
-        attempt.progress("row 40", fraction=0.996)
+        attempt.progress("row 40", fraction=0.99999)
         raise OSError("the disk is full")
 
     address = str(terminal.edge.server.address)
@@ -64,7 +64,7 @@ async def test_a_retry_shows_when_it_failed_and_its_progress(terminal: Terminal)
     (past,) = (await terminal.ask("get", str(task.id), "--detail"))["attempts"]
     (group,) = await terminal.ask("failures", "--status=retrying")
     assert group["first_at"] == group["last_at"] == past["ended_at"]
-    assert re.search(r'progress +99\.6 % "row 40"', await terminal.type("get", str(task.id)))
+    assert re.search(r'progress +99\.99 % "row 40"', await terminal.type("get", str(task.id)))
 
 
 async def test_a_dry_run_changes_nothing(terminal: Terminal) -> None:

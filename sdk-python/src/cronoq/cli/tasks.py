@@ -249,7 +249,9 @@ def _detail(output: Output, known: TaskDetail) -> None:
 
 
 def _progress(progress: Progress) -> str:
-    share = "" if progress.fraction is None else f"{progress.fraction * 100:.4g} %"
+    share = ""
+    if (fraction := progress.fraction) is not None:
+        share = f"{min(round(fraction * 100, 2), 99.99 if fraction < 1 else 100):g} %"
     return f"{share} {dumped(progress.data) if progress.data else ''}".strip()
 
 
