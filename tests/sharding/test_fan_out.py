@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from cronoq.cli.app import run
-from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
+from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2, workers_pb2
 from cronoq_server.engine.ids import shard_of
 from tests.sharding.conftest import POOLS, SHARDS, Cluster, by_id, by_key, get
 from tests.sharding.test_forwarding import finish_one, refused
@@ -275,3 +275,19 @@ async def test_a_bulk_command_fails_when_a_shard_is_left_out(cluster: Cluster, c
         out, errors = capsys.readouterr()
         assert (": gpu" in errors) == ("--pool" not in line)
     assert "1 of 1 cancelled" in out
+
+
+async def test_another_shards_lease_reads_no_journal(cluster: Cluster) -> None:
+    """A balancer may send a fetch to a shard that has handed out as many leases."""
+    own, other = cluster.edges["gpu"], cluster.edges["web"]
+    await own.submit(pool="llm")
+    await other.submit(pool="site")
+    workers = [await own.worker(pool="llm"), await other.worker(pool="site")]
+    (lease,), _ = [await worker.leases(1) for worker in workers]
+    request = workers_pb2.GetJournalRequest(lease=lease.lease)
+    assert await own.workers.GetJournal(request).read() is grpc.aio.EOF  # it is empty
+    with pytest.raises(grpc.aio.AioRpcError) as caught:
+        await other.workers.GetJournal(request).read()
+    assert caught.value.code() is grpc.StatusCode.NOT_FOUND
+    for worker in workers:
+        await worker.close()

@@ -18,6 +18,9 @@ SHARDED_SEQUENCE_BITS = 40
 SEQUENCE_BITS = 48
 LEASE_COUNTER_BITS = 40
 LEASE_EPOCH_MASK = 0xFFFFFF
+LEASES_PER_SHARD = 1 << 31
+"""How far apart the shards' counters start, all in the lower half. A fetch names only its lease, so
+one that a balancer sends to another shard must not meet an attempt there."""
 ID_MAX = (1 << 64) - 1
 SIGNED_MAX = (1 << 63) - 1
 """The highest id that fits a `bigint` column."""
@@ -46,9 +49,9 @@ def shard_of(task_id: int) -> int:
     return task_id >> SHARD_SHIFT
 
 
-def lease_base(epoch: int) -> int:
+def lease_base(epoch: int, shard: int | None = None) -> int:
     """The lease id before the first one of this leadership, unless the store names a higher one."""
-    return (epoch & LEASE_EPOCH_MASK) << LEASE_COUNTER_BITS
+    return (epoch & LEASE_EPOCH_MASK) << LEASE_COUNTER_BITS | (shard or 0) * LEASES_PER_SHARD
 
 
 def last_lease_after(last: int, named: Iterable[int]) -> int:

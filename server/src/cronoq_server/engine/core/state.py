@@ -87,7 +87,7 @@ class State:
         self.trees: Final = Trees()
         self.fences: Final = Fences()
         self.late_steps: Final = LateStepsTable()
-        self.workers: Final = Workers(settings.epoch, settings.lease_floor)
+        self.workers: Final = Workers(settings.epoch, settings.lease_floor, settings.shard)
         self.capacity: Final = Capacity(settings, self.workers.leases_with)
         self.placement: Final = self.capacity.placement
         self.kinds: Final = Kinds()

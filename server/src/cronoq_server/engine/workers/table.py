@@ -54,7 +54,7 @@ class Workers:
         timeouts: When those are over. Entries name leases, so that stale ones keep no task alive.
     """
 
-    def __init__(self, epoch: int, lease_floor: int = 0) -> None:
+    def __init__(self, epoch: int, lease_floor: int = 0, shard: int | None = None) -> None:
         self._sessions: dict[int, Session] = {}
         self._holders: dict[bytes, int] = {}
         self._with_heartbeat: set[int] = set()
@@ -64,7 +64,7 @@ class Workers:
         self._unreleased: deque[tuple[int, list[Attempt]]] = deque()
         self._aborted_early: dict[int, HeldPermits] = {}
         self._last_down: dict[str, int] = {}  # session numbers by pool
-        self._last_lease = max(ids.lease_base(epoch), lease_floor)
+        self._last_lease = max(ids.lease_base(epoch, shard), lease_floor)
         self._stalled: Duration = 0
         self._is_stopping = self._is_resting = False
         self.sessions: Final[Mapping[int, Session]] = self._sessions
