@@ -59,18 +59,19 @@ pub(crate) mod clients {
     use crate::proto::admin_client::AdminClient;
     use crate::proto::tasks_client::TasksClient;
     use crate::proto::workers_client::WorkersClient;
+    use crate::transport::proxy::Proxied;
     use crate::transport::versions::Versioned;
 
-    pub(crate) fn tasks(channel: Versioned) -> TasksClient<Versioned> {
-        TasksClient::new(channel).max_decoding_message_size(usize::MAX)
+    pub(crate) fn tasks(channel: Versioned) -> TasksClient<Proxied<Versioned>> {
+        TasksClient::new(Proxied(channel)).max_decoding_message_size(usize::MAX)
     }
 
-    pub(crate) fn admin(channel: Versioned) -> AdminClient<Versioned> {
-        AdminClient::new(channel).max_decoding_message_size(usize::MAX)
+    pub(crate) fn admin(channel: Versioned) -> AdminClient<Proxied<Versioned>> {
+        AdminClient::new(Proxied(channel)).max_decoding_message_size(usize::MAX)
     }
 
-    pub(crate) fn workers(channel: Channel) -> WorkersClient<Channel> {
-        WorkersClient::new(channel).max_decoding_message_size(usize::MAX)
+    pub(crate) fn workers(channel: Channel) -> WorkersClient<Proxied<Channel>> {
+        WorkersClient::new(Proxied(channel)).max_decoding_message_size(usize::MAX)
     }
 }
 

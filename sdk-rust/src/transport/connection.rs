@@ -256,9 +256,6 @@ pub(crate) fn call_error(status: &Status, initial: Option<&MetadataMap>) -> Erro
         let error = if was_never_sent(status) { error.never_executed() } else { error };
         return error.caused_by(status.clone());
     }
-    if let Some(text) = proxy_failure(status) {
-        return Error::from_code(Code::Unavailable, None, &text).caused_by(status.clone());
-    }
     let (reason, mut details) = match pb::Status::decode(status.details()) {
         Ok(carried) => error_info_of(&carried),
         Err(_) => (None, BTreeMap::new()),
@@ -273,21 +270,6 @@ pub(crate) fn call_error(status: &Status, initial: Option<&MetadataMap>) -> Erro
     Error::from_code(status.code(), reason, status.message())
         .with_details(details)
         .caused_by(status.clone())
-}
-
-/// Describes a call that a proxy cut off or could not forward. tonic reads an error page as a
-/// message, and hyper hides some stream resets, so only the text tells these from a server's error.
-fn proxy_failure(status: &Status) -> Option<String> {
-    if !matches!(status.code(), Code::Internal | Code::Unknown) || !status.details().is_empty() {
-        return None;
-    }
-    let text = status.message();
-    if let Some((_, http)) = text.split_once("while receiving response with status: ") {
-        let is_transient = matches!(http.get(..3), Some("429" | "502" | "503" | "504"));
-        return is_transient.then(|| format!("a proxy answered {http}"));
-    }
-    let marks = ["protocol error: missing grpc-status trailer", "Unexpected EOF decoding stream"];
-    marks.iter().any(|mark| text.starts_with(mark)).then(|| "the answer was cut off".to_owned())
 }
 
 fn cronoq_metadata(metadata: &MetadataMap) -> impl Iterator<Item = (String, String)> + '_ {

@@ -7,6 +7,7 @@ pub(crate) mod convert;
 pub(crate) mod endpoint;
 pub(crate) mod gaps;
 pub(crate) mod options;
+pub(crate) mod proxy;
 pub(crate) mod versions;
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use h2::server::SendResponse;
 use prost::bytes::Bytes;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
-use tonic::codegen::http::Response;
+use tonic::codegen::http::{HeaderMap, Response};
 
 use crate::scripted::soon;
 use crate::{Client, ClientOptions, ErrorKind, ListOptions, TaskSearch, WatchOptions};
@@ -35,6 +35,9 @@ async fn a_proxy_without_its_server_is_unavailable() {
         (504, "<html>", ErrorKind::Unavailable),
         (200, "", ErrorKind::Unavailable),
         (200, "\0\0\0\0\x09part", ErrorKind::Unavailable),
+        (503, "", ErrorKind::Unavailable),
+        (413, "big", ErrorKind::Internal),
+        (200, "\0\0\0\0\x01\x07", ErrorKind::Internal),
         (413, "<html>", ErrorKind::Internal),
         (200, "<html>", ErrorKind::Internal),
     ] {
@@ -83,5 +86,26 @@ async fn listings_and_watches_stay_ended() {
     for has_error in [true, false, false] {
         assert_eq!(watch.next().await.is_some(), has_error);
         assert_eq!(pages.next().await.is_some(), has_error);
+    }
+}
+
+/// A status that arrived counts, whatever its text quotes; trailers without one are a cut answer.
+#[tokio::test]
+async fn only_a_missing_status_makes_an_answer_cut_off() {
+    for (key, kind) in [("grpc-status", ErrorKind::Internal), ("other", ErrorKind::Unavailable)] {
+        let (client, mut calls) = connected().await;
+        let answering = async {
+            let mut call = calls.recv().await.unwrap();
+            let mut stream = call.send_response(Response::new(()), false).unwrap();
+            let mut trailers = HeaderMap::new();
+            trailers.insert(key, 13.into());
+            trailers.insert("grpc-message", "Unexpected EOF decoding stream.".parse().unwrap());
+            stream.send_trailers(trailers).unwrap();
+            stream
+        };
+        let submit = client.submit_task(crate::TaskSpec::new("once", 1));
+        let (answer, _stream) = tokio::join!(soon(submit), answering);
+        let error = answer.unwrap_err();
+        assert_eq!((error.kind(), error.executed()), (kind, None), "{key}");
     }
 }
