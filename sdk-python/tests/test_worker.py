@@ -1140,6 +1140,23 @@ async def test_a_redirect_loop_leads_back_to_the_configured_endpoint(
     assert reported == [False, False, False, True]
 
 
+async def test_a_refusal_counts_when_a_reset_follows_it(
+    server: ScriptedServer, other: ScriptedServer
+) -> None:
+    """After a proxy's reset, gRPC keeps the trailers but replaces their code and message."""
+    unknown = Refusal(grpc.StatusCode.NOT_FOUND, "no such pool", reason="pool_unknown")
+    for peer, refusal in ((server, _redirect(other.url)), (other, unknown)):
+        trailers: Any = refusal.trailers()
+        peer.refuse_streams(
+            Refusal(grpc.StatusCode.CANCELLED, "reset", metadata=trailers),
+            Refusal(grpc.StatusCode.PERMISSION_DENIED, "asked twice"),
+        )
+    worker = _worker(server)
+    worker.handler("echo")(_same)
+    with pytest.raises(GaveUpError, match="NOT_FOUND: no such pool"):
+        await worker.run()
+
+
 async def test_a_redirect_target_that_is_down_leads_back(
     server: ScriptedServer, other: ScriptedServer
 ) -> None:

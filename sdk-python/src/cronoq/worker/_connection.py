@@ -13,9 +13,12 @@ import queue
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Protocol
 
 import grpc
+from google.protobuf.message import DecodeError
+from google.rpc import status_pb2
 
 from cronoq._proto import workers_pb2
 from cronoq.errors import ErrorReason, UnavailableError
@@ -62,6 +65,22 @@ OUTPUT_PAUSES_S = (0.05, 0.1, 0.2, 0.4, 0.8, 1.6, 3.0, 5.0, 5.0, 5.0)
 def _may_be_too_large(call: Any) -> bool:
     is_exhausted = call.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
     return is_exhausted and call_error(call).reason in (None, ErrorReason.TOO_LARGE)
+
+
+def _status_of(call: Any, message: str) -> tuple[grpc.StatusCode, str]:
+    """Returns the code and message of a failed stream, as the server sent them.
+
+    HAProxy cancels a stream that the server has ended while the worker's side is open. gRPC then
+    reports that reset, and the server's status survives only in the details.
+    """
+    if call.code() is grpc.StatusCode.CANCELLED:
+        details = dict(call.trailing_metadata() or ()).get("grpc-status-details-bin", b"")
+        with suppress(DecodeError):
+            status = status_pb2.Status.FromString(details)
+            for code in grpc.StatusCode:
+                if status.code and code.value[0] == status.code:
+                    return code, status.message
+    return call.code(), message
 
 
 class Listener(Protocol):
@@ -289,15 +308,15 @@ class WorkerConnection:
             self._listener.changed()
 
     def _event_of(self, call: Any) -> Event:
-        code: grpc.StatusCode = call.code()
-        if code is grpc.StatusCode.OK:
+        if call.code() is grpc.StatusCode.OK:
             return Ended("OK", not_leader=self._session.saw_not_leader)
         error = call_error(call)
+        code, message = _status_of(call, error.message)
         endpoint = error.details.get(SHARD_ENDPOINT_KEY)
         if code is grpc.StatusCode.FAILED_PRECONDITION and endpoint is not None:
             return Redirected(endpoint)
         not_leader = error.reason is ErrorReason.NOT_LEADER or self._session.saw_not_leader
-        return Ended(code.name, not_leader=not_leader, message=error.message)
+        return Ended(code.name, not_leader=not_leader, message=message)
 
     # --- time -----------------------------------------------------------------------------------
 
