@@ -164,6 +164,11 @@ async def interleaved(streams: Sequence[AsyncGenerator[T, None]]) -> AsyncGenera
         await cancel_and_wait(*pumps)
 
 
+def as_merged(cursor: bytes, number: int) -> bytes:
+    """The cursor of a watch of one shard, in merged form; older servers gave the shard's own."""
+    return cursor if not cursor or cursor.startswith(MARK) else _write({number: cursor})
+
+
 def _write(by_shard: dict[int, bytes]) -> bytes:
     return MARK + msgspec.msgpack.encode(by_shard)
 

@@ -16,7 +16,7 @@ from cronoq_server.api.messages import write
 from cronoq_server.api.messages.task_fields import fill_reference
 from cronoq_server.api.services import Messages
 from cronoq_server.api.shards.client import LOST, ShardClient
-from cronoq_server.api.shards.merging import MARK, MergedWatch, interleaved
+from cronoq_server.api.shards.merging import MARK, MergedWatch, as_merged, interleaved
 from cronoq_server.api.shards.remote import Method
 from cronoq_server.engine import SECOND, Instant, Refusal, TaskRef
 from cronoq_server.runtime.refusals import Refused, task_unknown
@@ -138,6 +138,9 @@ async def watch_batches(
     ids = await _watched_ids(shards, request, route)
     asked = [shard for shard in route.ask if not ids or shard in ids]
     silent = [shard for shard in route.silent if not ids or shard in ids]
+    covered = (*route.ask, *route.silent, *route.barred)
+    if len(covered) == 1:
+        request.after_cursor = as_merged(request.after_cursor, covered[0].number)
     bytes_max = shards.engine.limits.max_message_bytes
     merged = MergedWatch(
         request.after_cursor, bytes_max, bookmarks=request.bookmarks, now=_now(shards)
