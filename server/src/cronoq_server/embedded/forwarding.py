@@ -65,8 +65,20 @@ _LEADER_LOST: Final = Refusal(
     "the leader went away during the call, which may or may not have taken effect",
 )
 _NO_LEADER: Final = Refusal(ErrorReason.NOT_LEADER, "no leader accepts connections")
+_FORKED: Final = (
+    "cannot forward calls in a process that was forked while its parent was forwarding; "
+    "fork before entering a Scheduler, or use the start method spawn"
+)
 
 log = logging.getLogger(__name__)
+
+_grpc_pids: Final[list[int]] = []
+"""The process that opened it, for each open listener and channel."""
+
+
+def _has_inherited_grpc() -> bool:
+    """Whether gRPC's polling thread was lost in a fork, so that no call would ever complete."""
+    return any(pid != os.getpid() for pid in _grpc_pids)
 
 
 def socket_path(forward: bool | str | Path, config: Config) -> Path:
@@ -169,6 +181,10 @@ class Forwarder:
     @contextlib.asynccontextmanager
     async def serving(self) -> AsyncIterator[None]:
         """Answers the standbys while the context is open."""
+        if _has_inherited_grpc():
+            log.warning(_FORKED)
+            yield
+            return
         async with contextlib.AsyncExitStack() as listeners:
             await self._listen(listeners)
             await self._disconnect()
@@ -195,6 +211,8 @@ class Forwarder:
         # gRPC unlinks the name it bound when it stops, which must not hit a successor's socket.
         with tempfile.TemporaryDirectory(prefix="", dir=folder) as private:
             server = grpc.aio.server(handlers=[handler], options=_OPTIONS)
+            _grpc_pids.append(os.getpid())
+            listeners.callback(_grpc_pids.remove, os.getpid())
             listeners.push_async_callback(server.stop, 1.0)
             server.add_insecure_port(f"unix:{quote(private)}/s")
             await server.start()
@@ -306,6 +324,8 @@ class Forwarder:
         channel = await self._connect()
         if channel is None:
             raise Refused(_NO_LEADER)
+        if _has_inherited_grpc():
+            raise RuntimeError(_FORKED)
         method: Any = channel.unary_stream(f"/{_SERVICE}/{name}{suffix}")
         call = method(msgpack.encode(arguments))
         try:
@@ -346,12 +366,14 @@ class Forwarder:
             return None
         if self._channel is None:
             self._channel = grpc.aio.insecure_channel(f"unix:{quote(str(self._path))}", _OPTIONS)
+            _grpc_pids.append(os.getpid())
         state = self._channel.get_state(try_to_connect=True)
         return self._channel if state is grpc.ChannelConnectivity.READY else None
 
     async def _disconnect(self) -> None:
         channel, self._channel = self._channel, None
         if channel is not None:
+            _grpc_pids.remove(os.getpid())
             await channel.close()
 
     async def close(self) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from typing import Any, Protocol, TypeVar, cast
 
@@ -13,10 +14,17 @@ Stream = TypeVar("Stream", bound=Callable[..., AsyncGenerator[Any, None]])
 
 class _Owner(Protocol):
     _running: asyncio.Task[Any] | None
+    _pid: int
 
 
 def _moved(owner: _Owner, work: Coroutine[Any, Any, Any]) -> Awaitable[Any]:
     running = owner._running
+    if running is not None and owner._pid != os.getpid():
+        work.close()
+        raise RuntimeError(
+            "this Scheduler was entered before a fork, and runs only in the parent; "
+            "fork first, then enter it in each process with forward=True"
+        )
     if running is None or running.done() or running.get_loop() is asyncio.get_running_loop():
         return work
     return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, running.get_loop()))

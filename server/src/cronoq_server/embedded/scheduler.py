@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import logging
 import math
+import os
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -17,6 +18,7 @@ from datetime import datetime, timedelta
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self, Unpack, cast
+from weakref import WeakKeyDictionary
 
 import msgspec
 
@@ -100,6 +102,9 @@ STALLED_CLOCK_S = 5.0
 
 log = logging.getLogger(__name__)
 
+_open_files: Final[WeakKeyDictionary[Scheduler, str]] = WeakKeyDictionary()
+"""The SQLite file of each entered scheduler, including those inherited through a fork."""
+
 
 class Scheduler:
     """Runs tasks in this process, and leads whenever it can."""
@@ -178,6 +183,7 @@ class Scheduler:
         self._warned = False
         self._leads = asyncio.Event()
         self._running: asyncio.Task[Outcome] | None = None
+        self._pid = 0
         self._failure: BaseException | None = None
 
     # --- lifecycle -------------------------------------------------------------------------------
@@ -191,6 +197,8 @@ class Scheduler:
         """
         if self._running is not None:
             raise RuntimeError("a Scheduler can be entered only once; create a new one")
+        self._pid = os.getpid()
+        self._register_file()
         self._running = running = asyncio.create_task(self._replica.run(), name="scheduler")
         started = asyncio.create_task(self._started.wait())
         try:
@@ -211,14 +219,29 @@ class Scheduler:
         trace: TracebackType | None,
     ) -> None:
         assert self._running is not None
+        if self._pid != os.getpid():
+            return  # the store and the socket belong to the parent
         await self._close()
         if error is None:
             self._raise_failure(self._running.result())
 
+    def _register_file(self) -> None:
+        """Warns of an inherited connection, whose locks SQLite wrongly believes it still holds."""
+        if self._config.store.kind != "sqlite":
+            return
+        path = os.path.realpath(str(self._config.store.path))
+        if any(file == path and one._pid != self._pid for one, file in _open_files.copy().items()):
+            log.warning(
+                "%s was open when this process was forked, so SQLite cannot lock it safely; "
+                "fork before entering a Scheduler, or use the start method spawn",
+                path,
+            )
+        _open_files[self] = path
+
     @property
     def is_leading(self) -> bool:
         """Whether this process leads, and its store answers."""
-        return self._replica.ready
+        return self._replica.ready and self._pid == os.getpid()
 
     @on_own_loop
     async def leading_again(self) -> None:
@@ -238,6 +261,7 @@ class Scheduler:
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(self._leads.wait(), READY_POLL_S)
 
+    @on_own_loop
     async def _close(self) -> None:
         assert self._running is not None
         self._replica.stop()
@@ -252,6 +276,7 @@ class Scheduler:
         if self._forwarder is not None:
             await self._forwarder.close()
         await self._store.close()
+        _open_files.pop(self, None)
 
     def _raise_failure(self, outcome: Outcome) -> None:
         if self._failure is not None:

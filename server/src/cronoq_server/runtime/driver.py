@@ -19,7 +19,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 from collections.abc import Callable, Iterable
+from concurrent.futures import Future
 from enum import StrEnum
 
 import msgspec
@@ -288,13 +290,27 @@ class Driver:
         now = self._read_clock()
         if self.recovering.live > RESTORED_INLINE:
             # Meanwhile the leadership has to be kept and standby's calls to be answered.
-            step = await asyncio.to_thread(self._engine.restore, (), now)
+            step = await self._restore_in_thread(now)
         else:
             step = self._engine.restore((), now)
         self._note(step, now)
         self._own.clear()
         self.recovering.warn_of_orphans()
         return now
+
+    async def _restore_in_thread(self, now: Now) -> Step:
+        """Avoids executors, which refuse work once an embedding program's main thread has ended."""
+        restored: Future[Step] = Future()
+        restored.set_running_or_notify_cancel()
+
+        def restore() -> None:
+            try:
+                restored.set_result(self._engine.restore((), now))
+            except BaseException as error:  # noqa: BLE001 - raised in the caller
+                restored.set_exception(error)
+
+        threading.Thread(target=restore, name="restore").start()
+        return await asyncio.wrap_future(restored)
 
     async def run(self) -> Ending:
         """Serves until it is stopped or its leadership ends.
