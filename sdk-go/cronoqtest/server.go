@@ -72,7 +72,11 @@ func Start(ctx context.Context, options Options) (*Server, error) {
 		return nil, fmt.Errorf("cronoqtest: %w", err)
 	}
 	command.Stdout, command.Stderr = write, write
-	err = command.Start()
+	// The server exits when this process dies, which closes the pipe.
+	command.Env = append(command.Env, "CRONOQ_TEST_WATCH_STDIN=1")
+	if _, err = command.StdinPipe(); err == nil {
+		err = command.Start()
+	}
 	write.Close()
 	if err != nil {
 		read.Close()

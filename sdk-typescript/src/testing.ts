@@ -219,9 +219,10 @@ export async function startTestServer(options: TestServerOptions = {}): Promise<
   const args = ["--test-clock", "--grpc-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0"];
   const env = { ...process.env };
   delete env["CRONOQ_SERVER"]; // The server would take it for a setting.
+  env["CRONOQ_TEST_WATCH_STDIN"] = "1"; // It exits when this process dies.
   const child = spawn(command, [...args, ...(options.args ?? [])], {
     env,
-    stdio: ["ignore", "pipe", "pipe"],
+    stdio: ["pipe", "pipe", "pipe"],
     signal: options.signal,
   });
   const endpoint = await servingEndpoint(child);

@@ -44,7 +44,8 @@ impl TestServer {
     pub async fn start_program(program: impl AsRef<Path>) -> Result<Self> {
         let mut child = Command::new(program.as_ref())
             .args(["--test-clock", "--grpc-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0"])
-            .stdin(Stdio::null())
+            .env("CRONOQ_TEST_WATCH_STDIN", "1") // It exits when this process dies.
+            .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()

@@ -13,6 +13,7 @@ import math
 import os
 import signal
 import ssl
+import stat
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -563,6 +564,8 @@ async def _until_signal(
         log.warning("time stands still until a test moves it", extra={"action": "test_clock_used"})
     server = Server(config, clock=clock)
     loop = asyncio.get_running_loop()
+    if test_clock and os.environ.get("CRONOQ_TEST_WATCH_STDIN") == "1":
+        _exit_when_stdin_closes(loop)
     signals = 0
 
     def on_signal() -> None:
@@ -577,6 +580,18 @@ async def _until_signal(
     if reread is not None:
         loop.add_signal_handler(signal.SIGHUP, _reload, server, reread)
     return await server.run(announce)
+
+
+def _exit_when_stdin_closes(loop: asyncio.AbstractEventLoop) -> None:
+    """Ends a test server with the process that holds its input, even if that one is killed."""
+
+    def read() -> None:
+        if not os.read(0, 4096):
+            os._exit(0)  # nothing is stored, and nobody would advance the clock through a drain
+
+    mode = os.fstat(0).st_mode
+    if stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode):  # a wrapper script may pass /dev/null instead
+        loop.add_reader(0, read)
 
 
 def _reload(server: Server, reread: Callable[[], Config]) -> None:

@@ -13,7 +13,7 @@ import functools
 import os
 import shutil
 import sys
-from asyncio.subprocess import DEVNULL, PIPE, Process
+from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -352,8 +352,9 @@ async def start_test_server(
     fixed = ("--test-clock", "--grpc-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0")
     # The server would take that variable for a setting.
     environment = {name: value for name, value in os.environ.items() if name != "CRONOQ_SERVER"}
+    environment["CRONOQ_TEST_WATCH_STDIN"] = "1"  # It exits when this process dies.
     process = await asyncio.create_subprocess_exec(
-        program, *fixed, *args, stdin=DEVNULL, stdout=PIPE, stderr=PIPE, env=environment
+        program, *fixed, *args, stdin=PIPE, stdout=PIPE, stderr=PIPE, env=environment
     )
     stderr_lines: list[str] = []
     reading = asyncio.ensure_future(_read_all(process.stderr, stderr_lines))

@@ -27,7 +27,7 @@ LISTS = frozenset(entry.name for entry in fields(Config) if "tables" in entry.me
 
 _OF_OTHERS = re.compile(
     # The SDKs, the `cronoq` command and justw; then what Kubernetes sets for a Service.
-    r"CRONOQ_(ENDPOINT|TEST_ENDPOINT|TOKEN|CA|CERT|KEY|PROFILE|SERVER|CACHE|PYTHON)"
+    r"CRONOQ_(ENDPOINT|TEST_(ENDPOINT|WATCH_STDIN)|TOKEN|CA|CERT|KEY|PROFILE|SERVER|CACHE|PYTHON)"
     r"|\w+_(SERVICE_(HOST|PORT)|PORT_\d+_TCP)\w*"
 )
 
