@@ -295,3 +295,14 @@ def test_a_new_kind_does_not_take_over_a_name(language):
         return dict(re.findall(rf'(\w+) {start}[^"]*"(.+?)"', source))
 
     assert_no_name_changes_hands(meanings, SIMILAR)
+
+
+@pytest.mark.parametrize("language", WRITERS)
+def test_a_type_keeps_the_letters_that_its_reference_lacks(language):
+    """Both libraries refer to `Übersetzung` as `_bersetzung`."""
+    for made in (
+        msgspec.defstruct("Übersetzung", [("text", str)]),
+        pydantic.create_model("Übersetzung", text=(str, ...)),
+    ):
+        kinds = [KindSchemas("p", "job", "", schema_of(types.GenericAlias(list, made)))]
+        assert re.search(r"\bUbersetzung\b", generate(kinds, language).source)

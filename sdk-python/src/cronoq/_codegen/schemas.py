@@ -202,7 +202,7 @@ class _Reader:
         # zod calls a definition without a name `__schema0`.
         is_named = len(steps) == 2 and steps[0] != "properties" and not steps[1].startswith("__")
         self._references[reference] = None
-        found = self._type(target, at.again(steps[1] if is_named else ""))
+        found = self._type(target, at.again(_restored(steps[1], target) if is_named else ""))
         self._references[reference] = found
         return found
 
@@ -448,6 +448,13 @@ def _is_null(schema: Any) -> bool:
 def _steps(reference: str) -> list[str]:
     steps = unquote(reference).split("/")[1:]
     return [step.replace("~1", "/").replace("~0", "~") for step in steps]
+
+
+def _restored(name: str, schema: Any) -> str:
+    """A definition's name with the letters of its title that msgspec or pydantic made `_`."""
+    if not isinstance(schema, dict) or (title := _text(schema, "title")).isascii():
+        return name
+    return title.join(name.rsplit(re.sub(r"[^a-zA-Z0-9.-]", "_", title), 1))
 
 
 def _own(schema: Any) -> Any:
