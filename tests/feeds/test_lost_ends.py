@@ -1,6 +1,9 @@
 """A reader is told when the end of an attempt's feed may be missing."""
 
+import asyncio
 import json
+
+import pytest
 
 import cronoq
 from cronoq_server._proto import tasks_pb2
@@ -9,7 +12,7 @@ from cronoq_server.feeds.memory import Memory
 from tests.api.conftest import serving
 from tests.cli.test_cli import Terminal
 from tests.feeds.test_http import events
-from tests.feeds.writer import LIVE, LOG, Writer, block, poll, read, running
+from tests.feeds.writer import LIVE, LOG, Writer, block, poll, read, read_all, running
 
 
 async def test_output_that_went_with_its_leader_is_not_an_empty_answer(
@@ -29,6 +32,50 @@ async def test_output_that_went_with_its_leader_is_not_an_empty_answer(
         await Writer(await edge.worker()).send(block(task, LIVE, 2, "b"), until="feeds_read")
         part = await read(edge, task, LIVE)
         assert (bool(part.ended), part.missed, part.incomplete_attempts) == (True, 1, [])
+
+
+@pytest.mark.parametrize(
+    ("sent", "chunks", "incomplete"),
+    [
+        ([], [], [3]),
+        ([1], ["1"], [3]),
+        ([1, 3], ["1", 1, "3"], []),
+        ([1, 2, 3], ["1", "2", "3"], []),
+        ([1, 2, 3, 5], ["1", "2", "3", "5"], []),
+    ],
+)
+async def test_lost_output_that_no_replay_repeats_is_reported(tmp_path, sent, chunks, incomplete):
+    """Three attempts ran under a former leader. The silence of the two later ones is no loss."""
+
+    async def handler(attempt: cronoq.Attempt):
+        await attempt.sleep("one", 0.001)
+        await attempt.sleep("two", 0.001)
+        is_third.set()
+        await attempt.receive("go")
+        await attempt.sleep("four", 0.001)
+
+    def working(edge):
+        app = cronoq.App(str(edge.server.address))
+        app.task(kind="waits")(handler)
+        return app.running(worker=True)
+
+    is_third = asyncio.Event()
+    store = f"[store]\nkind = 'sqlite'\npath = '{tmp_path / 'queue.db'}'\n"
+    async with serving(store) as edge, working(edge) as app:
+        task = (await app.client.submit("waits", {})).id
+        await is_third.wait()
+        while (await app.client.get(task)).status is cronoq.TaskStatus.RUNNING:
+            pass
+    async with serving(store) as edge, working(edge) as app:
+        await app.client.signal(task, "go")
+        await app.client.result(task)
+        writer = Writer(await edge.worker())
+        for number in sent:
+            chunk = block(task, LIVE, 1, str(number), attempt=number, continues=number > 1)
+            await writer.send(chunk, until="feeds_read")
+        assert await read_all(edge, task, LIVE) == chunks
+        end = await read(edge, task, LIVE, attempt=max(sent, default=0))
+        assert end.incomplete_attempts == incomplete
 
 
 async def test_a_lost_workers_log_is_marked_when_the_reader_passes_it(edge, web):

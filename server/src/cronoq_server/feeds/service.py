@@ -268,6 +268,10 @@ class Feeds:
         """The live output of the current leadership."""
         return self._live
 
+    def is_before_leadership(self, instant: Instant) -> bool:
+        """Whether entries of that time went to a former leader."""
+        return instant < self._since
+
     def may_lack_end(self, feed: int, key: Key, attempt: int, started_at: Instant) -> bool:
         """See `Memory.may_lack_end`; stored logs outlast their leader."""
         if feed == LOG:

@@ -154,6 +154,8 @@ class FeedCalls:
                 position = max(position, tail)
             max_bytes = min(request.max_bytes or PART_BYTES, PART_BYTES)
             part = await self._read(task, feed, position, max_bytes, wait_s)
+            if feed == LIVE and part.continues and not part.missed:
+                part.missed = int(await self._skips_lost_attempt(task, position, part.attempt))
             part.incomplete_attempts.extend(await self._incomplete(task, feed, position, part))
         if task.numbering is not None and part.count:
             part.first += task.numbering.base
@@ -261,27 +263,50 @@ class FeedCalls:
         """The attempts that a part leaves behind, and whose last entries may be missing.
 
         Of live output only the last counts, since a retry emits again what was not recorded.
+        If it is silent, the latest attempt whose recorded output may be gone counts instead.
         """
         if not (part.ended or (feed == LOG and part.attempt > max(position.attempt, 1))):
             return []
         is_answer = feed == LIVE and part.ended == task_pb2.TASK_STATUS_SUCCEEDED
         if is_answer and not self._feeds.live.may_have_dropped(task.created_at):
             return []
-        try:
-            detail = await self._engine.look_up_detail(task.key[0])
-        except Refused as refused:
-            if refused.refusal.reason != ErrorReason.TASK_UNKNOWN:
-                raise
-            return []  # deleted or expired since it ended
+        if (detail := await self._detail(task)) is None:
+            return []
         last, started_at = detail.view.attempt, detail.view.started_at
         found = {past.number for past in detail.attempts if past.outcome in UNREPORTED}
         if last and self._feeds.may_lack_end(feed, task.key, last, started_at or task.created_at):
             found.add(last)
+        if feed == LIVE and last not in found:
+            return sorted(
+                number
+                for number, began_at in _recorded_starts(detail, position.attempt, last).items()
+                if self._feeds.may_lack_end(LIVE, task.key, number, began_at)
+            )[-1:]
         if feed == LOG:
             found |= await self._feeds.unstored(_spans(detail))
         start = position.attempt if feed == LOG else max(position.attempt, last)
         stop = last + 1 if part.ended else part.attempt
         return sorted(number for number in found if start <= number < stop)
+
+    async def _skips_lost_attempt(self, task: _Task, position: Position, attempt: int) -> bool:
+        """Whether a former leader may have had output between a position and a later attempt.
+
+        Each worker resends its own attempts, so one can be missing between two that are here.
+        """
+        start, is_older = position.attempt + 1, self._feeds.is_before_leadership
+        if attempt <= start or not is_older(task.created_at):
+            return False
+        if (detail := await self._detail(task)) is None:
+            return False
+        return any(map(is_older, _recorded_starts(detail, start, attempt).values()))
+
+    async def _detail(self, task: _Task) -> TaskDetail | None:
+        try:
+            return await self._engine.look_up_detail(task.key[0])
+        except Refused as refused:
+            if refused.refusal.reason != ErrorReason.TASK_UNKNOWN:
+                raise
+            return None  # deleted or expired since it ended
 
     def _complete_live(
         self, part: tasks_pb2.FeedPart, task: _Task, position: Position, ended: int
@@ -366,6 +391,16 @@ def _spans(detail: TaskDetail) -> dict[int, tuple[Instant, Instant]]:
     if view.attempt and view.finished_at is not None:
         spans.setdefault(view.attempt, (view.started_at or view.created_at, view.finished_at))
     return spans
+
+
+def _recorded_starts(detail: TaskDetail, start: int, stop: int) -> dict[int, Instant]:
+    """The earliest start of each attempt in this range of numbers that wrote to the journal."""
+    starts = {number: span[0] for number, span in _spans(detail).items()}
+    return {
+        entry.attempt: starts.get(entry.attempt, detail.view.created_at)
+        for entry in detail.journal
+        if max(start, 1) <= entry.attempt < stop
+    }
 
 
 def _part(task_id: int, block: Block, position: Position) -> tasks_pb2.FeedPart:
