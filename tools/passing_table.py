@@ -103,6 +103,10 @@ def page_lines() -> list[str]:
     head = ("asked of another shard's server", *(name for name, _, _ in WAYS))
     rows = [head, ("---",) * len(head)]
     for operation, about in ABOUT.items():
+        if operation is Operation.GET_OUTPUT:
+            rows.append(("read a parent's output as a worker", *_cells(OnTask(pack(2, 1, 1)))))
+            rows.append(("read a journal as a worker", *_cells(about("b"))))
+            continue
         by_id = operation in ALSO_BY_ID
         rows.append((f"{operation}{', by key' if by_id else ''}", *_cells(about("b"))))
         if by_id:

@@ -291,3 +291,20 @@ async def test_another_shards_lease_reads_no_journal(cluster: Cluster) -> None:
     assert caught.value.code() is grpc.StatusCode.NOT_FOUND
     for worker in workers:
         await worker.close()
+
+
+async def test_any_shard_reads_a_parents_output(cluster: Cluster) -> None:
+    """A balancer of single calls sends the read elsewhere than the worker's stream."""
+    own, other = cluster.edges["gpu"], cluster.edges["web"]
+    parent = await own.submit(pool="llm")
+    await finish_one(cluster, "llm", b"out")
+    child = await own.submit(pool="llm", deps=[task_pb2.Dep(target=task_pb2.TaskRef(id=parent))])
+    worker = await own.worker(pool="llm")
+    (lease,) = await worker.leases(1)
+    request = workers_pb2.GetOutputRequest(lease=lease.lease, task_id=parent)
+    assert (await other.workers.GetOutput(request)).output == b"out"
+    for request.task_id in (0, 1, child):
+        with pytest.raises(grpc.aio.AioRpcError) as caught:
+            await other.workers.GetOutput(request)
+        assert caught.value.code() is grpc.StatusCode.NOT_FOUND
+    await worker.close()

@@ -129,7 +129,7 @@ POLL_LIVE = Call[tasks_pb2.PollLiveRequest, tasks_pb2.PollLiveResponse](
 # Workers
 
 GET_OUTPUT = Call[workers_pb2.GetOutputRequest, workers_pb2.Output](
-    "GetOutput", Operation.GET_OUTPUT, lambda b: b.tasks.get_output, routing.local
+    "GetOutput", Operation.GET_OUTPUT, lambda b: b.tasks.get_output, routing.parent_output
 )
 GET_JOURNAL = Stream[workers_pb2.GetJournalRequest, task_pb2.Journal](
     "GetJournal", Operation.GET_OUTPUT, lambda b: b.tasks.get_journal, routing.local

@@ -19,7 +19,7 @@ import grpc
 from google.protobuf import message_factory
 from google.protobuf.message import Message
 
-from cronoq_server._proto import admin_pb2, needs, tasks_pb2
+from cronoq_server._proto import admin_pb2, needs, tasks_pb2, workers_pb2
 from cronoq_server.api.call_context import (
     FORWARDED_KEY,
     FORWARDED_TO_KEY,
@@ -40,7 +40,7 @@ METHODS: Final[dict[str, tuple[str, type[Message]]]] = {
         f"/{service.full_name}/{method.name}",
         message_factory.GetMessageClass(method.output_type),
     )
-    for file in (tasks_pb2.DESCRIPTOR, admin_pb2.DESCRIPTOR)
+    for file in (tasks_pb2.DESCRIPTOR, admin_pb2.DESCRIPTOR, workers_pb2.DESCRIPTOR)
     for service in file.services_by_name.values()
     for method in service.methods
 }

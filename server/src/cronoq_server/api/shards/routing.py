@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol, TypeAlias, TypeVar, cast
 
 from google.protobuf.message import Message
 
-from cronoq_server._proto import admin_pb2, kinds_pb2, needs, task_pb2, tasks_pb2
+from cronoq_server._proto import admin_pb2, kinds_pb2, needs, task_pb2, tasks_pb2, workers_pb2
 from cronoq_server.api.call_context import call_context, caller, missing_shards
 from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.listings import Listing
@@ -116,6 +116,16 @@ async def get_task(
     if isinstance(target, str):
         return await shards.find_task(target)
     return await shards.ask(shards.owner(OnTask(target)), method, request)
+
+
+async def parent_output(
+    shards: ShardClient,
+    method: Unary[workers_pb2.GetOutputRequest, Response],
+    request: workers_pb2.GetOutputRequest,
+) -> Response:
+    """The parent's shard answers, which also has the lease; 0 names no stored task."""
+    owner = shards.owner(OnTask(request.task_id)) if request.task_id else shards.own
+    return await shards.ask(owner, method, request)
 
 
 async def wait(
