@@ -55,7 +55,7 @@ export class KindCalls extends AdminCalls {
       const options = { signal: query.signal };
       const page = await this.call(AdminService.listKinds, { ...request, after }, options);
       return { ...page, entries: page.kinds.map(readKind) };
-    });
+    }, query.signal);
   }
 
   /** Returns one kind with its schemas; an unknown one has a `warning`. */

@@ -51,6 +51,7 @@ export class TaskPages implements AsyncIterable<TaskInfo> {
       for (const message of page.tasks) {
         // Servers before 0.4 ignore this condition.
         if (this.#request.starter === 0n || this.#request.starter === message.starter) {
+          this.#signal?.throwIfAborted();
           yield readInfo(message);
         }
       }
@@ -69,12 +70,17 @@ export interface NamedPage {
 /** Entries of a listing by name, fetched page by page while they are read with `for await`. */
 export class Pages<T> implements AsyncIterable<T> {
   readonly #fetch: (after: string) => Promise<NamedPage & { readonly entries: readonly T[] }>;
+  readonly #signal: AbortSignal | undefined;
   /** Shards that the pages read so far lack. */
   readonly unavailableShards = new Set<string>();
 
   /** Made by the client's listing calls. */
-  constructor(fetch: (after: string) => Promise<NamedPage & { readonly entries: readonly T[] }>) {
+  constructor(
+    fetch: (after: string) => Promise<NamedPage & { readonly entries: readonly T[] }>,
+    signal?: AbortSignal,
+  ) {
     this.#fetch = fetch;
+    this.#signal = signal;
   }
 
   async *[Symbol.asyncIterator](): AsyncGenerator<T, void, undefined> {
@@ -82,7 +88,10 @@ export class Pages<T> implements AsyncIterable<T> {
     do {
       const page = await this.#fetch(after);
       page.unavailableShards.forEach((shard) => this.unavailableShards.add(shard));
-      yield* page.entries;
+      for (const entry of page.entries) {
+        this.#signal?.throwIfAborted();
+        yield entry;
+      }
       after = page.nextAfter;
     } while (after !== "");
   }
