@@ -108,6 +108,35 @@ func (s *session) beat(now instant) {
 	s.write(&pb.WorkerMessage{Message: &pb.WorkerMessage_Heartbeats{Heartbeats: beat}})
 }
 
+// resendProgress is WP-25: what a broken stream or a former leader may have lost.
+func (s *session) resendProgress(adopted []uint64, now instant) {
+	if s.stalls.count > 0 {
+		return
+	}
+	latest := map[uint64]*pb.Progress{}
+	for _, sent := range s.sent {
+		for _, row := range sent.rows {
+			latest[row.lease] = row.progress
+		}
+	}
+	for lease, each := range s.runs {
+		latest[lease] = each.progress
+	}
+	var updates []*pb.LeaseProgress
+	for _, lease := range adopted {
+		if progress := latest[lease]; progress != nil {
+			updates = append(updates, &pb.LeaseProgress{Lease: lease, Progress: progress})
+		}
+	}
+	const updateBytesMax = progressBytesMax + 64
+	for part := range slices.Chunk(updates, max(1, (s.room()-len(adopted)*leaseRoom)/updateBytesMax)) {
+		s.beatNumber++
+		beat := &pb.Heartbeats{Leases: adopted, Number: s.beatNumber, LastLease: s.lastLease, Progress: part}
+		s.beats = append(s.beats, sentBeat{s.beatNumber, now})
+		s.write(&pb.WorkerMessage{Message: &pb.WorkerMessage_Heartbeats{Heartbeats: beat}})
+	}
+}
+
 // unsentProgress is the progress that the server has not heard of, as much as fits beside the leases.
 func (s *session) unsentProgress() []*pb.LeaseProgress {
 	if !s.hasProgress {

@@ -53,6 +53,7 @@ type sentReport struct {
 	size        int
 	lease, task uint64
 	durable     chan struct{} // Set for a step's record, which does not end the lease.
+	progress    *pb.Progress
 }
 
 type sentBeat struct {
@@ -180,6 +181,7 @@ func (s *session) accepted(
 	}
 	undelivered, stopped := s.relieveStall(answer.GetReportsSeen())
 	s.feeds.connected(write, answer.GetFeeds())
+	s.resendProgress(answer.GetAdopted(), now)
 	s.sendAgain(answer.GetReportsSeen())
 	if s.isDraining {
 		s.putNoSlots()
@@ -396,7 +398,9 @@ func (s *session) put(ends []endedAttempt) {
 		if filling == nil {
 			filling, left = &sentReports{}, room
 		}
-		filling.rows = append(filling.rows, sentReport{report, size, lease, end.run.message.GetTaskId(), step.durable})
+		filling.rows = append(filling.rows, sentReport{
+			report, size, lease, end.run.message.GetTaskId(), step.durable, end.run.progress,
+		})
 		left -= size
 	}
 	if filling != nil {

@@ -125,6 +125,22 @@ func TestSession_SendsProgressBeforeTheReport(t *testing.T) {
 	}
 }
 
+// TestSession_ResendsProgressBeforeReports covers adopted leases, ended or not (WP-25).
+func TestSession_ResendsProgressBeforeReports(t *testing.T) {
+	made, to := openSession(&pb.Registered{})
+	runs := made.receive(leaseOf(1, 2, 3), 0).begun
+	made.broken()
+	for _, run := range runs {
+		made.setProgress(run, &pb.Progress{Fraction: new(0.9)})
+	}
+	made.report([]endedAttempt{{runs[1], completed{}}, {runs[2], completed{}}}, 0)
+	made.accepted(&pb.Registered{ProtocolVersion: protocolVersion, Adopted: []uint64{1, 2}}, to.write, 0)
+	written := to.take()
+	if len(written) != 2 || len(written[0].GetHeartbeats().GetProgress()) != 2 || written[1].GetReports() == nil {
+		t.Errorf("got %v", written)
+	}
+}
+
 // TestSession_SplitsReports bounds a message by count and by size (WP-20).
 func TestSession_SplitsReports(t *testing.T) {
 	made, to := openSession(&pb.Registered{MaxMessageBytes: 300_000})

@@ -366,6 +366,20 @@ def test_progress_goes_out_before_the_report_of_its_attempt(peer: Peer) -> None:
     assert (beat.progress[0].progress.data, beat.progress[0].progress.fraction) == (b"999", 0.999)
 
 
+def test_progress_is_sent_again_ahead_of_resent_reports(peer: Peer) -> None:
+    """Of adopted leases only, whether they have ended or not (WP-25)."""
+    runs = peer.lease(*(make_lease(n) for n in (1, 2, 3)))
+    peer.session.broken()
+    for run in runs:
+        run.progress = (b"last", None)
+    peer.session.report([(run, Failed("x")) for run in runs[1:]], 1.0)
+    peer.connect(2.0, adopted=[1, 2])
+    assert peer.kinds() == ["heartbeats", "reports"]
+    beat = peer.written[0].heartbeats
+    assert list(beat.leases) == [1, 2]
+    assert {one.lease: one.progress.data for one in beat.progress} == {1: b"last", 2: b"last"}
+
+
 def test_progress_written_during_a_heartbeat_is_not_lost(
     peer: Peer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -307,6 +307,19 @@ describe("heartbeats", () => {
     assert.equal(told.size, 6_000);
   });
 
+  it("carry the progress of adopted leases again, ahead of resent reports (WP-25)", () => {
+    const runs = lease(1, 2, 3);
+    session.broken();
+    for (const run of runs) {
+      run.setProgress({ data: Buffer.from("last"), fraction: undefined });
+    }
+    finish(runs.slice(1));
+    register({ adopted: [1n, 2n] });
+    const told = beats().flatMap(({ progress }) => progress.map((one) => one.lease));
+    assert.deepEqual(told, [1n, 2n]);
+    assert.equal(written.at(-1)?.message?.$case, "reports");
+  });
+
   it("carry the last progress within a second, and before the report (WP-25)", () => {
     const [run] = lease(1);
     assert.ok(run !== undefined);

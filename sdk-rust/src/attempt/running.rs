@@ -181,6 +181,10 @@ impl RunningAttempt {
         shared.is_new_progress = true;
     }
 
+    pub(crate) fn progress(&self) -> Option<proto::Progress> {
+        self.shared().progress.clone()
+    }
+
     /// Whether there is progress that no heartbeat has carried.
     pub(crate) fn has_unsent_progress(&self) -> bool {
         self.shared().is_new_progress

@@ -26,6 +26,7 @@ import { joinCompletes, leasesOf } from "../transport/columns.js";
 import { JOURNAL_DEFAULTS, type JournalLimits } from "./host.js";
 import { failed, failedPermanently, type Outcome, type Recorded, triedStepsOf } from "./outcome.js";
 import { hasFailureInfo, reportOf, roomOf, singleOf } from "./report.js";
+import { PROGRESS_BYTES_MAX } from "./attempt.js";
 import { RunningAttempt, Stop } from "./running-attempt.js";
 import {
   giveUpLarge,
@@ -194,6 +195,7 @@ export class Session {
       lost.push(...this.#repack(answer.reportsSeen));
     }
     this.feeds.connected(write, answer.feeds, resendsFeeds); // WP-63: ahead of the reports.
+    this.#resendProgress(answer.adopted, now);
     this.#sendAgain(answer.reportsSeen);
     if (this.#isDraining) {
       this.#putSlots(0); // WP-40
@@ -267,6 +269,26 @@ export class Session {
       }
     }
     return lost;
+  }
+
+  /** WP-25: sends the progress that a broken stream or a former leader may have lost. */
+  #resendProgress(leases: bigint[], now: number): void {
+    if (this.#stalls > 0) {
+      return;
+    }
+    const known = [...[...this.#sent.values()].flat(), ...this.#attempts.values()];
+    const latest = new Map(known.map(({ lease, progress }) => [lease, progress]));
+    const updates = leases
+      .map((lease) => ({ lease, progress: latest.get(lease) }))
+      .filter(({ progress }) => progress !== undefined);
+    const room = this.#room - leases.length * LEASE_ROOM;
+    const count = Math.max(1, Math.floor(room / (PROGRESS_BYTES_MAX + PROGRESS_ROOM)));
+    while (updates.length > 0) {
+      const [number, progress] = [++this.#beatNumber, updates.splice(0, count)];
+      const value = { leases, progress, number, lastLease: this.#lastLease };
+      this.#beats.push({ number, at: now });
+      this.#write?.({ message: { $case: "heartbeats", value } });
+    }
   }
 
   /** WP-33: everything the server has not read; it recognizes stale reports itself. */
@@ -465,7 +487,7 @@ export class Session {
       }
       const { lease, taskId } = run;
       const step = outcome.type === "recorded" ? outcome : undefined; // WP-51: the lease goes on.
-      sent.push({ report: reportOf(lease, outcome), lease, taskId, step });
+      sent.push({ report: reportOf(lease, outcome), lease, taskId, step, progress: run.progress });
       left -= size;
       if (step === undefined) {
         this.#attempts.delete(lease);

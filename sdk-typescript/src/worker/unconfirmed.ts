@@ -3,6 +3,7 @@
 import { Report } from "../gen/cronoq/v1/workers.js";
 import { needOfTaskSpec } from "../gen/needs.js";
 import { needOfWaits, tooOld } from "../transport/versions.js";
+import type { Progress } from "../views.js";
 import { failedPermanently, type Recorded } from "./outcome.js";
 import { reportOf } from "./report.js";
 
@@ -16,6 +17,7 @@ export interface Unconfirmed {
   readonly report: Report;
   readonly lease: bigint;
   readonly taskId: bigint;
+  readonly progress?: Progress | undefined;
   /** The step that waits for the receipt, if any. */
   step: Recorded | undefined;
 }

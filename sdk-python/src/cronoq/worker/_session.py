@@ -110,6 +110,7 @@ class WorkerSession:
         self._waiting = WaitingLeases(register.prefetch)  # They are among the runs too.
         self._recent: collections.deque[int] = collections.deque(maxlen=RECENT_MAX)
         self._sent: dict[int, list[Report]] = {}  # Without receipt, by number of the message.
+        self._final_progress: dict[int, tuple[bytes, float | None]] = {}  # Of their leases.
         self._held: list[Reported] = []
         self._linger_until = 0.0
         self._has_columns = False
@@ -207,6 +208,7 @@ class WorkerSession:
                 self._begin_anew()
             if is_stalled and head is not None and head in self._sent:
                 lost += self._shrink_unread(head)
+            self._resend_progress(answer.adopted, write, now)
             self._send_again(answer.reports_seen)
             if self._is_draining:
                 self._put_slots(0)
@@ -241,6 +243,7 @@ class WorkerSession:
             # It has: what it confirmed is gone, and with it every lease of these reports.
             self._sent.clear()
             self._confirmed_number = 0
+        self._final_progress.clear()
         self._recent.clear()
         self._last_lease = 0
 
@@ -271,6 +274,24 @@ class WorkerSession:
                 run.feeds.close()
             lost.append(run)
         return lease, task_id, Failed(message, permanent=True)
+
+    def _resend_progress(self, adopted: Sequence[int], write: Write, now: float) -> None:
+        """WP-25: sends the progress that a broken stream or a former leader may have lost."""
+        if self._stalls.count:
+            return
+        latest = self._final_progress | {lease: run.progress for lease, run in self._runs.items()}
+        updates = [(lease, progress) for lease in adopted if (progress := latest.get(lease))]
+        room = self._room - len(adopted) * LEASE_ROOM
+        count = max(1, room // (PROGRESS_BYTES_MAX + PROGRESS_ROOM))
+        for start in range(0, len(updates), count):
+            self._beat_number += 1
+            beat = workers_pb2.Heartbeats(
+                leases=adopted, number=self._beat_number, last_lease=self._last_lease
+            )
+            for lease, (data, fraction) in updates[start : start + count]:
+                beat.progress.add(lease=lease, progress={"data": data, "fraction": fraction})
+            self._beats.append((self._beat_number, now))
+            write(workers_pb2.WorkerMessage(heartbeats=beat))
 
     def _send_again(self, seen: int) -> None:
         """WP-33: resends what the server has not read; the server detects stale reports."""
@@ -376,6 +397,10 @@ class WorkerSession:
             number = next(iter(sent))  # Few entries: each is a message, not a task.
             if number > receipt.reports:
                 break
+            if self._final_progress:
+                for lease, _, one in sent[number]:
+                    if type(one) is not StepRecord:
+                        self._final_progress.pop(lease, None)
             received.durable += [one for _, _, one in sent.pop(number) if type(one) is StepRecord]
         if receipt.feeds or receipt.feeds_read:
             self.feeds.confirm(receipt)
@@ -494,6 +519,8 @@ class WorkerSession:
                 continue
             del runs[lease]
             remember(lease)
+            if run.progress is not None and self._version >= RECEIPTS_SINCE:
+                self._final_progress[lease] = run.progress
             if run.feeds is not None:
                 run.feeds.close()
             if run.stop is aborted:

@@ -105,6 +105,34 @@ impl Session {
         })));
     }
 
+    /// WP-25: sends the progress that a broken stream or a former leader may have lost.
+    pub(super) fn resend_progress(&mut self, adopted: &[u64], now: Moment) {
+        if self.stalls.count > 0 {
+            return;
+        }
+        let origins = self.sent.values().flat_map(|sent| &sent.origins);
+        let mut latest: std::collections::HashMap<_, _> = origins
+            .map(|origin| (origin.lease, origin.progress.clone()))
+            .chain(self.runs.iter().map(|(lease, run)| (*lease, run.progress())))
+            .collect();
+        let updates: Vec<_> = adopted
+            .iter()
+            .map(|&lease| proto::LeaseProgress { lease, progress: latest.remove(&lease).flatten() })
+            .filter(|update| update.progress.is_some())
+            .collect();
+        let count = self.room().saturating_sub(adopted.len() * LEASE_ROOM) / PROGRESS_ROOM;
+        for part in updates.chunks(count.max(1)) {
+            self.beat_number += 1;
+            self.beats.push_back((self.beat_number, now));
+            self.write(worker_message(FromWorker::Heartbeats(proto::Heartbeats {
+                leases: adopted.to_vec(),
+                progress: part.to_vec(),
+                number: self.beat_number,
+                last_lease: self.last_lease,
+            })));
+        }
+    }
+
     /// The progress that the server has not heard of, as much as fits beside the leases.
     fn unsent_progress(&mut self) -> Vec<proto::LeaseProgress> {
         let mut left = self.room().saturating_sub(self.runs.len() * LEASE_ROOM);

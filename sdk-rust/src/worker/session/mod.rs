@@ -86,6 +86,7 @@ struct Origin {
     task: u64,
     /// The attempt, if it goes on at the receipt; `None` if the report ends it.
     waiter: Option<Arc<RunningAttempt>>,
+    progress: Option<proto::Progress>,
 }
 
 pub(crate) type SendQueue = UnboundedSender<proto::WorkerMessage>;
@@ -235,6 +236,7 @@ impl Session {
         lost.extend(self.fail_reports(unread, problem));
         lost.extend(self.recover_from_stalls(answer.reports_seen));
         self.write_feeds(self.shared.feeds().connected(answer.feeds));
+        self.resend_progress(&answer.adopted, now);
         self.send_again(answer.reports_seen);
         if self.is_draining {
             self.put_no_slots(); // WP-40
@@ -509,7 +511,8 @@ impl Session {
                 left = room;
             }
             let task = run.message.task_id;
-            next.origins.push(Origin { lease, task, waiter: (!is_final).then_some(run) });
+            let progress = run.progress();
+            next.origins.push(Origin { lease, task, waiter: (!is_final).then_some(run), progress });
             next.reports.push(report);
             left = left.saturating_sub(size);
         }

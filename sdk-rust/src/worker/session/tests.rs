@@ -316,6 +316,22 @@ fn progress_goes_out_soon_and_before_the_report() {
     assert!(matches!(&messages[1], FromWorker::Reports(_)));
 }
 
+/// The progress of adopted leases, ended or not, goes ahead of resent reports (WP-25).
+#[test]
+fn progress_goes_out_again_after_a_break() {
+    let mut bench = Bench::open();
+    let runs = bench.lease(&[1, 2, 3], at(0));
+    bench.session.broken();
+    for run in &runs {
+        run.set_progress(proto::Progress { data: Bytes::new(), fraction: Some(0.9) });
+    }
+    bench.session.report(runs.into_iter().skip(1).map(|run| (run, completed(1))).collect(), at(1));
+    bench.resume(&proto::Registered { adopted: vec![1, 2], ..accepted() }, at(2));
+    let messages = bench.take();
+    assert!(matches!(&messages[0], FromWorker::Heartbeats(beat) if beat.progress.len() == 2));
+    assert!(matches!(&messages[1], FromWorker::Reports(_)));
+}
+
 /// Heartbeats carry no more progress than fits, and the rest with the next ones (WP-25).
 #[test]
 fn progress_goes_out_as_far_as_it_fits() {
