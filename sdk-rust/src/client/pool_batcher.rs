@@ -334,7 +334,10 @@ impl PoolBatcher {
             while self.may_send(&state, is_sequenced)
                 && let Some(mut batch) = state.lane(is_sequenced).queue.pop_front()
             {
-                batch.entries.retain(|(member, _)| !member.is_gone());
+                // A list that is being dropped may still have later tasks, which must see the gap.
+                for (member, _) in batch.entries.extract_if(.., |(member, _)| member.is_gone()) {
+                    member.settle(Err(out_of_time("submit", None)));
+                }
                 if !batch.entries.is_empty() {
                     state.lane(is_sequenced).in_flight += 1;
                     let unsettled = Unsettled { batch, ..Unsettled::default() };
@@ -516,10 +519,10 @@ impl PoolBatcher {
             alone.push_front((member, task));
             // A caller that gives up takes its parked call with it.
             let answer = tokio::select! {
-                answer = call => Some(answer),
-                () = alone[0].0.reply.closed() => None,
+                answer = call => answer,
+                () = alone[0].0.reply.closed() => Err(out_of_time("submit", None)),
             };
-            if let (Some((member, _)), Some(answer)) = (alone.pop_front(), answer) {
+            if let Some((member, _)) = alone.pop_front() {
                 member.settle(answer.map(|admitted| (admitted.id, admitted.duplicate)));
             }
         }

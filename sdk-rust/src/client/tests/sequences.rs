@@ -139,3 +139,20 @@ async fn resends_after_a_refusal_start_small() {
     let outcomes = soon(client_of(&server).submit_tasks(vec![chat(""); 101])).await;
     assert_eq!(ids(&outcomes), (1..102).map(Some).collect::<Vec<_>>());
 }
+
+/// A dropped list gives up its tasks one by one, while another thread may be sending them.
+#[tokio::test]
+async fn a_half_dropped_list_leaves_no_gap() {
+    let server = ScriptedServer::start().await;
+    answer(&server, &[Ok(1)]);
+    let client = client_of(&server);
+    let mut group = crate::client::coalesce::TaskGroup::default();
+    let [first, mut second] = ["a", "b"].map(|key| {
+        client.submits.add(&mut group, &chat(key).hold_on_failure(true), client.ends_at()).unwrap()
+    });
+    group.seal();
+    group.flush().await;
+    drop(first);
+    soon(second.admitted()).await.unwrap_err();
+    assert_eq!(sent(&server), []);
+}
